@@ -63,7 +63,7 @@ async fn act(client: &Client, kind: Kind, writes: bool, number: u64) -> Result<(
         remove: Vec::new(),
     };
     let operation = match kind {
-        Kind::Register | Kind::Lww => {
+        Kind::MultiValue | Kind::Lww => {
             return if writes {
                 client.bucket(bucket).put(key, element()).await.map(drop)
             } else {

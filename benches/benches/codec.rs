@@ -6,11 +6,11 @@ use std::hint::black_box;
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use quorate_protocol::{
-    Action, BucketId, FoundValue, Get, Header, KeyAnswer, KeyContent, KeyWrite, Merge, Message,
-    Options, Read, ReplicaReply, ReplicaRequest, Request, RequestId, Value, VnodeId, Write,
-    decode_value, encode_value,
+    Action, BucketId, FoundValue, Get, Header, KeyContent, KeyResponse, KeyWrite, MergeRequest,
+    Message, Options, ReadRequest, ReplicaReply, ReplicaRequest, Request, RequestId, Value,
+    VnodeId, Write, decode_value, encode_value,
 };
-use quorate_ring::{Partition, ReplicaSetId};
+use quorate_ring::{KeyspaceId, Partition};
 
 /// The value size that the design's figures assume.
 const VALUE_BYTES: usize = 1024;
@@ -29,7 +29,7 @@ fn messages() -> Vec<(&'static str, Message)> {
     let context = Bytes::from(vec![7; CONTEXT_BYTES]);
     let vnode = VnodeId {
         partition: Partition(77),
-        set: ReplicaSetId(9_876_543_210),
+        keyspace: KeyspaceId(9_876_543_210),
     };
     let put = Write::one(KeyWrite {
         context: Some(context.clone()),
@@ -37,8 +37,8 @@ fn messages() -> Vec<(&'static str, Message)> {
     });
     let get = Get::new(bucket, key.clone(), Options::default());
     let record = vec![b'r'; VALUE_BYTES + 100].into();
-    let merge = Merge::new(vnode, BucketId::new("carts", 0), key.clone().into(), record);
-    let read = Read {
+    let merge = MergeRequest::new(vnode, BucketId::new("carts", 0), key.clone().into(), record);
+    let read = ReadRequest {
         vnode,
         bucket: BucketId::new("carts", 0),
         key: key.into(),
@@ -47,7 +47,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         hinted: false,
         known_dots: Bytes::new(),
     };
-    let found = KeyAnswer::Found(KeyContent::Values {
+    let found = KeyResponse::Found(KeyContent::Values {
         siblings: vec![FoundValue {
             value,
             dot: "0123456789abcdef0123456789abcdef:42".to_owned(),
@@ -55,7 +55,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         }],
         context: context.clone(),
     });
-    let written = KeyAnswer::Written { context };
+    let written = KeyResponse::Written { context };
     let replica = |request| Message::Replica(id, header.clone(), request);
     vec![
         (
@@ -66,8 +66,8 @@ fn messages() -> Vec<(&'static str, Message)> {
             "get",
             Message::Request(id, header.clone(), Request::Get(get)),
         ),
-        ("written", Message::Answer(id, written.into())),
-        ("found", Message::Answer(id, found.into())),
+        ("written", Message::Response(id, written.into())),
+        ("found", Message::Response(id, found.into())),
         ("merge", replica(ReplicaRequest::Merge(merge))),
         (
             "merged",

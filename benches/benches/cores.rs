@@ -1,5 +1,5 @@
-//! Measures how many more requests a machine answers with two nodes on two cores than with one node
-//! on one core.
+//! Measures how many more requests a machine responds with two nodes on two cores than with one
+//! node on one core.
 //!
 //! ```text
 //! cargo build --release && cargo bench -p quorate-benches --bench cores
@@ -74,7 +74,7 @@ fn requests_per_second(nodes: u16, durability: &str, seconds: &str) -> [f64; 2] 
                 Process::start(&mut on_cores(cores, &bench), cluster.dir(), &name)
             })
             .collect();
-        let answered = clients.iter_mut().map(|client| {
+        let responded = clients.iter_mut().map(|client| {
             let status = client.ended(BOUND);
             assert!(status.success(), "{}", client.log());
             let report: Json = serde_json::from_str(&client.stdout()).expect("a report in JSON");
@@ -82,7 +82,7 @@ fn requests_per_second(nodes: u16, durability: &str, seconds: &str) -> [f64; 2] 
             assert_eq!(run["failed"], 0, "{run}");
             run["per_second"].as_f64().expect("a number")
         });
-        answered.sum()
+        responded.sum()
     })
 }
 

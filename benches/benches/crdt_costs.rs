@@ -8,7 +8,9 @@
 use std::hint::black_box;
 
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
-use quorate_crdt::{Action, Limits, OpId, Operation, Operations, ValueKind, Write, WriteInputs};
+use quorate_crdt::{
+    Action, Limits, OpId, Operation, OperationBatch, ValueKind, Write, WriteInputs,
+};
 use rustix::time::{ClockId, clock_gettime};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -50,15 +52,15 @@ impl Vnode {
             },
         };
         let change = kind.rules().change(write, inputs, &mut next_dot);
-        change.expect("nothing is refused").record
+        change.expect("nothing is rejected").record
     }
 }
 
 fn write(operation: Operation, id: Option<OpId>) -> Write {
-    let change = Operations {
+    let change = OperationBatch {
         operations: vec![operation],
         id,
-        ..Operations::default()
+        ..OperationBatch::default()
     };
     Write {
         action: Action::Change(change),

@@ -1,6 +1,6 @@
 //! Measures the time that the HTTP gateway adds to a request. Each request reads a value of 1 KiB.
-//! There is no network, and the backend answers at once. With a token, the time includes the checks
-//! of the token, its roles and its rate limits.
+//! There is no network, and the backend responds at once. With a token, the time includes the
+//! checks of the token, its roles and its rate limits.
 //!
 //! ```text
 //! cargo bench -p quorate-benches --bench gateway
@@ -13,9 +13,9 @@ use axum::body::{Body, to_bytes};
 use axum::http::Request as HttpRequest;
 use bytes::Bytes;
 use criterion::{Criterion, criterion_group, criterion_main};
-use quorate_access::{AccessTable, Credential, Denied, Grant, Role};
+use quorate_access::{AccessTable, AuthError, Credential, Grant, Role};
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
-use quorate_protocol::{Answer, FoundValue, Header, KeyAnswer, KeyContent, Request, Value};
+use quorate_protocol::{FoundValue, Header, KeyContent, KeyResponse, Request, Response, Value};
 use tower::ServiceExt as _;
 
 const VALUE_BYTES: usize = 1024;
@@ -24,7 +24,7 @@ const VALUE_BYTES: usize = 1024;
 struct FixedBackend(Arc<AccessTable>);
 
 impl Backend for FixedBackend {
-    fn call(&self, _header: Header, _request: Request) -> BoxFuture<'_, Answer> {
+    fn call(&self, _header: Header, _request: Request) -> BoxFuture<'_, Response> {
         Box::pin(async move {
             let found = FoundValue {
                 dot: "0a1b2c3d:1".to_owned(),
@@ -35,7 +35,7 @@ impl Backend for FixedBackend {
                 siblings: vec![found],
                 context: Bytes::from_static(&[9; 40]),
             };
-            KeyAnswer::Found(content).into()
+            KeyResponse::Found(content).into()
         })
     }
 
@@ -43,7 +43,7 @@ impl Backend for FixedBackend {
         Ok(())
     }
 
-    fn credential(&self, token: &str) -> Result<Arc<Credential>, Denied> {
+    fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
         let credential = self.0.holder_of_token(token, 0)?;
         Ok(Arc::new(credential.clone()))
     }

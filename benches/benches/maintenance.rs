@@ -278,13 +278,13 @@ fn text(length: usize, seed: u64) -> String {
 
 fn joins(keys: u64) {
     let held = keys / 10;
-    let mut cluster = Cluster::init_with_room(NODES, 1);
+    let mut cluster = Cluster::init_with_capacity(NODES, 1);
     cluster.start_all_with(usual);
     let keys = (0..held).map(|number| format!("user/{number:07}"));
     import(&cluster, keys, &text(1024, 1));
     foreground(&cluster, "warm-up", 5);
     foreground(&cluster, "before", 20);
-    let file = cluster.admit(NODES + 1);
+    let file = cluster.enroll(NODES + 1);
     cluster.await_all();
     let _ = long(
         &cluster,

@@ -70,7 +70,7 @@ fn measure(nodes: u16) {
 
     let syncs = || -> i64 {
         let of = |node| cluster.metric(node, "quorate_storage_syncs_total");
-        (1..=nodes).map(|node| of(node).expect("it answers")).sum()
+        (1..=nodes).map(|node| of(node).expect("it responds")).sum()
     };
     let before = syncs();
     let seconds = TIME.as_secs();

@@ -117,15 +117,15 @@ fn collect_garbage(cluster: &mut Cluster) {
 /// For each node, the upper bounds and the cumulative counts of the lag of its event loop.
 fn lag_histograms(cluster: &Cluster) -> Vec<Vec<(String, u64)>> {
     let bucket = |line: &str| {
-        let line = line.strip_prefix("quorate_busy_duration_seconds_bucket{le=\"")?;
+        let line = line.strip_prefix("quorate_event_loop_lag_seconds_bucket{le=\"")?;
         let (bound, count) = line.split_once("\"} ")?;
         Some((bound.to_owned(), count.parse().ok()?))
     };
     let of_node = |node| {
-        let answer = http()
+        let response = http()
             .get(format!("{}/metrics", cluster.origin(node)))
             .call();
-        let text = answer.expect("the node runs").body_mut().read_to_string();
+        let text = response.expect("the node runs").body_mut().read_to_string();
         text.expect("metrics").lines().filter_map(bucket).collect()
     };
     (1..=NODES).map(of_node).collect()

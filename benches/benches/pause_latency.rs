@@ -33,7 +33,7 @@ const WARM_UP: Duration = Duration::from_secs(3);
 const FIRST_SECOND: Duration = Duration::from_secs(1);
 
 /// A completed request.
-struct Done {
+struct RequestSample {
     put: bool,
     due: Duration,
     took: Duration,
@@ -41,7 +41,7 @@ struct Done {
 }
 
 /// The state that all workers share.
-struct Load<'a> {
+struct LoadState<'a> {
     /// `http://ADDRESS/v1/buckets/B/keys` of the nodes that receive requests.
     nodes: &'a [String],
     value: &'a str,
@@ -50,10 +50,10 @@ struct Load<'a> {
     began: Instant,
     end: Duration,
     next: AtomicU64,
-    done: Mutex<Vec<Done>>,
+    done: Mutex<Vec<RequestSample>>,
 }
 
-impl Load<'_> {
+impl LoadState<'_> {
     /// Sends one request after another until the run is over.
     fn work(&self) {
         let agent = http();
@@ -73,18 +73,18 @@ impl Load<'_> {
                 agent.get(format!("{node}/get-{}", number % KEYS)).call()
             };
             // A get is complete when its body has arrived.
-            let status = status.and_then(|mut answer| {
-                let body = answer.body_mut().read_to_vec()?;
-                Ok((answer.status().as_u16(), body.len()))
+            let status = status.and_then(|mut response| {
+                let body = response.body_mut().read_to_vec()?;
+                Ok((response.status().as_u16(), body.len()))
             });
             let well = match status {
-                Ok(answer) if put => answer == (204, 0),
-                Ok(answer) => answer == (200, VALUE_BYTES),
+                Ok(response) if put => response == (204, 0),
+                Ok(response) => response == (200, VALUE_BYTES),
                 Err(_) => false,
             };
             let took = self.began.elapsed().saturating_sub(due);
             let mut done = self.done.lock().unwrap_or_else(PoisonError::into_inner);
-            done.push(Done {
+            done.push(RequestSample {
                 put,
                 due,
                 took,
@@ -113,12 +113,12 @@ fn main() {
     let agent = http();
     for number in 0..KEYS {
         let url = cluster.url(1, "b", &format!("get-{number}?w=3"));
-        let answer = agent.put(&url).send(&value).expect("an answer");
-        assert_eq!(answer.status(), 204, "{url}");
+        let response = agent.put(&url).send(&value).expect("a response");
+        assert_eq!(response.status(), 204, "{url}");
     }
     let nodes =
         [1, 3].map(|number| format!("http://{}/v1/buckets/b/keys", cluster.address(number)));
-    let load = Load {
+    let load = LoadState {
         nodes: &nodes,
         value: &value,
         every: Duration::from_secs_f64(1.0 / rate as f64),
@@ -168,7 +168,7 @@ fn main() {
 }
 
 /// Formats the number of requests and their latencies in milliseconds.
-fn describe<'a>(requests: impl Iterator<Item = &'a Done>) -> String {
+fn describe<'a>(requests: impl Iterator<Item = &'a RequestSample>) -> String {
     let mut took: Vec<Duration> = requests.map(|one| one.took).collect();
     took.sort();
     let at = |share: f64| {

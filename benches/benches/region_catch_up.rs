@@ -62,8 +62,8 @@ fn put_all(cluster: &Cluster, node: u16, keys: &[String], bytes: usize) {
     let mut value = vec![0; bytes];
     for key in keys {
         rand::rng().fill_bytes(&mut value);
-        let answer = agent.put(cluster.url(node, "b", key)).send(&value[..]);
-        assert_eq!(answer.expect("the node answers").status(), 204);
+        let response = agent.put(cluster.url(node, "b", key)).send(&value[..]);
+        assert_eq!(response.expect("the node responds").status(), 204);
     }
 }
 
@@ -133,8 +133,8 @@ fn cut(seconds: u64) {
 fn join(megabytes: u64, nodes: u64) {
     const VALUE: usize = 16 * 1024;
     let mut cluster = Cluster::init_as(6, 3, &["--regions", "eu,us"]);
-    let admit = |number| cluster.admit_as(number, &["--region", "ap"]);
-    let files: Vec<_> = (7..=9).take(nodes as usize).map(admit).collect();
+    let enroll = |number| cluster.enroll_as(number, &["--region", "ap"]);
+    let files: Vec<_> = (7..=9).take(nodes as usize).map(enroll).collect();
     let regions = ["eu", "us", "eu", "us", "eu", "us", "ap", "ap", "ap"];
     let regions = &regions[..6 + files.len()];
     let network = network::between_regions(&cluster, regions, 1);

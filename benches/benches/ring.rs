@@ -4,7 +4,7 @@
 #![allow(missing_docs, reason = "criterion's macros define public functions")]
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, Partition, ReplicaSet};
+use quorate_ring::{ClusterId, Keyspace, Layout, LayoutSpec, NodeId, NodeSpec, Partition};
 
 /// Nodes have seven different weights, and are in five zones.
 fn node(id: u32) -> NodeSpec {
@@ -31,7 +31,7 @@ fn layouts(criterion: &mut Criterion) {
             Layout::first(ClusterId(1), spec).expect("the cluster is valid")
         };
         let layout = first();
-        let set = ReplicaSet::new(3, None).expect("the set is valid");
+        let set = Keyspace::new(3, None).expect("the set is valid");
         let mut group = criterion.benchmark_group(format!("{count} nodes"));
         group.sample_size(10);
         group.bench_function("first layout", |bench| bench.iter(first));

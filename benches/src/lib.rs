@@ -61,7 +61,7 @@ pub fn output_dir(name: &str) -> PathBuf {
 
 /// What requests cost on average.
 #[derive(Clone, Copy, Debug)]
-pub struct Costs {
+pub struct RequestCost {
     /// The number of requests per second.
     pub rate: f64,
     /// The CPU time of a request in all servers together, in microseconds.
@@ -75,7 +75,7 @@ pub struct Costs {
 ///
 /// # Panics
 /// If a request panics.
-pub async fn measure<R, F>(servers: &[u32], time: Duration, request: R) -> Costs
+pub async fn measure<R, F>(servers: &[u32], time: Duration, request: R) -> RequestCost
 where
     R: Fn(u64) -> F + Send + Sync + 'static,
     F: Future<Output = ()> + Send,
@@ -96,7 +96,7 @@ where
         ended.expect("the requests succeed");
     }
     let done = shared.1.load(Ordering::Relaxed) as f64;
-    Costs {
+    RequestCost {
         rate: done / began.elapsed().as_secs_f64(),
         servers_us: (cpu_of(servers) - before).as_secs_f64() * 1e6 / done,
         client_us: (cpu() - own).as_secs_f64() * 1e6 / done,

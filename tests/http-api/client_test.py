@@ -35,11 +35,11 @@ class GeneratedClient(unittest.TestCase):
         self.bucket = f"client-test-{uuid.uuid4()}"
 
     def put(self, key, text, **options):
-        answer = put_key.sync_detailed(
+        response = put_key.sync_detailed(
             self.bucket, key, client=client, body=value(text), **options
         )
-        self.assertEqual(answer.status_code, 204, answer.content)
-        return answer
+        self.assertEqual(response.status_code, 204, response.content)
+        return response
 
     def get(self, key, **options):
         return get_key.sync_detailed(self.bucket, key, client=client, **options)
@@ -47,28 +47,28 @@ class GeneratedClient(unittest.TestCase):
     def test_a_value_is_returned_as_it_was_put(self):
         key = "a key/with ümlauts & slashes"
         self.put(key, "milk", w=QuorumName.ALL)
-        answer = self.get(key, r=2)
-        self.assertEqual(answer.status_code, 200)
-        self.assertEqual(answer.parsed.payload.read(), b"milk")
+        response = self.get(key, r=2)
+        self.assertEqual(response.status_code, 200)
+        self.assertEqual(response.parsed.payload.read(), b"milk")
 
     def test_siblings_are_returned_and_replaced(self):
         self.put("ada", "milk")
         self.put("ada", "eggs", quorate_context="none")
-        answer = self.get("ada")
-        self.assertEqual(answer.status_code, 300)
-        self.assertIsInstance(answer.parsed, Siblings)
-        values = {sibling.value for sibling in answer.parsed.siblings}
+        response = self.get("ada")
+        self.assertEqual(response.status_code, 300)
+        self.assertIsInstance(response.parsed, Siblings)
+        values = {sibling.value for sibling in response.parsed.siblings}
         self.assertEqual(values, {"milk", "eggs"})
-        self.put("ada", "milk and eggs", quorate_context=answer.parsed.context)
+        self.put("ada", "milk and eggs", quorate_context=response.parsed.context)
         self.assertEqual(self.get("ada").parsed.payload.read(), b"milk and eggs")
 
     def test_a_deleted_key_is_a_problem_document(self):
         self.put("ada", "milk")
-        answer = delete_key.sync_detailed(self.bucket, "ada", client=client)
-        self.assertEqual(answer.status_code, 204)
+        response = delete_key.sync_detailed(self.bucket, "ada", client=client)
+        self.assertEqual(response.status_code, 204)
         problem = self.get("ada").parsed
         self.assertIsInstance(problem, Problem)
-        self.assertEqual(problem.type_.value, "urn:quorate:problem:absent")
+        self.assertEqual(problem.type_.value, "urn:quorate:problem:key-not-found")
 
     def test_all_pages_of_a_listing(self):
         for key in ["a", "b+c", "d"]:
@@ -84,12 +84,12 @@ class GeneratedClient(unittest.TestCase):
         bucket = put_bucket.sync(self.bucket, client=client, body=properties)
         self.assertEqual(bucket.kind, BucketKind.COUNTER)
         operation = CounterOperation(increment=5, op_id=str(uuid.uuid4()))
-        for again in [False, True]:
-            operation.again = again
-            answer = change_typed_value.sync_detailed(
+        for retry in [False, True]:
+            operation.retry = retry
+            response = change_typed_value.sync_detailed(
                 self.bucket, "home", client=client, body=operation
             )
-            self.assertEqual(answer.status_code, 204, answer.content)
+            self.assertEqual(response.status_code, 204, response.content)
         counter = get_typed_value.sync(self.bucket, "home", client=client)
         self.assertEqual(counter.value, 5)
 

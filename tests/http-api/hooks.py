@@ -1,6 +1,6 @@
 """Makes more of the requests that schemathesis generates valid.
 
-Otherwise, nodes would refuse most of them for the same few reasons, without executing them.
+Otherwise, nodes would reject most of them for the same few reasons, without executing them.
 """
 
 import requests
@@ -26,7 +26,7 @@ def before_call(context, case, kwargs):
     if CONDITIONS <= set(headers):
         for name in CONDITIONS:
             headers.pop(name)
-    # A context cannot be made up. Those from earlier answers are longer than this.
+    # A context cannot be made up. Those from earlier responses are longer than this.
     if len(headers.get("Quorate-Context", "")) < 40:
         headers.pop("Quorate-Context", None)
     # Most writes take read quorums only together with a condition.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::{Cluster, Done, http, run, wait_until};
+use quorate_tests::{Cluster, CommandOutput, http, run, wait_until};
 
 /// The timeout for a change of the credentials to reach every node.
 const SOON: Duration = Duration::from_secs(20);
@@ -48,7 +48,7 @@ fn tokens_and_certificates_follow_their_roles_until_they_are_revoked() {
     let dir = dir.to_str().expect("a text");
     cluster.ok(&["certificates", "issue", "reader", dir, "--role", "read"]);
     let config = format!("{dir}/client.toml");
-    let reader = |arguments: &[&str]| -> Done {
+    let reader = |arguments: &[&str]| -> CommandOutput {
         let mut command = quorate_tests::quorate_command();
         run(command.args(arguments).args(["--config", &config]))
     };
@@ -64,8 +64,8 @@ fn tokens_and_certificates_follow_their_roles_until_they_are_revoked() {
             "'operator'",
         ),
     ] {
-        let refused = reader(denied).expect(1);
-        assert!(refused.stderr.contains(role), "{denied:?}: {refused:?}");
+        let rejected = reader(denied).expect(1);
+        assert!(rejected.stderr.contains(role), "{denied:?}: {rejected:?}");
     }
 
     // Another certificate with the same name changes the roles of both.
@@ -74,8 +74,8 @@ fn tokens_and_certificates_follow_their_roles_until_they_are_revoked() {
     let more = ["--role", "read", "--role", "metrics"];
     cluster.ok(&[&issue[..], &more].concat());
     assert!(wait_until(SOON, || reader(&["status"]).code == Some(0)));
-    let refused = reader(&["certificates"]).expect(1);
-    assert!(refused.stderr.contains("'operator'"), "{refused:?}");
+    let rejected = reader(&["certificates"]).expect(1);
+    assert!(rejected.stderr.contains("'operator'"), "{rejected:?}");
 
     let listed = cluster.ok(&["access", "list", "-o", "json"]).json();
     assert_eq!(
@@ -93,12 +93,12 @@ fn tokens_and_certificates_follow_their_roles_until_they_are_revoked() {
         assert!(wait_until(SOON, || status(&cluster, node, "carts", &token) == 401));
     }
     cluster.start_node(3);
-    let is_refused = || {
+    let is_rejected = || {
         let status = status(&cluster, 3, "carts", &token);
         assert_ne!(status, 204, "node 3 accepts a revoked token");
         status == 401
     };
-    assert!(wait_until(SOON, is_refused));
+    assert!(wait_until(SOON, is_rejected));
     assert!(wait_until(SOON, || reader(&["get", "carts", "ada"]).code == Some(1)));
 }
 
@@ -126,7 +126,7 @@ fn https_needs_a_token_and_replaces_its_certificate_while_it_runs() {
     let created = cluster.ok(&["access", "create", "shop", "--role", "write"]);
     let header = format!("Authorization: Bearer {}", created.text().trim());
     let url = cluster.url(1, "carts", "ada").replace("http:", "https:");
-    let curl = |more: &[&str]| -> Done {
+    let curl = |more: &[&str]| -> CommandOutput {
         let mut curl = Command::new("curl");
         curl.args([
             "-sS",

@@ -102,12 +102,12 @@ fn failures_are_logged_at_every_entry_point() {
         assert_eq!(drop_bucket(address, "carts", &token), 403);
         expect(process, "shop http bucket.drop carts forbidden");
         let mut client = RedisClient::connect(redis);
-        assert!(client.ask(&["AUTH", "wrong"]).starts_with("-WRONGPASS"));
+        assert!(client.call(&["AUTH", "wrong"]).starts_with("-WRONGPASS"));
         expect(process, "- redis authenticate - unauthenticated");
-        assert_eq!(client.ask(&["AUTH", &token]), "+OK");
+        assert_eq!(client.call(&["AUTH", &token]), "+OK");
         // This omits the sections that the token may not read, which is not a failure.
-        client.ask(&["INFO", "all"]);
-        assert!(client.ask(&["FLUSHDB"]).starts_with("-NOPERM"));
+        client.call(&["INFO", "all"]);
+        assert!(client.call(&["FLUSHDB"]).starts_with("-NOPERM"));
         expect(process, "shop redis bucket.clear redis-0 forbidden");
         assert_eq!(lines(process, &json!({"protocol": "redis"})).len(), 2);
     }
@@ -132,10 +132,10 @@ fn a_flood_of_failures_is_counted_and_hides_no_other_client() {
     let token = create_token(&cluster, "shop");
     let mut client = RedisClient::connect(&redis[0]);
     for _ in 0..200 {
-        client.ask(&["AUTH", "wrong"]);
+        client.call(&["AUTH", "wrong"]);
     }
-    assert!(wait_until(SOON, || client.ask(&["AUTH", &token]) == "+OK"));
-    client.ask(&["FLUSHDB"]);
+    assert!(wait_until(SOON, || client.call(&["AUTH", &token]) == "+OK"));
+    client.call(&["FLUSHDB"]);
     let node = cluster.node(1);
     node.stop(SOON);
     expect(node, "shop redis bucket.clear redis-0 forbidden");
@@ -175,11 +175,11 @@ fn a_trace_log_has_no_secrets_and_only_bounded_lines() {
     drop_bucket(&address, &"x".repeat(20_000), &token);
     let mut client = RedisClient::connect(&redis[0]);
     for password in [token.as_str(), "hunter2"] {
-        client.ask(&["AUTH", password]);
-        client.ask(&["AUTH", password, password]);
-        client.ask(&["HELLO", "2", "AUTH", "user", password]);
+        client.call(&["AUTH", password]);
+        client.call(&["AUTH", password, password]);
+        client.call(&["HELLO", "2", "AUTH", "user", password]);
     }
-    client.ask(&[&token]);
+    client.call(&[&token]);
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all().build().unwrap().block_on(async {
         let config = ClientConfig::load(cluster.client_config()).unwrap();

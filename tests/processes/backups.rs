@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_tests::changes::{apply, is_done};
-use quorate_tests::judgement::{BOUND, StopOnDrop};
+use quorate_tests::checker::{BOUND, StopOnDrop};
 use quorate_tests::object_storage::ObjectStorage;
 use quorate_tests::{Cluster, http, run, wait_until};
 
@@ -50,11 +50,11 @@ fn write(cluster_url: impl Fn(u16, &str) -> String, client: u32, keys: &Keys, en
         let key = format!("{client}-{key}");
         let url = cluster_url(1 + (number % 3) as u16, &key);
         let value = (number % 10 != 9).then_some(number);
-        let answer = match value {
+        let response = match value {
             Some(value) => agent.put(&url).send(value.to_string()),
             None => agent.delete(&url).call(),
         };
-        let is_acknowledged = answer.is_ok_and(|answer| answer.status() == 204);
+        let is_acknowledged = response.is_ok_and(|response| response.status() == 204);
         let mut keys = keys.lock().expect("no panic under this lock");
         if is_acknowledged {
             let known = LastWrite {
@@ -78,7 +78,7 @@ fn create(cluster: &Cluster, storage: &ObjectStorage) -> Command {
 #[test]
 #[ignore = "needs moto, an S3 server"]
 fn a_backup_survives_the_loss_of_the_whole_cluster() {
-    let mut cluster = Cluster::init_with_room(3, 1);
+    let mut cluster = Cluster::init_with_capacity(3, 1);
     cluster.start_all();
     let tools = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let storage = ObjectStorage::start(tools);
@@ -100,7 +100,7 @@ fn a_backup_survives_the_loss_of_the_whole_cluster() {
         let first = run(&mut create(&cluster, &storage)).expect(0).json();
         assert!(first["keys"].as_u64() > Some(0), "{first}");
         // A node joins during the next backup.
-        let file = cluster.admit(4);
+        let file = cluster.enroll(4);
         cluster.await_all();
         cluster.ok(&["cluster", "join", file.to_str().expect("text")]);
         let version = apply(&cluster);
@@ -145,8 +145,8 @@ fn a_backup_survives_the_loss_of_the_whole_cluster() {
     };
     // The new cluster has made a backup, too. It must not be restored by mistake.
     let _ = backup(&["create", "--to", PLACE]).expect(0);
-    let refused = backup(&["restore", "--from", PLACE]).expect(1);
-    assert!(refused.stderr.contains("several clusters"), "{refused:?}");
+    let rejected = backup(&["restore", "--from", PLACE]).expect(1);
+    assert!(rejected.stderr.contains("several clusters"), "{rejected:?}");
     let _ = backup(&["restore", "--from", PLACE, "--cluster", &old]).expect(0);
     let exported = new.cli(&["export", "orders"]).expect(0);
     let lines = exported.text().lines();
@@ -179,7 +179,7 @@ fn nodes_make_backups_on_schedule_and_report_if_they_cannot() {
     let place = place.to_str().expect("text").to_owned();
     cluster.start_all_with(|_, server| {
         server
-            .env("QUORATE_BACKUP_TO", &place)
+            .env("QUORATE_BACKUP_LOCATION", &place)
             .env("QUORATE_BACKUP_INTERVAL", "1s");
     });
     cluster.ok(&["put", "carts", "alice", "apples"]);
@@ -269,7 +269,7 @@ fn with_a_node_down_a_bucket_fails_alone() {
     });
     cluster.start_all_with(|_, server| {
         server
-            .env("QUORATE_BACKUP_TO", &scheduled)
+            .env("QUORATE_BACKUP_LOCATION", &scheduled)
             .env("QUORATE_BACKUP_INTERVAL", "3s");
     });
     let cli = |cluster: &Cluster, code, line: &str| {

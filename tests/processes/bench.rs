@@ -1,9 +1,9 @@
 //! Tests `quorate bench` against real processes: its numbers are correct, and it leaves no siblings
 //! behind.
 
-use quorate_tests::{Cluster, Done, quorate_command, run};
+use quorate_tests::{Cluster, CommandOutput, quorate_command, run};
 
-fn bench(cluster: &Cluster, arguments: &[&str]) -> Done {
+fn bench(cluster: &Cluster, arguments: &[&str]) -> CommandOutput {
     let short = [
         "bench",
         "--seconds",
@@ -43,7 +43,7 @@ fn loads_and_failures_are_measured() {
         assert!(run["cpu"]["client_us_per_request"].as_f64() > Some(0.0));
         assert!(run["cpu"]["servers_us_per_request"].as_f64() >= Some(0.0));
     }
-    // The open loop sends the requests that are due, however many the cluster could answer.
+    // The open loop sends the requests that are due, however many the cluster could respond.
     let count = runs[2]["total"]["count"].as_u64().expect("a count");
     assert!((50..160).contains(&count), "{count}");
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use quorate_client::{Client, ClientConfig};
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 use quorate_tests::{Cluster, Process, START_MAX, free_address, http, wait_until};
 
 use crate::certificate_files::{quorate, shell};

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_tests::{Cluster, START_MAX, run, wait_until};
-use quorate_trust::{Certificate, Files};
+use quorate_trust::{Certificate, CertificatePaths};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
 
 use crate::common::assert_says;
@@ -39,10 +39,10 @@ fn days_left(cluster: &Cluster, file: &str) -> u64 {
 /// Replaces a certificate with an old one that has this enrollment and expires at `until`.
 fn age(cluster: &Cluster, dir: &str, stem: &str, enrollment: u64, until: SystemTime) {
     let text = |path: &Path| fs::read_to_string(path).unwrap();
-    let key = |files: &Files| KeyPair::from_pem(&text(&files.key)).unwrap();
-    let ca = Files::in_dir(&cluster.dir().join("cluster/ca"), "ca");
+    let key = |files: &CertificatePaths| KeyPair::from_pem(&text(&files.key)).unwrap();
+    let ca = CertificatePaths::in_dir(&cluster.dir().join("cluster/ca"), "ca");
     let issuer = Issuer::from_ca_cert_pem(&text(&ca.certificate), key(&ca)).unwrap();
-    let files = Files::in_dir(&cluster.dir().join(dir), stem);
+    let files = CertificatePaths::in_dir(&cluster.dir().join(dir), stem);
     let mut name = Certificate::read(&files.certificate).unwrap().name;
     name.enrollment = enrollment;
     let mut params = CertificateParams::new(vec![name.to_dns().unwrap()]).unwrap();
@@ -53,11 +53,11 @@ fn age(cluster: &Cluster, dir: &str, stem: &str, enrollment: u64, until: SystemT
 
 #[test]
 fn all_commands_honour_the_certificate_lifetime() {
-    let mut cluster = Cluster::init_as(1, 3, &["--valid", "40d"]);
+    let mut cluster = Cluster::init_as(1, 3, &["--validity", "40d"]);
     cluster.start_all();
     for (line, file) in [
-        ("admit cluster", "cluster/node-2/node.pem"),
-        ("admit cluster --nodes 2", "cluster/node-4/node.pem"),
+        ("enroll cluster", "cluster/node-2/node.pem"),
+        ("enroll cluster --nodes 2", "cluster/node-4/node.pem"),
         ("certificates", "cluster/client/client.pem"),
         ("certificates renew --all", "cluster/node-1/node.pem"),
         ("certificates issue node-1 a", "a/node.pem"),
@@ -91,7 +91,7 @@ fn status_warns_before_cli_expires_and_the_ca_key_renews_it_offline() {
 
 #[test]
 fn prepare_renews_a_due_certificate_and_stores_no_administrator_key() {
-    let cluster = Cluster::init_as(1, 0, &["--valid", "40d"]);
+    let cluster = Cluster::init_as(1, 0, &["--validity", "40d"]);
     let prepare = "prepare cluster volume --name node-1 --host h";
     let file = "volume/node-1/node.pem";
     quorate(&cluster, prepare);
@@ -156,12 +156,12 @@ fn company(key: &str) -> tempfile::TempDir {
 
 #[test]
 #[ignore = "needs openssl"]
-fn an_intermediate_ca_works_with_init_admit_issue_and_renew() {
+fn an_intermediate_ca_works_with_init_enroll_issue_and_renew() {
     for key in ["rsa:2048", "ec -pkeyopt ec_paramgen_curve:P-384"] {
         let ca = company(key);
         let mut cluster = Cluster::init_as(1, 1, &["--ca", ca.path().to_str().unwrap()]);
         cluster.start_all();
-        cluster.admit(2);
+        cluster.enroll(2);
         cluster.await_all();
         quorate(&cluster, "certificates issue app app --role write");
         quorate(&cluster, "certificates renew --all");
@@ -190,7 +190,7 @@ fn certificates_signed_elsewhere_need_no_ca_key() {
         );
         shell(ca.path(), &script);
     };
-    quorate(&cluster, "admit cluster");
+    quorate(&cluster, "enroll cluster");
     for stem in ["client/client", "node-1/node", "node-2/node"] {
         sign(&format!("cluster/{stem}"), 40);
     }
@@ -200,7 +200,7 @@ fn certificates_signed_elsewhere_need_no_ca_key() {
     quorate(&cluster, "certificates issue app app --role write");
     sign("app/client/client", 40);
 
-    let ends = || cluster.metric(1, "quorate_certificate_end_timestamp_seconds");
+    let ends = || cluster.metric(1, "quorate_certificate_expiration_timestamp_seconds");
     assert!(wait_until(START_MAX, || ends() > Some(0)));
     let before = ends();
     quorate(&cluster, "certificates renew --offline cluster/node-1");

@@ -5,8 +5,8 @@ use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_sim::history::{Operation, Outcome};
+use quorate_tests::checker::{BOUND, StopOnDrop};
 use quorate_tests::clients::{Client, Quorums, REPLICAS, Recorder};
-use quorate_tests::judgement::{BOUND, StopOnDrop};
 use quorate_tests::{Cluster, wait_until};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -22,13 +22,13 @@ fn now_s() -> i64 {
 }
 
 fn ends(cluster: &Cluster, number: u16) -> Option<i64> {
-    cluster.metric(number, "quorate_certificate_end_timestamp_seconds")
+    cluster.metric(number, "quorate_certificate_expiration_timestamp_seconds")
 }
 
 /// Starts a node that is in no layout and has a certificate that expires soon. Returns the time of
 /// its expiry.
 fn start_non_member(cluster: &mut Cluster, number: u16) -> i64 {
-    cluster.admit(number);
+    cluster.enroll(number);
     let mut until = None;
     let tells = || {
         until = ends(cluster, number);
@@ -44,13 +44,13 @@ fn start_non_member(cluster: &mut Cluster, number: u16) -> i64 {
 #[test]
 #[ignore = "slow"]
 fn certificates_are_renewed_under_load_and_no_request_fails() {
-    let mut cluster = Cluster::init_as(3, 1, &["--valid", VALID, "--short-lived"]);
-    cluster.ok(&["certificates", "renew", "--offline", "--valid", "90d"]);
+    let mut cluster = Cluster::init_as(3, 1, &["--validity", VALID, "--short-lived"]);
+    cluster.ok(&["certificates", "renew", "--offline", "--validity", "90d"]);
     let ca = cluster.client_config().with_file_name("ca");
     let ca = ca.to_str().expect("a path in text");
     cluster.start_all_with(|number, server| {
         if number == 1 {
-            server.args(["--authority", ca]);
+            server.args(["--ca-dir", ca]);
         }
     });
     let first: Vec<i64> = (1..=3)
@@ -101,7 +101,7 @@ fn certificates_are_renewed_under_load_and_no_request_fails() {
             let shown = shown["certificates"].as_array().expect("a list").clone();
             assert_eq!(shown.len(), 3);
             assert!(
-                shown.iter().all(|node| node["trouble"].is_null()),
+                shown.iter().all(|node| node["error"].is_null()),
                 "{shown:?}"
             );
         }
@@ -142,6 +142,6 @@ fn an_operator_renews_certificates_over_ipv6() {
     };
     let (renewed, days) = renew(&[]);
     assert!(!renewed && days > 3_000, "it is not due: {days} days");
-    let (renewed, days) = renew(&["--all", "--valid", "90d"]);
+    let (renewed, days) = renew(&["--all", "--validity", "90d"]);
     assert!(renewed && days < 91, "{days} days");
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::ClientConfig;
-use quorate_protocol::{Answer, Get, Header, Message, Options, Refusal, Request, RequestId};
+use quorate_protocol::{Get, Header, Message, Options, Rejection, Request, RequestId, Response};
 use quorate_tests::{Cluster, RedisClient, START_MAX, is_ok, quorate_command, run, wait_until};
-use quorate_transport::{Connection, Endpoint, Expected, Tuning};
+use quorate_transport::{Connection, Endpoint, ExpectedPeer, Tuning};
 use tokio::runtime::Runtime;
 
 /// A QUIC client that makes progress only during calls.
@@ -33,25 +33,25 @@ impl RawClient {
         let connection = runtime.block_on(async {
             let endpoint = Endpoint::dialler(&credentials, tuning).unwrap();
             let address = cluster.address(1).parse().unwrap();
-            endpoint.dial(address, Expected::AnyNode).await.ok()
+            endpoint.dial(address, ExpectedPeer::AnyNode).await.ok()
         })?;
         let mut client = RawClient {
             connection,
             runtime,
         };
-        client.ask(Request::Describe)?;
+        client.call(Request::Describe)?;
         Some(client)
     }
 
     /// The response, or `None` if the connection is closed.
-    pub(crate) fn ask(&mut self, request: Request) -> Option<Answer> {
+    pub(crate) fn call(&mut self, request: Request) -> Option<Response> {
         self.connection.send(frame(1, request)).ok()?;
         self.runtime.block_on(async {
             loop {
                 let frames = tokio::time::timeout(START_MAX, self.connection.recv()).await;
                 for frame in frames.expect("a response in time")? {
-                    if let Ok(Message::Answer(RequestId(1), answer)) = Message::decode(&frame) {
-                        return Some(answer);
+                    if let Ok(Message::Response(RequestId(1), response)) = Message::decode(&frame) {
+                        return Some(response);
                     }
                 }
             }
@@ -109,8 +109,8 @@ fn connect_http(cluster: &Cluster, token: &str) -> Option<TcpStream> {
 
 fn connect_redis(address: &str, token: &str) -> Option<RedisClient> {
     let mut client = RedisClient::connect(address);
-    client.try_ask(&["AUTH", token]).ok()?;
-    (client.try_ask(&["PING"]).ok()? == "+PONG").then_some(client)
+    client.try_call(&["AUTH", token]).ok()?;
+    (client.try_call(&["PING"]).ok()? == "+PONG").then_some(client)
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn probes_and_other_tokens_work_at_the_connection_limit() {
         let url = format!("http://{}/{path}", cluster.address(1));
         assert!(is_ok(&url), "{url}");
     }
-    assert_eq!(RedisClient::connect(&redis[0]).ask(&["PING"]), "+PONG");
+    assert_eq!(RedisClient::connect(&redis[0]).call(&["PING"]), "+PONG");
     assert!(connect_http(&cluster, &light).is_some());
     assert!(connect_redis(&redis[0], &light).is_some());
     assert_named(&mut cluster, "connections");
@@ -174,8 +174,8 @@ fn a_certificate_has_the_rate_limit_of_a_token() {
     });
     let [greedy, light] = ["greedy", "light"].map(|name| issue(&cluster, name));
     let mut client = RawClient::connect(&cluster, &greedy).unwrap();
-    let rejected = Some(Answer::Refused(Refusal::Overloaded));
-    assert!((0..200).any(|_| client.ask(get("k")) == rejected));
+    let rejected = Some(Response::Rejected(Rejection::Overloaded));
+    assert!((0..200).any(|_| client.call(get("k")) == rejected));
     assert_served(&light, "k", "v");
     assert_named(&mut cluster, "http_requests_per_second_max");
 }

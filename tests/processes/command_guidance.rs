@@ -17,7 +17,7 @@ fn bucket_mistakes_fail_with_a_safe_hint() {
         "bucket update carts --n 2",
         "bucket update carts --regions eu",
     ] {
-        assert_says(&run(&cluster, 1, line), "replica-set alter default");
+        assert_says(&run(&cluster, 1, line), "keyspace alter default");
     }
     run(&cluster, 0, "bucket drop carts --confirm carts");
     run(&cluster, 3, "bucket show carts");
@@ -35,8 +35,8 @@ fn bucket_mistakes_fail_with_a_safe_hint() {
 fn joining_nodes_can_be_given_by_name() {
     let mut cluster = Cluster::start(1);
     let replace = "cluster replace node-1 node-2";
-    assert_says(&run(&cluster, 3, replace), "quorate admit");
-    let _ = cluster.admit_as(2, &[]);
+    assert_says(&run(&cluster, 3, replace), "quorate enroll");
+    let _ = cluster.enroll_as(2, &[]);
     cluster.start_node(2);
     cluster.await_node(2);
     for line in ["cluster plan --join node-2", "cluster join node-2", replace] {

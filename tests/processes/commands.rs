@@ -9,11 +9,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use quorate_tests::{
-    Cluster, Done, Process, START_MAX, free_base_port, is_ok, quorate_command, run, wait_until,
+    Cluster, CommandOutput, Process, START_MAX, free_base_port, is_ok, quorate_command, run,
+    wait_until,
 };
 use rustix::process::Signal;
 
-fn bare(arguments: &[&str]) -> Done {
+fn bare(arguments: &[&str]) -> CommandOutput {
     let nowhere = tempfile::tempdir().expect("a temporary directory");
     let mut command = quorate_command();
     command
@@ -143,8 +144,8 @@ fn a_key_is_put_read_resolved_and_deleted() {
     }
 
     // Exit code 1: the cluster rejects the request. Exit code 2: wrong usage.
-    let refused = cli(&["put", "b", "k", "v", "--w", "4"]).expect(1);
-    assert!(refused.stderr.starts_with("error: "), "{refused:?}");
+    let rejected = cli(&["put", "b", "k", "v", "--w", "4"]).expect(1);
+    assert!(rejected.stderr.starts_with("error: "), "{rejected:?}");
     let _ = cli(&["put", "b", "k", "v", "--context", "AAAA"]).expect(1);
     let _ = cli(&["put", "b", "k", "v", "--context", "no base64!"]).expect(2);
     let _ = cli(&["put", "b", "k", "v", "--w", "most"]).expect(2);
@@ -152,11 +153,11 @@ fn a_key_is_put_read_resolved_and_deleted() {
     let _ = cli(&["get", "b", &"k".repeat(1025)]).expect(1);
 
     // HTTP clients see the same data.
-    let mut answer = quorate_tests::http()
+    let mut response = quorate_tests::http()
         .get(cluster.url(2, "b", "file"))
         .call()
-        .expect("an answer");
-    assert_eq!(answer.body_mut().read_to_vec().expect("a body"), bytes);
+        .expect("a response");
+    assert_eq!(response.body_mut().read_to_vec().expect("a body"), bytes);
     let ready = cli(&["ready", "-o", "json"]).expect(0).json();
     assert_eq!(
         (&ready["nodes"], &ready["layout_version"]),
@@ -189,7 +190,7 @@ fn directories_are_imported_once_and_verified() {
         (&5.into(), &0.into()),
         "{first}"
     );
-    let skipped = &first["exceptions"]["skipped"];
+    let skipped = &first["problems"]["skipped"];
     assert_eq!(
         (&skipped["value_too_large"], &skipped["symlink"]),
         (&1.into(), &1.into()),
@@ -221,7 +222,7 @@ fn directories_are_imported_once_and_verified() {
     fs::write(Path::new(tree).join("a/empty"), "no longer").expect("a file");
     let wrong = json(&verify, 1);
     assert_eq!(
-        (&wrong["intact"], &wrong["exceptions"]["failed"]),
+        (&wrong["intact"], &wrong["problems"]["failed"]),
         (&3.into(), &2.into()),
         "{wrong}"
     );

@@ -50,7 +50,7 @@ pub(crate) fn start_redis(nodes: u16, options: &[&str]) -> (Cluster, Vec<String>
 }
 
 /// Sends these commands, and returns all replies.
-pub(crate) fn ask_redis(address: &str, commands: &str) -> String {
+pub(crate) fn call_redis(address: &str, commands: &str) -> String {
     let mut client = TcpStream::connect(address).unwrap();
     client.set_read_timeout(Some(START_MAX)).unwrap();
     let commands = format!("{commands}QUIT\r\n");
@@ -94,9 +94,11 @@ impl TokenClient {
 }
 
 /// Reads the whole body, because the agent would otherwise close the connection.
-fn status_of(answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>) -> Result<u16, String> {
-    let mut answer = answer.map_err(|error| error.to_string())?;
-    let body = answer.body_mut().read_to_vec();
+fn status_of(
+    response: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
+) -> Result<u16, String> {
+    let mut response = response.map_err(|error| error.to_string())?;
+    let body = response.body_mut().read_to_vec();
     body.map_err(|error| error.to_string())?;
-    Ok(answer.status().as_u16())
+    Ok(response.status().as_u16())
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use quorate_tests::changes::{apply, is_done};
-use quorate_tests::judgement::BOUND;
+use quorate_tests::checker::BOUND;
 use quorate_tests::{Cluster, Process, http, quorate_command, run, wait_until};
 
 /// The directory with the node's files, which `quorate prepare` creates.
@@ -55,7 +55,7 @@ fn is_at_rest(cluster: &Cluster) -> bool {
 #[test]
 #[ignore = "slow"]
 fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
-    let mut cluster = Cluster::init_with_room(3, 2);
+    let mut cluster = Cluster::init_with_capacity(3, 2);
     // What the Secret contains.
     let (made, secret) = (cluster.dir().join("cluster"), cluster.dir().join("secret"));
     fs::create_dir(&secret).expect("a directory");
@@ -78,15 +78,18 @@ fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
     }
     // Nothing that `prepare` writes lets a node found the cluster.
     let waiting = cluster.cli(&["ready", "--timeout", "3s"]).expect(1);
-    assert!(waiting.stderr.contains("quorate found"), "{waiting:?}");
+    assert!(
+        waiting.stderr.contains("quorate create-cluster"),
+        "{waiting:?}"
+    );
     let mut found = quorate_command();
     found
-        .args(["found", "--config"])
+        .args(["create-cluster", "--config"])
         .arg(files(&cluster, 1).join("node-1.toml"));
     let _ = run(&mut found).expect(0);
     cluster.await_all();
     let url = cluster.url(1, "b", "key");
-    let _ = http().put(&url).send("value").expect("an answer");
+    let _ = http().put(&url).send("value").expect("a response");
 
     // Two nodes join at the same time. The second one waits until the first one has its data.
     let mut joining = vec![4, 5];
@@ -124,7 +127,7 @@ fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
     assert!(wait_until(BOUND, || is_at_rest(&cluster)));
     assert_eq!(members(&cluster), all);
     let url = cluster.url(5, "b", "key") + "?r=all";
-    let found = http().get(&url).call().expect("an answer");
+    let found = http().get(&url).call().expect("a response");
     assert_eq!(found.into_body().read_to_string().expect("a text"), "value");
 }
 
@@ -151,7 +154,7 @@ fn only_an_operator_starts_a_single_node_from_a_copy() {
     copy_dir(&data, &copy);
     fs::remove_dir_all(&data).expect("removed");
     fs::rename(&copy, &data).expect("renamed");
-    start_with(&mut cluster, "found");
+    start_with(&mut cluster, "create-cluster");
     cluster.ok(&["put", "b", "k", "v"]);
 
     cluster.stop_node(1, BOUND);

@@ -15,14 +15,14 @@ const DURATION: Duration = Duration::from_secs(6);
 const ATTEMPTS_PER_SUCCESS_MAX: u64 = 6;
 
 #[derive(Debug, Default)]
-struct Counts {
+struct OutcomeCounts {
     successes: u64,
     attempts: u64,
 }
 
 /// Updates the key without a pause.
-async fn contend(bucket: Bucket) -> Counts {
-    let (mut counts, end) = (Counts::default(), Instant::now() + DURATION);
+async fn contend(bucket: Bucket) -> OutcomeCounts {
+    let (mut counts, end) = (OutcomeCounts::default(), Instant::now() + DURATION);
     while Instant::now() < end {
         let update = bucket.update_json("key", |all: Vec<u64>| {
             counts.attempts += 1;

@@ -60,8 +60,8 @@ fn corrupt_blocks_are_repaired_from_other_replicas() {
     let agent = http();
     for number in 0..KEYS {
         let url = cluster.url(1, "b", &format!("key-{number}?w=3"));
-        let answer = agent.put(&url).send(value(number)).expect("an answer");
-        assert_eq!(answer.status(), 204, "{url}");
+        let response = agent.put(&url).send(value(number)).expect("a response");
+        assert_eq!(response.status(), 204, "{url}");
     }
     let mut corrupted = 0;
     // After the first restart, the data is in table files instead of the log. After the second one,
@@ -82,17 +82,17 @@ fn corrupt_blocks_are_repaired_from_other_replicas() {
     let mut unanswered = 0;
     for number in 0..KEYS {
         let url = cluster.url(2, "b", &format!("key-{number}?r=1&sloppy=false"));
-        let mut answer = agent.get(&url).call().expect("an answer");
-        match answer.status().as_u16() {
+        let mut response = agent.get(&url).call().expect("a response");
+        match response.status().as_u16() {
             200 => assert_eq!(
-                answer.body_mut().read_to_string().expect("a body"),
+                response.body_mut().read_to_string().expect("a body"),
                 value(number)
             ),
             _ => unanswered += 1,
         }
-        assert_ne!(answer.status(), 404, "{url}");
+        assert_ne!(response.status(), 404, "{url}");
     }
-    eprintln!("{unanswered} of {KEYS} keys without an answer at first");
+    eprintln!("{unanswered} of {KEYS} keys without a response at first");
     let metric = |cluster: &Cluster, name| cluster.metric(2, name);
     let scrub_status = |cluster: &Cluster| {
         [
@@ -118,10 +118,10 @@ fn corrupt_blocks_are_repaired_from_other_replicas() {
     }
     for number in 0..KEYS {
         let url = cluster.url(2, "b", &format!("key-{number}?r=1&sloppy=false"));
-        let mut answer = agent.get(&url).call().expect("an answer");
-        assert_eq!(answer.status(), 200, "{url}");
+        let mut response = agent.get(&url).call().expect("a response");
+        assert_eq!(response.status(), 200, "{url}");
         assert_eq!(
-            answer.body_mut().read_to_string().expect("a body"),
+            response.body_mut().read_to_string().expect("a body"),
             value(number)
         );
     }
@@ -137,7 +137,7 @@ fn a_node_without_its_data_directory_acknowledges_nothing() {
     let agent = http();
     let put = |cluster: &Cluster, key: &str| {
         let url = cluster.url(1, "b", &format!("{key}?w=3&sloppy=false&timeout=1s"));
-        agent.put(&url).send(key).expect("an answer").status()
+        agent.put(&url).send(key).expect("a response").status()
     };
     assert_eq!(put(&cluster, "before"), 204);
     let data = cluster.data_dir(2);
@@ -146,8 +146,8 @@ fn a_node_without_its_data_directory_acknowledges_nothing() {
 
     let ready = format!("http://{}/readyz", cluster.address(2));
     let why = || {
-        let answer = agent.get(&ready).call();
-        let text = answer.and_then(|mut answer| answer.body_mut().read_to_string());
+        let response = agent.get(&ready).call();
+        let text = response.and_then(|mut response| response.body_mut().read_to_string());
         text.unwrap_or_default()
     };
     let has_noticed = || why().contains("were deleted, moved or unmounted");
@@ -164,7 +164,7 @@ fn a_node_without_its_data_directory_acknowledges_nothing() {
         agent
             .get(&url)
             .call()
-            .is_ok_and(|answer| answer.status() == 200)
+            .is_ok_and(|response| response.status() == 200)
     };
     assert!(wait_until(SOON, is_back));
     assert!(wait_until(SOON, || put(&cluster, "again") == 204));

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 use quorate_tests::{Cluster, http, wait_until};
 use rustix::process::Signal;
 
@@ -52,13 +52,13 @@ fn increments_count_once_each_despite_faults() {
             let until = Instant::now() + ATTEMPTS_FOR;
             for attempt in 0u32.. {
                 let url = &urls[(i + attempt) as usize % urls.len()][key];
-                let again = attempt > 0;
+                let retry = attempt > 0;
                 let body =
-                    format!(r#"{{"increment": 1, "op_id": "increment {i}", "again": {again}}}"#);
+                    format!(r#"{{"increment": 1, "op_id": "increment {i}", "retry": {retry}}}"#);
                 // The timeout is so short that many outcomes are unknown.
                 let request = agent.post(format!("{url}?timeout=100ms"));
-                let answer = request.content_type("application/json").send(&body);
-                if answer.is_ok_and(|answer| answer.status() == 204) {
+                let response = request.content_type("application/json").send(&body);
+                if response.is_ok_and(|response| response.status() == 204) {
                     break;
                 }
                 sent_again.fetch_add(1, Ordering::Relaxed);
@@ -101,14 +101,14 @@ fn increments_count_once_each_despite_faults() {
         }
     });
     let again = sent_again.load(Ordering::Relaxed);
-    println!("{again} attempts of unknown outcome or refused");
+    println!("{again} attempts of unknown outcome or rejected");
     assert!(again > 0, "the test caused no retries");
     let agent = http();
     for key in 0..COUNTERS {
         for node in 1..=3 {
             let url = format!("{}?r=all", url(&cluster, node, key));
-            let mut answer = agent.get(&url).call().expect("an answer");
-            let text = answer.body_mut().read_to_string().expect("a document");
+            let mut response = agent.get(&url).call().expect("a response");
+            let text = response.body_mut().read_to_string().expect("a document");
             let shown: serde_json::Value = serde_json::from_str(&text).expect("JSON");
             assert_eq!(
                 shown["value"],

@@ -39,8 +39,12 @@ fn crdts_are_changed_and_shown() {
 
     let take = ["counter", "add", "counter", "k", "-8", "--min", "0"];
     let _ = cli(&take).expect(0);
-    let refused = cli(&take).expect(4);
-    assert!(refused.stderr.contains("value is 0"), "{}", refused.stderr);
+    let rejected = cli(&take).expect(4);
+    assert!(
+        rejected.stderr.contains("value is 0"),
+        "{}",
+        rejected.stderr
+    );
 
     let _ = cli(&["set", "add", "set", "k", "b", "a"]).expect(0);
     let seen = cli(&["set", "get", "set", "k", "-o", "json"])
@@ -90,7 +94,7 @@ fn crdt_buckets_are_exported_and_imported() {
         let kind = name.split('-').next().expect("a word");
         let _ = cli(&["bucket", "create", name, "--kind", kind]).expect(0);
     }
-    let _ = cli(&["bucket", "create", "registers"]).expect(0);
+    let _ = cli(&["bucket", "create", "values"]).expect(0);
     let _ = cli(&["counter", "add", "counter", "k", "42"]).expect(0);
     let _ = cli(&["counter", "add", "counter", "none", "0"]).expect(0);
     let _ = cli(&["set", "add", "set", "k", "b", "a"]).expect(0);
@@ -119,9 +123,9 @@ fn crdt_buckets_are_exported_and_imported() {
         let copied = cli(&["export", &copy]).expect(0).text().to_owned();
         assert_eq!(copied.replace("-copy", ""), exported);
         assert_eq!(import()["unchanged"], keys);
-        let _ = cli(&["import", path, "--bucket", "registers"]).expect(1);
+        let _ = cli(&["import", path, "--bucket", "values"]).expect(1);
         let _ = cli(&["import", path, "--bucket", &copy, "--w", "all"]).expect(0);
-        let refused = cli(&["import", path, "--bucket", &copy, "--w", "1"]).expect(1);
-        assert!(refused.stderr.contains("--w quorum"), "{refused:?}");
+        let rejected = cli(&["import", path, "--bucket", &copy, "--w", "1"]).expect(1);
+        assert!(rejected.stderr.contains("--w quorum"), "{rejected:?}");
     }
 }

@@ -30,7 +30,7 @@ fn a_dev_cluster_serves_http_and_is_found_by_the_cli() {
         agent
             .put(url(0, "first"))
             .send("1")
-            .is_ok_and(|answer| answer.status() == 204)
+            .is_ok_and(|response| response.status() == 204)
     });
     assert!(
         stored,
@@ -49,8 +49,8 @@ fn a_dev_cluster_serves_http_and_is_found_by_the_cli() {
         let ready = format!("http://127.0.0.1:{}/readyz", port + node);
         assert!(
             wait_until(START_MAX, || {
-                let answer = agent.get(&ready).call();
-                answer.is_ok_and(|answer| answer.status() == 200)
+                let response = agent.get(&ready).call();
+                response.is_ok_and(|response| response.status() == 200)
             }),
             "node {node} does not become ready; dev said:\n{}",
             dev.log()
@@ -58,24 +58,27 @@ fn a_dev_cluster_serves_http_and_is_found_by_the_cli() {
     }
 
     // Put and get through different nodes.
-    let context = |answer: &ureq::http::Response<ureq::Body>| {
-        let header = answer.headers().get("quorate-context").expect("a context");
+    let context = |response: &ureq::http::Response<ureq::Body>| {
+        let header = response
+            .headers()
+            .get("quorate-context")
+            .expect("a context");
         header.to_str().expect("text").to_owned()
     };
-    let body = |mut answer: ureq::http::Response<ureq::Body>| {
-        answer.body_mut().read_to_string().expect("a body")
+    let body = |mut response: ureq::http::Response<ureq::Body>| {
+        response.body_mut().read_to_string().expect("a body")
     };
     assert_eq!(
-        agent.get(url(0, "k")).call().expect("an answer").status(),
+        agent.get(url(0, "k")).call().expect("a response").status(),
         404
     );
     let put = agent
         .put(url(0, "k"))
         .content_type("text/plain")
         .send("milk")
-        .expect("an answer");
+        .expect("a response");
     assert_eq!(put.status(), 204);
-    let got = agent.get(url(1, "k")).call().expect("an answer");
+    let got = agent.get(url(1, "k")).call().expect("a response");
     assert_eq!(got.status(), 200);
     assert_eq!(
         got.headers().get("content-type").expect("a type"),
@@ -85,16 +88,16 @@ fn a_dev_cluster_serves_http_and_is_found_by_the_cli() {
 
     // A second put replaces the first one. With an empty context, it becomes a sibling. A put with
     // the context of both replaces both.
-    let again = agent.put(url(1, "k")).send("rice").expect("an answer");
+    let again = agent.put(url(1, "k")).send("rice").expect("a response");
     assert_eq!(again.status(), 204);
-    let got = agent.get(url(1, "k")).call().expect("an answer");
+    let got = agent.get(url(1, "k")).call().expect("a response");
     assert_eq!((got.status().as_u16(), body(got)), (200, "rice".to_owned()));
     let _ = agent
         .put(url(1, "k"))
         .header("quorate-context", "none")
         .send("eggs")
-        .expect("an answer");
-    let siblings = agent.get(url(2, "k")).call().expect("an answer");
+        .expect("a response");
+    let siblings = agent.get(url(2, "k")).call().expect("a response");
     assert_eq!(siblings.status(), 300);
     assert_eq!(
         siblings
@@ -114,9 +117,9 @@ fn a_dev_cluster_serves_http_and_is_found_by_the_cli() {
         .put(url(0, "k"))
         .header("quorate-context", &both)
         .send("milk, eggs")
-        .expect("an answer");
+        .expect("a response");
     assert_eq!(resolved.status(), 204);
-    let got = agent.get(url(1, "k")).call().expect("an answer");
+    let got = agent.get(url(1, "k")).call().expect("a response");
     assert_eq!(got.status(), 200);
     let read = context(&got);
     assert_eq!(body(got), "milk, eggs");
@@ -128,10 +131,10 @@ fn a_dev_cluster_serves_http_and_is_found_by_the_cli() {
         .delete(url(2, "k"))
         .header("quorate-context", &read)
         .call()
-        .expect("an answer");
+        .expect("a response");
     assert_eq!(deleted.status(), 204);
     assert_eq!(
-        agent.get(url(0, "k")).call().expect("an answer").status(),
+        agent.get(url(0, "k")).call().expect("a response").status(),
         404
     );
     let _ = run(&mut ours(&["get", "b", "k"])).expect(3);
@@ -141,7 +144,7 @@ fn a_dev_cluster_serves_http_and_is_found_by_the_cli() {
         .put(url(0, "k"))
         .header("quorate-context", &both)
         .send("again")
-        .expect("an answer");
+        .expect("a response");
     assert_eq!(stale.status(), 204);
     assert_eq!(run(&mut ours(&["get", "b", "k"])).expect(0).text(), "again");
 
@@ -229,10 +232,10 @@ fn latency_between_regions_is_simulated() {
             "is not a duration",
         ),
     ] {
-        let refused = run(ours(&["dev"]).args(arguments));
+        let rejected = run(ours(&["dev"]).args(arguments));
         assert!(
-            refused.code != Some(0) && refused.stderr.contains(words),
-            "{refused:?}"
+            rejected.code != Some(0) && rejected.stderr.contains(words),
+            "{rejected:?}"
         );
     }
 
@@ -254,9 +257,9 @@ fn latency_between_regions_is_simulated() {
         let agent = http();
         let put = |w: &str| {
             let began = Instant::now();
-            let answer = agent.put(format!("{url}?w={w}")).send("x");
-            answer
-                .is_ok_and(|answer| answer.status() == 204)
+            let response = agent.put(format!("{url}?w={w}")).send("x");
+            response
+                .is_ok_and(|response| response.status() == 204)
                 .then(|| began.elapsed())
         };
         let mut slow = None;
@@ -298,5 +301,5 @@ fn a_dev_cluster_serves_puts_once_it_has_printed_its_addresses() {
     let put = http()
         .put(format!("{url}/v1/buckets/b/keys/k?w=2"))
         .send("v");
-    assert_eq!(put.expect("an answer").status(), 204);
+    assert_eq!(put.expect("a response").status(), 204);
 }

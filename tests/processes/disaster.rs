@@ -7,8 +7,8 @@ use std::thread;
 use std::time::Duration;
 
 use quorate_tests::changes::{apply, is_done, stage};
+use quorate_tests::checker::{BOUND, SaveOnPanic, StopOnDrop, at_rest, check_consistency};
 use quorate_tests::clients::{Client, Quorums, Recorder};
-use quorate_tests::judgement::{BOUND, SaveOnPanic, StopOnDrop, at_rest, judge};
 use quorate_tests::{Cluster, wait_until};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -21,7 +21,7 @@ const THINK_MAX: Duration = Duration::from_millis(30);
 #[test]
 #[ignore = "slow"]
 fn a_layout_change_completes_after_a_joining_node_is_lost() {
-    let mut cluster = Cluster::init_with_room(3, 2);
+    let mut cluster = Cluster::init_with_capacity(3, 2);
     let recorder = Recorder::default();
     let _save = SaveOnPanic {
         logs: cluster.dir().to_owned(),
@@ -51,15 +51,15 @@ fn a_layout_change_completes_after_a_joining_node_is_lost() {
                 }
             });
         }
-        let file = cluster.admit(4);
+        let file = cluster.enroll(4);
         cluster.await_all();
         let join = ["cluster", "join", file.to_str().expect("a path in text")];
         cluster.ok(&join);
         cluster.ok(&["cluster", "pause"]);
         let version = apply(&cluster);
         assert_eq!(stage(&cluster), Some((version, "bootstrapping".to_owned())));
-        let early = cluster.cli(&["cluster", "dead", "node-4"]);
-        assert_eq!(early.code, Some(1), "it answers: {}", early.text());
+        let early = cluster.cli(&["cluster", "declare-dead", "node-4"]);
+        assert_eq!(early.code, Some(1), "it responds: {}", early.text());
         cluster.kill_node(4);
         fs::remove_dir_all(file.parent().expect("a directory").join("data")).expect("it is lost");
         cluster.ok(&["cluster", "resume"]);
@@ -72,17 +72,17 @@ fn a_layout_change_completes_after_a_joining_node_is_lost() {
             wait_until(BOUND, is_reported),
             "the progress does not name the missing node"
         );
-        let unknown = cluster.cli(&["cluster", "dead", "node-7"]);
+        let unknown = cluster.cli(&["cluster", "declare-dead", "node-7"]);
         assert_eq!(unknown.code, Some(3));
         // The layout without node-4 replaces the change that is in progress.
-        cluster.ok(&["cluster", "dead", "node-4"]);
+        cluster.ok(&["cluster", "declare-dead", "node-4"]);
         let version = version + 1;
         assert!(
             wait_until(BOUND, || is_done(&cluster, version)),
             "the change ends"
         );
 
-        let file = cluster.admit(5);
+        let file = cluster.enroll(5);
         cluster.await_all();
         let file = file.to_str().expect("a path in text");
         cluster.ok(&["cluster", "join", file]);
@@ -97,7 +97,7 @@ fn a_layout_change_completes_after_a_joining_node_is_lost() {
     keys.sort();
     keys.dedup();
     let shown = at_rest(&mut last, &[1, 2, 3, 5], &keys);
-    let found = judge(&recorder.history(), &shown);
+    let found = check_consistency(&recorder.history(), &shown);
     assert!(found.is_empty(), "{found:#?}");
     let history = cluster.ok(&["cluster", "history"]);
     let entry = "node-4 was declared dead";
@@ -105,30 +105,30 @@ fn a_layout_change_completes_after_a_joining_node_is_lost() {
 }
 
 /// Two of three nodes are lost with their disks. The last node chooses a new layout alone, but only
-/// after an operator has accepted the loss of data. `dead.rs` in the tests of `quorate-node` checks
-/// what happens then.
+/// after an operator has accepted the loss of data. `dead_nodes.rs` in the tests of `quorate-node`
+/// checks what happens then.
 #[test]
 #[ignore = "slow"]
 fn the_last_of_three_nodes_continues_only_if_the_loss_is_accepted() {
-    let mut cluster = Cluster::init_with_room(3, 2);
+    let mut cluster = Cluster::init_with_capacity(3, 2);
     cluster.start_all();
     cluster.kill_nodes(&[2, 3]);
-    let files = [4, 5].map(|number| cluster.admit(number));
+    let files = [4, 5].map(|number| cluster.enroll(number));
     let files = files.each_ref().map(|f| f.to_str().expect("text"));
     let named = [
         "--dead", "node-2", "--dead", "node-3", "--join", files[0], "--join", files[1],
     ];
     let with = |arguments: &[&str]| cluster.cli(&[&["cluster"], arguments, &named].concat());
-    let answers = || with(&["plan"]).text().contains("[possible_write_loss]");
-    assert!(wait_until(BOUND, answers), "{}", with(&["plan"]).text());
+    let responses = || with(&["plan"]).text().contains("[possible_write_loss]");
+    assert!(wait_until(BOUND, responses), "{}", with(&["plan"]).text());
     let plan = with(&["plan", "-o", "json"]).expect(0).json();
     assert_eq!(
-        (&plan["partitions_gone"], &plan["partitions_uncertain"]),
+        (&plan["partitions_lost"], &plan["partitions_at_risk"]),
         (&0.into(), &256.into())
     );
-    let refused = with(&["apply", "--version", "2"]);
-    assert_eq!(refused.code, Some(1));
-    let output = &refused.stderr;
+    let rejected = with(&["apply", "--version", "2"]);
+    assert_eq!(rejected.code, Some(1));
+    let output = &rejected.stderr;
     assert!(output.contains("--accept-loss"), "{output}");
     let _ = with(&["apply", "--version", "2", "--accept-loss"]).expect(0);
 }

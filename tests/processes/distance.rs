@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_tests::judgement::BOUND;
+use quorate_tests::checker::BOUND;
 use quorate_tests::network::{self, Link};
 use quorate_tests::{Cluster, wait_until};
 use rustix::process::Signal;

@@ -29,8 +29,8 @@ fn send(agent: &Agent, method: &str, url: &str, header: (&str, &str), body: &str
         .uri(url)
         .header(header.0, header.1)
         .body(body.to_owned());
-    let answer = agent.run(request.expect("a request"));
-    answer.expect("an answer").status().as_u16()
+    let response = agent.run(request.expect("a request"));
+    response.expect("a response").status().as_u16()
 }
 
 /// Sells items over HTTP. `stock` puts the item with this number up for sale, at this address, and
@@ -101,8 +101,8 @@ fn each_item_is_sold_once() {
         move |agent: &Agent, address: &str, item: usize| {
             let url = key(address, bucket, item);
             assert_eq!(send(agent, "PUT", &url, json, "1"), 204);
-            let answer = agent.get(&url).call().expect("an answer");
-            let tag = answer.headers()["ETag"].to_str();
+            let response = agent.get(&url).call().expect("a response");
+            let tag = response.headers()["ETag"].to_str();
             tag.expect("a text").to_owned()
         }
     };
@@ -121,8 +121,8 @@ fn each_item_is_sold_once() {
         offer("deleted"),
         |agent, address, item, tag| {
             let take = agent.delete(key(address, "deleted", item));
-            let answer = take.header("If-Match", tag).call();
-            answer.expect("an answer").status().as_u16()
+            let response = take.header("If-Match", tag).call();
+            response.expect("a response").status().as_u16()
         },
     );
 
@@ -150,14 +150,14 @@ fn each_item_is_sold_once() {
                 "increment": -1, "min": -1});
             let body = json!({"ops": [take]}).to_string();
             let url = format!("http://{address}/v1/batch");
-            let answer = agent
+            let response = agent
                 .post(&url)
                 .content_type("application/json")
                 .send(&body);
-            let answer = answer.expect("an answer").body_mut().read_to_vec();
-            let answer: Json =
-                serde_json::from_slice(&answer.expect("a body")).expect("a JSON document");
-            let status = answer["results"][0]["status"].as_u64();
+            let response = response.expect("a response").body_mut().read_to_vec();
+            let response: Json =
+                serde_json::from_slice(&response.expect("a body")).expect("a JSON document");
+            let status = response["results"][0]["status"].as_u64();
             status
                 .and_then(|status| u16::try_from(status).ok())
                 .expect("a status")

@@ -1,6 +1,6 @@
 //! Stray writes between a drop and a restore, and the setting `auto_create_buckets`.
 
-use quorate_tests::judgement::BOUND;
+use quorate_tests::checker::BOUND;
 use quorate_tests::{Cluster, RedisClient, http};
 
 use crate::common::start_redis;
@@ -36,7 +36,7 @@ fn assert_not_found(cluster: &Cluster, bucket: &str) {
 }
 
 fn assert_database_not_found(redis: &mut RedisClient) {
-    let reply = redis.ask(&["SET", "stray", "v"]);
+    let reply = redis.call(&["SET", "stray", "v"]);
     assert!(reply.starts_with("-ERR bucket not found"), "{reply}");
 }
 
@@ -50,20 +50,20 @@ fn a_stray_write_does_not_break_a_restore_after_a_drop() {
     );
     run(&cluster, "bucket create carts --kind lww");
     run(&cluster, "put carts ada milk");
-    assert_eq!(redis.ask(&["SET", "k", "v"]), "+OK");
+    assert_eq!(redis.call(&["SET", "k", "v"]), "+OK");
     let restore = back_up(&cluster);
 
     drop_buckets(&cluster, &["carts", "redis-0"]);
     assert_database_not_found(&mut redis);
-    assert_eq!(redis.ask(&["FLUSHDB"]), "+OK");
+    assert_eq!(redis.call(&["FLUSHDB"]), "+OK");
     assert_database_not_found(&mut redis);
     assert_not_found(&cluster, "carts");
 
     run(&cluster, &restore);
     assert!(run(&cluster, "bucket show redis-0").contains("linearizable"));
     assert_eq!(run(&cluster, "get carts ada"), "milk");
-    assert_eq!(redis.ask(&["GET", "k"]), "v");
-    assert_eq!(redis.ask(&["SET", "k", "new"]), "+OK");
+    assert_eq!(redis.call(&["GET", "k"]), "v");
+    assert_eq!(redis.call(&["SET", "k", "new"]), "+OK");
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn without_auto_creation_automatic_buckets_are_backed_up_restored_and_imported()
     let (mut cluster, addresses) = start_redis(1, &[]);
     run(&cluster, "put carts ada milk");
     let mut redis = RedisClient::connect(&addresses[0]);
-    assert_eq!(redis.ask(&["SET", "k", "v"]), "+OK");
+    assert_eq!(redis.call(&["SET", "k", "v"]), "+OK");
     cluster.stop_node(1, BOUND);
     cluster.start_node_with(1, |_, command| {
         command.env("QUORATE_AUTO_CREATE_BUCKETS", "false");
@@ -84,8 +84,8 @@ fn without_auto_creation_automatic_buckets_are_backed_up_restored_and_imported()
     assert_not_found(&cluster, "carts");
     assert_not_found(&cluster, "typo");
     assert_database_not_found(&mut redis);
-    assert!(redis.ask(&["FLUSHDB"]).starts_with('-'));
-    assert_eq!(redis.ask(&["GET", "k"]), "v");
+    assert!(redis.call(&["FLUSHDB"]).starts_with('-'));
+    assert_eq!(redis.call(&["GET", "k"]), "v");
 
     let restore = back_up(&cluster);
     let export = cluster.dir().join("export").display().to_string();
@@ -100,6 +100,6 @@ fn without_auto_creation_automatic_buckets_are_backed_up_restored_and_imported()
     for bucket in ["carts", "copy"] {
         assert_eq!(run(&cluster, &format!("get {bucket} ada")), "milk");
     }
-    assert_eq!(redis.ask(&["GET", "k"]), "v");
-    assert_eq!(redis.ask(&["SET", "k", "new"]), "+OK");
+    assert_eq!(redis.call(&["GET", "k"]), "v");
+    assert_eq!(redis.call(&["SET", "k", "new"]), "+OK");
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_client::{Client, ClientConfig, Entry, Mirror, Object, Watch, WatchEvent};
 use quorate_protocol::{
-    Answer, Header, LongPoll, NotifyAction, NotifyRequest, Position, Request, Topic,
+    Header, LongPoll, NotifyAction, NotifyCursor, NotifyRequest, Request, Response, Topic,
 };
 use quorate_tests::{Cluster, START_MAX, http, wait_until};
 use serde_json::{Value as Json, json};
@@ -25,7 +25,7 @@ pub(crate) type Values = BTreeMap<String, Json>;
 
 /// What a client has got.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Got {
+pub(crate) struct ReceivedEvents {
     pub(crate) values: Values,
     /// Whether the present connection has sent all present values.
     pub(crate) is_ready: bool,
@@ -37,7 +37,7 @@ pub(crate) struct Got {
 
 /// A client that follows a key or a prefix until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Follower(Arc<Mutex<Got>>);
+pub(crate) struct Follower(Arc<Mutex<ReceivedEvents>>);
 
 impl Follower {
     /// Follows a URL as `EventSource` does: it connects again, and sends the id of the last event.
@@ -76,14 +76,14 @@ impl Follower {
         follower
     }
 
-    pub(crate) fn got(&self) -> Got {
+    pub(crate) fn got(&self) -> ReceivedEvents {
         self.0.lock().unwrap().clone()
     }
 
     /// Waits until the client has exactly these values.
     #[track_caller]
     pub(crate) fn expect(&self, values: &Json) {
-        let has = |got: Got| got.is_ready && json!(got.values) == *values;
+        let has = |got: ReceivedEvents| got.is_ready && json!(got.values) == *values;
         assert!(wait_until(SOON, || has(self.got())), "{:?}", self.got());
     }
 
@@ -97,13 +97,20 @@ impl Follower {
 }
 
 /// `None` if the follower was dropped.
-fn update<T>(got: &Weak<Mutex<Got>>, change: impl FnOnce(&mut Got) -> T) -> Option<T> {
+fn update<T>(
+    got: &Weak<Mutex<ReceivedEvents>>,
+    change: impl FnOnce(&mut ReceivedEvents) -> T,
+) -> Option<T> {
     Some(change(&mut got.upgrade()?.lock().unwrap()))
 }
 
 /// Reads the events of one connection. Returns how it has ended, or `None` if the follower was
 /// dropped.
-fn read_stream(url: &str, token: Option<&str>, got: &Weak<Mutex<Got>>) -> Option<String> {
+fn read_stream(
+    url: &str,
+    token: Option<&str>,
+    got: &Weak<Mutex<ReceivedEvents>>,
+) -> Option<String> {
     let mut request = http().get(url).config().timeout_global(None).build();
     request = request.header("Accept", "text/event-stream");
     if let Some(id) = update(got, |got| got.id.clone())? {
@@ -113,8 +120,8 @@ fn read_stream(url: &str, token: Option<&str>, got: &Weak<Mutex<Got>>) -> Option
         request = request.header("Authorization", format!("Bearer {token}"));
     }
     let mut body = match request.call() {
-        Ok(answer) if answer.status() == 200 => answer.into_body(),
-        Ok(answer) => return Some(answer.into_body().read_to_string().unwrap_or_default()),
+        Ok(response) if response.status() == 200 => response.into_body(),
+        Ok(response) => return Some(response.into_body().read_to_string().unwrap_or_default()),
         Err(_) => return Some("broken".to_owned()),
     };
     // Keys that were deleted while the client was away get no event.
@@ -174,8 +181,8 @@ pub(crate) fn prefix_url(address: &str, bucket: &str, prefix: &str) -> String {
 /// Reads the keys with a prefix from all their primaries. `None` if the read fails.
 pub(crate) fn read_strictly(cluster: &Cluster, bucket: &str, prefix: &str) -> Option<Values> {
     let url = prefix_url(&cluster.address(1), bucket, prefix);
-    let answer = http().get(url + "&values=true&r=all&pr=all&limit=10000");
-    let body = answer.call().ok()?.body_mut().read_to_vec().ok()?;
+    let response = http().get(url + "&values=true&r=all&pr=all&limit=10000");
+    let body = response.call().ok()?.body_mut().read_to_vec().ok()?;
     let listing: Json = serde_json::from_slice(&body).ok()?;
     Some(listing["items"].as_array()?.iter().map(of_item).collect())
 }
@@ -199,8 +206,8 @@ pub(crate) async fn poll(
     client: &Client,
     node: usize,
     buckets: &[&str],
-    position: Option<Position>,
-) -> Answer {
+    position: Option<NotifyCursor>,
+) -> Response {
     let request = NotifyRequest {
         node: client.layout().nodes()[node - 1].id,
         action: NotifyAction::LongPoll(LongPoll {
@@ -212,6 +219,6 @@ pub(crate) async fn poll(
             wait_ms: 1_000,
         }),
     };
-    let answer = client.forward(Header::default(), Request::Notify(request));
-    tokio::time::timeout(SOON, answer).await.expect("in time")
+    let response = client.forward(Header::default(), Request::Notify(request));
+    tokio::time::timeout(SOON, response).await.expect("in time")
 }

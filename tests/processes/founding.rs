@@ -1,9 +1,9 @@
-//! `quorate found` and `quorate force-start` in a cluster that already exists.
+//! `quorate create-cluster` and `quorate force-start` in a cluster that already exists.
 
 use std::fs;
 use std::path::PathBuf;
 
-use quorate_tests::judgement::BOUND;
+use quorate_tests::checker::BOUND;
 use quorate_tests::{Cluster, quorate_command, wait_until};
 
 use crate::common::{assert_says, run};
@@ -38,7 +38,7 @@ fn wipe(cluster: &mut Cluster) {
 #[ignore = "slow"]
 fn the_commands_fail_if_the_node_rejects_them() {
     let cluster = start(1);
-    for command in ["force-start", "force-start", "found --force"] {
+    for command in ["force-start", "force-start", "create-cluster --force"] {
         let error = at_node(&cluster, 1, command);
         assert_says(&error, "rejected the command, because its state is active");
     }
@@ -50,9 +50,12 @@ fn a_wiped_founder_founds_the_cluster_again_only_with_force() {
     let mut cluster = start(1);
     wipe(&mut cluster);
     cluster.start_node(1);
-    assert_says(&at_node(&cluster, 1, "found"), "already exists");
+    assert_says(&at_node(&cluster, 1, "create-cluster"), "already exists");
     assert_says(&at_node(&cluster, 1, "force-start"), "state is waiting");
-    assert_says(&at_node(&cluster, 0, "found --force"), "node-1 founded");
+    assert_says(
+        &at_node(&cluster, 0, "create-cluster --force"),
+        "node-1 founded",
+    );
     cluster.await_all();
 }
 
@@ -64,7 +67,7 @@ fn a_recorded_layout_change_prevents_founding() {
     run(&cluster, 0, "cluster apply --version 2");
     wipe(&mut cluster);
     fs::remove_file(record(&cluster)).expect("removed");
-    assert_says(&at_node(&cluster, 1, "found"), "members.json");
+    assert_says(&at_node(&cluster, 1, "create-cluster"), "members.json");
 }
 
 /// A record of another cluster is no evidence, so only the peers prevent this founding.
@@ -74,7 +77,7 @@ fn an_intact_peer_prevents_a_founding_that_was_requested_before_the_start() {
     let mut cluster = start(3);
     wipe(&mut cluster);
     fs::write(record(&cluster), "another cluster").expect("written");
-    assert_says(&at_node(&cluster, 0, "found"), "pending");
+    assert_says(&at_node(&cluster, 0, "create-cluster"), "pending");
     cluster.start_node(1);
     let node = cluster.node(1);
     let is_rejected = wait_until(BOUND, || node.log().contains("rejecting the command"));

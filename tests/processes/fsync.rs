@@ -22,7 +22,7 @@ const ROUNDS_MIN: usize = 200;
 const BOUND: Duration = Duration::from_secs(60);
 
 /// The writes of one writer that were acknowledged before the cluster died.
-struct Acknowledged {
+struct AcknowledgedWrites {
     writer: u64,
     /// The writer writes keys with ascending numbers once each. All keys below this number were
     /// acknowledged.
@@ -36,12 +36,12 @@ fn value(writer: u64, number: u64) -> String {
     format!("value {number} of writer {writer} {}", "x".repeat(300))
 }
 
-async fn write_until_refused(
+async fn write_until_rejected(
     client: Client,
     writer: u64,
     acknowledged: mpsc::UnboundedSender<()>,
-) -> Acknowledged {
-    let mut acknowledged_writes = Acknowledged {
+) -> AcknowledgedWrites {
+    let mut acknowledged_writes = AcknowledgedWrites {
         writer,
         written: 0,
         overwritten: 0,
@@ -117,7 +117,7 @@ async fn acknowledged_writes_survive_a_power_failure_of_all_machines() {
     let (acknowledged, mut rounds) = mpsc::unbounded_channel();
     let writers: Vec<_> = (0..WRITERS)
         .map(|writer| {
-            tokio::spawn(write_until_refused(
+            tokio::spawn(write_until_rejected(
                 client.clone(),
                 writer,
                 acknowledged.clone(),
@@ -160,7 +160,7 @@ async fn acknowledged_writes_survive_a_power_failure_of_all_machines() {
     cluster.await_all();
     let client = connect(&cluster).await;
     let mut acknowledged = 0;
-    for Acknowledged {
+    for AcknowledgedWrites {
         writer,
         written,
         overwritten,
@@ -173,7 +173,7 @@ async fn acknowledged_writes_survive_a_power_failure_of_all_machines() {
                 .bucket("once")
                 .get(&key)
                 .await
-                .expect("the nodes answer");
+                .expect("the nodes respond");
             let held = held.unwrap_or_else(|| panic!("{key} was acknowledged and is lost"));
             assert_eq!(held.siblings.len(), 1, "{key}");
             assert_eq!(held.siblings[0].value.data, value(writer, number), "{key}");
@@ -187,7 +187,7 @@ async fn acknowledged_writes_survive_a_power_failure_of_all_machines() {
             .bucket("again")
             .get(writer.to_string())
             .await
-            .expect("the nodes answer");
+            .expect("the nodes respond");
         let held = held.expect("it was overwritten and never deleted");
         let values: Vec<_> = held
             .siblings

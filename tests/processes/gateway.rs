@@ -30,7 +30,7 @@ fn a_gateway_survives_the_failure_of_nodes() {
     cluster.kill_node(2);
     for key in &keys {
         let url = format!("http://{address}/v1/buckets/carts/keys/{key}");
-        let mut reply = http().get(&url).call().expect("an answer");
+        let mut reply = http().get(&url).call().expect("a response");
         assert_eq!(reply.body_mut().read_to_string().expect("a text"), "milk");
     }
     // By now, the gateway knows that one node is down.
@@ -39,7 +39,7 @@ fn a_gateway_survives_the_failure_of_nodes() {
         assert_eq!(put(&address, &other, None), 204, "{}", gateway.log());
     }
     let metrics = http().get(format!("http://{address}/metrics")).call();
-    let metrics = metrics.expect("an answer").body_mut().read_to_string();
+    let metrics = metrics.expect("a response").body_mut().read_to_string();
     let metrics = metrics.expect("a text");
     assert!(
         metrics.contains("quorate_http_responses_total"),
@@ -47,7 +47,7 @@ fn a_gateway_survives_the_failure_of_nodes() {
     );
     // The certificate of the gateway limits what its clients can do.
     let buckets = http().get(format!("http://{address}/v1/buckets")).call();
-    assert_eq!(buckets.expect("an answer").status(), 403);
+    assert_eq!(buckets.expect("a response").status(), 403);
     gateway.stop(SOON);
 }
 
@@ -84,13 +84,13 @@ fn a_gateway_and_a_node_are_ready_only_while_they_can_serve() {
     let mut cluster = Cluster::start(3);
     let (gateway, address) = start_gateway(&cluster, &["write"], &[]);
     let addresses = [address.clone(), cluster.address(1)];
-    let both_answer = |status: u16| {
+    let both_respond = |status: u16| {
         let mut urls = addresses.iter().map(|at| format!("http://{at}/readyz"));
         urls.all(|url| http().get(url).call().is_ok_and(|r| r.status() == status))
     };
     cluster.kill_nodes(&[2, 3]);
-    assert!(wait_until(SOON, || both_answer(503)), "{}", gateway.log());
+    assert!(wait_until(SOON, || both_respond(503)), "{}", gateway.log());
     cluster.start_node(2);
-    assert!(wait_until(SOON, || both_answer(200)), "{}", gateway.log());
+    assert!(wait_until(SOON, || both_respond(200)), "{}", gateway.log());
     assert!(wait_until(SOON, || put(&address, "ada", None) == 204));
 }

@@ -42,7 +42,7 @@ fn works(cluster: &Cluster, endpoint: &str, key: &str) {
 #[test]
 #[ignore = "needs IPv6"]
 fn nodes_with_new_addresses_are_found_over_ipv6() {
-    let mut cluster = Cluster::init_with_room(3, 2);
+    let mut cluster = Cluster::init_with_capacity(3, 2);
     for number in 1..=3 {
         let mut server = moved(&cluster, number, number, "127.0.0.1");
         cluster.start_node_as(number, &mut server);
@@ -82,7 +82,7 @@ fn nodes_with_new_addresses_are_found_over_ipv6() {
 #[test]
 #[ignore = "slow"]
 fn nodes_find_each_other_by_seeds_after_all_have_moved() {
-    let mut cluster = Cluster::init_with_room(3, 3);
+    let mut cluster = Cluster::init_with_capacity(3, 3);
     cluster.start_all();
     works(&cluster, &cluster.address(1), "before");
     cluster.kill_nodes(&[1, 2, 3]);
@@ -98,9 +98,9 @@ fn nodes_find_each_other_by_seeds_after_all_have_moved() {
 
 #[test]
 fn status_shows_a_node_that_is_in_no_layout() {
-    let mut cluster = Cluster::init_with_room(3, 1);
+    let mut cluster = Cluster::init_with_capacity(3, 1);
     cluster.start_all();
-    let _ = cluster.admit(4);
+    let _ = cluster.enroll(4);
     let sees = |cluster: &Cluster, words: &[&str]| {
         let one = cluster.address(1);
         let status = cluster.ok(&["status", "--endpoint", &one]);

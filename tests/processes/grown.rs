@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_tests::changes::{
     apply, await_done, await_health, complete, replace_disk, stage_joins, wipe,
 };
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 use quorate_tests::network::{self, Link};
 use quorate_tests::{Cluster, RedisClient, START_MAX, http, is_ok, wait_until};
 
@@ -23,7 +23,7 @@ fn replacing_a_disk_gives_no_lock_a_second_holder() {
     let mut cluster = Cluster::init_as(3, 2, &["--regions", "eu", "--partitions", "32"]);
     let joining = [(4, "us"), (5, "ap")];
     for (number, region) in joining {
-        let _ = cluster.admit_as(number, &["--region", region]);
+        let _ = cluster.enroll_as(number, &["--region", region]);
     }
     let network = network::between_regions(&cluster, &regions, 1);
     let distant = Link {
@@ -88,7 +88,7 @@ fn replacing_a_disk_gives_no_lock_a_second_holder() {
 fn replacing_a_disk_hides_no_redis_database() {
     let mut cluster = Cluster::init_as(1, 2, &["--partitions", "32"]);
     for number in [2, 3] {
-        let _ = cluster.admit_as(number, &[]);
+        let _ = cluster.enroll_as(number, &[]);
     }
     let redis = listen_for_redis(&cluster, 3);
     cluster.start_all();
@@ -98,18 +98,18 @@ fn replacing_a_disk_hides_no_redis_database() {
     run(&cluster, 0, create);
     let mut client = RedisClient::connect(&redis[1]);
     for key in 0..102 {
-        assert_eq!(client.ask(&["SET", &key.to_string(), "v"]), "+OK");
+        assert_eq!(client.call(&["SET", &key.to_string(), "v"]), "+OK");
     }
 
     wipe(&mut cluster, 1);
     let ready = format!("{}/readyz", cluster.origin(1));
     assert!(wait_until(START_MAX, || is_ok(&ready)));
-    let reply = RedisClient::connect(&redis[0]).ask(&["SET", "new", "v"]);
+    let reply = RedisClient::connect(&redis[0]).call(&["SET", "new", "v"]);
     assert_eq!(reply, "+OK");
     await_health(&cluster);
 
     for (number, address) in (1..).zip(&redis) {
-        let size = RedisClient::connect(address).ask(&["DBSIZE"]);
+        let size = RedisClient::connect(address).call(&["DBSIZE"]);
         assert_eq!(size, ":103", "node-{number}");
         let endpoint = cluster.address(number);
         let show = [
@@ -131,13 +131,13 @@ fn replacing_a_disk_hides_no_redis_database() {
 fn adding_a_region_as_a_later_change_stops_no_linearizable_bucket() {
     let mut cluster = Cluster::init_as(3, 3, &["--regions", "eu", "--partitions", "32"]);
     cluster.start_all();
-    let create = "bucket create orders --replica-set shop --consistency linearizable";
+    let create = "bucket create orders --keyspace shop --consistency linearizable";
     run(&cluster, 0, create);
     run(&cluster, 0, "cluster weight node-1 2");
     complete(&cluster);
 
     stage_joins(&mut cluster, &[(4, "us"), (5, "us"), (6, "us")]);
-    run(&cluster, 0, "replica-set alter shop --regions eu,us");
+    run(&cluster, 0, "keyspace alter shop --regions eu,us");
     let (runtime, client) = connect(cluster.client_config());
     let orders = client.bucket("orders");
     let write_and_read = |stage: &str| {

@@ -21,14 +21,14 @@ fn a_node_whose_syncs_hang_is_not_ready_and_fails_the_status_check() {
     let is_ready = |number| is_ok(&format!("{}/readyz", cluster.origin(number)));
     let create = |number, key: &str| {
         let put = http().put(cluster.url(number, "b", key));
-        let answer = put.header("If-None-Match", "*").send("v");
-        assert_eq!(answer.expect("an answer").status(), 204, "{key}");
+        let response = put.header("If-None-Match", "*").send("v");
+        assert_eq!(response.expect("a response").status(), 204, "{key}");
     };
     create(1, "before");
 
     std::fs::write(&hanging, "").expect("a writable directory");
     let put = http().put(cluster.url(1, "b", "stuck")).send("v");
-    assert_eq!(put.expect("an answer").status(), 204);
+    assert_eq!(put.expect("a response").status(), 204);
     let is_reported = || !is_ready(3) && cluster.metric(3, "quorate_unhealthy") == Some(1);
     assert!(wait_until(BOUND, is_reported));
     let status = cluster.cli(&["status", "--check"]).expect(1);

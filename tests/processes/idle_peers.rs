@@ -1,6 +1,6 @@
 //! Failure detection between nodes that do not monitor each other.
 
-use quorate_tests::judgement::BOUND;
+use quorate_tests::checker::BOUND;
 use quorate_tests::network::{self, Link};
 use quorate_tests::{Cluster, http, wait_until};
 
@@ -33,7 +33,7 @@ fn both_ends_notice_a_cut_link_and_no_half_open_connection_remains() {
     assert!(wait_until(BOUND, || cluster.is_connected()));
     for (key, node) in (0..70).zip((1..=NODES).cycle()) {
         let url = cluster.url(node, "b", &key.to_string());
-        let answer = http().put(format!("{url}?pw=all")).send("v").unwrap();
-        assert_eq!(answer.status(), 204, "{url}");
+        let response = http().put(format!("{url}?pw=all")).send("v").unwrap();
+        assert_eq!(response.status(), 204, "{url}");
     }
 }

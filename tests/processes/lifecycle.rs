@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Bucket, Client};
 use quorate_tests::changes::{complete, replace_disk, stage_joins};
-use quorate_tests::judgement::{BOUND, StopOnDrop};
+use quorate_tests::checker::{BOUND, StopOnDrop};
 use quorate_tests::{Cluster, RedisClient, free_address, wait_until};
 use tokio::runtime::Runtime;
 
@@ -29,7 +29,7 @@ enum Store<'a> {
 impl Store<'_> {
     fn redis(address: &str, database: &str) -> Self {
         let mut client = RedisClient::connect(address);
-        assert_eq!(client.ask(&["SELECT", database]), "+OK");
+        assert_eq!(client.call(&["SELECT", database]), "+OK");
         Store::Redis(client)
     }
 
@@ -39,7 +39,7 @@ impl Store<'_> {
                 let put = runtime.block_on(async { bucket.put(key, key).await });
                 put.map(drop).map_err(|error| format!("put {key}: {error}"))
             }
-            Store::Redis(client) => match client.ask(&["SET", key, key, "NX"]).as_str() {
+            Store::Redis(client) => match client.call(&["SET", key, key, "NX"]).as_str() {
                 "+OK" => Ok(()),
                 reply => Err(format!("SET {key}: {reply}")),
             },
@@ -56,7 +56,7 @@ impl Store<'_> {
                     other => format!("{other:?}"),
                 }
             }
-            Store::Redis(client) => client.ask(&["GET", key]),
+            Store::Redis(client) => client.call(&["GET", key]),
         };
         if value == key {
             Ok(())
@@ -116,7 +116,7 @@ fn acknowledged(logs: &[Mutex<Log>; 3]) -> [Vec<String>; 3] {
 
 /// Replaces a node, and stops it.
 fn replace_node(cluster: &mut Cluster, old: u16, new: u16) {
-    let file = cluster.admit(new);
+    let file = cluster.enroll(new);
     cluster.await_node(new);
     let line = format!("cluster replace node-{old} {}", file.display());
     run(cluster, 0, &line);
@@ -153,8 +153,7 @@ fn a_cluster_loses_no_write_and_fails_no_request_through_its_life() {
     cluster.start_all();
     run(&cluster, 0, "bucket create events");
     for bucket in ["ledger", "redis-0 --kind redis"] {
-        let line =
-            format!("bucket create {bucket} --replica-set strong --consistency linearizable");
+        let line = format!("bucket create {bucket} --keyspace strong --consistency linearizable");
         run(&cluster, 0, &line);
     }
     // The gateway gives Redis clients an address that outlives the nodes.
@@ -202,7 +201,7 @@ fn a_cluster_loses_no_write_and_fails_no_request_through_its_life() {
         run(
             &cluster,
             0,
-            "replica-set alter strong --regions eu,us,ap --n 1",
+            "keyspace alter strong --regions eu,us,ap --n 1",
         );
         complete(&cluster);
         end_step("three regions");

@@ -1,6 +1,6 @@
 //! Linearizable buckets through each interface, in one cluster.
 
-use quorate_client::Refusal;
+use quorate_client::RejectionKind;
 use quorate_tests::{Cluster, RedisClient, http};
 use serde_json::{Value as Json, json};
 
@@ -42,16 +42,16 @@ fn send(method: &str, url: &str, headers: &[(&str, &str)], body: &str) -> Reply 
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
-    let answer = if body.is_empty() {
+    let response = if body.is_empty() {
         http().run(request.body(()).unwrap())
     } else {
         http().run(request.body(body.to_owned()).unwrap())
     };
-    let mut answer = answer.unwrap();
-    let body = answer.body_mut().read_to_string().unwrap();
-    let header = |name: &str| Some(answer.headers().get(name)?.to_str().unwrap().to_owned());
+    let mut response = response.unwrap();
+    let body = response.body_mut().read_to_string().unwrap();
+    let header = |name: &str| Some(response.headers().get(name)?.to_str().unwrap().to_owned());
     Reply {
-        status: answer.status().as_u16(),
+        status: response.status().as_u16(),
         etag: header("etag"),
         token: header("quorate-fencing-token").map(|token| token.parse().unwrap()),
         body,
@@ -80,8 +80,8 @@ fn create_buckets(cluster: &Cluster) {
         ["--sloppy", "true"],
         ["--consistency", "eventual"],
     ] {
-        let refused = cluster.cli(&["bucket", "update", "names", weaker[0], weaker[1]]);
-        assert_ne!(refused.code, Some(0), "{refused:?}");
+        let rejected = cluster.cli(&["bucket", "update", "names", weaker[0], weaker[1]]);
+        assert_ne!(rejected.code, Some(0), "{rejected:?}");
     }
 }
 
@@ -125,7 +125,7 @@ fn write_each_kind(cluster: &Cluster) {
     runtime.block_on(async {
         assert_eq!(stock.add(-1).min(1).await.unwrap(), 1);
         let sold_out = stock.add(-1).min(1).await.unwrap_err();
-        assert_eq!(sold_out.refusal(), Some(Refusal::ConditionFailed));
+        assert_eq!(sold_out.rejection(), Some(RejectionKind::ConditionFailed));
     });
 }
 
@@ -150,17 +150,17 @@ fn write_a_batch(cluster: &Cluster) {
 
 fn run_redis_commands(addresses: &[String]) {
     let [mut one, mut other] = [0, 1].map(|node| RedisClient::connect(&addresses[node]));
-    assert_eq!(one.ask(&["INCR", "n"]), ":1");
-    assert_eq!(other.ask(&["INCR", "n"]), ":2");
-    assert_eq!(one.ask(&["WATCH", "n"]), "+OK");
-    assert_eq!(one.ask(&["MULTI"]), "+OK");
-    assert_eq!(one.ask(&["INCR", "n"]), "+QUEUED");
-    assert_eq!(one.ask(&["EXEC"]), "*1 :3");
+    assert_eq!(one.call(&["INCR", "n"]), ":1");
+    assert_eq!(other.call(&["INCR", "n"]), ":2");
+    assert_eq!(one.call(&["WATCH", "n"]), "+OK");
+    assert_eq!(one.call(&["MULTI"]), "+OK");
+    assert_eq!(one.call(&["INCR", "n"]), "+QUEUED");
+    assert_eq!(one.call(&["EXEC"]), "*1 :3");
     let script = "return redis.call('INCRBY', KEYS[1], redis.call('GET', KEYS[1]))";
-    assert_eq!(other.ask(&["EVAL", script, "1", "n"]), ":6");
-    assert_eq!(one.ask(&["GET", "n"]), "6");
-    assert_eq!(one.ask(&["FLUSHDB"]), "+OK");
-    assert_eq!(one.ask(&["INCR", "n"]), ":1");
+    assert_eq!(other.call(&["EVAL", script, "1", "n"]), ":6");
+    assert_eq!(one.call(&["GET", "n"]), "6");
+    assert_eq!(one.call(&["FLUSHDB"]), "+OK");
+    assert_eq!(one.call(&["INCR", "n"]), ":1");
 }
 
 fn watch_and_explain(cluster: &Cluster) {
@@ -206,6 +206,6 @@ fn lose_the_majority(cluster: &mut Cluster, redis: &str) {
         let reply = send(method, &format!("{url}?{options}&timeout=1s"), &[], body);
         assert!(matches!(reply.status, 503 | 504), "{options}: {reply:?}");
     }
-    let reply = RedisClient::connect(redis).ask(&["GET", "n"]);
+    let reply = RedisClient::connect(redis).call(&["GET", "n"]);
     assert!(reply.starts_with('-'), "{reply}");
 }

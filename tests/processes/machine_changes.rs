@@ -8,8 +8,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_sim::history::{Operation, Outcome};
+use quorate_tests::checker::{BOUND, SaveOnPanic, StopOnDrop, check_consistency, count};
 use quorate_tests::clients::{Client, Quorums, Recorder};
-use quorate_tests::judgement::{BOUND, SaveOnPanic, StopOnDrop, count, judge};
 use quorate_tests::{Cluster, Process, quorate_command, wait_until};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
@@ -21,16 +21,16 @@ const THINK: Duration = Duration::from_millis(20);
 const KEYS_BEFORE: usize = 400;
 
 /// A cluster that starts with three machines, and has ports for three more.
-struct Machines {
+struct MachineCluster {
     cluster: Cluster,
     per_machine: u16,
 }
 
-impl Machines {
-    fn start(per_machine: u16) -> Machines {
+impl MachineCluster {
+    fn start(per_machine: u16) -> MachineCluster {
         let options = ["--nodes-per-machine", &per_machine.to_string()];
         let cluster = Cluster::init_as(3 * per_machine, 3 * per_machine, &options);
-        let mut machines = Machines {
+        let mut machines = MachineCluster {
             cluster,
             per_machine,
         };
@@ -64,12 +64,12 @@ impl Machines {
         self.cluster.kill_node(*self.nodes(machine).start());
     }
 
-    /// Admits the next machine, and returns the path of its description.
-    fn admit(&self) -> String {
+    /// Enrolls the next machine, and returns the path of its description.
+    fn enroll(&self) -> String {
         let (dir, nodes) = (self.file(""), self.per_machine.to_string());
         let made = self
             .cluster
-            .ok(&["admit", &dir, "--nodes", &nodes, "-o", "json"]);
+            .ok(&["enroll", &dir, "--nodes", &nodes, "-o", "json"]);
         made.json()["machine"].as_str().expect("a path").to_owned()
     }
 
@@ -96,7 +96,7 @@ impl Machines {
     fn shares(&self) -> Vec<f64> {
         let status = self.cluster.ok(&["status", "-o", "json"]).json();
         let nodes = status["nodes"].as_array().expect("nodes");
-        let shares = nodes.iter().filter_map(|node| node["share"].as_f64());
+        let shares = nodes.iter().filter_map(|node| node["ownership"].as_f64());
         let mut shares: Vec<f64> = shares.map(|share| share * nodes.len() as f64).collect();
         shares.sort_by(f64::total_cmp);
         shares
@@ -110,7 +110,7 @@ impl Machines {
 fn three_machines_grow_to_six_under_load_and_one_is_killed() {
     let per_machine = std::env::var("NODES_PER_MACHINE");
     let per_machine = per_machine.map_or(2, |text| text.parse().expect("a number"));
-    let mut machines = Machines::start(per_machine);
+    let mut machines = MachineCluster::start(per_machine);
     let recorder = Recorder::default();
     let _save = SaveOnPanic {
         logs: machines.cluster.dir().to_owned(),
@@ -146,7 +146,7 @@ fn three_machines_grow_to_six_under_load_and_one_is_killed() {
                 }
             });
         }
-        let files = [(); 3].map(|()| machines.admit());
+        let files = [(); 3].map(|()| machines.enroll());
         machines.run(4..=6);
         let staged = machines.change(&["join", &files[0], &files[1], &files[2]]);
         assert_eq!(staged.len(), 3);
@@ -180,7 +180,7 @@ fn three_machines_grow_to_six_under_load_and_one_is_killed() {
     });
     let shown = shown.collect();
     let history = recorder.history();
-    let found = judge(&history, &shown);
+    let found = check_consistency(&history, &shown);
     let growing = history.iter().filter(|op| op.end < killed_at);
     let has_failed = |op: &&Operation| op.outcome != Outcome::Ok && !op.condition_failed;
     let failed: Vec<&Operation> = growing.clone().filter(has_failed).collect();
@@ -203,16 +203,16 @@ fn three_machines_grow_to_six_under_load_and_one_is_killed() {
 #[test]
 #[ignore = "slow"]
 fn one_command_replaces_or_drains_a_machine() {
-    let mut machines = Machines::start(2);
+    let mut machines = MachineCluster::start(2);
     machines.cluster.ok(&["put", "b", "k", "value"]);
     // A client does not dial all nodes of a dead machine first.
     let config = std::fs::read_to_string(machines.cluster.client_config()).expect("a file");
     let position = |node| config.find(&machines.cluster.address(node));
     assert!([1, 3, 5, 2, 4, 6].map(position).is_sorted(), "{config}");
 
-    let file = machines.admit();
+    let file = machines.enroll();
     let again = [
-        "admit",
+        "enroll",
         &machines.file(""),
         "--nodes",
         "2",
@@ -220,7 +220,7 @@ fn one_command_replaces_or_drains_a_machine() {
         "machine-4",
     ];
     assert!(machines.cluster.cli(&again).stderr.contains("is taken"));
-    let too_many = ["admit", &machines.file(""), "--nodes", "65535"];
+    let too_many = ["enroll", &machines.file(""), "--nodes", "65535"];
     assert!(machines.cluster.cli(&too_many).stderr.contains("at most"));
     machines.run(4..=4);
     machines.change(&["join", &file]);
@@ -265,15 +265,15 @@ fn one_command_replaces_or_drains_a_machine() {
 #[test]
 #[ignore = "slow"]
 fn a_replacement_inherits_the_zone_but_not_the_name() {
-    let mut cluster = Cluster::init_with_room(3, 2);
+    let mut cluster = Cluster::init_with_capacity(3, 2);
     cluster.start_all();
-    let admit = |cluster: &mut Cluster, number, machine| {
-        let file = cluster.admit_as(number, &["--machine", machine]);
+    let enroll = |cluster: &mut Cluster, number, machine| {
+        let file = cluster.enroll_as(number, &["--machine", machine]);
         cluster.start_node(number);
         cluster.await_node(number);
         file.display().to_string()
     };
-    let file = admit(&mut cluster, 4, "node-1");
+    let file = enroll(&mut cluster, 4, "node-1");
     cluster.ok(&["cluster", "replace", "node-1", &file]);
     cluster.ok(&["cluster", "apply", "--follow", "--version", "2"]);
     let is_unknown = || {
@@ -283,7 +283,7 @@ fn a_replacement_inherits_the_zone_but_not_the_name() {
     assert!(wait_until(BOUND, is_unknown));
 
     // A node on a new machine takes the zone of the node that it replaces.
-    let file = admit(&mut cluster, 5, "new");
+    let file = enroll(&mut cluster, 5, "new");
     let staged = cluster.ok(&["cluster", "replace", "node-2", &file]);
     assert!(staged.text().contains("zone node-2"), "{}", staged.text());
 }

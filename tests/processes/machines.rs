@@ -29,14 +29,14 @@ fn a_node_with_a_corrupt_file_does_not_end_its_neighbours() {
     (1..=4).for_each(|node| cluster.await_node(node));
     let url = cluster.url(2, "b", "k");
     let put = http().put(format!("{url}?w=all")).send("value");
-    assert_eq!(put.expect("an answer").status(), 204);
+    assert_eq!(put.expect("a response").status(), 204);
     cluster.kill_node(1);
 
     let data = cluster.data_dir(2);
     std::fs::write(data.join("db/CURRENT"), "garbage").expect("a writable file");
     start_machine(&mut cluster, 1);
     cluster.await_node(1);
-    let failed = |cluster: &Cluster| cluster.metric(1, "quorate_failed_neighbours");
+    let failed = |cluster: &Cluster| cluster.metric(1, "quorate_failed_colocated_nodes");
     let is_named = || {
         let parts = ["node_failed", r#"["node-2"]"#, "node-2/data is corrupt"];
         let is_it = |warning: &String| parts.iter().all(|part| warning.contains(part));
@@ -98,14 +98,14 @@ fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
     let agent = http();
     let put = |node: u16, key: &str| {
         let url = cluster.url(node, "b", key);
-        agent.put(&url).send("value").expect("an answer").status()
+        agent.put(&url).send("value").expect("a response").status()
     };
     for number in 0..60 {
         assert_eq!(put(number % 6 + 1, &format!("before-{number}")), 204);
     }
 
     // The zone is that of the machine, so all of its nodes move.
-    let staged = cluster.cli(&["cluster", "place", "node-2", "--zone", "rack"]);
+    let staged = cluster.cli(&["cluster", "relocate", "node-2", "--zone", "rack"]);
     let staged = staged.expect(0);
     assert_eq!(
         staged.text(),
@@ -116,11 +116,11 @@ fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
     cluster.kill_node(3);
     let put = |node: u16, key: &str| {
         let url = cluster.url(node, "b", key);
-        agent.put(&url).send("value").expect("an answer").status()
+        agent.put(&url).send("value").expect("a response").status()
     };
     let get = |node: u16, key: &str| {
         let url = cluster.url(node, "b", key);
-        agent.get(&url).call().expect("an answer").status()
+        agent.get(&url).call().expect("a response").status()
     };
     for number in 0..60 {
         let node = [1, 2, 5, 6][number % 4];

@@ -8,7 +8,6 @@
 //! latency, or needs Linux or other programs: `scripts/test --long` then runs it.
 
 mod access;
-mod alone;
 mod audit;
 mod backups;
 mod bench;
@@ -67,6 +66,7 @@ mod replication;
 mod restarts;
 mod retirement;
 mod revocation;
+mod serial;
 mod slow_reads;
 mod small_disk;
 mod timeouts;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use quorate_sim::history::{Operation, Outcome};
 use quorate_tests::changes::{apply, is_done, stage};
+use quorate_tests::checker::{BOUND, SaveOnPanic, StopOnDrop, at_rest, check_consistency, count};
 use quorate_tests::clients::{Client, Quorums, REPLICAS, Recorder};
-use quorate_tests::judgement::{BOUND, SaveOnPanic, StopOnDrop, at_rest, count, judge};
 use quorate_tests::{Cluster, wait_until};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -51,7 +51,7 @@ fn begin_slowly(cluster: &Cluster) -> u64 {
 #[test]
 #[ignore = "slow"]
 fn a_cluster_grows_and_shrinks_under_load() {
-    let mut cluster = Cluster::init_with_room(3, 3);
+    let mut cluster = Cluster::init_with_capacity(3, 3);
     let recorder = Recorder::default();
     let _save = SaveOnPanic {
         logs: cluster.dir().to_owned(),
@@ -102,7 +102,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
         };
         thread::sleep(Duration::from_secs(1));
         for number in 4..=6 {
-            let file = cluster.admit(number);
+            let file = cluster.enroll(number);
             let file = file.to_str().expect("a path in text");
             cluster.ok(&["cluster", "join", file]);
         }
@@ -140,7 +140,8 @@ fn a_cluster_grows_and_shrinks_under_load() {
         assert!(
             wait_until(BOUND, || cluster.metric(number, "quorate_records")
                 == Some(0)
-                || cluster.metric(number, "quorate_partitions_to_drop") == Some(0)),
+                || cluster.metric(number, "quorate_partitions_pending_cleanup")
+                    == Some(0)),
             "node {number} has dropped what it held"
         );
         cluster.kill_node(number);
@@ -150,7 +151,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
     keys.dedup();
     let shown = at_rest(&mut last, &[4, 5, 6], &keys);
     let history = recorder.history();
-    let found = judge(&history, &shown);
+    let found = check_consistency(&history, &shown);
     let failed: Vec<&Operation> = history
         .iter()
         .filter(|op| op.outcome != Outcome::Ok && !op.condition_failed)
@@ -187,7 +188,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
 /// ones. Then the old node returns with its data. It learns only that it was removed.
 #[test]
 fn a_dead_node_is_replaced_by_a_new_one() {
-    let mut cluster = Cluster::init_with_room(3, 1);
+    let mut cluster = Cluster::init_with_capacity(3, 1);
     cluster.start_all();
     let recorder = Recorder::default();
     let mut client = Client::new(&cluster, 4, 0, &recorder);
@@ -203,7 +204,7 @@ fn a_dead_node_is_replaced_by_a_new_one() {
             "a put with one node down"
         );
     }
-    let file = cluster.admit(4);
+    let file = cluster.enroll(4);
     let file = file.to_str().expect("a path in text");
     cluster.ok(&["cluster", "replace", "node-2", file]);
     let plan = cluster.ok(&["cluster", "plan"]);
@@ -294,17 +295,17 @@ fn changes_of_weights_and_zones_interrupt_no_request() {
         };
         staged(&["weight", "node-1", "3"]);
         // Several changes to one node are combined.
-        let output = staged(&["place", "node-1", "--zone", "attic"]);
+        let output = staged(&["relocate", "node-1", "--zone", "attic"]);
         assert!(output.contains("weight 3, zone attic"), "{output}");
-        staged(&["place", "node-2", "--zone", "attic"]);
-        let refused = cluster.cli(&["cluster", "join", "/nowhere/node.json"]);
-        assert_eq!(refused.code, Some(1));
-        let refused = cluster.cli(&["cluster", "leave", "node-9"]);
-        assert_eq!(refused.code, Some(3), "there is no such node");
-        let refused = cluster.cli(&["cluster", "apply", "--version", "7"]);
-        assert_eq!(refused.code, Some(1), "the version is not the next one");
-        let refused = cluster.cli(&["cluster", "apply", "--version", "2", "--plan", "12345678"]);
-        assert_eq!(refused.code, Some(1), "there is no such plan");
+        staged(&["relocate", "node-2", "--zone", "attic"]);
+        let rejected = cluster.cli(&["cluster", "join", "/nowhere/node.json"]);
+        assert_eq!(rejected.code, Some(1));
+        let rejected = cluster.cli(&["cluster", "leave", "node-9"]);
+        assert_eq!(rejected.code, Some(3), "there is no such node");
+        let rejected = cluster.cli(&["cluster", "apply", "--version", "7"]);
+        assert_eq!(rejected.code, Some(1), "the version is not the next one");
+        let rejected = cluster.cli(&["cluster", "apply", "--version", "2", "--plan", "12345678"]);
+        assert_eq!(rejected.code, Some(1), "there is no such plan");
         let plan = cluster.ok(&["cluster", "plan"]);
         assert!(plan.text().contains("[too_few_zones]"));
         let version = apply(&cluster);

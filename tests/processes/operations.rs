@@ -34,7 +34,7 @@ fn status_shows_nodes_and_problems() {
     assert_eq!(json["nodes"].as_array().map(Vec::len), Some(3), "{json}");
     assert_eq!(json["warnings"], serde_json::json!([]));
     let asked = cluster.cli(&["status", "-o", "json", "--endpoint", &cluster.address(3)]);
-    assert_eq!(asked.expect(0).json()["answered_by"], "node-3");
+    assert_eq!(asked.expect(0).json()["served_by"], "node-3");
 
     for key in ["a", "b", "c"] {
         cluster.ok(&["put", "letters", key, "v"]);
@@ -83,7 +83,7 @@ fn a_request_id_is_in_the_logs_of_all_involved_nodes() {
     let nodes: Vec<Process> = (1..=3)
         .map(|number| {
             let mut server = cluster.server(number);
-            server.args(["--log", "debug", "--slow-request", "1us"]);
+            server.args(["--log", "debug", "--slow-request-threshold", "1us"]);
             server.env("QUORATE_LOG_FORMAT", "json");
             Process::start(&mut server, cluster.dir(), &format!("node-{number}"))
         })
@@ -109,11 +109,17 @@ fn a_request_id_is_in_the_logs_of_all_involved_nodes() {
             .expect("text")
             .to_owned();
         // A node forwards writes until it has checked its own directory with the others.
-        let is_coordinator = || has(&nodes[0], &id, &["own replica"]);
+        let is_coordinator = || has(&nodes[0], &id, &["local replica"]);
         reply.status() == 204 && wait_until(Duration::from_secs(2), is_coordinator)
     }));
     assert_eq!(id.len(), 32, "{id}");
-    let coordinator = ["put", "own replica", "merge", "answered", "a slow request"];
+    let coordinator = [
+        "put",
+        "local replica",
+        "merge",
+        "responded",
+        "a slow request",
+    ];
     let expected = [&coordinator[..], &["merge"], &["merge"]];
     for (node, expected) in nodes.iter().zip(expected) {
         assert!(
@@ -152,7 +158,7 @@ fn slow_requests_are_logged_without_keys_and_with_a_limit() {
     let mut cluster = Cluster::init(1);
     let mut server = cluster.server(1);
     let node = Process::start(
-        server.args(["--slow-request", "1us"]),
+        server.args(["--slow-request-threshold", "1us"]),
         cluster.dir(),
         "slow",
     );
@@ -160,7 +166,10 @@ fn slow_requests_are_logged_without_keys_and_with_a_limit() {
     cluster.ok(&["ready", "--endpoint", &address, "--timeout", "60s"]);
     for number in 0..40 {
         let url = cluster.url(1, "b", &format!("secret-{number}"));
-        assert_eq!(http().put(&url).send("x").expect("an answer").status(), 204);
+        assert_eq!(
+            http().put(&url).send("x").expect("a response").status(),
+            204
+        );
     }
     let log = node.log();
     let slow = log
@@ -180,16 +189,19 @@ fn slow_requests_are_logged_without_keys_and_with_a_limit() {
 
 #[test]
 #[ignore = "slow"]
-fn invalid_log_settings_are_refused() {
+fn invalid_log_settings_are_rejected() {
     let cluster = Cluster::init(1);
     let wrong = run(cluster.server(1).args(["--log-format", "xml"])).expect(1);
     assert!(
         wrong.stderr.contains("log_format = \"xml\"") && wrong.stderr.contains("json"),
         "{wrong:?}"
     );
-    let wrong = run(cluster.server(1).env("QUORATE_SLOW_REQUEST", "soon")).expect(1);
+    let wrong = run(cluster
+        .server(1)
+        .env("QUORATE_SLOW_REQUEST_THRESHOLD", "soon"))
+    .expect(1);
     assert!(
-        wrong.stderr.contains("QUORATE_SLOW_REQUEST") && wrong.stderr.contains("250ms"),
+        wrong.stderr.contains("QUORATE_SLOW_REQUEST_THRESHOLD") && wrong.stderr.contains("250ms"),
         "{wrong:?}"
     );
     let wrong = run(cluster.server(1).args(["--disk-reserve", "half"])).expect(1);
@@ -240,7 +252,7 @@ fn a_dev_cluster_can_log_json() {
 
 #[test]
 #[ignore = "slow"]
-fn a_too_low_limit_on_open_files_is_refused() {
+fn a_too_low_limit_on_open_files_is_rejected() {
     let cluster = Cluster::init(1);
     let server = cluster.server(1);
     let limited = |limits: &str| {
@@ -249,10 +261,10 @@ fn a_too_low_limit_on_open_files_is_refused() {
         shell.arg(server.get_program()).args(server.get_args());
         shell
     };
-    let refused = run(&mut limited("ulimit -n 500")).expect(1);
+    let rejected = run(&mut limited("ulimit -n 500")).expect(1);
     assert!(
-        refused.stderr.contains("500") && refused.stderr.contains("1024"),
-        "{refused:?}"
+        rejected.stderr.contains("500") && rejected.stderr.contains("1024"),
+        "{rejected:?}"
     );
     assert!(!cluster.data_dir(1).join("db").exists(), "nothing was made");
     // If only the soft limit is too low, the node raises it.

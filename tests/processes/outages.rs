@@ -50,7 +50,7 @@ fn with_two_of_three_nodes_down_the_commands_say_what_fails_and_what_helps() {
     );
     cluster.kill_nodes(&[2, 3]);
 
-    let eventual = "bucket 'cart' (replica set default): reads and writes fail in 16 of 16";
+    let eventual = "bucket 'cart' (keyspace default): reads and writes fail in 16 of 16";
     let status = await_status(&cluster, eventual);
     println!("{status}");
     assert_says(&status, "Reads with r=1 still work.");
@@ -160,7 +160,7 @@ fn the_plan_prints_a_working_command_if_a_wiped_node_must_vote() {
 fn a_single_node_stores_timestamps_while_it_grows() {
     let mut cluster = Cluster::init_as(1, 1, &["--partitions", "16"]);
     cluster.start_all();
-    let file = cluster.admit_as(2, &[]);
+    let file = cluster.enroll_as(2, &[]);
     let file = file.to_str().expect("a path in text");
     cluster.ok(&[
         "cluster",

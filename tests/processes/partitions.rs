@@ -31,8 +31,8 @@ fn a_backup_is_restored_into_clusters_with_more_and_fewer_partitions() {
         new.ok(&["backup", "restore", "--from", place, "--key", secret]);
         assert_eq!(Vec::from_iter(new.ok(&["list", "b"]).text().lines()), keys);
         for key in &keys {
-            let mut answer = http.get(new.url(2, "b", key)).call().unwrap();
-            assert_eq!(answer.body_mut().read_to_string().unwrap(), *key);
+            let mut response = http.get(new.url(2, "b", key)).call().unwrap();
+            assert_eq!(response.body_mut().read_to_string().unwrap(), *key);
         }
     }
 }
@@ -43,7 +43,7 @@ fn the_plan_warns_if_a_node_gets_too_few_partitions() {
     let mut cluster = Cluster::init_as(3, 3, &["--partitions", "16"]);
     cluster.start_all();
     let mut plan_with = |number| {
-        let file = cluster.admit(number);
+        let file = cluster.enroll(number);
         cluster.await_node(number);
         cluster.ok(&["cluster", "join", file.to_str().unwrap()]);
         cluster.ok(&["cluster", "plan"]).text().to_owned()

@@ -1,13 +1,13 @@
 //! One access and quota policy at every entry point, and tenants that try to block others.
 
 use quorate_protocol::{
-    Answer, Header, LongPoll, NotifyAction, NotifyRequest, Principal, Refusal, Request, Topic,
+    Header, LongPoll, NotifyAction, NotifyRequest, Principal, Rejection, Request, Response, Topic,
 };
 use quorate_tests::changes::await_done;
 use quorate_tests::{Cluster, RedisClient, START_MAX, free_address, http, wait_until};
 use serde_json::json;
 
-use crate::common::{ask_redis, assert_says, run, start_gateway, start_redis};
+use crate::common::{assert_says, call_redis, run, start_gateway, start_redis};
 use crate::followers::connect;
 
 /// A token and a certificate with the same grant.
@@ -35,30 +35,30 @@ impl Credential {
 enum Operation {
     Read,
     Write,
-    Erase,
-    /// Creates a bucket that needs a new replica set. Redis has no such command.
-    CreateSet,
+    DropBucket,
+    /// Creates a bucket that needs a new keyspace. Redis has no such command.
+    CreateKeyspace,
 }
 
 /// A standalone gateway has no QUIC port.
 #[derive(Debug)]
-enum Entry {
+enum Protocol {
     Http(String),
     Redis(String),
     Quic,
 }
 
-impl Entry {
+impl Protocol {
     /// Runs an operation on the bucket `tNUMBER`, or on the Redis database with this number.
     /// Returns the text of its error.
     fn error_of(&self, by: &Credential, operation: Operation, number: usize) -> Option<String> {
         match self {
-            Entry::Http(address) => {
+            Protocol::Http(address) => {
                 let (method, path, body) = match operation {
                     Operation::Read => ("GET", "/keys/k".to_owned(), ""),
                     Operation::Write => ("PUT", "/keys/k".to_owned(), "1"),
-                    Operation::Erase => ("DELETE", format!("?confirm=t{number}"), ""),
-                    Operation::CreateSet => ("PUT", String::new(), r#"{"n":1}"#),
+                    Operation::DropBucket => ("DELETE", format!("?confirm=t{number}"), ""),
+                    Operation::CreateKeyspace => ("PUT", String::new(), r#"{"n":1}"#),
                 };
                 let request = ureq::http::Request::builder()
                     .method(method)
@@ -74,24 +74,24 @@ impl Entry {
                 let text = response.body_mut().read_to_string().unwrap();
                 (!response.status().is_success()).then_some(text)
             }
-            Entry::Redis(address) => {
+            Protocol::Redis(address) => {
                 let command = match operation {
                     Operation::Read => "GET k",
                     Operation::Write => "SET k 1",
-                    Operation::Erase => "FLUSHDB",
-                    Operation::CreateSet => unreachable!("Redis has no replica sets"),
+                    Operation::DropBucket => "FLUSHDB",
+                    Operation::CreateKeyspace => unreachable!("Redis has no keyspaces"),
                 };
                 let commands = format!("AUTH {}\r\nSELECT {number}\r\n{command}\r\n", by.token);
-                let replies = ask_redis(address, &commands);
+                let replies = call_redis(address, &commands);
                 let error = replies.lines().find(|line| line.starts_with('-'));
                 error.map(str::to_owned)
             }
-            Entry::Quic => {
+            Protocol::Quic => {
                 let line = match operation {
                     Operation::Read => format!("get t{number} k"),
                     Operation::Write => format!("put t{number} k 1"),
-                    Operation::Erase => format!("bucket drop t{number} --confirm t{number}"),
-                    Operation::CreateSet => format!("bucket create t{number} --n 1"),
+                    Operation::DropBucket => format!("bucket drop t{number} --confirm t{number}"),
+                    Operation::CreateKeyspace => format!("bucket create t{number} --n 1"),
                 };
                 let mut command = quorate_tests::quorate_command();
                 command.args(line.split(' ')).args(["--config", &by.config]);
@@ -115,7 +115,7 @@ fn assert_offender(cluster: &Cluster, name: &str, resource: &str) {
 
 #[test]
 fn every_entry_point_enforces_the_same_roles_and_quotas() {
-    use Operation::{CreateSet, Erase, Read, Write};
+    use Operation::{CreateKeyspace, DropBucket, Read, Write};
 
     let (cluster, redis) = start_redis(1, &[]);
     let owner = |name: &str, buckets: &str| {
@@ -133,11 +133,11 @@ fn every_entry_point_enforces_the_same_roles_and_quotas() {
     ];
     let (_gateway, address) = start_gateway(&cluster, &["write", "buckets", "metrics"], &options);
     let entries = [
-        Entry::Http(address),
-        Entry::Redis(gateway_redis),
-        Entry::Http(cluster.address(1)),
-        Entry::Redis(redis[0].clone()),
-        Entry::Quic,
+        Protocol::Http(address),
+        Protocol::Redis(gateway_redis),
+        Protocol::Http(cluster.address(1)),
+        Protocol::Redis(redis[0].clone()),
+        Protocol::Quic,
     ];
 
     // One tenant uses up its bucket names through the gateway.
@@ -157,7 +157,7 @@ fn every_entry_point_enforces_the_same_roles_and_quotas() {
     assert_says(&error.unwrap_or_default(), "limit of 1000 bucket names");
     assert_offender(&cluster, "names", "bucket names");
 
-    // Another one uses up its replica sets with regions that do not exist.
+    // Another one uses up its keyspaces with regions that do not exist.
     let file = cluster.dir().join("import").display().to_string();
     for i in 0..5 {
         let properties = json!({ "regions": format!("local,x{i}") });
@@ -166,25 +166,25 @@ fn every_entry_point_enforces_the_same_roles_and_quotas() {
         let done = cluster.cli(&["import", &file, "--config", &sets.config]);
         assert_eq!(done.code == Some(0), i < 4, "{done:?}");
     }
-    assert_offender(&cluster, "sets-quic", "replica sets");
+    assert_offender(&cluster, "sets-quic", "keyspaces");
 
     let table = [
         (&names, Write, 1, None),
         (&names, Read, 1, None),
         (&names, Write, 10, Some("limit of 1000 bucket names")),
         (&sets, Write, 2, None),
-        (&sets, CreateSet, 21, Some("limit of 4 replica sets")),
+        (&sets, CreateKeyspace, 21, Some("limit of 4 keyspaces")),
         (&sets, Read, 1, Some("role")),
         (&sets, Write, 1, Some("role")),
-        (&sets, Erase, 1, Some("role")),
+        (&sets, DropBucket, 1, Some("role")),
         (&reader, Read, 1, None),
         (&reader, Write, 1, Some("role")),
-        (&reader, Erase, 1, Some("role")),
-        (&reader, CreateSet, 3, Some("role")),
+        (&reader, DropBucket, 1, Some("role")),
+        (&reader, CreateKeyspace, 3, Some("role")),
     ];
     for entry in &entries {
         for (row, (by, operation, number, expected)) in table.into_iter().enumerate() {
-            if operation == CreateSet && matches!(entry, Entry::Redis(_)) {
+            if operation == CreateKeyspace && matches!(entry, Protocol::Redis(_)) {
                 continue;
             }
             match (entry.error_of(by, operation, number), expected) {
@@ -230,9 +230,9 @@ fn polling_invented_buckets_under_invented_names_does_not_block_publishers() {
         let node = client.layout().nodes()[0].id;
         client.forward(header, Request::Notify(NotifyRequest { node, action }))
     };
-    let answers = runtime.block_on(futures_util::future::join_all((0..256).map(poll)));
-    assert!(answers.contains(&Answer::Refused(Refusal::Overloaded)));
-    let published = RedisClient::connect(&redis[0]).ask(&["PUBLISH", "news", "hello"]);
+    let responses = runtime.block_on(futures_util::future::join_all((0..256).map(poll)));
+    assert!(responses.contains(&Response::Rejected(Rejection::Overloaded)));
+    let published = RedisClient::connect(&redis[0]).call(&["PUBLISH", "news", "hello"]);
     assert_eq!(published, ":0");
     assert_offender(&cluster, "tenant-quic", "notification backlogs");
 }
@@ -242,9 +242,9 @@ fn polling_invented_buckets_under_invented_names_does_not_block_publishers() {
 fn an_operator_overrides_buckets_that_block_a_change() {
     let mut cluster = Cluster::init_as(2, 0, &["--regions", "eu,us", "--partitions", "16"]);
     cluster.start_all();
-    run(&cluster, 0, "bucket create strict --replica-set shop --w 2");
+    run(&cluster, 0, "bucket create strict --keyspace shop --w 2");
     run(&cluster, 0, "bucket create american --regions us");
-    let alter = "replica-set alter shop --regions eu";
+    let alter = "keyspace alter shop --regions eu";
     assert_says(&run(&cluster, 1, alter), "bucket 'strict' has w=2");
     run(&cluster, 0, &format!("{alter} --override-buckets"));
     run(&cluster, 0, "cluster leave node-2");

@@ -48,8 +48,8 @@ fn the_timestamps_of_a_busy_node_do_not_lag_behind_its_clock() {
             }
         });
         let sent_ms = UNIX_EPOCH.elapsed().unwrap().as_millis();
-        if clients[0].ask(&["SET", "k", "v", "PX", "1000000"]) == "+OK"
-            && let Some(expiry) = clients[0].ask(&["PEXPIRETIME", "k"]).strip_prefix(':')
+        if clients[0].call(&["SET", "k", "v", "PX", "1000000"]) == "+OK"
+            && let Some(expiry) = clients[0].call(&["PEXPIRETIME", "k"]).strip_prefix(':')
         {
             let stamp_ms = expiry.parse::<u128>().unwrap() - 1_000_000;
             assert!(sent_ms <= stamp_ms + 2, "{} ms behind", sent_ms - stamp_ms);

@@ -1,7 +1,7 @@
 //! Subscribers that try to harm a node or other tenants. These tests count bytes, requests and
 //! messages. `scripts/checks/redis` has the other tests of channels.
 
-use quorate_tests::judgement::BOUND;
+use quorate_tests::checker::BOUND;
 use quorate_tests::{Cluster, RedisClient, wait_until};
 
 use crate::common::start_redis;
@@ -13,8 +13,8 @@ fn login<const N: usize>(cluster: &Cluster, at: &str, name: &str, db: u16) -> [R
     let created = cluster.ok(&Vec::from_iter(create.split(' ')));
     [(); N].map(|()| {
         let (mut client, token) = (RedisClient::connect(at), created.text().trim());
-        assert!(wait_until(BOUND, || client.ask(&["AUTH", token]) == "+OK"));
-        client.ask(&["SELECT", &db.to_string()]);
+        assert!(wait_until(BOUND, || client.call(&["AUTH", token]) == "+OK"));
+        client.call(&["SELECT", &db.to_string()]);
         client
     })
 }
@@ -41,7 +41,7 @@ fn listings(cluster: &Cluster) -> i64 {
 fn nested_prefixes_stay_within_the_memory_of_their_client() {
     let (mut cluster, addresses) = start_redis(1, &["--http-response-bytes-max", "64MiB"]);
     let [mut subscriber, mut writer] = [(); 2].map(|()| RedisClient::connect(&addresses[0]));
-    assert_eq!(writer.ask(&["SET", "other", "v"]), "+OK");
+    assert_eq!(writer.call(&["SET", "other", "v"]), "+OK");
     let before = peak_mib(&mut cluster);
     psubscribe(&mut subscriber, 500, |n| {
         format!("__keyspace@0__:{}*", "a".repeat(n))
@@ -60,7 +60,7 @@ fn expensive_patterns_delay_only_their_own_credential() {
     let [mut greedy] = login(&cluster, &addresses[0], "greedy", 0);
     let [mut other] = login(&cluster, &addresses[0], "other", 1);
     psubscribe(&mut greedy, 200, |n| format!("*b{n}"));
-    other.ask(&["SUBSCRIBE", "news"]);
+    other.call(&["SUBSCRIBE", "news"]);
     let channel = "a".repeat(1_000) + "b0";
     let mut commands = RedisClient::encoded(&["PUBLISH", &channel, ""]).repeat(15_000);
     commands.extend(b"SELECT 1\r\nPUBLISH news hello\r\n");
@@ -80,8 +80,8 @@ fn credentials_behind_one_proxy_have_their_own_budgets() {
     let [mut greedy, mut publisher] = login(&cluster, &addresses[0], "greedy", 0);
     let [mut other] = login(&cluster, &addresses[0], "other", 0);
     psubscribe(&mut greedy, 33_000, |n| format!("a{n}"));
-    other.ask(&["PSUBSCRIBE", "n*"]);
-    assert_eq!(publisher.ask(&["PUBLISH", "news", "hello"]), ":1");
+    other.call(&["PSUBSCRIBE", "n*"]);
+    assert_eq!(publisher.call(&["PUBLISH", "news", "hello"]), ":1");
     assert_eq!(other.reply(), "*4 pmessage n* news hello");
     greedy.wait_for_close();
 }
@@ -135,7 +135,7 @@ fn a_subscriber_is_closed_if_the_token_of_its_subscription_is_revoked() {
     let [mut client] = login(&cluster, &addresses[0], "first", 0);
     let created = cluster.ok(&["access", "create", "second", "--role", "read"]);
     let (mut other, token) = (RedisClient::connect(&addresses[0]), created.text().trim());
-    assert!(wait_until(BOUND, || other.ask(&["AUTH", token]) == "+OK"));
+    assert!(wait_until(BOUND, || other.call(&["AUTH", token]) == "+OK"));
     let commands = format!("HELLO 3\r\nSUBSCRIBE __keyspace@0__:a\r\nAUTH {token}\r\n");
     client.exchange(commands.as_bytes(), 0);
     while client.reply() != "+OK" {}
@@ -149,10 +149,10 @@ fn names_and_events_stay_within_their_database() {
     let [mut stranger] = login(&cluster, &addresses[0], "stranger", 0);
     let [mut owner, mut admin] = [(); 2].map(|()| RedisClient::connect(&addresses[0]));
     let secret = "__keyspace@1__:session:SECRET";
-    owner.ask(&["SELECT", "1"]);
-    owner.ask(&["SUBSCRIBE", secret]);
-    owner.ask(&["SUBSCRIBE", "room"]);
-    owner.ask(&["PSUBSCRIBE", "room*"]);
+    owner.call(&["SELECT", "1"]);
+    owner.call(&["SUBSCRIBE", secret]);
+    owner.call(&["SUBSCRIBE", "room"]);
+    owner.call(&["PSUBSCRIBE", "room*"]);
     let count = |count| format!("*2 {secret} :{count}");
     for (argv, hidden, shown) in [
         (
@@ -163,24 +163,24 @@ fn names_and_events_stay_within_their_database() {
         (&["PUBSUB", "NUMPAT"], ":0".into(), ":1".into()),
         (&["PUBSUB", "NUMSUB", secret], count(0), count(1)),
     ] {
-        assert_eq!(stranger.ask(argv), hidden);
-        assert!(wait_until(BOUND, || admin.ask(argv) == shown), "{argv:?}");
+        assert_eq!(stranger.call(argv), hidden);
+        assert!(wait_until(BOUND, || admin.call(argv) == shown), "{argv:?}");
     }
     assert!(
         stranger
-            .ask(&["PUBLISH", secret, "del"])
+            .call(&["PUBLISH", secret, "del"])
             .starts_with("-NOPERM")
     );
-    assert_eq!(admin.ask(&["PUBLISH", secret, "own"]), ":1");
+    assert_eq!(admin.call(&["PUBLISH", secret, "own"]), ":1");
     assert_eq!(owner.reply(), format!("*3 message {secret} own"));
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_pattern_for_keys_delivers_or_is_refused() {
+fn a_pattern_for_keys_delivers_or_is_rejected() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut writer = RedisClient::connect(&addresses[0]);
-    let ask = |argv: [&str; 2]| RedisClient::connect(&addresses[0]).ask(&argv);
+    let call = |argv: [&str; 2]| RedisClient::connect(&addresses[0]).call(&argv);
     for pattern in [
         "__keyspace@16__:*",
         "__keyspace@0_:a*",
@@ -188,12 +188,12 @@ fn a_pattern_for_keys_delivers_or_is_refused() {
         "*keyevent@0*",
     ] {
         assert!(
-            ask(["PSUBSCRIBE", pattern]).starts_with("-ERR"),
+            call(["PSUBSCRIBE", pattern]).starts_with("-ERR"),
             "{pattern}"
         );
     }
-    assert!(ask(["SUBSCRIBE", "__keyspace@*__:a"]).starts_with("-ERR"));
-    assert!(ask(["PSUBSCRIBE", "__keyboard*"]).ends_with(":1"));
+    assert!(call(["SUBSCRIBE", "__keyspace@*__:a"]).starts_with("-ERR"));
+    assert!(call(["PSUBSCRIBE", "__keyboard*"]).ends_with(":1"));
     for pattern in [
         "__keyspace*:app*",
         "__keyspace@*:a*",
@@ -202,7 +202,7 @@ fn a_pattern_for_keys_delivers_or_is_refused() {
     ] {
         let mut subscriber = RedisClient::connect(&addresses[0]);
         psubscribe(&mut subscriber, 1, |_| pattern.to_owned());
-        assert_eq!(writer.ask(&["SET", "app/a", pattern]), "+OK");
+        assert_eq!(writer.call(&["SET", "app/a", pattern]), "+OK");
         let message = format!("*4 pmessage {pattern} __keyspace@0__:app/a set");
         assert_eq!(subscriber.reply(), message);
     }

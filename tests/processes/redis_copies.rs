@@ -30,7 +30,7 @@ fn lists_sorted_sets_and_fractions_are_shown_and_kept() {
     let (cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     for line in WRITES {
-        let reply = client.ask(&Vec::from_iter(line.split(|byte| *byte == b' ')));
+        let reply = client.call(&Vec::from_iter(line.split(|byte| *byte == b' ')));
         assert!(!reply.starts_with('-'), "{reply}");
     }
 
@@ -62,16 +62,16 @@ fn lists_sorted_sets_and_fractions_are_shown_and_kept() {
 
     // The replies are text, so only the exports can tell bytes apart.
     let mut content = |database: &str| {
-        client.ask(&["SELECT", database]);
-        let read = |line: &&str| client.ask(&Vec::from_iter(line.split(' ')));
+        client.call(&["SELECT", database]);
+        let read = |line: &&str| client.call(&Vec::from_iter(line.split(' ')));
         let replies = Vec::from_iter(READS.iter().map(read));
         let bucket = format!("redis-{database}");
         let exported = cluster.ok(&["export", &bucket]).text().replace(&bucket, "");
         // The copy can be changed like the original.
-        assert_eq!(client.ask(&["INCRBYFLOAT", "price", "0.1"]), "0.4");
-        assert_eq!(client.ask(&["ZINCRBY", "ranks", "1", "two"]), "3");
-        assert_eq!(client.ask(&["LPUSH", "recent", "first"]), ":5");
-        assert_eq!(client.ask(&["LINDEX", "recent", "0"]), "first");
+        assert_eq!(client.call(&["INCRBYFLOAT", "price", "0.1"]), "0.4");
+        assert_eq!(client.call(&["ZINCRBY", "ranks", "1", "two"]), "3");
+        assert_eq!(client.call(&["LPUSH", "recent", "first"]), ":5");
+        assert_eq!(client.call(&["LINDEX", "recent", "0"]), "first");
         (replies, exported)
     };
     let original = content("0");
@@ -81,15 +81,15 @@ fn lists_sorted_sets_and_fractions_are_shown_and_kept() {
 
 #[test]
 #[ignore = "slow"]
-fn an_import_says_why_a_value_is_refused() {
+fn an_import_says_why_a_value_is_rejected() {
     let (cluster, _) = start_redis(1, &[]);
     cluster.ok(&["bucket", "create", "redis-0", "--kind", "redis"]);
     let value = json!({"set": Vec::from_iter((0..50_000).map(|number| number.to_string()))});
     let line = json!({"bucket": "redis-0", "key": "k", "type": "redis", "value": value});
     let path = cluster.dir().join("lines").display().to_string();
     std::fs::write(&path, line.to_string()).unwrap();
-    let refused = cluster.cli(&["import", &path]).expect(1);
-    assert!(refused.stderr.contains("50000 items"), "{refused:?}");
+    let rejected = cluster.cli(&["import", &path]).expect(1);
+    assert!(rejected.stderr.contains("50000 items"), "{rejected:?}");
 }
 
 #[test]
@@ -98,9 +98,9 @@ fn values_of_the_largest_size_are_imported_and_restored() {
     let (cluster, addresses) = start_redis(1, &["--value-bytes-max", "10000"]);
     let mut client = RedisClient::connect(&addresses[0]);
     let half = "x".repeat(4_999);
-    assert_eq!(client.ask(&["SETRANGE", "string", "9999", "x"]), ":10000");
+    assert_eq!(client.call(&["SETRANGE", "string", "9999", "x"]), ":10000");
     for field in ["a", "b"] {
-        assert_eq!(client.ask(&["HSET", "hash", field, &half]), ":1");
+        assert_eq!(client.call(&["HSET", "hash", field, &half]), ":1");
     }
     let path = |name| cluster.dir().join(name).display().to_string();
     let (lines, backups) = (path("lines"), path("backups"));
@@ -117,6 +117,6 @@ fn values_of_the_largest_size_are_imported_and_restored() {
     let value = json!({"string": "x".repeat(10_001)});
     let line = json!({"bucket": "redis-0", "key": "k", "type": "redis", "value": value});
     std::fs::write(&lines, line.to_string()).unwrap();
-    let refused = cluster.cli(&["import", &lines]).expect(1);
-    assert!(refused.stderr.contains("10001 bytes"), "{refused:?}");
+    let rejected = cluster.cli(&["import", &lines]).expect(1);
+    assert!(rejected.stderr.contains("10001 bytes"), "{rejected:?}");
 }

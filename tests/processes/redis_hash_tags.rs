@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_tests::RedisClient;
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 
 use crate::common::start_redis;
 
@@ -13,7 +13,7 @@ pub(crate) fn pipeline(client: &mut RedisClient, lines: &[&str]) -> String {
     replies.pop().unwrap()
 }
 
-pub(crate) fn ask(client: &mut RedisClient, line: &str) -> String {
+pub(crate) fn call(client: &mut RedisClient, line: &str) -> String {
     pipeline(client, &[line])
 }
 
@@ -29,14 +29,14 @@ fn transfer(client: &mut RedisClient, way: usize) -> bool {
     let script = "redis.call('SET', KEYS[1], redis.call('GET', KEYS[1]) - 1) \
                   redis.call('SET', '{t}b', redis.call('GET', '{t}b') + 1)";
     let (reply, done) = match way {
-        0 => (client.ask(&["EVAL", script, "1", "{t}a"]), "$-1"),
+        0 => (client.call(&["EVAL", script, "1", "{t}a"]), "$-1"),
         1 => {
             let lines = ["MULTI", "DECR {t}a", "INCR {t}b", "EXEC"];
             (pipeline(client, &lines), "*2 :")
         }
         _ => {
-            assert_eq!(ask(client, "WATCH {t}a {t}b"), "+OK");
-            let [a, b] = ["GET {t}a", "GET {t}b"].map(|get| ask(client, get));
+            assert_eq!(call(client, "WATCH {t}a {t}b"), "+OK");
+            let [a, b] = ["GET {t}a", "GET {t}b"].map(|get| call(client, get));
             let [a, b] = [a, b].map(|text| text.parse::<i64>().unwrap());
             let set = format!("MSET {{t}}a {} {{t}}b {}", a - 1, b + 1);
             (pipeline(client, &["MULTI", &set, "EXEC"]), "*1 +OK")
@@ -51,7 +51,7 @@ fn transfer(client: &mut RedisClient, way: usize) -> bool {
 fn no_transfer_is_lost_and_no_reader_sees_half_of_one() {
     let (_cluster, addresses) = start_redis(3, &[]);
     let connect = |number: usize| RedisClient::connect(&addresses[number % 3]);
-    assert_eq!(ask(&mut connect(0), "MSET {t}a 0 {t}b 0"), "+OK");
+    assert_eq!(call(&mut connect(0), "MSET {t}a 0 {t}b 0"), "+OK");
     let script = "EVAL_RO \"return {redis.call('GET', '{t}a'), redis.call('GET', '{t}b')}\" 0";
     let readers: [&[&str]; 3] = [
         &["MGET {t}a {t}b"],
@@ -78,7 +78,7 @@ fn no_transfer_is_lost_and_no_reader_sees_half_of_one() {
             writer.join().unwrap();
         }
     });
-    assert_eq!(ask(&mut connect(1), "MGET {t}a {t}b"), "*2 -270 270");
+    assert_eq!(call(&mut connect(1), "MGET {t}a {t}b"), "*2 -270 270");
 }
 
 #[test]
@@ -88,28 +88,28 @@ fn a_changed_watch_lets_exec_write_no_hash_tag_at_all() {
     let [mut client, mut other] = [0, 1].map(|at| RedisClient::connect(&addresses[at]));
     let elsewhere = ["MULTI", "INCR elsewhere", "EXEC"];
     for change in ["SET w 1", "SET w 1", "EXPIRE w 100", "DEL w"] {
-        assert_eq!(ask(&mut client, "WATCH w {w}:more"), "+OK");
-        ask(&mut other, change);
+        assert_eq!(call(&mut client, "WATCH w {w}:more"), "+OK");
+        call(&mut other, change);
         assert_eq!(pipeline(&mut client, &elsewhere), "*-1", "{change}");
     }
-    assert_eq!(ask(&mut client, "WATCH w {w}:more"), "+OK");
-    ask(&mut other, "SET {w}:unwatched 1");
+    assert_eq!(call(&mut client, "WATCH w {w}:more"), "+OK");
+    call(&mut other, "SET {w}:unwatched 1");
     assert_eq!(pipeline(&mut client, &elsewhere), "*1 :1");
 
     // The set has its old value again, but the client has seen another one.
-    ask(&mut other, "SADD s a");
-    ask(&mut client, "WATCH s");
-    ask(&mut other, "SADD s b");
-    assert_eq!(ask(&mut client, "SMEMBERS s"), "*2 a b");
-    ask(&mut other, "SREM s b");
+    call(&mut other, "SADD s a");
+    call(&mut client, "WATCH s");
+    call(&mut other, "SADD s b");
+    assert_eq!(call(&mut client, "SMEMBERS s"), "*2 a b");
+    call(&mut other, "SREM s b");
     assert_eq!(pipeline(&mut client, &elsewhere), "*-1");
 
-    let refused = ask(&mut client, "WATCH a b");
-    assert!(refused.contains("in braces"), "{refused}");
+    let rejected = call(&mut client, "WATCH a b");
+    assert!(rejected.contains("in braces"), "{rejected}");
     assert!(pipeline(&mut client, &elsewhere).starts_with("-EXECABORT"));
     let lines = ["WATCH w", "MULTI", "INCR elsewhere", "FLUSHDB", "EXEC"];
     assert!(pipeline(&mut client, &lines).starts_with("-EXECABORT"));
-    assert_eq!(ask(&mut client, "GET elsewhere"), "1");
+    assert_eq!(call(&mut client, "GET elsewhere"), "1");
 }
 
 #[test]
@@ -124,22 +124,22 @@ fn watch_notices_a_value_that_came_and_went() {
     ];
     for is_one_write in [false, true] {
         for [before, comes, goes] in cases {
-            ask(&mut other, before);
+            call(&mut other, before);
             for command in ["INCR {k}:claims", "PING"] {
-                assert_eq!(ask(&mut client, "WATCH k"), "+OK");
+                assert_eq!(call(&mut client, "WATCH k"), "+OK");
                 if is_one_write {
                     _ = pipeline(&mut other, &["MULTI", comes, goes, "EXEC"]);
                 } else {
-                    _ = [comes, goes].map(|line| ask(&mut other, line));
+                    _ = [comes, goes].map(|line| call(&mut other, line));
                 }
                 let lines = ["WATCH k", "MULTI", command, "EXEC"];
                 assert_eq!(pipeline(&mut client, &lines[1..]), "*-1", "{comes}");
                 assert!(pipeline(&mut client, &lines).starts_with("*1 "), "{comes}");
             }
         }
-        ask(&mut other, "DEL k");
+        call(&mut other, "DEL k");
     }
-    assert_eq!(ask(&mut client, "GET {k}:claims"), "6");
+    assert_eq!(call(&mut client, "GET {k}:claims"), "6");
 }
 
 #[test]
@@ -150,9 +150,9 @@ fn watch_notices_a_new_key_that_a_flush_removes() {
     // The first round has no bucket yet.
     for flush in ["FLUSHDB", "FLUSHDB", "FLUSHALL"] {
         for command in ["INCR {k}:claims", "INCR elsewhere", "PING"] {
-            assert_eq!(ask(&mut client, "WATCH k"), "+OK");
-            assert_eq!(ask(&mut other, "SET k 1"), "+OK");
-            assert_eq!(ask(&mut other, flush), "+OK");
+            assert_eq!(call(&mut client, "WATCH k"), "+OK");
+            assert_eq!(call(&mut other, "SET k 1"), "+OK");
+            assert_eq!(call(&mut other, flush), "+OK");
             // A further `WATCH` does not forget the flush.
             let lines = ["WATCH {k}:more", "MULTI", command, "EXEC"];
             assert_eq!(pipeline(&mut client, &lines), "*-1", "{flush}, {command}");
@@ -161,7 +161,7 @@ fn watch_notices_a_new_key_that_a_flush_removes() {
     }
     // Neither the creation of the bucket nor the flush of another database is a change.
     assert_eq!(pipeline(&mut client, &["SELECT 1", "WATCH k"]), "+OK");
-    assert_eq!(ask(&mut other, "FLUSHDB"), "+OK");
+    assert_eq!(call(&mut other, "FLUSHDB"), "+OK");
     let lines = ["MULTI", "INCR k", "EXEC"];
     assert_eq!(pipeline(&mut client, &lines), "*1 :1");
 }
@@ -172,7 +172,7 @@ fn watch_notices_a_new_key_that_a_flush_removes() {
 fn a_script_can_catch_the_error_for_a_second_hash_tag() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
-    ask(&mut client, "SET b kept");
+    call(&mut client, "SET b kept");
     for (middle, count) in [
         ("assert(not pcall(redis.call, 'DEL', 'b'))", "2"),
         ("assert(redis.pcall('DEL', 'a', 'b').err)", "2"),
@@ -182,10 +182,10 @@ fn a_script_can_catch_the_error_for_a_second_hash_tag() {
         ("redis.call('XADD', 'a', '*', 'f', 1)", "$-1"),
     ] {
         let script = format!("redis.call('INCR', 'a') {middle} redis.call('INCR', 'a')");
-        client.ask(&["EVAL", &script, "1", "a"]);
-        assert_eq!(ask(&mut client, "GETDEL a"), count, "{middle}");
+        client.call(&["EVAL", &script, "1", "a"]);
+        assert_eq!(call(&mut client, "GETDEL a"), count, "{middle}");
     }
-    assert_eq!(ask(&mut client, "GET b"), "kept");
+    assert_eq!(call(&mut client, "GET b"), "kept");
 }
 
 #[test]
@@ -195,9 +195,9 @@ fn what_reaches_a_second_hash_tag_stores_nothing() {
     let mut client = RedisClient::connect(&addresses[0]);
     let script = "EVAL \"redis.call('SET', 'a', 1) redis.call('GET', 'b') return 1\" 0";
     for line in [script, "MSETNX a 1 b 2", "SUNIONSTORE a b"] {
-        let refused = ask(&mut client, line);
-        assert!(refused.contains("in braces"), "{line}: {refused}");
-        assert_eq!(ask(&mut client, "EXISTS a b"), ":0");
+        let rejected = call(&mut client, line);
+        assert!(rejected.contains("in braces"), "{line}: {rejected}");
+        assert_eq!(call(&mut client, "EXISTS a b"), ":0");
     }
     let lines = ["SADD a 1 2", "SADD b 2 3", "SINTER a b"];
     assert_eq!(pipeline(&mut client, &lines), "*1 2");
@@ -234,11 +234,15 @@ fn commands_beyond_the_limits_of_a_batch_are_divided() {
     let mut client = RedisClient::connect(&addresses[0]);
     let keys: Vec<String> = (0..2_500).map(|n| format!("{{app}}:{n}")).collect();
     let with_keys = |name: &str| [&[name.to_owned()], &keys[..]].concat();
-    assert_eq!(client.ask(&with_keys("EXISTS")), ":0", "there is no bucket");
+    assert_eq!(
+        client.call(&with_keys("EXISTS")),
+        ":0",
+        "there is no bucket"
+    );
     let pairs = keys.iter().flat_map(|key| [key.as_str(), "1"]);
     let mset: Vec<&str> = ["MSET"].into_iter().chain(pairs).collect();
-    assert_eq!(client.ask(&mset), "+OK");
-    assert_eq!(sum(&client.ask(&with_keys("MGET"))), 2_500);
+    assert_eq!(client.call(&mset), "+OK");
+    assert_eq!(sum(&client.call(&with_keys("MGET"))), 2_500);
 
     // Each of these is small, and together they make more than one write can carry.
     let grow = keys[..12].iter().map(|k| format!("SETRANGE {k} 3999999 x"));
@@ -251,17 +255,17 @@ fn commands_beyond_the_limits_of_a_batch_are_divided() {
         "MULTI\r\nSET {{app}}:new 1\r\n{}EXEC\r\n",
         String::from_iter(sizes)
     );
-    let refused = client.exchange(all.as_bytes(), 15).pop().unwrap();
+    let rejected = client.exchange(all.as_bytes(), 15).pop().unwrap();
     assert!(
-        refused.starts_with("*13 -ERR transaction not applied"),
-        "{refused}"
+        rejected.starts_with("*13 -ERR transaction not applied"),
+        "{rejected}"
     );
-    assert_eq!(client.ask(&with_keys("DEL")), ":2500");
+    assert_eq!(client.call(&with_keys("DEL")), ":2500");
 
     let script = "EVAL \"for i = 1, 1001 do redis.call('SET', '{app}:' .. i, 1) end\" 0";
-    let refused = ask(&mut client, script);
-    assert!(refused.starts_with("-ERR"), "{refused}");
-    assert_eq!(ask(&mut client, "DBSIZE"), ":0");
+    let rejected = call(&mut client, script);
+    assert!(rejected.starts_with("-ERR"), "{rejected}");
+    assert_eq!(call(&mut client, "DBSIZE"), ":0");
 }
 
 #[test]
@@ -269,7 +273,7 @@ fn commands_beyond_the_limits_of_a_batch_are_divided() {
 fn a_large_value_breaks_no_promise_of_a_command_with_several_keys() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
-    let mut fits = |len: &usize| ask(&mut client, &format!("SETRANGE a {len} x")).starts_with(':');
+    let mut fits = |len: &usize| call(&mut client, &format!("SETRANGE a {len} x")).starts_with(':');
     // The largest value is too large for the request that would copy it.
     ((8 << 20) - 64..=8 << 20)
         .rev()
@@ -278,11 +282,11 @@ fn a_large_value_breaks_no_promise_of_a_command_with_several_keys() {
         .unwrap();
     let lines = ["EXPIRE a 1000", "SET b kept", "RENAME a b"];
     assert!(pipeline(&mut client, &lines).starts_with("-ERR"));
-    assert_eq!(ask(&mut client, "TTL b"), ":-1");
+    assert_eq!(call(&mut client, "TTL b"), ":-1");
 
     let many = "local t = {} for i = 1, 7000 do t[i] = 'a' end redis.call('MGET', unpack(t))";
-    let refused = client.ask(&["EVAL_RO", many, "0"]);
-    assert!(refused.contains("reply is too large"), "{refused}");
+    let rejected = client.call(&["EVAL_RO", many, "0"]);
+    assert!(rejected.contains("reply is too large"), "{rejected}");
 
     let long = format!("MSET {{t}}a 1 {{t}}{} 2", "x".repeat(1_100));
     assert_eq!(pipeline(&mut client, &[&long, "EXISTS {t}a"]), ":0");

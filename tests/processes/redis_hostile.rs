@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use quorate_client::{Client, ClientConfig};
 use quorate_crdt::Operation;
 use quorate_crdt::redis::KeyCommand;
-use quorate_protocol::{Action, Change, Get, KeyAnswer, KeyWrite, Options, Request, Write};
+use quorate_protocol::{Action, Change, Get, KeyResponse, KeyWrite, Options, Request, Write};
 use quorate_tests::{Cluster, RedisClient};
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
@@ -44,18 +44,18 @@ fn repeated<'a>(first: &[&'a str], last: &'a str, times: usize) -> Vec<&'a str> 
 fn replies_are_counted_before_they_are_built() {
     let (mut cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
-    assert_eq!(client.ask(&["SET", "k", &"x".repeat(8_000_000)]), "+OK");
-    assert_eq!(client.ask(&["SET", "s", &"x".repeat(2_000_000)]), "+OK");
+    assert_eq!(client.call(&["SET", "k", &"x".repeat(8_000_000)]), "+OK");
+    assert_eq!(client.call(&["SET", "s", &"x".repeat(2_000_000)]), "+OK");
     assert_eq!(
-        client.ask(&["HSET", "h", "f", &"x".repeat(4_000_000)]),
+        client.call(&["HSET", "h", "f", &"x".repeat(4_000_000)]),
         ":1"
     );
     let before = peak_mib(&mut cluster);
 
-    assert_eq!(client.ask(&["MGET", "k", "k"]), "*2 $8000000 $8000000");
+    assert_eq!(client.call(&["MGET", "k", "k"]), "*2 $8000000 $8000000");
     assert!(
         client
-            .ask(&repeated(&["MGET"], "k", 1_000))
+            .call(&repeated(&["MGET"], "k", 1_000))
             .starts_with("-OOM ")
     );
     let hmget = RedisClient::encoded(&repeated(&["HMGET", "h"], "f", 1_000));
@@ -63,7 +63,7 @@ fn replies_are_counted_before_they_are_built() {
     assert_eq!(replies[0], ":1");
     assert!(replies[1].contains("its reply is too large"), "{replies:?}");
     let script = "for i=1,200 do redis.call('GETEX',KEYS[1],'PERSIST') end return 1";
-    let reply = client.ask(&["EVAL", script, "1", "s"]);
+    let reply = client.call(&["EVAL", script, "1", "s"]);
     assert!(
         reply == ":1" || reply.contains("has run for 1 s"),
         "{reply}"
@@ -116,7 +116,7 @@ fn what_setrange_creates_counts_as_if_it_was_sent() {
     assert_eq!(transaction(["a", "a"]), "*2 :5000001 :5000001");
     assert_eq!(transaction(["b", "c"]), "*2 :5000001 :5000001");
     let script = "for i = 1, 2 do redis.call('SETRANGE', '{t}' .. i, 5e6, 'x') end";
-    assert!(client.ask(&["EVAL", script, "0"]).starts_with("-ERR"));
+    assert!(client.call(&["EVAL", script, "0"]).starts_with("-ERR"));
 
     // A pipeline is cut after one large value, so the next command finds that write counted.
     let pipeline = b"SETRANGE d 8000000 x\r\nINFO commandstats\r\n";
@@ -132,10 +132,10 @@ fn a_pattern_has_a_budget() {
     let sets = (0..200).map(|number| format!("SET {}{number:04} v\r\n", "a".repeat(1_000)));
     client.exchange(sets.collect::<String>().as_bytes(), 200);
     assert_eq!(
-        client.ask(&["KEYS", &format!("*[{}]", "b".repeat(2_040))]),
+        client.call(&["KEYS", &format!("*[{}]", "b".repeat(2_040))]),
         "*0"
     );
-    let reply = client.ask(&["KEYS", &format!("*{}b", "a".repeat(500))]);
+    let reply = client.call(&["KEYS", &format!("*{}b", "a".repeat(500))]);
     assert!(reply.contains("too much work"), "{reply}");
 }
 
@@ -160,18 +160,18 @@ fn no_script_ends_the_node_or_reaches_an_internal_command() {
         "redis.call('SET', KEYS[1], 1) while true do end",
         "for i=1,3 do redis.pcall('SET', KEYS[1], ('x'):rep(4e6)) end",
     ] {
-        let reply = client.ask(&["EVAL", script, "1", "k"]);
+        let reply = client.call(&["EVAL", script, "1", "k"]);
         assert!(reply.starts_with("-ERR "), "{script}: {reply}");
         assert_eq!(
-            client.ask(&["EVAL", "return 1", "0"]),
+            client.call(&["EVAL", "return 1", "0"]),
             ":1",
             "after {script}"
         );
     }
-    assert_eq!(client.ask(&["DBSIZE"]), ":0");
+    assert_eq!(client.call(&["DBSIZE"]), ":0");
     assert!(
         client
-            .ask(&["SCRIPT", "LOAD", "x x"])
+            .call(&["SCRIPT", "LOAD", "x x"])
             .starts_with("-ERR Error compiling")
     );
     assert!(peak_mib(&mut cluster) - before < 100);
@@ -187,9 +187,9 @@ fn generated_requests_of_all_three_interfaces_take_bounded_memory() {
     let elements: Vec<String> = (0..9_000).map(|number| number.to_string()).collect();
     let elements: Vec<&str> = elements.iter().map(String::as_str).collect();
     let fill = |redis: &mut RedisClient| {
-        redis.ask(&["SET", "string", &large]);
-        redis.ask(&["HSET", "hash", "1", &large]);
-        redis.ask(&[&["SADD", "set"], &elements[..]].concat());
+        redis.call(&["SET", "string", &large]);
+        redis.call(&["HSET", "hash", "1", &large]);
+        redis.call(&[&["SADD", "set"], &elements[..]].concat());
     };
     fill(&mut redis);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -238,14 +238,14 @@ fn generated_requests_of_all_three_interfaces_take_bounded_memory() {
                     Request::Write(Write::one(KeyWrite::new("redis-0", key, change)))
                 };
                 let quic = runtime.block_on(Client::connect(config.clone())).unwrap();
-                let answer = runtime.block_on(quic.call(request, None)).unwrap();
-                let Ok(KeyAnswer::Replies(replies)) = answer.of_key() else {
+                let response = runtime.block_on(quic.call(request, None)).unwrap();
+                let Ok(KeyResponse::Replies(replies)) = response.of_key() else {
                     panic!("{name} has no replies");
                 };
                 assert!(replies.len() <= 24 << 20, "{name}: {}", replies.len());
             }
             _ => {
-                // Each client reads only the beginning of its answer.
+                // Each client reads only the beginning of its response.
                 let get = format!(
                     "GET /v1/buckets/redis-0/crdt/{key} HTTP/1.1\r\nHost: localhost\r\n\r\n"
                 );
@@ -267,5 +267,5 @@ fn generated_requests_of_all_three_interfaces_take_bounded_memory() {
             "round {round}: {name} took {growth} MiB"
         );
     }
-    assert_eq!(redis.ask(&["SCARD", "set"]), ":9000");
+    assert_eq!(redis.call(&["SCARD", "set"]), ":9000");
 }

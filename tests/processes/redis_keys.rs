@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 use quorate_tests::{Cluster, RedisClient, http};
 
 use crate::common::start_redis;
 
 const INCREMENT: &str = "return redis.call('INCR', KEYS[1])";
 
-/// How many requests the first node has answered for its own clients.
+/// How many requests the first node has responded for its own clients.
 fn requests(cluster: &Cluster) -> u64 {
     let metrics = http().get(format!("{}/metrics", cluster.origin(1))).call();
     let metrics = metrics.unwrap().body_mut().read_to_string().unwrap();
@@ -45,7 +45,7 @@ fn writes_that_wait_for_a_new_bucket_do_not_look_it_up_again() {
 fn scripts_that_wait_for_one_key_share_a_read_and_a_write() {
     let (cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
-    client.ask(&["SET", "n", "0"]);
+    client.call(&["SET", "n", "0"]);
     let before = requests(&cluster);
     let replies = client.exchange(&eval(INCREMENT, "n").repeat(500), 500);
     assert!(
@@ -80,7 +80,7 @@ fn scripts_of_different_keys_on_one_connection_do_not_wait_for_each_other() {
     std::thread::scope(|scope| {
         let pipeline = [slow.repeat(3), eval(INCREMENT, "fast")].concat();
         let running = scope.spawn(move || client.exchange(&pipeline, 4));
-        while watcher.ask(&["GET", "fast"]) != "1" {}
+        while watcher.call(&["GET", "fast"]) != "1" {}
         assert!(
             !running.is_finished(),
             "the last script ran after the slow ones"
@@ -94,7 +94,7 @@ fn scripts_of_different_keys_on_one_connection_do_not_wait_for_each_other() {
 fn no_script_fails_on_a_key_that_all_nodes_use_all_the_time() {
     let (_cluster, addresses) = start_redis(3, &[]);
     assert_eq!(
-        RedisClient::connect(&addresses[0]).ask(&["SET", "n", "0"]),
+        RedisClient::connect(&addresses[0]).call(&["SET", "n", "0"]),
         "+OK"
     );
     let is_over = AtomicBool::new(false);
@@ -104,7 +104,7 @@ fn no_script_fails_on_a_key_that_all_nodes_use_all_the_time() {
             scope.spawn(move || {
                 let mut client = RedisClient::connect(&addresses[node]);
                 let next =
-                    || (!is_over.load(Ordering::Relaxed)).then(|| client.ask(&["INCR", "n"]));
+                    || (!is_over.load(Ordering::Relaxed)).then(|| client.call(&["INCR", "n"]));
                 std::iter::from_fn(next).collect::<Vec<_>>()
             })
         });
@@ -113,7 +113,7 @@ fn no_script_fails_on_a_key_that_all_nodes_use_all_the_time() {
             scope.spawn(move || {
                 let mut client = RedisClient::connect(&addresses[number % 3]);
                 (0..20)
-                    .map(|_| client.ask(&["EVAL", INCREMENT, "1", "n"]))
+                    .map(|_| client.call(&["EVAL", INCREMENT, "1", "n"]))
                     .collect::<Vec<_>>()
             })
         });
@@ -139,7 +139,7 @@ fn no_script_fails_on_a_key_that_all_nodes_use_all_the_time() {
 #[ignore = "slow"]
 fn a_setting_turns_scripts_off() {
     let (_cluster, addresses) = start_redis(1, &["--redis-scripts", "false"]);
-    let reply = RedisClient::connect(&addresses[0]).ask(&["EVAL", "return 1", "0"]);
+    let reply = RedisClient::connect(&addresses[0]).call(&["EVAL", "return 1", "0"]);
     assert!(reply.contains("redis_scripts"), "{reply}");
 }
 
@@ -151,12 +151,12 @@ fn of_two_renames_of_one_key_the_loser_says_what_it_has_done() {
     for round in 0..30 {
         let [a, b, c] = ["a", "b", "c"].map(|name| format!("{name}{round}"));
         assert_eq!(
-            first.ask(&["MSET", &a, "moved", &b, "old", &c, "old"]),
+            first.call(&["MSET", &a, "moved", &b, "old", &c, "old"]),
             "+OK"
         );
         let replies = std::thread::scope(|scope| {
-            let other = scope.spawn(|| second.ask(&["RENAME", &a, &c]));
-            [first.ask(&["RENAME", &a, &b]), other.join().unwrap()]
+            let other = scope.spawn(|| second.call(&["RENAME", &a, &c]));
+            [first.call(&["RENAME", &a, &b]), other.join().unwrap()]
         });
         assert_eq!(
             replies.iter().filter(|reply| *reply == "+OK").count(),
@@ -164,7 +164,7 @@ fn of_two_renames_of_one_key_the_loser_says_what_it_has_done() {
             "{replies:?}"
         );
         for (reply, target) in replies.iter().zip([&b, &c]) {
-            let is_unchanged = first.ask(&["GET", target]) == "old";
+            let is_unchanged = first.call(&["GET", target]) == "old";
             assert_eq!(reply == "-ERR no such key", is_unchanged, "{reply}");
         }
     }
@@ -190,7 +190,7 @@ fn a_scan_lists_each_key_once_and_any_node_continues_it() {
     for nodes in [1, 2] {
         let (mut cursor, mut keys, before) = ("0".to_owned(), Vec::new(), requests(&cluster));
         for node in (0..nodes).cycle() {
-            let reply = clients[node].ask(&["SCAN", &cursor]);
+            let reply = clients[node].call(&["SCAN", &cursor]);
             let words: Vec<&str> = reply.split(' ').collect();
             cursor = words[1].to_owned();
             keys.extend(words[3..].iter().map(|key| (*key).to_owned()));
@@ -205,7 +205,7 @@ fn a_scan_lists_each_key_once_and_any_node_continues_it() {
         let count = requests(&cluster) - before;
         assert!(count <= 256 + 30, "{count} requests");
     }
-    assert_eq!(clients[1].ask(&["DBSIZE"]), ":5000");
+    assert_eq!(clients[1].call(&["DBSIZE"]), ":5000");
 }
 
 #[test]
@@ -219,16 +219,16 @@ fn a_script_sees_the_expiries_that_are_stored() {
     let mut client = RedisClient::connect(&addresses[0]);
     let script = "redis.call('INCR', KEYS[1]) \
                   return {redis.call('EXPIRE', KEYS[1], 60, 'NX'), redis.call('TTL', KEYS[1])}";
-    assert_eq!(client.ask(&["EVAL", script, "1", "new"]), "*2 :0 :3600");
+    assert_eq!(client.call(&["EVAL", script, "1", "new"]), "*2 :0 :3600");
 
     let script = "redis.call('SET', KEYS[1], 5, 'PXAT', 1) return redis.call('INCR', KEYS[1])";
-    assert_eq!(client.ask(&["EVAL", script, "1", "past"]), ":1");
-    assert_eq!(client.ask(&["GET", "past"]), "1");
+    assert_eq!(client.call(&["EVAL", script, "1", "past"]), ":1");
+    assert_eq!(client.call(&["GET", "past"]), "1");
 }
 
 #[test]
 #[ignore = "slow"]
-fn reads_work_beside_writes_that_a_full_disk_refuses() {
+fn reads_work_beside_writes_that_a_full_disk_rejects() {
     let (cluster, addresses) = start_redis(1, &["--disk-reserve", "9999GiB"]);
     cluster.ok(&["bucket", "create", "redis-0", "--kind", "redis"]);
     let replies = RedisClient::connect(&addresses[0]).exchange(b"GET k\r\nSET k 1\r\nTTL k\r\n", 3);

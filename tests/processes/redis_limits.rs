@@ -1,9 +1,9 @@
-//! A limit of Quorate refuses a whole script, or all that a transaction does to one hash tag.
+//! A limit of Quorate rejects a whole script, or all that a transaction does to one hash tag.
 
 use quorate_tests::{Cluster, RedisClient};
 
 use crate::common::start_redis;
-use crate::redis_hash_tags::{ask, pipeline};
+use crate::redis_hash_tags::{call, pipeline};
 
 /// A node on which the list `{q}todo` has one element, and the list `{q}done` is full.
 fn start() -> (Cluster, RedisClient) {
@@ -24,9 +24,9 @@ fn multi(client: &mut RedisClient, lines: &[&str]) -> String {
 
 #[test]
 #[ignore = "slow"]
-fn a_limit_refuses_a_whole_script_also_inside_pcall() {
+fn a_limit_rejects_a_whole_script_also_inside_pcall() {
     let (_cluster, mut client) = start();
-    ask(&mut client, "SADD {q}set a");
+    call(&mut client, "SADD {q}set a");
     for excess in [
         "redis.call('RPUSH', '{q}done', 'job')",
         "redis.pcall('RPUSH', '{q}done', 'job')",
@@ -41,15 +41,15 @@ fn a_limit_refuses_a_whole_script_also_inside_pcall() {
         "xpcall(function() return ('x'):rep(1e9) end, tostring)",
     ] {
         let script = format!("redis.call('LPOP', KEYS[1]) {excess} return 1");
-        let reply = client.ask(&["EVAL", &script, "1", "{q}todo"]);
+        let reply = client.call(&["EVAL", &script, "1", "{q}todo"]);
         assert!(reply.starts_with("-ERR"), "{excess}: {reply}");
-        assert_eq!(ask(&mut client, "LLEN {q}todo"), ":1", "{excess}");
+        assert_eq!(call(&mut client, "LLEN {q}todo"), ":1", "{excess}");
     }
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_limit_refuses_all_that_a_transaction_does_to_its_hash_tag() {
+fn a_limit_rejects_all_that_a_transaction_does_to_its_hash_tag() {
     let (_cluster, mut client) = start();
     let long = "{q}".repeat(400);
     let many = String::from_iter((0..1_000).map(|number| format!(" {{q}}{number}")));
@@ -69,13 +69,13 @@ fn a_limit_refuses_all_that_a_transaction_does_to_its_hash_tag() {
         let lines = [&["INCR elsewhere", "LREM {q}todo 1 job"], excess].concat();
         let reply = multi(&mut client, &lines);
         assert!(reply.contains(&format!(" :{number} -ERR")), "{reply}");
-        assert_eq!(ask(&mut client, "LLEN {q}todo"), ":1", "case {number}");
+        assert_eq!(call(&mut client, "LLEN {q}todo"), ":1", "case {number}");
     }
-    ask(&mut client, "WATCH {q}todo");
+    call(&mut client, "WATCH {q}todo");
     let reply = multi(&mut client, &["LPOP {q}todo", "RPUSH {q}done job"]);
     assert!(reply.starts_with("-ERR"), "{reply}");
 
-    // The neighbours of a refused transaction run.
+    // The neighbours of a rejected transaction run.
     let lines = [
         "INCR q",
         "MULTI",
@@ -92,16 +92,16 @@ fn a_limit_refuses_all_that_a_transaction_does_to_its_hash_tag() {
 
 #[test]
 #[ignore = "slow"]
-fn a_heavy_transaction_on_one_key_is_refused_and_not_split() {
+fn a_heavy_transaction_on_one_key_is_rejected_and_not_split() {
     let (_cluster, mut client) = start();
     let members = String::from_iter((0..9_000).map(|number| format!(" 0 {number}")));
     let add = format!("ZADD z{members}");
-    assert_eq!(client.ask(&Vec::from_iter(add.split(' '))), ":9000");
+    assert_eq!(client.call(&Vec::from_iter(add.split(' '))), ":9000");
     let reads = ["ZRANGE z 0 9"; 100];
     let lines = [&["ZADD z 1 flag"], &reads[..], &["ZADD z 0 flag"]].concat();
     assert!(multi(&mut client, &lines).starts_with("*102 -ERR"));
     assert!(multi(&mut client, &reads).starts_with("*100 -ERR"));
-    assert_eq!(ask(&mut client, "ZSCORE z flag"), "$-1");
+    assert_eq!(call(&mut client, "ZSCORE z flag"), "$-1");
     // A pipeline may be split.
     assert_eq!(pipeline(&mut client, &lines), ":0");
 }
@@ -112,8 +112,8 @@ fn a_heavy_transaction_on_one_key_is_refused_and_not_split() {
 fn a_full_list_accepts_a_push_if_a_trim_follows() {
     let (_cluster, mut client) = start();
     let script = "redis.call('LPUSH', KEYS[1], 'a') return redis.call('LTRIM', KEYS[1], 0, 9999)";
-    assert_eq!(client.ask(&["EVAL", script, "1", "{q}done"]), "+OK");
+    assert_eq!(client.call(&["EVAL", script, "1", "{q}done"]), "+OK");
     let lines = ["LPUSH {q}done b", "LTRIM {q}done 0 9999"];
     assert_eq!(multi(&mut client, &lines), "*2 :10001 +OK");
-    assert_eq!(ask(&mut client, "LRANGE {q}done 0 2"), "*3 b a x");
+    assert_eq!(call(&mut client, "LRANGE {q}done 0 2"), "*3 b a x");
 }

@@ -4,7 +4,7 @@ use std::net::TcpStream;
 
 use quorate_tests::{Cluster, START_MAX, free_address, http, wait_until};
 
-use crate::common::{ask_redis, start_gateway, start_redis};
+use crate::common::{call_redis, start_gateway, start_redis};
 
 fn commands_total(command: &str, outcome: &str) -> String {
     format!(r#"quorate_redis_commands_total{{command="{command}",outcome="{outcome}"}}"#)
@@ -12,12 +12,12 @@ fn commands_total(command: &str, outcome: &str) -> String {
 
 #[test]
 #[ignore = "slow"]
-fn refused_commands_are_in_the_metrics_the_log_and_the_status() {
+fn rejected_commands_are_in_the_metrics_the_log_and_the_status() {
     let (mut cluster, addresses) = start_redis(1, &[]);
     let address = addresses[0].clone();
     let _idle: Vec<_> = (0..20).map(|_| TcpStream::connect(&address)).collect();
-    let _ = ask_redis(&address, &"BLPOP jobs secret\r\n".repeat(1_000));
-    let _ = ask_redis(&address, "SET a 1\r\nNONSENSE secret\r\nMORE-NONSENSE\r\n");
+    let _ = call_redis(&address, &"BLPOP jobs secret\r\n".repeat(1_000));
+    let _ = call_redis(&address, "SET a 1\r\nNONSENSE secret\r\nMORE-NONSENSE\r\n");
     let counted = |command, outcome| cluster.metric(1, &commands_total(command, outcome));
     assert_eq!(counted("blpop", "unsupported"), Some(1_000));
     assert_eq!(counted("unknown", "unsupported"), Some(2));
@@ -39,7 +39,7 @@ fn refused_commands_are_in_the_metrics_the_log_and_the_status() {
     );
 
     let log = cluster.node(1).log();
-    let logged = log.matches("a command of a Redis client was refused");
+    let logged = log.matches("a command of a Redis client was rejected");
     assert_eq!(logged.count(), 2, "{log}");
     assert!(log.contains("not a job queue"), "{log}");
     assert!(!log.contains("'secret'"), "a value is in the log: {log}");
@@ -47,10 +47,10 @@ fn refused_commands_are_in_the_metrics_the_log_and_the_status() {
 
 #[test]
 #[ignore = "slow"]
-fn the_handshake_of_a_current_client_is_no_refusal() {
+fn the_handshake_of_a_current_client_is_no_rejection() {
     let (cluster, addresses) = start_redis(1, &[]);
     let commands = "CLIENT MAINT_NOTIFICATIONS ON\r\nCLIENT LIST\r\n";
-    let replies = ask_redis(&addresses[0], commands);
+    let replies = call_redis(&addresses[0], commands);
     assert!(replies.starts_with("-ERR unknown subcommand"), "{replies}");
     assert!(replies.contains(" addr=127."), "{replies}");
     let counted = cluster.metric(1, &commands_total("client", "invalid"));
@@ -64,7 +64,7 @@ fn a_gateway_counts_its_own_redis_clients() {
     let redis = free_address();
     let options = ["--redis-listen", &redis];
     let (_gateway, address) = start_gateway(&cluster, &["read"], &options);
-    let _ = ask_redis(&redis, "XADD a * b c\r\n");
+    let _ = call_redis(&redis, "XADD a * b c\r\n");
     let metrics = http().get(format!("http://{address}/metrics")).call();
     let metrics = metrics.unwrap().body_mut().read_to_string().unwrap();
     let line = format!("{} 1\n", commands_total("xadd", "unsupported"));
@@ -73,13 +73,13 @@ fn a_gateway_counts_its_own_redis_clients() {
 
 #[test]
 #[ignore = "slow"]
-fn each_frontend_logs_its_refused_connections_once_with_the_setting() {
+fn each_frontend_logs_its_rejected_connections_once_with_the_setting() {
     let (mut cluster, addresses) = start_redis(1, &["--http-connections-max", "20"]);
     let redis = addresses[0].clone();
     for address in [redis, cluster.address(1)] {
         let connect = |_| TcpStream::connect(&address).unwrap();
         let mut clients: Vec<TcpStream> = (0..50).map(connect).collect();
-        // The frontend has handled all others before it refuses the last one.
+        // The frontend has handled all others before it rejects the last one.
         let last = clients.pop().unwrap();
         last.set_read_timeout(Some(START_MAX)).unwrap();
         assert_ne!(std::io::read_to_string(last).unwrap(), "");

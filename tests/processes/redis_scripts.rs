@@ -1,6 +1,6 @@
 //! Hostile scripts on a real node, whose children are the real binary with its allocator.
 
-use crate::common::{ask_redis, start_redis};
+use crate::common::{call_redis, start_redis};
 
 #[test]
 #[ignore = "slow"]
@@ -20,13 +20,13 @@ fn a_hostile_script_fails_alone_and_changes_nothing() {
     ] {
         let hostile = format!("EVAL \"redis.call('set', KEYS[1], 1) {text}\" 1 k\r\n");
         let next = "EVAL \"return redis.call('exists', KEYS[1])\" 1 k\r\n";
-        let replies = ask_redis(&address, &(hostile + next));
+        let replies = call_redis(&address, &(hostile + next));
         let lines: Vec<&str> = replies.lines().collect();
         // On a busy machine, any of them can reach its deadline first.
         let is_late = lines[0].contains("has run for 1 s");
         assert!(is_late || lines[0].contains(expected), "{text}: {replies}");
         assert_eq!(lines[1..], [":0", "+OK"], "{text}");
     }
-    let replies = ask_redis(&address, "EVAL \"return unpack({},0,2147483647)\" 0\r\n");
+    let replies = call_redis(&address, "EVAL \"return unpack({},0,2147483647)\" 0\r\n");
     assert!(replies.contains("too many results to unpack"), "{replies}");
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 use quorate_tests::network::{self, Link, Network};
 use quorate_tests::{Cluster, http, wait_until};
 use rand::{RngCore as _, SeedableRng as _};
@@ -98,18 +98,21 @@ fn an_unreachable_region_is_one_problem_and_lags_until_it_has_caught_up() {
     let words = "critical[region_unreachable]: Region ap has been";
     assert!(warnings[0].starts_with(words), "{cut_off}");
     let all = overview();
-    assert_eq!(all["regions"][0]["not_up"], json!(["node-3", "node-6"]));
+    assert_eq!(
+        all["regions"][0]["unavailable_nodes"],
+        json!(["node-3", "node-6"])
+    );
     assert_eq!(all["nodes"].as_array().map(Vec::len), Some(6));
     let each = ["put", "b", "each", "v", "--w", "each_quorum"];
-    let refused = cluster.cli(&each).expect(1);
+    let rejected = cluster.cli(&each).expect(1);
     let words = "region ap has 0 of 2";
-    assert!(refused.stderr.contains(words), "{refused:?}");
+    assert!(rejected.stderr.contains(words), "{rejected:?}");
 
     spread(&network);
     assert!(wait_until(TIMEOUT, || lag_ms() < 1_000));
     for node in [AP, NODES] {
         let url = format!("{}?r=one", cluster.url(node, "b", "during"));
-        let read = http().get(&url).call().expect("an answer");
+        let read = http().get(&url).call().expect("a response");
         assert_eq!(read.status(), 200, "the lag is small, and data is missing");
     }
     let _ = table("ap is back");
@@ -146,7 +149,7 @@ fn a_link_that_cannot_keep_up_is_named_until_its_backlog_shrinks() {
                 random.fill_bytes(&mut value);
                 let url = cluster.url(EU, "b", &format!("{key}"));
                 let paced = Instant::now() + Duration::from_millis(100);
-                http().put(&url).send(&value[..]).expect("an answer");
+                http().put(&url).send(&value[..]).expect("a response");
                 std::thread::sleep(paced.saturating_duration_since(Instant::now()));
             }
         });
@@ -163,7 +166,7 @@ fn a_link_that_cannot_keep_up_is_named_until_its_backlog_shrinks() {
         let text = status(EU);
         text.contains("[region_catching_up]") && !is_named(&text)
     }));
-    // The node behind the link may answer too late until the queue is empty.
+    // The node behind the link may respond too late until the queue is empty.
     network.set_regions("eu", "us", Link::default());
     assert!(wait_until(TIMEOUT, || status(EU).contains("Cluster is healthy.")));
 }

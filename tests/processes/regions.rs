@@ -114,8 +114,8 @@ fn a_gateway_reports_its_moves_or_stays_in_its_region() {
         put.send("v").unwrap().status() == 204
     };
     let is_failed_over = |origin: &str| {
-        let answer = http().get(format!("{origin}/metrics")).call();
-        let metrics = answer.unwrap().body_mut().read_to_string().unwrap();
+        let response = http().get(format!("{origin}/metrics")).call();
+        let metrics = response.unwrap().body_mut().read_to_string().unwrap();
         metrics.contains("\nquorate_client_region_failed_over 1\n")
     };
 

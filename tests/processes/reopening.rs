@@ -39,26 +39,26 @@ fn start() -> Cluster {
     cluster
 }
 
-/// Puts a value at a node. Returns the status of the answer, or 0 if there is none.
+/// Puts a value at a node. Returns the status of the response, or 0 if there is none.
 fn put(cluster: &Cluster, node: u16, key: &str, query: &str, value: &[u8]) -> u16 {
     let url = format!("{}?{query}", cluster.url(node, "b", key));
-    let answer = http().put(url).send(value);
-    answer.map_or(0, |answer| answer.status().as_u16())
+    let response = http().put(url).send(value);
+    response.map_or(0, |response| response.status().as_u16())
 }
 
 fn get(cluster: &Cluster, node: u16, key: &str, query: &str) -> Option<Vec<u8>> {
     let url = format!("{}?{query}", cluster.url(node, "b", key));
-    let mut answer = http().get(url).call().ok()?;
-    let value = answer.body_mut().read_to_vec().ok()?;
-    (answer.status() == 200).then_some(value)
+    let mut response = http().get(url).call().ok()?;
+    let value = response.body_mut().read_to_vec().ok()?;
+    (response.status() == 200).then_some(value)
 }
 
 /// The reason why a node is not ready; empty if it is ready.
 fn unready(cluster: &Cluster, node: u16) -> Option<String> {
     let url = format!("http://{}/readyz", cluster.address(node));
-    let mut answer = http().get(url).call().ok()?;
-    let text = answer.body_mut().read_to_string().ok()?;
-    Some(match answer.status().as_u16() {
+    let mut response = http().get(url).call().ok()?;
+    let text = response.body_mut().read_to_string().ok()?;
+    Some(match response.status().as_u16() {
         200 => String::new(),
         _ => text,
     })
@@ -128,7 +128,7 @@ fn a_node_recovers_when_its_disk_has_room_again() {
 
 #[test]
 #[ignore = "slow"]
-fn a_node_starts_on_a_full_disk_and_answers_reads() {
+fn a_node_starts_on_a_full_disk_and_responds_to_reads() {
     let mut cluster = start();
     let value = noise(1, 1_000_000);
     assert_eq!(put(&cluster, 1, "k", "w=3", &value), 204);
@@ -184,7 +184,7 @@ fn a_node_recovers_when_it_can_open_files_again() {
 fn idle_connections_do_not_use_up_the_files_of_the_database() {
     let mut cluster = Cluster::init(1);
     let mut command = cluster.server_after(1, "ulimit -n 1024");
-    command.env("QUORATE_HTTP_IDLE_MAX", "2s");
+    command.env("QUORATE_HTTP_IDLE_TIMEOUT", "2s");
     cluster.start_node_as(1, &mut command);
     cluster.await_all();
     let process = cluster.node(1).id();

@@ -28,7 +28,7 @@ fn put(cluster: &Cluster, node: u16, number: usize, value: &str) {
     let url = cluster.url(node, "b", &key(number));
     let agent = http();
     // Read first, because the node may lack the latest value.
-    let mut seen = agent.get(&url).call().expect("an answer");
+    let mut seen = agent.get(&url).call().expect("a response");
     if ![200, 404].contains(&seen.status().as_u16()) {
         panic!(
             "{url}: {}: {:?}",
@@ -40,13 +40,13 @@ fn put(cluster: &Cluster, node: u16, number: usize, value: &str) {
     if let Some(context) = seen.headers().get("quorate-context") {
         request = request.header("quorate-context", context);
     }
-    let status = request.send(value).expect("an answer").status();
+    let status = request.send(value).expect("a response").status();
     assert!(status == 204, "{url}: {status}");
 }
 
 fn delete(cluster: &Cluster, node: u16, number: usize) {
     let url = cluster.url(node, "b", &key(number));
-    let status = http().delete(&url).call().expect("an answer").status();
+    let status = http().delete(&url).call().expect("a response").status();
     assert!(status == 204, "{url}: {status}");
 }
 
@@ -56,7 +56,7 @@ fn held_by(cluster: &Cluster, node: u16) -> Vec<Option<String>> {
     (0..KEYS)
         .map(|number| {
             let url = format!("{}?r=1&sloppy=false", cluster.url(node, "b", &key(number)));
-            let mut reply = agent.get(&url).call().expect("an answer");
+            let mut reply = agent.get(&url).call().expect("a response");
             match reply.status().as_u16() {
                 200 => Some(reply.body_mut().read_to_string().expect("text")),
                 404 => None,
@@ -95,8 +95,8 @@ fn assert_all_hold(cluster: &mut Cluster, expected: &[Option<String>]) {
         }
         let url = cluster.url(node, "b", "key-0");
         let alone = wait_until(SOON, || {
-            let answer = http().get(format!("{url}?r=2&sloppy=false")).call();
-            answer.is_ok_and(|answer| answer.status() == 503)
+            let response = http().get(format!("{url}?r=2&sloppy=false")).call();
+            response.is_ok_and(|response| response.status() == 503)
         });
         let held = held_by(cluster, node);
         for other in (1..=3).filter(|other| *other != node) {
@@ -156,7 +156,10 @@ fn rolled_back_and_empty_disks_recover_without_deleted_keys() {
     cluster.start_node_with(3, short_intervals);
     cluster.await_all();
     await_recovered(&cluster, 3);
-    assert_eq!(cluster.metric(3, "quorate_losses_found_total"), Some(1));
+    assert_eq!(
+        cluster.metric(3, "quorate_data_loss_detected_total"),
+        Some(1)
+    );
     assert_all_hold(&mut cluster, &expected);
 
     // Delete all data of node 2. It gets a partition as a stream, or by the exchange of a peer,
@@ -209,7 +212,7 @@ fn rolled_back_and_empty_disks_recover_without_deleted_keys() {
     let mut reply = http()
         .post(format!("{url}?partition=3"))
         .send_empty()
-        .expect("an answer");
+        .expect("a response");
     let text = reply.body_mut().read_to_string().expect("text");
     let json: Value = serde_json::from_str(&text).unwrap_or_else(|e| panic!("{e}: {text}"));
     assert_eq!((&json["partition"], &json["keys"]), (&3.into(), &0.into()));

@@ -1,9 +1,9 @@
-//! Operators change `n`, the regions and the home region of replica sets that have data.
+//! Operators change `n`, the regions and the home region of keyspaces that have data.
 
 use std::ops::RangeInclusive;
 
 use quorate_tests::changes::{apply, is_done, stage};
-use quorate_tests::judgement::BOUND;
+use quorate_tests::checker::BOUND;
 use quorate_tests::marks::{MARK_BYTES, files_with, random_text};
 use quorate_tests::{Cluster, http, wait_until};
 use serde_json::{Value as Json, json};
@@ -13,7 +13,7 @@ use crate::faults::guarantees::healthy::Load;
 use crate::faults::listen_for_redis;
 use crate::followers::{Follower, connect};
 
-/// The replica sets of the load. No set has both ordinary and linearizable buckets.
+/// The keyspaces of the load. No set has both ordinary and linearizable buckets.
 const SETS: [&str; 2] = ["shop", "ledger"];
 const EU: [u16; 3] = [1, 2, 3];
 const US: [u16; 3] = [4, 5, 6];
@@ -33,7 +33,7 @@ fn start(cluster: &mut Cluster) {
 /// Stages the same alteration for both sets of the load.
 fn alter(cluster: &Cluster, options: &str) {
     for set in SETS {
-        run(cluster, 0, &format!("replica-set alter {set} {options}"));
+        run(cluster, 0, &format!("keyspace alter {set} {options}"));
     }
 }
 
@@ -83,9 +83,9 @@ fn assert_stored(cluster: &Cluster, expected: u64) {
 
 fn put(cluster: &Cluster, bucket: &str, key: &str, value: &str) {
     let url = cluster.url(1, bucket, &format!("{key}?w=all"));
-    let mut answer = http().put(&url).send(value).unwrap();
-    let body = answer.body_mut().read_to_string();
-    assert_eq!(answer.status(), 204, "{url}: {body:?}");
+    let mut response = http().put(&url).send(value).unwrap();
+    let body = response.body_mut().read_to_string();
+    assert_eq!(response.status(), 204, "{url}: {body:?}");
 }
 
 fn fill(cluster: &Cluster, bucket: &str, keys: RangeInclusive<u64>) {
@@ -93,10 +93,10 @@ fn fill(cluster: &Cluster, bucket: &str, keys: RangeInclusive<u64>) {
 }
 
 /// A small and a large value in each of some buckets. Each value begins with its own mark.
-struct Marked(Vec<(String, String)>);
+struct MarkerValues(Vec<(String, String)>);
 
-impl Marked {
-    fn write(cluster: &Cluster, buckets: &[&str]) -> Marked {
+impl MarkerValues {
+    fn write(cluster: &Cluster, buckets: &[&str]) -> MarkerValues {
         let mut marks = Vec::new();
         for bucket in buckets {
             for bytes in VALUE_BYTES {
@@ -109,7 +109,7 @@ impl Marked {
                 marks.push((what, value[..MARK_BYTES].to_owned()));
             }
         }
-        Marked(marks)
+        MarkerValues(marks)
     }
 
     /// Checks that each node of `with` has all marks in its files, and that `without` has none.
@@ -148,20 +148,20 @@ fn three_copies_become_five_and_then_three_under_load() {
 
 #[test]
 #[ignore = "slow"]
-fn a_new_region_gets_only_the_chosen_sets_and_the_first_region_erases_them() {
+fn a_new_region_gets_only_the_chosen_sets_and_the_first_region_purges_them() {
     let mut cluster = init(3, 3);
-    let files = US.map(|node| cluster.admit_as(node, &["--region", "us"]));
+    let files = US.map(|node| cluster.enroll_as(node, &["--region", "us"]));
     let redis = listen_for_redis(&cluster, 6);
     start(&mut cluster);
     for options in [
-        "notes --replica-set shop --regions eu",
-        "accounts --replica-set ledger --consistency linearizable",
+        "notes --keyspace shop --regions eu",
+        "accounts --keyspace ledger --consistency linearizable",
     ] {
         run(&cluster, 0, &format!("bucket create {options}"));
     }
     let moving = ["notes", "accounts"];
-    let in_tables = Marked::write(&cluster, &moving);
-    let staying = Marked::write(&cluster, &["patients"]);
+    let in_tables = MarkerValues::write(&cluster, &moving);
+    let staying = MarkerValues::write(&cluster, &["patients"]);
     // A restart moves these values from the write-ahead log to tables and blob files.
     cluster.kill_nodes(&EU);
     start(&mut cluster);
@@ -185,7 +185,7 @@ fn a_new_region_gets_only_the_chosen_sets_and_the_first_region_erases_them() {
     };
 
     // One change adds the region, and keeps `default` out of it.
-    run(&cluster, 0, "replica-set alter default --regions eu");
+    run(&cluster, 0, "keyspace alter default --regions eu");
     alter(&cluster, "--regions eu,us");
     check_plan(&cluster);
     change(&cluster, &load, || announce("us joins"));
@@ -197,13 +197,13 @@ fn a_new_region_gets_only_the_chosen_sets_and_the_first_region_erases_them() {
     change(&cluster, &load, || announce("us becomes the home"));
     assert_replication(&cluster, "notes", &json!([3, ["eu", "us"], "us"]));
 
-    let in_logs = Marked::write(&cluster, &moving);
+    let in_logs = MarkerValues::write(&cluster, &moving);
     in_logs.assert_places(&cluster, &[EU, US].concat(), &[]);
     alter(&cluster, "--regions us");
     change(&cluster, &load, || announce("eu retires"));
     let progress = || run(&cluster, 0, "cluster progress");
     for set in SETS {
-        let words = format!("Region eu has purged replica set {set}");
+        let words = format!("Region eu has purged keyspace {set}");
         let is_free = wait_until(BOUND, || progress().contains(&words));
         assert!(is_free, "{}", progress());
     }
@@ -223,15 +223,15 @@ fn a_new_region_gets_only_the_chosen_sets_and_the_first_region_erases_them() {
 fn check_plan(cluster: &Cluster) {
     let plan = run(cluster, 0, "cluster plan");
     for words in [
-        "(buckets: counter-0, lww-0, notes, redis-0, register-0",
+        "(buckets: counter-0, lww-0, multi-value-0, notes, redis-0",
         "4 of 6 replicas across regions eu, us",
-        "[stale_local_reads]: In replica set shop,",
-        "[regional_atomicity]: In replica set shop,",
+        "[stale_local_reads]: In keyspace shop,",
+        "[regional_atomicity]: In keyspace shop,",
     ] {
         assert_says(&plan, words);
     }
     for words in [
-        "[replication_region_added]: Replica set default",
+        "[replication_region_added]: Keyspace default",
         "ledger, Redis locks",
     ] {
         assert!(!plan.contains(words), "{plan}");
@@ -239,7 +239,7 @@ fn check_plan(cluster: &Cluster) {
     let plan = || cluster.ok(&["cluster", "plan", "-o", "json"]).json();
     let bytes_of = |name: &str| {
         let plan = plan();
-        let mut sets = plan["replica_sets"].as_array()?.iter();
+        let mut sets = plan["keyspaces"].as_array()?.iter();
         sets.find(|set| set["after"]["name"] == name)?["bytes_copied"].as_u64()
     };
     let has_bytes = wait_until(BOUND, || bytes_of("shop") > Some(0));
@@ -248,55 +248,51 @@ fn check_plan(cluster: &Cluster) {
 
 #[test]
 #[ignore = "slow"]
-fn an_alteration_can_be_refused_paused_and_reverted() {
+fn an_alteration_can_be_rejected_paused_and_reverted() {
     const KEYS: u64 = 20;
     let mut cluster = init(3, 0);
     start(&mut cluster);
-    run(
-        &cluster,
-        0,
-        "bucket create b --replica-set shop --n 2 --r 2",
-    );
+    run(&cluster, 0, "bucket create b --keyspace shop --n 2 --r 2");
     fill(&cluster, "b", 1..=KEYS);
     for (code, line, words) in [
-        (3, "replica-set alter shoe --n 3", "no replica set"),
-        (3, "replica-set alter b --n 3", "of the replica set 'shop'"),
-        (1, "replica-set alter shop --n 4", "number of machines"),
-        (1, "replica-set alter shop --n 1", "r=2"),
-        (1, "replica-set alter shop --regions us", "no region 'us'"),
-        (1, "replica-set alter quorate.cluster --n 2", "be altered"),
-        (1, "bucket update b --n 3", "replica-set alter shop"),
-        (1, "bucket update b --replica-set other", "export"),
-        (1, "bucket create c --replica-set shop --n 3", "has n=2"),
+        (3, "keyspace alter shoe --n 3", "no keyspace"),
+        (3, "keyspace alter b --n 3", "of the keyspace 'shop'"),
+        (1, "keyspace alter shop --n 4", "number of machines"),
+        (1, "keyspace alter shop --n 1", "r=2"),
+        (1, "keyspace alter shop --regions us", "no region 'us'"),
+        (1, "keyspace alter quorate.cluster --n 2", "be altered"),
+        (1, "bucket update b --n 3", "keyspace alter shop"),
+        (1, "bucket update b --keyspace other", "export"),
+        (1, "bucket create c --keyspace shop --n 3", "has n=2"),
     ] {
         assert_says(&run(&cluster, code, line), words);
     }
 
     // A staged alteration changes nothing.
     let two = json!([2, null, "eu"]);
-    run(&cluster, 0, "replica-set alter shop --n 3");
+    run(&cluster, 0, "keyspace alter shop --n 3");
     assert_replication(&cluster, "b", &two);
     run(&cluster, 0, "cluster revert");
-    let refused = run(&cluster, 1, "cluster apply --version 2");
-    assert_says(&refused, "nothing is staged");
+    let rejected = run(&cluster, 1, "cluster apply --version 2");
+    assert_says(&rejected, "nothing is staged");
 
     // The opposite alteration replaces a paused one.
     run(&cluster, 0, "cluster pause");
-    run(&cluster, 0, "replica-set alter shop --n 3");
+    run(&cluster, 0, "keyspace alter shop --n 3");
     let version = apply(&cluster);
     assert_replication(&cluster, "b", &json!([3, null, "eu"]));
     fill(&cluster, "b", KEYS + 1..=2 * KEYS);
     assert_eq!(stage(&cluster), Some((version, "bootstrapping".to_owned())));
     assert_says(&run(&cluster, 0, "cluster progress"), "paused");
-    run(&cluster, 0, "replica-set alter shop --n 2");
+    run(&cluster, 0, "keyspace alter shop --n 2");
     let version = apply(&cluster);
     run(&cluster, 0, "cluster resume");
     await_change(&cluster, version);
     assert_replication(&cluster, "b", &two);
     assert_stored(&cluster, 2 * 2 * KEYS);
     let history = run(&cluster, 0, "cluster history");
-    assert_says(&history, "replica set shop: n=3");
-    assert_says(&history, "replica set shop: n=2");
+    assert_says(&history, "keyspace shop: n=3");
+    assert_says(&history, "keyspace shop: n=2");
 }
 
 #[test]
@@ -304,11 +300,11 @@ fn an_alteration_can_be_refused_paused_and_reverted() {
 fn a_move_is_reverted_if_the_target_region_dies() {
     const BUCKETS: [&str; 2] = ["notes", "accounts"];
     let mut cluster = init(3, 3);
-    let files = US.map(|node| cluster.admit_as(node, &["--region", "us"]));
+    let files = US.map(|node| cluster.enroll_as(node, &["--region", "us"]));
     start(&mut cluster);
     for options in [
-        "notes --replica-set shop --regions eu",
-        "accounts --replica-set ledger --consistency linearizable",
+        "notes --keyspace shop --regions eu",
+        "accounts --keyspace ledger --consistency linearizable",
     ] {
         run(&cluster, 0, &format!("bucket create {options}"));
     }
@@ -328,10 +324,10 @@ fn a_move_is_reverted_if_the_target_region_dies() {
     cluster.kill_nodes(&US);
     let line = "cluster plan --dead node-4 --dead node-5 --dead node-6";
     let plan = run(&cluster, 0, line);
-    let line = "cluster dead node-4 node-5 node-6 --accept-loss";
+    let line = "cluster declare-dead node-4 node-5 node-6 --accept-loss";
     let declared = run(&cluster, 0, line);
     for set in SETS {
-        let words = format!("Replica set {set} reverts to n=3 and regions eu");
+        let words = format!("Keyspace {set} reverts to n=3 and regions eu");
         assert_says(&plan, &words);
         assert_says(&declared, &words);
     }
@@ -341,8 +337,8 @@ fn a_move_is_reverted_if_the_target_region_dies() {
     for bucket in BUCKETS {
         assert_replication(&cluster, bucket, &json!([3, ["eu"], "eu"]));
         let read = || {
-            let mut answer = http().get(cluster.url(1, bucket, "old")).call().unwrap();
-            answer.body_mut().read_to_string().unwrap()
+            let mut response = http().get(cluster.url(1, bucket, "old")).call().unwrap();
+            response.body_mut().read_to_string().unwrap()
         };
         assert!(wait_until(BOUND, || read() == "kept"), "{}", read());
         put(&cluster, bucket, "new", "v");

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 use quorate_tests::{Cluster, START_MAX, changes, free_address, wait_until};
 
 use crate::common::start_gateway;
@@ -31,7 +31,7 @@ fn count(address: &str, rounds: &AtomicUsize, stop: &AtomicBool) -> Vec<(usize, 
 #[test]
 #[ignore = "slow"]
 fn restarts_and_a_join_fail_no_increment_and_repeat_no_number() {
-    let mut cluster = Cluster::init_with_room(3, 1);
+    let mut cluster = Cluster::init_with_capacity(3, 1);
     let [at_node, at_gateway] = [free_address(), free_address()];
     cluster.start_all_with(|number, server| {
         if number == 1 {
@@ -58,7 +58,7 @@ fn restarts_and_a_join_fail_no_increment_and_repeat_no_number() {
             cluster.start_node(number);
             cluster.await_all();
         }
-        let joining = cluster.admit(4);
+        let joining = cluster.enroll(4);
         cluster.await_all();
         cluster.ok(&["cluster", "join", joining.to_str().unwrap()]);
         let version = changes::apply(&cluster);

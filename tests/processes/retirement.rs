@@ -3,10 +3,10 @@
 use std::fs;
 
 use quorate_tests::changes::{apply, is_done};
-use quorate_tests::judgement::BOUND;
+use quorate_tests::checker::BOUND;
 use quorate_tests::{Cluster, free_address, http, wait_until};
 
-use crate::common::{ask_redis, assert_says, run};
+use crate::common::{assert_says, call_redis, run};
 
 const KEYS: usize = 20;
 
@@ -22,8 +22,12 @@ fn fill(cluster: &Cluster, bucket: &str, value: &str) {
 fn assert_has(cluster: &Cluster, node: u16, bucket: &str, value: &str) {
     for key in 0..KEYS {
         let url = cluster.url(node, bucket, &key.to_string());
-        let mut answer = http().get(&url).call().unwrap();
-        assert_eq!(answer.body_mut().read_to_string().unwrap(), value, "{url}");
+        let mut response = http().get(&url).call().unwrap();
+        assert_eq!(
+            response.body_mut().read_to_string().unwrap(),
+            value,
+            "{url}"
+        );
     }
 }
 
@@ -67,14 +71,14 @@ fn a_region_joins_and_retires_and_backups_from_before_and_after_are_restored() {
     }
 
     // Region `ap` joins. The plan uses the setting of the nodes, or else the throttle.
-    let file = cluster.admit_as(3, &["--region", "ap"]);
+    let file = cluster.enroll_as(3, &["--region", "ap"]);
     cluster.start_node(3);
     run(&cluster, 0, &format!("cluster join {}", file.display()));
     let assert_rate = |cluster: &Cluster, rate: u64| {
         let has_rate = wait_until(BOUND, || {
             let plan = cluster.ok(&["cluster", "plan", "-o", "json"]).json();
             let bytes = plan["bytes_moved"].as_u64().unwrap();
-            let is_ready = bytes > 0 && plan["obstacles"] == serde_json::json!([]);
+            let is_ready = bytes > 0 && plan["blockers"] == serde_json::json!([]);
             is_ready && plan["seconds"] == bytes.div_ceil(rate)
         });
         assert!(has_rate, "{}", run(cluster, 0, "cluster plan -o json"));
@@ -126,12 +130,12 @@ fn a_region_joins_and_retires_and_backups_from_before_and_after_are_restored() {
 
     // An import follows the same rules, also if it may skip lines.
     drop_buckets(&cluster, &["both"]);
-    let import = format!("import {export} --skip-bad");
+    let import = format!("import {export} --skip-invalid");
     assert_says(&run(&cluster, 1, &import), "create american --regions");
     assert_has(&cluster, 1, "both", "before");
     assert_eq!(regions_of(&cluster, "both"), r#"["eu","us"]"#);
-    let refused = run(&cluster, 1, &format!("{import} --bucket other"));
-    assert_says(&refused, "line 1, bucket 'other'");
+    let rejected = run(&cluster, 1, &format!("{import} --bucket other"));
+    assert_says(&rejected, "line 1, bucket 'other'");
 
     run(
         &cluster,
@@ -188,13 +192,13 @@ fn a_bucket_of_a_lost_region_fails_until_the_region_returns() {
     }
     let keys = format!("{}/v1/buckets/american/keys", cluster.origin(1));
     for url in [format!("{keys}/1"), keys] {
-        let mut answer = http().get(&url).call().unwrap();
-        assert_eq!(answer.status(), 503, "{url}");
-        let text = answer.body_mut().read_to_string().unwrap();
+        let mut response = http().get(&url).call().unwrap();
+        assert_eq!(response.status(), 503, "{url}");
+        let text = response.body_mut().read_to_string().unwrap();
         assert_says(&text.to_lowercase(), reason);
     }
     for command in ["GET k", "SET k v", "DBSIZE", "SCAN 0", "FLUSHDB"] {
-        let reply = ask_redis(&redis, &format!("{command}\r\n"));
+        let reply = call_redis(&redis, &format!("{command}\r\n"));
         assert_says(&reply, "bucket 'redis-0' has no replicas");
     }
     let status = cluster.cli(&["status"]);
@@ -214,7 +218,7 @@ fn a_bucket_of_a_lost_region_fails_until_the_region_returns() {
     let restore = format!("{restore} --at {time}");
     assert_has(&cluster, 1, "other", "v");
 
-    let file = cluster.admit_as(3, &["--region", "us"]);
+    let file = cluster.enroll_as(3, &["--region", "us"]);
     cluster.start_node(3);
     run(&cluster, 0, &format!("cluster join {}", file.display()));
     run(&cluster, 0, "cluster apply --version 3 --force");

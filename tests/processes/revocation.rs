@@ -7,8 +7,8 @@ use quorate_access::ACCESS_KEY;
 use quorate_protocol::{CLUSTER_BUCKET, Revocations};
 use quorate_ring::NodeId;
 use quorate_tests::changes::{complete, stage_joins, wipe};
-use quorate_tests::judgement::BOUND;
-use quorate_tests::{Cluster, Done, http, quorate_command, wait_until};
+use quorate_tests::checker::BOUND;
+use quorate_tests::{Cluster, CommandOutput, http, quorate_command, wait_until};
 
 use crate::common::{TokenClient, assert_says, create_token, run};
 use crate::followers::connect;
@@ -20,7 +20,7 @@ fn start(nodes: u16) -> Cluster {
 }
 
 /// Runs a command with the client.toml in this directory.
-fn run_as(dir: &Path, line: &str) -> Done {
+fn run_as(dir: &Path, line: &str) -> CommandOutput {
     let mut command = quorate_command();
     command.args(line.split(' '));
     quorate_tests::run(command.arg("--config").arg(dir.join("client.toml")))
@@ -110,7 +110,7 @@ fn a_node_that_has_left_gets_nothing_until_it_is_enrolled_again() {
 fn an_operator_revokes_a_node_unless_it_is_a_member() {
     let mut cluster = start(1);
     assert_says(&run(&cluster, 1, "access revoke node-1"), "cluster leave");
-    let _ = cluster.admit(2);
+    let _ = cluster.enroll(2);
     cluster.await_node(2);
     create_token(&cluster, "node-2");
     run(&cluster, 3, "access revoke typo");

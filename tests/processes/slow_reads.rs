@@ -28,7 +28,7 @@ fn a_node_is_unhealthy_while_its_reads_hang() {
     let (key, value) = (|i: usize| format!("key-{i}"), "v".repeat(5_000));
     let mut client = RedisClient::connect(&address);
     for i in 0..KEYS {
-        assert_eq!(client.ask(&["SET", &key(i), &value]), "+OK");
+        assert_eq!(client.call(&["SET", &key(i), &value]), "+OK");
     }
     // Afterwards, the keys are only in files.
     cluster.kill_node(1);
@@ -40,7 +40,7 @@ fn a_node_is_unhealthy_while_its_reads_hang() {
     let mut get_until = |metric: &str, wanted: fn(i64) -> bool| {
         let has_happened = wait_until(BOUND, || {
             let key = cold_keys.next().expect("they repeat");
-            assert_eq!(client.ask(&["GET", &key]), "$5000");
+            assert_eq!(client.call(&["GET", &key]), "$5000");
             cluster.metric(1, metric).is_some_and(wanted)
         });
         assert!(has_happened, "{metric}");
@@ -59,7 +59,7 @@ fn a_node_is_unhealthy_while_its_reads_hang() {
         status.text()
     );
     for i in 0..20 {
-        assert_eq!(client.ask(&["APPEND", &key(KEYS - 1 - i), "v"]), ":5001");
+        assert_eq!(client.call(&["APPEND", &key(KEYS - 1 - i), "v"]), ":5001");
     }
 
     // The node is idle now. Only its probes show that the disk still hangs.

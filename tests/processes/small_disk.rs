@@ -47,7 +47,7 @@ fn random_value(seed: usize, bytes: usize) -> Vec<u8> {
 /// The volume must not fill up completely, because then not even deletes could make room.
 #[test]
 #[ignore = "needs user namespaces"]
-fn a_small_volume_refuses_values_and_still_accepts_deletes() {
+fn a_small_volume_rejects_values_and_still_accepts_deletes() {
     let mut cluster = Cluster::init(1);
     start_on_volume(&mut cluster, 1, "300m");
     cluster.await_all();
@@ -56,10 +56,10 @@ fn a_small_volume_refuses_values_and_still_accepts_deletes() {
     let http = http();
     let url = |key: usize| cluster.url(1, "files", &key.to_string());
     let put = |key| http.put(url(key)).send(&value).unwrap().status().as_u16();
-    let refused = (0..300)
+    let rejected = (0..300)
         .map(|key| (key, put(key)))
         .find(|(_, status)| *status != 204);
-    let (stored, status) = refused.expect("the volume is not so large");
+    let (stored, status) = rejected.expect("the volume is not so large");
     assert!(status == 507 && stored > 150, "{status} after {stored} MiB");
     for key in 0..stored {
         assert_eq!(http.delete(url(key)).call().unwrap().status(), 204);
@@ -72,7 +72,7 @@ fn a_small_volume_refuses_values_and_still_accepts_deletes() {
 #[test]
 #[ignore = "needs user namespaces"]
 fn three_full_nodes_get_three_more_and_accept_writes_again() {
-    let mut cluster = Cluster::init_with_room(3, 3);
+    let mut cluster = Cluster::init_with_capacity(3, 3);
     // Node 3 is full first, so it lacks the last writes.
     for (number, size) in [(1, "300m"), (2, "300m"), (3, "294m")] {
         start_on_volume(&mut cluster, number, size);
@@ -91,8 +91,8 @@ fn three_full_nodes_get_three_more_and_accept_writes_again() {
         )
     };
     let put = |key, query| {
-        let answer = http.put(format!("{url}{key}{query}")).send(value(key));
-        answer.unwrap().status().as_u16()
+        let response = http.put(format!("{url}{key}{query}")).send(value(key));
+        response.unwrap().status().as_u16()
     };
     // Each attempt has a new key, because a put that is repeated after a 504 can leave siblings.
     let (mut stored, mut next_key) = (Vec::new(), 0);
@@ -103,18 +103,18 @@ fn three_full_nodes_get_three_more_and_accept_writes_again() {
         status
     };
     // A compaction can fill a disk for a moment.
-    let (mut accepted, mut refusals) = (0, 0);
+    let (mut accepted, mut rejections) = (0, 0);
     let stays_full = wait_until(START_MAX * 10, || {
         while put_next("") == 204 {
-            (accepted, refusals) = (accepted + 1, 0);
+            (accepted, rejections) = (accepted + 1, 0);
         }
-        refusals += 1;
-        refusals > 100 && put_next("") == 507
+        rejections += 1;
+        rejections > 100 && put_next("") == 507
     });
     assert!(stays_full && accepted > 2_500, "{accepted} keys");
 
     for number in 4..=6 {
-        let file = cluster.admit_as(number, &[]);
+        let file = cluster.enroll_as(number, &[]);
         start_on_volume(&mut cluster, number, "300m");
         cluster.await_node(number);
         cluster.ok(&["cluster", "join", file.to_str().unwrap()]);
@@ -136,10 +136,10 @@ fn three_full_nodes_get_three_more_and_accept_writes_again() {
         assert!(wait_until(START_MAX, || put_next("?w=all&pw=all") == 204));
     }
     for key in stored {
-        let mut answer = http.get(format!("{url}{key}")).call().unwrap();
-        assert_eq!(answer.status(), 200, "key {key}");
+        let mut response = http.get(format!("{url}{key}")).call().unwrap();
+        assert_eq!(response.status(), 200, "key {key}");
         assert!(
-            answer.body_mut().read_to_vec().unwrap() == value(key),
+            response.body_mut().read_to_vec().unwrap() == value(key),
             "key {key}"
         );
     }

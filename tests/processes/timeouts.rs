@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_tests::changes::{apply, is_done};
-use quorate_tests::judgement::BOUND;
+use quorate_tests::checker::BOUND;
 use quorate_tests::network::{self, Link};
 use quorate_tests::{Cluster, wait_until};
 use rustix::process::Signal;
@@ -29,8 +29,8 @@ fn await_peers(cluster: &Cluster, count: i64) {
 #[test]
 #[ignore = "slow"]
 fn timeouts_follow_a_region_that_joins_and_leaves() {
-    let mut cluster = Cluster::init_with_room(2, 1);
-    let file = cluster.admit_as(3, &["--region", "far"]);
+    let mut cluster = Cluster::init_with_capacity(2, 1);
+    let file = cluster.enroll_as(3, &["--region", "far"]);
     let network = network::between_regions(&cluster, &["local", "local", "far"], 1);
     let link = Link {
         delay: DELAY,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use quorate_tests::release::canonical;
-use quorate_tests::{Cluster, Done, START_MAX, http, quorate, run, wait_until};
+use quorate_tests::{Cluster, CommandOutput, START_MAX, http, quorate, run, wait_until};
 
 /// Lines with all features that a value can have.
 fn all_sorts() -> String {
@@ -49,7 +49,7 @@ fn many(bucket: &str, count: usize) -> String {
 fn an_export_can_be_imported_unchanged() {
     let mut cluster = Cluster::start(3);
     let lines = file(&cluster, "lines", &all_sorts());
-    let import = |cluster: &Cluster, arguments: &[&str]| -> Done {
+    let import = |cluster: &Cluster, arguments: &[&str]| -> CommandOutput {
         let all: Vec<&str> = ["import", "-o", "json"]
             .iter()
             .chain(arguments)
@@ -79,10 +79,10 @@ fn an_export_can_be_imported_unchanged() {
     let exported = fs::read(&out).expect("it is there");
     assert_eq!(canonical(&exported), canonical(all_sorts().as_bytes()));
     // An export does not overwrite an existing file.
-    let refused = cluster
+    let rejected = cluster
         .cli(&["export", "b", "--file", text(&out)])
         .expect(1);
-    assert!(refused.stderr.contains("exists already"), "{refused:?}");
+    assert!(rejected.stderr.contains("exists already"), "{rejected:?}");
 
     // Import into another bucket from standard input, and export that bucket, while one node is
     // down.
@@ -126,9 +126,9 @@ fn a_skipped_line_removes_nothing() {
         r#"{{"bucket":"b","key":"k","siblings":[{{"value":"new"}},{{"value":"{large}"}}]}}"#
     );
     let lines = file(&cluster, "lines", &line);
-    let arguments = ["import", "--skip-bad", text(&lines), "-o", "json"];
+    let arguments = ["import", "--skip-invalid", text(&lines), "-o", "json"];
     let done = cluster.ok(&arguments).json();
-    assert_eq!((&done["stored"], &done["bad"]), (&0.into(), &1.into()));
+    assert_eq!((&done["stored"], &done["invalid"]), (&0.into(), &1.into()));
     let exported = cluster.ok(&["export", "b"]);
     assert!(exported.text().contains("\"old\""), "{exported:?}");
 }
@@ -179,7 +179,7 @@ fn an_import_restores_siblings_beyond_the_limit() {
     cluster.ok(&["bucket", "create", "l", "--kind", "lww"]);
     cluster.ok(&["put", "l", "k", "before"]);
     fs::write(&file, &old).expect("a file");
-    assert_eq!(stored(&["--bucket", "l", "--skip-bad"]), 0);
+    assert_eq!(stored(&["--bucket", "l", "--skip-invalid"]), 0);
     assert_eq!(cluster.ok(&["get", "l", "k"]).text(), "before");
 }
 
@@ -201,12 +201,12 @@ fn a_bucket_is_listed_while_a_node_is_down() {
         "{\"key\":\"001498\"}\n{\"key\":\"001499\"}\n{\"key\":\"001500\"}\n{\"key\":\"001501\"}\n";
     assert_eq!(some.text(), expected);
     assert_eq!(cluster.ok(&["list", "none"]).text(), "");
-    let refused = cluster
+    let rejected = cluster
         .cli(&["list", "b", "--r", "3", "--timeout", "300ms"])
         .expect(1);
     assert!(
-        refused.stderr.contains("3 replicas required"),
-        "{refused:?}"
+        rejected.stderr.contains("3 replicas required"),
+        "{rejected:?}"
     );
     let _ = cluster.cli(&["list", "b", "--limit", "0"]).expect(2);
 
@@ -227,12 +227,13 @@ fn a_bucket_is_listed_while_a_node_is_down() {
     // The same list over HTTP, from two nodes, page by page and as a stream.
     for node in [1, 2] {
         let url = format!("http://{}/v1/buckets/b/keys", cluster.address(node));
-        let mut answer = http()
+        let mut response = http()
             .get(&format!("{url}?limit=2&after=000007"))
             .call()
-            .expect("an answer");
+            .expect("a response");
         let page: serde_json::Value =
-            serde_json::from_str(&answer.body_mut().read_to_string().expect("text")).expect("JSON");
+            serde_json::from_str(&response.body_mut().read_to_string().expect("text"))
+                .expect("JSON");
         assert_eq!(
             page,
             serde_json::json!({"keys": ["000008", "000009"], "next": "000009"})
@@ -241,7 +242,7 @@ fn a_bucket_is_listed_while_a_node_is_down() {
             .get(&url)
             .header("accept", "application/x-ndjson")
             .call()
-            .expect("an answer");
+            .expect("a response");
         let mut body = String::new();
         lines
             .into_body()
@@ -262,9 +263,9 @@ fn an_interrupted_import_is_run_again() {
         let arguments = [&["import", "-o", "json"], more].concat();
         cluster.ok(&arguments)
     };
-    let counts = |done: &Done| {
+    let counts = |done: &CommandOutput| {
         let counts = done.json();
-        ["stored", "unchanged", "bad"].map(|what| counts[what].as_u64().expect("a number"))
+        ["stored", "unchanged", "invalid"].map(|what| counts[what].as_u64().expect("a number"))
     };
 
     // An invalid line ends the import. All lines before it are stored.
@@ -273,7 +274,7 @@ fn an_interrupted_import_is_run_again() {
     let ended = cluster.cli(&["import", text(&lines)]).expect(1);
     let why = "line 1001: unknown field `kye`";
     assert!(ended.stderr.contains(why), "{ended:?}");
-    let skipped = import(&["--skip-bad", text(&lines)]);
+    let skipped = import(&["--skip-invalid", text(&lines)]);
     assert_eq!(counts(&skipped), [10, 1_000, 1], "{skipped:?}");
     assert!(skipped.stderr.contains("left out line 1001"), "{skipped:?}");
 
@@ -362,9 +363,9 @@ fn a_bucket_with_groups_is_listed_exported_and_imported() {
     cluster.ok(&verify);
     let shown = cluster.cli(&["bucket", "show", "orders", "-o", "json"]);
     assert_eq!(shown.expect(0).json()["group_by"], "/");
-    let refused = ["bucket", "update", "orders", "--group-by", "-"];
-    let refused = cluster.cli(&refused).expect(1);
-    assert!(refused.stderr.contains("are fixed"), "{refused:?}");
+    let rejected = ["bucket", "update", "orders", "--group-by", "-"];
+    let rejected = cluster.cli(&rejected).expect(1);
+    assert!(rejected.stderr.contains("are fixed"), "{rejected:?}");
 }
 
 /// Only the first node has the put, and it is down while the others create the bucket.
@@ -390,7 +391,7 @@ fn a_put_that_a_creation_has_missed_is_named_and_exported() {
         let create = http().put(&url).content_type("application/json");
         create
             .send(r#"{"kind": "set"}"#)
-            .is_ok_and(|answer| answer.status().is_success())
+            .is_ok_and(|response| response.status().is_success())
     }));
     cluster.start_node(1);
     cluster.await_all();
@@ -406,7 +407,7 @@ fn a_put_that_a_creation_has_missed_is_named_and_exported() {
     assert!(wait_until(START_MAX, || !prints(&["status"], NAME)));
 }
 
-/// One node cannot have two replicas, so it refuses `n=2`. The import takes over the kind.
+/// One node cannot have two replicas, so it rejects `n=2`. The import takes over the kind.
 #[test]
 #[ignore = "slow"]
 fn an_import_continues_without_impossible_properties() {
@@ -415,7 +416,7 @@ fn an_import_continues_without_impossible_properties() {
                  {\"bucket\":\"b\",\"key\":\"k\",\"value\":\"v\"}\n";
     let lines = file(&cluster, "lines", lines);
     let imported = cluster.ok(&["import", text(&lines)]);
-    assert!(imported.stderr.contains("refused: "), "{imported:?}");
+    assert!(imported.stderr.contains("rejected: "), "{imported:?}");
     let shown = cluster.cli(&["bucket", "show", "b", "-o", "json"]);
     assert_eq!(shown.expect(0).json()["kind"], "lww");
     assert_eq!(cluster.ok(&["get", "b", "k"]).text(), "v");
@@ -444,7 +445,7 @@ fn an_import_keeps_permanent_values_in_a_bucket_with_a_ttl() {
     assert_eq!(import(), 2);
     for key in ["one", "siblings"] {
         let got = http().get(cluster.url(1, "b", key)).call();
-        let got = got.expect("an answer");
+        let got = got.expect("a response");
         assert!(got.status().as_u16() <= 300, "{got:?}");
         assert!(got.headers().get("quorate-expires").is_none(), "{got:?}");
     }

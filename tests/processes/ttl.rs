@@ -13,16 +13,16 @@ fn a_value_expires_on_every_node_and_in_every_interface() {
     let cluster = Cluster::start(3);
     let agent = http();
     let put = |url: &str| {
-        let answer = agent.put(url).send("soon gone").expect("an answer");
-        assert_eq!(answer.status(), 204, "{url}");
+        let response = agent.put(url).send("soon gone").expect("a response");
+        assert_eq!(response.status(), 204, "{url}");
     };
     put(&cluster.url(1, "b", "stays?ttl=1h"));
-    let answer = agent
+    let response = agent
         .get(cluster.url(2, "b", "stays"))
         .call()
-        .expect("an answer");
-    assert_eq!(answer.status(), 200);
-    let expires = answer.headers().get("quorate-expires");
+        .expect("a response");
+    assert_eq!(response.status(), 200);
+    let expires = response.headers().get("quorate-expires");
     let expires = expires.expect("it ends").to_str().expect("text").to_owned();
     assert!(expires.ends_with('Z'), "{expires}");
 
@@ -33,14 +33,14 @@ fn a_value_expires_on_every_node_and_in_every_interface() {
     for (bucket, key) in [("short", "by-bucket"), ("b", "by-put")] {
         for node in 1..=3 {
             let url = cluster.url(node, bucket, key);
-            let gone = || agent.get(&url).call().expect("an answer").status() == 404;
+            let gone = || agent.get(&url).call().expect("a response").status() == 404;
             assert!(wait_until(GONE_WITHIN, gone), "{url} is still there");
         }
     }
     let kept = agent
         .get(cluster.url(3, "short", "kept"))
         .call()
-        .expect("an answer");
+        .expect("a response");
     assert_eq!(kept.status(), 200);
     assert!(kept.headers().get("quorate-expires").is_none());
 
@@ -52,7 +52,7 @@ fn a_value_expires_on_every_node_and_in_every_interface() {
     assert!(exported.contains(&expires), "{exported}");
     assert!(!exported.contains("by-put"), "{exported}");
     let deleted = agent.delete(cluster.url(1, "b", "stays")).call();
-    assert_eq!(deleted.expect("an answer").status(), 204);
+    assert_eq!(deleted.expect("a response").status(), 204);
     let ended = r#"{"bucket":"b","key":"ended","value":"v","expires":"2001-01-01T00:00:00Z"}"#;
     std::fs::write(out, format!("{exported}{ended}\n")).expect("a file");
     let output = cluster.ok(&["import", out, "-o", "json"]).json();
@@ -63,14 +63,14 @@ fn a_value_expires_on_every_node_and_in_every_interface() {
     let got = cluster.ok(&["get", "b", "stays", "-o", "json"]);
     assert!(got.text().contains(&expires), "{got:?}");
 
-    let refused = agent
+    let rejected = agent
         .put(cluster.url(1, "b", "never?ttl=11y"))
         .send("x")
-        .expect("an answer");
-    assert!([400, 422].contains(&refused.status().as_u16()));
+        .expect("a response");
+    assert!([400, 422].contains(&rejected.status().as_u16()));
     let absent = agent
         .get(cluster.url(1, "b", "never"))
         .call()
-        .expect("an answer");
+        .expect("a response");
     assert_eq!(absent.status(), 404);
 }

@@ -1,5 +1,5 @@
 //! A rolling update of a cluster: to the new version, back, and again, while clients work. Then the
-//! level of the cluster rises, and the old version refuses the data.
+//! level of the cluster rises, and the old version rejects the data.
 //!
 //! The new version is this build with a next level that exists only in tests. The old version is
 //! this build as it is, or the release that `TEST_QUORATE_OLD_BINARY` names.
@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use quorate_tests::checker::{BOUND, SaveOnPanic, StopOnDrop, at_rest, check_consistency};
 use quorate_tests::clients::{BUCKET, Client, Quorums, Recorder};
-use quorate_tests::judgement::{BOUND, SaveOnPanic, StopOnDrop, at_rest, judge};
 use quorate_tests::release::{NEXT_LEVEL, contents};
 use quorate_tests::{Cluster, quorate, run, wait_until};
 use serde_json::json;
@@ -175,16 +175,16 @@ fn a_cluster_is_updated_node_by_node_and_back() {
     cluster.stop_node(1, END_MAX);
     let data = cluster.data_dir(1);
     let before = contents(&data);
-    let refused = run(&mut server(&cluster, 1, Version::Old)).expect(1);
-    assert!(refused.stderr.contains("install version"), "{refused:?}");
+    let rejected = run(&mut server(&cluster, 1, Version::Old)).expect(1);
+    assert!(rejected.stderr.contains("install version"), "{rejected:?}");
     assert!(contents(&data) == before, "the data directory has changed");
 
     // On an empty directory, it hears that it is too old, and gets nothing else.
     let aside = data.with_file_name("aside");
     fs::rename(&data, &aside).expect("a directory that can be moved");
-    let refused = run(&mut server(&cluster, 1, Version::Old)).expect(1);
+    let rejected = run(&mut server(&cluster, 1, Version::Old)).expect(1);
     let advice = "install the version of the other nodes";
-    assert!(refused.stderr.contains(advice), "{refused:?}");
+    assert!(rejected.stderr.contains(advice), "{rejected:?}");
     let has_bucket = |file: &Vec<u8>| file.windows(7).any(|bytes| bytes == b"redis-0");
     assert!(!contents(&data).values().any(has_bucket));
     fs::remove_dir_all(&data).expect("a directory that can be removed");
@@ -194,7 +194,7 @@ fn a_cluster_is_updated_node_by_node_and_back() {
     cluster.await_all();
 
     // A new node of the old version has no data yet. It hears from the others that it is too old.
-    let _ = cluster.admit_as(NODES + 1, &[]);
+    let _ = cluster.enroll_as(NODES + 1, &[]);
     let mut command = server(&cluster, NODES + 1, Version::Old);
     cluster.start_node_as(NODES + 1, &mut command);
     let ended = cluster.node(NODES + 1).ended(END_MAX);
@@ -210,5 +210,5 @@ fn a_cluster_is_updated_node_by_node_and_back() {
     let shown = at_rest(&mut last, &[1, 2, 3], &sample);
     let history = recorder.history().into_iter();
     let history: Vec<_> = history.filter(|op| shown.contains_key(&op.key)).collect();
-    assert_eq!(judge(&history, &shown), Vec::<String>::new());
+    assert_eq!(check_consistency(&history, &shown), Vec::<String>::new());
 }

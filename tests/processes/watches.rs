@@ -4,8 +4,8 @@ use std::fs;
 use std::time::Duration;
 
 use quorate_client::WatchEvent;
-use quorate_protocol::{Answer, Refusal};
-use quorate_tests::judgement::BOUND;
+use quorate_protocol::{Rejection, Response};
+use quorate_tests::checker::BOUND;
 use quorate_tests::{Cluster, Process, RedisClient, wait_until};
 use serde_json::{Value as Json, json};
 
@@ -34,7 +34,7 @@ fn a_mirror_answers_while_the_cluster_is_down() {
     stream.expect(&json!({"shop/a": ["on"]}));
     cluster.kill_nodes(&[1, 2, 3]);
     assert_eq!(stream.end(SOON), "broken");
-    // A mirror is up to two seconds old while all nodes answer.
+    // A mirror is up to two seconds old while all nodes respond.
     let old = Duration::from_secs(4);
     assert!(wait_until(BOUND, || flags.age() > old));
     let flag = flags
@@ -155,10 +155,10 @@ fn a_client_gets_notifications_only_of_buckets_that_it_may_read() {
     let list = ["list", "carts", "--config", config.to_str().unwrap()];
     assert!(wait_until(SOON, || cluster.cli(&list).code == Some(0)));
     let (runtime, reader) = connect(&config);
-    let refused = runtime.block_on(poll(&reader, 1, &["users"], None));
+    let rejected = runtime.block_on(poll(&reader, 1, &["users"], None));
     assert!(
-        matches!(refused, Answer::Refused(Refusal::NotAllowed(_))),
-        "{refused:?}"
+        matches!(rejected, Response::Rejected(Rejection::NotAllowed(_))),
+        "{rejected:?}"
     );
     let denied = Follower::of_watch(&runtime, || reader.bucket("users").watch("ada"));
     assert!(denied.end(SOON).contains("'read'"), "{denied:?}");
@@ -176,7 +176,7 @@ fn a_client_gets_notifications_only_of_buckets_that_it_may_read() {
             cluster.ok(&["put", bucket, "ada", "milk"]);
         }
         match runtime.block_on(poll(&reader, 1, &["users", "carts"], position)) {
-            Answer::Notifications(notifications) => {
+            Response::Notifications(notifications) => {
                 (position, items) = (Some(notifications.position), notifications.items)
             }
             other => panic!("{other:?}"),
@@ -223,7 +223,7 @@ fn a_watch_ends_with_503_if_its_node_is_cut_off() {
     let stream = Follower::over_http(cluster.url(1, "carts", "ada"), None);
     stream.expect(&json!({"ada": ["milk"]}));
     let mut subscriber = RedisClient::connect(&addresses[0]);
-    let mut subscribe = || subscriber.ask(&["SUBSCRIBE", "__keyspace@0__:k"]);
+    let mut subscribe = || subscriber.call(&["SUBSCRIBE", "__keyspace@0__:k"]);
     assert!(wait_until(SOON, || subscribe().ends_with(":1")));
     cluster.kill_nodes(&[2, 3]);
 

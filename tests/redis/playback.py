@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Sends the commands that Redis clients and web frameworks send, and compares the answers.
+"""Sends the commands that Redis clients and web frameworks send, and compares the responses.
 
 usage: tests/redis/playback.py HOST:PORT [NAME ...]
 
@@ -8,7 +8,7 @@ Plays the files NAME.txt in tests/redis/playback, or all of them. A file looks l
     # A line that is not indented is a command, with the quotes and escapes of redis-cli.
     SET "greeting-{run}" "hello\\n"
         +OK
-    # Neighbouring commands are sent together. Their answers follow in the same order.
+    # Neighbouring commands are sent together. Their responses follow in the same order.
     GET greeting-{run}
     TTL greeting-{run}
         "hello\\n"
@@ -16,7 +16,7 @@ Plays the files NAME.txt in tests/redis/playback, or all of them. A file looks l
 
 {run} is a new word in each run. `connect` opens a new connection, and the old ones stay open.
 
-Answers are spelled +simple, -ERR error, 1, "bulk", [array], {map}, ~[set] and >[push]. Maps and
+Responses are spelled +simple, -ERR error, 1, "bulk", [array], {map}, ~[set] and >[push]. Maps and
 sets are sorted. `nil` is the null of RESP2, and `null` that of RESP3, because clients expect the
 right one.
 <any> stands for any text, and <positive> for a number above 0.
@@ -51,8 +51,8 @@ class Connection:
             request += b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
         self.socket.sendall(request)
 
-    def answer(self):
-        """Reads one answer, and returns it in the spelling of the files."""
+    def read_response(self):
+        """Reads one response, and returns it in the spelling of the files."""
         line = self.stream.readline()
         if not line.endswith(b"\r\n"):
             raise ConnectionError("the server closed the connection")
@@ -64,7 +64,7 @@ class Connection:
         if kind == "_":
             return "null"
         if kind not in "$=*~>%":
-            raise ValueError(f"unknown type of answer: {line}")
+            raise ValueError(f"unknown type of response: {line}")
         if rest == "-1":
             return "nil"
         if kind in "$=":
@@ -72,9 +72,9 @@ class Connection:
             # A verbatim string is a bulk string with a format, such as `txt:`. Clients accept both.
             return spell(text if kind == "$" else text[4:])
         if kind == "%":
-            pairs = (f"{self.answer()}: {self.answer()}" for _ in range(int(rest)))
+            pairs = (f"{self.read_response()}: {self.read_response()}" for _ in range(int(rest)))
             return "{" + ", ".join(sorted(pairs)) + "}"
-        items = [self.answer() for _ in range(int(rest))]
+        items = [self.read_response() for _ in range(int(rest))]
         if kind == "~":
             items.sort()
         return kind.strip("*") + "[" + ", ".join(items) + "]"
@@ -96,20 +96,20 @@ def words(line):
 
 
 def exchanges(text):
-    """Yields commands that are sent together, as (line number, text), and their answers."""
-    commands, answers = [], []
+    """Yields commands that are sent together, as (line number, text), and their responses."""
+    commands, responses = [], []
     for match in LINE.finditer(text):
         line = match[0]
         if line.startswith("#") or not line.strip():
             continue
         if line[0].isspace():
-            answers.append(line.strip())
+            responses.append(line.strip())
             continue
-        if answers:
-            yield commands, answers
-            commands, answers = [], []
+        if responses:
+            yield commands, responses
+            commands, responses = [], []
         commands.append((text.count("\n", 0, match.start()) + 1, line.strip()))
-    yield commands, answers
+    yield commands, responses
 
 
 def agrees(expected, received):
@@ -120,20 +120,20 @@ def agrees(expected, received):
 
 
 def play(path, address):
-    """Plays one file, and returns the number of answers that differ."""
+    """Plays one file, and returns the number of responses that differ."""
     text = path.read_text().replace("{run}", uuid.uuid4().hex)
     connections = [Connection(address)]
     played = differences = 0
-    for commands, answers in exchanges(text):
+    for commands, responses in exchanges(text):
         if commands[0][1] == "connect":
             connections.append(Connection(address))
             commands = commands[1:]
-        if len(commands) != len(answers):
-            raise ValueError(f"{path}:{commands[0][0]}: each command needs one answer")
+        if len(commands) != len(responses):
+            raise ValueError(f"{path}:{commands[0][0]}: each command needs one response")
         connections[-1].send(words(command) for _, command in commands)
-        for (number, command), expected in zip(commands, answers, strict=False):
+        for (number, command), expected in zip(commands, responses, strict=False):
             try:
-                received = connections[-1].answer()
+                received = connections[-1].read_response()
             except OSError as error:
                 print(f"{path}:{number}: {command}\n  {error}")
                 return differences + 1
@@ -141,7 +141,7 @@ def play(path, address):
             if not agrees(expected, received):
                 differences += 1
                 print(f"{path}:{number}: {command}\n  expected: {expected}\n  received: {received}")
-    print(f"{path.stem}: {played} answers, {differences} unexpected")
+    print(f"{path.stem}: {played} responses, {differences} unexpected")
     return differences
 
 

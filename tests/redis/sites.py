@@ -65,11 +65,11 @@ class Visitor:
     def reload(self, path):
         """Asks again while the site has an error, as its user would."""
         deadline = time.monotonic() + 10
-        while (answer := self.get(path)).status_code >= 500:
-            print(f"{answer.url}: {answer.status_code} {answer.text[:500]}")
+        while (response := self.get(path)).status_code >= 500:
+            print(f"{response.url}: {response.status_code} {response.text[:500]}")
             assert time.monotonic() < deadline
             time.sleep(0.1)
-        return answer
+        return response
 
     def copy(self, site=None):
         other = Visitor(site or self.site)

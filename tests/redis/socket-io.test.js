@@ -48,7 +48,7 @@ test("Socket.IO reaches the sockets of another server", { timeout: 180_000 }, as
   assert.deepEqual(await Promise.all(greetings), ["hello", "hello"]);
 
   // The adapter waits for as many servers as PUBSUB NUMSUB counts. Under load, a frontend may
-  // answer too late.
+  // respond too late.
   let names = [];
   for (let tries = 0; tries < 10 && names.length < 2; tries++) {
     names = (await bob.server.in("lobby").fetchSockets()).map(({ data }) => data.name);

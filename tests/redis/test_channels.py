@@ -166,7 +166,7 @@ def exchange_messages(connect, ports, channel):
     everybody = [channel.encode(), len(ports)]
     for publisher in publishers:
         assert [publisher.read() for _ in range(100)] == [1] * 100
-        # On a busy machine, a frontend may answer too late.
+        # On a busy machine, a frontend may respond too late.
         eventually(lambda own=publisher: own.call("PUBSUB", "NUMSUB", channel) == everybody, 60)
 
 

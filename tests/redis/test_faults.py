@@ -67,7 +67,7 @@ def test_users_stay_logged_in_and_limits_end(experiment, regions, sites):
     for fault in [
         {},
         {"stopped": [regions["eu"][0]["name"]]},
-        {"cut_off": ["us"]},
+        {"partitioned": ["us"]},
         {},
     ]:
         print("Experiment:", fault)

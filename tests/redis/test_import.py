@@ -45,7 +45,7 @@ def content(port, database):
     """All keys of a database, each with its type, its value and its expiry time."""
     client = redis.Redis(port=port, db=database)
     keys = sorted(set(client.scan_iter(count=1_000)))
-    # A busy node refuses a part of a long pipeline.
+    # A busy node rejects a part of a long pipeline.
     parts = [read_keys(client, keys[at : at + 50]) for at in range(0, len(keys), 50)]
     return {key: found for part in parts for key, found in part.items()}
 
@@ -65,8 +65,8 @@ def read_keys(client, keys):
     for key, name in zip(keys, types, strict=True):
         read[name](key)
         pipeline.pexpiretime(key)
-    answers = pipeline.execute()
-    return dict(zip(keys, zip(types, answers[::2], answers[1::2], strict=True), strict=True))
+    responses = pipeline.execute()
+    return dict(zip(keys, zip(types, responses[::2], responses[1::2], strict=True), strict=True))
 
 
 def fill(client):
@@ -110,10 +110,10 @@ def fill_with_misfits(valkey):
 
 
 def assert_left_out(result, expected):
-    found = {entry.get("key"): entry["why"] for entry in result["left_out_keys"]}
+    found = {entry.get("key"): entry["reason"] for entry in result["skipped_keys"]}
     assert found.keys() == expected.keys()
     assert all(expected[key] in why for key, why in found.items()), found
-    assert result["left_out"] == len(expected)
+    assert result["skipped"] == len(expected)
 
 
 def test_all_databases_arrive_with_their_own_expiries(nodes, start_valkey):
@@ -206,7 +206,7 @@ def test_a_check_needs_no_cluster_and_does_not_list_its_own_commands(start_valke
     start_valkey("--replicaof", "127.0.0.1", valkey.port)
     fill(redis.Redis(port=valkey.port))
     for _ in range(2):
-        assert "11 fit, 0 do not; 0 refused commands" in run(None, valkey.url, "--check")
+        assert "11 fit, 0 do not; 0 rejected commands" in run(None, valkey.url, "--check")
     misfits = fill_with_misfits(valkey)
     assert_left_out(run(None, valkey.url, "--check", "-o", "json", code=1), misfits)
     redis.Redis(port=valkey.port).eval("return 1", 0)
@@ -215,7 +215,7 @@ def test_a_check_needs_no_cluster_and_does_not_list_its_own_commands(start_valke
     assert "key 'wide' in database 0" in printed and "command XADD (calls: 1)" in printed
 
 
-def test_a_check_lists_the_commands_that_the_frontend_refuses(nodes, start_valkey):
+def test_a_check_lists_the_commands_that_the_frontend_rejects(nodes, start_valkey):
     valkey = start_valkey()
     lines = """CLIENT GETNAME, CLIENT ID, CLIENT INFO, CLIENT LIST, CLIENT NO-EVICT off,
         CLIENT NO-TOUCH off, CLIENT SETINFO lib-name a, CLIENT SETNAME a, CLIENT UNPAUSE,
@@ -225,7 +225,7 @@ def test_a_check_lists_the_commands_that_the_frontend_refuses(nodes, start_valke
         SCRIPT DEBUG no, SLOWLOG LEN, lolwut, pfadd a, lpush l a, blpop l 1,
         PUBSUB NUMPAT, PUBSUB SHARDCHANNELS, publish a b, spublish a b, subscribe a"""
     source, target = [redis.Connection(port=port) for port in [valkey.port, nodes.redis_ports[0]]]
-    refused = set()
+    rejected = set()
     for argv in map(str.split, lines.split(",")):
         source.send_command(*argv)
         source.read_response(push_request=True)
@@ -233,10 +233,10 @@ def test_a_check_lists_the_commands_that_the_frontend_refuses(nodes, start_valke
         try:
             target.read_response(push_request=True)
         except redis.ResponseError:
-            refused.add(" ".join(argv[: 2 if argv[0].isupper() else 1]).upper())
-    listed = run(None, valkey.url, "--check", "-o", "json", code=1)["refused_commands"]
-    assert {entry["command"] for entry in listed} == refused
-    assert len(refused) == 13
+            rejected.add(" ".join(argv[: 2 if argv[0].isupper() else 1]).upper())
+    listed = run(None, valkey.url, "--check", "-o", "json", code=1)["rejected_commands"]
+    assert {entry["command"] for entry in listed} == rejected
+    assert len(rejected) == 13
 
 
 def test_tls_and_a_user_who_may_only_read(nodes, start_valkey, tmp_path):
@@ -270,7 +270,7 @@ def test_tls_and_a_user_who_may_only_read(nodes, start_valkey, tmp_path):
     assert "11 unchanged" in run(nodes, f"rediss://:sesame@{address}", *tls, "--overwrite")
 
 
-def test_a_source_that_may_lack_data_is_refused(start_valkey):
+def test_a_source_that_may_lack_data_is_rejected(start_valkey):
     absent = free_ports(1)
     printed = run(None, f"redis://:sesame@127.0.0.1:{absent}", code=1)
     assert f"cannot read from 127.0.0.1:{absent}: Connection refused" in printed

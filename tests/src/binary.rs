@@ -49,7 +49,7 @@ pub fn quorate_command() -> Command {
 
 /// The result of a command.
 #[derive(Debug)]
-pub struct Done {
+pub struct CommandOutput {
     /// The exit code; `None` if a signal ended the command.
     pub code: Option<i32>,
     /// Standard output.
@@ -58,7 +58,7 @@ pub struct Done {
     pub stderr: String,
 }
 
-impl Done {
+impl CommandOutput {
     /// Standard output as text.
     #[must_use]
     pub fn text(&self) -> &str {
@@ -77,7 +77,7 @@ impl Done {
     /// # Panics
     /// If it exited with another code.
     #[must_use]
-    pub fn expect(self, code: i32) -> Done {
+    pub fn expect(self, code: i32) -> CommandOutput {
         assert_eq!(self.code, Some(code), "{self:?}");
         self
     }
@@ -87,7 +87,7 @@ impl Done {
 ///
 /// # Panics
 /// If the command cannot be started.
-pub fn run(command: &mut Command) -> Done {
+pub fn run(command: &mut Command) -> CommandOutput {
     let Output {
         status,
         stdout,
@@ -96,7 +96,7 @@ pub fn run(command: &mut Command) -> Done {
         .stdin(Stdio::null())
         .output()
         .unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    Done {
+    CommandOutput {
         code: status.code(),
         stdout,
         stderr: String::from_utf8_lossy(&stderr).into_owned(),

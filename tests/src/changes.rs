@@ -2,8 +2,8 @@
 
 use std::fs;
 
+use crate::checker::BOUND;
 use crate::cluster::Cluster;
-use crate::judgement::BOUND;
 use crate::process::wait_until;
 
 /// Applies the staged layout and returns its version.
@@ -18,7 +18,7 @@ pub fn apply(cluster: &Cluster) -> u64 {
     version
 }
 
-/// The version of the latest layout and the stage of the change to it; `None` if no node answers.
+/// The version of the latest layout and the stage of the change to it; `None` if no node responds.
 #[must_use]
 pub fn stage(cluster: &Cluster) -> Option<(u64, String)> {
     let progress = cluster.cli(&["cluster", "progress", "-o", "json"]);
@@ -56,7 +56,7 @@ pub fn await_done(cluster: &Cluster, version: u64) {
     cluster.ok(&["cluster", "progress", "--follow"]);
 }
 
-/// Starts these nodes, each in its region, and stages their joins. Admits those that have no files
+/// Starts these nodes, each in its region, and stages their joins. Enrolls those that have no files
 /// yet.
 ///
 /// # Panics
@@ -64,7 +64,7 @@ pub fn await_done(cluster: &Cluster, version: u64) {
 pub fn stage_joins(cluster: &mut Cluster, nodes: &[(u16, &str)]) {
     for (number, region) in nodes {
         if !cluster.node_config(*number).exists() {
-            let _ = cluster.admit_as(*number, &["--region", region]);
+            let _ = cluster.enroll_as(*number, &["--region", region]);
         }
         cluster.start_node(*number);
     }

@@ -1,8 +1,8 @@
 //! HTTP clients that put, get and delete while faults happen, and record what they did and saw.
 //!
 //! The history has the simulator's format, and the simulator's oracle checks it. Every value is the
-//! number of the put that wrote it. If a client receives no answer, the outcome is *unknown*. If
-//! the answer says that nothing was written, the client records that, and the oracle finds out
+//! number of the put that wrote it. If a client receives no response, the outcome is *unknown*. If
+//! the response says that nothing was written, the client records that, and the oracle finds out
 //! whether it is true.
 
 use std::collections::BTreeMap;
@@ -32,8 +32,8 @@ pub const REPLICAS: usize = 3;
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The timeout in tests in which no request may fail. A starved machine may delay one for seconds.
 const LONG_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much longer than the timeout a client waits for an answer of any kind, including an error.
-const ANSWER_MARGIN: Duration = Duration::from_secs(1);
+/// How much longer than the timeout a client waits for a response of any kind, including an error.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 /// How many contexts a client remembers for one key. It keeps several so that some writes use an
 /// old context.
 const CONTEXTS_KEPT: usize = 4;
@@ -87,7 +87,7 @@ impl Recorder {
     }
 }
 
-/// What a client saw in an answer: a context, and the values that the context covers.
+/// What a client saw in a response: a context, and the values that the context covers.
 #[derive(Clone, Debug)]
 struct Observation {
     context: String,
@@ -97,7 +97,7 @@ struct Observation {
 /// The quorum parameters of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Quorums {
-    /// `(w, r)`: how many replicas must acknowledge a write, and how many must answer a read. A
+    /// `(w, r)`: how many replicas must acknowledge a write, and how many must respond to a read. A
     /// write that reads first uses both.
     pub all: (usize, usize),
     /// `(pw, pr)`: how many of these replicas must be primaries.
@@ -213,7 +213,7 @@ impl<'a> Client<'a> {
             // Each request gets its own connection. So if the connection is refused, the request
             // was never sent.
             .max_idle_connections(0)
-            .timeout_global(Some(timeout + ANSWER_MARGIN))
+            .timeout_global(Some(timeout + RESPONSE_MARGIN))
             .build();
         Client {
             recorder,
@@ -312,12 +312,12 @@ impl<'a> Client<'a> {
     fn get(&mut self, node: usize, key: &str, quorums: Quorums) -> Operation {
         let mut op = self.begin(node, key, Kind::Get(Vec::new()), quorums);
         let url = self.url(node, key, &quorums.query(self.timeout, true, false));
-        let answer = self.within(key, self.agent.get(&url)).call();
-        let received = answer.as_ref().ok().map(status_and_token);
+        let response = self.within(key, self.agent.get(&url)).call();
+        let received = response.as_ref().ok().map(status_and_token);
         // A failed get proves nothing about any value.
         op.outcome = Outcome::Fail;
-        if let Ok(answer) = answer
-            && let Some(seen) = read_values(answer)
+        if let Ok(response) = response
+            && let Some(seen) = read_values(response)
         {
             op.outcome = Outcome::Ok;
             op.kind = Kind::Get(seen.values.clone());
@@ -342,7 +342,7 @@ impl<'a> Client<'a> {
 
     fn keep(&mut self, op: &Operation, received: Option<(StatusCode, Option<String>)>) {
         match (&mut self.session, received) {
-            (Some(session), Some((StatusCode::SERVICE_UNAVAILABLE, _))) => session.was_refused(),
+            (Some(session), Some((StatusCode::SERVICE_UNAVAILABLE, _))) => session.was_rejected(),
             (Some(session), Some((_, Some(token)))) => session.took(op, token, None),
             _ => {}
         }
@@ -381,18 +381,18 @@ impl<'a> Client<'a> {
         });
         op.seen = seen.map(|seen| seen.values).or(replaces);
         op.condition = condition;
-        let answer = request.send(op.id.to_string());
-        let received = answer.as_ref().ok().map(status_and_token);
-        if let Ok(answer) = &answer
-            && answer.status() == StatusCode::NO_CONTENT
+        let response = request.send(op.id.to_string());
+        let received = response.as_ref().ok().map(status_and_token);
+        if let Ok(response) = &response
+            && response.status() == StatusCode::NO_CONTENT
         {
             let own = Observation {
-                context: context(answer).expect("the answer to a put has a context"),
+                context: context(response).expect("the response to a put has a context"),
                 values: vec![op.id],
             };
             self.remember(key, own);
         }
-        self.set_outcome(&mut op, answer);
+        self.set_outcome(&mut op, response);
         self.keep(&op, received);
         self.end(op)
     }
@@ -415,9 +415,9 @@ impl<'a> Client<'a> {
             request = request.header("Quorate-Context", &seen.context);
         }
         op.seen = seen.map(|seen| seen.values);
-        let answer = request.call();
-        let received = answer.as_ref().ok().map(status_and_token);
-        self.set_outcome(&mut op, answer);
+        let response = request.call();
+        let received = response.as_ref().ok().map(status_and_token);
+        self.set_outcome(&mut op, response);
         self.keep(&op, received);
         self.end(op)
     }
@@ -456,10 +456,10 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Sets the outcome of a write from the answer.
-    fn set_outcome(&self, op: &mut Operation, answer: Result<Response<Body>, ureq::Error>) {
-        op.outcome = match answer {
-            Ok(mut answer) => match answer.status().as_u16() {
+    /// Sets the outcome of a write from the response.
+    fn set_outcome(&self, op: &mut Operation, response: Result<Response<Body>, ureq::Error>) {
+        op.outcome = match response {
+            Ok(mut response) => match response.status().as_u16() {
                 204 => Outcome::Ok,
                 412 => {
                     op.condition_failed = true;
@@ -468,13 +468,13 @@ impl<'a> Client<'a> {
                 // 408: the node did not receive the body before its timeout. The timeout also runs
                 // while the node is stopped.
                 408 | 409 | 503 | 507 => Outcome::Fail,
-                504 => match problem(&mut answer)["may_have_written"].as_bool() {
+                504 => match problem(&mut response)["may_have_written"].as_bool() {
                     Some(false) => Outcome::Fail,
                     _ => Outcome::Unknown,
                 },
                 status => panic!(
                     "{op:?}: unexpected status {status}: {}",
-                    problem(&mut answer)
+                    problem(&mut response)
                 ),
             },
             Err(ureq::Error::ConnectionFailed) => Outcome::Fail,
@@ -492,40 +492,40 @@ impl<'a> Client<'a> {
     }
 }
 
-/// The status of an answer and its session token.
-fn status_and_token<B>(answer: &Response<B>) -> (StatusCode, Option<String>) {
-    let token = answer.headers().get(SESSION);
+/// The status of a response and its session token.
+fn status_and_token<B>(response: &Response<B>) -> (StatusCode, Option<String>) {
+    let token = response.headers().get(SESSION);
     let token = token.map(|token| token.to_str().expect("it is base64").to_owned());
-    (answer.status(), token)
+    (response.status(), token)
 }
 
-fn context<B>(answer: &Response<B>) -> Option<String> {
-    let header = answer.headers().get("quorate-context")?;
+fn context<B>(response: &Response<B>) -> Option<String> {
+    let header = response.headers().get("quorate-context")?;
     Some(header.to_str().ok()?.to_owned())
 }
 
 /// Parses a problem document; `null` if the body was incomplete.
-fn problem(answer: &mut Response<Body>) -> Json {
-    let body = answer.body_mut().read_to_string().unwrap_or_default();
+fn problem(response: &mut Response<Body>) -> Json {
+    let body = response.body_mut().read_to_string().unwrap_or_default();
     serde_json::from_str(&body).unwrap_or_default()
 }
 
-/// The result of a get; `None` if the get failed or the answer was cut off.
-fn read_values(mut answer: Response<Body>) -> Option<Observation> {
+/// The result of a get; `None` if the get failed or the response was cut off.
+fn read_values(mut response: Response<Body>) -> Option<Observation> {
     let number = |text: &str| -> u64 {
         let number = text.parse();
         number.unwrap_or_else(|_| panic!("{text:?} is a value that no client wrote"))
     };
-    match answer.status().as_u16() {
+    match response.status().as_u16() {
         200 => {
-            let body = answer.body_mut().read_to_string().ok()?;
+            let body = response.body_mut().read_to_string().ok()?;
             Some(Observation {
-                context: context(&answer).expect("a value comes with a context"),
+                context: context(&response).expect("a value comes with a context"),
                 values: vec![number(&body)],
             })
         }
         300 => {
-            let body = answer.body_mut().read_to_string().ok()?;
+            let body = response.body_mut().read_to_string().ok()?;
             let document: Json = serde_json::from_str(&body).expect("siblings are JSON");
             let siblings = document["siblings"].as_array().expect("a list of siblings");
             let value =

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::binary::{Done, quorate_command, run};
+use crate::binary::{CommandOutput, quorate_command, run};
 use crate::http;
 use crate::ports::{free_address, free_base_port};
 use crate::process::Process;
@@ -66,19 +66,19 @@ impl Cluster {
     /// If `quorate init` fails.
     #[must_use]
     pub fn init(nodes: u16) -> Cluster {
-        Cluster::init_with_room(nodes, 0)
+        Cluster::init_with_capacity(nodes, 0)
     }
 
-    /// Like [`Cluster::init`], and reserves ports for `room` more nodes that may be admitted later.
+    /// Like [`Cluster::init`], and reserves ports for `room` more nodes that may be enrolled later.
     ///
     /// # Panics
     /// If `quorate init` fails.
     #[must_use]
-    pub fn init_with_room(nodes: u16, room: u16) -> Cluster {
+    pub fn init_with_capacity(nodes: u16, room: u16) -> Cluster {
         Cluster::init_as(nodes, room, &[])
     }
 
-    /// Like [`Cluster::init_with_room`], with additional arguments for `quorate init`.
+    /// Like [`Cluster::init_with_capacity`], with additional arguments for `quorate init`.
     ///
     /// # Panics
     /// If `quorate init` fails.
@@ -153,29 +153,29 @@ impl Cluster {
         self.path(&format!("cluster/node-{number}/data"))
     }
 
-    /// Admits the next node, which is in no layout yet, and starts it. Returns the path of its
+    /// Enrolls the next node, which is in no layout yet, and starts it. Returns the path of its
     /// `node.json`, which describes the node.
     ///
     /// # Panics
-    /// If `quorate admit` fails.
-    pub fn admit(&mut self, number: u16) -> PathBuf {
-        let file = self.admit_as(number, &[]);
+    /// If `quorate enroll` fails.
+    pub fn enroll(&mut self, number: u16) -> PathBuf {
+        let file = self.enroll_as(number, &[]);
         self.start_node(number);
         file
     }
 
-    /// Admits the next node with additional arguments, and does not start it. Returns the path of
+    /// Enrolls the next node with additional arguments, and does not start it. Returns the path of
     /// its `node.json`.
     ///
     /// # Panics
-    /// If `quorate admit` fails.
+    /// If `quorate enroll` fails.
     #[must_use]
-    pub fn admit_as(&self, number: u16, more: &[&str]) -> PathBuf {
+    pub fn enroll_as(&self, number: u16, more: &[&str]) -> PathBuf {
         let dir = self.path("cluster");
         let name = format!("node-{number}");
-        let mut admit = quorate_command();
-        admit.arg("admit").arg(&dir).args(["--name", &name]);
-        let _ = run(admit.args(more)).expect(0);
+        let mut enroll = quorate_command();
+        enroll.arg("enroll").arg(&dir).args(["--name", &name]);
+        let _ = run(enroll.args(more)).expect(0);
         dir.join(name).join("node.json")
     }
 
@@ -330,7 +330,7 @@ impl Cluster {
         (1..=self.members).all(|number| self.metric(number, "quorate_peers_up") == others)
     }
 
-    /// The value of a node's metric that has no labels; `None` if the node does not answer.
+    /// The value of a node's metric that has no labels; `None` if the node does not respond.
     #[must_use]
     pub fn metric(&self, number: u16, name: &str) -> Option<i64> {
         self.metric_as(None, number, name)
@@ -343,8 +343,8 @@ impl Cluster {
         if let Some(token) = token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
-        let mut answer = request.call().ok()?;
-        let text = answer.body_mut().read_to_string().ok()?;
+        let mut response = request.call().ok()?;
+        let text = response.body_mut().read_to_string().ok()?;
         let line = text
             .lines()
             .find(|line| line.split(' ').next() == Some(name))?;
@@ -362,7 +362,7 @@ impl Cluster {
     }
 
     /// Runs a CLI command against this cluster.
-    pub fn cli(&self, arguments: &[&str]) -> Done {
+    pub fn cli(&self, arguments: &[&str]) -> CommandOutput {
         run(&mut self.command(arguments))
     }
 
@@ -371,7 +371,7 @@ impl Cluster {
     /// # Panics
     /// If it fails.
     #[track_caller]
-    pub fn ok(&self, arguments: &[&str]) -> Done {
+    pub fn ok(&self, arguments: &[&str]) -> CommandOutput {
         self.cli(arguments).expect(0)
     }
 }

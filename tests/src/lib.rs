@@ -7,10 +7,10 @@
 
 mod binary;
 pub mod changes;
+pub mod checker;
 pub mod clients;
 mod cluster;
 pub mod disk;
-pub mod judgement;
 pub mod marks;
 pub mod nemesis;
 pub mod network;
@@ -20,7 +20,7 @@ mod process;
 mod redis;
 pub mod release;
 
-pub use binary::{Done, quorate, quorate_command, run};
+pub use binary::{CommandOutput, quorate, quorate_command, run};
 pub use cluster::Cluster;
 pub use ports::{free_address, free_base_port};
 pub use process::{Process, wait_until};
@@ -33,7 +33,7 @@ use std::time::Duration;
 /// while the machine compiles.
 pub const START_MAX: Duration = Duration::from_secs(60);
 
-/// An HTTP client that returns every status as an answer, and has a timeout.
+/// An HTTP client that returns every status as a response, and has a timeout.
 #[must_use]
 pub fn http() -> ureq::Agent {
     let config = ureq::Agent::config_builder()
@@ -49,8 +49,8 @@ pub fn http() -> ureq::Agent {
 /// Whether a get of this URL is answered with 200.
 #[must_use]
 pub fn is_ok(url: &str) -> bool {
-    let answer = http().get(url).call();
-    answer.is_ok_and(|answer| answer.status() == 200)
+    let response = http().get(url).call();
+    response.is_ok_and(|response| response.status() == 200)
 }
 
 /// The settings of a node that scrubs, compares and collects tombstones every two seconds.

@@ -34,11 +34,11 @@ impl ObjectStorage {
             http()
                 .put(&bucket)
                 .send_empty()
-                .is_ok_and(|answer| answer.status() == 200)
+                .is_ok_and(|response| response.status() == 200)
         };
         assert!(
             wait_until(crate::START_MAX, is_created),
-            "it does not answer: {}",
+            "it does not respond: {}",
             server.log()
         );
         ObjectStorage {
@@ -56,7 +56,7 @@ impl ObjectStorage {
             .call();
         let listed = listed
             .ok()
-            .and_then(|mut answer| answer.body_mut().read_to_string().ok());
+            .and_then(|mut response| response.body_mut().read_to_string().ok());
         listed.is_some_and(|listed| listed.contains(text))
     }
 

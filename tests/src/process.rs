@@ -11,7 +11,7 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process};
 
 /// How often [`wait_until`] checks its condition. Most waits take tenths of a second, and a check
 /// is cheap.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Waits until `condition` holds. Returns false if it does not hold within `bound`.
 pub fn wait_until(bound: Duration, mut condition: impl FnMut() -> bool) -> bool {
@@ -23,7 +23,7 @@ pub fn wait_until(bound: Duration, mut condition: impl FnMut() -> bool) -> bool 
         if Instant::now() >= until {
             return false;
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 

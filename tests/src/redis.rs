@@ -30,7 +30,7 @@ impl RedisClient {
     ///
     /// # Errors
     /// If the connection fails or times out. It must not be used again.
-    pub fn try_ask(&mut self, argv: &[impl AsRef<[u8]>]) -> io::Result<String> {
+    pub fn try_call(&mut self, argv: &[impl AsRef<[u8]>]) -> io::Result<String> {
         self.0.get_mut().write_all(&RedisClient::encoded(argv))?;
         self.try_reply()
     }
@@ -69,7 +69,7 @@ impl RedisClient {
     }
 
     /// Sends a command, and returns its reply.
-    pub fn ask(&mut self, argv: &[impl AsRef<[u8]>]) -> String {
+    pub fn call(&mut self, argv: &[impl AsRef<[u8]>]) -> String {
         self.send(&RedisClient::encoded(argv))
     }
 

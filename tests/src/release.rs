@@ -120,7 +120,7 @@ fn fill(cluster: &Cluster) -> Json {
     let post = |node: u16, path: &str, body: &Json| {
         let request = http().post(format!("{}{path}", cluster.origin(node)));
         let request = request.header("Content-Type", "application/json");
-        ok(request.send(body.to_string()).expect("an answer"))
+        ok(request.send(body.to_string()).expect("a response"))
     };
     // Each node that changes a counter has its own part of it.
     for node in 1..=NODES {
@@ -164,7 +164,7 @@ fn fill(cluster: &Cluster) -> Json {
     let put = |key: &str, value: &str, context: &str| {
         let url = cluster.url(1, "carts", key);
         let request = http().put(url).header("Quorate-Context", context);
-        ok(request.send(value).expect("an answer"))
+        ok(request.send(value).expect("a response"))
     };
     put("siblings", "milk", "none");
     put("siblings", "bread", "none");
@@ -173,7 +173,7 @@ fn fill(cluster: &Cluster) -> Json {
 
     let url = cluster.url(1, "carts", "siblings");
     let read = http().get(url).header("Quorate-Session", "new").call();
-    let read = read.expect("an answer");
+    let read = read.expect("a response");
     let token = [
         "access",
         "create",
@@ -190,14 +190,14 @@ fn fill(cluster: &Cluster) -> Json {
     })
 }
 
-fn ok(answer: Response<Body>) -> Response<Body> {
-    assert!(answer.status().is_success(), "{answer:?}");
-    answer
+fn ok(response: Response<Body>) -> Response<Body> {
+    assert!(response.status().is_success(), "{response:?}");
+    response
 }
 
-fn header(answer: &Response<Body>, name: &str) -> String {
-    let value = answer.headers().get(name);
-    let value = value.unwrap_or_else(|| panic!("no {name} in {answer:?}"));
+fn header(response: &Response<Body>, name: &str) -> String {
+    let value = response.headers().get(name);
+    let value = value.unwrap_or_else(|| panic!("no {name} in {response:?}"));
     value.to_str().expect("text").to_owned()
 }
 

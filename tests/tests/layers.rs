@@ -10,7 +10,7 @@ type Layers = &'static [&'static str];
 #[test]
 fn node() {
     let layers = &[
-        "admission api config host_stats kinds levels permissions small_map time",
+        "admission api config feature_levels host_stats kinds permissions small_map time",
         "cluster",
         "replica",
         "context",
@@ -85,7 +85,7 @@ fn coordinator() {
         "admin dispatch list ownership read",
         "operations",
         "key_request write",
-        "answers explain locality prefetch reservations timers",
+        "responses explain locality prefetch reservations timers",
         "destination",
         "paths",
         "consensus forward layout_change routing",
@@ -119,13 +119,13 @@ fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
     all.retain(|(file, _)| names_kind(file));
     all.sort();
     let naming: Vec<String> = all.iter().map(|(_, path)| path.join("::")).collect();
-    assert_eq!(naming, ["kinds", "levels"]);
+    assert_eq!(naming, ["feature_levels", "kinds"]);
 }
 
 #[test]
 fn protocol() {
     let layers = &[
-        "backoff codec fair_queue flow node_set lifecycle principal replica_sets revocations",
+        "backoff codec fair_queue flow node_set lifecycle principal keyspaces revocations",
         "certificate_times health ids layouts lifetime notify overload quorum redis_traffic \
          lock regions repair trace value",
         "bucket_group key_change",
@@ -145,7 +145,7 @@ fn protocol() {
 fn report() {
     let layers = &[
         "alteration fixtures machines moves nodes warning",
-        "availability erasure regions staged stalls",
+        "availability keyspace_purge regions staged stalls",
         "health progress",
         "overview",
     ];
@@ -156,7 +156,7 @@ fn report() {
 #[test]
 fn client() {
     let layers = &[
-        "context crdt_serde local refusal unsent value",
+        "context crdt_serde local rejection unsent value",
         "budget config latency liveness op_id quorum session ttl",
         "error regions",
         "client_metrics entry explain routing",
@@ -183,7 +183,7 @@ fn crdt() {
     assert_layers(
         "crdt",
         &[],
-        &["base", "datatypes lww redis register", "grouping json"],
+        &["base", "datatypes lww multi_value redis", "grouping json"],
     );
     let base = &[
         "wire",
@@ -279,10 +279,16 @@ fn redis_frontend() {
 
 #[test]
 fn server() {
-    let layers = &["host levels", "config", "observe setup", "run", "dev"];
+    let layers = &[
+        "feature_levels host",
+        "config",
+        "observe setup",
+        "run",
+        "dev",
+    ];
     assert_layers("server", &[], layers);
     let run = &[
-        "access event full_flows revocations start_error",
+        "access event saturated_flows revocations start_error",
         "backend data_dir frontends host_sample peers",
         "backups supervision",
         "driver",

@@ -33,7 +33,7 @@ const NOISE_BYTES: usize = 4 << 20;
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy)]
-pub(crate) enum Mix {
+pub(crate) enum OperationMix {
     Overwrites,
     /// Overwrites and gets in equal shares.
     HalfGets,
@@ -48,7 +48,7 @@ pub(crate) enum Mix {
 }
 
 #[derive(Clone, Copy)]
-pub(crate) enum Pace {
+pub(crate) enum LoadMode {
     /// This number of requests is in flight.
     Closed(usize),
     /// This number of requests is due in a second.
@@ -63,19 +63,19 @@ pub(crate) struct Tenant {
     pub(crate) source: Ipv4Addr,
 }
 
-struct Plan {
+struct LoadSpec {
     /// `None` ends the load.
-    pace: Option<Pace>,
+    pace: Option<LoadMode>,
     nodes: Vec<SocketAddr>,
 }
 
-fn lock(plan: &Mutex<Plan>) -> MutexGuard<'_, Plan> {
+fn lock(plan: &Mutex<LoadSpec>) -> MutexGuard<'_, LoadSpec> {
     plan.lock().expect("no thread panics with the lock")
 }
 
 /// A running load.
-pub(crate) struct Load {
-    plan: Arc<Mutex<Plan>>,
+pub(crate) struct LoadHandle {
+    plan: Arc<Mutex<LoadSpec>>,
     thread: JoinHandle<Samples>,
     events: Vec<(Instant, &'static str)>,
 }
@@ -86,15 +86,20 @@ pub(crate) struct Timeline {
     pub(crate) events: Vec<(Instant, &'static str)>,
 }
 
-impl Load {
-    pub(crate) fn start(tenant: Tenant, nodes: Vec<SocketAddr>, mix: Mix, pace: Pace) -> Load {
-        let plan = Arc::new(Mutex::new(Plan {
+impl LoadHandle {
+    pub(crate) fn start(
+        tenant: Tenant,
+        nodes: Vec<SocketAddr>,
+        mix: OperationMix,
+        pace: LoadMode,
+    ) -> LoadHandle {
+        let plan = Arc::new(Mutex::new(LoadSpec {
             pace: Some(pace),
             nodes,
         }));
         let shared = plan.clone();
         let thread = thread::spawn(move || Generator::new(tenant, mix, shared).run(pace));
-        Load {
+        LoadHandle {
             plan,
             thread,
             events: Vec::new(),
@@ -103,7 +108,7 @@ impl Load {
 
     /// Changes the rate of an open loop.
     pub(crate) fn set_rate(&self, rate: f64) {
-        lock(&self.plan).pace = Some(Pace::Open(rate));
+        lock(&self.plan).pace = Some(LoadMode::Open(rate));
     }
 
     /// Sends new requests to these nodes, as a load balancer would.
@@ -131,8 +136,8 @@ impl Load {
 
 struct Generator {
     tenant: Tenant,
-    mix: Mix,
-    plan: Arc<Mutex<Plan>>,
+    mix: OperationMix,
+    plan: Arc<Mutex<LoadSpec>>,
     keys: u64,
     noise: Vec<u8>,
     rng: RefCell<ChaCha8Rng>,
@@ -142,7 +147,7 @@ struct Generator {
 }
 
 impl Generator {
-    fn new(tenant: Tenant, mix: Mix, plan: Arc<Mutex<Plan>>) -> Rc<Generator> {
+    fn new(tenant: Tenant, mix: OperationMix, plan: Arc<Mutex<LoadSpec>>) -> Rc<Generator> {
         // With a fixed seed, each run would find its keys in the caches.
         let seed = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -160,9 +165,9 @@ impl Generator {
         })
     }
 
-    fn run(self: Rc<Self>, pace: Pace) -> Samples {
+    fn run(self: Rc<Self>, pace: LoadMode) -> Samples {
         let tasks = LocalSet::new();
-        if let Pace::Closed(in_flight) = pace {
+        if let LoadMode::Closed(in_flight) = pace {
             for _ in 0..in_flight {
                 tasks.spawn_local(self.clone().closed_loop());
             }
@@ -178,7 +183,7 @@ impl Generator {
         Samples::new(self.samples.take())
     }
 
-    fn pace(&self) -> Option<Pace> {
+    fn pace(&self) -> Option<LoadMode> {
         lock(&self.plan).pace
     }
 
@@ -191,7 +196,7 @@ impl Generator {
     async fn open_loop(self: Rc<Self>) {
         let timer = Timer::new();
         let mut due = Instant::now();
-        while let Some(Pace::Open(rate)) = self.pace() {
+        while let Some(LoadMode::Open(rate)) = self.pace() {
             spawn_local(self.clone().send(due));
             let uniform: f64 = self.rng.borrow_mut().random();
             due += Duration::from_secs_f64(-(1.0 - uniform).ln() / rate);
@@ -214,7 +219,10 @@ impl Generator {
     fn next_pool(&self) -> Rc<Pool> {
         let nodes = &lock(&self.plan).nodes;
         let node = nodes[self.rng.borrow_mut().random_range(0..nodes.len())];
-        let is_redis = matches!(self.mix, Mix::RedisLargeSet | Mix::RedisHalfGets);
+        let is_redis = matches!(
+            self.mix,
+            OperationMix::RedisLargeSet | OperationMix::RedisHalfGets
+        );
         let auth = || RedisClient::encoded(&["AUTH", &self.tenant.token]);
         let new = || Rc::new(Pool::new(self.tenant.source, node, is_redis.then(auth)));
         self.pools
@@ -231,14 +239,18 @@ impl Generator {
         let path = |number| format!("{BUCKET}/keys/{}", key(number));
         let redis = |words: &[&str]| (RedisClient::encoded(words), words[0] == "SET");
         let (method, path, condition, bytes) = match (self.mix, rng.random()) {
-            (Mix::HalfGets, true) => ("GET", path(old), "", 0),
-            (Mix::HalfGets | Mix::Overwrites, _) => ("PUT", path(old), "", VALUE_BYTES),
-            (Mix::HalfConditional, true) => ("PUT", path(new), "if-none-match: *\r\n", 4096),
-            (Mix::HalfConditional, false) => ("PUT", path(new), "", 4096),
-            (Mix::LargeSet, _) => ("GET", format!("{SETS}/crdt/{LARGE_SET}"), "", 0),
-            (Mix::RedisLargeSet, _) => return redis(&["SMEMBERS", LARGE_SET]),
-            (Mix::RedisHalfGets, true) => return redis(&["GET", &key(old)]),
-            (Mix::RedisHalfGets, false) => return redis(&["SET", &key(old), "value"]),
+            (OperationMix::HalfGets, true) => ("GET", path(old), "", 0),
+            (OperationMix::HalfGets | OperationMix::Overwrites, _) => {
+                ("PUT", path(old), "", VALUE_BYTES)
+            }
+            (OperationMix::HalfConditional, true) => {
+                ("PUT", path(new), "if-none-match: *\r\n", 4096)
+            }
+            (OperationMix::HalfConditional, false) => ("PUT", path(new), "", 4096),
+            (OperationMix::LargeSet, _) => ("GET", format!("{SETS}/crdt/{LARGE_SET}"), "", 0),
+            (OperationMix::RedisLargeSet, _) => return redis(&["SMEMBERS", LARGE_SET]),
+            (OperationMix::RedisHalfGets, true) => return redis(&["GET", &key(old)]),
+            (OperationMix::RedisHalfGets, false) => return redis(&["SET", &key(old), "value"]),
         };
         let token = &self.tenant.token;
         // The buffer also takes the response.

@@ -62,40 +62,90 @@ use std::time::Duration;
 use quorate_benches::{arguments, setting};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-use crate::nodes::{Nodes, Setup};
-use crate::report::{Report, Run};
+use crate::nodes::{BenchCluster, ClusterSetup};
+use crate::report::{Report, RunResult};
 
 /// A row's name, its cluster, the row that it refers to, and its measurement. The measurement gets
 /// the first figure of that row.
 type Row = (
     &'static str,
-    Setup,
+    ClusterSetup,
     Option<&'static str>,
-    fn(&mut Nodes, f64) -> Run,
+    fn(&mut BenchCluster, f64) -> RunResult,
 );
 
 const ROWS: [Row; 19] = [
-    ("peak", Setup::Usual, None, rows::peak),
-    ("calm", Setup::Usual, None, rows::calm),
-    ("export", Setup::Usual, Some("calm"), rows::export),
-    ("backup", Setup::Usual, Some("calm"), rows::backup),
-    ("return", Setup::Usual, Some("calm"), rows::node_returns),
-    ("drop", Setup::Usual, Some("calm"), rows::drop_bucket),
-    ("replacement", Setup::Usual, Some("calm"), rows::replacement),
-    ("sustained", Setup::Usual, Some("peak"), rows::sustained),
-    ("later-peak", Setup::Usual, Some("peak"), rows::later_peak),
-    ("overload", Setup::Usual, Some("peak"), rows::overload),
-    ("large-set", Setup::Usual, None, rows::large_set),
-    ("redis-large-set", Setup::Usual, None, rows::redis_large_set),
-    ("slow-machine", Setup::Usual, None, rows::slow_machine),
-    ("new-peak", Setup::New, Some("peak"), rows::new_peak),
-    ("scrub", Setup::Scrubbing, Some("calm"), rows::scrub),
-    ("killed", Setup::Faulty, None, rows::killed),
-    ("slow-link", Setup::Faulty, Some("killed"), rows::slow_link),
-    ("flapping", Setup::Faulty, Some("killed"), rows::flapping),
+    ("peak", ClusterSetup::Default, None, rows::peak),
+    ("calm", ClusterSetup::Default, None, rows::calm),
+    ("export", ClusterSetup::Default, Some("calm"), rows::export),
+    ("backup", ClusterSetup::Default, Some("calm"), rows::backup),
+    (
+        "return",
+        ClusterSetup::Default,
+        Some("calm"),
+        rows::node_returns,
+    ),
+    (
+        "drop",
+        ClusterSetup::Default,
+        Some("calm"),
+        rows::drop_bucket,
+    ),
+    (
+        "replacement",
+        ClusterSetup::Default,
+        Some("calm"),
+        rows::replacement,
+    ),
+    (
+        "sustained",
+        ClusterSetup::Default,
+        Some("peak"),
+        rows::sustained,
+    ),
+    (
+        "later-peak",
+        ClusterSetup::Default,
+        Some("peak"),
+        rows::later_peak,
+    ),
+    (
+        "overload",
+        ClusterSetup::Default,
+        Some("peak"),
+        rows::overload,
+    ),
+    ("large-set", ClusterSetup::Default, None, rows::large_set),
+    (
+        "redis-large-set",
+        ClusterSetup::Default,
+        None,
+        rows::redis_large_set,
+    ),
+    (
+        "slow-machine",
+        ClusterSetup::Default,
+        None,
+        rows::slow_machine,
+    ),
+    ("new-peak", ClusterSetup::New, Some("peak"), rows::new_peak),
+    ("scrub", ClusterSetup::Scrubbing, Some("calm"), rows::scrub),
+    ("killed", ClusterSetup::Faulty, None, rows::killed),
+    (
+        "slow-link",
+        ClusterSetup::Faulty,
+        Some("killed"),
+        rows::slow_link,
+    ),
+    (
+        "flapping",
+        ClusterSetup::Faulty,
+        Some("killed"),
+        rows::flapping,
+    ),
     (
         "hanging-sync",
-        Setup::Faulty,
+        ClusterSetup::Faulty,
         Some("killed"),
         rows::hanging_sync,
     ),
@@ -124,7 +174,7 @@ fn main() {
                 .any(|row| is_wanted(row.0) && row.2 == Some(name))
     };
     let mut report = Report::default();
-    let mut cluster: Option<Nodes> = None;
+    let mut cluster: Option<BenchCluster> = None;
     for (name, setup, reference, measure) in ROWS {
         if !is_wanted(name) && !is_needed(name) {
             continue;
@@ -138,7 +188,7 @@ fn main() {
         let runs = (1..=count).map(|number| {
             eprintln!("{name}, run {number} of {count}");
             cluster.take_if(|nodes| !nodes.is_reusable_for(setup));
-            let nodes = cluster.get_or_insert_with(|| Nodes::start(setup));
+            let nodes = cluster.get_or_insert_with(|| BenchCluster::start(setup));
             nodes.settle();
             measure(nodes, reference.unwrap_or(f64::NAN))
         });

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use quorate_benches::cpu_of;
 use quorate_client::{Bucket, Client, ClientConfig, Kind, Quorum};
 use quorate_tests::network::{self, Network};
-use quorate_tests::{Cluster, Done, RedisClient, disk, free_address, run, wait_until};
+use quorate_tests::{Cluster, CommandOutput, RedisClient, disk, free_address, run, wait_until};
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::runtime::{Builder, Runtime};
@@ -36,9 +36,9 @@ const SUBJECT: usize = 2;
 const SETTLE_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Setup {
+pub(crate) enum ClusterSetup {
     /// Three nodes with all keys.
-    Usual,
+    Default,
     /// The same, for one run.
     New,
     /// The same, and the nodes scrub all the time.
@@ -47,10 +47,10 @@ pub(crate) enum Setup {
     Faulty,
 }
 
-pub(crate) struct Nodes {
+pub(crate) struct BenchCluster {
     pub(crate) cluster: Cluster,
     pub(crate) network: Option<Network>,
-    setup: Setup,
+    setup: ClusterSetup,
     members: Vec<u16>,
     tenants: Vec<Tenant>,
     redis_addresses: BTreeMap<u16, String>,
@@ -71,15 +71,15 @@ pub(crate) fn runtime() -> Runtime {
         .expect("a runtime")
 }
 
-impl Nodes {
-    pub(crate) fn start(setup: Setup) -> Nodes {
-        let is_faulty = setup == Setup::Faulty;
+impl BenchCluster {
+    pub(crate) fn start(setup: ClusterSetup) -> BenchCluster {
+        let is_faulty = setup == ClusterSetup::Faulty;
         let count = if is_faulty { 5 } else { 3 };
-        let cluster = Cluster::init_with_room(count, runs() as u16);
+        let cluster = Cluster::init_with_capacity(count, runs() as u16);
         eprintln!("  starting {count} nodes in {}", cluster.dir().display());
         let network = is_faulty.then(|| network::between(&cluster, count, 1));
         let members = (1..=count).collect();
-        let mut nodes = Nodes {
+        let mut nodes = BenchCluster {
             cluster,
             network,
             setup,
@@ -104,8 +104,8 @@ impl Nodes {
         nodes
     }
 
-    pub(crate) fn is_reusable_for(&self, setup: Setup) -> bool {
-        self.setup == setup && !matches!(setup, Setup::New | Setup::Faulty)
+    pub(crate) fn is_reusable_for(&self, setup: ClusterSetup) -> bool {
+        self.setup == setup && !matches!(setup, ClusterSetup::New | ClusterSetup::Faulty)
     }
 
     pub(crate) fn start_node(&mut self, node: u16) {
@@ -120,10 +120,10 @@ impl Nodes {
         if real_disk().is_none() {
             server.env("SYNC_DELAY_US", "500");
         }
-        if self.setup == Setup::Scrubbing {
+        if self.setup == ClusterSetup::Scrubbing {
             server.env("QUORATE_TEST_INTERVAL", format!("{:?}", seconds(30)));
         }
-        if self.setup == Setup::Faulty && node == self.subject() {
+        if self.setup == ClusterSetup::Faulty && node == self.subject() {
             server.env("HANGING_SYNCS", self.hanging_syncs_file());
         }
         self.cluster.start_node_as(node, &mut server);
@@ -143,7 +143,7 @@ impl Nodes {
     pub(crate) fn stage_replacement(&mut self) {
         let (old, new) = (self.subject(), self.subject() + 1);
         std::fs::remove_dir_all(self.cluster.data_dir(old)).expect("the node had data");
-        let _ = self.cluster.admit_as(new, &[]);
+        let _ = self.cluster.enroll_as(new, &[]);
         self.members[SUBJECT] = new;
         self.start_node(new);
         self.cluster.await_node(new);
@@ -187,12 +187,12 @@ impl Nodes {
     }
 
     /// Runs a command of `quorate` in the cluster's directory. It must succeed.
-    pub(crate) fn run(&self, line: &str) -> Done {
+    pub(crate) fn run(&self, line: &str) -> CommandOutput {
         run(&mut self.command(line)).expect(0)
     }
 
     /// Runs `quorate status --check` at node 1.
-    pub(crate) fn status(&self) -> Done {
+    pub(crate) fn status(&self) -> CommandOutput {
         let address = self.cluster.address(1);
         run(&mut self.command(&format!("status --check -o json --endpoint {address}")))
     }
@@ -204,7 +204,7 @@ impl Nodes {
             .members
             .iter()
             .map(|node| self.cluster.metric_as(token, *node, name));
-        values.collect::<Option<_>>().expect("the nodes answer")
+        values.collect::<Option<_>>().expect("the nodes respond")
     }
 
     /// The most files that a member has in level 0. They show whether compaction keeps up.
@@ -248,9 +248,9 @@ impl Nodes {
             set.add_all(&members).await.expect("the set is stored");
         });
         let mut redis = RedisClient::connect(&self.redis_addresses[&1]);
-        assert_eq!(redis.ask(&["AUTH", &self.tenants[0].token]), "+OK");
+        assert_eq!(redis.call(&["AUTH", &self.tenants[0].token]), "+OK");
         for some in members.chunks(1_000) {
-            let added = redis.ask(&[&["SADD".to_owned(), LARGE_SET.to_owned()], some].concat());
+            let added = redis.call(&[&["SADD".to_owned(), LARGE_SET.to_owned()], some].concat());
             assert!(added.starts_with(':'), "{added}");
         }
     }

@@ -109,7 +109,7 @@ pub(crate) fn draw(path: &Path, panels: &[Panel]) -> Result<(), Box<dyn Error>> 
     area.fill(&WHITE)?;
     let (legend, rest) = area.split_vertically(LEGEND_HEIGHT);
     let entries = PERCENTILES.map(|(percent, colour)| (format!("p{percent} of puts"), colour));
-    let failed = ("requests were refused or failed".to_owned(), FAILED);
+    let failed = ("requests were rejected or failed".to_owned(), FAILED);
     for (x, (name, colour)) in (75..).step_by(130).zip(entries.into_iter().chain([failed])) {
         legend.draw(&Rectangle::new([(x, 13), (x + 22, 17)], colour.filled()))?;
         legend.draw(&Text::new(name, (x + 28, 10), FONT))?;

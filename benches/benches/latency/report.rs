@@ -11,27 +11,27 @@ use crate::samples::Samples;
 const HEAD: &str = "| row | figure | median | runs | aim | |\n|---|---|---|---|---|---|\n";
 
 #[derive(Clone, Copy)]
-pub(crate) enum Aim {
+pub(crate) enum Threshold {
     AtMost(f64),
     AtLeast(f64),
 }
 
-struct Figure {
+struct Measurement {
     name: &'static str,
     value: f64,
-    aim: Option<Aim>,
+    aim: Option<Threshold>,
 }
 
 /// The results of one run. All runs of a row have the same figures, and the main one comes first.
-pub(crate) struct Run {
+pub(crate) struct RunResult {
     timeline: Timeline,
-    figures: Vec<Figure>,
+    figures: Vec<Measurement>,
 }
 
-impl Run {
-    pub(crate) fn new(timeline: Timeline) -> Run {
+impl RunResult {
+    pub(crate) fn new(timeline: Timeline) -> RunResult {
         let figures = Vec::new();
-        Run { timeline, figures }
+        RunResult { timeline, figures }
     }
 
     pub(crate) fn samples(&self) -> &Samples {
@@ -44,12 +44,12 @@ impl Run {
 
     pub(crate) fn add(&mut self, name: &'static str, value: f64) {
         let aim = None;
-        self.figures.push(Figure { name, value, aim });
+        self.figures.push(Measurement { name, value, aim });
     }
 
-    pub(crate) fn aim(&mut self, name: &'static str, value: f64, aim: Aim) {
+    pub(crate) fn aim(&mut self, name: &'static str, value: f64, aim: Threshold) {
         let aim = Some(aim);
-        self.figures.push(Figure { name, value, aim });
+        self.figures.push(Measurement { name, value, aim });
     }
 }
 
@@ -63,7 +63,7 @@ pub(crate) struct Report {
 impl Report {
     /// Adds a row, and writes the table and the plot so far. The plot shows the run whose first
     /// figure is the median.
-    pub(crate) fn add(&mut self, row: &'static str, mut runs: Vec<Run>) {
+    pub(crate) fn add(&mut self, row: &'static str, mut runs: Vec<RunResult>) {
         for index in 0..runs[0].figures.len() {
             let values = runs.iter().map(|run| run.figures[index].value);
             let line = line(row, &runs[0].figures[index], values.collect());
@@ -98,14 +98,14 @@ impl Report {
     }
 }
 
-fn line(row: &str, figure: &Figure, mut values: Vec<f64>) -> String {
+fn line(row: &str, figure: &Measurement, mut values: Vec<f64>) -> String {
     let runs: Vec<String> = values.iter().copied().map(rounded).collect();
     values.sort_by(f64::total_cmp);
     let median = values[values.len() / 2];
     let verdict = |is_met| if is_met { "met" } else { "**missed**" };
     let aim = match figure.aim {
-        Some(Aim::AtMost(max)) => format!("≤ {max} | {}", verdict(median <= max)),
-        Some(Aim::AtLeast(min)) => format!("≥ {min} | {}", verdict(median >= min)),
+        Some(Threshold::AtMost(max)) => format!("≤ {max} | {}", verdict(median <= max)),
+        Some(Threshold::AtLeast(min)) => format!("≥ {min} | {}", verdict(median >= min)),
         None => "|".to_owned(),
     };
     let (name, median, runs) = (figure.name, rounded(median), runs.join(", "));

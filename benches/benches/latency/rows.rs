@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 
 use quorate_benches::{cpu, setting};
 use quorate_ring::DEFAULT_PARTITIONS;
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 use quorate_tests::network::Link;
 use quorate_tests::wait_until;
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
-use crate::load::{Load, Mix, Pace};
-use crate::nodes::{BUCKET, Nodes};
-use crate::report::Aim::{AtLeast, AtMost};
-use crate::report::Run;
+use crate::load::{LoadHandle, LoadMode, OperationMix};
+use crate::nodes::{BUCKET, BenchCluster};
+use crate::report::RunResult;
+use crate::report::Threshold::{AtLeast, AtMost};
 use crate::samples::Summary;
 use crate::{keys, seconds};
 
@@ -28,32 +28,37 @@ const MARGIN: Duration = Duration::from_secs(3);
 const WORK_MAX: Duration = Duration::from_secs(1_800);
 const PEAK_IN_FLIGHT: usize = 256;
 /// The load of the second credential.
-const MODEST: Pace = Pace::Open(50.0);
+const MODEST: LoadMode = LoadMode::Open(50.0);
 /// The time that the cluster gets to detect a fault.
 const DETECTION: Duration = Duration::from_secs(10);
 
 /// Starts a load on all nodes, and warms it up.
-fn start(nodes: &Nodes, mix: Mix, pace: Pace) -> Load {
-    let load = Load::start(nodes.main_tenant(), nodes.addresses(), mix, pace);
+fn start(nodes: &BenchCluster, mix: OperationMix, pace: LoadMode) -> LoadHandle {
+    let load = LoadHandle::start(nodes.main_tenant(), nodes.addresses(), mix, pace);
     sleep(MARGIN);
     load
 }
 
-fn start_calm(nodes: &Nodes) -> Load {
+fn start_calm(nodes: &BenchCluster) -> LoadHandle {
     start(
         nodes,
-        Mix::HalfGets,
-        Pace::Open(setting("BENCH_RATE", 1_500) as f64),
+        OperationMix::HalfGets,
+        LoadMode::Open(setting("BENCH_RATE", 1_500) as f64),
     )
 }
 
 /// Measures a load for this time. `first` adds the first figures, and gets the time when the
 /// measurement began.
-fn steady(nodes: &mut Nodes, load: Load, time: Duration, first: impl Fn(&mut Run, Instant)) -> Run {
+fn steady(
+    nodes: &mut BenchCluster,
+    load: LoadHandle,
+    time: Duration,
+    first: impl Fn(&mut RunResult, Instant),
+) -> RunResult {
     let (began, servers, own) = (Instant::now(), nodes.cpu(), cpu());
     sleep(time);
     let (servers, own) = (nodes.cpu() - servers, cpu() - own);
-    let mut run = Run::new(load.finish());
+    let mut run = RunResult::new(load.finish());
     first(&mut run, began);
     let all = run.samples().due_in(began..began + time);
     add_latency(&mut run, &all);
@@ -64,27 +69,35 @@ fn steady(nodes: &mut Nodes, load: Load, time: Duration, first: impl Fn(&mut Run
     run
 }
 
-fn add_latency(run: &mut Run, summary: &Summary) {
+fn add_latency(run: &mut RunResult, summary: &Summary) {
     eprintln!("  measured: {} served, {summary}", summary.served());
     run.add("p99, ms", summary.ms(99.0));
     run.add("p50, ms", summary.ms(50.0));
 }
 
-pub(crate) fn peak(nodes: &mut Nodes, _: f64) -> Run {
-    let load = start(nodes, Mix::Overwrites, Pace::Closed(PEAK_IN_FLIGHT));
+pub(crate) fn peak(nodes: &mut BenchCluster, _: f64) -> RunResult {
+    let load = start(
+        nodes,
+        OperationMix::Overwrites,
+        LoadMode::Closed(PEAK_IN_FLIGHT),
+    );
     let time = seconds(20);
     steady(nodes, load, time, |run, began| {
         run.add("puts a second", run.samples().goodput(began..began + time));
     })
 }
 
-pub(crate) fn calm(nodes: &mut Nodes, _: f64) -> Run {
+pub(crate) fn calm(nodes: &mut BenchCluster, _: f64) -> RunResult {
     let load = start_calm(nodes);
     steady(nodes, load, seconds(30), |_, _| {})
 }
 
-pub(crate) fn later_peak(nodes: &mut Nodes, first: f64) -> Run {
-    let load = start(nodes, Mix::Overwrites, Pace::Closed(PEAK_IN_FLIGHT));
+pub(crate) fn later_peak(nodes: &mut BenchCluster, first: f64) -> RunResult {
+    let load = start(
+        nodes,
+        OperationMix::Overwrites,
+        LoadMode::Closed(PEAK_IN_FLIGHT),
+    );
     let time = seconds(20);
     steady(nodes, load, time, |run, began| {
         let percent = 100.0 * run.samples().goodput(began..began + time) / first;
@@ -92,18 +105,18 @@ pub(crate) fn later_peak(nodes: &mut Nodes, first: f64) -> Run {
     })
 }
 
-pub(crate) fn new_peak(nodes: &mut Nodes, first: f64) -> Run {
+pub(crate) fn new_peak(nodes: &mut BenchCluster, first: f64) -> RunResult {
     let mut run = peak(nodes, f64::NAN);
     run.add("% of the first peak", 100.0 * run.first_figure() / first);
     run
 }
 
-pub(crate) fn sustained(nodes: &mut Nodes, peak: f64) -> Run {
+pub(crate) fn sustained(nodes: &mut BenchCluster, peak: f64) -> RunResult {
     overwrite_for(nodes, peak / 2.0, setting("BENCH_MINUTES", 30) as u32)
 }
 
 /// Imitates a slower machine by a thread that is always busy.
-pub(crate) fn slow_machine(nodes: &mut Nodes, _: f64) -> Run {
+pub(crate) fn slow_machine(nodes: &mut BenchCluster, _: f64) -> RunResult {
     let has_ended = AtomicBool::new(false);
     thread::scope(|scope| {
         let _stop = StopOnDrop(&has_ended);
@@ -121,8 +134,8 @@ pub(crate) fn slow_machine(nodes: &mut Nodes, _: f64) -> Run {
     })
 }
 
-fn overwrite_for(nodes: &mut Nodes, rate: f64, minutes: u32) -> Run {
-    let load = start(nodes, Mix::Overwrites, Pace::Open(rate));
+fn overwrite_for(nodes: &mut BenchCluster, rate: f64, minutes: u32) -> RunResult {
+    let load = start(nodes, OperationMix::Overwrites, LoadMode::Open(rate));
     let (began, cpu_before, interval) = (Instant::now(), nodes.cpu(), seconds(60));
     let mut level0_files = 0;
     for minute in 1..=minutes {
@@ -130,7 +143,7 @@ fn overwrite_for(nodes: &mut Nodes, rate: f64, minutes: u32) -> Run {
         level0_files = level0_files.max(nodes.most_level0_files());
     }
     let (time, cpu) = (began..began + interval * minutes, nodes.cpu() - cpu_before);
-    let mut run = Run::new(load.finish());
+    let mut run = RunResult::new(load.finish());
     let all = run.samples().due_in(time.clone());
     let mut p99: f64 = 0.0;
     for (number, summary) in (1..).zip(run.samples().intervals(time.clone(), interval)) {
@@ -148,27 +161,35 @@ fn overwrite_for(nodes: &mut Nodes, rate: f64, minutes: u32) -> Run {
     run
 }
 
-pub(crate) fn large_set(nodes: &mut Nodes, _: f64) -> Run {
-    beside_readers(nodes, nodes.addresses(), [Mix::LargeSet, Mix::HalfGets])
+pub(crate) fn large_set(nodes: &mut BenchCluster, _: f64) -> RunResult {
+    beside_readers(
+        nodes,
+        nodes.addresses(),
+        [OperationMix::LargeSet, OperationMix::HalfGets],
+    )
 }
 
-pub(crate) fn redis_large_set(nodes: &mut Nodes, _: f64) -> Run {
-    let mixes = [Mix::RedisLargeSet, Mix::RedisHalfGets];
+pub(crate) fn redis_large_set(nodes: &mut BenchCluster, _: f64) -> RunResult {
+    let mixes = [OperationMix::RedisLargeSet, OperationMix::RedisHalfGets];
     beside_readers(nodes, nodes.redis_addresses(), mixes)
 }
 
 /// Measures the second credential from the moment at which the readers of the large set begin.
-fn beside_readers(nodes: &Nodes, addresses: Vec<SocketAddr>, mixes: [Mix; 2]) -> Run {
+fn beside_readers(
+    nodes: &BenchCluster,
+    addresses: Vec<SocketAddr>,
+    mixes: [OperationMix; 2],
+) -> RunResult {
     nodes.store_large_sets();
     let [heavy, light] = mixes;
-    let mut modest = Load::start(nodes.modest_tenant(), addresses.clone(), light, MODEST);
+    let mut modest = LoadHandle::start(nodes.modest_tenant(), addresses.clone(), light, MODEST);
     sleep(MARGIN);
     let began = modest.mark("readers");
-    let readers = Load::start(nodes.main_tenant(), addresses, heavy, Pace::Closed(300));
+    let readers = LoadHandle::start(nodes.main_tenant(), addresses, heavy, LoadMode::Closed(300));
     sleep(seconds(30));
     let time = began..modest.mark("end");
     let reads = readers.finish().samples.goodput(time.clone());
-    let mut run = Run::new(modest.finish());
+    let mut run = RunResult::new(modest.finish());
     let meanwhile = run.samples().due_in(time);
     run.aim(
         "second credential: p99, ms",
@@ -182,12 +203,17 @@ fn beside_readers(nodes: &Nodes, addresses: Vec<SocketAddr>, mixes: [Mix; 2]) ->
 }
 
 /// Measures the latency while `work` runs. Failures count during the whole load.
-fn during(mut load: Load, calm_p99: f64, event: &'static str, work: impl FnOnce(&Load)) -> Run {
+fn during(
+    mut load: LoadHandle,
+    calm_p99: f64,
+    event: &'static str,
+    work: impl FnOnce(&LoadHandle),
+) -> RunResult {
     let began = load.mark(event);
     work(&load);
     let ended = load.mark("done");
     sleep(MARGIN);
-    let mut run = Run::new(load.finish());
+    let mut run = RunResult::new(load.finish());
     let meanwhile = run.samples().due_in(began..ended);
     add_latency(&mut run, &meanwhile);
     run.aim("p99 ÷ calm p99", meanwhile.ms(99.0) / calm_p99, AtMost(3.0));
@@ -207,7 +233,7 @@ fn await_work(is_done: impl Fn() -> bool) {
 }
 
 /// Runs `trigger`, and waits until a counter has risen by `rise` on each node.
-fn await_rise(nodes: &Nodes, counter: &str, rise: i64, trigger: impl FnOnce()) {
+fn await_rise(nodes: &BenchCluster, counter: &str, rise: i64, trigger: impl FnOnce()) {
     let before = nodes.metric(counter);
     trigger();
     await_work(|| {
@@ -217,7 +243,12 @@ fn await_rise(nodes: &Nodes, counter: &str, rise: i64, trigger: impl FnOnce()) {
 }
 
 /// Measures a command that writes into the directory `out`.
-fn during_command(nodes: &Nodes, calm_p99: f64, event: &'static str, line: &str) -> Run {
+fn during_command(
+    nodes: &BenchCluster,
+    calm_p99: f64,
+    event: &'static str,
+    line: &str,
+) -> RunResult {
     let out = nodes.cluster.dir().join("out");
     fs::create_dir(&out).expect("a writable directory");
     let run = during(start_calm(nodes), calm_p99, event, |_| {
@@ -227,16 +258,16 @@ fn during_command(nodes: &Nodes, calm_p99: f64, event: &'static str, line: &str)
     run
 }
 
-pub(crate) fn export(nodes: &mut Nodes, calm_p99: f64) -> Run {
+pub(crate) fn export(nodes: &mut BenchCluster, calm_p99: f64) -> RunResult {
     let line = format!("export {BUCKET} --file out/lines");
     during_command(nodes, calm_p99, "export", &line)
 }
 
-pub(crate) fn backup(nodes: &mut Nodes, calm_p99: f64) -> Run {
+pub(crate) fn backup(nodes: &mut BenchCluster, calm_p99: f64) -> RunResult {
     during_command(nodes, calm_p99, "backup", "backup create --to out")
 }
 
-pub(crate) fn scrub(nodes: &mut Nodes, calm_p99: f64) -> Run {
+pub(crate) fn scrub(nodes: &mut BenchCluster, calm_p99: f64) -> RunResult {
     during(start_calm(nodes), calm_p99, "one round", |_| {
         await_rise(
             nodes,
@@ -247,7 +278,7 @@ pub(crate) fn scrub(nodes: &mut Nodes, calm_p99: f64) -> Run {
     })
 }
 
-pub(crate) fn drop_bucket(nodes: &mut Nodes, calm_p99: f64) -> Run {
+pub(crate) fn drop_bucket(nodes: &mut BenchCluster, calm_p99: f64) -> RunResult {
     nodes.fill("old", keys());
     nodes.settle();
     during(start_calm(nodes), calm_p99, "drop", |_| {
@@ -258,7 +289,7 @@ pub(crate) fn drop_bucket(nodes: &mut Nodes, calm_p99: f64) -> Run {
 }
 
 /// Starts the calm load, drains the subject, and stops it.
-fn start_calm_and_stop_subject(nodes: &mut Nodes) -> Load {
+fn start_calm_and_stop_subject(nodes: &mut BenchCluster) -> LoadHandle {
     let mut load = start_calm(nodes);
     load.route_to(nodes.addresses_without_subject());
     sleep(SECOND);
@@ -267,7 +298,7 @@ fn start_calm_and_stop_subject(nodes: &mut Nodes) -> Load {
     load
 }
 
-pub(crate) fn node_returns(nodes: &mut Nodes, calm_p99: f64) -> Run {
+pub(crate) fn node_returns(nodes: &mut BenchCluster, calm_p99: f64) -> RunResult {
     let load = start_calm_and_stop_subject(nodes);
     sleep(seconds(40));
     during(load, calm_p99, "node returns", |load| {
@@ -284,7 +315,7 @@ pub(crate) fn node_returns(nodes: &mut Nodes, calm_p99: f64) -> Run {
     })
 }
 
-pub(crate) fn replacement(nodes: &mut Nodes, calm_p99: f64) -> Run {
+pub(crate) fn replacement(nodes: &mut BenchCluster, calm_p99: f64) -> RunResult {
     let load = start_calm_and_stop_subject(nodes);
     nodes.stage_replacement();
     let version = nodes.run("cluster plan -o json").json()["version"].take();
@@ -293,14 +324,14 @@ pub(crate) fn replacement(nodes: &mut Nodes, calm_p99: f64) -> Run {
     })
 }
 
-pub(crate) fn overload(nodes: &mut Nodes, peak: f64) -> Run {
-    let modest = Load::start(
+pub(crate) fn overload(nodes: &mut BenchCluster, peak: f64) -> RunResult {
+    let modest = LoadHandle::start(
         nodes.modest_tenant(),
         nodes.addresses(),
-        Mix::HalfGets,
+        OperationMix::HalfGets,
         MODEST,
     );
-    let mut load = start(nodes, Mix::Overwrites, Pace::Open(peak / 2.0));
+    let mut load = start(nodes, OperationMix::Overwrites, LoadMode::Open(peak / 2.0));
     let warm = Instant::now();
     sleep(2 * MARGIN);
     let began = load.mark("twice the peak");
@@ -312,7 +343,7 @@ pub(crate) fn overload(nodes: &mut Nodes, peak: f64) -> Run {
     eprintln!("  status: {}", nodes.status().json()["warnings"]);
     sleep(5 * MARGIN);
     let recovery = ended..Instant::now();
-    let mut run = Run::new(load.finish());
+    let mut run = RunResult::new(load.finish());
     let modest = modest.finish().samples.due_in(began..ended);
 
     let meanwhile = run.samples().due_in(began..ended);
@@ -326,10 +357,10 @@ pub(crate) fn overload(nodes: &mut Nodes, peak: f64) -> Run {
     run.add("p50, ms", meanwhile.ms(50.0));
     let goodput = 100.0 * run.samples().goodput(began..ended) / peak;
     run.aim("goodput, % of the peak", goodput, AtLeast(60.0));
-    run.add("refused", meanwhile.refused());
+    run.add("rejected", meanwhile.rejected());
     run.add(
         "failed otherwise, or not sent",
-        meanwhile.failed() - meanwhile.refused(),
+        meanwhile.failed() - meanwhile.rejected(),
     );
     // The cluster is normal from the first three seconds in a row that have no failure, and at most
     // twice the earlier p99. That p99 omits the last second, whose requests meet the overload.
@@ -349,13 +380,17 @@ pub(crate) fn overload(nodes: &mut Nodes, peak: f64) -> Run {
 }
 
 /// Measures a fault of the subject. `inject` is called again after each check of the status.
-fn faulty(nodes: &mut Nodes, failed_max: Option<f64>, mut inject: impl FnMut(&mut Nodes)) -> Run {
+fn faulty(
+    nodes: &mut BenchCluster,
+    failed_max: Option<f64>,
+    mut inject: impl FnMut(&mut BenchCluster),
+) -> RunResult {
     let others = nodes.addresses_without_subject();
-    let mut load = Load::start(
+    let mut load = LoadHandle::start(
         nodes.main_tenant(),
         others,
-        Mix::HalfConditional,
-        Pace::Open(100.0),
+        OperationMix::HalfConditional,
+        LoadMode::Open(100.0),
     );
     sleep(2 * MARGIN);
     let began = load.mark("fault") + DETECTION;
@@ -369,7 +404,7 @@ fn faulty(nodes: &mut Nodes, failed_max: Option<f64>, mut inject: impl FnMut(&mu
             named += f64::from(status_names_subject(nodes));
         }
     }
-    let mut run = Run::new(load.finish());
+    let mut run = RunResult::new(load.finish());
     let meanwhile = run.samples().due_in(began..ended);
     match failed_max {
         Some(max) => run.aim("failed", meanwhile.failed(), AtMost(max)),
@@ -383,7 +418,7 @@ fn faulty(nodes: &mut Nodes, failed_max: Option<f64>, mut inject: impl FnMut(&mu
     run
 }
 
-fn status_names_subject(nodes: &Nodes) -> bool {
+fn status_names_subject(nodes: &BenchCluster) -> bool {
     let status = nodes.status();
     let report: Json = serde_json::from_slice(&status.stdout).unwrap_or_default();
     let warnings = &report["warnings"];
@@ -394,7 +429,7 @@ fn status_names_subject(nodes: &Nodes) -> bool {
     status.code == Some(1) && affected.any(|names| names.contains(&subject))
 }
 
-pub(crate) fn killed(nodes: &mut Nodes, _: f64) -> Run {
+pub(crate) fn killed(nodes: &mut BenchCluster, _: f64) -> RunResult {
     let mut alive = Some(nodes.subject());
     faulty(nodes, None, |nodes| {
         nodes.cluster.kill_nodes(alive.take().as_slice())
@@ -403,7 +438,7 @@ pub(crate) fn killed(nodes: &mut Nodes, _: f64) -> Run {
 
 /// Limits the traffic towards the subject to 700 kbit/s. The shaper limits each connection, so each
 /// of the four peers gets a quarter.
-pub(crate) fn slow_link(nodes: &mut Nodes, failed_max: f64) -> Run {
+pub(crate) fn slow_link(nodes: &mut BenchCluster, failed_max: f64) -> RunResult {
     let link = Link {
         bytes_per_second: Some(700_000 / 8 / 4),
         ..Link::default()
@@ -417,7 +452,7 @@ pub(crate) fn slow_link(nodes: &mut Nodes, failed_max: f64) -> Run {
 }
 
 /// Freezes the subject for two of every five seconds. The status is checked while it runs.
-pub(crate) fn flapping(nodes: &mut Nodes, failed_max: f64) -> Run {
+pub(crate) fn flapping(nodes: &mut BenchCluster, failed_max: f64) -> RunResult {
     faulty(nodes, Some(failed_max), |nodes| {
         let subject = nodes.cluster.node(nodes.subject());
         subject.signal(Signal::STOP);
@@ -426,7 +461,7 @@ pub(crate) fn flapping(nodes: &mut Nodes, failed_max: f64) -> Run {
     })
 }
 
-pub(crate) fn hanging_sync(nodes: &mut Nodes, failed_max: f64) -> Run {
+pub(crate) fn hanging_sync(nodes: &mut BenchCluster, failed_max: f64) -> RunResult {
     faulty(nodes, Some(failed_max), |nodes| {
         fs::write(nodes.hanging_syncs_file(), "").expect("a writable directory");
     })

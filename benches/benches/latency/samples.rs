@@ -50,7 +50,7 @@ impl Samples {
             .collect()
     }
 
-    /// The successful answers per second in this time.
+    /// The successful responses per second in this time.
     pub(crate) fn goodput(&self, time: Range<Instant>) -> f64 {
         let served = self.0.iter().filter(|sample| sample.failure.is_none());
         let ends = served.map(|sample| sample.due + Duration::from_secs_f32(sample.ms / 1e3));
@@ -89,8 +89,8 @@ impl Summary {
         self.failures.values().sum::<u64>() as f64
     }
 
-    /// The requests that the nodes have refused before they began.
-    pub(crate) fn refused(&self) -> f64 {
+    /// The requests that the nodes have rejected before they began.
+    pub(crate) fn rejected(&self) -> f64 {
         let count = |status| self.failures.get(&Failure::Status(status)).unwrap_or(&0);
         (count(429) + count(503)) as f64
     }

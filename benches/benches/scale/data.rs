@@ -10,7 +10,7 @@ use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
-use crate::nodes::{Nodes, PROGRESS_EVERY};
+use crate::nodes::{BenchCluster, PROGRESS_EVERY};
 
 pub(crate) const BUCKET: &str = "b";
 /// The largest batch that nodes accept. Batches are the cheapest way to store keys.
@@ -23,7 +23,7 @@ const ATTEMPTS: u32 = 10;
 
 /// How the keys are spread over the partitions.
 #[derive(Clone, Copy)]
-pub(crate) enum Groups {
+pub(crate) enum KeyDistribution {
     /// All keys are in one group, and so in one partition.
     One,
     /// Each batch is a group.
@@ -32,8 +32,8 @@ pub(crate) enum Groups {
 
 /// Numbered keys with random values, which do not compress.
 #[derive(Clone, Copy)]
-pub(crate) struct Data {
-    groups: Groups,
+pub(crate) struct Dataset {
+    groups: KeyDistribution,
     value_bytes: usize,
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn pick(number: u64, keys: u64) -> u64 {
 }
 
 /// Connects a client, and runs `requests` with it.
-pub(crate) fn with_bucket<T>(nodes: &Nodes, requests: impl AsyncFnOnce(Bucket) -> T) -> T {
+pub(crate) fn with_bucket<T>(nodes: &BenchCluster, requests: impl AsyncFnOnce(Bucket) -> T) -> T {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build().expect("a runtime");
     runtime.block_on(async {
@@ -60,9 +60,9 @@ pub(crate) fn with_bucket<T>(nodes: &Nodes, requests: impl AsyncFnOnce(Bucket) -
     })
 }
 
-impl Data {
-    pub(crate) fn new(groups: Groups, value_bytes: usize) -> Data {
-        Data {
+impl Dataset {
+    pub(crate) fn new(groups: KeyDistribution, value_bytes: usize) -> Dataset {
+        Dataset {
             groups,
             value_bytes,
         }
@@ -76,8 +76,8 @@ impl Data {
     /// The key with this number, in the group of the key `neighbour`.
     pub(crate) fn key_beside(self, number: u64, neighbour: u64) -> String {
         let group = match self.groups {
-            Groups::One => 0,
-            Groups::Many => scatter(neighbour / BATCH),
+            KeyDistribution::One => 0,
+            KeyDistribution::Many => scatter(neighbour / BATCH),
         };
         format!("{group:08x}/{:08x}", scatter(number))
     }
@@ -89,7 +89,7 @@ impl Data {
     }
 
     /// Stores these keys on all nodes, waits for the compactions, and prints what that has cost.
-    pub(crate) fn load(self, nodes: &Nodes, numbers: Range<u64>) {
+    pub(crate) fn load(self, nodes: &BenchCluster, numbers: Range<u64>) {
         if numbers.is_empty() {
             return;
         }
@@ -124,7 +124,7 @@ impl Data {
     }
 
     /// Stores these keys, and replaces the value of every second one.
-    pub(crate) fn load_and_overwrite_half(self, nodes: &Nodes, numbers: Range<u64>) {
+    pub(crate) fn load_and_overwrite_half(self, nodes: &BenchCluster, numbers: Range<u64>) {
         with_bucket(nodes, async |bucket| {
             for batch in batches(numbers) {
                 let puts = batch.clone().map(|number| (number, None)).collect();
@@ -136,7 +136,11 @@ impl Data {
     }
 
     /// Replaces the values of these keys with one batch. Returns how long that has taken.
-    pub(crate) fn overwrite(self, nodes: &Nodes, numbers: impl Iterator<Item = u64>) -> Duration {
+    pub(crate) fn overwrite(
+        self,
+        nodes: &BenchCluster,
+        numbers: impl Iterator<Item = u64>,
+    ) -> Duration {
         with_bucket(nodes, async |bucket| {
             let began = Instant::now();
             self.store(bucket, numbers.map(|number| (number, None)).collect())
@@ -146,7 +150,7 @@ impl Data {
     }
 
     /// Stores these keys on all nodes, with one request for each.
-    pub(crate) fn put_each(self, nodes: &Nodes, numbers: Range<u64>) {
+    pub(crate) fn put_each(self, nodes: &BenchCluster, numbers: Range<u64>) {
         with_bucket(nodes, async |bucket| {
             for number in numbers {
                 let put = bucket.put(self.key(number), self.value(number));

@@ -48,8 +48,8 @@ use std::time::{Duration, Instant};
 use quorate_benches::{arguments, cpu_of, setting};
 use serde_json::Value as Json;
 
-use crate::data::{BUCKET, Data, Groups};
-use crate::nodes::{ALL, Interval, Nodes, SUBJECT};
+use crate::data::{BUCKET, Dataset, KeyDistribution};
+use crate::nodes::{ALL, BenchCluster, MaintenanceInterval, SUBJECT};
 
 /// The number of puts whose bytes `copy` measures.
 const PUTS: u64 = 2_000;
@@ -95,8 +95,8 @@ fn figure(run: &Json, pointer: &str) -> f64 {
 }
 
 fn copy(keys: u64) {
-    let data = Data::new(Groups::One, 100);
-    let nodes = Nodes::start(Interval::Usual);
+    let data = Dataset::new(KeyDistribution::One, 100);
+    let nodes = BenchCluster::start(MaintenanceInterval::Default);
     data.load(&nodes, 0..keys);
     copy_partition(nodes, data, keys);
 }
@@ -104,8 +104,8 @@ fn copy(keys: u64) {
 /// The dots of the overwritten values are holes in the clock of the new replica. Later puts must
 /// have the same actor, so the sources are not restarted, and keep their short interval.
 fn holes(keys: u64) {
-    let data = Data::new(Groups::One, 100);
-    let nodes = Nodes::start(Interval::Short);
+    let data = Dataset::new(KeyDistribution::One, 100);
+    let nodes = BenchCluster::start(MaintenanceInterval::Short);
     data.load_and_overwrite_half(&nodes, 0..keys);
     let purged = |node| nodes.metric(node, "quorate_tombstones_purged_total");
     let least = || ALL.map(purged).into_iter().min().unwrap_or(0);
@@ -114,8 +114,8 @@ fn holes(keys: u64) {
 }
 
 /// Measures how a node gets the only partition with keys, and puts before and afterwards.
-fn copy_partition(mut nodes: Nodes, data: Data, keys: u64) {
-    let put_bytes = |nodes: &Nodes, first: u64| {
+fn copy_partition(mut nodes: BenchCluster, data: Dataset, keys: u64) {
+    let put_bytes = |nodes: &BenchCluster, first: u64| {
         let before = nodes.fresh_metric(SUBJECT, COMMIT_BYTES);
         data.put_each(nodes, first..first + PUTS);
         (nodes.fresh_metric(SUBJECT, COMMIT_BYTES) - before) / PUTS
@@ -141,8 +141,8 @@ fn copy_partition(mut nodes: Nodes, data: Data, keys: u64) {
 }
 
 fn rate(keys: u64) {
-    let mut nodes = Nodes::start(Interval::Usual);
-    Data::new(Groups::Many, 1024).load(&nodes, 0..keys);
+    let mut nodes = BenchCluster::start(MaintenanceInterval::Default);
+    Dataset::new(KeyDistribution::Many, 1024).load(&nodes, 0..keys);
     let print_rate = |what: &str, seconds: f64| {
         let rate = keys as f64 * 1024.0 / 1e6 / seconds;
         println!("{what}: {rate:.1} MB/s of values, {seconds:.1} s");
@@ -156,7 +156,7 @@ fn rate(keys: u64) {
         "--rate 1000 --mix 1:1 --keys 500 --warmup 0 --seconds {}",
         window().as_secs()
     );
-    let requests = |nodes: &Nodes| nodes.bench(&load).remove(0);
+    let requests = |nodes: &BenchCluster| nodes.bench(&load).remove(0);
     let _warm_up = requests(&nodes);
     let before = print_latency("before", &[(); 3].map(|()| requests(&nodes)));
     // The two other nodes are intact, so the requests have their quorum.
@@ -190,7 +190,7 @@ fn print_latency(what: &str, runs: &[Json]) -> f64 {
 }
 
 fn drop_bucket(keys: u64) {
-    let nodes = Nodes::start_one();
+    let nodes = BenchCluster::start_one();
     let du_mb = || {
         let du = Command::new("du")
             .arg("-sk")
@@ -208,7 +208,7 @@ fn drop_bucket(keys: u64) {
         du
     };
     let empty = print_space("empty");
-    Data::new(Groups::Many, 100).load(&nodes, 0..keys);
+    Dataset::new(KeyDistribution::Many, 100).load(&nodes, 0..keys);
     let goal = empty + (print_space("loaded") - empty) / 10.0;
     let (began, cpu_before) = (Instant::now(), cpu_of(nodes.pids()));
     nodes.run(&format!("bucket drop {BUCKET} --confirm {BUCKET}"));

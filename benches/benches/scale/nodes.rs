@@ -17,14 +17,14 @@ pub(crate) const SUBJECT: u16 = 3;
 pub(crate) const PARTITIONS: u64 = quorate_ring::DEFAULT_PARTITIONS as u64;
 pub(crate) const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 /// Each look at metrics or at the status costs the nodes some CPU time, which is measured.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After this time, the metrics show everything that a node has done.
 const METRICS_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The interval of the scrub, of anti-entropy and of the garbage collection of tombstones.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Interval {
-    Usual,
+pub(crate) enum MaintenanceInterval {
+    Default,
     /// Two seconds.
     Short,
 }
@@ -32,7 +32,7 @@ pub(crate) enum Interval {
 /// Adds settings to the command that starts a node. It also gets the directory of the cluster.
 type Settings = Box<dyn Fn(u16, &mut Command, &Path) + Sync>;
 
-pub(crate) struct Nodes {
+pub(crate) struct BenchCluster {
     pub(crate) cluster: Cluster,
     pids: Vec<u32>,
     settings: Settings,
@@ -40,23 +40,23 @@ pub(crate) struct Nodes {
     cgroups: Vec<Cgroup>,
 }
 
-impl Nodes {
+impl BenchCluster {
     /// Starts a new cluster, and waits until it is ready.
-    pub(crate) fn start(interval: Interval) -> Nodes {
-        Nodes::start_with(interval, Box::new(|_, _, _| {}))
+    pub(crate) fn start(interval: MaintenanceInterval) -> BenchCluster {
+        BenchCluster::start_with(interval, Box::new(|_, _, _| {}))
     }
 
-    pub(crate) fn start_with(interval: Interval, settings: Settings) -> Nodes {
-        Nodes::start_some(3, interval, settings)
+    pub(crate) fn start_with(interval: MaintenanceInterval, settings: Settings) -> BenchCluster {
+        BenchCluster::start_some(3, interval, settings)
     }
 
     /// Starts a cluster that has only node 1.
-    pub(crate) fn start_one() -> Nodes {
-        Nodes::start_some(1, Interval::Usual, Box::new(|_, _, _| {}))
+    pub(crate) fn start_one() -> BenchCluster {
+        BenchCluster::start_some(1, MaintenanceInterval::Default, Box::new(|_, _, _| {}))
     }
 
-    fn start_some(count: u16, interval: Interval, settings: Settings) -> Nodes {
-        let mut nodes = Nodes {
+    fn start_some(count: u16, interval: MaintenanceInterval, settings: Settings) -> BenchCluster {
+        let mut nodes = BenchCluster {
             cluster: Cluster::init(count),
             pids: vec![0; count.into()],
             settings,
@@ -69,7 +69,7 @@ impl Nodes {
         nodes
     }
 
-    fn start_node(&mut self, node: u16, interval: Interval) -> Instant {
+    fn start_node(&mut self, node: u16, interval: MaintenanceInterval) -> Instant {
         let index = usize::from(node) - 1;
         let mut server = match self.cgroups.get(index) {
             Some(cgroup) => self.cluster.server_after(node, &cgroup.line_to_enter()),
@@ -78,7 +78,7 @@ impl Nodes {
         if std::env::var_os("QUORATE_DURABILITY").is_none() {
             server.env("QUORATE_DURABILITY", "os");
         }
-        if interval == Interval::Short {
+        if interval == MaintenanceInterval::Short {
             server.env("QUORATE_TEST_INTERVAL", "2s");
         }
         (self.settings)(node, &mut server, self.cluster.dir());
@@ -88,7 +88,7 @@ impl Nodes {
     }
 
     /// Restarts a node, and waits until it is ready. Returns when the new process began.
-    pub(crate) fn restart(&mut self, node: u16, interval: Interval) -> Instant {
+    pub(crate) fn restart(&mut self, node: u16, interval: MaintenanceInterval) -> Instant {
         self.cluster.stop_node(node, wait_max());
         let began = self.start_node(node, interval);
         let (address, seconds) = (self.cluster.address(node), wait_max().as_secs());
@@ -101,7 +101,7 @@ impl Nodes {
         let create = |node| Cgroup::create(parent.join(format!("quorate-{node}")), bytes);
         self.cgroups = ALL.map(create).into();
         for node in ALL {
-            self.restart(node, Interval::Usual);
+            self.restart(node, MaintenanceInterval::Default);
         }
         // Pages that were cached before would not count for the limit.
         self.empty_page_cache();
@@ -123,7 +123,7 @@ impl Nodes {
     pub(crate) fn lose_disk(&mut self) -> Instant {
         self.cluster.kill_node(SUBJECT);
         fs::remove_dir_all(self.cluster.data_dir(SUBJECT)).expect("the node had data");
-        self.start_node(SUBJECT, Interval::Usual)
+        self.start_node(SUBJECT, MaintenanceInterval::Default)
     }
 
     /// Waits until [`SUBJECT`] has recovered, with at least `keys` keys. Returns the seconds from
@@ -201,7 +201,7 @@ impl Nodes {
                 shown = Instant::now();
                 eprintln!("  {what}, {} s: {text}", began.elapsed().as_secs());
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
         began.elapsed().as_secs_f64()
     }
@@ -242,7 +242,7 @@ impl Nodes {
         self.pids[usize::from(node) - 1]
     }
 
-    /// The value of a metric. 0 if the node does not answer yet.
+    /// The value of a metric. 0 if the node does not respond yet.
     pub(crate) fn metric(&self, node: u16, name: &str) -> u64 {
         self.cluster.metric(node, name).unwrap_or(0) as u64
     }
@@ -250,7 +250,7 @@ impl Nodes {
     /// The value of a metric that includes everything until now.
     pub(crate) fn fresh_metric(&self, node: u16, name: &str) -> u64 {
         thread::sleep(METRICS_AGE_MAX);
-        self.cluster.metric(node, name).expect("the node answers") as u64
+        self.cluster.metric(node, name).expect("the node responds") as u64
     }
 
     /// The resident memory of a node.

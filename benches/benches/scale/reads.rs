@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use quorate_tests::{Process, RedisClient, disk, free_base_port, wait_until};
 
-use crate::data::{Data, Groups, pick};
-use crate::nodes::{ALL, Interval, Nodes};
+use crate::data::{Dataset, KeyDistribution, pick};
+use crate::nodes::{ALL, BenchCluster, MaintenanceInterval};
 use crate::window;
 
 const BLOCK_READS: &str = "quorate_storage_block_reads_total";
@@ -46,7 +46,7 @@ pub(crate) fn measure(keys: u64) {
         server.env("QUORATE_BLOCK_CACHE_BYTES", (CACHE_MIB << 20).to_string());
         server.args(["--redis-listen", &address(node)]);
     };
-    let mut nodes = Nodes::start_with(Interval::Usual, Box::new(settings));
+    let mut nodes = BenchCluster::start_with(MaintenanceInterval::Default, Box::new(settings));
     let delay_file = nodes.cluster.dir().join("delay");
     let store = |addresses| Store {
         addresses,
@@ -56,11 +56,11 @@ pub(crate) fn measure(keys: u64) {
     };
     let quorate = store(ALL.map(address).into());
     quorate.load();
-    let data = Data::new(Groups::One, VALUE_BYTES);
+    let data = Dataset::new(KeyDistribution::One, VALUE_BYTES);
     data.load(&nodes, 0..GROUP_KEYS);
     // Afterwards, all keys are in files, and none is in the cache.
     for node in ALL {
-        nodes.restart(node, Interval::Usual);
+        nodes.restart(node, MaintenanceInterval::Default);
     }
     nodes.await_quiet();
 
@@ -82,7 +82,7 @@ pub(crate) fn measure(keys: u64) {
     };
     for name in ["GET", "SET"] {
         let before = blocks_read();
-        let mut latencies = quorate.latencies(|client| assert!(quorate.ask(client, name)));
+        let mut latencies = quorate.latencies(|client| assert!(quorate.call(client, name)));
         let blocks = (blocks_read() - before) as f64 / latencies.len() as f64;
         let median = percentile_ms(&mut latencies, 50);
         println!(
@@ -91,8 +91,9 @@ pub(crate) fn measure(keys: u64) {
     }
     quorate.print_hot_latencies();
 
-    let losses =
-        |nodes: &mut Nodes| ALL.map(|node| nodes.cluster.node(node).log().matches("down").count());
+    let losses = |nodes: &mut BenchCluster| {
+        ALL.map(|node| nodes.cluster.node(node).log().matches("down").count())
+    };
     let before = losses(&mut nodes);
     quorate.delay(LONG_DELAY);
     println!("with {LONG_DELAY:?} for each read:");
@@ -155,7 +156,7 @@ impl Store<'_> {
             "GET" => RedisClient::encoded(&[name.into(), key]),
             _ => {
                 // Random text, so that it hardly compresses.
-                let mut value = Data::new(Groups::One, VALUE_BYTES).value(number);
+                let mut value = Dataset::new(KeyDistribution::One, VALUE_BYTES).value(number);
                 value.iter_mut().for_each(|byte| *byte &= 0x7f);
                 RedisClient::encoded(&[name.into(), key, value])
             }
@@ -163,7 +164,7 @@ impl Store<'_> {
     }
 
     /// Sends a command for a key that is probably cold. Returns whether it has succeeded.
-    fn ask(&self, client: &mut RedisClient, name: &str) -> bool {
+    fn call(&self, client: &mut RedisClient, name: &str) -> bool {
         let number = pick(self.next.fetch_add(1, Ordering::Relaxed), self.keys);
         let reply = client.send(&Store::command(name, number));
         reply == "+OK" || reply.len() == VALUE_BYTES
@@ -192,9 +193,9 @@ impl Store<'_> {
     /// Lets Kvrocks write all keys to files.
     fn compact(&self) {
         let mut client = self.connect(0);
-        client.ask(&["COMPACT"]);
-        // It refuses a second compaction until the first one has ended.
-        let is_done = || client.ask(&["COMPACT"]) == "+OK";
+        client.call(&["COMPACT"]);
+        // It rejects a second compaction until the first one has ended.
+        let is_done = || client.call(&["COMPACT"]) == "+OK";
         assert!(wait_until(Duration::from_secs(600), is_done));
         thread::sleep(window());
     }
@@ -204,7 +205,7 @@ impl Store<'_> {
         let (began, counts) = (Instant::now(), [0, 0].map(AtomicU64::new));
         self.on_connections(|client| {
             while began.elapsed() < window() {
-                counts[usize::from(self.ask(client, name))].fetch_add(1, Ordering::Relaxed);
+                counts[usize::from(self.call(client, name))].fetch_add(1, Ordering::Relaxed);
             }
         });
         let [failed, succeeded] = counts.map(AtomicU64::into_inner);
@@ -249,7 +250,7 @@ impl Store<'_> {
             || print_hot("beside 2,000 hot gets a second"),
         );
         self.with_gets(
-            |client| _ = self.ask(client, "GET"),
+            |client| _ = self.call(client, "GET"),
             || print_hot("beside 2,000 cold gets a second"),
         );
     }

@@ -11,8 +11,8 @@ use std::time::Instant;
 
 use quorate_client::Bucket;
 
-use crate::data::{BUCKET, Data, Groups, pick, with_bucket};
-use crate::nodes::{ALL, Interval, Nodes, PARTITIONS, SUBJECT};
+use crate::data::{BUCKET, Dataset, KeyDistribution, pick, with_bucket};
+use crate::nodes::{ALL, BenchCluster, MaintenanceInterval, PARTITIONS, SUBJECT};
 use crate::report::{Report, Unit};
 use crate::window;
 
@@ -21,8 +21,8 @@ const MEMORY_BYTES_MIN: u64 = 512 << 20;
 
 pub(crate) fn measure(keys: u64) {
     let report = Report::open(keys);
-    let data = Data::new(Groups::Many, 100);
-    let mut nodes = Nodes::start(Interval::Usual);
+    let data = Dataset::new(KeyDistribution::Many, 100);
+    let mut nodes = BenchCluster::start(MaintenanceInterval::Default);
     data.load(&nodes, 0..keys);
     let disk_bytes = nodes.fresh_metric(SUBJECT, "quorate_disk_bytes");
     report.add("disk space", Unit::Megabytes, disk_bytes as f64 / 1e6);
@@ -68,7 +68,7 @@ pub(crate) fn measure(keys: u64) {
     nodes.empty_page_cache();
     requests(&nodes, &report, "get, emptied page cache", &next, get);
 
-    let began = nodes.restart(SUBJECT, Interval::Usual);
+    let began = nodes.restart(SUBJECT, MaintenanceInterval::Default);
     report.add(
         "start, until ready",
         Unit::Seconds,
@@ -82,7 +82,7 @@ pub(crate) fn measure(keys: u64) {
         nodes.resident_mb(SUBJECT),
     );
 
-    let began = nodes.restart(SUBJECT, Interval::Short);
+    let began = nodes.restart(SUBJECT, MaintenanceInterval::Short);
     nodes.await_counted(SUBJECT, began, keys);
     let scrubbed = || nodes.metric(SUBJECT, "quorate_partitions_scrubbed_total");
     let before = scrubbed();
@@ -114,8 +114,13 @@ pub(crate) fn measure(keys: u64) {
 }
 
 /// Measures latency with one request in flight, and then CPU time with many.
-fn requests<R, F>(nodes: &Nodes, report: &Report, name: &str, next: &Arc<AtomicU64>, request: R)
-where
+fn requests<R, F>(
+    nodes: &BenchCluster,
+    report: &Report,
+    name: &str,
+    next: &Arc<AtomicU64>,
+    request: R,
+) where
     R: Fn(Bucket, u64) -> F + Send + Sync + 'static,
     F: Future<Output = ()> + Send,
 {

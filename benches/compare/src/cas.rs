@@ -26,16 +26,16 @@ const UNSUPPORTED: &str = "this store has no such measurement";
 type Version = Bytes;
 
 /// The keys of one client, each with the version that the client has last written.
-pub(crate) struct OwnKeys(Vec<(usize, Version)>);
+pub(crate) struct ClientKeyVersions(Vec<(usize, Version)>);
 
-impl OwnKeys {
+impl ClientKeyVersions {
     /// Writes the keys of the client with this index. None of them is the contended key 0.
-    pub(crate) async fn write(client: &mut Client, index: usize) -> Result<OwnKeys> {
+    pub(crate) async fn write(client: &mut Client, index: usize) -> Result<ClientKeyVersions> {
         let mut keys = Vec::new();
         for key in (1 + index * KEYS_PER_CLIENT..).take(KEYS_PER_CLIENT) {
             keys.push((key, client.update(key).await?));
         }
-        Ok(OwnKeys(keys))
+        Ok(ClientKeyVersions(keys))
     }
 
     /// Replaces a random key with one compare-and-set.
@@ -96,14 +96,14 @@ impl Client {
         match self {
             Client::Etcd(member) => {
                 let request = bytes_field(1, format!("{key:016}").as_bytes());
-                let answer = grpc(member, "KV/Range", &request).await?;
+                let response = grpc(member, "KV/Range", &request).await?;
                 // RangeResponse.kvs, and KeyValue.mod_revision
-                Ok(number_of(bytes_of(&answer, 2), 3).to_string().into())
+                Ok(number_of(bytes_of(&response, 2), 3).to_string().into())
             }
             Client::Http(node) => {
                 let request = Request::get(path(key));
-                let answer = send(node, request, Vec::new(), Some(StatusCode::NOT_FOUND)).await?;
-                Ok(header(&answer, "quorate-context")?.into())
+                let response = send(node, request, Vec::new(), Some(StatusCode::NOT_FOUND)).await?;
+                Ok(header(&response, "quorate-context")?.into())
             }
             Client::Quorate(bucket) => {
                 let found = bucket.get(format!("{key:016}")).await?;
@@ -132,10 +132,10 @@ impl Client {
                     bytes_field(1, &compare.concat()),
                     bytes_field(2, &bytes_field(2, &put.concat())),
                 ];
-                let answer = grpc(member, "KV/Txn", &request.concat()).await?;
+                let response = grpc(member, "KV/Txn", &request.concat()).await?;
                 // TxnResponse.succeeded, and the revision in its header
-                let revision = number_of(bytes_of(&answer, 1), 3);
-                Ok((number_of(&answer, 2) == 1).then(|| revision.to_string().into()))
+                let revision = number_of(bytes_of(&response, 1), 3);
+                Ok((number_of(&response, 2) == 1).then(|| revision.to_string().into()))
             }
             Client::Http(node) => {
                 let request = match &version[..] {
@@ -143,13 +143,13 @@ impl Client {
                     _ => Request::put(path(key)).header("quorate-context", &version[..]),
                 };
                 let conflict = StatusCode::PRECONDITION_FAILED;
-                let answer = send(node, request, value, Some(conflict)).await?;
-                if answer.status == conflict {
+                let response = send(node, request, value, Some(conflict)).await?;
+                if response.status == conflict {
                     return Ok(None);
                 }
                 // Only linearizable buckets return a token.
-                header(&answer, "quorate-fencing-token")?;
-                Ok(Some(header(&answer, "quorate-context")?.into()))
+                header(&response, "quorate-fencing-token")?;
+                Ok(Some(header(&response, "quorate-context")?.into()))
             }
             Client::Quorate(bucket) => {
                 let put = bucket.put(format!("{key:016}"), value);
@@ -173,9 +173,9 @@ impl Client {
             }
             Client::Http(node) => {
                 let request = Request::get(format!("{}?explain=true", path(0)));
-                let answer = send(node, request, Vec::new(), None).await?;
+                let response = send(node, request, Vec::new(), None).await?;
                 let coordinator = format!(r#""coordinator":"node-{number}""#);
-                Ok(header(&answer, "quorate-explain")?.contains(&coordinator))
+                Ok(header(&response, "quorate-explain")?.contains(&coordinator))
             }
             _ => Err(UNSUPPORTED.into()),
         }
@@ -186,8 +186,8 @@ fn path(key: usize) -> String {
     format!("/v1/buckets/cas/keys/{key:016}")
 }
 
-fn header(answer: &hyper::http::response::Parts, name: &str) -> Result<String> {
-    let value = answer.headers.get(name);
-    let value = value.ok_or_else(|| format!("Quorate's answer has no header {name}"))?;
+fn header(response: &hyper::http::response::Parts, name: &str) -> Result<String> {
+    let value = response.headers.get(name);
+    let value = value.ok_or_else(|| format!("Quorate's response has no header {name}"))?;
     Ok(value.to_str()?.to_owned())
 }

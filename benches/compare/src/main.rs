@@ -45,7 +45,7 @@ use tokio::sync::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::sleep;
 
-use crate::cas::OwnKeys;
+use crate::cas::ClientKeyVersions;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -107,7 +107,7 @@ async fn main() -> Result<()> {
                 client.put(key).await?;
             }
             Result::Ok(match kind.as_str() {
-                "cas" => Some(OwnKeys::write(client, first).await?),
+                "cas" => Some(ClientKeyVersions::write(client, first).await?),
                 _ => None,
             })
         });
@@ -286,7 +286,7 @@ fn set(key: &str, value: &[u8]) -> Vec<u8> {
     [begin.as_bytes(), value, b"\r\n"].concat()
 }
 
-/// Calls a method of etcd, such as `KV/Put`, and returns the message of the answer.
+/// Calls a method of etcd, such as `KV/Put`, and returns the message of the response.
 async fn grpc(
     member: &mut http2::SendRequest<Full<Bytes>>,
     method: &str,
@@ -299,19 +299,19 @@ async fn grpc(
         .header("te", "trailers")
         .body(Full::from(message))?;
     let (head, body) = member.send_request(request).await?.into_parts();
-    let answer = body.collect().await?;
+    let response = body.collect().await?;
     // If a call fails at once, there are no trailers, and the status is in the header.
-    let headers = answer.trailers().unwrap_or(&head.headers);
+    let headers = response.trailers().unwrap_or(&head.headers);
     if headers
         .get("grpc-status")
         .is_none_or(|status| status != "0")
     {
         return Err(format!("etcd answers {headers:?}").into());
     }
-    Ok(answer.to_bytes().slice(5..))
+    Ok(response.to_bytes().slice(5..))
 }
 
-/// Sends a request for a key to Quorate's HTTP API, and reads the answer.
+/// Sends a request for a key to Quorate's HTTP API, and reads the response.
 async fn http(
     node: &mut http1::SendRequest<Full<Bytes>>,
     method: &str,

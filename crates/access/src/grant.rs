@@ -7,7 +7,7 @@ use std::str::FromStr;
 use quorate_protocol::{BUCKET_BYTES_MAX, matches_bucket_pattern};
 use serde::{Deserialize, Serialize};
 
-use crate::needs::{Need, Scope};
+use crate::needs::{RequiredPermission, Scope};
 use crate::role::Role;
 
 /// The roles of a credential, and the buckets for which it has them.
@@ -27,7 +27,7 @@ impl Grant {
     }
 
     /// Whether it is enough for a request.
-    pub(crate) fn allows(&self, need: Need<'_>) -> bool {
+    pub(crate) fn allows(&self, need: RequiredPermission<'_>) -> bool {
         let includes = |role: &Role| self.roles.iter().any(|own| own.includes(*role));
         let is_unlimited = self.buckets.is_empty();
         need.roles.iter().any(includes)
@@ -113,8 +113,9 @@ mod tests {
             roles: [Role::Write, Role::Metrics].into(),
             buckets: vec!["cart*".parse().unwrap()],
         };
-        let allows =
-            |grant: &Grant, role: &'static [Role], scope| grant.allows(Need { roles: role, scope });
+        let allows = |grant: &Grant, role: &'static [Role], scope| {
+            grant.allows(RequiredPermission { roles: role, scope })
+        };
         let carts = Scope::Bucket("carts");
         assert!(allows(&grant, &[Role::Read], carts));
         assert!(allows(&grant, &[Role::Write], carts));

@@ -27,15 +27,15 @@
 pub mod audit;
 mod grant;
 mod needs;
-mod offenders;
 mod principals;
 mod role;
 mod table;
+mod throttled_clients;
 
 pub use grant::{BucketPattern, Grant};
-pub use offenders::Offenders;
 pub use role::Role;
-pub use table::{AccessTable, Credential, CredentialKind, Denied, TOKEN_PREFIX};
+pub use table::{AccessTable, AuthError, Credential, CredentialKind, TOKEN_PREFIX};
+pub use throttled_clients::ThrottledClients;
 
 /// The key of the cluster's own bucket ([`CLUSTER_BUCKET`](quorate_protocol::CLUSTER_BUCKET)) that
 /// has the access table.
@@ -50,5 +50,5 @@ pub const OPERATOR: &str = "cli";
 /// These are the certificate of [`OPERATOR`], and that of the holder of the CA's key (`authority`).
 #[must_use]
 pub fn has_all_roles(certificate: &str) -> bool {
-    matches!(certificate, OPERATOR | quorate_protocol::AUTHORITY_NAME)
+    matches!(certificate, OPERATOR | quorate_protocol::CA_CLIENT_NAME)
 }

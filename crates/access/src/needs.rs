@@ -7,7 +7,7 @@ use crate::role::Role;
 
 /// What a credential must allow for a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Need<'a> {
+pub(crate) struct RequiredPermission<'a> {
     /// One of these roles is enough.
     pub(crate) roles: &'static [Role],
     pub(crate) scope: Scope<'a>,
@@ -22,8 +22,8 @@ pub(crate) enum Scope<'a> {
 }
 
 /// What a request needs: all of these. Nothing, if every client may send it.
-pub(crate) fn needs(request: &Request) -> Vec<Need<'_>> {
-    let of_cluster = |roles| Need {
+pub(crate) fn needs(request: &Request) -> Vec<RequiredPermission<'_>> {
+    let of_cluster = |roles| RequiredPermission {
         roles,
         scope: Scope::Cluster,
     };
@@ -31,8 +31,8 @@ pub(crate) fn needs(request: &Request) -> Vec<Need<'_>> {
         // Clients need the layout to find the nodes.
         Request::Describe => return Vec::new(),
         // Gateways read the credentials, to check the tokens of their clients. The table has only
-        // the hashes of tokens. A refusal names the first role, which commands like `access create`
-        // need.
+        // the hashes of tokens. A rejection names the first role, which commands like
+        // `access create` need.
         Request::Get(get) if (&*get.bucket, &*get.key) == (CLUSTER_BUCKET, ACCESS_KEY) => {
             return vec![of_cluster(&[Role::Operator, Role::Metrics])];
         }
@@ -48,9 +48,9 @@ pub(crate) fn needs(request: &Request) -> Vec<Need<'_>> {
             &[Role::Read, Role::Write, Role::Buckets]
         }
         Request::Bucket(_) => &[Role::Buckets],
-        // Operators need the list to show and alter replica sets.
+        // Operators need the list to show and alter keyspaces.
         Request::Buckets => {
-            return vec![Need {
+            return vec![RequiredPermission {
                 roles: &[Role::Buckets, Role::Operator],
                 scope: Scope::AllBuckets,
             }];
@@ -67,7 +67,7 @@ pub(crate) fn needs(request: &Request) -> Vec<Need<'_>> {
             // The cluster stores its own data in these buckets, such as the credentials.
             of_cluster(&[Role::Operator])
         } else {
-            Need {
+            RequiredPermission {
                 roles,
                 scope: Scope::Bucket(bucket),
             }

@@ -1,6 +1,6 @@
 //! Delegation: passes a credential on in the request header. A proxy hop can only add limits.
 
-use quorate_protocol::{BUCKET_BYTES_MAX, Header, Principal, RESERVED_PREFIX, Refusal, Request};
+use quorate_protocol::{BUCKET_BYTES_MAX, Header, Principal, RESERVED_PREFIX, Rejection, Request};
 
 use crate::role::Role;
 use crate::table::Credential;
@@ -31,21 +31,21 @@ impl Credential {
     /// Checks that the credential allows a request, and appends it to [`Header::principals`].
     ///
     /// Unless it [may delegate](Credential::may_delegate), this discards the principals and
-    /// `is_command` that the client has sent. A request for ordinary buckets is never a command.
+    /// `is_admin` that the client has sent. A request for ordinary buckets is never a command.
     ///
     /// # Errors
-    /// As [`Credential::check`], and [`Refusal::Malformed`] for an invalid principal.
-    pub fn authorize(&self, header: &mut Header, request: &Request) -> Result<(), Refusal> {
+    /// As [`Credential::check`], and [`Rejection::Malformed`] for an invalid principal.
+    pub fn authorize(&self, header: &mut Header, request: &Request) -> Result<(), Rejection> {
         self.check(request)?;
-        if header.is_command && request.buckets().next().is_some() {
-            header.is_command = request.buckets().any(|b| b.starts_with(RESERVED_PREFIX));
+        if header.is_admin && request.buckets().next().is_some() {
+            header.is_admin = request.buckets().any(|b| b.starts_with(RESERVED_PREFIX));
         }
         if !self.may_delegate() {
-            header.is_command = false;
+            header.is_admin = false;
             header.principals = Vec::new();
         }
         if header.principals.len() > 1 || !header.principals.iter().all(is_valid) {
-            return Err(Refusal::Malformed(format!(
+            return Err(Rejection::Malformed(format!(
                 "invalid principal: a gateway may name one credential, with a printable name and \
                  at most {PATTERNS_MAX} bucket patterns"
             )));
@@ -86,7 +86,7 @@ mod tests {
     use crate::table::AccessTable;
 
     /// The header after the credential `hop` has sent a request in the name of `claimed`.
-    fn authorized(role: Role, pattern: &str, claimed: &str) -> Result<Header, Refusal> {
+    fn authorized(role: Role, pattern: &str, claimed: &str) -> Result<Header, Rejection> {
         let grant = Grant {
             roles: [role].into(),
             buckets: vec![pattern.parse().unwrap()],
@@ -94,7 +94,7 @@ mod tests {
         let mut table = AccessTable::default();
         let token = table.add_token("hop", grant, 1, None, [1; 32]).unwrap();
         let mut header = Header {
-            is_command: true,
+            is_admin: true,
             principals: vec![Principal {
                 name: claimed.to_owned(),
                 buckets: vec!["cart*".to_owned()],
@@ -119,12 +119,12 @@ mod tests {
             let hop = table.holder_of_certificate("hop", 1).unwrap();
             assert_eq!(hop.is_exempt_from_rates(), is_exempt);
             let mut header = Header {
-                is_command: true,
+                is_admin: true,
                 ..Header::default()
             };
             let get = Request::Get(Get::new("carts", "k", Options::default()));
             hop.authorize(&mut header, &get).unwrap();
-            assert!(!header.is_command);
+            assert!(!header.is_admin);
         }
     }
 
@@ -135,7 +135,7 @@ mod tests {
             name: "hop".to_owned(),
             ..Principal::default()
         };
-        assert!(!header.is_command);
+        assert!(!header.is_admin);
         assert_eq!(header.principals, [own]);
     }
 
@@ -145,7 +145,7 @@ mod tests {
             let header = authorized(Role::Metrics, pattern, "shop").unwrap();
             assert_eq!(header.principals.len(), 2);
             assert_eq!(header.end_user("hop"), Some("shop"));
-            assert_eq!(Principal::payer(&header.principals), Some(payer));
+            assert_eq!(Principal::quota_owner(&header.principals), Some(payer));
         }
         for invalid in ["", "a\nb", &"x".repeat(NAME_BYTES_MAX + 1)] {
             assert!(authorized(Role::Metrics, "*", invalid).is_err());

@@ -7,13 +7,13 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_protocol::{Refusal, Request, Revocations};
+use quorate_protocol::{Rejection, Request, Revocations};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
 use crate::grant::Grant;
 use crate::has_all_roles;
-use crate::needs::{Need, Scope, needs};
+use crate::needs::{RequiredPermission, Scope, needs};
 use crate::role::Role;
 
 /// The prefix of bearer tokens. Programs that look for secrets in source code can recognise it.
@@ -70,12 +70,12 @@ impl Credential {
     /// Checks that the credential can be used now.
     ///
     /// # Errors
-    /// [`Denied`] if it was revoked or has expired.
-    pub fn check_valid(&self, now_s: u64) -> Result<(), Denied> {
+    /// [`AuthError`] if it was revoked or has expired.
+    pub fn check_valid(&self, now_s: u64) -> Result<(), AuthError> {
         let name = || self.name.clone();
         match (self.revoked_s, self.expires_s) {
-            (Some(at), _) => Err(Denied::Revoked(name(), at)),
-            (None, Some(at)) if at < now_s => Err(Denied::Expired(name(), at)),
+            (Some(at), _) => Err(AuthError::Revoked(name(), at)),
+            (None, Some(at)) if at < now_s => Err(AuthError::Expired(name(), at)),
             _ => Ok(()),
         }
     }
@@ -83,8 +83,8 @@ impl Credential {
     /// Checks that the credential allows a request.
     ///
     /// # Errors
-    /// [`Refusal::NotAllowed`], which names the missing role.
-    pub fn check(&self, request: &Request) -> Result<(), Refusal> {
+    /// [`Rejection::NotAllowed`], which names the missing role.
+    pub fn check(&self, request: &Request) -> Result<(), Rejection> {
         let mut needs = needs(request).into_iter();
         needs.try_for_each(|need| self.check_need(need))
     }
@@ -93,8 +93,8 @@ impl Credential {
     ///
     /// # Errors
     /// As [`Credential::check`].
-    pub fn check_metrics(&self) -> Result<(), Refusal> {
-        self.check_need(Need {
+    pub fn check_metrics(&self) -> Result<(), Rejection> {
+        self.check_need(RequiredPermission {
             roles: &[Role::Metrics],
             scope: Scope::Cluster,
         })
@@ -106,7 +106,7 @@ impl Credential {
         self.grant.roles.contains(&Role::Operator)
     }
 
-    fn check_need(&self, need: Need<'_>) -> Result<(), Refusal> {
+    fn check_need(&self, need: RequiredPermission<'_>) -> Result<(), Rejection> {
         if self.grant.allows(need) {
             return Ok(());
         }
@@ -119,7 +119,7 @@ impl Credential {
             CredentialKind::Token => "quorate access create",
             CredentialKind::Certificate => "quorate certificates issue",
         };
-        Err(Refusal::NotAllowed(format!(
+        Err(Rejection::NotAllowed(format!(
             "the {} '{}' does not have the role '{}'{scope}: an operator can create another one \
              with `{command}`",
             self.kind.name(),
@@ -131,7 +131,7 @@ impl Credential {
 
 /// Why a credential is not accepted.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Denied {
+pub enum AuthError {
     /// The node does not know the current credentials. The same request may succeed shortly.
     NotLoaded,
     /// The table does not contain it.
@@ -142,28 +142,28 @@ pub enum Denied {
     Expired(String, u64),
 }
 
-impl Denied {
+impl AuthError {
     /// Whether the credential may be valid by a newer table. A revocation is never taken back.
     #[must_use]
     pub fn may_be_outdated(&self) -> bool {
-        matches!(self, Denied::Unknown | Denied::Expired(..))
+        matches!(self, AuthError::Unknown | AuthError::Expired(..))
     }
 }
 
-impl fmt::Display for Denied {
+impl fmt::Display for AuthError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let time =
             |s: &u64| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(*s));
         match self {
-            Denied::NotLoaded => f.write_str(
+            AuthError::NotLoaded => f.write_str(
                 "this node cannot read the cluster's current credentials yet; see /readyz",
             ),
-            Denied::Unknown => f.write_str(
+            AuthError::Unknown => f.write_str(
                 "the cluster does not know it: `quorate access list` shows all credentials",
             ),
-            Denied::Revoked(name, 0) => write!(f, "'{name}' was revoked"),
-            Denied::Revoked(name, at) => write!(f, "'{name}' was revoked at {}", time(at)),
-            Denied::Expired(name, at) => write!(f, "'{name}' has expired at {}", time(at)),
+            AuthError::Revoked(name, 0) => write!(f, "'{name}' was revoked"),
+            AuthError::Revoked(name, at) => write!(f, "'{name}' was revoked at {}", time(at)),
+            AuthError::Expired(name, at) => write!(f, "'{name}' has expired at {}", time(at)),
         }
     }
 }
@@ -183,7 +183,7 @@ pub struct AccessTable {
 
 /// The stored form of the table.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredTable {
     credentials: BTreeMap<String, Json>,
 }
 
@@ -193,7 +193,7 @@ impl AccessTable {
     /// # Errors
     /// A sentence, if the bytes are not a table.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let stored: Stored = serde_json::from_slice(bytes)
+        let stored: StoredTable = serde_json::from_slice(bytes)
             .map_err(|error| format!("the stored access table is not valid: {error}"))?;
         let mut table = AccessTable::default();
         for (key, entry) in stored.credentials {
@@ -211,7 +211,8 @@ impl AccessTable {
         let known = self.credentials.iter();
         let known = known.map(|(key, credential)| (key.clone(), json!(**credential)));
         let credentials = known.chain(self.unknown.clone()).collect();
-        serde_json::to_vec(&Stored { credentials }).expect("strings and numbers always serialise")
+        serde_json::to_vec(&StoredTable { credentials })
+            .expect("strings and numbers always serialise")
     }
 
     /// Adds the credentials of another version of the table.
@@ -386,8 +387,8 @@ impl AccessTable {
         Ok(())
     }
 
-    /// Removes tokens and certificates that ended long ago. Nodes refuse unknown credentials too,
-    /// so these entries are not needed any more. An entry stays for [`KEPT_S`] after its end,
+    /// Removes tokens and certificates that ended long ago. Nodes reject unknown credentials too,
+    /// so these entries are not needed any more. An entry stays for [`RETENTION_S`] after its end,
     /// because another operator may be changing an older version of the table, in which a revoked
     /// credential is still valid.
     fn remove_old(&mut self, now_s: u64) {
@@ -400,7 +401,7 @@ impl AccessTable {
                 CredentialKind::Certificate if old.revoked_s.is_some() => None,
                 CredentialKind::Certificate => old.expires_s,
             };
-            ended.is_none_or(|at| at.saturating_add(KEPT_S) >= now_s)
+            ended.is_none_or(|at| at.saturating_add(RETENTION_S) >= now_s)
         });
     }
 
@@ -456,11 +457,11 @@ impl AccessTable {
         token: &str,
         revoked: &Revocations,
         now_s: u64,
-    ) -> Result<&Arc<Credential>, Denied> {
+    ) -> Result<&Arc<Credential>, AuthError> {
         let key = hash(token);
         let found = self.find(&key, CredentialKind::Token, now_s)?;
         if revoked.tokens().contains(&key) {
-            return Err(Denied::Revoked(found.name.clone(), 0));
+            return Err(AuthError::Revoked(found.name.clone(), 0));
         }
         Ok(found)
     }
@@ -468,8 +469,8 @@ impl AccessTable {
     /// The credential that a bearer token belongs to.
     ///
     /// # Errors
-    /// [`Denied`] if there is none, or if it is not valid now.
-    pub fn holder_of_token(&self, token: &str, now_s: u64) -> Result<&Credential, Denied> {
+    /// [`AuthError`] if there is none, or if it is not valid now.
+    pub fn holder_of_token(&self, token: &str, now_s: u64) -> Result<&Credential, AuthError> {
         self.find(&hash(token), CredentialKind::Token, now_s)
             .map(Arc::as_ref)
     }
@@ -482,7 +483,7 @@ impl AccessTable {
         &self,
         name: &str,
         now_s: u64,
-    ) -> Result<&Arc<Credential>, Denied> {
+    ) -> Result<&Arc<Credential>, AuthError> {
         self.find(name, CredentialKind::Certificate, now_s)
     }
 
@@ -491,15 +492,15 @@ impl AccessTable {
         key: &str,
         kind: CredentialKind,
         now_s: u64,
-    ) -> Result<&Arc<Credential>, Denied> {
+    ) -> Result<&Arc<Credential>, AuthError> {
         let found = self.credentials.get(key).filter(|found| found.kind == kind);
-        let found = found.ok_or(Denied::Unknown)?;
+        let found = found.ok_or(AuthError::Unknown)?;
         found.check_valid(now_s).map(|()| found)
     }
 }
 
 /// How long a credential stays in the table after it has ended, in seconds.
-const KEPT_S: u64 = 30 * 86_400;
+const RETENTION_S: u64 = 30 * 86_400;
 
 /// The last second of the year 9999, which is the latest time that RFC 3339 can express.
 const YEAR_9999_S: u64 = 253_402_300_799;
@@ -554,7 +555,7 @@ mod tests {
         let table = AccessTable::decode(stored.as_bytes()).unwrap();
         assert_eq!(table.holder_of_token(&token, 5).unwrap().name, "shop");
         for wrong in ["", "shop", &token[1..], &format!("{token}A"), &hash(&token)] {
-            assert_eq!(table.holder_of_token(wrong, 5), Err(Denied::Unknown));
+            assert_eq!(table.holder_of_token(wrong, 5), Err(AuthError::Unknown));
         }
         assert!(table.holder_of_certificate(&hash(&token), 5).is_err());
     }
@@ -569,7 +570,7 @@ mod tests {
         assert!(add("b", None, 3).unwrap_err().contains("already"));
         assert!(table.holder_of_token(&a, 20).is_ok());
         let expired = table.holder_of_token(&a, 21).unwrap_err();
-        assert_eq!(expired, Denied::Expired("a".to_owned(), 20));
+        assert_eq!(expired, AuthError::Expired("a".to_owned(), 20));
         assert_eq!(
             expired.to_string(),
             "'a' has expired at 1970-01-01T00:00:20Z"
@@ -579,7 +580,7 @@ mod tests {
         assert_eq!((table.revoke("b", 30), table.revoke("b", 30)), (1, 0));
         assert!(matches!(
             table.holder_of_token(&b, 30),
-            Err(Denied::Revoked(..))
+            Err(AuthError::Revoked(..))
         ));
         // The name is free again, but the old token stays revoked.
         let c = table
@@ -674,7 +675,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_missing_role() {
+    fn a_rejection_names_the_missing_role() {
         let mut table = AccessTable::default();
         let limited = Grant {
             buckets: vec!["cart*".parse().unwrap()],
@@ -685,13 +686,16 @@ mod tests {
         assert!(shop.check(&put("carts")).is_ok());
         let get = Get::new("carts", "k", Default::default());
         assert!(shop.check(&Request::Get(get)).is_ok());
-        let refusal = shop.check(&put("users")).unwrap_err().to_string();
+        let rejection = shop.check(&put("users")).unwrap_err().to_string();
         assert!(
-            refusal.contains("role 'write' for bucket 'users'"),
-            "{refusal}"
+            rejection.contains("role 'write' for bucket 'users'"),
+            "{rejection}"
         );
-        let refusal = shop.check(&put("quorate.cluster")).unwrap_err();
-        assert!(refusal.to_string().contains("role 'operator'"), "{refusal}");
+        let rejection = shop.check(&put("quorate.cluster")).unwrap_err();
+        assert!(
+            rejection.to_string().contains("role 'operator'"),
+            "{rejection}"
+        );
         assert!(shop.check(&Request::Status).is_err());
     }
 
@@ -711,12 +715,12 @@ mod tests {
         assert!(shop.check(&write_to(&["cart", "carts"])).is_ok());
         assert!(all.check(&write_to(&["cart", "users"])).is_ok());
         for buckets in [["carts", "users"], ["users", "carts"]] {
-            let refusal = shop.check(&write_to(&buckets)).unwrap_err().to_string();
-            assert!(refusal.contains("for bucket 'users'"), "{refusal}");
+            let rejection = shop.check(&write_to(&buckets)).unwrap_err().to_string();
+            assert!(rejection.contains("for bucket 'users'"), "{rejection}");
         }
         for buckets in [["cart", "quorate.cluster"], ["quorate.cluster", "cart"]] {
-            let refusal = all.check(&write_to(&buckets)).unwrap_err().to_string();
-            assert!(refusal.contains("role 'operator'"), "{refusal}");
+            let rejection = all.check(&write_to(&buckets)).unwrap_err().to_string();
+            assert!(rejection.contains("role 'operator'"), "{rejection}");
         }
         // The role `operator` alone does not allow writes to other buckets.
         table

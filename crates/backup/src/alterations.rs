@@ -1,4 +1,4 @@
-//! Tests of backups whose replica sets were altered.
+//! Tests of backups whose keyspaces were altered.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,36 +6,36 @@ use std::time::Duration;
 
 use object_store::memory::InMemory;
 use quorate_client::Client;
-use quorate_protocol::{ApplyLayout, BucketAction, BucketDescription};
+use quorate_protocol::{ApplyLayoutRequest, BucketAction, BucketDescription};
 use quorate_ring::{Alteration, Replication};
 use quorate_testing::Cluster;
 
 use crate::{
     CreateOptions, Key, Manifest, Progress, Repository, RestoreOptions, create, create_bucket,
-    missing_regions_remedy, restore,
+    missing_regions_hint, restore,
 };
 
 const REGIONS: [&str; 2] = ["eu", "us"];
 
-/// Moves a replica set to these regions, and waits for the end of the change.
+/// Moves a keyspace to these regions, and waits for the end of the change.
 async fn alter(client: &Client, name: &str, regions: &[&str]) {
     let client = client.for_commands();
     let known = client.layouts().await.unwrap();
-    let named = known.sets.into_iter().find(|set| set.name == name);
-    let set = named.expect("the set exists").set;
+    let named = known.keyspaces.into_iter().find(|set| set.name == name);
+    let set = named.expect("the set exists").keyspace;
     let to = Replication {
         n: set.n,
         regions: Some(regions.iter().map(|name| (*name).to_owned()).collect()),
         home: None,
     };
-    let apply = ApplyLayout {
+    let apply = ApplyLayoutRequest {
         version: known.live.current.version() + 1,
         nodes: known.live.current.nodes().to_vec(),
         dead: BTreeSet::new(),
         accept_loss: false,
         override_buckets: false,
-        level: None,
-        alterations: vec![Alteration { set, to }],
+        feature_level: None,
+        alterations: vec![Alteration { keyspace: set, to }],
     };
     let version = client.apply_layout(apply).await.unwrap();
     let ended = async {
@@ -91,31 +91,31 @@ async fn a_bucket_that_was_never_created_stays_in_the_regions_of_its_set() {
 async fn a_bucket_joins_its_set_unless_that_has_gained_a_region() {
     let (old, new) = (Cluster::in_regions(&REGIONS), Cluster::in_regions(&REGIONS));
     let (old, new) = (old.client(), new.client());
-    let bucket = old.ensure_bucket("b").replica_set("shop").await.unwrap();
+    let bucket = old.ensure_bucket("b").keyspace("shop").await.unwrap();
     bucket.put("k", "v").await.unwrap();
     let everywhere = Backup::of(&old).await;
     alter(&old, "shop", &["eu"]).await;
     let in_eu = Backup::of(&old).await;
 
-    let other = new.ensure_bucket("other").replica_set("shop");
+    let other = new.ensure_bucket("other").keyspace("shop");
     other.await.unwrap();
     // The regions of the backup count, even if they are the defaults of the cluster.
     alter(&new, "default", &["eu"]).await;
     let error = in_eu.restore(&new).await.unwrap_err();
-    assert!(error.contains("--replica-set SET"), "{error}");
+    assert!(error.contains("--keyspace SET"), "{error}");
 
     alter(&new, "shop", &["eu"]).await;
     for backup in [everywhere, in_eu] {
         let restored = backup.restore(&new).await.unwrap();
-        assert_eq!(restored.replica_set, "shop");
+        assert_eq!(restored.keyspace, "shop");
         assert_eq!(restored.regions.unwrap(), ["eu"]);
         new.drop_bucket("b").await.unwrap();
     }
 }
 
-/// The properties of a bucket in the replica set `shop`.
+/// The properties of a bucket in the keyspace `shop`.
 fn in_shop(more: &[(&str, &str)]) -> Vec<(String, String)> {
-    let all = [("replica_set", "shop")].iter().chain(more);
+    let all = [("keyspace", "shop")].iter().chain(more);
     all.map(|&(name, text)| (name.into(), text.into()))
         .collect()
 }
@@ -136,7 +136,7 @@ async fn an_impossible_quorum_does_not_change_n() {
 }
 
 #[test]
-fn the_remedy_for_missing_regions_keeps_the_replica_set() {
-    let remedy = missing_regions_remedy("b", &in_shop(&[("regions", "eu")]));
-    assert!(remedy.contains("--replica-set 'shop'"), "{remedy}");
+fn the_remedy_for_missing_regions_keeps_the_keyspace() {
+    let remedy = missing_regions_hint("b", &in_shop(&[("regions", "eu")]));
+    assert!(remedy.contains("--keyspace 'shop'"), "{remedy}");
 }

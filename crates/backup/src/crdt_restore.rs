@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, CrdtValue, Error, Quorum, Refusal};
+use quorate_client::{Client, CrdtValue, Error, Quorum, RejectionKind};
 use quorate_crdt::Value;
 use quorate_protocol::{BucketAction, BucketKind, CLUSTER_BUCKET};
 
@@ -97,7 +97,7 @@ impl CrdtRestore {
         now_ms: u64,
     ) -> Result<Outcome, Error> {
         let bucket = client.bucket(name);
-        let refused = |why: &str| Outcome::Refused(format!("'{key}' of '{name}': {why}"));
+        let rejected = |why: &str| Outcome::Rejected(format!("'{key}' of '{name}': {why}"));
         let shown = bucket.get_crdt(key).r(Quorum::Majority).await?;
         let present = shown.as_ref().map(CrdtValue::typed);
         if present.is_some() && now_ms >= self.merges_until_ms {
@@ -105,7 +105,7 @@ impl CrdtRestore {
         }
         let operation = match missing_part(&stored.value, present).map(|v| v.change_from(None)) {
             Some(Ok(Some(operation))) => operation,
-            Some(Err(too_far)) => return Ok(refused(&too_far.to_string())),
+            Some(Err(too_far)) => return Ok(rejected(&too_far.to_string())),
             None | Some(Ok(None)) => return Ok(Outcome::Present),
         };
         let mut change = bucket.change(key, &operation).w(Quorum::Majority);
@@ -125,7 +125,7 @@ impl CrdtRestore {
         } else if present.is_some() {
             Outcome::Present
         } else {
-            refused("it was deleted after a restore of this backup. Restore into a new bucket")
+            rejected("it was deleted after a restore of this backup. Restore into a new bucket")
         })
     }
 }
@@ -133,7 +133,7 @@ impl CrdtRestore {
 /// `None` if the client may not use the cluster's own bucket. It can restore without a marker.
 fn if_allowed<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
-        Err(error) if error.refusal() == Some(Refusal::NotAllowed) => Ok(None),
+        Err(error) if error.rejection() == Some(RejectionKind::NotAllowed) => Ok(None),
         other => other.map(Some),
     }
 }

@@ -12,8 +12,8 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::error::Error;
 use crate::file::RunWriter;
-use crate::manifest::{BackedUpBucket, COMPLETE, DATA, FileInfo, Manifest, Position, UNFINISHED};
-use crate::merge::{BackedUpKey, Merged};
+use crate::manifest::{BucketManifest, COMPLETE, DATA, FileInfo, Manifest, Position, UNFINISHED};
+use crate::merge::{BackupRecord, MergeReader};
 use crate::progress::Progress;
 use crate::rate_limit::RateLimit;
 use crate::read::{ClusterReader, KeyUpdate, KeyVersion};
@@ -63,7 +63,7 @@ impl CreateOptions {
 
 /// A backup that was just made.
 #[derive(Debug)]
-pub struct Created {
+pub struct CreateSummary {
     /// The backup.
     pub manifest: Manifest,
     /// Whether an interrupted backup was continued.
@@ -92,7 +92,7 @@ pub async fn create(
     repository: &Repository,
     options: CreateOptions,
     progress: &Progress,
-) -> Result<Created, Error> {
+) -> Result<CreateSummary, Error> {
     let layout = client.layout();
     let (cluster, partitions) = (layout.cluster().to_string(), layout.partitions());
     let last = Manifest::latest(repository, &cluster).await?;
@@ -133,7 +133,7 @@ pub async fn create(
         Err(Error::Damaged { .. }) => write(begin(Vec::new())).await,
         written => written,
     };
-    written.map(|(manifest, failures)| Created {
+    written.map(|(manifest, failures)| CreateSummary {
         manifest,
         is_continued,
         is_first,
@@ -176,11 +176,11 @@ async fn write_backup(
     let folder = manifest.path(repository, DATA);
     let folder = format!("{folder}-{:08x}", rand::random::<u32>());
     let (previous, _) = manifest.runs.split_at(manifest.runs.len() - 1);
-    let known = PreviousKeys {
-        keys: Merged::new(repository, previous, false),
+    let known = BaseBackupCursor {
+        keys: MergeReader::new(repository, previous, false),
         next: None,
     };
-    let mut run = NewRun {
+    let mut run = RunBuilder {
         source,
         known,
         writer: RunWriter::new(repository.clone(), folder.clone()),
@@ -201,7 +201,7 @@ async fn write_backup(
     // `prune` takes the files of this backup for those of an interrupted one.
     let latest = Manifest::latest(repository, &manifest.cluster).await?;
     if latest.is_some_and(|latest| latest.number >= manifest.number) {
-        return Err(Error::Refused(
+        return Err(Error::Rejected(
             "another backup was made at the same time, and was complete first: this one does not \
              count. To back up later writes, make a new one"
                 .to_owned(),
@@ -244,12 +244,12 @@ async fn is_stored(
 }
 
 /// The keys of the previous backup, in order.
-struct PreviousKeys {
-    keys: Merged,
-    next: Option<BackedUpKey>,
+struct BaseBackupCursor {
+    keys: MergeReader,
+    next: Option<BackupRecord>,
 }
 
-impl PreviousKeys {
+impl BaseBackupCursor {
     /// Takes the keys up to the end of a partition, or of the whole bucket. Keys up to `after` are
     /// left out.
     async fn take(
@@ -268,7 +268,7 @@ impl PreviousKeys {
                     path: damaged.path.clone(),
                 });
             }
-            let Some(BackedUpKey { at, version, .. }) = self.next.take_if(|next| {
+            let Some(BackupRecord { at, version, .. }) = self.next.take_if(|next| {
                 let end = (bucket, partition.unwrap_or(u16::MAX));
                 (&*next.at.bucket, next.at.partition) <= end
             }) else {
@@ -286,20 +286,20 @@ impl PreviousKeys {
 }
 
 /// The run that a backup adds.
-struct NewRun<'a> {
+struct RunBuilder<'a> {
     source: ClusterReader,
-    known: PreviousKeys,
+    known: BaseBackupCursor,
     writer: RunWriter,
     repository: Repository,
     /// The counts of keys at the end of each file that is not uploaded yet.
-    counted: VecDeque<Vec<BackedUpBucket>>,
+    counted: VecDeque<Vec<BucketManifest>>,
     /// The manifest as it was last saved, and when.
     saved: (Manifest, Instant),
     manifest: Manifest,
     progress: &'a Progress,
 }
 
-impl NewRun<'_> {
+impl RunBuilder<'_> {
     /// Writes all buckets, and returns the errors of those that cannot be read.
     async fn write_all(
         &mut self,
@@ -318,7 +318,7 @@ impl NewRun<'_> {
                 Ok(()) => {}
                 // The runs keep the keys that they have of this bucket, each with its version. A
                 // restore ignores them, and the next backup compares them with the cluster.
-                Err(error @ (Error::Cluster { .. } | Error::Refused(_))) => {
+                Err(error @ (Error::Cluster { .. } | Error::Rejected(_))) => {
                     self.manifest.buckets.pop();
                     self.manifest.missing.push(bucket.name.clone());
                     failures.insert(bucket.name.clone(), error);
@@ -354,7 +354,7 @@ impl NewRun<'_> {
         {
             let properties = bucket.properties().into_iter();
             let properties = properties.map(|(name, text)| (name.to_owned(), text));
-            self.manifest.buckets.push(BackedUpBucket {
+            self.manifest.buckets.push(BucketManifest {
                 name: bucket.name.clone(),
                 properties: bucket.has_own_properties().then(|| properties.collect()),
                 generation: bucket.generation,

@@ -28,13 +28,13 @@ pub enum Error {
         /// The error of the storage.
         source: object_store::Error,
     },
-    /// The storage has not answered.
+    /// The storage has not responded.
     #[error(
-        "cannot {doing}: the storage has not answered for {} seconds. Check whether it hangs, such \
-         as a network file system whose server is gone",
+        "cannot {doing}: the storage has not responded for {} seconds. Check whether it hangs, \
+         such as a network file system whose server is gone",
         .after.as_secs()
     )]
-    Hangs {
+    Timeout {
         /// What was done.
         doing: String,
         /// How long the operation has waited.
@@ -79,7 +79,7 @@ pub enum Error {
          {})",
         env!("CARGO_PKG_VERSION")
     )]
-    LaterVersion {
+    UnsupportedVersion {
         /// The path of its manifest at the destination.
         path: String,
         /// The version that has made it.
@@ -90,11 +90,11 @@ pub enum Error {
     NotFound(String),
     /// The operation contradicts the state of the cluster or of the backup.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 impl Error {
-    /// Explains an error of the storage. The library shows the storage's whole answer, so this
+    /// Explains an error of the storage. The library shows the storage's whole response, so this
     /// looks for the usual mistakes in it.
     pub(crate) fn storage(doing: String, source: object_store::Error) -> Error {
         let text = source.to_string();
@@ -135,7 +135,7 @@ impl Error {
             kind,
             Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
         );
-        // Some servers that speak the protocol of S3 answer with this status.
+        // Some servers that speak the protocol of S3 respond with this status.
         is_full || source.to_string().contains("507 Insufficient Storage")
     }
 

@@ -57,11 +57,11 @@
 //! formats, and `merge` combines the runs of a backup. `create`, `restore`, `verify` and `prune` do
 //! the work, and `target` prepares each bucket for a restore. `schedule` decides when a node makes
 //! a backup. `quorate export` and `quorate import` also use `pages`, which reads values, and
-//! `write`, which stores them.
+//! `write`, which stores them. `legacy` translates renamed bucket properties.
 //!
 //! The tests in `model` compare all of this with simple rules, while clocks jump and storage fails.
 //! The tests in `versions` read what later versions write. The tests in `alterations` restore
-//! buckets whose replica sets have changed.
+//! buckets whose keyspaces have changed.
 
 #[cfg(test)]
 mod alterations;
@@ -71,6 +71,7 @@ mod create;
 mod error;
 mod file;
 mod key;
+mod legacy;
 mod manifest;
 mod merge;
 #[cfg(test)]
@@ -91,19 +92,20 @@ mod versions;
 mod write;
 
 pub use clock::Clock;
-pub use create::{CreateOptions, Created, create};
+pub use create::{CreateOptions, CreateSummary, create};
 pub use error::Error;
 pub use key::Key;
-pub use manifest::{BackedUpBucket, Backups, Manifest};
-pub use pages::{Listed, Pages};
+pub use legacy::upgrade_property;
+pub use manifest::{BackupCatalog, BucketManifest, Manifest};
+pub use pages::{Paginator, ScanEntry};
 pub use progress::Progress;
-pub use prune::{KeepRule, PruneOptions, Pruned, prune};
+pub use prune::{PruneOptions, PruneSummary, RetentionPolicy, prune};
 pub use repository::{Repository, directory_of};
-pub use restore::{RestoreOptions, Restored, restore};
-pub use retries::Retries;
-pub use schedule::{Next, Schedule};
-pub use verify::{Damage, Verified, verify};
+pub use restore::{RestoreOptions, RestoreSummary, restore};
+pub use retries::RetryState;
+pub use schedule::{Schedule, ScheduleDecision};
+pub use verify::{CorruptFile, VerifyReport, verify};
 pub use write::{
     StoredContent, StoredCrdt, StoredValue, change_crdt, create_bucket, has_exactly,
-    missing_regions_remedy, replace_values,
+    missing_regions_hint, replace_values,
 };

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::key::Salt;
+use crate::legacy::upgrade_property;
 use crate::repository::{Repository, damaged};
 
 /// The latest format that this version can read. The [crate documentation](crate#later-versions)
@@ -29,7 +30,7 @@ pub(crate) const DATA: &str = "data";
 
 /// The part of a manifest that never changes, so that every version can read it.
 #[derive(Deserialize)]
-struct Origin {
+struct ManifestHeader {
     format: u32,
     version: String,
 }
@@ -60,7 +61,7 @@ pub struct Manifest {
     /// The number of bytes that this backup has uploaded.
     pub uploaded: u64,
     /// The buckets, by name.
-    pub buckets: Vec<BackedUpBucket>,
+    pub buckets: Vec<BucketManifest>,
     /// The runs, the oldest first.
     pub(crate) runs: Vec<Run>,
     /// The last key in the files of an unfinished backup. `None` if it has no files yet.
@@ -71,7 +72,7 @@ pub struct Manifest {
 
 /// A bucket in a backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct BackedUpBucket {
+pub struct BucketManifest {
     /// Its name.
     pub name: String,
     /// Its properties, if a client created it. Otherwise only its regions, if they were limited.
@@ -159,7 +160,7 @@ impl Manifest {
     }
 
     /// The buckets of clients, without the cluster's own one.
-    pub fn clients_buckets(&self) -> impl Iterator<Item = &BackedUpBucket> {
+    pub fn clients_buckets(&self) -> impl Iterator<Item = &BucketManifest> {
         let buckets = self.buckets.iter();
         buckets.filter(|bucket| bucket.name != CLUSTER_BUCKET)
     }
@@ -209,7 +210,7 @@ impl Manifest {
         self.saved_ms = repository.now_ms();
         let plain = encode(self);
         if plain.len() > MANIFEST_BYTES_MAX {
-            return Err(Error::Refused(
+            return Err(Error::Rejected(
                 "the backup has too many files and buckets for one place: store the next one at \
                  another place"
                     .to_owned(),
@@ -222,14 +223,20 @@ impl Manifest {
     /// Reads a manifest. Only one that was encrypted with the key, for exactly this path, counts.
     ///
     /// # Errors
-    /// [`Error::LaterVersion`] if this version does not know its format. [`Error::Damaged`], and
-    /// those of the storage.
+    /// [`Error::UnsupportedVersion`] if this version does not know its format. [`Error::Damaged`],
+    /// and those of the storage.
     pub(crate) async fn load(repository: &Repository, path: &str) -> Result<Manifest, Error> {
         let plain = repository.get_sealed(path, SEALED_BYTES_MAX).await?;
-        let origin: Origin = rmp_serde::from_slice(&plain).map_err(|_| damaged(path))?;
-        match rmp_serde::from_slice(&plain) {
-            Ok(manifest) if origin.format <= FORMAT => Ok(manifest),
-            _ => Err(Error::LaterVersion {
+        let origin: ManifestHeader = rmp_serde::from_slice(&plain).map_err(|_| damaged(path))?;
+        match rmp_serde::from_slice::<Manifest>(&plain) {
+            Ok(mut manifest) if origin.format <= FORMAT => {
+                let buckets = manifest.buckets.iter_mut();
+                for properties in buckets.filter_map(|bucket| bucket.properties.as_mut()) {
+                    *properties = properties.drain(..).map(upgrade_property).collect();
+                }
+                Ok(manifest)
+            }
+            _ => Err(Error::UnsupportedVersion {
                 path: path.to_owned(),
                 version: origin.version,
             }),
@@ -274,7 +281,7 @@ impl Manifest {
         number: u64,
     ) -> Result<Option<Manifest>, Error> {
         let all = list_manifests(repository, UNFINISHED).await?;
-        let is_meant = |saved: &&SavedManifest| saved.cluster == cluster && saved.number == number;
+        let is_meant = |saved: &&ManifestFile| saved.cluster == cluster && saved.number == number;
         for saved in all.iter().rev().filter(is_meant) {
             if let Ok(manifest) = Manifest::load(repository, &saved.path).await {
                 return Ok(Some(manifest));
@@ -286,7 +293,7 @@ impl Manifest {
 
 /// All finished backups at one place.
 #[derive(Debug, Default)]
-pub struct Backups {
+pub struct BackupCatalog {
     /// The backups of one cluster after the other, the oldest first.
     pub all: Vec<Manifest>,
     /// The paths of files that look like manifests and are none. Either they are damaged, and their
@@ -294,13 +301,13 @@ pub struct Backups {
     pub damaged: Vec<String>,
 }
 
-impl Backups {
+impl BackupCatalog {
     /// Reads the manifests of all finished backups.
     ///
     /// # Errors
     /// If the storage fails, or if a later version has made one that this version cannot read.
-    pub async fn load(repository: &Repository) -> Result<Backups, Error> {
-        let mut backups = Backups::default();
+    pub async fn load(repository: &Repository) -> Result<BackupCatalog, Error> {
+        let mut backups = BackupCatalog::default();
         for saved in list_manifests(repository, COMPLETE).await? {
             match Manifest::load(repository, &saved.path).await {
                 Ok(manifest) => backups.all.push(manifest),
@@ -337,7 +344,7 @@ impl Backups {
 
 /// A file with the name of a manifest. Its name proves nothing.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct SavedManifest {
+pub(crate) struct ManifestFile {
     pub(crate) cluster: String,
     pub(crate) number: u64,
     /// The last part of its path, which also begins the names of the backup's data folders.
@@ -349,20 +356,20 @@ pub(crate) struct SavedManifest {
 pub(crate) async fn list_manifests(
     repository: &Repository,
     folder: &str,
-) -> Result<Vec<SavedManifest>, Error> {
+) -> Result<Vec<ManifestFile>, Error> {
     let objects = repository.list(folder).await?.into_iter();
     let saved = |object: object_store::ObjectMeta| {
         let path = object.location.to_string();
         let mut parts = path.rsplit('/');
         let (name, cluster) = (parts.next()?.to_owned(), parts.next()?.to_owned());
-        Some(SavedManifest {
+        Some(ManifestFile {
             cluster,
             number: name.split_once('-')?.0.parse().ok()?,
             name,
             path,
         })
     };
-    let mut all: Vec<SavedManifest> = objects.filter_map(saved).collect();
+    let mut all: Vec<ManifestFile> = objects.filter_map(saved).collect();
     all.sort();
     Ok(all)
 }

@@ -89,7 +89,7 @@ impl RunReader {
 
 /// A key of a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct BackedUpKey {
+pub(crate) struct BackupRecord {
     pub(crate) at: Position,
     pub(crate) version: u64,
     /// The content, if it was asked for. `None` if it cannot be read.
@@ -97,7 +97,7 @@ pub(crate) struct BackedUpKey {
 }
 
 /// Reads the keys of a backup in the order of their positions.
-pub(crate) struct Merged {
+pub(crate) struct MergeReader {
     repository: Repository,
     runs: Vec<RunReader>,
     /// Whether to read the contents, too.
@@ -106,9 +106,9 @@ pub(crate) struct Merged {
     pub(crate) damaged: Vec<FileInfo>,
 }
 
-impl Merged {
+impl MergeReader {
     pub(crate) fn new(repository: &Repository, runs: &[Run], with_contents: bool) -> Self {
-        Merged {
+        MergeReader {
             repository: repository.clone(),
             runs: runs.iter().map(RunReader::new).collect(),
             with_contents,
@@ -132,7 +132,7 @@ impl Merged {
     pub(crate) async fn next(
         &mut self,
         is_wanted: impl Fn(&str) -> bool,
-    ) -> Result<Option<BackedUpKey>, Error> {
+    ) -> Result<Option<BackupRecord>, Error> {
         loop {
             for run in &mut self.runs {
                 while let Err((file, error)) = run.load(&self.repository).await {
@@ -146,7 +146,7 @@ impl Merged {
             let Some((latest, (bucket, entry))) = first else {
                 return Ok(None);
             };
-            let found = BackedUpKey {
+            let found = BackupRecord {
                 at: Position {
                     bucket: bucket.to_owned(),
                     partition: entry.partition,
@@ -181,7 +181,7 @@ impl Merged {
                 }
             }
             if is_live {
-                return Ok(Some(BackedUpKey { content, ..found }));
+                return Ok(Some(BackupRecord { content, ..found }));
             }
         }
     }
@@ -206,7 +206,7 @@ fn note_damage(damaged: &mut Vec<FileInfo>, file: &FileInfo, error: Error) -> Re
 
 impl Manifest {
     /// Reads the keys of this backup.
-    pub(crate) fn merged(&self, repository: &Repository, with_contents: bool) -> Merged {
-        Merged::new(repository, &self.runs, with_contents)
+    pub(crate) fn merged(&self, repository: &Repository, with_contents: bool) -> MergeReader {
+        MergeReader::new(repository, &self.runs, with_contents)
     }
 }

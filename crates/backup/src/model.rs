@@ -25,8 +25,8 @@ use rand_chacha::ChaCha8Rng;
 use crate::manifest::{COMPLETE, DATA, DELETED, UNFINISHED};
 use crate::write::StoredContent;
 use crate::{
-    Backups, Clock, CreateOptions, Created, Error, KeepRule, Key, Manifest, Next, Progress,
-    PruneOptions, Repository, Schedule, create, prune,
+    BackupCatalog, Clock, CreateOptions, CreateSummary, Error, Key, Manifest, Progress,
+    PruneOptions, Repository, RetentionPolicy, Schedule, ScheduleDecision, create, prune,
 };
 
 const HOUR_MS: u64 = 3_600_000;
@@ -42,14 +42,14 @@ enum Fault {
 
 /// The faults of a storage.
 #[derive(Debug, Default)]
-pub(crate) struct Faults {
+pub(crate) struct FaultInjector {
     /// The number of operations before one has this fault.
     next: Mutex<Option<(u32, Fault)>>,
     /// The size of the storage in bytes. 0 for no limit.
     space: AtomicU64,
 }
 
-impl Faults {
+impl FaultInjector {
     fn set(&self, next: Option<(u32, Fault)>) {
         *self.next.lock().unwrap() = next;
     }
@@ -142,7 +142,7 @@ impl Model {
     fn new(seed: u64) -> Model {
         let (store, key) = (Arc::new(InMemory::new()), Key::generate());
         let (elapsed_ms, cluster) = (Arc::new(AtomicU64::new(0)), Cluster::start(1));
-        let faults = Arc::<Faults>::default();
+        let faults = Arc::<FaultInjector>::default();
         let machine = |_| {
             let clock = Arc::new(ModelClock {
                 elapsed_ms: Arc::clone(&elapsed_ms),
@@ -230,7 +230,7 @@ impl Model {
     }
 
     /// Makes a backup. Returns `None` if it fails, which only happens with a fault.
-    async fn create(&mut self, machine: usize) -> Option<Created> {
+    async fn create(&mut self, machine: usize) -> Option<CreateSummary> {
         let (repository, _) = &self.machines[machine];
         let fault = match self.random.random_range(0..6) {
             0 => Some(Fault::Fails),
@@ -282,7 +282,7 @@ impl Model {
             at_once: self.random.random(),
             ..PruneOptions::default()
         };
-        let rule: KeepRule = rule.parse().unwrap();
+        let rule: RetentionPolicy = rule.parse().unwrap();
         let pruned = prune(repository, &rule, options).await.unwrap();
         for backup in pruned.backups {
             let last = self.expected.last_key_value().unwrap().0;
@@ -306,11 +306,11 @@ impl Model {
         }
     }
 
-    async fn files(&self) -> (Backups, Vec<String>) {
+    async fn files(&self) -> (BackupCatalog, Vec<String>) {
         let (repository, _) = &self.machines[0];
         let files = repository.list(DATA).await.unwrap().into_iter();
         let files = files.map(|file| file.location.to_string()).collect();
-        (Backups::load(repository).await.unwrap(), files)
+        (BackupCatalog::load(repository).await.unwrap(), files)
     }
 
     async fn read(&self, backup: &Manifest) -> Contents {
@@ -428,10 +428,10 @@ async fn a_schedule_makes_a_backup_whenever_one_is_due() {
             let (repository, _) = &model.machines[node];
             let schedule = &mut schedules[node];
             let stagger = Duration::from_secs(30) * node as u32;
-            let next = schedule.look(repository, &cluster, stagger).await.unwrap();
+            let next = schedule.poll(repository, &cluster, stagger).await.unwrap();
             let pause = match next {
-                Next::Due(pause) | Next::UnderWay(pause) => pause,
-                Next::BackUp => {
+                ScheduleDecision::Wait(pause) | ScheduleDecision::InProgress(pause) => pause,
+                ScheduleDecision::Start => {
                     let fault = model.random.random_range(0..3) == 0;
                     let fault = fault.then(|| (model.random.random_range(0..9), Fault::Hangs));
                     repository.faults.set(fault);
@@ -440,7 +440,7 @@ async fn a_schedule_makes_a_backup_whenever_one_is_due() {
                     repository.faults.set(None);
                     match created {
                         Ok(_) => made.push(now),
-                        Err(Error::Hangs { .. }) => fine_since = now,
+                        Err(Error::Timeout { .. }) => fine_since = now,
                         Err(error) => panic!("{error}"),
                     }
                     Duration::from_secs(300)
@@ -508,8 +508,8 @@ async fn a_schedule_reports_missing_and_misdated_backups() {
     for file in files {
         model.store.delete(&file.location).await.unwrap();
     }
-    let next = schedule.look(repository, &cluster, Duration::ZERO).await;
-    assert_eq!(next.unwrap(), Next::BackUp);
+    let next = schedule.poll(repository, &cluster, Duration::ZERO).await;
+    assert_eq!(next.unwrap(), ScheduleDecision::Start);
     let warning = schedule.warning(repository).unwrap();
     assert!(warning.contains("is gone"), "{warning}");
 }

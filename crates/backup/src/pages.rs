@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use quorate_client::{Client, Error as ClientError};
-use quorate_protocol::{Answer, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, List, Listing, Request};
+use quorate_protocol::{
+    LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, ListRequest, Listing, Request, Response,
+};
 
 use crate::error::Error;
-use crate::retries::Retries;
+use crate::retries::RetryState;
 use crate::write::StoredContent;
 
 /// The number of keys in the first page. It is small, because the values may be large.
@@ -14,7 +16,7 @@ const FIRST_PAGE_KEYS: u32 = 64;
 
 /// A key with its content.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Listed {
+pub struct ScanEntry {
     /// The key.
     pub key: String,
     /// A hash of the writes whose values the content shows.
@@ -25,21 +27,21 @@ pub struct Listed {
 
 /// The pages of a listing with values.
 #[derive(Clone, Debug)]
-pub struct Pages {
-    list: List,
+pub struct Paginator {
+    list: ListRequest,
     is_ended: bool,
 }
 
-impl Pages {
+impl Paginator {
     /// The pages of this listing. Its limit and whether it asks for values do not matter.
     #[must_use]
-    pub fn new(list: List) -> Pages {
-        let list = List {
+    pub fn new(list: ListRequest) -> Paginator {
+        let list = ListRequest {
             limit: FIRST_PAGE_KEYS,
             values: true,
             ..list
         };
-        Pages {
+        Paginator {
             list,
             is_ended: false,
         }
@@ -53,11 +55,11 @@ impl Pages {
         &mut self,
         client: &Client,
         timeout: Option<Duration>,
-    ) -> Result<Option<Vec<Listed>>, Error> {
+    ) -> Result<Option<Vec<ScanEntry>>, Error> {
         let Some(list) = self.list() else {
             return Ok(None);
         };
-        let mut retries = Retries::default();
+        let mut retries = RetryState::default();
         loop {
             match request(client, list.clone(), timeout).await? {
                 Ok(page) => return self.take(page).map(Some),
@@ -68,13 +70,13 @@ impl Pages {
     }
 
     /// The request for the next page. `None` after the last one.
-    pub(crate) fn list(&self) -> Option<&List> {
+    pub(crate) fn list(&self) -> Option<&ListRequest> {
         (!self.is_ended).then_some(&self.list)
     }
 
     /// Takes the keys out of a page. Adapts the limit to the size of the values, so that the next
-    /// page fits into one answer.
-    pub(crate) fn take(&mut self, page: Listing) -> Result<Vec<Listed>, Error> {
+    /// page fits into one response.
+    pub(crate) fn take(&mut self, page: Listing) -> Result<Vec<ScanEntry>, Error> {
         let bytes: usize = page.contents.iter().map(|content| content.bytes()).sum();
         let size = bytes / page.contents.len().max(1) + 1;
         let bytes_max = match self.list.bytes_max {
@@ -85,13 +87,13 @@ impl Pages {
         let keys = page.keys.into_iter().zip(page.versions).zip(page.contents);
         let keys = keys.map(
             |((key, version), content)| match StoredContent::listed(content) {
-                Some(content) => Ok(Listed {
+                Some(content) => Ok(ScanEntry {
                     key,
                     version,
                     content,
                 }),
-                None => Err(Error::Refused(format!(
-                    "a node answered with a damaged value of '{key}'"
+                None => Err(Error::Rejected(format!(
+                    "a node responded with a damaged value of '{key}'"
                 ))),
             },
         );
@@ -106,13 +108,13 @@ impl Pages {
 /// Asks for a page of a listing. The inner error is that of the client, and may be temporary.
 pub(crate) async fn request(
     client: &Client,
-    list: List,
+    list: ListRequest,
     timeout: Option<Duration>,
 ) -> Result<Result<Listing, ClientError>, Error> {
     match client.call(Request::List(list), timeout).await {
-        Ok(Answer::Listed(listing)) => Ok(Ok(listing)),
-        Ok(other) => Err(Error::Refused(format!(
-            "a node answered a listing with {}",
+        Ok(Response::Listed(listing)) => Ok(Ok(listing)),
+        Ok(other) => Err(Error::Rejected(format!(
+            "a node responded to a listing with {}",
             other.name()
         ))),
         Err(error) => Ok(Err(error)),

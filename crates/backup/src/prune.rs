@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::error::Error;
-use crate::manifest::{Backups, COMPLETE, DATA, DELETED, Manifest, UNFINISHED, list_manifests};
+use crate::manifest::{
+    BackupCatalog, COMPLETE, DATA, DELETED, Manifest, UNFINISHED, list_manifests,
+};
 use crate::repository::Repository;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -20,9 +22,9 @@ const DELETED_KEPT_MS: u64 = DAY_MS;
 ///
 /// Partial backups never displace a complete one, or the latest copy of a bucket that they lack.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct KeepRule(Vec<(usize, u64)>);
+pub struct RetentionPolicy(Vec<(usize, u64)>);
 
-impl std::str::FromStr for KeepRule {
+impl std::str::FromStr for RetentionPolicy {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -38,7 +40,7 @@ impl std::str::FromStr for KeepRule {
             (count > 0).then_some((count, unit))
         };
         let parts: Option<Vec<_>> = text.split(',').map(part).collect();
-        parts.map(KeepRule).ok_or_else(|| {
+        parts.map(RetentionPolicy).ok_or_else(|| {
             format!(
                 "'{text}' is not a rule: write numbers of hours, days and weeks, such as 24h,7d,4w"
             )
@@ -46,7 +48,7 @@ impl std::str::FromStr for KeepRule {
     }
 }
 
-impl KeepRule {
+impl RetentionPolicy {
     /// Which backups of one cluster to keep. The latest backup is the first one.
     fn kept_backups(&self, backups: &[&Manifest]) -> Vec<bool> {
         let mut kept = self.kept(&Vec::from_iter(backups.iter().map(|b| b.started_ms)));
@@ -101,7 +103,7 @@ pub struct PruneOptions<'a> {
 
 /// What was deleted.
 #[derive(Clone, Debug, Default)]
-pub struct Pruned {
+pub struct PruneSummary {
     /// The backups that were deleted.
     pub backups: Vec<Manifest>,
     /// The paths of files that look like manifests and are none. They stay, but the data of their
@@ -119,27 +121,27 @@ pub struct Pruned {
 /// [`PruneOptions::at_once`], this needs no space.
 ///
 /// # Errors
-/// If the storage fails. With [`Error::LaterVersion`], nothing was deleted, because it is unknown
-/// which files the backups of a later version need.
+/// If the storage fails. With [`Error::UnsupportedVersion`], nothing was deleted, because it is
+/// unknown which files the backups of a later version need.
 pub async fn prune(
     repository: &Repository,
-    rule: &KeepRule,
+    rule: &RetentionPolicy,
     options: PruneOptions<'_>,
-) -> Result<Pruned, Error> {
+) -> Result<PruneSummary, Error> {
     // A backup first writes its unfinished manifest, then its files, and then its complete
     // manifest. Read them in the opposite order, so that no file appears to be unused.
     let data = repository.list(DATA).await?;
     let unfinished = list_manifests(repository, UNFINISHED).await?;
-    let Backups { all, damaged } = Backups::load(repository).await?;
+    let BackupCatalog { all, damaged } = BackupCatalog::load(repository).await?;
     let mut clusters: BTreeMap<&str, Vec<&Manifest>> = BTreeMap::new();
     for backup in all.iter().rev() {
         let of_cluster = clusters.entry(&backup.cluster).or_default();
         of_cluster.push(backup);
     }
     clusters.retain(|name, _| options.cluster.is_none_or(|cluster| cluster == *name));
-    let mut pruned = Pruned {
+    let mut pruned = PruneSummary {
         unreadable: damaged,
-        ..Pruned::default()
+        ..PruneSummary::default()
     };
     // The beginnings of the paths of files that are needed.
     let mut needed: BTreeSet<String> = BTreeSet::new();
@@ -147,7 +149,7 @@ pub async fn prune(
     let latest = |cluster: &str| Some(clusters.get(cluster)?.first()?.number);
     let mut under_way = Vec::new();
     for saved in unfinished {
-        if let Err(error @ Error::LaterVersion { .. }) =
+        if let Err(error @ Error::UnsupportedVersion { .. }) =
             Manifest::load(repository, &saved.path).await
         {
             return Err(error);
@@ -234,7 +236,7 @@ mod tests {
     /// The times that a rule keeps. They are given in the order of the backups.
     fn kept(rule: &str, times: &[u64]) -> Vec<u64> {
         let latest_first: Vec<u64> = times.iter().rev().copied().collect();
-        let kept = rule.parse::<KeepRule>().unwrap().kept(&latest_first);
+        let kept = rule.parse::<RetentionPolicy>().unwrap().kept(&latest_first);
         let kept = latest_first.into_iter().zip(kept).rev();
         kept.filter_map(|(time, is_kept)| is_kept.then_some(time))
             .collect()
@@ -257,7 +259,7 @@ mod tests {
         assert_eq!(kept("1d", &times), times[6..]);
         assert!(kept("1d", &[]).is_empty());
         for wrong in ["", "7", "d", "0d", "7x", "7d,,4w"] {
-            assert!(wrong.parse::<KeepRule>().is_err(), "{wrong}");
+            assert!(wrong.parse::<RetentionPolicy>().is_err(), "{wrong}");
         }
     }
 

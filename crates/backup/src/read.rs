@@ -8,16 +8,17 @@ use futures_util::stream::FuturesOrdered;
 use quorate_client::{Client, Error as ClientError, internal};
 use quorate_crdt::Grouping;
 use quorate_protocol::{
-    BucketDescription, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, List, Listing, Options, Quorum, Refusal,
+    BucketDescription, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, ListRequest, Listing, Options, Quorum,
+    Rejection,
 };
 use quorate_ring::{Layout, Partition};
 use tokio::sync::mpsc::Sender;
 
 use crate::error::Error;
 use crate::file::Change;
-use crate::pages::{Listed, Pages, request};
+use crate::pages::{Paginator, ScanEntry, request};
 use crate::rate_limit::RateLimit;
-use crate::retries::Retries;
+use crate::retries::RetryState;
 use crate::write::StoredContent;
 
 /// A bucket with fewer keys is read as a whole, because a request for each partition would cost
@@ -26,7 +27,7 @@ const SMALL_BUCKET_KEYS: u32 = 512;
 /// The number of keys that are read one by one at the same time.
 const GETS_IN_FLIGHT: usize = 8;
 /// The size at which the values of changed keys are passed on.
-const PASSED_ON_BYTES: usize = LIST_VALUE_BYTES_MAX;
+const FORWARDED_BYTES: usize = LIST_VALUE_BYTES_MAX;
 
 /// A key of the previous backup.
 #[derive(Clone, Debug)]
@@ -66,7 +67,7 @@ pub(crate) struct ClusterReader {
 }
 
 impl ClusterReader {
-    /// A majority of the replicas in each region must answer. So the backup has every write that
+    /// A majority of the replicas in each region must respond. So the backup has every write that
     /// was acknowledged before it began, even one with a local quorum in another region.
     fn options(&self) -> Options {
         let r = if self.lacks_region.load(Ordering::Relaxed) {
@@ -95,11 +96,11 @@ impl ClusterReader {
         gives_up
     }
 
-    async fn page(&self, list: &List) -> Result<Listing, Error> {
-        let mut retries = Retries::new(self.attempts);
+    async fn page(&self, list: &ListRequest) -> Result<Listing, Error> {
+        let mut retries = RetryState::new(self.attempts);
         loop {
             let options = self.options();
-            let draft = List {
+            let draft = ListRequest {
                 options,
                 ..list.clone()
             };
@@ -115,13 +116,13 @@ impl ClusterReader {
                     error,
                 ));
             }
-            retries = Retries::new(self.attempts);
+            retries = RetryState::new(self.attempts);
         }
     }
 
     /// The current content of a key. `None` if it was deleted meanwhile.
     async fn get(&self, bucket: &str, key: &str) -> Result<Option<StoredContent>, Error> {
-        let mut retries = Retries::new(self.attempts);
+        let mut retries = RetryState::new(self.attempts);
         loop {
             let options = self.options();
             let read = self.client.bucket(bucket).get_entry(key).options(options);
@@ -129,7 +130,7 @@ impl ClusterReader {
                 Ok(entry) => return Ok(entry.map(StoredContent::from)),
                 Err(error) if retries.wait(&error).await => {}
                 Err(error) if self.continue_without_region(&error, options.r) => {
-                    retries = Retries::new(self.attempts);
+                    retries = RetryState::new(self.attempts);
                 }
                 Err(error) => return Err(Error::cluster(format!("cannot read '{key}'"))(error)),
             }
@@ -147,11 +148,11 @@ impl ClusterReader {
             let (bucket, key) = grouping.placed_by(&bucket.name, key);
             self.layout.partition_of(bucket, &key).0
         };
-        let list = List {
+        let list = ListRequest {
             bucket: bucket.name.clone(),
             limit: SMALL_BUCKET_KEYS,
             options: self.options(),
-            ..List::default()
+            ..ListRequest::default()
         };
         let page = match request(&self.client, list.clone(), None).await? {
             Ok(page) => page,
@@ -199,11 +200,11 @@ impl ClusterReader {
         after: Option<String>,
         pages: Sender<Result<Vec<KeyUpdate>, Error>>,
     ) {
-        let list = List {
+        let list = ListRequest {
             bucket,
             after,
             partition: Some(Partition(partition)),
-            ..List::default()
+            ..ListRequest::default()
         };
         let sent = if known.is_empty() {
             self.all_values(list, partition, &pages).await
@@ -219,12 +220,12 @@ impl ClusterReader {
     /// Sends all keys of a partition that the previous backup does not have.
     async fn all_values(
         &self,
-        list: List,
+        list: ListRequest,
         partition: u16,
         sender: &Sender<Result<Vec<KeyUpdate>, Error>>,
     ) -> Result<(), Error> {
         let bytes_max = self.rate_limit.burst_bytes();
-        let mut pages = Pages::new(List { bytes_max, ..list });
+        let mut pages = Paginator::new(ListRequest { bytes_max, ..list });
         while let Some(list) = pages.list() {
             let page = pages.take(self.page(list).await?)?;
             let bytes = page
@@ -232,7 +233,7 @@ impl ClusterReader {
                 .map(|listed| listed.content.bytes())
                 .sum::<usize>();
             self.rate_limit.spend(bytes as u64).await;
-            let changed = |listed: Listed| {
+            let changed = |listed: ScanEntry| {
                 KeyUpdate::Changed(Change {
                     partition,
                     key: listed.key,
@@ -251,7 +252,7 @@ impl ClusterReader {
     /// Sends the keys of a partition, compared with the previous backup.
     async fn changes(
         &self,
-        mut list: List,
+        mut list: ListRequest,
         partition: u16,
         known: Vec<KeyVersion>,
         pages: &Sender<Result<Vec<KeyUpdate>, Error>>,
@@ -305,7 +306,7 @@ impl ClusterReader {
             let item: Option<KeyUpdate> = item?;
             bytes += item.as_ref().map_or(0, KeyUpdate::bytes);
             items.extend(item);
-            if bytes >= PASSED_ON_BYTES {
+            if bytes >= FORWARDED_BYTES {
                 // If the receiver is gone, the backup has failed already.
                 let _ = pages.send(Ok(std::mem::take(&mut items))).await;
                 bytes = 0;
@@ -348,7 +349,10 @@ impl ClusterReader {
 /// Whether a request has failed because too few nodes could be reached.
 fn is_unreachable(error: &ClientError) -> bool {
     matches!(error, ClientError::QuorumTimeout { .. })
-        || matches!(internal::refusal(error), Some(Refusal::Unavailable { .. }))
+        || matches!(
+            internal::rejection(error),
+            Some(Rejection::Unavailable { .. })
+        )
 }
 
 impl Error {
@@ -357,7 +361,7 @@ impl Error {
         let Error::Cluster { source, .. } = self else {
             return false;
         };
-        matches!(internal::refusal(source), Some(Refusal::NoReplicas(_)))
+        matches!(internal::rejection(source), Some(Rejection::NoReplicas(_)))
     }
 }
 

@@ -23,7 +23,7 @@ use crate::key::{Key, SALT_BYTES, new_salt};
 
 /// How long the storage may take for one operation. Retries of object storage end earlier. This is
 /// for a network file system, which waits for ever if its server is gone.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(300);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The maximum number of files in a folder. A listing has no other end if the storage sends one
 /// without end.
@@ -40,9 +40,9 @@ pub struct Repository {
     /// The folder of the key.
     folder: String,
     clock: Arc<dyn Clock>,
-    answers_within: Duration,
+    response_timeout: Duration,
     #[cfg(test)]
-    pub(crate) faults: Arc<crate::model::Faults>,
+    pub(crate) faults: Arc<crate::model::FaultInjector>,
 }
 
 impl fmt::Debug for Repository {
@@ -102,7 +102,7 @@ impl Repository {
             folder: key.id(),
             key,
             clock: Arc::new(SystemClock),
-            answers_within: ANSWERS_WITHIN,
+            response_timeout: RESPONSE_TIMEOUT,
             #[cfg(test)]
             faults: Arc::default(),
         }
@@ -114,11 +114,11 @@ impl Repository {
         Repository { clock, ..self }
     }
 
-    /// Waits only this long for each answer of the storage.
+    /// Waits only this long for each response of the storage.
     #[must_use]
-    pub fn with_timeout(self, answers_within: Duration) -> Repository {
+    pub fn with_timeout(self, response_timeout: Duration) -> Repository {
         Repository {
-            answers_within,
+            response_timeout,
             ..self
         }
     }
@@ -164,11 +164,11 @@ impl Repository {
     ) -> Result<T, Error> {
         #[cfg(test)]
         let work = self.faults.inject(doing, work);
-        match tokio::time::timeout(self.answers_within, work).await {
+        match tokio::time::timeout(self.response_timeout, work).await {
             Ok(done) => done.map_err(|source| Error::storage(doing.to_owned(), source)),
-            Err(_) => Err(Error::Hangs {
+            Err(_) => Err(Error::Timeout {
                 doing: doing.to_owned(),
-                after: self.answers_within,
+                after: self.response_timeout,
             }),
         }
     }
@@ -199,8 +199,8 @@ impl Repository {
         match self.read(path, options, length).await {
             Ok(read) if read.len() as u64 == length => Ok(read),
             Ok(_) => Err(damaged(path)),
-            Err(error @ (Error::Damaged { .. } | Error::Hangs { .. })) => Err(error),
-            // The storage also refuses a range beyond the end of the file.
+            Err(error @ (Error::Damaged { .. } | Error::Timeout { .. })) => Err(error),
+            // The storage also rejects a range beyond the end of the file.
             Err(error) => match self.store.head(&Path::from(path)).await {
                 Ok(found) if found.size < end => Err(damaged(path)),
                 _ => Err(error),
@@ -245,7 +245,7 @@ impl Repository {
         let listed = listed.take(FILES_MAX + 1).try_collect::<Vec<ObjectMeta>>();
         let listed = self.within(&format!("list {folder}"), listed).await?;
         if listed.len() > FILES_MAX {
-            Err(Error::Refused(format!(
+            Err(Error::Rejected(format!(
                 "{folder} has more than {FILES_MAX} files: use another place for the next backups"
             )))
         } else {

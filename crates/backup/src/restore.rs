@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_access::{ACCESS_KEY, AccessTable};
-use quorate_client::{Client, Error as ClientError, Quorum, Refusal};
+use quorate_client::{Client, Error as ClientError, Quorum, RejectionKind};
 use quorate_protocol::{CLUSTER_BUCKET, Options, timestamp_text};
 use tokio::task::{JoinError, JoinSet};
 
@@ -14,9 +14,9 @@ use crate::manifest::Manifest;
 use crate::progress::Progress;
 use crate::rate_limit::RateLimit;
 use crate::repository::Repository;
-use crate::retries::Retries;
-use crate::target::Target;
-use crate::verify::Damage;
+use crate::retries::RetryState;
+use crate::target::RestoreTarget;
+use crate::verify::CorruptFile;
 use crate::write::{StoredContent, change_crdt, restored};
 
 /// The maximum number of keys that are written at the same time.
@@ -24,8 +24,8 @@ const IN_FLIGHT_MAX: usize = 1024;
 /// The maximum size of their values together, in bytes. A single larger value is written alone.
 const BYTES_IN_FLIGHT_MAX: usize = 64 << 20;
 
-/// How many refused keys are named.
-const REFUSED_MAX: usize = 20;
+/// How many rejected keys are named.
+const REJECTED_MAX: usize = 20;
 
 /// A value that expires this soon may have expired by the clock of a node.
 const EXPIRES_SOON_MS: u64 = 60_000;
@@ -48,7 +48,7 @@ pub struct RestoreOptions {
 
 /// What a restore has done.
 #[derive(Clone, Debug, Default)]
-pub struct Restored {
+pub struct RestoreSummary {
     /// The number of keys that were written.
     pub keys: u64,
     /// The number of keys that had a value already, and were left alone.
@@ -57,17 +57,17 @@ pub struct Restored {
     pub expired: u64,
     /// The number of keys that are lost, because files are damaged.
     pub lost: u64,
-    /// The keys that the cluster refused permanently, with the reasons. At most `REFUSED_MAX`.
-    pub refused: Vec<String>,
+    /// The keys that the cluster rejected permanently, with the reasons. At most `REJECTED_MAX`.
+    pub rejected: Vec<String>,
     /// The number of these keys.
-    pub refused_count: u64,
+    pub rejected_count: u64,
     /// The buckets of the backup that could not be restored, or only in part. Each has a text with
     /// the reason and the remedy.
     pub left_out: BTreeMap<String, String>,
     /// The requested buckets that the backup lacks, because it is partial.
     pub missing: Vec<String>,
     /// The damaged files, with the buckets that they affect.
-    pub damage: Vec<Damage>,
+    pub damage: Vec<CorruptFile>,
     /// What there is to say about the properties of buckets.
     pub remarks: Vec<String>,
     /// When the backup began from which the credentials were restored, in milliseconds since the
@@ -75,12 +75,12 @@ pub struct Restored {
     pub credentials_ms: Option<u64>,
 }
 
-impl Restored {
+impl RestoreSummary {
     /// Whether everything that was requested is restored.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         let has_all_buckets = self.left_out.is_empty() && self.missing.is_empty();
-        has_all_buckets && self.damage.is_empty() && self.refused_count == 0
+        has_all_buckets && self.damage.is_empty() && self.rejected_count == 0
     }
 }
 
@@ -89,20 +89,20 @@ pub(crate) enum Outcome {
     Written,
     Present,
     Expired,
-    /// The cluster refuses the key permanently, for this reason.
-    Refused(String),
+    /// The cluster rejects the key permanently, for this reason.
+    Rejected(String),
 }
 
 /// A finished write of one key.
-struct Finished {
-    target: Arc<Target>,
+struct WriteCompletion {
+    target: Arc<RestoreTarget>,
     bytes: usize,
     outcome: Result<Outcome, Error>,
 }
 
 /// Counts the finished writes of a restore.
-struct Tally<'a> {
-    restored: Restored,
+struct RestoreCounters<'a> {
+    restored: RestoreSummary,
     /// The number of keys that each bucket has received, by its name in the backup.
     received: BTreeMap<String, u64>,
     /// The time of the backup, as `--at` takes it.
@@ -110,19 +110,19 @@ struct Tally<'a> {
     progress: &'a Progress,
 }
 
-impl Tally<'_> {
+impl RestoreCounters<'_> {
     /// Counts a write, and returns its size. A failed write ends the restore of its bucket.
-    fn count(&mut self, done: Result<Finished, JoinError>) -> usize {
+    fn count(&mut self, done: Result<WriteCompletion, JoinError>) -> usize {
         let done = done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         let restored = &mut self.restored;
         match done.outcome {
             Ok(Outcome::Written) => restored.keys += 1,
             Ok(Outcome::Present) => restored.present += 1,
             Ok(Outcome::Expired) => restored.expired += 1,
-            Ok(Outcome::Refused(reason)) => {
-                restored.refused_count += 1;
-                if restored.refused.len() < REFUSED_MAX {
-                    restored.refused.push(reason);
+            Ok(Outcome::Rejected(reason)) => {
+                restored.rejected_count += 1;
+                if restored.rejected.len() < REJECTED_MAX {
+                    restored.rejected.push(reason);
                 }
             }
             Err(error) => {
@@ -136,7 +136,7 @@ impl Tally<'_> {
     }
 
     /// Records the first error of a bucket that may already have some keys.
-    fn fail(&mut self, target: &Target, error: &Error) {
+    fn fail(&mut self, target: &RestoreTarget, error: &Error) {
         let (time, source) = (&self.time, &target.source);
         let why = || {
             format!(
@@ -167,14 +167,14 @@ pub async fn restore(
     manifest: &Manifest,
     options: &RestoreOptions,
     progress: &Progress,
-) -> Result<Restored, Error> {
+) -> Result<RestoreSummary, Error> {
     let names = names(manifest, options)?;
     let mut missing = manifest.missing.clone();
     missing
         .retain(|name| names.contains_key(name) || (options.credentials && name == CLUSTER_BUCKET));
-    let mut restored = Restored {
+    let mut restored = RestoreSummary {
         missing,
-        ..Restored::default()
+        ..RestoreSummary::default()
     };
     let (mut targets, now_ms) = (BTreeMap::new(), repository.now_ms());
     let time = timestamp_text(manifest.started_ms);
@@ -183,7 +183,9 @@ pub async fn restore(
             continue;
         };
         let (continues, remarks) = (options.continues, &mut restored.remarks);
-        match Target::prepare(client, manifest, bucket, name, continues, now_ms, remarks).await {
+        match RestoreTarget::prepare(client, manifest, bucket, name, continues, now_ms, remarks)
+            .await
+        {
             Ok(target) => _ = targets.insert(bucket.name.clone(), Arc::new(target)),
             Err(error) => {
                 let (source, mut why) = (&bucket.name, error.to_string());
@@ -195,7 +197,7 @@ pub async fn restore(
         }
     }
     progress.expect(targets.values().map(|target| target.keys).sum());
-    let mut tally = Tally {
+    let mut tally = RestoreCounters {
         restored,
         received: BTreeMap::new(),
         time,
@@ -204,7 +206,7 @@ pub async fn restore(
     let rate_limit = RateLimit::new(options.bytes_per_second);
     let is_wanted = |bucket: &str| targets.contains_key(bucket);
     let mut keys = manifest.merged(repository, true).only(is_wanted);
-    let mut writing: JoinSet<Finished> = JoinSet::new();
+    let mut writing: JoinSet<WriteCompletion> = JoinSet::new();
     let mut bytes_in_flight = 0;
     while let Some(found) = keys.next(|b| is_wanted(b) && !tally.has_failed(b)).await? {
         let Some(content) = found.content else {
@@ -227,7 +229,7 @@ pub async fn restore(
         // A task of its own starts now, and not only when this function waits for it.
         writing.spawn(async move {
             let outcome = write(&client, &*clock, &target, key, content, continues).await;
-            Finished {
+            WriteCompletion {
                 target,
                 bytes,
                 outcome,
@@ -240,7 +242,7 @@ pub async fn restore(
     while let Some(done) = writing.join_next().await {
         tally.count(done);
     }
-    tally.restored.damage = keys.damaged.iter().map(Damage::of).collect();
+    tally.restored.damage = keys.damaged.iter().map(CorruptFile::of).collect();
     let (is_complete, ended_ms) = (tally.restored.is_complete(), repository.now_ms());
     for target in targets.values() {
         if !keys.damaged.is_empty() && !tally.has_failed(&target.source) {
@@ -305,13 +307,13 @@ fn names(manifest: &Manifest, options: &RestoreOptions) -> Result<BTreeMap<Strin
 async fn write(
     client: &Client,
     clock: &dyn Clock,
-    target: &Target,
+    target: &RestoreTarget,
     key: String,
     content: StoredContent,
     continues: bool,
 ) -> Result<Outcome, Error> {
     let (bucket, crdts) = (target.name.as_str(), target.crdts.as_ref());
-    let (mut content, mut retries) = (content, Retries::default());
+    let (mut content, mut retries) = (content, RetryState::default());
     let (mut attempt, mut failed_conditions) = (0, 0);
     loop {
         if !drop_expired(&mut content, clock.now_ms()) {
@@ -331,14 +333,14 @@ async fn write(
             Err(error) => error,
         };
         attempt += 1;
-        if error.refusal() == Some(Refusal::ConditionFailed) {
+        if error.rejection() == Some(RejectionKind::ConditionFailed) {
             failed_conditions += 1;
         }
         if retries.wait_to_write(&error, client, bucket).await {
             continue;
         }
-        let is_refused = matches!(error, ClientError::Refused { .. }) && !error.is_retryable();
-        if is_refused && error.refusal() != Some(Refusal::NotFound) {
+        let is_rejected = matches!(error, ClientError::Rejected { .. }) && !error.is_retryable();
+        if is_rejected && error.rejection() != Some(RejectionKind::NotFound) {
             let siblings = content.siblings();
             if !drop_expired(&mut content, clock.now_ms() + EXPIRES_SOON_MS) {
                 return Ok(Outcome::Expired);
@@ -347,7 +349,7 @@ async fn write(
                 continue;
             }
             let error = error.message(None);
-            return Ok(Outcome::Refused(format!("'{key}' of '{bucket}': {error}")));
+            return Ok(Outcome::Rejected(format!("'{key}' of '{bucket}': {error}")));
         }
         let what = format!("cannot write '{key}' of '{bucket}'");
         return Err(Error::cluster(what)(error));
@@ -373,7 +375,7 @@ async fn write_once(
         StoredContent::Crdt(stored) => {
             match change_crdt(client, bucket, key, stored, Options::default(), None).await {
                 Ok(changed) => changed.map(|_| Outcome::Written),
-                Err(why) => Ok(Outcome::Refused(format!("'{key}' of '{bucket}': {why}"))),
+                Err(why) => Ok(Outcome::Rejected(format!("'{key}' of '{bucket}': {why}"))),
             }
         }
     }
@@ -420,10 +422,10 @@ async fn restore_credentials(
     let Some(StoredContent::Values(saved)) = saved else {
         return Ok(None);
     };
-    let invalid = |why: String| Error::Refused(format!("cannot restore the credentials: {why}"));
+    let invalid = |why: String| Error::Rejected(format!("cannot restore the credentials: {why}"));
     let client = client.for_commands();
     let bucket = client.bucket(CLUSTER_BUCKET);
-    let mut retries = Retries::default();
+    let mut retries = RetryState::default();
     loop {
         let written = async {
             let found = bucket.get(ACCESS_KEY).pr(Quorum::Local).await?;

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, Error, Refusal};
+use quorate_client::{Client, Error, RejectionKind};
 use quorate_protocol::{Backoff, BucketAction, BucketKind};
 
 /// How often a request is tried before it counts as failed. The pauses add up to about half a
@@ -22,22 +22,22 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The retries of one request in a run that must not end because a node does.
 #[derive(Debug)]
-pub struct Retries {
+pub struct RetryState {
     attempts_left: u32,
     retries: u32,
     began: Instant,
 }
 
-impl Default for Retries {
+impl Default for RetryState {
     fn default() -> Self {
-        Retries::new(ATTEMPTS_MAX)
+        RetryState::new(ATTEMPTS_MAX)
     }
 }
 
-impl Retries {
+impl RetryState {
     /// Allows this many attempts.
-    pub(crate) fn new(attempts: u32) -> Retries {
-        Retries {
+    pub(crate) fn new(attempts: u32) -> RetryState {
+        RetryState {
             attempts_left: attempts.max(1),
             retries: 0,
             began: Instant::now(),
@@ -45,12 +45,12 @@ impl Retries {
     }
 
     /// Whether to retry a request after this error. If so, this function has already waited for the
-    /// pause. For writes of keys, use [`Retries::wait_to_write`].
+    /// pause. For writes of keys, use [`RetryState::wait_to_write`].
     ///
     /// It also allows a retry if another client has changed the key since it was read, because each
     /// attempt reads the key again.
     pub async fn wait(&mut self, error: &Error) -> bool {
-        let is_outdated = error.refusal() == Some(Refusal::ConditionFailed);
+        let is_outdated = error.rejection() == Some(RejectionKind::ConditionFailed);
         self.attempts_left -= 1;
         if self.attempts_left == 0 || !(is_outdated || error.is_retryable()) {
             return false;
@@ -62,21 +62,23 @@ impl Retries {
         true
     }
 
-    /// Like [`Retries::wait`], for a write with a context to a key of this bucket.
+    /// Like [`RetryState::wait`], for a write with a context to a key of this bucket.
     ///
-    /// After an unknown outcome, it allows a retry only in a bucket of kind register. There, a
+    /// After an unknown outcome, it allows a retry only in a bucket of kind multi-value. There, a
     /// delayed duplicate can at most add a sibling. In other kinds, it could undo a later write.
     pub async fn wait_to_write(&mut self, error: &Error, client: &Client, bucket: &str) -> bool {
-        if error.refusal() == Some(Refusal::NotFound) && self.retries < NOT_FOUND_RETRIES_MAX {
+        if error.rejection() == Some(RejectionKind::NotFound)
+            && self.retries < NOT_FOUND_RETRIES_MAX
+        {
             tokio::time::sleep(BACKOFF.next(&mut self.retries)).await;
             return true;
         }
-        if !error.may_have_happened() {
+        if !error.is_outcome_unknown() {
             return self.wait(error).await;
         }
         while self.wait(error).await {
             if let Ok(shown) = client.bucket(bucket).manage(BucketAction::Show).await {
-                return shown.kind == BucketKind::Register.name();
+                return shown.kind == BucketKind::MultiValue.name();
             }
         }
         false

@@ -10,11 +10,11 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_protocol::timestamp_text;
 
-use crate::create::{CreateOptions, Created, create};
+use crate::create::{CreateOptions, CreateSummary, create};
 use crate::error::Error;
 use crate::manifest::Manifest;
 use crate::progress::Progress;
-use crate::prune::{KeepRule, PruneOptions, prune};
+use crate::prune::{PruneOptions, RetentionPolicy, prune};
 use crate::repository::Repository;
 
 /// A backup that has made no progress for this long was interrupted. Another node then continues
@@ -45,7 +45,7 @@ pub struct Schedule {
     /// The time from the beginning of one backup to that of the next.
     interval: Duration,
     /// Which backups to keep. `None` for all.
-    keep: Option<KeepRule>,
+    keep: Option<RetentionPolicy>,
     /// What the node saw when it last looked. `None` before the first look.
     seen: Option<LatestBackup>,
     /// The unfinished backup, by the time of its last progress, and since when it has been so.
@@ -73,20 +73,20 @@ struct LatestBackup {
 
 /// What a node does next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Next {
+pub enum ScheduleDecision {
     /// The next backup is due after this time.
-    Due(Duration),
+    Wait(Duration),
     /// A backup is due, but one is under way. If that makes no progress, this node continues it
     /// after this time.
-    UnderWay(Duration),
+    InProgress(Duration),
     /// It makes a backup.
-    BackUp,
+    Start,
 }
 
 impl Schedule {
     /// A schedule that has seen no backup yet.
     #[must_use]
-    pub fn new(interval: Duration, keep: Option<KeepRule>) -> Schedule {
+    pub fn new(interval: Duration, keep: Option<RetentionPolicy>) -> Schedule {
         Schedule {
             interval,
             keep,
@@ -115,12 +115,12 @@ impl Schedule {
     ///
     /// # Errors
     /// If the storage fails.
-    pub async fn look(
+    pub async fn poll(
         &mut self,
         repository: &Repository,
         cluster: &str,
         stagger: Duration,
-    ) -> Result<Next, Error> {
+    ) -> Result<ScheduleDecision, Error> {
         let latest = Manifest::latest(repository, cluster).await?;
         let now = repository.shared_clock().elapsed();
         self.see(repository, latest.as_ref());
@@ -133,20 +133,20 @@ impl Schedule {
         if let Some(wait) = (due_age + stagger).checked_sub(age)
             && !wait.is_zero()
         {
-            return Ok(Next::Due(wait));
+            return Ok(ScheduleDecision::Wait(wait));
         }
         let number = latest.map_or(0, |latest| latest.number) + 1;
         let Some(unfinished) = Manifest::unfinished(repository, cluster, number).await? else {
-            return Ok(Next::BackUp);
+            return Ok(ScheduleDecision::Start);
         };
         let progress = unfinished.saved_ms;
         let known = self.under_way.filter(|(known, _)| *known == progress);
         let (_, since) = *self.under_way.insert(known.unwrap_or((progress, now)));
         let wait = INTERRUPTED_AFTER.saturating_sub(now.saturating_sub(since));
         Ok(if wait.is_zero() {
-            Next::BackUp
+            ScheduleDecision::Start
         } else {
-            Next::UnderWay(wait)
+            ScheduleDecision::InProgress(wait)
         })
     }
 
@@ -216,7 +216,7 @@ impl Schedule {
         client: &Client,
         repository: &Repository,
         options: CreateOptions,
-    ) -> Result<Created, Error> {
+    ) -> Result<CreateSummary, Error> {
         let cluster = client.layout().cluster().to_string();
         let old = PruneOptions {
             cluster: Some(&cluster),

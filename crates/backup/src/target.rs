@@ -5,13 +5,13 @@ use quorate_protocol::Consistency;
 
 use crate::crdt_restore::CrdtRestore;
 use crate::error::Error;
-use crate::manifest::{BackedUpBucket, Manifest};
+use crate::manifest::{BucketManifest, Manifest};
 use crate::write::{
-    create_bucket, describe, ensure_writable, is_linearizable, missing_regions_remedy,
+    create_bucket, describe, ensure_writable, is_linearizable, missing_regions_hint,
 };
 
 /// A bucket that is ready to receive the keys of a backup.
-pub(crate) struct Target {
+pub(crate) struct RestoreTarget {
     /// Its name in the backup.
     pub(crate) source: String,
     /// Its name in the cluster.
@@ -22,24 +22,24 @@ pub(crate) struct Target {
     pub(crate) crdts: Option<CrdtRestore>,
 }
 
-impl Target {
+impl RestoreTarget {
     /// Checks that the bucket `name` has the consistency of the backup, and that it is empty unless
     /// the restore `continues`. Creates it with the properties of the backup.
     pub(crate) async fn prepare(
         client: &Client,
         manifest: &Manifest,
-        bucket: &BackedUpBucket,
+        bucket: &BucketManifest,
         name: &str,
         continues: bool,
         now_ms: u64,
         remarks: &mut Vec<String>,
-    ) -> Result<Target, Error> {
+    ) -> Result<RestoreTarget, Error> {
         check_consistency(client, bucket, name).await?;
         let first = client.bucket(name).keys().r(Quorum::Majority).limit(1);
         let first = first.await;
         let first = first.map_err(Error::cluster(format!("cannot list '{name}'")))?;
         if !first.is_empty() && !continues {
-            return Err(Error::Refused(format!(
+            return Err(Error::Rejected(format!(
                 "bucket '{name}' has keys already: restore it under another name with --bucket \
                  '{}' --as NEW. Only if a restore into '{name}' was interrupted, add --continue",
                 bucket.name
@@ -49,8 +49,8 @@ impl Target {
             let created = create_bucket(client, name, properties).await;
             let remark = match created.map_err(Error::cluster(format!("cannot create '{name}'"))) {
                 Err(error) if error.has_no_replicas() => {
-                    let remedy = missing_regions_remedy(name, properties);
-                    return Err(Error::Refused(format!(
+                    let remedy = missing_regions_hint(name, properties);
+                    return Err(Error::Rejected(format!(
                         "{error}. {remedy}. Then restore only this bucket, with --bucket"
                     )));
                 }
@@ -71,7 +71,7 @@ impl Target {
                  so its keys that have a value get nothing from the backup"
             ));
         }
-        Ok(Target {
+        Ok(RestoreTarget {
             source: bucket.name.clone(),
             name: name.to_owned(),
             keys: bucket.keys,
@@ -83,7 +83,7 @@ impl Target {
 /// Rejects a bucket that was created with another consistency than the backup has.
 async fn check_consistency(
     client: &Client,
-    bucket: &BackedUpBucket,
+    bucket: &BucketManifest,
     name: &str,
 ) -> Result<(), Error> {
     let existing = describe(client, name).await;
@@ -96,7 +96,7 @@ async fn check_consistency(
     if !existing.created || existing.consistency == wanted {
         return Ok(());
     }
-    Err(Error::Refused(format!(
+    Err(Error::Rejected(format!(
         "consistency mismatch: '{name}' is {} in the cluster, and {wanted} in the backup. Drop it \
          first, or restore it under another name with --bucket '{}' --as NEW",
         existing.consistency, bucket.name

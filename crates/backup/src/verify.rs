@@ -10,16 +10,16 @@ use crate::repository::Repository;
 
 /// A damaged or missing file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Damage {
+pub struct CorruptFile {
     /// Its path at the destination.
     pub file: String,
     /// The buckets whose keys it has.
     pub buckets: Vec<String>,
 }
 
-impl Damage {
-    pub(crate) fn of(file: &FileInfo) -> Damage {
-        Damage {
+impl CorruptFile {
+    pub(crate) fn of(file: &FileInfo) -> CorruptFile {
+        CorruptFile {
             file: file.path.clone(),
             buckets: file.buckets.clone(),
         }
@@ -28,19 +28,20 @@ impl Damage {
 
 /// The result of a check.
 #[derive(Clone, Debug, Default)]
-pub struct Verified {
+pub struct VerifyReport {
     /// The number of files that were read.
     pub files: u64,
     /// Their size in bytes.
     pub bytes: u64,
     /// The files that are damaged or missing.
-    pub damage: Vec<Damage>,
+    pub damage: Vec<CorruptFile>,
 }
 
-impl Verified {
+impl VerifyReport {
     /// The damaged and missing files of one backup.
-    pub fn damage_of<'a>(&'a self, backup: &'a Manifest) -> impl Iterator<Item = &'a Damage> {
-        let files = move |damage: &&Damage| backup.files().any(|file| file.path == damage.file);
+    pub fn damage_of<'a>(&'a self, backup: &'a Manifest) -> impl Iterator<Item = &'a CorruptFile> {
+        let files =
+            move |damage: &&CorruptFile| backup.files().any(|file| file.path == damage.file);
         self.damage.iter().filter(files)
     }
 }
@@ -54,15 +55,15 @@ pub async fn verify(
     repository: &Repository,
     backups: &[Manifest],
     progress: &Progress,
-) -> Result<Verified, Error> {
+) -> Result<VerifyReport, Error> {
     let files = backups.iter().flat_map(Manifest::files);
     let files: BTreeMap<&str, &FileInfo> = files.map(|file| (&*file.path, file)).collect();
-    let mut verified = Verified::default();
+    let mut verified = VerifyReport::default();
     progress.expect(files.len() as u64);
     for file in files.into_values() {
         match read(repository, file).await {
             Ok(()) => {}
-            Err(Error::Damaged { .. }) => verified.damage.push(Damage::of(file)),
+            Err(Error::Damaged { .. }) => verified.damage.push(CorruptFile::of(file)),
             Err(error) => return Err(error),
         }
         verified.files += 1;

@@ -10,8 +10,8 @@ use serde_json::{Value as Json, json};
 
 use crate::manifest::{COMPLETE, DATA, DELETED, UNFINISHED, encode};
 use crate::{
-    Backups, CreateOptions, Error, Key, Manifest, Progress, PruneOptions, Pruned, Repository,
-    RestoreOptions, Schedule, create, prune, restore,
+    BackupCatalog, CreateOptions, Error, Key, Manifest, Progress, PruneOptions, PruneSummary,
+    Repository, RestoreOptions, Schedule, create, prune, restore,
 };
 
 async fn back_up(client: &Client, repository: &Repository) -> Result<Manifest, Error> {
@@ -23,7 +23,7 @@ async fn back_up(client: &Client, repository: &Repository) -> Result<Manifest, E
     created.map(|created| created.manifest)
 }
 
-async fn prune_at_once(repository: &Repository) -> Result<Pruned, Error> {
+async fn prune_at_once(repository: &Repository) -> Result<PruneSummary, Error> {
     let options = PruneOptions {
         at_once: true,
         ..PruneOptions::default()
@@ -58,7 +58,7 @@ async fn a_manifest_with_more_fields_can_be_restored_and_continued() {
     let repository = Repository::new(Arc::new(InMemory::new()), Key::generate());
     let manifest = back_up(&old, &repository).await.unwrap();
     save_as_later(&repository, COMPLETE, &manifest, 1).await;
-    let backups = Backups::load(&repository).await.unwrap();
+    let backups = BackupCatalog::load(&repository).await.unwrap();
     let (options, progress) = (RestoreOptions::default(), Progress::default());
     let restored = restore(&new, &repository, &backups.all[0], &options, &progress).await;
     assert_eq!(restored.unwrap().keys, 1);
@@ -66,6 +66,35 @@ async fn a_manifest_with_more_fields_can_be_restored_and_continued() {
     let next = create(&old, &repository, CreateOptions::default(), &progress).await;
     let next = next.unwrap().manifest;
     assert_eq!((next.number, next.uploaded), (2, 0));
+}
+
+#[tokio::test]
+async fn an_incremental_backup_builds_on_a_manifest_with_former_property_names() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    let carts = client.ensure_bucket("carts").keyspace("shop");
+    carts.await.unwrap().put("ada", "milk").await.unwrap();
+    let repository = Repository::new(Arc::new(InMemory::new()), Key::generate());
+    let mut old = back_up(&client, &repository).await.unwrap();
+    let expected = old.buckets[0].properties.clone();
+    for (name, value) in old.buckets[0].properties.as_mut().unwrap() {
+        match name.as_str() {
+            "keyspace" => *name = "replica_set".into(),
+            "kind" => *value = "register".into(),
+            _ => {}
+        }
+    }
+    old.save(&repository, COMPLETE).await.unwrap();
+
+    let progress = Progress::default();
+    let next = create(&client, &repository, CreateOptions::default(), &progress).await;
+    let next = next.unwrap().manifest;
+    assert_eq!((next.number, next.uploaded), (2, 0));
+    for manifest in [old, next] {
+        let path = manifest.path(&repository, COMPLETE);
+        let loaded = Manifest::load(&repository, &path).await.unwrap();
+        assert_eq!(loaded.buckets[0].properties, expected);
+    }
 }
 
 #[tokio::test]
@@ -82,7 +111,7 @@ async fn a_later_format_is_named_and_protects_all_files() {
     // If the latest backup has it, this version makes no further ones.
     let later = save_as_later(&repository, COMPLETE, &first, 2).await;
     expect(back_up(&client, &repository).await.unwrap_err());
-    expect(Backups::load(&repository).await.unwrap_err());
+    expect(BackupCatalog::load(&repository).await.unwrap_err());
     repository.delete(&later).await.unwrap();
 
     for _ in 0..3 {

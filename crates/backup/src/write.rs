@@ -6,9 +6,9 @@ use quorate_client::{Client, CrdtValue, Entry, Error, Sibling, internal};
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value as TypedValue};
 use quorate_protocol::{
-    Action, Answer, BucketAction, BucketDescription, Change, Consistency, FoundValue, KeyAnswer,
-    KeyContent, KeyWrite, Lifetime, NewValue, Options, PropertyChanges, Quorum, Refusal, Request,
-    Value, Write, decode_value, encode_value,
+    Action, BucketAction, BucketDescription, Change, Consistency, FoundValue, KeyContent,
+    KeyResponse, KeyWrite, Lifetime, NewValue, Options, PropertyChanges, Quorum, Rejection,
+    Request, Response, Value, Write, decode_value, encode_value,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -155,7 +155,7 @@ pub(crate) fn restored(values: &[StoredValue]) -> Vec<NewValue> {
 /// Makes a key hold exactly these values, in one change of its record. Returns `false` if the key
 /// already had exactly these values.
 ///
-/// If the node refuses the request, the key is unchanged. It refuses the values if another client
+/// If the node rejects the request, the key is unchanged. It rejects the values if another client
 /// has written to the key since the read. Otherwise, two writers of the same value at the same time
 /// would leave two equal siblings.
 ///
@@ -236,9 +236,9 @@ pub async fn change_crdt(
                 ..Change::default()
             };
             let keys = vec![KeyWrite::new(bucket, key, Action::Change(change))];
-            let answer = client.call(Request::Write(Write { keys, options }), timeout);
-            return match answer.await {
-                Ok(answer) => check_restored(answer).map(|()| Ok(true)),
+            let response = client.call(Request::Write(Write { keys, options }), timeout);
+            return match response.await {
+                Ok(response) => check_restored(response).map(|()| Ok(true)),
                 Err(error) => Ok(Err(error)),
             };
         }
@@ -266,11 +266,11 @@ pub async fn change_crdt(
     Err("it was deleted and stored too often today: try it tomorrow".to_owned())
 }
 
-/// Checks the answer to the command that replaces the value of a Redis client. If the value exceeds
-/// a limit, the request succeeds, and the reply has the error.
-fn check_restored(answer: Answer) -> Result<(), String> {
-    let replies = match answer.of_key() {
-        Ok(KeyAnswer::Replies(replies)) => Reply::decode(&replies).unwrap_or_default(),
+/// Checks the response to the command that replaces the value of a Redis client. If the value
+/// exceeds a limit, the request succeeds, and the reply has the error.
+fn check_restored(response: Response) -> Result<(), String> {
+    let replies = match response.of_key() {
+        Ok(KeyResponse::Replies(replies)) => Reply::decode(&replies).unwrap_or_default(),
         _ => Vec::new(),
     };
     match &replies[..] {
@@ -299,10 +299,10 @@ pub(crate) async fn describe(client: &Client, name: &str) -> Result<BucketDescri
 }
 
 /// The action that creates a bucket of a backup or an export. The bucket keeps its list of regions,
-/// even if the cluster lacks some of them. It joins its replica set, even if that has another `n`
+/// even if the cluster lacks some of them. It joins its keyspace, even if that has another `n`
 /// or fewer regions by now.
 fn creation(changes: PropertyChanges) -> BucketAction {
-    if changes.regions.is_some() || changes.replica_set.is_some() {
+    if changes.regions.is_some() || changes.keyspace.is_some() {
         BucketAction::Restore(changes)
     } else {
         BucketAction::Create(changes)
@@ -312,9 +312,9 @@ fn creation(changes: PropertyChanges) -> BucketAction {
 /// What to do about a bucket of a backup or an export that can have no replicas in this cluster.
 /// The text is a part of a sentence, and has the command that creates the bucket.
 #[must_use]
-pub fn missing_regions_remedy(name: &str, properties: &[(String, String)]) -> String {
-    let set = property(properties, "replica_set");
-    let set = set.map_or(String::new(), |set| format!(" --replica-set '{set}'"));
+pub fn missing_regions_hint(name: &str, properties: &[(String, String)]) -> String {
+    let set = property(properties, "keyspace");
+    let set = set.map_or(String::new(), |set| format!(" --keyspace '{set}'"));
     format!(
         "Add a node in one of its regions, or allow other regions with `quorate bucket create \
          {name} --regions REGIONS{set}{}`",
@@ -337,20 +337,20 @@ fn flags_of(properties: &[(String, String)]) -> String {
     String::from_iter(flags)
 }
 
-/// Adds the remedy to the error, if the replica set of a bucket refuses it. The set may have gained
+/// Adds the remedy to the error, if the keyspace of a bucket rejects it. The set may have gained
 /// a region since the backup.
-fn with_set_remedy(error: Error, name: &str, properties: &[(String, String)]) -> Error {
-    let (Some(set), Some(Refusal::Conflict(why))) = (
-        property(properties, "replica_set"),
-        internal::refusal(&error),
+fn with_keyspace_hint(error: Error, name: &str, properties: &[(String, String)]) -> Error {
+    let (Some(set), Some(Rejection::Conflict(why))) = (
+        property(properties, "keyspace"),
+        internal::rejection(&error),
     ) else {
         return error;
     };
     let regions = property(properties, "regions").unwrap_or("all regions");
     internal::invalid_request(format!(
-        "bucket '{name}' was in the replica set '{set}' in {regions}, and cannot be created so \
+        "bucket '{name}' was in the keyspace '{set}' in {regions}, and cannot be created so \
          ({why}). To choose its set and regions, first run `quorate bucket create {name} \
-         --replica-set SET{}`",
+         --keyspace SET{}`",
         flags_of(properties)
     ))
 }
@@ -361,8 +361,8 @@ fn with_set_remedy(error: Error, name: &str, properties: &[(String, String)]) ->
 /// something to say.
 ///
 /// # Errors
-/// Those of the client. The refusal is [`Refusal::NoReplicas`] if the cluster has none of the
-/// regions. The request is invalid if the bucket's replica set has gained a region.
+/// Those of the client. The rejection is [`Rejection::NoReplicas`] if the cluster has none of the
+/// regions. The request is invalid if the bucket's keyspace has gained a region.
 pub async fn create_bucket(
     client: &Client,
     name: &str,
@@ -373,7 +373,7 @@ pub async fn create_bucket(
     if !existing.created {
         let defaults = existing.properties();
         let is_default = |given: &(&str, &str)| defaults.iter().any(|(n, t)| (*n, &**t) == *given);
-        // Without its regions, the bucket would get those of its replica set, which may be more.
+        // Without its regions, the bucket would get those of its keyspace, which may be more.
         let differing = wanted().filter(|given| given.0 == "regions" || !is_default(given));
         let changes = changes_of(differing).map_err(internal::invalid_request)?;
         match client.bucket(name).manage(creation(changes)).await {
@@ -382,7 +382,7 @@ pub async fn create_bucket(
                 // Another client may have created it in the meantime.
                 existing = describe(client, name).await?;
                 if !existing.created {
-                    let error = with_set_remedy(error, name, properties);
+                    let error = with_keyspace_hint(error, name, properties);
                     return create_reduced(client, &existing, properties, error)
                         .await
                         .map(Some);
@@ -450,7 +450,7 @@ const QUORUMS: [&str; 5] = ["r", "w", "pr", "pw", "dw"];
 
 /// The properties to try in turn, since only the cluster knows the resulting replica count.
 /// Numeric quorums become `all`, the highest first. `n` is kept as long as possible, because it
-/// applies to all buckets of the replica set.
+/// applies to all buckets of the keyspace.
 fn reductions<'a>(given: &[(&'a str, &'a str)]) -> Vec<Vec<(&'a str, &'a str)>> {
     let count = |&(name, text): &(&str, &str)| {
         let number = text.parse::<u8>().ok();
@@ -476,7 +476,7 @@ fn reductions<'a>(given: &[(&'a str, &'a str)]) -> Vec<Vec<(&'a str, &'a str)>> 
     attempts
 }
 
-/// Creates a bucket although this cluster refused some of its properties, or refused to create it.
+/// Creates a bucket although this cluster rejected some of its properties, or refused to create it.
 /// Its keys can be stored as long as the bucket has the right kind. A bucket that names its
 /// regions must be created with them, because the data must not leave them. A linearizable bucket
 /// must be created as one.
@@ -488,8 +488,8 @@ async fn create_reduced(
 ) -> Result<String, Error> {
     let is_final = |error: &Error| {
         matches!(
-            internal::refusal(error),
-            Some(Refusal::Impossible(_) | Refusal::NotAllowed(_))
+            internal::rejection(error),
+            Some(Rejection::Impossible(_) | Rejection::NotAllowed(_))
         )
     };
     if !is_final(&error) {
@@ -514,7 +514,7 @@ async fn create_reduced(
                     }
                 }
                 return Ok(format!(
-                    "{}, because the given properties were refused: {error}",
+                    "{}, because the given properties were rejected: {error}",
                     parts.join(", ")
                 ));
             }

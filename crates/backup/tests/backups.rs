@@ -9,8 +9,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_access::{ACCESS_KEY, AccessTable, Grant, Role};
 use quorate_backup::{
-    Backups, Clock, CreateOptions, Created, Key, Manifest, Progress, PruneOptions, Pruned,
-    Repository, RestoreOptions, Restored, StoredCrdt, change_crdt, create, prune, restore, verify,
+    BackupCatalog, Clock, CreateOptions, CreateSummary, Key, Manifest, Progress, PruneOptions,
+    PruneSummary, Repository, RestoreOptions, RestoreSummary, StoredCrdt, change_crdt, create,
+    prune, restore, verify,
 };
 use quorate_client::{Client, Kind, Quorum};
 use quorate_crdt::Value as TypedValue;
@@ -30,20 +31,20 @@ impl Destination {
         Destination { dir, repository }
     }
 
-    async fn back_up(&self, client: &Client) -> Created {
+    async fn back_up(&self, client: &Client) -> CreateSummary {
         let (options, progress) = (CreateOptions::default(), Progress::default());
         let created = create(client, &self.repository, options, &progress);
         created.await.unwrap()
     }
 
-    async fn restore_latest(&self, client: &Client, options: &RestoreOptions) -> Restored {
+    async fn restore_latest(&self, client: &Client, options: &RestoreOptions) -> RestoreSummary {
         let latest = self.backups().await.pop().expect("there is a backup");
         let progress = Progress::default();
         let restored = restore(client, &self.repository, &latest, options, &progress);
         restored.await.unwrap()
     }
 
-    async fn prune(&self, rule: &str, at_once: bool) -> Pruned {
+    async fn prune(&self, rule: &str, at_once: bool) -> PruneSummary {
         let options = PruneOptions {
             at_once,
             ..PruneOptions::default()
@@ -53,7 +54,7 @@ impl Destination {
     }
 
     async fn backups(&self) -> Vec<Manifest> {
-        Backups::load(&self.repository).await.unwrap().all
+        BackupCatalog::load(&self.repository).await.unwrap().all
     }
 
     /// The data files, with their sizes.
@@ -171,8 +172,8 @@ async fn a_backup_is_restored_into_a_cluster_of_another_size() {
 
     // The buckets have keys now. Only an interrupted restore may go on.
     let again = RestoreOptions::default();
-    let refused = destination.restore_latest(&new, &again).await;
-    assert!(refused.left_out.keys().eq(BUCKETS), "{refused:?}");
+    let rejected = destination.restore_latest(&new, &again).await;
+    assert!(rejected.left_out.keys().eq(BUCKETS), "{rejected:?}");
     new.bucket("carts").delete("ada").await.unwrap();
     new.bucket("plain").put("key-7", "newer").await.unwrap();
     new.bucket("likes").counter("page").add(5).await.unwrap();
@@ -270,7 +271,7 @@ async fn a_restore_merges_with_the_crdts_that_clients_change() {
             }
             running = start(&continued);
         }
-        assert_eq!(running.await.unwrap().refused_count, 0);
+        assert_eq!(running.await.unwrap().rejected_count, 0);
         assert_eq!(contents(&new, &buckets).await, expected);
     }
 
@@ -287,9 +288,9 @@ async fn a_restore_merges_with_the_crdts_that_clients_change() {
 
 /// The clock of this machine, plus this many milliseconds.
 #[derive(Debug, Default)]
-struct Shifted(AtomicU64);
+struct OffsetClock(AtomicU64);
 
-impl Clock for Shifted {
+impl Clock for OffsetClock {
     fn now_ms(&self) -> u64 {
         self.elapsed().as_millis() as u64 + self.0.load(Ordering::Relaxed)
     }
@@ -307,7 +308,7 @@ async fn overlapping_restores_count_a_total_once() {
     for bucket in ["a", "b", "c"] {
         old.bucket(bucket).put("k", vec![0; 1 << 20]).await.unwrap();
     }
-    let (mut to, clock) = (Destination::new(), Arc::<Shifted>::default());
+    let (mut to, clock) = (Destination::new(), Arc::<OffsetClock>::default());
     to.repository = to.repository.with_clock(clock.clone());
     let (backup, progress) = (to.back_up(&old).await.manifest, Progress::default());
     let (mut slow, mut likes) = (RestoreOptions::default(), RestoreOptions::default());
@@ -557,7 +558,7 @@ async fn damaged_files_are_named_and_the_rest_is_restored() {
     let mut manifests = destination.all_files();
     manifests.retain(|path| path.to_string_lossy().contains("/backups/"));
     damage(&manifests[2]);
-    let known = Backups::load(&destination.repository).await.unwrap();
+    let known = BackupCatalog::load(&destination.repository).await.unwrap();
     assert_eq!((known.all.len(), known.damaged.len()), (2, 1));
     destination.back_up(&client).await;
     // Without the manifest, the data of its backup cannot be decrypted. So it stops nothing.
@@ -570,7 +571,7 @@ async fn damaged_files_are_named_and_the_rest_is_restored() {
     let files = destination.all_files();
     let path = destination.dir.path().to_str().unwrap();
     let other = Repository::open(path, Key::generate()).unwrap();
-    assert!(Backups::load(&other).await.unwrap().all.is_empty());
+    assert!(BackupCatalog::load(&other).await.unwrap().all.is_empty());
     let others = other.others().await.unwrap().unwrap();
     assert!(others.contains("another key"), "{others}");
     let (options, progress) = (CreateOptions::default(), Progress::default());
@@ -768,7 +769,7 @@ async fn without_a_region_a_backup_is_partial() {
         assert!(manifest.lacks_region);
         assert_eq!(manifest.missing, ["far", "late"]);
         destination.prune("1d", true).await;
-        let backups = Backups::load(&destination.repository).await.unwrap();
+        let backups = BackupCatalog::load(&destination.repository).await.unwrap();
         let last_copy = backups.latest_with(&manifest.cluster, "far").unwrap();
         let new = Cluster::in_regions(&["us"]);
         let new = new.client();

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use quorate_access::{ACCESS_KEY, AccessTable};
 use quorate_backup::{
-    Backups, Clock, CreateOptions, Created, Error, Key, Manifest, Next, Progress, PruneOptions,
-    Repository, RestoreOptions, Restored, Schedule, create, create_bucket, prune, restore,
+    BackupCatalog, Clock, CreateOptions, CreateSummary, Error, Key, Manifest, Progress,
+    PruneOptions, Repository, RestoreOptions, RestoreSummary, Schedule, ScheduleDecision, create,
+    create_bucket, prune, restore,
 };
 use quorate_client::Client;
 use quorate_client::internal::{self, InProcess};
-use quorate_protocol::{Answer, CLUSTER_BUCKET, Header, MissingResource, Refusal, Request};
+use quorate_protocol::{CLUSTER_BUCKET, Header, MissingResource, Rejection, Request, Response};
 use quorate_ring::{Layout, NodeId};
 use quorate_testing::Cluster;
 use tokio::sync::oneshot;
@@ -29,7 +30,7 @@ impl<F> fmt::Debug for Proxy<F> {
     }
 }
 
-impl<F: Fn(&Request) -> Option<Refusal> + Send + Sync> InProcess for Proxy<F> {
+impl<F: Fn(&Request) -> Option<Rejection> + Send + Sync> InProcess for Proxy<F> {
     fn layout(&self) -> Layout {
         Layout::clone(&self.client.layout())
     }
@@ -38,22 +39,22 @@ impl<F: Fn(&Request) -> Option<Refusal> + Send + Sync> InProcess for Proxy<F> {
         true
     }
 
-    fn ask(
+    fn submit(
         &self,
         _: NodeId,
         _: Header,
         request: Request,
-        answer: oneshot::Sender<Answer>,
+        sender: oneshot::Sender<Response>,
     ) -> Result<(), String> {
-        let (client, refusal) = (self.client.for_commands(), (self.reject)(&request));
+        let (client, rejection) = (self.client.for_commands(), (self.reject)(&request));
         tokio::spawn(async move {
-            let response = match refusal {
-                Some(refusal) => Answer::Refused(refusal),
+            let response = match rejection {
+                Some(rejection) => Response::Rejected(rejection),
                 None => client.call(request, None).await.unwrap_or_else(|error| {
-                    Answer::Refused(internal::refusal(&error).expect("a refusal").clone())
+                    Response::Rejected(internal::rejection(&error).expect("a rejection").clone())
                 }),
             };
-            let _ = answer.send(response);
+            let _ = sender.send(response);
         });
         Ok(())
     }
@@ -61,16 +62,16 @@ impl<F: Fn(&Request) -> Option<Refusal> + Send + Sync> InProcess for Proxy<F> {
 
 fn proxy(
     client: &Client,
-    reject: impl Fn(&Request) -> Option<Refusal> + Send + Sync + 'static,
+    reject: impl Fn(&Request) -> Option<Rejection> + Send + Sync + 'static,
 ) -> Client {
     let client = client.clone();
     Client::in_process(Arc::new(Proxy { client, reject }))
 }
 
-fn unavailable() -> Refusal {
-    Refusal::Unavailable {
+fn unavailable() -> Rejection {
+    Rejection::Unavailable {
         needed: 2,
-        answered: 1,
+        responded: 1,
         regions: Vec::new(),
     }
 }
@@ -85,9 +86,9 @@ fn without(client: &Client, buckets: &'static [&'static str]) -> Client {
 
 /// Keeps all backups of a test within one day.
 #[derive(Debug)]
-struct StoppedClock;
+struct FrozenClock;
 
-impl Clock for StoppedClock {
+impl Clock for FrozenClock {
     fn now_ms(&self) -> u64 {
         1_900_000_000_000
     }
@@ -108,11 +109,11 @@ impl Destination {
         let repository = Repository::open(dir.path().to_str().unwrap(), Key::generate()).unwrap();
         Destination {
             _dir: dir,
-            repository: repository.with_clock(Arc::new(StoppedClock)),
+            repository: repository.with_clock(Arc::new(FrozenClock)),
         }
     }
 
-    async fn try_back_up(&self, client: &Client) -> Result<Created, Error> {
+    async fn try_back_up(&self, client: &Client) -> Result<CreateSummary, Error> {
         let options = CreateOptions {
             attempts: 2,
             ..CreateOptions::default()
@@ -129,13 +130,13 @@ impl Destination {
         client: &Client,
         backup: &Manifest,
         options: &RestoreOptions,
-    ) -> Restored {
+    ) -> RestoreSummary {
         let progress = Progress::default();
         let restored = restore(client, &self.repository, backup, options, &progress);
         restored.await.unwrap()
     }
 
-    async fn restore(&self, client: &Client, backup: &Manifest) -> Restored {
+    async fn restore(&self, client: &Client, backup: &Manifest) -> RestoreSummary {
         let options = RestoreOptions::default();
         self.restore_with(client, backup, &options).await
     }
@@ -148,7 +149,7 @@ impl Destination {
         };
         let rule = "1d".parse().unwrap();
         prune(&self.repository, &rule, options).await.unwrap();
-        let backups = Backups::load(&self.repository).await.unwrap().all;
+        let backups = BackupCatalog::load(&self.repository).await.unwrap().all;
         backups.iter().map(|backup| backup.number).collect()
     }
 }
@@ -214,7 +215,13 @@ async fn a_backup_that_can_read_no_bucket_fails() {
     let to = Destination::new();
     let error = to.try_back_up(&client).await.unwrap_err();
     assert!(matches!(error, Error::Cluster { .. }), "{error}");
-    assert!(Backups::load(&to.repository).await.unwrap().all.is_empty());
+    assert!(
+        BackupCatalog::load(&to.repository)
+            .await
+            .unwrap()
+            .all
+            .is_empty()
+    );
 }
 
 #[tokio::test]
@@ -286,7 +293,7 @@ async fn partial_backups_displace_neither_a_complete_one_nor_a_last_copy() {
     assert_eq!(to.prune().await, [2, 4, 6]);
     assert_eq!(to.prune().await, [2, 4, 6]);
 
-    let backups = Backups::load(&to.repository).await.unwrap();
+    let backups = BackupCatalog::load(&to.repository).await.unwrap();
     let last_copy = backups.latest_with(&complete.cluster, "late").unwrap();
     assert_eq!(last_copy.number, 4);
     let restored = to.restore_with(&new, last_copy, &only("late")).await;
@@ -304,8 +311,8 @@ async fn every_schedule_warns_until_the_latest_backup_is_complete() {
     let to = Destination::new();
     let mut schedule = Schedule::new(Duration::from_secs(3_600), None);
     let id = to.back_up(&without(&client, &["a"])).await.cluster;
-    let next = schedule.look(&to.repository, &id, Duration::ZERO).await;
-    assert!(matches!(next.unwrap(), Next::Due(_)));
+    let next = schedule.poll(&to.repository, &id, Duration::ZERO).await;
+    assert!(matches!(next.unwrap(), ScheduleDecision::Wait(_)));
     assert_eq!(schedule.missing_buckets(), ["a"]);
     let warning = schedule.warning(&to.repository).unwrap();
     assert!(warning.contains("partial, because 'a'"), "{warning}");
@@ -333,9 +340,9 @@ async fn partial_backups_are_retried_three_times_in_a_row() {
         (&failing, 5),
     ] {
         let id = to.back_up(client).await.cluster;
-        let next = schedule.look(&to.repository, &id, Duration::ZERO).await;
+        let next = schedule.poll(&to.repository, &id, Duration::ZERO).await;
         assert!(
-            matches!(next, Ok(Next::Due(wait)) if wait.as_secs() == minutes * 60),
+            matches!(next, Ok(ScheduleDecision::Wait(wait)) if wait.as_secs() == minutes * 60),
             "{next:?} instead of {minutes} min"
         );
     }
@@ -420,7 +427,7 @@ async fn a_restore_creates_a_dropped_bucket_but_fails_one_that_is_dropped_meanwh
     create_with(&new, "implicit", &[("kind", "lww")]).await;
     new.drop_bucket("implicit").await.unwrap();
     let strict = proxy(&new, |request| match request {
-        Request::Write(write) if write.keys[0].bucket == "dropped" => Some(Refusal::NotFound(
+        Request::Write(write) if write.keys[0].bucket == "dropped" => Some(Rejection::NotFound(
             MissingResource::Other("dropped".to_owned()),
         )),
         _ => None,

@@ -32,7 +32,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
-use crate::expiry::Expiries;
+use crate::expiry::ExpiryTable;
 use crate::record::NO_DATA;
 use crate::{
     Actor, Digest, Dot, DotRange, DotSet, Expiry, ExpiryTime, IntervalSet, Record, Sibling,
@@ -109,15 +109,17 @@ impl Record {
     /// If [`Record::encode`] cannot have written these bytes.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let (heads, tombstones, mut at) = checked_parts(bytes)?;
-        let live = heads.into_iter().map(|Head { range, len, expiry }| {
-            let payload = bytes.slice(at..at + len as usize);
-            at += payload.len();
-            Sibling {
-                range,
-                payload,
-                expiry,
-            }
-        });
+        let live = heads
+            .into_iter()
+            .map(|SiblingHeader { range, len, expiry }| {
+                let payload = bytes.slice(at..at + len as usize);
+                at += payload.len();
+                Sibling {
+                    range,
+                    payload,
+                    expiry,
+                }
+            });
         let record = Record::from_sorted(live.collect(), tombstones);
         if bytes[0] & SELF_CONTAINED == 0 {
             return Ok(record);
@@ -136,11 +138,12 @@ impl Record {
     pub fn digest_of(bytes: &[u8], at_ms: u64) -> Result<Digest, DecodeError> {
         let heads = Reader::new(bytes).heads()?;
         let expiries = heads.iter().filter(|h| h.len == 0).map(|h| &h.expiry);
-        let expiries = Expiries::new(expiries);
+        let expiries = ExpiryTable::new(expiries);
         let shown = heads.iter();
-        let end = |h: &Head| expiries.of(h.expiry.value_name(h.len == 0)).at_ms();
-        let is_expired =
-            |h: &&Head| h.len == NO_DATA.len() as u64 || end(h).is_some_and(|end| end <= at_ms);
+        let end = |h: &SiblingHeader| expiries.of(h.expiry.value_name(h.len == 0)).at_ms();
+        let is_expired = |h: &&SiblingHeader| {
+            h.len == NO_DATA.len() as u64 || end(h).is_some_and(|end| end <= at_ms)
+        };
         let shown = shown.filter(|h| at_ms == 0 || !is_expired(h));
         Ok(Digest::of(shown.map(|h| (h.range.dot, &h.expiry))))
     }
@@ -186,7 +189,7 @@ impl Record {
 }
 
 /// The heads and the tombstones of an encoded record, and where its payloads begin.
-fn checked_parts(bytes: &[u8]) -> Result<(Vec<Head>, DotSet, usize), DecodeError> {
+fn checked_parts(bytes: &[u8]) -> Result<(Vec<SiblingHeader>, DotSet, usize), DecodeError> {
     let mut reader = Reader::new(bytes);
     let (heads, tombstones) = (reader.heads()?, reader.dots()?);
     let payloads_at = bytes.len() - reader.remaining();
@@ -204,7 +207,7 @@ fn checked_parts(bytes: &[u8]) -> Result<(Vec<Head>, DotSet, usize), DecodeError
 }
 
 /// The entry of one value at the start of an encoded record.
-struct Head {
+struct SiblingHeader {
     range: DotRange,
     len: u64,
     expiry: Expiry,
@@ -425,7 +428,7 @@ impl<'a> Reader<'a> {
         Ok(self.byte()? & !SELF_CONTAINED)
     }
 
-    fn heads(&mut self) -> Result<Vec<Head>, DecodeError> {
+    fn heads(&mut self) -> Result<Vec<SiblingHeader>, DecodeError> {
         let format = self.format()?;
         match format {
             PLAIN | WITH_EXPIRIES => {}
@@ -433,7 +436,7 @@ impl<'a> Reader<'a> {
             format => return Err(DecodeError::Format(format)),
         }
         let count = self.count(19)?;
-        let mut heads: Vec<Head> = Vec::with_capacity(count);
+        let mut heads: Vec<SiblingHeader> = Vec::with_capacity(count);
         for _ in 0..count {
             let range = self.range()?;
             if heads.last().is_some_and(|last| last.range.dot >= range.dot) {
@@ -448,7 +451,7 @@ impl<'a> Reader<'a> {
                 expiry.name = self.expiry_time()?;
                 expiry.since_ms = self.varint()?;
             }
-            heads.push(Head { range, len, expiry });
+            heads.push(SiblingHeader { range, len, expiry });
         }
         if format == PLAIN && count >= MANY_VALUES {
             return Err(DecodeError::NotCanonical(
@@ -474,8 +477,8 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn many_heads(&mut self) -> Result<Vec<Head>, DecodeError> {
-        let mut heads: Vec<Head> = Vec::new();
+    fn many_heads(&mut self) -> Result<Vec<SiblingHeader>, DecodeError> {
+        let mut heads: Vec<SiblingHeader> = Vec::new();
         for _ in 0..self.count(20)? {
             let actor = self.actor()?;
             if heads
@@ -496,7 +499,7 @@ impl<'a> Reader<'a> {
                 let counter = counter.ok_or(DecodeError::NotCanonical("dots out of order"))?;
                 let range = range_of(Dot { actor, counter }, before)?;
                 let len = self.varint()?;
-                heads.push(Head {
+                heads.push(SiblingHeader {
                     range,
                     len,
                     expiry: Expiry::default(),

@@ -83,7 +83,7 @@ impl ExpiryTime {
     /// The name of a CRDT that had no expiry time and gets one now, if none of its key's
     /// values is in `used`. See [`Sibling::value_name`](crate::Sibling::value_name).
     #[must_use]
-    pub fn name_of_undated(used: impl Fn(ExpiryTime) -> bool) -> Self {
+    pub fn name_without_ttl(used: impl Fn(ExpiryTime) -> bool) -> Self {
         let mut names = (1..).map(ExpiryTime::numbered);
         let unused = names.find(|name| !used(*name));
         unused.expect("a record has fewer values")
@@ -185,19 +185,19 @@ impl Expiry {
 
 /// The expiry times of the CRDTs in one record. With this index, one pass over the record
 /// finds when each item expires.
-pub(crate) struct Expiries {
+pub(crate) struct ExpiryTable {
     /// By the names of the values. If nodes have stored one several times, the greatest counts.
     by_name: BTreeMap<ExpiryTime, ExpiryTime>,
 }
 
-impl Expiries {
+impl ExpiryTable {
     pub(crate) fn new<'a>(all: impl Iterator<Item = &'a Expiry>) -> Self {
         let mut by_name: BTreeMap<ExpiryTime, ExpiryTime> = BTreeMap::new();
         for expiry in all {
             let known = by_name.entry(expiry.name).or_insert(expiry.time);
             *known = expiry.time.max(*known);
         }
-        Expiries { by_name }
+        ExpiryTable { by_name }
     }
 
     /// The expiry time of the value with this name. If there is none, the name itself is the expiry

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use crate::expiry::Expiries;
+use crate::expiry::ExpiryTable;
 use crate::{Context, Dot, DotRange, DotSet, DotView, Expiry, ExpiryTime};
 
 /// The payload of an expired value whose data was deleted. It is less than the payload of any
@@ -100,7 +100,7 @@ pub struct Record {
 
 /// What a merge changed in a record.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Change {
+pub struct MergeOutcome {
     /// Dots that are live now and were unknown before.
     pub added: Vec<Dot>,
     /// Dots that were live before and are removed now.
@@ -117,7 +117,7 @@ pub struct Change {
     pub already_seen: Vec<Dot>,
 }
 
-impl Change {
+impl MergeOutcome {
     /// Whether the merge changed nothing.
     #[must_use]
     pub fn is_none(&self) -> bool {
@@ -141,7 +141,7 @@ impl Record {
             tombstones,
             is_self_contained: false,
         };
-        record.take(live, &mut Change::default());
+        record.take(live, &mut MergeOutcome::default());
         record
     }
 
@@ -218,7 +218,7 @@ impl Record {
         self.live.is_empty() && self.tombstones.is_empty()
     }
 
-    /// The context for an answer that shows all live values (rule R8).
+    /// The context for a response that shows all live values (rule R8).
     #[must_use]
     pub fn context(&self) -> Context {
         Context::new(self.live.iter().map(|s| s.range))
@@ -245,10 +245,10 @@ impl Record {
     /// Between correct nodes, the payloads of a dot differ only if a replica has deleted the data
     /// of an expired value (rule R1). The merge keeps the greater payload, which is the complete
     /// one.
-    pub fn merge(&mut self, incoming: &Record) -> Change {
-        let mut change = Change {
+    pub fn merge(&mut self, incoming: &Record) -> MergeOutcome {
+        let mut change = MergeOutcome {
             gained_tombstones: self.tombstones.join(&incoming.tombstones),
-            ..Change::default()
+            ..MergeOutcome::default()
         };
         if change.gained_tombstones {
             self.drop_removed(&mut change);
@@ -272,8 +272,13 @@ impl Record {
     /// never here are kept, because nothing else would record their removal. A tombstone interval
     /// is rejected only if every counter in it is in `own`, because the interval does not tell
     /// which of its counters are dots of this key.
-    pub fn admit(&mut self, incoming: &Record, own: &dyn DotView, seen: &dyn DotView) -> Change {
-        let (mut change, mut admitted) = (Change::default(), DotSet::new());
+    pub fn admit(
+        &mut self,
+        incoming: &Record,
+        own: &dyn DotView,
+        seen: &dyn DotView,
+    ) -> MergeOutcome {
+        let (mut change, mut admitted) = (MergeOutcome::default(), DotSet::new());
         for (actor, intervals) in incoming.tombstones.iter() {
             for (first, last) in intervals.iter() {
                 let [from, to] = [first, last].map(|counter| Dot { actor, counter });
@@ -302,7 +307,7 @@ impl Record {
     }
 
     /// Decides whether the record is self-contained after `incoming` has made this change.
-    fn merge_self_contained(&mut self, incoming: &Record, change: &mut Change) {
+    fn merge_self_contained(&mut self, incoming: &Record, change: &mut MergeOutcome) {
         let dot = |s: &Sibling| s.range.dot;
         let has_same_dots = change.added.is_empty() && !change.gained_tombstones;
         let stays = self.is_self_contained && has_same_dots;
@@ -317,7 +322,7 @@ impl Record {
     /// only for a value that was found to be alive (rule R3). Returns whether the value
     /// was restored. It is not restored if this record already contains it or a tombstone for it.
     pub fn restore(&mut self, sibling: &Sibling) -> bool {
-        let mut change = Change::default();
+        let mut change = MergeOutcome::default();
         self.take([sibling.clone()], &mut change);
         self.is_self_contained &= change.added.is_empty();
         !change.added.is_empty()
@@ -351,7 +356,7 @@ impl Record {
     }
 
     /// Drops the live siblings for which there are tombstones.
-    fn drop_removed(&mut self, change: &mut Change) {
+    fn drop_removed(&mut self, change: &mut MergeOutcome) {
         let tombstones = &self.tombstones;
         self.live.retain(|s| {
             let removed = tombstones.contains(s.range.dot);
@@ -364,7 +369,7 @@ impl Record {
 
     /// Merges live siblings, and records in `change` what that changed. This takes one pass,
     /// however many siblings are new.
-    fn take(&mut self, siblings: impl IntoIterator<Item = Sibling>, change: &mut Change) {
+    fn take(&mut self, siblings: impl IntoIterator<Item = Sibling>, change: &mut MergeOutcome) {
         let known = self.live.len();
         for sibling in siblings {
             let dot = sibling.range.dot;
@@ -410,7 +415,7 @@ impl Record {
     /// When each live sibling expires, in milliseconds since the Unix epoch, or `None` if it does
     /// not.
     pub fn ends(&self) -> impl Iterator<Item = (&Sibling, Option<u64>)> {
-        let expiries = Expiries::new(self.expiries().map(|s| &s.expiry));
+        let expiries = ExpiryTable::new(self.expiries().map(|s| &s.expiry));
         let live = self.live.iter();
         live.map(move |s| (s, expiries.of(s.value_name()).at_ms()))
     }
@@ -431,7 +436,7 @@ impl Record {
         self.is_self_contained &= self.live.len() == count;
     }
 
-    /// Leaves out the values that have expired at time `at_ms`, for an answer to a client.
+    /// Leaves out the values that have expired at time `at_ms`, for a response to a client.
     pub fn hide_expired(&mut self, at_ms: u64) {
         let mut expired = DotSet::new();
         for range in self.expired(at_ms) {

@@ -6,7 +6,7 @@ use std::fmt;
 use crate::{Actor, Dot, DotSet};
 
 /// A set of dots that can be searched. The cost of each method depends on the question and on the
-/// answer, and only logarithmically on the size of the set.
+/// response, and only logarithmically on the size of the set.
 pub trait DotView: fmt::Debug {
     /// The lowest counters of `actor` from `from` on, as an inclusive interval. The next interval
     /// may follow it without a gap.

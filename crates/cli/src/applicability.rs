@@ -8,7 +8,7 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use quorate_access::Role;
 
-use crate::commands::bench::Mix;
+use crate::commands::bench::OperationMix;
 use crate::failure::Failure;
 use crate::output::Format;
 
@@ -45,7 +45,10 @@ pub(crate) fn check(mut matches: &ArgMatches) -> Result<(), Failure> {
             flags.reject(&["value_bytes_max"], "it requires --dir or --from")
         }
         ["bench"]
-            if !flags.has("overwrite") && matches.get_one("mix").is_some_and(Mix::is_put_only) =>
+            if !flags.has("overwrite")
+                && matches
+                    .get_one("mix")
+                    .is_some_and(OperationMix::is_put_only) =>
         {
             flags.reject(&["r", "pr", "keys"], "this workload only writes new keys")
         }

@@ -2,7 +2,7 @@
 
 use quorate_client::Error;
 use quorate_protocol::Explanation;
-use quorate_ring::DEFAULT_SET_NAME;
+use quorate_ring::DEFAULT_KEYSPACE_NAME;
 use serde_json::{Value as Json, json};
 
 use crate::failure::Failure;
@@ -64,10 +64,10 @@ fn text(explanation: &Explanation) -> String {
             explanation.needed.join(", ")
         }
     )];
-    let set = &explanation.replica_set;
+    let set = &explanation.keyspace;
     match &explanation.home {
-        Some(home) => lines.push(format!("replica set {set}, home region {home}")),
-        None if set != DEFAULT_SET_NAME => lines.push(format!("replica set {set}")),
+        Some(home) => lines.push(format!("keyspace {set}, home region {home}")),
+        None if set != DEFAULT_KEYSPACE_NAME => lines.push(format!("keyspace {set}")),
         None => {}
     }
     let mut table = output::table(&[
@@ -97,7 +97,7 @@ fn text(explanation: &Explanation) -> String {
         for step in &replica.steps {
             row(
                 after(step.at_us),
-                &step.what,
+                &step.description,
                 dots(&step.dots),
                 step.tombstone_intervals,
             );
@@ -105,7 +105,7 @@ fn text(explanation: &Explanation) -> String {
         match replica.steps.last() {
             None => row("-".to_owned(), "not asked", "-".to_owned(), 0),
             Some(step) if step.kind.awaits_response() => {
-                row("-".to_owned(), "no answer by then", "-".to_owned(), 0);
+                row("-".to_owned(), "no response by then", "-".to_owned(), 0);
             }
             Some(_) => {}
         }
@@ -131,20 +131,20 @@ fn after(micros: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::{ExplainedReplica, ExplainedStep, StepKind};
+    use quorate_protocol::{ReplicaTrace, StepKind, TraceStep};
 
     use super::*;
 
     #[test]
     fn an_explanation_is_printed_as_a_table() {
-        let step = |at_us: u64, kind: StepKind, dots: &[&str]| ExplainedStep {
+        let step = |at_us: u64, kind: StepKind, dots: &[&str]| TraceStep {
             at_us,
             kind,
-            what: "text".to_owned(),
+            description: "text".to_owned(),
             dots: dots.iter().map(|d| (*d).to_owned()).collect(),
             tombstone_intervals: 2,
         };
-        let replica = |node: &str, up: bool, steps: Vec<ExplainedStep>| ExplainedReplica {
+        let replica = |node: &str, up: bool, steps: Vec<TraceStep>| ReplicaTrace {
             node: node.to_owned(),
             region: "eu".to_owned(),
             fallback_for: None,
@@ -167,14 +167,14 @@ mod tests {
                 ),
                 replica("node-2", false, vec![step(30, StepKind::ReadSent, &[])]),
                 replica("node-3", true, Vec::new()),
-                ExplainedReplica {
+                ReplicaTrace {
                     fallback_for: Some("node-2".to_owned()),
                     ..replica("node-4", true, vec![step(40, StepKind::ReadSent, &[])])
                 },
             ],
             siblings: vec!["a:1 stands: so it is".to_owned()],
             elapsed_us: 1_300,
-            replica_set: DEFAULT_SET_NAME.to_owned(),
+            keyspace: DEFAULT_KEYSPACE_NAME.to_owned(),
             ..Explanation::default()
         };
         let text = text(&explanation);
@@ -193,23 +193,20 @@ mod tests {
             lines[4].starts_with("node-2") && lines[4].contains("down"),
             "{text}"
         );
-        assert!(lines[5].contains("no answer by then"), "{text}");
+        assert!(lines[5].contains("no response by then"), "{text}");
         assert!(lines[6].contains("not asked"), "{text}");
         assert!(lines[7].starts_with("node-4 for node-2"), "{text}");
-        assert!(lines[8].contains("no answer by then"), "{text}");
+        assert!(lines[8].contains("no response by then"), "{text}");
         assert_eq!(lines[9], "a:1 stands: so it is");
     }
 
     #[test]
-    fn an_explanation_names_the_replica_set_and_its_home() {
+    fn an_explanation_names_the_keyspace_and_its_home() {
         let text = text(&Explanation {
-            replica_set: "shop".to_owned(),
+            keyspace: "shop".to_owned(),
             home: Some("eu".to_owned()),
             ..Explanation::default()
         });
-        assert!(
-            text.contains("\nreplica set shop, home region eu\n"),
-            "{text}"
-        );
+        assert!(text.contains("\nkeyspace shop, home region eu\n"), "{text}");
     }
 }

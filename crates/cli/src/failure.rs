@@ -3,7 +3,7 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use quorate_client::{Error, Refusal};
+use quorate_client::{Error, RejectionKind};
 
 use crate::hints::error_message;
 use crate::output::remark;
@@ -11,7 +11,7 @@ use crate::output::remark;
 /// Why a command did not succeed.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The request was refused, has failed, or has an unknown outcome. Exit code 1.
+    /// The request was rejected, has failed, or has an unknown outcome. Exit code 1.
     Failed(String),
     /// The arguments were parsed, but are not valid together. Exit code 2, as for errors of the
     /// parser.
@@ -54,8 +54,8 @@ impl Failure {
 
     /// The failure of a request to the cluster.
     pub(crate) fn of_request(error: &Error) -> Failure {
-        match error.refusal() {
-            Some(Refusal::ConditionFailed) => Failure::Condition(error_message(error)),
+        match error.rejection() {
+            Some(RejectionKind::ConditionFailed) => Failure::Condition(error_message(error)),
             _ => Failure::Failed(error_message(error)),
         }
     }

@@ -14,9 +14,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::failure::Failure;
-use crate::problems::Problems;
+use crate::problems::ErrorReport;
 use crate::progress::RunProgress;
-use crate::tree::{Root, Skip, Walk, WalkEntry};
+use crate::tree::{Root, SkipReason, Walk, WalkEntry};
 
 /// Maximum number of files that are processed at the same time. With three nodes on one disk, more
 /// than a few dozen bring no further gain, because the batches of the committer are full.
@@ -38,7 +38,7 @@ pub(crate) struct LoadedFile {
 /// What the reading thread sends.
 enum ReadResult {
     LoadedFile(LoadedFile),
-    Skipped(PathBuf, Skip),
+    Skipped(PathBuf, SkipReason),
     Unreadable(PathBuf, io::Error),
 }
 
@@ -47,9 +47,9 @@ enum ReadResult {
 pub(crate) async fn process_files<T, W, F>(
     roots: Vec<Root>,
     value_bytes_max: u64,
-    problems: &mut Problems,
+    problems: &mut ErrorReport,
     work: W,
-    mut done: impl FnMut(&mut Problems, T),
+    mut done: impl FnMut(&mut ErrorReport, T),
 ) -> Result<(), Failure>
 where
     T: Send + 'static,
@@ -141,7 +141,7 @@ fn read_all(
                         data,
                         _share: share,
                     }),
-                    Ok(None) => ReadResult::Skipped(path, Skip::ValueTooLarge),
+                    Ok(None) => ReadResult::Skipped(path, SkipReason::ValueTooLarge),
                     Err(error) => ReadResult::Unreadable(path, error),
                 }
             }

@@ -3,7 +3,7 @@
 use quorate_client::Error;
 use quorate_protocol::{
     BucketKind, BucketMismatch, BucketRequirement, ChangeBlocker, MissingResource, QuorumCause,
-    Refusal,
+    Rejection,
 };
 
 /// The hint for a request that has missed its quorum.
@@ -12,7 +12,7 @@ pub(crate) const STATUS_HINT: &str = "run `quorate status` to see which replicas
 /// The message for a failed request. Use this instead of `Display`, whose hints name Rust methods.
 pub(crate) fn error_message(error: &Error) -> String {
     let hint = match error {
-        Error::Refused { refusal, .. } => for_refusal(refusal),
+        Error::Rejected { rejection, .. } => for_rejection(rejection),
         Error::QuorumTimeout { timeout, .. } if timeout.cause() != QuorumCause::DisksFull => {
             Some(STATUS_HINT.to_owned())
         }
@@ -21,23 +21,23 @@ pub(crate) fn error_message(error: &Error) -> String {
     error.message(hint.as_deref())
 }
 
-fn for_refusal(refusal: &Refusal) -> Option<String> {
-    Some(match refusal {
-        Refusal::Unavailable { .. } | Refusal::Recovering(_) | Refusal::HintsFull { .. } => {
+fn for_rejection(rejection: &Rejection) -> Option<String> {
+    Some(match rejection {
+        Rejection::Unavailable { .. } | Rejection::Recovering(_) | Rejection::HintsFull { .. } => {
             STATUS_HINT.to_owned()
         }
-        Refusal::TooManySiblings { .. } | Refusal::SiblingsTooLarge { .. } => {
+        Rejection::TooManySiblings { .. } | Rejection::SiblingsTooLarge { .. } => {
             "read the key and write a merged value with `quorate put --context`".to_owned()
         }
-        Refusal::NotFound(MissingResource::Bucket(name, _)) => {
+        Rejection::NotFound(MissingResource::Bucket(name, _)) => {
             format!("run `quorate bucket create {name}`")
         }
-        Refusal::NotFound(MissingResource::ReplicaSet(_)) => {
-            "see `quorate replica-set list`".to_owned()
+        Rejection::NotFound(MissingResource::Keyspace(_)) => {
+            "see `quorate keyspace list`".to_owned()
         }
-        Refusal::NotFound(MissingResource::Generation(_)) => "see `quorate status`".to_owned(),
-        Refusal::BucketMismatch(mismatch) => for_mismatch(mismatch),
-        Refusal::ChangeBlocked(change) => for_blocker(&change.blocker),
+        Rejection::NotFound(MissingResource::Generation(_)) => "see `quorate status`".to_owned(),
+        Rejection::BucketMismatch(mismatch) => for_mismatch(mismatch),
+        Rejection::ChangeBlocked(change) => for_blocker(&change.blocker),
         _ => return None,
     })
 }
@@ -49,7 +49,7 @@ fn for_mismatch(mismatch: &BucketMismatch) -> String {
     };
     match (mismatch.actual, mismatch.required) {
         (None, _) => format!("run `quorate bucket create {} {flag}`", mismatch.bucket),
-        (Some(BucketKind::Register | BucketKind::Lww), _) | (_, BucketRequirement::Locks) => {
+        (Some(BucketKind::MultiValue | BucketKind::Lww), _) | (_, BucketRequirement::Locks) => {
             format!("create another bucket with `quorate bucket create NAME {flag}`")
         }
         (Some(BucketKind::Redis), _) => "use a Redis client".to_owned(),
@@ -60,7 +60,7 @@ fn for_mismatch(mismatch: &BucketMismatch) -> String {
 fn for_blocker(blocker: &ChangeBlocker) -> String {
     let hint = match blocker {
         ChangeBlocker::InheritedReplication(set) => {
-            return format!("run `quorate replica-set alter {set}`, which affects all its buckets");
+            return format!("run `quorate keyspace alter {set}`, which affects all its buckets");
         }
         ChangeBlocker::StaleLayout => "run `quorate cluster plan` again",
         ChangeBlocker::ChangeInProgress => "retry when `quorate cluster progress` completes",
@@ -87,19 +87,19 @@ mod tests {
 
     #[test]
     fn hints_name_the_command_to_run() {
-        let missing = Refusal::BucketMismatch(Box::new(BucketMismatch {
+        let missing = Rejection::BucketMismatch(Box::new(BucketMismatch {
             bucket: "hits".to_owned(),
             actual: None,
             required: BucketRequirement::Kind(BucketKind::Counter),
         }));
         let inherited = ChangeBlocker::InheritedReplication("shop".to_owned());
-        let blocked = |blocker| Refusal::blocked(blocker, String::new());
-        for (refusal, command) in [
+        let blocked = |blocker| Rejection::blocked(blocker, String::new());
+        for (rejection, command) in [
             (missing, "`quorate bucket create hits --kind counter`"),
-            (blocked(inherited), "`quorate replica-set alter shop`"),
+            (blocked(inherited), "`quorate keyspace alter shop`"),
             (blocked(ChangeBlocker::DataLoss), "--accept-loss"),
         ] {
-            let hint = for_refusal(&refusal).unwrap();
+            let hint = for_rejection(&rejection).unwrap();
             assert!(hint.contains(command), "{hint}");
         }
     }

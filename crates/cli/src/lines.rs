@@ -82,18 +82,18 @@ pub(crate) fn read(source: Box<dyn Read + Send>, max: usize) -> mpsc::Receiver<B
 /// A thread that writes the lines of keys in order.
 pub(crate) struct Writer {
     sender: mpsc::Sender<(Vec<u8>, Option<String>)>,
-    thread: JoinHandle<Written>,
+    thread: JoinHandle<WriterStats>,
 }
 
 /// What a [`Writer`] has written.
-pub(crate) struct Written {
+pub(crate) struct WriterStats {
     /// The last key whose line is complete. A part of the next lines may follow it.
     pub(crate) last: Option<String>,
     pub(crate) result: io::Result<()>,
 }
 
 /// The writer has failed. [`Writer::finish`] returns the error.
-pub(crate) struct Closed;
+pub(crate) struct WriterClosedError;
 
 impl Writer {
     /// Starts a thread that writes to `target`.
@@ -105,11 +105,11 @@ impl Writer {
                 // Each flush ends with a whole line, so it is clear which keys are written.
                 if let Err(error) = target.write_all(&bytes).and_then(|()| target.flush()) {
                     let result = Err(error);
-                    return Written { last, result };
+                    return WriterStats { last, result };
                 }
                 last = key.or(last);
             }
-            Written {
+            WriterStats {
                 last,
                 result: Ok(()),
             }
@@ -118,13 +118,20 @@ impl Writer {
     }
 
     /// Queues lines for writing. `last` is the key of the last line. Waits while the queue is full.
-    pub(crate) async fn write(&self, lines: Vec<u8>, last: Option<String>) -> Result<(), Closed> {
-        self.sender.send((lines, last)).await.map_err(|_| Closed)
+    pub(crate) async fn write(
+        &self,
+        lines: Vec<u8>,
+        last: Option<String>,
+    ) -> Result<(), WriterClosedError> {
+        self.sender
+            .send((lines, last))
+            .await
+            .map_err(|_| WriterClosedError)
     }
 
     /// Waits until everything is written, or until writing has failed. If the reader has closed the
     /// pipe, as `head` does, that is no error: the reader has all that it wants.
-    pub(crate) fn finish(self) -> Written {
+    pub(crate) fn finish(self) -> WriterStats {
         drop(self.sender);
         let mut written = match self.thread.join() {
             Ok(written) => written,

@@ -16,14 +16,14 @@
 //! the bucket itself. It comes before the keys of the bucket.
 //!
 //! Every later version reads these lines. It may add members and types, and writes them only where
-//! they are used. An import refuses members that it does not know, because they may be mistyped.
+//! they are used. An import rejects members that it does not know, because they may be mistyped.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quorate_backup::{StoredCrdt, StoredValue};
+use quorate_backup::{StoredCrdt, StoredValue, upgrade_property};
 use quorate_crdt::{Kind, Value as TypedValue};
 use quorate_protocol::{
     BucketDescription, KEY_BYTES_MAX, PropertyChanges, SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX,
@@ -73,22 +73,22 @@ impl From<quorate_backup::StoredContent> for LineContent {
 pub(crate) type Properties = BTreeMap<String, String>;
 
 #[derive(Serialize)]
-struct WrittenLine<'a> {
+struct ExportRecord<'a> {
     bucket: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<&'a String>,
     #[serde(flatten)]
-    only: Option<WrittenValue<'a>>,
+    only: Option<ExportValue<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    siblings: Option<Vec<WrittenValue<'a>>>,
+    siblings: Option<Vec<ExportValue<'a>>>,
     #[serde(flatten)]
-    crdt: Option<WrittenCrdt>,
+    crdt: Option<ExportCrdt>,
     #[serde(skip_serializing_if = "Option::is_none")]
     properties: Option<BTreeMap<&'a str, Json>>,
 }
 
 #[derive(Serialize)]
-struct WrittenCrdt {
+struct ExportCrdt {
     r#type: &'static str,
     value: Json,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -96,28 +96,28 @@ struct WrittenCrdt {
 }
 
 #[derive(Serialize)]
-struct WrittenValue<'a> {
+struct ExportValue<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     content_type: Option<&'a str>,
-    #[serde(skip_serializing_if = "WrittenMeta::is_empty")]
-    meta: WrittenMeta<'a>,
+    #[serde(skip_serializing_if = "ExportMetadata::is_empty")]
+    meta: ExportMetadata<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
 }
 
-struct WrittenMeta<'a>(&'a [(String, String)]);
+struct ExportMetadata<'a>(&'a [(String, String)]);
 
-impl WrittenMeta<'_> {
+impl ExportMetadata<'_> {
     fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-impl Serialize for WrittenMeta<'_> {
+impl Serialize for ExportMetadata<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut names: Vec<&str> = self.0.iter().map(|(name, _)| name.as_str()).collect();
         names.sort_unstable();
@@ -132,13 +132,13 @@ impl Serialize for WrittenMeta<'_> {
     }
 }
 
-impl<'a> WrittenValue<'a> {
+impl<'a> ExportValue<'a> {
     fn of(StoredValue { value, expires_ms }: &'a StoredValue) -> Self {
-        WrittenValue {
+        ExportValue {
             value: value.text(),
             value_base64: value_base64(value),
             content_type: value.content_type.as_deref(),
-            meta: WrittenMeta(&value.meta),
+            meta: ExportMetadata(&value.meta),
             expires: expires_ms.map(timestamp_text),
         }
     }
@@ -172,8 +172,8 @@ impl Entry {
         format!("{}\n", escape(&line)).into_bytes()
     }
 
-    fn written(&self) -> WrittenLine<'_> {
-        let mut written = WrittenLine {
+    fn written(&self) -> ExportRecord<'_> {
+        let mut written = ExportRecord {
             bucket: &self.bucket,
             key: (!self.key.is_empty()).then_some(&self.key),
             only: None,
@@ -183,15 +183,15 @@ impl Entry {
         };
         match &self.content {
             LineContent::Crdt(StoredCrdt { value, expires_ms }) => {
-                written.crdt = Some(WrittenCrdt {
+                written.crdt = Some(ExportCrdt {
                     r#type: value.kind_name(),
                     value: value.to_json(),
                     expires: expires_ms.map(timestamp_text),
                 });
             }
             LineContent::Values(values) => match &values[..] {
-                [only] => written.only = Some(WrittenValue::of(only)),
-                several => written.siblings = Some(several.iter().map(WrittenValue::of).collect()),
+                [only] => written.only = Some(ExportValue::of(only)),
+                several => written.siblings = Some(several.iter().map(ExportValue::of).collect()),
             },
             LineContent::Properties(properties) => {
                 let json = |text: &String| match serde_json::from_str(text) {
@@ -210,7 +210,7 @@ impl Entry {
     /// # Errors
     /// A description of what is wrong with the line.
     pub(crate) fn parse(line: &[u8], bucket: Option<&str>) -> Result<Entry, String> {
-        let read: ReadLine = serde_json::from_slice(line).map_err(|error| {
+        let read: ImportRecord = serde_json::from_slice(line).map_err(|error| {
             // The input is always a single line, so only the column is useful.
             let place = format!(" at line {} column {}", error.line(), error.column());
             let what = error.to_string();
@@ -222,7 +222,7 @@ impl Entry {
                 what
             }
         })?;
-        let ReadLine {
+        let ImportRecord {
             bucket: named,
             key,
             r#type,
@@ -250,7 +250,9 @@ impl Entry {
                 other => other.to_string(),
             };
             let properties = properties.into_iter();
-            let properties = properties.map(|(name, json)| (name, text(json))).collect();
+            let properties = properties
+                .map(|(name, json)| upgrade_property((name, text(json))))
+                .collect();
             changes(&properties).map_err(|why| unknown(&why))?;
             return Ok(Entry {
                 bucket,
@@ -278,7 +280,7 @@ impl Entry {
             }
             (Some(kind), value) => (None, Some(read_crdt(&kind, value.as_ref())?)),
         };
-        let mut only = ReadValue {
+        let mut only = ImportValue {
             value,
             value_base64,
             content_type,
@@ -311,7 +313,7 @@ impl Entry {
                 return Err("\"siblings\" is empty: give at least one value".to_owned());
             }
             Some(siblings) => {
-                let values = siblings.into_iter().map(ReadValue::into_stored_value);
+                let values = siblings.into_iter().map(ImportValue::into_stored_value);
                 values.collect::<Result<_, _>>()?
             }
         };
@@ -349,7 +351,7 @@ fn read_crdt(kind: &str, value: Option<&Json>) -> Result<TypedValue, String> {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a JSON object")]
-struct ReadLine {
+struct ImportRecord {
     bucket: Option<String>,
     key: Option<String>,
     r#type: Option<String>,
@@ -359,14 +361,14 @@ struct ReadLine {
     #[serde(default)]
     meta: Meta,
     expires: Option<String>,
-    siblings: Option<Vec<ReadValue>>,
+    siblings: Option<Vec<ImportValue>>,
     /// Instead of all others except the bucket.
     properties: Option<BTreeMap<String, Json>>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct ReadValue {
+struct ImportValue {
     value: Option<String>,
     value_base64: Option<String>,
     content_type: Option<String>,
@@ -375,7 +377,7 @@ struct ReadValue {
     expires: Option<String>,
 }
 
-impl ReadValue {
+impl ImportValue {
     fn is_nothing(&self) -> bool {
         self.value.is_none()
             && self.value_base64.is_none()
@@ -420,9 +422,9 @@ struct Meta(Vec<(String, String)>);
 
 impl<'de> Deserialize<'de> for Meta {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct InOrder;
+        struct MetadataVisitor;
 
-        impl<'de> Visitor<'de> for InOrder {
+        impl<'de> Visitor<'de> for MetadataVisitor {
             type Value = Meta;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -446,7 +448,7 @@ impl<'de> Deserialize<'de> for Meta {
             }
         }
 
-        deserializer.deserialize_any(InOrder)
+        deserializer.deserialize_any(MetadataVisitor)
     }
 }
 

@@ -40,14 +40,14 @@ pub(crate) struct ClusterArgs {
 
 /// The location of the CA's key.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct AuthorityArgs {
+pub(crate) struct CaArgs {
     /// The directory of the cluster's CA, or the cluster's directory that contains it [default: the
     /// directory of client.toml]
     #[arg(id = "ca", long = "ca", value_name = "DIR")]
     dir: Option<PathBuf>,
 }
 
-impl AuthorityArgs {
+impl CaArgs {
     /// The directory that should contain the key.
     pub(crate) fn dir(&self, cluster: &ClusterArgs) -> Result<PathBuf, Failure> {
         let dir = match &self.dir {
@@ -74,7 +74,7 @@ impl AuthorityArgs {
 #[derive(Args, Clone, Copy, Debug, Default)]
 #[command(next_help_heading = "Quorums: a number, one, quorum, all, local_quorum or each_quorum")]
 pub(crate) struct ReadArgs {
-    /// Replicas that must answer
+    /// Replicas that must respond
     #[arg(long, value_name = "QUORUM")]
     pub(crate) r: Option<Quorum>,
 
@@ -199,13 +199,13 @@ impl WriteArgs {
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct ValidityArgs {
     /// How long the certificate is valid, such as 90d; use it only if certificates are renewed, by
-    /// a node with `authority` or by a timer that runs `quorate certificates renew` [default: the
+    /// a node with `ca_dir` or by a timer that runs `quorate certificates renew` [default: the
     /// cluster's certificate lifetime, which `init` sets to this value or to ten years]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
-    valid: Option<Duration>,
+    validity: Option<Duration>,
 
     /// Allow less than a day
-    #[arg(long, requires = "valid")]
+    #[arg(long, requires = "validity")]
     short_lived: bool,
 }
 
@@ -216,9 +216,9 @@ impl ValidityArgs {
     /// If it is less than a day and `--short-lived` is not set. `3m` means three minutes. If a user
     /// writes it for three months, the certificates expire before the cluster is in use.
     pub(crate) fn valid(self) -> Result<Option<Duration>, Failure> {
-        match self.valid {
+        match self.validity {
             Some(valid) if valid.as_secs() == 0 => Err(Failure::Usage(
-                "--valid is too short: the certificate would expire at once; use at least 1s"
+                "--validity is too short: the certificate would expire at once; use at least 1s"
                     .to_owned(),
             )),
             Some(valid) if valid < DAY && !self.short_lived => {
@@ -227,7 +227,7 @@ impl ValidityArgs {
                 let whole = units.into_iter().find(|(unit, _)| s % unit == 0);
                 let (unit, name) = whole.unwrap_or((1, "s"));
                 Err(Failure::Usage(format!(
-                    "--valid says {} {name}, but no connection to a node is possible after its \
+                    "--validity says {} {name}, but no connection to a node is possible after its \
                      certificate has expired: write 90d or 3months, or add --short-lived if you \
                      mean it",
                     s / unit
@@ -299,7 +299,11 @@ mod tests {
     fn a_validity_below_a_day_needs_the_flag_short_lived() {
         let valid = |text, short_lived| {
             let valid = Some(duration(text).unwrap());
-            let told = ValidityArgs { valid, short_lived }.valid();
+            let told = ValidityArgs {
+                validity: valid,
+                short_lived,
+            }
+            .valid();
             told.map_err(|failure| failure.to_string())
         };
         for (text, understood) in [

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use crate::output;
-use crate::tree::Skip;
+use crate::tree::SkipReason;
 
 /// How many files of each kind are listed individually. The others are only counted, because the
 /// list is kept in memory and no user reads a thousand lines.
@@ -14,43 +14,43 @@ const LISTED_MAX: usize = 100;
 
 /// The skipped files and the errors of a run.
 #[derive(Default)]
-pub(crate) struct Problems {
-    skipped: BTreeMap<Skip, u64>,
-    skips: Vec<(String, Skip)>,
+pub(crate) struct ErrorReport {
+    skipped: BTreeMap<SkipReason, u64>,
+    skips: Vec<(String, SkipReason)>,
     failed: u64,
-    failures: Vec<Problem>,
+    failures: Vec<ItemError>,
 }
 
 /// An error with one key or file.
 #[derive(Clone, Serialize)]
-pub(crate) struct Problem {
-    what: String,
-    why: String,
+pub(crate) struct ItemError {
+    item: String,
+    reason: String,
 }
 
 /// A skipped file, in the format of the JSON output.
 #[derive(Serialize)]
-struct Skipped {
+struct SkippedFile {
     path: String,
-    why: &'static str,
+    reason: &'static str,
 }
 
-impl Problems {
+impl ErrorReport {
     /// Records a file that was skipped on purpose.
-    pub(crate) fn skip(&mut self, path: &Path, why: Skip) {
-        *self.skipped.entry(why).or_default() += 1;
+    pub(crate) fn skip(&mut self, path: &Path, reason: SkipReason) {
+        *self.skipped.entry(reason).or_default() += 1;
         if self.skips.len() < LISTED_MAX {
-            self.skips.push((path.display().to_string(), why));
+            self.skips.push((path.display().to_string(), reason));
         }
     }
 
     /// Records an error with a key or file.
-    pub(crate) fn fail(&mut self, what: &str, why: &str) {
+    pub(crate) fn fail(&mut self, item: &str, reason: &str) {
         self.failed += 1;
         if self.failures.len() < LISTED_MAX {
-            self.failures.push(Problem {
-                what: what.to_owned(),
-                why: why.to_owned(),
+            self.failures.push(ItemError {
+                item: item.to_owned(),
+                reason: reason.to_owned(),
             });
         }
     }
@@ -65,17 +65,20 @@ impl Problems {
 
     /// Prints the listed files and errors to standard error, and the number of the others.
     pub(crate) fn print(&self) {
-        for (path, why) in &self.skips {
+        for (path, reason) in &self.skips {
             let path = output::escape(path);
-            output::remark(&format!("skipped {path}: {}", why.describe()));
+            output::remark(&format!("skipped {path}: {}", reason.describe()));
         }
         let unlisted = self.skipped() - self.skips.len() as u64;
         if unlisted > 0 {
             output::remark(&format!("skipped {unlisted} more"));
         }
         for problem in &self.failures {
-            let (what, why) = (output::escape(&problem.what), output::escape(&problem.why));
-            output::remark(&format!("failed {what}: {why}"));
+            let (item, reason) = (
+                output::escape(&problem.item),
+                output::escape(&problem.reason),
+            );
+            output::remark(&format!("failed {item}: {reason}"));
         }
         let unlisted = self.failed - self.failures.len() as u64;
         if unlisted > 0 {
@@ -85,16 +88,21 @@ impl Problems {
 
     /// The same data as JSON: `skipped` by reason, and lists of at most [`LISTED_MAX`] entries.
     pub(crate) fn to_json(&self) -> serde_json::Value {
-        let by_reason: BTreeMap<&str, u64> = Skip::ALL
+        let by_reason: BTreeMap<&str, u64> = SkipReason::ALL
             .iter()
-            .map(|why| (why.name(), self.skipped.get(why).copied().unwrap_or(0)))
+            .map(|reason| {
+                (
+                    reason.name(),
+                    self.skipped.get(reason).copied().unwrap_or(0),
+                )
+            })
             .collect();
-        let skips: Vec<Skipped> = self
+        let skips: Vec<SkippedFile> = self
             .skips
             .iter()
-            .map(|(path, why)| Skipped {
+            .map(|(path, reason)| SkippedFile {
                 path: path.clone(),
-                why: why.name(),
+                reason: reason.name(),
             })
             .collect();
         serde_json::json!({

@@ -1,7 +1,7 @@
 //! Suggestions for unknown subcommands.
 //!
-//! Clap's fuzzy matching is too loose for short words: for `cluster add`, it suggests `cluster
-//! dead`. This module suggests synonyms first, and similar names only for likely typos.
+//! Clap's fuzzy matching is too loose for short words: for `cluster add`, it suggests unrelated
+//! commands. This module suggests synonyms first, and similar names only for likely typos.
 
 use std::ffi::OsString;
 
@@ -28,7 +28,7 @@ const SYNONYMS: &[(&str, &[&str])] = &[
     ("bucket list", &["bucket ls"]),
     ("bucket show", &["bucket get", "bucket info"]),
     ("bucket update", &["bucket alter", "bucket set"]),
-    ("bucket create --replica-set", &["replica-set create"]),
+    ("bucket create --keyspace", &["keyspace create"]),
     ("certificates", &["certs", "certificates list"]),
     ("cluster", &["layout", "member", "node"]),
     ("cluster apply", &["cluster commit"]),
@@ -65,7 +65,7 @@ const SYNONYMS: &[(&str, &[&str])] = &[
     ("map update", &["map put", "map set"]),
     ("put", &["insert", "write", "set *"]),
     ("repair", &["cluster repair"]),
-    ("replica-set alter", &["replica-set update"]),
+    ("keyspace alter", &["keyspace update"]),
     ("server", &["run", "start"]),
     ("set get", &["set list", "set members"]),
     (

@@ -62,14 +62,14 @@ pub(crate) enum WalkEntry {
         size: u64,
     },
     /// An entry that is skipped on purpose.
-    Skipped(PathBuf, Skip),
+    Skipped(PathBuf, SkipReason),
     /// An entry that could not be read.
     Unreadable(PathBuf, io::Error),
 }
 
 /// Why an entry is skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Skip {
+pub(crate) enum SkipReason {
     /// The file is larger than the maximum size of a value.
     ValueTooLarge,
     /// The key would be longer than the maximum length of a key.
@@ -83,35 +83,35 @@ pub(crate) enum Skip {
     NotAFile,
 }
 
-impl Skip {
+impl SkipReason {
     /// Every reason.
-    pub(crate) const ALL: [Skip; 5] = [
-        Skip::ValueTooLarge,
-        Skip::KeyTooLong,
-        Skip::NotUtf8,
-        Skip::Symlink,
-        Skip::NotAFile,
+    pub(crate) const ALL: [SkipReason; 5] = [
+        SkipReason::ValueTooLarge,
+        SkipReason::KeyTooLong,
+        SkipReason::NotUtf8,
+        SkipReason::Symlink,
+        SkipReason::NotAFile,
     ];
 
     /// The name of the reason in JSON.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Skip::ValueTooLarge => "value_too_large",
-            Skip::KeyTooLong => "key_too_long",
-            Skip::NotUtf8 => "name_not_utf8",
-            Skip::Symlink => "symlink",
-            Skip::NotAFile => "not_a_file",
+            SkipReason::ValueTooLarge => "value_too_large",
+            SkipReason::KeyTooLong => "key_too_long",
+            SkipReason::NotUtf8 => "name_not_utf8",
+            SkipReason::Symlink => "symlink",
+            SkipReason::NotAFile => "not_a_file",
         }
     }
 
     /// The reason as text.
     pub(crate) fn describe(self) -> &'static str {
         match self {
-            Skip::ValueTooLarge => "larger than a value may be",
-            Skip::KeyTooLong => "its key would be longer than 1,024 bytes",
-            Skip::NotUtf8 => "its name is not UTF-8",
-            Skip::Symlink => "a symbolic link",
-            Skip::NotAFile => "not a regular file",
+            SkipReason::ValueTooLarge => "larger than a value may be",
+            SkipReason::KeyTooLong => "its key would be longer than 1,024 bytes",
+            SkipReason::NotUtf8 => "its name is not UTF-8",
+            SkipReason::Symlink => "a symbolic link",
+            SkipReason::NotAFile => "not a regular file",
         }
     }
 }
@@ -155,7 +155,7 @@ impl<'a> Walk<'a> {
         let path = entry.path();
         let name = entry.file_name();
         let Some(name) = name.to_str() else {
-            return Some(WalkEntry::Skipped(path, Skip::NotUtf8));
+            return Some(WalkEntry::Skipped(path, SkipReason::NotUtf8));
         };
         let key = format!("{prefix}{name}");
         // The metadata of the entry itself, not of the target of a link.
@@ -168,13 +168,13 @@ impl<'a> Walk<'a> {
         }
         let size = metadata.len();
         Some(if metadata.is_symlink() {
-            WalkEntry::Skipped(path, Skip::Symlink)
+            WalkEntry::Skipped(path, SkipReason::Symlink)
         } else if !metadata.is_file() {
-            WalkEntry::Skipped(path, Skip::NotAFile)
+            WalkEntry::Skipped(path, SkipReason::NotAFile)
         } else if key.len() > KEY_BYTES_MAX {
-            WalkEntry::Skipped(path, Skip::KeyTooLong)
+            WalkEntry::Skipped(path, SkipReason::KeyTooLong)
         } else if size > self.value_bytes_max {
-            WalkEntry::Skipped(path, Skip::ValueTooLarge)
+            WalkEntry::Skipped(path, SkipReason::ValueTooLarge)
         } else {
             WalkEntry::File { key, path, size }
         })
@@ -266,10 +266,16 @@ mod tests {
             [("x/a", 3), ("x/b/c/d", 10), ("x/z", 0), ("c/d", 10)]
         );
         skips.sort();
-        let large = Skip::ValueTooLarge;
+        let large = SkipReason::ValueTooLarge;
         assert_eq!(
             skips,
-            [large, large, Skip::NotUtf8, Skip::Symlink, Skip::Symlink]
+            [
+                large,
+                large,
+                SkipReason::NotUtf8,
+                SkipReason::Symlink,
+                SkipReason::Symlink
+            ]
         );
     }
 
@@ -289,7 +295,7 @@ mod tests {
             matches!(
                 &found[..],
                 [
-                    WalkEntry::Skipped(_, Skip::KeyTooLong),
+                    WalkEntry::Skipped(_, SkipReason::KeyTooLong),
                     WalkEntry::Unreadable(..)
                 ]
             ),

@@ -35,8 +35,8 @@ def nodes(url: str) -> list[str]:
     """The URLs of all nodes of the cluster."""
     if "QUORATE_CONFIG" in os.environ:
         return _cluster.urls()
-    with urlopen(f"{url}/v1/cluster/layout") as answer:
-        return [f"http://{node['http']}" for node in json.load(answer)["nodes"]]
+    with urlopen(f"{url}/v1/cluster/layout") as response:
+        return [f"http://{node['http']}" for node in json.load(response)["nodes"]]
 
 
 class Awaited:

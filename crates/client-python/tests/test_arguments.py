@@ -1,4 +1,4 @@
-"""An argument has its effect, or is refused. Each method gets every option of every method."""
+"""An argument has its effect, or is rejected. Each method gets every option of every method."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from quorate_client import Client, Session
 VALUES: dict[str, Any] = {
     **dict.fromkeys(["r", "w", "pr", "pw", "dw", "n", "min", "max", "max_siblings", "limit"], 2),
     **dict.fromkeys(["ttl", "ttl_if_new", "touch", "timeout", "increment"], 60),
-    **dict.fromkeys(["if_absent", "if_present", "again", "only_later", "reverse", "atomic"], True),
+    **dict.fromkeys(["if_absent", "if_present", "retry", "extend_only", "reverse", "atomic"], True),
     **dict.fromkeys(["return_body", "local_conditions"], True),
     **dict.fromkeys(["context", "if_match", "op_id", "content_type", "group_by", "kind"], "text"),
-    **dict.fromkeys(["value", "json", "start", "end", "after", "replica_set"], "text"),
+    **dict.fromkeys(["value", "json", "start", "end", "after", "keyspace"], "text"),
     **dict.fromkeys(["add", "remove", "regions"], ["text"]),
     **dict.fromkeys(["meta", "update"], {"by": "ada"}),
     "sloppy": False,
@@ -61,9 +61,9 @@ class Recorder:
 
     def __init__(self) -> None:
         self._sent: list[object] = []
-        self.client = Client("http://a", transport=httpx.MockTransport(self._answer), timeout=5)
+        self.client = Client("http://a", transport=httpx.MockTransport(self._response), timeout=5)
 
-    def _answer(self, request: httpx.Request) -> httpx.Response:
+    def _response(self, request: httpx.Request) -> httpx.Response:
         params, headers = dict(request.url.params), dict(request.headers)
         is_long = int(params.pop("timeout", "0").removesuffix("ms")) > 5_000
         del headers["quorate-request-id"]
@@ -76,7 +76,7 @@ class Recorder:
         return httpx.Response(200, json=document, headers={"quorate-context": "c", "etag": '"a:1"'})
 
     def sent(self, call: Call, **options: Any) -> list[object] | None:
-        """The requests of a call. `None` if the client refuses it."""
+        """The requests of a call. `None` if the client rejects it."""
         self._sent = []
         try:
             call(self.client, **options)
@@ -93,7 +93,7 @@ def test_every_option_has_a_value() -> None:
 
 
 @pytest.mark.parametrize("method", CALLS)
-def test_an_option_has_an_effect_or_is_refused(method: str) -> None:
+def test_an_option_has_an_effect_or_is_rejected(method: str) -> None:
     recorder, call = Recorder(), CALLS[method]
     plain = recorder.sent(call)
     assert plain
@@ -141,12 +141,12 @@ def test_an_empty_end_is_sent() -> None:
 
 
 @pytest.mark.parametrize("method", ["get_all", "operation", "keys", "range"])
-def test_a_batch_or_listing_in_a_session_is_refused(method: str) -> None:
+def test_a_batch_or_listing_in_a_session_is_rejected(method: str) -> None:
     with pytest.raises(ValueError, match="session"):
         CALLS[method](Recorder().client.in_session(Session()))
 
 
-def test_a_watch_in_a_session_is_refused() -> None:
+def test_a_watch_in_a_session_is_rejected() -> None:
     bucket = Recorder().client.in_session(Session()).bucket("b")
     for watch in (bucket.watch, bucket.watch_prefix):
         with pytest.raises(ValueError, match="session"):

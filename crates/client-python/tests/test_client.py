@@ -156,7 +156,7 @@ def test_a_touch_keeps_a_value_for_longer(client: Client, key: str) -> None:
     assert same and same.expires == first.expires
     later = bucket.get(key, touch=timedelta(hours=2)).one()
     assert later and later.expires and later.expires > first.expires
-    assert bucket.expire(key, "1h", only_later=True)
+    assert bucket.expire(key, "1h", extend_only=True)
     last = bucket.get(key).one()
     assert last and last.expires == later.expires
     assert bucket.persist(key, w="all")
@@ -186,7 +186,7 @@ def test_conditions(client: Client, key: str) -> None:
     bucket.put(key, "1", if_absent=True)
     with pytest.raises(ConditionError) as raised:
         bucket.put(key, "2", if_absent=True)
-    assert not raised.value.may_have_happened and not raised.value.is_retryable
+    assert not raised.value.is_outcome_unknown and not raised.value.is_retryable
     first = bucket.get(key).one()
     assert first and first.text() == "1"
     bucket.put(key, "2", if_match=first.dot)
@@ -306,7 +306,7 @@ def test_counters(client: Client, key: str) -> None:
 def test_an_addition_with_an_op_id_counts_once(client: Client, key: str) -> None:
     counter = client.bucket(f"{BUCKET}-counters").ensure(kind="counter").counter(key)
     counter.add(5, op_id=key)
-    counter.add(5, op_id=key, again=True)
+    counter.add(5, op_id=key, retry=True)
     assert counter.get() == 5
 
 
@@ -374,7 +374,7 @@ def test_the_keys_of_a_group_are_read_and_written_together(client: Client, key: 
     there: Any = {"op": "put", "bucket": orders.name, "key": f"{key}/0", "if_absent": True}
     with pytest.raises(ConditionError, match=f"{key}/0") as raised:
         client.batch([*deletes, {**there, "value": "x"}], atomic=True)
-    assert not raised.value.may_have_happened
+    assert not raised.value.is_outcome_unknown
     assert len(list(orders.keys(f"{key}/"))) == 5
     client.batch(deletes)
     assert list(orders.keys(f"{key}/")) == [f"{key}/{number}" for number in range(3)]
@@ -397,7 +397,7 @@ def test_counters_sets_and_maps_have_conditions(client: Client, key: str) -> Non
     tags.add("python", if_match=first.context)
     with pytest.raises(ConditionError) as raised:
         tags.add("java", if_match=first.context)
-    assert not raised.value.may_have_happened
+    assert not raised.value.is_outcome_unknown
     with pytest.raises(ConditionError):
         tags.delete(if_match=first.context)
     assert tags.get() == {"rust", "python"}
@@ -485,7 +485,7 @@ def test_problems_say_what_happened(client: Client, key: str) -> None:
     error = raised.value
     assert (error.status, error.kind) == (400, "bad-parameter")
     assert error.document["parameter"] == "pr"
-    assert not error.may_have_happened and not error.is_retryable
+    assert not error.is_outcome_unknown and not error.is_retryable
 
 
 def test_an_update_must_return_the_new_value(client: Client, key: str) -> None:
@@ -522,7 +522,7 @@ def test_contexts_and_conditions_are_texts(client: Client, key: str) -> None:
     bucket.put(key, "1")
     found = bucket.get(key)
 
-    def refused(explanation: str, **wrong: Any) -> None:
+    def rejected(explanation: str, **wrong: Any) -> None:
         operation: Any = {"op": "delete", "bucket": BUCKET, "key": key, **wrong}
         with pytest.raises(TypeError, match=explanation):
             bucket.put(key, "2", **wrong)
@@ -531,10 +531,10 @@ def test_contexts_and_conditions_are_texts(client: Client, key: str) -> None:
         with pytest.raises(TypeError, match=explanation):
             client.batch([operation])
 
-    refused("not Entry; pass entry.context", context=found)
-    refused("if_match must be str, not Entry", if_match=found)
-    refused("if_match must be str, not Value", if_match=found.one())
-    refused("if_match must be str, not NoneType", if_match=None)
+    rejected("not Entry; pass entry.context", context=found)
+    rejected("if_match must be str, not Entry", if_match=found)
+    rejected("if_match must be str, not Value", if_match=found.one())
+    rejected("if_match must be str, not NoneType", if_match=None)
     assert bucket.get(key) == found
 
 

@@ -26,7 +26,7 @@ def test_the_running_dev_cluster_is_found(tmp_path: Path, monkeypatch: pytest.Mo
         Client()
 
 
-def test_a_configuration_without_urls_is_refused(
+def test_a_configuration_without_urls_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = tmp_path / "client.toml"

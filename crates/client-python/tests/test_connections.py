@@ -14,7 +14,7 @@ from quorate_client import AsyncClient, Client
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Answers each get with the port of the client, by which connections can be told apart."""
+    """Responds to each get with the port of the client, by which connections can be told apart."""
 
     protocol_version = "HTTP/1.1"
 

@@ -7,38 +7,38 @@ from typing import Any
 import httpx
 import pytest
 from quorate_client import ProblemError, Session
-from test_sending import Nodes, refusal
+from test_sending import Nodes, rejection
 
 NEW: dict[str, Any] = {"new_member": {"a": [1]}}
 
 
-def answer(status: int = 200, **members: Any) -> httpx.Response:
+def response(status: int = 200, **members: Any) -> httpx.Response:
     return httpx.Response(status, headers={"Quorate-New": "1"}, json={**members, **NEW})
 
 
 def test_new_members_and_texts_are_ignored() -> None:
     sibling = {"value": "x", "content_type": "text/new", "meta": {}, "dot": "d", **NEW}
-    nodes = Nodes(answer(300, siblings=[sibling, sibling], context="c"))
+    nodes = Nodes(response(300, siblings=[sibling, sibling], context="c"))
     [first, second] = nodes.client.bucket("b").get("k").siblings
     assert first == second and (first.text(), first.dot) == ("x", "d")
 
-    nodes = Nodes(answer(type="queue", value=["x"], context="c"))
+    nodes = Nodes(response(type="queue", value=["x"], context="c"))
     shown = nodes.client.bucket("b").get_crdt("k")
     assert shown and (shown.value, shown.context) == (["x"], "c")
 
-    nodes = Nodes(answer(keys=["k"], next=None))
+    nodes = Nodes(response(keys=["k"], next=None))
     assert list(nodes.client.bucket("b").keys()) == ["k"]
 
-    nodes = Nodes(answer(results=[{"siblings": [sibling], "context": "c", **NEW}]))
+    nodes = Nodes(response(results=[{"siblings": [sibling], "context": "c", **NEW}]))
     [found] = nodes.client.batch([{"op": "get", "bucket": "b", "key": "k"}])
     assert found.siblings == [first]
 
-    nodes = Nodes(answer(buckets=[{"name": "b", "kind": "queue", "w": "most"}]))
+    nodes = Nodes(response(buckets=[{"name": "b", "kind": "queue", "w": "most"}]))
     assert nodes.client.buckets()[0]["kind"] == "queue"
 
 
 def test_a_new_kind_of_problem_is_an_error_like_others() -> None:
-    nodes = Nodes(refusal(409, type="urn:quorate:problem:new-kind", **NEW))
+    nodes = Nodes(rejection(409, type="urn:quorate:problem:new-kind", **NEW))
     with pytest.raises(ProblemError, match="Title: Detail") as raised:
         nodes.client.bucket("b").put("k", "x")
     assert (raised.value.kind, raised.value.status) == ("new-kind", 409)

@@ -42,5 +42,5 @@ def test_five_of_thirty_requests_are_allowed(
         return allowed
 
     with ThreadPoolExecutor(CLIENTS) as threads:
-        answers = list(threads.map(ask, range(CLIENTS)))
-    assert [sum(window) for window in zip(*answers)] == [5] * WINDOWS
+        responses = list(threads.map(ask, range(CLIENTS)))
+    assert [sum(window) for window in zip(*responses)] == [5] * WINDOWS

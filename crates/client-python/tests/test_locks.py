@@ -183,13 +183,13 @@ def test_a_release_reports_a_loss_that_no_renewal_has_noticed(locks: Bucket, key
 def test_unknown_outcomes_are_resolved(url: str, locks: Bucket, key: str) -> None:
     writes: list[str] = []
 
-    def lose_every_other_answer(answer: httpx.Response) -> None:
-        if answer.request.method != "GET":
-            writes.append(answer.request.method)
+    def lose_every_other_response(response: httpx.Response) -> None:
+        if response.request.method != "GET":
+            writes.append(response.request.method)
             if len(writes) % 2:
-                raise httpx.ReadError("the answer is lost")
+                raise httpx.ReadError("the response is lost")
 
-    with Client(url, event_hooks={"response": [lose_every_other_answer]}) as client:
+    with Client(url, event_hooks={"response": [lose_every_other_response]}) as client:
         # The client must not wait for the lease of its own first attempt.
         with client.bucket("locks").lock(key, lease=3_600, timeout=WAIT_MAX_S):
             pass
@@ -197,7 +197,7 @@ def test_unknown_outcomes_are_resolved(url: str, locks: Bucket, key: str) -> Non
     assert not locks.get(key)
 
 
-def test_wrong_buckets_values_and_leases_are_refused(url: str, locks: Bucket, key: str) -> None:
+def test_wrong_buckets_values_and_leases_are_rejected(url: str, locks: Bucket, key: str) -> None:
     with Client(url) as client, pytest.raises(ValueError, match="linearizable"):
         client.bucket("client-test").lock(key).acquire()
     locks.put(key, "data")

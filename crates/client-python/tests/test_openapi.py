@@ -24,7 +24,7 @@ def use_every_method(client: Client, key: str) -> None:
     bucket = session.bucket("client-test")
     bucket.put(key, "x", if_absent=True, ttl="1h", meta={"a": "b"}, **WRITE)
     found = bucket.get(key, touch="1h", **READ)
-    bucket.expire(key, "1h", only_later=True, **WRITE)
+    bucket.expire(key, "1h", extend_only=True, **WRITE)
     bucket.delete(key, context=found.context, if_match=found.siblings[0].dot, **WRITE)
     bucket.update_json(key, len)
     list(client.bucket("client-test").keys(key, after=key, limit=1, **READ))

@@ -136,7 +136,7 @@ def regions(pytestconfig: pytest.Config, tmp_path: Path) -> Iterator[list[str]]:
 def test_the_last_item_is_sold_once_in_a_partition(shop: Any, regions: list[str]) -> None:
     def cut_off(*names: str) -> None:
         route = f"{regions[0]}/v1/cluster/experiment"
-        httpx.put(route, json={"cut_off": names}, timeout=30).raise_for_status()
+        httpx.put(route, json={"partitioned": names}, timeout=30).raise_for_status()
 
     with Client(regions[0], timeout=30) as eu, Client(regions[1], timeout=30) as us:
         shop.set_up(eu)

@@ -1,4 +1,4 @@
-"""Which requests the client sends again, with answers that these tests choose."""
+"""Which requests the client sends again, with responses that these tests choose."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ import httpx
 import pytest
 from quorate_client import Client, NoResponseError, ProblemError, _sending
 
-Answer = Union[httpx.Response, Exception]
+Outcome = Union[httpx.Response, Exception]
 
 
 class Nodes:
-    """Nodes that give these answers, and the last of them forever."""
+    """Nodes that give these responses, and the last of them forever."""
 
-    def __init__(self, *answers: Answer, nodes: Sequence[str] = ("http://a", "http://b/")) -> None:
+    def __init__(self, *responses: Outcome, nodes: Sequence[str] = ("http://a", "http://b/")) -> None:
         self.requests: list[httpx.Request] = []
-        self._answers = answers
-        transport = httpx.MockTransport(self._answer)
+        self._responses = responses
+        transport = httpx.MockTransport(self._respond)
         self.client = Client(*nodes, transport=transport, timeout=0.5, token="secret")
 
-    def _answer(self, request: httpx.Request) -> httpx.Response:
+    def _respond(self, request: httpx.Request) -> httpx.Response:
         self.requests.append(request)
-        answer = self._answers[min(len(self.requests), len(self._answers)) - 1]
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        response = self._responses[min(len(self.requests), len(self._responses)) - 1]
+        if isinstance(response, Exception):
+            raise response
+        return response
 
     def hosts(self) -> str:
         return "".join(request.url.host for request in self.requests)
 
 
-def refusal(status: int, **members: Any) -> httpx.Response:
+def rejection(status: int, **members: Any) -> httpx.Response:
     document = {"type": f"urn:quorate:problem:kind-{status}", "title": "Title", "detail": "Detail."}
     content = json.dumps({**document, "status": status, **members})
     headers = {"Content-Type": "application/problem+json"}
@@ -44,7 +44,7 @@ def refusal(status: int, **members: Any) -> httpx.Response:
 
 
 STORED = httpx.Response(204, headers={"Quorate-Context": "context"})
-TIMEOUT = refusal(504, may_have_written=True)
+TIMEOUT = rejection(504, may_have_written=True)
 LOST = httpx.ReadError("the connection broke")
 FOUND = httpx.Response(
     200, headers={"Quorate-Context": "c", "ETag": '"d"', "Content-Type": "text/plain"}, text="x"
@@ -61,9 +61,9 @@ def increment(client: Client) -> None:
 
 
 @pytest.mark.parametrize(
-    "failure", [httpx.ConnectError("refused"), refusal(503), refusal(504, may_have_written=False)]
+    "failure", [httpx.ConnectError("refused"), rejection(503), rejection(504, may_have_written=False)]
 )
-def test_the_next_node_is_asked_if_one_has_changed_nothing(failure: Answer) -> None:
+def test_the_next_node_is_asked_if_one_has_changed_nothing(failure: Outcome) -> None:
     nodes = Nodes(failure, STORED)
     put(nodes.client)
     put(nodes.client)
@@ -72,11 +72,11 @@ def test_the_next_node_is_asked_if_one_has_changed_nothing(failure: Answer) -> N
 
 
 @pytest.mark.parametrize("failure", [TIMEOUT, LOST, httpx.Response(502, text="a proxy")])
-def test_a_put_that_may_have_happened_is_not_repeated(failure: Answer) -> None:
+def test_a_put_with_an_unknown_outcome_is_not_repeated(failure: Outcome) -> None:
     nodes = Nodes(failure, STORED)
     with pytest.raises((NoResponseError, ProblemError)) as raised:
         put(nodes.client)
-    assert raised.value.may_have_happened and raised.value.is_retryable
+    assert raised.value.is_outcome_unknown and raised.value.is_retryable
     assert nodes.hosts() == "a"
 
 
@@ -84,8 +84,8 @@ def test_an_increment_is_repeated_under_the_same_id() -> None:
     nodes = Nodes(TIMEOUT, LOST, COUNTED)
     increment(nodes.client)
     first, second, third = [json.loads(request.content) for request in nodes.requests]
-    assert (first.get("again"), first["increment"]) == (None, 1)
-    assert second == third == {**first, "again": True}
+    assert (first.get("retry"), first["increment"]) == (None, 1)
+    assert second == third == {**first, "retry": True}
 
 
 @pytest.mark.parametrize(
@@ -105,23 +105,23 @@ def test_a_write_whose_duplicate_could_undo_a_later_one_is_sent_once(write: Any)
     nodes = Nodes(LOST, COUNTED)
     with pytest.raises(NoResponseError) as raised:
         write(nodes.client.bucket("b"))
-    assert raised.value.may_have_happened
+    assert raised.value.is_outcome_unknown
     assert nodes.hosts() == "a"
 
 
-def test_an_error_tells_of_an_earlier_attempt_that_may_have_happened() -> None:
-    nodes = Nodes(TIMEOUT, refusal(403))
+def test_an_error_tells_of_an_earlier_attempt_with_an_unknown_outcome() -> None:
+    nodes = Nodes(TIMEOUT, rejection(403))
     with pytest.raises(ProblemError) as raised:
         increment(nodes.client)
-    assert (raised.value.status, raised.value.may_have_happened) == (504, True)
+    assert (raised.value.status, raised.value.is_outcome_unknown) == (504, True)
     assert nodes.hosts() == "ab"
 
 
 def test_a_retry_that_is_out_of_bounds_leaves_the_outcome_unknown() -> None:
-    nodes = Nodes(LOST, refusal(412))
+    nodes = Nodes(LOST, rejection(412))
     with pytest.raises(NoResponseError) as raised:
         nodes.client.bucket("b").counter("k").decr(min=0)
-    assert raised.value.may_have_happened
+    assert raised.value.is_outcome_unknown
     assert nodes.hosts() == "ab"
 
 
@@ -129,23 +129,23 @@ def test_a_change_with_a_condition_is_not_repeated() -> None:
     nodes = Nodes(LOST, COUNTED)
     with pytest.raises(NoResponseError) as raised:
         nodes.client.bucket("b").counter("k").incr(if_match="context")
-    assert raised.value.may_have_happened
+    assert raised.value.is_outcome_unknown
     assert nodes.hosts() == "a"
     assert nodes.requests[0].headers["If-Match"] == '"context"'
 
 
-def test_a_counter_without_a_number_in_its_answer_is_read() -> None:
+def test_a_counter_without_a_number_in_its_response_is_read() -> None:
     nodes = Nodes(httpx.Response(204), COUNTED)
     increment(nodes.client)
-    nodes = Nodes(httpx.Response(204), refusal(403))
+    nodes = Nodes(httpx.Response(204), rejection(403))
     with pytest.raises(NoResponseError) as raised:
         increment(nodes.client)
-    assert raised.value.may_have_happened
+    assert raised.value.is_outcome_unknown
 
 
 @pytest.fixture
 def hung() -> Iterator[str]:
-    """The URL of a node that accepts connections, and never answers."""
+    """The URL of a node that accepts connections, and never responds."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield f"http://127.0.0.1:{server.getsockname()[1]}"
 
@@ -161,7 +161,7 @@ def test_a_node_that_hangs_is_left_soon(hung: str, url: str, key: str) -> None:
     # The node may have carried out the put, and a second one could replace a later value.
     with Client(hung, url, timeout=0.5) as client, pytest.raises(NoResponseError) as raised:
         client.bucket("client-test").put(key, "x")
-    assert raised.value.may_have_happened
+    assert raised.value.is_outcome_unknown
 
 
 def test_slow_requests_get_more_time() -> None:
@@ -215,26 +215,26 @@ def test_a_timeout_is_in_seconds_or_a_timedelta(timeout: Any) -> None:
     assert Client("http://a", timeout=timeout)
 
 
-def test_an_answer_to_another_request_is_not_returned() -> None:
+def test_a_response_to_another_request_is_not_returned() -> None:
     other = httpx.Response(200, headers={"Quorate-Request-Id": "other"}, text="another key's value")
-    nodes = Nodes(other, refusal(404))
+    nodes = Nodes(other, rejection(404))
     with pytest.raises(ProblemError):
         nodes.client.bucket("b").get("k")
     assert nodes.hosts() == "ab"
     nodes = Nodes(other)
     with pytest.raises(NoResponseError, match="request ID mismatch") as raised:
         put(nodes.client)
-    assert raised.value.may_have_happened
+    assert raised.value.is_outcome_unknown
 
 
-def test_the_refusal_of_the_only_node_in_reach_is_the_answer() -> None:
+def test_the_rejection_of_the_only_node_reachable_is_the_response() -> None:
     down = httpx.ConnectError("refused")
     urls = ["http://a", "http://b", "http://c"]
-    nodes = Nodes(down, down, refusal(503), refusal(503), down, down, nodes=urls)
+    nodes = Nodes(down, down, rejection(503), rejection(503), down, down, nodes=urls)
     for _ in range(2):
         with pytest.raises(ProblemError) as raised:
             put(nodes.client)
-        assert (raised.value.status, raised.value.may_have_happened) == (503, False)
+        assert (raised.value.status, raised.value.is_outcome_unknown) == (503, False)
     assert nodes.hosts() == "abc" + "cab"
     # The client connects to each further node for twice as long, so it soon knows that one is down.
     limits = [request.extensions["timeout"]["connect"] for request in nodes.requests]
@@ -244,16 +244,16 @@ def test_the_refusal_of_the_only_node_in_reach_is_the_answer() -> None:
 
 @pytest.mark.parametrize("status", [400, 429, 500, 507])
 def test_other_errors_are_not_repeated(status: int) -> None:
-    nodes = Nodes(refusal(status))
+    nodes = Nodes(rejection(status))
     with pytest.raises(ProblemError) as raised:
         nodes.client.bucket("b").get("k")
     assert nodes.hosts() == "a"
-    assert not raised.value.may_have_happened
+    assert not raised.value.is_outcome_unknown
 
 
 def test_retries_end_with_the_timeout_and_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_sending, "RETRIES_BURST", 20.0)
-    nodes = Nodes(refusal(503))
+    nodes = Nodes(rejection(503))
     for _ in range(30):
         with pytest.raises(ProblemError):
             nodes.client.bucket("b").get("k", timeout=0.05)
@@ -272,7 +272,7 @@ def test_a_pause_may_end_after_the_deadline(monkeypatch: pytest.MonkeyPatch) -> 
 
     monkeypatch.setattr("time.monotonic", lambda: now)
     monkeypatch.setattr("time.sleep", sleep)
-    nodes = Nodes(refusal(503))
+    nodes = Nodes(rejection(503))
     with pytest.raises(ProblemError):
         nodes.client.bucket("b").get("k")
     assert [request.url.params["timeout"] for request in nodes.requests] == ["500ms", "1ms"]
@@ -287,7 +287,7 @@ def test_the_put_of_an_update_gets_the_time_that_is_left(monkeypatch: pytest.Mon
         return 1
 
     monkeypatch.setattr("time.monotonic", lambda: now)
-    absent = refusal(404, type="urn:quorate:problem:absent")
+    absent = rejection(404, type="urn:quorate:problem:key-not-found")
     absent.headers["Quorate-Context"] = "context"
     nodes = Nodes(absent, STORED)
     nodes.client.bucket("b").update_json("k", merge)
@@ -298,7 +298,7 @@ def reservations(nodes: Nodes) -> list[str | None]:
     return [request.url.params.get("reservation") for request in nodes.requests]
 
 
-CONDITION_FAILED = refusal(412, type="urn:quorate:problem:condition-failed")
+CONDITION_FAILED = rejection(412, type="urn:quorate:problem:condition-failed")
 ONE = httpx.Response(200, headers={"Quorate-Context": "context", "ETag": '"a:1"'}, json=1)
 
 
@@ -329,21 +329,21 @@ def test_changes_of_counters_sets_and_maps_return_the_fencing_token() -> None:
 
 def without_primary(kind: str) -> Nodes:
     """Nodes that reach only the fallbacks of a key."""
-    no_primary = refusal(503, needed=1, answered=0)
+    no_primary = rejection(503, needed=1, responded=0)
     properties = httpx.Response(200, json={"kind": kind, "pr": 0})
-    absent = refusal(404, type="urn:quorate:problem:absent")
+    absent = rejection(404, type="urn:quorate:problem:key-not-found")
     absent.headers["Quorate-Context"] = "none"
     return Nodes(no_primary, no_primary, properties, absent, STORED)
 
 
 def test_an_update_without_a_primary_adds_a_sibling() -> None:
-    nodes = without_primary("register")
+    nodes = without_primary("multi-value")
     assert nodes.client.bucket("b").update_json("k", len) == 0
     put = nodes.requests[-1]
     assert (put.headers["Quorate-Context"], put.url.params["pr"]) == ("none", "0")
 
 
-@pytest.mark.parametrize(("kind", "merge"), [("lww", len), ("register", max)])
+@pytest.mark.parametrize(("kind", "merge"), [("lww", len), ("multi-value", max)])
 def test_an_update_that_needs_the_value_fails_without_a_primary(kind: str, merge: Any) -> None:
     nodes = without_primary(kind)
     with pytest.raises(ProblemError) as raised:

@@ -100,7 +100,7 @@ def test_a_prefix_begins_with_all_values(client: Client, key: str) -> None:
         assert contents(next(watch)) == {a: None}
 
 
-def test_a_refused_watch_raises_the_problem(client: Client) -> None:
+def test_a_rejected_watch_raises_the_problem(client: Client) -> None:
     with pytest.raises(ProblemError, match="prefix"):
         next(client.bucket("client-test").watch_prefix("x" * 5_000))
 
@@ -222,12 +222,12 @@ def test_a_watch_reports_what_changed_while_its_node_was_killed(
 
 
 class Streams(ThreadingHTTPServer):
-    """Answers each request with the next of `answers`: a status, or the text of a stream."""
+    """Responds to each request with the next of `responses`: a status, or the text of a stream."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
-        self.answers: list[int | str] = []
+        self.responses: list[int | str] = []
         self.requests: list[Any] = []
         self.closed: queue.Queue[None] = queue.Queue()
         """Gets an item when a client closes a silent stream."""
@@ -238,14 +238,14 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         self.server.requests.append(self.headers)
-        answer = self.server.answers.pop(0)
-        self.send_response(answer if isinstance(answer, int) else 200)
-        if isinstance(answer, int):
+        response = self.server.responses.pop(0)
+        self.send_response(response if isinstance(response, int) else 200)
+        if isinstance(response, int):
             return self.end_headers()
         self.send_header("Content-Type", "text/event-stream")
         self.end_headers()
-        self.wfile.write(answer.encode())
-        if answer.endswith(SILENCE):
+        self.wfile.write(response.encode())
+        if response.endswith(SILENCE):
             with suppress(ConnectionError):
                 self.rfile.read()
             self.server.closed.put(None)
@@ -280,7 +280,7 @@ def problem(status: int) -> str:
 
 
 def test_only_a_lasting_problem_ends_a_watch(connect: Connect, streams: Streams) -> None:
-    streams.answers = [
+    streams.responses = [
         value("a", 1) + value("b", 1) + ready("first") + problem(503),
         429,
         502,
@@ -292,9 +292,9 @@ def test_only_a_lasting_problem_ends_a_watch(connect: Connect, streams: Streams)
     watch = connect(streams.url, token="secret").bucket("b").watch_prefix()
     assert contents(next(watch)) == {"a": 1, "b": 1}
     assert contents(next(watch)) == {"a": None}
-    with pytest.raises(ProblemError) as refused:
+    with pytest.raises(ProblemError) as rejected:
         next(watch)
-    assert refused.value.status == 401
+    assert rejected.value.status == 401
     ids = [request["Last-Event-ID"] for request in streams.requests]
     assert ids == ["", "first", "first", "first", "first", "second"]
     assert {request["Authorization"] for request in streams.requests} == {"Bearer secret"}
@@ -305,10 +305,10 @@ def test_a_silent_connection_is_replaced(
 ) -> None:
     monkeypatch.setattr(_sending, "STREAM_IDLE_TIMEOUT_S", 0.5)
     # A busy machine may need several attempts for each value.
-    streams.answers = [value("k", 1) + ready() + SILENCE] * 100
+    streams.responses = [value("k", 1) + ready() + SILENCE] * 100
     with closing(connect(streams.url, timeout=60).bucket("b").watch("k")) as watch:
         assert next(watch).json() == 1
-        streams.answers = [value("k", 2) + ready() + SILENCE] * 100
+        streams.responses = [value("k", 2) + ready() + SILENCE] * 100
         assert next(watch).json() == 2
         streams.closed.get()
 
@@ -319,7 +319,7 @@ def test_a_watch_that_cannot_begin_says_why(connect: Connect, streams: Streams) 
         client = connect(f"http://127.0.0.1:{unused.getsockname()[1]}", timeout=0.1)
         with pytest.raises(NoResponseError, match="failed to start"):
             next(client.bucket("b").watch("k"))
-    streams.answers = [200]
+    streams.responses = [200]
     with pytest.raises(QuorateError, match="no event stream"):
         next(connect(streams.url).bucket("b").watch("k"))
 
@@ -328,7 +328,7 @@ def test_another_thread_ends_a_waiting_loop(
     streams: Streams, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_sending, "STREAM_IDLE_TIMEOUT_S", 3_600)
-    streams.answers = [ready() + SILENCE]
+    streams.responses = [ready() + SILENCE]
     watch = Client(streams.url).bucket("b").watch("k")
     assert not next(watch)
     threading.Timer(0.1, watch.close).start()
@@ -340,7 +340,7 @@ def test_a_cancelled_task_loses_nothing_and_another_task_ends_a_loop(
     streams: Streams, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_sending, "STREAM_IDLE_TIMEOUT_S", 3_600)
-    streams.answers = [ready() + SILENCE, value("k", 1) + ready() + SILENCE]
+    streams.responses = [ready() + SILENCE, value("k", 1) + ready() + SILENCE]
 
     async def follow() -> None:
         async with AsyncClient(streams.url).bucket("b").watch("k") as watch:

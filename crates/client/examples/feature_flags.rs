@@ -1,5 +1,5 @@
 //! Keeps feature flags in memory. A look at a flag needs no request, and works while the cluster is
-//! out of reach.
+//! unreachable.
 //!
 //! Run `quorate dev` in another terminal, and then `cargo run -p quorate-client --example
 //! feature_flags`.

@@ -1,4 +1,4 @@
-//! Counts page views. Any node can count a view, and each view counts once, even if an answer is
+//! Counts page views. Any node can count a view, and each view counts once, even if a response is
 //! lost.
 //!
 //! Run `quorate dev` in another terminal, and then `cargo run -p quorate-client --example

@@ -1,6 +1,6 @@
 //! Atomic batches: several writes to one key group, that is, to keys with the same partition key.
 
-use quorate_protocol::{Action, Answer, KeyWrite, Request, Write};
+use quorate_protocol::{Action, KeyWrite, Request, Response, Write};
 
 use crate::bucket::Bucket;
 use crate::context::Context;
@@ -17,7 +17,7 @@ const NO_SESSIONS: &str = "batches do not support sessions; use a client without
 
 impl Bucket {
     /// Starts an atomic batch of writes to one [key group](crate::EnsureBucketRequest::group_by).
-    /// The keys may span buckets that have the same replica set, group separator and
+    /// The keys may span buckets that have the same keyspace, group separator and
     /// `local_conditions`.
     ///
     /// ```no_run
@@ -86,8 +86,8 @@ impl BatchRequest {
             return ExplainOutput::unsent(self.builder.validate().map(|()| Vec::new()));
         }
         let output = self.builder.send(Request::Write).await;
-        output.and_then(|answer| match answer {
-            Answer::Keys(keys) => {
+        output.and_then(|response| match response {
+            Response::Keys(keys) => {
                 let contexts = keys.iter().map(|key| key.context().clone());
                 Ok(contexts
                     .map(|context| (!context.is_empty()).then(|| context.into()))

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use quorate_protocol::{Answer, BucketAction, BucketKind, PropertyChanges, Request};
+use quorate_protocol::{BucketAction, BucketKind, PropertyChanges, Request, Response};
 
 use crate::bucket::Bucket;
 use crate::client::Client;
@@ -18,7 +18,7 @@ use crate::ttl::Ttl;
 pub enum Kind {
     /// Bytes or JSON. Concurrent writes are kept as siblings.
     #[default]
-    Register,
+    MultiValue,
     /// Bytes or JSON. The last write wins, by the nodes' clocks.
     Lww,
     /// A [`Counter`](crate::Counter).
@@ -35,7 +35,7 @@ pub enum Kind {
 impl From<Kind> for BucketKind {
     fn from(kind: Kind) -> Self {
         match kind {
-            Kind::Register => BucketKind::Register,
+            Kind::MultiValue => BucketKind::MultiValue,
             Kind::Lww => BucketKind::Lww,
             Kind::Counter => BucketKind::Counter,
             Kind::Set => BucketKind::Set,
@@ -49,7 +49,7 @@ impl From<Kind> for BucketKind {
 impl From<BucketKind> for Kind {
     fn from(kind: BucketKind) -> Self {
         match kind {
-            BucketKind::Register => Kind::Register,
+            BucketKind::MultiValue => Kind::MultiValue,
             BucketKind::Lww => Kind::Lww,
             BucketKind::Counter => Kind::Counter,
             BucketKind::Set => Kind::Set,
@@ -128,10 +128,10 @@ impl BucketDescription {
         }
     }
 
-    /// Returns the name of the replica set, whose buckets share `n`, regions and home region.
+    /// Returns the name of the keyspace, whose buckets share `n`, regions and home region.
     #[must_use]
-    pub fn replica_set(&self) -> &str {
-        &self.0.replica_set
+    pub fn keyspace(&self) -> &str {
+        &self.0.keyspace
     }
 
     /// Returns the home region, which hosts the write owners. `None` if the bucket has no replicas.
@@ -195,18 +195,18 @@ impl EnsureBucketRequest {
         /// [batches](Bucket::batch).
         group_by(separator: impl Into<String>) => group_by = separator.into();
 
-        /// Sets the replica set, whose buckets share `n` and regions. Fixed at creation. The first
-        /// bucket that names a replica set creates it.
-        replica_set(name: impl Into<String>) => replica_set = name.into();
+        /// Sets the keyspace, whose buckets share `n` and regions. Fixed at creation. The first
+        /// bucket that names a keyspace creates it.
+        keyspace(name: impl Into<String>) => keyspace = name.into();
 
         /// Sets the replication factor per region.
         ///
-        /// After creation, only `quorate replica-set alter` changes it, and a request with the old
-        /// value then fails. Omit it if the replica set exists.
+        /// After creation, only `quorate keyspace alter` changes it, and a request with the old
+        /// value then fails. Omit it if the keyspace exists.
         #[doc(alias = "replication_factor")]
         n(replicas: u8) => n = replicas;
 
-        /// Sets the regions that store replicas. Defaults to those of the `default` replica set.
+        /// Sets the regions that store replicas. Defaults to those of the `default` keyspace.
         /// Like [`n`](Self::n), only an operator can change them later.
         regions(regions: impl IntoIterator<Item = impl Into<String>>) => regions = {
             let sorted: BTreeSet<String> = regions.into_iter().map(Into::into).collect();
@@ -265,7 +265,7 @@ fn has(known: &quorate_protocol::BucketDescription, wanted: &PropertyChanges) ->
         )
         && is(known.group_by.clone().unwrap_or_default(), &wanted.group_by)
         && is(known.consistency, &wanted.consistency)
-        && is(&*known.replica_set, &wanted.replica_set.as_deref())
+        && is(&*known.keyspace, &wanted.keyspace.as_deref())
         && is(known.n, &wanted.n)
         && (wanted.regions.is_none() || known.regions == wanted.regions)
         && is(known.r.clone(), &wanted.r.map(|q| q.to_string()))
@@ -311,8 +311,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Any write error. [`Refusal::Conflict`](crate::Refusal::Conflict) if the bucket was created
-    /// or has keys, and differs in kind, consistency, group separator, replica set, `n` or regions.
+    /// Any write error. [`RejectionKind::Conflict`](crate::RejectionKind::Conflict) if the bucket
+    /// was created or has keys, and differs in kind, consistency, group separator, keyspace, `n` or
+    /// regions.
     #[doc(alias("create_bucket", "update_bucket"))]
     pub fn ensure_bucket(&self, name: impl Into<String>) -> EnsureBucketRequest {
         EnsureBucketRequest {
@@ -341,7 +342,7 @@ impl Client {
     /// Any read error.
     pub async fn buckets(&self) -> Result<Vec<BucketDescription>, Error> {
         match self.call(Request::Buckets, None).await? {
-            Answer::Buckets(buckets) => Ok(buckets.into_iter().map(BucketDescription).collect()),
+            Response::Buckets(buckets) => Ok(buckets.into_iter().map(BucketDescription).collect()),
             other => Err(unexpected(&other, false)),
         }
     }

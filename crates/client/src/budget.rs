@@ -12,17 +12,17 @@ const COST: u64 = 100;
 
 /// Shared by all clones of a client.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct RetryBudget {
     left: AtomicU64,
     percent: u64,
     max: u64,
 }
 
-impl Budget {
+impl RetryBudget {
     /// Allows `percent` extra requests per hundred requests. The budget starts full, with `burst`
     /// extra requests.
-    pub(crate) fn new(percent: u64, burst: u64) -> Budget {
-        Budget {
+    pub(crate) fn new(percent: u64, burst: u64) -> RetryBudget {
+        RetryBudget {
             left: AtomicU64::new(burst * COST),
             percent,
             max: burst * COST,
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn a_share_of_requests_and_a_burst_may_be_spent() {
-        let budget = Budget::new(20, 3);
+        let budget = RetryBudget::new(20, 3);
         let spend = || (0..100).take_while(|_| budget.try_spend()).count();
         assert_eq!((spend(), spend()), (3, 0));
         (0..10).for_each(|_| budget.deposit());

@@ -6,18 +6,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use quorate_crdt::Grouping;
-use quorate_notify::Watches;
+use quorate_notify::WatchRegistry;
 use quorate_protocol::{BucketDescription, BucketKind, Request, TIMEOUT_DEFAULT, Trace};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use tokio::time::Instant;
 
-use crate::budget::Budget;
+use crate::budget::RetryBudget;
 use crate::client_metrics::ClientMetrics;
 use crate::error::Error;
 use crate::link::{Link, Transport};
-use crate::op_id::OpIds;
+use crate::op_id::OpIdGenerator;
 use crate::regions::{RegionPolicy, Regions};
-use crate::routing::Routes;
+use crate::routing::Router;
 use crate::session::Session;
 
 /// How many percent of the reads may be hedged, and the size of a burst. Nodes use the same limits
@@ -44,7 +44,7 @@ pub struct Client {
     /// The session in which it makes its requests.
     pub(crate) session: Option<Session>,
     /// Whether its requests are the cluster's own commands, which may touch internal buckets.
-    pub(crate) is_command: bool,
+    pub(crate) is_admin: bool,
     /// The default request timeout.
     pub(crate) timeout: Duration,
 }
@@ -71,26 +71,26 @@ pub(crate) struct Shared {
     /// Locked while a task looks for a newer layout, so that many requests cause one search. Holds
     /// the time of the last search that found none.
     pub(crate) refreshing: tokio::sync::Mutex<Option<Instant>>,
-    op_ids: OpIds,
+    op_ids: OpIdGenerator,
     /// The groupings of the buckets whose properties the client was told. With them, it sends
     /// requests directly to a replica. If it does not know a grouping, a node forwards the request.
     groupings: Mutex<BTreeMap<String, Grouping>>,
     /// The last known kind of each bucket that was read with `touch`.
     pub(crate) bucket_kinds: Mutex<BTreeMap<String, BucketKind>>,
     /// The limits on hedged requests and on retries.
-    pub(crate) hedges: Budget,
-    pub(crate) retries: Budget,
+    pub(crate) hedges: RetryBudget,
+    pub(crate) retries: RetryBudget,
     pub(crate) metrics: ClientMetrics,
     /// The watches own a clone of the client. They end with the last watch.
-    pub(crate) watches: Mutex<Weak<Watches>>,
-    pub(crate) lock_watches: Mutex<Weak<Watches>>,
+    pub(crate) watches: Mutex<Weak<WatchRegistry>>,
+    pub(crate) lock_watches: Mutex<Weak<WatchRegistry>>,
 }
 
 /// The cluster according to one layout.
 #[derive(Debug)]
 pub(crate) struct ClusterView {
     pub(crate) layout: Arc<Layout>,
-    pub(crate) routes: Routes,
+    pub(crate) routes: Router,
     pub(crate) links: BTreeMap<NodeId, Arc<Link>>,
 }
 
@@ -136,7 +136,7 @@ impl ClusterView {
         };
         ClusterView {
             links: layout.nodes().iter().map(|n| (n.id, link(n))).collect(),
-            routes: Routes::new(Layout::clone(&layout)),
+            routes: Router::new(Layout::clone(&layout)),
             layout,
         }
     }
@@ -159,11 +159,11 @@ impl Client {
             view: Mutex::new(Arc::new(view)),
             regions: Mutex::new(regions),
             refreshing: tokio::sync::Mutex::default(),
-            op_ids: OpIds::default(),
+            op_ids: OpIdGenerator::default(),
             groupings: Mutex::default(),
             bucket_kinds: Mutex::default(),
-            hedges: Budget::new(HEDGES_PERCENT, HEDGES_BURST),
-            retries: Budget::new(RETRIES_PERCENT, RETRIES_BURST),
+            hedges: RetryBudget::new(HEDGES_PERCENT, HEDGES_BURST),
+            retries: RetryBudget::new(RETRIES_PERCENT, RETRIES_BURST),
             metrics: ClientMetrics::default(),
             watches: Mutex::default(),
             lock_watches: Mutex::default(),
@@ -176,7 +176,7 @@ impl Client {
             shared,
             trace: None,
             session: None,
-            is_command: false,
+            is_admin: false,
             timeout: TIMEOUT_DEFAULT,
         }
     }

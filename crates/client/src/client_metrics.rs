@@ -16,7 +16,7 @@ const REQUEST_NAMES_MAX: usize = 24;
 struct RequestMetrics {
     request: &'static str,
     done: Counter,
-    refused: Counter,
+    rejected: Counter,
     unknown: Counter,
     failed: Counter,
     dropped: Counter,
@@ -29,7 +29,7 @@ pub(crate) struct ClientMetrics {
     by_request: [OnceLock<RequestMetrics>; REQUEST_NAMES_MAX],
     /// Reads that were also sent to another node.
     pub(crate) hedged: Counter,
-    /// Of these, the reads that the other node answered first.
+    /// Of these, the reads that the other node responded first.
     pub(crate) hedges_won: Counter,
     /// Retries.
     pub(crate) retried: Counter,
@@ -39,7 +39,7 @@ pub(crate) struct ClientMetrics {
     pub(crate) failovers: ReadableCounter,
     /// Failbacks to the client's local region.
     pub(crate) failbacks: ReadableCounter,
-    /// Requests that one region refused, and that were then sent to another one.
+    /// Requests that one region rejected, and that were then sent to another one.
     pub(crate) cross_region_retries: ReadableCounter,
 }
 
@@ -100,7 +100,7 @@ impl RequestMetrics {
         RequestMetrics {
             request,
             done: outcome("done"),
-            refused: outcome("refused"),
+            rejected: outcome("rejected"),
             unknown: outcome("unknown"),
             failed: outcome("failed"),
             dropped: outcome("dropped"),
@@ -132,8 +132,8 @@ impl RequestTimer<'_> {
     pub(crate) fn finish<T>(mut self, result: &Result<T, Error>) {
         self.count(|request_metrics| match result {
             Ok(_) => &request_metrics.done,
-            Err(error) if error.may_have_happened() => &request_metrics.unknown,
-            Err(Error::Refused { .. }) => &request_metrics.refused,
+            Err(error) if error.is_outcome_unknown() => &request_metrics.unknown,
+            Err(Error::Rejected { .. }) => &request_metrics.rejected,
             Err(_) => &request_metrics.failed,
         });
     }

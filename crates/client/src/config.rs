@@ -28,7 +28,7 @@ use crate::local;
 /// # Ok(())
 /// # }
 /// ```
-// This refuses unknown keys, because they are usually misspelt. So a later version may write a new
+// This rejects unknown keys, because they are usually misspelt. So a later version may write a new
 // key into client.toml only if the user asks for it. Otherwise, older clients could not read the
 // file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

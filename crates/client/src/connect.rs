@@ -15,12 +15,12 @@ use crate::regions::{DefaultLocalRegion, RegionPolicy};
 /// The timeout of [`Client::connect`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The largest answer that the client accepts, in bytes. The client trusts the cluster's own
+/// The largest response that the client accepts, in bytes. The client trusts the cluster's own
 /// limits. Memory is allocated as bytes arrive, regardless of the announced length.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 
 /// The maximum size of the requests that wait for one node, in bytes: 32 puts of the largest value.
-/// At this limit, a bulk load waits for its answers instead of being refused.
+/// At this limit, a bulk load waits for its responses instead of being rejected.
 const QUEUED_BYTES_MAX: usize = 256 << 20;
 
 impl Client {
@@ -86,7 +86,7 @@ impl Client {
     }
 
     /// Like [`Client::connect_timeout`], without the search for the nearest region. So the first
-    /// request goes to the endpoint that has answered.
+    /// request goes to the endpoint that has responded.
     ///
     /// # Errors
     ///

@@ -1,7 +1,7 @@
 //! Updates of counters, sets and maps.
 
 use quorate_crdt::Operation;
-use quorate_protocol::{Action, Change, KeyAnswer, Options, Write};
+use quorate_protocol::{Action, Change, KeyResponse, Options, Write};
 
 use crate::bucket::Bucket;
 use crate::client::{deadline, remaining};
@@ -50,18 +50,18 @@ impl CrdtUpdateRequest {
         let bucket = self.builder.client.bucket(&write.keys[0].bucket);
         let deadline = deadline(self.builder.timeout);
         let output = self.builder.send_write().await;
-        if options.return_body && matches!(output.result, Ok(KeyAnswer::Written { .. })) {
+        if options.return_body && matches!(output.result, Ok(KeyResponse::Written { .. })) {
             // The coordinator could not return its copy, for example because it is recovering.
             let read = bucket.get_crdt(key).options(read_back_options(options));
             let value = read.timeout(remaining(deadline)).await;
             return output.and_then(|_| value.map_err(read_back_error));
         }
-        output.and_then(|answer| match answer {
-            KeyAnswer::Found(content) => {
+        output.and_then(|response| match response {
+            KeyResponse::Found(content) => {
                 let value = Entry::new(key, content).and_then(CrdtValue::try_from);
                 value.map(Some).map_err(read_back_error)
             }
-            KeyAnswer::Absent | KeyAnswer::Written { .. } | KeyAnswer::Replies(_) => Ok(None),
+            KeyResponse::Absent | KeyResponse::Written { .. } | KeyResponse::Replies(_) => Ok(None),
         })
     }
 }

@@ -189,13 +189,13 @@ mod tests {
     #[test]
     fn ambiguous_and_flattened_fields_are_errors() {
         #[derive(Debug, Deserialize)]
-        struct Flattened {
+        struct FlattenedRecord {
             #[serde(flatten)]
             _person: Person,
         }
 
         assert!(from_crdt::<Person>(&map([name("Ada"), ("name_flag", Value::Flag)])).is_err());
-        let error = from_crdt::<Flattened>(&map([name("Ada")])).unwrap_err();
+        let error = from_crdt::<FlattenedRecord>(&map([name("Ada")])).unwrap_err();
         assert!(error.to_string().contains("flatten"), "{error}");
     }
 }

@@ -1,17 +1,17 @@
-//! Bootstrap of a client: dials addresses until a node answers with the layout.
+//! Bootstrap of a client: dials addresses until a node responds with the layout.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_protocol::{Answer, Description, Header, Request};
+use quorate_protocol::{DescribeResponse, Header, Request, Response};
 use quorate_ring::{Layout, NodeId};
-use quorate_transport::{Expected, Identity, resolve};
+use quorate_transport::{ExpectedPeer, Identity, resolve};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
+use crate::dispatch_error::DispatchError;
 use crate::error::Error;
 use crate::link::{NodeConnection, Transport};
-use crate::unsent::Unsent;
 
 /// How long to wait for one endpoint before the next is dialled too. A node that can be reached
 /// answers in a fraction of this time. Without the second dial, a dead node would delay every
@@ -30,8 +30,8 @@ pub struct NodeDescription {
 }
 
 impl NodeDescription {
-    pub(crate) fn parse(description: Description) -> Result<NodeDescription, Error> {
-        let Description {
+    pub(crate) fn parse(description: DescribeResponse) -> Result<NodeDescription, Error> {
+        let DescribeResponse {
             node,
             not_ready,
             layout,
@@ -75,7 +75,7 @@ pub(crate) async fn find_node(
             Ok(None) if waiting.len() == 0 => return Err(Error::unreachable(tried)),
             Ok(None) => {}
             Err(_) if Instant::now() >= deadline => {
-                tried.push(Unsent::retryable("remaining endpoints timed out"));
+                tried.push(DispatchError::retryable("remaining endpoints timed out"));
                 return Err(Error::unreachable(tried));
             }
             Err(_) => {}
@@ -87,23 +87,23 @@ pub(crate) async fn find_node(
 pub(crate) async fn dial_endpoint(
     transport: Transport,
     name: String,
-) -> Result<(NodeId, Arc<NodeConnection>, NodeDescription), Unsent> {
+) -> Result<(NodeId, Arc<NodeConnection>, NodeDescription), DispatchError> {
     let endpoint = match &transport {
         Transport::Quic(endpoint) => endpoint,
         Transport::InProcess(cluster) => {
             let layout = cluster.layout();
             let node = layout.nodes().iter().find(|node| node.quic == name);
-            let node =
-                node.ok_or_else(|| Unsent::permanent(format!("there is no node at {name}")))?;
+            let node = node
+                .ok_or_else(|| DispatchError::permanent(format!("there is no node at {name}")))?;
             let node = node.id;
             let open = NodeConnection::in_process(cluster.clone(), node);
             let described = describe(&name, &open).await?;
             return Ok((node, open, described));
         }
     };
-    let mut last = Unsent::permanent(format!("{name} has no address"));
+    let mut last = DispatchError::permanent(format!("{name} has no address"));
     for address in resolve(&name).await? {
-        let connection = match endpoint.dial(address, Expected::AnyNode).await {
+        let connection = match endpoint.dial(address, ExpectedPeer::AnyNode).await {
             Ok(connection) => connection,
             Err(error) => {
                 last = error.into();
@@ -111,7 +111,7 @@ pub(crate) async fn dial_endpoint(
             }
         };
         let Identity::Node(id) = *connection.peer() else {
-            return Err(Unsent::permanent(format!("{address} is not a node")));
+            return Err(DispatchError::permanent(format!("{address} is not a node")));
         };
         let open = NodeConnection::new(connection, endpoint);
         let described = describe(&address.to_string(), &open).await?;
@@ -120,17 +120,17 @@ pub(crate) async fn dial_endpoint(
     Err(last)
 }
 
-async fn describe(address: &str, open: &NodeConnection) -> Result<NodeDescription, Unsent> {
+async fn describe(address: &str, open: &NodeConnection) -> Result<NodeDescription, DispatchError> {
     let mut sent = open.send(Header::default(), Request::Describe)?;
-    let described = match sent.answer().await.map_err(Unsent::retryable)? {
-        Answer::Described(description) => description,
-        Answer::Refused(refusal) => {
-            return Err(Unsent::retryable(refusal.to_string()).at(address));
+    let described = match sent.response().await.map_err(DispatchError::retryable)? {
+        Response::Described(description) => description,
+        Response::Rejected(rejection) => {
+            return Err(DispatchError::retryable(rejection.to_string()).at(address));
         }
         _ => {
             let what = format!("{address} answered with something other than the layout");
-            return Err(Unsent::permanent(what));
+            return Err(DispatchError::permanent(what));
         }
     };
-    NodeDescription::parse(described).map_err(|error| Unsent::permanent(error.to_string()))
+    NodeDescription::parse(described).map_err(|error| DispatchError::permanent(error.to_string()))
 }

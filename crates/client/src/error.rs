@@ -7,26 +7,26 @@ use std::time::Duration;
 use quorate_protocol::{QuorumTimeout, outcome_text, with_hint};
 
 use crate::config::ConfigError;
-use crate::refusal::{Refusal, hint};
-use crate::unsent::Unsent;
+use crate::dispatch_error::DispatchError;
+use crate::rejection::{RejectionKind, hint};
 use crate::value::Object;
 
 /// Why a request, or connecting to a cluster, failed.
 ///
 /// [`is_retryable`](Error::is_retryable) indicates whether a retry may succeed.
-/// [`may_have_happened`](Error::may_have_happened) indicates that a write's outcome is unknown.
+/// [`is_outcome_unknown`](Error::is_outcome_unknown) indicates that a write's outcome is unknown.
 /// Otherwise the request was not applied and never will be.
 ///
 /// | error | retryable | may have happened | what to do |
 /// |---|---|---|---|
 /// | `Config`, `Credentials`, `Socket` | no | no | Fix the configuration |
 /// | `Unreachable` | if a node may come back | no | Retry, or fix the reported cause |
-/// | `Refused`: `Unavailable`, `SessionNotSatisfied` | yes | no | Retry |
-/// | `Refused`: `ConditionFailed`, `Conflict`, `NotFound` | no | no | Read the current state |
-/// | `Refused`: `TooManySiblings` | no | no | Merge the siblings, for example with `update_json` |
-/// | `Refused`: `Invalid`, `TooLarge`, `NotAllowed` | no | no | Fix the request or the client's roles |
-/// | `Refused`: `DiskFull` | no | no | Free disk space, or add nodes |
-/// | `Refused`: `NoReplicas` | no | no | Add a node in a region of the bucket, or drop it |
+/// | `Rejected`: `Unavailable`, `SessionNotSatisfied` | yes | no | Retry |
+/// | `Rejected`: `ConditionFailed`, `Conflict`, `NotFound` | no | no | Read the current state |
+/// | `Rejected`: `TooManySiblings` | no | no | Merge the siblings, for example with `update_json` |
+/// | `Rejected`: `Invalid`, `TooLarge`, `NotAllowed` | no | no | Fix the request or the client's roles |
+/// | `Rejected`: `DiskFull` | no | no | Free disk space, or add nodes |
+/// | `Rejected`: `NoReplicas` | no | no | Add a node in a region of the bucket, or drop it |
 /// | `QuorumTimeout` | yes | if it is a write that a replica may have | See below |
 /// | `ConnectionLost`, `TimedOut` | yes | if it is a write | See below |
 /// | `Contended` | yes | no | Retry, or use a counter, set or map |
@@ -36,16 +36,16 @@ use crate::value::Object;
 /// | `InvalidRequest`, `Decode` | no | no | Fix the application |
 /// | `UnexpectedResponse` | no | if it is a write | Use compatible releases of client and nodes |
 ///
-/// [`refusal`](Error::refusal) returns the reason for `Refused`.
+/// [`rejection`](Error::rejection) returns the reason for `Rejected`.
 ///
 /// A write with an unknown outcome can take effect at any time, even after later writes. The
 /// client retries only increments, which are deduplicated. A put with a context is safe to retry
-/// in a bucket of kind register, because its duplicate can only add a sibling.
+/// in a bucket of kind multi-value, because its duplicate can only add a sibling.
 ///
 /// ```no_run
 /// # async fn example(users: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
 /// match users.put("ada", "countess").await {
-///     Err(error) if error.may_have_happened() => println!("unknown outcome: {error}"),
+///     Err(error) if error.is_outcome_unknown() => println!("unknown outcome: {error}"),
 ///     Err(error) if error.is_retryable() => println!("not stored, try again: {error}"),
 ///     stored => println!("stored: {:?}", stored?),
 /// }
@@ -85,14 +85,14 @@ pub enum Error {
         revocation: Option<String>,
     },
     /// A node rejected the request. It was not applied.
-    #[error("{}", with_hint(rejection_text(node, refusal), hint(refusal)))]
+    #[error("{}", with_hint(rejection_text(node, rejection), hint(rejection)))]
     #[non_exhaustive]
-    Refused {
+    Rejected {
         /// The node name.
         node: String,
         /// Its reason, with details.
         #[doc(hidden)]
-        refusal: quorate_protocol::Refusal,
+        rejection: quorate_protocol::Rejection,
     },
     /// Too few replicas responded to reach the quorum.
     #[error("{}", with_hint(timeout, timeout.default_hint()))]
@@ -100,7 +100,7 @@ pub enum Error {
     QuorumTimeout {
         /// The coordinator's name.
         node: String,
-        /// How many replicas answered, and whether the write may have happened.
+        /// How many replicas responded, and whether the write may have happened.
         #[doc(hidden)]
         timeout: QuorumTimeout,
     },
@@ -172,13 +172,13 @@ pub enum Error {
         /// The lock key.
         key: String,
     },
-    /// A node sent an answer that does not fit the request.
+    /// A node sent a response that does not fit the request.
     #[error("unexpected response: {node} responded {what}; check client and server versions")]
     #[non_exhaustive]
     UnexpectedResponse {
         /// The node, by name.
         node: String,
-        /// What the node answered.
+        /// What the node responded.
         what: String,
         /// Whether the request was a write.
         write: bool,
@@ -200,7 +200,7 @@ impl fmt::Debug for Error {
 
 impl Error {
     /// Builds the error for a request that was sent to no node, for these reasons.
-    pub(crate) fn unreachable(tried: Vec<Unsent>) -> Error {
+    pub(crate) fn unreachable(tried: Vec<DispatchError>) -> Error {
         Error::Unreachable {
             // With no node to try, a newer layout may contain one.
             is_retryable: tried.is_empty() || tried.iter().any(|why| why.is_retryable),
@@ -212,12 +212,12 @@ impl Error {
     /// Returns whether a write was rejected because its condition or counter bound did not hold.
     #[must_use]
     pub fn is_condition_failed(&self) -> bool {
-        self.refusal() == Some(Refusal::ConditionFailed)
+        self.rejection() == Some(RejectionKind::ConditionFailed)
     }
 
     /// Whether the outcome is unknown. If `false`, the request was not applied and never will be.
     #[must_use]
-    pub fn may_have_happened(&self) -> bool {
+    pub fn is_outcome_unknown(&self) -> bool {
         match self {
             Error::QuorumTimeout { timeout, .. } => timeout.may_have_written,
             Error::ConnectionLost { write, .. }
@@ -227,7 +227,7 @@ impl Error {
             | Error::Credentials { .. }
             | Error::Socket { .. }
             | Error::Unreachable { .. }
-            | Error::Refused { .. }
+            | Error::Rejected { .. }
             | Error::InvalidRequest { .. }
             | Error::Siblings(_)
             | Error::Decode { .. }
@@ -239,11 +239,12 @@ impl Error {
 
     /// Whether the error is transient, for example because nodes are unreachable or overloaded.
     ///
-    /// If a request [may have happened](Error::may_have_happened), repeating it may apply it twice.
+    /// If a request [may have happened](Error::is_outcome_unknown), repeating it may apply it
+    /// twice.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
-            Error::Refused { refusal, .. } => Refusal::of(refusal).is_retryable(),
+            Error::Rejected { rejection, .. } => RejectionKind::of(rejection).is_retryable(),
             Error::Unreachable { is_retryable, .. } => *is_retryable,
             Error::QuorumTimeout { .. }
             | Error::ConnectionLost { .. }
@@ -267,9 +268,9 @@ impl Error {
     #[must_use]
     pub fn message(&self, hint: Option<&str>) -> String {
         match self {
-            Error::Refused { node, refusal } => with_hint(
-                rejection_text(node, refusal),
-                hint.or(refusal.default_hint()),
+            Error::Rejected { node, rejection } => with_hint(
+                rejection_text(node, rejection),
+                hint.or(rejection.default_hint()),
             ),
             Error::QuorumTimeout { timeout, .. } => {
                 with_hint(timeout, hint.or(timeout.default_hint()))
@@ -278,11 +279,11 @@ impl Error {
         }
     }
 
-    /// Why a node refused the request. `None` if the error is not [`Error::Refused`].
+    /// Why a node rejected the request. `None` if the error is not [`Error::Rejected`].
     #[must_use]
-    pub fn refusal(&self) -> Option<Refusal> {
+    pub fn rejection(&self) -> Option<RejectionKind> {
         match self {
-            Error::Refused { refusal, .. } => Some(Refusal::of(refusal)),
+            Error::Rejected { rejection, .. } => Some(RejectionKind::of(rejection)),
             _ => None,
         }
     }
@@ -298,11 +299,11 @@ fn unreachable_text(tried: &[String], revocation: Option<&str>) -> String {
 }
 
 /// The condition and facts of a rejection. Names the node if another one might respond differently.
-fn rejection_text(node: &str, refusal: &quorate_protocol::Refusal) -> String {
-    if refusal.may_succeed_elsewhere() {
-        format!("{refusal} (reported by {node})")
+fn rejection_text(node: &str, rejection: &quorate_protocol::Rejection) -> String {
+    if rejection.may_succeed_elsewhere() {
+        format!("{rejection} (reported by {node})")
     } else {
-        refusal.to_string()
+        rejection.to_string()
     }
 }
 
@@ -320,7 +321,7 @@ mod tests {
 
     use quorate_protocol::{
         BucketEntry, BucketKind, BucketMismatch, BucketRequirement, ChangeBlocker, MissingResource,
-        Properties, Refusal,
+        Properties, Rejection,
     };
     use quorate_transport::DialError;
 
@@ -328,11 +329,11 @@ mod tests {
 
     fn unavailable(is_node_expected: bool) -> Error {
         let unsent = if is_node_expected {
-            Unsent::retryable("silent")
+            DispatchError::retryable("silent")
         } else {
-            Unsent::permanent("another CA")
+            DispatchError::permanent("another CA")
         };
-        Error::unreachable(vec![Unsent::permanent("a wrong address"), unsent])
+        Error::unreachable(vec![DispatchError::permanent("a wrong address"), unsent])
     }
 
     fn quorum_timeout(may_have_written: bool) -> Error {
@@ -340,41 +341,41 @@ mod tests {
             node: "node-1".to_owned(),
             timeout: QuorumTimeout {
                 needed: 2,
-                answered: 1,
+                responded: 1,
                 timed_out: true,
                 may_have_written,
                 regions: Vec::new(),
-                refused_for: None,
+                rejected_for: None,
             },
         }
     }
 
-    fn refusals() -> Vec<Refusal> {
+    fn rejections() -> Vec<Rejection> {
         let why = || "why".to_owned();
         let (size, limit) = (2, 1);
         vec![
-            Refusal::Malformed(why()),
-            Refusal::BadContext(why()),
-            Refusal::TooLarge { size, limit },
-            Refusal::Impossible(why()),
-            Refusal::TooManySiblings { count: 2, limit: 1 },
-            Refusal::SiblingsTooLarge { size, limit },
-            Refusal::Unavailable {
+            Rejection::Malformed(why()),
+            Rejection::BadContext(why()),
+            Rejection::TooLarge { size, limit },
+            Rejection::Impossible(why()),
+            Rejection::TooManySiblings { count: 2, limit: 1 },
+            Rejection::SiblingsTooLarge { size, limit },
+            Rejection::Unavailable {
                 needed: 2,
-                answered: 1,
+                responded: 1,
                 regions: Vec::new(),
             },
-            Refusal::Overloaded,
-            Refusal::Draining,
-            Refusal::DiskFailed(why()),
-            Refusal::WrongLayout { version: 2 },
-            Refusal::Corrupt(why()),
-            Refusal::Recovering(why()),
-            Refusal::NotAllowed(why()),
-            Refusal::ConditionFailed(why()),
-            Refusal::Conflict(why()),
-            Refusal::NotFound(MissingResource::Other(why())),
-            Refusal::BucketChanged(Box::new(BucketEntry {
+            Rejection::Overloaded,
+            Rejection::Draining,
+            Rejection::DiskFailed(why()),
+            Rejection::WrongLayout { version: 2 },
+            Rejection::Corrupt(why()),
+            Rejection::Recovering(why()),
+            Rejection::NotAllowed(why()),
+            Rejection::ConditionFailed(why()),
+            Rejection::Conflict(why()),
+            Rejection::NotFound(MissingResource::Other(why())),
+            Rejection::BucketChanged(Box::new(BucketEntry {
                 name: "b".into(),
                 generation: 1,
                 version: 1,
@@ -382,14 +383,14 @@ mod tests {
                 superseded: None,
                 is_explicit: false,
             })),
-            Refusal::DiskFull { free: 1, needed: 2 },
-            Refusal::HintsFull { held: 2, limit: 1 },
-            Refusal::SessionNotSatisfied,
-            Refusal::ReadFailed(why()),
-            Refusal::ClockOff(why()),
-            Refusal::NoReplicas(why()),
-            Refusal::blocked(ChangeBlocker::StaleLayout, why()),
-            Refusal::NodeRemoved,
+            Rejection::DiskFull { free: 1, needed: 2 },
+            Rejection::HintsFull { held: 2, limit: 1 },
+            Rejection::SessionNotSatisfied,
+            Rejection::ReadFailed(why()),
+            Rejection::ClockOff(why()),
+            Rejection::NoReplicas(why()),
+            Rejection::blocked(ChangeBlocker::StaleLayout, why()),
+            Rejection::NodeRemoved,
         ]
     }
 
@@ -431,22 +432,22 @@ mod tests {
                 write: is,
             });
         }
-        let refused = |refusal| Error::Refused {
+        let rejected = |rejection| Error::Rejected {
             node: text(),
-            refusal,
+            rejection,
         };
-        errors.extend(refusals().into_iter().map(refused));
+        errors.extend(rejections().into_iter().map(rejected));
         errors
     }
 
-    /// The name of the error in the table. For a refusal, that is the reason.
+    /// The name of the error in the table. For a rejection, that is the reason.
     fn name(error: &Error) -> String {
         let name = match error {
             Error::Config(_) => "Config",
             Error::Credentials { .. } => "Credentials",
             Error::Socket { .. } => "Socket",
             Error::Unreachable { .. } => "Unreachable",
-            Error::Refused { .. } => return format!("{:?}", error.refusal().unwrap()),
+            Error::Rejected { .. } => return format!("{:?}", error.rejection().unwrap()),
             Error::QuorumTimeout { .. } => "QuorumTimeout",
             Error::ConnectionLost { .. } => "ConnectionLost",
             Error::TimedOut { .. } => "TimedOut",
@@ -469,7 +470,7 @@ mod tests {
         for row in rows.filter_map(|line| line.strip_prefix("/// | `")) {
             let cells: Vec<&str> = row.split('|').map(str::trim).collect();
             for name in cells[0].split(['`', ',', ':', ' ']) {
-                if !name.is_empty() && name != "Refused" {
+                if !name.is_empty() && name != "Rejected" {
                     table.insert(name.to_owned(), [cells[1], cells[2]]);
                 }
             }
@@ -480,7 +481,7 @@ mod tests {
     #[test]
     fn a_revoked_certificate_is_reported_once() {
         let revoked = |port| {
-            Unsent::from(DialError::Revoked {
+            DispatchError::from(DialError::Revoked {
                 address: std::net::SocketAddr::from(([127, 0, 0, 1], port)),
                 reason: "certificate revoked".to_owned(),
             })
@@ -492,9 +493,9 @@ mod tests {
 
     #[test]
     fn only_display_has_a_rust_hint() {
-        let error = Error::Refused {
+        let error = Error::Rejected {
             node: "node-1".to_owned(),
-            refusal: Refusal::BucketMismatch(Box::new(BucketMismatch {
+            rejection: Rejection::BucketMismatch(Box::new(BucketMismatch {
                 bucket: "hits".to_owned(),
                 actual: None,
                 required: BucketRequirement::Kind(BucketKind::Counter),
@@ -510,7 +511,7 @@ mod tests {
         for error in errors() {
             let [retryable, happened] = outcomes.entry(name(&error)).or_default();
             retryable.insert(error.is_retryable());
-            happened.insert(error.may_have_happened());
+            happened.insert(error.is_outcome_unknown());
             let is_promising = error.to_string().contains("; retry");
             assert!(error.is_retryable() || !is_promising, "{error}");
         }

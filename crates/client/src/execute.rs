@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use quorate_protocol::{Answer, Header, Refusal, Request, Trace};
+use quorate_protocol::{Header, Rejection, Request, Response, Trace};
 use quorate_ring::{Layout, NodeId};
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument, field};
@@ -40,20 +40,24 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Refusals and missed quorums are errors here; see [`Error`].
+    /// Rejections and missed quorums are errors here; see [`Error`].
     #[doc(hidden)]
-    pub async fn call(&self, request: Request, timeout: Option<Duration>) -> Result<Answer, Error> {
+    pub async fn call(
+        &self,
+        request: Request,
+        timeout: Option<Duration>,
+    ) -> Result<Response, Error> {
         let timeout = timeout.unwrap_or(self.timeout);
         self.call_explained(request, timeout).await.result
     }
 
     /// Sends a request, and also returns the explanation that it asks for, even of a failure.
-    /// The fencing token is separated from the answer.
+    /// The fencing token is separated from the response.
     pub(crate) async fn call_explained(
         &self,
         request: Request,
         timeout: Duration,
-    ) -> ExplainOutput<Answer> {
+    ) -> ExplainOutput<Response> {
         let name = request.name();
         let span = tracing::debug_span!("quorate request", request = name, trace_id = field::Empty);
         let trace = match (self.trace, span.is_disabled()) {
@@ -79,8 +83,8 @@ impl Client {
         };
         let mut explained = execution.instrument(span).await;
         timer.finish(&explained.result);
-        (explained.result, explained.token) = match explained.result.map(Answer::split_token) {
-            Ok((answer, token)) => (Ok(answer), token),
+        (explained.result, explained.token) = match explained.result.map(Response::split_token) {
+            Ok((response, token)) => (Ok(response), token),
             Err(error) => (Err(error), None),
         };
         explained
@@ -93,7 +97,7 @@ impl Client {
         request: Request,
         timeout: Duration,
         trace: Option<Trace>,
-    ) -> ExplainOutput<Answer> {
+    ) -> ExplainOutput<Response> {
         let Some((bucket, key)) = request.target() else {
             return self.execute(request, timeout, self.header(trace)).await;
         };
@@ -109,10 +113,10 @@ impl Client {
             };
             let mut explained = self.execute(request.clone(), left, header).await;
             explained.result = match explained.result {
-                Ok(Answer::InSession(answer)) => match answer.open() {
-                    Ok((answer, seen)) => {
+                Ok(Response::InSession(response)) => match response.open() {
+                    Ok((response, seen)) => {
                         session.store(&bucket, &key, &sent, seen);
-                        Ok(answer)
+                        Ok(response)
                     }
                     Err(what) => Err(Error::UnexpectedResponse {
                         node: "the node".into(),
@@ -121,8 +125,8 @@ impl Client {
                     }),
                 },
                 // Nothing was done. Other nodes will soon have the missing writes.
-                Err(Error::Refused {
-                    refusal: Refusal::SessionNotSatisfied,
+                Err(Error::Rejected {
+                    rejection: Rejection::SessionNotSatisfied,
                     ..
                 }) if Instant::now() + 2 * pause < deadline => {
                     tokio::time::sleep(pause.mul_f64(1.0 + rand::random::<f64>())).await;
@@ -148,7 +152,7 @@ impl Client {
     fn header(&self, trace: Option<Trace>) -> Header {
         Header {
             trace,
-            is_command: self.is_command,
+            is_admin: self.is_admin,
             ..Header::default()
         }
     }
@@ -159,7 +163,7 @@ impl Client {
         request: Request,
         timeout: Duration,
         header: Header,
-    ) -> ExplainOutput<Answer> {
+    ) -> ExplainOutput<Response> {
         let deadline = deadline(timeout);
         let mut refreshed = 0;
         let mut failover = Failover::default();
@@ -193,8 +197,8 @@ impl Client {
                 continue;
             };
             let is_outdated = match &result {
-                Err(Error::Refused {
-                    refusal: Refusal::WrongLayout { .. },
+                Err(Error::Rejected {
+                    rejection: Rejection::WrongLayout { .. },
                     ..
                 }) => true,
                 // All the nodes of this layout may have left the cluster.
@@ -246,8 +250,8 @@ impl Client {
         for open in open.collect::<Vec<_>>() {
             let asked = open.send(Header::default(), Request::Describe);
             if let Ok(mut sent) = asked
-                && let Ok(Ok(Answer::Described(described))) =
-                    tokio::time::timeout(CONNECTION_ATTEMPT_DELAY, sent.answer()).await
+                && let Ok(Ok(Response::Described(described))) =
+                    tokio::time::timeout(CONNECTION_ATTEMPT_DELAY, sent.response()).await
                 && let Ok(described) = NodeDescription::parse(described)
             {
                 self.use_layout(described.layout);
@@ -265,7 +269,7 @@ impl Client {
             self.use_layout(described.layout);
             if let Some(link) = self.view().links.get(&node) {
                 link.opened(open);
-                self.update_regions(|regions| regions.answered(node));
+                self.update_regions(|regions| regions.responded(node));
             }
         }
         *last = (!is_known()).then(Instant::now);

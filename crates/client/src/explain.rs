@@ -68,10 +68,10 @@ impl Explanation {
         &self.0.coordinator
     }
 
-    /// Returns the name of the bucket's replica set.
+    /// Returns the name of the bucket's keyspace.
     #[must_use]
-    pub fn replica_set(&self) -> &str {
-        &self.0.replica_set
+    pub fn keyspace(&self) -> &str {
+        &self.0.keyspace
     }
 
     /// Returns the home region, which hosts the write owners. `None` if the bucket has only one

@@ -8,24 +8,24 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use quorate_protocol::{Answer, Header, Refusal, Request};
+use quorate_protocol::{Header, Rejection, Request, Response};
 use quorate_ring::NodeId;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::client::{Client, ClusterView, Shared};
 use crate::error::Error;
-use crate::regions::{AfterRefusal, Event, EventKind, PROBE_INTERVAL, RegionName, Regions};
+use crate::regions::{Event, EventKind, PROBE_INTERVAL, RegionName, Regions, RetryDecision};
 use crate::routing::RequestProgress;
 
-/// How long the answer to a probe is awaited. A late answer still shows that the region is up.
+/// How long the response to a probe is awaited. A late response still shows that the region is up.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often a request that waits for a suspect region checks whether the client has moved.
 const FAILOVER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The pause before a request is sent again to a region that may be down because it refuses.
-const REFUSAL_PAUSE: Duration = Duration::from_millis(250);
+/// The pause before a request is sent again to a region that may be down because it rejects.
+const REJECTION_PAUSE: Duration = Duration::from_millis(250);
 
 /// The time for the handshakes of the search for the nearest region, apart from their round trips.
 const SEARCH_SLACK: Duration = Duration::from_millis(50);
@@ -33,14 +33,14 @@ const SEARCH_SLACK: Duration = Duration::from_millis(50);
 /// The retry state of one request across regions. `Regions` has the state of the client.
 #[derive(Default)]
 pub(crate) struct Failover {
-    /// When a region first refused the request.
-    refused_at: Option<Instant>,
+    /// When a region first rejected the request.
+    rejected_at: Option<Instant>,
     /// Set if the next attempt finds out whether another region serves the request.
     cross_region: Option<CrossRegionRetry>,
 }
 
 struct CrossRegionRetry {
-    refuser: RegionName,
+    rejecter: RegionName,
     error: Error,
     to: RegionName,
 }
@@ -84,7 +84,7 @@ impl Client {
                 from,
                 to,
                 reason,
-                "a region refuses requests: the client retries them in another region"
+                "a region rejects requests: the client retries them in another region"
             ),
         }
     }
@@ -102,23 +102,23 @@ impl Client {
     pub(crate) async fn settle(
         &self,
         request: &Request,
-        result: Result<Answer, Error>,
+        result: Result<Response, Error>,
         progress: &RequestProgress,
         failover: &mut Failover,
         deadline: Instant,
-    ) -> Option<Result<Answer, Error>> {
+    ) -> Option<Result<Response, Error>> {
         let (region, now) = (&progress.region, Instant::now());
         let cross_region = failover.cross_region.take();
         let error = match result {
             Ok(_)
-            | Err(Error::Refused {
-                refusal: Refusal::ConditionFailed(_),
+            | Err(Error::Rejected {
+                rejection: Rejection::ConditionFailed(_),
                 ..
             }) => {
                 self.update_regions(|regions| {
                     regions.served(region, request);
                     if let Some(cross_region) = cross_region {
-                        regions.served_instead(&cross_region.refuser, request, now.into_std());
+                        regions.served_instead(&cross_region.rejecter, request, now.into_std());
                     }
                 });
                 return Some(result);
@@ -129,7 +129,7 @@ impl Client {
         if let Some(cross_region) = cross_region {
             return Some(Err(cross_region.error));
         }
-        if progress.refusals.is_empty() {
+        if progress.rejections.is_empty() {
             while self.shared.regions().is_suspect(region) && Instant::now() < deadline {
                 sleep(FAILOVER_CHECK_INTERVAL).await;
             }
@@ -140,31 +140,38 @@ impl Client {
         if self.shared.regions().has_left(region) {
             return None;
         }
-        let (first_at, refusals) = (*failover.refused_at.get_or_insert(now), &progress.refusals);
+        let (first_at, rejections) = (
+            *failover.rejected_at.get_or_insert(now),
+            &progress.rejections,
+        );
         let next = self.update_regions(|regions| {
-            regions.refused(
+            regions.rejected(
                 region,
                 request,
-                refusals,
+                rejections,
                 first_at.into_std(),
                 now.into_std(),
             )
         });
         match next {
-            AfterRefusal::Retry if now + REFUSAL_PAUSE < deadline && self.try_spend_retry() => {
-                sleep(REFUSAL_PAUSE).await;
+            RetryDecision::Retry if now + REJECTION_PAUSE < deadline && self.try_spend_retry() => {
+                sleep(REJECTION_PAUSE).await;
             }
-            AfterRefusal::Retry | AfterRefusal::Fail => return Some(Err(error)),
-            AfterRefusal::Try(to) => {
+            RetryDecision::Retry | RetryDecision::Fail => return Some(Err(error)),
+            RetryDecision::TryRegion(to) => {
                 self.shared.metrics.cross_region_retries.increment();
-                let refuser = region.clone();
-                failover.cross_region = Some(CrossRegionRetry { refuser, error, to });
+                let rejecter = region.clone();
+                failover.cross_region = Some(CrossRegionRetry {
+                    rejecter,
+                    error,
+                    to,
+                });
             }
         }
         None
     }
 
-    /// Waits until the client has left a region because that does not answer.
+    /// Waits until the client has left a region because that does not respond.
     pub(crate) async fn left(&self, region: &str) {
         if !self.shared.regions().may_fail_over() {
             return std::future::pending().await;
@@ -217,15 +224,15 @@ impl Client {
             };
             let sent_at = Instant::now();
             let mut sent = open.send(Header::default(), Request::Describe).ok()?;
-            let answer = sent.answer().await.ok()?;
+            let response = sent.response().await.ok()?;
             // The estimate of the connection is smoothed, so it remembers a slow handshake.
             let round_trip = open.round_trip().min(sent_at.elapsed());
             client.update_regions(|regions| {
-                match answer {
-                    Answer::Described(described) if described.not_ready.is_none() => {
+                match response {
+                    Response::Described(described) if described.not_ready.is_none() => {
                         regions.ready(node, Instant::now().into_std());
                     }
-                    _ => regions.answered(node),
+                    _ => regions.responded(node),
                 }
                 regions.measured(node, round_trip);
             });

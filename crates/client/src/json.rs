@@ -325,12 +325,12 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
 /// Whether an update continues with only fallback nodes after this error. In an `lww` bucket, its
 /// result would replace the value that it could not read.
 async fn may_use_fallbacks(bucket: Bucket, options: Options, error: &Error) -> bool {
-    use quorate_protocol::Refusal::Unavailable;
+    use quorate_protocol::Rejection::Unavailable;
 
     let lacks_primary = matches!(
         error,
-        Error::Refused {
-            refusal: Unavailable { answered: 0, .. },
+        Error::Rejected {
+            rejection: Unavailable { responded: 0, .. },
             ..
         }
     );

@@ -2,7 +2,7 @@
 //!
 //! Nodes do the same for each other (`cluster/latency.rs` in the crate `quorate-node`). The client
 //! keeps a smoothed mean and a smoothed mean deviation of the response times (Jacobson 1988, RFC
-//! 6298), and tracks the answers that a node owes. A node is *unresponsive* if it owes an answer
+//! 6298), and tracks the responses that a node owes. A node is *unresponsive* if it owes a response
 //! and has sent nothing for longer than expected. Other nodes are then asked first. Otherwise a
 //! stopped node would delay every request on its keys until its connection times out, some seconds
 //! later.
@@ -10,7 +10,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use quorate_protocol::{Answer, Refusal, Request};
+use quorate_protocol::{Rejection, Request, Response};
 
 /// After this time, an unresponsive node gets one more request, because it may have lost the
 /// earlier one.
@@ -38,7 +38,7 @@ impl RpcKind {
         })
     }
 
-    /// The expected response time of a node that has not answered yet, in addition to the round
+    /// The expected response time of a node that has not responded yet, in addition to the round
     /// trip, and the bounds of every later estimate. The lower bound leaves the node time to hedge,
     /// which nodes do after 5 ms at the earliest. A write may have to wait for a stalled disk.
     fn bounds(self) -> (Duration, Duration, Duration) {
@@ -56,9 +56,9 @@ struct LatencyEstimate {
     mean: Duration,
     deviation: Duration,
     is_known: bool,
-    /// How many answers the node owes.
+    /// How many responses the node owes.
     awaited: u32,
-    /// Since when the node has owed an answer without sending anything.
+    /// Since when the node has owed a response without sending anything.
     owes_since: Option<Instant>,
 }
 
@@ -97,7 +97,7 @@ struct State {
 }
 
 impl State {
-    fn heard(&mut self, now: Instant) {
+    fn record_activity(&mut self, now: Instant) {
         for of in &mut self.estimates {
             of.owes_since = (of.awaited > 0).then_some(now);
         }
@@ -124,42 +124,48 @@ impl PeerStats {
         of.owes_since.get_or_insert(now);
     }
 
-    /// Records that the node sent something, even an answer that no task waits for any more.
-    pub(crate) fn heard(&self, now: Instant) {
-        self.state().heard(now);
+    /// Records that the node sent something, even a response that no task waits for any more.
+    pub(crate) fn record_activity(&self, now: Instant) {
+        self.state().record_activity(now);
     }
 
-    /// Records the answer to a request that was sent at `asked_at`.
-    pub(crate) fn answered(&self, kind: RpcKind, asked_at: Instant, now: Instant, answer: &Answer) {
+    /// Records the response to a request that was sent at `asked_at`.
+    pub(crate) fn responded(
+        &self,
+        kind: RpcKind,
+        asked_at: Instant,
+        now: Instant,
+        response: &Response,
+    ) {
         let mut state = self.state();
         let of = &mut state.estimates[kind as usize];
         of.awaited = of.awaited.saturating_sub(1);
-        // A refusal shows that the node is alive. It is not measured, because it comes quickly even
-        // from a slow node.
-        match answer {
-            Answer::Refused(refusal) => {
-                use Refusal::{DiskFailed, Draining, Overloaded};
-                let failed = matches!(refusal, DiskFailed(_) | Overloaded | Draining);
+        // A rejection shows that the node is alive. It is not measured, because it comes quickly
+        // even from a slow node.
+        match response {
+            Response::Rejected(rejection) => {
+                use Rejection::{DiskFailed, Draining, Overloaded};
+                let failed = matches!(rejection, DiskFailed(_) | Overloaded | Draining);
                 state.failed_at = failed.then_some(now);
             }
-            // This may contain a refusal or a result, so it is not measured.
-            Answer::Explained(_) => {}
+            // This may contain a rejection or a result, so it is not measured.
+            Response::Explained(_) => {}
             _ => {
                 of.measured(now.duration_since(asked_at));
                 state.failed_at = None;
             }
         }
-        state.heard(now);
+        state.record_activity(now);
     }
 
-    /// Records that the caller no longer waits for an answer. An unresponsive node stays
+    /// Records that the caller no longer waits for a response. An unresponsive node stays
     /// unresponsive.
     pub(crate) fn abandoned(&self, kind: RpcKind) {
         let of = &mut self.state().estimates[kind as usize];
         of.awaited = of.awaited.saturating_sub(1);
     }
 
-    /// The time within which nearly all answers arrive.
+    /// The time within which nearly all responses arrive.
     pub(crate) fn expected(&self, kind: RpcKind) -> Duration {
         let state = self.state();
         state.estimates[kind as usize].expected(kind, state.round_trip)
@@ -194,7 +200,7 @@ mod tests {
         let start = Instant::now();
         let read = |took: Duration| {
             stats.asked(RpcKind::Read, start);
-            stats.answered(RpcKind::Read, start, start + took, &Answer::Applied(1));
+            stats.responded(RpcKind::Read, start, start + took, &Response::Applied(1));
         };
         assert_eq!(stats.expected(RpcKind::Read), 100 * MS);
         let far = PeerStats::new(200 * MS);
@@ -217,31 +223,31 @@ mod tests {
         stats.asked(RpcKind::Read, at(0));
         assert!(!stats.is_unhealthy(at(99)));
         assert!(stats.is_unhealthy(at(100)));
-        // The caller gives up on this answer. The node stays unresponsive.
+        // The caller gives up on this response. The node stays unresponsive.
         stats.abandoned(RpcKind::Read);
         assert!(stats.is_unhealthy(at(999)));
         assert!(!stats.is_unhealthy(at(1_000)));
         stats.asked(RpcKind::Read, at(1_000));
         assert!(stats.is_unhealthy(at(1_000)));
-        stats.heard(at(1_100));
+        stats.record_activity(at(1_100));
         assert!(!stats.is_unhealthy(at(1_100)));
         assert!(stats.is_unhealthy(at(1_200)));
-        stats.answered(RpcKind::Read, at(1_000), at(1_400), &Answer::Applied(1));
+        stats.responded(RpcKind::Read, at(1_000), at(1_400), &Response::Applied(1));
         assert!(!stats.is_unhealthy(at(9_000)));
     }
 
     #[test]
-    fn refusals_because_of_the_request_do_not_make_a_node_unhealthy() {
+    fn rejections_because_of_the_request_do_not_make_a_node_unhealthy() {
         let stats = PeerStats::default();
         let start = Instant::now();
-        let refuse = |refusal| {
+        let reject = |rejection| {
             stats.asked(RpcKind::Write, start);
-            stats.answered(RpcKind::Write, start, start, &Answer::Refused(refusal));
+            stats.responded(RpcKind::Write, start, start, &Response::Rejected(rejection));
         };
-        refuse(Refusal::ConditionFailed("it stands".into()));
+        reject(Rejection::ConditionFailed("it stands".into()));
         assert!(!stats.is_unhealthy(start));
         assert!(!stats.is_unhealthy(start + 999 * MS));
-        refuse(Refusal::Draining);
+        reject(Rejection::Draining);
         assert!(stats.is_unhealthy(start + 999 * MS));
         assert!(!stats.is_unhealthy(start + 1_000 * MS));
     }

@@ -148,7 +148,7 @@
 //! # Errors
 //!
 //! [`Error::is_retryable`] reports whether a failure is transient. Before retrying a write, check
-//! [`Error::may_have_happened`]: if it is true, the outcome is unknown and a retry may apply the
+//! [`Error::is_outcome_unknown`]: if it is true, the outcome is unknown and a retry may apply the
 //! write twice. [`Error`] lists both properties for every variant.
 //!
 //! # Concurrency and cancellation
@@ -217,7 +217,7 @@
 //! The `outcome` label has these values:
 //!
 //! - `done`: the request succeeded.
-//! - `refused`: a node did not accept it, and it was not applied.
+//! - `rejected`: a node did not accept it, and it was not applied.
 //! - `unknown`: it failed, but may have been applied.
 //! - `failed`: it failed, and was not applied.
 //! - `dropped`: the caller cancelled it.
@@ -248,6 +248,7 @@ mod counter;
 mod crdt;
 mod crdt_serde;
 mod dial;
+mod dispatch_error;
 mod entry;
 mod error;
 mod execute;
@@ -268,15 +269,14 @@ mod op_id;
 mod options;
 mod quorum;
 mod reads;
-mod refusal;
 mod regions;
+mod rejection;
 mod requests;
 mod retry;
 mod routing;
 mod session;
 mod stream;
 mod ttl;
-mod unsent;
 mod value;
 mod value_path;
 mod watch;
@@ -301,7 +301,7 @@ pub use listing::Range;
 pub use lock::{Lock, LockRequest};
 pub use quorum::{IntoQuorum, Quorum};
 pub use reads::{GetAllRequest, GetRequest};
-pub use refusal::Refusal;
+pub use rejection::RejectionKind;
 pub use session::{ParseSessionError, Session};
 pub use ttl::Ttl;
 pub use value::{IntoBytes, Object, Sibling, Value};

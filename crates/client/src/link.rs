@@ -6,17 +6,17 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_protocol::{
-    Answer, Backoff, Header, Message, Refusal, Request, RequestId, value_bytes_max,
+    Backoff, Header, Message, Rejection, Request, RequestId, Response, value_bytes_max,
 };
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_transport::{Connection, Endpoint, INLINE_MAX, Receiver, SendError, Sender};
 use rand::RngExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
+use crate::dispatch_error::DispatchError;
 use crate::latency::{PeerStats, RpcKind};
 use crate::liveness::{self, Activity, ActivityGuard};
 use crate::routing::LinkStatus;
-use crate::unsent::Unsent;
 
 /// For this long after a failed dial, the client prefers other nodes. The pause doubles with each
 /// further failure up to the maximum. With a shorter maximum, every request of a busy client would
@@ -27,11 +27,11 @@ const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 /// 64 MiB for them, and rejects what does not fit.
 const LARGE_BYTES_MAX: usize = 48 << 20;
 
-/// The requests that wait for an answer, by id. `None` once the connection is closed.
-type PendingAnswers = Arc<Mutex<Option<HashMap<u64, oneshot::Sender<Answer>>>>>;
+/// The requests that wait for a response, by id. `None` once the connection is closed.
+type PendingResponses = Arc<Mutex<Option<HashMap<u64, oneshot::Sender<Response>>>>>;
 
 /// Whether the node has said that it is about to stop. It is set under the lock of
-/// [`PendingAnswers`], and no request is added from then on.
+/// [`PendingResponses`], and no request is added from then on.
 type IsStopping = Arc<AtomicBool>;
 
 /// How the client reaches nodes.
@@ -50,17 +50,17 @@ pub trait InProcess: std::fmt::Debug + Send + Sync {
     /// Whether the node is running.
     fn is_running(&self, node: NodeId) -> bool;
 
-    /// Passes a request to a node. If the node stops, it drops `answer`, and the request may have
-    /// been carried out. If the client no longer needs the answer, it drops the receiver.
+    /// Passes a request to a node. If the node stops, it drops `response`, and the request may have
+    /// been carried out. If the client no longer needs the response, it drops the receiver.
     ///
     /// # Errors
     /// The reason why the node did not take the request. It has done nothing then.
-    fn ask(
+    fn submit(
         &self,
         node: NodeId,
         header: Header,
         request: Request,
-        answer: oneshot::Sender<Answer>,
+        response: oneshot::Sender<Response>,
     ) -> Result<(), String>;
 }
 
@@ -82,18 +82,18 @@ enum Channel {
 #[derive(Debug)]
 struct QuicConnection {
     sender: Sender,
-    waiting: PendingAnswers,
+    waiting: PendingResponses,
     is_stopping: IsStopping,
     next_id: AtomicU64,
     activity: Arc<Activity>,
 }
 
 impl QuicConnection {
-    /// Passes the answer to the task that waits for it, if there is one.
-    fn answer(&self, id: u64, answer: Answer) {
+    /// Passes the response to the task that waits for it, if there is one.
+    fn complete(&self, id: u64, response: Response) {
         let mut waiting = self.waiting.lock().expect("no panic under this lock");
         if let Some(reply_to) = waiting.as_mut().and_then(|waiting| waiting.remove(&id)) {
-            let _ = reply_to.send(answer);
+            let _ = reply_to.send(response);
         }
     }
 }
@@ -104,16 +104,16 @@ impl Drop for QuicConnection {
     }
 }
 
-/// A request that was sent. Dropping it before the answer tells the node to end the request. Copies
-/// of a write that replicas already have stay.
+/// A request that was sent. Dropping it before the response tells the node to end the request.
+/// Copies of a write that replicas already have stay.
 #[derive(Debug)]
 pub(crate) struct PendingRequest {
-    answer: oneshot::Receiver<Answer>,
-    /// Whether the answer can no longer come.
+    response: oneshot::Receiver<Response>,
+    /// Whether the response can no longer come.
     is_lost: bool,
     /// The connection that carries the request, and the request's id. `None` for a cluster in this
     /// process.
-    channel: Option<(Sender, PendingAnswers, u64)>,
+    channel: Option<(Sender, PendingResponses, u64)>,
     /// When the request was sent, for measuring the response time. `None` once that is recorded.
     timed: Option<(RpcKind, Instant)>,
     activity: Option<ActivityGuard>,
@@ -136,15 +136,15 @@ impl Drop for PendingRequest {
 }
 
 impl PendingRequest {
-    /// Waits for the answer, or returns why the connection ended. If the future is dropped before
+    /// Waits for the response, or returns why the connection ended. If the future is dropped before
     /// it is ready, the method can be called again.
-    pub(crate) async fn answer(&mut self) -> Result<Answer, String> {
+    pub(crate) async fn response(&mut self) -> Result<Response, String> {
         if !self.is_lost {
-            if let Ok(answer) = (&mut self.answer).await {
+            if let Ok(response) = (&mut self.response).await {
                 if let Some((kind, at)) = self.timed.take() {
-                    self.stats.answered(kind, at, Instant::now(), &answer);
+                    self.stats.responded(kind, at, Instant::now(), &response);
                 }
-                return Ok(answer);
+                return Ok(response);
             }
             self.is_lost = true;
         }
@@ -154,7 +154,8 @@ impl PendingRequest {
         }
     }
 
-    /// The time within which nearly all answers arrive. `None` for requests that may take any time.
+    /// The time within which nearly all responses arrive. `None` for requests that may take any
+    /// time.
     pub(crate) fn expected(&self) -> Option<Duration> {
         let (kind, _) = self.timed?;
         Some(self.stats.expected(kind))
@@ -164,7 +165,7 @@ impl PendingRequest {
 impl NodeConnection {
     pub(crate) fn new(connection: Connection, endpoint: &Endpoint) -> Arc<Self> {
         let (sender, receiver) = connection.split();
-        let waiting: PendingAnswers = Arc::new(Mutex::new(Some(HashMap::new())));
+        let waiting: PendingResponses = Arc::new(Mutex::new(Some(HashMap::new())));
         let stats = Arc::new(PeerStats::new(sender.rtt()));
         let is_stopping = IsStopping::default();
         let reading = read(
@@ -229,10 +230,14 @@ impl NodeConnection {
     ///
     /// # Errors
     /// The reason why nothing was sent.
-    pub(crate) fn send(&self, header: Header, request: Request) -> Result<PendingRequest, Unsent> {
-        let (reply_to, answer) = oneshot::channel();
+    pub(crate) fn send(
+        &self,
+        header: Header,
+        request: Request,
+    ) -> Result<PendingRequest, DispatchError> {
+        let (reply_to, response) = oneshot::channel();
         let mut sent = PendingRequest {
-            answer,
+            response,
             is_lost: false,
             channel: None,
             timed: None,
@@ -242,13 +247,13 @@ impl NodeConnection {
         let kind = RpcKind::of(&request);
         match &self.channel {
             Channel::InProcess(cluster, node) => cluster
-                .ask(*node, header, request, reply_to)
-                .map_err(Unsent::retryable)?,
+                .submit(*node, header, request, reply_to)
+                .map_err(DispatchError::retryable)?,
             Channel::Connection(connected) => {
                 let id = connected.next_id.fetch_add(1, Ordering::Relaxed);
                 match &mut *connected.waiting.lock().expect("no panic under this lock") {
                     Some(_) if connected.is_stopping.load(Ordering::Relaxed) => {
-                        return Err(Unsent::retryable("node is shutting down"));
+                        return Err(DispatchError::retryable("node is shutting down"));
                     }
                     Some(waiting) => waiting.insert(id, reply_to),
                     None => return Err(SendError::Closed.into()),
@@ -260,20 +265,20 @@ impl NodeConnection {
                 let frame = Message::Request(RequestId(id), header, request).encode();
                 if let Err(why) = Message::check_request(&frame) {
                     // A node would close the connection.
-                    let refusal = Refusal::Impossible(format!("{why}; split the request"));
-                    connected.answer(id, Answer::Refused(refusal));
+                    let rejection = Rejection::Impossible(format!("{why}; split the request"));
+                    connected.complete(id, Response::Rejected(rejection));
                     return Ok(sent);
                 }
                 match connected.sender.send(frame) {
                     Ok(()) => {}
-                    // The request is too large for every node, so this refusal is the answer.
+                    // The request is too large for every node, so this rejection is the response.
                     // Another node would not help.
                     Err(SendError::TooLarge { length, max }) => {
-                        let refusal = Refusal::TooLarge {
+                        let rejection = Rejection::TooLarge {
                             size: length as u64,
                             limit: value_bytes_max(max) as u64,
                         };
-                        connected.answer(id, Answer::Refused(refusal));
+                        connected.complete(id, Response::Rejected(rejection));
                     }
                     Err(error) => return Err(error.into()),
                 }
@@ -289,26 +294,26 @@ impl NodeConnection {
 }
 
 /// Passes answers to the tasks that wait for them, until the connection ends. If the node is about
-/// to stop, closes the connection after the last answer. The node waits for this.
+/// to stop, closes the connection after the last response. The node waits for this.
 async fn read(
     mut receiver: Receiver,
     sender: Sender,
-    waiting: PendingAnswers,
+    waiting: PendingResponses,
     is_stopping: IsStopping,
     stats: Arc<PeerStats>,
     endpoint: Endpoint,
 ) {
     while let Some(frames) = receiver.recv().await {
-        stats.heard(Instant::now());
+        stats.record_activity(Instant::now());
         for frame in frames {
             let message = Message::decode(&frame);
             let message = message.or_else(|error| Message::failure(&frame, &error).ok_or(error));
             let says_stopping = matches!(&message, Ok(message) if *message == Message::STOPPING);
-            let Ok(Message::Answer(RequestId(id), answer)) = message else {
+            let Ok(Message::Response(RequestId(id), response)) = message else {
                 sender.close("a client accepts only answers");
                 break;
             };
-            if let (0, Answer::Revocations(revoked)) = (id, &answer) {
+            if let (0, Response::Revocations(revoked)) = (id, &response) {
                 endpoint.revoke(&revoked.of_nodes());
             }
             let mut waiting = waiting.lock().expect("no panic under this lock");
@@ -323,11 +328,11 @@ async fn read(
             }
             if let Some(reply_to) = reply_to {
                 // The task may have stopped waiting just now.
-                let _ = reply_to.send(answer);
+                let _ = reply_to.send(response);
             }
         }
     }
-    // This drops the senders, so that the remaining tasks learn that no answer will come.
+    // This drops the senders, so that the remaining tasks learn that no response will come.
     *waiting.lock().expect("no panic under this lock") = None;
 }
 
@@ -336,7 +341,7 @@ struct State {
     open: Option<Arc<NodeConnection>>,
     failures: u32,
     /// The last failure: its time, the end of the backoff, and the reason.
-    failed: Option<(Instant, Instant, Unsent)>,
+    failed: Option<(Instant, Instant, DispatchError)>,
 }
 
 /// The connection to one node, open or not.
@@ -429,7 +434,7 @@ impl Link {
     pub(crate) async fn connect(
         self: &Arc<Self>,
         transport: &Transport,
-    ) -> Result<Arc<NodeConnection>, Unsent> {
+    ) -> Result<Arc<NodeConnection>, DispatchError> {
         if let Some(open) = self.current() {
             return Ok(open);
         }
@@ -437,10 +442,10 @@ impl Link {
         let dialling = tokio::spawn(async move { link.dial_once(&transport).await });
         dialling
             .await
-            .unwrap_or_else(|error| Err(Unsent::retryable(error.to_string())))
+            .unwrap_or_else(|error| Err(DispatchError::retryable(error.to_string())))
     }
 
-    async fn dial_once(&self, transport: &Transport) -> Result<Arc<NodeConnection>, Unsent> {
+    async fn dial_once(&self, transport: &Transport) -> Result<Arc<NodeConnection>, DispatchError> {
         let asked = Instant::now();
         let _guard = self.dialling.lock().await;
         if let Some(open) = self.current() {
@@ -465,7 +470,7 @@ impl Link {
         }
     }
 
-    async fn dial(&self, transport: &Transport) -> Result<Arc<NodeConnection>, Unsent> {
+    async fn dial(&self, transport: &Transport) -> Result<Arc<NodeConnection>, DispatchError> {
         let endpoint = match transport {
             Transport::Quic(endpoint) => endpoint,
             Transport::InProcess(cluster) => {
@@ -474,7 +479,7 @@ impl Link {
                 let open = || NodeConnection::in_process(cluster.clone(), node);
                 return is_running
                     .then(open)
-                    .ok_or_else(|| Unsent::retryable("node is stopped"));
+                    .ok_or_else(|| DispatchError::retryable("node is stopped"));
             }
         };
         let layout = Arc::clone(&self.layout.lock().expect("no panic under this lock"));

@@ -8,7 +8,9 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use futures_core::Stream;
-use quorate_protocol::{Answer, Backoff, KeyContent, LIST_KEYS_DEFAULT, List, Listing, Request};
+use quorate_protocol::{
+    Backoff, KeyContent, LIST_KEYS_DEFAULT, ListRequest, Listing, Request, Response,
+};
 use serde::de::DeserializeOwned;
 
 use crate::bucket::Bucket;
@@ -94,7 +96,7 @@ impl Bucket {
 #[doc(alias = "pagination")]
 #[must_use = "ranges do nothing unless awaited or polled"]
 pub struct Range<T> {
-    builder: RequestBuilder<List>,
+    builder: RequestBuilder<ListRequest>,
     cursor: Cursor,
     decode: Decoder<T>,
     /// The page request in flight. The cursor advances only when it completes.
@@ -149,10 +151,10 @@ impl<T: DeserializeOwned + 'static> Range<(String, T)> {
 
 impl<T> Range<T> {
     fn new(bucket: &Bucket, decode: Decoder<T>) -> Self {
-        let request = List {
+        let request = ListRequest {
             bucket: bucket.name.clone(),
             limit: LIST_KEYS_DEFAULT,
-            ..List::default()
+            ..ListRequest::default()
         };
         Range {
             builder: RequestBuilder::new(&bucket.client, request),
@@ -283,13 +285,16 @@ impl<T> Range<T> {
     }
 }
 
-async fn fetch_page(mut builder: RequestBuilder<List>, keys_left: u64) -> Result<Listing, Error> {
+async fn fetch_page(
+    mut builder: RequestBuilder<ListRequest>,
+    keys_left: u64,
+) -> Result<Listing, Error> {
     let keys_left = u32::try_from(keys_left).unwrap_or(u32::MAX);
     builder.request.limit = builder.request.limit.min(keys_left);
     let (started, mut retries) = (Instant::now(), 0);
     loop {
         match builder.clone().send(Request::List).await.result {
-            Ok(Answer::Listed(listing)) => return Ok(listing),
+            Ok(Response::Listed(listing)) => return Ok(listing),
             Ok(other) => return Err(unexpected(&other, false)),
             Err(error) if retries + 1 < ATTEMPTS_MAX && error.is_retryable() => {
                 if started.elapsed() >= LOG_AFTER {

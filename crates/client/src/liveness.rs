@@ -74,15 +74,15 @@ pub(crate) async fn monitor(sender: Sender, activity: Arc<Activity>) {
     let mut detector = FailureDetector::default();
     while tokio::time::timeout(TICK, sender.closed()).await.is_err() {
         match detector.tick(&activity, sender.received_packets(), sender.rtt()) {
-            Step::Wait => {}
-            Step::Ping => sender.ping(),
-            Step::Close => sender.close("the node stopped responding"),
+            KeepaliveAction::Wait => {}
+            KeepaliveAction::Ping => sender.ping(),
+            KeepaliveAction::Close => sender.close("the node stopped responding"),
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum KeepaliveAction {
     Wait,
     Ping,
     Close,
@@ -101,7 +101,7 @@ struct FailureDetector {
 
 impl FailureDetector {
     /// `packets` is the number of packets that the connection has received.
-    fn tick(&mut self, activity: &Activity, packets: u64, rtt: Duration) -> Step {
+    fn tick(&mut self, activity: &Activity, packets: u64, rtt: Duration) -> KeepaliveAction {
         self.silence += TICK;
         self.active_for = self.active_for.saturating_sub(TICK);
         if activity.has_written.swap(false, Ordering::Relaxed) {
@@ -112,14 +112,14 @@ impl FailureDetector {
             (self.silence, self.unacknowledged) = (Duration::ZERO, Duration::ZERO);
         }
         if self.unacknowledged >= Timers::LAN.max_idle.max(rtt * ROUND_TRIPS_MAX) {
-            return Step::Close;
+            return KeepaliveAction::Close;
         }
         let is_active = !self.active_for.is_zero() || activity.pending.load(Ordering::Relaxed) > 0;
         if !is_active && self.unacknowledged.is_zero() && self.silence < IDLE_PING_INTERVAL {
-            return Step::Wait;
+            return KeepaliveAction::Wait;
         }
         self.unacknowledged += TICK;
-        Step::Ping
+        KeepaliveAction::Ping
     }
 }
 
@@ -142,8 +142,8 @@ mod tests {
             let before = packets;
             for _ in 0..300 {
                 let step = detector.tick(activity, packets, Duration::ZERO);
-                assert_ne!(step, Step::Close);
-                packets += u64::from(step == Step::Ping);
+                assert_ne!(step, KeepaliveAction::Close);
+                packets += u64::from(step == KeepaliveAction::Ping);
             }
             packets - before
         })
@@ -151,7 +151,7 @@ mod tests {
 
     fn detection_time(activity: &Activity, rtt: Duration) -> Duration {
         let mut detector = FailureDetector::default();
-        let ticks = (1..100).find(|_| detector.tick(activity, 0, rtt) == Step::Close);
+        let ticks = (1..100).find(|_| detector.tick(activity, 0, rtt) == KeepaliveAction::Close);
         TICK * ticks.unwrap()
     }
 

@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime};
 
 use quorate_notify::Target;
 use quorate_protocol::{
-    Action, Answer, KeyWrite, LOCK_LEASE_MS_DEFAULT, LockClient, LockOperation, LockOutcome,
-    Refusal, Request, Write,
+    Action, KeyWrite, LOCK_LEASE_MS_DEFAULT, LockClient, LockOperation, LockOutcome, Rejection,
+    Request, Response, Write,
 };
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -62,7 +62,7 @@ impl Bucket {
     ///
     /// - [`Error::Locked`] if the lock is still held at the [timeout](LockRequest::timeout). If the
     ///   last attempt failed for another reason, its error is returned instead.
-    /// - [`Error::Refused`] if the bucket is not linearizable, or the key stores another value.
+    /// - [`Error::Rejected`] if the bucket is not linearizable, or the key stores another value.
     /// - [`Error::InvalidRequest`] if the lease or name is invalid, or the client is in a session.
     pub fn lock(&self, key: impl Into<String>) -> LockRequest {
         LockRequest {
@@ -130,7 +130,7 @@ impl LockRequest {
             let reason = "locks do not support sessions; use a client without a session".to_owned();
             return Err(Error::InvalidRequest { reason });
         }
-        let claim = Claim {
+        let claim = LockContender {
             bucket: self.bucket,
             key: self.key,
             id: format!("{:032x}", rand::random::<u128>()),
@@ -152,7 +152,7 @@ impl LockRequest {
         let result = claim.acquire(&operation, patience).await;
         if result
             .as_ref()
-            .is_err_and(|error| !patience.is_zero() || error.may_have_happened())
+            .is_err_and(|error| !patience.is_zero() || error.is_outcome_unknown())
         {
             // Leaves the queue. If this fails, other clients wait for one lease.
             let _ = claim.send(LockOperation::Release(claim.id.clone())).await;
@@ -189,7 +189,7 @@ impl Lock {
     /// The default lease duration.
     pub const LEASE_DEFAULT: Duration = Duration::from_millis(LOCK_LEASE_MS_DEFAULT as u64);
 
-    fn hold(claim: Claim, grant: Grant) -> Lock {
+    fn hold(claim: LockContender, grant: Grant) -> Lock {
         let lease = Arc::new(Lease {
             usable: claim.lease.mul_f64(USABLE),
             start: Mutex::new(Some(grant.asked)),
@@ -262,19 +262,19 @@ impl Lock {
 #[derive(Clone, Copy)]
 struct Grant {
     token: u64,
-    asked: Moment,
+    asked: DualClockInstant,
 }
 
 /// The requests of one client for a lock.
 #[derive(Clone)]
-struct Claim {
+struct LockContender {
     bucket: Bucket,
     key: String,
     id: String,
     lease: Duration,
 }
 
-impl Claim {
+impl LockContender {
     /// Short enough that a renewal gets another attempt if a node hangs.
     fn request_timeout(&self) -> Duration {
         (self.lease / 4).clamp(Duration::from_secs(1), Duration::from_secs(5))
@@ -290,7 +290,7 @@ impl Claim {
             .await
             .result?
         {
-            Answer::Lock(outcome) => Ok(outcome),
+            Response::Lock(outcome) => Ok(outcome),
             other => Err(unexpected(&other, true)),
         }
     }
@@ -299,7 +299,7 @@ impl Claim {
     async fn acquire(&self, operation: &LockOperation, patience: Duration) -> Result<Grant, Error> {
         let (began, mut watch) = (Instant::now(), None);
         loop {
-            let asked = Moment::now();
+            let asked = DualClockInstant::now();
             let outcome = self.send(operation.clone()).await;
             let left = patience.saturating_sub(began.elapsed());
             let error = match outcome {
@@ -326,7 +326,7 @@ impl Claim {
                     let _ = timeout(left, watch.wait_for_lock(&self.id, &busy)).await;
                     continue;
                 }
-                Ok(other) => unexpected(&Answer::Lock(other), true),
+                Ok(other) => unexpected(&Response::Lock(other), true),
                 Err(error) => error,
             };
             if left.is_zero() || !error.is_retryable() {
@@ -340,12 +340,12 @@ impl Claim {
     async fn send_as_holder(&self, operation: LockOperation) -> Result<bool, Error> {
         match self.send(operation).await {
             // The key was overwritten, or the bucket was dropped.
-            Err(Error::Refused {
-                refusal:
-                    Refusal::Conflict(_)
-                    | Refusal::NotFound(_)
-                    | Refusal::Impossible(_)
-                    | Refusal::BucketMismatch(_),
+            Err(Error::Rejected {
+                rejection:
+                    Rejection::Conflict(_)
+                    | Rejection::NotFound(_)
+                    | Rejection::Impossible(_)
+                    | Rejection::BucketMismatch(_),
                 ..
             }) => Ok(false),
             outcome => Ok(outcome? == LockOutcome::Done),
@@ -359,7 +359,7 @@ impl Claim {
             if lease.remaining().is_zero() {
                 return;
             }
-            let asked = Moment::now();
+            let asked = DualClockInstant::now();
             match self
                 .send_as_holder(LockOperation::Renew(self.id.clone()))
                 .await
@@ -389,7 +389,7 @@ impl Claim {
                     });
                 }
                 Err(error) if error.is_retryable() && began.elapsed() < RELEASE_TIMEOUT => {
-                    may_have_released |= error.may_have_happened();
+                    may_have_released |= error.is_outcome_unknown();
                     pause().await;
                 }
                 Err(error) => return Err(error),
@@ -399,7 +399,7 @@ impl Claim {
 }
 
 /// Leaves the queue in the background if an acquisition is cancelled.
-struct ReleaseOnDrop(Option<Claim>);
+struct ReleaseOnDrop(Option<LockContender>);
 
 impl Drop for ReleaseOnDrop {
     fn drop(&mut self) {
@@ -414,12 +414,12 @@ impl Drop for ReleaseOnDrop {
 struct Lease {
     usable: Duration,
     /// When the last confirmed request was sent. `None` once the lease is lost.
-    start: Mutex<Option<Moment>>,
+    start: Mutex<Option<DualClockInstant>>,
 }
 
 impl Lease {
     /// Locks the start, and clears it if the lease has run out.
-    fn start(&self) -> MutexGuard<'_, Option<Moment>> {
+    fn start(&self) -> MutexGuard<'_, Option<DualClockInstant>> {
         let mut start = self.start.lock().unwrap_or_else(PoisonError::into_inner);
         start.take_if(|start| start.elapsed() >= self.usable);
         start
@@ -427,12 +427,12 @@ impl Lease {
 
     fn remaining(&self) -> Duration {
         let start = *self.start();
-        let used = start.map_or(self.usable, Moment::elapsed);
+        let used = start.map_or(self.usable, DualClockInstant::elapsed);
         self.usable.saturating_sub(used)
     }
 
     /// Does nothing if the lease is lost.
-    fn extend(&self, asked: Moment) {
+    fn extend(&self, asked: DualClockInstant) {
         let mut start = self.start();
         *start = start.and(Some(asked));
     }
@@ -456,14 +456,14 @@ impl Lease {
 /// A point in time by two clocks. The monotonic clock stops during a system suspend, and the wall
 /// clock does not. A step of the wall clock can only shorten a lease.
 #[derive(Clone, Copy, Debug)]
-struct Moment {
+struct DualClockInstant {
     monotonic: Instant,
     wall: SystemTime,
 }
 
-impl Moment {
-    fn now() -> Moment {
-        Moment {
+impl DualClockInstant {
+    fn now() -> DualClockInstant {
+        DualClockInstant {
             monotonic: Instant::now(),
             wall: SystemTime::now(),
         }
@@ -498,21 +498,21 @@ mod tests {
 
     #[test]
     fn a_suspend_ends_a_lease_and_a_late_renewal_does_not_revive_it() {
-        let start = Moment {
+        let start = DualClockInstant {
             wall: SystemTime::now() - 2 * MINUTE,
-            ..Moment::now()
+            ..DualClockInstant::now()
         };
         let lease = Lease {
             usable: MINUTE,
             start: Mutex::new(Some(start)),
         };
-        lease.extend(Moment::now());
+        lease.extend(DualClockInstant::now());
         assert_eq!(lease.remaining(), Duration::ZERO);
     }
 
     #[test]
     fn a_wall_clock_that_steps_back_does_not_extend_a_lease() {
-        let start = Moment {
+        let start = DualClockInstant {
             monotonic: Instant::now() - Duration::from_secs(1),
             wall: SystemTime::now() + MINUTE,
         };

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// How long the client derives consecutive ids from one start value. A counter stores consecutive
 /// ids in less space than unrelated ones. But all of them carry the time of the start value, and a
-/// counter refuses an operation whose id is older than one minute. So this time must be much
+/// counter rejects an operation whose id is older than one minute. So this time must be much
 /// shorter than a minute.
 const SEQUENCE_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The ids that one client generates.
 #[derive(Debug, Default)]
-pub(crate) struct OpIds(Mutex<Option<Sequence>>);
+pub(crate) struct OpIdGenerator(Mutex<Option<Sequence>>);
 
 #[derive(Debug)]
 struct Sequence {
@@ -19,7 +19,7 @@ struct Sequence {
     next: u128,
 }
 
-impl OpIds {
+impl OpIdGenerator {
     /// A new, globally unique id: a UUID of version 7.
     pub(crate) fn next(&self) -> String {
         let mut sequence = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -54,13 +54,13 @@ mod tests {
 
     #[test]
     fn ids_contain_their_time_and_are_unique() {
-        let ids = OpIds::default();
+        let ids = OpIdGenerator::default();
         let some: Vec<String> = (0..100).map(|_| ids.next()).collect();
         let distinct: std::collections::BTreeSet<&String> = some.iter().collect();
         assert_eq!(distinct.len(), some.len());
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
         let made = OpId::of(&some[99]).unwrap().made_ms().unwrap();
         assert!((now.as_millis() as u64).abs_diff(made) < 60_000);
-        assert_ne!(OpIds::default().next()[..23], some[0][..23]);
+        assert_ne!(OpIdGenerator::default().next()[..23], some[0][..23]);
     }
 }

@@ -209,7 +209,7 @@ macro_rules! idempotency_options {
         /// valid for about a minute.
         pub fn retry(mut self) -> Self {
             self.builder.mark_set("retry");
-            self.builder.change().again = true;
+            self.builder.change().retry = true;
             self
         }
     };

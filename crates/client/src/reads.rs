@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::{
-    Action, BucketAction, BucketKind, Get, KeyAnswer, KeyWrite, Lifetime, Options, Request, Write,
+    Action, BucketAction, BucketKind, Get, KeyResponse, KeyWrite, Lifetime, Options, Request, Write,
 };
 use tokio::task::JoinSet;
 
@@ -214,9 +214,11 @@ impl RequestBuilder<KeyRead> {
             self.timeout = remaining(deadline);
         }
         let output = self.send(KeyRead::into_request).await;
-        output.and_then(|answer| match answer.of_key() {
-            Ok(KeyAnswer::Found(content)) => Entry::new(key, content).map(Some),
-            Ok(KeyAnswer::Absent | KeyAnswer::Written { .. } | KeyAnswer::Replies(_)) => Ok(None),
+        output.and_then(|response| match response.of_key() {
+            Ok(KeyResponse::Found(content)) => Entry::new(key, content).map(Some),
+            Ok(KeyResponse::Absent | KeyResponse::Written { .. } | KeyResponse::Replies(_)) => {
+                Ok(None)
+            }
             Err(other) => Err(unexpected(&other, touch.is_some())),
         })
     }

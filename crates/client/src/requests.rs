@@ -7,7 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_crdt::Operation;
 use quorate_protocol::{
-    Action, Answer, Backoff, Change, KeyAnswer, KeyWrite, Lifetime, Quorum, Request, Value, Write,
+    Action, Backoff, Change, KeyResponse, KeyWrite, Lifetime, Quorum, Request, Response, Value,
+    Write,
 };
 use tokio::time::Instant;
 
@@ -96,7 +97,7 @@ impl<R> RequestBuilder<R> {
         self.invalid.map_or(Ok(self.request), Err)
     }
 
-    pub(crate) async fn send(self, into: impl FnOnce(R) -> Request) -> ExplainOutput<Answer> {
+    pub(crate) async fn send(self, into: impl FnOnce(R) -> Request) -> ExplainOutput<Response> {
         if let Err(error) = self.validate() {
             return ExplainOutput::unsent(Err(error));
         }
@@ -166,14 +167,14 @@ impl RequestBuilder<Write> {
 
     /// Sends a single-key write. While the outcome is unknown, sends the retries that
     /// [`Write::retry`] allows, within the timeout and the retry budget.
-    pub(crate) async fn send_write(mut self) -> ExplainOutput<KeyAnswer> {
+    pub(crate) async fn send_write(mut self) -> ExplainOutput<KeyResponse> {
         self.check_options();
         let Some(retry) = self.request.retry(Operation::tolerates_duplicate) else {
             return self.send_once().await;
         };
         let deadline = deadline(self.timeout);
         let first = self.clone().send_once().await;
-        let is_unknown = |error: &Error| error.may_have_happened() && error.is_retryable();
+        let is_unknown = |error: &Error| error.is_outcome_unknown() && error.is_retryable();
         if !first.result.as_ref().is_err_and(is_unknown) {
             return first;
         }
@@ -199,9 +200,9 @@ impl RequestBuilder<Write> {
         first
     }
 
-    async fn send_once(self) -> ExplainOutput<KeyAnswer> {
+    async fn send_once(self) -> ExplainOutput<KeyResponse> {
         let output = self.send(Request::Write).await;
-        output.and_then(|answer| answer.of_key().map_err(|other| unexpected(&other, true)))
+        output.and_then(|response| response.of_key().map_err(|other| unexpected(&other, true)))
     }
 }
 
@@ -246,10 +247,13 @@ macro_rules! impl_request {
 
 pub(crate) use impl_request;
 
-pub(crate) fn unexpected(answer: &Answer, write: bool) -> Error {
+pub(crate) fn unexpected(response: &Response, write: bool) -> Error {
     Error::UnexpectedResponse {
         node: "the node".into(),
-        what: format!("{}, which is not an answer to this request", answer.name()),
+        what: format!(
+            "{}, which is not a response to this request",
+            response.name()
+        ),
         write,
     }
 }

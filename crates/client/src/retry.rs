@@ -1,7 +1,7 @@
 //! Failover, retries and hedged reads (speculative retries).
 //!
-//! The client hedges reads. If a node does not answer a read in the expected time, the client also
-//! sends the read to a second node of the same region, and takes the first answer. `latency`
+//! The client hedges reads. If a node does not respond to a read in the expected time, the client
+//! also sends the read to a second node of the same region, and takes the first response. `latency`
 //! estimates the expected time, and `budget` limits the number of hedges.
 //!
 //! All attempts here go to one region. If the client leaves that region meanwhile, a request ends
@@ -13,28 +13,28 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use quorate_protocol::{Answer, Header, Refusal, Request};
+use quorate_protocol::{Header, Rejection, Request, Response};
 use quorate_ring::NodeId;
 use quorate_transport::INLINE_MAX;
 use tokio::time::{Instant, timeout_at};
 
 use crate::client::{Client, ClusterView};
 use crate::dial::CONNECTION_ATTEMPT_DELAY;
+use crate::dispatch_error::DispatchError;
 use crate::error::Error;
 use crate::latency::RpcKind;
 use crate::link::{Link, NodeConnection, PendingRequest};
 use crate::routing::{LinkStatus, Outcome, RequestProgress};
-use crate::unsent::Unsent;
 
-/// How long the client waits after the request's own timeout. The coordinator answers when that
-/// timeout ends, and its answer says more than a timeout of the client.
+/// How long the client waits after the request's own timeout. The coordinator responds when that
+/// timeout ends, and its response says more than a timeout of the client.
 const SLACK: Duration = Duration::from_millis(500);
 
 /// How often an overdue read checks whether another node is connected by now.
 const CONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A request without a key, such as a listing, may take any time. After this time, the client
-/// probes whether the region still answers.
+/// probes whether the region still responds.
 const KEYLESS_OVERDUE_AFTER: Duration = Duration::from_millis(500);
 
 /// A request that was sent to one node and is not answered yet.
@@ -42,7 +42,7 @@ struct Attempt<'a> {
     node: NodeId,
     link: &'a Link,
     sent: PendingRequest,
-    /// When the answer is overdue. The node then counts as silent, and a read is also sent to
+    /// When the response is overdue. The node then counts as silent, and a read is also sent to
     /// another node. `None` if this has happened and no further check is planned.
     overdue_at: Option<Instant>,
     is_hedge: bool,
@@ -68,7 +68,7 @@ impl Client {
         timeout: Duration,
         deadline: Instant,
         progress: &mut RequestProgress,
-    ) -> Result<Answer, Error> {
+    ) -> Result<Response, Error> {
         let shared = &self.shared;
         let send = |node: NodeId, open: &NodeConnection, is_hedge: bool| {
             let now = Instant::now();
@@ -108,7 +108,7 @@ impl Client {
                 _ => None,
             };
             if shared.regions().has_left(&region) {
-                let reason = Unsent::retryable("region is down");
+                let reason = DispatchError::retryable("region is down");
                 progress.on_outcome(&link.name, Outcome::NotSent(reason));
                 break;
             }
@@ -173,7 +173,7 @@ impl Client {
                 };
                 let attempt = pending.swap_remove(index);
                 self.update_regions(|regions| match &outcome {
-                    Outcome::Answered(_) => regions.answered(attempt.node),
+                    Outcome::Responded(_) => regions.responded(attempt.node),
                     _ => regions.silent(attempt.node),
                 });
                 let name = &attempt.link.name;
@@ -181,18 +181,18 @@ impl Client {
                     // The node knows a newer layout, and the other nodes will soon know it too. So
                     // do not try them. The caller asks for the newer layout and restarts the
                     // request.
-                    Outcome::Answered(Answer::Refused(refusal))
-                        if knows_newer_layout(view, &refusal) =>
+                    Outcome::Responded(Response::Rejected(rejection))
+                        if knows_newer_layout(view, &rejection) =>
                     {
                         let node = name.clone();
-                        return Err(Error::Refused { node, refusal });
+                        return Err(Error::Rejected { node, rejection });
                     }
                     outcome => progress.on_outcome(name, outcome),
                 };
                 match ended {
                     None => {}
-                    Some(Err(error)) if !pending.is_empty() && lacks_replicas(&error) => {
-                        progress.record_refusal(error);
+                    Some(Err(error)) if !pending.is_empty() && is_replica_unavailable(&error) => {
+                        progress.record_rejection(error);
                     }
                     Some(result) => {
                         if attempt.is_hedge && result.is_ok() {
@@ -201,7 +201,7 @@ impl Client {
                         return result;
                     }
                 }
-                // This node gave no final answer. If other attempts are overdue, check them again
+                // This node gave no final response. If other attempts are overdue, check them again
                 // now, so that the read is sent to another node in place of this one.
                 let now = Instant::now();
                 for left in &mut pending {
@@ -217,22 +217,22 @@ impl Client {
     ///
     /// If connecting takes long and another candidate is connected, this returns an error, so that
     /// the client tries that node. The client goes on connecting in the background. It does not
-    /// wait long either if it has left the region, or if a node has refused the request: if no
-    /// other node can be reached, that refusal is the answer.
+    /// wait long either if it has left the region, or if a node has rejected the request: if no
+    /// other node can be reached, that rejection is the response.
     async fn connected(
         &self,
         view: &Arc<ClusterView>,
         node: NodeId,
         progress: &RequestProgress,
         deadline: Instant,
-    ) -> Option<Result<Arc<NodeConnection>, Unsent>> {
+    ) -> Option<Result<Arc<NodeConnection>, DispatchError>> {
         let link = &view.links[&node];
         if let Some(open) = link.current() {
             return Some(Ok(open));
         }
-        let is_refused = progress.is_refused();
-        if is_refused && link.status() == LinkStatus::Failing {
-            return Some(Err(Unsent::retryable("recently unreachable")));
+        let is_rejected = progress.is_rejected();
+        if is_rejected && link.status() == LinkStatus::Failing {
+            return Some(Err(DispatchError::retryable("recently unreachable")));
         }
         let mut connecting = pin!(link.connect(&self.shared.transport));
         loop {
@@ -252,17 +252,17 @@ impl Client {
                 return None;
             }
             let is_connected = |other| view.links[&other].healthy().is_some();
-            if is_refused
+            if is_rejected
                 || progress.candidates().any(is_connected)
                 || self.shared.regions().has_left(&progress.region)
             {
-                return Some(Err(Unsent::retryable("connection timed out")));
+                return Some(Err(DispatchError::retryable("connection timed out")));
             }
         }
     }
 
-    /// Decides whether to send an overdue read to another node. `late` is the node whose answer is
-    /// overdue, and `attempt_count` is the number of nodes that have the read now.
+    /// Decides whether to send an overdue read to another node. `late` is the node whose response
+    /// is overdue, and `attempt_count` is the number of nodes that have the read now.
     fn hedge(
         &self,
         view: &Arc<ClusterView>,
@@ -276,7 +276,7 @@ impl Client {
         let candidates: Vec<NodeId> = progress.candidates().collect();
         let link = |node: &NodeId| &view.links[node];
         let healthy = |node: &NodeId| Some((*node, link(node).healthy()?));
-        // A node that was slow a moment ago may answer before one that sends nothing.
+        // A node that was slow a moment ago may respond before one that sends nothing.
         let open = |node: &NodeId| Some((*node, link(node).current()?));
         let other = candidates.iter().find_map(healthy);
         if let Some((node, open)) = other.or_else(|| candidates.iter().find_map(open)) {
@@ -318,8 +318,8 @@ impl Client {
 }
 
 async fn outcome(attempt: &mut Attempt<'_>) -> Outcome {
-    match attempt.sent.answer().await {
-        Ok(answer) => Outcome::Answered(answer),
+    match attempt.sent.response().await {
+        Ok(response) => Outcome::Responded(response),
         Err(reason) => Outcome::Lost(reason),
     }
 }
@@ -341,16 +341,16 @@ async fn first(pending: &mut [Attempt<'_>]) -> (usize, Outcome) {
     .await
 }
 
-fn knows_newer_layout(view: &ClusterView, refusal: &Refusal) -> bool {
-    matches!(refusal, Refusal::WrongLayout { version } if *version > view.layout.version())
+fn knows_newer_layout(view: &ClusterView, rejection: &Rejection) -> bool {
+    matches!(rejection, Rejection::WrongLayout { version } if *version > view.layout.version())
 }
 
 /// Whether the error says that a node could not reach the replicas that the request needs: either
 /// too few replicas, or none that has everything the session has seen. Another node may reach them.
-fn lacks_replicas(error: &Error) -> bool {
+fn is_replica_unavailable(error: &Error) -> bool {
     match error {
         Error::QuorumTimeout { timeout, .. } => !timeout.timed_out,
-        Error::Refused { refusal, .. } => *refusal == Refusal::SessionNotSatisfied,
+        Error::Rejected { rejection, .. } => *rejection == Rejection::SessionNotSatisfied,
         _ => false,
     }
 }

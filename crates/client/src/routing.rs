@@ -6,19 +6,19 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use quorate_crdt::Grouping;
-use quorate_protocol::{Answer, Explanation, Refusal, Request};
-use quorate_ring::{Layout, NodeId, Partition, Preference, ReplicaSet};
+use quorate_protocol::{Explanation, Rejection, Request, Response};
+use quorate_ring::{Keyspace, Layout, NodeId, Partition, PreferenceList};
 
+use crate::dispatch_error::DispatchError;
 use crate::error::Error;
 use crate::regions::RegionName;
-use crate::unsent::Unsent;
 
 /// The number of replicas per region in a bucket with default properties. For other buckets, the
 /// node that is asked forwards the request if necessary.
 const DEFAULT_N: u8 = 3;
 
 /// The number of fallbacks that a request may try, for each region. The first nodes of a preference
-/// list are on different machines. Without a limit, a request would rank all nodes, and a refused
+/// list are on different machines. Without a limit, a request would rank all nodes, and a rejected
 /// request would be sent to all of them.
 const FALLBACKS_PER_REGION: usize = 5;
 
@@ -29,7 +29,7 @@ pub(crate) enum LinkStatus {
     Open,
     /// No connection was tried yet, or it is time to try again.
     Untried,
-    /// A connection is open, but the node does not answer.
+    /// A connection is open, but the node does not respond.
     Unresponsive,
     /// The last attempt to connect failed a moment ago.
     Failing,
@@ -37,25 +37,25 @@ pub(crate) enum LinkStatus {
 
 /// Orders the nodes of a layout for a request.
 #[derive(Debug)]
-pub(crate) struct Routes {
+pub(crate) struct Router {
     layout: Layout,
     /// The start of each partition's preference list, from its first request on.
-    preferences: Vec<OnceLock<Preference>>,
+    preferences: Vec<OnceLock<PreferenceList>>,
 }
 
-impl Routes {
+impl Router {
     pub(crate) fn new(layout: Layout) -> Self {
-        Routes {
+        Router {
             preferences: vec![OnceLock::new(); layout.partitions().into()],
             layout,
         }
     }
 
     /// The primaries of a partition, and its first fallbacks.
-    fn preference(&self, partition: Partition) -> &Preference {
+    fn preference(&self, partition: Partition) -> &PreferenceList {
         self.preferences[usize::from(partition.0)].get_or_init(|| {
             // This set has copies in every region, because it is never altered.
-            let set = ReplicaSet::of_cluster(DEFAULT_N).expect("three copies are within bounds");
+            let set = Keyspace::of_cluster(DEFAULT_N).expect("three copies are within bounds");
             let mut preference = self.layout.preference(partition, &set);
             let regions = self.layout.regions().count();
             preference
@@ -92,7 +92,7 @@ impl Routes {
         let rank = |node: NodeId, is_fallback: bool| {
             let status = status(node);
             let is_unhealthy = status >= LinkStatus::Unresponsive;
-            // Any node can forward, so a primary that does not answer is no better than other
+            // Any node can forward, so a primary that does not respond is no better than other
             // nodes.
             (is_unhealthy, is_fallback && !is_unhealthy, status)
         };
@@ -102,7 +102,7 @@ impl Routes {
         };
         let partition = match request {
             Request::List(list) => {
-                let is_group = grouping.deciding_start(&list.prefix).is_some();
+                let is_group = grouping.group_prefix(&list.prefix).is_some();
                 let group = is_group.then(|| partition_of(&list.bucket, &list.prefix));
                 list.partition.or(group)
             }
@@ -112,7 +112,7 @@ impl Routes {
         };
         let partition = partition.filter(|partition| partition.0 < self.layout.partitions());
         // Any node can serve a request without a partition.
-        let Preference {
+        let PreferenceList {
             primaries,
             fallbacks,
         } = self.preference(partition.unwrap_or(Partition(0)));
@@ -147,32 +147,32 @@ impl Routes {
 #[derive(Debug)]
 pub(crate) enum Outcome {
     /// The request was not sent.
-    NotSent(Unsent),
-    /// The request was sent, and the connection broke before an answer came.
+    NotSent(DispatchError),
+    /// The request was sent, and the connection broke before a response came.
     Lost(String),
-    /// The node answered.
-    Answered(Answer),
+    /// The node responded.
+    Responded(Response),
 }
 
 /// One request and the nodes of one region that it may still be sent to.
 #[derive(Debug)]
 pub(crate) struct RequestProgress {
     pub(crate) region: RegionName,
-    /// All refusals after which another node was tried.
-    pub(crate) refusals: Vec<Refusal>,
-    /// Whether the request has ended without a final answer, and without an effect.
+    /// All rejections after which another node was tried.
+    pub(crate) rejections: Vec<Rejection>,
+    /// Whether the request has ended without a final response, and without an effect.
     pub(crate) is_exhausted: bool,
     /// Whether sending the request twice may have more effect than sending it once.
     write: bool,
     candidates: VecDeque<NodeId>,
-    /// The first refusal. It is reported in the end, because it says most about why nothing was
+    /// The first rejection. It is reported in the end, because it says most about why nothing was
     /// done.
-    refused: Option<Error>,
+    rejected: Option<Error>,
     lost: Option<Error>,
     /// Whether a node was overloaded, or broke off after it got the request. A further attempt then
     /// counts as a retry.
     pub(crate) counts_as_retry: bool,
-    tried: Vec<Unsent>,
+    tried: Vec<DispatchError>,
     /// The explanation that belongs to the reported result.
     pub(crate) explanation: Option<Explanation>,
     /// Whether a node may have received the request.
@@ -183,15 +183,17 @@ impl RequestProgress {
     pub(crate) fn new(request: &Request, region: RegionName, candidates: VecDeque<NodeId>) -> Self {
         let mut tried = Vec::new();
         if candidates.is_empty() {
-            tried.push(Unsent::retryable(format!("region {region} has no nodes")));
+            tried.push(DispatchError::retryable(format!(
+                "region {region} has no nodes"
+            )));
         }
         RequestProgress {
             region,
-            refusals: Vec::new(),
+            rejections: Vec::new(),
             is_exhausted: false,
             write: request.is_write(),
             candidates,
-            refused: None,
+            rejected: None,
             lost: None,
             counts_as_retry: false,
             tried,
@@ -226,15 +228,15 @@ impl RequestProgress {
         &mut self,
         node: &str,
         outcome: Outcome,
-    ) -> Option<Result<Answer, Error>> {
+    ) -> Option<Result<Response, Error>> {
         let node = node.to_owned();
         let outcome = match outcome {
-            Outcome::Answered(Answer::Explained(explained)) => match explained.open() {
-                Ok((answer, explanation)) => {
-                    if self.refused.is_none() || !answer.may_succeed_elsewhere() {
+            Outcome::Responded(Response::Explained(explained)) => match explained.open() {
+                Ok((response, explanation)) => {
+                    if self.rejected.is_none() || !response.may_succeed_elsewhere() {
                         self.explanation = Some(explanation);
                     }
-                    Outcome::Answered(answer)
+                    Outcome::Responded(response)
                 }
                 Err(what) => {
                     let write = self.write;
@@ -258,40 +260,40 @@ impl RequestProgress {
                 self.counts_as_retry = true;
                 self.lost = Some(lost);
             }
-            Outcome::Answered(Answer::Refused(refusal)) => {
-                let may_succeed_elsewhere = refusal.may_succeed_elsewhere();
-                self.counts_as_retry |= refusal == Refusal::Overloaded;
-                let refused = Error::Refused { node, refusal };
+            Outcome::Responded(Response::Rejected(rejection)) => {
+                let may_succeed_elsewhere = rejection.may_succeed_elsewhere();
+                self.counts_as_retry |= rejection == Rejection::Overloaded;
+                let rejected = Error::Rejected { node, rejection };
                 if !may_succeed_elsewhere {
-                    return Some(Err(refused));
+                    return Some(Err(rejected));
                 }
-                self.record_refusal(refused);
+                self.record_rejection(rejected);
             }
-            Outcome::Answered(Answer::QuorumTimeout(timeout)) => {
+            Outcome::Responded(Response::QuorumTimeout(timeout)) => {
                 return Some(Err(Error::QuorumTimeout { node, timeout }));
             }
-            Outcome::Answered(answer) => return Some(Ok(answer)),
+            Outcome::Responded(response) => return Some(Ok(response)),
         }
         None
     }
 
-    /// Whether a node has refused the request.
-    pub(crate) fn is_refused(&self) -> bool {
-        self.refused.is_some()
+    /// Whether a node has rejected the request.
+    pub(crate) fn is_rejected(&self) -> bool {
+        self.rejected.is_some()
     }
 
-    /// Records a refusal after which another node may succeed.
-    pub(crate) fn record_refusal(&mut self, refused: Error) {
-        if let Error::Refused { refusal, .. } = &refused {
-            self.refusals.push(refusal.clone());
+    /// Records a rejection after which another node may succeed.
+    pub(crate) fn record_rejection(&mut self, rejected: Error) {
+        if let Error::Rejected { rejection, .. } = &rejected {
+            self.rejections.push(rejection.clone());
         }
-        self.refused.get_or_insert(refused);
+        self.rejected.get_or_insert(rejected);
     }
 
     /// The error to report if there is no node left to try.
     pub(crate) fn exhausted(&mut self) -> Error {
         self.is_exhausted = true;
-        let heard = self.refused.take().or_else(|| self.lost.take());
+        let heard = self.rejected.take().or_else(|| self.lost.take());
         heard.unwrap_or_else(|| Error::unreachable(std::mem::take(&mut self.tried)))
     }
 
@@ -299,7 +301,7 @@ impl RequestProgress {
     /// received it.
     pub(crate) fn timeout_error(&mut self, after: Duration, sent: bool) -> Error {
         self.sent |= sent;
-        if sent || (self.refused.is_none() && self.tried.is_empty() && self.lost.is_none()) {
+        if sent || (self.rejected.is_none() && self.tried.is_empty() && self.lost.is_none()) {
             let write = self.write && sent;
             return Error::TimedOut { after, write };
         }
@@ -313,7 +315,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use quorate_protocol::{
-        Action, Explained, Get, KeyAnswer, KeyWrite, Options, QuorumTimeout, Value, Write,
+        Action, ExplainResponse, Get, KeyResponse, KeyWrite, Options, QuorumTimeout, Value, Write,
     };
     use quorate_ring::{ClusterId, LayoutSpec, NodeSpec};
 
@@ -349,9 +351,9 @@ mod tests {
     #[test]
     fn primaries_come_first_and_failing_nodes_last() {
         let layout = layout(5);
-        let set = ReplicaSet::new(3, None).unwrap();
+        let set = Keyspace::new(3, None).unwrap();
         let preference = layout.preference(layout.partition_of("b", b"k"), &set);
-        let routes = Routes::new(layout);
+        let routes = Router::new(layout);
 
         let all: Vec<NodeId> = routes
             .candidates(&get(), &Grouping::None, "eu", None, |_| LinkStatus::Untried)
@@ -385,7 +387,7 @@ mod tests {
             node.region = "us".into();
         }
         let layout = Layout::first(ClusterId(7), LayoutSpec::new(1, nodes)).unwrap();
-        let routes = Routes::new(layout);
+        let routes = Router::new(layout);
         let status = |node: NodeId| match node.0 {
             ..=5 => LinkStatus::Unresponsive,
             _ => LinkStatus::Open,
@@ -412,7 +414,7 @@ mod tests {
     #[test]
     fn the_work_for_a_request_does_not_grow_with_the_cluster() {
         let work = |nodes| {
-            let routes = Routes::new(layout(nodes));
+            let routes = Router::new(layout(nodes));
             [get(), put(), Request::Describe].map(|request| {
                 let lookups = Cell::new(0);
                 let status = |_| {
@@ -430,7 +432,7 @@ mod tests {
 
     #[test]
     fn candidates_include_all_of_six_machines_and_the_only_reachable_node() {
-        let routes = Routes::new(machines(6));
+        let routes = Router::new(machines(6));
         for request in [get(), Request::Describe] {
             for contact in (1..=96).map(NodeId) {
                 let status = |node| {
@@ -449,13 +451,16 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_may_have_happened_is_not_sent_twice() {
+    fn a_write_with_an_unknown_outcome_is_not_sent_twice() {
         let nodes = || VecDeque::from([NodeId(1), NodeId(2)]);
         let mut progress = RequestProgress::new(&put(), "eu".into(), nodes());
         progress.next();
         assert!(
             progress
-                .on_outcome("node-1", Outcome::NotSent(Unsent::retryable("refused")))
+                .on_outcome(
+                    "node-1",
+                    Outcome::NotSent(DispatchError::retryable("rejected"))
+                )
                 .is_none()
         );
         progress.next();
@@ -463,7 +468,7 @@ mod tests {
             .on_outcome("node-2", Outcome::Lost("reset".into()))
             .unwrap()
             .unwrap_err();
-        assert!(error.may_have_happened());
+        assert!(error.is_outcome_unknown());
         assert!(error.to_string().contains("outcome unknown"), "{error}");
 
         let mut progress = RequestProgress::new(&get(), "eu".into(), nodes());
@@ -474,60 +479,69 @@ mod tests {
                 .is_none()
         );
         assert_eq!(progress.next(), Some(NodeId(2)));
-        let absent = Answer::from(KeyAnswer::Absent);
-        let answer = progress.on_outcome("node-2", Outcome::Answered(absent.clone()));
-        assert_eq!(answer.unwrap().unwrap(), absent);
+        let absent = Response::from(KeyResponse::Absent);
+        let response = progress.on_outcome("node-2", Outcome::Responded(absent.clone()));
+        assert_eq!(response.unwrap().unwrap(), absent);
     }
 
     #[test]
-    fn after_temporary_refusals_the_first_one_is_reported() {
+    fn after_temporary_rejections_the_first_one_is_reported() {
         let mut progress =
             RequestProgress::new(&put(), "eu".into(), VecDeque::from([NodeId(1), NodeId(2)]));
-        let refusal = Refusal::Unavailable {
+        let rejection = Rejection::Unavailable {
             needed: 2,
-            answered: 1,
+            responded: 1,
             regions: Vec::new(),
         };
-        let refused = Outcome::Answered(Answer::Refused(refusal.clone()));
-        assert!(progress.on_outcome("node-1", refused).is_none());
+        let rejected = Outcome::Responded(Response::Rejected(rejection.clone()));
+        assert!(progress.on_outcome("node-1", rejected).is_none());
         assert!(
             progress
-                .on_outcome("node-2", Outcome::NotSent(Unsent::retryable("no answer")))
+                .on_outcome(
+                    "node-2",
+                    Outcome::NotSent(DispatchError::retryable("no response"))
+                )
                 .is_none()
         );
         let error = progress.exhausted();
-        assert_eq!(crate::internal::refusal(&error), Some(&refusal));
-        assert!(!error.may_have_happened());
+        assert_eq!(crate::internal::rejection(&error), Some(&rejection));
+        assert!(!error.is_outcome_unknown());
 
         let mut progress =
             RequestProgress::new(&put(), "eu".into(), VecDeque::from([NodeId(1), NodeId(2)]));
-        let refused = Outcome::Answered(Answer::Refused(Refusal::Impossible("w > n".into())));
-        assert!(progress.on_outcome("node-1", refused).unwrap().is_err());
+        let rejected =
+            Outcome::Responded(Response::Rejected(Rejection::Impossible("w > n".into())));
+        assert!(progress.on_outcome("node-1", rejected).unwrap().is_err());
         let timeout = QuorumTimeout {
             needed: 2,
-            answered: 1,
+            responded: 1,
             timed_out: true,
             may_have_written: true,
             regions: Vec::new(),
-            refused_for: None,
+            rejected_for: None,
         };
-        let error =
-            progress.on_outcome("node-1", Outcome::Answered(Answer::QuorumTimeout(timeout)));
-        assert!(error.unwrap().unwrap_err().may_have_happened());
+        let error = progress.on_outcome(
+            "node-1",
+            Outcome::Responded(Response::QuorumTimeout(timeout)),
+        );
+        assert!(error.unwrap().unwrap_err().is_outcome_unknown());
     }
 
     #[test]
     fn an_explanation_stays_with_its_result() {
-        let explained = |answer: &Answer, coordinator: &str| {
+        let explained = |response: &Response, coordinator: &str| {
             let explanation = Explanation {
                 coordinator: coordinator.to_owned(),
                 ..Explanation::default()
             };
-            Outcome::Answered(Answer::Explained(Explained::new(answer, explanation)))
+            Outcome::Responded(Response::Explained(ExplainResponse::new(
+                response,
+                explanation,
+            )))
         };
-        let unavailable = Answer::Refused(Refusal::Unavailable {
+        let unavailable = Response::Rejected(Rejection::Unavailable {
             needed: 2,
-            answered: 1,
+            responded: 1,
             regions: Vec::new(),
         });
         let by = |progress: &RequestProgress| {
@@ -536,52 +550,55 @@ mod tests {
         let progress =
             || RequestProgress::new(&put(), "eu".into(), VecDeque::from([NodeId(1), NodeId(2)]));
 
-        // Both nodes refuse. The first refusal is reported and explained.
-        let mut refused = progress();
+        // Both nodes reject. The first rejection is reported and explained.
+        let mut rejected = progress();
         assert!(
-            refused
+            rejected
                 .on_outcome("a", explained(&unavailable, "a"))
                 .is_none()
         );
         assert!(
-            refused
+            rejected
                 .on_outcome("b", explained(&unavailable, "b"))
                 .is_none()
         );
-        assert!(matches!(refused.exhausted(), Error::Refused { node, .. } if node == "a"));
-        assert_eq!(by(&refused).as_deref(), Some("a"));
+        assert!(matches!(rejected.exhausted(), Error::Rejected { node, .. } if node == "a"));
+        assert_eq!(by(&rejected).as_deref(), Some("a"));
 
-        // The second node answers.
-        let mut answered = progress();
+        // The second node responds.
+        let mut responded = progress();
         assert!(
-            answered
+            responded
                 .on_outcome("a", explained(&unavailable, "a"))
                 .is_none()
         );
-        let absent = Answer::from(KeyAnswer::Absent);
-        let answer = answered.on_outcome("b", explained(&absent, "b"));
-        assert_eq!(answer.unwrap().unwrap(), absent);
-        assert_eq!(by(&answered).as_deref(), Some("b"));
+        let absent = Response::from(KeyResponse::Absent);
+        let response = responded.on_outcome("b", explained(&absent, "b"));
+        assert_eq!(response.unwrap().unwrap(), absent);
+        assert_eq!(by(&responded).as_deref(), Some("b"));
 
         // If a condition does not hold, the error has an explanation.
         let mut failed = progress();
-        let refusal = Answer::Refused(Refusal::ConditionFailed("it stands".into()));
-        let error = failed.on_outcome("a", explained(&refusal, "a"));
+        let rejection = Response::Rejected(Rejection::ConditionFailed("it stands".into()));
+        let error = failed.on_outcome("a", explained(&rejection, "a"));
         let error = error.expect("no other node is asked").unwrap_err();
-        assert_eq!(error.refusal(), Some(crate::Refusal::ConditionFailed));
+        assert_eq!(
+            error.rejection(),
+            Some(crate::RejectionKind::ConditionFailed)
+        );
         assert_eq!(by(&failed).as_deref(), Some("a"));
 
-        // An answer that cannot be decoded may stand for a write that happened.
-        let nested = Answer::Explained(Explained::new(&absent, Explanation::default()));
+        // A response that cannot be decoded may stand for a write that happened.
+        let nested = Response::Explained(ExplainResponse::new(&absent, Explanation::default()));
         let error = progress().on_outcome("a", explained(&nested, "a"));
-        assert!(error.unwrap().unwrap_err().may_have_happened());
+        assert!(error.unwrap().unwrap_err().is_outcome_unknown());
     }
 
     #[test]
     fn a_timeout_before_sending_changes_nothing() {
         let after = Duration::from_secs(5);
         let progress = || RequestProgress::new(&put(), "eu".into(), VecDeque::new());
-        assert!(progress().timeout_error(after, true).may_have_happened());
-        assert!(!progress().timeout_error(after, false).may_have_happened());
+        assert!(progress().timeout_error(after, true).is_outcome_unknown());
+        assert!(!progress().timeout_error(after, false).is_outcome_unknown());
     }
 }

@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 ///   versions that the session has seen.
 ///
 /// If no reachable node has caught up, a read is retried until its timeout and then rejected with
-/// [`SessionNotSatisfied`](crate::Refusal::SessionNotSatisfied). There are no guarantees across
-/// keys, or for values that a write returns.
+/// [`SessionNotSatisfied`](crate::RejectionKind::SessionNotSatisfied). There are no guarantees
+/// across keys, or for values that a write returns.
 ///
 /// A session can be serialized as a string and continued in another process:
 ///
@@ -48,13 +48,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default)]
 pub struct Session(Arc<Mutex<Keys>>);
 
-/// For each bucket and key, the tokens from earlier answers that the next request has to send.
+/// For each bucket and key, the tokens from earlier responses that the next request has to send.
 /// There are several if requests ran at the same time.
-type Keys = BTreeMap<String, BTreeMap<String, Vec<SeenToken>>>;
+type Keys = BTreeMap<String, BTreeMap<String, Vec<SessionEntry>>>;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
-struct SeenToken(Bytes);
+struct SessionEntry(Bytes);
 
 impl Session {
     fn keys(&self) -> MutexGuard<'_, Keys> {
@@ -78,13 +78,13 @@ impl Session {
             .collect()
     }
 
-    /// Stores the token of an answer. It replaces the tokens that were `sent` with the request.
+    /// Stores the token of a response. It replaces the tokens that were `sent` with the request.
     pub(crate) fn store(&self, bucket: &str, key: &str, sent: &[Bytes], seen: Bytes) {
         let mut keys = self.keys();
         let bucket = keys.entry(bucket.to_owned()).or_default();
         let known = bucket.entry(key.to_owned()).or_default();
         known.retain(|known| !sent.contains(&known.0));
-        known.push(SeenToken(seen));
+        known.push(SessionEntry(seen));
     }
 }
 
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_token_of_an_answer_replaces_only_the_tokens_of_its_request() {
+    fn the_token_of_a_response_replaces_only_the_tokens_of_its_request() {
         let session = Session::default();
         let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
         session.store("b", "k", &[], bytes("first"));

@@ -7,7 +7,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_core::Stream;
-use quorate_notify::{Cluster, Event, Target, Watch as Subscription, WatchError, Watches};
+use quorate_notify::{
+    ClusterClient, Event, Target, Watch as Subscription, WatchError, WatchRegistry,
+};
 use quorate_protocol::KeyContent;
 
 use crate::bucket::Bucket;
@@ -35,7 +37,7 @@ pub enum WatchEvent {
 /// Node and network failures only delay events, and no timeout applies. The stream ends only after
 /// one of these errors:
 ///
-/// - [`Error::Refused`] if the client may not read the bucket, a name is invalid, or the prefix
+/// - [`Error::Rejected`] if the client may not read the bucket, a name is invalid, or the prefix
 ///   matches more than 10,000 keys.
 /// - [`Error::InvalidRequest`] if the client is in a session.
 #[must_use = "streams do nothing unless polled"]
@@ -195,24 +197,24 @@ impl Bucket {
 
 impl Client {
     /// The watches of this client and its clones.
-    fn watches(&self) -> Arc<Watches> {
-        self.shared_watches(&self.shared.watches, Watches::new)
+    fn watches(&self) -> Arc<WatchRegistry> {
+        self.shared_watches(&self.shared.watches, WatchRegistry::new)
     }
 
     /// The watches of their lock waiters.
-    pub(crate) fn lock_watches(&self) -> Arc<Watches> {
-        self.shared_watches(&self.shared.lock_watches, Watches::for_locks)
+    pub(crate) fn lock_watches(&self) -> Arc<WatchRegistry> {
+        self.shared_watches(&self.shared.lock_watches, WatchRegistry::for_locks)
     }
 
     fn shared_watches(
         &self,
-        slot: &Mutex<Weak<Watches>>,
-        create: fn(Arc<Cluster>) -> Arc<Watches>,
-    ) -> Arc<Watches> {
+        slot: &Mutex<Weak<WatchRegistry>>,
+        create: fn(Arc<ClusterClient>) -> Arc<WatchRegistry>,
+    ) -> Arc<WatchRegistry> {
         let mut known = slot.lock().unwrap_or_else(PoisonError::into_inner);
         known.upgrade().unwrap_or_else(|| {
             let client = self.clone();
-            let watches = create(Cluster::new(move |header, request| {
+            let watches = create(ClusterClient::new(move |header, request| {
                 let client = client.clone();
                 async move { client.forward(header, request).await }
             }));
@@ -227,8 +229,8 @@ fn entry(key: &str, content: KeyContent) -> Result<Entry, Error> {
 }
 
 fn ended(error: WatchError) -> Error {
-    Error::Refused {
+    Error::Rejected {
         node: "the cluster".to_owned(),
-        refusal: error.into(),
+        rejection: error.into(),
     }
 }

@@ -1,6 +1,6 @@
 //! Puts, deletes and TTL changes.
 
-use quorate_protocol::{Action, KeyAnswer, KeyWrite, Lifetime, Value, Write};
+use quorate_protocol::{Action, KeyResponse, KeyWrite, Lifetime, Value, Write};
 use serde::Serialize;
 
 use crate::bucket::Bucket;
@@ -102,7 +102,7 @@ impl PutRequest {
 
     pub(crate) async fn run(self) -> ExplainOutput<Context> {
         let output = self.builder.send_write().await;
-        output.and_then(|answer| Ok(answer.context().clone().into()))
+        output.and_then(|response| Ok(response.context().clone().into()))
     }
 }
 
@@ -141,13 +141,13 @@ impl ExpireRequest {
 
     /// Only extends the TTL: a key that expires later, or never, is unchanged. Cannot be combined
     /// with [`Ttl::until_ms`].
-    pub fn only_later(mut self) -> Self {
-        self.builder.mark_set("only_later");
+    pub fn extend_only(mut self) -> Self {
+        self.builder.mark_set("extend_only");
         match self.builder.key().action {
             Action::Expire(Lifetime::Ms(ms)) => self.builder.set_ttl(Lifetime::MsAtLeast(ms)),
             Action::Expire(Lifetime::Until(_)) => {
                 self.builder
-                    .invalidate("only_later requires a duration, not a timestamp");
+                    .invalidate("extend_only requires a duration, not a timestamp");
             }
             _ => {}
         }
@@ -156,7 +156,7 @@ impl ExpireRequest {
 
     async fn run(self) -> ExplainOutput<bool> {
         let output = self.builder.send_write().await;
-        output.and_then(|answer| Ok(answer != KeyAnswer::Absent))
+        output.and_then(|response| Ok(response != KeyResponse::Absent))
     }
 }
 

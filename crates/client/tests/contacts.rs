@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use quorate_client::Client;
 use quorate_client::internal::InProcess;
-use quorate_protocol::{Answer, Description, Header, KeyAnswer, Request};
+use quorate_protocol::{DescribeResponse, Header, KeyResponse, Request, Response};
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 use tokio::sync::oneshot;
 
 /// The only reachable node of 40.
 #[derive(Debug)]
-struct Only(NodeId);
+struct SingleReachableNode(NodeId);
 
-impl InProcess for Only {
+impl InProcess for SingleReachableNode {
     fn layout(&self) -> Layout {
         let node = |id: u64| NodeSpec {
             id: NodeId(id),
@@ -35,23 +35,23 @@ impl InProcess for Only {
         node == self.0
     }
 
-    fn ask(
+    fn submit(
         &self,
         node: NodeId,
         _: Header,
         request: Request,
-        answer: oneshot::Sender<Answer>,
+        response: oneshot::Sender<Response>,
     ) -> Result<(), String> {
         if !self.is_running(node) {
             return Err("the node is stopped".into());
         }
-        let _ = answer.send(match request {
-            Request::Describe => Answer::Described(Description {
+        let _ = response.send(match request {
+            Request::Describe => Response::Described(DescribeResponse {
                 node: format!("node-{}", node.0),
                 not_ready: None,
                 layout: serde_json::to_vec(&self.layout()).unwrap().into(),
             }),
-            _ => KeyAnswer::Absent.into(),
+            _ => KeyResponse::Absent.into(),
         });
         Ok(())
     }
@@ -62,7 +62,7 @@ impl InProcess for Only {
 async fn a_request_is_retried_through_the_node_that_a_refresh_finds() {
     // For most keys, node 30 is no candidate of a new client.
     for key in 0..8 {
-        let bucket = Client::in_process(Arc::new(Only(NodeId(30)))).bucket("b");
+        let bucket = Client::in_process(Arc::new(SingleReachableNode(NodeId(30)))).bucket("b");
         assert_eq!(bucket.get(key.to_string()).await.unwrap(), None);
     }
 }

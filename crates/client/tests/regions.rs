@@ -1,4 +1,4 @@
-//! Tests a client of a cluster with two regions, whose own nodes stall, refuse or stop.
+//! Tests a client of a cluster with two regions, whose own nodes stall, reject or stop.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use quorate_client::internal::InProcess;
 use quorate_client::{Client, Error};
-use quorate_protocol::{Answer, Description, Header, KeyAnswer, Refusal, RegionReplicas, Request};
+use quorate_protocol::{
+    DescribeResponse, Header, KeyResponse, RegionReplicas, Rejection, Request, Response,
+};
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 use tokio::sync::oneshot;
 
@@ -18,23 +20,23 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 enum State {
     #[default]
     Healthy,
-    /// They answer when the state changes.
+    /// They respond when the state changes.
     Stalled,
     Stopped,
-    RefusingWrites(Refusal),
+    RejectingWrites(Rejection),
 }
 
 /// Nodes 1 to 3 are in `eu`, 4 to 6 in `us`. They store nothing.
 #[derive(Debug, Default)]
-struct Nodes {
+struct MockCluster {
     eu: Mutex<State>,
     /// The nodes that got a request for a key, in order.
     asked: Mutex<Vec<u64>>,
-    /// The answers that stalled nodes owe.
-    owed: Mutex<Vec<(oneshot::Sender<Answer>, Answer)>>,
+    /// The responses that stalled nodes owe.
+    owed: Mutex<Vec<(oneshot::Sender<Response>, Response)>>,
 }
 
-impl InProcess for Nodes {
+impl InProcess for MockCluster {
     fn layout(&self) -> Layout {
         let node = |id: u64| NodeSpec {
             id: NodeId(id),
@@ -57,38 +59,38 @@ impl InProcess for Nodes {
         !matches!(self.state(node), State::Stopped)
     }
 
-    fn ask(
+    fn submit(
         &self,
         node: NodeId,
         _: Header,
         request: Request,
-        reply_to: oneshot::Sender<Answer>,
+        reply_to: oneshot::Sender<Response>,
     ) -> Result<(), String> {
         if request.target().is_some() {
             self.asked.lock().unwrap().push(node.0);
         }
-        let answer = match &request {
-            Request::Get(_) => KeyAnswer::Absent.into(),
-            Request::Write(_) => KeyAnswer::Written { context: "".into() }.into(),
-            _ => Answer::Described(Description {
+        let response = match &request {
+            Request::Get(_) => KeyResponse::Absent.into(),
+            Request::Write(_) => KeyResponse::Written { context: "".into() }.into(),
+            _ => Response::Described(DescribeResponse {
                 node: format!("node-{}", node.0),
                 not_ready: None,
                 layout: serde_json::to_vec(&self.layout()).unwrap().into(),
             }),
         };
-        // The client drops the receiver if another node has answered the read first.
+        // The client drops the receiver if another node has responded to the read first.
         match self.state(node) {
-            State::Stalled => self.owed.lock().unwrap().push((reply_to, answer)),
-            State::RefusingWrites(why) if request.is_write() => {
-                _ = reply_to.send(Answer::Refused(why));
+            State::Stalled => self.owed.lock().unwrap().push((reply_to, response)),
+            State::RejectingWrites(why) if request.is_write() => {
+                _ = reply_to.send(Response::Rejected(why));
             }
-            _ => _ = reply_to.send(answer),
+            _ => _ = reply_to.send(response),
         }
         Ok(())
     }
 }
 
-impl Nodes {
+impl MockCluster {
     fn state(&self, node: NodeId) -> State {
         match node.0 {
             ..=3 => self.eu.lock().unwrap().clone(),
@@ -98,8 +100,8 @@ impl Nodes {
 
     fn set_eu(&self, state: State) {
         *self.eu.lock().unwrap() = state;
-        for (reply_to, answer) in self.owed.lock().unwrap().drain(..) {
-            let _ = reply_to.send(answer);
+        for (reply_to, response) in self.owed.lock().unwrap().drain(..) {
+            let _ = reply_to.send(response);
         }
     }
 
@@ -127,8 +129,8 @@ impl Nodes {
 }
 
 /// Returns a client that has connections to all nodes of `eu`, and knows their response times.
-async fn start() -> (Arc<Nodes>, Client) {
-    let nodes = Arc::new(Nodes::default());
+async fn start() -> (Arc<MockCluster>, Client) {
+    let nodes = Arc::new(MockCluster::default());
     let client = Client::in_process(nodes.clone());
     for key in 0..100 {
         client.bucket("b").get(key.to_string()).await.unwrap();
@@ -147,15 +149,15 @@ async fn put(client: &Client) -> Result<(), Error> {
     put.await.map(drop)
 }
 
-/// The refusal of a request that needs more replicas than this region has within reach.
-fn lacks_replicas(region: &str, answered: u32) -> Refusal {
-    Refusal::Unavailable {
-        needed: answered + 1,
-        answered,
+/// The rejection of a request that needs more replicas than this region has within reach.
+fn quorum_unavailable(region: &str, responded: u32) -> Rejection {
+    Rejection::Unavailable {
+        needed: responded + 1,
+        responded,
         regions: vec![RegionReplicas {
             region: region.to_owned(),
             replicas: 3,
-            answered,
+            responded,
         }],
     }
 }
@@ -179,9 +181,9 @@ async fn reads_wait_for_their_region_during_a_hiccup() {
 #[tokio::test]
 async fn overload_and_a_lack_elsewhere_are_no_reasons_to_move() {
     let (nodes, client) = start().await;
-    let (r_all, each_quorum) = (lacks_replicas("eu", 2), lacks_replicas("us", 0));
-    for refusal in [Refusal::Overloaded, r_all, each_quorum] {
-        nodes.set_eu(State::RefusingWrites(refusal));
+    let (r_all, each_quorum) = (quorum_unavailable("eu", 2), quorum_unavailable("us", 0));
+    for rejection in [Rejection::Overloaded, r_all, each_quorum] {
+        nodes.set_eu(State::RejectingWrites(rejection));
         assert!(put(&client).await.unwrap_err().is_retryable());
         assert_eq!(nodes.asked_regions(), ["eu"]);
     }
@@ -190,7 +192,7 @@ async fn overload_and_a_lack_elsewhere_are_no_reasons_to_move() {
 #[tokio::test]
 async fn a_cross_region_retry_is_counted() {
     let (nodes, client) = start().await;
-    nodes.set_eu(State::RefusingWrites(lacks_replicas("eu", 1)));
+    nodes.set_eu(State::RejectingWrites(quorum_unavailable("eu", 1)));
     put(&client).await.unwrap();
     assert_eq!(client.failover_stats().cross_region_retries, 1);
 }
@@ -201,9 +203,9 @@ async fn a_request_moves_with_its_client_which_returns_when_its_region_is_up() {
     let outages = [
         State::Stalled,
         State::Stopped,
-        State::RefusingWrites(lacks_replicas("eu", 1)),
-        State::RefusingWrites(Refusal::DiskFull { free: 0, needed: 1 }),
-        State::RefusingWrites(Refusal::ClockOff("it is ahead".to_owned())),
+        State::RejectingWrites(quorum_unavailable("eu", 1)),
+        State::RejectingWrites(Rejection::DiskFull { free: 0, needed: 1 }),
+        State::RejectingWrites(Rejection::ClockOff("it is ahead".to_owned())),
     ];
     for outage in outages {
         nodes.set_eu(outage.clone());

@@ -1,4 +1,4 @@
-//! Tests which writes the client sends, with a node that loses the first answer to each.
+//! Tests which writes the client sends, with a node that loses the first response to each.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -7,34 +7,34 @@ use quorate_client::internal::InProcess;
 use quorate_client::{Bucket, Bytes, Client, Error, Session};
 use quorate_crdt::{Operation, Value as TypedValue};
 use quorate_protocol::{
-    Action, Answer, BucketDescription, BucketKind, Condition, Consistency, Header, KeyAnswer,
-    KeyContent, KeyWrite, Lifetime, Options, Refusal, Request, TypedValue as Encoded, Write,
+    Action, BucketDescription, BucketKind, Condition, Consistency, Header, KeyContent, KeyResponse,
+    KeyWrite, Lifetime, Options, Rejection, Request, Response, TypedValue as Encoded, Write,
 };
-use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, ReplicaSetId};
+use quorate_ring::{ClusterId, KeyspaceId, Layout, LayoutSpec, NodeId, NodeSpec};
 use tokio::sync::oneshot;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// A node that gives the same answer to all requests, and stores nothing.
+/// A node that gives the same response to all requests, and stores nothing.
 #[derive(Debug)]
-struct Node {
-    answer: Answer,
+struct MockNode {
+    response: Response,
     asked: Mutex<Vec<Request>>,
 }
 
-impl Node {
+impl MockNode {
     /// A bucket of a cluster with this node.
-    fn bucket(answer: Answer) -> (Arc<Node>, Bucket) {
-        let node = Arc::new(Node {
-            answer,
+    fn bucket(response: Response) -> (Arc<MockNode>, Bucket) {
+        let node = Arc::new(MockNode {
+            response,
             asked: Mutex::default(),
         });
         (node.clone(), Client::in_process(node).bucket("b"))
     }
 
-    /// The properties of a bucket of the kind that the answer has.
-    fn properties(&self) -> Answer {
-        let is_set = self.answer != written();
+    /// The properties of a bucket of the kind that the response has.
+    fn properties(&self) -> Response {
+        let is_set = self.response != written();
         let quorum = || "quorum".to_owned();
         let properties = BucketDescription {
             name: "b".to_owned(),
@@ -42,7 +42,7 @@ impl Node {
             version: 1,
             created: true,
             accepts_writes: true,
-            kind: if is_set { "set" } else { "register" }.to_owned(),
+            kind: if is_set { "set" } else { "multi-value" }.to_owned(),
             n: 1,
             regions: None,
             r: quorum(),
@@ -56,11 +56,11 @@ impl Node {
             local_conditions: false,
             group_by: None,
             consistency: Consistency::Eventual,
-            replica_set: "default".to_owned(),
-            replica_set_id: ReplicaSetId(1),
+            keyspace: "default".to_owned(),
+            keyspace_id: KeyspaceId(1),
             home: None,
         };
-        Answer::Bucket(properties.into())
+        Response::Bucket(properties.into())
     }
 
     fn asked(&self) -> Vec<Request> {
@@ -68,7 +68,7 @@ impl Node {
     }
 }
 
-impl InProcess for Node {
+impl InProcess for MockNode {
     fn layout(&self) -> Layout {
         let node = NodeSpec {
             id: NodeId(1),
@@ -87,20 +87,20 @@ impl InProcess for Node {
         true
     }
 
-    fn ask(
+    fn submit(
         &self,
         _: NodeId,
         _: Header,
         request: Request,
-        answer: oneshot::Sender<Answer>,
+        response: oneshot::Sender<Response>,
     ) -> Result<(), String> {
         if let Request::Bucket(_) = request {
-            let _ = answer.send(self.properties());
+            let _ = response.send(self.properties());
             return Ok(());
         }
         let mut asked = self.asked.lock().unwrap();
         if !asked.is_empty() {
-            let _ = answer.send(self.answer.clone());
+            let _ = response.send(self.response.clone());
         }
         asked.push(request);
         Ok(())
@@ -117,12 +117,12 @@ fn expire(lifetime: Lifetime, return_body: bool) -> Request {
     })
 }
 
-fn written() -> Answer {
+fn written() -> Response {
     let context = Default::default();
-    KeyAnswer::Written { context }.into()
+    KeyResponse::Written { context }.into()
 }
 
-fn found(kind: BucketKind, value: &TypedValue) -> Answer {
+fn found(kind: BucketKind, value: &TypedValue) -> Response {
     let crdt = Encoded {
         kind,
         value: value.encode(),
@@ -131,18 +131,18 @@ fn found(kind: BucketKind, value: &TypedValue) -> Answer {
         read_ms: None,
         partial_expiry_ms: None,
     };
-    KeyAnswer::Found(KeyContent::Crdt(crdt)).into()
+    KeyResponse::Found(KeyContent::Crdt(crdt)).into()
 }
 
 #[tokio::test]
 async fn a_write_whose_duplicate_could_undo_a_later_one_is_sent_once() {
-    let (node, bucket) = Node::bucket(written());
+    let (node, bucket) = MockNode::bucket(written());
     let sent_once = |error: Option<Error>| {
-        assert!(error.expect("the answer was lost").may_have_happened());
+        assert!(error.expect("the response was lost").is_outcome_unknown());
         let [request] = node.asked().try_into().expect("one request");
         request
     };
-    let sent = sent_once(bucket.expire("k", MINUTE).only_later().await.err());
+    let sent = sent_once(bucket.expire("k", MINUTE).extend_only().await.err());
     assert_eq!(sent, expire(Lifetime::MsAtLeast(60_000), false));
     let sent = sent_once(bucket.persist("k").await.err());
     assert_eq!(sent, expire(Lifetime::Unlimited, false));
@@ -167,8 +167,8 @@ async fn a_write_whose_duplicate_could_undo_a_later_one_is_sent_once() {
 #[tokio::test]
 async fn a_set_is_read_with_its_expiry() -> Result<(), Error> {
     let value = TypedValue::Set(["a".to_owned()].into());
-    let (node, bucket) = Node::bucket(found(BucketKind::Set, &value));
-    // The node answers only if it was asked before.
+    let (node, bucket) = MockNode::bucket(found(BucketKind::Set, &value));
+    // The node responds only if it was asked before.
     node.asked.lock().unwrap().push(Request::Describe);
     let shown = bucket
         .get_crdt("k")
@@ -185,11 +185,11 @@ async fn a_set_is_read_with_its_expiry() -> Result<(), Error> {
 
 #[tokio::test]
 async fn only_operations_with_an_id_are_sent_again() -> Result<(), Error> {
-    let (node, bucket) = Node::bucket(found(BucketKind::Counter, &TypedValue::Counter(7)));
+    let (node, bucket) = MockNode::bucket(found(BucketKind::Counter, &TypedValue::Counter(7)));
     assert_eq!(bucket.counter("k").incr().ttl_if_new(MINUTE).await?, 7);
     let changes = node.asked().into_iter().map(|request| match request {
         Request::Write(mut write) => match write.keys.remove(0).action {
-            Action::Change(change) => (change.again, change.lifetime),
+            Action::Change(change) => (change.retry, change.lifetime),
             other => panic!("{other:?}"),
         },
         other => panic!("{other:?}"),
@@ -201,18 +201,18 @@ async fn only_operations_with_an_id_are_sent_again() -> Result<(), Error> {
     );
 
     let error = bucket.set("k").add("a").ttl(MINUTE).await.unwrap_err();
-    assert!(error.may_have_happened(), "{error}");
+    assert!(error.is_outcome_unknown(), "{error}");
     assert_eq!(node.asked().len(), 1);
     Ok(())
 }
 
 #[tokio::test]
 async fn a_condition_that_an_earlier_attempt_may_have_broken_leaves_the_outcome_unknown() {
-    let refusal = Refusal::ConditionFailed("it has changed".to_owned());
-    let (node, bucket) = Node::bucket(Answer::Refused(refusal.clone()));
+    let rejection = Rejection::ConditionFailed("it has changed".to_owned());
+    let (node, bucket) = MockNode::bucket(Response::Rejected(rejection.clone()));
     let add = bucket.counter("k").incr().if_unchanged(None);
     let error = add.await.unwrap_err();
-    assert!(error.may_have_happened(), "{error}");
+    assert!(error.is_outcome_unknown(), "{error}");
     let conditions = node.asked().into_iter().map(|request| match request {
         Request::Write(mut write) => (write.keys.remove(0).condition, write.keys.len()),
         other => panic!("{other:?}"),
@@ -221,22 +221,22 @@ async fn a_condition_that_an_earlier_attempt_may_have_broken_leaves_the_outcome_
     assert_eq!(conditions.collect::<Vec<_>>(), [sent.clone(), sent]);
 
     // The first attempt may still run at a node whose counter is within the bound.
-    let (_, bucket) = Node::bucket(Answer::Refused(refusal));
+    let (_, bucket) = MockNode::bucket(Response::Rejected(rejection));
     let error = bucket.counter("k").decr().min(0).await.unwrap_err();
-    assert!(error.may_have_happened(), "{error}");
+    assert!(error.is_outcome_unknown(), "{error}");
 }
 
 #[tokio::test]
 async fn a_batch_can_have_writes_to_several_buckets() -> Result<(), Error> {
     let keys = vec![
-        KeyAnswer::Written {
+        KeyResponse::Written {
             context: "context".into(),
         },
-        KeyAnswer::Absent,
-        KeyAnswer::Absent,
+        KeyResponse::Absent,
+        KeyResponse::Absent,
     ];
-    let (node, orders) = Node::bucket(Answer::Keys(keys));
-    // The node answers only if it was asked before.
+    let (node, orders) = MockNode::bucket(Response::Keys(keys));
+    // The node responds only if it was asked before.
     node.asked.lock().unwrap().push(Request::Describe);
     let stock = Client::in_process(node.clone()).bucket("stock");
     let put = orders.put("ada/1", "3 apples").if_absent();
@@ -248,57 +248,60 @@ async fn a_batch_can_have_writes_to_several_buckets() -> Result<(), Error> {
     assert_eq!(sent.buckets().collect::<Vec<_>>(), ["b", "stock", "stock"]);
 
     let invalid = orders.put("ada/2", "tea").w("few");
-    let refused = orders.batch().write(invalid).await.unwrap_err();
-    assert!(matches!(refused, Error::InvalidRequest { .. }), "{refused}");
+    let rejected = orders.batch().write(invalid).await.unwrap_err();
+    assert!(
+        matches!(rejected, Error::InvalidRequest { .. }),
+        "{rejected}"
+    );
     Ok(())
 }
 
 #[tokio::test]
 async fn a_touch_for_another_kind_of_value_is_not_sent() {
     let value = TypedValue::Set(["a".to_owned()].into());
-    let (node, sets) = Node::bucket(found(BucketKind::Set, &value));
+    let (node, sets) = MockNode::bucket(found(BucketKind::Set, &value));
     let error = sets.get("k").touch(MINUTE).await.unwrap_err().to_string();
     assert!(error.contains("read it with `get_crdt`"), "{error}");
     assert_eq!(node.asked(), []);
 
-    let (node, registers) = Node::bucket(written());
+    let (node, registers) = MockNode::bucket(written());
     let error = registers.get_crdt("k").touch(MINUTE).await.unwrap_err();
     assert!(error.to_string().contains("read it with `get`"), "{error}");
     assert_eq!(node.asked(), []);
 }
 
 #[tokio::test]
-async fn a_repeated_name_in_the_metadata_is_refused() {
-    let (node, bucket) = Node::bucket(written());
+async fn a_repeated_name_in_the_metadata_is_rejected() {
+    let (node, bucket) = MockNode::bucket(written());
     let put = bucket.put("k", "v").meta("a", "1").meta("a", "2").await;
     assert!(matches!(put, Err(Error::InvalidRequest { .. })), "{put:?}");
     assert_eq!(node.asked(), []);
 }
 
 #[tokio::test]
-async fn listings_and_watches_in_a_session_are_refused() {
-    let (node, _) = Node::bucket(written());
+async fn listings_and_watches_in_a_session_are_rejected() {
+    let (node, _) = MockNode::bucket(written());
     let client = Client::in_process(node.clone()).in_session(&Session::default());
     let bucket = client.bucket("b");
-    let refused = |error| assert!(matches!(error, Some(Error::InvalidRequest { .. })));
-    refused(bucket.keys().await.err());
-    refused(bucket.range("a").await.err());
-    refused(bucket.watch("k").try_next().await.err());
-    refused(bucket.mirror("a").await.err());
+    let rejected = |error| assert!(matches!(error, Some(Error::InvalidRequest { .. })));
+    rejected(bucket.keys().await.err());
+    rejected(bucket.range("a").await.err());
+    rejected(bucket.watch("k").try_next().await.err());
+    rejected(bucket.mirror("a").await.err());
     assert_eq!(node.asked(), []);
 }
 
-/// The answer of a linearizable bucket to a write of one key.
-fn fenced(answer: Answer) -> Answer {
-    let keys = vec![answer.of_key().unwrap()];
-    Answer::FencedKeys { keys, token: 17 }
+/// The response of a linearizable bucket to a write of one key.
+fn fenced(response: Response) -> Response {
+    let keys = vec![response.of_key().unwrap()];
+    Response::FencedKeys { keys, token: 17 }
 }
 
 #[tokio::test]
 async fn each_write_returns_its_fencing_token() -> Result<(), Error> {
-    for (answer, token) in [(written(), None), (fenced(written()), Some(17))] {
-        let (node, bucket) = Node::bucket(answer);
-        // The node answers only if it was asked before.
+    for (response, token) in [(written(), None), (fenced(written()), Some(17))] {
+        let (node, bucket) = MockNode::bucket(response);
+        // The node responds only if it was asked before.
         node.asked.lock().unwrap().push(Request::Describe);
         let batch = bucket.batch().write(bucket.put("k", "v"));
         let explained = bucket.put("k", "v").fenced().explain().await;
@@ -318,9 +321,9 @@ async fn each_write_returns_its_fencing_token() -> Result<(), Error> {
 #[tokio::test]
 async fn a_linearizable_counter_does_not_return_the_number_of_a_retry() -> Result<(), Error> {
     let five = found(BucketKind::Counter, &TypedValue::Counter(5));
-    let (_, bucket) = Node::bucket(fenced(five));
+    let (_, bucket) = MockNode::bucket(fenced(five));
     let error = bucket.counter("k").incr().await.unwrap_err();
-    assert!(error.may_have_happened(), "{error}");
+    assert!(error.is_outcome_unknown(), "{error}");
     let counted = bucket.counter("k").incr().fenced().await?;
     assert_eq!((counted.value, counted.fencing_token()), (5, Some(17)));
     Ok(())

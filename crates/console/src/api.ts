@@ -1,4 +1,4 @@
-// Requests to the HTTP API of the node that serves this page, and the types of its answers. All of
+// Requests to the HTTP API of the node that serves this page, and the types of its responses. All of
 // them are described in docs/reference/http.md.
 
 /** What a node says about a request that failed: a problem document (RFC 9457). */
@@ -7,8 +7,8 @@ export interface ProblemBody {
   title: string;
   status: number;
   detail: string;
-  /** How many replicas the coordinator can reach, or how many have answered. */
-  answered?: number;
+  /** How many replicas the coordinator can reach, or how many have responded. */
+  responded?: number;
   explain?: Explanation;
 }
 
@@ -29,8 +29,8 @@ export interface NodeOverview {
   machine: string;
   state: NodeState;
   reason: string | null;
-  share: number;
-  // Only nodes that answer have the rest.
+  ownership: number;
+  // Only nodes that respond have the rest.
   keys?: number;
   disk_bytes?: number;
   disk_free_bytes?: number;
@@ -59,8 +59,8 @@ export interface Traffic {
 export interface RedisTraffic {
   connections: number;
   commands: number;
-  refused: number;
-  refusals: { command: string; outcome: string; count: number; ago_s: number }[];
+  rejected: number;
+  rejections: { command: string; outcome: string; count: number; ago_s: number }[];
 }
 
 export interface RegionLink {
@@ -81,7 +81,7 @@ export interface Warning {
 export interface Overview {
   cluster: string;
   layout_version: number;
-  answered_by: string;
+  served_by: string;
   nodes: NodeOverview[];
   warnings: Warning[];
   notes: Warning[];
@@ -102,21 +102,21 @@ export interface Layout {
   partitions: number;
   replicas: number;
   nodes: { id: string; name: string; region: string }[];
-  /** For each region and each partition, the ids of its replicas. A replica set uses the first `n` of a list. */
+  /** For each region and each partition, the ids of its replicas. A keyspace uses the first `n` of a list. */
   replica_lists: Record<string, string[][]>;
-  /** The replication of each replica set that was altered, by its id. Without `regions`, it is in all regions. */
+  /** The replication of each keyspace that was altered, by its id. Without `regions`, it is in all regions. */
   altered_sets?: Record<string, { n: number; regions: string[] | null }>;
 }
 
 export interface NodeProgress {
   name: string;
   machine: string;
-  part: "stays" | "joins" | "leaves" | "dead";
+  role: "normal" | "joining" | "leaving" | "dead";
   bootstrap_partitions?: number | null;
   bootstrap_partitions_done?: number | null;
   hints?: number | null;
   bootstrapped: boolean;
-  handed_over: boolean;
+  final_sync_done: boolean;
   /** Why the node holds up the change, as words that follow its name. */
   stall?: Warning | null;
 }
@@ -127,29 +127,29 @@ export interface Progress {
   paused: boolean;
   bootstrap_partitions: number;
   bootstrap_partitions_done: number;
-  to_drop: number;
-  seconds_left?: number | null;
+  pending_cleanup: number;
+  remaining_seconds?: number | null;
   nodes: NodeProgress[];
 }
 
 export interface Plan {
   version: number;
-  /** What is staged for each node or replica set, in words. */
+  /** What is staged for each node or keyspace, in words. */
   changes: Record<string, string>;
-  nodes: { name: string; machine: string; partitions: number; partitions_then: number; bytes_gained: number }[];
+  nodes: { name: string; machine: string; partitions: number; partitions_after: number; bytes_gained: number }[];
   partitions_moved: number;
   bytes_moved: number;
   seconds: number;
 }
 
-export type Kind = "register" | "lww" | TypedKind;
+export type Kind = "multi-value" | "lww" | TypedKind;
 export type TypedKind = "counter" | "set" | "map" | "redis";
 
 export interface Bucket {
   name: string;
   consistency: "eventual" | "linearizable";
   kind: Kind;
-  replica_set: string;
+  keyspace: string;
   home?: string | null;
   n: number;
   r: number | string;
@@ -167,7 +167,7 @@ export interface Explanation {
     region: string;
     fallback_for?: string | null;
     up: boolean;
-    steps: { at_us: number; kind: string; what: string; dots: string[] }[];
+    steps: { at_us: number; kind: string; description: string; dots: string[] }[];
   }[];
 }
 

@@ -26,7 +26,7 @@ export function Changes() {
         <p>
           {STAGES[progress.stage]}
           {progress.paused && " Rebalancing is paused."}
-          {progress.seconds_left != null && ` About ${span(progress.seconds_left)} remaining.`}
+          {progress.remaining_seconds != null && ` About ${span(progress.remaining_seconds)} remaining.`}
         </p>
         <Stalls nodes={progress.nodes} />
         {progress.stage === "bootstrapping" && total > 0 && (
@@ -34,9 +34,9 @@ export function Changes() {
         )}
         {progress.stage !== "done" && (
           <ul class="progress">
-            {joined(progress.nodes, (node) => node.part).map(({ name, nodes }) => (
+            {joined(progress.nodes, (node) => node.role).map(({ name, nodes }) => (
               <li key={name}>
-                <ProgressRow name={`${name} ${nodes[0].part}`} nodes={nodes} />
+                <ProgressRow name={`${name} ${nodes[0].role}`} nodes={nodes} />
               </li>
             ))}
           </ul>
@@ -50,7 +50,7 @@ export function Changes() {
         </p>
         <Command
           what="Add a node: generate its configuration, then run the printed commands"
-          text="quorate admit DIR --host HOST"
+          text="quorate enroll DIR --host HOST"
         />
         <Command what="Decommission a node" text="quorate cluster leave node-3" />
         <Command
@@ -118,7 +118,7 @@ function Staged() {
             <tr key={name}>
               <th scope="row">{name}</th>
               <td>{sum(nodes, (node) => node.partitions)}</td>
-              <td>{sum(nodes, (node) => node.partitions_then)}</td>
+              <td>{sum(nodes, (node) => node.partitions_after)}</td>
               <td>{nodes.some((node) => node.bytes_gained > 0) && bytes(sum(nodes, (node) => node.bytes_gained))}</td>
             </tr>
           ))}
@@ -128,11 +128,11 @@ function Staged() {
   );
 }
 
-/** The first reasons why the change waits. Nodes that do not answer come first. */
+/** The first reasons why the change waits. Nodes that do not respond come first. */
 function Stalls({ nodes }: { nodes: NodeProgress[] }) {
-  const answers = ([node]: NodeProgress[]) => Number(node?.bootstrap_partitions != null);
+  const responds = ([node]: NodeProgress[]) => Number(node?.bootstrap_partitions != null);
   const stalled = joined(nodes, (node) => node.stall?.code).filter((group) => group.nodes[0].stall);
-  stalled.sort((one, other) => answers(one.nodes) - answers(other.nodes));
+  stalled.sort((one, other) => responds(one.nodes) - responds(other.nodes));
   return (
     <>
       {stalled.slice(0, 3).map(({ name, nodes: [node] }) => (

@@ -130,7 +130,7 @@ function MachineCard({ machine: { name, hue, nodes }, hints, isFocused, onFocus 
       <dl>
         {first.machine !== name && <Fact name="machine">{first.machine}</Fact>}
         {first.zone !== first.machine && <Fact name="zone">{first.zone}</Fact>}
-        <Fact name="ownership">{Math.round(sum(nodes, (node) => node.share) * 100)} %</Fact>
+        <Fact name="ownership">{Math.round(sum(nodes, (node) => node.ownership) * 100)} %</Fact>
         {nodes.some((node) => node.keys !== undefined) && (
           <>
             <Fact name="keys">{sum(nodes, (node) => node.keys).toLocaleString("en")}</Fact>

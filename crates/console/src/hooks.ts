@@ -11,7 +11,7 @@ export interface Polled<T> {
 
 /**
  * Asks for `path` again and again while the page is visible, and at once when the path changes.
- * Without a path, it waits for one. `pause` gives the milliseconds between an answer and the next request.
+ * Without a path, it waits for one. `pause` gives the milliseconds between a response and the next request.
  */
 export function usePolled<T>(path: string | undefined, pause: (data?: T) => number): Polled<T> {
   const [state, setState] = useState<Polled<T>>({});

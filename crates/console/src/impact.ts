@@ -72,7 +72,7 @@ function machinesOf(nodes: NodeOverview[], all: NodeOverview[]): string[] {
 
 const alteredSets = (layout: Layout) => Object.values(layout.altered_sets ?? {});
 
-/** The numbers of copies in a region: the cluster's initial number, and that of each altered replica set there. */
+/** The numbers of copies in a region: the cluster's initial number, and that of each altered keyspace there. */
 function copiesIn(layout: Layout, region: string): number[] {
   const sets = alteredSets(layout).filter((set) => set.regions?.includes(region) ?? true);
   const length = layout.replica_lists[region]?.[0]?.length ?? 0;

@@ -312,16 +312,16 @@ function Where({
   const ask = async () => setExplained(await askAll(bucket, name));
   useEffect(() => run(ask), [writes]);
   if (!explained) return error === undefined ? null : <p class="error">{reasonOf(error)}</p>;
-  const answers = explained.replicas.map((replica) => replica.steps.findLast((step) => step.kind !== "read_sent"));
-  const versionOf = (answer: (typeof answers)[number]) => (answer?.kind === "record" ? answer.dots.join() : undefined);
-  const first = answers.map(versionOf).find((dots) => dots);
+  const responses = explained.replicas.map((replica) => replica.steps.findLast((step) => step.kind !== "read_sent"));
+  const versionOf = (response: (typeof responses)[number]) => (response?.kind === "record" ? response.dots.join() : undefined);
+  const first = responses.map(versionOf).find((dots) => dots);
   const holds = (at: number) => {
-    const [replica, answer] = [explained.replicas[at], answers[at]];
-    if (answer?.kind === "read_repair") return "stale; fixed by read repair";
-    if (versionOf(answer) === "") return "not found";
-    if (versionOf(answer) && versionOf(answer) !== first) return "different version";
-    if (answer?.kind === "record" || answer?.kind === "digest") return "in sync";
-    return replica?.up ? (answer?.what ?? "not queried") : "unreachable";
+    const [replica, response] = [explained.replicas[at], responses[at]];
+    if (response?.kind === "read_repair") return "stale; fixed by read repair";
+    if (versionOf(response) === "") return "not found";
+    if (versionOf(response) && versionOf(response) !== first) return "different version";
+    if (response?.kind === "record" || response?.kind === "digest") return "in sync";
+    return replica?.up ? (response?.description ?? "not queried") : "unreachable";
   };
   return (
     <section class="where" aria-labelledby="where">

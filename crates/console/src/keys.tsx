@@ -54,11 +54,11 @@ function Buckets({ current, changes }: { current: string; changes: number }) {
   const [search, setSearch] = useState("");
   const [load, , error] = useAction();
   useEffect(() => load(async () => setBuckets((await get<{ buckets: Bucket[] }>("/v1/buckets")).buckets)), [changes]);
-  const opened = openedBuckets(current).map((name) => ({ name, kind: "register" }));
+  const opened = openedBuckets(current).map((name) => ({ name, kind: "multi-value" }));
   const listed = buckets ?? opened;
   // A bucket is listed once it has been written to, so the current one may be missing.
   const isNew = current && !listed.some((bucket) => bucket.name === current);
-  const found = [...(isNew ? [{ name: current, kind: "register" }] : []), ...listed].filter((bucket) =>
+  const found = [...(isNew ? [{ name: current, kind: "multi-value" }] : []), ...listed].filter((bucket) =>
     bucket.name.includes(search),
   );
   const isLinearizable = (name: string) =>
@@ -87,12 +87,12 @@ function Buckets({ current, changes }: { current: string; changes: number }) {
         {found.slice(0, SHOWN_MAX).map((bucket) => (
           <li key={bucket.name}>
             <a href={linkTo("keys", bucket.name)} aria-current={bucket.name === current ? "true" : undefined}>
-              {bucket.name} <span class="muted">{bucket.kind === "register" ? "" : bucket.kind}</span>
+              {bucket.name} <span class="muted">{bucket.kind === "multi-value" ? "" : bucket.kind}</span>
               {isLinearizable(bucket.name) && <span class="muted"> linearizable</span>}
             </a>
             {bucket.name === properties?.name && (
               <p class="muted">
-                Replica set {properties.replica_set}
+                Keyspace {properties.keyspace}
                 {properties.home && `, home region ${properties.home}`}
               </p>
             )}
@@ -135,7 +135,7 @@ function KeyList({ bucket, current, changes }: KeyListProps) {
       after = part.next;
       setKeys([...shown, ...found]);
       setNext(after);
-      // Among many deleted keys, an answer has only a few keys, or none.
+      // Among many deleted keys, a response has only a few keys, or none.
     } while (after && found.length < PAGE_KEYS);
   };
   useEffect(() => {

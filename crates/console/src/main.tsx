@@ -21,7 +21,7 @@ const PAGES = {
   try: "Try it",
 };
 
-/** A larger cluster is asked less often, because each answer costs its nodes more. */
+/** A larger cluster is asked less often, because each response costs its nodes more. */
 function pauseOf(overview?: Overview): number {
   return Math.max(1000, 50 * (overview?.nodes.length ?? 0));
 }
@@ -36,13 +36,13 @@ function App() {
   );
   const history = useHistory(overview);
   const hasExperiments = useHasExperiments();
-  const [refused, setRefused] = useState<Problem>();
+  const [rejected, setRejected] = useState<Problem>();
   useEffect(() => {
-    const onRefused = (event: Event) => setRefused((event as CustomEvent<Problem>).detail);
-    addEventListener(SIGN_IN, onRefused);
-    return () => removeEventListener(SIGN_IN, onRefused);
+    const onRejected = (event: Event) => setRejected((event as CustomEvent<Problem>).detail);
+    addEventListener(SIGN_IN, onRejected);
+    return () => removeEventListener(SIGN_IN, onRejected);
   }, []);
-  if (refused) return <SignIn why={refused} />;
+  if (rejected) return <SignIn why={rejected} />;
   // The address for clients serves only keys. The cluster's state is at the one for administrators.
   const isClientAddress = !overview && error instanceof Problem && error.body.status === 403;
   const current = page in PAGES ? page : isClientAddress ? "keys" : "cluster";
@@ -92,7 +92,7 @@ function App() {
       </main>
       {now && (
         <footer>
-          Served by {now.answered_by}. All data is also available through the <a href="/openapi.json">HTTP API</a>.
+          Served by {now.served_by}. All data is also available through the <a href="/openapi.json">HTTP API</a>.
         </footer>
       )}
     </>
@@ -101,7 +101,7 @@ function App() {
 
 /** Every node has this page, so another one can take over. */
 function OtherConsoles({ overview }: { overview: Overview }) {
-  const up = overview.nodes.filter((node) => node.name !== overview.answered_by && node.state === "up");
+  const up = overview.nodes.filter((node) => node.name !== overview.served_by && node.state === "up");
   const others = byMachine(up).map((machine) => machine.nodes[0]);
   if (others.length === 0) return null;
   return (

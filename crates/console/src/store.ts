@@ -22,7 +22,7 @@ export interface Found {
   context: string;
 }
 
-export const isTyped = (kind: Kind) => kind !== "register" && kind !== "lww";
+export const isTyped = (kind: Kind) => kind !== "multi-value" && kind !== "lww";
 
 interface Sibling {
   /** The value if it is text. All others are in base64. */
@@ -70,7 +70,7 @@ function check({ error }: Result) {
 export async function read(bucket: string, key: string): Promise<Found> {
   const { kind } = await get<Bucket>(paths.bucket(bucket));
   const result = await batch({ op: "get", bucket, key });
-  if (!result.error?.type.endsWith(":absent")) check(result);
+  if (!result.error?.type.endsWith(":key-not-found")) check(result);
   return foundIn(kind, result);
 }
 
@@ -149,12 +149,12 @@ export async function remove(bucket: string, key: string, { context }: Found) {
   check(await batch({ op: "delete", bucket, key, context }));
 }
 
-/** Asks all replicas for a key. Returns what each of them answered. */
+/** Asks all replicas for a key. Returns what each of them responded. */
 export async function askAll(bucket: string, key: string, r = "all"): Promise<Explanation | undefined> {
   const query = `?explain=true&r=${r}&sloppy=false&timeout=2s`;
   const { error, explain } = await batch({ op: "get", bucket, key }, query);
-  // The coordinator refuses r=all if it cannot reach a replica. Ask the reachable ones instead.
-  if (r === "all" && error?.answered) return askAll(bucket, key, String(error.answered));
+  // The coordinator rejects r=all if it cannot reach a replica. Ask the reachable ones instead.
+  if (r === "all" && error?.responded) return askAll(bucket, key, String(error.responded));
   if (error && !explain) throw new Problem(error);
   return explain;
 }

@@ -62,7 +62,7 @@ function add(points: Point[], { seconds, reads, writes, p99_us, ...traffic }: Re
 export function useHistory(overview: Overview | undefined): History {
   const history = useRef<History>(new Map());
   const seen = useRef<Overview>(undefined);
-  // Add each answer once, before the page is drawn.
+  // Add each response once, before the page is drawn.
   if (overview && seen.current !== overview) {
     for (const { name, nodes } of byMachine(overview.nodes)) {
       const traffic = combine(nodes);
@@ -136,7 +136,7 @@ export function Traffic({ overview, history }: { overview: Overview; history: Hi
         <h2 id="slow">Slow requests</h2>
         {slow.length === 0 ? (
           <p class="muted">
-            No request exceeded <code>slow_request</code> (500 ms by default).
+            No request exceeded <code>slow_request_threshold</code> (500 ms by default).
           </p>
         ) : (
           <ul class="warnings">
@@ -153,7 +153,7 @@ export function Traffic({ overview, history }: { overview: Overview; history: Hi
   );
 }
 
-/** What the outcomes of refused commands mean. */
+/** What the outcomes of rejected commands mean. */
 const REASONS: Record<string, string> = {
   unsupported: "unsupported command",
   denied: "permission denied",
@@ -161,7 +161,7 @@ const REASONS: Record<string, string> = {
   unavailable: "quorum unavailable",
 };
 
-/** The ports for Redis clients, and the commands that they have refused. */
+/** The ports for Redis clients, and the commands that they have rejected. */
 function RedisClients({ overview }: { overview: Overview }) {
   const machines = byMachine(overview.nodes)
     .map((machine) => ({
@@ -172,9 +172,9 @@ function RedisClients({ overview }: { overview: Overview }) {
     }))
     .filter(({ ports }) => ports.length > 0);
   if (machines.length === 0) return null;
-  const refusals = machines
+  const rejections = machines
     .flatMap(({ ports }) => ports)
-    .flatMap((port) => port.refusals.map((refusal) => ({ ...refusal, node: port.name })))
+    .flatMap((port) => port.rejections.map((rejection) => ({ ...rejection, node: port.name })))
     .sort((one, other) => other.count - one.count);
   return (
     <section class="card" aria-labelledby="redis">
@@ -197,17 +197,17 @@ function RedisClients({ overview }: { overview: Overview }) {
                 </th>
                 <td>{sum(ports, (port) => port.connections).toLocaleString("en")}</td>
                 <td>{rate(sum(ports, (port) => port.commands / port.seconds))}</td>
-                <td>{rate(sum(ports, (port) => port.refused / port.seconds))}</td>
+                <td>{rate(sum(ports, (port) => port.rejected / port.seconds))}</td>
               </tr>
             ))}
           </tbody>
         </table>
       </div>
-      {refusals.length === 0 ? (
+      {rejections.length === 0 ? (
         <p class="muted">No commands rejected in the last hour.</p>
       ) : (
         <ul class="warnings">
-          {refusals.map(({ node, command, outcome, count, ago_s }) => (
+          {rejections.map(({ node, command, outcome, count, ago_s }) => (
             <li key={`${node} ${command} ${outcome}`}>
               {node} rejected {count.toLocaleString("en")} <strong>{command.toUpperCase()}</strong>, most recently{" "}
               {span(ago_s)} ago: {REASONS[outcome] ?? outcome}.
@@ -246,7 +246,7 @@ function Chart({ title, lines, unit }: { title: string; lines: Line[]; unit: (nu
   const path = (line: Line) =>
     line.points
       .map(({ at, value }, index) => {
-        // A node that did not answer for a while has a gap in its line.
+        // A node that did not respond for a while has a gap in its line.
         const isNext = index > 0 && at - (line.points[index - 1]?.at ?? 0) < 1.5 * MINUTE;
         const [x, y] = [WIDTH * (1 - (time - at) / length), HEIGHT * (1 - value / end)];
         return `${isNext ? "L" : "M"}${x.toFixed(1)} ${y.toFixed(1)}`;

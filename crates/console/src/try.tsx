@@ -8,16 +8,16 @@ const PATH = "/v1/cluster/experiment";
 
 interface Experiment {
   stopped: string[];
-  cut_off: string[];
+  partitioned: string[];
 }
 
 /** Whether this is a cluster of `quorate dev`, which has experiments. */
 export function useHasExperiments(): boolean {
   const [hasExperiments, setHasExperiments] = useState(false);
   useEffect(() => {
-    const onAnswer = () => setHasExperiments(true);
-    // Other clusters refuse the request.
-    get(PATH).then(onAnswer, () => undefined);
+    const onResponse = () => setHasExperiments(true);
+    // Other clusters reject the request.
+    get(PATH).then(onResponse, () => undefined);
   }, []);
   return hasExperiments;
 }
@@ -59,12 +59,12 @@ export function Try({ overview }: { overview: Overview }) {
               isOn={!experiment.stopped.includes(node.name)}
               words={["is running", "is stopped"]}
               // A node cannot stop itself, because its shutdown waits for this request.
-              isDisabled={isBusy || node.name === overview.answered_by}
+              isDisabled={isBusy || node.name === overview.served_by}
               toggle={() => toggle("stopped", node.name)}
             />
           ))}
         </div>
-        <p class="muted">{overview.answered_by} serves this console and cannot be stopped.</p>
+        <p class="muted">{overview.served_by} serves this console and cannot be stopped.</p>
       </section>
       {overview.regions.length > 1 && (
         <section class="card" aria-labelledby="cut">
@@ -77,10 +77,10 @@ export function Try({ overview }: { overview: Overview }) {
               <Switch
                 key={region.name}
                 name={region.name}
-                isOn={!experiment.cut_off.includes(region.name)}
+                isOn={!experiment.partitioned.includes(region.name)}
                 words={["is connected", "is isolated"]}
                 isDisabled={isBusy}
-                toggle={() => toggle("cut_off", region.name)}
+                toggle={() => toggle("partitioned", region.name)}
               />
             ))}
           </div>

@@ -6,7 +6,7 @@ import { AFTER_FAILURE } from "./hooks";
 /** In milliseconds. A node sends a comment on a quiet stream every 15 s. */
 const SILENCE_MAX = 40_000;
 
-/** Reports events until `stop`. It reconnects after each error, except after a refusal. */
+/** Reports events until `stop`. It reconnects after each error, except after a rejection. */
 export async function watch(
   path: string,
   stop: AbortSignal,

@@ -147,7 +147,7 @@ export async function storeExamples(url) {
   };
   const json = { "content-type": "application/json" };
   for (const [name, kind] of [
-    ["carts", "register"],
+    ["carts", "multi-value"],
     ["likes", "counter"],
     ["tags", "set"],
     ["people", "map"],

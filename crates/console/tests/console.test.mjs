@@ -112,26 +112,26 @@ test("96 nodes are six machines, and those with problems come first", async () =
   const traffic = { ...real.nodes[0].traffic, seconds: 10, reads: 100, writes: 0 };
   const nodes = Array.from({ length: 96 }, (_, at) => {
     const machine = `db${Math.floor(at / 16) + 1}`;
-    const node = { id: `${at}`, name: `node-${at + 1}`, region: "local", zone: machine, machine, share: 1 / 96 };
+    const node = { id: `${at}`, name: `node-${at + 1}`, region: "local", zone: machine, machine, ownership: 1 / 96 };
     return machine === "db5" || at === 39 ? { ...node, state: "down" } : { ...real.nodes[0], ...node, traffic };
   });
   const local = Array.from({ length: 256 }, (_, at) => [0, 16, 48].map((step) => `${(at * 17 + step) % 96}`));
   const joins = ({ name }) => [name, "joins in region local, zone db6, weight 1, on machine db6"];
   const warning = (code, node, message) => ({ code, severity: "warning", nodes: [node], message });
-  const answers = {
+  const responses = {
     cluster: { ...real, nodes, warnings: [warning("disk_space_low", "node-81", "Low disk space.")] },
     "cluster/layout": { version: 1, partitions: 256, replicas: 3, nodes, replica_lists: { local } },
     "cluster/plan": {
       ...(await (await fetch(`${cluster.urls[0]}/v1/cluster/plan`)).json()),
       changes: Object.fromEntries([["node-2", "leaves"], ...nodes.slice(80).map(joins)]),
-      nodes: nodes.map((node) => ({ ...node, partitions: 9, partitions_then: 8, bytes_gained: 0 })),
+      nodes: nodes.map((node) => ({ ...node, partitions: 9, partitions_after: 8, bytes_gained: 0 })),
     },
     "cluster/progress": {
       version: 1,
       stage: "bootstrapping",
       nodes: nodes.map((node) => ({
         ...node,
-        part: "stays",
+        role: "normal",
         bootstrap_partitions: 8,
         bootstrap_partitions_done: 3,
         stall: node.state === "down" ? warning("node_down", node.name, "No response.") : null,
@@ -139,7 +139,7 @@ test("96 nodes are six machines, and those with problems come first", async () =
     },
   };
   const page = await open("cluster");
-  for (const [path, json] of Object.entries(answers)) await page.route(`**/v1/${path}`, (to) => to.fulfill({ json }));
+  for (const [path, json] of Object.entries(responses)) await page.route(`**/v1/${path}`, (to) => to.fulfill({ json }));
   await page.reload();
   await page.getByRole("heading", { name: "node-40 and db5 are down" }).waitFor();
   assert.deepEqual(await page.locator(".node h3").allTextContents(), ["db3", "db5", "db6", "db1", "db2", "db4"]);
@@ -147,7 +147,7 @@ test("96 nodes are six machines, and those with problems come first", async () =
   await page.getByRole("link", { name: "Traffic" }).click();
   await page.getByRole("row", { name: "db3 150" }).waitFor();
   await page.getByRole("link", { name: "Changes" }).click();
-  await page.getByText("db1 stays: 48 of 128 partitions").waitFor();
+  await page.getByText("db1 normal: 48 of 128 partitions").waitFor();
   assert.deepEqual(await page.getByText("Waiting for").allTextContents(), [
     "Waiting for node-40: No response.",
     "Waiting for db5: No response.",
@@ -175,7 +175,7 @@ test("the headline follows the reported availability, even if all nodes are up",
   await page.close();
 });
 
-test("each altered replica set counts only its own copies", async () => {
+test("each altered keyspace counts only its own copies", async () => {
   const real = await (await fetch(`${cluster.urls[0]}/v1/cluster`)).json();
   const ids = ["1", "2", "3", "4", "5"];
   const nodes = ids.map((id) => ({ ...real.nodes[0], id, name: `node-${id}`, machine: `node-${id}` }));
@@ -194,14 +194,14 @@ test("each altered replica set counts only its own copies", async () => {
   await page.close();
 });
 
-test("a bucket shows its replica set, and a staged alteration is listed", async () => {
+test("a bucket shows its keyspace, and a staged alteration is listed", async () => {
   const page = await open("keys/carts");
-  await page.getByText("Replica set default, home region local").waitFor();
+  await page.getByText("Keyspace default, home region local").waitFor();
   const plan = await (await fetch(`${cluster.urls[0]}/v1/cluster/plan`)).json();
-  const json = { ...plan, changes: { "replica set shop": "changes to n=5" } };
+  const json = { ...plan, changes: { "keyspace shop": "changes to n=5" } };
   await page.route("**/v1/cluster/plan", (to) => to.fulfill({ json }));
   await page.getByRole("link", { name: "Changes" }).click();
-  await page.getByText("replica set shop changes to n=5").waitFor();
+  await page.getByText("keyspace shop changes to n=5").waitFor();
   await page.close();
 });
 
@@ -377,7 +377,7 @@ test("counters are exact, and can have every key", async () => {
   }
 });
 
-test("a page of keys is full, although answers have few keys after many deletes", async () => {
+test("a page of keys is full, although responses have few keys after many deletes", async () => {
   const names = Array.from({ length: 130 }, (_, at) => `key-${1000 + at}`);
   const ops = names.map((key) => ({ op: "put", bucket: "sparse", key, value: "x" }));
   const headers = { "content-type": "application/json" };
@@ -400,8 +400,8 @@ test("a page of keys is full, although answers have few keys after many deletes"
 
 test("the charts begin with the last hour", async () => {
   const overview = await until("all nodes report their traffic", async () => {
-    const answer = await (await fetch(`${cluster.urls[0]}/v1/cluster`)).json();
-    return answer.nodes.every((node) => node.traffic) && answer;
+    const response = await (await fetch(`${cluster.urls[0]}/v1/cluster`)).json();
+    return response.nodes.every((node) => node.traffic) && response;
   });
   for (const { traffic } of overview.nodes) {
     // The current rate is also a point of the chart.
@@ -410,7 +410,7 @@ test("the charts begin with the last hour", async () => {
     traffic.p99_us_by_minute = Array(60).fill(2000);
   }
   const page = await open("cluster");
-  // The answer is fixed, because `route.fetch` throws if the page closes during a poll.
+  // The response is fixed, because `route.fetch` throws if the page closes during a poll.
   await page.route("**/v1/cluster", (route) => route.fulfill({ json: overview }));
   await page.reload();
   await page.getByRole("link", { name: "Traffic" }).click();
@@ -461,7 +461,7 @@ test("values of Redis clients are shown by their type, with their expiry times",
   }
 });
 
-test("the traffic page names the commands of Redis clients that were refused", async () => {
+test("the traffic page names the commands of Redis clients that were rejected", async () => {
   const dev = await startDev();
   try {
     const [host, port] = dev.redis[1].split(":");

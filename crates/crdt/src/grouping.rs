@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_redis::hash_tag_of;
 
-use crate::base::rules::Rules as _;
+use crate::base::rules::ValueSemantics as _;
 use crate::redis::{Redis, bytes_of};
 
 /// Stands for the name of every bucket with a separator when a partition is computed. So such
@@ -18,7 +18,7 @@ const ALL_BUCKETS: &str = "";
 /// ```
 /// use quorate_crdt::Grouping;
 ///
-/// let orders = Grouping::new("register", Some("/"));
+/// let orders = Grouping::new("multi-value", Some("/"));
 /// assert_eq!(*orders.group_of("ada/17"), *b"ada");
 /// let cache = Grouping::new("redis", None);
 /// assert_eq!(cache.placed_by("redis-0", "{ada}:cart"), cache.placed_by("redis-0", "ada"));
@@ -58,7 +58,7 @@ impl Grouping {
     /// The start of a key that decides its group: all keys that begin with it are in this group.
     /// `None` if longer keys that begin like this one may be in other groups.
     #[must_use]
-    pub fn deciding_start<'a>(&self, key: &'a str) -> Option<&'a str> {
+    pub fn group_prefix<'a>(&self, key: &'a str) -> Option<&'a str> {
         let length = match self {
             Grouping::None => return None,
             Grouping::Separator(separator) => key.find(&**separator)? + separator.len(),
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_whole_hash_tag_decides_the_group_of_all_longer_keys() {
-        let start = |key| Grouping::HashTags.deciding_start(key);
+        let start = |key| Grouping::HashTags.group_prefix(key);
         assert_eq!(start("x{a}{b}:1"), Some("x{a}"));
         assert_eq!(start("}{{a}}"), Some("}{{a}"));
         assert_eq!(["a", "{a", "{}{a}"].map(start), [None; 3]);

@@ -31,7 +31,7 @@ pub struct Request {
     /// The text of an [`OpId`], by which a retry of the operation is recognised.
     pub op_id: Option<String>,
     /// Whether this is a retry, so that the operation may have been done before.
-    pub again: bool,
+    pub retry: bool,
 }
 
 /// Whether a body has so many commas outside of strings that it names more than [`NAMED_MAX`]
@@ -41,7 +41,7 @@ pub struct Request {
 /// Each element and field except the first follows a comma. At most one more comma per field
 /// separates `add` or `update` from `remove`.
 #[must_use]
-pub fn names_too_many(body: &[u8]) -> bool {
+pub fn exceeds_item_limit(body: &[u8]) -> bool {
     let (mut commas, mut in_string, mut escaped) = (0, false, false);
     for byte in body {
         match byte {
@@ -59,7 +59,7 @@ pub fn names_too_many(body: &[u8]) -> bool {
 impl Request {
     /// Reads a body: `{"increment": 5}`, `{"add": ["a"], "remove": ["b"]}` or `{"update": {…},
     /// "remove": ["old_set"]}`. A change of a set or map may also have `context`. An operation with
-    /// an increment may have `op_id` and `again`.
+    /// an increment may have `op_id` and `retry`.
     ///
     /// # Errors
     /// What is wrong, and where.
@@ -80,10 +80,10 @@ impl Request {
         let (context, op_id) = (word("context")?, word("op_id")?);
         let id = op_id.as_deref().map(OpId::of).transpose();
         id.map_err(|e| wrong("op_id", e.to_string()))?;
-        let again = match body.remove("again") {
+        let retry = match body.remove("retry") {
             None => false,
-            Some(Json::Bool(again)) => again,
-            Some(other) => return Err(expected("again", "true or false", &other)),
+            Some(Json::Bool(retry)) => retry,
+            Some(other) => return Err(expected("retry", "true or false", &other)),
         };
         let operation = operation(&body, "", 0)?;
         if operation.named() > NAMED_MAX {
@@ -102,8 +102,8 @@ impl Request {
                 "only increments take an op_id",
             ),
             (
-                "again",
-                again && op_id.is_none(),
+                "retry",
+                retry && op_id.is_none(),
                 "a retry requires an op_id",
             ),
         ];
@@ -114,7 +114,7 @@ impl Request {
             operation,
             context,
             op_id,
-            again,
+            retry,
         })
     }
 }

@@ -2,10 +2,11 @@
 //! data types of Redis.
 //!
 //! All values are stored as a [`Record`]: live values, each with the id of its write (a *dot*), and
-//! tombstones. The code that merges records therefore handles all kinds alike. The [`Rules`] of a
-//! [`ValueKind`] know the rest. Each kind has its own module, and imports only from `base`:
+//! tombstones. The code that merges records therefore handles all kinds alike. The
+//! [`ValueSemantics`] of a [`ValueKind`] know the rest. Each kind has its own module, and imports
+//! only from `base`:
 //!
-//! - `register`: multi-value registers. Concurrent values stay as siblings.
+//! - `multi_value`: multi-value registers. Concurrent values stay as siblings.
 //! - [`lww`]: last-writer-wins registers.
 //! - [`datatypes`]: PN-counters, and observed-remove sets and maps.
 //! - [`redis`]: strings, hashes, sets, sorted sets and lists, which Redis commands change.
@@ -13,7 +14,8 @@
 //! ```
 //! use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
 //! use quorate_crdt::{
-//!     Action, CrdtExpiry, Limits, Operation, Operations, ShownValue, Value, ValueKind, Write,
+//!     Action, CrdtExpiry, Limits, Operation, OperationBatch, VisibleValue, Value, ValueKind,
+//!     Write,
 //!     WriteInputs,
 //! };
 //!
@@ -27,7 +29,7 @@
 //! let mut here = Record::new();
 //! for element in ["milk", "eggs"] {
 //!     let add = Operation::Change { add: vec![element.to_owned()], remove: vec![] };
-//!     let operations = Operations { operations: vec![add], ..Operations::default() };
+//!     let operations = OperationBatch { operations: vec![add], ..OperationBatch::default() };
 //!     let write = Write { action: Action::Change(operations), context: None };
 //!     let inputs = WriteInputs {
 //!         own: &here,
@@ -50,15 +52,15 @@
 //!
 //! let shown = rules.show(&here, now_ms).unwrap().unwrap();
 //! let both = Value::Set(["eggs", "milk"].map(String::from).into());
-//! assert_eq!(shown.content, ShownValue::Crdt(both, CrdtExpiry::default()));
+//! assert_eq!(shown.content, VisibleValue::Crdt(both, CrdtExpiry::default()));
 //! ```
 //!
 //! # How a node uses this crate
 //!
-//! *Writes.* The vnode that creates the dots executes a [`Write`]: [`Rules::change`] takes what
-//! that vnode holds, and returns a delta. The vnode merges this delta and sends it to the other
-//! replicas. `change` calls the closure `next_dot` once for each new live value, after all checks
-//! that could refuse the write.
+//! *Writes.* The vnode that creates the dots executes a [`Write`]: [`ValueSemantics::change`] takes
+//! what that vnode holds, and returns a delta. The vnode merges this delta and sends it to the
+//! other replicas. `change` calls the closure `next_dot` once for each new live value, after all
+//! checks that could reject the write.
 //!
 //! If [`Write::needs_read`], the coordinator first reads the whole records of a read quorum and
 //! passes them in [`WriteInputs::read`]. The change then includes the tombstones of these records.
@@ -66,22 +68,22 @@
 //! means that the write had no effect. The context of a client never removes anything by itself
 //! (rule R7), so `change` takes it as a [`CausalContext`].
 //!
-//! *Reads.* The coordinator merges whole records, and then asks [`Rules::show`] what the client
-//! sees. The context of the answer is authenticated by `ContextKey::seal`.
+//! *Reads.* The coordinator merges whole records, and then asks [`ValueSemantics::show`] what the
+//! client sees. The context of the response is authenticated by `ContextKey::seal`.
 //!
 //! *Merges, hints, read repair, anti-entropy, tombstone garbage collection and missing-value
 //! checks* are the same for all kinds. They must not depend on how many live values a record has.
 //!
 //! *Maintenance.* Where a record may contain items that are no longer needed
-//! ([`Rules::dispensable`]), the node regularly asks all primaries. If all of them hold the
-//! same record, the node removes these items.
+//! ([`ValueSemantics::dispensable`]), the node regularly asks all primaries. If all of them hold
+//! the same record, the node removes these items.
 //!
 //! *Actor ids.* An actor continues from its own total. A vnode may get back a value that it wrote
 //! under its current actor id, by `restore` or by the repair of a corrupt record. That value may
 //! contain an earlier total than the actor's last one. The vnode must therefore create its next
 //! dots under a new actor id.
 //!
-//! *Expiry times.* Each value of a register has its own. A counter, set or map has one for all its
+//! *Expiry times.* Each sibling has its own. A counter, set or map has one for all its
 //! items: a sibling without a payload.
 //!
 //! The crate is pure: it uses no clock, no randomness, and no input or output. Decision 23 explains
@@ -93,39 +95,39 @@ mod grouping;
 #[cfg(feature = "json")]
 pub mod json;
 pub mod lww;
+mod multi_value;
 pub mod redis;
-mod register;
 
 use bytes::Bytes;
 use quorate_causal::{Digest, DotSet, Record, Sibling};
 
 pub use base::context::CausalContext;
-pub use base::difference::TooFar;
+pub use base::difference::DeltaOverflow;
 use base::expiry::is_over;
-pub use base::expiry::{CrdtExpiry, ExpiryRule, NewExpiry};
+pub use base::expiry::{CrdtExpiry, ExpiryRule, ExpiryUpdate};
 pub use base::field::{Field, FieldError, Kind, NAME_BYTES_MAX};
 use base::format::Format;
 pub use base::op_id::{
-    OP_ID_BYTES_MAX, OpId, OpIdError, REMEMBERED_AGAIN_MS, REMEMBERED_MS, RETRY_MS,
+    OP_ID_BYTES_MAX, OpId, OpIdError, REMEMBERED_MS, RETRIED_OP_ID_RETENTION_MS, RETRY_MS,
 };
 pub use base::operation::{Bound, DEPTH_MAX, NAMED_MAX, Operation};
 pub use base::properties::KindProperties;
-pub use base::room::DEFERRED_KEPT_MS;
-pub use base::rules::{Rules, Shown, ShownValue, WholeValue};
+pub use base::retention::DEFERRED_RETENTION_MS;
+pub use base::rules::{OpaqueValue, RecordView, ValueSemantics, VisibleValue};
 pub use base::timestamp::{DRIFT_MAX_MS, Timestamp};
 pub use base::value::Value;
 pub use base::write::{
-    Action, Change, Limits, NewValue, NextDot, Operations, Refusal, Write, WriteInputs,
+    Action, Change, Limits, NewValue, NextDot, OperationBatch, Write, WriteError, WriteInputs,
 };
 pub use grouping::Grouping;
+pub use multi_value::SIBLINGS_SHOWN_MAX;
 pub use quorate_redis::{Budget, KeyCommand, Reply};
-pub use register::SIBLINGS_SHOWN_MAX;
 
 /// The kind of the values in a bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum ValueKind {
     /// Whole values. Concurrent ones stay as siblings.
-    Register,
+    MultiValue,
     /// Whole values, of which the last writer wins.
     Lww,
     /// Numbers that clients add to.
@@ -141,9 +143,9 @@ pub enum ValueKind {
 impl ValueKind {
     /// How values of this kind behave.
     #[must_use]
-    pub fn rules(self) -> &'static dyn Rules {
+    pub fn rules(self) -> &'static dyn ValueSemantics {
         match self {
-            ValueKind::Register => &register::Register,
+            ValueKind::MultiValue => &multi_value::MultiValue,
             ValueKind::Lww => &lww::Lww,
             ValueKind::Counter => &datatypes::DataType(Kind::Counter),
             ValueKind::Set => &datatypes::DataType(Kind::Set),
@@ -159,9 +161,9 @@ fn format_of(payload: &[u8]) -> &'static dyn Format {
     match payload {
         // This prefix begins with the format of CRDT items, so it must come first.
         _ if payload.starts_with(&lww::PREFIX) => &lww::Lww,
-        [datatypes::FORMAT, ..] => &datatypes::Items,
+        [datatypes::FORMAT, ..] => &datatypes::ItemFormat,
         [redis::FORMAT, ..] => &redis::Redis,
-        _ => &register::Register,
+        _ => &multi_value::MultiValue,
     }
 }
 
@@ -235,12 +237,12 @@ pub fn without_confirmed_data(
 
 /// Whether the data of a value in this record was deleted, because the value had expired.
 #[must_use]
-pub fn lacks_data(record: &Record) -> bool {
+pub fn is_missing_data(record: &Record) -> bool {
     record.live().iter().any(value_lacks_data)
 }
 
 fn value_lacks_data(value: &Sibling) -> bool {
-    format_of(&value.payload).lacks_data(value)
+    format_of(&value.payload).is_missing_data(value)
 }
 
 /// The digest by which replicas compare a record. It extends [`Record::digest`] by the dots of the

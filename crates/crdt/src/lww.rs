@@ -12,11 +12,11 @@ use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Expiry, Reader, Record,
 use crate::base::context::CausalContext;
 use crate::base::format::Format;
 use crate::base::properties::KindProperties;
-use crate::base::room::DEFERRED_KEPT_MS;
-use crate::base::rules::{Rules, Shown, ShownValue, WholeValue};
+use crate::base::retention::DEFERRED_RETENTION_MS;
+use crate::base::rules::{OpaqueValue, RecordView, ValueSemantics, VisibleValue};
 use crate::base::timestamp::Timestamp;
 use crate::base::whole;
-use crate::base::write::{Action, Change, NewValue, NextDot, Refusal, Write, WriteInputs};
+use crate::base::write::{Action, Change, NewValue, NextDot, Write, WriteError, WriteInputs};
 
 /// The first bytes of each payload: the format of CRDT items, and a type that none of them has.
 pub(crate) const PREFIX: [u8; 2] = [1, 22];
@@ -25,7 +25,7 @@ pub(crate) const PREFIX: [u8; 2] = [1, 22];
 #[derive(Debug)]
 pub(crate) struct Lww;
 
-impl Rules for Lww {
+impl ValueSemantics for Lww {
     fn properties(&self) -> KindProperties {
         KindProperties {
             is_ordered_by_time: true,
@@ -42,11 +42,11 @@ impl Rules for Lww {
         write: &Write,
         inputs: WriteInputs<'_>,
         next_dot: NextDot<'_>,
-    ) -> Result<Change, Refusal> {
+    ) -> Result<Change, WriteError> {
         match &write.action {
             Action::Put(values) => match &values[..] {
                 [only] => put(Some(only), write.context.as_ref(), inputs, next_dot),
-                _ => Err(Refusal::NotOneValue(values.len())),
+                _ => Err(WriteError::NotOneValue(values.len())),
             },
             Action::Delete => put(None, write.context.as_ref(), inputs, next_dot),
             Action::Expire(new) => whole::expire(self, *new, inputs),
@@ -54,12 +54,12 @@ impl Rules for Lww {
         }
     }
 
-    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<Shown>, DecodeError> {
+    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError> {
         let Some(value) = shown(record, now_ms)? else {
             return Ok(None);
         };
-        Ok(Some(Shown {
-            content: ShownValue::Whole(vec![value]),
+        Ok(Some(RecordView {
+            content: VisibleValue::Whole(vec![value]),
             context: self.context(record)?,
         }))
     }
@@ -100,7 +100,7 @@ impl Format for Lww {
         value.map(|_| encode(timestamp, None))
     }
 
-    fn lacks_data(&self, value: &Sibling) -> bool {
+    fn is_missing_data(&self, value: &Sibling) -> bool {
         // A delete has no expiry time.
         value.expiry.has_any() && self.is_removal(&value.payload)
     }
@@ -112,7 +112,7 @@ impl Format for Lww {
 
 /// The value that is shown.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Latest {
+pub struct WinningValue {
     /// The dot of its write.
     pub dot: Dot,
     /// When it was written.
@@ -128,14 +128,14 @@ pub struct Latest {
 ///
 /// # Errors
 /// If the record does not belong to such a bucket.
-pub fn latest(record: &Record) -> Result<Option<Latest>, DecodeError> {
-    let mut latest: Option<Latest> = None;
+pub fn latest(record: &Record) -> Result<Option<WinningValue>, DecodeError> {
+    let mut latest: Option<WinningValue> = None;
     for sibling in record.live() {
         let (timestamp, value) = decode(&sibling.payload)?;
         let dot = sibling.range.dot;
-        let is_later = |last: &Latest| (timestamp, dot) > (last.timestamp, last.dot);
+        let is_later = |last: &WinningValue| (timestamp, dot) > (last.timestamp, last.dot);
         if latest.as_ref().is_none_or(is_later) {
-            latest = Some(Latest {
+            latest = Some(WinningValue {
                 dot,
                 timestamp,
                 value: value.map(|value| sibling.payload.slice_ref(value)),
@@ -148,10 +148,10 @@ pub fn latest(record: &Record) -> Result<Option<Latest>, DecodeError> {
 
 /// The value that clients see. `None` if the key was never written, if the latest write was a
 /// delete, or if its value has expired.
-fn shown(record: &Record, now_ms: u64) -> Result<Option<WholeValue>, DecodeError> {
+fn shown(record: &Record, now_ms: u64) -> Result<Option<OpaqueValue>, DecodeError> {
     let last = latest(record)?.filter(|last| !last.expiry.is_over(now_ms));
     Ok(last.and_then(|last| {
-        Some(WholeValue {
+        Some(OpaqueValue {
             dot: last.dot,
             payload: last.value?,
             expires_ms: last.expiry.at_ms(),
@@ -168,7 +168,7 @@ fn put(
     context: Option<&CausalContext>,
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
-) -> Result<Change, Refusal> {
+) -> Result<Change, WriteError> {
     let all = inputs.merged();
     let value = match new {
         None => None,
@@ -235,7 +235,7 @@ pub fn cleanup(record: &Record, agreed: bool, now_ms: u64) -> Result<Record, Dec
     let deleted_ms = last.value.is_none().then_some(last.timestamp.ms);
     let ended_ms = last.expiry.at_ms().or(deleted_ms);
     let is_over =
-        agreed && ended_ms.is_some_and(|ms| ms.saturating_add(DEFERRED_KEPT_MS) <= now_ms);
+        agreed && ended_ms.is_some_and(|ms| ms.saturating_add(DEFERRED_RETENTION_MS) <= now_ms);
     let (mut live, mut removed) = (Vec::new(), DotSet::new());
     for sibling in record.live() {
         if sibling.range.dot != last.dot || is_over {

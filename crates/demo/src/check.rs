@@ -7,7 +7,7 @@ use quorate_tests::Cluster;
 use tokio::task::JoinSet;
 
 use crate::http;
-use crate::record::{Key, Record, Value};
+use crate::record::{Key, Value, WriteHistory};
 
 /// How long nodes may take to converge. A region that was down for a minute needs some seconds.
 const CONVERGED_MAX: Duration = Duration::from_secs(120);
@@ -16,7 +16,7 @@ const KEYS_AT_ONCE: usize = 12;
 /// Maximum number of faults in the error message. The first ones show what kind of fault it is.
 const REPORTED_MAX: usize = 10;
 
-/// The value of one key on each node, by node number. `None` if the node gave no answer.
+/// The value of one key on each node, by node number. `None` if the node gave no response.
 type NodeValues = BTreeMap<u16, Option<Value>>;
 
 /// Reads a key from all nodes, each from its own replica.
@@ -30,7 +30,7 @@ async fn read(addresses: Vec<(u16, String)>, key: Key) -> (Key, NodeValues) {
 
 /// The reasons why a key has not converged. Empty if all nodes store the same value and no
 /// acknowledged write is missing.
-fn faults(record: &Record, key: &Key, held: &NodeValues) -> Vec<String> {
+fn faults(record: &WriteHistory, key: &Key, held: &NodeValues) -> Vec<String> {
     let mut found = Vec::new();
     for (node, value) in held {
         match value {
@@ -51,7 +51,7 @@ fn faults(record: &Record, key: &Key, held: &NodeValues) -> Vec<String> {
 
 /// Reads keys from all nodes. Returns the keys that have not converged, with the reasons.
 async fn pending(
-    record: &Record,
+    record: &WriteHistory,
     cluster: &Cluster,
     keys: impl IntoIterator<Item = Key>,
 ) -> BTreeMap<Key, Vec<String>> {
@@ -85,7 +85,7 @@ async fn pending(
 /// # Errors
 /// Lists the missing writes, if the nodes have not converged after [`CONVERGED_MAX`].
 pub(crate) async fn converged(
-    record: &Record,
+    record: &WriteHistory,
     cluster: &Cluster,
     mut progress: impl FnMut(usize, usize),
 ) -> Result<Duration, String> {

@@ -1,9 +1,9 @@
 //! Reads the copy of a single node over HTTP.
 //!
-//! HTTP does not pass through the simulated links, so an answer shows the current state. With
-//! `r=one` the node answers from its own replica. A quorum read would trigger read repair, and so
-//! remove the differences that this check looks for. If the node's own replica refuses or is slow,
-//! the node asks another replica. Such an answer does not count.
+//! HTTP does not pass through the simulated links, so a response shows the current state. With
+//! `r=one` the node responds from its own replica. A quorum read would trigger read repair, and so
+//! remove the differences that this check looks for. If the node's own replica rejects or is slow,
+//! the node asks another replica. Such a response does not count.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -12,49 +12,49 @@ use serde_json::Value as Json;
 
 use crate::record::{DataType, Key, Value};
 
-struct Answer {
+struct Response {
     status: u16,
     /// The explanation of the request, if the request asked for one.
     explanation: Option<Json>,
     body: String,
 }
 
-/// `None` if the node did not answer.
-fn get(url: &str) -> Option<Answer> {
+/// `None` if the node did not respond.
+fn get(url: &str) -> Option<Response> {
     static AGENT: OnceLock<ureq::Agent> = OnceLock::new();
-    let mut answer = AGENT
+    let mut response = AGENT
         .get_or_init(quorate_tests::http)
         .get(url)
         .call()
         .ok()?;
-    let body = answer.body_mut().read_to_vec().ok()?;
+    let body = response.body_mut().read_to_vec().ok()?;
     // The record converts values that are not UTF-8 in the same way.
     let body = String::from_utf8_lossy(&body).into_owned();
-    let explanation = answer.headers().get("quorate-explain");
-    Some(Answer {
-        status: answer.status().as_u16(),
+    let explanation = response.headers().get("quorate-explain");
+    Some(Response {
+        status: response.status().as_u16(),
         explanation: explanation.and_then(|json| serde_json::from_slice(json.as_bytes()).ok()),
         body,
     })
 }
 
-/// Whether a URL answers with status 200.
+/// Whether a URL responds with status 200.
 pub(crate) async fn is_ok(url: String) -> bool {
-    let answer = tokio::task::spawn_blocking(move || get(&url)).await;
-    matches!(answer, Ok(Some(Answer { status: 200, .. })))
+    let response = tokio::task::spawn_blocking(move || get(&url)).await;
+    matches!(response, Ok(Some(Response { status: 200, .. })))
 }
 
-/// The value that a node's own replica stores for a key. `None` if that replica did not answer.
+/// The value that a node's own replica stores for a key. `None` if that replica did not respond.
 pub(crate) async fn held(node: u16, address: &str, key: &Key) -> Option<Value> {
     let (path, kind) = (key.path(), key.kind);
     let options = "r=one&sloppy=false&timeout=2s&explain=true";
     let url = format!("http://{address}/v1/buckets/{path}?{options}");
-    let answer = tokio::task::spawn_blocking(move || get(&url)).await;
-    let answer = answer.ok()??;
-    if !is_own(&answer.explanation?, &format!("node-{node}")) {
+    let response = tokio::task::spawn_blocking(move || get(&url)).await;
+    let response = response.ok()??;
+    if !is_own(&response.explanation?, &format!("node-{node}")) {
         return None;
     }
-    value(kind, answer.status, &answer.body)
+    value(kind, response.status, &response.body)
 }
 
 /// Whether this node's replica returned the record, and no other replica did.
@@ -71,8 +71,8 @@ fn is_own(explanation: &Json, node: &str) -> bool {
 fn value(kind: DataType, status: u16, body: &str) -> Option<Value> {
     match (kind, status) {
         (_, 404) => Some(kind.nothing()),
-        (DataType::Register, 200) => Some(Value::Texts(BTreeSet::from([body.to_owned()]))),
-        (DataType::Register, 300) => {
+        (DataType::MultiValue, 200) => Some(Value::Texts(BTreeSet::from([body.to_owned()]))),
+        (DataType::MultiValue, 300) => {
             let document: Json = serde_json::from_str(body).ok()?;
             let siblings = document["siblings"].as_array()?.iter();
             let texts = siblings.map(|sibling| sibling["value"].as_str().map(str::to_owned));
@@ -117,12 +117,17 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read() {
+    fn responses_are_read() {
         let texts = |all: &[&str]| Value::Texts(all.iter().map(|text| (*text).into()).collect());
         let siblings = r#"{"siblings": [{"value": "a"}, {"value": "b"}]}"#;
         let cases = [
-            (DataType::Register, 200, "a", Some(texts(&["a"]))),
-            (DataType::Register, 300, siblings, Some(texts(&["a", "b"]))),
+            (DataType::MultiValue, 200, "a", Some(texts(&["a"]))),
+            (
+                DataType::MultiValue,
+                300,
+                siblings,
+                Some(texts(&["a", "b"])),
+            ),
             (
                 DataType::Set,
                 200,

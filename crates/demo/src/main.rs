@@ -13,7 +13,7 @@ mod record;
 mod regions;
 mod report;
 mod samples;
-mod story;
+mod scenario;
 mod view;
 mod workload;
 
@@ -25,7 +25,7 @@ use std::time::Instant;
 use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::story::Story;
+use crate::scenario::Scenario;
 use crate::view::View;
 
 /// Three regions of three nodes on this machine, behind links with simulated latency.
@@ -97,48 +97,50 @@ fn stop_signal() -> impl Future<Output = u8> {
 
 async fn run(args: &Args) -> Result<(), String> {
     let view = View::new(args.check);
-    let mut story = Story::new(view, args.fast || args.check);
-    if let Err(error) = story.begin().await {
-        keep_logs(&story, &args.out);
+    let mut scenario = Scenario::new(view, args.fast || args.check);
+    if let Err(error) = scenario.begin().await {
+        keep_logs(&scenario, &args.out);
         return Err(error);
     }
-    let result = chapters(&mut story, args.chapter).await;
+    let result = chapters(&mut scenario, args.chapter).await;
     if result.is_err() {
-        keep_logs(&story, &args.out);
+        keep_logs(&scenario, &args.out);
     }
     let lost = if result.is_ok() { "0" } else { "see the error" };
-    let totals = story.shop.record.totals();
-    let bytes = story.regions.bytes_between() as f64 / 1e6;
-    story
+    let totals = scenario.shop.record.totals();
+    let bytes = scenario.regions.bytes_between() as f64 / 1e6;
+    scenario
         .report
         .add("megabytes between regions", format!("{bytes:.1}"));
-    story.report.totals(totals, lost);
-    story.view.print_line("");
-    for line in story.report.table().lines() {
-        story.view.print_line(line);
+    scenario.report.totals(totals, lost);
+    scenario.view.print_line("");
+    for line in scenario.report.table().lines() {
+        scenario.view.print_line(line);
     }
-    let written = story.report.write(&args.out, &story.shop.samples.all());
+    let written = scenario
+        .report
+        .write(&args.out, &scenario.shop.samples.all());
     if written.is_ok() {
         let line = format!("Table and plot are in {}.", args.out.display());
-        story.view.print_line(line);
+        scenario.view.print_line(line);
     }
     result.and(written)
 }
 
-async fn chapters(story: &mut Story, chapter: Option<u8>) -> Result<(), String> {
+async fn chapters(scenario: &mut Scenario, chapter: Option<u8>) -> Result<(), String> {
     for number in chapters::selected(chapter) {
-        chapters::run(story, number).await?;
+        chapters::run(scenario, number).await?;
     }
-    story.view.print_line("");
-    story.converge(Instant::now(), "the last chapter").await
+    scenario.view.print_line("");
+    scenario.converge(Instant::now(), "the last chapter").await
 }
 
 /// Keeps the logs of the nodes for the analysis of a failure. Each failure gets its own directory.
-fn keep_logs(story: &Story, out: &Path) {
+fn keep_logs(scenario: &Scenario, out: &Path) {
     let to = out.join(format!("failure-{}", std::process::id()));
     let copy = || {
         fs::create_dir_all(&to)?;
-        for entry in fs::read_dir(story.regions.cluster.dir())? {
+        for entry in fs::read_dir(scenario.regions.cluster.dir())? {
             let path = entry?.path();
             if path.extension().is_some_and(|end| end == "log") {
                 fs::copy(&path, to.join(path.file_name().unwrap_or_default()))?;
@@ -146,7 +148,7 @@ fn keep_logs(story: &Story, out: &Path) {
         }
         Ok::<(), std::io::Error>(())
     };
-    story.view.print_line(match copy() {
+    scenario.view.print_line(match copy() {
         Ok(()) => format!("The logs of the nodes are in {}.", to.display()),
         Err(error) => format!("Could not copy the logs of the nodes to {to:?}: {error}"),
     });

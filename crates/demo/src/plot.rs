@@ -153,11 +153,11 @@ fn panel(series: &Series, area: &Area<'_>, title: &str, way: &str, lines: &[Line
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::Shop;
+    use crate::workload::ShopWorkload;
 
     #[tokio::test]
     async fn chapters_and_pauses_are_labelled() {
-        let shop = Shop::new();
+        let shop = ShopWorkload::new();
         drop(shop.pause().await);
         let mut series = shop.samples.all();
         assert_eq!(series.pauses.len(), 1);

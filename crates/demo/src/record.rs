@@ -22,7 +22,7 @@ pub(crate) enum DataType {
     /// A number that clients increment and decrement.
     Counter,
     /// Texts that were put. Several texts are siblings.
-    Register,
+    MultiValue,
 }
 
 impl DataType {
@@ -30,7 +30,7 @@ impl DataType {
     pub(crate) fn nothing(self) -> Value {
         match self {
             DataType::Counter => Value::Count(0),
-            DataType::Set | DataType::Register => Value::Texts(BTreeSet::new()),
+            DataType::Set | DataType::MultiValue => Value::Texts(BTreeSet::new()),
         }
     }
 }
@@ -64,7 +64,7 @@ impl Key {
     /// Its path in the HTTP API, below `/v1/buckets/`.
     pub(crate) fn path(&self) -> String {
         let part = match self.kind {
-            DataType::Register => "keys",
+            DataType::MultiValue => "keys",
             DataType::Set | DataType::Counter => "crdt",
         };
         format!("{}/{part}/{}", self.bucket, self.name)
@@ -91,32 +91,32 @@ pub(crate) enum WriteOutcome {
     /// The write may or may not have happened.
     Unknown,
     /// It did not happen and will not.
-    Refused,
+    Rejected,
 }
 
 impl WriteOutcome {
     pub(crate) fn of<T>(result: &Result<T, Error>) -> WriteOutcome {
         match result {
             Ok(_) => WriteOutcome::Acknowledged,
-            Err(error) if error.may_have_happened() => WriteOutcome::Unknown,
-            Err(_) => WriteOutcome::Refused,
+            Err(error) if error.is_outcome_unknown() => WriteOutcome::Unknown,
+            Err(_) => WriteOutcome::Rejected,
         }
     }
 }
 
 /// The number of writes for each outcome.
 #[derive(Clone, Copy, Default, Debug)]
-pub(crate) struct Totals {
+pub(crate) struct OutcomeCounts {
     pub(crate) acknowledged: u64,
     pub(crate) unknown: u64,
-    pub(crate) refused: u64,
+    pub(crate) rejected: u64,
     /// Reads that returned siblings. The client then replaced them by one value.
     pub(crate) conflicts: u64,
 }
 
 /// One text that was written.
 #[derive(Clone, Default, Debug)]
-struct Written {
+struct WriteRecord {
     is_acknowledged: bool,
     /// Whether an acknowledged put has replaced it.
     is_replaced: bool,
@@ -126,14 +126,14 @@ struct Written {
 
 /// What the nodes must store for a key.
 #[derive(Default, Debug)]
-struct Expected {
-    texts: BTreeMap<String, Written>,
+struct ExpectedState {
+    texts: BTreeMap<String, WriteRecord>,
     /// The smallest and the largest sum that the outcomes allow.
     sums: (i64, i64),
     acknowledged: u64,
 }
 
-impl Expected {
+impl ExpectedState {
     /// Whether a text was certainly replaced, given the texts that a node holds. The replacement is
     /// certain if its put was acknowledged, if the node holds the new text, or if the new text was
     /// itself certainly replaced.
@@ -156,14 +156,14 @@ impl Expected {
 
 /// The outcomes of all writes of all clients.
 #[derive(Default, Debug)]
-pub(crate) struct Record(Mutex<(BTreeMap<Key, Expected>, Totals)>);
+pub(crate) struct WriteHistory(Mutex<(BTreeMap<Key, ExpectedState>, OutcomeCounts)>);
 
-impl Record {
-    fn lock(&self) -> MutexGuard<'_, (BTreeMap<Key, Expected>, Totals)> {
+impl WriteHistory {
+    fn lock(&self) -> MutexGuard<'_, (BTreeMap<Key, ExpectedState>, OutcomeCounts)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn count(&self, key: &Key, outcome: WriteOutcome, change: impl FnOnce(&mut Expected)) {
+    fn count(&self, key: &Key, outcome: WriteOutcome, change: impl FnOnce(&mut ExpectedState)) {
         let (keys, totals) = &mut *self.lock();
         let expected = keys.entry(key.clone()).or_default();
         match outcome {
@@ -172,8 +172,8 @@ impl Record {
                 expected.acknowledged += 1;
             }
             WriteOutcome::Unknown => totals.unknown += 1,
-            WriteOutcome::Refused => {
-                totals.refused += 1;
+            WriteOutcome::Rejected => {
+                totals.rejected += 1;
                 return;
             }
         }
@@ -213,7 +213,7 @@ impl Record {
         self.lock().1.conflicts += 1;
     }
 
-    pub(crate) fn totals(&self) -> Totals {
+    pub(crate) fn totals(&self) -> OutcomeCounts {
         self.lock().1
     }
 
@@ -271,8 +271,8 @@ mod tests {
 
     #[test]
     fn a_value_that_was_replaced_must_be_gone() {
-        let record = Record::default();
-        let key = Key::new(DataType::Register, "profiles", "ada");
+        let record = WriteHistory::default();
+        let key = Key::new(DataType::MultiValue, "profiles", "ada");
         record.wrote(&key, "a", &[], WriteOutcome::Acknowledged);
         record.wrote(&key, "b", &["a".into()], WriteOutcome::Acknowledged);
         record.wrote(&key, "c", &["a".into()], WriteOutcome::Acknowledged);
@@ -290,18 +290,18 @@ mod tests {
         record.wrote(&key, "f", &["d".into()], WriteOutcome::Unknown);
         assert!(record.faults(&key, &texts(&["f"])).is_empty());
         assert_eq!(record.faults(&key, &texts(&[])), nothing);
-        record.wrote(&key, "e", &[], WriteOutcome::Refused);
+        record.wrote(&key, "e", &[], WriteOutcome::Rejected);
         let both = texts(&["e", "f"]);
         assert_eq!(record.faults(&key, &both), ["still has 'e'"]);
     }
 
     #[test]
     fn a_counter_must_have_the_sum_of_all_acknowledged_changes() {
-        let record = Record::default();
+        let record = WriteHistory::default();
         let key = Key::new(DataType::Counter, "stock", "lamp");
         record.counted(&key, 5, WriteOutcome::Acknowledged);
         record.counted(&key, -2, WriteOutcome::Unknown);
-        record.counted(&key, 7, WriteOutcome::Refused);
+        record.counted(&key, 7, WriteOutcome::Rejected);
         for sum in [3, 5] {
             assert!(record.faults(&key, &Value::Count(sum)).is_empty());
         }

@@ -66,17 +66,17 @@ const PAIRS: [(Region, Region); 3] = [
 
 /// The cluster and its network. Dropping this value ends all processes and removes their data.
 #[derive(Debug)]
-pub(crate) struct Regions {
+pub(crate) struct MultiRegionCluster {
     pub(crate) cluster: Cluster,
     network: Network,
 }
 
-impl Regions {
+impl MultiRegionCluster {
     /// Creates the cluster and starts its nodes.
-    pub(crate) fn start() -> Regions {
+    pub(crate) fn start() -> MultiRegionCluster {
         let cluster = Cluster::init_as(NODES, 0, &["--regions", "eu,us,ap"]);
         let network = network::between(&cluster, NODES, 1);
-        let mut regions = Regions { cluster, network };
+        let mut regions = MultiRegionCluster { cluster, network };
         regions.heal();
         (1..=NODES).for_each(|node| regions.start_node(node));
         regions

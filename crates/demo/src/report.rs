@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::plot;
-use crate::record::Totals;
+use crate::record::OutcomeCounts;
 use crate::samples::Series;
 
 /// The figures of a run. The table contains only what was measured.
@@ -26,11 +26,11 @@ impl Report {
     }
 
     /// Inserts the outcomes of the writes at the top.
-    pub(crate) fn totals(&mut self, totals: Totals, lost: &str) {
+    pub(crate) fn totals(&mut self, totals: OutcomeCounts, lost: &str) {
         let rows = [
             ("writes acknowledged", &*totals.acknowledged.to_string()),
             ("acknowledged writes lost", lost),
-            ("writes refused", &totals.refused.to_string()),
+            ("writes rejected", &totals.rejected.to_string()),
             ("writes of unknown outcome", &totals.unknown.to_string()),
             (
                 "conflicts that clients resolved",

@@ -11,7 +11,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::regions::Region;
 use crate::samples::format_ms;
-use crate::workload::Shop;
+use crate::workload::ShopWorkload;
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum length of a line, so that it fits a terminal of 80 columns.
@@ -33,12 +33,12 @@ type States = BTreeMap<Region, RegionState>;
 #[derive(Debug)]
 pub(crate) struct View {
     /// The live panel. `None` if the output is not a terminal.
-    live: Option<Live>,
+    live: Option<LivePanel>,
     states: Arc<Mutex<States>>,
 }
 
 #[derive(Debug)]
-struct Live {
+struct LivePanel {
     lines: MultiProgress,
     /// One line for each region.
     panel: ProgressBar,
@@ -54,7 +54,7 @@ impl View {
             let lines = MultiProgress::with_draw_target(ProgressDrawTarget::stdout());
             let style = ProgressStyle::with_template("{msg}").expect("a template");
             let panel = lines.add(ProgressBar::new(0).with_style(style));
-            Live { lines, panel }
+            LivePanel { lines, panel }
         });
         View {
             live,
@@ -63,7 +63,7 @@ impl View {
     }
 
     /// Keeps the panel up to date. The task ends with the runtime.
-    pub(crate) fn watch(&self, shop: &Arc<Shop>) {
+    pub(crate) fn watch(&self, shop: &Arc<ShopWorkload>) {
         let Some(live) = &self.live else {
             return;
         };
@@ -135,7 +135,7 @@ impl Drop for View {
 /// An empty line, a heading, and a line for each region. The empty line is needed because Ctrl-C
 /// prints `^C` and moves the cursor down by one line. One line of the panel then stays on the
 /// screen when the panel is removed.
-fn summary(shop: &Shop, states: &States) -> String {
+fn summary(shop: &ShopWorkload, states: &States) -> String {
     let names = format!(
         "{:8}{:>14}{:>11}{:>12}",
         "region", "state", "write", "behind"

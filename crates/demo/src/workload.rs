@@ -11,7 +11,7 @@ use rand::Rng;
 use tokio::sync::{RwLock, RwLockWriteGuard};
 
 use crate::http;
-use crate::record::{DataType, Key, Record, Value, WriteOutcome};
+use crate::record::{DataType, Key, Value, WriteHistory, WriteOutcome};
 use crate::regions::Region;
 use crate::samples::Samples;
 
@@ -37,7 +37,7 @@ pub(crate) async fn create_buckets(clients: &Clients) -> Result<(), String> {
     let kinds = [
         ("carts", Kind::Set),
         ("stock", Kind::Counter),
-        ("profiles", Kind::Register),
+        ("profiles", Kind::MultiValue),
         ("beats", Kind::Lww),
     ];
     for (name, kind) in kinds {
@@ -84,8 +84,8 @@ pub(crate) async fn create_bucket(
 
 /// The state that all clients share.
 #[derive(Debug)]
-pub(crate) struct Shop {
-    pub(crate) record: Record,
+pub(crate) struct ShopWorkload {
+    pub(crate) record: WriteHistory,
     pub(crate) samples: Samples,
     /// Each operation holds a read lock. A write lock pauses all clients.
     open: RwLock<()>,
@@ -107,10 +107,10 @@ impl Drop for PauseGuard<'_> {
     }
 }
 
-impl Shop {
-    pub(crate) fn new() -> Shop {
-        Shop {
-            record: Record::default(),
+impl ShopWorkload {
+    pub(crate) fn new() -> ShopWorkload {
+        ShopWorkload {
+            record: WriteHistory::default(),
             samples: Samples::new(),
             open: RwLock::default(),
             next: AtomicU64::new(1),
@@ -192,8 +192,8 @@ impl Shop {
 }
 
 /// Starts the clients of a region. Their tasks end with the runtime.
-pub(crate) fn start(shop: &Arc<Shop>, region: Region, client: &Client) {
-    for kind in [DataType::Set, DataType::Counter, DataType::Register] {
+pub(crate) fn start(shop: &Arc<ShopWorkload>, region: Region, client: &Client) {
+    for kind in [DataType::Set, DataType::Counter, DataType::MultiValue] {
         let (shop, client) = (Arc::clone(shop), client.clone());
         tokio::spawn(async move {
             loop {
@@ -213,7 +213,7 @@ pub(crate) fn start(shop: &Arc<Shop>, region: Region, client: &Client) {
 
 /// Performs one operation. Returns the duration of its write if the operation did more than write.
 async fn act(
-    shop: &Shop,
+    shop: &ShopWorkload,
     region: Region,
     client: &Client,
     kind: DataType,
@@ -230,7 +230,7 @@ async fn act(
             let by = if one_of(4) == 0 { 10 } else { -1 };
             shop.count(client, &key, by).await?;
         }
-        DataType::Register => {
+        DataType::MultiValue => {
             let key = Key::new(kind, "profiles", format!("user-{}", one_of(PROFILES)));
             let text = shop.text(region, "address");
             return shop.replace(client, &key, &text).await.map(Some);
@@ -242,11 +242,17 @@ async fn act(
 /// Measures once a second how long a write takes to reach another region. While the write has not
 /// appeared there, its age counts as the lag. `address` is that of the first node in the other
 /// region.
-pub(crate) fn probe(shop: &Arc<Shop>, from: Region, to: Region, client: &Client, address: String) {
+pub(crate) fn probe(
+    shop: &Arc<ShopWorkload>,
+    from: Region,
+    to: Region,
+    client: &Client,
+    address: String,
+) {
     let node = to.nodes()[0];
     let (shop, client) = (Arc::clone(shop), client.clone());
     let key = Key::new(
-        DataType::Register,
+        DataType::MultiValue,
         "beats",
         format!("{}-{}", from.name(), to.name()),
     );

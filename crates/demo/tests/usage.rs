@@ -3,7 +3,7 @@
 use std::process::Command;
 
 #[test]
-fn an_unknown_chapter_is_refused_before_anything_starts() {
+fn an_unknown_chapter_is_rejected_before_anything_starts() {
     let output = Command::new(env!("CARGO_BIN_EXE_demo-multi-region"))
         .args(["--chapter", "9"])
         .output()

@@ -1,10 +1,10 @@
 //! Protocol frontends: the REST API over HTTP (RFC 9110), and RESP for Redis ([`serve_redis`]).
 //!
 //! [`router`] turns HTTP requests into [`quorate_protocol::Request`]s, hands them to a [`Backend`],
-//! and turns its [`quorate_protocol::Answer`]s into HTTP responses. It decides nothing about data:
-//! quorums, contexts and siblings belong to the backend.
+//! and turns its [`quorate_protocol::Response`]s into HTTP responses. It decides nothing about
+//! data: quorums, contexts and siblings belong to the backend.
 //!
-//! The gateway does check the form of each request, and it is strict. It refuses unknown
+//! The gateway does check the form of each request, and it is strict. It rejects unknown
 //! parameters, and conditions and content encodings that are not supported. The response to such a
 //! request is a problem document (RFC 9457). If the gateway ignored part of a request, data could
 //! be lost without an error.
@@ -45,7 +45,7 @@
 //! as `/`.
 //!
 //! *Invariant:* the gateway asks the backend only after it has read the whole request and found it
-//! well-formed. A request that the gateway refuses has changed nothing. It asks only once for each
+//! well-formed. A request that the gateway rejects has changed nothing. It asks only once for each
 //! request on a key. With `degraded=one` it may ask twice, if the first attempt has changed
 //! nothing.
 //!
@@ -53,14 +53,14 @@
 //! use std::sync::Arc;
 //!
 //! use quorate_gateway::{AccessRules, BoxFuture, Backend, Limits, router};
-//! use quorate_protocol::{Answer, Header, KeyAnswer, Request};
+//! use quorate_protocol::{Response, Header, KeyResponse, Request};
 //!
 //! /// A store without any values.
 //! struct Empty;
 //!
 //! impl Backend for Empty {
-//!     fn call(&self, _header: Header, _request: Request) -> BoxFuture<'_, Answer> {
-//!         Box::pin(async { KeyAnswer::Absent.into() })
+//!     fn call(&self, _header: Header, _request: Request) -> BoxFuture<'_, Response> {
+//!         Box::pin(async { KeyResponse::Absent.into() })
 //!     }
 //!
 //!     fn ready(&self) -> Result<(), String> {
@@ -79,11 +79,11 @@ pub use http::dispatch::router;
 pub use http::request::request_id::REQUEST_ID;
 pub use http::serve::serve;
 pub use redis::{CommandCount, Outcome, RedisStats, serve_redis};
-pub use shared::access::{AccessRules, Routes};
+pub use shared::access::{AccessRules, RouteScope};
 pub use shared::backend::{Backend, BoxFuture, Experiment, Origin, no_experiments};
 pub use shared::connections::{ConnectionStats, DRAIN_TIME_MAX};
 pub use shared::limits::Limits;
 pub use shared::listener::Listener;
-pub use shared::quotas::{Exceeded, Quotas};
-pub use shared::shares::{Share, Shares};
-pub use shared::tls::Tls;
+pub use shared::quotas::{QuotaExceeded, Quotas};
+pub use shared::shares::{ResourcePermit, ResourcePool};
+pub use shared::tls::ServerTls;

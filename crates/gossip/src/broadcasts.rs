@@ -51,7 +51,7 @@ impl Invalidates for LatestLayout {
 
 /// The broadcasts that this node has received.
 #[derive(Debug, Default)]
-pub(crate) struct Broadcasts {
+pub(crate) struct BroadcastState {
     /// The latest known layout.
     pub(crate) layout: Option<KnownLayout>,
     /// Whether the node that knows it was a member when `retain_members` was last called. The
@@ -59,7 +59,7 @@ pub(crate) struct Broadcasts {
     is_source_member: bool,
 }
 
-impl Broadcasts {
+impl BroadcastState {
     /// Records a layout. Returns whether it must be passed on.
     fn record(&mut self, layout: KnownLayout) -> bool {
         let is_new = self
@@ -89,10 +89,10 @@ impl Broadcasts {
 /// The broadcasts, shared by foca and this crate. foca owns its broadcast handler and gives no
 /// access to it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SharedBroadcasts(Arc<Mutex<Broadcasts>>);
+pub(crate) struct SharedBroadcasts(Arc<Mutex<BroadcastState>>);
 
 impl SharedBroadcasts {
-    pub(crate) fn get(&self) -> MutexGuard<'_, Broadcasts> {
+    pub(crate) fn get(&self) -> MutexGuard<'_, BroadcastState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_new_layout_is_passed_on_once() {
-        let mut broadcasts = Broadcasts::default();
+        let mut broadcasts = BroadcastState::default();
         assert!(broadcasts.record(layout(2)));
         assert!(!broadcasts.record(layout(2)));
         assert!(!broadcasts.record(layout(1)));

@@ -10,13 +10,13 @@ use crate::PACKET_MAX;
 /// Interval between two probes. In each interval a node probes one other member.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(1_500);
 
-/// How long a probed member may take to answer before others are asked to probe it too. Round trips
-/// between regions take up to 400 ms. An answer through another member takes up to two round trips,
-/// and must arrive before the next probe.
+/// How long a probed member may take to respond before others are asked to probe it too. Round
+/// trips between regions take up to 400 ms. A response through another member takes up to two round
+/// trips, and must arrive before the next probe.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Number of members that are asked to probe a member that did not answer. With three helpers and 5
-/// % message loss, fewer than one in a thousand probes of a healthy member fail.
+/// Number of members that are asked to probe a member that did not respond. With three helpers and
+/// 5 % message loss, fewer than one in a thousand probes of a healthy member fail.
 const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 
 /// How often a member sends its pending updates to a few others. Without updates, it sends nothing.

@@ -12,7 +12,7 @@ use rand::rngs::SmallRng;
 use crate::broadcasts::{KnownLayout, SharedBroadcasts};
 use crate::config::{PROBE_INTERVAL, PROBE_TIMEOUT, config};
 use crate::member::{Identity, Member, State};
-use crate::wire::{Codec, Outdated};
+use crate::wire::{Codec, StaleGenerationNotice};
 
 /// An input to the state machine.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ pub enum Output {
 
 /// Event counters, for metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Counts {
+pub struct GossipStats {
     /// Packets sent.
     pub packets_sent: u64,
     /// Bytes in the packets sent.
@@ -57,7 +57,7 @@ pub struct Counts {
     /// Bytes in the packets received.
     pub bytes_received: u64,
     /// Packets that were malformed, or that had a false source.
-    pub refused: u64,
+    pub rejected: u64,
     /// Probes by this node that a member answered neither directly nor through others.
     pub suspicions: u64,
     /// How often this node had been declared down, heard of it, and rejoined.
@@ -87,7 +87,7 @@ pub struct Gossip {
     layout: u64,
     /// When this node last took a new generation.
     rejoined_at: Option<Duration>,
-    counts: Counts,
+    counts: GossipStats,
 }
 
 impl Gossip {
@@ -115,7 +115,7 @@ impl Gossip {
             announcements: 0,
             layout: 0,
             rejoined_at: None,
-            counts: Counts::default(),
+            counts: GossipStats::default(),
         }
     }
 
@@ -124,7 +124,7 @@ impl Gossip {
     /// If it is called much later than [`Gossip::wake_at`] said, this node's process was paused or
     /// starved. Others may have answered meanwhile, and their packets are still waiting to be read.
     /// So all running timeouts are extended by the length of the pause, plus the time that one
-    /// answer takes.
+    /// response takes.
     pub fn handle(&mut self, now: Duration, input: Input<'_>, out: &mut Vec<Output>) {
         self.extend_timeouts(now);
         match input {
@@ -132,7 +132,7 @@ impl Gossip {
                 self.counts.packets_received += 1;
                 self.counts.bytes_received += packet.len() as u64;
                 if self.packet(now, from, packet, out).is_none() {
-                    self.counts.refused += 1;
+                    self.counts.rejected += 1;
                 }
             }
             Input::Contacts(contacts) => {
@@ -224,7 +224,7 @@ impl Gossip {
 
     /// The event counters.
     #[must_use]
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> GossipStats {
         self.counts
     }
 
@@ -238,7 +238,9 @@ impl Gossip {
         packet: &[u8],
         out: &mut Vec<Output>,
     ) -> Option<()> {
-        if let Some(Outdated { generation }) = Outdated::decode(packet).ok()? {
+        if let Some(StaleGenerationNotice { generation }) =
+            StaleGenerationNotice::decode(packet).ok()?
+        {
             let me = self.foca.identity().clone();
             if me.generation <= generation && self.may_rejoin(now) {
                 self.begin_generation(now, Identity { generation, ..me });
@@ -253,7 +255,11 @@ impl Gossip {
             && known.id().generation > header.src.generation
         {
             let generation = known.id().generation;
-            self.send(from, Outdated { generation }.encode().into(), out);
+            self.send(
+                from,
+                StaleGenerationNotice { generation }.encode().into(),
+                out,
+            );
             return Some(());
         }
         // Limit how often this node rejoins. Otherwise two processes with the same node id would
@@ -345,8 +351,8 @@ impl Gossip {
             && version > self.layout
             && has_contacts
         {
-            // The node that announced the layout may be unreachable or not answer. So ask the other
-            // contacts in turn as well.
+            // The node that announced the layout may be unreachable or not respond. So ask the
+            // other contacts in turn as well.
             self.announcements += 1;
             let others = self.contacts.iter().copied();
             let other = others.cycle().nth(self.announcements % self.contacts.len());
@@ -387,7 +393,7 @@ impl Gossip {
         }
     }
 
-    /// Sends a node an announce message. The node answers with the members it knows.
+    /// Sends a node an announce message. The node responds with the members it knows.
     fn announce(&mut self, node: NodeId) {
         let known = self.known(node).map(|member| member.id().clone());
         let to = known.unwrap_or_else(|| Identity::unknown(node));

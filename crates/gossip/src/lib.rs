@@ -1,13 +1,13 @@
 //! SWIM gossip (Das, Gupta and Motivala, 2002): cluster membership and failure detection.
 //!
-//! In each protocol period, a node probes one other member. If that member does not answer, the
-//! node asks some other members to probe it too. If they get no answer either, the member is
+//! In each protocol period, a node probes one other member. If that member does not respond, the
+//! node asks some other members to probe it too. If they get no response either, the member is
 //! *suspected*, and all members are told. Unless the member refutes the suspicion in time, it is
 //! declared *down*. Updates are piggybacked on the probes. The `foca` crate implements this
 //! protocol. This crate adds what foca leaves to its users:
 //!
 //! - A node whose process was paused does not suspect others only because it has not read their
-//!   answers yet: see [`Gossip::handle`].
+//!   responses yet: see [`Gossip::handle`].
 //! - Generations: a node has a higher generation at every start, and information of a higher
 //!   generation replaces older information. So the others always use the address from the node's
 //!   latest start. A node that was declared down by mistake rejoins with a new generation.
@@ -41,7 +41,7 @@
 //! let (mut one, mut two) = (member(1), member(2));
 //! let now = Duration::from_secs(1);
 //!
-//! // Node 1 has a connection to node 2 and announces itself. Node 2 answers with the members it
+//! // Node 1 has a connection to node 2 and announces itself. Node 2 responses with the members it
 //! // knows.
 //! let mut out = Vec::new();
 //! one.handle(now, Input::Contacts([NodeId(2)].into()), &mut out);
@@ -57,7 +57,7 @@ mod gossip;
 mod member;
 mod wire;
 
-pub use gossip::{Counts, Gossip, Input, Output};
+pub use gossip::{Gossip, GossipStats, Input, Output};
 pub use member::{ADDRESS_BYTES_MAX, Identity, Member, NAME_BYTES_MAX, State};
 
 /// Maximum length of a packet in bytes. It fits into one QUIC datagram on any path, with some room

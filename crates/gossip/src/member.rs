@@ -104,9 +104,10 @@ impl foca::Identity for Identity {
 /// What this node believes about a member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum State {
-    /// The member answers this node or others.
+    /// The member responds to this node or others.
     Alive,
-    /// The member did not answer a probe and has not refuted the suspicion yet. Treat it as alive.
+    /// The member did not respond to a probe and has not refuted the suspicion yet. Treat it as
+    /// alive.
     Suspect,
     /// The member did not refute in time, or announced that it leaves.
     Down,

@@ -42,11 +42,11 @@ pub(crate) enum WireError {
 /// Tells a member that its generation is outdated, because the sender knows this later one of the
 /// same node. This is the only message that is not part of foca's protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Outdated {
+pub(crate) struct StaleGenerationNotice {
     pub(crate) generation: u64,
 }
 
-impl Outdated {
+impl StaleGenerationNotice {
     pub(crate) fn encode(self) -> Vec<u8> {
         let mut packet = Vec::with_capacity(9);
         packet.put_u8(kind::OUTDATED);
@@ -55,13 +55,13 @@ impl Outdated {
     }
 
     /// Returns `None` for one of foca's packets.
-    pub(crate) fn decode(mut packet: &[u8]) -> Result<Option<Outdated>, WireError> {
+    pub(crate) fn decode(mut packet: &[u8]) -> Result<Option<StaleGenerationNotice>, WireError> {
         if u8_of(&mut packet)? != kind::OUTDATED {
             return Ok(None);
         }
         let generation = u64_of(&mut packet)?;
         if packet.is_empty() {
-            Ok(Some(Outdated { generation }))
+            Ok(Some(StaleGenerationNotice { generation }))
         } else {
             Err(WireError::Malformed)
         }
@@ -331,8 +331,8 @@ mod tests {
         Codec.encode_member(&member, &mut whole).unwrap();
         assert_eq!(Codec.decode_member(&whole[..]).unwrap(), member);
         let mut packet = Vec::new().limit(whole.len() - 1);
-        let refused = Codec.encode_member(&member, &mut packet);
-        assert_eq!(refused, Err(WireError::Full));
+        let rejected = Codec.encode_member(&member, &mut packet);
+        assert_eq!(rejected, Err(WireError::Full));
         assert!(packet.into_inner().is_empty());
     }
 
@@ -343,7 +343,7 @@ mod tests {
             kind in 0..40u8,
         ) {
             let packet = [&[kind], &packet[..]].concat();
-            let _ = Outdated::decode(&packet);
+            let _ = StaleGenerationNotice::decode(&packet);
             let _ = Codec.decode_header(&packet[..]);
             let _ = Codec.decode_member(&packet[..]);
         }

@@ -187,7 +187,7 @@ fn a_member_that_missed_a_layout_learns_which_node_has_it() {
     );
     assert!(
         !network.asked(4).contains(&NodeId(2)),
-        "node 2 is out of reach"
+        "node 2 is unreachable"
     );
     assert_eq!(network.asked(2), &BTreeSet::new());
 }
@@ -218,13 +218,17 @@ fn packets_stay_within_the_maximum_length() {
 }
 
 #[test]
-fn packets_with_a_false_source_are_refused() {
+fn packets_with_a_false_source_are_rejected() {
     let mut network = Network::new(2, 8);
     network.until(secs(60), Network::agrees).expect("all join");
     for packet in [&b""[..], b"x", &[7; 40], &[32, 0], &[33; 200]] {
-        let before = network.gossip(1).counts().refused;
+        let before = network.gossip(1).counts().rejected;
         network.input(1, Input::Packet(NodeId(2), packet));
-        assert_eq!(network.gossip(1).counts().refused, before + 1, "{packet:?}");
+        assert_eq!(
+            network.gossip(1).counts().rejected,
+            before + 1,
+            "{packet:?}"
+        );
     }
     assert!(network.agrees());
 }

@@ -53,31 +53,31 @@ pub fn position(bucket: &[u8; 16], key: &[u8]) -> u64 {
 
 /// The leaf of the key at this position, if its live values have this digest.
 #[must_use]
-pub fn leaf(position: u64, digest: &[u8; 16]) -> Sum {
+pub fn leaf(position: u64, digest: &[u8; 16]) -> HashSum {
     let mut bytes = [0; 24];
     bytes[..8].copy_from_slice(&position.to_be_bytes());
     bytes[8..].copy_from_slice(digest);
     let hash = blake3::hash(&bytes);
-    Sum(u128::from_be_bytes(
+    HashSum(u128::from_be_bytes(
         *hash.as_bytes().first_chunk().expect("a hash has 32 bytes"),
     ))
 }
 
 /// The sum of some leaves, modulo 2^128. The sum of no leaves is zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub struct Sum(pub u128);
+pub struct HashSum(pub u128);
 
-impl Sum {
+impl HashSum {
     /// Adds another sum.
     #[must_use]
-    pub fn plus(self, other: Sum) -> Sum {
-        Sum(self.0.wrapping_add(other.0))
+    pub fn plus(self, other: HashSum) -> HashSum {
+        HashSum(self.0.wrapping_add(other.0))
     }
 
     /// Subtracts another sum that is part of this one.
     #[must_use]
-    pub fn minus(self, other: Sum) -> Sum {
-        Sum(self.0.wrapping_sub(other.0))
+    pub fn minus(self, other: HashSum) -> HashSum {
+        HashSum(self.0.wrapping_sub(other.0))
     }
 }
 
@@ -166,8 +166,8 @@ impl Range {
     /// # Panics
     /// If the range is a single position.
     #[must_use]
-    pub fn differing(self, mine: &[(u8, Sum)], theirs: &[(u8, Sum)]) -> Vec<Range> {
-        let mut all = [(Sum::default(), Sum::default()); 256];
+    pub fn differing(self, mine: &[(u8, HashSum)], theirs: &[(u8, HashSum)]) -> Vec<Range> {
+        let mut all = [(HashSum::default(), HashSum::default()); 256];
         for (part, sum) in mine {
             all[usize::from(*part)].0 = *sum;
         }
@@ -184,23 +184,23 @@ impl Range {
 
 /// Computes the sums of a range's parts from its keys, one key at a time.
 #[derive(Clone, Debug)]
-pub struct Adder {
+pub struct RangeHasher {
     range: Range,
-    parts: Vec<(u8, Sum)>,
+    parts: Vec<(u8, HashSum)>,
 }
 
-impl Adder {
+impl RangeHasher {
     /// Starts with no keys. The range must have more than one position.
     #[must_use]
-    pub fn new(range: Range) -> Adder {
-        Adder {
+    pub fn new(range: Range) -> RangeHasher {
+        RangeHasher {
             range,
             parts: Vec::new(),
         }
     }
 
     /// Adds the next key. Keys must come in ascending order of positions.
-    pub fn add(&mut self, position: u64, leaf: Sum) {
+    pub fn add(&mut self, position: u64, leaf: HashSum) {
         let part = self.range.part(position);
         match self.parts.last_mut() {
             Some((last, sum)) if *last == part => *sum = sum.plus(leaf),
@@ -210,7 +210,7 @@ impl Adder {
 
     /// The sums of the parts that have keys, in ascending order.
     #[must_use]
-    pub fn finish(self) -> Vec<(u8, Sum)> {
+    pub fn finish(self) -> Vec<(u8, HashSum)> {
         self.parts
     }
 }
@@ -258,7 +258,7 @@ mod tests {
             };
             let (mine, theirs) = (with(&mine), with(&theirs));
             let sums = |of: &std::collections::BTreeMap<u64, u8>, range: Range| {
-                let mut adder = Adder::new(range);
+                let mut adder = RangeHasher::new(range);
                 for (at, digest) in of.range(range.first()..=range.last()) {
                     adder.add(*at, leaf(*at, &[*digest; 16]));
                 }

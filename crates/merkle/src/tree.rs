@@ -1,22 +1,22 @@
 //! The upper levels of a Merkle tree, in memory. Each inner node is the sum of its leaf hashes.
 
-use crate::{Range, Sum};
+use crate::{HashSum, Range};
 
 /// The sums of the 256 parts of the whole range, and the number of keys in each. A part with many
 /// keys may also have the sums of its own 256 parts: it is *detailed*. All deeper sums are computed
 /// from the keys when they are requested. So a tree takes 8 KiB, and 4 KiB for each detailed part.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tree {
-    parts: Vec<PartSums>,
+    parts: Vec<ChildHashes>,
     /// Whether a part becomes detailed with its first key.
     adds_details: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-struct PartSums {
-    sum: Sum,
+struct ChildHashes {
+    sum: HashSum,
     count: u32,
-    details: Option<Box<[Sum; 256]>>,
+    details: Option<Box<[HashSum; 256]>>,
 }
 
 impl Default for Tree {
@@ -30,7 +30,7 @@ impl Tree {
     #[must_use]
     pub fn new() -> Tree {
         Tree {
-            parts: vec![PartSums::default(); 256],
+            parts: vec![ChildHashes::default(); 256],
             adds_details: false,
         }
     }
@@ -62,17 +62,17 @@ impl Tree {
     }
 
     /// Adds the leaf of a key.
-    pub fn add(&mut self, position: u64, leaf: Sum) {
+    pub fn add(&mut self, position: u64, leaf: HashSum) {
         let part = &mut self.parts[usize::from(Range::ALL.part(position))];
-        if self.adds_details && *part == PartSums::default() {
-            part.details = Some(Box::new([Sum::default(); 256]));
+        if self.adds_details && *part == ChildHashes::default() {
+            part.details = Some(Box::new([HashSum::default(); 256]));
         }
         part.count = part.count.saturating_add(1);
         part.change(position, |sum| sum.plus(leaf));
     }
 
     /// Removes the leaf of a key.
-    pub fn remove(&mut self, position: u64, leaf: Sum) {
+    pub fn remove(&mut self, position: u64, leaf: HashSum) {
         let part = &mut self.parts[usize::from(Range::ALL.part(position))];
         part.count = part.count.saturating_sub(1);
         part.change(position, |sum| sum.minus(leaf));
@@ -80,9 +80,9 @@ impl Tree {
 
     /// The sum of everything.
     #[must_use]
-    pub fn root(&self) -> Sum {
+    pub fn root(&self) -> HashSum {
         let sums = self.parts.iter().map(|part| part.sum);
-        sums.fold(Sum::default(), Sum::plus)
+        sums.fold(HashSum::default(), HashSum::plus)
     }
 
     /// The number of keys.
@@ -99,14 +99,14 @@ impl Tree {
 
     /// The sums of the parts that have keys, in ascending order.
     #[must_use]
-    pub fn children(&self) -> Vec<(u8, Sum)> {
+    pub fn children(&self) -> Vec<(u8, HashSum)> {
         with_keys(self.parts.iter().map(|part| part.sum))
     }
 
     /// The number of keys in a range, and the sums of its parts that have keys. `None` if the tree
     /// does not have these sums.
     #[must_use]
-    pub fn sums_in(&self, range: Range) -> Option<(u64, Vec<(u8, Sum)>)> {
+    pub fn hashes_in(&self, range: Range) -> Option<(u64, Vec<(u8, HashSum)>)> {
         let part = &self.parts[usize::from(Range::ALL.part(range.first()))];
         match (range.depth(), &part.details) {
             (0, _) => Some((self.count(), self.children())),
@@ -121,7 +121,7 @@ impl Tree {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let parts = (0..=255u8).zip(&self.parts);
-        for (number, part) in parts.filter(|(_, part)| **part != PartSums::default()) {
+        for (number, part) in parts.filter(|(_, part)| **part != ChildHashes::default()) {
             out.push(number);
             out.extend(part.count.to_be_bytes());
             out.extend(part.sum.0.to_be_bytes());
@@ -139,11 +139,11 @@ impl Tree {
         while let Some([number]) = take(&mut bytes) {
             let part = &mut tree.parts[usize::from(number)];
             part.count = u32::from_be_bytes(take(&mut bytes)?);
-            part.sum = Sum(u128::from_be_bytes(take(&mut bytes)?));
+            part.sum = HashSum(u128::from_be_bytes(take(&mut bytes)?));
             if take(&mut bytes)? != [0] {
-                let details = part.details.insert(Box::new([Sum::default(); 256]));
+                let details = part.details.insert(Box::new([HashSum::default(); 256]));
                 for sum in details.iter_mut() {
-                    *sum = Sum(u128::from_be_bytes(take(&mut bytes)?));
+                    *sum = HashSum(u128::from_be_bytes(take(&mut bytes)?));
                 }
             }
         }
@@ -151,8 +151,8 @@ impl Tree {
     }
 }
 
-impl PartSums {
-    fn change(&mut self, position: u64, change: impl Fn(Sum) -> Sum) {
+impl ChildHashes {
+    fn change(&mut self, position: u64, change: impl Fn(HashSum) -> HashSum) {
         self.sum = change(self.sum);
         if let Some(details) = &mut self.details {
             let own = Range::ALL.child(Range::ALL.part(position));
@@ -163,9 +163,9 @@ impl PartSums {
 }
 
 /// Numbers the sums of 256 parts, and leaves out the empty parts.
-fn with_keys(sums: impl Iterator<Item = Sum>) -> Vec<(u8, Sum)> {
+fn with_keys(sums: impl Iterator<Item = HashSum>) -> Vec<(u8, HashSum)> {
     let all = (0..=255u8).zip(sums);
-    all.filter(|(_, sum)| *sum != Sum::default()).collect()
+    all.filter(|(_, sum)| *sum != HashSum::default()).collect()
 }
 
 /// Removes the first `N` bytes, and returns them.
@@ -178,7 +178,7 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Adder, leaf};
+    use crate::{RangeHasher, leaf};
 
     #[test]
     fn large_parts_keep_their_details_through_changes_and_encoding() {
@@ -190,15 +190,15 @@ mod tests {
         }
         tree.drop_details(100);
         assert_eq!(tree.most_keys_without_details(), 2);
-        assert_eq!(tree.sums_in(Range::ALL.child(0)), None);
+        assert_eq!(tree.hashes_in(Range::ALL.child(0)), None);
 
-        let mut adder = Adder::new(large);
+        let mut adder = RangeHasher::new(large);
         for at in in_large {
             tree.remove(at, leaf(at, &[1; 16]));
             tree.add(at, leaf(at, &[2; 16]));
             adder.add(at, leaf(at, &[2; 16]));
         }
-        assert_eq!(tree.sums_in(large), Some((200, adder.finish())));
+        assert_eq!(tree.hashes_in(large), Some((200, adder.finish())));
 
         let encoded = tree.encode();
         assert_eq!(Tree::decode(&encoded), Some(tree));

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use quorate_merkle::{Adder, Range, Sum, Tree, leaf, position};
+use quorate_merkle::{HashSum, Range, RangeHasher, Tree, leaf, position};
 
 const BUCKET: [u8; 16] = [7; 16];
 
@@ -15,7 +15,7 @@ fn at(key: u8) -> u64 {
     position(&BUCKET, &[key])
 }
 
-fn leaf_of(key: u8, value: u8) -> Sum {
+fn leaf_of(key: u8, value: u8) -> HashSum {
     leaf(at(key), &[value; 16])
 }
 
@@ -28,28 +28,28 @@ fn tree_of(model: &Model) -> Tree {
 }
 
 /// The sums of a range's parts, each computed separately from all keys.
-fn naive(model: &Model, range: Range) -> Vec<(u8, Sum)> {
+fn naive(model: &Model, range: Range) -> Vec<(u8, HashSum)> {
     let parts = (0..=255u8).filter_map(|part| {
         let inside = range.child(part);
         let keys = model.iter().filter(|(key, _)| inside.contains(at(**key)));
-        let leaves: Vec<Sum> = keys.map(|(key, value)| leaf_of(*key, *value)).collect();
+        let leaves: Vec<HashSum> = keys.map(|(key, value)| leaf_of(*key, *value)).collect();
         let sum = leaves
             .iter()
-            .fold(Sum::default(), |sum, leaf| sum.plus(*leaf));
+            .fold(HashSum::default(), |sum, leaf| sum.plus(*leaf));
         (!leaves.is_empty()).then_some((part, sum))
     });
     parts.collect()
 }
 
 /// The same sums, computed in one pass over the keys in order, as a replica does it.
-fn added(model: &Model, range: Range) -> Vec<(u8, Sum)> {
-    let mut keys: Vec<(u64, Sum)> = model
+fn added(model: &Model, range: Range) -> Vec<(u8, HashSum)> {
+    let mut keys: Vec<(u64, HashSum)> = model
         .iter()
         .map(|(key, value)| (at(*key), leaf_of(*key, *value)))
         .filter(|(at, _)| range.contains(*at))
         .collect();
     keys.sort_unstable();
-    let mut adder = Adder::new(range);
+    let mut adder = RangeHasher::new(range);
     for (at, leaf) in keys {
         adder.add(at, leaf);
     }

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_protocol::{Answer, FairQueue, Flow, Header, RESERVED_PREFIX, Request};
+use quorate_protocol::{FairQueue, Flow, Header, RESERVED_PREFIX, Request, Response};
 
 use crate::time::Time;
 
@@ -43,7 +43,7 @@ const RECOVERY: Duration = Duration::from_secs(1);
 const IN_FLIGHT_TIME_MAX: Duration = Duration::from_secs(1);
 /// A queue begins to shed if it has not been empty for this long. A shorter burst only waits.
 const BURST_TIME_MAX: Duration = Duration::from_millis(500);
-/// While a queue sheds, it refuses the requests that have waited this long.
+/// While a queue sheds, it rejects the requests that have waited this long.
 const QUEUE_TARGET: Duration = Duration::from_millis(20);
 /// Only the first so many queues are searched for a request that may begin.
 const CANDIDATES_MAX: usize = 8;
@@ -56,39 +56,39 @@ const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// The memory of a queued request, besides its keys and values.
 const REQUEST_BYTES: usize = 1024;
 
-/// Counts one request against the concurrency limit. Return it by [`Admission::finish`].
+/// Counts one request against the concurrency limit. Return it by [`AdmissionController::finish`].
 #[derive(PartialEq, Eq, Debug)]
 pub struct Permit {
     number: u64,
-    class: Class,
+    class: QueueKey,
     weight: usize,
 }
 
 /// The decision about a queued request.
 #[derive(PartialEq, Eq, Debug)]
-pub enum Verdict<T> {
+pub enum AdmissionDecision<T> {
     /// Pass the request to the node.
     Admitted(T, Permit),
-    /// Refuse it as overloaded.
+    /// Reject it as overloaded.
     Shed(T),
 }
 
 /// The requests that share a queue. Small requests do not wait behind the large batches of their
 /// flow.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Class {
+struct QueueKey {
     flow: Flow,
     is_large_batch: bool,
 }
 
 #[derive(Debug)]
-struct Queued<T> {
+struct QueuedRequest<T> {
     arrived: Time,
-    demand: Demand,
+    demand: RequestCost,
     request: T,
 }
 
-impl<T> Queued<T> {
+impl<T> QueuedRequest<T> {
     fn is_overdue(&self, now: Time) -> bool {
         now.since(self.arrived) > self.demand.wait_max
     }
@@ -96,7 +96,7 @@ impl<T> Queued<T> {
 
 /// The recent requests of a class.
 #[derive(Debug, Default)]
-struct Usage {
+struct QueueUsage {
     queued_bytes: usize,
     /// Since when its queue is not empty.
     queued_since: Time,
@@ -112,7 +112,7 @@ struct Usage {
     time: Duration,
 }
 
-impl Usage {
+impl QueueUsage {
     /// The weight of the next request.
     fn weight(&self) -> usize {
         let cost = self.time / self.requests.max(1);
@@ -122,12 +122,13 @@ impl Usage {
 
 /// The admission control of one node. Its driver owns it, and `T` is the driver's request.
 ///
-/// The driver calls [`Admission::poll`] after arrivals and answers, at [`Admission::wake_at`], and
-/// several times a second. It reports the time of each request by [`Admission::charge`].
+/// The driver calls [`AdmissionController::poll`] after arrivals and answers, at
+/// [`AdmissionController::wake_at`], and several times a second. It reports the time of each
+/// request by [`AdmissionController::charge`].
 #[derive(Debug)]
-pub struct Admission<T> {
-    queues: FairQueue<Class, Queued<T>>,
-    usages: BTreeMap<Class, Usage>,
+pub struct AdmissionController<T> {
+    queues: FairQueue<QueueKey, QueuedRequest<T>>,
+    usages: BTreeMap<QueueKey, QueueUsage>,
     polled_at: Time,
     next_decay_at: Time,
     /// No queue has anything to shed before this time.
@@ -141,12 +142,12 @@ pub struct Admission<T> {
     in_flight: BTreeMap<u64, (Time, Permit)>,
     in_flight_weight: usize,
     last_permit: u64,
-    limit: Limit,
+    limit: ConcurrencyLimit,
 }
 
 /// The concurrency limit, and the samples of the current interval. All counts are weights.
 #[derive(Debug, Default)]
-struct Limit {
+struct ConcurrencyLimit {
     weight: Option<usize>,
     expires_at: Time,
     base_latency: Duration,
@@ -156,7 +157,7 @@ struct Limit {
     slow_intervals: u32,
 }
 
-impl Limit {
+impl ConcurrencyLimit {
     fn sample(&mut self, now: Time, latency: Duration, weight: usize) {
         let target = self.base_latency + LATENCY_TARGET;
         self.served += weight;
@@ -180,9 +181,9 @@ impl Limit {
     }
 }
 
-impl<T> Default for Admission<T> {
+impl<T> Default for AdmissionController<T> {
     fn default() -> Self {
-        Admission {
+        AdmissionController {
             queues: FairQueue::default(),
             usages: BTreeMap::new(),
             polled_at: Time::default(),
@@ -194,26 +195,26 @@ impl<T> Default for Admission<T> {
             in_flight: BTreeMap::new(),
             in_flight_weight: 0,
             last_permit: 0,
-            limit: Limit::default(),
+            limit: ConcurrencyLimit::default(),
         }
     }
 }
 
 /// What admission control needs to know about a request.
 #[derive(Clone, Copy, Debug)]
-pub struct Demand {
-    class: Class,
+pub struct RequestCost {
+    class: QueueKey,
     bytes: usize,
     wait_max: Duration,
     frontend_time: Duration,
 }
 
-impl Demand {
+impl RequestCost {
     /// `None` if the request is exempt. Only reads and writes of the clients' data need admission,
     /// so operators reach an overloaded node. Redis transactions with a reservation are exempt
     /// too, because admitted requests wait for them.
     #[must_use]
-    pub fn of(flow: Flow, header: &Header, request: &Request) -> Option<Demand> {
+    pub fn of(flow: Flow, header: &Header, request: &Request) -> Option<RequestCost> {
         let keys = match request {
             Request::Write(write) => &write.keys[..],
             Request::Get(_) | Request::List(_) => &[],
@@ -229,8 +230,8 @@ impl Demand {
         let sizes = keys.iter().map(|one| {
             size_of_val(one) + one.key.len() + one.context.as_ref().map_or(0, |all| all.len())
         });
-        Some(Demand {
-            class: Class {
+        Some(RequestCost {
+            class: QueueKey {
                 flow,
                 is_large_batch: keys.len() > SMALL_BATCH_WRITES,
             },
@@ -246,15 +247,15 @@ impl Demand {
     /// Adds the time that a frontend has spent on the client's previous request. It raises the
     /// weight of the flow's requests.
     #[must_use]
-    pub fn with_frontend_time(self, frontend_time: Duration) -> Demand {
-        Demand {
+    pub fn with_frontend_time(self, frontend_time: Duration) -> RequestCost {
+        RequestCost {
             frontend_time,
             ..self
         }
     }
 }
 
-impl<T> Admission<T> {
+impl<T> AdmissionController<T> {
     /// Sets the latency that requests may have without any queue, because of distance and syncs.
     pub fn set_base_latency(&mut self, latency: Duration) {
         self.limit.base_latency = latency;
@@ -293,7 +294,7 @@ impl<T> Admission<T> {
 
     /// The flows whose queues shed and are full. A frontend may shed their new requests itself.
     pub fn full_flows(&self, now: Time) -> impl Iterator<Item = Flow> {
-        let is_full = move |class: &Class| {
+        let is_full = move |class: &QueueKey| {
             self.queues.len_of(*class) >= FULL_QUEUE_REQUESTS
                 && now < self.usages[class].sheds_until
                 && !class.flow.prefers_backpressure
@@ -316,7 +317,7 @@ impl<T> Admission<T> {
     }
 
     /// Queues a request.
-    pub fn push(&mut self, now: Time, demand: Demand, request: T) {
+    pub fn push(&mut self, now: Time, demand: RequestCost, request: T) {
         let usage = self.usages.entry(demand.class).or_default();
         if usage.queued_bytes == 0 {
             usage.queued_since = now;
@@ -326,7 +327,7 @@ impl<T> Admission<T> {
         }
         usage.queued_bytes += demand.bytes;
         self.queued_bytes += demand.bytes;
-        let queued = Queued {
+        let queued = QueuedRequest {
             arrived: now,
             demand,
             request,
@@ -336,7 +337,7 @@ impl<T> Admission<T> {
 
     /// Decides about the next request. `None` if all must wait. `may_begin` says whether the driver
     /// has time for a new request now.
-    pub fn poll(&mut self, now: Time, may_begin: bool) -> Option<Verdict<T>> {
+    pub fn poll(&mut self, now: Time, may_begin: bool) -> Option<AdmissionDecision<T>> {
         self.expire(now);
         self.queues.next_key()?;
         self.polled_at = now;
@@ -356,7 +357,7 @@ impl<T> Admission<T> {
             let class = self.class_to_shed(now)?;
             self.usages.get_mut(&class)?.sheds_until = now.after(RECOVERY);
             self.late_at = Some(now);
-            return Some(Verdict::Shed(self.pop(now, class)?.request));
+            return Some(AdmissionDecision::Shed(self.pop(now, class)?.request));
         };
         let queued = self.pop(now, class)?;
         let usage = self.usages.get_mut(&class)?;
@@ -375,12 +376,12 @@ impl<T> Admission<T> {
         };
         let (kept, given) = (permit(), permit());
         self.in_flight.insert(kept.number, (now, kept));
-        Some(Verdict::Admitted(queued.request, given))
+        Some(AdmissionDecision::Admitted(queued.request, given))
     }
 
     /// Whether a request of a class may begin. A class within its share of the limit does not wait
     /// until the others are back within the limit.
-    fn fits(&self, now: Time, class: Class) -> bool {
+    fn fits(&self, now: Time, class: QueueKey) -> bool {
         let usage = &self.usages[&class];
         let is_of_other = |(flow, at): (Flow, Time)| flow != class.flow && now.since(at) < RECOVERY;
         let is_paced = self.is_overloaded(now) && self.latest_light.is_some_and(is_of_other);
@@ -404,11 +405,11 @@ impl<T> Admission<T> {
         self.release(permit.number);
     }
 
-    /// Ends an admitted request with its answer.
-    pub fn finish(&mut self, now: Time, permit: Permit, answer: &Answer) {
+    /// Ends an admitted request with its response.
+    pub fn finish(&mut self, now: Time, permit: Permit, response: &Response) {
         let began = self.release(permit.number);
         // The latency of a failure shows its timeout or its cause, and not the load.
-        if !matches!(answer, Answer::Refused(_) | Answer::QuorumTimeout(_)) {
+        if !matches!(response, Response::Rejected(_) | Response::QuorumTimeout(_)) {
             let latency = began.map_or(IN_FLIGHT_TIME_MAX, |began| now.since(began));
             self.limit.sample(now, latency, permit.weight);
         }
@@ -446,7 +447,7 @@ impl<T> Admission<T> {
         self.queues.len() + self.in_flight.len() > LIMIT_MIN
     }
 
-    fn class_to_shed(&mut self, now: Time) -> Option<Class> {
+    fn class_to_shed(&mut self, now: Time) -> Option<QueueKey> {
         if self.queued_bytes > QUEUED_BYTES_MAX {
             let usages = self.usages.iter();
             let largest = usages.max_by_key(|(_, usage)| usage.queued_bytes);
@@ -472,7 +473,7 @@ impl<T> Admission<T> {
         late
     }
 
-    fn pop(&mut self, now: Time, class: Class) -> Option<Queued<T>> {
+    fn pop(&mut self, now: Time, class: QueueKey) -> Option<QueuedRequest<T>> {
         let queued = self.queues.pop(class)?;
         self.usages.get_mut(&class)?.queued_bytes -= queued.demand.bytes;
         self.queued_bytes -= queued.demand.bytes;

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_causal::{Dot, Sibling};
-use quorate_protocol::{Answer, Header, Merge, Message, Request, Trace};
+use quorate_protocol::{Header, MergeRequest, Message, Request, Response, Trace};
 use quorate_ring::{NodeId, Partition};
-use quorate_storage::DurableUpTo;
+use quorate_storage::DurableWatermark;
 
 use crate::host_stats::HostStats;
 
-/// Identifies a request from a client of this node. The driver chooses the number, and the answer
+/// Identifies a request from a client of this node. The driver chooses the number, and the response
 /// carries the same number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Caller(pub u64);
@@ -21,17 +21,17 @@ pub struct Caller(pub u64);
 pub enum Input {
     /// A request from a client.
     Request(Caller, Header, Request),
-    /// The clients of these requests are gone. The node ends their reads and writes without an
-    /// answer, so that they take no resources any more. Copies of a write that were sent to
+    /// The clients of these requests are gone. The node ends their reads and writes without a
+    /// response, so that they take no resources any more. Copies of a write that were sent to
     /// replicas still take effect.
     ClientsGone(BTreeSet<Caller>),
     /// A message from another node. The transport has verified the sender.
     Message(NodeId, Message),
     /// The driver has dropped a merge of another node, because its deadline passed in a queue. So
     /// this node's replica may be behind (rule R17).
-    MergeDropped(Merge),
+    MergeDropped(MergeRequest),
     /// The disk has made progress: these are the latest commits that are written and synced.
-    Durable(DurableUpTo),
+    Durable(DurableWatermark),
     /// A write or sync failed. Nothing after it may be acknowledged.
     DiskFailed(String),
     /// Storage has finished a ticket of [`Storage::prefetch`](quorate_storage::Storage::prefetch).
@@ -47,7 +47,7 @@ pub enum Input {
     NewerLayout(NodeId),
     /// What the driver knows about the machine, such as its free disk space and its wall clock. The
     /// driver must send a report before the first request. Until then, the node cannot tell that
-    /// the disk is full or that a value has expired, and it refuses writes that store a time of
+    /// the disk is full or that a value has expired, and it rejects writes that store a time of
     /// day.
     HostStats(Box<HostStats>),
     /// The time that [`Node::wake_at`](crate::Node::wake_at) returned has come.
@@ -58,7 +58,7 @@ pub enum Input {
     Drain,
     /// An operator declares that this node founds a new cluster. The node ignores this unless
     /// [`Node::awaited_command`](crate::Node::awaited_command) names it.
-    Found,
+    FoundCluster,
     /// An operator declares that no intact peer exists, so that this node's layout and bucket table
     /// are the current ones. The node ignores this under the same condition.
     ForceStart,
@@ -67,8 +67,8 @@ pub enum Input {
 /// The command with which an operator can end the wait of a node that has no intact peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StartCommand {
-    /// See [`Input::Found`].
-    Found,
+    /// See [`Input::FoundCluster`].
+    FoundCluster,
     /// See [`Input::ForceStart`].
     ForceStart,
 }
@@ -78,13 +78,13 @@ pub enum StartCommand {
 pub enum Output {
     /// Send this message to that node, if it is reachable.
     Send(NodeId, Message),
-    /// Answer a client of this node.
-    Answer(Caller, Answer),
+    /// Respond to a client of this node.
+    Response(Caller, Response),
     /// Count this event.
     Event(Event),
     /// This node's own replica has done its part of a request. The node reports this only if
     /// [`Node::set_request_log`](crate::Node::set_request_log) enabled it.
-    OwnReplica(OwnReplicaStep),
+    LocalReplica(LocalReplicaEvent),
     /// A slow request. The node reports slow requests only if
     /// [`Node::set_request_log`](crate::Node::set_request_log) enabled it.
     SlowRequest(Box<SlowRequest>),
@@ -161,7 +161,7 @@ pub enum Event {
     /// A request was forwarded to a replica of its key.
     Forwarded,
     /// A forwarded request was retried at another node.
-    ForwardedAgain,
+    ForwardRetried,
     /// This node took ownership: it coordinates the exclusive writes of a vnode from now on.
     OwnershipAcquired,
     /// This node began a `Prepare` round, to become the proposer of a linearizable vnode.
@@ -183,24 +183,24 @@ pub enum Event {
     ReadEscalated,
     /// A read asked all replicas because the first ones lacked data that the client's session had
     /// seen.
-    ReadForSession,
+    SessionReadEscalated,
     /// A read or a forwarder asked one more node, because one that it had asked was overdue.
     HedgeSent,
     /// A hedge was answered before the overdue node.
     HedgeWon,
     /// The hedging budget was used up. So a read was not hedged, or a write was not sent directly
     /// to the replicas behind a slow relay.
-    HedgeRefused,
+    HedgeRejected,
     /// This node sent a read to a replica only to measure its latency, because no read had asked
     /// that replica for a while.
     Probed,
     /// A read, forwarded or not, had lost too many nodes to go on, and continued when one of them
     /// reconnected.
-    AskedAfterReturn,
+    ReadResumedAfterReconnect,
     /// During a listing, replicas disagreed on whether a key exists. So the key was read.
     ListMismatch,
-    /// A replica refused its part of a listing or became unreachable, and other replicas were asked
-    /// for its partitions.
+    /// A replica rejected its part of a listing or became unreachable, and other replicas were
+    /// asked for its partitions.
     ListReplicaLost,
     /// A listing asked all replicas because the first ones were slow.
     ListEscalated,
@@ -208,21 +208,21 @@ pub enum Event {
     Siblings,
     /// A request ended without its quorum after something was sent.
     QuorumTimeout,
-    /// A request was refused because too few replicas were reachable.
+    /// A request was rejected because too few replicas were reachable.
     Unavailable,
     /// A bucket change conflicted with another change, and was proposed again on top of it.
-    ChangeAgain,
+    BucketChangeRetried,
     /// This node had missed a bucket change, and learned of it from another node's bucket table.
-    BucketLearnt,
+    BucketLearned,
     /// All data of a dropped bucket was deleted from this node.
     BucketPurged,
     /// A request reached a replica that knew a later generation of the bucket.
     BucketChanged,
     /// The condition of a write was true.
-    ConditionHeld,
+    ConditionMet,
     /// The condition of a write was false, and nothing was written.
     ConditionFailed,
-    /// An answer included an explanation of the request.
+    /// A response included an explanation of the request.
     Explained,
     /// A read hid an expired value.
     ExpiredHidden,
@@ -236,14 +236,14 @@ pub enum Event {
     HintSkipped,
     /// This node stored a hint.
     HintStored,
-    /// A fallback refused a hint, because its limit for the target node was reached.
-    HintRefused,
+    /// A fallback rejected a hint, because its limit for the target node was reached.
+    HintRejected,
     /// The target of a hint has it on disk, and the hint was deleted.
     HandedOff,
     /// A hint was delivered but had changed in the meantime, so it is sent again.
-    HandoffAgain,
-    /// The target refused a hint. It is sent again later.
-    HandoffRefused,
+    HandoffRetried,
+    /// The target rejected a hint. It is sent again later.
+    HandoffRejected,
     /// A hint was dropped, because the generation of its bucket is over.
     HintDropped,
     /// This node coordinated a request as a fallback, because no primary of the key was reachable.
@@ -251,15 +251,15 @@ pub enum Event {
     /// A read asked a fallback for its hints.
     FallbackRead,
     /// An exchange with another replica was completed.
-    Exchanged,
+    ExchangeCompleted,
     /// An exchange was interrupted, and is repeated later.
-    ExchangeBroken,
+    ExchangeInterrupted,
     /// An exchange merged two different records of a key.
     KeyReconciled,
     /// A page of a stream was merged.
     PageStreamed,
     /// This node found that it has lost state that it had acknowledged.
-    LossFound,
+    LossDetected,
     /// A vnode that had lost state has recovered all of it from the other replicas.
     Recovered,
     /// A missing-value check began: this node received a value that it once had and lacks now, and
@@ -272,7 +272,7 @@ pub enum Event {
     /// Too few primaries voted in a missing-value check.
     MissingValueInconclusive,
     /// A record was found to be corrupt or missing.
-    CorruptionFound,
+    CorruptionDetected,
     /// A corrupt or missing record was repaired.
     CorruptionRepaired,
     /// A Merkle tree was compared with its records.
@@ -281,29 +281,30 @@ pub enum Event {
     ValuePruned,
     /// All replicas confirmed the tombstones of some keys.
     TombstonesConfirmed,
-    /// A round of tombstone garbage collection failed. A replica refused, or was unreachable.
-    TombstoneGcBroken,
+    /// A round of tombstone garbage collection failed. A replica rejected, or was unreachable.
+    TombstoneGcFailed,
     /// This node purged the tombstones of a key.
     TombstonesPurged,
     /// A fallback had a value that a primary lacked. The read asked the primary whether it ever had
     /// the value.
-    AskedAgain,
+    StaleHintChecked,
     /// This node learned of a new layout.
-    LayoutBegun,
+    LayoutChangeStarted,
     /// The new layout replaced one whose change was still in progress.
-    LayoutOvertaken,
+    LayoutSuperseded,
     /// This node learned that all nodes of the new layout are bootstrapped.
     LayoutComplete,
     /// The previous layout is not live any more.
     LayoutRetired,
     /// Another node sent layouts that contradict those of this node.
-    LayoutsUnsound,
-    /// The cluster has a level that this node does not know. See [`crate::Node::unknown_level`].
-    LevelUnknown,
-    /// Another node refused a request, because the two nodes know different layouts.
+    LayoutConflictDetected,
+    /// The cluster has a level that this node does not know. See
+    /// [`crate::Node::unsupported_feature_level`].
+    UnsupportedFeatureLevel,
+    /// Another node rejected a request, because the two nodes know different layouts.
     WrongLayout,
     /// A read was restarted with the replicas of another layout.
-    ReadMoved,
+    ReadRerouted,
     /// This node has deleted all data of a vnode that it no longer holds.
     VnodeDropped,
     /// A hint was sent to another node than its target, because the target is no longer a replica
@@ -315,15 +316,15 @@ pub enum Event {
     /// This node sent a write directly to a replica in another region, because the relay did not
     /// reach that replica, was lost, or is overdue.
     RelayFailed,
-    /// A value was refused because this node's disk is nearly full. It came from a client's put or
+    /// A value was rejected because this node's disk is nearly full. It came from a client's put or
     /// from another coordinator.
     DiskFull,
-    /// A write was refused because too many bytes wait for this node's disk. It came from a client
+    /// A write was rejected because too many bytes wait for this node's disk. It came from a client
     /// or from another coordinator.
-    DiskBehind,
-    /// A request was refused because too many wait for reads of this node's disk, or because it has
-    /// waited too long itself.
-    ParkedRefused,
+    DiskBacklogExceeded,
+    /// A request was rejected because too many wait for reads of this node's disk, or because it
+    /// has waited too long itself.
+    ParkedRejected,
 }
 
 /// What to report. The default is nothing.
@@ -338,8 +339,8 @@ pub struct RequestLogConfig {
     pub overwrites: bool,
 }
 
-/// What a put to a register has stored and replaced. The simulator compares this with the values
-/// that disappear.
+/// What a put to a multi-value bucket has stored and replaced. The simulator compares this with the
+/// values that disappear.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Overwrite {
     /// The new values, as records contain them.
@@ -350,7 +351,7 @@ pub struct Overwrite {
 
 /// What this node's own replica has done for a request that this node coordinates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct OwnReplicaStep {
+pub struct LocalReplicaEvent {
     /// The trace of the request, from its header.
     pub trace: Trace,
     /// The reply of the replica, in a few words.
@@ -373,14 +374,14 @@ pub struct SlowRequest {
     pub key: String,
     /// The key's partition.
     pub partition: Partition,
-    /// The outcome: [`Answer::name`].
+    /// The outcome: [`Response::name`].
     pub outcome: &'static str,
     /// How long the request took on this node.
     pub took: Duration,
     /// Whether another node coordinated it.
     pub forwarded: bool,
-    /// The nodes that answered, in this order, each with the time since the request was accepted.
+    /// The nodes that responded, in this order, each with the time since the request was accepted.
     pub replicas: Vec<(NodeId, Duration)>,
-    /// The nodes that were asked, and had not answered when the request ended.
+    /// The nodes that were asked, and had not responded when the request ended.
     pub silent: Vec<NodeId>,
 }

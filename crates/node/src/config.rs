@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use quorate_causal::ContextKey;
 use quorate_protocol::{
-    CLOCK_OFF_MAX, DISK_BACKLOG_BYTES_MAX, META_BYTES_MAX, Quorum, SIBLINGS_BYTES_FACTOR,
+    CLOCK_SKEW_MAX, DISK_BACKLOG_BYTES_MAX, META_BYTES_MAX, Quorum, SIBLINGS_BYTES_FACTOR,
     SIBLINGS_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX, TTL_SKEW_MAX, VALUE_BYTES_MAX,
 };
 use quorate_ring::NodeId;
 
-use crate::levels::Levels;
+use crate::feature_levels::FeatureLevels;
 
-/// A node's settings. All except `me`, `levels`, `is_founder` and `loss` should be the same on all
-/// nodes of a cluster.
+/// A node's settings. All except `me`, `feature_levels`, `is_founder` and `loss` should be the same
+/// on all nodes of a cluster.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The id of this node in the layout.
     pub me: NodeId,
     /// The levels that this node knows.
-    pub levels: Levels,
+    pub feature_levels: FeatureLevels,
     /// The key that authenticates contexts.
     pub secret: ContextKey,
     /// The properties of buckets that were never created.
@@ -51,11 +51,11 @@ pub enum LossCause {
 pub struct BucketDefaults {
     /// The initial number of copies in each region.
     pub n: u8,
-    /// The number of replicas that must answer a read.
+    /// The number of replicas that must respond to a read.
     pub r: Quorum,
     /// The number of replicas that must accept a write.
     pub w: Quorum,
-    /// The number of primaries that must be among the replicas that answer a read.
+    /// The number of primaries that must be among the replicas that respond to a read.
     pub pr: Quorum,
     /// The number of primaries that must be among the replicas that accept a write.
     pub pw: Quorum,
@@ -98,21 +98,21 @@ pub struct Limits {
     /// record may still become larger.
     pub siblings_bytes_max: usize,
     /// The maximum number of requests that this node coordinates or forwards at one time. It
-    /// refuses more, so that the accepted ones still finish in time.
+    /// rejects more, so that the accepted ones still finish in time.
     pub requests_max: usize,
     /// The maximum size of the values of all requests together, in bytes: the values that puts
     /// store, and the values of reads that clients have not received yet. With values of
     /// several megabytes, memory would run out long before `requests_max` is reached.
     pub requests_bytes_max: usize,
     /// After a prefetch, a get that [uses response
-    /// memory](quorate_protocol::Header::uses_response_memory) is refused if the values of all
+    /// memory](quorate_protocol::Header::uses_response_memory) is rejected if the values of all
     /// reads have this many bytes.
     pub response_bytes_max: usize,
     /// The maximum size of the writes that wait for this node's disk, in bytes. Beyond it, this
-    /// node refuses writes as overloaded. One record, however large, may exceed the limit.
+    /// node rejects writes as overloaded. One record, however large, may exceed the limit.
     pub disk_backlog_bytes_max: usize,
     /// The maximum number of requests that wait until their rows are read from the disk. Together,
-    /// they may have as many bytes as the writes that wait. Beyond that, this node refuses requests
+    /// they may have as many bytes as the writes that wait. Beyond that, this node rejects requests
     /// that would have to wait.
     pub parked_max: usize,
     /// The timeout of requests that do not give one.
@@ -176,10 +176,10 @@ pub struct Limits {
     /// be the same on all nodes.
     pub ttl_skew_max: Duration,
     /// The maximum difference between this node's wall clock and the median of those that are up.
-    /// If the difference is larger, this node refuses writes that store a time of day.
+    /// If the difference is larger, this node rejects writes that store a time of day.
     pub clock_off_max: Duration,
     /// The maximum size of the hints that this node keeps for one other node, in bytes of keys and
-    /// records. All hints together may take four times as much. It refuses further hints, so their
+    /// records. All hints together may take four times as much. It rejects further hints, so their
     /// writes get fewer acknowledgements.
     pub hint_bytes_max: u64,
     /// The maximum number of hints that this node has requested and that are not acknowledged yet.
@@ -199,7 +199,7 @@ pub struct Limits {
     pub bootstrap_bytes_per_second: u64,
     /// The maximum rate of streams from this node's own region, in bytes per second. Streams from
     /// other regions have the rate of exchanges.
-    pub copy_bytes_per_second: u64,
+    pub stream_bytes_per_second: u64,
     /// The scrub interval. In this time, this node compares each of its Merkle trees with the
     /// records. It takes longer if `background_bytes_per_second` is too low for that.
     pub scrub_interval: Duration,
@@ -240,14 +240,14 @@ impl Default for Limits {
             carried_tombstone_bytes_max: 128,
             header_value_bytes_min: 256,
             ttl_skew_max: TTL_SKEW_MAX,
-            clock_off_max: CLOCK_OFF_MAX,
+            clock_off_max: CLOCK_SKEW_MAX,
             hint_bytes_max: 256 * 1024 * 1024,
             hint_writes_max: 1024,
             background_bytes_per_second: 10 * 1024 * 1024,
             anti_entropy_interval: Duration::from_secs(30),
             anti_entropy_bytes_per_second: 20 * 1024 * 1024,
             bootstrap_bytes_per_second: 20 * 1024 * 1024,
-            copy_bytes_per_second: 100 * 1024 * 1024,
+            stream_bytes_per_second: 100 * 1024 * 1024,
             scrub_interval: Duration::from_secs(6 * 3600),
             tombstone_gc_interval: TIMEOUT_MAX,
             deferral_max: Duration::from_secs(3600),

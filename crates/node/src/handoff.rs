@@ -13,14 +13,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::{Backoff, Merge, Refusal, ReplicaReply, ReplicaRequest, RequestId};
+use quorate_protocol::{Backoff, MergeRequest, Rejection, ReplicaReply, ReplicaRequest, RequestId};
 use quorate_ring::NodeId;
 
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::scheduler::Worker;
 use crate::replica::prefetch::Prefetch;
-use crate::replica::rows::hints::{Hint, HintKey, wanted_hints};
+use crate::replica::rows::hints::{Hint, HintKey, hint_prefetch_targets};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -33,17 +33,17 @@ const SLICE_BYTES: usize = 128 * 1024;
 /// target has its own limit, so that a slow one does not hold up the others.
 const IN_FLIGHT_COUNT: usize = 128;
 const IN_FLIGHT_BYTES: usize = 1024 * 1024;
-/// After this time, an answer counts as lost and the hint is sent again. The limit is higher for a
+/// After this time, a response counts as lost and the hint is sent again. The limit is higher for a
 /// node that has needed longer before.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before all remaining hints of a target are tried once more.
 const PASS_EVERY: Duration = Duration::from_millis(200);
-/// The pause after a target refused a hint. It doubles with each refusal, up to the maximum.
+/// The pause after a target rejected a hint. It doubles with each rejection, up to the maximum.
 const BACKOFF: Backoff = Backoff::from_millis(250, 4_000);
 
 /// A hint that was sent and is not acknowledged yet.
 #[derive(Debug)]
-struct Sent {
+struct InFlightHint {
     target: NodeId,
     /// The receiver: the target, or another replica (see [`Handoff::hint_receiver`]).
     to: NodeId,
@@ -53,11 +53,11 @@ struct Sent {
 
 /// The progress of handoff to one target.
 #[derive(Debug, Default)]
-struct Progress {
+struct HandoffProgress {
     /// The row from which to continue. `None` to start with the first row.
     from: Option<Vec<u8>>,
     not_before: Time,
-    /// The number of pauses after refusals since the target's last success.
+    /// The number of pauses after rejections since the target's last success.
     retries: u32,
     /// Whether the target stays in `moved` after this pass: a hint since the first row was
     /// misplaced, or the layouts have changed since that row.
@@ -67,37 +67,37 @@ struct Progress {
 /// The handoffs under way.
 #[derive(Debug, Default)]
 pub(crate) struct Handoff {
-    sent: SmallMap<RequestId, Sent>,
+    sent: SmallMap<RequestId, InFlightHint>,
     /// The storage rows of the hints in `sent`.
     rows: BTreeMap<Bytes, RequestId>,
     /// The number and the size in bytes of the hints in `sent`, for each target.
     in_flight: SmallMap<NodeId, (usize, usize)>,
-    targets: SmallMap<NodeId, Progress>,
+    targets: SmallMap<NodeId, HandoffProgress>,
     /// Targets whose hints may have to go to other nodes, because the layouts have changed. Their
     /// hints are tried even if the target is unreachable. A target is removed after a complete pass
     /// that has found no *misplaced* hint. Such a hint has to go to another node than its target,
-    /// or belongs to a replica set that this node must not store any more.
+    /// or belongs to a keyspace that this node must not store any more.
     moved: BTreeSet<NodeId>,
     /// The target of the last slice.
     last: Option<NodeId>,
     prefetch: Prefetch<NodeId>,
 }
 
-/// Whether this node's region has left the replica set of a hint (rule A11).
+/// Whether this node's region has left the keyspace of a hint (rule A11).
 fn must_leave(cx: &NodeContext, key: &HintKey) -> bool {
-    let placement = cx.buckets.placement(key.vnode.set);
+    let placement = cx.buckets.placement(key.vnode.keyspace);
     placement.is_some_and(|placement| !placement.may_store())
 }
 
 impl Worker for Handoff {
-    /// When the next hint can be sent, or the next answer counts as lost.
+    /// When the next hint can be sent, or the next response counts as lost.
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let expiry = self.sent.values().map(|sent| sent.until).min();
         if cx.replica.disk_failure().is_some() || self.prefetch.is_waiting() {
             return expiry;
         }
         let targets = cx.replica.held().keys();
-        let targets = targets.filter(|o| self.may_hand_over_for(cx, **o));
+        let targets = targets.filter(|o| self.may_hand_off_for(cx, **o));
         let next = targets.map(|target| {
             let progress = self.targets.get(target);
             progress
@@ -127,7 +127,14 @@ impl Worker for Handoff {
             .targets
             .get(&target)
             .and_then(|progress| progress.from.as_deref());
-        let wanted = || vec![wanted_hints(target, from, SLICE_COUNT, SLICE_BYTES)];
+        let wanted = || {
+            vec![hint_prefetch_targets(
+                target,
+                from,
+                SLICE_COUNT,
+                SLICE_BYTES,
+            )]
+        };
         if !self.prefetch.may_run(&cx.replica, target, wanted) {
             return;
         }
@@ -149,7 +156,7 @@ impl Worker for Handoff {
                     if !self.rows.contains_key(&hint.row) {
                         bytes += hint.record.len();
                     }
-                    progress.stays_moved |= self.hand_over(cx, target, hint);
+                    progress.stays_moved |= self.hand_off(cx, target, hint);
                 }
                 if progress.from.is_none() && !std::mem::take(&mut progress.stays_moved) {
                     self.moved.remove(&target);
@@ -164,7 +171,7 @@ impl Worker for Handoff {
 }
 
 impl Handoff {
-    fn take(&mut self, id: RequestId) -> Option<Sent> {
+    fn take(&mut self, id: RequestId) -> Option<InFlightHint> {
         let sent = self.sent.remove(&id)?;
         self.rows.remove(&sent.hint.row);
         if let Some((count, bytes)) = self.in_flight.get_mut(&sent.target) {
@@ -202,7 +209,7 @@ impl Handoff {
         let now = cx.now;
         let ready = |target: &NodeId| {
             let progress = self.targets.get(target);
-            self.may_hand_over_for(cx, *target) && progress.is_none_or(|p| p.not_before <= now)
+            self.may_hand_off_for(cx, *target) && progress.is_none_or(|p| p.not_before <= now)
         };
         let ready = || cx.replica.held().keys().copied().filter(ready);
         let after = ready().find(|target| self.last.is_none_or(|last| *target > last));
@@ -211,7 +218,7 @@ impl Handoff {
 
     /// Whether to try to hand over a target's hints now. The target must be reachable, or its hints
     /// may have to go to other nodes.
-    fn may_hand_over_for(&self, cx: &NodeContext, target: NodeId) -> bool {
+    fn may_hand_off_for(&self, cx: &NodeContext, target: NodeId) -> bool {
         !self.is_busy(target)
             && (cx.is_up(target)
                 || self.moved.contains(&target)
@@ -235,15 +242,15 @@ impl Handoff {
     /// The node that gets a hint. `None` while no such node is reachable.
     ///
     /// This is the target, if the target holds the key in the latest layout. Otherwise it is
-    /// another replica of the latest layout, if possible one that already answers reads, because
-    /// all others copy from it. A target that leaves does not get the hint, because the nodes that
-    /// replace it may have copied its data before the hint arrives. A hint that must leave this
-    /// node's region does not wait for an unreachable target.
+    /// another replica of the latest layout, if possible one that already responds to reads,
+    /// because all others copy from it. A target that leaves does not get the hint, because the
+    /// nodes that replace it may have copied its data before the hint arrives. A hint that must
+    /// leave this node's region does not wait for an unreachable target.
     fn hint_receiver(&self, cx: &NodeContext, key: &HintKey) -> Option<NodeId> {
         if self.is_to_hold(cx, key) && (cx.is_up(key.target) || !must_leave(cx, key)) {
             return Some(key.target).filter(|n| cx.is_up(*n));
         }
-        let placement = cx.buckets.placement(key.vnode.set)?;
+        let placement = cx.buckets.placement(key.vnode.keyspace)?;
         let partition = key.vnode.partition;
         let newest = placement.newest(partition);
         let is_to_hold = |node: NodeId| newest.iter().any(|replica| replica.node == node);
@@ -254,19 +261,19 @@ impl Handoff {
 
     /// Whether a hint's target holds the key in the latest layout.
     fn is_to_hold(&self, cx: &NodeContext, key: &HintKey) -> bool {
-        let placement = cx.buckets.placement(key.vnode.set);
+        let placement = cx.buckets.placement(key.vnode.keyspace);
         let newest = placement.map(|p| p.newest(key.vnode.partition));
         newest.is_some_and(|replicas| replicas.iter().any(|s| s.node == key.target))
     }
 
     /// Sends a hint to the node that is to have it, unless that node is unreachable. Returns
     /// whether the hint is misplaced.
-    fn hand_over(&mut self, cx: &mut NodeContext, target: NodeId, hint: Hint) -> bool {
+    fn hand_off(&mut self, cx: &mut NodeContext, target: NodeId, hint: Hint) -> bool {
         let now = cx.now;
         let Some(key) = HintKey::parse(&hint.row) else {
             return false;
         };
-        if cx.buckets.is_over(key.bucket, key.vnode.set) {
+        if cx.buckets.is_over(key.bucket, key.vnode.keyspace) {
             self.delete_obsolete(cx, &hint.row);
             return false;
         }
@@ -280,17 +287,17 @@ impl Handoff {
         if to != target {
             cx.emit(Event::HintRerouted);
         }
-        let merge = Merge {
+        let merge = MergeRequest {
             durable: true,
-            ..Merge::new(key.vnode, key.bucket, key.key, hint.record.clone())
+            ..MergeRequest::new(key.vnode, key.bucket, key.key, hint.record.clone())
         };
         let id = cx.call(to, ReplicaRequest::Merge(merge));
         self.rows.insert(hint.row.clone(), id);
         let (count, bytes) = self.in_flight.entry(target).or_default();
         *count += 1;
         *bytes += hint.record.len();
-        let until = cx.timeouts.begin(now, id, to, ANSWER_WITHIN);
-        let sent = Sent {
+        let until = cx.timeouts.begin(now, id, to, RESPONSE_TIMEOUT);
+        let sent = InFlightHint {
             target,
             to,
             hint,
@@ -308,7 +315,7 @@ impl Handoff {
     }
 
     /// Handles the reply to a hint. Returns false if the reply is about something else.
-    pub(crate) fn on_handed_over(
+    pub(crate) fn on_handoff_reply(
         &mut self,
         cx: &mut NodeContext,
         from: NodeId,
@@ -319,7 +326,7 @@ impl Handoff {
         if self.sent.get(&id).is_none_or(|s| s.to != from) {
             return false;
         }
-        let Some(Sent { target, hint, .. }) = self.take(id) else {
+        let Some(InFlightHint { target, hint, .. }) = self.take(id) else {
             return false;
         };
         match reply {
@@ -330,18 +337,18 @@ impl Handoff {
                 match cx.replica.drop_hint(&hint.row, Some(&hint.record)) {
                     Ok(true) => cx.emit(Event::HandedOff),
                     // More was added to the hint in the meantime.
-                    Ok(false) => cx.emit(Event::HandoffAgain),
+                    Ok(false) => cx.emit(Event::HandoffRetried),
                     Err(_) => {}
                 }
             }
-            ReplicaReply::Refused(Refusal::BucketChanged(_))
+            ReplicaReply::Rejected(Rejection::BucketChanged(_))
                 if HintKey::parse(&hint.row)
-                    .is_some_and(|key| cx.buckets.is_over(key.bucket, key.vnode.set)) =>
+                    .is_some_and(|key| cx.buckets.is_over(key.bucket, key.vnode.keyspace)) =>
             {
                 self.delete_obsolete(cx, &hint.row);
             }
             _ => {
-                cx.emit(Event::HandoffRefused);
+                cx.emit(Event::HandoffRejected);
                 let progress = self.targets.entry(target).or_default();
                 if progress.not_before <= now.after(PASS_EVERY) {
                     progress.not_before = now.after(BACKOFF.next(&mut progress.retries));

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_protocol::{BackupStatus, CertificateTimes, Traffic};
+use quorate_protocol::{BackupStatus, CertificateValidity, TrafficStats};
 use quorate_ring::NodeId;
 
 /// The state of the machine and the process. The driver sends it as
@@ -34,15 +34,15 @@ pub struct HostStats {
     /// has passed since the last one.
     pub clock_ms: u64,
     /// The validity of the node's certificate.
-    pub certificate: CertificateTimes,
+    pub certificate: CertificateValidity,
     /// The connections to other nodes. Nodes without a connection are left out.
     pub links: BTreeMap<NodeId, PeerLink>,
     /// What the node has done for its own clients.
-    pub traffic: Traffic,
+    pub traffic: TrafficStats,
     /// The backups that the node makes on schedule.
     pub backup: Option<BackupStatus>,
     /// The nodes of the same process that cannot run, by name, each with the reason.
-    pub failed_neighbours: BTreeMap<String, String>,
+    pub failed_colocated_nodes: BTreeMap<String, String>,
 }
 
 /// The state of the connections to another node.
@@ -59,7 +59,7 @@ pub struct PeerLink {
 }
 
 impl PeerLink {
-    /// The time that a message or an answer takes to arrive.
+    /// The time that a message or a response takes to arrive.
     pub(crate) fn one_way(&self) -> Duration {
         self.round_trip / 2
     }
@@ -67,22 +67,22 @@ impl PeerLink {
 
 /// The free bytes of a disk that is too full for new values, and how many must be free.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Full {
+pub(crate) struct DiskShortfall {
     pub(crate) free: u64,
     pub(crate) needed: u64,
 }
 
 impl HostStats {
     /// Whether less than twice the reserve is free, so that the disk may soon be full.
-    pub(crate) fn is_short_of_room(&self) -> bool {
+    pub(crate) fn is_low_on_space(&self) -> bool {
         let free = self.disk_free_bytes;
         free.is_some_and(|free| free / 2 < self.disk_reserve_bytes)
     }
 
     /// Whether the disk is too full to accept values.
-    pub(crate) fn full(&self) -> Option<Full> {
+    pub(crate) fn full(&self) -> Option<DiskShortfall> {
         let free = self.disk_free_bytes?;
-        (free < self.disk_reserve_bytes).then_some(Full {
+        (free < self.disk_reserve_bytes).then_some(DiskShortfall {
             free,
             needed: self.disk_reserve_bytes,
         })

@@ -1,7 +1,7 @@
 //! Maps the kind (data type) of a bucket to the rules of its CRDT. The rest of the node only asks
 //! the rules.
 
-use quorate_crdt::{Operation, Rules, ValueKind};
+use quorate_crdt::{Operation, ValueKind, ValueSemantics};
 use quorate_protocol::{BucketKind, is_redis_database};
 
 /// The kind of a *database*: a bucket that a frontend creates at its first write, and can clear.
@@ -18,9 +18,9 @@ pub(crate) fn only_reads(operation: &Operation) -> bool {
 }
 
 /// How the values of a bucket of this kind behave.
-pub(crate) fn rules_of(kind: BucketKind) -> &'static dyn Rules {
+pub(crate) fn rules_of(kind: BucketKind) -> &'static dyn ValueSemantics {
     let kind = match kind {
-        BucketKind::Register => ValueKind::Register,
+        BucketKind::MultiValue => ValueKind::MultiValue,
         BucketKind::Lww => ValueKind::Lww,
         BucketKind::Counter => ValueKind::Counter,
         BucketKind::Set => ValueKind::Set,

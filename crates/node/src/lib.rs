@@ -21,7 +21,7 @@
 //! Each mechanism has a folder, and the comment at its top says what belongs there. From bottom to
 //! top:
 //!
-//! - `api`, `config`, `levels`, `time`, `host_stats`, `small_map`: inputs, outputs,
+//! - `api`, `config`, `feature_levels`, `time`, `host_stats`, `small_map`: inputs, outputs,
 //!   settings, what each version can read, and a data structure.
 //! - `permissions`: what a node and a vnode may do in each lifecycle state.
 //! - `cluster`: what a node knows of its cluster: layouts, buckets, latencies and clocks. Also the
@@ -35,7 +35,7 @@
 //! - `anti_entropy`: finds and merges the differences between replicas.
 //! - `membership`: chooses new layouts, and bootstraps nodes.
 //! - `schema`: keeps the bucket tables of all nodes equal.
-//! - `coordinator`: the requests of clients, from the first check to the answer. Its folder
+//! - `coordinator`: the requests of clients, from the first check to the response. Its folder
 //!   `consensus` has the Paxos proposers.
 //! - `node`: passes each input to the other folders, and connects them.
 //!
@@ -49,11 +49,11 @@ mod cluster;
 mod config;
 mod context;
 mod coordinator;
+mod feature_levels;
 mod gc;
 mod handoff;
 mod host_stats;
 mod kinds;
-mod levels;
 mod membership;
 mod node;
 mod permissions;
@@ -63,18 +63,19 @@ mod schema;
 mod small_map;
 mod time;
 
-pub use admission::{Admission, Demand, Permit, Verdict};
+pub use admission::{AdmissionController, AdmissionDecision, Permit, RequestCost};
 pub use api::{
-    Caller, Event, Input, Output, Overwrite, OwnReplicaStep, RequestLogConfig, SlowRequest,
+    Caller, Event, Input, LocalReplicaEvent, Output, Overwrite, RequestLogConfig, SlowRequest,
     StartCommand, WorkClass,
 };
 pub use config::{BucketDefaults, Config, Limits, LossCause};
 pub use coordinator::request_log::reply_label;
-pub use host_stats::{HostStats, PeerLink};
 #[doc(hidden)]
-pub use levels::{
-    LEVELS, LevelContent, Levels, TEST_LEVELS, newest as newest_level, unknown as unknown_level,
+pub use feature_levels::{
+    FEATURE_LEVELS, FeatureLevelSpec, FeatureLevels, TEST_FEATURE_LEVELS,
+    newest as max_feature_level, unknown as unsupported_feature_level,
 };
+pub use host_stats::{HostStats, PeerLink};
 pub use membership::next_layout::{ComputedLayout, LayoutJob};
 pub use node::{Inspector, Node};
 pub use small_map::SmallMap;

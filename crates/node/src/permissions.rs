@@ -4,7 +4,7 @@
 //! that vnode's state. `context::lifecycle` owns the node's state and role, and
 //! `context::completeness` the states of vnodes. `docs/design/lifecycle.md` explains the rules.
 
-use quorate_protocol::{LifecycleState, Refusal};
+use quorate_protocol::{LifecycleState, Rejection};
 
 /// The place of a node in the live layouts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -63,7 +63,7 @@ pub(crate) enum Permission {
 }
 
 /// One row of the table. Each array is indexed by the variants of its enum.
-struct Row {
+struct PermissionRule {
     node: [u8; 6],
     role: [u8; 4],
     vnode: [u8; 3],
@@ -85,7 +85,7 @@ impl Permission {
     /// - role: non-member, joining, member, dead
     /// - vnode: recovering, bootstrapping, complete
     #[rustfmt::skip]
-    const fn row(self) -> Row {
+    const fn row(self) -> PermissionRule {
         use Permission::*;
         let (node, role, vnode) = match self {
             AcceptWrites         => ([1, 1, 1, 1, 1, 1], [1, 1, 1, 1], [1, 1, 1]),
@@ -103,18 +103,18 @@ impl Permission {
             ProposeInVnode       => ([0, 0, 0, 0, 1, 1], [1, 1, 1, 0], [0, 0, 1]),
             VoteOnLayouts        => ([0, 0, 0, 0, 0, 1], [1, 1, 1, 1], [1, 1, 1]),
         };
-        Row { node, role, vnode }
+        PermissionRule { node, role, vnode }
     }
 }
 
 /// The state and the role of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct MemberState {
     pub(crate) state: LifecycleState,
     pub(crate) role: Role,
 }
 
-impl Standing {
+impl MemberState {
     /// Whether the node has a permission that concerns no vnode.
     pub(crate) fn allows(self, permission: Permission) -> bool {
         self.allows_for(permission, VnodeState::Complete)
@@ -124,19 +124,21 @@ impl Standing {
         self.denial(permission, vnode).is_none()
     }
 
-    /// Like [`Standing::allows`], with the reason of a denial.
-    pub(crate) fn check(self, permission: Permission) -> Result<(), Refusal> {
+    /// Like [`MemberState::allows`], with the reason of a denial.
+    pub(crate) fn check(self, permission: Permission) -> Result<(), Rejection> {
         self.check_for(permission, VnodeState::Complete)
     }
 
-    /// Like [`Standing::allows_for`], with the reason of a denial.
+    /// Like [`MemberState::allows_for`], with the reason of a denial.
     pub(crate) fn check_for(
         self,
         permission: Permission,
         vnode: VnodeState,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let denial = self.denial(permission, vnode);
-        denial.map_or(Ok(()), |reason| Err(Refusal::Recovering(reason.to_owned())))
+        denial.map_or(Ok(()), |reason| {
+            Err(Rejection::Recovering(reason.to_owned()))
+        })
     }
 
     fn denial(self, permission: Permission, vnode: VnodeState) -> Option<&'static str> {

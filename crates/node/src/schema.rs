@@ -15,7 +15,7 @@
 //! of the generation.
 //!
 //! Suppose that this node stored the write first, and asked for the entry later. By then, all nodes
-//! that have the entry could be permanently lost. The nodes that are left would refuse requests for
+//! that have the entry could be permanently lost. The nodes that are left would reject requests for
 //! the earlier generation, and none of them would have the entry of the later one.
 //!
 //! *Invariant (R11):* a node has the entry of a generation before it stores a record of that
@@ -24,22 +24,22 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_protocol::{Header, Message, Refusal, ReplicaReply, ReplicaRequest, RequestId};
+use quorate_protocol::{Header, Message, Rejection, ReplicaReply, ReplicaRequest, RequestId};
 use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
 use crate::context::replicas::about;
 use crate::time::Time;
 
-/// The maximum number of parked requests. Further requests are refused, except the first one of
+/// The maximum number of parked requests. Further requests are rejected, except the first one of
 /// each node, because that one makes this node ask for the sender's table.
 const REQUESTS_MAX: usize = 256;
 /// The maximum size of all parked requests together, with the same exception.
 const BYTES_MAX: usize = 16 << 20;
 /// How long to wait before the sender is asked for its table again. It may have sent its table
 /// before it knew the generation.
-const ASK_AGAIN: Duration = Duration::from_millis(300);
-/// A parked request is refused after this time.
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// A parked request is rejected after this time.
 const KEPT_FOR: Duration = Duration::from_secs(2);
 
 /// A parked request.
@@ -47,7 +47,7 @@ const KEPT_FOR: Duration = Duration::from_secs(2);
 pub(crate) struct ParkedRequest {
     from: NodeId,
     since: Time,
-    asked_at: Time,
+    requested_at: Time,
     id: RequestId,
     header: Header,
     request: ReplicaRequest,
@@ -55,7 +55,7 @@ pub(crate) struct ParkedRequest {
 
 /// Keeps this node's bucket table equal to those of the other nodes.
 #[derive(Debug)]
-pub(crate) struct Schema {
+pub(crate) struct SchemaSync {
     /// When to compare bucket tables with the next node.
     compare_tables_at: Time,
     /// The node with which they were compared last.
@@ -64,9 +64,9 @@ pub(crate) struct Schema {
     parked_requests: Vec<ParkedRequest>,
 }
 
-impl Default for Schema {
+impl Default for SchemaSync {
     fn default() -> Self {
-        Schema {
+        SchemaSync {
             compare_tables_at: Time(COMPARE_TABLES_EVERY_US),
             tables_compared_with: None,
             parked_requests: Vec::new(),
@@ -74,7 +74,7 @@ impl Default for Schema {
     }
 }
 
-impl Schema {
+impl SchemaSync {
     /// When to compare bucket tables next.
     pub(crate) fn compare_at(&self) -> Time {
         self.compare_tables_at
@@ -91,11 +91,14 @@ impl Schema {
     ) {
         let now = cx.now;
         let others = self.parked_requests.iter();
-        let asked_at = others.clone().find(|p| p.from == from).map(|p| p.asked_at);
+        let requested_at = others
+            .clone()
+            .find(|p| p.from == from)
+            .map(|p| p.requested_at);
         let bytes = others.map(|p| about(&p.request).1).sum::<usize>() + about(&request).1;
         let is_full = self.parked_requests.len() >= REQUESTS_MAX || bytes > BYTES_MAX;
-        let asked_at = match asked_at {
-            Some(_) if is_full => return refuse(cx, from, id, &request),
+        let requested_at = match requested_at {
+            Some(_) if is_full => return reject(cx, from, id, &request),
             Some(at) => at,
             None => {
                 cx.request_bucket_table(from);
@@ -105,7 +108,7 @@ impl Schema {
         self.parked_requests.push(ParkedRequest {
             from,
             since: now,
-            asked_at,
+            requested_at,
             id,
             header,
             request,
@@ -128,11 +131,15 @@ impl Schema {
 
     /// When parked requests next need attention.
     pub(crate) fn parked_at(&self) -> Option<Time> {
-        let due = |p: &ParkedRequest| p.asked_at.after(ASK_AGAIN).min(p.since.after(KEPT_FOR));
+        let due = |p: &ParkedRequest| {
+            p.requested_at
+                .after(RETRY_INTERVAL)
+                .min(p.since.after(KEPT_FOR))
+        };
         self.parked_requests.iter().map(due).min()
     }
 
-    /// Asks again for tables that have not arrived, and refuses requests that have waited too long.
+    /// Asks again for tables that have not arrived, and rejects requests that have waited too long.
     pub(crate) fn expire_parked(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         if self.parked_requests.is_empty() {
@@ -141,13 +148,13 @@ impl Schema {
         let all = std::mem::take(&mut self.parked_requests).into_iter();
         let (old, mut rest): (Vec<_>, Vec<_>) = all.partition(|p| now.since(p.since) >= KEPT_FOR);
         for asked in old {
-            refuse(cx, asked.from, asked.id, &asked.request);
+            reject(cx, asked.from, asked.id, &asked.request);
         }
         let mut late = BTreeSet::new();
         for asked in &mut rest {
-            if now.since(asked.asked_at) >= ASK_AGAIN {
+            if now.since(asked.requested_at) >= RETRY_INTERVAL {
                 late.insert(asked.from);
-                asked.asked_at = now;
+                asked.requested_at = now;
             }
         }
         self.parked_requests = rest;
@@ -158,19 +165,19 @@ impl Schema {
 }
 
 /// Tells the sender that nothing was done.
-fn refuse(cx: &mut NodeContext, from: NodeId, id: RequestId, request: &ReplicaRequest) {
+fn reject(cx: &mut NodeContext, from: NodeId, id: RequestId, request: &ReplicaRequest) {
     if let ReplicaRequest::Merge(merge) = request {
-        cx.note_refused(merge);
+        cx.note_rejected(merge);
     }
-    let refused = ReplicaReply::Refused(Refusal::Unavailable {
+    let rejected = ReplicaReply::Rejected(Rejection::Unavailable {
         needed: 1,
-        answered: 0,
+        responded: 0,
         regions: Vec::new(),
     });
-    cx.send(from, Message::Reply(id, refused));
+    cx.send(from, Message::Reply(id, rejected));
 }
 
-impl Schema {
+impl SchemaSync {
     /// Compares bucket tables with the next node in turn, if it is time.
     pub(crate) fn compare_tables_in_turn(&mut self, cx: &mut NodeContext) {
         let now = cx.now;

@@ -12,16 +12,16 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, BUCKET_BYTES_MAX, LongPoll, Notification, Notifications, NotifyAction,
-    POLL_BUCKETS_MAX, Position, Refusal, Topic,
+    BUCKET_BYTES_MAX, LongPoll, Notification, Notifications, NotifyAction, NotifyCursor,
+    POLL_BUCKETS_MAX, Rejection, Response, Topic,
 };
 
-use crate::shares::{Account, Lease, Resource, Shares};
+use crate::shares::{Account, CredentialQuotas, Reservation, Resource};
 
 /// The default memory for the notifications of a node, in bytes.
 pub const BACKLOG_BYTES_DEFAULT: usize = 32 << 20;
 
-/// How long a long poll waits for notifications. An empty answer tells the listener that it has
+/// How long a long poll waits for notifications. An empty response tells the listener that it has
 /// missed nothing.
 pub(crate) const POLL_WAIT: Duration = Duration::from_secs(1);
 /// The longest wait that a poll can ask for. Listeners give up on a node after four seconds.
@@ -34,9 +34,9 @@ const CHANGE_AGE_MAX: Duration = Duration::from_secs(3);
 const MESSAGE_AGE_MAX: Duration = Duration::from_secs(60);
 /// How often old items, listeners and long polls are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
-/// An answer ends once its items have this size, in bytes: for changes, and for messages.
-const ANSWER_BYTES: [usize; 2] = [128 << 10, 1 << 20];
-/// [`Backlogs::answers`] answers no further poll once its answers have this size, in bytes.
+/// A response ends once its items have this size, in bytes: for changes, and for messages.
+const RESPONSE_BYTES: [usize; 2] = [128 << 10, 1 << 20];
+/// [`Backlogs::responses`] answers no further poll once its responses have this size, in bytes.
 const ITERATION_BYTES: usize = 8 << 20;
 /// The largest item that is not a message, in bytes.
 const COUNTS_BYTES_MAX: usize = 1 << 20;
@@ -45,7 +45,7 @@ const LISTENERS_MAX: usize = 1024;
 
 /// The number of an item, and when it was added.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Mark {
+struct ItemPosition {
     number: u64,
     at: Duration,
 }
@@ -54,18 +54,18 @@ struct Mark {
 #[derive(Debug)]
 struct Backlog {
     /// The credential that has created the backlog pays for it and for its items.
-    lease: Lease,
-    items: VecDeque<(Mark, Notification)>,
+    lease: Reservation,
+    items: VecDeque<(ItemPosition, Notification)>,
     bytes: usize,
     /// The latest item that the backlog has dropped, or may have missed.
-    lost: Option<Mark>,
+    lost: Option<ItemPosition>,
     /// The listeners, each with the time at which it stops counting.
-    listeners: BTreeMap<u64, (Duration, Lease)>,
+    listeners: BTreeMap<u64, (Duration, Reservation)>,
 }
 
 impl Backlog {
     /// Drops the oldest items while the condition holds. Returns their size in bytes.
-    fn drop_while(&mut self, is_dropped: impl Fn(&Backlog, Mark) -> bool) -> usize {
+    fn drop_while(&mut self, is_dropped: impl Fn(&Backlog, ItemPosition) -> bool) -> usize {
         let before = self.bytes;
         while let Some((mark, item)) = self.items.front()
             && is_dropped(self, *mark)
@@ -96,10 +96,10 @@ pub struct BacklogStats {
     pub gaps: u64,
 }
 
-/// The backlogs of one node. `W` says where an answer goes.
+/// The backlogs of one node. `W` says where a response goes.
 ///
 /// The driver passes on requests and changed keys. After each iteration, and a few times a second,
-/// it calls [`Backlogs::answers`] and [`Backlogs::take_listened`].
+/// it calls [`Backlogs::responses`] and [`Backlogs::take_listened`].
 #[derive(Debug)]
 pub struct Backlogs<W> {
     run: u64,
@@ -109,15 +109,15 @@ pub struct Backlogs<W> {
     /// The backlogs of each [`Topic`], by the names of their buckets.
     backlogs: [BTreeMap<String, Backlog>; 2],
     /// The latest lost message of all backlogs that were removed.
-    forgotten: Option<Mark>,
+    forgotten: Option<ItemPosition>,
     /// The long polls that wait, each with its time of arrival.
-    polls: Vec<(W, LongPoll, Duration, Lease)>,
-    shares: Shares,
+    polls: Vec<(W, LongPoll, Duration, Reservation)>,
+    shares: CredentialQuotas,
     /// Publishers that are sent to another node once the listeners have all earlier messages.
     late_publishers: Vec<W>,
-    answers: Vec<(W, Answer)>,
-    /// Whether a long poll that waits may have an answer.
-    may_answer: bool,
+    responses: Vec<(W, Response)>,
+    /// Whether a long poll that waits may have a response.
+    may_respond: bool,
     has_new_listened: bool,
     is_closed: bool,
     sweep_at: Duration,
@@ -126,7 +126,7 @@ pub struct Backlogs<W> {
 
 impl<W> Backlogs<W> {
     /// Creates empty backlogs. `run` must be a fresh random number at every start of the node.
-    /// `bytes_max` is the memory for all items. With 0, the node refuses all requests.
+    /// `bytes_max` is the memory for all items. With 0, the node rejects all requests.
     #[must_use]
     pub fn new(run: u64, bytes_max: usize) -> Self {
         Backlogs {
@@ -136,10 +136,10 @@ impl<W> Backlogs<W> {
             backlogs: Default::default(),
             forgotten: None,
             polls: Vec::new(),
-            shares: Shares::default(),
+            shares: CredentialQuotas::default(),
             late_publishers: Vec::new(),
-            answers: Vec::new(),
-            may_answer: false,
+            responses: Vec::new(),
+            may_respond: false,
             has_new_listened: false,
             is_closed: false,
             sweep_at: Duration::ZERO,
@@ -147,14 +147,14 @@ impl<W> Backlogs<W> {
         }
     }
 
-    /// Takes a request. [`Backlogs::answers`] returns its answer, now or later.
-    pub fn ask(&mut self, now: Duration, waiter: W, action: NotifyAction) {
-        self.ask_as(now, None, waiter, action);
+    /// Takes a request. [`Backlogs::responses`] returns its response, now or later.
+    pub fn submit(&mut self, now: Duration, waiter: W, action: NotifyAction) {
+        self.submit_as(now, None, waiter, action);
     }
 
-    /// Like [`Backlogs::ask`], within the share of a credential. Returns whether the request is
+    /// Like [`Backlogs::submit`], within the share of a credential. Returns whether the request is
     /// rejected because that share is exhausted.
-    pub fn ask_as(
+    pub fn submit_as(
         &mut self,
         now: Duration,
         credential: Option<&str>,
@@ -167,18 +167,18 @@ impl<W> Backlogs<W> {
     }
 
     fn handle(&mut self, now: Duration, account: &mut Account, waiter: W, action: NotifyAction) {
-        let answer = match action {
+        let response = match action {
             NotifyAction::LongPoll(poll) => match self.listen(now, account, &poll) {
                 Ok(lease) => return self.polls.push((waiter, poll, now, lease)),
-                Err(refusal) => Answer::Refused(refusal),
+                Err(rejection) => Response::Rejected(rejection),
             },
             // The next message of this publisher must not overtake its earlier ones.
             NotifyAction::Append(..) if self.is_closed => return self.late_publishers.push(waiter),
             NotifyAction::Append(bucket, item) => self
                 .append(now, account, &bucket, item)
-                .map_or_else(Answer::Refused, Answer::Appended),
+                .map_or_else(Response::Rejected, Response::Appended),
         };
-        self.answers.push((waiter, answer));
+        self.responses.push((waiter, response));
     }
 
     /// Records that a key has changed on this node.
@@ -189,7 +189,7 @@ impl<W> Backlogs<W> {
 
     /// Sets whether the node takes no messages, because it stops or has left the layout.
     pub fn set_closed(&mut self, is_closed: bool) {
-        self.may_answer |= is_closed != self.is_closed;
+        self.may_respond |= is_closed != self.is_closed;
         self.is_closed = is_closed;
     }
 
@@ -216,23 +216,23 @@ impl<W> Backlogs<W> {
         }
     }
 
-    /// The answers that are due, or the first of them if they are large. `layout_version` and
+    /// The responses that are due, or the first of them if they are large. `layout_version` and
     /// `generation_of` say what the node knows.
-    pub fn answers(
+    pub fn responses(
         &mut self,
         now: Duration,
         layout_version: u64,
         generation_of: impl Fn(&str) -> u32,
-    ) -> Vec<(W, Answer)> {
+    ) -> Vec<(W, Response)> {
         if now >= self.sweep_at {
             self.sweep(now);
         }
-        if std::mem::take(&mut self.may_answer) {
+        if std::mem::take(&mut self.may_respond) {
             let mut bytes = 0;
             for (waiter, poll, at, lease) in std::mem::take(&mut self.polls) {
-                let is_due = now >= at + wait_of(&poll) || self.has_answer(&poll);
+                let is_due = now >= at + wait_of(&poll) || self.has_response(&poll);
                 if !is_due || bytes >= ITERATION_BYTES {
-                    self.may_answer |= is_due;
+                    self.may_respond |= is_due;
                     self.polls.push((waiter, poll, at, lease));
                     continue;
                 }
@@ -243,16 +243,16 @@ impl<W> Backlogs<W> {
                 bytes += items.map(Notification::bytes).sum::<usize>();
                 self.stats.gaps +=
                     u64::from(poll.topic == Topic::Messages && !notifications.gaps.is_empty());
-                self.answers
-                    .push((waiter, Answer::Notifications(notifications)));
+                self.responses
+                    .push((waiter, Response::Notifications(notifications)));
             }
         }
         if self.is_drained() || !self.is_closed {
-            let refuse = |waiter| (waiter, Answer::Refused(Refusal::Draining));
-            self.answers
-                .extend(self.late_publishers.drain(..).map(refuse));
+            let reject = |waiter| (waiter, Response::Rejected(Rejection::Draining));
+            self.responses
+                .extend(self.late_publishers.drain(..).map(reject));
         }
-        std::mem::take(&mut self.answers)
+        std::mem::take(&mut self.responses)
     }
 
     /// The backlog of a bucket, which is created if necessary.
@@ -262,18 +262,18 @@ impl<W> Backlogs<W> {
         account: &mut Account,
         topic: Topic,
         bucket: &str,
-    ) -> Result<&mut Backlog, Refusal> {
+    ) -> Result<&mut Backlog, Rejection> {
         if self.bytes_max == 0 {
             let why = "notifications are disabled on this node (notify_backlog_bytes is 0)";
-            return Err(Refusal::Impossible(why.to_owned()));
+            return Err(Rejection::Impossible(why.to_owned()));
         }
         if bucket.len() > BUCKET_BYTES_MAX {
             let why = format!("bucket name too long (limit {BUCKET_BYTES_MAX} bytes)");
-            return Err(Refusal::Malformed(why));
+            return Err(Rejection::Malformed(why));
         }
         let backlogs = &mut self.backlogs[topic as usize];
         if !backlogs.contains_key(bucket)
-            && let Some(lease) = account.lease(topic, Resource::Backlogs, 1)
+            && let Some(lease) = account.reserve(topic, Resource::Backlogs, 1)
         {
             let backlog = backlogs.entry(bucket.to_owned()).or_insert(Backlog {
                 lease,
@@ -286,11 +286,11 @@ impl<W> Backlogs<W> {
                 // One number stands for all changes that were not recorded.
                 let number = self.next;
                 self.next += 1;
-                backlog.lost = Some(Mark { number, at: now });
+                backlog.lost = Some(ItemPosition { number, at: now });
                 self.has_new_listened = true;
             }
         }
-        backlogs.get_mut(bucket).ok_or(Refusal::Overloaded)
+        backlogs.get_mut(bucket).ok_or(Rejection::Overloaded)
     }
 
     /// Registers the listener of a long poll. Returns the lease with which the poll waits.
@@ -299,13 +299,13 @@ impl<W> Backlogs<W> {
         now: Duration,
         account: &mut Account,
         poll: &LongPoll,
-    ) -> Result<Lease, Refusal> {
+    ) -> Result<Reservation, Rejection> {
         if poll.buckets.len() > POLL_BUCKETS_MAX {
             let why = format!("too many buckets in a long poll (limit {POLL_BUCKETS_MAX})");
-            return Err(Refusal::Malformed(why));
+            return Err(Rejection::Malformed(why));
         }
-        let waiting = account.lease(poll.topic, Resource::Polls, poll.buckets.len().max(1));
-        let waiting = waiting.ok_or(Refusal::Overloaded)?;
+        let waiting = account.reserve(poll.topic, Resource::Polls, poll.buckets.len().max(1));
+        let waiting = waiting.ok_or(Rejection::Overloaded)?;
         let until = now + wait_of(poll) + LISTENER_GRACE_PERIOD;
         let is_closed = self.is_closed;
         let has_all = poll.position.is_some_and(|p| p.run == self.run && p.is_end);
@@ -315,13 +315,13 @@ impl<W> Backlogs<W> {
                 listeners.len() < LISTENERS_MAX || listeners.contains_key(&poll.listener);
             if !is_closed && has_room {
                 let renewed = listeners.remove(&poll.listener).map(|(_, lease)| lease);
-                let lease = renewed.or_else(|| account.lease(poll.topic, Resource::Listeners, 1));
-                listeners.insert(poll.listener, (until, lease.ok_or(Refusal::Overloaded)?));
+                let lease = renewed.or_else(|| account.reserve(poll.topic, Resource::Listeners, 1));
+                listeners.insert(poll.listener, (until, lease.ok_or(Rejection::Overloaded)?));
             } else if has_all {
                 listeners.remove(&poll.listener);
             }
         }
-        self.may_answer |= self.has_answer(poll);
+        self.may_respond |= self.has_response(poll);
         Ok(waiting)
     }
 
@@ -332,21 +332,21 @@ impl<W> Backlogs<W> {
         account: &mut Account,
         bucket: &str,
         item: Notification,
-    ) -> Result<u32, Refusal> {
+    ) -> Result<u32, Rejection> {
         let backlog = self.backlog(now, account, Topic::Messages, bucket)?;
         let listeners = backlog.listeners.len();
         // An item must fit into the half that a full backlog keeps.
         let limit = match item {
             Notification::Changed(_) => {
                 let why = "clients cannot publish change notifications";
-                return Err(Refusal::Malformed(why.to_owned()));
+                return Err(Rejection::Malformed(why.to_owned()));
             }
             Notification::Message { .. } => self.bytes_max / 3,
             _ => COUNTS_BYTES_MAX.min(self.bytes_max / 3),
         };
         let (size, limit) = (item.bytes() as u64, limit as u64);
         if size > limit {
-            return Err(Refusal::TooLarge { size, limit });
+            return Err(Rejection::TooLarge { size, limit });
         }
         self.stats.messages += u64::from(matches!(item, Notification::Message { .. }));
         self.push(now, Topic::Messages, bucket, item);
@@ -371,8 +371,10 @@ impl<W> Backlogs<W> {
             backlog.bytes += item.bytes();
             backlog.lease.owner_bytes().fetch_add(item.bytes(), Relaxed);
             self.stats.bytes += item.bytes();
-            backlog.items.push_back((Mark { number, at: now }, item));
-            self.may_answer = true;
+            backlog
+                .items
+                .push_back((ItemPosition { number, at: now }, item));
+            self.may_respond = true;
         }
     }
 
@@ -380,7 +382,7 @@ impl<W> Backlogs<W> {
     fn sweep(&mut self, now: Duration) {
         self.sweep_at = now + SWEEP_INTERVAL;
         self.shares.sweep();
-        self.may_answer = true;
+        self.may_respond = true;
         let ages = [
             (Topic::Changes, CHANGE_AGE_MAX),
             (Topic::Messages, MESSAGE_AGE_MAX),
@@ -408,7 +410,7 @@ impl<W> Backlogs<W> {
         position.map(|position| position.next)
     }
 
-    fn has_answer(&self, poll: &LongPoll) -> bool {
+    fn has_response(&self, poll: &LongPoll) -> bool {
         let Some(start) = self.start_of(poll).filter(|_| !self.is_closed) else {
             return true;
         };
@@ -423,7 +425,7 @@ impl<W> Backlogs<W> {
         })
     }
 
-    /// The answer to a long poll that has arrived at this time.
+    /// The response to a long poll that has arrived at this time.
     fn notifications(
         &self,
         poll: &LongPoll,
@@ -433,7 +435,8 @@ impl<W> Backlogs<W> {
     ) -> Notifications {
         let start = self.start_of(poll);
         let since = at.saturating_sub(Duration::from_millis(poll.age_ms));
-        let is_wanted = |mark: Mark| start.map_or(mark.at >= since, |start| mark.number >= start);
+        let is_wanted =
+            |mark: ItemPosition| start.map_or(mark.at >= since, |start| mark.number >= start);
         // The listener has not got the end of an earlier run, so the node has crashed.
         let has_crashed = start.is_none() && poll.position.is_some_and(|p| !p.is_end);
 
@@ -456,8 +459,8 @@ impl<W> Backlogs<W> {
                 queues.push((&bucket[..], backlog.items.range(first..).peekable()));
             }
         }
-        let (items, rest) = merge(queues, ANSWER_BYTES[poll.topic as usize]);
-        let position = Position {
+        let (items, rest) = merge(queues, RESPONSE_BYTES[poll.topic as usize]);
+        let position = NotifyCursor {
             run: self.run,
             next: rest.unwrap_or(self.next),
             is_end: self.is_closed && rest.is_none(),
@@ -487,7 +490,7 @@ fn wait_of(poll: &LongPoll) -> Duration {
 fn merge<'a>(
     mut queues: Vec<(
         &str,
-        Peekable<impl Iterator<Item = &'a (Mark, Notification)>>,
+        Peekable<impl Iterator<Item = &'a (ItemPosition, Notification)>>,
     )>,
     bytes_max: usize,
 ) -> (Vec<(String, Vec<Notification>)>, Option<u64>) {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, Header, Notification, NotifyAction, NotifyRequest, QuorumTimeout, Refusal, Request,
+    Header, Notification, NotifyAction, NotifyRequest, QuorumTimeout, Rejection, Request, Response,
 };
 use quorate_ring::{Layout, NodeId};
 use tokio::time::{Instant, timeout};
@@ -18,11 +18,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const NODES_AGE_MAX: Duration = Duration::from_secs(10);
 const NODES_AGE_MIN: Duration = Duration::from_millis(200);
 
-type Asking = Pin<Box<dyn Future<Output = Answer> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Response> + Send>>;
 
 /// The nodes of a layout.
 #[derive(Debug)]
-pub(crate) struct Nodes {
+pub(crate) struct Topology {
     version: u64,
     /// The region of the listener.
     pub(crate) region: String,
@@ -31,51 +31,53 @@ pub(crate) struct Nodes {
 }
 
 /// Sends the requests of a listener.
-pub struct Cluster {
-    ask: Box<dyn Fn(Header, Request) -> Asking + Send + Sync>,
-    nodes: tokio::sync::Mutex<Option<(Arc<Nodes>, Instant)>>,
+pub struct ClusterClient {
+    send_request: Box<dyn Fn(Header, Request) -> ResponseFuture + Send + Sync>,
+    nodes: tokio::sync::Mutex<Option<(Arc<Topology>, Instant)>>,
     /// The latest version of the layout that a node has reported.
     pub(crate) layout_version: AtomicU64,
 }
 
-impl fmt::Debug for Cluster {
+impl fmt::Debug for ClusterClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Cluster").finish_non_exhaustive()
     }
 }
 
-impl Cluster {
-    /// `ask` sends a request. It must pass a [`Request::Notify`] to the node that the request
-    /// names, and all other requests to a near node.
-    pub fn new<F>(ask: impl Fn(Header, Request) -> F + Send + Sync + 'static) -> Arc<Cluster>
+impl ClusterClient {
+    /// `send_request` sends a request. It must pass a [`Request::Notify`] to the node that the
+    /// request names, and all other requests to a near node.
+    pub fn new<F>(
+        send_request: impl Fn(Header, Request) -> F + Send + Sync + 'static,
+    ) -> Arc<ClusterClient>
     where
-        F: Future<Output = Answer> + Send + 'static,
+        F: Future<Output = Response> + Send + 'static,
     {
-        Arc::new(Cluster {
-            ask: Box::new(move |header, request| Box::pin(ask(header, request))),
+        Arc::new(ClusterClient {
+            send_request: Box::new(move |header, request| Box::pin(send_request(header, request))),
             nodes: tokio::sync::Mutex::default(),
             layout_version: AtomicU64::new(0),
         })
     }
 
-    pub(crate) fn ask(&self, header: Header, request: Request) -> Asking {
-        (self.ask)(header, request)
+    pub(crate) fn send_request(&self, header: Header, request: Request) -> ResponseFuture {
+        (self.send_request)(header, request)
     }
 
     /// Asks one node for notifications, or gives it an item. This takes at most four seconds.
-    pub async fn ask_node(&self, node: NodeId, action: NotifyAction) -> Answer {
-        self.ask_node_with(Header::default(), node, action).await
+    pub async fn call_node(&self, node: NodeId, action: NotifyAction) -> Response {
+        self.call_node_with(Header::default(), node, action).await
     }
 
-    pub(crate) async fn ask_node_with(
+    pub(crate) async fn call_node_with(
         &self,
         header: Header,
         node: NodeId,
         action: NotifyAction,
-    ) -> Answer {
+    ) -> Response {
         let request = Request::Notify(NotifyRequest { node, action });
-        let unknown = Answer::QuorumTimeout(QuorumTimeout::unanswered(true, request.is_write()));
-        let asking = self.ask(header, request);
+        let unknown = Response::QuorumTimeout(QuorumTimeout::unanswered(true, request.is_write()));
+        let asking = self.send_request(header, request);
         timeout(REQUEST_TIMEOUT, asking).await.unwrap_or(unknown)
     }
 
@@ -83,41 +85,41 @@ impl Cluster {
     /// message went. Messages keep their order, because they go to the same node while it works.
     ///
     /// # Errors
-    /// A refusal if the message was not published, or a timeout if that is unknown.
+    /// A rejection if the message was not published, or a timeout if that is unknown.
     pub async fn publish(
         &self,
         node: &mut Option<NodeId>,
         bucket: &str,
         message: &Notification,
-    ) -> Result<(), Answer> {
+    ) -> Result<(), Response> {
         let append = || NotifyAction::Append(bucket.to_owned(), message.clone());
         if let Some(last) = *node {
-            match self.ask_node(last, append()).await {
-                Answer::Appended(_) => return Ok(()),
-                Answer::Refused(Refusal::Draining | Refusal::Unavailable { .. }) => {}
-                answer => return Err(answer),
+            match self.call_node(last, append()).await {
+                Response::Appended(_) => return Ok(()),
+                Response::Rejected(Rejection::Draining | Rejection::Unavailable { .. }) => {}
+                response => return Err(response),
             }
         }
-        let mut refusal = Refusal::NO_NODE;
+        let mut rejection = Rejection::NO_NODE;
         let (nodes, tried) = (self.nodes().await, *node);
         let all = nodes.iter().flat_map(|nodes| &nodes.all);
         for (candidate, _) in all.filter(|(candidate, _)| Some(*candidate) != tried) {
-            refusal = match self.ask_node(*candidate, append()).await {
-                Answer::Appended(_) => {
+            rejection = match self.call_node(*candidate, append()).await {
+                Response::Appended(_) => {
                     *node = Some(*candidate);
                     return Ok(());
                 }
                 // This node keeps no notifications, but another one may.
-                Answer::Refused(why @ Refusal::Impossible(_)) => why,
-                Answer::Refused(why) if why.may_succeed_elsewhere() => why,
-                answer => return Err(answer),
+                Response::Rejected(why @ Rejection::Impossible(_)) => why,
+                Response::Rejected(why) if why.may_succeed_elsewhere() => why,
+                response => return Err(response),
             };
         }
-        Err(Answer::Refused(refusal))
+        Err(Response::Rejected(rejection))
     }
 
     /// The nodes. `None` if no node has ever described them.
-    pub(crate) async fn nodes(&self) -> Option<Arc<Nodes>> {
+    pub(crate) async fn nodes(&self) -> Option<Arc<Topology>> {
         let mut known = self.nodes.lock().await;
         let is_recent = known.as_ref().is_some_and(|(nodes, at)| {
             if nodes.version < self.layout_version.load(Ordering::Relaxed) {
@@ -134,8 +136,10 @@ impl Cluster {
         known.as_ref().map(|(nodes, _)| Arc::clone(nodes))
     }
 
-    async fn describe(&self) -> Option<Nodes> {
-        let Answer::Described(described) = self.ask(Header::default(), Request::Describe).await
+    async fn describe(&self) -> Option<Topology> {
+        let Response::Described(described) = self
+            .send_request(Header::default(), Request::Describe)
+            .await
         else {
             return None;
         };
@@ -144,7 +148,7 @@ impl Cluster {
         all.sort_by_key(|node| node.name != described.node);
         let region = all.first()?.region.clone();
         all.sort_by_key(|node| node.region != region);
-        Some(Nodes {
+        Some(Topology {
             version: layout.version(),
             all: all.iter().map(|n| (n.id, n.region == region)).collect(),
             region,

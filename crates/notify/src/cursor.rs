@@ -24,18 +24,18 @@ pub enum Event {
 }
 
 #[derive(Debug)]
-enum Stage {
+enum CursorPhase {
     /// The client waits until the watcher shows all changes before this time.
     Waiting(Duration),
     /// The client gets the present values in the order of their keys. This was the last one.
-    Present(Option<Arc<str>>),
+    Snapshot(Option<Arc<str>>),
     Changes,
 }
 
 /// The position of one client in the changes of a [`Watcher`].
 #[derive(Debug)]
 pub struct Cursor {
-    stage: Stage,
+    stage: CursorPhase,
     /// The latest change that the cursor has passed.
     version: u64,
     /// The keys whose values the client has, with their versions.
@@ -58,7 +58,7 @@ impl Cursor {
     /// A cursor whose first values include all changes before `time`.
     pub(crate) fn since(time: Duration) -> Cursor {
         Cursor {
-            stage: Stage::Waiting(time),
+            stage: CursorPhase::Waiting(time),
             version: 0,
             shown: BTreeMap::new(),
             name_bytes: 0,
@@ -76,9 +76,11 @@ impl Cursor {
     pub fn next(&mut self, watcher: &Watcher) -> Option<Event> {
         loop {
             let key = match &self.stage {
-                Stage::Waiting(began) if watcher.current_at(None) < Some(*began) => return None,
-                Stage::Waiting(_) => {
-                    (self.stage, self.version) = (Stage::Present(None), watcher.version);
+                CursorPhase::Waiting(began) if watcher.current_at(None) < Some(*began) => {
+                    return None;
+                }
+                CursorPhase::Waiting(_) => {
+                    (self.stage, self.version) = (CursorPhase::Snapshot(None), watcher.version);
                     match &watcher.target {
                         Target::Key(key) if watcher.get(key).is_none() => {
                             return Some(Event::Key(key.as_str().into(), None));
@@ -86,17 +88,17 @@ impl Cursor {
                         _ => continue,
                     }
                 }
-                Stage::Present(last) => {
+                CursorPhase::Snapshot(last) => {
                     let from = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                     let mut rest = watcher.keys.range::<str, _>((from, Bound::Unbounded));
                     let Some((key, _)) = rest.next() else {
-                        self.stage = Stage::Changes;
+                        self.stage = CursorPhase::Changes;
                         return Some(Event::Ready);
                     };
-                    self.stage = Stage::Present(Some(Arc::clone(key)));
+                    self.stage = CursorPhase::Snapshot(Some(Arc::clone(key)));
                     Arc::clone(key)
                 }
-                Stage::Changes => self.next_changed(watcher)?,
+                CursorPhase::Changes => self.next_changed(watcher)?,
             };
             let known = watcher.keys.get(&key);
             let found = known.and_then(|known| Some((known.content.clone()?, known.version)));

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, BucketAction, BucketRequest, Header, LongPoll, Notification, NotifyAction, Principal,
-    Refusal, Request, Topic,
+    BucketAction, BucketRequest, Header, LongPoll, Notification, NotifyAction, Principal,
+    Rejection, Request, Response, Topic,
 };
 use quorate_ring::NodeId;
 use tokio::sync::{mpsc, watch};
@@ -16,22 +16,22 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::backlogs::POLL_WAIT;
-use crate::cluster::{Cluster, Nodes};
-use crate::{Task, lock};
+use crate::cluster::{ClusterClient, Topology};
+use crate::{AbortOnDrop, lock};
 
 /// How often the feed looks whether the list of nodes has changed.
 const NODES_INTERVAL: Duration = Duration::from_millis(500);
 /// For how long after its start a feed waits for a position in other regions.
-const FAR_PATIENCE: Duration = Duration::from_secs(2);
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a failed poll.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The pause after a long poll that has brought changes. It bounds the cost of a listener: a busy
-/// node sends the changes of this time in one answer.
+/// node sends the changes of this time in one response.
 const CHANGES_PAUSE: Duration = Duration::from_millis(8);
 
 /// What a feed has learned.
 #[derive(Debug)]
-pub enum Report {
+pub enum FeedEvent {
     /// The next items of a bucket at a node.
     Items(NodeId, String, Vec<Notification>),
     /// Items of this bucket may be lost.
@@ -53,14 +53,14 @@ struct Source {
     /// Whether the last poll has succeeded. `None` during the first one.
     is_up: Option<bool>,
     /// When the last poll that has succeeded was sent.
-    heard_at: Option<Instant>,
+    last_seen: Option<Instant>,
 }
 
 /// The credentials whose clients share a feed. One of them pays for each long poll.
 #[derive(Debug, Default)]
-pub(crate) struct Payers(Mutex<Vec<Weak<str>>>);
+pub(crate) struct FeedCredentials(Mutex<Vec<Weak<str>>>);
 
-impl Payers {
+impl FeedCredentials {
     /// Adds a credential until the result is dropped.
     pub(crate) fn add(&self, credential: &str) -> Arc<str> {
         let mut all = lock(&self.0);
@@ -91,13 +91,13 @@ impl Payers {
 
 #[derive(Debug)]
 struct Shared {
-    payers: Arc<Payers>,
-    cluster: Arc<Cluster>,
+    credentials: Arc<FeedCredentials>,
+    cluster: Arc<ClusterClient>,
     /// The first poll.
     poll: LongPoll,
     began: Instant,
     sources: watch::Sender<BTreeMap<NodeId, Source>>,
-    reports: mpsc::Sender<Report>,
+    reports: mpsc::Sender<FeedEvent>,
 }
 
 /// Listens to the notifications of the cluster until it is dropped.
@@ -105,27 +105,27 @@ struct Shared {
 pub struct Feed {
     sources: watch::Receiver<BTreeMap<NodeId, Source>>,
     far_until: Instant,
-    _task: Task,
+    _task: AbortOnDrop,
 }
 
 impl Feed {
     /// Begins to listen. The feed polls only as fast as the caller takes its reports.
     #[must_use]
     pub fn start(
-        cluster: Arc<Cluster>,
+        cluster: Arc<ClusterClient>,
         topic: Topic,
         buckets: Vec<String>,
-    ) -> (Feed, mpsc::Receiver<Report>) {
+    ) -> (Feed, mpsc::Receiver<FeedEvent>) {
         Feed::with_poll_wait(cluster, topic, buckets, POLL_WAIT, Arc::default())
     }
 
     pub(crate) fn with_poll_wait(
-        cluster: Arc<Cluster>,
+        cluster: Arc<ClusterClient>,
         topic: Topic,
         buckets: Vec<String>,
         wait: Duration,
-        payers: Arc<Payers>,
-    ) -> (Feed, mpsc::Receiver<Report>) {
+        credentials: Arc<FeedCredentials>,
+    ) -> (Feed, mpsc::Receiver<FeedEvent>) {
         let (reports, receiver) = mpsc::channel(1);
         let (sources, known) = watch::channel(BTreeMap::new());
         let poll = LongPoll {
@@ -137,7 +137,7 @@ impl Feed {
             wait_ms: wait.as_millis() as u32,
         };
         let shared = Shared {
-            payers,
+            credentials,
             cluster,
             poll,
             began: Instant::now(),
@@ -146,8 +146,8 @@ impl Feed {
         };
         let feed = Feed {
             sources: known,
-            far_until: shared.began + FAR_PATIENCE,
-            _task: Task::spawn(Arc::new(shared).follow_nodes()),
+            far_until: shared.began + REMOTE_TIMEOUT,
+            _task: AbortOnDrop::spawn(Arc::new(shared).follow_nodes()),
         };
         (feed, receiver)
     }
@@ -177,10 +177,10 @@ impl Feed {
     }
 
     /// The time up to which all nodes of this region have sent their notifications.
-    pub(crate) fn heard_at(&self) -> Option<Instant> {
+    pub(crate) fn last_seen(&self) -> Option<Instant> {
         let sources = self.sources.borrow();
         let near = sources.values().filter(|source| source.is_near);
-        near.map(|source| source.heard_at).min().flatten()
+        near.map(|source| source.last_seen).min().flatten()
     }
 }
 
@@ -188,7 +188,7 @@ impl Shared {
     /// Starts a task for each node of the layout.
     async fn follow_nodes(self: Arc<Self>) {
         let mut pollers = JoinSet::new();
-        let mut last: Option<Arc<Nodes>> = None;
+        let mut last: Option<Arc<Topology>> = None;
         loop {
             let nodes = self.cluster.nodes().await;
             if let Some(nodes) = nodes.filter(|n| last.as_ref().is_none_or(|l| !Arc::ptr_eq(l, n)))
@@ -212,16 +212,16 @@ impl Shared {
     }
 
     /// The nodes to poll, and whether they are near. Messages come from everywhere. Changes
-    /// come from this region, if it has replicas of the bucket. An alteration of the replica set
+    /// come from this region, if it has replicas of the bucket. An alteration of the keyspace
     /// can change that, so the feed asks again with each new list of nodes.
-    async fn wanted(&self, nodes: &Nodes) -> Vec<(NodeId, bool)> {
+    async fn wanted(&self, nodes: &Topology) -> Vec<(NodeId, bool)> {
         let (Topic::Changes, [bucket]) = (self.poll.topic, &self.poll.buckets[..]) else {
             return nodes.all.clone();
         };
         let (bucket, action) = (bucket.clone(), BucketAction::Show);
         let show = Request::Bucket(BucketRequest { bucket, action });
-        let may_be_elsewhere = match self.cluster.ask(Header::default(), show).await {
-            Answer::Bucket(shown) => shown.regions.is_some_and(|r| !r.contains(&nodes.region)),
+        let may_be_elsewhere = match self.cluster.send_request(Header::default(), show).await {
+            Response::Bucket(shown) => shown.regions.is_some_and(|r| !r.contains(&nodes.region)),
             _ => true,
         };
         let wanted = nodes
@@ -237,11 +237,11 @@ impl Shared {
         loop {
             let sent_at = Instant::now();
             poll.age_ms = self.began.elapsed().as_millis() as u64;
-            let header = self.payers.header(failures);
+            let header = self.credentials.header(failures);
             let (view, pause) = self.poll_once(header, node, &mut poll).await;
             failures += usize::from(view.is_none());
             if last.is_some() && view != last {
-                self.report(Report::ClusterChanged).await;
+                self.report(FeedEvent::ClusterChanged).await;
             }
             last = view;
             let is_up = view.is_some();
@@ -249,7 +249,7 @@ impl Shared {
             self.sources.send_modify(|sources| {
                 let source = sources.entry(node).or_default();
                 source.is_up = Some(is_up);
-                source.heard_at = is_up.then_some(sent_at).or(source.heard_at);
+                source.last_seen = is_up.then_some(sent_at).or(source.last_seen);
                 // A node that has left the layout may still have messages.
                 is_over = !source.is_wanted && (!is_up || poll.topic == Topic::Changes);
                 if is_over {
@@ -265,12 +265,12 @@ impl Shared {
         }
         if poll.position.is_some_and(|position| !position.is_end) {
             for bucket in poll.buckets {
-                self.report(Report::Gap(bucket)).await;
+                self.report(FeedEvent::Gap(bucket)).await;
             }
         }
     }
 
-    /// Sends a long poll, reports its answer, and advances its position. Returns the node's view,
+    /// Sends a long poll, reports its response, and advances its position. Returns the node's view,
     /// unless the node is down or closed, and the pause before the next poll.
     async fn poll_once(
         &self,
@@ -279,10 +279,10 @@ impl Shared {
         poll: &mut LongPoll,
     ) -> (Option<View>, Option<Duration>) {
         let action = NotifyAction::LongPoll(poll.clone());
-        let notifications = match self.cluster.ask_node_with(header, node, action).await {
-            Answer::Notifications(notifications) => notifications,
-            // The node keeps no notifications, or will refuse again for another reason.
-            Answer::Refused(why) if why != Refusal::NO_NODE => return (None, Some(POLL_WAIT)),
+        let notifications = match self.cluster.call_node_with(header, node, action).await {
+            Response::Notifications(notifications) => notifications,
+            // The node keeps no notifications, or will reject again for another reason.
+            Response::Rejected(why) if why != Rejection::NO_NODE => return (None, Some(POLL_WAIT)),
             _ => return (None, Some(RETRY_PAUSE)),
         };
         let version = &self.cluster.layout_version;
@@ -290,10 +290,10 @@ impl Shared {
         let before = poll.position.replace(notifications.position);
         let has_changes = poll.topic == Topic::Changes && !notifications.items.is_empty();
         for bucket in notifications.gaps {
-            self.report(Report::Gap(bucket)).await;
+            self.report(FeedEvent::Gap(bucket)).await;
         }
         for (bucket, items) in notifications.items {
-            self.report(Report::Items(node, bucket, items)).await;
+            self.report(FeedEvent::Items(node, bucket, items)).await;
         }
         // This poll has confirmed the end of the node's messages.
         if notifications.position.is_end && before.is_some_and(|before| before.is_end) {
@@ -303,7 +303,7 @@ impl Shared {
         (Some(view), has_changes.then_some(CHANGES_PAUSE))
     }
 
-    async fn report(&self, report: Report) {
+    async fn report(&self, report: FeedEvent) {
         // Without a receiver, the feed is about to be dropped.
         let _ = self.reports.send(report).await;
     }
@@ -315,10 +315,10 @@ mod tests {
 
     #[test]
     fn the_next_credential_pays_after_a_failed_poll() {
-        let payers = Payers::default();
-        assert!(payers.header(0).principals.is_empty());
-        let [first, again, _other] = ["a", "a", "b"].map(|name| payers.add(name));
-        let payer = |failures: usize| payers.header(failures).principals.remove(0).name;
+        let credentials = FeedCredentials::default();
+        assert!(credentials.header(0).principals.is_empty());
+        let [first, again, _other] = ["a", "a", "b"].map(|name| credentials.add(name));
+        let payer = |failures: usize| credentials.header(failures).principals.remove(0).name;
         assert_eq!([0, 1, 2].map(payer), ["a", "b", "a"]);
         drop((first, again));
         assert_eq!(payer(0), "b");

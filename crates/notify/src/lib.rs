@@ -9,11 +9,11 @@
 //! | type | runs in | purpose |
 //! |---|---|---|
 //! | [`Backlogs`] | each node | Keeps the notifications, and answers long polls. |
-//! | [`Cluster`] | each listener | Finds the nodes, and publishes messages. |
+//! | [`ClusterClient`] | each listener | Finds the nodes, and publishes messages. |
 //! | [`Feed`] | each listener | Polls all nodes. |
 //! | [`Watcher`] | each listener | Decides when to read a key or to list a prefix. |
 //! | [`Cursor`] | each listener | Decides what one client of a watcher gets next. |
-//! | [`Watches`] | each listener | Runs one watcher for all clients of the same key or prefix. |
+//! | [`WatchRegistry`] | each listener | Runs one watcher for all clients of the same key or prefix. |
 //! | [`Throttle`] | each listener | Limits the time and the requests of one credential. |
 //!
 //! `Backlogs`, `Watcher` and `Cursor` are state machines without I/O, which the simulator runs.
@@ -40,13 +40,13 @@ mod watches;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use backlogs::{BACKLOG_BYTES_DEFAULT, BacklogStats, Backlogs};
-pub use cluster::Cluster;
+pub use cluster::ClusterClient;
 pub use cursor::{Cursor, Event};
-pub use feed::{Feed, Report};
+pub use feed::{Feed, FeedEvent};
 pub use target::{Target, WATCH_KEYS_MAX, WatchError};
 pub use throttle::Throttle;
-pub use watcher::{Snapshot, Ticket, Watcher};
-pub use watches::{Budget, Watch, Watches};
+pub use watcher::{RequestToken, Snapshot, Watcher};
+pub use watches::{Budget, Watch, WatchRegistry};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -54,15 +54,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// A task that ends when this is dropped.
 #[derive(Debug)]
-struct Task(tokio::task::AbortHandle);
+struct AbortOnDrop(tokio::task::AbortHandle);
 
-impl Task {
-    fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Task {
-        Task(tokio::spawn(task).abort_handle())
+impl AbortOnDrop {
+    fn spawn(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDrop {
+        AbortOnDrop(tokio::spawn(task).abort_handle())
     }
 }
 
-impl Drop for Task {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{KeyContent, LockBusy, LockRecord};
+use quorate_protocol::{KeyContent, LockContention, LockRecord};
 use tokio::time::timeout;
 
 use crate::cursor::Event;
@@ -12,7 +12,7 @@ impl Watch {
     /// Waits until the client `id` should repeat its request for the lock whose key this watches:
     /// when its predecessor has left, or after `busy.retry_after_ms`. A lost notification or a
     /// failed watch only delays the client until then. Returns whether the predecessor has left.
-    pub async fn wait_for_lock(&mut self, id: &str, busy: &LockBusy) -> bool {
+    pub async fn wait_for_lock(&mut self, id: &str, busy: &LockContention) -> bool {
         let advanced = async {
             while let Some(predecessor) = &busy.predecessor
                 && let Ok(event) = self.next().await

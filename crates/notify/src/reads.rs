@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::{Answer, Backoff, KeyAnswer, KeyContent};
+use quorate_protocol::{Backoff, KeyContent, KeyResponse, Response};
 
 /// The pauses after failed requests.
 pub(crate) const BACKOFF: Backoff = Backoff::from_millis(25, 1_600);
 
 /// What a read in a session has found, and the session afterwards. `None` if the read has failed.
-pub(crate) fn found_in_session(answer: Answer) -> Option<(Option<KeyContent>, Bytes)> {
-    let Answer::InSession(answer) = answer else {
+pub(crate) fn found_in_session(response: Response) -> Option<(Option<KeyContent>, Bytes)> {
+    let Response::InSession(response) = response else {
         return None;
     };
-    let (answer, session) = answer.open().ok()?;
-    match answer.of_key().ok()? {
-        KeyAnswer::Found(content) => Some((Some(content), session)),
-        KeyAnswer::Absent => Some((None, session)),
-        KeyAnswer::Written { .. } | KeyAnswer::Replies(_) => None,
+    let (response, session) = response.open().ok()?;
+    match response.of_key().ok()? {
+        KeyResponse::Found(content) => Some((Some(content), session)),
+        KeyResponse::Absent => Some((None, session)),
+        KeyResponse::Written { .. } | KeyResponse::Replies(_) => None,
     }
 }
 

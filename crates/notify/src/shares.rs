@@ -39,7 +39,7 @@ struct Usage {
 
 /// The usage of all credentials.
 #[derive(Debug, Default)]
-pub(crate) struct Shares {
+pub(crate) struct CredentialQuotas {
     total: Arc<Usage>,
     anonymous: Arc<Usage>,
     by_credential: BTreeMap<String, Arc<Usage>>,
@@ -56,7 +56,7 @@ pub(crate) struct Account {
 
 /// An amount of a resource. Dropping it releases the amount.
 #[derive(Debug)]
-pub(crate) struct Lease {
+pub(crate) struct Reservation {
     /// The usage of the credential, and the total.
     usages: [Arc<Usage>; 2],
     topic: Topic,
@@ -70,7 +70,7 @@ impl Usage {
     }
 }
 
-impl Shares {
+impl CredentialQuotas {
     /// The account of a credential. Without one, only the total limits apply.
     pub(crate) fn account(&mut self, credential: Option<&str>) -> Account {
         let own = match credential {
@@ -94,7 +94,12 @@ impl Shares {
 
 impl Account {
     /// Takes an amount, unless that exceeds the share or the total limit.
-    pub(crate) fn lease(&mut self, topic: Topic, of: Resource, amount: usize) -> Option<Lease> {
+    pub(crate) fn reserve(
+        &mut self,
+        topic: Topic,
+        of: Resource,
+        amount: usize,
+    ) -> Option<Reservation> {
         let (own, total) = (self.own.count(topic, of), self.total.count(topic, of));
         self.is_exhausted = self.has_share && own.load(Relaxed) + amount > of.limit() / SHARES;
         if self.is_exhausted || total.load(Relaxed) + amount > of.limit() {
@@ -102,7 +107,7 @@ impl Account {
         }
         own.fetch_add(amount, Relaxed);
         total.fetch_add(amount, Relaxed);
-        Some(Lease {
+        Some(Reservation {
             usages: [Arc::clone(&self.own), Arc::clone(&self.total)],
             topic,
             resource: of,
@@ -111,14 +116,14 @@ impl Account {
     }
 }
 
-impl Lease {
+impl Reservation {
     /// The size of the items in all backlogs of this lease's credential, in bytes.
     pub(crate) fn owner_bytes(&self) -> &AtomicUsize {
         &self.usages[0].bytes
     }
 }
 
-impl Drop for Lease {
+impl Drop for Reservation {
     fn drop(&mut self) {
         for usage in &self.usages {
             let count = usage.count(self.topic, self.resource);

@@ -1,6 +1,6 @@
 //! The key or prefix of a watch, and the errors that end a watch.
 
-use quorate_protocol::Refusal;
+use quorate_protocol::Rejection;
 
 /// The maximum number of keys with the prefix of a watch.
 pub const WATCH_KEYS_MAX: usize = 10_000;
@@ -28,9 +28,9 @@ impl Target {
 /// Why a watch has ended. Failures of nodes and links never end it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WatchError {
-    /// The cluster will never answer the reads.
+    /// The cluster will never respond to the reads.
     #[error("{0}")]
-    Refused(Refusal),
+    Rejected(Rejection),
     /// The prefix has more than [`WATCH_KEYS_MAX`] keys.
     #[error("too many keys under the prefix (limit {WATCH_KEYS_MAX}); watch a longer prefix")]
     TooManyKeys,
@@ -39,11 +39,11 @@ pub enum WatchError {
     NoMemory,
 }
 
-impl From<WatchError> for Refusal {
-    fn from(error: WatchError) -> Refusal {
+impl From<WatchError> for Rejection {
+    fn from(error: WatchError) -> Rejection {
         match error {
-            WatchError::Refused(refusal) => refusal,
-            other => Refusal::Impossible(other.to_string()),
+            WatchError::Rejected(rejection) => rejection,
+            other => Rejection::Impossible(other.to_string()),
         }
     }
 }

@@ -18,7 +18,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::{
-    Answer, Get, Header, KeyAnswer, KeyContent, LIST_KEYS_DEFAULT, List, Options, Refusal, Request,
+    Get, Header, KeyContent, KeyResponse, LIST_KEYS_DEFAULT, ListRequest, Options, Rejection,
+    Request, Response,
 };
 use tokio::sync::OnceCell;
 
@@ -29,8 +30,8 @@ use crate::target::{Target, WATCH_KEYS_MAX, WatchError};
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const PREFIX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A session is given up if it has hidden the state of the replicas for this long. The write that
-/// it has seen was lost with its node then, or is out of reach.
-pub(crate) const SESSION_PATIENCE: Duration = Duration::from_secs(5);
+/// it has seen was lost with its node then, or is unreachable.
+pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the session of a deleted key is kept. The replicas have the delete by then.
 const ABSENT_TIME: Duration = Duration::from_secs(10);
 /// How many reads one watcher has under way.
@@ -41,7 +42,7 @@ const PAGE_BYTES: u32 = 256 << 10;
 const SESSIONS_MAX: usize = 8;
 /// The memory for a key without its name, value and session, in bytes.
 const KEY_BYTES: usize = 512;
-/// The memory for a read that has no answer yet, in bytes.
+/// The memory for a read that has no response yet, in bytes.
 const READ_BYTES: usize = 2048;
 
 /// One state of a key. All clients of a watcher share it.
@@ -55,29 +56,29 @@ pub struct Snapshot {
 
 /// From when on the watcher may lack changes of a key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Since {
-    Ever,
-    Time(Duration),
+enum Staleness {
+    Unbounded,
+    Since(Duration),
 }
 
-/// Says to which request an answer belongs.
+/// Says to which request a response belongs.
 #[derive(Debug)]
-pub struct Ticket {
+pub struct RequestToken {
     /// `None` for the request of a check.
-    read: Option<Read>,
+    read: Option<PendingRead>,
 }
 
 #[derive(Debug)]
-struct Read {
+struct PendingRead {
     key: Arc<str>,
     /// The flag that the read has cleared.
-    flag: Option<Since>,
+    flag: Option<Staleness>,
     /// How many sessions it has sent.
     sessions: usize,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Key {
+pub(crate) struct KeyState {
     /// What the watcher shows. `None` if the key has no value.
     pub(crate) content: Option<Arc<Snapshot>>,
     /// The number of its latest change. 0 if it never had a value.
@@ -85,7 +86,7 @@ pub(crate) struct Key {
     /// What the watcher and its clients have seen.
     sessions: Vec<Bytes>,
     /// Set if the key has to be read.
-    flag: Option<Since>,
+    flag: Option<Staleness>,
     is_being_read: bool,
     /// Its entry in [`Watcher::timers`]. Then the key is read, or forgotten if it has no value and
     /// nothing calls for a read.
@@ -99,7 +100,7 @@ pub(crate) struct Key {
 
 /// A check that is under way.
 #[derive(Debug)]
-struct Check {
+struct ResyncScan {
     began: Duration,
     /// The last key of the pages so far.
     after: Option<String>,
@@ -113,12 +114,12 @@ struct Check {
 /// Follows one key or prefix.
 ///
 /// After each input, and at [`Watcher::wake_at`], the driver sends all requests of
-/// [`Watcher::next_request`]. Each of them must get an answer, if only a timeout.
+/// [`Watcher::next_request`]. Each of them must get a response, if only a timeout.
 #[derive(Debug)]
 pub struct Watcher {
     bucket: String,
     pub(crate) target: Target,
-    pub(crate) keys: BTreeMap<Arc<str>, Key>,
+    pub(crate) keys: BTreeMap<Arc<str>, KeyState>,
     /// The keys by their versions.
     pub(crate) changes: BTreeMap<u64, Arc<str>>,
     /// The number of the latest change.
@@ -128,15 +129,15 @@ pub struct Watcher {
     /// When to read or forget each key.
     timers: BTreeSet<(Duration, Arc<str>)>,
     /// The number of flags for each time. A flag counts until its read has ended.
-    flags: BTreeMap<Since, usize>,
+    flags: BTreeMap<Staleness, usize>,
     reads: usize,
     /// The number of keys with a value.
     present: usize,
     bytes: usize,
-    check: Option<Check>,
+    check: Option<ResyncScan>,
     check_at: Duration,
     /// When the last complete check began.
-    checked: Since,
+    checked: Staleness,
     /// The time of the latest gap that no check has made up for.
     gap: Option<Duration>,
 }
@@ -159,7 +160,7 @@ impl Watcher {
             bytes: 0,
             check: None,
             check_at: Duration::ZERO,
-            checked: Since::Ever,
+            checked: Staleness::Unbounded,
             gap: None,
         }
     }
@@ -170,7 +171,7 @@ impl Watcher {
             return;
         }
         if self.keys.len() < 4 * WATCH_KEYS_MAX || self.keys.contains_key(key) {
-            self.flag(key, Since::Time(now), now);
+            self.flag(key, Staleness::Since(now), now);
         } else {
             // The reads do not keep up with new keys.
             self.on_gap(now);
@@ -223,15 +224,15 @@ impl Watcher {
     #[must_use]
     pub fn current_at(&self, heard: Option<Duration>) -> Option<Duration> {
         let oldest_flag = self.flags.keys().next().copied();
-        let Since::Time(checked) = self.checked else {
+        let Staleness::Since(checked) = self.checked else {
             return None;
         };
         let heard = heard.filter(|_| self.gap.is_none());
         let known = heard.map_or(checked, |heard| heard.max(checked));
         match oldest_flag {
             None => Some(known),
-            Some(Since::Time(since)) => Some(known.min(since)),
-            Some(Since::Ever) => None,
+            Some(Staleness::Since(since)) => Some(known.min(since)),
+            Some(Staleness::Unbounded) => None,
         }
     }
 
@@ -251,7 +252,7 @@ impl Watcher {
     }
 
     /// The next request that is due.
-    pub fn next_request(&mut self, now: Duration) -> Option<(Ticket, Header, Request)> {
+    pub fn next_request(&mut self, now: Duration) -> Option<(RequestToken, Header, Request)> {
         while self.reads < READS_MAX
             && let Some((_, name)) = self.timers.first().filter(|(at, _)| *at <= now).cloned()
         {
@@ -261,7 +262,7 @@ impl Watcher {
                 self.forget(&name);
                 continue;
             }
-            let is_given_up = |since: &mut Duration| now >= *since + SESSION_PATIENCE;
+            let is_given_up = |since: &mut Duration| now >= *since + SESSION_TIMEOUT;
             if key.differs_since.take_if(is_given_up).is_some() {
                 key.sessions.clear();
             }
@@ -270,44 +271,48 @@ impl Watcher {
                 session: Some(key.sessions.clone()),
                 ..Header::default()
             };
-            let read = Read {
+            let read = PendingRead {
                 flag: key.flag.take(),
                 sessions: key.sessions.len(),
                 key: Arc::clone(&name),
             };
             self.reads += 1;
-            return Some((Ticket { read: Some(read) }, header, self.get_of(&name)));
+            return Some((
+                RequestToken { read: Some(read) },
+                header,
+                self.get_of(&name),
+            ));
         }
         let request = self.next_page(now)?;
-        Some((Ticket { read: None }, Header::default(), request))
+        Some((RequestToken { read: None }, Header::default(), request))
     }
 
-    /// Takes the answer to a request. `clock_ms` is the time of day, in milliseconds since the Unix
-    /// epoch.
+    /// Takes the response to a request. `clock_ms` is the time of day, in milliseconds since the
+    /// Unix epoch.
     ///
     /// # Errors
     /// If the watch has ended.
-    pub fn on_answer(
+    pub fn on_response(
         &mut self,
         now: Duration,
         clock_ms: u64,
-        ticket: Ticket,
-        answer: Answer,
+        ticket: RequestToken,
+        response: Response,
     ) -> Result<(), WatchError> {
-        use Refusal::{Impossible, Malformed, NoReplicas, NotAllowed, TooLarge};
-        if let Answer::Refused(
-            refusal @ (Malformed(_)
+        use Rejection::{Impossible, Malformed, NoReplicas, NotAllowed, TooLarge};
+        if let Response::Rejected(
+            rejection @ (Malformed(_)
             | NotAllowed(_)
             | Impossible(_)
             | NoReplicas(_)
             | TooLarge { .. }),
-        ) = answer
+        ) = response
         {
-            return Err(WatchError::Refused(refusal));
+            return Err(WatchError::Rejected(rejection));
         }
         match ticket.read {
-            Some(read) => self.on_read(now, clock_ms, &read, answer),
-            None => self.on_page(now, answer),
+            Some(read) => self.on_read(now, clock_ms, &read, response),
+            None => self.on_page(now, response),
         }
         // Only a listing ends the watch, because some of the present keys may be deleted already.
         if self.present > WATCH_KEYS_MAX && self.check.is_none() {
@@ -324,18 +329,20 @@ impl Watcher {
         }
     }
 
-    fn on_read(&mut self, now: Duration, clock_ms: u64, read: &Read, answer: Answer) {
+    fn on_read(&mut self, now: Duration, clock_ms: u64, read: &PendingRead, response: Response) {
         let name = &*read.key;
         self.reads -= 1;
         self.count_flag(read.flag, -1);
         let key = self.key(name);
         key.is_being_read = false;
-        if let Answer::Refused(Refusal::SessionNotSatisfied | Refusal::BadContext(_)) = answer {
+        if let Response::Rejected(Rejection::SessionNotSatisfied | Rejection::BadContext(_)) =
+            response
+        {
             key.differs_since.get_or_insert(now);
         }
-        let Some((content, session)) = found_in_session(answer) else {
+        let Some((content, session)) = found_in_session(response) else {
             let retry_at = now + BACKOFF.next(&mut key.failures);
-            return self.flag(name, read.flag.unwrap_or(Since::Time(now)), retry_at);
+            return self.flag(name, read.flag.unwrap_or(Staleness::Since(now)), retry_at);
         };
         key.failures = 0;
         key.sessions.splice(..read.sessions, [session]);
@@ -347,7 +354,7 @@ impl Watcher {
         let key = self.key(name);
         let timers = [
             key.flag.map(|_| now),
-            key.differs_since.map(|since| since + SESSION_PATIENCE),
+            key.differs_since.map(|since| since + SESSION_TIMEOUT),
             expires_in.map(|time| now + time),
             (is_prefix && key.content.is_none()).then_some(now + ABSENT_TIME),
         ];
@@ -395,7 +402,7 @@ impl Watcher {
                     Target::Key(_) => KEY_CHECK_INTERVAL,
                     Target::Prefix(_) => PREFIX_CHECK_INTERVAL,
                 };
-            self.check = Some(Check {
+            self.check = Some(ResyncScan {
                 began: now,
                 after: None,
                 listed: 0,
@@ -407,28 +414,28 @@ impl Watcher {
         check.page_at.take_if(|at| *at <= now)?;
         Some(match &self.target {
             Target::Key(key) => self.get_of(key),
-            Target::Prefix(prefix) => Request::List(List {
+            Target::Prefix(prefix) => Request::List(ListRequest {
                 bucket: self.bucket.clone(),
                 prefix: prefix.clone(),
                 after: check.after.clone(),
                 limit: LIST_KEYS_DEFAULT,
                 bytes_max: PAGE_BYTES,
                 values: true,
-                ..List::default()
+                ..ListRequest::default()
             }),
         })
     }
 
-    fn on_page(&mut self, now: Duration, answer: Answer) {
+    fn on_page(&mut self, now: Duration, response: Response) {
         let Some(mut check) = self.check.take() else {
             return;
         };
-        let (page, next): (BTreeMap<_, _>, _) = match (&self.target, answer.of_key()) {
-            (Target::Key(key), Ok(KeyAnswer::Found(found))) => {
+        let (page, next): (BTreeMap<_, _>, _) = match (&self.target, response.of_key()) {
+            (Target::Key(key), Ok(KeyResponse::Found(found))) => {
                 ([(key.clone(), found)].into(), None)
             }
-            (_, Ok(KeyAnswer::Absent)) => Default::default(),
-            (_, Err(Answer::Listed(listing))) => {
+            (_, Ok(KeyResponse::Absent)) => Default::default(),
+            (_, Err(Response::Listed(listing))) => {
                 let page = listing.keys.into_iter().zip(listing.contents);
                 (page.collect(), listing.next)
             }
@@ -454,7 +461,7 @@ impl Watcher {
             (check.after, check.page_at, check.failures) = (next, Some(now), 0);
             self.check = Some(check);
         } else {
-            self.checked = Since::Time(check.began);
+            self.checked = Staleness::Since(check.began);
             self.gap.take_if(|at| *at <= check.began);
         }
     }
@@ -464,13 +471,13 @@ impl Watcher {
     }
 
     /// The state of a key that was flagged before.
-    fn key(&mut self, name: &str) -> &mut Key {
+    fn key(&mut self, name: &str) -> &mut KeyState {
         let key = self.keys.get_mut(name);
         key.expect("a key stays while it has a flag, a timer or a read")
     }
 
     /// Makes sure that a read of the key begins at this time, or after the read under way.
-    fn flag(&mut self, name: &str, since: Since, read_at: Duration) {
+    fn flag(&mut self, name: &str, since: Staleness, read_at: Duration) {
         if !self.keys.contains_key(name) {
             let key = self.keys.entry(name.into()).or_default();
             key.bytes = KEY_BYTES + name.len();
@@ -487,7 +494,7 @@ impl Watcher {
         }
     }
 
-    fn count_flag(&mut self, flag: Option<Since>, more: isize) {
+    fn count_flag(&mut self, flag: Option<Staleness>, more: isize) {
         if let Some(since) = flag {
             let count = self.flags.entry(since).or_default();
             *count = count.saturating_add_signed(more);

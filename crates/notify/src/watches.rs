@@ -9,20 +9,20 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use quorate_protocol::{Answer, Get, Header, Notification, Options, Refusal, Request, Topic};
+use quorate_protocol::{Get, Header, Notification, Options, Rejection, Request, Response, Topic};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::backlogs::{POLL_WAIT, POLL_WAIT_MAX};
-use crate::cluster::Cluster;
+use crate::cluster::ClusterClient;
 use crate::cursor::{Cursor, Event};
-use crate::feed::{Feed, Payers, Report};
+use crate::feed::{Feed, FeedCredentials, FeedEvent};
 use crate::reads::{BACKOFF, found_in_session};
 use crate::target::{Target, WatchError};
 use crate::throttle::Throttle;
-use crate::watcher::{SESSION_PATIENCE, Watcher};
-use crate::{Task, lock};
+use crate::watcher::{SESSION_TIMEOUT, Watcher};
+use crate::{AbortOnDrop, lock};
 
 /// How many requests the watchers of a listener have under way. After a gap, all of them want to
 /// read.
@@ -47,7 +47,7 @@ pub trait Budget: Debug + Send + Sync {
         true
     }
 
-    /// Charges the bytes of an answer.
+    /// Charges the bytes of a response.
     fn charge(&self, _bytes: usize) {}
 
     /// The name of the client's credential, to which nodes charge the long polls.
@@ -65,7 +65,7 @@ impl Budget for () {}
 
 /// The watches of a listener.
 #[derive(Debug)]
-pub struct Watches {
+pub struct WatchRegistry {
     reader: Arc<Reader>,
     /// Lock order: this lock comes before that of a watcher.
     buckets: Mutex<BTreeMap<String, Bucket>>,
@@ -76,7 +76,7 @@ pub struct Watches {
 /// Sends the requests of all watchers, and has their clock.
 #[derive(Debug)]
 struct Reader {
-    cluster: Arc<Cluster>,
+    cluster: Arc<ClusterClient>,
     permits: Semaphore,
     origin: Instant,
 }
@@ -85,16 +85,16 @@ struct Reader {
 #[derive(Debug)]
 struct Bucket {
     feed: Feed,
-    feed_payers: Arc<Payers>,
-    keys: BTreeMap<String, Running>,
-    prefixes: BTreeMap<String, Running>,
-    _task: Task,
+    feed_payers: Arc<FeedCredentials>,
+    keys: BTreeMap<String, WatcherHandle>,
+    prefixes: BTreeMap<String, WatcherHandle>,
+    _task: AbortOnDrop,
 }
 
 #[derive(Debug)]
-struct Running {
+struct WatcherHandle {
     shared: Arc<Shared>,
-    _task: Task,
+    _task: AbortOnDrop,
 }
 
 /// What the task of a watcher shares with its clients.
@@ -102,7 +102,7 @@ struct Running {
 struct Shared {
     watcher: Mutex<Watcher>,
     /// A part of the budget of each client, by its number. The first one pays for the values.
-    payers: Mutex<BTreeMap<u64, Box<dyn Budget>>>,
+    credentials: Mutex<BTreeMap<u64, Box<dyn Budget>>>,
     /// Only one request of a watcher waits for a permit. So watchers get permits in turn.
     gate: tokio::sync::Mutex<()>,
     /// Wakes the task after an input.
@@ -126,13 +126,13 @@ impl Reader {
         let mut failures = 0;
         loop {
             let get = Request::Get(Get::new(bucket, key, Options::default()));
-            match self.cluster.ask(header.clone(), get).await {
-                Answer::Refused(why)
-                    if why != Refusal::SessionNotSatisfied && !why.may_succeed_elsewhere() =>
+            match self.cluster.send_request(header.clone(), get).await {
+                Response::Rejected(why)
+                    if why != Rejection::SessionNotSatisfied && !why.may_succeed_elsewhere() =>
                 {
                     return None;
                 }
-                answer @ Answer::InSession(_) => return Some(found_in_session(answer)?.1),
+                response @ Response::InSession(_) => return Some(found_in_session(response)?.1),
                 _ => sleep(BACKOFF.next(&mut failures)).await,
             }
         }
@@ -141,7 +141,10 @@ impl Reader {
 
 impl Bucket {
     /// The map that has the watcher of this target, and its key in the map.
-    fn place_of<'a>(&mut self, target: &'a Target) -> (&mut BTreeMap<String, Running>, &'a str) {
+    fn place_of<'a>(
+        &mut self,
+        target: &'a Target,
+    ) -> (&mut BTreeMap<String, WatcherHandle>, &'a str) {
         match target {
             Target::Key(key) => (&mut self.keys, key),
             Target::Prefix(prefix) => (&mut self.prefixes, prefix),
@@ -150,7 +153,7 @@ impl Bucket {
 
     /// The watchers of a key. `None` stands for all keys.
     fn watchers_of(&self, key: Option<&str>) -> Vec<Arc<Shared>> {
-        let shared = |running: &Running| Arc::clone(&running.shared);
+        let shared = |running: &WatcherHandle| Arc::clone(&running.shared);
         let Some(key) = key else {
             let all = self.keys.values().chain(self.prefixes.values());
             return all.map(shared).collect();
@@ -173,7 +176,7 @@ impl Shared {
         let watcher = lock(&self.watcher);
         match self.progress.borrow().clone() {
             Some(error) => Err(error),
-            None if lock(&self.payers).contains_key(&client) => Ok(watcher),
+            None if lock(&self.credentials).contains_key(&client) => Ok(watcher),
             None => Err(WatchError::NoMemory),
         }
     }
@@ -181,9 +184,9 @@ impl Shared {
     /// Charges the values to the first client whose budget allows it. Ends the watches of the
     /// clients before it.
     fn charge(&self, bytes: usize) -> Result<(), WatchError> {
-        let mut payers = lock(&self.payers);
+        let mut credentials = lock(&self.credentials);
         loop {
-            let mut first = payers.first_entry().ok_or(WatchError::NoMemory)?;
+            let mut first = credentials.first_entry().ok_or(WatchError::NoMemory)?;
             if first.get_mut().resize(bytes) {
                 return Ok(());
             }
@@ -195,16 +198,16 @@ impl Shared {
     /// Charges a request to the newest client that may send it, because each new client causes a
     /// check. Prefers a client that need not wait. Returns its number and its throttle.
     fn admit(&self) -> Option<(u64, Option<Arc<Throttle>>)> {
-        let payers = lock(&self.payers);
+        let credentials = lock(&self.credentials);
         let (client, budget) = [false, true].into_iter().find_map(|is_busy| {
-            payers.iter().rfind(|(_, budget)| {
+            credentials.iter().rfind(|(_, budget)| {
                 budget.throttle().is_some_and(|own| own.is_busy()) == is_busy && budget.admit()
             })
         })?;
         Some((*client, budget.throttle().cloned()))
     }
 
-    async fn ask(&self, reader: &Reader, header: Header, request: Request) -> Answer {
+    async fn send_request(&self, reader: &Reader, header: Header, request: Request) -> Response {
         let gate = self.gate.lock().await;
         let mut failures = 0;
         let (client, throttle) = loop {
@@ -219,11 +222,11 @@ impl Shared {
         };
         let _permit = reader.permits.acquire().await;
         drop(gate);
-        let answer = reader.cluster.ask(header, request).await;
-        if let Some(budget) = lock(&self.payers).get(&client) {
-            budget.charge(answer.large_bytes());
+        let response = reader.cluster.send_request(header, request).await;
+        if let Some(budget) = lock(&self.credentials).get(&client) {
+            budget.charge(response.large_bytes());
         }
-        answer
+        response
     }
 
     /// Sends the requests of the watcher until it ends.
@@ -234,16 +237,17 @@ impl Shared {
                 let mut watcher = lock(&self.watcher);
                 while let Some((ticket, header, request)) = watcher.next_request(reader.now()) {
                     let (own, reader) = (Arc::clone(self), Arc::clone(reader));
-                    requests
-                        .spawn(async move { (ticket, own.ask(&reader, header, request).await) });
+                    requests.spawn(async move {
+                        (ticket, own.send_request(&reader, header, request).await)
+                    });
                 }
                 // An error aborts the new requests before they are sent.
                 self.charge(watcher.bytes())?;
                 watcher.wake_at().map(|at| reader.origin + at)
             };
             let timer = sleep_until(wake_at.unwrap_or(reader.origin));
-            let (ticket, answer) = tokio::select! {
-                Some(Ok(answered)) = requests.join_next() => answered,
+            let (ticket, response) = tokio::select! {
+                Some(Ok(responded)) = requests.join_next() => responded,
                 () = self.has_input.notified() => continue,
                 () = timer, if wake_at.is_some() => continue,
             };
@@ -251,7 +255,7 @@ impl Shared {
             let clock_ms = clock.map_or(0, |clock| clock.as_millis() as u64);
             let mut watcher = lock(&self.watcher);
             let before = (watcher.version, watcher.current_at(None));
-            watcher.on_answer(reader.now(), clock_ms, ticket, answer)?;
+            watcher.on_response(reader.now(), clock_ms, ticket, response)?;
             if before != (watcher.version, watcher.current_at(None)) {
                 self.progress.send_replace(None);
             }
@@ -259,28 +263,28 @@ impl Shared {
     }
 }
 
-impl Watches {
+impl WatchRegistry {
     /// Creates the watches of a listener. They do nothing until the first call of
-    /// [`Watches::watch`].
+    /// [`WatchRegistry::watch`].
     #[must_use]
-    pub fn new(cluster: Arc<Cluster>) -> Arc<Watches> {
-        Watches::with_poll_wait(cluster, POLL_WAIT)
+    pub fn new(cluster: Arc<ClusterClient>) -> Arc<WatchRegistry> {
+        WatchRegistry::with_poll_wait(cluster, POLL_WAIT)
     }
 
-    /// Like [`Watches::new`], for lock waiters. They do not need a low [`Watch::age`], so their
-    /// long polls wait longer. Changes arrive just as fast.
+    /// Like [`WatchRegistry::new`], for lock waiters. They do not need a low [`Watch::age`], so
+    /// their long polls wait longer. Changes arrive just as fast.
     #[must_use]
-    pub fn for_locks(cluster: Arc<Cluster>) -> Arc<Watches> {
-        Watches::with_poll_wait(cluster, POLL_WAIT_MAX)
+    pub fn for_locks(cluster: Arc<ClusterClient>) -> Arc<WatchRegistry> {
+        WatchRegistry::with_poll_wait(cluster, POLL_WAIT_MAX)
     }
 
-    fn with_poll_wait(cluster: Arc<Cluster>, poll_wait: Duration) -> Arc<Watches> {
+    fn with_poll_wait(cluster: Arc<ClusterClient>, poll_wait: Duration) -> Arc<WatchRegistry> {
         let reader = Reader {
             cluster,
             permits: Semaphore::new(REQUESTS_MAX),
             origin: Instant::now(),
         };
-        Arc::new(Watches {
+        Arc::new(WatchRegistry {
             reader: Arc::new(reader),
             buckets: Mutex::default(),
             next_client: AtomicU64::new(0),
@@ -303,8 +307,8 @@ impl Watches {
         watch
     }
 
-    /// Like [`Watches::watch`], but causes no read if the target is watched already. The first
-    /// values may then be stale.
+    /// Like [`WatchRegistry::watch`], but causes no read if the target is watched already. The
+    /// first values may then be stale.
     pub fn watch_cached<B: Budget + 'static>(
         self: &Arc<Self>,
         bucket: &str,
@@ -331,11 +335,11 @@ impl Watches {
                 feed_payers,
                 keys: BTreeMap::new(),
                 prefixes: BTreeMap::new(),
-                _task: Task::spawn(Arc::clone(self).pass_on(bucket.to_owned(), reports)),
+                _task: AbortOnDrop::spawn(Arc::clone(self).forward(bucket.to_owned(), reports)),
             }
         });
         let (running, name) = watched.place_of(&target);
-        let has_ended = |old: &Running| old.shared.progress.borrow().is_some();
+        let has_ended = |old: &WatcherHandle| old.shared.progress.borrow().is_some();
         if running.get(name).is_some_and(has_ended) {
             running.remove(name);
         }
@@ -343,7 +347,7 @@ impl Watches {
         let boxed = || Box::new(budget()) as Box<dyn Budget>;
         let running = running
             .entry(name.to_owned())
-            .and_modify(|running| lock(&running.shared.payers).extend([(client, boxed())]))
+            .and_modify(|running| lock(&running.shared.credentials).extend([(client, boxed())]))
             .or_insert_with(|| self.start(bucket, &target, client, boxed()));
         let shared = Arc::clone(&running.shared);
         Watch {
@@ -366,37 +370,37 @@ impl Watches {
         target: &Target,
         client: u64,
         budget: Box<dyn Budget>,
-    ) -> Running {
+    ) -> WatcherHandle {
         let (bucket, target) = (bucket.to_owned(), target.clone());
         let shared = Arc::new(Shared {
             watcher: Mutex::new(Watcher::new(bucket.clone(), target.clone())),
-            payers: Mutex::new([(client, budget)].into()),
+            credentials: Mutex::new([(client, budget)].into()),
             gate: tokio::sync::Mutex::default(),
             has_input: Notify::new(),
             progress: watch::Sender::new(None),
         });
         let (own, reader) = (Arc::clone(&shared), Arc::clone(&self.reader));
-        let _task = Task::spawn(async move {
+        let _task = AbortOnDrop::spawn(async move {
             let Err(error) = own.run(&reader).await;
             own.progress.send_replace(Some(error));
             // A client that does not read must not keep the values in memory.
             *lock(&own.watcher) = Watcher::new(bucket, target);
         });
-        Running { shared, _task }
+        WatcherHandle { shared, _task }
     }
 
-    async fn pass_on(self: Arc<Self>, bucket: String, mut reports: mpsc::Receiver<Report>) {
+    async fn forward(self: Arc<Self>, bucket: String, mut reports: mpsc::Receiver<FeedEvent>) {
         let throttle = Throttle::default();
         while let Some(report) = reports.recv().await {
             let keys: Vec<Option<&str>> = match &report {
-                Report::Items(_, _, items) => {
+                FeedEvent::Items(_, _, items) => {
                     let keys = items.iter().filter_map(|item| match item {
                         Notification::Changed(key) => Some(key.as_str()),
                         _ => None,
                     });
                     keys.map(Some).collect()
                 }
-                Report::Gap(_) | Report::ClusterChanged => vec![None],
+                FeedEvent::Gap(_) | FeedEvent::ClusterChanged => vec![None],
             };
             for key in keys {
                 throttle.admit(key.map_or(0, str::len) * LOOKUP_STEPS).await;
@@ -410,7 +414,7 @@ impl Watches {
                     let now = self.reader.now();
                     shared.input(|watcher| match (key, &report) {
                         (Some(key), _) => watcher.notify(now, key),
-                        (None, Report::Gap(_)) => watcher.on_gap(now),
+                        (None, FeedEvent::Gap(_)) => watcher.on_gap(now),
                         (None, _) => watcher.check_soon(now),
                     });
                 }
@@ -422,7 +426,7 @@ impl Watches {
 /// The watch of one client. Dropping it ends the watch.
 #[derive(Debug)]
 pub struct Watch {
-    watches: Arc<Watches>,
+    watches: Arc<WatchRegistry>,
     client: u64,
     bucket: String,
     target: Target,
@@ -471,7 +475,7 @@ impl Watch {
     /// Whether other clients get the same events.
     #[must_use]
     pub fn is_shared(&self) -> bool {
-        lock(&self.shared.payers).len() > 1
+        lock(&self.shared.credentials).len() > 1
     }
 
     /// Looks at the present values.
@@ -486,10 +490,10 @@ impl Watch {
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
         let reader = &self.watches.reader;
-        let heard_at = lock(&self.watches.buckets)
+        let last_seen = lock(&self.watches.buckets)
             .get(&self.bucket)
-            .and_then(|bucket| bucket.feed.heard_at());
-        let heard = heard_at.map(|at| at.saturating_duration_since(reader.origin));
+            .and_then(|bucket| bucket.feed.last_seen());
+        let heard = last_seen.map(|at| at.saturating_duration_since(reader.origin));
         let current_at = lock(&self.shared.watcher).current_at(heard)?;
         Some(reader.now().saturating_sub(current_at))
     }
@@ -508,7 +512,7 @@ impl Watch {
                 }
             }
         };
-        let _ = timeout(SESSION_PATIENCE, confirm_all).await;
+        let _ = timeout(SESSION_TIMEOUT, confirm_all).await;
         self.cursor = self.shared.input(|w| Cursor::new(w, reader.now()));
     }
 }
@@ -517,9 +521,9 @@ impl Drop for Watch {
     fn drop(&mut self) {
         let mut buckets = lock(&self.watches.buckets);
         let is_last = {
-            let mut payers = lock(&self.shared.payers);
-            payers.remove(&self.client);
-            payers.is_empty()
+            let mut credentials = lock(&self.shared.credentials);
+            credentials.remove(&self.client);
+            credentials.is_empty()
         };
         let Some(bucket) = buckets.get_mut(&self.bucket).filter(|_| is_last) else {
             // The next client pays now.

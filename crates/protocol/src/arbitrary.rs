@@ -11,8 +11,8 @@ pub(crate) use proptest::option::of as maybe;
 use proptest::prelude::*;
 pub(crate) use proptest_derive::Arbitrary;
 use quorate_ring::{
-    Alteration, ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, Partition, ReplicaSet,
-    ReplicaSetId, Replication,
+    Alteration, ClusterId, Keyspace, KeyspaceId, Layout, LayoutSpec, NodeId, NodeSpec, Partition,
+    Replication,
 };
 
 use crate::*;
@@ -38,13 +38,15 @@ pub(crate) fn texts_by_name() -> impl Strategy<Value = BTreeMap<String, String>>
     btree_map(any::<String>(), any::<String>(), 0..3)
 }
 
-pub(crate) fn explained() -> impl Strategy<Value = Box<Explained>> {
-    any::<(Refusal, Explanation)>()
-        .prop_map(|(refusal, explanation)| Explained::new(&Answer::Refused(refusal), explanation))
+pub(crate) fn explained() -> impl Strategy<Value = Box<ExplainResponse>> {
+    any::<(Rejection, Explanation)>().prop_map(|(rejection, explanation)| {
+        ExplainResponse::new(&Response::Rejected(rejection), explanation)
+    })
 }
 
-pub(crate) fn in_session() -> impl Strategy<Value = Box<InSession>> {
-    (any::<KeyAnswer>(), bytes()).prop_map(|(answer, seen)| InSession::new(&answer.into(), seen))
+pub(crate) fn in_session() -> impl Strategy<Value = Box<SessionResponse>> {
+    (any::<KeyResponse>(), bytes())
+        .prop_map(|(response, seen)| SessionResponse::new(&response.into(), seen))
 }
 
 pub(crate) fn revocations() -> impl Strategy<Value = Box<Revocations>> {
@@ -61,13 +63,13 @@ pub(crate) fn partition() -> impl Strategy<Value = Partition> {
     any::<u16>().prop_map(Partition)
 }
 
-pub(crate) fn replica_set() -> impl Strategy<Value = ReplicaSetId> {
-    any::<u64>().prop_map(ReplicaSetId)
+pub(crate) fn keyspace() -> impl Strategy<Value = KeyspaceId> {
+    any::<u64>().prop_map(KeyspaceId)
 }
 
-pub(crate) fn whole_set() -> impl Strategy<Value = ReplicaSet> {
+pub(crate) fn whole_keyspace() -> impl Strategy<Value = Keyspace> {
     (1..6u8, maybe("[a-z]{1,8}"), any::<u16>()).prop_map(|(n, name, salt)| {
-        let set = ReplicaSet::new(n, None).unwrap();
+        let set = Keyspace::new(n, None).unwrap();
         let mut set = set.named(name.as_deref()).unwrap();
         set.salt = salt;
         set
@@ -80,11 +82,11 @@ pub(crate) fn replication() -> impl Strategy<Value = Replication> {
 }
 
 pub(crate) fn alteration() -> impl Strategy<Value = Alteration> {
-    (whole_set(), replication()).prop_map(|(set, to)| Alteration { set, to })
+    (whole_keyspace(), replication()).prop_map(|(set, to)| Alteration { keyspace: set, to })
 }
 
-pub(crate) fn altered_sets() -> impl Strategy<Value = BTreeMap<ReplicaSetId, Replication>> {
-    btree_map(replica_set(), replication(), 0..3)
+pub(crate) fn altered_sets() -> impl Strategy<Value = BTreeMap<KeyspaceId, Replication>> {
+    btree_map(keyspace(), replication(), 0..3)
 }
 
 pub(crate) fn node() -> impl Strategy<Value = NodeId> {
@@ -153,7 +155,7 @@ proptest! {
     }
 
     #[test]
-    fn trailing_bytes_are_refused(
+    fn trailing_bytes_are_rejected(
         message in any::<Message>(),
         more in prop::collection::vec(any::<u8>(), 1..8),
     ) {
@@ -163,7 +165,7 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_message_is_refused(message in any::<Message>(), at in any::<prop::sample::Index>()) {
+    fn a_cut_message_is_rejected(message in any::<Message>(), at in any::<prop::sample::Index>()) {
         let frame = message.encode();
         prop_assert!(Message::decode(&frame[..at.index(frame.len())]).is_err());
     }

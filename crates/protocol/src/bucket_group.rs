@@ -1,19 +1,19 @@
 //! The default quorums of buckets, from which the status derives their availability.
 
-use quorate_ring::ReplicaSetId;
+use quorate_ring::KeyspaceId;
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::quorum::Quorum;
 
-/// The buckets of a replica set that have the same default quorums.
+/// The buckets of a keyspace that have the same default quorums.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct BucketGroup {
-    /// The replica set.
-    #[cfg_attr(test, proptest(strategy = "replica_set()"))]
-    pub set: ReplicaSetId,
+    /// The keyspace.
+    #[cfg_attr(test, proptest(strategy = "keyspace()"))]
+    pub keyspace: KeyspaceId,
     /// The default quorums.
     pub quorums: BucketQuorums,
     /// The names of the first few buckets.

@@ -15,7 +15,7 @@ const YEAR_9999_S: u64 = 253_402_300_799;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct CertificateTimes {
+pub struct CertificateValidity {
     /// When it was issued.
     pub since_s: u64,
     /// The last second in which it is valid.
@@ -24,7 +24,7 @@ pub struct CertificateTimes {
     pub renew_s: u64,
 }
 
-impl CertificateTimes {
+impl CertificateValidity {
     /// Whether it should be renewed at time `now_s`.
     #[must_use]
     pub fn is_due(&self, now_s: u64) -> bool {

@@ -17,7 +17,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::certificate_times::CertificateTimes;
+use crate::certificate_times::CertificateValidity;
 use crate::ids::RequestId;
 use crate::message::{DecodeError, body, kind, parse};
 
@@ -36,24 +36,24 @@ pub enum CertificateRequest {
     Install(String),
 }
 
-/// The answer of the node.
+/// The response of the node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum CertificateAnswer {
+pub enum CertificateResponse {
     /// The validity of the certificate in use.
-    Shown(CertificateTimes),
+    Current(CertificateValidity),
     /// A signing request (PKCS #10, DER).
     Prepared(Bytes),
     /// The node changed nothing, for this reason.
-    Refused(String),
+    Rejected(String),
 }
 
-/// A request or an answer, with the id that connects the two.
+/// A request or a response, with the id that connects the two.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CertificateMessage {
     /// A request to a node.
-    Ask(RequestId, CertificateRequest),
-    /// The node's answer.
-    Answer(RequestId, CertificateAnswer),
+    Request(RequestId, CertificateRequest),
+    /// The node's response.
+    Response(RequestId, CertificateResponse),
 }
 
 impl CertificateMessage {
@@ -61,9 +61,9 @@ impl CertificateMessage {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         match self {
-            CertificateMessage::Ask(id, request) => body(kind::CERTIFICATE, 0, &(id, request)),
-            CertificateMessage::Answer(id, answer) => {
-                body(kind::CERTIFICATE_ANSWER, 0, &(id, answer))
+            CertificateMessage::Request(id, request) => body(kind::CERTIFICATE, 0, &(id, request)),
+            CertificateMessage::Response(id, response) => {
+                body(kind::CERTIFICATE_RESPONSE, 0, &(id, response))
             }
         }
     }
@@ -74,7 +74,7 @@ impl CertificateMessage {
     /// As [`Message::decode`](crate::Message::decode).
     pub fn decode(frame: &[u8]) -> Option<Result<Self, DecodeError>> {
         let (&kind, rest) = frame.split_first()?;
-        let is_one = matches!(kind, kind::CERTIFICATE | kind::CERTIFICATE_ANSWER);
+        let is_one = matches!(kind, kind::CERTIFICATE | kind::CERTIFICATE_RESPONSE);
         if is_one && frame.len() > CERTIFICATE_BYTES_MAX {
             let why = format!(
                 "{} bytes, and at most {CERTIFICATE_BYTES_MAX} are allowed",
@@ -85,11 +85,11 @@ impl CertificateMessage {
         match kind {
             kind::CERTIFICATE => {
                 let parsed = parse(kind, rest);
-                Some(parsed.map(|(id, request)| CertificateMessage::Ask(id, request)))
+                Some(parsed.map(|(id, request)| CertificateMessage::Request(id, request)))
             }
-            kind::CERTIFICATE_ANSWER => {
+            kind::CERTIFICATE_RESPONSE => {
                 let parsed = parse(kind, rest);
-                Some(parsed.map(|(id, answer)| CertificateMessage::Answer(id, answer)))
+                Some(parsed.map(|(id, response)| CertificateMessage::Response(id, response)))
             }
             _ => None,
         }

@@ -143,7 +143,7 @@ pub enum Phase {
         chosen: u32,
         /// Whether a nearly full disk must use its reserve, because no majority is left otherwise.
         uses_reserve: bool,
-        /// The bucket generations that the round's requests have used. An acceptor refuses if it
+        /// The bucket generations that the round's requests have used. An acceptor rejects if it
         /// knows a later one.
         #[cfg_attr(test, proptest(strategy = "few()"))]
         buckets: Vec<BucketId>,

@@ -1,11 +1,11 @@
 //! Whether the live layouts have nodes in the regions of a bucket, and what operators are told if
 //! they have none.
 
-use quorate_ring::{Layout, ReplicaSet};
+use quorate_ring::{Keyspace, Layout};
 
 use crate::layouts::LiveLayouts;
 
-/// Whether a replica set has nodes in the live layouts. Only a set that names its regions can lack
+/// Whether a keyspace has nodes in the live layouts. Only a set that names its regions can lack
 /// them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Coverage {
@@ -19,9 +19,9 @@ pub enum Coverage {
 }
 
 impl LiveLayouts {
-    /// Whether these layouts have nodes in the regions of a replica set.
+    /// Whether these layouts have nodes in the regions of a keyspace.
     #[must_use]
-    pub fn coverage(&self, set: &ReplicaSet) -> Coverage {
+    pub fn coverage(&self, set: &Keyspace) -> Coverage {
         let has_node = |layout: &Layout| {
             let (mut nodes, present) = (layout.nodes().iter(), layout.replication(set));
             nodes.any(|node| present.covers(&node.region) && !self.is_dead(node.id))
@@ -43,7 +43,7 @@ pub fn last_region_text(buckets: impl IntoIterator<Item = impl AsRef<str>>) -> S
     let quoted = buckets.into_iter().map(|b| format!("'{}'", b.as_ref()));
     format!(
         "the new layout has no node in the regions of {}: apply a layout with a node there, give \
-         their replica sets another region, or export and drop these buckets",
+         their keyspaces another region, or export and drop these buckets",
         Vec::from_iter(quoted).join(", ")
     )
 }

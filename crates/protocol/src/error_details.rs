@@ -23,8 +23,8 @@ pub fn with_hint(error: impl fmt::Display, hint: Option<impl fmt::Display>) -> S
 pub enum MissingResource {
     /// A bucket that must be created before the request can succeed.
     Bucket(String, MissingBucketCause),
-    /// A replica set, by name.
-    ReplicaSet(String),
+    /// A keyspace, by name.
+    Keyspace(String),
     /// A superseded bucket generation, by name.
     Generation(String),
     /// Any other resource. Holds the complete message.
@@ -56,7 +56,7 @@ impl fmt::Display for MissingResource {
                 };
                 write!(f, "bucket not found: '{name}' {cause}")
             }
-            Self::ReplicaSet(name) => write!(f, "replica set not found: '{name}'"),
+            Self::Keyspace(name) => write!(f, "keyspace not found: '{name}'"),
             Self::Generation(name) => write!(f, "superseded generation not found: '{name}'"),
             Self::Other(message) => f.write_str(message),
         }
@@ -99,7 +99,7 @@ impl fmt::Display for BucketMismatch {
                 "bucket '{bucket}' was not created: locks require a linearizable bucket"
             ),
             (Some(kind), Kind(_)) => write!(f, "wrong bucket kind: '{bucket}' has kind {kind}"),
-            (Some(BucketKind::Register | BucketKind::Lww), Locks) => write!(
+            (Some(BucketKind::MultiValue | BucketKind::Lww), Locks) => write!(
                 f,
                 "locks not supported: bucket '{bucket}' is not linearizable"
             ),
@@ -124,7 +124,7 @@ pub struct BlockedChange {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum ChangeBlocker {
-    /// The bucket inherits its replication from the replica set with this name.
+    /// The bucket inherits its replication from the keyspace with this name.
     InheritedReplication(String),
     /// The change is based on an outdated layout.
     StaleLayout,
@@ -150,7 +150,7 @@ impl ChangeBlocker {
 
     pub(crate) fn default_hint(&self) -> &'static str {
         match self {
-            Self::InheritedReplication(_) => "alter the replica set instead",
+            Self::InheritedReplication(_) => "alter the keyspace instead",
             Self::StaleLayout => "plan the change again",
             Self::ChangeInProgress => "retry when the layout change is complete",
             Self::FeatureLevel => "upgrade the cluster first",

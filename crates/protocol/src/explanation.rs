@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::bucket_group::BucketGroup;
-use crate::certificate_times::CertificateTimes;
-use crate::overload::{Offender, Overload};
+use crate::certificate_times::CertificateValidity;
+use crate::keyspaces::KeyspaceStatus;
+use crate::overload::{OverloadStatus, ThrottledClient};
 use crate::redis_traffic::RedisTraffic;
 use crate::regions::RegionLink;
 use crate::repair::MaintenanceStatus;
-use crate::replica_sets::SetStatus;
 
-/// The size of the writes that may wait for a node's disk, in bytes. Beyond it, the node refuses
-/// writes as overloaded. With much less, a burst of the largest values would be refused on healthy
+/// The size of the writes that may wait for a node's disk, in bytes. Beyond it, the node rejects
+/// writes as overloaded. With much less, a burst of the largest values would be rejected on healthy
 /// disks.
 pub const DISK_BACKLOG_BYTES_MAX: usize = 128 << 20;
 
@@ -52,14 +52,14 @@ pub struct Explanation {
     /// What each replica did for the request: the key's primaries in the order of the preference
     /// list, then the fallbacks that took part.
     #[cfg_attr(test, proptest(strategy = "few()"))]
-    pub replicas: Vec<ExplainedReplica>,
+    pub replicas: Vec<ReplicaTrace>,
     /// Why the key has several values, one sentence for each. Empty if it has at most one.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub siblings: Vec<String>,
-    /// Microseconds from acceptance to the answer.
+    /// Microseconds from acceptance to the response.
     pub elapsed_us: u64,
-    /// The name of the bucket's replica set.
-    pub replica_set: String,
+    /// The name of the bucket's keyspace.
+    pub keyspace: String,
     /// The home region of that set, which has its write owners. Absent if the set has only one
     /// region.
     pub home: Option<String>,
@@ -69,7 +69,7 @@ pub struct Explanation {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ExplainedReplica {
+pub struct ReplicaTrace {
     /// The node's name.
     pub node: String,
     /// Its region.
@@ -80,7 +80,7 @@ pub struct ExplainedReplica {
     pub up: bool,
     /// Every request to the replica and every reply from it, in order.
     #[cfg_attr(test, proptest(strategy = "few()"))]
-    pub steps: Vec<ExplainedStep>,
+    pub steps: Vec<TraceStep>,
 }
 
 /// The type of a step in a query trace.
@@ -129,13 +129,13 @@ impl StepKind {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ExplainedStep {
+pub struct TraceStep {
     /// Microseconds since the request was accepted.
     pub at_us: u64,
     /// The type of the step.
     pub kind: StepKind,
     /// A description for people. It may change in any version, so match `kind` instead.
-    pub what: String,
+    pub description: String,
     /// The live dots in the message.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub dots: Vec<String>,
@@ -154,7 +154,7 @@ pub struct NodeStatus {
     /// The release it runs.
     pub release: String,
     /// The newest level that this release knows.
-    pub newest_level: u32,
+    pub max_feature_level: u32,
     /// Seconds since it started.
     pub uptime_s: u64,
     /// Why it cannot serve requests. `None` if it can.
@@ -186,7 +186,7 @@ pub struct NodeStatus {
     /// Its clock, in seconds since the Unix epoch, to show how far the clocks of the nodes differ.
     /// 0 if unknown.
     pub clock_s: u64,
-    /// What is wrong with its clock, if it refuses writes because of that. A sentence without the
+    /// What is wrong with its clock, if it rejects writes because of that. A sentence without the
     /// final full stop.
     pub clock_fault: Option<String>,
     /// The id of the secret with which it authenticates contexts. Equal secrets have equal ids.
@@ -197,25 +197,26 @@ pub struct NodeStatus {
     /// Its background maintenance: anti-entropy, repair, bootstrap and garbage collection.
     pub maintenance: MaintenanceStatus,
     /// The validity of its TLS certificate.
-    pub certificate: CertificateTimes,
+    pub certificate: CertificateValidity,
     /// Its links to the other regions.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub regions: Vec<RegionLink>,
     /// What it has done for its own clients.
-    pub traffic: Traffic,
+    pub traffic: TrafficStats,
     /// The backups that it makes on schedule. `None` if it makes none.
     pub backup: Option<BackupStatus>,
     /// Its largest partition. `None` until its first scrub after a start.
     pub largest_partition: Option<LargestPartition>,
     /// The nodes of the same process that cannot run, by name, each with the reason.
     #[cfg_attr(test, proptest(strategy = "texts_by_name()"))]
-    pub failed_neighbours: BTreeMap<String, String>,
+    pub failed_colocated_nodes: BTreeMap<String, String>,
     /// The bucket of Redis clients that has grown most by keys without an expiry time. `None` if
     /// there is none.
-    pub undated_keys: Option<UndatedKeys>,
+    pub keys_without_ttl: Option<NonExpiringKeyStats>,
     /// The disk space that expired Redis values still take. `None` if there is none.
-    pub expired_space: Option<ExpiredSpace>,
-    /// The names of the first few [superseded](crate::Superseded) generations that were in use.
+    pub expired_space: Option<ExpiredDataUsage>,
+    /// The names of the first few [superseded](crate::SupersededGenerations) generations that were
+    /// in use.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub superseded: Vec<String>,
     /// The ids of the unhealthy nodes that it knows of, each with the symptom as a sentence.
@@ -233,9 +234,9 @@ pub struct NodeStatus {
     /// The first few buckets [without replicas](crate::Coverage::NoReplicas).
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub uncovered_buckets: Vec<String>,
-    /// What it stores of each replica set.
+    /// What it stores of each keyspace.
     #[cfg_attr(test, proptest(strategy = "few()"))]
-    pub sets: Vec<SetStatus>,
+    pub keyspaces: Vec<KeyspaceStatus>,
     /// Whether its disk has failed. It then accepts no writes and does not vote.
     pub has_failed_disk: bool,
 }
@@ -253,10 +254,10 @@ pub struct BootstrapRates {
 /// The disk space that expired Redis values take on a node. Sizes are before compression.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct ExpiredSpace {
+pub struct ExpiredDataUsage {
     /// An estimate of the values that wait until all clocks have passed their expiry times, in
     /// bytes.
-    pub lately_bytes: u64,
+    pub grace_period_bytes: u64,
     /// The size of the values that wait for unreachable replicas, in bytes.
     pub blocked_bytes: u64,
     /// The names of these replicas.
@@ -268,7 +269,7 @@ pub struct ExpiredSpace {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct UndatedKeys {
+pub struct NonExpiringKeyStats {
     /// The bucket's name.
     pub bucket: String,
     /// The number of these keys that the node has stored since its start. Deleted keys do not
@@ -283,7 +284,7 @@ pub struct UndatedKeys {
 pub struct LargestPartition {
     /// Its size in bytes.
     pub bytes: u64,
-    /// The average size of the partitions with the same replica set, in bytes.
+    /// The average size of the partitions with the same keyspace, in bytes.
     pub average_bytes: u64,
     /// Its largest group of keys. Absent if no bucket in it has groups.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -323,18 +324,18 @@ pub struct BackupStatus {
     pub warning: Option<String>,
 }
 
-/// The reads and writes of keys that a node has answered for its own clients in the last seconds.
+/// The reads and writes of keys that a node has responded for its own clients in the last seconds.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Traffic {
+pub struct TrafficStats {
     /// How many seconds the other numbers cover: 10, or fewer after the start of the node.
     pub seconds: u64,
     /// The number of reads.
     pub reads: u64,
     /// The number of writes.
     pub writes: u64,
-    /// How many of these requests were refused or timed out.
+    /// How many of these requests were rejected or timed out.
     pub failed: u64,
     /// The median duration in microseconds, estimated from a histogram. 0 without requests.
     pub p50_us: u64,
@@ -346,27 +347,27 @@ pub struct Traffic {
     /// Like `p99_us`, for each of these minutes.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub p99_us_by_minute: Vec<u64>,
-    /// The latest slow requests since its start, the newest first. The setting `slow_request`
-    /// decides what is slow.
+    /// The latest slow requests since its start, the newest first. The setting
+    /// `slow_request_threshold` decides what is slow.
     #[cfg_attr(test, proptest(strategy = "few()"))]
-    pub slow: Vec<SlowReport>,
+    pub slow: Vec<SlowRequestReport>,
     /// The clients that reached a limit in the last minute, the most frequent first.
     #[cfg_attr(test, proptest(strategy = "few()"))]
-    pub offenders: Vec<Offender>,
+    pub throttled_clients: Vec<ThrottledClient>,
     /// What Redis clients do. Absent if the node has no Redis frontend. Their requests to the store
     /// also count in the other numbers.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub redis: Option<RedisTraffic>,
     /// Absent unless the node is overloaded.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub overload: Option<Overload>,
+    pub overload: Option<OverloadStatus>,
 }
 
 /// A slow request of a client.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct SlowReport {
+pub struct SlowRequestReport {
     /// When it ended, in seconds since the Unix epoch.
     pub ended_s: u64,
     /// What it was, such as `get` or `put`.
@@ -375,7 +376,7 @@ pub struct SlowReport {
     pub bucket: String,
     /// How long it took, in microseconds.
     pub took_us: u64,
-    /// What it waited for, such as `node-2 had not answered`.
+    /// What it waited for, such as `node-2 had not responded`.
     pub reason: String,
 }
 
@@ -398,16 +399,16 @@ pub struct PendingHints {
 pub struct ClusterStatus {
     /// The answering node's name.
     pub node: String,
-    /// The status of each node of the layout, if the node answered.
+    /// The status of each node of the layout, if the node responded.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub nodes: Vec<NodeStatus>,
-    /// The names of the nodes that could not be reached or did not answer.
+    /// The names of the nodes that could not be reached or did not respond.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub silent: Vec<String>,
     /// Running nodes that are in no live layout.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub non_members: Vec<NonMember>,
-    /// The buckets that the answering node knows, grouped by replica set and default quorums.
+    /// The buckets that the answering node knows, grouped by keyspace and default quorums.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub bucket_groups: Vec<BucketGroup>,
 }
@@ -431,6 +432,6 @@ pub struct NonMember {
     /// Whether it was in a previous layout.
     pub has_left: bool,
     /// Whether it runs with a copy of the files of the node with this id and name. The other nodes
-    /// refuse it.
-    pub is_copy: bool,
+    /// reject it.
+    pub is_duplicate: bool,
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_ring::{Partition, ReplicaSetId};
+use quorate_ring::{KeyspaceId, Partition};
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
@@ -54,7 +54,7 @@ impl fmt::Debug for BucketId {
     }
 }
 
-/// A vnode: a partition together with a replica set. Each vnode has its own clock, dot counter and
+/// A vnode: a partition together with a keyspace. Each vnode has its own clock, dot counter and
 /// actors (rule R6). Buckets with different `n` have the same partitions, but different replicas.
 /// With one clock for all of them, a replica would see gaps for the writes that it does not store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -63,13 +63,13 @@ pub struct VnodeId {
     /// The partition of the ring.
     #[cfg_attr(test, proptest(strategy = "partition()"))]
     pub partition: Partition,
-    /// The replica set: the number of replicas and their regions.
-    #[cfg_attr(test, proptest(strategy = "replica_set()"))]
-    pub set: ReplicaSetId,
+    /// The keyspace: the number of replicas and their regions.
+    #[cfg_attr(test, proptest(strategy = "keyspace()"))]
+    pub keyspace: KeyspaceId,
 }
 
-/// Identifies a request on one connection, and the answer to it. The sender of the request chooses
-/// it.
+/// Identifies a request on one connection, and the response to it. The sender of the request
+/// chooses it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct RequestId(pub u64);

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::arbitrary::*;
 use crate::ids::BucketId;
 
-/// The change of one key in a [`Merge`](crate::Merge) or a [`LogEntry`](crate::LogEntry).
+/// The change of one key in a [`MergeRequest`](crate::MergeRequest) or a
+/// [`LogEntry`](crate::LogEntry).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct KeyChange {

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdts::CvRDT as _;
-use quorate_ring::{Alteration, Layout, NodeId, NodeSpec, ReplicaSetId, Replication};
+use quorate_ring::{Alteration, KeyspaceId, Layout, NodeId, NodeSpec, Replication};
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::codec;
+use crate::keyspaces::NamedKeyspace;
 use crate::node_set::NodeSet;
-use crate::replica_sets::NamedSet;
 
 /// The live layouts that a node knows. A fact in here never becomes false later, so nodes merge two
 /// of these by taking the union.
@@ -114,7 +114,7 @@ pub struct LayoutChange {
     /// that they lose. The previous layouts retire once this set contains all nodes of the live
     /// layouts, except dead ones.
     #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
-    pub handed_over: NodeSet,
+    pub final_sync_done: NodeSet,
 }
 
 impl LayoutChange {
@@ -124,14 +124,14 @@ impl LayoutChange {
         LayoutChange {
             chosen,
             bootstrapped: NodeSet::new(),
-            handed_over: NodeSet::new(),
+            final_sync_done: NodeSet::new(),
         }
     }
 
     /// Adds what another node knows about the progress of the same change.
     pub fn merge_progress(&mut self, other: &LayoutChange) {
         self.bootstrapped.merge(other.bootstrapped.clone());
-        self.handed_over.merge(other.handed_over.clone());
+        self.final_sync_done.merge(other.final_sync_done.clone());
     }
 
     /// Whether all nodes of the new layout have finished bootstrap.
@@ -143,21 +143,21 @@ impl LayoutChange {
 }
 
 /// A short form of [`LiveLayouts`], for a peer that probably knows the same layouts. Each layout is
-/// replaced by its [`LayoutName`]. A layout of a hundred nodes takes about ten kilobytes, and every
+/// replaced by its [`LayoutId`]. A layout of a hundred nodes takes about ten kilobytes, and every
 /// node reports each step of a change to every other node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct NamedLayouts {
+pub struct LiveLayoutsSummary {
     /// As in [`LiveLayouts`].
-    pub current: LayoutName,
+    pub current: LayoutId,
     /// As in [`LiveLayouts`].
     #[cfg_attr(test, proptest(strategy = "few()"))]
-    pub changes: Vec<NamedChange>,
+    pub changes: Vec<LayoutChangeSummary>,
     /// As in [`LiveLayouts`].
     pub throttle: BootstrapThrottle,
 }
 
-impl NamedLayouts {
+impl LiveLayoutsSummary {
     /// Encodes the names. Equal knowledge gives equal bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
@@ -168,7 +168,7 @@ impl NamedLayouts {
 /// Identifies a layout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct LayoutName {
+pub struct LayoutId {
     /// Its version.
     pub version: u64,
     /// The first 8 bytes of its digest. If two nodes have different layouts with the same version,
@@ -176,13 +176,13 @@ pub struct LayoutName {
     pub digest: u64,
 }
 
-impl LayoutName {
+impl LayoutId {
     /// The name of a layout.
     #[must_use]
     pub fn of(layout: &Layout) -> Self {
         let digest = layout.digest();
         let first = digest.first_chunk().expect("a digest has 32 bytes");
-        LayoutName {
+        LayoutId {
             version: layout.version(),
             digest: u64::from_be_bytes(*first),
         }
@@ -192,9 +192,9 @@ impl LayoutName {
 /// A layout change that contains only the name of the layout.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct NamedChange {
+pub struct LayoutChangeSummary {
     /// The new layout.
-    pub to: LayoutName,
+    pub to: LayoutId,
     /// As in [`ProposedLayout`].
     #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub dead: BTreeSet<NodeId>,
@@ -203,7 +203,7 @@ pub struct NamedChange {
     pub bootstrapped: NodeSet,
     /// As in [`LayoutChange`].
     #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
-    pub handed_over: NodeSet,
+    pub final_sync_done: NodeSet,
 }
 
 /// A proposal for the next layout.
@@ -264,14 +264,14 @@ pub struct Ballot {
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum LayoutRequest {
     /// Merge these layouts into yours, and return yours.
-    Tell(Box<LiveLayouts>),
+    Announce(Box<LiveLayouts>),
     /// Promise not to accept a lower ballot than this for this version, and return the proposal
     /// that you have accepted.
     Prepare(u64, Ballot),
     /// Accept this proposal, unless you have promised a higher ballot.
     Accept(Ballot, Box<ProposedLayout>),
-    /// As `Tell`, but with only the names of the layouts.
-    Name(Box<NamedLayouts>),
+    /// As `Announce`, but with only the names of the layouts.
+    Summary(Box<LiveLayoutsSummary>),
 }
 
 impl LayoutRequest {
@@ -279,7 +279,7 @@ impl LayoutRequest {
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            LayoutRequest::Tell(_) | LayoutRequest::Name(_) => "exchange layouts",
+            LayoutRequest::Announce(_) | LayoutRequest::Summary(_) => "exchange layouts",
             LayoutRequest::Prepare(..) => "prepare a layout",
             LayoutRequest::Accept(..) => "accept a layout",
         }
@@ -289,7 +289,7 @@ impl LayoutRequest {
 /// Whether an acceptor remembers all its earlier votes on layouts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub enum Voter {
+pub enum VoterState {
     /// It does, or it has recovered them.
     Recovered,
     /// It may have forgotten a vote. Only a forced change counts its response.
@@ -305,20 +305,25 @@ pub enum LayoutReply {
     State(Box<LiveLayouts>),
     /// The node has durably promised this ballot. It also returns the newest level that it knows,
     /// and the proposal that it had accepted, with its ballot.
-    Promised(Ballot, u32, Option<(Ballot, Box<ProposedLayout>)>, Voter),
+    Promised(
+        Ballot,
+        u32,
+        Option<(Ballot, Box<ProposedLayout>)>,
+        VoterState,
+    ),
     /// The node has durably accepted the proposal with this ballot.
-    Accepted(Ballot, Voter),
+    Accepted(Ballot, VoterState),
     /// The node rejects the proposal, because it has promised this higher ballot.
     Rejected(Ballot),
     /// The layouts that the node knows, as the reply to `Name`.
-    Named(Box<NamedLayouts>),
+    Summary(Box<LiveLayoutsSummary>),
 }
 
 /// Asks a node to make these nodes the next layout. This is possible even while the last change is
 /// in progress. The nodes then stop bootstrapping for that layout, and bootstrap for the new one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct ApplyLayout {
+pub struct ApplyLayoutRequest {
     /// The version of the new layout: one more than the latest version that the client saw.
     pub version: u64,
     /// All nodes of the new layout.
@@ -337,8 +342,8 @@ pub struct ApplyLayout {
     pub override_buckets: bool,
     /// The level to which the cluster rises. Everything else must stay as it is. `None` keeps the
     /// level.
-    pub level: Option<u32>,
-    /// The replica sets whose replication changes. All others keep theirs.
+    pub feature_level: Option<u32>,
+    /// The keyspaces whose replication changes. All others keep theirs.
     #[cfg_attr(test, proptest(strategy = "few_of(alteration())"))]
     pub alterations: Vec<Alteration>,
 }
@@ -354,17 +359,17 @@ pub struct KnownLayouts {
     /// The layouts that the node has used and still remembers, in ascending order of version. The
     /// last one is the latest layout.
     #[cfg_attr(test, proptest(strategy = "few()"))]
-    pub history: Vec<PastLayout>,
-    /// The replica sets that have buckets, ascending by name. `default` and `quorate.cluster` are
+    pub history: Vec<LayoutHistoryEntry>,
+    /// The keyspaces that have buckets, ascending by name. `default` and `quorate.cluster` are
     /// always among them.
     #[cfg_attr(test, proptest(strategy = "few()"))]
-    pub sets: Vec<NamedSet>,
+    pub keyspaces: Vec<NamedKeyspace>,
 }
 
 /// A layout that a node has used.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct PastLayout {
+pub struct LayoutHistoryEntry {
     /// Its version.
     pub version: u64,
     /// When the node learned of it by its own clock, in seconds since the Unix epoch. 0 if unknown.
@@ -376,13 +381,13 @@ pub struct PastLayout {
     #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub dead: BTreeSet<NodeId>,
     /// Its level.
-    pub level: u32,
+    pub feature_level: u32,
     /// See [`Layout::altered_sets`].
     #[cfg_attr(test, proptest(strategy = "altered_sets()"))]
-    pub altered_sets: BTreeMap<ReplicaSetId, Replication>,
+    pub altered_sets: BTreeMap<KeyspaceId, Replication>,
 }
 
-impl PastLayout {
+impl LayoutHistoryEntry {
     /// Encodes it, as nodes store it.
     #[must_use]
     pub fn encode(&self) -> Bytes {

@@ -1,11 +1,10 @@
 //! The wire protocol: RPC messages in MessagePack, for Dynamo's quorum replication (DeCandia et
 //! al., 2007).
 //!
-//! Clients send a [`Request`] and get an [`Answer`], over QUIC or through the HTTP gateway. A
+//! Clients send a [`Request`] and get a [`Response`], over QUIC or through the HTTP gateway. A
 //! coordinator sends a [`ReplicaRequest`] to its replicas and gets a [`ReplicaReply`] from each.
 //! [`Message`] is any of these with its request id. It encodes and decodes them.
 
-mod answer;
 #[cfg(test)]
 mod arbitrary;
 mod backoff;
@@ -24,6 +23,7 @@ mod flow;
 mod health;
 mod ids;
 mod key_change;
+mod keyspaces;
 mod layouts;
 mod lifecycle;
 mod lifetime;
@@ -43,27 +43,26 @@ mod quorum_timeout;
 mod redis_traffic;
 mod regions;
 mod repair;
-mod replica_sets;
 mod request;
+mod response;
 mod retry;
 mod revocations;
 mod trace;
 mod value;
 mod write;
 
-pub use answer::{Answer, Description, Explained, InSession, KeyAnswer, Refusal};
 pub use backoff::Backoff;
 pub use bounded::{REQUEST_VALUES_MAX, request_bytes_max, value_bytes_max};
 pub use bucket::{
     BUCKETS_MAX, BucketAction, BucketDescription, BucketDocument, BucketEntry, BucketKind,
     BucketRequest, CLUSTER_BUCKET, Consistency, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX,
     PROPERTIES, Properties, PropertyChanges, REGIONS_MAX, RESERVED_PREFIX, SIBLINGS_SETTING_MAX,
-    Superseded, is_redis_database, matches_bucket_pattern,
+    SupersededGenerations, is_redis_database, matches_bucket_pattern,
 };
 pub use bucket_group::{BucketGroup, BucketQuorums};
-pub use certificate_times::CertificateTimes;
+pub use certificate_times::CertificateValidity;
 pub use certificates::{
-    CERTIFICATE_BYTES_MAX, CertificateAnswer, CertificateMessage, CertificateRequest,
+    CERTIFICATE_BYTES_MAX, CertificateMessage, CertificateRequest, CertificateResponse,
 };
 pub use consensus::{
     AcceptorReport, AcceptorRow, ConsensusRequest, LogEntry, Phase, Proposal, ProposalVersion, Vote,
@@ -75,66 +74,72 @@ pub use error_details::{
 };
 pub use explanation::{
     BackupStatus, BootstrapRates, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN,
-    ExpiredSpace, ExplainedReplica, ExplainedStep, Explanation, LargestGroup, LargestPartition,
-    NodeStatus, NonMember, PendingHints, SlowReport, StepKind, Traffic, UndatedKeys, reserve_floor,
+    ExpiredDataUsage, Explanation, LargestGroup, LargestPartition, NodeStatus, NonExpiringKeyStats,
+    NonMember, PendingHints, ReplicaTrace, SlowRequestReport, StepKind, TraceStep, TrafficStats,
+    reserve_floor,
 };
 pub use fair_queue::FairQueue;
 pub use flow::Flow;
 pub use health::{HealthReport, Suspicion, Symptom};
 pub use ids::{BucketId, RequestId, VnodeId};
 pub use key_change::KeyChange;
+pub use keyspaces::{
+    KEYSPACES_MAX, KeyspacePurgeStage, KeyspaceStatus, LIMITED_KEYSPACES_MAX, NamedKeyspace,
+};
 pub use layouts::{
-    ApplyLayout, Ballot, BootstrapThrottle, KnownLayouts, LayoutChange, LayoutName, LayoutReply,
-    LayoutRequest, LiveLayouts, NamedChange, NamedLayouts, PastLayout, Promise, ProposedLayout,
-    Voter,
+    ApplyLayoutRequest, Ballot, BootstrapThrottle, KnownLayouts, LayoutChange, LayoutChangeSummary,
+    LayoutHistoryEntry, LayoutId, LayoutReply, LayoutRequest, LiveLayouts, LiveLayoutsSummary,
+    Promise, ProposedLayout, VoterState,
 };
 pub use lifecycle::LifecycleState;
 pub use lifetime::{
-    CLOCK_OFF_MAX, Lifetime, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, parse_duration,
+    CLOCK_SKEW_MAX, Lifetime, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, parse_duration,
     parse_timestamp, span_text, timestamp_text, ttl_text,
 };
 pub use listing::{
-    KeyContent, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, List, Listing, Scan,
-    ScanEntry, Scanned, TypedValue,
+    KeyContent, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, ListRequest, Listing,
+    ScanEntry, ScanPage, ScanRequest, TypedValue,
 };
 pub use lock::{
-    LOCK_LEASE_MS, LOCK_LEASE_MS_DEFAULT, LOCK_NAME_BYTES_MAX, LOCK_WAITERS_MAX, LockBusy,
-    LockClient, LockOperation, LockOutcome, LockRecord,
+    LOCK_LEASE_MS, LOCK_LEASE_MS_DEFAULT, LOCK_NAME_BYTES_MAX, LOCK_WAITERS_MAX, LockClient,
+    LockContention, LockOperation, LockOutcome, LockRecord,
 };
 pub use maintenance::{
     CommitReport, DotStatus, DotStatusRequest, DotStatuses, HandshakeRequest, HandshakeResponse,
     KeyDigest, KeyRecord, KeyTombstones, MAINTENANCE_KEYS_MAX, MaintenanceReply,
-    MaintenanceRequest, PartsRequest, RANGE_KEYS_MAX, RANGES_MAX, ROOTS_MAX, RangeSummary,
-    Reconcile, RootRequest, StreamPage, StreamRequest, TombstonesRequest, VnodeTombstones,
+    MaintenanceRequest, RANGE_KEYS_MAX, RANGES_MAX, ROOTS_MAX, RangeSummary, ReconcileRequest,
+    RootRequest, StreamPage, StreamRequest, TombstonesRequest, TreeRangesRequest, VnodeTombstones,
 };
 pub use message::{
-    BucketsRequest, DecodeError, FORMAT, Header, Merge, Message, OwnershipId, Read, ReplicaReply,
-    ReplicaRequest, Route, decode_value, encode_value,
+    BucketsRequest, DecodeError, FORMAT, Header, MergeRequest, Message, OwnershipId, ReadRequest,
+    ReplicaReply, ReplicaRequest, Route, decode_value, encode_value,
 };
 pub use node_set::{NodeSet, node_set};
 pub use notify::{
-    LongPoll, Notification, Notifications, NotifyAction, NotifyRequest, POLL_BUCKETS_MAX, Position,
-    Subscriptions, Topic,
+    LongPoll, Notification, Notifications, NotifyAction, NotifyCursor, NotifyRequest,
+    POLL_BUCKETS_MAX, SubscriptionFilter, Topic,
 };
 #[cfg(feature = "openapi")]
 pub use openapi::OptionalQuorum;
 pub use options::Options;
-pub use overload::{Offender, Overload};
+pub use overload::{OverloadStatus, ThrottledClient};
 pub use principal::Principal;
 pub use quorum::{QUORUM_COUNT_MAX, Quorum};
 pub use quorum_timeout::{QuorumCause, QuorumTimeout, outcome_text};
-pub use redis_traffic::{RedisRefusal, RedisTraffic};
-pub use regions::{Backlog, RegionLink, RegionReplicas};
+pub use redis_traffic::{RedisRejection, RedisTraffic};
+pub use regions::{BacklogTrend, RegionLink, RegionReplicas};
 pub use repair::{
-    KEYS_WITH_TOMBSTONES_MAX, MaintenanceStatus, OldestExchange, Repair, Repaired, Work,
-    WorkProgress,
+    KEYS_WITH_TOMBSTONES_MAX, MaintenanceProgress, MaintenanceStatus, MaintenanceTask,
+    OldestExchange, RepairRequest, RepairSummary,
 };
-pub use replica_sets::{ErasureStage, LIMITED_SETS_MAX, NamedSet, REPLICA_SETS_MAX, SetStatus};
 pub use request::{
     BUCKET_BYTES_MAX, Get, KEY_BYTES_MAX, META_BYTES_MAX, META_PAIRS_MAX, Request,
     SIBLINGS_BYTES_FACTOR, SIBLINGS_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX, VALUE_BYTES_MAX,
 };
-pub use revocations::{AUTHORITY_NAME, Revocations};
+pub use response::{
+    DescribeResponse, ExplainResponse, KeyResponse, Rejection, Response, SessionResponse,
+};
+pub use revocations::{CA_CLIENT_NAME, Revocations};
 pub use trace::Trace;
 pub use value::{FoundValue, Value};
 pub use write::{

@@ -20,9 +20,9 @@ pub const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 /// nothing too early.
 pub const TTL_SKEW_MAX: Duration = Duration::from_secs(3_600);
 /// The largest difference between a node's clock and the median of the nodes that are up. A
-/// node whose clock differs by more refuses writes that store a time of day. Two clocks within this
+/// node whose clock differs by more rejects writes that store a time of day. Two clocks within this
 /// limit differ by at most [`TTL_SKEW_MAX`].
-pub const CLOCK_OFF_MAX: Duration = Duration::from_secs(TTL_SKEW_MAX.as_secs() / 2);
+pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(TTL_SKEW_MAX.as_secs() / 2);
 
 /// The last millisecond of the year 9999, which is the latest time with a four-digit year. In
 /// milliseconds since the Unix epoch.

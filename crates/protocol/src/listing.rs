@@ -2,7 +2,7 @@
 //! coordinator sends to replicas.
 
 use bytes::Bytes;
-use quorate_ring::{Partition, ReplicaSetId};
+use quorate_ring::{KeyspaceId, Partition};
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
@@ -12,19 +12,19 @@ use crate::ids::BucketId;
 use crate::options::Options;
 use crate::value::FoundValue;
 
-/// The maximum number of keys in one answer. A client that wants more sends another request with
+/// The maximum number of keys in one response. A client that wants more sends another request with
 /// `after`.
 pub const LIST_KEYS_MAX: u32 = 10_000;
-/// The default number of keys in one answer.
+/// The default number of keys in one response.
 pub const LIST_KEYS_DEFAULT: u32 = 1_000;
-/// The maximum size of the values in one answer, in bytes. A page of larger values is shorter than
-/// the client asked for. It has one key at least.
+/// The maximum size of the values in one response, in bytes. A page of larger values is shorter
+/// than the client asked for. It has one key at least.
 pub const LIST_VALUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Lists the keys of a bucket that have a live value, in byte order or in reverse.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct List {
+pub struct ListRequest {
     /// The bucket's name.
     pub bucket: String,
     /// Only keys with this prefix.
@@ -42,7 +42,7 @@ pub struct List {
     /// The page ends once its values have this size together, in bytes. 0 stands for the maximum,
     /// [`LIST_VALUE_BYTES_MAX`].
     pub bytes_max: u32,
-    /// Only `r` and `pr` are used: how many replicas of each partition must answer.
+    /// Only `r` and `pr` are used: how many replicas of each partition must respond.
     pub options: Options,
     /// Only keys of this partition. `None` for all keys.
     #[cfg_attr(test, proptest(strategy = "maybe(partition())"))]
@@ -62,8 +62,8 @@ pub struct Listing {
     /// The `after` of the next request. `None` if there are no more keys. A page that is not the
     /// last may still have fewer keys than requested, or none.
     pub next: Option<String>,
-    /// For each key, a hash of the writes whose values it shows. If two answers have the same hash
-    /// for a key, its content is the same.
+    /// For each key, a hash of the writes whose values it shows. If two responses have the same
+    /// hash for a key, its content is the same.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub versions: Vec<u64>,
     /// The content of each key, if the client asked for it.
@@ -136,10 +136,10 @@ impl KeyContent {
 /// A coordinator's request to a node for the keys of some partitions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct Scan {
-    /// The replica set of the vnodes.
-    #[cfg_attr(test, proptest(strategy = "replica_set()"))]
-    pub set: ReplicaSetId,
+pub struct ScanRequest {
+    /// The keyspace of the vnodes.
+    #[cfg_attr(test, proptest(strategy = "keyspace()"))]
+    pub keyspace: KeyspaceId,
     /// The bucket, in one of its generations.
     pub bucket: BucketId,
     /// The bucket's kind, because it determines which records count as having a value.
@@ -166,18 +166,18 @@ pub struct Scan {
     /// and needs the tombstones of values that another replica still has.
     #[cfg_attr(test, proptest(strategy = "few_of(bytes())"))]
     pub listed: Vec<Bytes>,
-    /// Whether the client asks for a [superseded](crate::Superseded) generation. Otherwise,
-    /// the replica refuses to scan one.
+    /// Whether the client asks for a [superseded](crate::SupersededGenerations) generation.
+    /// Otherwise, the replica refuses to scan one.
     pub superseded: bool,
     /// Whether a replica that may have lost acknowledged writes must reject the scan, as for
-    /// [`Read::strict`](crate::Read::strict).
+    /// [`ReadRequest::strict`](crate::ReadRequest::strict).
     pub strict: bool,
 }
 
-/// The reply to a [`Scan`].
+/// The reply to a [`ScanRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct Scanned {
+pub struct ScanPage {
     /// All keys with a live value in the requested range, up to and including `upto`, in the
     /// requested order.
     #[cfg_attr(test, proptest(strategy = "few()"))]

@@ -83,7 +83,7 @@ pub enum LockOutcome {
         token: u64,
     },
     /// Another client is ahead of the caller.
-    Busy(LockBusy),
+    Busy(LockContention),
     /// The renewal or release succeeded.
     Done,
     /// The renewal or release failed, because the lock has no such client.
@@ -93,7 +93,7 @@ pub enum LockOutcome {
 /// Why a client must wait, and for how long.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct LockBusy {
+pub struct LockContention {
     /// The name of the holder, or of the first waiter if the lock is being handed over.
     pub holder: String,
     /// The id of the client directly ahead. `None` if the caller is not in the queue.

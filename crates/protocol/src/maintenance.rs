@@ -12,7 +12,7 @@ use crate::consensus::{AcceptorReport, ProposalVersion};
 use crate::health::HealthReport;
 use crate::ids::{BucketId, VnodeId};
 use crate::layouts::Promise;
-use crate::repair::Repaired;
+use crate::repair::RepairSummary;
 
 /// The maximum number of ranges in one message. The reply for each may contain 256 hashes or a few
 /// dozen keys.
@@ -36,11 +36,11 @@ pub enum MaintenanceRequest {
     /// dots that the vnode has seen.
     Root(RootRequest),
     /// Return the hashes or keys in these ranges of a vnode's Merkle tree.
-    Parts(PartsRequest),
+    Parts(TreeRangesRequest),
     /// Return the tombstones of a vnode, from a given position on.
     Tombstones(TombstonesRequest),
     /// Merge these records into yours, and return the merged records.
-    Reconcile(Reconcile),
+    Reconcile(ReconcileRequest),
     /// Return what you know about these dots (rule R3).
     DotStatuses(DotStatusRequest),
     /// Merge these tombstones, and return the ones that you have stored durably and are ready to
@@ -143,7 +143,7 @@ pub struct HandshakeResponse {
     pub buckets: Option<Vec<BucketEntry>>,
     /// The first directory id that the sender has reported to this peer.
     pub first_directory: Option<u64>,
-    /// Whether `quorate found` has just founded the cluster on this peer.
+    /// Whether `quorate create-cluster` has just founded the cluster on this peer.
     pub admits_founders: bool,
     /// The peer's acceptor state for the next layout.
     pub promise: Option<Promise>,
@@ -165,7 +165,7 @@ pub struct RootRequest {
 /// Asks for the contents of ranges of a vnode's Merkle tree.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct PartsRequest {
+pub struct TreeRangesRequest {
     /// The vnode.
     pub vnode: VnodeId,
     /// For each range, its first position, and the number of leading bytes that all its positions
@@ -217,7 +217,7 @@ pub struct StreamPage {
 /// Sends records, and asks for the merged ones.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct Reconcile {
+pub struct ReconcileRequest {
     /// The vnode.
     pub vnode: VnodeId,
     /// At most [`MAINTENANCE_KEYS_MAX`].
@@ -315,7 +315,7 @@ pub enum MaintenanceReply {
     /// The tombstones are purged.
     TombstonesPurged,
     /// The result of the exchanges.
-    Repaired(Repaired),
+    Repaired(RepairSummary),
     /// The root hashes, in the order of the request. `None` for a vnode whose tree cannot be read
     /// now, or that the replica does not hold.
     Roots(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<Option<u128>>),
@@ -331,7 +331,7 @@ pub enum MaintenanceReply {
 pub enum RangeSummary {
     /// For a range with more than [`RANGE_KEYS_MAX`] keys: the hashes of its 256 parts, without the
     /// empty ones.
-    Sums(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<(u8, u128)>),
+    Hashes(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<(u8, u128)>),
     /// All keys of the range.
     Keys(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<KeyDigest>),
 }

@@ -9,7 +9,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::answer::{Answer, Refusal};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::bounded::{self, REQUEST_VALUES_MAX};
@@ -20,20 +19,21 @@ use crate::explanation::NodeStatus;
 use crate::ids::{BucketId, RequestId, VnodeId};
 use crate::key_change::KeyChange;
 use crate::layouts::{LayoutReply, LayoutRequest};
-use crate::listing::{Scan, Scanned};
+use crate::listing::{ScanPage, ScanRequest};
 use crate::maintenance::{MaintenanceReply, MaintenanceRequest};
 use crate::principal::Principal;
 use crate::quorum_timeout::QuorumTimeout;
 use crate::request::Request;
+use crate::response::{Rejection, Response};
 use crate::trace::Trace;
 use crate::value::Value;
 
 /// The number of the format of all rows and messages. It is in the file `FORMAT` of each data
-/// directory, and in the handshake. A node refuses a directory or a peer with any other number.
+/// directory, and in the handshake. A node rejects a directory or a peer with any other number.
 ///
 /// **Until the first release, raise it whenever a row or a message changes.** From then on, it
 /// stays, and feature levels gate each change, because a rolling upgrade needs equal numbers.
-pub const FORMAT: u32 = 13;
+pub const FORMAT: u32 = 14;
 
 /// The header of every request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -51,14 +51,14 @@ pub struct Header {
     /// The trace that the request belongs to.
     pub trace: Option<Trace>,
     /// For a request within a session: what the session has seen of the key. Each element comes
-    /// from an earlier [`InSession`](crate::InSession) answer. Empty if the session has seen
-    /// nothing of the key. `None` outside a session.
+    /// from an earlier [`SessionResponse`](crate::SessionResponse) answer. Empty if the session has
+    /// seen nothing of the key. `None` outside a session.
     #[cfg_attr(test, proptest(strategy = "maybe(few_of(bytes()))"))]
     pub session: Option<Vec<Bytes>>,
     /// Whether this is one of the cluster's own requests. It belongs to an administrative command,
     /// such as `quorate cluster join`, or it reads the credentials for a node. Only such requests
     /// may access buckets whose names begin with [`RESERVED_PREFIX`](crate::RESERVED_PREFIX).
-    pub is_command: bool,
+    pub is_admin: bool,
     /// The credentials that the request has passed: that of the end user, then that of a gateway.
     /// Each hop appends the one that it has checked, and the limits of all of them apply. Empty
     /// for gets and listings, and without authentication.
@@ -85,11 +85,11 @@ impl Header {
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum ReplicaRequest {
     /// Merge this record into yours, and reply once it is as durable as requested.
-    Merge(Merge),
+    Merge(MergeRequest),
     /// Return your record of a key.
-    Read(Read),
+    Read(ReadRequest),
     /// Return keys of some of your partitions.
-    Scan(Scan),
+    Scan(ScanRequest),
     /// Merge this entry into your bucket table, and return the merged entry once it is on disk.
     Bucket(Box<BucketEntry>),
     /// Return your bucket table, unless it has this digest.
@@ -103,8 +103,8 @@ pub enum ReplicaRequest {
     /// Let the sender coordinate these exclusive writes. Reply when your own ones have ended, and
     /// ask the sender before you begin the next one.
     Ownership(OwnershipId),
-    /// The sender is about to stop. Forward no more requests to it, and reply when it has answered
-    /// the earlier ones.
+    /// The sender is about to stop. Forward no more requests to it, and reply when it has responded
+    /// to the earlier ones.
     Stopping,
     /// Vote as an acceptor of a linearizable vnode.
     Consensus(Box<ConsensusRequest>),
@@ -131,7 +131,7 @@ pub struct BucketsRequest {
 /// Merges records into the records of a replica. Writes, read repair and hinted handoff use it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct Merge {
+pub struct MergeRequest {
     /// The vnode.
     pub vnode: VnodeId,
     /// The changes, one for each key. The replica stores all of them in one step.
@@ -148,11 +148,11 @@ pub struct Merge {
     pub route: Route,
 }
 
-impl Merge {
+impl MergeRequest {
     /// Merges a record into the one of this key. No request waits for it.
     #[must_use]
     pub fn new(vnode: VnodeId, bucket: BucketId, key: Bytes, record: Bytes) -> Self {
-        Merge {
+        MergeRequest {
             vnode,
             changes: vec![KeyChange {
                 bucket,
@@ -173,7 +173,7 @@ impl Merge {
     }
 }
 
-/// How a [`Merge`] reaches the replicas of a region, and which replies its coordinator gets.
+/// How a [`MergeRequest`] reaches the replicas of a region, and which replies its coordinator gets.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Route {
@@ -181,12 +181,12 @@ pub struct Route {
     /// dropped on a slow link.
     pub may_wait: bool,
     /// Whether the coordinator needs no acknowledgement. If so, the receiver replies only if it
-    /// refuses the merge.
+    /// rejects the merge.
     pub quiet: bool,
     /// Other replicas in the receiver's region, to which the receiver forwards the merge.
     #[serde(with = "crate::ids::node_numbers")]
     #[cfg_attr(test, proptest(strategy = "few_of(node())"))]
-    pub pass_on: Vec<NodeId>,
+    pub forward_to: Vec<NodeId>,
     /// The coordinator, if another replica forwarded the merge. The receiver replies to it and not
     /// to the sender.
     #[cfg_attr(test, proptest(strategy = "maybe(node())"))]
@@ -196,7 +196,7 @@ pub struct Route {
 /// Reads the record of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct Read {
+pub struct ReadRequest {
     /// The vnode.
     pub vnode: VnodeId,
     /// The bucket, in one of its generations.
@@ -207,7 +207,7 @@ pub struct Read {
     /// Whether the digest is enough for the coordinator.
     pub digest_only: bool,
     /// Whether the read needs more than one replica, or belongs to a session. If so, a replica
-    /// answers only once it knows that it has lost no state.
+    /// responds only once it knows that it has lost no state.
     pub strict: bool,
     /// Whether to return hints: the receiver is a fallback, and returns what it stores of the key
     /// for unreachable primaries.
@@ -233,9 +233,9 @@ pub enum ReplicaReply {
     /// The digest of the record's live dots.
     Digest(#[serde(with = "crate::ids::sixteen_bytes")] [u8; 16]),
     /// The replica did nothing, for this reason.
-    Refused(Refusal),
+    Rejected(Rejection),
     /// The keys of a scan.
-    Scanned(Scanned),
+    Scanned(ScanPage),
     /// The merged entry, which is on disk.
     Bucket(Box<BucketEntry>),
     /// The whole bucket table. `None` if the sender of the request has the same table.
@@ -257,7 +257,7 @@ pub enum ReplicaReply {
         removed: Bytes,
     },
     /// The receiver of a merge was asked to forward it, and cannot reach these replicas.
-    NotPassedOn(
+    NotForwarded(
         #[cfg_attr(test, proptest(strategy = "few_of(node())"))]
         #[serde(with = "crate::ids::node_numbers")]
         Vec<NodeId>,
@@ -275,14 +275,14 @@ pub enum ReplicaReply {
 pub enum Message {
     /// A client's request, from a client or forwarded by a node.
     Request(RequestId, Header, Request),
-    /// The answer to a client's request.
-    Answer(RequestId, Answer),
+    /// The response to a client's request.
+    Response(RequestId, Response),
     /// A request to a replica. Only nodes send it.
     Replica(RequestId, Header, ReplicaRequest),
     /// The reply to a replica request. Only nodes send it.
     Reply(RequestId, ReplicaReply),
-    /// The sender does not wait any more for the answers to these [`Message::Request`]s. The
-    /// receiver ends them without an answer.
+    /// The sender does not wait any more for the responses to these [`Message::Request`]s. The
+    /// receiver ends them without a response.
     Abandon(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<RequestId>),
 }
 
@@ -311,9 +311,9 @@ pub enum DecodeError {
 /// The kinds of messages that have no row in `messages!`, or that other code must know.
 pub(crate) mod kind {
     pub(crate) const CERTIFICATE: u8 = 13;
-    pub(crate) const CERTIFICATE_ANSWER: u8 = 14;
-    /// Later versions use this kind for all answers to clients, too.
-    pub(crate) const ANSWER: u8 = 15;
+    pub(crate) const CERTIFICATE_RESPONSE: u8 = 14;
+    /// Later versions use this kind for all responses to clients, too.
+    pub(crate) const RESPONSE: u8 = 15;
 }
 
 /// Defines `encode_message` and `decode_message` from one row for each kind of message.
@@ -379,7 +379,7 @@ messages! {
     34 (id, header, revoked) => Message::Request(id, header, Request::Revoke(revoked));
 
     // 13 and 14 are messages about certificates: see `kind`.
-    15 (id, answer) => Message::Answer(id, answer);
+    15 (id, response) => Message::Response(id, response);
 
     16 (id, header, merge) => Message::Replica(id, header, ReplicaRequest::Merge(merge));
     17 (id, header, read) => Message::Replica(id, header, ReplicaRequest::Read(read));
@@ -408,8 +408,9 @@ fn is_of_client(kind: u8) -> bool {
 
 impl Message {
     /// What a node sends to each client before it stops. The client sends no more requests, and
-    /// closes the connection when it has all answers. No request has this id.
-    pub const STOPPING: Message = Message::Answer(RequestId(0), Answer::Refused(Refusal::Draining));
+    /// closes the connection when it has all responses. No request has this id.
+    pub const STOPPING: Message =
+        Message::Response(RequestId(0), Response::Rejected(Rejection::Draining));
 
     /// Encodes the message as the body of one frame.
     #[must_use]
@@ -424,7 +425,7 @@ impl Message {
                 Request::Write(write) => write.bytes() + 128 * write.keys.len(),
                 _ => 0,
             },
-            Message::Answer(_, answer) => answer.large_bytes(),
+            Message::Response(_, response) => response.large_bytes(),
             Message::Replica(_, _, request) => match request {
                 ReplicaRequest::Merge(merge) => merge.bytes() + 24 * merge.changes.len(),
                 ReplicaRequest::Consensus(asked) => asked.bytes() + 32 * asked.changes().count(),
@@ -493,7 +494,7 @@ impl Message {
     /// The failure of the one request to which an unreadable frame belongs. A later version may
     /// have sent the frame, and other requests on the same connection go on.
     ///
-    /// If the frame is a request, the receiver refuses it with this message. If it is an answer,
+    /// If the frame is a request, the receiver rejects it with this message. If it is a response,
     /// the receiver takes this message in its place. `None` if the frame belongs to no request.
     /// Then the peer does not speak this protocol, and the receiver should close the connection.
     #[must_use]
@@ -503,8 +504,8 @@ impl Message {
         }
         let (&kind, rest) = frame.split_first()?;
         let id = codec::first_number(rest).map(RequestId)?;
-        let refusal = || {
-            Refusal::Impossible(format!(
+        let rejection = || {
+            Rejection::Impossible(format!(
                 "unsupported message: version {} cannot decode it ({error}); upgrade the receiving \
                  node",
                 env!("CARGO_PKG_VERSION")
@@ -512,12 +513,14 @@ impl Message {
         };
         Some(match kind {
             // The request may have been carried out.
-            kind::ANSWER => Message::Answer(
+            kind::RESPONSE => Message::Response(
                 id,
-                Answer::QuorumTimeout(QuorumTimeout::unanswered(false, true)),
+                Response::QuorumTimeout(QuorumTimeout::unanswered(false, true)),
             ),
-            kind if is_between_nodes(kind) => Message::Reply(id, ReplicaReply::Refused(refusal())),
-            _ => Message::Answer(id, Answer::Refused(refusal())),
+            kind if is_between_nodes(kind) => {
+                Message::Reply(id, ReplicaReply::Rejected(rejection()))
+            }
+            _ => Message::Response(id, Response::Rejected(rejection())),
         })
     }
 }
@@ -538,27 +541,27 @@ pub(crate) fn parse<T: DeserializeOwned>(kind: u8, rest: &[u8]) -> Result<T, Dec
     })
 }
 
-/// Encodes a register's value as the payload of a sibling.
+/// Encodes a multi-value key's value as the payload of a sibling.
 #[must_use]
 pub fn encode_value(value: &Value) -> Bytes {
     codec::append(Vec::with_capacity(value.data.len() + 64), value)
 }
 
-/// Decodes the payload of a register's sibling. The value's `data` is a slice of `payload`. So a
-/// node that returns a large value has it only once in memory, and counts it until the client has
-/// received it.
+/// Decodes the payload of a multi-value key's sibling. The value's `data` is a slice of `payload`.
+/// So a node that returns a large value has it only once in memory, and counts it until the client
+/// has received it.
 ///
 /// # Errors
 /// A sentence, if the bytes are not a value.
 pub fn decode_value(payload: &Bytes) -> Result<Value, String> {
     /// The fields of [`Value`], in the same order.
     #[derive(Deserialize)]
-    struct Borrowed<'a> {
+    struct ValueRef<'a> {
         data: &'a [u8],
         content_type: Option<String>,
         meta: Vec<(String, String)>,
     }
-    let value: Borrowed<'_> =
+    let value: ValueRef<'_> =
         codec::from_bytes(payload).map_err(|e| format!("not a stored value: {e}"))?;
     Ok(Value {
         data: payload.slice_ref(value.data),

@@ -15,7 +15,7 @@ pub const POLL_BUCKETS_MAX: usize = 16;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct NotifyRequest {
-    /// The node that has to answer.
+    /// The node that has to respond.
     #[cfg_attr(test, proptest(strategy = "node()"))]
     pub node: NodeId,
     /// What it has to do.
@@ -43,7 +43,7 @@ pub enum Topic {
     Messages,
 }
 
-/// Asks for the notifications after a position. The node answers after its wait time if there are
+/// Asks for the notifications after a position. The node responds after its wait time if there are
 /// none.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
@@ -56,8 +56,8 @@ pub struct LongPoll {
     /// read.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub buckets: Vec<String>,
-    /// The position of the last answer. `None` in the first poll.
-    pub position: Option<Position>,
+    /// The position of the last response. `None` in the first poll.
+    pub position: Option<NotifyCursor>,
     /// For how many milliseconds the caller has been listening. Without a position in the present
     /// run of the node, it gets the messages of this time.
     pub age_ms: u64,
@@ -68,7 +68,7 @@ pub struct LongPoll {
 /// How far a listener has got in the notifications of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct Position {
+pub struct NotifyCursor {
     /// A random number for each start of the node.
     pub run: u64,
     /// The number of the first item that the listener has not got.
@@ -95,13 +95,13 @@ pub enum Notification {
     },
     /// A frontend asks all frontends about their subscribers. Each appends its
     /// [`Notification::Counts`].
-    Question {
+    Query {
         /// A random number.
         id: u64,
         /// What the frontend wants to know.
-        about: Subscriptions,
+        about: SubscriptionFilter,
     },
-    /// The reply of one frontend to a [`Notification::Question`].
+    /// The reply of one frontend to a [`Notification::Query`].
     Counts {
         /// The number of the question.
         id: u64,
@@ -114,10 +114,10 @@ pub enum Notification {
     },
 }
 
-/// The subscriptions that a [`Notification::Question`] asks about.
+/// The subscriptions that a [`Notification::Query`] asks about.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub enum Subscriptions {
+pub enum SubscriptionFilter {
     /// These channels.
     Named(#[cfg_attr(test, proptest(strategy = "few_of(bytes())"))] Vec<Bytes>),
     /// All channels that match this pattern.
@@ -134,17 +134,17 @@ impl Notification {
         128 + match self {
             Notification::Changed(key) => key.len(),
             Notification::Message { channel, payload } => channel.len() + payload.len(),
-            Notification::Question { about, .. } => match about {
-                Subscriptions::Named(channels) => channels.iter().map(size).sum(),
-                Subscriptions::Matching(pattern) => pattern.len(),
-                Subscriptions::Patterns => 0,
+            Notification::Query { about, .. } => match about {
+                SubscriptionFilter::Named(channels) => channels.iter().map(size).sum(),
+                SubscriptionFilter::Matching(pattern) => pattern.len(),
+                SubscriptionFilter::Patterns => 0,
             },
             Notification::Counts { counts, .. } => counts.iter().map(|(name, _)| size(name)).sum(),
         }
     }
 }
 
-/// The answer to a [`LongPoll`].
+/// The response to a [`LongPoll`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Notifications {
@@ -158,7 +158,7 @@ pub struct Notifications {
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub gaps: Vec<String>,
     /// The position for the next poll.
-    pub position: Position,
+    pub position: NotifyCursor,
     /// The version of the layout that the node describes to clients.
     pub layout_version: u64,
     /// The sum of the generations of the buckets. It grows when a bucket is dropped.

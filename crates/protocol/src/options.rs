@@ -13,11 +13,11 @@ use crate::quorum::Quorum;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Options {
-    /// The number of replicas that must answer a read.
+    /// The number of replicas that must respond to a read.
     pub r: Option<Quorum>,
     /// The number of replicas that must accept a write.
     pub w: Option<Quorum>,
-    /// The number of primaries that must be among the replicas that answer a read. See also
+    /// The number of primaries that must be among the replicas that respond to a read. See also
     /// [`Options::needs_primary`].
     pub pr: Option<Quorum>,
     /// The number of primaries that must be among the replicas that accept a write.
@@ -27,9 +27,9 @@ pub struct Options {
     /// Whether fallbacks may replace unreachable primaries (sloppy quorum). `None` for the bucket's
     /// setting.
     pub sloppy: Option<bool>,
-    /// Whether the answer to a put contains the values that the key has afterwards.
+    /// Whether the response to a put contains the values that the key has afterwards.
     pub return_body: bool,
-    /// Whether the answer contains an explanation of how the request was handled.
+    /// Whether the response contains an explanation of how the request was handled.
     pub explain: bool,
     /// Whether a write will follow on condition that the value is unchanged. Then the node that
     /// will check the condition also coordinates the read, so that one clock decides whether the
@@ -39,18 +39,19 @@ pub struct Options {
     /// two, the coordinator holds back other exclusive requests for the key, for a short time. A
     /// client asks for this after its condition has failed, so that it succeeds on a busy key.
     pub reservation: Option<u32>,
-    /// In a bucket of kind `redis`: the memory that the client has for the answer, in bytes. If the
-    /// answer needs more, the request is refused with [`TooLarge`](crate::Refusal::TooLarge), which
-    /// says how much. `None` for no limit.
-    pub answer_bytes_max: Option<u32>,
+    /// In a bucket of kind `redis`: the memory that the client has for the response, in bytes. If
+    /// the response needs more, the request is rejected with
+    /// [`TooLarge`](crate::Rejection::TooLarge), which says how much. `None` for no limit.
+    pub response_bytes_max: Option<u32>,
     /// The size of the largest session token that the client can take, in bytes. Instead of a
     /// larger one, it gets a token with which its next read needs all replicas. `None`: no limit.
     pub session_bytes_max: Option<u32>,
 }
 
 impl Options {
-    /// Whether a primary must answer before a key counts as absent, and before a write that depends
-    /// on the value. Only an explicit `pr=0` accepts the hints of fallbacks alone (decision 50).
+    /// Whether a primary must respond before a key counts as absent, and before a write that
+    /// depends on the value. Only an explicit `pr=0` accepts the hints of fallbacks alone (decision
+    /// 50).
     #[must_use]
     pub fn needs_primary(&self) -> bool {
         self.pr != Some(Quorum::Count(0))

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(proptest_derive::Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Overload {
-    /// The number of requests that the node has refused as overloaded.
-    pub refused: u64,
+pub struct OverloadStatus {
+    /// The number of requests that the node has rejected as overloaded.
+    pub rejected: u64,
     /// Whether requests have waited for admission most of the time.
     pub has_standing_queue: bool,
     /// The share of the busiest client in the time that the node spends on its clients, in percent.
@@ -26,7 +26,7 @@ pub struct Overload {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(proptest_derive::Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Offender {
+pub struct ThrottledClient {
     /// The name of the credential, or the address of a client without one.
     pub client: String,
     /// The limited resource, such as `connections`.

@@ -30,7 +30,7 @@ impl Principal {
     /// [principals](crate::Header::principals), usually that of the end user. A gateway that is
     /// limited to some buckets may belong to a tenant, who could invent names. So it pays itself.
     #[must_use]
-    pub fn payer(principals: &[Principal]) -> Option<&str> {
+    pub fn quota_owner(principals: &[Principal]) -> Option<&str> {
         let limited = principals.iter().rfind(|one| one.is_limited());
         limited.or(principals.first()).map(|one| one.name.as_str())
     }

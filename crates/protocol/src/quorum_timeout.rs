@@ -6,26 +6,26 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::regions::{Named, RegionReplicas};
+use crate::regions::{RegionReplicas, RegionsDisplay};
 
-/// The quorum was not reached: too few replicas answered before the deadline, or too many of them
-/// refused or became unreachable. [`QuorumTimeout::cause`] says which.
+/// The quorum was not reached: too few replicas responded before the deadline, or too many of them
+/// rejected or became unreachable. [`QuorumTimeout::cause`] says which.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct QuorumTimeout {
     /// The number of replicas that the request needs.
     pub needed: u32,
-    /// The number of replicas that answered as required.
-    pub answered: u32,
-    /// Whether the deadline passed. If not, the remaining replicas refused or became unreachable.
+    /// The number of replicas that responded as required.
+    pub responded: u32,
+    /// Whether the deadline passed. If not, the remaining replicas rejected or became unreachable.
     pub timed_out: bool,
     /// Whether the write may have happened.
     pub may_have_written: bool,
     /// The regions in which replicas are missing, if the cluster has several regions.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub regions: Vec<RegionReplicas>,
-    /// Why replicas have refused. `None` if none has.
-    pub refused_for: Option<QuorumCause>,
+    /// Why replicas have rejected. `None` if none has.
+    pub rejected_for: Option<QuorumCause>,
 }
 
 /// Why a request has missed its quorum. If replicas fail for different reasons, the later variant
@@ -37,10 +37,10 @@ pub enum QuorumCause {
     TimedOut,
     /// The connection to a replica or to the coordinator broke.
     NodeLost,
-    /// Replicas have refused for another reason than the following ones. For example, they are
+    /// Replicas have rejected for another reason than the following ones. For example, they are
     /// overloaded, or their disks have failed.
-    Refused,
-    /// Replicas have refused because their disks are nearly full.
+    Rejected,
+    /// Replicas have rejected because their disks are nearly full.
     DisksFull,
     /// The bucket was dropped or emptied during the request. A write is deleted with the bucket.
     BucketDropped,
@@ -53,7 +53,7 @@ impl QuorumCause {
         match self {
             QuorumCause::TimedOut => "timed-out",
             QuorumCause::NodeLost => "node-lost",
-            QuorumCause::Refused => "refused",
+            QuorumCause::Rejected => "rejected",
             QuorumCause::DisksFull => "disks-full",
             QuorumCause::BucketDropped => "bucket-dropped",
         }
@@ -61,16 +61,16 @@ impl QuorumCause {
 }
 
 impl QuorumTimeout {
-    /// The outcome of a request to one node that has not answered.
+    /// The outcome of a request to one node that has not responded.
     #[must_use]
     pub const fn unanswered(timed_out: bool, may_have_written: bool) -> Self {
         QuorumTimeout {
             needed: 1,
-            answered: 0,
+            responded: 0,
             timed_out,
             may_have_written,
             regions: Vec::new(),
-            refused_for: None,
+            rejected_for: None,
         }
     }
 
@@ -80,7 +80,7 @@ impl QuorumTimeout {
         if self.timed_out {
             QuorumCause::TimedOut
         } else {
-            self.refused_for.unwrap_or(QuorumCause::NodeLost)
+            self.rejected_for.unwrap_or(QuorumCause::NodeLost)
         }
     }
 
@@ -90,16 +90,16 @@ impl QuorumTimeout {
         let condition = match self.cause() {
             QuorumCause::TimedOut => "quorum timeout",
             QuorumCause::NodeLost => "quorum not reached (connection lost)",
-            QuorumCause::Refused => "quorum not reached (rejected by replicas)",
+            QuorumCause::Rejected => "quorum not reached (rejected by replicas)",
             QuorumCause::DisksFull => "quorum not reached (disks nearly full)",
             QuorumCause::BucketDropped => "quorum not reached (bucket dropped or flushed)",
         };
         format!(
-            "{condition}: {needed} replica{plural} required, {answered} responded{regions}",
+            "{condition}: {needed} replica{plural} required, {responded} responded{regions}",
             needed = self.needed,
             plural = if self.needed == 1 { "" } else { "s" },
-            answered = self.answered,
-            regions = Named(&self.regions)
+            responded = self.responded,
+            regions = RegionsDisplay(&self.regions)
         )
     }
 

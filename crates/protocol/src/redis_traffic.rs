@@ -14,19 +14,19 @@ pub struct RedisTraffic {
     pub connections: u64,
     /// The number of commands in the last seconds.
     pub commands: u64,
-    /// How many of these commands were refused or timed out. Mistakes of clients do not count.
-    pub refused: u64,
-    /// The kinds of refusals that have occurred in the last hour: at most 20, the most frequent
+    /// How many of these commands were rejected or timed out. Mistakes of clients do not count.
+    pub rejected: u64,
+    /// The kinds of rejections that have occurred in the last hour: at most 20, the most frequent
     /// first.
     #[cfg_attr(test, proptest(strategy = "few()"))]
-    pub refusals: Vec<RedisRefusal>,
+    pub rejections: Vec<RedisRejection>,
 }
 
-/// The commands of one name that a node has refused for one reason.
+/// The commands of one name that a node has rejected for one reason.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct RedisRefusal {
+pub struct RedisRejection {
     /// Their name in lower case, or `unknown`.
     pub command: String,
     /// The reason: `unsupported`, `denied`, `over_limit` or `unavailable`.

@@ -18,23 +18,23 @@ pub struct RegionReplicas {
     pub region: String,
     /// How many replicas the key has there.
     pub replicas: u32,
-    /// How many of them are reachable, or have answered.
-    pub answered: u32,
+    /// How many of them are reachable, or have responded.
+    pub responded: u32,
 }
 
 /// Names regions in an error: ` (region ap has 0 of 3)`.
-pub(crate) struct Named<'a>(pub(crate) &'a [RegionReplicas]);
+pub(crate) struct RegionsDisplay<'a>(pub(crate) &'a [RegionReplicas]);
 
-impl fmt::Display for Named<'_> {
+impl fmt::Display for RegionsDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, reported) in self.0.iter().enumerate() {
             let before = if at == 0 { " (" } else { ", " };
             let RegionReplicas {
                 region,
                 replicas,
-                answered,
+                responded,
             } = reported;
-            write!(f, "{before}region {region} has {answered} of {replicas}")?;
+            write!(f, "{before}region {region} has {responded} of {replicas}")?;
         }
         f.write_str(if self.0.is_empty() { "" } else { ")" })
     }
@@ -67,7 +67,7 @@ pub struct RegionLink {
     pub unreachable_s: Option<u64>,
     /// Absent unless writes have queued for this link for 16 seconds.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub backlog: Option<Backlog>,
+    pub backlog: Option<BacklogTrend>,
 }
 
 /// The trend of the writes that wait for a link between regions.
@@ -75,7 +75,7 @@ pub struct RegionLink {
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-pub enum Backlog {
+pub enum BacklogTrend {
     /// The link is catching up.
     Draining,
     /// The link is saturated: the backlog grows, or stays as it is.
@@ -88,14 +88,14 @@ mod tests {
 
     #[test]
     fn errors_name_the_regions_that_lack_replicas() {
-        let missing = |region: &str, answered| RegionReplicas {
+        let missing = |region: &str, responded| RegionReplicas {
             region: region.into(),
             replicas: 3,
-            answered,
+            responded,
         };
-        assert_eq!(Named(&[]).to_string(), "");
+        assert_eq!(RegionsDisplay(&[]).to_string(), "");
         assert_eq!(
-            Named(&[missing("ap", 0), missing("us", 1)]).to_string(),
+            RegionsDisplay(&[missing("ap", 0), missing("us", 1)]).to_string(),
             ": region ap has 0 of 3, region us has 1 of 3"
         );
     }

@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 use crate::arbitrary::*;
 use crate::lifecycle::LifecycleState;
 
-/// Asks all replicas of a partition, in every replica set, to compare their data now and merge the
+/// Asks all replicas of a partition, in every keyspace, to compare their data now and merge the
 /// differences.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct Repair {
+pub struct RepairRequest {
     /// The partition's number.
     pub partition: u16,
 }
@@ -19,11 +19,11 @@ pub struct Repair {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Repaired {
+pub struct RepairSummary {
     /// The number of exchanges that completed. Each is between two replicas.
     pub exchanges: u64,
     /// The number of exchanges that were aborted.
-    pub broken: u64,
+    pub aborted: u64,
     /// The number of keys that differed between the two replicas, summed over all exchanges.
     pub keys: u64,
     /// The number of requests to other nodes.
@@ -35,11 +35,11 @@ pub struct Repaired {
     pub unfinished: Vec<String>,
 }
 
-impl Repaired {
+impl RepairSummary {
     /// Adds the result of other exchanges.
-    pub fn add(&mut self, other: Repaired) {
+    pub fn add(&mut self, other: RepairSummary) {
         self.exchanges += other.exchanges;
-        self.broken += other.broken;
+        self.aborted += other.aborted;
         self.keys += other.keys;
         self.rounds += other.rounds;
         self.bytes += other.bytes;
@@ -55,7 +55,7 @@ pub struct MaintenanceStatus {
     /// The number of exchanges that this node started and that completed.
     pub exchanges: u64,
     /// The number of exchanges that it started and that were aborted.
-    pub exchanges_broken: u64,
+    pub exchanges_aborted: u64,
     /// The number of keys that differed between the two replicas.
     pub differing_keys: u64,
     /// The number of requests that these exchanges sent to other nodes.
@@ -73,13 +73,13 @@ pub struct MaintenanceStatus {
     /// The number of partitions that answer no reads, because this node may have lost data in them
     /// and is still recovering it from the other replicas.
     pub recovering: u64,
-    /// The number of partitions that the node has to bootstrap for the new layout, in all replica
-    /// sets. 0 if no layout change is in progress.
+    /// The number of partitions that the node has to bootstrap for the new layout, in all
+    /// keyspaces. 0 if no layout change is in progress.
     pub bootstrap_partitions: u64,
     /// How many of these are complete: the node has the data of all previous holders.
     pub bootstrap_partitions_done: u64,
     /// The number of partitions that it no longer holds, but whose data it still has to delete.
-    pub to_drop: u64,
+    pub pending_cleanup: u64,
     /// The lifecycle state of the node.
     pub state: LifecycleState,
     /// The pair of replicas whose last successful exchange is the oldest. Absent if this node
@@ -87,7 +87,7 @@ pub struct MaintenanceStatus {
     pub oldest: Option<OldestExchange>,
     /// The long background work that is under way.
     #[cfg_attr(test, proptest(strategy = "few()"))]
-    pub work: Vec<WorkProgress>,
+    pub work: Vec<MaintenanceProgress>,
     /// The age of the backlog of tombstone garbage collection: the seconds since its oldest
     /// unfinished pass was due. Absent if no pass is due.
     pub gc_backlog_seconds: Option<u64>,
@@ -98,7 +98,7 @@ pub struct MaintenanceStatus {
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-pub enum Work {
+pub enum MaintenanceTask {
     /// The node gets partitions as streams from other replicas.
     Copy,
     /// It reads the leaves of its Merkle trees after a crash. Until then, it cannot compare them.
@@ -113,13 +113,13 @@ pub enum Work {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct WorkProgress {
+pub struct MaintenanceProgress {
     /// The kind of work.
-    pub work: Work,
+    pub work: MaintenanceTask,
     /// An estimate of how much is done, from 0 to 99.
     pub percent: u8,
     /// An estimate of the time left, at the speed so far. Absent until the speed is known.
-    pub seconds_left: Option<u64>,
+    pub remaining_seconds: Option<u64>,
 }
 
 /// The highest number of keys with tombstones that a status reports.

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::bucket::{BucketAction, BucketRequest};
-use crate::layouts::ApplyLayout;
-use crate::listing::List;
+use crate::layouts::ApplyLayoutRequest;
+use crate::listing::ListRequest;
 use crate::notify::NotifyRequest;
 use crate::options::Options;
-use crate::repair::Repair;
+use crate::repair::RepairRequest;
 use crate::revocations::Revocations;
 use crate::write::Write;
 
@@ -31,7 +31,7 @@ pub const SIBLINGS_BYTES_FACTOR: usize = 4;
 /// The maximum total size of the content type and metadata of one value, in bytes.
 pub const META_BYTES_MAX: usize = 16 * 1024;
 /// The maximum number of metadata pairs of one value. Over HTTP, each pair is a header of the
-/// answer, and common clients reject answers with more than 100 headers.
+/// response, and common clients reject responds with more than 100 headers.
 pub const META_PAIRS_MAX: usize = 64;
 /// The default timeout of a request.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ pub enum Request {
     /// Return the layout and the name of the answering node.
     Describe,
     /// List keys.
-    List(List),
+    List(ListRequest),
     /// Show, create, change or drop a bucket.
     Bucket(BucketRequest),
     /// Return the buckets that clients have created or written to, sorted by name.
@@ -57,20 +57,20 @@ pub enum Request {
     /// Return the status of the nodes.
     Status,
     /// Start anti-entropy exchanges between the replicas of a partition now.
-    Repair(Repair),
+    Repair(RepairRequest),
     /// Make these nodes the next layout.
-    Apply(Box<ApplyLayout>),
+    Apply(Box<ApplyLayoutRequest>),
     /// Return the layouts that the node knows.
     Layouts,
     /// Set the bootstrap throttle, in bytes per second, as in
     /// [`BootstrapThrottle`](crate::BootstrapThrottle).
     SetThrottle(Option<u64>),
-    /// Poll the notifications of one node, or append one. The driver answers this, and not the
+    /// Poll the notifications of one node, or append one. The driver responds to this, and not the
     /// core.
     Notify(NotifyRequest),
-    /// Return the revocation list of the node. The driver answers this.
+    /// Return the revocation list of the node. The driver responds to this.
     Revocations,
-    /// Add these revocations, and return those that were new. The driver answers this.
+    /// Add these revocations, and return those that were new. The driver responds to this.
     Revoke(#[cfg_attr(test, proptest(strategy = "revocations()"))] Box<Revocations>),
 }
 
@@ -85,7 +85,7 @@ pub struct Get {
     /// The quorums and other options.
     pub options: Options,
     /// In a bucket of kind `redis`: commands that only read, each an encoded
-    /// `quorate_crdt::Operation`. The answer then has their replies in place of the value.
+    /// `quorate_crdt::Operation`. The response then has their replies in place of the value.
     #[cfg_attr(test, proptest(strategy = "maybe(few_of(bytes()))"))]
     pub commands: Option<Vec<Bytes>>,
 }
@@ -123,7 +123,7 @@ impl Request {
         let (named, keys) = match self {
             Request::Write(write) => (&[][..], &write.keys[..]),
             Request::Get(Get { bucket, .. })
-            | Request::List(List { bucket, .. })
+            | Request::List(ListRequest { bucket, .. })
             | Request::Bucket(BucketRequest { bucket, .. }) => {
                 (std::slice::from_ref(bucket), &[][..])
             }

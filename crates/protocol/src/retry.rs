@@ -4,8 +4,8 @@
 //! client. A successful retry would hide this delayed duplicate from the client. So a write is sent
 //! at most once, unless its duplicate cannot undo another write.
 //!
-//! The Redis frontend, the Rust client and the simulator use this policy. A write that was refused,
-//! or never sent, has no duplicate, and may always go to another node.
+//! The Redis frontend, the Rust client and the simulator use this policy. A write that was
+//! rejected, or never sent, has no duplicate, and may always go to another node.
 
 use bytes::Bytes;
 
@@ -36,7 +36,7 @@ impl Write {
         let mut retry = self.keys.iter().all(is_safe).then(|| self.clone())?;
         for key in &mut retry.keys {
             if let Action::Change(change) = &mut key.action {
-                change.again = change.op_id.is_some();
+                change.retry = change.op_id.is_some();
             }
         }
         Some(retry)

@@ -8,7 +8,7 @@ use quorate_ring::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// The client name of the CA key's holder. It cannot be revoked.
-pub const AUTHORITY_NAME: &str = "authority";
+pub const CA_CLIENT_NAME: &str = "authority";
 
 /// The revoked tokens and certificates.
 ///
@@ -40,7 +40,7 @@ impl Revocations {
     /// The lowest valid enrollment of a client.
     #[must_use]
     pub fn client(&self, name: &str) -> u64 {
-        let found = self.clients.get(name).filter(|_| name != AUTHORITY_NAME);
+        let found = self.clients.get(name).filter(|_| name != CA_CLIENT_NAME);
         found.copied().unwrap_or(0)
     }
 
@@ -70,7 +70,7 @@ impl Revocations {
 
     /// Revokes a client's enrollments below this number.
     pub fn revoke_client(&mut self, name: &str, below: u64) {
-        if below > self.client(name) && name != AUTHORITY_NAME {
+        if below > self.client(name) && name != CA_CLIENT_NAME {
             self.clients.insert(name.to_owned(), below);
         }
     }
@@ -157,14 +157,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn revocations_only_grow_and_never_cover_the_authority() {
+    fn revocations_only_grow_and_never_cover_the_ca() {
         let (mut old, mut new) = (Revocations::default(), Revocations::default());
         old.revoke_node(NodeId(5), 1);
         old.revoke_token("hash".to_owned());
         new.revoke_node(NodeId(5), 2);
         new.revoke_client("cli", 1);
-        new.clients.insert(AUTHORITY_NAME.to_owned(), 1);
-        assert_eq!(new.client(AUTHORITY_NAME), 0);
+        new.clients.insert(CA_CLIENT_NAME.to_owned(), 1);
+        assert_eq!(new.client(CA_CLIENT_NAME), 0);
         for order in [[&old, &new], [&new, &old]] {
             let mut all = Revocations::default();
             order.into_iter().for_each(|one| all.merge(one));

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_malformed_traces() {
+    fn rejects_malformed_traces() {
         for bad in [
             String::new(),
             "00".to_owned(),

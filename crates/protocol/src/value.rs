@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 
-/// A value with its content type and metadata. It is also the payload of a sibling in a register's
-/// record.
+/// A value with its content type and metadata. It is also the payload of a sibling in a multi-value
+/// key's record.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Value {
@@ -45,7 +45,7 @@ impl Value {
     }
 }
 
-/// One live value in an answer.
+/// One live value in a response.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct FoundValue {

@@ -16,8 +16,8 @@ use crate::value::Value;
 
 /// The maximum number of keys in one write.
 pub const WRITE_KEYS_MAX: usize = 1_000;
-/// The maximum number of values in one [`Action::Put`]. An answer never contains more siblings of a
-/// key than this, so an export never has more.
+/// The maximum number of values in one [`Action::Put`]. A response never contains more siblings of
+/// a key than this, so an export never has more.
 pub const PUT_VALUES_MAX: usize = 1024;
 
 /// Changes one key, or several keys of one group. Either the whole write succeeds, or nothing of
@@ -42,7 +42,7 @@ pub struct KeyWrite {
     pub key: String,
     /// What to do.
     pub action: Action,
-    /// The context of an earlier answer for this key, unchanged. The write then removes only what
+    /// The context of an earlier response for this key, unchanged. The write then removes only what
     /// that answer showed. An empty context says that the client has seen no value.
     ///
     /// Without a context, a put replaces the values that its coordinator has, or in a session,
@@ -68,10 +68,11 @@ pub enum Action {
     /// Changes a counter, set or map.
     Change(Change),
     /// Changes only the expiry time of the value. The coordinator first reads the value from a
-    /// quorum. If there is none, the answer is [`KeyAnswer::Absent`](crate::KeyAnswer::Absent).
+    /// quorum. If there is none, the response is
+    /// [`KeyResponse::Absent`](crate::KeyResponse::Absent).
     Expire(Lifetime),
     /// Operates on a lock. The write must have no other key, no context, no condition and no
-    /// session. The answer is [`Answer::Lock`](crate::Answer::Lock).
+    /// session. The response is [`Response::Lock`](crate::Response::Lock).
     Lock(LockOperation),
 }
 
@@ -96,7 +97,7 @@ pub struct Change {
     /// The id by which a counter recognises a retry.
     pub op_id: Option<String>,
     /// Whether this is a retry, so that the operations may already have been applied.
-    pub again: bool,
+    pub retry: bool,
     /// The time to live of the whole value from now on. `None` for the setting of its bucket, which
     /// applies only if the change creates the value.
     pub lifetime: Option<Lifetime>,
@@ -114,14 +115,14 @@ pub struct Change {
 pub enum Condition {
     /// The key has no value.
     Absent,
-    /// The key has exactly one value, and its dot is in this list. Dots are written as answers show
-    /// them. The write replaces the value.
+    /// The key has exactly one value, and its dot is in this list. Dots are written as responses
+    /// show them. The write replaces the value.
     Dots(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<String>),
     /// The key has at least one value. The write replaces the values that the read found.
     Present,
     /// The key has no value besides those in the request's context. A counter, set or map must also
-    /// still have everything in it. In a bucket of kind register, the coordinator asks only its own
-    /// replica, because a value that it lacks stays as a sibling.
+    /// still have everything in it. In a bucket of kind multi-value, the coordinator asks only its
+    /// own replica, because a value that it lacks stays as a sibling.
     Unchanged,
 }
 
@@ -182,7 +183,7 @@ impl KeyWrite {
     }
 
     /// Whether the condition lets the write remove values that its context does not cover. The
-    /// HTTP API and the client refuse such a write.
+    /// HTTP API and the client reject such a write.
     #[must_use]
     pub fn overrides_context(&self) -> bool {
         self.context.is_some()

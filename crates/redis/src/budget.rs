@@ -11,7 +11,7 @@ use crate::Error;
 pub struct Budget {
     bytes: usize,
     steps: usize,
-    /// Whether it has refused anything.
+    /// Whether it has rejected anything.
     is_exceeded: bool,
 }
 
@@ -85,8 +85,8 @@ impl Budget {
         self.steps
     }
 
-    /// The steps that were spent. More than [`Budget::STEPS`] if the budget has refused anything.
-    /// So a replica refuses a write to several keys that it could run only in part.
+    /// The steps that were spent. More than [`Budget::STEPS`] if the budget has rejected anything.
+    /// So a replica rejects a write to several keys that it could run only in part.
     #[must_use]
     pub fn steps_spent(&self) -> usize {
         if self.is_exceeded {

@@ -1,5 +1,5 @@
-//! The working copy of a value, with dirty tracking. Commands run on a [`Draft`] as in Redis, and
-//! only its changes are stored.
+//! The working copy of a value, with dirty tracking. Commands run on a [`WorkingValue`] as in
+//! Redis, and only its changes are stored.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,7 +9,7 @@ use crate::{Arguments, Budget, Decimal, Error, KeyCommand, RedisValue, Reply, Sc
 
 /// A value in memory, on which commands run one after the other.
 #[derive(Clone, Debug)]
-pub struct Draft {
+pub struct WorkingValue {
     pub(crate) value: Option<RedisValue>,
     /// When the value ends, in milliseconds since the Unix epoch.
     pub(crate) expires_ms: Option<u64>,
@@ -17,10 +17,10 @@ pub struct Draft {
     /// The size of the value in bytes.
     pub(crate) bytes: usize,
     pub(crate) limits: ValueLimits,
-    pub(crate) changes: Changes,
+    pub(crate) changes: ChangeSet,
     /// Whether a value stays for now, although its new expiry time has passed.
     defers_expiry: bool,
-    /// Whether a collection may exceed its limits until [`Draft::check_deferred_limits`].
+    /// Whether a collection may exceed its limits until [`WorkingValue::check_deferred_limits`].
     defers_limits: bool,
     /// The items and the bytes of the value when it was loaded or replaced.
     initial_size: (usize, usize),
@@ -40,7 +40,7 @@ pub struct ValueLimits {
 
 /// What commands have changed.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct Changes {
+pub struct ChangeSet {
     /// Whether the value was replaced as a whole, or deleted. Everything below then belongs to the
     /// new value. A delete also counts if the key had no value.
     pub is_renewed: bool,
@@ -71,7 +71,7 @@ pub enum FieldChange {
     Removed,
 }
 
-impl Changes {
+impl ChangeSet {
     /// Notes a change of a field or member, after the earlier ones.
     pub(crate) fn note(&mut self, name: &Bytes, change: FieldChange) {
         use FieldChange::{Added, AddedToScore, Assigned};
@@ -86,13 +86,13 @@ impl Changes {
     }
 }
 
-impl Draft {
+impl WorkingValue {
     /// A draft that begins with this value, without limits. `expires_ms` is its expiry time and
     /// `now_ms` the time of day, both in milliseconds since the Unix epoch.
     #[must_use]
-    pub fn new(value: Option<RedisValue>, expires_ms: Option<u64>, now_ms: u64) -> Draft {
+    pub fn new(value: Option<RedisValue>, expires_ms: Option<u64>, now_ms: u64) -> WorkingValue {
         let (items, bytes) = value.as_ref().map_or((0, 0), |v| (v.items(), v.bytes()));
-        Draft {
+        WorkingValue {
             expires_ms: expires_ms.filter(|_| value.is_some()),
             bytes,
             value,
@@ -102,7 +102,7 @@ impl Draft {
                 bytes_max: usize::MAX,
                 ttl_ms: None,
             },
-            changes: Changes::default(),
+            changes: ChangeSet::default(),
             defers_expiry: false,
             defers_limits: false,
             initial_size: (items, bytes),
@@ -112,12 +112,13 @@ impl Draft {
 
     /// The same draft with these limits.
     #[must_use]
-    pub fn with_limits(self, limits: ValueLimits) -> Draft {
-        Draft { limits, ..self }
+    pub fn with_limits(self, limits: ValueLimits) -> WorkingValue {
+        WorkingValue { limits, ..self }
     }
 
-    /// Lets collections exceed their limits until [`Draft::check_deferred_limits`], so that a
-    /// script can push to a full list and then trim it. The size of the request bounds the excess.
+    /// Lets collections exceed their limits until [`WorkingValue::check_deferred_limits`], so that
+    /// a script can push to a full list and then trim it. The size of the request bounds the
+    /// excess.
     pub fn defer_limits(&mut self) {
         self.defers_limits = true;
     }
@@ -160,7 +161,7 @@ impl Draft {
 
     /// What the commands so far have changed.
     #[must_use]
-    pub fn changes(&self) -> &Changes {
+    pub fn changes(&self) -> &ChangeSet {
         &self.changes
     }
 
@@ -225,8 +226,8 @@ impl Draft {
     }
 
     /// Runs commands that a script has run a moment ago on the same value, with
-    /// [`Draft::run_with_short_lived_reply`]. No time passes within a script. So if one of their
-    /// expiry times has passed since, the value ends only after the last command.
+    /// [`WorkingValue::run_with_short_lived_reply`]. No time passes within a script. So if one of
+    /// their expiry times has passed since, the value ends only after the last command.
     ///
     /// # Errors
     /// The first error of a command. The draft must then be dropped.
@@ -290,9 +291,9 @@ impl Draft {
 
     pub(crate) fn delete(&mut self) {
         (self.value, self.bytes, self.expires_ms) = (None, 0, None);
-        self.changes = Changes {
+        self.changes = ChangeSet {
             is_renewed: true,
-            ..Changes::default()
+            ..ChangeSet::default()
         };
     }
 
@@ -332,7 +333,7 @@ impl Draft {
         }
     }
 
-    /// Like [`Draft::check_growth`], with the lower limit of a list.
+    /// Like [`WorkingValue::check_growth`], with the lower limit of a list.
     pub(crate) fn check_list_growth(&self, items: usize, bytes: usize) -> Result<(), Error> {
         if !self.defers_limits {
             check_limit("bytes", bytes, RedisValue::LIST_BYTES_MAX, self.bytes)?;

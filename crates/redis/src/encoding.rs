@@ -9,15 +9,15 @@ use crate::{Error, KeyCommand, RedisValue, Reply, Score};
 /// The encoder has not written these bytes. The text says what is wrong.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Malformed(pub &'static str);
+pub struct DecodeError(pub &'static str);
 
-impl From<bytes::TryGetError> for Malformed {
-    fn from(_: bytes::TryGetError) -> Malformed {
+impl From<bytes::TryGetError> for DecodeError {
+    fn from(_: bytes::TryGetError) -> DecodeError {
         TRUNCATED
     }
 }
 
-const TRUNCATED: Malformed = Malformed("it ends too early");
+const TRUNCATED: DecodeError = DecodeError("it ends too early");
 
 /// How deep replies are nested at most. The deepest is that of a scan, a list in a list.
 const DEPTH_MAX: usize = 4;
@@ -42,30 +42,30 @@ fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
 }
 
 /// Takes the number of things or bytes that follow. Each of them has at least one byte.
-fn take_count(rest: &mut Bytes) -> Result<usize, Malformed> {
+fn take_count(rest: &mut Bytes) -> Result<usize, DecodeError> {
     let count = rest.try_get_u32()? as usize;
     (count <= rest.len()).then_some(count).ok_or(TRUNCATED)
 }
 
-fn take_bytes(rest: &mut Bytes) -> Result<Bytes, Malformed> {
+fn take_bytes(rest: &mut Bytes) -> Result<Bytes, DecodeError> {
     let len = take_count(rest)?;
     Ok(rest.split_to(len))
 }
 
-fn take_text(rest: &mut Bytes) -> Result<String, Malformed> {
+fn take_text(rest: &mut Bytes) -> Result<String, DecodeError> {
     Ok(String::from_utf8_lossy(&take_bytes(rest)?).into_owned())
 }
 
-fn take_score(rest: &mut Bytes) -> Result<Score, Malformed> {
-    Score::new(rest.try_get_f64()?).ok_or(Malformed("a score that is no number"))
+fn take_score(rest: &mut Bytes) -> Result<Score, DecodeError> {
+    Score::new(rest.try_get_f64()?).ok_or(DecodeError("a score that is no number"))
 }
 
 /// Returns what was decoded, if nothing is left.
-fn whole<T>(decoded: T, rest: &Bytes) -> Result<T, Malformed> {
+fn whole<T>(decoded: T, rest: &Bytes) -> Result<T, DecodeError> {
     if rest.is_empty() {
         Ok(decoded)
     } else {
-        Err(Malformed("bytes are left over"))
+        Err(DecodeError("bytes are left over"))
     }
 }
 
@@ -98,15 +98,15 @@ impl KeyCommand {
     ///
     /// # Errors
     /// If the bytes are no command on a key, or if it has more than `arguments_max` arguments.
-    pub fn decode(mut bytes: Bytes, arguments_max: usize) -> Result<KeyCommand, Malformed> {
+    pub fn decode(mut bytes: Bytes, arguments_max: usize) -> Result<KeyCommand, DecodeError> {
         let name = take_bytes(&mut bytes)?;
         let count = take_count(&mut bytes)?;
         if count > arguments_max {
-            return Err(Malformed("it has too many arguments"));
+            return Err(DecodeError("it has too many arguments"));
         }
         let arguments = (0..count).map(|_| take_bytes(&mut bytes));
         let command = KeyCommand::new(&name, arguments.collect::<Result<_, _>>()?);
-        let mut command = command.ok_or(Malformed("an unknown command"))?;
+        let mut command = command.ok_or(DecodeError("an unknown command"))?;
         if command.command().is_random {
             command = command.with_seed(bytes.try_get_u64()?);
         }
@@ -156,7 +156,7 @@ impl RedisValue {
     }
 
     /// The number of fields or elements that an encoded value announces, or 1 for a string.
-    pub(crate) fn items_in(mut bytes: Bytes) -> Result<usize, Malformed> {
+    pub(crate) fn items_in(mut bytes: Bytes) -> Result<usize, DecodeError> {
         match bytes.try_get_u8()? {
             STRING => Ok(1),
             _ => take_count(&mut bytes),
@@ -167,14 +167,14 @@ impl RedisValue {
     ///
     /// # Errors
     /// If the bytes are no value.
-    pub fn decode(mut bytes: Bytes) -> Result<RedisValue, Malformed> {
+    pub fn decode(mut bytes: Bytes) -> Result<RedisValue, DecodeError> {
         let rest = &mut bytes;
         let value = match rest.try_get_u8()? {
             STRING => return Ok(RedisValue::String(bytes)),
             HASH => {
                 let count = take_count(rest)?;
                 let fields = (0..count).map(|_| Ok((take_bytes(rest)?, take_bytes(rest)?)));
-                RedisValue::Hash(fields.collect::<Result<BTreeMap<_, _>, Malformed>>()?)
+                RedisValue::Hash(fields.collect::<Result<BTreeMap<_, _>, DecodeError>>()?)
             }
             SET => {
                 let elements = (0..take_count(rest)?).map(|_| take_bytes(rest));
@@ -183,16 +183,16 @@ impl RedisValue {
             SORTED_SET => {
                 let count = take_count(rest)?;
                 let members = (0..count).map(|_| Ok((take_bytes(rest)?, take_score(rest)?)));
-                RedisValue::SortedSet(members.collect::<Result<_, Malformed>>()?)
+                RedisValue::SortedSet(members.collect::<Result<_, DecodeError>>()?)
             }
             LIST => {
                 let elements = (0..take_count(rest)?).map(|_| take_bytes(rest));
                 RedisValue::List(elements.collect::<Result<_, _>>()?)
             }
-            _ => return Err(Malformed("a value of unknown type")),
+            _ => return Err(DecodeError("a value of unknown type")),
         };
         match value.items() {
-            0 => Err(Malformed("a value without items")),
+            0 => Err(DecodeError("a value without items")),
             _ => whole(value, rest),
         }
     }
@@ -212,7 +212,7 @@ impl Reply {
     ///
     /// # Errors
     /// If the bytes are no replies.
-    pub fn decode(bytes: &Bytes) -> Result<Vec<Reply>, Malformed> {
+    pub fn decode(bytes: &Bytes) -> Result<Vec<Reply>, DecodeError> {
         let rest = &mut bytes.clone();
         whole(take_replies(rest, 0)?, rest)
     }
@@ -259,15 +259,15 @@ fn put_reply(out: &mut BytesMut, reply: &Reply) {
     }
 }
 
-fn take_replies(rest: &mut Bytes, depth: usize) -> Result<Vec<Reply>, Malformed> {
+fn take_replies(rest: &mut Bytes, depth: usize) -> Result<Vec<Reply>, DecodeError> {
     if depth > DEPTH_MAX {
-        return Err(Malformed("replies nested too deep"));
+        return Err(DecodeError("replies nested too deep"));
     }
     let replies = (0..take_count(rest)?).map(|_| take_reply(rest, depth));
     replies.collect()
 }
 
-fn take_reply(rest: &mut Bytes, depth: usize) -> Result<Reply, Malformed> {
+fn take_reply(rest: &mut Bytes, depth: usize) -> Result<Reply, DecodeError> {
     Ok(match rest.try_get_u8()? {
         b'_' => Reply::Nil,
         b'N' => Reply::NilArray,
@@ -285,7 +285,7 @@ fn take_reply(rest: &mut Bytes, depth: usize) -> Result<Reply, Malformed> {
         b'I' => Reply::Error(Error::Invalid(take_text(rest)?.into())),
         b'L' => Reply::Error(Error::TooLarge(take_text(rest)?.into())),
         b'-' => Reply::Error(Error::from_text(take_text(rest)?)),
-        _ => return Err(Malformed("a reply of unknown type")),
+        _ => return Err(DecodeError("a reply of unknown type")),
     })
 }
 
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_nested_too_deep_are_refused() {
+    fn replies_nested_too_deep_are_rejected() {
         let deep = (0..10).fold(Reply::Nil, |deep, _| Reply::Array(vec![deep]));
         assert!(Reply::decode(&Reply::encode(&[deep])).is_err());
     }

@@ -33,7 +33,7 @@ pub enum Error {
     OverBudget,
     /// Memory or disks are nearly full.
     #[error("OOM {0}")]
-    NoRoom(Sentence),
+    OutOfMemory(Sentence),
     /// The client must send a token first.
     #[error("NOAUTH {0}")]
     NoAuth(Sentence),
@@ -43,13 +43,13 @@ pub enum Error {
     /// The token does not allow this.
     #[error("NOPERM {0}")]
     NoPermission(Sentence),
-    /// The store cannot answer now. Some clients repeat the command after this code.
+    /// The store cannot respond now. Some clients repeat the command after this code.
     #[error("LOADING {0}")]
     Loading(Sentence),
-    /// Too few replicas are in reach. Some clients repeat the command after this code.
+    /// Too few replicas are reachable. Some clients repeat the command after this code.
     #[error("NOREPLICAS {0}")]
     NoReplicas(Sentence),
-    /// The store cannot answer now, and clients must not repeat the command by themselves.
+    /// The store cannot respond now, and clients must not repeat the command by themselves.
     #[error("ERR {0}")]
     Unavailable(Sentence),
     /// The command may have been stored, as a whole or in part.
@@ -92,13 +92,13 @@ impl Error {
         Error::Other(text.into())
     }
 
-    /// Whether the command has exceeded a limit that Redis does not have. Such an error refuses a
+    /// Whether the command has exceeded a limit that Redis does not have. Such an error rejects a
     /// whole script or transaction, because their authors do not expect it.
     #[must_use]
     pub fn is_limit(&self) -> bool {
         matches!(
             self,
-            Error::TooLarge(_) | Error::OverBudget | Error::NoRoom(_)
+            Error::TooLarge(_) | Error::OverBudget | Error::OutOfMemory(_)
         )
     }
 
@@ -123,7 +123,7 @@ impl Error {
             Error::Invalid(sentence)
             | Error::Unsupported(sentence)
             | Error::TooLarge(sentence)
-            | Error::NoRoom(sentence)
+            | Error::OutOfMemory(sentence)
             | Error::NoAuth(sentence)
             | Error::WrongPass(sentence)
             | Error::NoPermission(sentence)

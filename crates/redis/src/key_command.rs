@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use crate::commands::keys::{IF_VERSION, RESTORE, VERSION};
 use crate::commands::sorted_sets::has_condition;
 use crate::table::OnValue;
-use crate::{Command, Effect, Join, RedisValue, Run, number};
+use crate::{Command, Effect, ExecutionMode, RedisValue, ReplyAggregation, number};
 
 /// What a command does to one key: its row of the table, and its arguments without the key. This is
 /// what the frontend sends to a replica. The arguments are checked when it runs.
@@ -47,8 +47,10 @@ impl KeyCommand {
         let internal = internal.find(|command| command.name.as_bytes() == name);
         let command = internal.or_else(|| Command::named(name))?;
         let fits = match command.run {
-            Run::OneKey(_) => command.allows(arguments.len() + 2),
-            Run::EachKey(_, join) => arguments.len() == usize::from(join == Join::Pairs),
+            ExecutionMode::OneKey(_) => command.allows(arguments.len() + 2),
+            ExecutionMode::EachKey(_, join) => {
+                arguments.len() == usize::from(join == ReplyAggregation::Pairs)
+            }
             _ => false,
         };
         fits.then(|| KeyCommand::of(command, arguments))
@@ -93,10 +95,10 @@ impl KeyCommand {
         KeyCommand::of(&VERSION, Vec::new())
     }
 
-    /// Refuses its write if the key may have been written since [`KeyCommand::version`] returned
+    /// Rejects its write if the key may have been written since [`KeyCommand::version`] returned
     /// this version, `age_ms` milliseconds ago. An empty version is that of an empty record.
     ///
-    /// It also refuses the write if this `generation` of the bucket was dropped, as by `FLUSHDB`. A
+    /// It also rejects the write if this `generation` of the bucket was dropped, as by `FLUSHDB`. A
     /// drop leaves no tombstones, so the version cannot show a value that it has removed.
     #[must_use]
     pub fn if_version(version: Bytes, age_ms: u64, generation: u32) -> KeyCommand {
@@ -123,7 +125,8 @@ impl KeyCommand {
     }
 
     /// Sets whether the command belongs to a transaction. The replica then runs all commands for
-    /// its key with [`Draft::run_all`](crate::Draft::run_all), so a limit refuses the whole write.
+    /// its key with [`WorkingValue::run_all`](crate::WorkingValue::run_all), so a limit rejects the
+    /// whole write.
     #[must_use]
     pub fn in_transaction(self, is_in_transaction: bool) -> KeyCommand {
         KeyCommand {
@@ -139,7 +142,7 @@ impl KeyCommand {
     }
 
     /// How many bytes the command may create beyond its own size: the offset of a `SETRANGE`. 0 if
-    /// the command will be refused, because a value may have only `bytes_max` bytes.
+    /// the command will be rejected, because a value may have only `bytes_max` bytes.
     #[must_use]
     pub fn padding_bytes(&self, bytes_max: usize) -> usize {
         let offset = self
@@ -176,7 +179,7 @@ impl KeyCommand {
 
     pub(crate) fn function(&self) -> OnValue {
         match self.command.run {
-            Run::OneKey(function) | Run::EachKey(function, _) => function,
+            ExecutionMode::OneKey(function) | ExecutionMode::EachKey(function, _) => function,
             _ => unreachable!("it was made from a command on keys"),
         }
     }

@@ -6,7 +6,7 @@
 //!
 //! ```
 //! use bytes::Bytes;
-//! use quorate_redis::{Budget, Command, Draft, Reply};
+//! use quorate_redis::{Budget, Command, WorkingValue, Reply};
 //!
 //! let argv = ["INCRBY", "visits", "5"].map(Bytes::from);
 //! let command = Command::of(&argv)?;
@@ -14,7 +14,7 @@
 //! assert_eq!(key, "visits");
 //!
 //! // The key has no value yet.
-//! let mut draft = Draft::new(None, None, 1_800_000_000_000);
+//! let mut draft = WorkingValue::new(None, None, 1_800_000_000_000);
 //! assert_eq!(draft.run(&on_key, &mut Budget::new(1_000)), Reply::Int(5));
 //! assert_eq!(draft.changes().added, Some(5.into()));
 //! # Ok::<(), quorate_redis::Error>(())
@@ -33,7 +33,7 @@ mod hash_tag;
 mod key_command;
 mod numbers;
 mod pattern;
-mod refused;
+mod rejected;
 mod reply;
 mod subcommands;
 mod table;
@@ -43,16 +43,18 @@ mod wire;
 pub use arguments::{Arguments, number, shown};
 pub use budget::Budget;
 pub use commands::server::{DATABASES, REDIS_VERSION};
-pub use draft::{Changes, Draft, FieldChange, ValueLimits};
-pub use encoding::Malformed;
+pub use draft::{ChangeSet, FieldChange, ValueLimits, WorkingValue};
+pub use encoding::DecodeError;
 pub use error::Error;
 pub use hash_tag::hash_tag_of;
 pub use key_command::KeyCommand;
 pub use numbers::{Decimal, Score, double_text};
 pub use pattern::Pattern;
 pub use reply::Reply;
-pub use subcommands::refusal_of;
-pub use table::{Command, Effect, FrontendCommand, Join, Outcome, Run, Span};
+pub use subcommands::rejection_of;
+pub use table::{
+    Command, Effect, ExecutionMode, FrontendCommand, KeyScope, Outcome, ReplyAggregation,
+};
 pub use value::RedisValue;
 pub use wire::reader::{ARGUMENT_BYTES, CommandReader, Limits, ProtocolError};
 pub use wire::writer::{ReplyWriter, Version};

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use crate::{Budget, Error};
 
-/// The answer to one command. The frontend writes it in the version of the protocol that its client
-/// speaks.
+/// The response to one command. The frontend writes it in the version of the protocol that its
+/// client speaks.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Reply {
     /// There is no value.
@@ -73,11 +73,13 @@ impl Reply {
     /// A part of a value, or [`Reply::Nil`]. Commands build their replies with this function, so
     /// that the budget covers each part before the next one is added.
     pub(crate) fn part(part: Option<&Bytes>, budget: &mut Budget) -> Result<Reply, Error> {
-        part.cloned().map_or(Reply::Nil, Reply::Bulk).paid(budget)
+        part.cloned()
+            .map_or(Reply::Nil, Reply::Bulk)
+            .charged_to(budget)
     }
 
     /// The same reply, once the budget has covered it.
-    pub(crate) fn paid(self, budget: &mut Budget) -> Result<Reply, Error> {
+    pub(crate) fn charged_to(self, budget: &mut Budget) -> Result<Reply, Error> {
         budget.spend_bytes(self.size())?;
         Ok(self)
     }
@@ -92,7 +94,7 @@ impl Reply {
         for (name, value) in parts {
             all.push(Reply::part(Some(name), budget)?);
             if let Some(reply_of) = &reply_of {
-                all.push(reply_of(value).paid(budget)?);
+                all.push(reply_of(value).charged_to(budget)?);
             }
         }
         Ok(match reply_of {

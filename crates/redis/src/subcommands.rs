@@ -1,6 +1,6 @@
-//! Which commands Quorate would refuse, judged only by their names.
+//! Which commands Quorate would reject, judged only by their names.
 
-use crate::{Command, refused};
+use crate::{Command, rejected};
 
 /// The commands that Quorate has only in part, with the subcommands that always work.
 const IN_PART: &[(&str, &str)] = &[
@@ -15,17 +15,17 @@ const IN_PART: &[(&str, &str)] = &[
     ("script", "exists flush load"),
 ];
 
-/// Why Quorate refuses a command that another server has counted. `None` if Quorate has it. Both
+/// Why Quorate rejects a command that another server has counted. `None` if Quorate has it. Both
 /// names are in small letters.
 #[must_use]
-pub fn refusal_of(name: &str, subcommand: Option<&str>) -> Option<&'static str> {
+pub fn rejection_of(name: &str, subcommand: Option<&str>) -> Option<&'static str> {
     if Command::named(name.as_bytes()).is_none() {
-        let known = refused::find(name.as_bytes());
+        let known = rejected::find(name.as_bytes());
         return Some(known.map_or("Quorate has no such command", |(_, why)| why));
     }
     let working = IN_PART.iter().find(|(command, _)| *command == name);
     match (name, subcommand.zip(working)) {
-        ("config", Some(("set", _))) => Some("Quorate refuses settings that would change answers"),
+        ("config", Some(("set", _))) => Some("Quorate rejects settings that would change answers"),
         (_, Some((subcommand, (_, all)))) if !all.split(' ').any(|one| one == subcommand) => {
             Some("Quorate has no such subcommand")
         }

@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-use crate::commands::{hashes, keys, lists, server, sets, sorted_sets, strings, together};
-use crate::{Arguments, Budget, Draft, Error, KeyCommand, Reply, refused};
+use crate::commands::{hashes, keys, lists, multi_key, server, sets, sorted_sets, strings};
+use crate::{Arguments, Budget, Error, KeyCommand, Reply, WorkingValue, rejected};
 
 /// The rows of all commands that clients can send.
 const ROWS: &[&[Command]] = &[
@@ -16,7 +16,7 @@ const ROWS: &[&[Command]] = &[
     sorted_sets::ROWS,
     lists::ROWS,
     keys::ROWS,
-    together::ROWS,
+    multi_key::ROWS,
     server::ROWS,
 ];
 
@@ -39,7 +39,7 @@ pub struct Command {
     /// What the command may do to data.
     pub effect: Effect,
     /// Which keys the command has, and what carries it out.
-    pub run: Run,
+    pub run: ExecutionMode,
     /// Whether the command chooses at random. See [`KeyCommand::with_seed`].
     pub is_random: bool,
 }
@@ -66,33 +66,33 @@ pub enum Effect {
 }
 
 /// Carries out a command on the value of its key. The arguments do not contain the key.
-pub(crate) type OnValue = fn(&mut Draft, Arguments<'_>, &mut Budget) -> Result<Reply, Error>;
+pub(crate) type OnValue = fn(&mut WorkingValue, Arguments<'_>, &mut Budget) -> Result<Reply, Error>;
 
 /// The reply of a command that needs its keys together, and its writes. Each write has the position
 /// of its key among the keys.
 pub type Outcome = (Reply, Vec<(usize, KeyCommand)>);
 
 /// Carries out a command on the values of its keys. The arguments contain the keys.
-type OnValues = fn(&[&Draft], &[Bytes], &mut Budget) -> Result<Outcome, Error>;
+type OnValues = fn(&[&WorkingValue], &[Bytes], &mut Budget) -> Result<Outcome, Error>;
 
 /// Which keys a command has, and what carries it out.
 #[derive(Clone, Copy, Debug)]
-pub enum Run {
+pub enum ExecutionMode {
     /// The first argument is the key. The function runs on its value.
     OneKey(OnValue),
     /// All arguments are keys, or pairs of a key and a value. The function runs on each value.
-    EachKey(OnValue, Join),
+    EachKey(OnValue, ReplyAggregation),
     /// The function needs the values of all keys together. The frontend reads them.
-    Together(OnValues, Span),
+    MultiKey(OnValues, KeyScope),
     /// The function needs nothing but the arguments.
-    Alone(fn(Arguments<'_>, &mut Budget) -> Result<Reply, Error>),
+    Keyless(fn(Arguments<'_>, &mut Budget) -> Result<Reply, Error>),
     /// The frontend carries it out, because it needs the connection, the clock, or many keys.
     Frontend(FrontendCommand),
 }
 
 /// Which keys a command can use together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Span {
+pub enum KeyScope {
     /// All arguments are keys. They may have several [hash tags](crate::hash_tag_of).
     AnyHashTags,
     /// All arguments are keys of one hash tag.
@@ -103,7 +103,7 @@ pub enum Span {
 
 /// How the replies for several keys become one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Join {
+pub enum ReplyAggregation {
     /// The numbers are added.
     Sum,
     /// The replies become a list, with nothing for keys of other types.
@@ -146,7 +146,12 @@ pub enum FrontendCommand {
 }
 
 /// A row of the table.
-pub(crate) const fn row(name: &'static str, arity: i8, effect: Effect, run: Run) -> Command {
+pub(crate) const fn row(
+    name: &'static str,
+    arity: i8,
+    effect: Effect,
+    run: ExecutionMode,
+) -> Command {
     Command {
         name,
         arity,
@@ -190,8 +195,8 @@ impl Command {
     #[must_use]
     pub fn label(name: &[u8]) -> &'static str {
         let known = Command::named(name).map(|command| command.name);
-        let refused = || refused::find(name).map(|(name, _)| name);
-        known.or_else(refused).unwrap_or("unknown")
+        let rejected = || rejected::find(name).map(|(name, _)| name);
+        known.or_else(rejected).unwrap_or("unknown")
     }
 
     /// The command that a client or a script has sent. Its name is `argv[0]`.
@@ -200,7 +205,7 @@ impl Command {
     /// If Quorate has no such command, or if it has too few or too many arguments.
     pub fn of(argv: &[Bytes]) -> Result<&'static Command, Error> {
         let (name, arguments) = argv.split_first().ok_or(Error::SYNTAX)?;
-        let command = Command::named(name).ok_or_else(|| refused::error(name, arguments))?;
+        let command = Command::named(name).ok_or_else(|| rejected::error(name, arguments))?;
         let has_pairs = command.key_positions()[2] == 2;
         if command.allows(argv.len()) && !(has_pairs && arguments.len() % 2 == 1) {
             Ok(command)
@@ -228,13 +233,14 @@ impl Command {
     /// `COMMAND` shows them.
     pub(crate) fn key_positions(&self) -> [i64; 3] {
         match self.run {
-            Run::OneKey(_) => [1, 1, 1],
-            Run::EachKey(_, Join::Pairs) | Run::Together(_, Span::PairsOfOneHashTag) => [1, -1, 2],
-            Run::Together(..) if self.arity > 0 => [1, i64::from(self.arity) - 1, 1],
-            Run::EachKey(..) | Run::Together(..) | Run::Frontend(FrontendCommand::Watch) => {
-                [1, -1, 1]
-            }
-            Run::Alone(_) | Run::Frontend(_) => [0, 0, 0],
+            ExecutionMode::OneKey(_) => [1, 1, 1],
+            ExecutionMode::EachKey(_, ReplyAggregation::Pairs)
+            | ExecutionMode::MultiKey(_, KeyScope::PairsOfOneHashTag) => [1, -1, 2],
+            ExecutionMode::MultiKey(..) if self.arity > 0 => [1, i64::from(self.arity) - 1, 1],
+            ExecutionMode::EachKey(..)
+            | ExecutionMode::MultiKey(..)
+            | ExecutionMode::Frontend(FrontendCommand::Watch) => [1, -1, 1],
+            ExecutionMode::Keyless(_) | ExecutionMode::Frontend(_) => [0, 0, 0],
         }
     }
 
@@ -254,11 +260,11 @@ impl Command {
     /// If it is another command, or if there is not one draft for each key.
     pub fn run_together(
         &self,
-        drafts: &[&Draft],
+        drafts: &[&WorkingValue],
         arguments: &[Bytes],
         budget: &mut Budget,
     ) -> Outcome {
-        let Run::Together(function, _) = self.run else {
+        let ExecutionMode::MultiKey(function, _) = self.run else {
             panic!("{} does not need its keys together", self.name);
         };
         function(drafts, arguments, budget).unwrap_or_else(|why| (Reply::Error(why), Vec::new()))
@@ -270,10 +276,12 @@ impl Command {
         arguments: &'a [Bytes],
     ) -> impl ExactSizeIterator<Item = (&'a Bytes, KeyCommand)> {
         let (arguments, arguments_per_key) = match self.run {
-            Run::OneKey(_) => (arguments, arguments.len().max(1)),
-            Run::EachKey(_, Join::Pairs) => (arguments, 2),
-            Run::EachKey(..) => (arguments, 1),
-            Run::Together(..) | Run::Alone(_) | Run::Frontend(_) => (&[][..], 1),
+            ExecutionMode::OneKey(_) => (arguments, arguments.len().max(1)),
+            ExecutionMode::EachKey(_, ReplyAggregation::Pairs) => (arguments, 2),
+            ExecutionMode::EachKey(..) => (arguments, 1),
+            ExecutionMode::MultiKey(..)
+            | ExecutionMode::Keyless(_)
+            | ExecutionMode::Frontend(_) => (&[][..], 1),
         };
         let parts = arguments.chunks(arguments_per_key);
         parts.map(move |part| (&part[0], KeyCommand::of(self, part[1..].to_vec())))
@@ -282,10 +290,10 @@ impl Command {
     /// Combines the replies for the keys of [`Command::on_keys`].
     #[must_use]
     pub fn join(&self, mut replies: Vec<Reply>) -> Reply {
-        let Run::EachKey(_, join) = self.run else {
+        let ExecutionMode::EachKey(_, join) = self.run else {
             return replies.pop().unwrap_or(Reply::Nil);
         };
-        if join == Join::List {
+        if join == ReplyAggregation::List {
             let of_other_types = replies.iter_mut();
             let of_other_types = of_other_types.filter(|r| r.error() == Some(&Error::WrongType));
             of_other_types.for_each(|reply| *reply = Reply::Nil);
@@ -294,9 +302,11 @@ impl Command {
             return Reply::Error(error);
         }
         match join {
-            Join::List => Reply::Array(replies),
-            Join::Pairs => Reply::ok(),
-            Join::Sum => Reply::count(replies.iter().filter(|r| **r == Reply::Int(1)).count()),
+            ReplyAggregation::List => Reply::Array(replies),
+            ReplyAggregation::Pairs => Reply::ok(),
+            ReplyAggregation::Sum => {
+                Reply::count(replies.iter().filter(|r| **r == Reply::Int(1)).count())
+            }
         }
     }
 

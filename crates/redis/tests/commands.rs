@@ -8,8 +8,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use quorate_redis::{
-    Budget, Command, Decimal, Draft, Error, FieldChange, KeyCommand, RedisValue, Reply, Run,
-    ValueLimits,
+    Budget, Command, Decimal, Error, ExecutionMode, FieldChange, KeyCommand, RedisValue, Reply,
+    ValueLimits, WorkingValue,
 };
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -24,15 +24,15 @@ fn split(line: &str) -> Vec<Bytes> {
     argv.map(Bytes::copy_from_slice).collect()
 }
 
-fn empty() -> Draft {
-    Draft::new(None, None, NOW_MS).with_limits(LIMITS)
+fn empty() -> WorkingValue {
+    WorkingValue::new(None, None, NOW_MS).with_limits(LIMITS)
 }
 
 fn budget() -> Budget {
     Budget::for_values(LIMITS.bytes_max)
 }
 
-fn run(draft: &mut Draft, line: &str) -> Reply {
+fn run(draft: &mut WorkingValue, line: &str) -> Reply {
     draft.run(&KeyCommand::parse(line).unwrap(), &mut budget())
 }
 
@@ -47,7 +47,7 @@ fn each_command_has_one_row() {
 }
 
 #[test]
-fn what_is_refused_has_a_reason() {
+fn what_is_rejected_has_a_reason() {
     for (line, expected) in [
         (
             "BLPOP k 0",
@@ -77,7 +77,7 @@ fn what_is_refused_has_a_reason() {
 }
 
 #[test]
-fn malformed_arguments_are_refused_as_in_redis() {
+fn malformed_arguments_are_rejected_as_in_redis() {
     for (line, expected) in [
         ("SET a EX 0", "ERR invalid expire time in 'set' command"),
         ("SET a EX x", "ERR value is not an integer or out of range"),
@@ -121,9 +121,9 @@ fn only_a_set_without_conditions_is_blind() {
 #[test]
 fn the_sum_of_increments_may_exceed_64_bits() {
     let (min, max) = (Bytes::from(i64::MIN.to_string()), i64::MAX);
-    let mut string = Draft::new(Some(RedisValue::String(min.clone())), None, NOW_MS);
+    let mut string = WorkingValue::new(Some(RedisValue::String(min.clone())), None, NOW_MS);
     let hash = RedisValue::Hash([("f".into(), min)].into());
-    let mut hash = Draft::new(Some(hash), None, NOW_MS);
+    let mut hash = WorkingValue::new(Some(hash), None, NOW_MS);
     for _ in 0..2 {
         run(&mut string, &format!("INCRBY {max}"));
         run(&mut hash, &format!("HINCRBY f {max}"));
@@ -165,7 +165,7 @@ fn a_restored_value_has_a_limit() {
 
 #[test]
 fn a_list_has_at_most_one_mebibyte() {
-    let mut draft = Draft::new(None, None, NOW_MS);
+    let mut draft = WorkingValue::new(None, None, NOW_MS);
     let push = format!("RPUSH {}", "x".repeat(1 << 19));
     run(&mut draft, &push);
     assert_eq!(run(&mut draft, &push), Reply::Int(2));
@@ -236,7 +236,12 @@ fn a_command_on_several_keys_says_if_some_were_written() {
 
 /// Any command on a key, with arguments that are often valid and sometimes large.
 fn any_command() -> impl Strategy<Value = Vec<Bytes>> {
-    let rows = Command::all().filter(|row| matches!(row.run, Run::OneKey(_) | Run::EachKey(..)));
+    let rows = Command::all().filter(|row| {
+        matches!(
+            row.run,
+            ExecutionMode::OneKey(_) | ExecutionMode::EachKey(..)
+        )
+    });
     let names: Vec<Bytes> = rows.map(|row| Bytes::from(row.name)).collect();
     let mut arguments = split("a b 0 1 -1 60 9223372036854775807 -9223372036854775808 * NX XX");
     arguments.extend(split("GET EX PXAT KEEPTTL PERSIST GT MATCH COUNT NOVALUES"));
@@ -262,8 +267,9 @@ proptest! {
             let (_, command) = row.on_keys(&argv[1..]).next().unwrap();
             let (before, mut left) = (draft.clone(), budget());
             let reply = draft.run(&command, &mut left);
-            let state = |d: &Draft| (d.value().cloned(), d.expires_ms(), d.changes().clone());
-            let bytes = |d: &Draft| d.value().map_or(0, RedisValue::bytes);
+            let state = |d: &WorkingValue|
+                (d.value().cloned(), d.expires_ms(), d.changes().clone());
+            let bytes = |d: &WorkingValue| d.value().map_or(0, RedisValue::bytes);
             // The budget has covered all of the reply but its frame.
             prop_assert!(reply.size() <= budget().bytes() - left.bytes() + 400, "{}", row.name);
             prop_assert!(bytes(&draft) <= LIMITS.bytes_max, "{}", row.name);
@@ -284,7 +290,7 @@ proptest! {
                     Some(RedisValue::List(elements)) => elements.clear(),
                     _ => {}
                 }
-                let mut part = Draft::new(part, before.expires_ms(), NOW_MS);
+                let mut part = WorkingValue::new(part, before.expires_ms(), NOW_MS);
                 prop_assert!(part.run(&command, &mut budget()) == reply, "{}", row.name);
             }
         }

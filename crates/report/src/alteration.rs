@@ -1,17 +1,17 @@
-//! A staged change of a replica set, like `ALTER KEYSPACE` in Cassandra.
+//! A staged change of a keyspace, like `ALTER KEYSPACE` in Cassandra.
 
-use quorate_ring::{Alteration, Layout, ReplicaSet};
+use quorate_ring::{Alteration, Keyspace, Layout};
 use serde::{Deserialize, Serialize};
 
 /// The name under which an alteration is staged begins with this. The name of the set follows. No
 /// node has such a name, because it contains spaces.
-pub const STAGED_SET_PREFIX: &str = "replica set ";
+pub const STAGED_KEYSPACE_PREFIX: &str = "keyspace ";
 
-/// A staged change of a replica set. What is not given stays as it is.
+/// A staged change of a keyspace. What is not given stays as it is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StagedAlteration {
     /// The set.
-    pub set: ReplicaSet,
+    pub set: Keyspace,
     /// The new number of copies in each region.
     pub n: Option<u8>,
     /// The new regions.
@@ -42,7 +42,7 @@ impl StagedAlteration {
         }
         to.home.clone_from(&self.home);
         let set = self.set.clone();
-        Alteration { set, to }
+        Alteration { keyspace: set, to }
     }
 
     pub(crate) fn describe(&self) -> String {
@@ -94,7 +94,7 @@ mod tests {
         let before = first(&["eu", "us"]);
         let current = before.next_altered(before.nodes().to_vec(), &[alteration(3, "eu")]);
         let change = alter(|staged| staged.n = Some(1));
-        let changes = BTreeMap::from([("replica set default".to_owned(), change)]);
+        let changes = BTreeMap::from([("keyspace default".to_owned(), change)]);
         let apply = apply_staged(&changes, &current.unwrap()).unwrap();
         assert_eq!(apply.alterations, [alteration(1, "eu")]);
     }

@@ -1,10 +1,11 @@
 //! Layouts and statuses for the tests of this crate.
 
 use quorate_protocol::{
-    BootstrapThrottle, ClusterStatus, KnownLayouts, LiveLayouts, NamedSet, NodeStatus, PastLayout,
+    BootstrapThrottle, ClusterStatus, KnownLayouts, LayoutHistoryEntry, LiveLayouts, NamedKeyspace,
+    NodeStatus,
 };
 use quorate_ring::{
-    Alteration, ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, ReplicaSet, Replication,
+    Alteration, ClusterId, Keyspace, Layout, LayoutSpec, NodeId, NodeSpec, Replication,
 };
 
 use crate::warning::{Warning, WarningCode};
@@ -29,14 +30,14 @@ pub(crate) fn first(regions: &[&str]) -> Layout {
     Layout::first(ClusterId(1), LayoutSpec::new(1, nodes(regions))).unwrap()
 }
 
-pub(crate) fn default_set() -> ReplicaSet {
-    ReplicaSet::new(3, None).unwrap()
+pub(crate) fn default_set() -> Keyspace {
+    Keyspace::new(3, None).unwrap()
 }
 
 /// Gives the set `default` `n` copies in one region.
 pub(crate) fn alteration(n: u8, region: &str) -> Alteration {
     Alteration {
-        set: default_set(),
+        keyspace: default_set(),
         to: Replication {
             n,
             regions: Some(vec![region.to_owned()]),
@@ -47,12 +48,12 @@ pub(crate) fn alteration(n: u8, region: &str) -> Alteration {
 
 /// What a node knows that has used these layouts, if only the last one is live.
 pub(crate) fn known(history: &[&Layout]) -> KnownLayouts {
-    let past = |layout: &&Layout| PastLayout {
+    let past = |layout: &&Layout| LayoutHistoryEntry {
         version: layout.version(),
         since_s: 0,
         nodes: layout.nodes().to_vec(),
         dead: [].into(),
-        level: layout.level(),
+        feature_level: layout.feature_level(),
         altered_sets: layout.altered_sets().clone(),
     };
     KnownLayouts {
@@ -63,9 +64,9 @@ pub(crate) fn known(history: &[&Layout]) -> KnownLayouts {
             throttle: BootstrapThrottle::default(),
         },
         history: history.iter().map(past).collect(),
-        sets: vec![NamedSet {
+        keyspaces: vec![NamedKeyspace {
             name: "default".to_owned(),
-            set: default_set(),
+            keyspace: default_set(),
         }],
     }
 }

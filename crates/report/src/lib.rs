@@ -7,14 +7,14 @@
 //!   [`Availability`] says which requests fail now.
 //! - [`LayoutPlan`] says how much data the [staged changes](StagedChange) would move.
 //! - [`LayoutProgress`] says how far a rebalance has come, and which nodes stall it. It also has
-//!   the [`Erasure`] of replica sets in the regions that have left them.
+//!   the [`KeyspacePurge`] of keyspaces in the regions that have left them.
 
 mod alteration;
 mod availability;
-mod erasure;
 #[cfg(test)]
 mod fixtures;
 mod health;
+mod keyspace_purge;
 mod machines;
 mod moves;
 mod nodes;
@@ -25,15 +25,15 @@ mod staged;
 mod stalls;
 mod warning;
 
-pub use alteration::{STAGED_SET_PREFIX, StagedAlteration};
+pub use alteration::{STAGED_KEYSPACE_PREFIX, StagedAlteration};
 pub use availability::{Availability, Outage};
-pub use erasure::{Erasure, ErasureState};
 pub use health::availability::down_nodes_hint;
-pub use machines::{Machines, group_in_order};
-pub use moves::SetMoves;
+pub use keyspace_purge::{KeyspacePurge, KeyspacePurgeState};
+pub use machines::{MachineMap, group_in_order};
+pub use moves::KeyspaceDiff;
 pub use nodes::{NodeOverview, NodeState, ReportedStatus};
 pub use overview::Overview;
-pub use progress::{LayoutPart, LayoutProgress, LayoutStage, NodeProgress};
+pub use progress::{LayoutProgress, LayoutRole, LayoutStage, NodeProgress};
 pub use regions::{RegionOverview, RegionState};
 pub use staged::{LayoutPlan, PlannedNode, STAGED_PREFIX, StagedChange, apply_staged};
 pub use warning::{Severity, Warning, WarningCode};

@@ -6,16 +6,16 @@ use quorate_ring::NodeSpec;
 
 /// The machine of each node, by their names.
 #[derive(Clone, Debug, Default)]
-pub struct Machines {
+pub struct MachineMap {
     by_node: BTreeMap<String, String>,
     /// The number of nodes on each machine.
     sizes: BTreeMap<String, usize>,
 }
 
-impl Machines {
+impl MachineMap {
     /// Takes the names of nodes, each with its machine. The last entry of a node counts.
-    pub fn new<'a>(nodes: impl IntoIterator<Item = (&'a str, &'a str)>) -> Machines {
-        let mut machines = Machines::default();
+    pub fn new<'a>(nodes: impl IntoIterator<Item = (&'a str, &'a str)>) -> MachineMap {
+        let mut machines = MachineMap::default();
         for (node, machine) in nodes {
             machines.by_node.insert(node.to_owned(), machine.to_owned());
         }
@@ -26,8 +26,8 @@ impl Machines {
     }
 
     /// The machines of these nodes.
-    pub fn of<'a>(nodes: impl IntoIterator<Item = &'a NodeSpec>) -> Machines {
-        Machines::new(nodes.into_iter().map(|n| (&*n.name, n.machine_name())))
+    pub fn of<'a>(nodes: impl IntoIterator<Item = &'a NodeSpec>) -> MachineMap {
+        MachineMap::new(nodes.into_iter().map(|n| (&*n.name, n.machine_name())))
     }
 
     /// Whether some machine has several nodes.

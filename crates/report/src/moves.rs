@@ -1,34 +1,34 @@
-//! The copies of one replica set that a layout change moves, and their size.
+//! The copies of one keyspace that a layout change moves, and their size.
 
 use std::collections::BTreeSet;
 
 use quorate_protocol::{ClusterStatus, LiveLayouts};
-use quorate_ring::{Layout, NodeId, Partition, ReplicaSet};
+use quorate_ring::{Keyspace, Layout, NodeId, Partition};
 
-/// The copies of a replica set: each node with each partition for which it is a primary.
+/// The copies of a keyspace: each node with each partition for which it is a primary.
 pub(crate) type Copies = BTreeSet<(NodeId, Partition)>;
 
-/// Compares the copies of a replica set in the latest layout with those in the next one.
+/// Compares the copies of a keyspace in the latest layout with those in the next one.
 #[derive(Clone, Debug)]
-pub struct SetMoves {
+pub struct KeyspaceDiff {
     pub(crate) before: Copies,
     pub(crate) after: Copies,
     pub(crate) gained: Copies,
     pub(crate) lost: Copies,
-    /// The size of the set on the nodes that have answered, and their number of copies.
+    /// The size of the set on the nodes that have responded, and their number of copies.
     sample_bytes: u64,
     sample_copies: usize,
 }
 
-impl SetMoves {
+impl KeyspaceDiff {
     /// Computes the moves. The status gives the average size of a copy.
     #[must_use]
     pub fn new(
-        set: &ReplicaSet,
+        set: &Keyspace,
         live: &LiveLayouts,
         next: &Layout,
         status: &ClusterStatus,
-    ) -> SetMoves {
+    ) -> KeyspaceDiff {
         let (before, after) = (copies(live.newest(), set), copies(next, set));
         // During a change, only the nodes of the oldest live layout are sure to have their data.
         let (id, stored) = (set.id(), copies(&live.current, set));
@@ -36,12 +36,12 @@ impl SetMoves {
         for told in &status.nodes {
             let held = partitions_of(&stored, NodeId(told.id)).count();
             if held > 0 {
-                let of_set = told.sets.iter().filter(|one| one.set == id);
+                let of_set = told.keyspaces.iter().filter(|one| one.keyspace == id);
                 sample_bytes += of_set.map(|one| one.bytes).sum::<u64>();
                 sample_copies += held;
             }
         }
-        SetMoves {
+        KeyspaceDiff {
             gained: &after - &before,
             lost: &before - &after,
             before,
@@ -75,7 +75,7 @@ impl SetMoves {
     }
 }
 
-fn copies(layout: &Layout, set: &ReplicaSet) -> Copies {
+fn copies(layout: &Layout, set: &Keyspace) -> Copies {
     let mut copies = Copies::new();
     for partition in (0..layout.partitions()).map(Partition) {
         let primaries = layout.primaries(partition, set).into_iter();

@@ -1,8 +1,8 @@
 //! The state of each node, as the overview of a cluster shows it.
 
 use quorate_protocol::{
-    BackupStatus, CertificateTimes, LargestPartition, MaintenanceStatus, NodeStatus, PendingHints,
-    Traffic, UndatedKeys,
+    BackupStatus, CertificateValidity, LargestPartition, MaintenanceStatus, NodeStatus,
+    NonExpiringKeyStats, PendingHints, TrafficStats,
 };
 use quorate_ring::NodeId;
 use serde::{Deserialize, Serialize};
@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// It answers and can serve all requests.
+    /// It responds and can serve all requests.
     Up,
-    /// It answers, but cannot serve all requests.
+    /// It responds, but cannot serve all requests.
     NotReady,
     /// The answering node cannot reach it, but other nodes can.
     Partitioned,
-    /// It does not answer the answering node.
+    /// It does not respond to the answering node.
     Down,
 }
 
@@ -35,7 +35,7 @@ impl NodeState {
     }
 }
 
-/// One node: its entry in the layout, and its own status if it answered.
+/// One node: its entry in the layout, and its own status if it responded.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeOverview {
@@ -61,8 +61,8 @@ pub struct NodeOverview {
     /// Why it cannot, if the node reports a reason.
     pub reason: Option<String>,
     /// The fraction of all replicas in the cluster that the layout assigns to it, from 0 to 1.
-    pub share: f64,
-    /// Its own status. Absent if it did not answer.
+    pub ownership: f64,
+    /// Its own status. Absent if it did not respond.
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(schema_with = reported_schema))]
     pub reported: Option<ReportedStatus>,
@@ -83,7 +83,7 @@ pub struct ReportedStatus {
     pub disk_free_bytes: u64,
     /// The number of free bytes below which the node stores no new values.
     pub disk_reserve_bytes: u64,
-    /// Bytes of writes that wait for its disk. With too many, it refuses writes as overloaded.
+    /// Bytes of writes that wait for its disk. With too many, it rejects writes as overloaded.
     pub disk_backlog_bytes: u64,
     /// The number of requests in progress.
     pub in_flight: u64,
@@ -99,7 +99,7 @@ pub struct ReportedStatus {
     pub layout_s: u64,
     /// Its clock, in seconds since the Unix epoch. 0 if unknown.
     pub clock_s: u64,
-    /// What is wrong with its clock, if it refuses writes because of that. A sentence without the
+    /// What is wrong with its clock, if it rejects writes because of that. A sentence without the
     /// final full stop.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub clock_fault: Option<String>,
@@ -108,9 +108,9 @@ pub struct ReportedStatus {
     /// Its background maintenance: anti-entropy, repair, bootstrap and garbage collection.
     pub maintenance: MaintenanceStatus,
     /// The validity of its TLS certificate.
-    pub certificate: CertificateTimes,
-    /// The requests that it has answered in the last seconds.
-    pub traffic: Traffic,
+    pub certificate: CertificateValidity,
+    /// The requests that it has responded in the last seconds.
+    pub traffic: TrafficStats,
     /// The backups that it makes on schedule. Absent if it makes none.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub backup: Option<BackupStatus>,
@@ -120,7 +120,7 @@ pub struct ReportedStatus {
     /// The bucket of Redis clients that has grown most by keys without a TTL, since the node
     /// started. Absent if there is none.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub undated_keys: Option<UndatedKeys>,
+    pub keys_without_ttl: Option<NonExpiringKeyStats>,
 }
 
 impl ReportedStatus {
@@ -146,7 +146,7 @@ impl ReportedStatus {
             traffic: status.traffic.clone(),
             backup: status.backup.clone(),
             largest_partition: status.largest_partition.clone(),
-            undated_keys: status.undated_keys.clone(),
+            keys_without_ttl: status.keys_without_ttl.clone(),
         }
     }
 }

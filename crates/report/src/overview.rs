@@ -8,11 +8,11 @@ use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
 use crate::availability::Availability;
-use crate::machines::Machines;
+use crate::machines::MachineMap;
 use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
 use crate::regions::{self, RegionOverview};
 use crate::warning::{Warning, WarningCode};
-use crate::{erasure, health};
+use crate::{health, keyspace_purge};
 
 /// The overview of a cluster, from one of its nodes.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -22,10 +22,10 @@ pub struct Overview {
     pub cluster: String,
     /// The version of the layout that reads use. It is not the latest one while nodes bootstrap.
     pub layout_version: u64,
-    /// The level of the cluster. It says which versions of Quorate can join it.
-    pub level: u32,
-    /// The name of the node that answered.
-    pub answered_by: String,
+    /// The feature level of the cluster. It says which versions of Quorate can join it.
+    pub feature_level: u32,
+    /// The name of the node that responded.
+    pub served_by: String,
     /// Every node of the layout, sorted by id.
     pub nodes: Vec<NodeOverview>,
     /// Every region of the layout, sorted by name.
@@ -55,7 +55,7 @@ impl Overview {
         let links = regions::links(status);
         let here = layout.node_by_name(&status.node);
         let here = here.map_or("", |spec| spec.region.as_str());
-        // A node behind a saturated link may answer too late, although it is connected.
+        // A node behind a saturated link may respond too late, although it is connected.
         let is_late = |node: &NodeSpec| {
             let mut asked = status.nodes.iter().filter(|by| by.name == status.node);
             regions::is_saturated(&links, here, &node.region)
@@ -88,7 +88,7 @@ impl Overview {
                         Some(_) => NodeState::NotReady,
                     },
                     reason: reported.and_then(|reported| reported.not_ready.clone()),
-                    share: f64::from(own) / f64::from(replicas.max(1)),
+                    ownership: f64::from(own) / f64::from(replicas.max(1)),
                     reported: reported.map(ReportedStatus::of),
                 }
             })
@@ -97,7 +97,7 @@ impl Overview {
         let regions = regions::overview(&nodes, &links, here);
         let catching_up = regions::notes(&links);
         let last_backup = health::backups::last(&nodes);
-        let refusals = health::redis::refusals(&nodes);
+        let rejections = health::redis::rejections(&nodes);
         let offenders = health::overload::offenders(&nodes);
         let mut warnings = health::warnings(&nodes, &regions, &links, status, now_s);
         warnings.splice(
@@ -107,8 +107,8 @@ impl Overview {
         Overview {
             cluster: layout.cluster().to_string(),
             layout_version: layout.version(),
-            level: layout.level(),
-            answered_by: status.node.clone(),
+            feature_level: layout.feature_level(),
+            served_by: status.node.clone(),
             availability: Availability::if_unrestricted(status, layout),
             warnings,
             nodes,
@@ -117,10 +117,10 @@ impl Overview {
             notes: non_member_notes(status, layout)
                 .into_iter()
                 .chain(layout_change_note(status, layout))
-                .chain(erasure::notes(status, layout))
+                .chain(keyspace_purge::notes(status, layout))
                 .chain(catching_up)
                 .chain(last_backup)
-                .chain(refusals)
+                .chain(rejections)
                 .chain(offenders)
                 .chain(health::expired::notes(status))
                 .chain(health::buckets::superseded(status))
@@ -146,7 +146,7 @@ impl Overview {
 }
 
 /// The number of replicas on each node. It leaves out the ends of lists that have grown, because
-/// only the altered replica sets use these.
+/// only the altered keyspaces use these.
 fn replicas_by_node(layout: &Layout) -> BTreeMap<NodeId, u32> {
     let (mut counts, n) = (BTreeMap::new(), usize::from(layout.replicas()));
     for region in layout.regions() {
@@ -191,15 +191,19 @@ fn layout_change_note(status: &ClusterStatus, layout: &Layout) -> Option<Warning
 
 /// A note if an update is not over: some nodes know a newer level than that of their cluster.
 fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
-    let newest = status.nodes.iter().map(|node| node.newest_level).max()?;
-    if newest <= layout.level() {
+    let newest = status
+        .nodes
+        .iter()
+        .map(|node| node.max_feature_level)
+        .max()?;
+    if newest <= layout.feature_level() {
         return None;
     }
     let is_ready = |id: NodeId| {
         let mut nodes = status
             .nodes
             .iter()
-            .filter(|node| node.newest_level == newest);
+            .filter(|node| node.max_feature_level == newest);
         nodes.any(|node| node.id == id.0)
     };
     let left = layout.nodes().iter().filter(|spec| !is_ready(spec.id));
@@ -210,7 +214,7 @@ fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
             format!(
                 "Upgrade ready: all nodes support feature level {newest}, and the cluster is at \
                  level {}. Run `quorate cluster upgrade` to enable it; this rules out a downgrade.",
-                layout.level()
+                layout.feature_level()
             ),
         )
     } else {
@@ -221,7 +225,7 @@ fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
                  Remaining: {}.",
                 layout.nodes().len() - left.len(),
                 layout.nodes().len(),
-                Machines::of(layout.nodes()).names(&left).join(", ")
+                MachineMap::of(layout.nodes()).names(&left).join(", ")
             ),
         )
         .with_nodes(&left)
@@ -231,11 +235,11 @@ fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
 /// Notes about running nodes that are in no layout. Their machines are unknown, so they are grouped
 /// by host.
 fn non_member_notes(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
-    let others = status.non_members.iter().filter(|node| !node.is_copy);
+    let others = status.non_members.iter().filter(|node| !node.is_duplicate);
     let notes: Vec<Warning> = others.clone().map(note).collect();
     let hosts = others.filter_map(|node| Some((&*node.name, node.quic.rsplit_once(':')?.0)));
-    if Machines::of(layout.nodes()).are_shared() {
-        Warning::group_by_machine(&notes, &Machines::new(hosts))
+    if MachineMap::of(layout.nodes()).are_shared() {
+        Warning::group_by_machine(&notes, &MachineMap::new(hosts))
     } else {
         notes
     }
@@ -260,7 +264,7 @@ fn note(non_member: &NonMember) -> Warning {
             format!(
                 "{name} is running at {quic} but has not joined the cluster. Unless `quorate \
                  cluster plan` lists it, run `quorate cluster join` with the JSON file from \
-                 `quorate admit`."
+                 `quorate enroll`."
             ),
         )
     }

@@ -7,8 +7,8 @@ use quorate_protocol::{ClusterStatus, KnownLayouts, LayoutChange};
 use quorate_ring::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::erasure::Erasure;
-use crate::machines::Machines;
+use crate::keyspace_purge::KeyspacePurge;
+use crate::machines::MachineMap;
 use crate::stalls::stall_of;
 use crate::warning::Warning;
 
@@ -37,26 +37,26 @@ pub enum LayoutStage {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
-pub enum LayoutPart {
+pub enum LayoutRole {
     /// It is in the latest layout and in a previous one.
-    Stays,
+    Normal,
     /// It is only in the latest layout.
-    Joins,
+    Joining,
     /// It is not in the latest layout.
-    Leaves,
+    Leaving,
     /// It was declared dead. The change does not wait for it.
     Dead,
 }
 
-impl LayoutPart {
+impl LayoutRole {
     /// The role as a word.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
-            LayoutPart::Stays => "stays",
-            LayoutPart::Joins => "joins",
-            LayoutPart::Leaves => "leaves",
-            LayoutPart::Dead => "dead",
+            LayoutRole::Normal => "normal",
+            LayoutRole::Joining => "joining",
+            LayoutRole::Leaving => "leaving",
+            LayoutRole::Dead => "dead",
         }
     }
 }
@@ -79,14 +79,14 @@ pub struct LayoutProgress {
     /// How many of these are complete: their nodes have the data of all previous holders.
     pub bootstrap_partitions_done: u64,
     /// The number of partitions that nodes no longer hold, but still have to delete.
-    pub to_drop: u64,
+    pub pending_cleanup: u64,
     /// The estimated number of seconds until bootstrap is complete, at the average speed so far.
     /// Absent in the first 30 s, if no partition is complete, or if bootstrap is paused or done.
-    pub seconds_left: Option<u64>,
+    pub remaining_seconds: Option<u64>,
     /// The nodes of all live layouts.
     pub nodes: Vec<NodeProgress>,
-    /// The regions that have left a replica set. Empty until the previous layouts have retired.
-    pub erasures: Vec<Erasure>,
+    /// The regions that have left a keyspace. Empty until the previous layouts have retired.
+    pub keyspace_purges: Vec<KeyspacePurge>,
 }
 
 /// The progress of one node.
@@ -101,22 +101,22 @@ pub struct NodeProgress {
     /// The machine on which it runs.
     pub machine: String,
     /// Its role in this change.
-    pub part: LayoutPart,
-    /// The number of partitions that it has to bootstrap. Absent if it does not answer.
+    pub role: LayoutRole,
+    /// The number of partitions that it has to bootstrap. Absent if it does not respond.
     pub bootstrap_partitions: Option<u64>,
-    /// How many of these are complete. Absent if it does not answer.
+    /// How many of these are complete. Absent if it does not respond.
     pub bootstrap_partitions_done: Option<u64>,
     /// The number of partitions that it no longer holds, but still has to delete. Absent if it does
-    /// not answer.
-    pub to_drop: Option<u64>,
+    /// not respond.
+    pub pending_cleanup: Option<u64>,
     /// The number of hints that it holds for other nodes. A node that leaves hands them off first.
-    /// Absent if it does not answer.
+    /// Absent if it does not respond.
     pub hints: Option<u64>,
     /// Whether it has finished bootstrap.
     pub bootstrapped: bool,
     /// Whether it has handed over the partitions that it loses. It does so after all nodes have
     /// finished bootstrap.
-    pub handed_over: bool,
+    pub final_sync_done: bool,
     /// Why it blocks the change. Absent if it has no known fault.
     pub stall: Option<Warning>,
 }
@@ -141,28 +141,28 @@ impl LayoutProgress {
                     id,
                     name: spec.map_or_else(String::new, |spec| spec.name.clone()),
                     machine: spec.map_or("", |spec| spec.machine_name()).to_owned(),
-                    part: if live.is_dead(id) {
-                        LayoutPart::Dead
+                    role: if live.is_dead(id) {
+                        LayoutRole::Dead
                     } else if newest.node(id).is_none() {
-                        LayoutPart::Leaves
+                        LayoutRole::Leaving
                     } else if is_old {
-                        LayoutPart::Stays
+                        LayoutRole::Normal
                     } else {
-                        LayoutPart::Joins
+                        LayoutRole::Joining
                     },
                     bootstrap_partitions: told.map(|told| told.maintenance.bootstrap_partitions),
                     bootstrap_partitions_done: told
                         .map(|told| told.maintenance.bootstrap_partitions_done),
-                    to_drop: told.map(|told| told.maintenance.to_drop),
+                    pending_cleanup: told.map(|told| told.maintenance.pending_cleanup),
                     hints: told.map(|told| told.hints.iter().map(|h| h.count).sum()),
                     bootstrapped: next.is_none_or(|c| c.bootstrapped.contains(&id)),
-                    handed_over: next.is_none_or(|c| c.handed_over.contains(&id)),
+                    final_sync_done: next.is_none_or(|c| c.final_sync_done.contains(&id)),
                     stall: stall_of(id, known, status),
                 }
             })
             .collect();
         let sum = |of: fn(&NodeProgress) -> Option<u64>| nodes.iter().filter_map(of).sum::<u64>();
-        let to_drop = sum(|n| n.to_drop);
+        let pending_cleanup = sum(|n| n.pending_cleanup);
         let (done, partitions) = (
             sum(|n| n.bootstrap_partitions_done),
             sum(|n| n.bootstrap_partitions),
@@ -171,12 +171,12 @@ impl LayoutProgress {
         let is_bootstrapping = next.is_some() && !is_complete && !live.throttle.is_paused();
         let took = since_latest(known, status).filter(|took| *took >= ESTIMATE_AFTER_S);
         let took = took.filter(|_| is_bootstrapping && done > 0);
-        let erasures = Erasure::all(known, status);
-        let is_erasing = erasures.iter().any(Erasure::is_under_way);
+        let keyspace_purges = KeyspacePurge::all(known, status);
+        let is_purging = keyspace_purges.iter().any(KeyspacePurge::is_under_way);
         LayoutProgress {
             version: newest.version(),
-            stage: match (next, is_complete, to_drop) {
-                (None, _, 0) if !is_erasing => LayoutStage::Done,
+            stage: match (next, is_complete, pending_cleanup) {
+                (None, _, 0) if !is_purging => LayoutStage::Done,
                 (None, ..) => LayoutStage::Dropping,
                 (Some(_), true, _) => LayoutStage::Retiring,
                 (Some(_), false, _) => LayoutStage::Bootstrapping,
@@ -185,22 +185,22 @@ impl LayoutProgress {
             bytes_per_second: live.throttle.bytes_per_second.filter(|bytes| *bytes > 0),
             bootstrap_partitions: partitions,
             bootstrap_partitions_done: done,
-            to_drop,
-            seconds_left: took.map(|took| took * partitions.saturating_sub(done) / done),
+            pending_cleanup,
+            remaining_seconds: took.map(|took| took * partitions.saturating_sub(done) / done),
             nodes,
-            erasures,
+            keyspace_purges,
         }
     }
 
-    /// A line for each of the [`erasures`](LayoutProgress::erasures).
+    /// A line for each of the [`keyspace_purges`](LayoutProgress::keyspace_purges).
     #[must_use]
-    pub fn describe_erasures(&self) -> Vec<String> {
+    pub fn describe_keyspace_purges(&self) -> Vec<String> {
         let machines = self.machines();
-        let erasures = self.erasures.iter();
-        erasures.map(|one| one.describe(&machines)).collect()
+        let keyspace_purges = self.keyspace_purges.iter();
+        keyspace_purges.map(|one| one.describe(&machines)).collect()
     }
 
-    /// The names of the nodes that the change waits for and that do not answer.
+    /// The names of the nodes that the change waits for and that do not respond.
     #[must_use]
     pub fn waits_for(&self) -> Vec<&str> {
         let is_under_way = matches!(
@@ -209,7 +209,7 @@ impl LayoutProgress {
         );
         let silent = self.nodes.iter();
         let silent = silent.filter(|n| {
-            is_under_way && n.bootstrap_partitions.is_none() && n.part != LayoutPart::Dead
+            is_under_way && n.bootstrap_partitions.is_none() && n.role != LayoutRole::Dead
         });
         silent.map(|n| n.name.as_str()).collect()
     }
@@ -219,15 +219,17 @@ impl LayoutProgress {
     pub fn describe_unfinished(&self) -> Option<String> {
         let (work, is_unfinished): (_, fn(&NodeProgress) -> bool) = match self.stage {
             LayoutStage::Bootstrapping => ("Bootstrap", |n| {
-                !n.bootstrapped && n.part != LayoutPart::Leaves
+                !n.bootstrapped && n.role != LayoutRole::Leaving
             }),
-            LayoutStage::Retiring => ("Final sync", |n| !n.handed_over),
-            LayoutStage::Dropping | LayoutStage::Done => ("Cleanup", |n| n.to_drop > Some(0)),
+            LayoutStage::Retiring => ("Final sync", |n| !n.final_sync_done),
+            LayoutStage::Dropping | LayoutStage::Done => {
+                ("Cleanup", |n| n.pending_cleanup > Some(0))
+            }
         };
         let nodes = self
             .nodes
             .iter()
-            .filter(|n| n.part != LayoutPart::Dead && is_unfinished(n));
+            .filter(|n| n.role != LayoutRole::Dead && is_unfinished(n));
         let names = first_few(nodes.map(|n| n.name.clone()).collect())?;
         Some(format!("{work} pending on {names}."))
     }
@@ -242,8 +244,8 @@ impl LayoutProgress {
         Warning::group_by_machine(&stalls, &self.machines())
     }
 
-    fn machines(&self) -> Machines {
-        Machines::new(self.nodes.iter().map(|n| (&*n.name, &*n.machine)))
+    fn machines(&self) -> MachineMap {
+        MachineMap::new(self.nodes.iter().map(|n| (&*n.name, &*n.machine)))
     }
 
     /// A one-line summary, which names the nodes that block the change.
@@ -258,7 +260,7 @@ impl LayoutProgress {
                 } else {
                     "bootstrapping"
                 };
-                let left = match self.seconds_left {
+                let left = match self.remaining_seconds {
                     Some(seconds) if waits.is_empty() && seconds > 1 => {
                         let left = humantime::format_duration(Duration::from_secs(seconds));
                         format!(", about {left} left")
@@ -271,19 +273,19 @@ impl LayoutProgress {
                 )
             }
             LayoutStage::Retiring => {
-                let all = self.nodes.iter().filter(|n| n.part != LayoutPart::Dead);
-                let done = all.clone().filter(|n| n.handed_over).count();
+                let all = self.nodes.iter().filter(|n| n.role != LayoutRole::Dead);
+                let done = all.clone().filter(|n| n.final_sync_done).count();
                 format!(
                     "retiring the previous layout: {done} of {} nodes ready{waits}",
                     all.count()
                 )
             }
-            LayoutStage::Dropping if self.to_drop == 0 => {
-                "cleanup: purging replica sets from removed regions".to_owned()
+            LayoutStage::Dropping if self.pending_cleanup == 0 => {
+                "cleanup: purging keyspaces from removed regions".to_owned()
             }
             LayoutStage::Dropping => format!(
                 "cleanup: {} moved partitions left to delete{waits}",
-                self.to_drop
+                self.pending_cleanup
             ),
             LayoutStage::Done => "no change in progress".to_owned(),
         }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{Backlog, ClusterStatus, RegionLink, span_text};
+use quorate_protocol::{BacklogTrend, ClusterStatus, RegionLink, span_text};
 use serde::{Deserialize, Serialize};
 
 use crate::nodes::{NodeOverview, NodeState};
@@ -18,7 +18,7 @@ pub enum RegionState {
     Ok,
     /// Some of its nodes are down or not ready.
     Degraded,
-    /// None of its nodes answers the node that was asked.
+    /// None of its nodes responds to the node that was asked.
     Unreachable,
 }
 
@@ -33,7 +33,7 @@ pub struct RegionOverview {
     /// How many nodes it has.
     pub nodes: usize,
     /// The names of the nodes that are not up.
-    pub not_up: Vec<String>,
+    pub unavailable_nodes: Vec<String>,
     /// Seconds since any of its nodes was reachable. Absent if one is reachable now.
     pub unreachable_s: Option<u64>,
 }
@@ -49,9 +49,10 @@ pub(crate) fn overview(
         regions.entry(&node.region).or_default().push(node);
     }
     let overview = |(name, nodes): (&str, Vec<&NodeOverview>)| {
-        let not_up = nodes.iter().filter(|node| node.state != NodeState::Up);
-        let not_up: Vec<String> = not_up.map(|node| node.name.clone()).collect();
-        let state = match not_up.len() {
+        let unavailable_nodes = nodes.iter().filter(|node| node.state != NodeState::Up);
+        let unavailable_nodes: Vec<String> =
+            unavailable_nodes.map(|node| node.name.clone()).collect();
+        let state = match unavailable_nodes.len() {
             0 => RegionState::Ok,
             _ if nodes.iter().all(|node| node.reported.is_none()) => RegionState::Unreachable,
             _ => RegionState::Degraded,
@@ -62,7 +63,7 @@ pub(crate) fn overview(
         RegionOverview {
             name: name.to_owned(),
             nodes: nodes.len(),
-            not_up,
+            unavailable_nodes,
             unreachable_s: since.filter(|_| state == RegionState::Unreachable),
             state,
         }
@@ -106,7 +107,7 @@ pub(crate) fn is_cut(links: &[RegionLink], from: &str, to: &str) -> bool {
 /// Whether the link between two regions is saturated, in either direction. Requests for the status
 /// may then time out, too. Such a link is always reported as a problem.
 pub(crate) fn is_saturated(links: &[RegionLink], one: &str, other: &str) -> bool {
-    let mut links = with_backlog(links, Backlog::Growing);
+    let mut links = with_backlog(links, BacklogTrend::Growing);
     links.any(|link| [(one, other), (other, one)].contains(&(&*link.from, &*link.to)))
 }
 
@@ -130,7 +131,7 @@ pub(crate) fn warnings(
             1 => "its node does not respond".to_owned(),
             nodes => format!("none of its {nodes} nodes respond"),
         };
-        let nodes = Vec::from_iter(region.not_up.iter().map(String::as_str));
+        let nodes = Vec::from_iter(region.unavailable_nodes.iter().map(String::as_str));
         let how = match region.unreachable_s {
             Some(seconds) => format!("has been unreachable for {}", span_text(seconds)),
             None => "is unreachable".to_owned(),
@@ -161,7 +162,7 @@ pub(crate) fn warnings(
             ),
         ))
     });
-    let saturated = with_backlog(links, Backlog::Growing).map(|link| {
+    let saturated = with_backlog(links, BacklogTrend::Growing).map(|link| {
         let (from, to, lag) = (&link.from, &link.to, span_text(link.lag_ms / 1_000));
         Warning::new(
             WarningCode::RegionLinkSaturated,
@@ -176,7 +177,7 @@ pub(crate) fn warnings(
 
 /// A note for each link that is catching up.
 pub(crate) fn notes(links: &[RegionLink]) -> Vec<Warning> {
-    let draining = with_backlog(links, Backlog::Draining).map(|link| {
+    let draining = with_backlog(links, BacklogTrend::Draining).map(|link| {
         let (from, to, lag) = (&link.from, &link.to, span_text(link.lag_ms / 1_000));
         Warning::new(
             WarningCode::RegionCatchingUp,
@@ -186,7 +187,7 @@ pub(crate) fn notes(links: &[RegionLink]) -> Vec<Warning> {
     draining.collect()
 }
 
-fn with_backlog(links: &[RegionLink], trend: Backlog) -> impl Iterator<Item = &RegionLink> {
+fn with_backlog(links: &[RegionLink], trend: BacklogTrend) -> impl Iterator<Item = &RegionLink> {
     links.iter().filter(move |link| link.backlog == Some(trend))
 }
 
@@ -229,7 +230,7 @@ mod tests {
         .unwrap()
     }
 
-    /// The overview from node 2, in `eu`. The `silent` nodes do not answer it. For each pair in
+    /// The overview from node 2, in `eu`. The `silent` nodes do not respond to it. For each pair in
     /// `cut`, no node of the first region reaches the second.
     fn overview(silent: &[u64], cut: &[(&str, &str)]) -> Overview {
         Overview::new(&status(silent, cut), &layout(), 0)
@@ -278,7 +279,7 @@ mod tests {
             }
             let asked = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
             let to_us = &mut asked.regions[1];
-            (to_us.backlog, to_us.lag_ms) = (Some(Backlog::Growing), 46_000);
+            (to_us.backlog, to_us.lag_ms) = (Some(BacklogTrend::Growing), 46_000);
             Overview::new(&status, &layout(), 0).warnings
         };
         for late in [&[][..], &[3], &[3, 6]] {
@@ -296,7 +297,7 @@ mod tests {
         for (silent, code) in cases {
             let mut status = status(silent, &[]);
             let asked = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
-            asked.regions[1].backlog = Some(Backlog::Draining);
+            asked.regions[1].backlog = Some(BacklogTrend::Draining);
             let found = Overview::new(&status, &layout(), 0).warnings;
             assert!(found.iter().any(|w| w.code == code), "{found:?}");
         }
@@ -352,7 +353,7 @@ mod tests {
         let overview = overview(&[4], &[]);
         let ap = &overview.regions[0];
         assert_eq!(ap.state, RegionState::Degraded);
-        assert_eq!(ap.not_up, ["node-4"]);
+        assert_eq!(ap.unavailable_nodes, ["node-4"]);
         assert_eq!(ap.unreachable_s, None);
         assert_warning(&overview.warnings, NodeDown, &["node-4"], &[]);
     }

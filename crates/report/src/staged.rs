@@ -2,19 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ApplyLayout, BootstrapRates, ClusterStatus, KnownLayouts};
+use quorate_protocol::{ApplyLayoutRequest, BootstrapRates, ClusterStatus, KnownLayouts};
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
 use crate::alteration::StagedAlteration;
-use crate::moves::{Copies, SetMoves, partitions_of};
+use crate::moves::{Copies, KeyspaceDiff, partitions_of};
 
 /// The keys of staged changes in the [cluster's own bucket](quorate_protocol::CLUSTER_BUCKET) begin
 /// with this. The name of the node follows, or
-/// [`STAGED_SET_PREFIX`](crate::STAGED_SET_PREFIX) and the name of a replica set.
+/// [`STAGED_KEYSPACE_PREFIX`](crate::STAGED_KEYSPACE_PREFIX) and the name of a keyspace.
 pub const STAGED_PREFIX: &str = "staged/";
 
-/// A staged change of one node or one replica set.
+/// A staged change of one node or one keyspace.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "change", rename_all = "lowercase")]
 pub enum StagedChange {
@@ -40,7 +40,7 @@ pub enum StagedChange {
         #[serde(default)]
         machine: Option<String>,
     },
-    /// The replica set gets another replication.
+    /// The keyspace gets another replication.
     Alter(StagedAlteration),
 }
 
@@ -125,7 +125,7 @@ impl StagedChange {
 pub fn apply_staged(
     changes: &BTreeMap<String, StagedChange>,
     current: &Layout,
-) -> Result<ApplyLayout, String> {
+) -> Result<ApplyLayoutRequest, String> {
     let mut nodes: BTreeMap<NodeId, NodeSpec> = BTreeMap::new();
     for spec in current.nodes() {
         nodes.insert(spec.id, spec.clone());
@@ -172,13 +172,13 @@ pub fn apply_staged(
             }
         }
     }
-    Ok(ApplyLayout {
+    Ok(ApplyLayoutRequest {
         version: current.version() + 1,
         nodes: nodes.into_values().collect(),
         dead,
         accept_loss: false,
         override_buckets: false,
-        level: None,
+        feature_level: None,
         alterations,
     })
 }
@@ -193,7 +193,7 @@ fn invalid_change(name: &str, what: &str) -> String {
 pub struct LayoutPlan {
     /// The version of the next layout.
     pub version: u64,
-    /// The staged changes in words, by the name of the node, or by `replica set NAME`. Empty if
+    /// The staged changes in words, by the name of the node, or by `keyspace NAME`. Empty if
     /// nothing is staged.
     pub changes: BTreeMap<String, String>,
     /// The effect on each node of the current and the next layout.
@@ -223,11 +223,11 @@ pub struct PlannedNode {
     /// The number of partitions that it holds now.
     pub partitions: u32,
     /// The number of partitions that it will hold.
-    pub partitions_then: u32,
-    /// How many partitions it will hold that it now holds for no replica set.
-    pub gains: u32,
-    /// How many partitions it will no longer hold for any replica set.
-    pub loses: u32,
+    pub partitions_after: u32,
+    /// How many partitions it will hold that it now holds for no keyspace.
+    pub partitions_added: u32,
+    /// How many partitions it will no longer hold for any keyspace.
+    pub partitions_removed: u32,
     /// The approximate size of what it has to copy, in bytes.
     pub bytes_gained: u64,
 }
@@ -243,10 +243,11 @@ impl LayoutPlan {
     ) -> LayoutPlan {
         let current = known.live.newest();
         // The cluster's own bucket is tiny, and every region has it.
-        let sets = known.sets.iter().map(|named| &named.set);
+        let sets = known.keyspaces.iter().map(|named| &named.keyspace);
         let sets = Vec::from_iter(sets.filter(|set| !set.is_of_cluster()));
         let moves = sets.iter();
-        let moves = Vec::from_iter(moves.map(|set| SetMoves::new(set, &known.live, next, status)));
+        let moves =
+            Vec::from_iter(moves.map(|set| KeyspaceDiff::new(set, &known.live, next, status)));
         let (mut nodes, mut seconds, mut partitions_moved) = (Vec::new(), 0, 0);
         let count =
             |partitions: &BTreeSet<Partition>| u32::try_from(partitions.len()).unwrap_or(u32::MAX);
@@ -254,7 +255,7 @@ impl LayoutPlan {
         let specs: BTreeMap<NodeId, &NodeSpec> = all.map(|spec| (spec.id, spec)).collect();
         for (id, spec) in specs {
             // A partition counts once, even if the node holds it for several sets.
-            let of_all_sets = |which: fn(&SetMoves) -> &Copies| -> BTreeSet<Partition> {
+            let of_all_sets = |which: fn(&KeyspaceDiff) -> &Copies| -> BTreeSet<Partition> {
                 let partitions = moves.iter().flat_map(|one| partitions_of(which(one), id));
                 partitions.collect()
             };
@@ -283,9 +284,9 @@ impl LayoutPlan {
                 zone: spec.zone.clone(),
                 weight: next.node(id).map_or(0, |spec| spec.weight),
                 partitions: count(&before),
-                partitions_then: count(&after),
-                gains: count(&(&after - &before)),
-                loses: count(&(&before - &after)),
+                partitions_after: count(&after),
+                partitions_added: count(&(&after - &before)),
+                partitions_removed: count(&(&before - &after)),
                 bytes_gained: bytes_within + bytes_between,
             });
         }
@@ -317,7 +318,7 @@ fn bootstrap_rates(node: NodeId, status: &ClusterStatus) -> Option<BootstrapRate
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::SetStatus;
+    use quorate_protocol::KeyspaceStatus;
 
     use super::*;
     use crate::fixtures::{alteration, default_set, first, known, nodes, status};
@@ -326,10 +327,10 @@ mod tests {
     fn plan(current: &Layout, next: &Layout) -> LayoutPlan {
         let mut status = status(current);
         for told in &mut status.nodes {
-            told.sets = vec![SetStatus {
-                set: default_set().id(),
+            told.keyspaces = vec![KeyspaceStatus {
+                keyspace: default_set().id(),
                 bytes: 600 << 20,
-                erasure: None,
+                keyspace_purge: None,
                 recovering: Vec::new(),
                 non_voting: Vec::new(),
             }];
@@ -356,7 +357,7 @@ mod tests {
         let next = current.next_altered(nodes(&["eu", "us"]), &[alteration(3, "eu")]);
         let plan = plan(&current, &next.unwrap());
         assert_eq!((plan.partitions_moved, plan.bytes_moved), (0, 0));
-        assert_eq!(plan.nodes[1].partitions_then, 0);
+        assert_eq!(plan.nodes[1].partitions_after, 0);
     }
 
     #[test]
@@ -373,7 +374,7 @@ mod tests {
         assert!(more.bytes_moved.abs_diff(2000 << 20) < 5);
         // The lists of the layout keep their length here.
         let fewer = plan(&three, &alter(&three, 1));
-        let lost: u32 = fewer.nodes.iter().map(|node| node.loses).sum();
+        let lost: u32 = fewer.nodes.iter().map(|node| node.partitions_removed).sum();
         assert_eq!((fewer.partitions_moved, lost), (0, 2 * partitions));
     }
 }

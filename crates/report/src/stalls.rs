@@ -3,7 +3,7 @@
 use quorate_protocol::{
     ClusterStatus, KnownLayouts, LayoutChange, NodeStatus, last_region_text, reserve_floor,
 };
-use quorate_ring::{Layout, NodeId, Partition, ReplicaSet};
+use quorate_ring::{Keyspace, Layout, NodeId, Partition};
 
 use crate::warning::{Warning, WarningCode};
 
@@ -22,7 +22,7 @@ pub(crate) fn stall_of(
     };
     if live.changes.is_empty() {
         return told
-            .filter(|told| told.maintenance.to_drop > 0)
+            .filter(|told| told.maintenance.pending_cleanup > 0)
             .and_then(not_ready);
     }
     if live.is_dead(id) {
@@ -32,7 +32,7 @@ pub(crate) fn stall_of(
         let failure = status
             .nodes
             .iter()
-            .find_map(|other| other.failed_neighbours.get(name));
+            .find_map(|other| other.failed_colocated_nodes.get(name));
         return Some(match failure {
             Some(why) => stall(WarningCode::NodeFailed, name, &format!("has failed: {why}")),
             None => stall(WarningCode::NodeDown, name, "is not responding"),
@@ -49,12 +49,12 @@ pub(crate) fn stall_of(
         let condition = format!("reports that {}", last_region_text(buckets));
         return Some(stall(WarningCode::LastRegionLeaving, name, &condition));
     }
-    // A node that does not answer is named itself.
-    let answers = |name: &&String| {
+    // A node that does not respond is named itself.
+    let responses = |name: &&String| {
         let mut others = status.nodes.iter();
         others.any(|other| other.name == **name && !live.is_dead(NodeId(other.id)))
     };
-    if let Some(other) = told.unreachable.iter().find(answers) {
+    if let Some(other) = told.unreachable.iter().find(responses) {
         let condition = format!("cannot reach {other}. Check the network between them");
         return Some(stall(WarningCode::PeerUnreachable, name, &condition));
     }
@@ -69,7 +69,7 @@ fn stall_of_ready(told: &NodeStatus, known: &KnownLayouts) -> Option<Warning> {
         let condition = format!("is unhealthy: {symptom}");
         return Some(stall(WarningCode::NodeUnhealthy, &told.name, &condition));
     }
-    let (code, condition) = if !is_fenced && work.to_drop > 0 {
+    let (code, condition) = if !is_fenced && work.pending_cleanup > 0 {
         (
             WarningCode::CleanupPending,
             "is still deleting partitions after an earlier layout change",
@@ -79,7 +79,7 @@ fn stall_of_ready(told: &NodeStatus, known: &KnownLayouts) -> Option<Warning> {
             WarningCode::LayoutOutdated,
             "has not stored the new layout yet",
         )
-    } else if lacks_room(told, known) {
+    } else if is_out_of_space(told, known) {
         (
             WarningCode::DiskFull,
             "has no disk space for incoming data. Free disk space or remove the node",
@@ -106,8 +106,8 @@ fn stall(code: WarningCode, node: &str, condition: &str) -> Warning {
     Warning::for_node(code, node, format!("{node} {condition}.")).with_cause(condition)
 }
 
-/// Whether a node refuses data that the change may still have to give it.
-fn lacks_room(told: &NodeStatus, known: &KnownLayouts) -> bool {
+/// Whether a node rejects data that the change may still have to give it.
+fn is_out_of_space(told: &NodeStatus, known: &KnownLayouts) -> bool {
     let (id, work, live) = (NodeId(told.id), &told.maintenance, &known.live);
     let (free, reserve) = (told.disk_free_bytes, told.disk_reserve_bytes);
     if free >= reserve || live.newest().node(id).is_none() {
@@ -117,11 +117,11 @@ fn lacks_room(told: &NodeStatus, known: &KnownLayouts) -> bool {
     if live.change().is_some_and(LayoutChange::is_complete) {
         return is_at_floor;
     }
-    let gains = |set: &ReplicaSet| {
+    let gains = |set: &Keyspace| {
         let holds = |layout: &Layout, partition| layout.primaries(partition, set).contains(&id);
         let mut partitions = (0..live.current.partitions()).map(Partition);
         partitions.any(|p| holds(live.newest(), p) && !holds(&live.current, p))
     };
     work.bootstrap_partitions_done < work.bootstrap_partitions
-        && (is_at_floor || known.sets.iter().any(|named| gains(&named.set)))
+        && (is_at_floor || known.keyspaces.iter().any(|named| gains(&named.keyspace)))
 }

@@ -71,7 +71,7 @@ pub(crate) fn arrange(
     bounds: &ZoneBounds,
     lists: Vec<Vec<Replica>>,
 ) -> Vec<Vec<usize>> {
-    let mut arrangement = Arrangement::new(members, bounds, lists);
+    let mut arrangement = ReplicaOrdering::new(members, bounds, lists);
     let mut trials = TRIALS_PER_PARTITION * arrangement.lists.len();
     if arrangement
         .lists
@@ -91,7 +91,7 @@ pub(crate) fn arrange(
         .collect()
 }
 
-struct Arrangement<'a> {
+struct ReplicaOrdering<'a> {
     members: &'a [Member],
     bounds: &'a ZoneBounds,
     lists: Vec<Vec<Replica>>,
@@ -105,10 +105,10 @@ struct Arrangement<'a> {
     changed: Vec<i64>,
 }
 
-impl<'a> Arrangement<'a> {
+impl<'a> ReplicaOrdering<'a> {
     fn new(members: &'a [Member], bounds: &'a ZoneBounds, lists: Vec<Vec<Replica>>) -> Self {
         let copies = lists.first().map_or(0, Vec::len);
-        let mut arrangement = Arrangement {
+        let mut arrangement = ReplicaOrdering {
             members,
             bounds,
             copies,
@@ -233,7 +233,7 @@ impl<'a> Arrangement<'a> {
         in_turn && spread
     }
 
-    /// Like [`Arrangement::is_valid`], for list `p` with another member at `place`.
+    /// Like [`ReplicaOrdering::is_valid`], for list `p` with another member at `place`.
     fn is_valid_with(&mut self, p: usize, place: usize, member: usize) -> bool {
         let replica = self.lists[p][place];
         if self.members[member].zone == self.zone(replica) {

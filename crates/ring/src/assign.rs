@@ -15,7 +15,7 @@
 
 use crate::arrange::{self, Replica};
 use crate::flow::Network;
-use crate::shares::{Member, Shares, ZoneBounds};
+use crate::shares::{Member, ReplicaQuotas, ZoneBounds};
 
 /// One region whose replicas are to be assigned.
 pub(crate) struct Region {
@@ -33,7 +33,7 @@ impl Region {
     /// The ordered list of each partition, by position among the members.
     pub(crate) fn assign(&self) -> Vec<Vec<usize>> {
         let bounds = ZoneBounds::of(&self.members, self.copies);
-        let mut shares = Shares::of(&self.members, &bounds, self.partitions, self.copies);
+        let mut shares = ReplicaQuotas::of(&self.members, &bounds, self.partitions, self.copies);
         let lists = if self.previous.is_empty() {
             // There is no data yet, so no move can be saved: use exactly the fair numbers.
             shares.least.clone_from(&shares.fair);
@@ -94,7 +94,7 @@ impl Region {
     fn nearest_sets(
         &self,
         bounds: &ZoneBounds,
-        shares: &Shares,
+        shares: &ReplicaQuotas,
         kept: &[Vec<usize>],
     ) -> Vec<Vec<usize>> {
         let zones = bounds.most.len();

@@ -22,11 +22,12 @@ pub enum LayoutError {
     /// [`MAX_PARTITIONS`](crate::MAX_PARTITIONS).
     #[error("{0} partitions: a power of two from 1 to {max} expected", max = crate::MAX_PARTITIONS)]
     Partitions(u16),
-    /// The number of copies is not from 1 to [`MAX_COPIES`](crate::MAX_COPIES).
-    #[error("{0} copies: from 1 to {max} expected", max = crate::MAX_COPIES)]
-    Copies(u8),
-    /// A replica set has a list of regions, but the list is empty.
-    #[error("a replica set that names its regions must name at least one")]
+    /// The number of copies is not from 1 to
+    /// [`MAX_REPLICATION_FACTOR`](crate::MAX_REPLICATION_FACTOR).
+    #[error("{0} copies: from 1 to {max} expected", max = crate::MAX_REPLICATION_FACTOR)]
+    ReplicationFactor(u8),
+    /// A keyspace has a list of regions, but the list is empty.
+    #[error("a keyspace that names its regions must name at least one")]
     NoRegions,
     /// An alteration names a region that has no nodes.
     #[error("there is no region '{region}': the new layout has {}", .known.join(", "))]
@@ -36,9 +37,9 @@ pub enum LayoutError {
         /// The regions that have nodes, sorted.
         known: Vec<String>,
     },
-    /// The home region of a replica set is not among its regions.
-    #[error("the home region '{0}' has no copies: add it to the regions of the replica set")]
-    HomeWithoutCopies(String),
+    /// The home region of a keyspace is not among its regions.
+    #[error("the home region '{0}' has no copies: add it to the regions of the keyspace")]
+    HomeWithoutReplicas(String),
     /// An alteration raises `n` above the number of machines in a region.
     #[error("n={n} is more than the number of machines in region '{region}', which is {machines}")]
     TooFewMachines {
@@ -49,18 +50,18 @@ pub enum LayoutError {
         /// Its number of machines.
         machines: usize,
     },
-    /// An alteration is for the replica set of the cluster's own bucket.
-    #[error("the replica set 'quorate.cluster' cannot be altered, because every region needs it")]
-    ClusterSetAltered,
-    /// An alteration gives a linearizable replica set all regions.
-    #[error("a linearizable replica set must name its regions")]
+    /// An alteration is for the keyspace of the cluster's own bucket.
+    #[error("the keyspace 'quorate.cluster' cannot be altered, because every region needs it")]
+    ClusterKeyspaceAltered,
+    /// An alteration gives a linearizable keyspace all regions.
+    #[error("a linearizable keyspace must name its regions")]
     LinearizableInAllRegions,
-    /// More than [`ALTERED_SETS_MAX`](crate::ALTERED_SETS_MAX) replica sets were altered.
+    /// More than [`ALTERED_KEYSPACES_MAX`](crate::ALTERED_KEYSPACES_MAX) keyspaces were altered.
     #[error(
-        "the cluster has reached its limit of {max} altered replica sets: alter one of these",
-        max = crate::ALTERED_SETS_MAX
+        "the cluster has reached its limit of {max} altered keyspaces: alter one of these",
+        max = crate::ALTERED_KEYSPACES_MAX
     )]
-    TooManyAlteredSets,
+    TooManyAlteredKeyspaces,
     /// A layout has no nodes.
     #[error("a layout needs at least one node")]
     NoNodes,
@@ -146,7 +147,7 @@ pub enum LayoutError {
     #[error(
         "partition {partition} in region {region:?} has a replica on node {node} of another region"
     )]
-    ReplicaElsewhere {
+    ReplicaInWrongRegion {
         /// The region whose list has the replica.
         region: String,
         /// The partition.
@@ -156,7 +157,7 @@ pub enum LayoutError {
     },
     /// A partition has two replicas on one machine. One failure could destroy both.
     #[error("partition {partition} in region {region:?} has two replicas on machine {machine:?}")]
-    ReplicaTwice {
+    DuplicateReplica {
         /// The region.
         region: String,
         /// The partition.

@@ -112,7 +112,7 @@ impl Network {
         if limit == UNREACHED {
             return false;
         }
-        // Use at most the sink's distance. Vertices beyond it, or out of reach, then keep reduced
+        // Use at most the sink's distance. Vertices beyond it, or unreachable, then keep reduced
         // costs that are not negative.
         for (potential, distance) in potential.iter_mut().zip(distance) {
             *potential += distance.min(limit);

@@ -24,12 +24,12 @@ pub struct NodeId(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
-/// The short id of a replica set. A replica's state belongs to one partition and one replica set
-/// (see [`ReplicaSet::id`](crate::ReplicaSet::id)).
+/// The short id of a keyspace. A replica's state belongs to one partition and one keyspace
+/// (see [`Keyspace::id`](crate::Keyspace::id)).
 ///
 /// Written as 16 lower-case hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ReplicaSetId(pub u64);
+pub struct KeyspaceId(pub u64);
 
 /// A partition: one of the equal parts of the hash ring, counted from 0 in ring order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -68,17 +68,17 @@ macro_rules! hex_id {
             fn from_str(text: &str) -> Result<Self, LayoutError> {
                 let one_spelling = text.len() == Self::DIGITS
                     && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-                let refused = || LayoutError::Id {
+                let rejected = || LayoutError::Id {
                     what: $what,
                     text: excerpt(text),
                     digits: Self::DIGITS,
                 };
                 if !one_spelling {
-                    return Err(refused());
+                    return Err(rejected());
                 }
                 <$bits>::from_str_radix(text, 16)
                     .map($name)
-                    .map_err(|_| refused())
+                    .map_err(|_| rejected())
             }
         }
 
@@ -138,7 +138,7 @@ macro_rules! hex_id {
 
 hex_id!(NodeId, u64, "a node id");
 hex_id!(ClusterId, u128, "a cluster id");
-hex_id!(ReplicaSetId, u64, "a replica set id");
+hex_id!(KeyspaceId, u64, "a keyspace id");
 
 #[cfg(test)]
 mod tests {

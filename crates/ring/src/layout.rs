@@ -2,9 +2,9 @@
 //! changes and validates layouts.
 
 use crate::error::LayoutError;
-use crate::form::Form;
 use crate::ids::{ClusterId, NodeId, Partition};
 use crate::machines::{self, Machines};
+use crate::raw_layout::RawLayout;
 use crate::replication::{Alteration, ReplicationTable};
 use crate::ring::Ring;
 use crate::spec::{self, LayoutSpec, NodeSpec};
@@ -18,17 +18,17 @@ use std::sync::Arc;
 /// layout never changes and all clones share its data.
 ///
 /// Deserialising checks only what this code relies on, for example that each replica is a known
-/// node. A later version may allow what [`Layout::first`] and [`Layout::next`] refuse, and clients
+/// node. A later version may allow what [`Layout::first`] and [`Layout::next`] reject, and clients
 /// must still understand its layouts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Form", into = "Form")]
+#[serde(try_from = "RawLayout", into = "RawLayout")]
 pub struct Layout {
     /// See [`Layout::digest`]. It is the first field, so that a comparison of different layouts
     /// ends early.
     digest: [u8; 32],
     /// At least 1.
     version: u64,
-    /// See [`Layout::level`].
+    /// See [`Layout::feature_level`].
     level: u32,
     cluster: ClusterId,
     /// A power of two.
@@ -43,7 +43,7 @@ pub struct Layout {
 
 /// A node's load in a layout, summed over all partitions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Load {
+pub struct NodeLoad {
     /// Partitions of which the node has a replica. This is what a bucket stores on it that has as
     /// many copies as the lists of its region.
     pub replicas: u32,
@@ -67,7 +67,7 @@ impl Layout {
         let unassigned = Layout {
             digest: [0; 32],
             version: 1,
-            level: spec.level,
+            level: spec.feature_level,
             cluster,
             partitions: spec.partitions,
             replicas: spec.replicas,
@@ -96,7 +96,7 @@ impl Layout {
         self.next_altered(nodes, &[])
     }
 
-    /// Like [`Layout::next`], and also changes the replication of replica sets.
+    /// Like [`Layout::next`], and also changes the replication of keyspaces.
     ///
     /// The lists of a region are as long as the greatest `n` of its altered sets, and at least as
     /// long as [`Layout::replicas`]. So the copies of an altered set are balanced, and spread over
@@ -126,7 +126,7 @@ impl Layout {
     /// # Errors
     ///
     /// [`LayoutError::Version`] if there is no next version.
-    pub fn next_at_level(&self, level: u32) -> Result<Layout, LayoutError> {
+    pub fn next_at_feature_level(&self, level: u32) -> Result<Layout, LayoutError> {
         let next = Layout {
             version: self.next_version()?,
             ..self.clone()
@@ -197,7 +197,7 @@ impl Layout {
 
     /// What the nodes may store and send: everything that all versions with this level can read. It
     /// never falls. A layout of a later level may have fields that this version does not know.
-    pub fn level(&self) -> u32 {
+    pub fn feature_level(&self) -> u32 {
         self.level
     }
 
@@ -218,7 +218,7 @@ impl Layout {
     }
 
     /// The number of copies in each region that the lists contain, if it has enough machines. The
-    /// lists are longer if an altered replica set needs that.
+    /// lists are longer if an altered keyspace needs that.
     pub fn replicas(&self) -> u8 {
         self.replicas
     }
@@ -273,8 +273,8 @@ impl Layout {
     }
 
     /// The load of each node. Nodes without a replica are listed too.
-    pub fn load(&self) -> BTreeMap<NodeId, Load> {
-        let mut loads = vec![Load::default(); self.nodes.len()];
+    pub fn load(&self) -> BTreeMap<NodeId, NodeLoad> {
+        let mut loads = vec![NodeLoad::default(); self.nodes.len()];
         for ring in self.rings.iter() {
             for list in ring.lists() {
                 loads[usize::from(list[0])].firsts += 1;
@@ -367,10 +367,10 @@ impl Layout {
     }
 }
 
-impl TryFrom<Form> for Layout {
+impl TryFrom<RawLayout> for Layout {
     type Error = LayoutError;
 
-    fn try_from(form: Form) -> Result<Layout, LayoutError> {
+    fn try_from(form: RawLayout) -> Result<Layout, LayoutError> {
         if form.version == 0 {
             return Err(LayoutError::Version(0));
         }
@@ -459,7 +459,7 @@ fn checked_list(
             });
         };
         if nodes[at].region != region {
-            return Err(LayoutError::ReplicaElsewhere {
+            return Err(LayoutError::ReplicaInWrongRegion {
                 region,
                 partition,
                 node,
@@ -468,7 +468,7 @@ fn checked_list(
         let machine = nodes[at].machine_name();
         let is_on_it = |at: &u16| nodes[usize::from(*at)].machine_name() == machine;
         if replicas.iter().any(is_on_it) {
-            return Err(LayoutError::ReplicaTwice {
+            return Err(LayoutError::DuplicateReplica {
                 region,
                 partition,
                 machine: machine.to_owned(),
@@ -479,8 +479,8 @@ fn checked_list(
     Ok(replicas)
 }
 
-impl From<Layout> for Form {
-    fn from(layout: Layout) -> Form {
+impl From<Layout> for RawLayout {
+    fn from(layout: Layout) -> RawLayout {
         let id = |&at: &u16| layout.nodes[usize::from(at)].id;
         let replica_lists = layout
             .rings
@@ -490,7 +490,7 @@ impl From<Layout> for Form {
                 (ring.region.clone(), lists.collect())
             })
             .collect();
-        Form {
+        RawLayout {
             version: layout.version,
             level: layout.level,
             cluster: layout.cluster,

@@ -5,16 +5,16 @@
 //! The hash ring is divided into Q equal *partitions*. A [`Layout`] says which nodes hold each
 //! partition. For every region it has an ordered list of distinct nodes, which are spread over the
 //! region's zones. A node's load is proportional to its weight. The list and a bucket's
-//! [`ReplicaSet`] give the [`Preference`] list: the primaries of a key, followed by every other
+//! [`Keyspace`] give the [`PreferenceList`] list: the primaries of a key, followed by every other
 //! node as a fallback.
 //!
 //! A layout is an immutable value. It depends only on its inputs, and not on their order, so every
 //! machine computes the same one. Layouts are numbered. When the cluster changes, [`Layout::next`]
 //! makes a new layout that moves as few replicas as the balance allows. [`diff`] lists what moved.
-//! [`Layout::next_altered`] also changes the [`Replication`] of replica sets.
+//! [`Layout::next_altered`] also changes the [`Replication`] of keyspaces.
 //!
 //! ```
-//! use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, ReplicaSet};
+//! use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, Keyspace};
 //!
 //! let node = |id: u64| NodeSpec {
 //!     id: NodeId(id),
@@ -29,7 +29,7 @@
 //! let level = 1;
 //! let layout = Layout::first(ClusterId(7), LayoutSpec::new(level, (1..=4).map(node).collect()))?;
 //!
-//! let set = ReplicaSet::new(3, None)?;
+//! let set = Keyspace::new(3, None)?;
 //! let preference = layout.preference(layout.partition_of("users", b"ada"), &set);
 //! assert_eq!(preference.primaries.len(), 3);
 //! assert_eq!(preference.fallbacks.len(), 1);
@@ -46,7 +46,7 @@
 //! Nodes may share a machine, but the copies of a partition never do. So replicas are first
 //! assigned to machines, and each machine then divides its partitions among its nodes (`machines`).
 //!
-//! Three modules each answer one question, for one region at a time. To them, a machine is one
+//! Three modules each response one question, for one region at a time. To them, a machine is one
 //! node:
 //!
 //! 1. `shares`: how many replicas does each node get? The zone rule comes first. Within it, the
@@ -67,13 +67,13 @@ mod assign;
 mod diff;
 mod error;
 mod flow;
-mod form;
 mod ids;
+mod keyspace;
 mod layout;
 mod losses;
 mod machines;
 mod preference;
-mod replica_set;
+mod raw_layout;
 mod replication;
 mod ring;
 mod shares;
@@ -81,14 +81,15 @@ mod spec;
 
 pub use diff::{Diff, PartitionMove, diff};
 pub use error::LayoutError;
-pub use ids::{ClusterId, NodeId, Partition, ReplicaSetId};
-pub use layout::{Layout, Load, key_hash};
-pub use losses::Losses;
-pub use preference::Preference;
-pub use replica_set::{
-    CLUSTER_SET_NAME, DEFAULT_SET_NAME, MAX_COPIES, ReplicaSet, is_given_set_name,
+pub use ids::{ClusterId, KeyspaceId, NodeId, Partition};
+pub use keyspace::{
+    CLUSTER_KEYSPACE_NAME, DEFAULT_KEYSPACE_NAME, Keyspace, MAX_REPLICATION_FACTOR,
+    is_user_keyspace_name,
 };
-pub use replication::{ALTERED_SETS_MAX, Alteration, Replication};
+pub use layout::{Layout, NodeLoad, key_hash};
+pub use losses::PartitionLosses;
+pub use preference::PreferenceList;
+pub use replication::{ALTERED_KEYSPACES_MAX, Alteration, Replication};
 pub use spec::{
     DEFAULT_PARTITIONS, DEFAULT_REPLICAS, LayoutSpec, MAX_NODES, MAX_PARTITIONS, NodeSpec,
 };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::{Layout, NodeId, Partition, ReplicaSet};
+use crate::{Keyspace, Layout, NodeId, Partition};
 
 /// The number of partitions that have too few replicas left.
 ///
@@ -11,7 +11,7 @@ use crate::{Layout, NodeId, Partition, ReplicaSet};
 /// region if there are several regions. As long as no such majority is lost completely, every
 /// acknowledged write is still on a remaining replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Losses {
+pub struct PartitionLosses {
     /// Partitions that have no replica left. Their data is lost.
     pub gone: u32,
     /// Other partitions that may have lost a complete majority. Some of their acknowledged writes
@@ -19,15 +19,15 @@ pub struct Losses {
     pub uncertain: u32,
 }
 
-impl Losses {
+impl PartitionLosses {
     /// Whether every acknowledged write is still on some replica.
     #[must_use]
     pub fn is_none(self) -> bool {
-        self == Losses::default()
+        self == PartitionLosses::default()
     }
 }
 
-impl fmt::Display for Losses {
+impl fmt::Display for PartitionLosses {
     /// In words: `no replica is left of 2 partitions, and no majority of 5 others`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.gone, self.uncertain) {
@@ -46,10 +46,10 @@ impl fmt::Display for Losses {
 }
 
 impl Layout {
-    /// Computes what is lost with these nodes, for buckets with this replica set.
+    /// Computes what is lost with these nodes, for buckets with this keyspace.
     #[must_use]
-    pub fn losses(&self, set: &ReplicaSet, dead: &BTreeSet<NodeId>) -> Losses {
-        let mut losses = Losses::default();
+    pub fn losses(&self, set: &Keyspace, dead: &BTreeSet<NodeId>) -> PartitionLosses {
+        let mut losses = PartitionLosses::default();
         for partition in (0..self.partitions()).map(Partition) {
             let primaries = self.preference(partition, set).primaries;
             let lost = primaries.iter().filter(|n| dead.contains(n)).count();

@@ -1,15 +1,15 @@
 //! Preference lists: the nodes that serve a partition, in order.
 
 use crate::ids::{NodeId, Partition};
+use crate::keyspace::Keyspace;
 use crate::layout::Layout;
-use crate::replica_set::ReplicaSet;
 use crate::replication::Replication;
 use crate::ring::Ring;
 
-/// The nodes for the keys of a partition and a replica set. Together the two lists contain every
+/// The nodes for the keys of a partition and a keyspace. Together the two lists contain every
 /// node of the layout exactly once.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Preference {
+pub struct PreferenceList {
     /// The nodes that own the data. The home region comes first, and the others follow by age.
     /// Each region of the set has `n` primaries on different machines, or one on each machine.
     pub primaries: Vec<NodeId>,
@@ -26,7 +26,7 @@ impl Layout {
     /// # Panics
     ///
     /// If the layout does not have that partition.
-    pub fn primaries(&self, partition: Partition, set: &ReplicaSet) -> Vec<NodeId> {
+    pub fn primaries(&self, partition: Partition, set: &Keyspace) -> Vec<NodeId> {
         let (partition, present) = (self.index(partition), self.replication(set));
         let n = usize::from(present.n);
         let inside = self.rings_of(&present);
@@ -43,7 +43,7 @@ impl Layout {
         regions.filter_map(|region| self.ring(region))
     }
 
-    /// The preference list of a partition for buckets with this replica set.
+    /// The preference list of a partition for buckets with this keyspace.
     ///
     /// If `n` is at most the length of the lists, the primaries of a region are the first `n` nodes
     /// of the partition's list. If it is greater, the list is extended. First come the nodes on the
@@ -56,7 +56,7 @@ impl Layout {
     /// # Panics
     ///
     /// If the layout does not have that partition.
-    pub fn preference(&self, partition: Partition, set: &ReplicaSet) -> Preference {
+    pub fn preference(&self, partition: Partition, set: &Keyspace) -> PreferenceList {
         let primaries = self.primaries(partition, set);
         let (partition, present) = (self.index(partition), self.replication(set));
         let n = usize::from(present.n);
@@ -73,7 +73,7 @@ impl Layout {
                 fallbacks.extend(orders.iter().filter_map(|order| order.get(turn)).map(id));
             }
         }
-        Preference {
+        PreferenceList {
             primaries,
             fallbacks,
         }

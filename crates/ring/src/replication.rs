@@ -1,6 +1,6 @@
-//! The replication of a replica set in one layout, as `ALTER KEYSPACE` changes it in Cassandra.
+//! The replication of a keyspace in one layout, as `ALTER KEYSPACE` changes it in Cassandra.
 //!
-//! The id of a replica set is part of stored keys, so it never changes. A layout has a table with a
+//! The id of a keyspace is part of stored keys, so it never changes. A layout has a table with a
 //! row for each set that was altered. A set without a row has its initial replication.
 
 use std::collections::BTreeMap;
@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::error::LayoutError;
-use crate::ids::ReplicaSetId;
+use crate::ids::KeyspaceId;
+use crate::keyspace::{Keyspace, checked_regions};
 use crate::layout::Layout;
-use crate::replica_set::{ReplicaSet, checked_regions};
 use crate::spec::{self, NodeSpec};
 
-/// The maximum number of replica sets that were ever altered. Each takes a row in every layout.
-pub const ALTERED_SETS_MAX: usize = 1024;
+/// The maximum number of keyspaces that were ever altered. Each takes a row in every layout.
+pub const ALTERED_KEYSPACES_MAX: usize = 1024;
 
-/// Where the copies of a replica set are.
+/// Where the copies of a keyspace are.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replication {
     /// Copies in each region. A region with fewer machines has one copy on each machine.
@@ -38,21 +38,21 @@ impl Replication {
     }
 }
 
-/// A change of the replication of one replica set.
+/// A change of the replication of one keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alteration {
     /// The set.
-    pub set: ReplicaSet,
+    pub keyspace: Keyspace,
     /// Its replication in the next layout.
     pub to: Replication,
 }
 
-/// The regions of a layout in the order of their age, and the rows of the altered replica sets.
+/// The regions of a layout in the order of their age, and the rows of the altered keyspaces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReplicationTable {
     /// The regions that have nodes, the oldest first.
     pub(crate) regions: Vec<String>,
-    pub(crate) rows: BTreeMap<ReplicaSetId, Replication>,
+    pub(crate) rows: BTreeMap<KeyspaceId, Replication>,
 }
 
 impl ReplicationTable {
@@ -82,11 +82,11 @@ impl ReplicationTable {
 
     /// Checks the bounds of the table, and sorts the regions of each row.
     pub(crate) fn checked(mut self) -> Result<Self, LayoutError> {
-        if self.rows.len() > ALTERED_SETS_MAX {
-            return Err(LayoutError::TooManyAlteredSets);
+        if self.rows.len() > ALTERED_KEYSPACES_MAX {
+            return Err(LayoutError::TooManyAlteredKeyspaces);
         }
         for row in self.rows.values_mut() {
-            spec::check_copies(row.n)?;
+            spec::check_replication_factor(row.n)?;
             row.regions = checked_regions(row.regions.take())?;
         }
         Ok(self)
@@ -103,9 +103,9 @@ fn home_of(replication: &Replication, regions_by_age: &[String]) -> Option<Strin
 }
 
 impl Layout {
-    /// The replication of a replica set in this layout, with its home region.
+    /// The replication of a keyspace in this layout, with its home region.
     #[must_use]
-    pub fn replication(&self, set: &ReplicaSet) -> Replication {
+    pub fn replication(&self, set: &Keyspace) -> Replication {
         let table = self.table();
         if !table.rows.is_empty()
             && let Some(row) = table.rows.get(&set.id())
@@ -121,9 +121,9 @@ impl Layout {
         initial
     }
 
-    /// The replica sets that this or an earlier layout has altered, each with its replication.
+    /// The keyspaces that this or an earlier layout has altered, each with its replication.
     #[must_use]
-    pub fn altered_sets(&self) -> &BTreeMap<ReplicaSetId, Replication> {
+    pub fn altered_sets(&self) -> &BTreeMap<KeyspaceId, Replication> {
         &self.table().rows
     }
 
@@ -141,7 +141,7 @@ impl Layout {
         alterations: &[Alteration],
     ) -> Result<ReplicationTable, LayoutError> {
         let mut table = self.table().clone();
-        for Alteration { set, to } in alterations {
+        for Alteration { keyspace: set, to } in alterations {
             let before = self.replication(set);
             let row = Replication {
                 n: to.n,
@@ -158,14 +158,14 @@ impl Layout {
 /// Checks that a set can have this replication on these nodes. An `n` or a region that the set had
 /// `before` stays valid, even if nodes have left since.
 fn check_alteration(
-    set: &ReplicaSet,
+    set: &Keyspace,
     before: &Replication,
     to: &Replication,
     nodes: &[NodeSpec],
 ) -> Result<(), LayoutError> {
-    spec::check_copies(to.n)?;
+    spec::check_replication_factor(to.n)?;
     if set.is_of_cluster() {
-        return Err(LayoutError::ClusterSetAltered);
+        return Err(LayoutError::ClusterKeyspaceAltered);
     }
     if set.is_linearizable && to.regions.is_none() {
         return Err(LayoutError::LinearizableInAllRegions);
@@ -183,7 +183,7 @@ fn check_alteration(
         });
     }
     if let Some(home) = to.home.as_ref().filter(|home| !to.covers(home)) {
-        return Err(LayoutError::HomeWithoutCopies(home.clone()));
+        return Err(LayoutError::HomeWithoutReplicas(home.clone()));
     }
     for (region, machines) in machines {
         if to.n > before.n && to.covers(region) && usize::from(to.n) > machines.len() {

@@ -81,7 +81,7 @@ const SLACK: u32 = 20;
 /// The number of replicas of each node of a region. The index is the node's position among the
 /// members.
 #[derive(Clone, Debug)]
-pub(crate) struct Shares {
+pub(crate) struct ReplicaQuotas {
     /// The fairest whole numbers.
     pub(crate) fair: Vec<u32>,
     /// The fewest replicas that a node may have: its fair number less the tolerance.
@@ -92,14 +92,14 @@ pub(crate) struct Shares {
     pub(crate) most: Vec<u32>,
 }
 
-impl Shares {
+impl ReplicaQuotas {
     pub(crate) fn of(
         members: &[Member],
         bounds: &ZoneBounds,
         partitions: usize,
         copies: usize,
-    ) -> Shares {
-        let mut deal = Deal {
+    ) -> ReplicaQuotas {
+        let mut deal = QuotaAllocator {
             members,
             partitions,
             replicas: vec![0; members.len()],
@@ -140,7 +140,7 @@ impl Shares {
                 u64::from(replicas + slack(replicas)).min(within_peak) as u32
             })
             .collect();
-        Shares { fair, least, most }
+        ReplicaQuotas { fair, least, most }
     }
 }
 
@@ -160,7 +160,7 @@ impl Ratio {
 }
 
 /// The numbers of replicas while they are being distributed.
-struct Deal<'a> {
+struct QuotaAllocator<'a> {
     members: &'a [Member],
     partitions: usize,
     replicas: Vec<u32>,
@@ -168,7 +168,7 @@ struct Deal<'a> {
     dealt: usize,
 }
 
-impl Deal<'_> {
+impl QuotaAllocator<'_> {
     /// Returns the node that would have the fewest replicas per weight after one more. Only nodes
     /// count that may have one more while their zone stays within `limits`. Of equal nodes, the one
     /// with the lowest id is returned.
@@ -235,7 +235,7 @@ mod tests {
     fn fair(nodes: &[(u64, usize)], partitions: usize, copies: usize) -> Vec<u32> {
         let members = members(nodes);
         let bounds = ZoneBounds::of(&members, copies);
-        Shares::of(&members, &bounds, partitions, copies).fair
+        ReplicaQuotas::of(&members, &bounds, partitions, copies).fair
     }
 
     #[test]
@@ -263,7 +263,7 @@ mod tests {
     fn bounds_enclose_the_fair_numbers() {
         let members = members(&[(7, 0), (5, 0), (3, 1), (9, 1), (100, 2)]);
         let bounds = ZoneBounds::of(&members, 3);
-        let shares = Shares::of(&members, &bounds, 256, 3);
+        let shares = ReplicaQuotas::of(&members, &bounds, 256, 3);
         for at in 0..members.len() {
             assert!(shares.least[at] <= shares.fair[at] && shares.fair[at] <= shares.most[at]);
         }

@@ -2,7 +2,7 @@
 
 use crate::error::{LayoutError, excerpt};
 use crate::ids::NodeId;
-use crate::replica_set::MAX_COPIES;
+use crate::keyspace::MAX_REPLICATION_FACTOR;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -76,12 +76,12 @@ impl NodeSpec {
 pub struct LayoutSpec {
     /// A power of two from 1 to [`MAX_PARTITIONS`]. It can never be changed.
     pub partitions: u16,
-    /// The copies in each region for which the lists are balanced, from 1 to [`MAX_COPIES`]. A
-    /// bucket may have fewer copies: it uses a prefix of each list, which is balanced too. It may
-    /// also have more: the list is then extended along the ring.
+    /// The copies in each region for which the lists are balanced, from 1 to
+    /// [`MAX_REPLICATION_FACTOR`]. A bucket may have fewer copies: it uses a prefix of each list,
+    /// which is balanced too. It may also have more: the list is then extended along the ring.
     pub replicas: u8,
-    /// See [`Layout::level`](crate::Layout::level).
-    pub level: u32,
+    /// See [`Layout::feature_level`](crate::Layout::feature_level).
+    pub feature_level: u32,
     /// The nodes, in any order.
     pub nodes: Vec<NodeSpec>,
 }
@@ -105,11 +105,11 @@ impl LayoutSpec {
 
     /// A cluster of these nodes at this level, with [`DEFAULT_PARTITIONS`] and
     /// [`DEFAULT_REPLICAS`].
-    pub fn new(level: u32, nodes: Vec<NodeSpec>) -> LayoutSpec {
+    pub fn new(feature_level: u32, nodes: Vec<NodeSpec>) -> LayoutSpec {
         LayoutSpec {
             partitions: DEFAULT_PARTITIONS,
             replicas: DEFAULT_REPLICAS,
-            level,
+            feature_level,
             nodes,
         }
     }
@@ -119,7 +119,7 @@ impl LayoutSpec {
         if !self.partitions.is_power_of_two() || self.partitions > MAX_PARTITIONS {
             return Err(LayoutError::Partitions(self.partitions));
         }
-        check_copies(self.replicas)
+        check_replication_factor(self.replicas)
     }
 }
 
@@ -173,9 +173,9 @@ pub(crate) fn sorted(mut nodes: Vec<NodeSpec>) -> Result<Vec<NodeSpec>, LayoutEr
 }
 
 /// Checks a number of copies per region.
-pub(crate) fn check_copies(copies: u8) -> Result<(), LayoutError> {
-    if copies == 0 || copies > MAX_COPIES {
-        return Err(LayoutError::Copies(copies));
+pub(crate) fn check_replication_factor(copies: u8) -> Result<(), LayoutError> {
+    if copies == 0 || copies > MAX_REPLICATION_FACTOR {
+        return Err(LayoutError::ReplicationFactor(copies));
     }
     Ok(())
 }

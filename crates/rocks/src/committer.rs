@@ -2,7 +2,7 @@
 //! batches, writes them at once, syncs once, and reports once.
 //!
 //! A sync costs the same for one batch as for a hundred, and more batches arrive while it runs. So
-//! each database has one thread that syncs, and the thread that answers requests never does.
+//! each database has one thread that syncs, and the thread that responds to requests never does.
 //!
 //! Under load, the committer also *gathers*, like `commit_delay` in PostgreSQL: after a synced
 //! write of six or more batches, it waits a moment before it takes the next ones. Otherwise,
@@ -18,7 +18,9 @@ use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
-use quorate_storage::{Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableUpTo};
+use quorate_storage::{
+    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableWatermark,
+};
 
 use crate::Durability;
 
@@ -41,7 +43,7 @@ const GATHER_MAX: Duration = Duration::from_millis(3);
 
 /// A batch that was committed and not yet written.
 #[derive(Debug)]
-pub(crate) struct Queued {
+pub(crate) struct QueuedBatch {
     pub(crate) seq: CommitSeq,
     pub(crate) batch: Batch,
     pub(crate) level: DurabilityLevel,
@@ -51,7 +53,7 @@ pub(crate) struct Queued {
 pub(crate) trait Log: Send + 'static {
     /// Writes all of these batches in order, or none of them. With `sync`, waits until they and all
     /// earlier batches are on the disk.
-    fn write(&mut self, batches: &[Queued], sync: bool) -> Result<(), String>;
+    fn write(&mut self, batches: &[QueuedBatch], sync: bool) -> Result<(), String>;
 
     /// Waits until everything written so far is on the disk.
     fn sync(&mut self) -> Result<(), String>;
@@ -69,7 +71,7 @@ pub(crate) type OnEvent = Box<dyn Fn(CommitEvent) + Send>;
 
 #[derive(Debug, Default)]
 struct Inbox {
-    waiting: Vec<Queued>,
+    waiting: Vec<QueuedBatch>,
     /// The free space of the disk, if it was reported since the committer last freed space.
     disk: Option<DiskSpace>,
     /// Whether the committer sleeps. `push` wakes it only in this case, because each wake-up costs
@@ -115,7 +117,7 @@ impl Committer {
             log,
             durability,
             on_event,
-            durable_up_to: DurableUpTo::default(),
+            durable_up_to: DurableWatermark::default(),
             gather_for: Duration::ZERO,
         };
         let thread = Builder::new()
@@ -128,7 +130,7 @@ impl Committer {
     }
 
     /// Queues batches for the committer.
-    pub(crate) fn push(&self, batches: &mut Vec<Queued>) {
+    pub(crate) fn push(&self, batches: &mut Vec<QueuedBatch>) {
         let mut inbox = self.shared.inbox();
         if inbox.ended {
             batches.clear();
@@ -175,7 +177,7 @@ struct CommitterThread<L> {
     log: L,
     durability: Durability,
     on_event: OnEvent,
-    durable_up_to: DurableUpTo,
+    durable_up_to: DurableWatermark,
     /// How long to wait before the next batches are taken.
     gather_for: Duration,
 }
@@ -232,7 +234,7 @@ impl<L: Log> CommitterThread<L> {
 
     /// Waits for batches, or for the request to free space, and takes all batches. Returns false if
     /// there is nothing to do and the committer is closing.
-    fn take(&mut self, work: &mut Vec<Queued>) -> bool {
+    fn take(&mut self, work: &mut Vec<QueuedBatch>) -> bool {
         let mut inbox = self.shared.inbox();
         while inbox.waiting.is_empty() && inbox.disk.is_none() {
             if inbox.closing {
@@ -251,7 +253,7 @@ impl<L: Log> CommitterThread<L> {
     }
 
     /// Writes these batches at once, and reports the progress.
-    fn commit(&mut self, batches: &[Queued]) -> Result<(), String> {
+    fn commit(&mut self, batches: &[QueuedBatch]) -> Result<(), String> {
         let first = batches.first().expect("there is work").seq;
         let last = batches.last().expect("there is work").seq;
         assert!(last > self.durable_up_to.written, "sequence numbers rise");
@@ -288,9 +290,9 @@ fn gathering_time(batches: usize, took: Duration) -> Duration {
 
 /// How many of these batches fit into one write. At least 1, because a single batch may exceed the
 /// limit.
-fn count_for_one_write(batches: &[Queued]) -> usize {
+fn count_for_one_write(batches: &[QueuedBatch]) -> usize {
     let mut bytes = 0;
-    let fits = |queued: &&Queued| {
+    let fits = |queued: &&QueuedBatch| {
         bytes += queued.batch.size_bytes();
         bytes <= WRITE_BYTES_MAX
     };
@@ -315,18 +317,18 @@ mod tests {
     /// A log that waits for the test before each call returns, and returns what the test says.
     struct ScriptedLog {
         calls: Sender<Call>,
-        answers: Receiver<Result<(), String>>,
+        responses: Receiver<Result<(), String>>,
     }
 
     impl ScriptedLog {
         fn call(&mut self, call: Call) -> Result<(), String> {
             self.calls.send(call).expect("the test listens");
-            self.answers.recv().expect("the test answers")
+            self.responses.recv().expect("the test answers")
         }
     }
 
     impl Log for ScriptedLog {
-        fn write(&mut self, batches: &[Queued], sync: bool) -> Result<(), String> {
+        fn write(&mut self, batches: &[QueuedBatch], sync: bool) -> Result<(), String> {
             let seqs = batches.iter().map(|queued| queued.seq).collect();
             self.call(Call::Write(seqs, sync))
         }
@@ -346,25 +348,25 @@ mod tests {
         committer: Committer,
         last: CommitSeq,
         calls: Receiver<Call>,
-        answers: Sender<Result<(), String>>,
+        responses: Sender<Result<(), String>>,
         events: Receiver<CommitEvent>,
     }
 
     impl Fixture {
         fn new(durability: Durability) -> Self {
             let (calls_in, calls) = channel();
-            let (answers, answers_out) = channel();
+            let (responses, responses_out) = channel();
             let (events_in, events) = channel();
             let puppet = ScriptedLog {
                 calls: calls_in,
-                answers: answers_out,
+                responses: responses_out,
             };
             let on_event = Box::new(move |event| drop(events_in.send(event)));
             Fixture {
                 committer: Committer::start(puppet, durability, on_event).unwrap(),
                 last: CommitSeq(0),
                 calls,
-                answers,
+                responses,
                 events,
             }
         }
@@ -383,7 +385,8 @@ mod tests {
 
         fn push_batch(&self, batch: Batch, level: DurabilityLevel) {
             let seq = self.last;
-            self.committer.push(&mut vec![Queued { seq, batch, level }]);
+            self.committer
+                .push(&mut vec![QueuedBatch { seq, batch, level }]);
         }
 
         fn wrote(&self, from: u64, to: u64, sync: bool) {
@@ -392,7 +395,7 @@ mod tests {
         }
 
         fn expect_durable_up_to(&self, written: u64, synced: u64) {
-            let durable_up_to = DurableUpTo {
+            let durable_up_to = DurableWatermark {
                 written: CommitSeq(written),
                 synced: CommitSeq(synced),
             };
@@ -411,10 +414,10 @@ mod tests {
         for _ in 0..50 {
             stage.push(10, DurabilityLevel::Synced);
         }
-        stage.answers.send(Ok(())).unwrap();
+        stage.responses.send(Ok(())).unwrap();
         stage.expect_durable_up_to(1, 1);
         stage.wrote(2, 51, true);
-        stage.answers.send(Ok(())).unwrap();
+        stage.responses.send(Ok(())).unwrap();
         stage.expect_durable_up_to(51, 51);
         assert_eq!(stage.committer.close(), Ok(()));
     }
@@ -435,11 +438,11 @@ mod tests {
         for _ in 0..6 {
             stage.push(10, DurabilityLevel::Synced);
         }
-        stage.answers.send(Ok(())).unwrap();
+        stage.responses.send(Ok(())).unwrap();
         stage.wrote(2, 7, true);
-        stage.answers.send(Ok(())).unwrap();
+        stage.responses.send(Ok(())).unwrap();
         stage.push(10, DurabilityLevel::Synced); // arrives during the pause, or before it
-        stage.answers.send(Ok(())).unwrap();
+        stage.responses.send(Ok(())).unwrap();
         assert_eq!(stage.committer.close(), Ok(()));
         stage.expect_durable_up_to(1, 1);
         stage.expect_durable_up_to(7, 7);
@@ -456,7 +459,7 @@ mod tests {
         stage.push(WRITE_BYTES_MAX / 2, DurabilityLevel::Written);
         stage.push(WRITE_BYTES_MAX * 2, DurabilityLevel::Written);
         for _ in 0..4 {
-            stage.answers.send(Ok(())).unwrap();
+            stage.responses.send(Ok(())).unwrap();
         }
         stage.wrote(2, 3, true); // the third batch asked for the sync
         stage.wrote(4, 4, false);
@@ -466,7 +469,7 @@ mod tests {
         stage.expect_durable_up_to(4, 3);
         stage.expect_durable_up_to(5, 3);
 
-        stage.answers.send(Ok(())).unwrap();
+        stage.responses.send(Ok(())).unwrap();
         assert_eq!(stage.committer.close(), Ok(()));
         assert_eq!(stage.calls.recv().unwrap(), Call::Sync); // closing syncs the rest
         stage.expect_durable_up_to(5, 5);
@@ -479,11 +482,11 @@ mod tests {
         stage.expect_durable_up_to(1, 1); // there was nothing to sync
         stage.push(10, DurabilityLevel::Written);
         stage.wrote(2, 2, false);
-        stage.answers.send(Ok(())).unwrap();
+        stage.responses.send(Ok(())).unwrap();
         stage.expect_durable_up_to(2, 1);
         stage.push_empty(DurabilityLevel::Synced);
         assert_eq!(stage.calls.recv().unwrap(), Call::Sync);
-        stage.answers.send(Ok(())).unwrap();
+        stage.responses.send(Ok(())).unwrap();
         stage.expect_durable_up_to(3, 3);
         assert_eq!(stage.committer.close(), Ok(()));
     }
@@ -495,21 +498,21 @@ mod tests {
             let sync = durability == Durability::Fsync;
             stage.push(10, DurabilityLevel::Written);
             stage.wrote(1, 1, sync);
-            stage.answers.send(Ok(())).unwrap();
+            stage.responses.send(Ok(())).unwrap();
             stage.expect_durable_up_to(1, u64::from(sync));
 
             stage.push(10, DurabilityLevel::Synced);
             stage.wrote(2, 2, true);
             stage.push(10, DurabilityLevel::Synced); // arrives while the sync fails
             stage
-                .answers
+                .responses
                 .send(Err("input/output error".into()))
                 .unwrap();
             let failed = CommitEvent::DiskFailed("input/output error".into());
             assert_eq!(stage.events.recv(), Ok(failed));
 
             // A retry would succeed, and must not happen.
-            let _ = stage.answers.send(Ok(()));
+            let _ = stage.responses.send(Ok(()));
             stage.push(10, DurabilityLevel::Synced);
             stage.push_empty(DurabilityLevel::Synced);
             assert!(stage.committer.shared.inbox().waiting.is_empty());
@@ -529,8 +532,8 @@ mod tests {
     fn a_failing_sync_at_the_end_is_reported() {
         let mut stage = Fixture::new(Durability::Os);
         stage.push(10, DurabilityLevel::Written);
-        stage.answers.send(Ok(())).unwrap();
-        stage.answers.send(Err("gone".into())).unwrap();
+        stage.responses.send(Ok(())).unwrap();
+        stage.responses.send(Err("gone".into())).unwrap();
         assert_eq!(stage.committer.close(), Err("gone".into()));
         stage.expect_durable_up_to(1, 0);
         assert_eq!(

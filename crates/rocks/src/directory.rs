@@ -8,7 +8,7 @@
 //!   DIR/db/          the RocksDB database
 //! ```
 //!
-//! If a directory is refused, nothing in it was changed. If its creation was interrupted, it is
+//! If a directory is rejected, nothing in it was changed. If its creation was interrupted, it is
 //! created again, because nothing was ever committed to it. A directory that has its FORMAT file
 //! but not its database has lost data. It is never silently created again, because the replica
 //! would come up empty without knowing that it forgot acknowledged writes.
@@ -18,7 +18,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_storage::Level;
+use quorate_storage::FeatureLevel;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::transient::is_transient;
@@ -38,13 +38,13 @@ const FORMAT_WORDS: [&str; 3] = ["format ", ", level ", ", since version "];
 /// The maximum size of a FORMAT file. A longer file was not written by Quorate.
 const FORMAT_BYTES_MAX: u64 = 256;
 
-/// The data that the caller can read. Any other data directory is refused.
+/// The data that the caller can read. Any other data directory is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Readable {
+pub struct SupportedVersions {
     /// The number of the format of all rows. A new directory gets this number.
     pub format: u32,
     /// The newest level that the caller knows.
-    pub newest_level: u32,
+    pub max_feature_level: u32,
 }
 
 /// Why a data directory was not opened. Each variant says whether anything in the directory was
@@ -67,11 +67,11 @@ pub enum OpenError {
     },
     /// The directory has a later level than this version knows. Nothing was changed.
     #[error(
-        "data directory {} has level {found}, and this version of Quorate knows levels up to \
-         {newest}: install version {since} or later",
+        "data directory {} has feature level {found}, and this version of Quorate knows levels up \
+         to {newest}: install version {since} or later",
         dir.display()
     )]
-    Level {
+    FeatureLevel {
         /// The directory.
         dir: PathBuf,
         /// Its level.
@@ -179,7 +179,7 @@ pub(crate) struct Directory {
 impl Directory {
     /// Locks the directory for this process. Creates the directory if it does not exist, and starts
     /// a new one if it is empty.
-    pub(crate) fn claim(dir: &Path, readable: Readable) -> Result<Directory, OpenError> {
+    pub(crate) fn claim(dir: &Path, readable: SupportedVersions) -> Result<Directory, OpenError> {
         // Inspect the directory before it is locked as well as after, because creating the lock
         // file would already change it.
         inspect(dir, readable)?;
@@ -192,7 +192,7 @@ impl Directory {
             format: readable.format,
             level: match state {
                 State::Complete(level) => level,
-                State::Fresh => Level::FIRST.number,
+                State::Fresh => FeatureLevel::FIRST.number,
             },
             _lock: lock,
         };
@@ -205,7 +205,7 @@ impl Directory {
             _ => {}
         }
         if directory.fresh {
-            directory.draft_format(Level::FIRST)?;
+            directory.draft_format(FeatureLevel::FIRST)?;
         }
         Ok(directory)
     }
@@ -229,8 +229,8 @@ impl Directory {
         Ok(())
     }
 
-    /// See [`quorate_storage::Storage::mark_level`].
-    pub(crate) fn mark_level(&mut self, level: Level) -> Result<(), OpenError> {
+    /// See [`quorate_storage::Storage::mark_feature_level`].
+    pub(crate) fn mark_feature_level(&mut self, level: FeatureLevel) -> Result<(), OpenError> {
         if level.number > self.level {
             self.draft_format(level)?;
             self.complete()?;
@@ -253,7 +253,7 @@ impl Directory {
         Ok(())
     }
 
-    fn draft_format(&self, level: Level) -> Result<(), OpenError> {
+    fn draft_format(&self, level: FeatureLevel) -> Result<(), OpenError> {
         let draft = self.dir.join(FORMAT_DRAFT);
         let write = || {
             let mut file = File::create(&draft)?;
@@ -271,7 +271,7 @@ impl Directory {
 }
 
 /// Inspects the directory without a change to it.
-fn inspect(dir: &Path, readable: Readable) -> Result<State, OpenError> {
+fn inspect(dir: &Path, readable: SupportedVersions) -> Result<State, OpenError> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(State::Fresh),
@@ -291,11 +291,11 @@ fn inspect(dir: &Path, readable: Readable) -> Result<State, OpenError> {
             dir: dir.to_owned(),
             what: "its FORMAT file is not valid".to_owned(),
         })?;
-        if level > readable.newest_level {
-            return Err(OpenError::Level {
+        if level > readable.max_feature_level {
+            return Err(OpenError::FeatureLevel {
                 dir: dir.to_owned(),
                 found: level,
-                newest: readable.newest_level,
+                newest: readable.max_feature_level,
                 since,
             });
         }
@@ -438,9 +438,9 @@ mod tests {
         found
     }
 
-    const READABLE: Readable = Readable {
+    const READABLE: SupportedVersions = SupportedVersions {
         format: 7,
-        newest_level: 1,
+        max_feature_level: 1,
     };
 
     fn claim(dir: &Path) -> Result<Directory, OpenError> {
@@ -448,9 +448,9 @@ mod tests {
     }
 
     /// Returns the error, after a check that nothing was changed.
-    fn refusal(dir: &Path) -> OpenError {
+    fn rejection(dir: &Path) -> OpenError {
         let before = tree(dir);
-        let error = claim(dir).expect_err("it must be refused");
+        let error = claim(dir).expect_err("it must be rejected");
         assert_eq!(tree(dir), before, "{error}");
         error
     }
@@ -483,7 +483,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         complete(temp.path());
         let held = claim(temp.path()).unwrap();
-        let message = refusal(temp.path()).to_string();
+        let message = rejection(temp.path()).to_string();
         let dir = temp.path().display();
         let pid = std::process::id();
         assert_eq!(
@@ -502,7 +502,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("LOCK"), "").unwrap();
         std::fs::write(temp.path().join("thesis.tex"), "years").unwrap();
-        let error = refusal(temp.path());
+        let error = rejection(temp.path());
         assert!(
             matches!(&error, OpenError::ForeignFiles { found, .. } if found == "thesis.tex"),
             "{error}"
@@ -512,47 +512,56 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         std::fs::create_dir(temp.path().join(DATABASE)).unwrap();
         assert!(matches!(
-            refusal(temp.path()),
+            rejection(temp.path()),
             OpenError::ForeignFiles { .. }
         ));
         std::fs::write(temp.path().join(FORMAT_DRAFT), "draft of a letter").unwrap();
         assert!(matches!(
-            refusal(temp.path()),
+            rejection(temp.path()),
             OpenError::ForeignFiles { .. }
         ));
     }
 
     #[test]
-    fn another_level_is_refused() {
+    fn another_level_is_rejected() {
         let temp = tempfile::tempdir().unwrap();
         complete(temp.path());
-        let next = Level {
+        let next = FeatureLevel {
             number: 2,
             since: "0.3.0",
         };
-        claim(temp.path()).unwrap().mark_level(next).unwrap();
-        let message = refusal(temp.path()).to_string();
-        assert!(message.contains("has level 2"), "{message}");
+        claim(temp.path())
+            .unwrap()
+            .mark_feature_level(next)
+            .unwrap();
+        let message = rejection(temp.path()).to_string();
+        assert!(message.contains("has feature level 2"), "{message}");
         assert!(
             message.contains("install version 0.3.0 or later"),
             "{message}"
         );
         // The same if the lock file is missing, as in a copy.
         std::fs::remove_file(temp.path().join(LOCK_FILE)).unwrap();
-        assert!(matches!(refusal(temp.path()), OpenError::Level { .. }));
+        assert!(matches!(
+            rejection(temp.path()),
+            OpenError::FeatureLevel { .. }
+        ));
         // A version that knows both levels never lowers it.
-        let both = Readable {
-            newest_level: next.number,
+        let both = SupportedVersions {
+            max_feature_level: next.number,
             ..READABLE
         };
         let mut directory = Directory::claim(temp.path(), both).unwrap();
-        directory.mark_level(Level::FIRST).unwrap();
+        directory.mark_feature_level(FeatureLevel::FIRST).unwrap();
         drop(directory);
-        assert!(matches!(refusal(temp.path()), OpenError::Level { .. }));
+        assert!(matches!(
+            rejection(temp.path()),
+            OpenError::FeatureLevel { .. }
+        ));
     }
 
     #[test]
-    fn every_other_format_is_refused() {
+    fn every_other_format_is_rejected() {
         let temp = tempfile::tempdir().unwrap();
         complete(temp.path());
         std::fs::remove_file(temp.path().join(LOCK_FILE)).unwrap();
@@ -566,7 +575,7 @@ mod tests {
         ] {
             let line = format!("{FORMAT_START}{found}\n");
             std::fs::write(temp.path().join(FORMAT_FILE), line).unwrap();
-            let message = refusal(temp.path()).to_string();
+            let message = rejection(temp.path()).to_string();
             assert!(message.contains(found), "{message}");
             assert!(message.contains("quorate export"), "{message}");
         }
@@ -577,13 +586,13 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         complete(temp.path());
         std::fs::remove_dir_all(temp.path().join(DATABASE)).unwrap();
-        let error = refusal(temp.path());
+        let error = rejection(temp.path());
         assert!(
             error.to_string().contains("it has no database in db/"),
             "{error}"
         );
         std::fs::write(temp.path().join(FORMAT_FILE), "").unwrap();
-        assert!(matches!(refusal(temp.path()), OpenError::Corrupt { .. }));
+        assert!(matches!(rejection(temp.path()), OpenError::Corrupt { .. }));
     }
 
     #[test]

@@ -22,15 +22,15 @@
 //! ([`Rocks::enable_prefetch`]).
 //!
 //! Only one process can use a data directory at a time. [`OpenError`] lists the reasons why a
-//! directory is refused, and what to do about each.
+//! directory is rejected, and what to do about each.
 
 mod committer;
 mod counters;
 mod directory;
-mod erasure;
 mod live_files;
 mod options;
 mod overlay;
+mod physical_purge;
 mod range_tombstones;
 mod read_times;
 mod readers;
@@ -46,28 +46,28 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use quorate_storage::{
-    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableUpTo, Family, Level, Op,
-    OpKind, Priority, Row, RowRange, Shortcut, Stats, Storage, StorageError, Ticket, Visitor,
-    Wanted,
+    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableWatermark, Family,
+    FeatureLevel, Op, OpKind, PrefetchShortcut, PrefetchTarget, PrefetchTicket, Priority, Row,
+    RowRange, Stats, Storage, StorageError, Visitor,
 };
 use rocksdb::{
     ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadOptions, WriteBatch,
     WriteOptions,
 };
 
-use committer::{Committer, Log, Queued};
+use committer::{Committer, Log, QueuedBatch};
 use directory::Directory;
-use erasure::{ErasedUpTo, Erasure};
 use live_files::LiveFiles;
 use overlay::Overlay;
+use physical_purge::{PhysicalPurge, PurgeWatermark};
 use range_tombstones::RangeTombstones;
-use read_times::{ReadStart, ReadTimes};
-use readers::Readers;
+use read_times::{ReadLatencyTracker, ReadTimer};
+use readers::ReaderPool;
 use reads::ReadMemory;
-use space::Space;
+use space::SpaceReclaimer;
 
 pub use counters::{Counters, Distribution};
-pub use directory::{OpenError, Readable, START_FILE};
+pub use directory::{OpenError, START_FILE, SupportedVersions};
 pub use options::{Durability, RocksOptions};
 pub use transient::is_transient;
 
@@ -76,14 +76,14 @@ pub use transient::is_transient;
 /// ```
 /// use std::sync::mpsc::channel;
 ///
-/// use quorate_rocks::{Readable, Rocks, RocksOptions};
+/// use quorate_rocks::{SupportedVersions, Rocks, RocksOptions};
 /// use quorate_storage::{Batch, CommitEvent, Family, DurabilityLevel, Storage};
 ///
 /// # let dir = tempfile::tempdir()?;
 /// # let dir = dir.path();
 /// let (tell, events) = channel();
 /// let on_event = Box::new(move |event| drop(tell.send(event)));
-/// let readable = Readable { format: 1, newest_level: 1 };
+/// let readable = SupportedVersions { format: 1, max_feature_level: 1 };
 /// let mut rocks = Rocks::open(dir, readable, RocksOptions::default(), on_event)?;
 ///
 /// let mut batch = Batch::new();
@@ -104,7 +104,7 @@ pub struct Rocks {
     overlay: Overlay,
     last: CommitSeq,
     /// Batches that are committed but not yet submitted.
-    pending: Vec<Queued>,
+    pending: Vec<QueuedBatch>,
     /// `submitted` is the last commit that went to the committer. Everything up to `written` is
     /// written. The committer is idle while `submitted <= written`.
     submitted: CommitSeq,
@@ -118,12 +118,12 @@ pub struct Rocks {
     /// The reason why the database was opened read-only. The next [`Storage::submit`] reports it.
     read_only: Option<String>,
     committer: Committer,
-    erased_up_to: Arc<ErasedUpTo>,
+    purge_watermark: Arc<PurgeWatermark>,
     counters: Arc<Counters>,
     reads: ReadMemory,
-    times: Arc<ReadTimes>,
+    times: Arc<ReadLatencyTracker>,
     /// `None` until prefetch is enabled.
-    readers: Option<Readers>,
+    readers: Option<ReaderPool>,
     db: Arc<DB>,
     /// The last field, so that the lock is released only after the database is closed.
     directory: Directory,
@@ -147,7 +147,7 @@ impl Rocks {
     /// See [`OpenError`], which also says in which state each error leaves the directory.
     pub fn open(
         dir: &Path,
-        readable: Readable,
+        readable: SupportedVersions,
         options: RocksOptions,
         on_event: Box<dyn Fn(CommitEvent) + Send>,
     ) -> Result<Rocks, OpenError> {
@@ -187,10 +187,10 @@ impl Rocks {
     ///
     /// # Errors
     ///
-    /// See [`OpenError`]. A directory without a database is refused.
+    /// See [`OpenError`]. A directory without a database is rejected.
     pub fn open_read_only(
         dir: &Path,
-        readable: Readable,
+        readable: SupportedVersions,
         options: RocksOptions,
         reason: String,
     ) -> Result<Rocks, OpenError> {
@@ -220,13 +220,13 @@ impl Rocks {
         on_event: Box<dyn Fn(CommitEvent) + Send>,
     ) -> Result<Rocks, OpenError> {
         let counters = Arc::new(Counters::default());
-        let times = Arc::new(ReadTimes::new(Arc::clone(&counters)));
-        let erased_up_to = Arc::new(ErasedUpTo::default());
+        let times = Arc::new(ReadLatencyTracker::new(Arc::clone(&counters)));
+        let purge_watermark = Arc::new(PurgeWatermark::default());
         let new_log = || -> Result<_, OpenError> {
             let files = LiveFiles::new(directory.database())?;
-            let erasure = Erasure::new(Arc::clone(&db), Arc::clone(&erased_up_to));
+            let purge = PhysicalPurge::new(Arc::clone(&db), Arc::clone(&purge_watermark));
             let (db, counters) = (Arc::clone(&db), Arc::clone(&counters));
-            Ok(RocksLog::new(db, counters, files, erasure))
+            Ok(RocksLog::new(db, counters, files, purge))
         };
         let log = new_log()?;
         let direct_log = (durability == Durability::Os).then(new_log).transpose()?;
@@ -247,7 +247,7 @@ impl Rocks {
             failed: false,
             read_only: None,
             committer,
-            erased_up_to,
+            purge_watermark,
             counters,
             reads: ReadMemory::default(),
             times,
@@ -264,7 +264,7 @@ impl Rocks {
     /// the event on and return, and must not panic.
     pub fn enable_prefetch(&mut self, on_prefetched: Box<dyn Fn() + Send + Sync>) {
         let (db, times) = (Arc::clone(&self.db), Arc::clone(&self.times));
-        self.readers = Some(Readers::new(db, times, self.counters(), on_prefetched));
+        self.readers = Some(ReaderPool::new(db, times, self.counters(), on_prefetched));
     }
 
     /// Waits until everything committed is written and synced, and closes the database. Dropping it
@@ -305,7 +305,7 @@ impl Rocks {
         let direct_log = self.direct_log.as_mut()?;
         let is_first = self.submitted <= self.written;
         // Only the committer starts the compactions that follow a range delete.
-        let needs_committer = |queued: &Queued| {
+        let needs_committer = |queued: &QueuedBatch| {
             queued.level == DurabilityLevel::Synced || queued.batch.ops().any(Op::is_range)
         };
         let bytes: usize = self.pending.iter().map(|q| q.batch.size_bytes()).sum();
@@ -323,7 +323,7 @@ impl Rocks {
         }
         self.written = self.last;
         self.pending.clear();
-        Some(CommitEvent::Durable(DurableUpTo {
+        Some(CommitEvent::Durable(DurableWatermark {
             written: self.written,
             synced: self.synced,
         }))
@@ -352,11 +352,11 @@ fn column(db: &DB, family: Family) -> &ColumnFamily {
 /// Looks up a row in the database, and measures the time.
 fn lookup<'a>(
     db: &'a DB,
-    times: &ReadTimes,
+    times: &ReadLatencyTracker,
     family: Family,
     key: &[u8],
 ) -> Result<Option<DBPinnableSlice<'a>>, rocksdb::Error> {
-    let start = ReadStart::now();
+    let start = ReadTimer::now();
     let found = db.get_pinned_cf(column(db, family), key);
     let has_blob =
         matches!(&found, Ok(Some(value)) if value.len() as u64 >= options::BLOB_BYTES_MIN);
@@ -367,7 +367,7 @@ fn lookup<'a>(
 /// Returns an iterator at the first row of a range in the database, and measures the time.
 fn seek<'a>(
     db: &'a DB,
-    times: &ReadTimes,
+    times: &ReadLatencyTracker,
     family: Family,
     range: RowRange<'_>,
 ) -> DBRawIterator<'a> {
@@ -382,7 +382,7 @@ fn seek<'a>(
         options.set_iterate_lower_bound(range.from);
     }
     let mut rows = db.raw_iterator_cf_opt(column(db, family), options);
-    let start = ReadStart::now();
+    let start = ReadTimer::now();
     if range.reverse {
         rows.seek_to_last();
     } else {
@@ -512,16 +512,20 @@ impl Storage for Rocks {
         self.times.is_slow()
     }
 
-    fn prefetch(&self, mut wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket> {
+    fn prefetch(
+        &self,
+        mut wanted: Vec<PrefetchTarget>,
+        priority: Priority,
+    ) -> Option<PrefetchTicket> {
         let readers = self.readers.as_ref()?;
         let is_cached = |(family, key): &Row| {
             self.overlay.get(*family, key).is_some() || readers.is_cached(*family, key)
         };
         wanted.retain(|one| match one {
-            Wanted::Row(row) => !is_cached(row),
+            PrefetchTarget::Row(row) => !is_cached(row),
             // Ranges are not probed, because that would cost as much as reading them.
-            Wanted::Range(_) => true,
-            Wanted::Either(Shortcut { row, suffices }, others) => {
+            PrefetchTarget::Range(_) => true,
+            PrefetchTarget::Either(PrefetchShortcut { row, suffices }, others) => {
                 let value = || self.get(row.0, &row.1).ok().flatten();
                 let is_enough = || value().as_deref().is_some_and(suffices);
                 !(is_cached(row) && (is_enough() || others.iter().all(is_cached)))
@@ -536,7 +540,7 @@ impl Storage for Rocks {
             return self.last;
         }
         self.overlay.note(self.last, &batch);
-        self.pending.push(Queued {
+        self.pending.push(QueuedBatch {
             seq: self.last,
             batch,
             level,
@@ -558,7 +562,7 @@ impl Storage for Rocks {
         event
     }
 
-    fn advance(&mut self, durable_up_to: DurableUpTo) {
+    fn advance(&mut self, durable_up_to: DurableWatermark) {
         assert!(
             durable_up_to.written <= self.last,
             "progress is reported for a commit that was never made"
@@ -576,8 +580,8 @@ impl Storage for Rocks {
         self.reads.count(data)
     }
 
-    fn mark_level(&mut self, level: Level) -> Result<(), StorageError> {
-        let marked = self.directory.mark_level(level);
+    fn mark_feature_level(&mut self, level: FeatureLevel) -> Result<(), StorageError> {
+        let marked = self.directory.mark_feature_level(level);
         marked.map_err(|error| StorageError::DiskFailed {
             reason: error.to_string(),
         })
@@ -593,8 +597,8 @@ impl Storage for Rocks {
         }
     }
 
-    fn erase_deleted(&self, seq: CommitSeq) -> bool {
-        seq <= self.synced && self.erased_up_to.request(seq)
+    fn purge_deleted_data(&self, seq: CommitSeq) -> bool {
+        seq <= self.synced && self.purge_watermark.request(seq)
     }
 
     fn stats(&self) -> Stats {
@@ -626,7 +630,7 @@ impl Storage for Rocks {
             write_buffer_bytes: of_all("rocksdb.size-all-mem-tables").sum(),
             // All families share one cache.
             block_cache_bytes: number(Family::Records, "rocksdb.block-cache-usage"),
-            reads_hang: self.readers.as_ref().is_some_and(Readers::reads_hang),
+            reads_hang: self.readers.as_ref().is_some_and(ReaderPool::reads_hang),
         }
     }
 
@@ -647,12 +651,12 @@ struct RocksLog {
     counters: Arc<Counters>,
     synced: WriteOptions,
     unsynced: WriteOptions,
-    /// No sync. RocksDB refuses the write if it would have to wait.
+    /// No sync. RocksDB rejects the write if it would have to wait.
     no_wait: WriteOptions,
     files: LiveFiles,
-    space: Space,
+    space: SpaceReclaimer,
     range_tombstones: RangeTombstones,
-    erasure: Erasure,
+    purge: PhysicalPurge,
 }
 
 impl fmt::Debug for RocksLog {
@@ -662,7 +666,7 @@ impl fmt::Debug for RocksLog {
 }
 
 impl RocksLog {
-    fn new(db: Arc<DB>, counters: Arc<Counters>, files: LiveFiles, erasure: Erasure) -> Self {
+    fn new(db: Arc<DB>, counters: Arc<Counters>, files: LiveFiles, purge: PhysicalPurge) -> Self {
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
         let mut no_wait = WriteOptions::default();
@@ -675,13 +679,13 @@ impl RocksLog {
             unsynced: WriteOptions::default(),
             no_wait,
             files,
-            space: Space::default(),
-            erasure,
+            space: SpaceReclaimer::default(),
+            purge,
         }
     }
 
     /// Writes without a sync. Returns false, and writes nothing, if the write would have to wait.
-    fn write_without_waiting(&mut self, batches: &[Queued]) -> Result<bool, String> {
+    fn write_without_waiting(&mut self, batches: &[QueuedBatch]) -> Result<bool, String> {
         let began = Instant::now();
         match self.db.write_opt(self.joined(batches), &self.no_wait) {
             Ok(()) => {
@@ -694,7 +698,7 @@ impl RocksLog {
         }
     }
 
-    fn joined(&self, batches: &[Queued]) -> WriteBatch {
+    fn joined(&self, batches: &[QueuedBatch]) -> WriteBatch {
         let columns = Family::ALL.map(|family| column(&self.db, family));
         let mut joined = WriteBatch::with_capacity_bytes(size_of(batches));
         for op in batches.iter().flat_map(|queued| queued.batch.ops()) {
@@ -710,7 +714,7 @@ impl RocksLog {
 }
 
 impl Log for RocksLog {
-    fn write(&mut self, batches: &[Queued], sync: bool) -> Result<(), String> {
+    fn write(&mut self, batches: &[QueuedBatch], sync: bool) -> Result<(), String> {
         let options = if sync { &self.synced } else { &self.unsynced };
         let began = Instant::now();
         self.db
@@ -739,13 +743,13 @@ impl Log for RocksLog {
     }
 
     fn free_space(&mut self, disk: DiskSpace) {
-        self.erasure.advance(disk);
-        let is_erasing = self.erasure.collects_blobs();
-        self.space.free(&self.db, disk, is_erasing);
+        self.purge.advance(disk);
+        let is_purging = self.purge.collects_blobs();
+        self.space.free(&self.db, disk, is_purging);
         self.range_tombstones.compact(disk);
     }
 }
 
-fn size_of(batches: &[Queued]) -> usize {
+fn size_of(batches: &[QueuedBatch]) -> usize {
     batches.iter().map(|queued| queued.batch.size_bytes()).sum()
 }

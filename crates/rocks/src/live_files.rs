@@ -36,7 +36,7 @@ impl LiveFiles {
     /// What is missing, and what to do.
     pub(crate) fn check(&mut self) -> Result<(), String> {
         match self.is_complete() {
-            // The file system may be slow or refuse access for a moment. A write reports that.
+            // The file system may be slow or reject access for a moment. A write reports that.
             Ok(true) | Err(_) => Ok(()),
             Ok(false) => Err(format!(
                 "the files in {} were deleted, moved or unmounted while the node ran: put them \

@@ -12,7 +12,7 @@ use quorate_storage::{DiskSpace, Family};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, FlushOptions};
 
 use crate::column;
-use crate::space::{has_room_to_compact, number};
+use crate::space::{has_space_to_compact, number};
 
 /// The flush waits for this many calls after the last range delete, so that all ranges of a bucket
 /// share one compaction. Nodes make one call a second.
@@ -25,7 +25,7 @@ const BLOB_RATIO_MIN: u64 = 8;
 
 /// Where the range tombstones of a family may be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Place {
+enum TombstoneLocation {
     Memtable {
         calls_left: u8,
     },
@@ -39,7 +39,7 @@ enum Place {
 #[derive(Debug)]
 pub(crate) struct RangeTombstones {
     db: Arc<DB>,
-    places: [Place; Family::ALL.len()],
+    places: [TombstoneLocation; Family::ALL.len()],
     thread: Option<JoinHandle<()>>,
 }
 
@@ -48,7 +48,7 @@ impl RangeTombstones {
         RangeTombstones {
             db,
             // The last process may have ended before its compaction.
-            places: [Place::Files; Family::ALL.len()],
+            places: [TombstoneLocation::Files; Family::ALL.len()],
             thread: None,
         }
     }
@@ -56,13 +56,13 @@ impl RangeTombstones {
     /// Notes that a range delete was written.
     pub(crate) fn note(&mut self, family: Family) {
         let calls_left = DEBOUNCE_CALLS;
-        self.places[family as usize] = Place::Memtable { calls_left };
+        self.places[family as usize] = TombstoneLocation::Memtable { calls_left };
     }
 
     /// Starts the flush and the compactions that are due, unless earlier ones are still running.
     pub(crate) fn compact(&mut self, disk: DiskSpace) {
         for place in &mut self.places {
-            if let Place::Memtable { calls_left } = place {
+            if let TombstoneLocation::Memtable { calls_left } = place {
                 *calls_left = calls_left.saturating_sub(1);
             }
         }
@@ -71,11 +71,11 @@ impl RangeTombstones {
         }
         let (mut places, mut flushes, mut families) = (self.places, false, Vec::new());
         for (family, place) in Family::ALL.into_iter().zip(&mut places) {
-            if *place == (Place::Memtable { calls_left: 0 }) {
-                (*place, flushes) = (Place::Files, true);
+            if *place == (TombstoneLocation::Memtable { calls_left: 0 }) {
+                (*place, flushes) = (TombstoneLocation::Files, true);
             }
-            if *place == Place::Files && is_affordable(&self.db, family, disk) {
-                *place = Place::Nowhere;
+            if *place == TombstoneLocation::Files && is_affordable(&self.db, family, disk) {
+                *place = TombstoneLocation::Nowhere;
                 families.push(family);
             }
         }
@@ -111,7 +111,7 @@ fn is_affordable(db: &DB, family: Family, disk: DiskSpace) -> bool {
     let table_bytes = number(db, column(db, family), "rocksdb.live-sst-files-size");
     let blob_bytes = number(db, column(db, family), "rocksdb.live-blob-file-size");
     table_bytes <= TABLE_BYTES_MAX.max(blob_bytes / BLOB_RATIO_MIN)
-        && has_room_to_compact(db, family, disk)
+        && has_space_to_compact(db, family, disk)
 }
 
 fn flush_and_compact(db: &DB, flushes: bool, families: &[Family]) {

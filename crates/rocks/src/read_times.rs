@@ -65,15 +65,15 @@ fn voluntary_switches() -> Option<std::ffi::c_long> {
 }
 
 /// The beginning of a lookup or a seek.
-pub(crate) struct ReadStart {
+pub(crate) struct ReadTimer {
     at: Instant,
     blocks_before: u64,
     switches_before: Option<std::ffi::c_long>,
 }
 
-impl ReadStart {
+impl ReadTimer {
     pub(crate) fn now() -> Self {
-        ReadStart {
+        ReadTimer {
             at: Instant::now(),
             blocks_before: blocks_read(),
             switches_before: voluntary_switches(),
@@ -92,7 +92,7 @@ impl ReadStart {
 
 /// The times of the latest reads. All threads that read share it.
 #[derive(Debug)]
-pub(crate) struct ReadTimes {
+pub(crate) struct ReadLatencyTracker {
     origin: Instant,
     counters: Arc<Counters>,
     mean_ns: AtomicU64,
@@ -103,9 +103,9 @@ pub(crate) struct ReadTimes {
     last_read_ms: AtomicU64,
 }
 
-impl ReadTimes {
+impl ReadLatencyTracker {
     pub(crate) fn new(counters: Arc<Counters>) -> Self {
-        ReadTimes {
+        ReadLatencyTracker {
             counters,
             origin: Instant::now(),
             mean_ns: AtomicU64::new(0),
@@ -117,7 +117,7 @@ impl ReadTimes {
 
     /// A lookup or a seek has ended. RocksDB does not tell whether it has read a blob file, so the
     /// caller does.
-    pub(crate) fn finish(&self, start: &ReadStart, has_blob: bool) {
+    pub(crate) fn finish(&self, start: &ReadTimer, has_blob: bool) {
         let reads = blocks_read().saturating_sub(start.blocks_before) + u64::from(has_blob);
         if reads > 0 {
             self.counters
@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     /// Counts these reads again and again. Returns how often the disk has changed its state.
-    fn changes(times: &ReadTimes, reads_us: &[u64]) -> usize {
+    fn changes(times: &ReadLatencyTracker, reads_us: &[u64]) -> usize {
         let all = reads_us.iter().cycle().take(10_000);
         all.filter(|us| {
             let before = times.is_slow();
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn the_state_follows_the_disk_without_oscillating() {
-        let times = ReadTimes::new(Arc::default());
+        let times = ReadLatencyTracker::new(Arc::default());
         assert_eq!(changes(&times, &[10]), 0);
         assert_eq!((changes(&times, &[1_000]), times.is_slow()), (1, true));
         assert_eq!((changes(&times, &[10]), times.is_slow()), (1, false));
@@ -237,7 +237,10 @@ mod tests {
     #[test]
     fn a_rare_long_read_does_not_make_the_disk_slow() {
         assert_eq!(
-            changes(&ReadTimes::new(Arc::default()), &one_in(200, 30_000)),
+            changes(
+                &ReadLatencyTracker::new(Arc::default()),
+                &one_in(200, 30_000)
+            ),
             0
         );
     }
@@ -247,21 +250,21 @@ mod tests {
     fn only_a_thread_that_blocks_has_waited_for_the_disk() {
         let time = Duration::from_millis(2);
         let spin = || {
-            let start = ReadStart::now();
+            let start = ReadTimer::now();
             while start.at.elapsed() < time {}
             start.blocked_time()
         };
         // A page fault may block, too.
         assert!((0..10).any(|_| spin().is_zero()));
 
-        let (start, (_sender, never)) = (ReadStart::now(), std::sync::mpsc::channel::<()>());
+        let (start, (_sender, never)) = (ReadTimer::now(), std::sync::mpsc::channel::<()>());
         assert!(never.recv_timeout(50 * time).is_err());
         assert!(start.blocked_time() >= time);
     }
 
     #[test]
     fn one_read_that_hangs_counts_until_three_probes_in_a_row_are_fast() {
-        let times = ReadTimes::new(Arc::default());
+        let times = ReadLatencyTracker::new(Arc::default());
         assert!(!times.has_hung());
         times.count(HANG);
         assert!(times.is_slow() && times.has_hung());

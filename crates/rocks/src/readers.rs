@@ -12,10 +12,12 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::{Builder, JoinHandle};
 use std::time::Instant;
 
-use quorate_storage::{Family, Priority, Row, Shortcut, Ticket, TicketHandle, Wanted};
+use quorate_storage::{
+    Family, PrefetchShortcut, PrefetchTarget, PrefetchTicket, Priority, Row, TicketHandle,
+};
 use rocksdb::{DB, ReadOptions, ReadTier};
 
-use crate::read_times::{HANG, ReadTimes};
+use crate::read_times::{HANG, ReadLatencyTracker};
 use crate::{Counters, column, lookup, seek};
 
 /// The most readers of one database. With 1 ms for a read, they do as many reads as a node can use.
@@ -40,7 +42,7 @@ struct Task {
     priority: Priority,
     began: Instant,
     /// The reads that have not begun. The task is in its queue if there are any.
-    rest: VecDeque<Wanted>,
+    rest: VecDeque<PrefetchTarget>,
     /// The number of reads under way.
     running: usize,
     /// How many more bytes it may read.
@@ -49,7 +51,7 @@ struct Task {
 
 /// The probe of a disk that has hung. Only one runs at a time, because it may hang too.
 #[derive(Default, PartialEq, Eq)]
-enum Probe {
+enum ProbeState {
     #[default]
     Idle,
     Due,
@@ -69,7 +71,7 @@ struct State {
     threads: Vec<JoinHandle<()>>,
     /// How many readers sleep, and were not told to wake up.
     sleeping: usize,
-    probe: Probe,
+    probe: ProbeState,
     is_closing: bool,
 }
 
@@ -96,7 +98,7 @@ impl State {
     }
 
     /// Takes the next read, with the number of its task.
-    fn take(&mut self) -> Option<(u64, Wanted)> {
+    fn take(&mut self) -> Option<(u64, PrefetchTarget)> {
         loop {
             let priority = self.next_priority()?;
             let id = self.queue(priority).pop_front()?;
@@ -124,7 +126,7 @@ impl State {
         let (priority, was_queued) = (task.priority, !task.rest.is_empty());
         task.running -= 1;
         task.bytes_left = task.bytes_left.saturating_sub(bytes);
-        task.rest.extend(more.into_iter().map(Wanted::Row));
+        task.rest.extend(more.into_iter().map(PrefetchTarget::Row));
         if task.bytes_left == 0 || task.ticket.is_cancelled() {
             task.rest.clear();
         }
@@ -142,8 +144,8 @@ impl State {
         }
     }
 
-    fn add(&mut self, wanted: Vec<Wanted>, priority: Priority) -> Ticket {
-        let (ticket, handle) = Ticket::new();
+    fn add(&mut self, wanted: Vec<PrefetchTarget>, priority: Priority) -> PrefetchTicket {
+        let (ticket, handle) = PrefetchTicket::new();
         self.last_task += 1;
         let id = self.last_task;
         let task = Task {
@@ -175,7 +177,7 @@ struct Shared {
     state: Mutex<State>,
     has_work: Condvar,
     db: Arc<DB>,
-    times: Arc<ReadTimes>,
+    times: Arc<ReadLatencyTracker>,
     counters: Arc<Counters>,
     on_prefetched: OnPrefetched,
 }
@@ -187,7 +189,7 @@ impl Shared {
 
     /// Wakes or starts one more reader if there is work for it. That reader does the same.
     fn add_reader(self: &Arc<Self>, state: &mut State) {
-        if (state.next_priority().is_none() && state.probe != Probe::Due) || state.is_closing {
+        if (state.next_priority().is_none() && state.probe != ProbeState::Due) || state.is_closing {
             return;
         }
         let index = state.threads.len();
@@ -208,13 +210,13 @@ impl Shared {
     fn run(self: &Arc<Self>, index: usize) {
         let mut state = self.state();
         while !state.is_closing {
-            if state.probe == Probe::Due {
-                state.probe = Probe::Running;
+            if state.probe == ProbeState::Due {
+                state.probe = ProbeState::Running;
                 self.add_reader(&mut state);
                 drop(state);
                 self.times.probe(self.db.path());
                 state = self.state();
-                state.probe = Probe::Idle;
+                state.probe = ProbeState::Idle;
                 continue;
             }
             let Some((id, wanted)) = state.take() else {
@@ -246,20 +248,20 @@ impl Shared {
 
     /// Reads a row or a range, and returns its size. Ignores errors, because the core will get them
     /// too.
-    fn read(&self, index: usize, wanted: Wanted, more: &mut Vec<Row>) -> usize {
+    fn read(&self, index: usize, wanted: PrefetchTarget, more: &mut Vec<Row>) -> usize {
         let mut wanted = match wanted {
-            Wanted::Row((family, key)) => {
+            PrefetchTarget::Row((family, key)) => {
                 let found = lookup(&self.db, &self.times, family, &key);
                 return found.ok().flatten().map_or(0, |value| value.len());
             }
-            Wanted::Either(Shortcut { row, suffices }, others) => {
+            PrefetchTarget::Either(PrefetchShortcut { row, suffices }, others) => {
                 let found = lookup(&self.db, &self.times, row.0, &row.1).ok().flatten();
                 if !found.as_deref().is_some_and(suffices) {
                     more.extend(others);
                 }
                 return found.map_or(0, |value| value.len());
             }
-            Wanted::Range(range) => range,
+            PrefetchTarget::Range(range) => range,
         };
         let family = wanted.family;
         let (range, guide) = wanted.split();
@@ -289,21 +291,21 @@ impl Shared {
 }
 
 /// The handle of the core's thread to the readers. They are started when they are needed.
-pub(crate) struct Readers {
+pub(crate) struct ReaderPool {
     shared: Arc<Shared>,
     cache_only: ReadOptions,
 }
 
-impl fmt::Debug for Readers {
+impl fmt::Debug for ReaderPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Readers")
     }
 }
 
-impl Readers {
+impl ReaderPool {
     pub(crate) fn new(
         db: Arc<DB>,
-        times: Arc<ReadTimes>,
+        times: Arc<ReadLatencyTracker>,
         counters: Arc<Counters>,
         on_prefetched: OnPrefetched,
     ) -> Self {
@@ -323,7 +325,7 @@ impl Readers {
             counters,
             on_prefetched,
         });
-        Readers { shared, cache_only }
+        ReaderPool { shared, cache_only }
     }
 
     /// Whether RocksDB can look up a row without reading a file.
@@ -342,7 +344,11 @@ impl Readers {
     }
 
     /// Queues reads. Returns `None` if there are none, or if no reader can be started.
-    pub(crate) fn prefetch(&self, wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket> {
+    pub(crate) fn prefetch(
+        &self,
+        wanted: Vec<PrefetchTarget>,
+        priority: Priority,
+    ) -> Option<PrefetchTicket> {
         if wanted.is_empty() {
             return None;
         }
@@ -357,8 +363,8 @@ impl Readers {
     pub(crate) fn tick(&self) {
         let mut state = self.shared.state();
         state.drop_cancelled();
-        if self.shared.times.has_hung() && state.probe != Probe::Running {
-            state.probe = Probe::Due;
+        if self.shared.times.has_hung() && state.probe != ProbeState::Running {
+            state.probe = ProbeState::Due;
             self.shared.add_reader(&mut state);
         }
     }
@@ -377,7 +383,7 @@ impl Readers {
     }
 }
 
-impl Drop for Readers {
+impl Drop for ReaderPool {
     fn drop(&mut self) {
         if self.has_hanging_read() {
             tracing::warn!("a read of the disk hangs: the database closes when it has ended");
@@ -397,8 +403,8 @@ impl Drop for Readers {
 mod tests {
     use super::*;
 
-    fn rows(count: usize) -> Vec<Wanted> {
-        let row = |_| Wanted::Row((Family::Records, Vec::new()));
+    fn rows(count: usize) -> Vec<PrefetchTarget> {
+        let row = |_| PrefetchTarget::Row((Family::Records, Vec::new()));
         (0..count).map(row).collect()
     }
 

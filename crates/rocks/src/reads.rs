@@ -17,7 +17,7 @@ const COUNTED_BYTES_MIN: usize = 4 << 10;
 pub(crate) struct ReadMemory(Arc<AtomicUsize>);
 
 /// An entry, which counts until it is dropped.
-struct Counted {
+struct TrackedEntry {
     entry: Bytes,
     memory: ReadMemory,
 }
@@ -33,20 +33,20 @@ impl ReadMemory {
             return entry;
         }
         self.0.fetch_add(entry.len(), Ordering::Relaxed);
-        Bytes::from_owner(Counted {
+        Bytes::from_owner(TrackedEntry {
             entry,
             memory: self.clone(),
         })
     }
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for TrackedEntry {
     fn as_ref(&self) -> &[u8] {
         &self.entry
     }
 }
 
-impl Drop for Counted {
+impl Drop for TrackedEntry {
     fn drop(&mut self) {
         self.memory.0.fetch_sub(self.entry.len(), Ordering::Relaxed);
     }

@@ -6,7 +6,7 @@
 //!
 //! With a fixed cutoff, each compaction would move the values of the oldest files, also without any
 //! garbage. With half of the files and 1.5 GB of values, RocksDB moved four bytes for each byte
-//! that was written. So the cutoff is 0 until there is enough garbage, or an erasure needs it.
+//! that was written. So the cutoff is 0 until there is enough garbage, or a purge needs it.
 
 use quorate_storage::{DiskSpace, Family};
 use rocksdb::{ColumnFamily, DB, Error, FlushOptions};
@@ -34,7 +34,7 @@ const LEVEL_0_FILES: u64 = 4;
 
 /// What was started to free space.
 #[derive(Debug, Default)]
-pub(crate) struct Space {
+pub(crate) struct SpaceReclaimer {
     calls_since_flush: u32,
     /// Whether RocksDB compacts each file of level 0 at once.
     is_compacting_early: bool,
@@ -42,15 +42,15 @@ pub(crate) struct Space {
     cutoffs: [f64; FAMILIES.len()],
 }
 
-impl Space {
-    /// Starts what is useful now. RocksDB does the work in the background. While `is_erasing`, it
+impl SpaceReclaimer {
+    /// Starts what is useful now. RocksDB does the work in the background. While `is_purging`, it
     /// rewrites all blob files, the oldest first.
-    pub(crate) fn free(&mut self, db: &DB, disk: DiskSpace, is_erasing: bool) {
+    pub(crate) fn free(&mut self, db: &DB, disk: DiskSpace, is_purging: bool) {
         let flushed = self.flush(db, disk);
         let flushed = flushed.and_then(|()| self.compact_early(db, disk.is_nearly_full));
         let families = FAMILIES.iter().zip(&mut self.cutoffs);
         let mut collected = families.map(|(family, cutoff)| {
-            collect_garbage(db, column(db, *family), disk, is_erasing, cutoff)
+            collect_garbage(db, column(db, *family), disk, is_purging, cutoff)
         });
         // After a failed flush, the next write fails too, and reports it.
         if let Err(error) = flushed.and_then(|()| collected.try_for_each(|done| done)) {
@@ -99,7 +99,7 @@ impl Space {
     }
 
     /// Makes RocksDB compact each file of level 0 at once, or ends that. A node whose disk is
-    /// nearly full refuses values. So no more files may follow the one with the last deletes.
+    /// nearly full rejects values. So no more files may follow the one with the last deletes.
     fn compact_early(&mut self, db: &DB, is_wanted: bool) -> Result<(), Error> {
         if is_wanted == self.is_compacting_early {
             return Ok(());
@@ -121,7 +121,7 @@ pub(crate) fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
 }
 
 /// Whether the disk has room for a manual compaction of a family.
-pub(crate) fn has_room_to_compact(db: &DB, family: Family, disk: DiskSpace) -> bool {
+pub(crate) fn has_space_to_compact(db: &DB, family: Family, disk: DiskSpace) -> bool {
     let table_bytes = number(db, column(db, family), "rocksdb.live-sst-files-size");
     table_bytes.min(COMPACTION_BYTES_MAX) <= disk.free_bytes / 2
 }
@@ -144,7 +144,7 @@ fn collect_garbage(
     db: &DB,
     family: &ColumnFamily,
     disk: DiskSpace,
-    is_erasing: bool,
+    is_purging: bool,
     cutoff: &mut f64,
 ) -> Result<(), Error> {
     let bytes = number(db, family, "rocksdb.live-blob-file-size");
@@ -152,7 +152,7 @@ fn collect_garbage(
     let files = number(db, family, "rocksdb.num-blob-files").max(1);
     let is_collecting = *cutoff > 0.0;
     let has_garbage = garbage > garbage_max(bytes, disk) / if is_collecting { 2 } else { 1 };
-    let collects = has_garbage || is_erasing;
+    let collects = has_garbage || is_purging;
     // There may be fewer files by now, so that the cutoff covers none of them.
     let has_stalled = is_collecting && *cutoff * (files as f64) < 1.0;
     if collects == is_collecting && !has_stalled {
@@ -206,7 +206,7 @@ mod tests {
             free_bytes: 1 << 20,
             is_nearly_full,
         };
-        let mut space = Space::default();
+        let mut space = SpaceReclaimer::default();
         assert_eq!(level_0_files_after_flush(&db), 1);
 
         space.free(&db, disk(true), false);

@@ -17,13 +17,13 @@ pub enum Failure {
         "the script has run for {} s, which is the limit: nothing was changed",
         .0.as_secs_f64()
     )]
-    Time(Duration),
+    Timeout(Duration),
     /// The script was slow, and so were too many others, while scripts waited for a child.
     #[error(
         "the script was stopped, because too many slow scripts ran while others waited: nothing \
          was changed"
     )]
-    Displaced,
+    Preempted,
     /// The script has reached [`Settings::memory_bytes_max`](crate::Settings::memory_bytes_max).
     #[error("the script needs more memory than it may use: nothing was changed")]
     Memory,
@@ -37,6 +37,6 @@ pub enum Failure {
     #[error("the process of the script has crashed: nothing was changed")]
     Crashed,
     /// No child could be started and confined, for this reason.
-    #[error("scripts are refused, because this system cannot run them in a confined process: {0}")]
+    #[error("scripts are rejected, because this system cannot run them in a confined process: {0}")]
     CannotConfine(String),
 }

@@ -2,9 +2,9 @@
 //!
 //! Lua 5.1 is C code that was not written for hostile input, and the process of a node has the
 //! node's keys. So a script runs in a child, which can only compute and use its two pipes. The
-//! parent answers each `redis.call`, kills the child at the deadline, and trusts nothing that the
-//! child sends. This crate knows nothing of values, roles and replication: the caller's function
-//! decides what a command does.
+//! parent responds to each `redis.call`, kills the child at the deadline, and trusts nothing that
+//! the child sends. This crate knows nothing of values, roles and replication: the caller's
+//! function decides what a command does.
 //!
 //! ```no_run
 //! # use bytes::Bytes;
@@ -46,5 +46,5 @@ pub use script::Script;
 #[doc(hidden)]
 pub mod internals {
     pub use crate::system::confine;
-    pub use crate::wire::{ELEMENTS_MAX, FromChild};
+    pub use crate::wire::{ChildMessage, ELEMENTS_MAX};
 }

@@ -51,7 +51,7 @@ impl Script {
         &self.0.text
     }
 
-    /// False if the script has the flag `no-writes`. The caller must refuse its writes.
+    /// False if the script has the flag `no-writes`. The caller must reject its writes.
     #[must_use]
     pub fn may_write(&self) -> bool {
         self.0.may_write

@@ -6,10 +6,10 @@
 //! |---|---|
 //! | | `READY` once it is confined, or `CANNOT_CONFINE` |
 //! | `LOAD` | `READY`, or `DOES_NOT_COMPILE` |
-//! | `RUN`, or `ANSWER` to a call | `CALL`, or `DONE` |
+//! | `RUN`, or `RESPONSE` to a call | `CALL`, or `DONE` |
 //!
-//! A child that reaches a limit names it in place of any answer, and ends. Both sides are the same
-//! binary, so the format has no version.
+//! A child that reaches a limit names it in place of any response, and ends. Both sides are the
+//! same binary, so the format has no version.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use quorate_redis::{Error, Reply};
@@ -33,7 +33,7 @@ pub(crate) mod kind {
     pub(crate) const LOAD: u8 = 1;
     /// The number of a script, its keys and its arguments.
     pub(crate) const RUN: u8 = 2;
-    pub(crate) const ANSWER: u8 = 3;
+    pub(crate) const RESPONSE: u8 = 3;
 
     pub(crate) const READY: u8 = 4;
     pub(crate) const CALL: u8 = 5;
@@ -151,7 +151,7 @@ pub(crate) struct Reader {
 
 impl Reader {
     /// Reads a frame of the parent, which has no limits.
-    pub(crate) fn trusting(frame: Bytes) -> Reader {
+    pub(crate) fn unbounded(frame: Bytes) -> Reader {
         Reader {
             rest: frame,
             elements_left: usize::MAX,
@@ -245,7 +245,7 @@ fn error_of(text: String) -> Error {
 
 /// What a child tells its parent.
 #[derive(Debug)]
-pub enum FromChild {
+pub enum ChildMessage {
     /// The child waits for a script.
     Ready,
     /// The script calls a command. There is at least one argument.
@@ -254,25 +254,25 @@ pub enum FromChild {
     Done(Reply),
 }
 
-impl FromChild {
+impl ChildMessage {
     /// Reads a frame without its header. Any bytes are safe, and the work is bounded.
     ///
     /// # Errors
     /// The failure that the child reports, the limit that the frame exceeds, or
     /// [`Failure::Crashed`] if the frame is malformed.
-    pub fn decode(frame: Bytes) -> Result<FromChild, Failure> {
+    pub fn decode(frame: Bytes) -> Result<ChildMessage, Failure> {
         let mut reader = Reader {
             rest: frame,
             elements_left: ELEMENTS_MAX,
             text_bytes_left: TEXT_BYTES_MAX,
         };
         let message = match reader.byte()? {
-            kind::READY => FromChild::Ready,
+            kind::READY => ChildMessage::Ready,
             kind::CALL => match reader.arguments()? {
                 argv if argv.is_empty() => return Err(Failure::Crashed),
-                argv => FromChild::Call(argv),
+                argv => ChildMessage::Call(argv),
             },
-            kind::DONE => FromChild::Done(reader.reply(0)?),
+            kind::DONE => ChildMessage::Done(reader.reply(0)?),
             kind::CANNOT_CONFINE => return Err(Failure::CannotConfine(reader.line()?)),
             kind::DOES_NOT_COMPILE => return Err(Failure::DoesNotCompile(reader.line()?)),
             kind::MEMORY => return Err(Failure::Memory),

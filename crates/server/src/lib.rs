@@ -30,20 +30,21 @@
 //! | `run` | runs a node or a gateway |
 //! | `setup`, `observe` | write the files of a cluster; export metrics and traces |
 //! | `config` | reads and checks the configuration |
-//! | `host`, `levels` | describe the machine, the process and this program |
+//! | `host`, `feature_levels` | describe the machine, the process and this program |
 
 pub mod config;
 mod dev;
+mod feature_levels;
 mod host;
-mod levels;
 mod observe;
 mod run;
 mod setup;
 
 pub use config::{
-    Checked, ConfigError, DiskReserve, Durability, FrontendConfig, LogFormat, Network, NodeConfig,
+    ConfigError, DiskReserve, Durability, FrontendConfig, LogFormat, Network, NodeConfig,
+    ValidatedConfig,
 };
-pub use dev::{DevCluster, DevError, DevNode, DevOptions, Distance, REDIS_PORT};
+pub use dev::{DevCluster, DevError, DevNode, DevOptions, REDIS_PORT, RegionLatency};
 pub use host::addresses::{host_of, is_loopback};
 pub use host::start_marker::{StartMarker, StartOutcome};
 pub use quorate_transport::check_reachable;
@@ -52,11 +53,11 @@ pub use run::nodes::{NodeStartError, RunningNodes};
 pub use run::revocations::saved_revocations;
 pub use run::standalone_gateway::StandaloneGateway;
 pub use run::start_error::StartError;
-pub use setup::admit::{
-    AdmitOptions, MachineFiles, admit, admit_machine, admitted, admitted_identity, issue,
+pub use setup::container::Container;
+pub use setup::enroll::{
+    EnrollOptions, MachineFiles, enroll, enroll_machine, enrolled, enrolled_identity, issue,
     issue_client,
 };
-pub use setup::container::Container;
 pub use setup::files::{InitError, NodeFiles};
 pub use setup::founding::founding_evidence;
 pub use setup::init::{InitOptions, InitReport, init, init_at};

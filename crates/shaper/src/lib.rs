@@ -386,7 +386,7 @@ fn forward(
             last_packet.retain(|client, last| {
                 let is_silent = now - *last > SILENT_MAX;
                 if is_silent {
-                    // The thread that carries the client's answers notices this, and ends.
+                    // The thread that carries the client's responses notices this, and ends.
                     routes.remove(client);
                     pipes.remove(client);
                     shared.remove_route(*client);

@@ -79,7 +79,7 @@ pub(crate) enum FaultKind {
     /// All nodes of a machine stop at once and start again later. They lose all unsynced data
     /// except for a prefix.
     Crash,
-    /// A node is stopped as an operator does it: it first answers its requests.
+    /// A node is stopped as an operator does it: it first responses its requests.
     Stop,
     /// All nodes lose power at the same moment.
     PowerLoss,
@@ -149,7 +149,7 @@ impl FaultModel {
         self.kinds.is_empty() && chances + self.merge_loss + self.late_merges == 0.0
     }
 
-    /// Whether all replicas answer reads at once. Only merges may be lost or late.
+    /// Whether all replicas respond to reads at once. Only merges may be lost or late.
     pub(crate) fn spares_reads(&self) -> bool {
         let chances = self.loss + self.straggler + self.sync_failure + self.sync_stall;
         let is_fast = self.late_ms() <= 25 && self.sync_us_max <= 5_000;

@@ -3,12 +3,12 @@
 //! Swarm testing reaches these states once in thousands of seeds, because they need several faults
 //! in a row. A focus changes only the inputs. The nodes and the checks are those of all seeds.
 
-use crate::clients::Mix;
+use crate::clients::OperationMix;
 use crate::fault_model::{FaultKind, FaultModel};
 
 /// The state that all seeds of a profile aim at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Focus {
+pub enum TargetScenario {
     /// One replica loses a record that another one has not received yet (rule R3).
     LostRecords,
     /// A disk is rolled back to values whose tombstones were purged (rules R2 and R3).
@@ -27,7 +27,7 @@ pub enum Focus {
     WrongRegion,
 }
 
-impl Focus {
+impl TargetScenario {
     pub(crate) fn faults(self) -> FaultModel {
         let injecting = |kinds: &[FaultKind], gap_ms: u64| FaultModel {
             kinds: kinds.to_vec(),
@@ -35,29 +35,31 @@ impl Focus {
             ..FaultModel::none()
         };
         match self {
-            Focus::LostRecords => injecting(&[FaultKind::RecordLoss, FaultKind::FullDisk], 200),
-            Focus::Rollbacks => FaultModel {
+            TargetScenario::LostRecords => {
+                injecting(&[FaultKind::RecordLoss, FaultKind::FullDisk], 200)
+            }
+            TargetScenario::Rollbacks => FaultModel {
                 straggler: 0.1,
                 ..injecting(&[FaultKind::Rollback], 8_000)
             },
-            Focus::LateMerges => FaultModel {
+            TargetScenario::LateMerges => FaultModel {
                 late_merges: 0.55,
                 ..injecting(&[FaultKind::Rollback], 3_000)
             },
-            Focus::MissedExtensions => FaultModel {
+            TargetScenario::MissedExtensions => FaultModel {
                 merge_loss: 0.7,
                 ..FaultModel::none()
             },
-            Focus::MissedOverwrites => FaultModel {
+            TargetScenario::MissedOverwrites => FaultModel {
                 merge_loss: 0.5,
                 ..FaultModel::none()
             },
-            Focus::StaleHints => FaultModel {
+            TargetScenario::StaleHints => FaultModel {
                 blocks_handoff: true,
                 ..injecting(&[FaultKind::Crash, FaultKind::FailingReads], 4_000)
             },
-            Focus::WrongRegion => FaultModel::none(),
-            Focus::Zombies => FaultModel {
+            TargetScenario::WrongRegion => FaultModel::none(),
+            TargetScenario::Zombies => FaultModel {
                 merge_loss: 0.2,
                 has_zombies: true,
                 ..FaultModel::none()
@@ -65,56 +67,56 @@ impl Focus {
         }
     }
 
-    pub(crate) fn mix(self) -> Mix {
+    pub(crate) fn mix(self) -> OperationMix {
         // Strict gets and puts. Drops and deletes without a context would excuse lost values.
-        let plain = |keys: usize, operations, think_ms: u64| Mix {
+        let plain = |keys: usize, operations, think_ms: u64| OperationMix {
             clients: 4,
             keys: (0..keys).map(|i| format!("key-{i:02}")).collect(),
             operations,
             think_us: think_ms * 1_000,
             gets: 0.5,
             sloppiness: (1.0, 0.0),
-            ..Mix::default()
+            ..OperationMix::default()
         };
         match self {
-            Focus::LostRecords => Mix {
+            TargetScenario::LostRecords => OperationMix {
                 blind_puts: 1.0,
                 keeps: 1.0,
                 ..plain(10, 100, 800)
             },
-            Focus::Rollbacks => Mix {
+            TargetScenario::Rollbacks => OperationMix {
                 deletes: 0.4,
                 ..plain(32, 600, 400)
             },
-            Focus::LateMerges => Mix {
+            TargetScenario::LateMerges => OperationMix {
                 clients: 16,
                 blind_puts: 1.0,
                 ..plain(100, 2_000, 300)
             },
-            Focus::MissedExtensions => Mix {
+            TargetScenario::MissedExtensions => OperationMix {
                 lopsided: true,
                 ttls: 1.0,
                 expires: 1.0,
                 ..plain(100, 400, 50)
             },
-            Focus::MissedOverwrites => Mix {
+            TargetScenario::MissedOverwrites => OperationMix {
                 clients: 8,
                 blind_puts: 0.7,
                 keeps: 0.4,
                 deletes: 0.1,
                 ..plain(6, 400, 200)
             },
-            Focus::StaleHints => Mix {
+            TargetScenario::StaleHints => OperationMix {
                 lopsided: true,
                 primaries: 0.5,
                 sloppiness: (1.0, 1.0),
                 ..plain(24, 800, 500)
             },
-            Focus::WrongRegion => Mix {
+            TargetScenario::WrongRegion => OperationMix {
                 ttls: 0.5,
                 ..plain(8, 200, 800)
             },
-            Focus::Zombies => Mix {
+            TargetScenario::Zombies => OperationMix {
                 deletes: 0.4,
                 ..plain(4, 400, 200)
             },
@@ -125,7 +127,10 @@ impl Focus {
     pub(crate) fn delays_anti_entropy(self) -> bool {
         matches!(
             self,
-            Focus::LateMerges | Focus::MissedExtensions | Focus::MissedOverwrites | Focus::Zombies
+            TargetScenario::LateMerges
+                | TargetScenario::MissedExtensions
+                | TargetScenario::MissedOverwrites
+                | TargetScenario::Zombies
         )
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_causal::Digest;
-use quorate_protocol::{Answer, decode_value};
+use quorate_protocol::{Response, decode_value};
 
 /// The length of the partition, with which the keys of records and leaves begin.
 pub(crate) const PARTITION_BYTES: usize = 2;
@@ -24,11 +24,12 @@ pub(crate) fn value_ids<'a>(payloads: impl IntoIterator<Item = &'a Bytes>) -> Ve
     payloads.into_iter().filter_map(id).collect()
 }
 
-/// The answer inside this one, without its explanation and session state. `None` if it has neither.
-pub(crate) fn plain(answer: &Answer) -> Option<Answer> {
-    let inner = match answer {
-        Answer::Explained(explained) => explained.answer(),
-        Answer::InSession(told) => told.clone().open().map(|(answer, _)| answer),
+/// The response inside this one, without its explanation and session state. `None` if it has
+/// neither.
+pub(crate) fn plain(response: &Response) -> Option<Response> {
+    let inner = match response {
+        Response::Explained(explained) => explained.response(),
+        Response::InSession(told) => told.clone().open().map(|(response, _)| response),
         _ => return None,
     };
     let inner = inner.ok()?;

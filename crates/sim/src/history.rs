@@ -1,8 +1,8 @@
-//! The history of a run: the operations of all clients, with their answers.
+//! The history of a run: the operations of all clients, with their responses.
 
 use std::fmt::Write as _;
 
-use quorate_protocol::Answer;
+use quorate_protocol::Response;
 
 /// What a client knows about the outcome of its operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,12 +15,12 @@ pub enum Outcome {
     Unknown,
 }
 
-impl From<&Answer> for Outcome {
-    fn from(answer: &Answer) -> Self {
-        match answer {
-            Answer::Refused(_) => Outcome::Fail,
-            Answer::QuorumTimeout(timeout) if !timeout.may_have_written => Outcome::Fail,
-            Answer::QuorumTimeout(_) => Outcome::Unknown,
+impl From<&Response> for Outcome {
+    fn from(response: &Response) -> Self {
+        match response {
+            Response::Rejected(_) => Outcome::Fail,
+            Response::QuorumTimeout(timeout) if !timeout.may_have_written => Outcome::Fail,
+            Response::QuorumTimeout(_) => Outcome::Unknown,
             _ => Outcome::Ok,
         }
     }
@@ -62,11 +62,11 @@ pub enum Condition {
 
 /// A change of the expiry time of a key's values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Expire {
+pub struct ExpiryUpdate {
     /// The new time to live in microseconds. `None` if it does not end during the run.
     pub ttl_us: Option<u64>,
     /// Whether an earlier expiry time changes nothing.
-    pub only_later: bool,
+    pub extend_only: bool,
 }
 
 /// One operation of one client. Each put writes its own number as the value, so all values are
@@ -88,7 +88,7 @@ pub struct Operation {
     pub seen: Option<Vec<u64>>,
     /// The condition of the write, if it has one.
     pub condition: Option<Condition>,
-    /// Whether the write was refused because its condition did not hold.
+    /// Whether the write was rejected because its condition did not hold.
     pub condition_failed: bool,
     /// The TTL of the value in microseconds, if it has one.
     pub ttl_us: Option<u64>,
@@ -97,12 +97,12 @@ pub struct Operation {
     pub together: Option<u64>,
     /// The change of the expiry time that a get also asks for. The values of the get are then those
     /// whose expiry time was changed.
-    pub expire: Option<Expire>,
+    pub expire: Option<ExpiryUpdate>,
     /// Two times in microseconds, if the value may expire during the run: from the first on, the
     /// value may be gone, and from the second on, no node may show it.
     pub ends: Option<(u64, u64)>,
     /// The number of replicas that must acknowledge the write (`w`), and the number that must
-    /// answer the read (`r`).
+    /// respond to the read (`r`).
     pub quorum: (usize, usize),
     /// The number of primaries that certainly acknowledged the write, and the number that certainly
     /// answered the read, if the operation succeeded.
@@ -211,9 +211,13 @@ impl Operation {
         if let Some(ttl) = self.ttl_us {
             let _ = write!(line, ",\"ttl\":{ttl}");
         }
-        if let Some(Expire { ttl_us, only_later }) = self.expire {
+        if let Some(ExpiryUpdate {
+            ttl_us,
+            extend_only,
+        }) = self.expire
+        {
             let ttl_us = ttl_us.map_or("null".to_owned(), |ttl| ttl.to_string());
-            let _ = write!(line, ",\"expire\":{ttl_us},\"only_later\":{only_later}");
+            let _ = write!(line, ",\"expire\":{ttl_us},\"extend_only\":{extend_only}");
         }
         if self.condition_failed {
             line.push_str(",\"condition_failed\":true");

@@ -5,7 +5,7 @@
 //! Meanwhile messages are lost, delayed, duplicated and reordered, and links are cut. Nodes crash,
 //! pause, lose power and lose unsynced data. Then all faults end, and the replicas must converge.
 //! In this state, the cluster is *at rest*. The run is checked in two ways: [`oracle`] checks the
-//! answers that clients got, and the simulator compares the replicas. If a seed fails once, it
+//! responses that clients got, and the simulator compares the replicas. If a seed fails once, it
 //! fails every time, with the same trace:
 //!
 //! ```
@@ -33,7 +33,7 @@
 //! Sometimes several nodes are permanently lost, often so many that no majority is left. Then an
 //! operator forces a layout of the remaining nodes. With [`Profile::UPDATES`], they also replace
 //! the version of nodes by a later one and back. With [`Profile::ALTERATIONS`], they change `n`,
-//! the regions and the home region of replica sets.
+//! the regions and the home region of keyspaces.
 //!
 //! In half of the seeds, there are also clients that work on counters, sets and other CRDTs.
 //! [`types`] checks the results.
@@ -72,9 +72,9 @@ mod world;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub use focus::Focus;
+pub use focus::TargetScenario;
 pub use profile::{Mutant, Profile};
-pub use simulation::growth::{Costs, Stage};
+pub use simulation::growth::{NodeLoad, Stage};
 use simulation::{Simulation, growth};
 
 /// The counts of a workload that keeps its own history.
@@ -123,7 +123,7 @@ pub fn grow(seed: u64) -> (Vec<Stage>, Vec<String>) {
 /// The steady costs of a node in a cluster without faults: while it is idle, and while each node
 /// gets two puts a second. Gossip and keep-alives are not simulated.
 #[must_use]
-pub fn steady_costs(nodes: usize) -> [Costs; 2] {
+pub fn steady_costs(nodes: usize) -> [NodeLoad; 2] {
     let profile = Profile {
         default_limits: true,
         nodes: (nodes, nodes),

@@ -4,7 +4,7 @@ use crate::history::Operation;
 
 /// A disk lost data that it had acknowledged.
 #[derive(Clone, Debug)]
-pub struct Loss {
+pub struct DataLossEvent {
     /// When it happened, by the clock of the history.
     pub at: u64,
     /// The key whose data was lost. `None` if it may have been any key.
@@ -28,7 +28,7 @@ pub struct Loss {
 ///
 /// No guarantee is waived for writes that began after the loss. The repair of a record must not
 /// lose such writes.
-pub fn excuse(history: &mut [Operation], losses: &[Loss], silent: bool) {
+pub fn excuse(history: &mut [Operation], losses: &[DataLossEvent], silent: bool) {
     let of_any_key = || losses.iter().filter(|loss| loss.key.is_none());
     let last = of_any_key().map(|loss| loss.at).max();
     let first = of_any_key().map(|loss| loss.at).min();

@@ -5,7 +5,7 @@ use quorate_protocol::RequestId;
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
-/// How long a transport probes a connection that has a request without an answer.
+/// How long a transport probes a connection that has a request without a response.
 const PROBE_US: u64 = 5_000_000;
 
 /// What one node's transport knows about its connection to another node.
@@ -20,7 +20,7 @@ struct ConnectionState {
     epoch: u64,
     /// Until when the transport probes the connection, even if the peer is idle.
     probed_until: u64,
-    /// The latest request. Its answer ends the probes.
+    /// The latest request. Its response ends the probes.
     awaited: Option<RequestId>,
 }
 
@@ -114,8 +114,8 @@ impl Network {
         (view.probed_until, view.awaited) = (now + PROBE_US, Some(id));
     }
 
-    /// Node `a` has received an answer from `b`.
-    pub(crate) fn on_answer(&mut self, a: usize, b: usize, id: RequestId) {
+    /// Node `a` has received a response from `b`.
+    pub(crate) fn on_response(&mut self, a: usize, b: usize, id: RequestId) {
         let view = &mut self.views[a][b];
         if view.awaited == Some(id) {
             view.probed_until = 0;

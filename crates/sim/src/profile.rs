@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use crate::focus::Focus;
+use crate::focus::TargetScenario;
 
 /// Which faults may happen in a seed, and how much work clients do. Each seed draws its own subset
 /// of the faults (swarm testing: Groce et al., 2012). The reason is that a run with every fault at
@@ -17,7 +17,7 @@ pub struct Profile {
     pub losses: bool,
     /// Whether operators change the layout.
     pub changes: bool,
-    /// Whether these changes also alter the replication of replica sets. With one region, they do
+    /// Whether these changes also alter the replication of keyspaces. With one region, they do
     /// so only in some seeds.
     pub alterations: bool,
     /// Whether the only clients contend for keys from all regions, and must never fail.
@@ -42,7 +42,7 @@ pub struct Profile {
     pub moves: bool,
     /// Whether one replica is degraded, and conditional puts must succeed within ten seconds.
     pub degraded: bool,
-    /// Whether an operator takes the cluster through its life. Only admitted nodes run, and each
+    /// Whether an operator takes the cluster through its life. Only enrolled nodes run, and each
     /// node starts from layout 1.
     pub lifecycle: bool,
     /// Whether each seed draws its cluster from other profiles, and lifts their exclusions.
@@ -62,7 +62,7 @@ pub struct Profile {
     /// The minimum and maximum number of operations of a seed.
     pub operations: (u32, u32),
     /// Replaces the random faults and workloads.
-    pub focus: Option<Focus>,
+    pub focus: Option<TargetScenario>,
     /// A deliberate defect, to check that the simulator finds it.
     pub mutant: Option<Mutant>,
 }
@@ -154,7 +154,7 @@ impl Profile {
         ..Profile::MOVES
     };
     /// Like [`Profile::CHANGES`], and operators also update the nodes to a version with a new
-    /// level, and back. At the end, they raise the level of the cluster.
+    /// level, and back. At the end, they raise the feature level of the cluster.
     pub const UPDATES: Profile = Profile {
         name: "updates",
         updates: true,
@@ -232,7 +232,7 @@ impl Profile {
         ..Profile::CHANGES
     };
     /// Linearizable buckets under all faults that they must survive. A seed has three or five
-    /// replicas, in one or three regions. In some seeds, operators alter their replica set.
+    /// replicas, in one or three regions. In some seeds, operators alter their keyspace.
     pub const LINEARIZABLE: Profile = Profile {
         name: "linearizable",
         linearizable: true,
@@ -314,19 +314,19 @@ impl Profile {
         Profile::LINEARIZABLE_DEGRADED,
         Profile::LINEARIZABLE_MOVES,
         Profile::LIFECYCLE,
-        Profile::focused(Focus::LostRecords),
-        Profile::focused(Focus::Rollbacks),
-        Profile::focused(Focus::LateMerges),
-        Profile::focused(Focus::MissedExtensions),
-        Profile::focused(Focus::MissedOverwrites),
-        Profile::focused(Focus::StaleHints),
-        Profile::focused(Focus::Zombies),
-        Profile::focused(Focus::WrongRegion),
+        Profile::focused(TargetScenario::LostRecords),
+        Profile::focused(TargetScenario::Rollbacks),
+        Profile::focused(TargetScenario::LateMerges),
+        Profile::focused(TargetScenario::MissedExtensions),
+        Profile::focused(TargetScenario::MissedOverwrites),
+        Profile::focused(TargetScenario::StaleHints),
+        Profile::focused(TargetScenario::Zombies),
+        Profile::focused(TargetScenario::WrongRegion),
     ];
 
     /// The smallest cluster that can reach the state of a focus.
     #[must_use]
-    pub const fn focused(focus: Focus) -> Profile {
+    pub const fn focused(focus: TargetScenario) -> Profile {
         let small = Profile {
             nodes: (3, 3),
             partitions: 2,
@@ -334,49 +334,49 @@ impl Profile {
             ..Profile::SHORT
         };
         match focus {
-            Focus::LostRecords => Profile {
+            TargetScenario::LostRecords => Profile {
                 name: "lost-records",
                 losses: true,
                 ..small
             },
-            Focus::MissedOverwrites => Profile {
+            TargetScenario::MissedOverwrites => Profile {
                 name: "missed-overwrites",
                 ..small
             },
-            Focus::StaleHints => Profile {
+            TargetScenario::StaleHints => Profile {
                 name: "stale-hints",
                 nodes: (4, 4),
                 ..small
             },
-            Focus::Zombies => Profile {
+            TargetScenario::Zombies => Profile {
                 name: "zombies",
                 changes: true,
                 spares: 4,
                 ..small
             },
-            Focus::WrongRegion => Profile {
+            TargetScenario::WrongRegion => Profile {
                 name: "wrong-region",
                 regions: 2,
                 copies: 2,
                 nodes: (4, 6),
                 ..small
             },
-            Focus::Rollbacks => Profile {
+            TargetScenario::Rollbacks => Profile {
                 name: "rollbacks",
                 ..small
             },
-            Focus::LateMerges => Profile {
+            TargetScenario::LateMerges => Profile {
                 name: "late-merges",
                 ..small
             },
-            Focus::MissedExtensions => Profile {
+            TargetScenario::MissedExtensions => Profile {
                 name: "missed-extensions",
                 ..small
             },
         }
     }
 
-    /// The same profile, in which all replica sets keep their initial replication.
+    /// The same profile, in which all keyspaces keep their initial replication.
     #[must_use]
     pub const fn without_alterations(self) -> Profile {
         Profile {
@@ -438,10 +438,10 @@ pub enum Mutant {
     AckWithoutMerge,
     /// Replicas acknowledge a batch but store only its first change.
     SplitBatches,
-    /// A read returns the answer of the first replica, regardless of `r`.
+    /// A read returns the response of the first replica, regardless of `r`.
     ReadOne,
-    /// The context in the answer to a put covers all live values, not only the written one (against
-    /// rule R8).
+    /// The context in the response to a put covers all live values, not only the written one
+    /// (against rule R8).
     GreedyContext,
     /// Nodes acknowledge a bucket drop, but ignore it until all faults have ended (against rule
     /// R11).
@@ -487,8 +487,8 @@ pub enum Mutant {
     ExchangeNothing,
     /// A node that knows a new layout accepts writes that name only the old one (against rule R4).
     TakeOldWrites,
-    /// A node that knows that a layout change is complete answers reads by the old layout (against
-    /// rule R4).
+    /// A node that knows that a layout change is complete responds to reads by the old layout
+    /// (against rule R4).
     ServeOldReads,
     /// Nodes report that all nodes are bootstrapped, and have handed over their data, as soon as
     /// there is a new layout (against rules R4 and R12).
@@ -521,7 +521,7 @@ pub enum Mutant {
     /// (against rule R17).
     OverwriteEverywhere,
     /// A new version writes something before the cluster has the level for it.
-    ForgetLevel,
+    ForgetFeatureLevel,
     /// Nodes ignore the expiry times that Redis clients set.
     LoseEnds,
     /// Replicas do not get what a deleted value of a Redis client leaves behind. So a field that is
@@ -578,7 +578,7 @@ pub enum Mutant {
     IgnoresPromise,
     /// An owner reads only its own records (against rule L5).
     NoCatchUp,
-    /// An owner with an empty log answers reads although it was rejected (against rule L7).
+    /// An owner with an empty log responds to reads although it was rejected (against rule L7).
     UnconfirmedRead,
     /// An acceptor merges all entries that it accepts (against rule L8).
     MergeBeforeChosen,
@@ -610,9 +610,9 @@ pub enum Mutant {
     /// not have them (against rule A9).
     SkipOtherHome,
     /// A node keeps the records of a set of which it is no replica any more (against rule A11).
-    KeepErasedRecords,
-    /// A node reports no erasure as soon as its region leaves a set (against rule A11).
-    ReportErasedEarly,
+    KeepPurgedRecords,
+    /// A node reports no keyspace purge as soon as its region leaves a set (against rule A11).
+    ReportKeyspacePurgedEarly,
 }
 
 impl Mutant {
@@ -621,17 +621,21 @@ impl Mutant {
     pub fn profile(self) -> Profile {
         match self {
             Mutant::AdmitAll | Mutant::DeferNothing => Profile::OVERLOAD,
-            Mutant::LetAllVote => Profile::focused(Focus::LostRecords),
-            Mutant::ForgetCommits | Mutant::RestoreAll => Profile::focused(Focus::Rollbacks),
-            Mutant::AdoptWithoutTombstones => Profile::focused(Focus::LateMerges),
-            Mutant::ConfirmExpiry => Profile::focused(Focus::MissedExtensions),
+            Mutant::LetAllVote => Profile::focused(TargetScenario::LostRecords),
+            Mutant::ForgetCommits | Mutant::RestoreAll => {
+                Profile::focused(TargetScenario::Rollbacks)
+            }
+            Mutant::AdoptWithoutTombstones => Profile::focused(TargetScenario::LateMerges),
+            Mutant::ConfirmExpiry => Profile::focused(TargetScenario::MissedExtensions),
             Mutant::CarryLastTombstone
             | Mutant::MarkAllSelfContained
-            | Mutant::CarryBesideSiblings => Profile::focused(Focus::MissedOverwrites),
-            Mutant::HideRemovals => Profile::focused(Focus::StaleHints),
-            Mutant::TakeOldWrites | Mutant::ServeOldReads => Profile::focused(Focus::Zombies),
+            | Mutant::CarryBesideSiblings => Profile::focused(TargetScenario::MissedOverwrites),
+            Mutant::HideRemovals => Profile::focused(TargetScenario::StaleHints),
+            Mutant::TakeOldWrites | Mutant::ServeOldReads => {
+                Profile::focused(TargetScenario::Zombies)
+            }
             Mutant::OverwriteCorrupt => Profile::LOSSES,
-            Mutant::ForgetLevel => Profile::UPDATES,
+            Mutant::ForgetFeatureLevel => Profile::UPDATES,
             Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {
                 Profile::RESTARTS
             }
@@ -646,8 +650,8 @@ impl Mutant {
             | Mutant::DescribeInitialSet
             | Mutant::ReuseAlteredSet
             | Mutant::AllowImpossibleQuorum
-            | Mutant::KeepErasedRecords
-            | Mutant::ReportErasedEarly => Profile::ALTERATIONS,
+            | Mutant::KeepPurgedRecords
+            | Mutant::ReportKeyspacePurgedEarly => Profile::ALTERATIONS,
             Mutant::SkipOtherHome => Profile::HOME_MOVES,
             Mutant::IgnoresAccepted
             | Mutant::IgnoresPromise

@@ -49,7 +49,7 @@ pub(crate) fn within(timeout_ms: u32) -> Header {
     }
 }
 
-/// How long a client waits for the answer to a request with this timeout.
-pub(crate) fn patience_us(timeout_ms: u32) -> u64 {
+/// How long a client waits for the response to a request with this timeout.
+pub(crate) fn client_timeout_us(timeout_ms: u32) -> u64 {
     u64::from(timeout_ms) * 1_000 + CLIENT_SLACK_US
 }

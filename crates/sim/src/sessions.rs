@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 
 use crate::history::{Kind, Operation};
 
-/// After more refusals in a row than this, a client begins a new session. The reason is that nodes
-/// may have lost what the old session had seen.
-const REFUSED_MAX: u32 = 5;
+/// After more rejections in a row than this, a client begins a new session. The reason is that
+/// nodes may have lost what the old session had seen.
+const REJECTED_MAX: u32 = 5;
 
 /// A client's session. `T` is the type of the session state that nodes send.
 #[derive(Clone, Debug)]
 pub struct Session<T> {
     number: usize,
-    /// For each key, the session state from the last answer, and the values that the next put
+    /// For each key, the session state from the last response, and the values that the next put
     /// replaces. The values are `None` if the client cannot know them.
     keys: BTreeMap<String, (T, Option<Vec<u64>>)>,
-    /// The number of refusals since the last answer.
-    refused: u32,
+    /// The number of rejections since the last response.
+    rejected: u32,
 }
 
 impl<T: Clone> Session<T> {
@@ -27,7 +27,7 @@ impl<T: Clone> Session<T> {
         Session {
             number,
             keys: BTreeMap::new(),
-            refused: 0,
+            rejected: 0,
         }
     }
 
@@ -60,22 +60,22 @@ impl<T: Clone> Session<T> {
         }
     }
 
-    /// Counts a refusal. After too many in a row, the client begins a new session.
-    pub fn was_refused(&mut self) {
-        self.refused += 1;
-        if self.refused > REFUSED_MAX {
+    /// Counts a rejection. After too many in a row, the client begins a new session.
+    pub fn was_rejected(&mut self) {
+        self.rejected += 1;
+        if self.rejected > REJECTED_MAX {
             *self = Session::new(self.number + 1);
         }
     }
 
-    /// Stores the session state from an answer for a key.
-    pub fn heard(&mut self, key: &str, told: T) {
-        self.refused = 0;
+    /// Stores the session state from a response for a key.
+    pub fn observe(&mut self, key: &str, told: T) {
+        self.rejected = 0;
         self.keys.insert(key.to_owned(), (told, None));
     }
 
-    /// Stores the session state as [`Session::heard`] does, and updates the values that the next
-    /// put replaces. `found` has the values in the answer to a put, if it showed any.
+    /// Stores the session state as [`Session::observe`] does, and updates the values that the next
+    /// put replaces. `found` has the values in the response to a put, if it showed any.
     pub fn took(&mut self, op: &Operation, told: T, found: Option<&[u64]>) {
         let is_left = |value: &u64| !op.seen.as_ref().is_some_and(|seen| seen.contains(value));
         let mut values = match &op.kind {
@@ -87,7 +87,7 @@ impl<T: Clone> Session<T> {
                 .map(|values| values.into_iter().filter(is_left).collect()),
         };
         if let Some(found) = found {
-            // If the answer lacks some of these values, the client cannot know why. The node may
+            // If the response lacks some of these values, the client cannot know why. The node may
             // never have had them, or may know that they were removed.
             values = values.filter(|values| values.iter().all(|value| found.contains(value)));
         }
@@ -97,7 +97,7 @@ impl<T: Clone> Session<T> {
                 values.push(*value);
             }
         }
-        self.heard(&op.key, told);
+        self.observe(&op.key, told);
         self.keys
             .entry(op.key.clone())
             .and_modify(|(_, known)| *known = values);

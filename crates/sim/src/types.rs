@@ -10,10 +10,11 @@
 //!   only names that the read showed. Without one, it removes everything that a read quorum has.
 //! - If an acknowledged removal certainly saw a name, the name never returns. If an element was
 //!   added several times, this holds only if the removal saw each of these additions.
-//! - A name is there only if a client added it and the write was not refused. No increment counts
+//! - A name is there only if a client added it and the write was not rejected. No increment counts
 //!   twice, no matter how often it was sent.
-//! - If a majority of the primaries answers a read, and no fallbacks take part, it shows all names
-//!   whose writes were acknowledged before it began. It shows no names that were removed before.
+//! - If a majority of the primaries responds to a read, and no fallbacks take part, it shows all
+//!   names whose writes were acknowledged before it began. It shows no names that were removed
+//!   before.
 //! - A register or a last-writer-wins value has exactly one text. It is the text of the last write,
 //!   except that writes within the allowed clock skew may win in any order.
 //! - If an operation was under way when a disk lost data, its effect may be there or not.
@@ -114,7 +115,7 @@ fn increments(mut sum: i128) -> Option<Names> {
 /// The kinds whose values clients change by puts and by the operations of counters, sets and maps.
 /// Clients of kind `redis` send other requests.
 pub(crate) const KINDS: [BucketKind; 5] = [
-    BucketKind::Register,
+    BucketKind::MultiValue,
     BucketKind::Lww,
     BucketKind::Counter,
     BucketKind::Set,
@@ -398,7 +399,7 @@ impl ReadChecker<'_> {
         });
         if gone {
             found.push(format!(
-                "{object}, {whose}: {name} is there, but every write of it was removed or refused"
+                "{object}, {whose}: {name} is there, but every write of it was removed or rejected"
             ));
         }
     }
@@ -468,7 +469,7 @@ impl ReadChecker<'_> {
             [text] => {
                 let Some(own) = writes().find(|e| adds(e, object, text)) else {
                     return found.push(format!(
-                        "{object}, {whose}: {text} is there, but its write was refused"
+                        "{object}, {whose}: {text} is there, but its write was rejected"
                     ));
                 };
                 let may_be_removed = |write: &CrdtEvent| {

@@ -28,7 +28,7 @@
 //!     unreachable!("the disk is sound")
 //! };
 //! storage.advance(durable_up_to);
-//! assert!(durable_up_to.synced >= seq); // the request that waits for this commit can be answered
+//! assert!(durable_up_to.synced >= seq); // the request that waits for this commit can be responded
 //! # Ok::<(), quorate_storage::StorageError>(())
 //! ```
 //!
@@ -42,7 +42,7 @@
 //!   process crash loses no *written* batch, and a power loss loses no *synced* batch. Later
 //!   batches may survive too, but never without all the batches before them.
 //! - Opening an engine syncs all data that the last process left. Otherwise a restarted replica
-//!   could answer from data that a later power loss destroys.
+//!   could respond from data that a later power loss destroys.
 //! - After a failed write or sync the engine counts as *failed*: it reports the failure once, never
 //!   reports progress again, and does not retry. A kernel may drop the pages that it failed to
 //!   write, and still report success for the next sync. A retry would then acknowledge data that is
@@ -57,7 +57,7 @@
 
 mod batch;
 mod error;
-mod level;
+mod feature_level;
 pub mod memory;
 mod prefetch;
 
@@ -67,15 +67,18 @@ use bytes::Bytes;
 
 pub use batch::{Batch, Op, OpKind, remove_range};
 pub use error::StorageError;
-pub use level::Level;
-pub use prefetch::{Guide, Priority, Row, Shortcut, Ticket, TicketHandle, Wanted, WantedRange};
+pub use feature_level::FeatureLevel;
+pub use prefetch::{
+    Guide, PrefetchRange, PrefetchShortcut, PrefetchTarget, PrefetchTicket, Priority, Row,
+    TicketHandle,
+};
 
 /// A column family: a set of entries with its own order and tuning. A batch may span several
 /// families.
 ///
 /// Earlier builds cannot open a database that has a family which they do not know. Until the first
 /// release, a new family needs a new number of the format. After it, a node may create the family
-/// only when the level rises ([`Storage::mark_level`]), and not at its first start.
+/// only when the level rises ([`Storage::mark_feature_level`]), and not at its first start.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Family {
     /// The records of keys: large entries, read one by one and scanned by partition.
@@ -141,7 +144,7 @@ impl CommitSeq {
     }
 }
 
-/// How durable a commit must be before the node answers a request that depends on it.
+/// How durable a commit must be before the node responds to a request that depends on it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum DurabilityLevel {
     /// The operating system has the batch: it survives a process crash, but not a power loss.
@@ -153,7 +156,7 @@ pub enum DurabilityLevel {
 
 /// How far the commits are durable. These numbers never fall while the engine is open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct DurableUpTo {
+pub struct DurableWatermark {
     /// The operating system has every batch up to this one.
     pub written: CommitSeq,
     /// The disk has every batch up to this one. Never above `written`.
@@ -164,7 +167,7 @@ pub struct DurableUpTo {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CommitEvent {
     /// More batches are durable.
-    Durable(DurableUpTo),
+    Durable(DurableWatermark),
     /// A write or a sync failed, for this reason. This is the last event. Batches above the last
     /// reported progress may or may not survive a restart. Batches that are committed after this
     /// event are lost.
@@ -277,7 +280,7 @@ pub trait Storage {
     /// This is only a hint. The engine may stop early if the rows are large, and may drop them from
     /// memory at any time.
     #[must_use = "dropping the ticket cancels the reads"]
-    fn prefetch(&self, wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket>;
+    fn prefetch(&self, wanted: Vec<PrefetchTarget>, priority: Priority) -> Option<PrefetchTicket>;
 
     /// Takes a batch and returns its sequence number. It never waits for the disk:
     /// [`Storage::submit`] starts the write. A batch without operations is valid and gets a
@@ -301,7 +304,7 @@ pub trait Storage {
     /// Tells the engine that the caller has processed this progress. The engine can then drop the
     /// copies of written batches that it keeps for reads. Progress that is older than an earlier
     /// call has no effect.
-    fn advance(&mut self, durable_up_to: DurableUpTo);
+    fn advance(&mut self, durable_up_to: DurableWatermark);
 
     /// The memory of the large entries that [`Storage::get`] has read and that are still in use, in
     /// bytes. A slice keeps its whole entry in use.
@@ -322,7 +325,7 @@ pub trait Storage {
     /// # Errors
     ///
     /// [`StorageError::DiskFailed`] if the mark could not be written. Nothing is different then.
-    fn mark_level(&mut self, level: Level) -> Result<(), StorageError>;
+    fn mark_feature_level(&mut self, level: FeatureLevel) -> Result<(), StorageError>;
 
     /// Lets the engine free the space of deleted and replaced entries, and check that its files
     /// were not deleted. Returns at once. Call it about once a second.
@@ -334,7 +337,7 @@ pub trait Storage {
     ///
     /// `seq` must be a commit since the last open. The engine may delete the entry of
     /// [`Family::Meta`] whose key is empty.
-    fn erase_deleted(&self, seq: CommitSeq) -> bool;
+    fn purge_deleted_data(&self, seq: CommitSeq) -> bool;
 
     /// Current sizes and memory use of the engine. Reads nothing from the disk.
     fn stats(&self) -> Stats {

@@ -21,18 +21,18 @@ pub type Guide = dyn FnMut(&[u8], &[u8], &mut Vec<Row>) -> ControlFlow<()> + Sen
 
 /// Data that the caller is about to read.
 #[derive(Debug)]
-pub enum Wanted {
+pub enum PrefetchTarget {
     /// One row, which need not exist.
     Row(Row),
     /// The first rows of a range.
-    Range(WantedRange),
+    Range(PrefetchRange),
     /// One row, and further rows unless its value is enough.
-    Either(Shortcut, Vec<Row>),
+    Either(PrefetchShortcut, Vec<Row>),
 }
 
 /// A row whose value may make other rows needless.
 #[derive(Debug)]
-pub struct Shortcut {
+pub struct PrefetchShortcut {
     /// The row, which need not exist.
     pub row: Row,
     /// Whether a value of the row is enough.
@@ -40,7 +40,7 @@ pub struct Shortcut {
 }
 
 /// The first rows of a range. The bounds are those of [`RowRange`].
-pub struct WantedRange {
+pub struct PrefetchRange {
     /// The family of the rows.
     pub family: Family,
     /// Only this key and greater ones.
@@ -53,7 +53,7 @@ pub struct WantedRange {
     pub guide: Box<Guide>,
 }
 
-impl WantedRange {
+impl PrefetchRange {
     /// The bounds of the range, and its guide.
     pub fn split(&mut self) -> (RowRange<'_>, &mut Guide) {
         let range = RowRange {
@@ -66,7 +66,7 @@ impl WantedRange {
     }
 }
 
-impl fmt::Debug for WantedRange {
+impl fmt::Debug for PrefetchRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} from {:?}", self.family.name(), self.from)
     }
@@ -83,14 +83,14 @@ pub enum Priority {
 
 /// Says whether some rows were prefetched. Dropping it cancels the reads that have not begun.
 #[derive(Debug)]
-pub struct Ticket(Arc<AtomicBool>);
+pub struct PrefetchTicket(Arc<AtomicBool>);
 
-impl Ticket {
+impl PrefetchTicket {
     /// A ticket that is not done, and the engine's side of it.
-    pub fn new() -> (Ticket, TicketHandle) {
+    pub fn new() -> (PrefetchTicket, TicketHandle) {
         let is_done = Arc::new(AtomicBool::new(false));
         let handle = TicketHandle(Arc::downgrade(&is_done));
-        (Ticket(is_done), handle)
+        (PrefetchTicket(is_done), handle)
     }
 
     /// Whether the engine has finished. The rows are then probably in memory.
@@ -99,7 +99,7 @@ impl Ticket {
     }
 }
 
-/// The engine's side of a [`Ticket`].
+/// The engine's side of a [`PrefetchTicket`].
 #[derive(Debug)]
 pub struct TicketHandle(Weak<AtomicBool>);
 

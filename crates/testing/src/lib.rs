@@ -29,12 +29,12 @@ use std::thread::JoinHandle;
 
 use quorate_client::Client;
 use quorate_client::internal::InProcess;
-use quorate_node::{LEVELS, newest_level};
-use quorate_protocol::{Answer, Header, Request};
+use quorate_node::{FEATURE_LEVELS, max_feature_level};
+use quorate_protocol::{Header, Request, Response};
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 use tokio::sync::oneshot;
 
-use nodes::{Command, Nodes};
+use nodes::{ClusterDriver, Command};
 
 /// A small number, so that a cluster starts quickly and has few partitions to compare.
 const PARTITIONS: u16 = 16;
@@ -81,7 +81,10 @@ impl Cluster {
         };
         let spec = LayoutSpec {
             partitions: PARTITIONS,
-            ..LayoutSpec::new(newest_level(LEVELS), (1..).zip(regions).map(node).collect())
+            ..LayoutSpec::new(
+                max_feature_level(FEATURE_LEVELS),
+                (1..).zip(regions).map(node).collect(),
+            )
         };
         let layout = Layout::first(ClusterId(1), spec).unwrap_or_else(|error| panic!("{error}"));
         let running = layout.nodes().iter().map(|node| node.id).collect();
@@ -90,7 +93,7 @@ impl Cluster {
         let (done_sender, started) = sync_channel(1);
         // The nodes are created in their own thread, because their disks cannot be moved to another
         // one.
-        let body = move || Nodes::new(&for_nodes).run(&queue, &done_sender);
+        let body = move || ClusterDriver::new(&for_nodes).run(&queue, &done_sender);
         let thread = std::thread::Builder::new().name("quorate-testing".to_owned());
         let thread = thread
             .spawn(body)
@@ -260,17 +263,17 @@ impl InProcess for ReachableNodes {
         self.only.is_none_or(|only| only == node) && self.handle.running().contains(&node)
     }
 
-    fn ask(
+    fn submit(
         &self,
         node: NodeId,
         header: Header,
         request: Request,
-        answer: oneshot::Sender<Answer>,
+        response: oneshot::Sender<Response>,
     ) -> Result<(), String> {
         if !self.is_running(node) {
             return Err("the node is stopped".to_owned());
         }
-        let ask = Command::Ask(node, header, Box::new(request), answer);
+        let ask = Command::Request(node, header, Box::new(request), response);
         let sent = self.handle.commands.send(ask);
         sent.map_err(|_| "the cluster was dropped".to_owned())
     }

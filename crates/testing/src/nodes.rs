@@ -7,10 +7,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use quorate_causal::ContextKey;
 use quorate_node::{
-    BucketDefaults, Caller, Config, HostStats, Input, LEVELS, Limits, Node, Output, Time,
+    BucketDefaults, Caller, Config, FEATURE_LEVELS, HostStats, Input, Limits, Node, Output, Time,
 };
 use quorate_notify::{BACKLOG_BYTES_DEFAULT, Backlogs};
-use quorate_protocol::{Answer, Header, Request};
+use quorate_protocol::{Header, Request, Response};
 use quorate_ring::{Layout, NodeId};
 use quorate_storage::CommitEvent;
 use quorate_storage::memory::MemoryDisk;
@@ -22,7 +22,7 @@ const HOST_STATS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A command to the cluster's thread.
 pub(crate) enum Command {
-    Ask(NodeId, Header, Box<Request>, oneshot::Sender<Answer>),
+    Request(NodeId, Header, Box<Request>, oneshot::Sender<Response>),
     Stop(NodeId, SyncSender<()>),
     Start(NodeId, SyncSender<()>),
     Pause(NodeId, SyncSender<()>),
@@ -32,15 +32,15 @@ pub(crate) enum Command {
     End,
 }
 
-struct Slot {
+struct NodeSlot {
     disk: MemoryDisk,
     /// `None` while the node is stopped.
     node: Option<Node>,
     backlogs: Backlogs<Caller>,
 }
 
-impl Slot {
-    /// Passes the changed keys among the outputs to the backlogs, and adds the answers of the
+impl NodeSlot {
+    /// Passes the changed keys among the outputs to the backlogs, and adds the responses of the
     /// backlogs.
     fn exchange_notifications(&mut self, now: Duration, outputs: &mut Vec<Output>) {
         let Some(node) = &mut self.node else {
@@ -52,13 +52,13 @@ impl Slot {
             }
         }
         let version = node.described_layout().version();
-        let answers = self
+        let responses = self
             .backlogs
-            .answers(now, version, |b| node.generation_of(b));
+            .responses(now, version, |b| node.generation_of(b));
         outputs.extend(
-            answers
+            responses
                 .into_iter()
-                .map(|(caller, answer)| Output::Answer(caller, answer)),
+                .map(|(caller, response)| Output::Response(caller, response)),
         );
         if let Some(buckets) = self.backlogs.take_listened() {
             node.listen_to(buckets);
@@ -66,13 +66,13 @@ impl Slot {
     }
 }
 
-pub(crate) struct Nodes {
+pub(crate) struct ClusterDriver {
     layout: Layout,
-    slots: BTreeMap<NodeId, Slot>,
+    slots: BTreeMap<NodeId, NodeSlot>,
     /// The inputs that nodes have not handled yet, in order.
     queue: VecDeque<(NodeId, Input)>,
-    /// The clients that wait for answers.
-    pending: BTreeMap<(NodeId, Caller), oneshot::Sender<Answer>>,
+    /// The clients that wait for responses.
+    pending: BTreeMap<(NodeId, Caller), oneshot::Sender<Response>>,
     next_caller: u64,
     isolated: BTreeSet<NodeId>,
     /// The paused nodes, and the inputs that wait for them.
@@ -81,14 +81,14 @@ pub(crate) struct Nodes {
     host_stats_at: Instant,
 }
 
-impl Nodes {
+impl ClusterDriver {
     pub(crate) fn new(layout: &Layout) -> Self {
         let slot = |id: NodeId| {
             let disk = MemoryDisk::new();
             let backlogs = Backlogs::new(0, 0);
             (
                 id,
-                Slot {
+                NodeSlot {
                     disk,
                     node: None,
                     backlogs,
@@ -96,7 +96,7 @@ impl Nodes {
             )
         };
         let ids = layout.nodes().iter().map(|node| node.id);
-        let mut nodes = Nodes {
+        let mut nodes = ClusterDriver {
             layout: layout.clone(),
             slots: ids.map(slot).collect(),
             queue: VecDeque::new(),
@@ -163,10 +163,10 @@ impl Nodes {
     /// Carries out a command. Returns false if the cluster has to end.
     fn run_command(&mut self, command: Command, done: &mut Vec<SyncSender<()>>) -> bool {
         match command {
-            Command::Ask(node, header, request, answer) => {
+            Command::Request(node, header, request, response) => {
                 let caller = Caller(self.next_caller);
                 self.next_caller += 1;
-                self.pending.insert((node, caller), answer);
+                self.pending.insert((node, caller), response);
                 let input = Input::Request(caller, header, *request);
                 self.queue.push_back((node, input));
             }
@@ -215,7 +215,7 @@ impl Nodes {
     fn start(&mut self, id: NodeId) {
         let config = Config {
             me: id,
-            levels: LEVELS,
+            feature_levels: FEATURE_LEVELS,
             secret: ContextKey::new(&[7; 32]),
             defaults: BucketDefaults::default(),
             limits: Limits::default(),
@@ -328,7 +328,7 @@ impl Nodes {
                 let uptime = self.origin.elapsed();
                 match input {
                     Input::Request(caller, _, Request::Notify(notify)) => {
-                        slot.backlogs.ask(uptime, caller, notify.action);
+                        slot.backlogs.submit(uptime, caller, notify.action);
                     }
                     input => node.handle(now, input, &mut outputs),
                 }
@@ -338,15 +338,15 @@ impl Nodes {
                         Output::Send(to, message) if self.are_connected(id, to) => {
                             self.queue.push_back((to, Input::Message(id, message)));
                         }
-                        Output::Answer(caller, answer) => {
+                        Output::Response(caller, response) => {
                             if let Some(reply_to) = self.pending.remove(&(id, caller)) {
                                 // The client may have stopped waiting.
-                                let _ = reply_to.send(answer);
+                                let _ = reply_to.send(response);
                             }
                         }
                         Output::Send(..)
                         | Output::Event(_)
-                        | Output::OwnReplica(_)
+                        | Output::LocalReplica(_)
                         | Output::SlowRequest(_)
                         | Output::LimitReached(..)
                         | Output::Overwrite(_)

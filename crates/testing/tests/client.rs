@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_client::{Error, Kind, Object, Refusal, Session, Ttl};
+use quorate_client::{Error, Kind, Object, RejectionKind, Session, Ttl};
 use quorate_testing::Cluster;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -131,8 +131,8 @@ async fn ensure_creates_a_bucket_or_changes_it() -> Result {
             client.bucket(name).put("k", "v").await?;
         }
         let error = client.ensure_bucket(name).kind(Kind::Map).await;
-        let refusal = error.as_ref().err().and_then(Error::refusal);
-        assert!(refusal == Some(Refusal::Conflict), "{error:?}");
+        let rejection = error.as_ref().err().and_then(Error::rejection);
+        assert!(rejection == Some(RejectionKind::Conflict), "{error:?}");
     }
     let half_an_hour = Duration::from_secs(1_800);
     let plain = client
@@ -226,7 +226,7 @@ async fn counters_sets_and_maps_have_handles() -> Result {
 }
 
 fn is_out_of_bounds(error: &Error) -> bool {
-    error.refusal() == Some(Refusal::ConditionFailed) && !error.may_have_happened()
+    error.rejection() == Some(RejectionKind::ConditionFailed) && !error.is_outcome_unknown()
 }
 
 /// The rate limiter of the guide.
@@ -244,11 +244,11 @@ async fn five_of_thirty_requests_are_within_the_maximum() -> Result {
         let count = requests.counter("192.0.2.7").incr().max(5);
         clients.spawn(async move { count.ttl_if_new(Duration::from_secs(60)).await });
     }
-    let answers = clients.join_all().await;
-    let (allowed, refused): (Vec<_>, Vec<_>) = answers.into_iter().partition(|a| a.is_ok());
+    let responses = clients.join_all().await;
+    let (allowed, rejected): (Vec<_>, Vec<_>) = responses.into_iter().partition(|a| a.is_ok());
     assert_eq!(allowed.len(), 5);
     assert!(
-        refused
+        rejected
             .iter()
             .all(|a| a.as_ref().is_err_and(is_out_of_bounds))
     );
@@ -272,7 +272,7 @@ async fn a_counter_in_a_map_has_bounds_too() -> Result {
 
 /// Programs rely on these texts to correct a mistake.
 #[tokio::test]
-async fn a_method_for_another_kind_of_bucket_is_refused_with_the_right_one() -> Result {
+async fn a_method_for_another_kind_of_bucket_is_rejected_with_the_right_one() -> Result {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     let hits = client.ensure_bucket("hits").kind(Kind::Counter).await?;
@@ -298,15 +298,15 @@ async fn a_set_changes_only_if_nobody_has_changed_it_since() -> Result {
     let carts = cluster.client().ensure_bucket("carts").kind(Kind::Set);
     let carts = carts.await?;
     let cart = carts.set("ada");
-    let is_refused = |error: &Error| error.refusal() == Some(Refusal::ConditionFailed);
+    let is_rejected = |error: &Error| error.rejection() == Some(RejectionKind::ConditionFailed);
     cart.add("milk").if_absent().await?;
     let first = carts.get_crdt("ada").await?.expect("it exists").context;
     cart.add("eggs").if_unchanged(first.clone()).await?;
     let late = cart.add("tea").if_unchanged(first.clone()).await;
-    assert!(is_refused(&late.unwrap_err()));
+    assert!(is_rejected(&late.unwrap_err()));
     let late = carts.delete("ada").if_unchanged(first).await;
-    assert!(is_refused(&late.unwrap_err()));
-    assert!(is_refused(&cart.add("tea").if_absent().await.unwrap_err()));
+    assert!(is_rejected(&late.unwrap_err()));
+    assert!(is_rejected(&cart.add("tea").if_absent().await.unwrap_err()));
     assert_eq!(cart.get().await?.len(), 2);
 
     let entry = carts.get_entry("ada").await?.expect("it exists");
@@ -340,8 +340,8 @@ async fn a_group_is_read_changed_and_deleted_as_a_whole() -> Result {
 
     // A batch has no effect if one of its conditions fails.
     let put = |key: &str| orders.put(key, "{}").if_absent();
-    let refused = orders.batch().write(put("ada/0030")).write(put("ada/0029"));
-    let error = refused.await.unwrap_err();
+    let rejected = orders.batch().write(put("ada/0030")).write(put("ada/0029"));
+    let error = rejected.await.unwrap_err();
     assert!(error.to_string().contains("'orders/ada/0029'"), "{error}");
     assert!(orders.get("ada/0030").await?.is_none());
     let stored = orders.batch().write(put("ada/0030")).write(put("ada/0031"));
@@ -397,7 +397,7 @@ async fn every_kind_of_value_can_expire() -> Result {
     const HOUR: Duration = Duration::from_secs(3_600);
     let cluster = Cluster::start(3);
     let client = cluster.client();
-    for kind in [Kind::Register, Kind::Lww, Kind::Counter, Kind::Set] {
+    for kind in [Kind::MultiValue, Kind::Lww, Kind::Counter, Kind::Set] {
         let bucket = client.ensure_bucket(kind.to_string()).kind(kind).await?;
         assert!(
             !bucket.expire("k", HOUR).await?,
@@ -443,7 +443,7 @@ async fn every_kind_of_value_can_expire() -> Result {
         assert_eq!(read(Some(HOUR)).await?, first, "{kind}: never earlier");
         let touched = read(Some(3 * HOUR)).await?;
         assert!(touched > first, "{kind}");
-        assert!(bucket.expire("k", HOUR).only_later().await?);
+        assert!(bucket.expire("k", HOUR).extend_only().await?);
         assert_eq!(read(None).await?, touched, "{kind}");
         assert!(bucket.expire("k", HOUR).await?);
         assert!(read(None).await? < first, "{kind}");
@@ -459,7 +459,7 @@ async fn every_kind_of_value_can_expire() -> Result {
 }
 
 #[tokio::test]
-async fn an_option_without_an_effect_is_refused() -> Result {
+async fn an_option_without_an_effect_is_rejected() -> Result {
     const HOUR: Duration = Duration::from_secs(3_600);
     let cluster = Cluster::start(3);
     let client = cluster.client();
@@ -475,14 +475,14 @@ async fn an_option_without_an_effect_is_refused() -> Result {
     let later = Ttl::until_ms(4_000_000_000_000);
 
     let mut taken = Vec::new();
-    macro_rules! refuses {
+    macro_rules! rejects {
         ($($request:expr;)*) => {$(
             if !matches!($request.await, Err(Error::InvalidRequest { .. })) {
                 taken.push(stringify!($request));
             }
         )*};
     }
-    refuses! {
+    rejects! {
         // An option is given twice.
         put().w(3).w(1);
         put().sloppy(false).sloppy(true);
@@ -504,7 +504,7 @@ async fn an_option_without_an_effect_is_refused() -> Result {
         put().ttl(HOUR).ttl_if_new(HOUR);
         b.delete("k").context(None).if_present();
         counter.decr().min(0).max(5);
-        b.expire("k", later).only_later();
+        b.expire("k", later).extend_only();
         // The operation has no use for an option.
         put().r("all");
         b.delete("k").context(seen.clone()).pr(1);

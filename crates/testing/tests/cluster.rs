@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, Error, Kind, Object, Quorum, Refusal, Session, Sibling};
+use quorate_client::{Client, Error, Kind, Object, Quorum, RejectionKind, Session, Sibling};
 use quorate_testing::Cluster;
 
 fn texts(fetched: Option<Object>) -> Vec<String> {
@@ -115,11 +115,11 @@ async fn a_session_never_reads_less_than_it_has_seen() -> Result<(), Error> {
         .timeout(Duration::from_millis(100));
     let alone = alone.await.expect_err("the node lacks the write");
     assert_eq!(
-        alone.refusal(),
-        Some(Refusal::SessionNotSatisfied),
+        alone.rejection(),
+        Some(RejectionKind::SessionNotSatisfied),
         "{alone}"
     );
-    assert!(!alone.may_have_happened());
+    assert!(!alone.is_outcome_unknown());
 
     cluster.reconnect();
     // The session can continue in another process.
@@ -176,11 +176,11 @@ async fn a_silent_node_delays_no_read() -> Result<(), Error> {
     Ok(())
 }
 
-/// Two nodes do not answer a read, and one of them is killed. The client then asks the third.
+/// Two nodes do not respond to a read, and one of them is killed. The client then asks the third.
 #[tokio::test]
 async fn a_read_tries_the_third_node_after_the_second_is_lost() -> Result<(), Error> {
     // Each key has its own order of nodes. Each read has its own cluster, because clients avoid a
-    // node that already owes an answer to another read.
+    // node that already owes a response to another read.
     let read = |key: u32| async move {
         let cluster = Cluster::start(3);
         let client = cluster.client();
@@ -283,7 +283,7 @@ async fn the_merged_value_contains_each_update_once() -> Result<(), Error> {
 
 #[tokio::test]
 async fn an_update_without_a_primary_adds_a_sibling_or_fails() -> Result<(), Error> {
-    for kind in [Kind::Register, Kind::Lww] {
+    for kind in [Kind::MultiValue, Kind::Lww] {
         let cluster = Cluster::start(5);
         let bucket = cluster.client().ensure_bucket("b").kind(kind).await?;
         let keys: Vec<String> = (0..100).map(|number| format!("key-{number}")).collect();
@@ -302,18 +302,18 @@ async fn an_update_without_a_primary_adds_a_sibling_or_fails() -> Result<(), Err
 
         let if_present = bucket.update_json(key, |mut all: Vec<Vec<u8>>| all.pop());
         assert_eq!(
-            if_present.await.unwrap_err().refusal(),
-            Some(Refusal::Unavailable)
+            if_present.await.unwrap_err().rejection(),
+            Some(RejectionKind::Unavailable)
         );
         for item in [2, 3] {
             let append = |all: Vec<Vec<u8>>| [all.concat(), vec![item]].concat();
             let updated = bucket.update_json(key, append).await;
-            assert_eq!(updated.is_ok(), kind == Kind::Register, "{updated:?}");
+            assert_eq!(updated.is_ok(), kind == Kind::MultiValue, "{updated:?}");
         }
         cluster.restart(3);
         cluster.restart(4);
         let expected: &[&str] = match kind {
-            Kind::Register => &["[1]", "[2,3]"],
+            Kind::MultiValue => &["[1]", "[2,3]"],
             _ => &["[1]"],
         };
         let began = Instant::now();

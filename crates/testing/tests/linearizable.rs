@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Consistency, Error, Refusal};
+use quorate_client::{Consistency, Error, RejectionKind};
 use quorate_testing::Cluster;
 
 #[tokio::test]
@@ -15,13 +15,19 @@ async fn a_key_has_one_truth_and_rising_tokens() -> Result<(), Error> {
     assert_eq!(shown.consistency(), Consistency::Linearizable);
     let reconfigure = cluster.client().ensure_bucket("names");
     let changed = reconfigure.consistency(Consistency::Eventual).await;
-    assert_eq!(changed.unwrap_err().refusal(), Some(Refusal::Conflict));
+    assert_eq!(
+        changed.unwrap_err().rejection(),
+        Some(RejectionKind::Conflict)
+    );
 
     let first = names.put("ada", "1").if_absent().fenced().await?;
     let second = names.put("ada", "2").context(first.value.clone());
     let second = second.fenced().await?;
     let stale = names.put("ada", "3").context(first.value.clone()).await;
-    assert_eq!(stale.unwrap_err().refusal(), Some(Refusal::ConditionFailed));
+    assert_eq!(
+        stale.unwrap_err().rejection(),
+        Some(RejectionKind::ConditionFailed)
+    );
     let deleted = names.delete("ada").fenced().await?;
     let again = names.put("ada", "4").if_absent().fenced().await?;
     let tokens = [

@@ -154,7 +154,7 @@ async fn a_release_reports_a_loss_that_no_renewal_has_noticed() -> Result<(), Er
 }
 
 #[tokio::test]
-async fn ordinary_buckets_other_values_and_short_leases_are_refused() -> Result<(), Error> {
+async fn ordinary_buckets_other_values_and_short_leases_are_rejected() -> Result<(), Error> {
     let cluster = Cluster::start(3);
     let ordinary = cluster.client().bucket("ordinary");
     let error = ordinary.lock("k").await.unwrap_err();

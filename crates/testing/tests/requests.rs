@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use quorate_client::{
-    Consistency, CrdtValue, Entry, Error, GetAllRequest, GetRequest, Kind, Lock, Range, Refusal,
-    Watch, WatchEvent,
+    Consistency, CrdtValue, Entry, Error, GetAllRequest, GetRequest, Kind, Lock, Range,
+    RejectionKind, Watch, WatchEvent,
 };
 use quorate_testing::Cluster;
 use serde::Deserialize;
@@ -36,7 +36,7 @@ async fn every_read_applies_its_quorum() -> TestResult {
         ($($request:expr;)*) => {$(
             $request.r(1).pr(1).sloppy(false).timeout(HOUR / 60).await?;
             let error = $request.r(9).await.unwrap_err();
-            assert_eq!(error.refusal(), Some(Refusal::Invalid), stringify!($request));
+            assert_eq!(error.rejection(), Some(RejectionKind::Invalid), stringify!($request));
         )*};
     }
     check! {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_client::{Client, Error, Kind, Watch, WatchEvent};
-use quorate_protocol::ApplyLayout;
+use quorate_protocol::ApplyLayoutRequest;
 use quorate_ring::{Alteration, Replication};
 use quorate_testing::Cluster;
 
@@ -67,25 +67,25 @@ async fn a_watch_of_a_counter_goes_on_whichever_node_stops() -> Result<(), Error
     Ok(())
 }
 
-/// Moves a replica set to these regions, and waits for the end of the change.
+/// Moves a keyspace to these regions, and waits for the end of the change.
 async fn alter(client: &Client, name: &str, regions: &[&str]) {
     let client = client.for_commands();
     let known = client.layouts().await.unwrap();
-    let named = known.sets.into_iter().find(|set| set.name == name);
-    let set = named.expect("the set exists").set;
+    let named = known.keyspaces.into_iter().find(|set| set.name == name);
+    let set = named.expect("the set exists").keyspace;
     let to = Replication {
         n: set.n,
         regions: Some(regions.iter().map(|name| (*name).to_owned()).collect()),
         home: None,
     };
-    let apply = ApplyLayout {
+    let apply = ApplyLayoutRequest {
         version: known.live.current.version() + 1,
         nodes: known.live.current.nodes().to_vec(),
         dead: BTreeSet::new(),
         accept_loss: false,
         override_buckets: false,
-        level: None,
-        alterations: vec![Alteration { set, to }],
+        feature_level: None,
+        alterations: vec![Alteration { keyspace: set, to }],
     };
     let version = client.apply_layout(apply).await.unwrap();
     let ended = async {
@@ -98,17 +98,17 @@ async fn alter(client: &Client, name: &str, regions: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_when_its_region_loses_or_gains_the_replica_set() -> Result<(), Error> {
+async fn a_watch_goes_on_when_its_region_loses_or_gains_the_keyspace() -> Result<(), Error> {
     let cluster = Cluster::in_regions(&["eu", "us"]);
     let client = cluster.client();
-    let bucket = client.ensure_bucket("b").replica_set("shop").await?;
+    let bucket = client.ensure_bucket("b").keyspace("shop").await?;
     let mut watch = bucket.watch("k");
     while next(&mut watch).await? != "ready" {}
     let mut number = 0;
     for region in ["us", "eu", "us"] {
         alter(&client, "shop", &[region]).await;
         let shown = bucket.properties().await?;
-        assert_eq!((shown.replica_set(), shown.home()), ("shop", Some(region)));
+        assert_eq!((shown.keyspace(), shown.home()), ("shop", Some(region)));
         // The checks that a new layout causes can find only the first values.
         for _ in 0..10 {
             number += 1;

@@ -9,22 +9,22 @@ use quinn::{ConnectionError, Incoming, ReadError, ReadExactError, TransportError
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::connection::{Connection, Established, canonical, code};
+use crate::connection::{Connection, HandshakeOutput, canonical, code};
 use crate::dial::explain_to_acceptor;
 use crate::endpoint::Shared;
 use crate::frame;
-use crate::gate::Gate;
-use crate::handshakes::{Admission, Handshakes, Nodes};
+use crate::handshakes::{Admission, HandshakeLimiter, KnownPeers};
 use crate::identity::PeerName;
 use crate::log_throttle::{LogThrottle, Topic};
+use crate::revocation::RevocationChecker;
 use crate::tuning::Tuning;
 
 /// Maximum number of established connections that wait for [`Acceptor::accept`]. When this many
 /// wait, further ones keep their place among the handshakes. When those places are taken too, new
-/// peers are refused.
+/// peers are rejected.
 const READY_MAX: usize = 64;
 
-/// Yields the connections that peers open. After it is dropped, the endpoint refuses new
+/// Yields the connections that peers open. After it is dropped, the endpoint rejects new
 /// connections at once, and existing ones continue. This is the first step of a shutdown.
 pub struct Acceptor {
     ready: mpsc::Receiver<Connection>,
@@ -61,11 +61,11 @@ pub(crate) async fn run(
     endpoint: quinn::Endpoint,
     ready: mpsc::Sender<Connection>,
     log_throttle: Arc<LogThrottle>,
-    nodes: Arc<Nodes>,
-    gate: Gate,
+    nodes: Arc<KnownPeers>,
+    revocation: RevocationChecker,
     tuning: Tuning,
 ) {
-    let in_progress = Handshakes::new(tuning.max_handshakes);
+    let in_progress = HandshakeLimiter::new(tuning.max_handshakes);
     let mut handshakes = JoinSet::new();
     while let Some(incoming) = endpoint.accept().await {
         while handshakes.try_join_next().is_some() {}
@@ -86,7 +86,7 @@ pub(crate) async fn run(
             Admission::Admitted(slot) => slot,
             Admission::Replaced(other, slot) => {
                 let why = "its handshake stalled, and another peer needed its place";
-                log_refusal(&log_throttle, other, why);
+                log_rejection(&log_throttle, other, why);
                 slot
             }
             Admission::Full => {
@@ -94,22 +94,26 @@ pub(crate) async fn run(
                 continue;
             }
         };
-        let gate = gate.clone();
+        let revocation = revocation.clone();
         let id = slot.id();
         let (ready, log_throttle, tuning) = (ready.clone(), log_throttle.clone(), tuning.clone());
         let task = handshakes.spawn(async move {
-            match handshake(incoming, &gate, &tuning).await {
+            match handshake(incoming, &revocation, &tuning).await {
                 Ok(established) => {
                     slot.keep();
                     let connection = Connection::start(established, log_throttle, &tuning);
                     tracing::debug!(%address, peer = %connection.peer(), "a peer connected");
-                    gate.guard(connection.sender());
+                    revocation.guard(connection.sender());
                     // If the acceptor was dropped meanwhile, this drops the connection too, which
                     // closes it.
                     let _ = ready.send(connection).await;
                 }
-                Err(Failure::Abandoned) => tracing::debug!(%address, "a peer gave up its dial"),
-                Err(Failure::Refused(reason)) => log_refusal(&log_throttle, address, &reason),
+                Err(HandshakeError::Abandoned) => {
+                    tracing::debug!(%address, "a peer gave up its dial")
+                }
+                Err(HandshakeError::Rejected(reason)) => {
+                    log_rejection(&log_throttle, address, &reason)
+                }
             }
             drop(slot);
         });
@@ -118,65 +122,71 @@ pub(crate) async fn run(
 }
 
 /// Why a handshake failed.
-enum Failure {
+enum HandshakeError {
     /// The peer gave up its dial, which is not an error. For example, a node dials again when it
     /// learns that the other node has just started.
     Abandoned,
-    /// One side refused the other, or the network failed.
-    Refused(String),
+    /// One side rejected the other, or the network failed.
+    Rejected(String),
 }
 
-impl From<&ConnectionError> for Failure {
+impl From<&ConnectionError> for HandshakeError {
     fn from(error: &ConnectionError) -> Self {
         match error {
             // QUIC hides the reason of an application until the peer is authenticated.
             ConnectionError::ConnectionClosed(close)
                 if close.error_code == TransportErrorCode::APPLICATION_ERROR =>
             {
-                Failure::Abandoned
+                HandshakeError::Abandoned
             }
             ConnectionError::ApplicationClosed(close) if close.error_code == code::DONE.into() => {
-                Failure::Abandoned
+                HandshakeError::Abandoned
             }
-            other => Failure::Refused(explain_to_acceptor(other)),
+            other => HandshakeError::Rejected(explain_to_acceptor(other)),
         }
     }
 }
 
-impl From<ReadExactError> for Failure {
+impl From<ReadExactError> for HandshakeError {
     fn from(error: ReadExactError) -> Self {
         match error {
-            ReadExactError::ReadError(ReadError::ConnectionLost(error)) => Failure::from(&error),
-            other => Failure::Refused(other.to_string()),
+            ReadExactError::ReadError(ReadError::ConnectionLost(error)) => {
+                HandshakeError::from(&error)
+            }
+            other => HandshakeError::Rejected(other.to_string()),
         }
     }
 }
 
-impl From<WriteError> for Failure {
+impl From<WriteError> for HandshakeError {
     fn from(error: WriteError) -> Self {
         match error {
-            WriteError::ConnectionLost(error) => Failure::from(&error),
-            other => Failure::Refused(other.to_string()),
+            WriteError::ConnectionLost(error) => HandshakeError::from(&error),
+            other => HandshakeError::Rejected(other.to_string()),
         }
     }
 }
 
 async fn handshake(
     incoming: Incoming,
-    gate: &Gate,
+    revocation: &RevocationChecker,
     tuning: &Tuning,
-) -> Result<Established, Failure> {
+) -> Result<HandshakeOutput, HandshakeError> {
     let deadline = tokio::time::Instant::now() + tuning.handshake_timeout;
-    let connecting = incoming.accept().map_err(|error| Failure::from(&error))?;
+    let connecting = incoming
+        .accept()
+        .map_err(|error| HandshakeError::from(&error))?;
     let quic = tokio::time::timeout_at(deadline, connecting)
         .await
-        .map_err(|_| Failure::Refused("it did not finish the handshake in time".to_owned()))?
-        .map_err(|error| Failure::from(&error))?;
-    let greeted = tokio::time::timeout_at(deadline, greet(&quic, gate, tuning))
+        .map_err(|_| {
+            HandshakeError::Rejected("it did not finish the handshake in time".to_owned())
+        })?
+        .map_err(|error| HandshakeError::from(&error))?;
+    let greeted = tokio::time::timeout_at(deadline, greet(&quic, revocation, tuning))
         .await
-        .unwrap_or_else(|_| Err(Failure::Refused("no preamble came in time".into())));
+        .unwrap_or_else(|_| Err(HandshakeError::Rejected("no preamble came in time".into())));
     match greeted {
-        Ok((send, recv, peer, peer_max_frame)) => Ok(Established {
+        Ok((send, recv, peer, peer_max_frame)) => Ok(HandshakeOutput {
             quic,
             send,
             recv,
@@ -184,7 +194,7 @@ async fn handshake(
             peer_max_frame,
         }),
         Err(failure) => {
-            if let Failure::Refused(reason) = &failure {
+            if let HandshakeError::Rejected(reason) = &failure {
                 quic.close(code::UNUSED.into(), reason.as_bytes());
             }
             Err(failure)
@@ -194,10 +204,10 @@ async fn handshake(
 
 async fn greet(
     quic: &quinn::Connection,
-    gate: &Gate,
+    revocation: &RevocationChecker,
     tuning: &Tuning,
-) -> Result<(quinn::SendStream, quinn::RecvStream, PeerName, u32), Failure> {
-    let refused = |reason: &dyn std::fmt::Display| Failure::Refused(reason.to_string());
+) -> Result<(quinn::SendStream, quinn::RecvStream, PeerName, u32), HandshakeError> {
+    let rejected = |reason: &dyn std::fmt::Display| HandshakeError::Rejected(reason.to_string());
     let certificates = quic.peer_identity().and_then(|identity| {
         identity
             .downcast::<Vec<rustls_pki_types::CertificateDer<'static>>>()
@@ -206,24 +216,26 @@ async fn greet(
     let leaf = certificates
         .as_ref()
         .and_then(|chain| chain.first())
-        .ok_or_else(|| refused(&"it showed no certificate"))?;
+        .ok_or_else(|| rejected(&"it showed no certificate"))?;
     // The handshake has already verified this certificate. Here it is only read again.
-    let peer = PeerName::from_certificate(leaf).map_err(|error| refused(&error))?;
-    gate.check(quic, &peer).map_err(Failure::Refused)?;
+    let peer = PeerName::from_certificate(leaf).map_err(|error| rejected(&error))?;
+    revocation
+        .check(quic, &peer)
+        .map_err(HandshakeError::Rejected)?;
 
     let (mut send, mut recv) = quic
         .accept_bi()
         .await
-        .map_err(|error| Failure::from(&error))?;
+        .map_err(|error| HandshakeError::from(&error))?;
     let mut preamble = [0; frame::PREAMBLE];
     recv.read_exact(&mut preamble).await?;
-    let peer_max_frame = frame::read_preamble(&preamble).map_err(|error| refused(&error))?;
+    let peer_max_frame = frame::read_preamble(&preamble).map_err(|error| rejected(&error))?;
     let own = frame::preamble(tuning.max_frame_from(&peer.identity));
     send.write_all(&own).await?;
     Ok((send, recv, peer, peer_max_frame))
 }
 
-fn log_refusal(log_throttle: &LogThrottle, address: SocketAddr, reason: &str) {
+fn log_rejection(log_throttle: &LogThrottle, address: SocketAddr, reason: &str) {
     if let Some(report) = log_throttle.on_handshake_failure.get() {
         return report(address, reason);
     }

@@ -77,7 +77,7 @@ pub(crate) struct BackgroundQueue {
 }
 
 /// The content of one stream.
-struct Outgoing {
+struct StreamPayload {
     /// A batch, or a frame that is too large for one, after its header.
     chunks: [Bytes; 2],
     /// How many bytes it counts in the queue.
@@ -141,7 +141,7 @@ impl BackgroundQueue {
     }
 
     /// Waits for the next content to send. `None` when the queue has ended and is empty.
-    async fn next(&self, priority: Priority) -> Option<Outgoing> {
+    async fn next(&self, priority: Priority) -> Option<StreamPayload> {
         loop {
             {
                 let mut queue = self.queue();
@@ -169,7 +169,7 @@ impl BackgroundQueue {
 }
 
 /// Takes as many frames as fit into a batch.
-fn take(frames: &mut VecDeque<Bytes>) -> Option<Outgoing> {
+fn take(frames: &mut VecDeque<Bytes>) -> Option<StreamPayload> {
     let mut batch = BytesMut::new();
     while let Some(body) = frames.pop_front() {
         if batch.len() + HEADER + body.len() <= BATCH_MAX {
@@ -177,7 +177,7 @@ fn take(frames: &mut VecDeque<Bytes>) -> Option<Outgoing> {
         } else if batch.is_empty() {
             let length = u32::try_from(body.len()).expect("checked when it was queued");
             let header = Bytes::copy_from_slice(&length.to_be_bytes());
-            return Some(Outgoing {
+            return Some(StreamPayload {
                 cost: HEADER + body.len(),
                 chunks: [header, body],
             });
@@ -186,7 +186,7 @@ fn take(frames: &mut VecDeque<Bytes>) -> Option<Outgoing> {
             break;
         }
     }
-    (!batch.is_empty()).then(|| Outgoing {
+    (!batch.is_empty()).then(|| StreamPayload {
         cost: batch.len(),
         chunks: pack(batch.freeze()),
     })
@@ -218,7 +218,7 @@ async fn write_one(
     link: Arc<Link>,
     priority: Priority,
     mut stream: SendStream,
-    mut outgoing: Outgoing,
+    mut outgoing: StreamPayload,
     slot: OwnedSemaphorePermit,
 ) {
     let written = stream.write_all_chunks(&mut outgoing.chunks).await;
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_frame_changes_nothing() {
+    fn a_rejected_frame_changes_nothing() {
         let later = BackgroundQueue::new(100);
         let body = Bytes::from(vec![7; 46]);
         assert_eq!(later.push(body.clone()), Ok(()));

@@ -12,7 +12,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use lz4_flex::block;
 
-use crate::frame::{Decoder, HEADER, Violation};
+use crate::frame::{Decoder, FramingError, HEADER};
 
 /// Maximum bytes of frames in a batch. Compressing this much takes less than a millisecond, during
 /// which the thread does nothing else.
@@ -37,24 +37,24 @@ pub(crate) fn pack(frames: Bytes) -> [Bytes; 2] {
 }
 
 /// Checks the lengths that a batch announces.
-pub(crate) fn check_lengths(length: u32, unpacked: u32) -> Result<usize, Violation> {
+pub(crate) fn check_lengths(length: u32, unpacked: u32) -> Result<usize, FramingError> {
     let max = BATCH_MAX as u32;
     match length.max(unpacked) {
-        _ if length == 0 => Err(Violation::Empty),
-        announced if announced > max => Err(Violation::Oversize { announced, max }),
+        _ if length == 0 => Err(FramingError::Empty),
+        announced if announced > max => Err(FramingError::Oversize { announced, max }),
         _ => Ok(length as usize),
     }
 }
 
 /// Unpacks the frames of a batch. None may be larger than `max`. The lengths were checked before.
-pub(crate) fn unpack(bytes: BytesMut, unpacked: u32, max: u32) -> Result<Vec<Bytes>, Violation> {
+pub(crate) fn unpack(bytes: BytesMut, unpacked: u32, max: u32) -> Result<Vec<Bytes>, FramingError> {
     let frames = match unpacked as usize {
         0 => bytes,
         length => {
             let mut frames = BytesMut::zeroed(length);
             match block::decompress_into(&bytes, &mut frames) {
                 Ok(written) if written == length => frames,
-                _ => return Err(Violation::Packed),
+                _ => return Err(FramingError::Packed),
             }
         }
     };
@@ -66,7 +66,7 @@ pub(crate) fn unpack(bytes: BytesMut, unpacked: u32, max: u32) -> Result<Vec<Byt
     if decoder.is_at_boundary() {
         Ok(bodies)
     } else {
-        Err(Violation::Truncated)
+        Err(FramingError::Truncated)
     }
 }
 
@@ -126,11 +126,11 @@ mod tests {
     #[test]
     fn lengths_are_checked_before_memory_is_allocated() {
         let max = BATCH_MAX as u32;
-        let oversize = |announced| Err(Violation::Oversize { announced, max });
+        let oversize = |announced| Err(FramingError::Oversize { announced, max });
         assert_eq!(check_lengths(max, max), Ok(BATCH_MAX));
         assert_eq!(check_lengths(max + 1, 0), oversize(max + 1));
         assert_eq!(check_lengths(1, u32::MAX), oversize(u32::MAX));
-        assert_eq!(check_lengths(0, 5), Err(Violation::Empty));
+        assert_eq!(check_lengths(0, 5), Err(FramingError::Empty));
     }
 
     #[test]

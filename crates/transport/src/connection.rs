@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 
 use crate::background::Priority;
 use crate::budget::Budget;
-use crate::frame::{Decoder, INLINE_MAX, Violation};
+use crate::frame::{Decoder, FramingError, INLINE_MAX};
 use crate::identity::{Identity, PeerName};
-use crate::inbox::{self, Large};
+use crate::inbox::{self, StreamFrames};
 use crate::log_throttle::{LogThrottle, Topic};
 use crate::outbox::{self, Outbox, SendError};
 use crate::tuning::{Tuning, window};
@@ -52,7 +52,7 @@ pub enum CloseReason {
     /// The peer was silent for [`Tuning::max_idle`]: it died or hangs, or the network is down.
     Silent,
     /// The peer broke the framing rules, and this side closed the connection.
-    Violation(Violation),
+    Violation(FramingError),
     /// The peer's process does not know the connection, because it was restarted.
     Restarted,
     /// QUIC itself failed.
@@ -128,7 +128,7 @@ impl Link {
     }
 
     /// Closes the connection of a peer that broke the framing rules.
-    pub(crate) fn violated(&self, violation: Violation) {
+    pub(crate) fn violated(&self, violation: FramingError) {
         if self.quic.close_reason().is_some() {
             return;
         }
@@ -166,7 +166,7 @@ impl Link {
 }
 
 /// The result of the handshake and the exchange of preambles.
-pub(crate) struct Established {
+pub(crate) struct HandshakeOutput {
     pub(crate) quic: quinn::Connection,
     pub(crate) send: SendStream,
     pub(crate) recv: RecvStream,
@@ -186,11 +186,11 @@ pub struct Connection {
 impl Connection {
     /// Starts the two tasks of a connection. They end with the connection.
     pub(crate) fn start(
-        established: Established,
+        established: HandshakeOutput,
         log_throttle: Arc<LogThrottle>,
         tuning: &Tuning,
     ) -> Self {
-        let Established {
+        let HandshakeOutput {
             quic,
             send,
             recv,
@@ -200,7 +200,7 @@ impl Connection {
         let remote = canonical(quic.remote_address());
         let max_frame = tuning.max_frame_from(&peer.identity);
         let link = Arc::new(Link {
-            level: crate::tls::shared_level(&quic),
+            level: crate::tls::shared_feature_level(&quic),
             outbox: Outbox::new(tuning.max_queued, tuning.max_background, peer_max_frame),
             quic,
             peer,
@@ -325,11 +325,11 @@ pub enum DatagramError {
 
 /// The datagrams that arrive on a connection. This handle does not keep the connection open.
 #[derive(Clone)]
-pub struct Datagrams {
+pub struct DatagramReceiver {
     link: Arc<Link>,
 }
 
-impl Datagrams {
+impl DatagramReceiver {
     /// The next datagram, or `None` once the connection has ended. Cancelling the future loses no
     /// datagram. While there is no call to `recv`, only the latest datagrams are kept.
     pub async fn recv(&self) -> Option<Bytes> {
@@ -343,7 +343,7 @@ impl Datagrams {
     }
 }
 
-impl fmt::Debug for Datagrams {
+impl fmt::Debug for DatagramReceiver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Datagrams")
             .field(&self.link.peer.identity)
@@ -458,9 +458,9 @@ impl Sender {
         self.link.quic.stats().udp_rx.datagrams
     }
 
-    /// The highest [level](Tuning::level) that both sides know. `None` if one is a client.
+    /// The highest [level](Tuning::feature_level) that both sides know. `None` if one is a client.
     #[must_use]
-    pub fn level(&self) -> Option<u32> {
+    pub fn feature_level(&self) -> Option<u32> {
         self.link.level
     }
 
@@ -547,21 +547,21 @@ pub struct Receiver {
     /// The shared stream of small frames. `None` after its end.
     stream: Option<RecvStream>,
     decoder: Decoder,
-    large: mpsc::Receiver<Large>,
+    large: mpsc::Receiver<StreamFrames>,
 }
 
 impl Receiver {
     /// The datagrams of this connection. They can be read independently of its frames.
     #[must_use]
-    pub fn datagrams(&self) -> Datagrams {
-        Datagrams {
+    pub fn datagrams(&self) -> DatagramReceiver {
+        DatagramReceiver {
             link: self.link.clone(),
         }
     }
 
     /// Returns all frames of one read, at least one. `None` when no more frames will arrive
     /// ([`Sender::closed`] returns the reason). Handle the whole batch before the next call, so
-    /// that the answers are sent together. If `recv` is not called, this peer slows down, and
+    /// that the responses are sent together. If `recv` is not called, this peer slows down, and
     /// others are not affected.
     ///
     /// The frames of a batch share a buffer of up to about 256 KiB, so copy data that is kept for
@@ -581,7 +581,7 @@ impl Receiver {
                     Err(_) => self.stream = None,
                     Ok(0) if self.decoder.is_at_boundary() => self.stream = None,
                     Ok(0) => {
-                        self.link.violated(Violation::Truncated);
+                        self.link.violated(FramingError::Truncated);
                         self.stream = None;
                     }
                     Ok(_) => {

@@ -1,4 +1,4 @@
-//! Dials a node: the handshake, the exchange of preambles, and errors that say which side refused
+//! Dials a node: the handshake, the exchange of preambles, and errors that say which side rejected
 //! the other, and why.
 
 use std::net::SocketAddr;
@@ -7,21 +7,21 @@ use std::time::Duration;
 
 use quinn::{ConnectError, ConnectionError, TransportErrorCode};
 
-use crate::connection::{Connection, Established, code};
+use crate::connection::{Connection, HandshakeOutput, code};
 use crate::frame;
-use crate::gate::{self, Gate};
 use crate::identity::PeerName;
 use crate::log_throttle::LogThrottle;
-use crate::tls::{self, Credentials, Expected};
+use crate::revocation::{self, RevocationChecker};
+use crate::tls::{self, Credentials, ExpectedPeer};
 use crate::tuning::{Side, Tuning};
 
 /// Why a dial failed. No frame was sent in any case.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DialError {
-    /// There was no answer in time. No process listens there, the network is down, or a firewall
+    /// There was no response in time. No process listens there, the network is down, or a firewall
     /// drops UDP.
     #[error(
-        "{address} did not answer within {within:?}: is a node running there, and does UDP get \
+        "{address} did not respond within {within:?}: is a node running there, and does UDP get \
          through?"
     )]
     Unreachable {
@@ -37,16 +37,16 @@ pub enum DialError {
         /// The dialled address.
         address: SocketAddr,
     },
-    /// This side refused the peer's certificate.
-    #[error("the certificate of {address} was refused here: {reason}")]
+    /// This side rejected the peer's certificate.
+    #[error("the certificate of {address} was rejected here: {reason}")]
     PeerCertificate {
         /// The dialled address.
         address: SocketAddr,
         /// What is wrong with the certificate.
         reason: String,
     },
-    /// The peer refused the certificate of this side.
-    #[error("{address} refused our certificate: {reason}")]
+    /// The peer rejected the certificate of this side.
+    #[error("{address} rejected our certificate: {reason}")]
     OurCertificate {
         /// The dialled address.
         address: SocketAddr,
@@ -81,7 +81,7 @@ pub enum DialError {
     WrongIdentity {
         /// The dialled address.
         address: SocketAddr,
-        /// The party that answered.
+        /// The party that responded.
         found: PeerName,
     },
     /// The handshake failed in another way, or the peer is not part of Quorate.
@@ -126,10 +126,10 @@ pub(crate) async fn dial(
     tuning: &Tuning,
     log_throttle: Arc<LogThrottle>,
     address: SocketAddr,
-    expected: Expected,
-    gate: &Gate,
+    expected: ExpectedPeer,
+    revocation: &RevocationChecker,
 ) -> Result<Connection, DialError> {
-    let mut tls = tls::dial_config(credentials, expected, tuning.level);
+    let mut tls = tls::dial_config(credentials, expected, tuning.feature_level);
     tls.config.transport_config(tuning.transport(Side::Dialler));
     let mut connecting = endpoint
         .connect_with(tls.config, address, &tls.server_name)
@@ -137,25 +137,27 @@ pub(crate) async fn dial(
 
     let handshake = async {
         // Only a timeout matters here, because `connecting` repeats all other errors.
-        let answered = tokio::time::timeout(tuning.max_idle, connecting.handshake_data()).await;
-        drop(answered.map_err(|_| ConnectionError::TimedOut)?);
+        let responded = tokio::time::timeout(tuning.max_idle, connecting.handshake_data()).await;
+        drop(responded.map_err(|_| ConnectionError::TimedOut)?);
         let quic = connecting.await?;
         let peer = tls.presented.get().cloned();
-        let peer = peer.ok_or(Failure::Other("it showed no certificate".into()))?;
-        gate.check(&quic, &peer).map_err(Failure::Other)?;
+        let peer = peer.ok_or(HandshakeError::Other("it showed no certificate".into()))?;
+        revocation
+            .check(&quic, &peer)
+            .map_err(HandshakeError::Other)?;
         let (mut send, mut recv) = quic.open_bi().await?;
         let max_frame = tuning.max_frame_from(&peer.identity);
         send.write_all(&frame::preamble(max_frame))
             .await
-            .map_err(Failure::write)?;
+            .map_err(HandshakeError::write)?;
         let mut preamble = [0; frame::PREAMBLE];
         recv.read_exact(&mut preamble)
             .await
-            .map_err(Failure::read)?;
-        let peer_max_frame =
-            frame::read_preamble(&preamble).map_err(|error| Failure::Other(error.to_string()))?;
-        gate.on_accepted(&peer);
-        Ok(Established {
+            .map_err(HandshakeError::read)?;
+        let peer_max_frame = frame::read_preamble(&preamble)
+            .map_err(|error| HandshakeError::Other(error.to_string()))?;
+        revocation.on_accepted(&peer);
+        Ok(HandshakeOutput {
             quic,
             send,
             recv,
@@ -165,18 +167,18 @@ pub(crate) async fn dial(
     };
     match tokio::time::timeout(tuning.handshake_timeout, handshake).await {
         Ok(Ok(established)) => Ok(Connection::start(established, log_throttle, tuning)),
-        Ok(Err(Failure::Other(reason))) => Err(DialError::Handshake { address, reason }),
-        Ok(Err(Failure::Connection(ConnectionError::ApplicationClosed(close))))
+        Ok(Err(HandshakeError::Other(reason))) => Err(DialError::Handshake { address, reason }),
+        Ok(Err(HandshakeError::Connection(ConnectionError::ApplicationClosed(close))))
             if close.error_code.into_inner() == u64::from(code::REVOKED) =>
         {
             let own = credentials.name();
             if let Some(peer) = tls.presented.get() {
-                gate.on_rejected(peer.clone(), own.enrollment);
+                revocation.on_rejected(peer.clone(), own.enrollment);
             }
-            let reason = gate::reason(&own.identity);
+            let reason = revocation::reason(&own.identity);
             Err(DialError::Revoked { address, reason })
         }
-        Ok(Err(Failure::Connection(error))) => {
+        Ok(Err(HandshakeError::Connection(error))) => {
             Err(explain(address, &error, tls.presented.get(), tuning))
         }
         Err(_) => Err(DialError::Unreachable {
@@ -186,31 +188,31 @@ pub(crate) async fn dial(
     }
 }
 
-enum Failure {
+enum HandshakeError {
     Connection(ConnectionError),
     Other(String),
 }
 
-impl From<ConnectionError> for Failure {
+impl From<ConnectionError> for HandshakeError {
     fn from(error: ConnectionError) -> Self {
-        Failure::Connection(error)
+        HandshakeError::Connection(error)
     }
 }
 
-impl Failure {
+impl HandshakeError {
     fn write(error: quinn::WriteError) -> Self {
         match error {
-            quinn::WriteError::ConnectionLost(error) => Failure::Connection(error),
-            other => Failure::Other(other.to_string()),
+            quinn::WriteError::ConnectionLost(error) => HandshakeError::Connection(error),
+            other => HandshakeError::Other(other.to_string()),
         }
     }
 
     fn read(error: quinn::ReadExactError) -> Self {
         match error {
             quinn::ReadExactError::ReadError(quinn::ReadError::ConnectionLost(error)) => {
-                Failure::Connection(error)
+                HandshakeError::Connection(error)
             }
-            other => Failure::Other(other.to_string()),
+            other => HandshakeError::Other(other.to_string()),
         }
     }
 }
@@ -339,7 +341,7 @@ pub(crate) fn explain_to_acceptor(error: &ConnectionError) -> String {
         ConnectionError::TransportError(local) => match alert(local.code) {
             Some(code) if is_about_certificate(code) => {
                 format!(
-                    "its certificate was refused here: {}",
+                    "its certificate was rejected here: {}",
                     describe(code, &local.reason)
                 )
             }
@@ -353,7 +355,7 @@ pub(crate) fn explain_to_acceptor(error: &ConnectionError) -> String {
             let words = String::from_utf8_lossy(&close.reason);
             match alert(close.error_code) {
                 Some(code) if is_about_certificate(code) => {
-                    format!("it refused our certificate: {}", describe(code, &words))
+                    format!("it rejected our certificate: {}", describe(code, &words))
                 }
                 Some(code) => format!("it broke off: {}", describe(code, &words)),
                 None => format!("it broke off: {error}"),

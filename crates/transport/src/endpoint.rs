@@ -14,13 +14,13 @@ use tokio::task::AbortHandle;
 use crate::accept::{self, Acceptor};
 use crate::connection::{Connection, canonical, code};
 use crate::dial::{self, DialError};
-use crate::gate::{self, Gate};
-use crate::handshakes::Nodes;
+use crate::handshakes::KnownPeers;
 use crate::identity::{Identity, PeerName};
 use crate::log_throttle::LogThrottle;
 use crate::reload::TrustedRoots;
+use crate::revocation::{self, RevocationChecker};
 use crate::socket;
-use crate::tls::{self, Credentials, Expected};
+use crate::tls::{self, Credentials, ExpectedPeer};
 use crate::tuning::{Side, Timers, Tuning};
 
 /// Maximum number of new connections that wait for a decision. Each is one datagram, and is looked
@@ -76,8 +76,8 @@ pub(crate) struct Shared {
     tuning: Mutex<Tuning>,
     log_throttle: Arc<LogThrottle>,
     /// The addresses of nodes that it has dialled.
-    nodes: Arc<Nodes>,
-    gate: Gate,
+    nodes: Arc<KnownPeers>,
+    revocation: RevocationChecker,
     accepting: Option<AbortHandle>,
 }
 
@@ -116,15 +116,15 @@ impl Endpoint {
         let quic = open(address, Some(accepting(credentials, &tuning)), &tuning)?;
 
         let log_throttle = Arc::new(LogThrottle::default());
-        let nodes = Arc::new(Nodes::default());
-        let gate = Gate::new();
+        let nodes = Arc::new(KnownPeers::default());
+        let revocation = RevocationChecker::new();
         let (ready_tx, ready) = accept::channel();
         let task = tokio::spawn(accept::run(
             quic.clone(),
             ready_tx,
             log_throttle.clone(),
             nodes.clone(),
-            gate.clone(),
+            revocation.clone(),
             tuning.clone(),
         ));
         let accepting = Some(task.abort_handle());
@@ -136,7 +136,7 @@ impl Endpoint {
             tuning: Mutex::new(tuning),
             log_throttle,
             nodes,
-            gate,
+            revocation,
             accepting,
         });
         Ok((
@@ -155,7 +155,7 @@ impl Endpoint {
     ///
     /// See [`BindError`].
     pub fn dialler(credentials: &Credentials, tuning: Tuning) -> Result<Self, BindError> {
-        // A system without IPv6 refuses the first address. The endpoint then uses only IPv4.
+        // A system without IPv6 rejects the first address. The endpoint then uses only IPv4.
         let quic = open((Ipv6Addr::UNSPECIFIED, 0).into(), None, &tuning)
             .or_else(|_| open((Ipv4Addr::UNSPECIFIED, 0).into(), None, &tuning))?;
         let shared = Shared {
@@ -166,7 +166,7 @@ impl Endpoint {
             tuning: Mutex::new(tuning),
             log_throttle: Arc::default(),
             nodes: Arc::default(),
-            gate: Gate::new(),
+            revocation: RevocationChecker::new(),
             accepting: None,
         };
         Ok(Endpoint {
@@ -272,8 +272,8 @@ impl Endpoint {
 
     /// Opens a connection to a node. When this returns, the connection is established, and both
     /// sides have checked the other's certificate. It takes one round trip more than the QUIC
-    /// handshake, and at most [`Tuning::handshake_timeout`]. If there is no answer, it fails after
-    /// [`Tuning::max_idle`].
+    /// handshake, and at most [`Tuning::handshake_timeout`]. If there is no response, it fails
+    /// after [`Tuning::max_idle`].
     ///
     /// # Errors
     ///
@@ -281,7 +281,7 @@ impl Endpoint {
     pub async fn dial(
         &self,
         address: SocketAddr,
-        expected: Expected,
+        expected: ExpectedPeer,
     ) -> Result<Connection, DialError> {
         let Shared {
             quic,
@@ -298,28 +298,28 @@ impl Endpoint {
             log_throttle.clone(),
             address,
             expected,
-            &self.shared.gate,
+            &self.shared.revocation,
         )
         .await
-        .inspect(|connection| self.shared.gate.guard(connection.sender()))
+        .inspect(|connection| self.shared.revocation.guard(connection.sender()))
         .inspect(|connection| self.shared.roots.enforce(connection.sender()))
     }
 
     /// Adds revocations. The endpoint closes its connections with revoked peers, and neither
     /// accepts nor opens new ones.
     pub fn revoke(&self, revocations: &Revocations) {
-        self.shared.gate.revoke(revocations);
+        self.shared.revocation.revoke(revocations);
     }
 
     /// Sets the nodes whose rejections count for [`Endpoint::own_revocation`]. By default, all do.
     pub fn set_members(&self, members: BTreeSet<u64>) {
-        self.shared.gate.set_members(members);
+        self.shared.revocation.set_members(members);
     }
 
     /// All revocations that were added.
     #[must_use]
     pub fn revocations(&self) -> Arc<Revocations> {
-        self.shared.gate.revocations()
+        self.shared.revocation.revocations()
     }
 
     /// The enrollment of the certificate in use.
@@ -331,8 +331,8 @@ impl Endpoint {
     /// The message for users, if the certificate in use is known to be revoked.
     #[must_use]
     pub fn own_revocation(&self) -> Option<String> {
-        let is_revoked = self.shared.gate.is_revoked(self.credentials().name());
-        is_revoked.then(|| gate::reason(self.identity()))
+        let is_revoked = self.shared.revocation.is_revoked(self.credentials().name());
+        is_revoked.then(|| revocation::reason(self.identity()))
     }
 
     /// Closes the endpoint and all its connections at once, and sends the reason to the peers.
@@ -362,7 +362,7 @@ impl fmt::Debug for Endpoint {
 
 /// The configuration for accepted connections.
 fn accepting(credentials: &Credentials, tuning: &Tuning) -> quinn::ServerConfig {
-    let mut server = tls::node_config(credentials, tuning.level);
+    let mut server = tls::node_config(credentials, tuning.feature_level);
     server
         .transport_config(tuning.transport(Side::Acceptor))
         .max_incoming(INCOMING_MAX)

@@ -1,7 +1,7 @@
 //! Dials a node by its host name, also after nodes have exchanged their addresses.
 //!
 //! Containers that restart together may get each other's addresses, while DNS still has the old
-//! ones. If another node answers at the address of the wanted one, the dial goes on at the address
+//! ones. If another node responds at the address of the wanted one, the dial goes on at the address
 //! of that other node. An exchange is a permutation, so this follows its cycle to the wanted node.
 
 use crate::connection::Connection;
@@ -9,7 +9,7 @@ use crate::dial::DialError;
 use crate::endpoint::Endpoint;
 use crate::identity::Identity;
 use crate::resolve::{ResolveError, resolve};
-use crate::tls::Expected;
+use crate::tls::ExpectedPeer;
 
 /// The longest cycle that a search follows. Each step costs a handshake.
 const CYCLE_MAX: usize = 16;
@@ -26,7 +26,7 @@ pub enum FindError {
 }
 
 impl FindError {
-    /// The node that has answered in place of the wanted one.
+    /// The node that has responded in place of the wanted one.
     fn other_node(&self) -> Option<u64> {
         match self {
             FindError::Dial(DialError::WrongIdentity { found, .. }) => match found.identity {
@@ -75,7 +75,7 @@ impl Endpoint {
         let mut addresses = resolve(at).await?.into_iter();
         let mut address = addresses.next().expect("a resolved name has an address");
         loop {
-            let dialled = self.dial(address, Expected::Node(node)).await;
+            let dialled = self.dial(address, ExpectedPeer::Node(node)).await;
             match (dialled, addresses.next()) {
                 (Ok(connection), _) => return Ok(connection),
                 (Err(error), None) => return Err(error.into()),

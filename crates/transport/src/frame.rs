@@ -37,11 +37,11 @@ pub(crate) const PREAMBLE: usize = 8;
 
 /// How a peer broke the framing rules. Its connection is closed, and no other is affected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Violation {
+pub enum FramingError {
     /// A frame without any bytes, which cannot even contain its type.
     #[error("a frame of length zero")]
     Empty,
-    /// A length above the limit. The frame was refused before any memory was allocated for it.
+    /// A length above the limit. The frame was rejected before any memory was allocated for it.
     #[error("the peer announced a frame of {announced} bytes, and the limit is {max}")]
     Oversize {
         /// The announced length in bytes.
@@ -72,20 +72,20 @@ pub(crate) fn preamble(max_frame: u32) -> [u8; PREAMBLE] {
 }
 
 /// Reads the preamble. Returns the largest frame that the peer accepts.
-pub(crate) fn read_preamble(bytes: &[u8; PREAMBLE]) -> Result<u32, Violation> {
+pub(crate) fn read_preamble(bytes: &[u8; PREAMBLE]) -> Result<u32, FramingError> {
     match bytes.split_first_chunk::<4>() {
         Some((&MAGIC, rest)) => Ok(u32::from_be_bytes(
             rest.try_into().expect("four of eight bytes are left"),
         )),
-        _ => Err(Violation::Preamble),
+        _ => Err(FramingError::Preamble),
     }
 }
 
 /// Checks the announced length of a frame.
-pub(crate) fn check_length(announced: u32, max: u32) -> Result<usize, Violation> {
+pub(crate) fn check_length(announced: u32, max: u32) -> Result<usize, FramingError> {
     match announced {
-        0 => Err(Violation::Empty),
-        _ if announced > max => Err(Violation::Oversize { announced, max }),
+        0 => Err(FramingError::Empty),
+        _ if announced > max => Err(FramingError::Oversize { announced, max }),
         _ => Ok(announced as usize),
     }
 }
@@ -136,7 +136,7 @@ impl Decoder {
     }
 
     /// The next complete frame, without its length.
-    pub(crate) fn next(&mut self) -> Result<Option<Bytes>, Violation> {
+    pub(crate) fn next(&mut self) -> Result<Option<Bytes>, FramingError> {
         let Some(header) = self.buffer.first_chunk::<HEADER>() else {
             return Ok(None);
         };
@@ -162,7 +162,7 @@ mod tests {
     fn the_encoding_of_frames_does_not_change() {
         assert_eq!(preamble(9 * 1024 * 1024), *b"QRTE\x00\x90\x00\x00");
         assert_eq!(read_preamble(b"QRTE\x00\x90\x00\x00"), Ok(9 * 1024 * 1024));
-        assert_eq!(read_preamble(b"GET / HT"), Err(Violation::Preamble));
+        assert_eq!(read_preamble(b"GET / HT"), Err(FramingError::Preamble));
         let mut buffer = BytesMut::new();
         put(&mut buffer, b"hello");
         put(&mut buffer, b"!");
@@ -204,19 +204,19 @@ mod tests {
     }
 
     #[test]
-    fn bad_lengths_are_refused() {
+    fn bad_lengths_are_rejected() {
         for (announced, violation) in [
-            (0, Violation::Empty),
+            (0, FramingError::Empty),
             (
                 1_001,
-                Violation::Oversize {
+                FramingError::Oversize {
                     announced: 1_001,
                     max: 1_000,
                 },
             ),
             (
                 u32::MAX,
-                Violation::Oversize {
+                FramingError::Oversize {
                     announced: u32::MAX,
                     max: 1_000,
                 },

@@ -7,7 +7,7 @@
 //!
 //! An address that starts many handshakes takes no slot from an address with fewer. So a few
 //! addresses cannot keep out all others. A node that this endpoint dials itself never loses its
-//! slot to another peer. It is refused only if all slots belong to such nodes or to authenticated
+//! slot to another peer. It is rejected only if all slots belong to such nodes or to authenticated
 //! peers.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use tokio::task::AbortHandle;
 const SLOT_TIME_MIN: Duration = Duration::from_millis(250);
 
 /// Maximum number of remembered node addresses: twice as many as a layout can have nodes.
-const NODES_REMEMBERED: usize = 2048;
+const KNOWN_PEERS_MAX: usize = 2048;
 
 /// The decision on a new peer.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub(crate) enum Admission {
 
 /// The handshakes in progress at one acceptor. Cheap to clone. Clones share the same table.
 #[derive(Clone, Debug)]
-pub(crate) struct Handshakes(Arc<Mutex<Table>>);
+pub(crate) struct HandshakeLimiter(Arc<Mutex<Table>>);
 
 #[derive(Debug)]
 struct Table {
@@ -60,13 +60,13 @@ struct Handshake {
 /// A place among the handshakes. Dropping it frees the place.
 #[derive(Debug)]
 pub(crate) struct Slot {
-    all: Handshakes,
+    all: HandshakeLimiter,
     id: u64,
 }
 
-impl Handshakes {
+impl HandshakeLimiter {
     pub(crate) fn new(max: usize) -> Self {
-        Handshakes(Arc::new(Mutex::new(Table {
+        HandshakeLimiter(Arc::new(Mutex::new(Table {
             max,
             next: 0,
             in_progress: BTreeMap::new(),
@@ -179,22 +179,22 @@ impl Drop for Slot {
 /// The addresses that this endpoint has dialled. They are nodes, which also dial this endpoint from
 /// there.
 #[derive(Debug, Default)]
-pub(crate) struct Nodes(Mutex<Dialled>);
+pub(crate) struct KnownPeers(Mutex<DialHistory>);
 
 #[derive(Debug, Default)]
-struct Dialled {
+struct DialHistory {
     count: u64,
     /// For each address, the number of its latest dial.
     last: BTreeMap<SocketAddr, u64>,
 }
 
-impl Nodes {
+impl KnownPeers {
     pub(crate) fn dialled(&self, address: SocketAddr) {
         let mut dialled = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         dialled.count += 1;
         let count = dialled.count;
         dialled.last.insert(address, count);
-        if dialled.last.len() > NODES_REMEMBERED {
+        if dialled.last.len() > KNOWN_PEERS_MAX {
             let oldest = dialled.last.iter().min_by_key(|(_, at)| **at);
             if let Some(address) = oldest.map(|(address, _)| *address) {
                 dialled.last.remove(&address);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     /// Admits a peer whose handshake then stalls.
-    fn stalls(all: &Handshakes, from: SocketAddr, now: Instant) -> Admission {
+    fn stalls(all: &HandshakeLimiter, from: SocketAddr, now: Instant) -> Admission {
         let admission = all.admit(from, false, now);
         if let Admission::Admitted(slot) | Admission::Replaced(_, slot) = &admission {
             let task = tokio::spawn(std::future::pending::<()>());
@@ -235,7 +235,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_peer_replaces_the_oldest_handshake_of_the_busiest_address() {
-        let all = Handshakes::new(4);
+        let all = HandshakeLimiter::new(4);
         let start = Instant::now();
         let late = start + SLOT_TIME_MIN;
         let mut held = vec![stalls(&all, peer(1, 1), start)];
@@ -260,7 +260,7 @@ mod tests {
 
     #[tokio::test]
     async fn bursts_from_a_few_addresses_do_not_keep_out_others() {
-        let all = Handshakes::new(64);
+        let all = HandshakeLimiter::new(64);
         let mut now = Instant::now();
         let mut held = Vec::new();
         for burst in 0..80 {
@@ -287,7 +287,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_dialled_node_always_gets_a_place_and_keeps_it() {
-        let all = Handshakes::new(2);
+        let all = HandshakeLimiter::new(2);
         let start = Instant::now();
         let _strangers = [
             stalls(&all, peer(1, 1), start),
@@ -306,7 +306,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_authenticated_peer_keeps_its_place() {
-        let all = Handshakes::new(1);
+        let all = HandshakeLimiter::new(1);
         let start = Instant::now();
         let Admission::Admitted(slot) = stalls(&all, peer(1, 1), start) else {
             panic!("there is a place");
@@ -321,8 +321,8 @@ mod tests {
 
     #[test]
     fn the_nodes_dialled_last_are_remembered() {
-        let nodes = Nodes::default();
-        let all: Vec<SocketAddr> = (0..=NODES_REMEMBERED as u16)
+        let nodes = KnownPeers::default();
+        let all: Vec<SocketAddr> = (0..=KNOWN_PEERS_MAX as u16)
             .map(|port| peer(1, port))
             .collect();
         for address in &all {

@@ -11,7 +11,7 @@
 //!
 //! The format is strict: lower case, with all digits, and nothing before or after. A certificate
 //! without such a name identifies no party. One with two names would let its holder choose. Both
-//! are refused.
+//! are rejected.
 
 use std::fmt;
 use std::str::FromStr;
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_names_are_refused() {
+    fn malformed_names_are_rejected() {
         let long = format!("c-{}.{CLUSTER:032x}.quorate", "a".repeat(41));
         for text in [
             "",

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use crate::batch;
 use crate::budget::{Budget, Buffer, Reservation, attach};
 use crate::connection::Link;
-use crate::frame::{self, HEADER, Violation};
+use crate::frame::{self, FramingError, HEADER};
 
 /// The first allocation for a large frame. It doubles as bytes arrive. A peer that announces 9 MiB
 /// and sends nothing costs only this much.
@@ -28,13 +28,13 @@ const HEAD_BYTES: usize = 32;
 
 /// The frames of one stream (a large frame or a batch), and their share of the connection's budget.
 /// The share is released when the receiver takes the frames.
-pub(crate) struct Large {
+pub(crate) struct StreamFrames {
     pub(crate) bodies: Vec<Bytes>,
     _share: Option<OwnedSemaphorePermit>,
 }
 
-enum Failure {
-    Violation(Violation),
+enum ReceiveError {
+    Violation(FramingError),
     /// The connection was lost. The reason is recorded elsewhere.
     Lost,
     /// The frame was discarded, because the budget had no room for it.
@@ -47,7 +47,12 @@ enum Failure {
 /// `max` is the largest frame accepted from the peer, and `unread` is [`Tuning::max_unread`].
 ///
 /// [`Tuning::max_unread`]: crate::Tuning::max_unread
-pub(crate) async fn read(link: Arc<Link>, frames: mpsc::Sender<Large>, max: u32, unread: usize) {
+pub(crate) async fn read(
+    link: Arc<Link>,
+    frames: mpsc::Sender<StreamFrames>,
+    max: u32,
+    unread: usize,
+) {
     let total = unread.max(max as usize).min(u32::MAX as usize >> 3) as u32;
     let budget = Arc::new(Semaphore::new(total as usize));
     let mut readers = JoinSet::new();
@@ -62,8 +67,8 @@ pub(crate) async fn read(link: Arc<Link>, frames: mpsc::Sender<Large>, max: u32,
             match read {
                 // If this fails, the receiver was dropped, and the connection with it.
                 Ok(large) => drop(frames.send(large).await),
-                Err(Failure::Violation(violation)) => link.violated(violation),
-                Err(Failure::Lost | Failure::Rejected) => {}
+                Err(ReceiveError::Violation(violation)) => link.violated(violation),
+                Err(ReceiveError::Lost | ReceiveError::Rejected) => {}
             }
         });
     }
@@ -77,25 +82,25 @@ async fn read_one(
     max: u32,
     budget: Arc<Semaphore>,
     total: u32,
-) -> Result<Large, Failure> {
+) -> Result<StreamFrames, ReceiveError> {
     let announced = read_number(&mut stream).await?;
     if announced == 0 {
         let length = read_number(&mut stream).await?;
         let unpacked = read_number(&mut stream).await?;
-        let bytes = batch::check_lengths(length, unpacked).map_err(Failure::Violation)?;
+        let bytes = batch::check_lengths(length, unpacked).map_err(ReceiveError::Violation)?;
         let memory = length.max(unpacked) * BATCH_MEMORY;
         let share = share(budget, memory.min(total)).await?;
         let body = read_body(stream, bytes, |_| {}).await?;
-        let bodies = batch::unpack(body, unpacked, max).map_err(Failure::Violation)?;
-        return Ok(Large {
+        let bodies = batch::unpack(body, unpacked, max).map_err(ReceiveError::Violation)?;
+        return Ok(StreamFrames {
             bodies,
             _share: Some(share),
         });
     }
-    let length = frame::check_length(announced, max).map_err(Failure::Violation)?;
+    let length = frame::check_length(announced, max).map_err(ReceiveError::Violation)?;
     let share = share(budget, announced).await?;
     let body = read_body(stream, length, |_| {}).await?;
-    Ok(Large {
+    Ok(StreamFrames {
         bodies: vec![body.freeze()],
         _share: Some(share),
     })
@@ -110,9 +115,9 @@ async fn read_within(
     link: &Link,
     mut stream: RecvStream,
     max: u32,
-) -> Result<Large, Failure> {
+) -> Result<StreamFrames, ReceiveError> {
     let announced = read_number(&mut stream).await?;
-    let length = frame::check_length(announced, max).map_err(Failure::Violation)?;
+    let length = frame::check_length(announced, max).map_err(ReceiveError::Violation)?;
     // A tiny frame still takes a task.
     let reservation = Reservation::new(budget, Buffer::Receive, length.max(FIRST));
     if reservation.is_none() {
@@ -123,7 +128,7 @@ async fn read_within(
             link.close_for("client limit reached: no memory for the request");
         }
         while let Ok(Some(_)) = stream.read_chunk(usize::MAX, true).await {}
-        return Err(Failure::Rejected);
+        return Err(ReceiveError::Rejected);
     }
     link.grant_credit(length);
     let (interval, min) = budget.min_rate();
@@ -144,25 +149,25 @@ async fn read_within(
         body = read_body(stream, length, count) => body?,
         () = too_slow => {
             link.close_for(budget.report_too_slow());
-            return Err(Failure::Lost);
+            return Err(ReceiveError::Lost);
         }
     };
-    Ok(Large {
+    Ok(StreamFrames {
         bodies: vec![attach(reservation, body.freeze())],
         _share: None,
     })
 }
 
-async fn share(budget: Arc<Semaphore>, bytes: u32) -> Result<OwnedSemaphorePermit, Failure> {
+async fn share(budget: Arc<Semaphore>, bytes: u32) -> Result<OwnedSemaphorePermit, ReceiveError> {
     let share = budget.acquire_many_owned(bytes).await;
-    share.map_err(|_| Failure::Lost)
+    share.map_err(|_| ReceiveError::Lost)
 }
 
-async fn read_number(stream: &mut RecvStream) -> Result<u32, Failure> {
+async fn read_number(stream: &mut RecvStream) -> Result<u32, ReceiveError> {
     let mut number = [0; HEADER];
     let read = stream.read_exact(&mut number).await;
     read.map_err(|error| match error {
-        quinn::ReadExactError::FinishedEarly(_) => Failure::Violation(Violation::Truncated),
+        quinn::ReadExactError::FinishedEarly(_) => ReceiveError::Violation(FramingError::Truncated),
         quinn::ReadExactError::ReadError(error) => failed(&error),
     })?;
     Ok(u32::from_be_bytes(number))
@@ -173,7 +178,7 @@ async fn read_body(
     mut stream: RecvStream,
     length: usize,
     on_read: impl Fn(usize),
-) -> Result<BytesMut, Failure> {
+) -> Result<BytesMut, ReceiveError> {
     let mut body = BytesMut::with_capacity(length.min(FIRST));
     while body.len() < length {
         if body.len() == body.capacity() {
@@ -181,29 +186,29 @@ async fn read_body(
         }
         let room = (length - body.len()).min(body.capacity() - body.len());
         match stream.read_buf(&mut (&mut body).limit(room)).await {
-            Ok(0) => return Err(Failure::Violation(Violation::Truncated)),
+            Ok(0) => return Err(ReceiveError::Violation(FramingError::Truncated)),
             Ok(bytes) => on_read(bytes),
             Err(error) => return Err(broken(&error)),
         }
     }
     match stream.read(&mut [0]).await {
         Ok(None) => Ok(body),
-        Ok(Some(_)) => Err(Failure::Violation(Violation::Trailing)),
+        Ok(Some(_)) => Err(ReceiveError::Violation(FramingError::Trailing)),
         Err(error) => Err(failed(&error)),
     }
 }
 
-fn failed(error: &quinn::ReadError) -> Failure {
+fn failed(error: &quinn::ReadError) -> ReceiveError {
     match error {
-        quinn::ReadError::Reset(_) => Failure::Violation(Violation::Truncated),
-        _ => Failure::Lost,
+        quinn::ReadError::Reset(_) => ReceiveError::Violation(FramingError::Truncated),
+        _ => ReceiveError::Lost,
     }
 }
 
 /// The same for an error from `std::io`. quinn's stream reports a reset as `ConnectionReset`.
-fn broken(error: &std::io::Error) -> Failure {
+fn broken(error: &std::io::Error) -> ReceiveError {
     match error.kind() {
-        std::io::ErrorKind::ConnectionReset => Failure::Violation(Violation::Truncated),
-        _ => Failure::Lost,
+        std::io::ErrorKind::ConnectionReset => ReceiveError::Violation(FramingError::Truncated),
+        _ => ReceiveError::Lost,
     }
 }

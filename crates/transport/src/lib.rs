@@ -11,7 +11,7 @@
 //!      |---- QUIC handshake, mutual TLS, ALPN `quorate/FORMAT` ----->|   both sides authenticated
 //!      |==== one bidirectional stream, opened by the dialler ========|
 //!      |     preamble, frame, frame, frame ...                  -->  |   requests
-//!      |  <--  preamble, frame, frame, frame ...                     |   answers
+//!      |  <--  preamble, frame, frame, frame ...                     |   responses
 //!      |---- one unidirectional stream for each frame over 64 KiB -->|   either direction
 //!      |  <--- ... ---------------------------------------------     |
 //!      |---- datagrams, in no order, or lost ------------------->    |   either direction
@@ -31,7 +31,7 @@
 //!
 //! A certificate names exactly one [`Identity`] of exactly one cluster ([`identity`]). Both sides
 //! require a certificate of the cluster's CA *and* of their own cluster id. A dialler also checks
-//! that it has reached the intended node. The `Authority` signs the certificates, and
+//! that it has reached the intended node. The `CertificateAuthority` signs the certificates, and
 //! [`Credentials`] are the files of one process. An open endpoint can switch to new credentials
 //! without interruption ([`Endpoint::renew`]).
 //!
@@ -49,10 +49,12 @@
 //!
 //! ```
 //! use std::time::Duration;
-//! use quorate_transport::{Authority, Credentials, Endpoint, Expected, Identity, Tuning};
+//! use quorate_transport::{
+//!     CertificateAuthority, Credentials, Endpoint, ExpectedPeer, Identity, Tuning,
+//! };
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let authority = Authority::create(0x51)?;
+//! let authority = CertificateAuthority::create(0x51)?;
 //! let day = Duration::from_secs(86_400);
 //! let node = authority.issue(&Identity::Node(1), day)?;
 //! let node = Credentials::from_pem(
@@ -82,27 +84,26 @@
 //!     });
 //!
 //!     let dialler = Endpoint::dialler(&client, Tuning::default())?;
-//!     let mut connection = dialler.dial(address, Expected::AnyNode).await?;
+//!     let mut connection = dialler.dial(address, ExpectedPeer::AnyNode).await?;
 //!     assert_eq!(connection.peer(), &Identity::Node(1));
 //!     connection.send("hello")?;
-//!     assert_eq!(connection.recv().await.expect("an answer")[0], "hello");
+//!     assert_eq!(connection.recv().await.expect("a response")[0], "hello");
 //!     Ok(())
 //! })
 //! # }
 //! ```
 
 mod accept;
-#[cfg(feature = "authority")]
-pub mod authority;
 mod background;
 mod batch;
 mod budget;
+#[cfg(feature = "ca")]
+pub mod ca;
 mod connection;
 mod dial;
 mod endpoint;
 mod find;
 mod frame;
-mod gate;
 mod handshakes;
 pub mod identity;
 mod inbox;
@@ -110,23 +111,24 @@ mod log_throttle;
 mod outbox;
 mod reload;
 mod resolve;
+mod revocation;
 mod socket;
 pub mod tls;
 mod tuning;
 
 pub use accept::Acceptor;
-#[cfg(feature = "authority")]
-pub use authority::{Authority, AuthorityError, Issued, NewKey};
 pub use background::Priority;
 pub use budget::{Budget, Buffer};
-pub use connection::{CloseReason, Connection, DatagramError, Datagrams, Receiver, Sender};
+#[cfg(feature = "ca")]
+pub use ca::{CaError, CertificateAuthority, IssuedCertificate, PendingKey};
+pub use connection::{CloseReason, Connection, DatagramError, DatagramReceiver, Receiver, Sender};
 pub use dial::DialError;
 pub use endpoint::{BindError, Endpoint, RenewError};
 pub use find::FindError;
-pub use frame::{INLINE_MAX, Violation};
+pub use frame::{FramingError, INLINE_MAX};
 pub use identity::{Identity, IdentityError, PeerName};
 pub use outbox::SendError;
 pub use reload::Reloader;
 pub use resolve::{ResolveError, check_reachable, resolve, split_address};
-pub use tls::{Certificate, Credentials, CredentialsError, Expected, PemText, Validity};
+pub use tls::{Certificate, Credentials, CredentialsError, ExpectedPeer, PemText, Validity};
 pub use tuning::{Timers, Tuning};

@@ -25,13 +25,13 @@ pub(crate) enum Topic {
 /// The recent messages. All connections of an endpoint share them.
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle {
-    recent: Mutex<HashMap<(IpAddr, Topic), Recent>>,
+    recent: Mutex<HashMap<(IpAddr, Topic), ThrottleEntry>>,
     /// If set, it receives all failed handshakes instead of the log.
     pub(crate) on_handshake_failure: OnceLock<fn(SocketAddr, &str)>,
 }
 
 #[derive(Debug)]
-struct Recent {
+struct ThrottleEntry {
     logged_at: Instant,
     suppressed: u64,
 }
@@ -57,7 +57,7 @@ impl LogThrottle {
         }
         recent.insert(
             (from, topic),
-            Recent {
+            ThrottleEntry {
                 logged_at: now,
                 suppressed: 0,
             },

@@ -169,7 +169,7 @@ impl Outbox {
                 let reserved = Reservation::new(budget, Buffer::Send, cost + FRAME_OVERHEAD);
                 Some(reserved.ok_or(backlogged(queued))?)
             }
-            // A low limit must not refuse the largest frames for ever.
+            // A low limit must not reject the largest frames for ever.
             None if queued + cost.min(self.max_queued.div_ceil(2)) > self.max_queued => {
                 return Err(backlogged(self.max_queued));
             }
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_that_the_peer_would_refuse_are_not_sent() {
+    fn frames_that_the_peer_would_reject_are_not_sent() {
         let outbox = Outbox::new(100, 100, 10);
         let long = Bytes::from(vec![7; 11]);
         assert_eq!(

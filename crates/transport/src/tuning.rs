@@ -47,8 +47,8 @@ impl Timers {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tuning {
     /// The newest level that this node knows. Default `None`, for a client. The handshake finds the
-    /// level that both sides know, see [`Sender::level`](crate::Sender::level).
-    pub level: Option<u32>,
+    /// level that both sides know, see [`Sender::feature_level`](crate::Sender::feature_level).
+    pub feature_level: Option<u32>,
     /// The assumed round-trip time until one was measured. Default 8 ms. QUIC's own default of 333
     /// ms is meant for the internet: a lost handshake packet would then delay a LAN connection by a
     /// second.
@@ -72,13 +72,13 @@ pub struct Tuning {
     /// Maximum number of concurrent handshakes at an acceptor. Default 64. Each costs about half a
     /// millisecond of CPU for signatures and some tens of KiB, so this limits what unauthenticated
     /// peers can cost. From half of it on, peers must first prove their address. When all places
-    /// are taken, a new peer takes the place of a stalled handshake, or is refused as "busy". A
-    /// node that this endpoint dials itself is refused only if all places belong to such nodes or
+    /// are taken, a new peer takes the place of a stalled handshake, or is rejected as "busy". A
+    /// node that this endpoint dials itself is rejected only if all places belong to such nodes or
     /// to authenticated peers.
     pub max_handshakes: usize,
     /// The largest frame accepted from a peer, in bytes. Default 128 MiB. Records are sent whole. A
     /// put may add a sibling to a record of up to 32 MiB, and a few partitioned coordinators may
-    /// each have done so. The limit is announced to the peer, whose `send` refuses anything larger.
+    /// each have done so. The limit is announced to the peer, whose `send` rejects anything larger.
     /// At most `u32::MAX`.
     pub max_frame: usize,
     /// The largest frame accepted from a client, in bytes. Default 17 MiB. The server replaces this
@@ -121,7 +121,7 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Self {
         Tuning {
-            level: None,
+            feature_level: None,
             initial_rtt: Timers::LAN.initial_rtt,
             keep_alive: Timers::LAN.keep_alive,
             max_idle: Timers::LAN.max_idle,

@@ -1,4 +1,4 @@
-//! The log messages about refused peers. This test has its own binary, because `tracing` remembers
+//! The log messages about rejected peers. This test has its own binary, because `tracing` remembers
 //! for each call site whether there is a subscriber. Threads of other tests would disable this one.
 
 #[path = "transport/common/mod.rs"]
@@ -7,8 +7,8 @@ mod common;
 use std::io::Write;
 use std::sync::{Arc, Mutex};
 
-use common::{CLUSTER, alpn, calm, client, pair, raw_client, refused, run};
-use quorate_transport::Authority;
+use common::{CLUSTER, alpn, calm, client, pair, raw_client, rejected, run};
+use quorate_transport::CertificateAuthority;
 
 /// Collects the log messages of this thread.
 #[derive(Clone, Default)]
@@ -25,7 +25,7 @@ impl Write for Log {
 }
 
 #[test]
-fn a_refused_peer_is_logged_once_with_a_reason() {
+fn a_rejected_peer_is_logged_once_with_a_reason() {
     let log = Log::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt()
@@ -36,7 +36,7 @@ fn a_refused_peer_is_logged_once_with_a_reason() {
     let _guard = tracing::subscriber::set_default(subscriber);
     run(async {
         let mut pair = pair(calm());
-        let stranger = Authority::create(CLUSTER)
+        let stranger = CertificateAuthority::create(CLUSTER)
             .unwrap()
             .issue(&client(), common::DAY)
             .unwrap();
@@ -57,14 +57,15 @@ fn a_refused_peer_is_logged_once_with_a_reason() {
             raw.wait_idle().await;
         }
         for _ in 0..5 {
-            refused(
+            rejected(
                 &pair,
                 Some((&stranger.certificate_pem, &stranger.key_pem)),
                 &alpn(),
             )
             .await;
         }
-        // The log message follows the refusal. The later connection shows that it has been written.
+        // The log message follows the rejection. The later connection shows that it has been
+        // written.
         pair.connect().await;
     });
     let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
@@ -78,7 +79,7 @@ fn a_refused_peer_is_logged_once_with_a_reason() {
         "{text}"
     );
     assert!(
-        ours[0].contains("its certificate was refused here"),
+        ours[0].contains("its certificate was rejected here"),
         "{text}"
     );
 }

@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use quorate_protocol::{
-    CertificateAnswer, CertificateMessage, CertificateRequest, CertificateTimes, RequestId,
+    CertificateMessage, CertificateRequest, CertificateResponse, CertificateValidity, RequestId,
     Revocations,
 };
 use quorate_ring::NodeSpec;
 use quorate_transport::{
-    Authority, BindError, Connection, Credentials, Endpoint, Expected, Identity, Tuning, resolve,
+    BindError, CertificateAuthority, Connection, Credentials, Endpoint, ExpectedPeer, Identity,
+    Tuning, resolve,
 };
 
-/// The timeout for an answer. A node answers `Install` only after it has written to disk.
+/// The timeout for a response. A node answers `Install` only after it has written to disk.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The validity of the certificate with which the owner of the CA's key connects to nodes. It is
@@ -47,7 +48,7 @@ impl CertificateClient {
     ///
     /// # Errors
     /// A description of the error.
-    pub fn with_authority(authority: &Authority) -> Result<Self, String> {
+    pub fn with_ca(authority: &CertificateAuthority) -> Result<Self, String> {
         let own = Identity::Client("authority".to_owned());
         let issued = authority
             .issue(&own, OWN_VALIDITY)
@@ -67,9 +68,9 @@ impl CertificateClient {
     ///
     /// # Errors
     /// A description of the error.
-    pub async fn show(&self, node: &NodeSpec) -> Result<CertificateTimes, String> {
+    pub async fn show(&self, node: &NodeSpec) -> Result<CertificateValidity, String> {
         let mut connection = self.connect(node).await?;
-        expect_times(connection.ask(CertificateRequest::Show).await?)
+        expect_times(connection.send_request(CertificateRequest::Show).await?)
     }
 
     /// Renews a node's certificate. The node creates a new key, this function signs a certificate
@@ -82,26 +83,30 @@ impl CertificateClient {
     pub async fn renew(
         &self,
         node: &NodeSpec,
-        authority: &Authority,
+        authority: &CertificateAuthority,
         valid: Duration,
-    ) -> Result<CertificateTimes, String> {
+    ) -> Result<CertificateValidity, String> {
         let mut connection = self.connect(node).await?;
-        let request = match connection.ask(CertificateRequest::Prepare).await? {
-            CertificateAnswer::Prepared(request) => request,
+        let request = match connection.send_request(CertificateRequest::Prepare).await? {
+            CertificateResponse::Prepared(request) => request,
             other => return Err(unexpected(other)),
         };
         let enrollment = connection.connection.sender().peer_name().enrollment;
         let signed = authority.sign(&request, &Identity::Node(node.id.0), enrollment, valid);
         let certificate = signed.map_err(|error| error.to_string())?;
         let install = CertificateRequest::Install(certificate);
-        expect_times(connection.ask(install).await?)
+        expect_times(connection.send_request(install).await?)
     }
 
     async fn connect(&self, node: &NodeSpec) -> Result<RequestConnection, String> {
-        self.dial(&node.quic, Expected::Node(node.id.0)).await
+        self.dial(&node.quic, ExpectedPeer::Node(node.id.0)).await
     }
 
-    async fn dial(&self, address: &str, expected: Expected) -> Result<RequestConnection, String> {
+    async fn dial(
+        &self,
+        address: &str,
+        expected: ExpectedPeer,
+    ) -> Result<RequestConnection, String> {
         let addresses = resolve(address).await.map_err(|error| error.to_string())?;
         let mut last = String::new();
         for address in addresses {
@@ -126,22 +131,27 @@ struct RequestConnection {
 }
 
 impl RequestConnection {
-    async fn ask(&mut self, request: CertificateRequest) -> Result<CertificateAnswer, String> {
+    async fn send_request(
+        &mut self,
+        request: CertificateRequest,
+    ) -> Result<CertificateResponse, String> {
         self.last_id += 1;
         let id = RequestId(self.last_id);
-        let frame = CertificateMessage::Ask(id, request).encode();
+        let frame = CertificateMessage::Request(id, request).encode();
         self.connection
             .send(frame)
             .map_err(|error| error.to_string())?;
         let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
-            let answered = tokio::time::timeout_at(deadline, self.connection.recv()).await;
-            let frames = answered
-                .map_err(|_| format!("it did not answer within {TIMEOUT:?}"))?
-                .ok_or("it closed the connection without an answer")?;
+            let responded = tokio::time::timeout_at(deadline, self.connection.recv()).await;
+            let frames = responded
+                .map_err(|_| format!("it did not respond within {TIMEOUT:?}"))?
+                .ok_or("it closed the connection without a response")?;
             match frames.iter().find_map(|f| CertificateMessage::decode(f)) {
-                Some(Ok(CertificateMessage::Answer(of, answer))) if of == id => return Ok(answer),
-                Some(_) => return Err("it sent an unexpected answer".to_owned()),
+                Some(Ok(CertificateMessage::Response(of, response))) if of == id => {
+                    return Ok(response);
+                }
+                Some(_) => return Err("it sent an unexpected response".to_owned()),
                 // Nodes also push other messages to their clients.
                 None => {}
             }
@@ -149,16 +159,16 @@ impl RequestConnection {
     }
 }
 
-fn expect_times(answer: CertificateAnswer) -> Result<CertificateTimes, String> {
-    match answer {
-        CertificateAnswer::Shown(times) => Ok(times),
+fn expect_times(response: CertificateResponse) -> Result<CertificateValidity, String> {
+    match response {
+        CertificateResponse::Current(times) => Ok(times),
         other => Err(unexpected(other)),
     }
 }
 
-fn unexpected(answer: CertificateAnswer) -> String {
-    match answer {
-        CertificateAnswer::Refused(why) => why,
-        _ => "it sent an unexpected answer".to_owned(),
+fn unexpected(response: CertificateResponse) -> String {
+    match response {
+        CertificateResponse::Rejected(why) => why,
+        _ => "it sent an unexpected response".to_owned(),
     }
 }

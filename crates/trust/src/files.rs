@@ -11,11 +11,13 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_transport::{Authority, Credentials, CredentialsError, NewKey, PeerName, PemText};
+use quorate_transport::{
+    CertificateAuthority, Credentials, CredentialsError, PeerName, PemText, PendingKey,
+};
 
 /// The paths of the certificate files of a node or a client.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Files {
+pub struct CertificatePaths {
     /// The certificates of the cluster's CA.
     pub ca: PathBuf,
     /// The certificate.
@@ -24,11 +26,11 @@ pub struct Files {
     pub key: PathBuf,
 }
 
-impl Files {
+impl CertificatePaths {
     /// The files `ca.pem`, `STEM.pem` and `STEM.key` in a directory.
     #[must_use]
-    pub fn in_dir(dir: &Path, stem: &str) -> Files {
-        Files {
+    pub fn in_dir(dir: &Path, stem: &str) -> CertificatePaths {
+        CertificatePaths {
             ca: dir.join("ca.pem"),
             certificate: dir.join(format!("{stem}.pem")),
             key: dir.join(format!("{stem}.key")),
@@ -49,11 +51,11 @@ impl Files {
     /// A description of the error. The certificate and the key on disk still match then.
     pub fn renew(
         &self,
-        authority: &Authority,
+        authority: &CertificateAuthority,
         name: &PeerName,
         valid: Duration,
     ) -> Result<(), String> {
-        let key = NewKey::generate().map_err(|error| error.to_string())?;
+        let key = PendingKey::generate().map_err(|error| error.to_string())?;
         let written = if authority.is_external() {
             let request = authority.external_request(&key, &name.identity, name.enrollment);
             let request = request.map_err(|error| error.to_string())?;
@@ -176,19 +178,19 @@ mod tests {
     fn a_failed_replacement_keeps_the_old_pair() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
-        let authority = Authority::create(7).unwrap();
+        let authority = CertificateAuthority::create(7).unwrap();
         fs::write(at("ca.pem"), authority.certificate_pem()).unwrap();
         let issue = |days| authority.issue(&Identity::Node(1), days * DAY).unwrap();
         let (old, new) = (issue(1), issue(2));
         let both = format!("{}{}", old.certificate_pem, old.key_pem);
         fs::write(at("both.pem"), &both).unwrap();
-        let mut files = Files {
+        let mut files = CertificatePaths {
             ca: at("ca.pem"),
             certificate: at("both.pem"),
             key: at("./both.pem"),
         };
-        let refused = files.replace(&new.certificate_pem, &new.key_pem);
-        assert!(refused.unwrap_err().to_string().contains("three files"));
+        let rejected = files.replace(&new.certificate_pem, &new.key_pem);
+        assert!(rejected.unwrap_err().to_string().contains("three files"));
         assert_eq!(fs::read_to_string(at("both.pem")).unwrap(), both);
 
         // The last line of the old key has no line end. If the new certificate cannot be written,
@@ -208,12 +210,12 @@ mod tests {
     fn certificate_and_key_match_after_every_step() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
-        let files = Files {
+        let files = CertificatePaths {
             ca: at("ca.pem"),
             certificate: at("node.pem"),
             key: at("node.key"),
         };
-        let authority = Authority::create(7).unwrap();
+        let authority = CertificateAuthority::create(7).unwrap();
         fs::write(&files.ca, authority.certificate_pem()).unwrap();
         let old = authority.issue(&Identity::Node(1), DAY).unwrap();
         old.save(&files.certificate, &files.key).unwrap();

@@ -23,11 +23,11 @@ mod renewal;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use quorate_protocol::CertificateTimes;
+use quorate_protocol::CertificateValidity;
 use quorate_transport::Validity;
 
-pub use files::{Files, replace_file};
-pub use quorate_transport::{Authority, Certificate, Identity, NewKey, PeerName};
+pub use files::{CertificatePaths, replace_file};
+pub use quorate_transport::{Certificate, CertificateAuthority, Identity, PeerName, PendingKey};
 
 pub use client::CertificateClient;
 pub use manager::{CertificateHandle, CertificateManager};
@@ -36,8 +36,8 @@ pub use renewal::renew_all;
 /// Converts the validity of a certificate to the form used in messages: when it was issued, when it
 /// expires, and when it should be renewed.
 #[must_use]
-pub fn times(validity: Validity) -> CertificateTimes {
-    CertificateTimes {
+pub fn times(validity: Validity) -> CertificateValidity {
+    CertificateValidity {
         since_s: seconds(validity.since),
         until_s: seconds(validity.until),
         renew_s: seconds(validity.renew_from()),

@@ -7,14 +7,16 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use quorate_access::audit::{self, Actor, Entry};
 use quorate_protocol::{
-    CertificateAnswer, CertificateMessage, CertificateRequest, CertificateTimes, RequestId,
+    CertificateMessage, CertificateRequest, CertificateResponse, CertificateValidity, RequestId,
 };
 use quorate_ring::NodeId;
-use quorate_transport::{Authority, Credentials, Endpoint, Identity, NewKey, Reloader, Sender};
+use quorate_transport::{
+    CertificateAuthority, Credentials, Endpoint, Identity, PendingKey, Reloader, Sender,
+};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
-use crate::files::Files;
+use crate::files::CertificatePaths;
 use crate::renewal::RenewalSchedule;
 use crate::{seconds, times};
 
@@ -32,19 +34,19 @@ enum Command {
 #[derive(Clone)]
 pub struct CertificateHandle {
     commands: mpsc::Sender<Command>,
-    times: watch::Receiver<CertificateTimes>,
+    times: watch::Receiver<CertificateValidity>,
 }
 
 impl CertificateHandle {
-    /// Lets the certificate manager answer a request that arrived on this connection.
-    pub fn ask(&self, id: RequestId, request: CertificateRequest, reply_to: &Sender) {
+    /// Lets the certificate manager respond to a request that arrived on this connection.
+    pub fn submit(&self, id: RequestId, request: CertificateRequest, reply_to: &Sender) {
         let entry = begin_audit(&request, reply_to);
         if let Ok(permit) = self.commands.try_reserve() {
             permit.send(Command::Request(id, request, reply_to.clone(), entry));
         } else {
             let why = "this node has too many pending certificate requests: try again shortly";
-            let refused = CertificateAnswer::Refused(why.to_owned());
-            answer(reply_to, id, refused, entry);
+            let rejected = CertificateResponse::Rejected(why.to_owned());
+            respond(reply_to, id, rejected, entry);
         }
     }
 
@@ -56,7 +58,7 @@ impl CertificateHandle {
 
     /// The validity of the current certificate.
     #[must_use]
-    pub fn times(&self) -> CertificateTimes {
+    pub fn times(&self) -> CertificateValidity {
         *self.times.borrow()
     }
 }
@@ -76,14 +78,14 @@ fn begin_audit(request: &CertificateRequest, from: &Sender) -> Option<Entry> {
 }
 
 /// Logs the outcome, and sends the response. The client may be gone.
-fn answer(reply_to: &Sender, id: RequestId, answer: CertificateAnswer, entry: Option<Entry>) {
+fn respond(reply_to: &Sender, id: RequestId, response: CertificateResponse, entry: Option<Entry>) {
     if let Some(entry) = entry {
-        entry.finish_action(match &answer {
-            CertificateAnswer::Refused(why) => Some(why),
+        entry.finish_action(match &response {
+            CertificateResponse::Rejected(why) => Some(why),
             _ => None,
         });
     }
-    let _ = reply_to.send(CertificateMessage::Answer(id, answer).encode());
+    let _ = reply_to.send(CertificateMessage::Response(id, response).encode());
 }
 
 /// Manages a node's certificate. It installs new certificates, and renews the node's own if the
@@ -92,18 +94,18 @@ pub struct CertificateManager {
     /// The node's name, for the log.
     node: String,
     id: NodeId,
-    files: Files,
+    files: CertificatePaths,
     endpoint: Endpoint,
     /// The CA's directory, if this node has the key.
-    authority: Option<PathBuf>,
+    ca_dir: Option<PathBuf>,
     /// The key that waits for its certificate. There is only one, so two simultaneous renewals sign
     /// the same key.
-    pending_key: Option<NewKey>,
+    pending_key: Option<PendingKey>,
     reloader: Reloader,
     /// The certificate for which a renewal reminder was already logged.
-    reminded_for: CertificateTimes,
+    reminded_for: CertificateValidity,
     commands: mpsc::Receiver<Command>,
-    times: watch::Sender<CertificateTimes>,
+    times: watch::Sender<CertificateValidity>,
 }
 
 impl CertificateManager {
@@ -113,10 +115,10 @@ impl CertificateManager {
     pub fn new(
         node: String,
         id: NodeId,
-        files: Files,
+        files: CertificatePaths,
         credentials: &Credentials,
         endpoint: Endpoint,
-        authority: Option<PathBuf>,
+        ca_dir: Option<PathBuf>,
     ) -> (Self, CertificateHandle) {
         let (sender, commands) = mpsc::channel(REQUESTS_WAITING_MAX);
         let (times_sender, times_receiver) = watch::channel(times(credentials.validity()));
@@ -125,10 +127,10 @@ impl CertificateManager {
             id,
             files: files.clone(),
             endpoint,
-            authority,
+            ca_dir,
             pending_key: None,
             reloader: Reloader::new(move || files.read()),
-            reminded_for: CertificateTimes::default(),
+            reminded_for: CertificateValidity::default(),
             commands,
             times: times_sender,
         };
@@ -152,14 +154,14 @@ impl CertificateManager {
             tokio::select! {
                 command = self.commands.recv() => match command {
                     Some(Command::Request(id, request, reply_to, entry)) => {
-                        let answered = self.answer(request).await;
-                        answer(&reply_to, id, answered, entry);
+                        let responded = self.respond(request).await;
+                        respond(&reply_to, id, responded, entry);
                     }
                     Some(Command::CheckFiles) => self.reload().await,
                     None => return,
                 },
                 _ = checks.tick() => self.check_files().await,
-                () = sleep_until(renewal), if self.authority.is_some() => {
+                () = sleep_until(renewal), if self.ca_dir.is_some() => {
                     let renewed = self.renew().await;
                     if let Err(why) = &renewed {
                         tracing::warn!(node = self.node, why, "could not renew this node's \
@@ -171,22 +173,22 @@ impl CertificateManager {
         }
     }
 
-    async fn answer(&mut self, request: CertificateRequest) -> CertificateAnswer {
-        let answered = match request {
-            CertificateRequest::Show => Ok(CertificateAnswer::Shown(*self.times.borrow())),
-            CertificateRequest::Prepare => self.prepare().map(CertificateAnswer::Prepared),
+    async fn respond(&mut self, request: CertificateRequest) -> CertificateResponse {
+        let responded = match request {
+            CertificateRequest::Show => Ok(CertificateResponse::Current(*self.times.borrow())),
+            CertificateRequest::Prepare => self.prepare().map(CertificateResponse::Prepared),
             CertificateRequest::Install(certificate) => self
                 .install(certificate)
                 .await
-                .map(|()| CertificateAnswer::Shown(*self.times.borrow())),
+                .map(|()| CertificateResponse::Current(*self.times.borrow())),
         };
-        answered.unwrap_or_else(CertificateAnswer::Refused)
+        responded.unwrap_or_else(CertificateResponse::Rejected)
     }
 
     /// Returns the signing request for the next key.
     fn prepare(&mut self) -> Result<Bytes, String> {
         if self.pending_key.is_none() {
-            self.pending_key = Some(NewKey::generate().map_err(message)?);
+            self.pending_key = Some(PendingKey::generate().map_err(message)?);
         }
         let next = self
             .pending_key
@@ -252,8 +254,8 @@ impl CertificateManager {
     /// Renews this node's own certificate with the CA's key.
     async fn renew(&mut self) -> Result<(), String> {
         let request = self.prepare()?;
-        let dir = self.authority.clone();
-        let authority = load_authority(dir.ok_or("this node does not have the CA's key")?).await?;
+        let dir = self.ca_dir.clone();
+        let authority = load_ca(dir.ok_or("this node does not have the CA's key")?).await?;
         let own = Identity::Node(self.id.0);
         let enrollment = self.endpoint.credentials().name().enrollment;
         let signed = authority.sign(&request, &own, enrollment, authority.lifetime());
@@ -274,7 +276,7 @@ impl CertificateManager {
         let own = *self.times.borrow();
         if own.is_due(seconds(SystemTime::now()))
             && self.reminded_for != own
-            && self.authority.is_none()
+            && self.ca_dir.is_none()
         {
             self.reminded_for = own;
             tracing::warn!(
@@ -288,8 +290,8 @@ impl CertificateManager {
 }
 
 /// Each renewal reads the CA again, because it may have been rotated.
-pub(crate) async fn load_authority(dir: PathBuf) -> Result<Authority, String> {
-    run_blocking(move || Authority::load(&dir).map_err(message)).await
+pub(crate) async fn load_ca(dir: PathBuf) -> Result<CertificateAuthority, String> {
+    run_blocking(move || CertificateAuthority::load(&dir).map_err(message)).await
 }
 
 fn message(error: impl Display) -> String {

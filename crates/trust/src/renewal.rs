@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use quorate_protocol::{Backoff, CertificateTimes};
+use quorate_protocol::{Backoff, CertificateValidity};
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::Endpoint;
 use rand::Rng;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::manager::load_authority;
+use crate::manager::load_ca;
 use crate::{CertificateClient, seconds};
 
 /// Each node is checked at least this often. It may have got another certificate or another disk
@@ -52,7 +52,7 @@ impl RenewalSchedule {
 
     /// The time until the certificate should be renewed, but at most [`CHECK_INTERVAL_MAX`]. 0 if
     /// it is due.
-    pub(crate) fn until_due(&self, times: &CertificateTimes) -> Duration {
+    pub(crate) fn until_due(&self, times: &CertificateValidity) -> Duration {
         let left = times.until_s.saturating_sub(times.renew_s);
         // At least one second early, because the times are in whole seconds.
         let early = 1 + (left as f64 * self.early) as u64;
@@ -68,10 +68,10 @@ impl RenewalSchedule {
 /// `members` must be the nodes of the live layouts, with the addresses in these layouts. Addresses
 /// from gossip are not safe. A thief of a node's key and certificate could announce any address,
 /// and have the certificate renewed for ever. Nodes that `endpoint` knows as revoked are not
-/// renewed. `authority` is the CA's directory.
+/// renewed. `ca_dir` is the CA's directory.
 pub async fn renew_all(
     node: String,
-    authority: PathBuf,
+    ca_dir: PathBuf,
     endpoint: Endpoint,
     mut members: watch::Receiver<Vec<NodeSpec>>,
 ) {
@@ -87,7 +87,7 @@ pub async fn renew_all(
             if *at > now {
                 continue;
             }
-            let found = renew_if_due(&authority, &endpoint, spec, schedule).await;
+            let found = renew_if_due(&ca_dir, &endpoint, spec, schedule).await;
             let mut pause = schedule.after(found.is_ok());
             match found {
                 Ok(times) => pause = pause.max(schedule.until_due(&times)),
@@ -123,9 +123,9 @@ async fn renew_if_due(
     endpoint: &Endpoint,
     spec: &NodeSpec,
     schedule: &RenewalSchedule,
-) -> Result<CertificateTimes, String> {
-    let authority = load_authority(dir.to_owned()).await?;
-    let client = CertificateClient::with_authority(&authority)?;
+) -> Result<CertificateValidity, String> {
+    let authority = load_ca(dir.to_owned()).await?;
+    let client = CertificateClient::with_ca(&authority)?;
     client.revoke(&endpoint.revocations());
     let found = client.show(spec).await?;
     if !schedule.until_due(&found).is_zero() {

@@ -5,12 +5,14 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use quorate_protocol::{CertificateMessage, CertificateTimes};
+use quorate_protocol::{CertificateMessage, CertificateValidity};
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::{
-    Authority, Credentials, Endpoint, Expected, Identity, PemText, Reloader, Tuning,
+    CertificateAuthority, Credentials, Endpoint, ExpectedPeer, Identity, PemText, Reloader, Tuning,
 };
-use quorate_trust::{CertificateClient, CertificateHandle, CertificateManager, Files, renew_all};
+use quorate_trust::{
+    CertificateClient, CertificateHandle, CertificateManager, CertificatePaths, renew_all,
+};
 use tempfile::TempDir;
 use tokio::sync::watch;
 
@@ -43,12 +45,12 @@ async fn until(condition: impl Fn() -> bool) {
 
 struct Cluster {
     dir: TempDir,
-    authority: Authority,
+    authority: CertificateAuthority,
 }
 
 struct Node {
     spec: NodeSpec,
-    files: Files,
+    files: CertificatePaths,
     handle: CertificateHandle,
     endpoint: Endpoint,
 }
@@ -56,7 +58,7 @@ struct Node {
 impl Cluster {
     fn new() -> Cluster {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create(7).unwrap().with_lifetime(HOUR);
+        let authority = CertificateAuthority::create(7).unwrap().with_lifetime(HOUR);
         authority.save(&dir.path().join("ca")).unwrap();
         Cluster { dir, authority }
     }
@@ -69,7 +71,7 @@ impl Cluster {
     fn node(&self, id: u64, valid: Duration, signing: Option<PathBuf>) -> Node {
         let own = self.dir.path().join(format!("node-{id}"));
         std::fs::create_dir(&own).unwrap();
-        let files = Files {
+        let files = CertificatePaths {
             ca: self.ca().join("ca.pem"),
             certificate: own.join("node.pem"),
             key: own.join("node.key"),
@@ -96,8 +98,8 @@ impl Cluster {
                     while let Some(frames) = connection.recv().await {
                         for frame in frames {
                             match CertificateMessage::decode(&frame) {
-                                Some(Ok(CertificateMessage::Ask(id, request))) => {
-                                    requests.ask(id, request, &connection.sender());
+                                Some(Ok(CertificateMessage::Request(id, request))) => {
+                                    requests.submit(id, request, &connection.sender());
                                 }
                                 // Stands for a pending request.
                                 _ => connection.send(frame).unwrap(),
@@ -127,7 +129,7 @@ impl Cluster {
     }
 }
 
-fn load(files: &Files) -> Credentials {
+fn load(files: &CertificatePaths) -> Credentials {
     Credentials::load(&files.ca, &files.certificate, &files.key).unwrap()
 }
 
@@ -135,7 +137,7 @@ fn text(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap()
 }
 
-fn valid(times: &CertificateTimes) -> Duration {
+fn valid(times: &CertificateValidity) -> Duration {
     Duration::from_secs(times.until_s - times.since_s)
 }
 
@@ -144,14 +146,14 @@ fn a_renewal_over_the_network_keeps_connections_open() {
     run(async {
         let cluster = Cluster::new();
         let node = cluster.node(1, HOUR, None);
-        let certificates = CertificateClient::with_authority(&cluster.authority).unwrap();
+        let certificates = CertificateClient::with_ca(&cluster.authority).unwrap();
         let client = cluster.authority.issue(&Identity::Client("c".into()), DAY);
         let client = client.unwrap();
         let ca = cluster.authority.certificate_pem();
         let client = Credentials::from_pem(ca, client.certificate_pem, client.key_pem).unwrap();
         let dialler = Endpoint::dialler(&client, calm()).unwrap();
         let address = node.endpoint.local_addr();
-        let dialled = dialler.dial(address, Expected::Node(1)).await;
+        let dialled = dialler.dial(address, ExpectedPeer::Node(1)).await;
         let mut under_way = dialled.unwrap();
 
         assert_eq!(valid(&certificates.show(&node.spec).await.unwrap()), HOUR);
@@ -172,19 +174,19 @@ fn a_renewal_over_the_network_keeps_connections_open() {
 }
 
 #[test]
-fn unsuitable_certificates_are_refused_without_effect() {
+fn unsuitable_certificates_are_rejected_without_effect() {
     run(async {
         let cluster = Cluster::new();
         let node = cluster.node(1, HOUR, None);
-        let certificates = CertificateClient::with_authority(&cluster.authority).unwrap();
+        let certificates = CertificateClient::with_ca(&cluster.authority).unwrap();
         let before = (text(&node.files.certificate), text(&node.files.key));
 
-        let stranger = Authority::create(7).unwrap();
-        let refused = certificates.renew(&node.spec, &stranger, DAY).await;
-        let why = refused.unwrap_err();
+        let stranger = CertificateAuthority::create(7).unwrap();
+        let rejected = certificates.renew(&node.spec, &stranger, DAY).await;
+        let why = rejected.unwrap_err();
         assert!(why.contains("was not issued by the CA"), "{why}");
-        let refused = certificates.renew(&node.spec, &cluster.authority, Duration::ZERO);
-        let why = refused.await.unwrap_err();
+        let rejected = certificates.renew(&node.spec, &cluster.authority, Duration::ZERO);
+        let why = rejected.await.unwrap_err();
         assert!(why.contains("expired"), "{why}");
         // If another node has the address, it does not even get the request.
         let mut other = node.spec.clone();
@@ -202,7 +204,7 @@ fn two_simultaneous_renewals_do_not_disturb_each_other() {
     run(async {
         let cluster = Cluster::new();
         let node = cluster.node(1, HOUR, None);
-        let certificates = CertificateClient::with_authority(&cluster.authority).unwrap();
+        let certificates = CertificateClient::with_ca(&cluster.authority).unwrap();
         for _ in 0..5 {
             let renew = || certificates.renew(&node.spec, &cluster.authority, DAY);
             let (one, other) = tokio::join!(renew(), renew());
@@ -224,9 +226,9 @@ fn replaced_files_are_used_if_they_are_valid() {
             std::fs::write(&node.files.key, issued.key_pem).unwrap();
             node.handle.check_files();
         };
-        let certificates = CertificateClient::with_authority(&cluster.authority).unwrap();
+        let certificates = CertificateClient::with_ca(&cluster.authority).unwrap();
         // A certificate of another node, an expired one, and a torn file. The certificate manager
-        // answers a request only after the check that precedes it.
+        // responds to a request only after the check that precedes it.
         for (id, other) in [(2, DAY), (1, Duration::ZERO)] {
             replace(id, other);
             assert_eq!(valid(&certificates.show(&node.spec).await.unwrap()), HOUR);
@@ -275,7 +277,7 @@ fn online_and_offline_renewals_keep_the_enrollment() {
         node.files.renew(&cluster.authority, &name, HOUR).unwrap();
         node.handle.check_files();
         until(|| *node.endpoint.credentials().name() == name).await;
-        let certificates = CertificateClient::with_authority(&cluster.authority).unwrap();
+        let certificates = CertificateClient::with_ca(&cluster.authority).unwrap();
         let renewed = certificates.renew(&node.spec, &cluster.authority, DAY);
         assert_eq!(valid(&renewed.await.unwrap()), DAY);
         assert_eq!(*load(&node.files).name(), name);
@@ -298,7 +300,7 @@ fn a_half_written_ca_file_is_not_loaded() {
             ])
         });
         let old = text(&ca);
-        let both = old.clone() + Authority::create(7).unwrap().certificate_pem();
+        let both = old.clone() + CertificateAuthority::create(7).unwrap().certificate_pem();
         let torn = &both[..both.len() - 100];
         let (old, both) = (old.as_str(), both.as_str());
         for (step, contents) in ["", "", torn, torn, both, both, old, both]

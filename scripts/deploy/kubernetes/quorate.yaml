@@ -17,7 +17,7 @@ spec:
   podManagementPolicy: Parallel
   # During an update, the next node stops only after this time. A restarted pod has a new address,
   # and the cluster's DNS may return the old one for 30 seconds. If the next node stopped earlier,
-  # the first and a third node might not find each other, and too few replicas would answer.
+  # the first and a third node might not find each other, and too few replicas would respond.
   minReadySeconds: 40
   selector:
     matchLabels: *labels

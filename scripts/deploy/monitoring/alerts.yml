@@ -2,7 +2,7 @@
 # cluster (docs/operating/monitoring.md#alerts). Severities:
 #
 #   critical  Clients get errors. Act at once.
-#   warning   The cluster still answers its clients. Act within a day.
+#   warning   The cluster still responds to its clients. Act within a day.
 #
 # The label `instance` is the address at which Prometheus scrapes a node. Each `runbook_url` is a
 # path in the repository. To make it a link, put the address of your copy of the guides before it.
@@ -20,11 +20,11 @@ groups:
             Only {{ $value }} nodes are ready. Requests that need a quorum fail.
           runbook_url: docs/operating/failures.md#two-of-three-nodes-are-down
 
-      - alert: QuorateRequestsFail
-        # Refusals for which the client is the reason do not count.
+      - alert: QuorateHighErrorRate
+        # Rejections for which the client is the reason do not count.
         expr: >-
           (
-            sum by (instance) (rate(quorate_refused_total{
+            sum by (instance) (rate(quorate_rejected_total{
               reason!~"malformed|bad_context|impossible|too_.*|siblings_too_large|not_.*",
               reason!~"condition_failed|conflict|change_blocked|bucket_.*|session_not_satisfied"
             }[5m]))
@@ -38,7 +38,7 @@ groups:
           summary: Requests to {{ $labels.instance }} fail
           description: >-
             {{ $value | humanizePercentage }} of the requests of clients to
-            {{ $labels.instance }} were refused or timed out in the last 5 minutes.
+            {{ $labels.instance }} were rejected or timed out in the last 5 minutes.
           runbook_url: docs/operating/failures.md#requests-fail
 
       - alert: QuorateNodeDown
@@ -49,7 +49,7 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} is down
           description: >-
-            {{ $labels.instance }} does not answer Prometheus. The other nodes take its requests.
+            {{ $labels.instance }} does not respond to Prometheus. The other nodes take its requests.
           runbook_url: docs/operating/failures.md#a-node-is-down
 
       - alert: QuorateNodeNotReady
@@ -60,7 +60,7 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} is not ready
           description: >-
-            {{ $labels.instance }} runs, but refuses some requests: its disk has failed or hangs, it
+            {{ $labels.instance }} runs, but rejects some requests: its disk has failed or hangs, it
             reaches too few other nodes, or it is recovering lost data.
           runbook_url: docs/operating/failures.md#a-node-is-not-ready
 
@@ -77,7 +77,7 @@ groups:
             that hangs. Restart no other node.
           runbook_url: docs/operating/failures.md#a-node-is-unhealthy
 
-      - alert: QuorateNodeCutOff
+      - alert: QuorateNodePartitioned
         # If a node is down, QuorateNodeDown reports it.
         expr: quorate_peers_up < quorate_peers unless on () up{job="quorate"} == 0
         for: 5m
@@ -105,14 +105,14 @@ groups:
           runbook_url: docs/operating/failures.md#a-disk-is-nearly-full
 
       - alert: QuorateDiskSlow
-        expr: rate(quorate_disk_backlog_refusals_total[2m]) > 0
+        expr: rate(quorate_disk_backlog_rejections_total[2m]) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: The disk of {{ $labels.instance }} is too slow
           description: >-
-            {{ $labels.instance }} refuses writes, because more than 128 MiB of writes wait for its
+            {{ $labels.instance }} rejects writes, because more than 128 MiB of writes wait for its
             disk.
           runbook_url: docs/operating/failures.md#a-disk-is-slow
 
@@ -127,7 +127,7 @@ groups:
             other replicas.
           runbook_url: docs/operating/failures.md#a-record-is-corrupt
 
-      - alert: QuorateGcBehind
+      - alert: QuorateGcBacklog
         expr: quorate_gc_backlog_age_seconds > 3600
         labels:
           severity: warning
@@ -141,7 +141,7 @@ groups:
       - alert: QuorateHintsFull
         expr: >-
           sum by (peer) (quorate_hints_pending_bytes) > 0
-          and on () sum(increase(quorate_hints_refused_total[5m])) > 0
+          and on () sum(increase(quorate_hints_rejected_total[5m])) > 0
         for: 1m
         labels:
           severity: warning
@@ -149,11 +149,11 @@ groups:
           summary: Other nodes store no more writes for {{ $labels.peer }}
           description: >-
             {{ $labels.peer }} has been away for so long that other nodes store
-            {{ $value | humanize1024 }}B of writes for it, and refuse more. So writes get fewer
+            {{ $value | humanize1024 }}B of writes for it, and reject more. So writes get fewer
             acknowledgements, and can fail.
           runbook_url: docs/operating/maintenance.md#hints
 
-      - alert: QuorateRepairLate
+      - alert: QuorateRepairOverdue
         expr: quorate_exchange_age_max_seconds > 3600 unless on () up{job="quorate"} == 0
         for: 10m
         labels:
@@ -165,18 +165,18 @@ groups:
             {{ $value | humanizeDuration }}. Differences between them are not repaired.
           runbook_url: docs/operating/maintenance.md#repair
 
-      - alert: QuorateClockWrong
-        expr: increase(quorate_refused_total{reason="clock_off"}[10m]) > 0
+      - alert: QuorateClockSkew
+        expr: increase(quorate_rejected_total{reason="clock_skew"}[10m]) > 0
         labels:
           severity: warning
         annotations:
           summary: The clock of {{ $labels.instance }} is wrong
           description: >-
-            {{ $labels.instance }} refuses writes that store the time, because its clock is more
+            {{ $labels.instance }} rejects writes that store the time, because its clock is more
             than 30 minutes off.
           runbook_url: docs/operating/failures.md#the-clock-of-a-machine-is-wrong
 
-      - alert: QuorateCertificateDue
+      - alert: QuorateCertificateExpiring
         # A timer that renews certificates once a day needs up to a day.
         expr: time() > quorate_certificate_renewal_timestamp_seconds
         for: 25h
@@ -189,7 +189,7 @@ groups:
             node cannot connect with others.
           runbook_url: docs/operating/certificates.md#renew-certificates
 
-      - alert: QuorateBackupsFail
+      - alert: QuorateBackupFailing
         # No node could make a backup, or the latest one is old or partial. If you set
         # backup_interval to more than 12 hours, raise the limit of one day.
         expr: >-
@@ -206,7 +206,7 @@ groups:
             buckets or began more than a day ago.
           runbook_url: docs/operating/backups.md#backups-on-schedule
 
-      - alert: QuorateRegionBehind
+      - alert: QuorateHighReplicationLag
         expr: max by (from_region, to_region) (quorate_region_replication_lag_seconds) > 60
         for: 10m
         labels:

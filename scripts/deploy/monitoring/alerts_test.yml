@@ -7,10 +7,10 @@ evaluation_interval: 5m
 tests:
   - interval: 1m
     input_series:
-      # The disk is too slow: the node refuses three writes a minute.
-      - series: quorate_disk_backlog_refusals_total{instance="node-1"}
+      # The disk is too slow: the node rejects three writes a minute.
+      - series: quorate_disk_backlog_rejections_total{instance="node-1"}
         values: 0+3x120
-      - series: quorate_disk_backlog_refusals_total{instance="node-2"}
+      - series: quorate_disk_backlog_rejections_total{instance="node-2"}
         values: 7x120
       # A partition was last compared with another replica 100 minutes ago.
       - series: quorate_exchange_age_max_seconds{instance="node-1"}
@@ -22,10 +22,10 @@ tests:
         values: 0+60x120
       - series: quorate_gc_backlog_age_seconds{instance="node-2"}
         values: 200x120
-      # node-1 has 256 MiB of hints for node-3, and refuses more.
+      # node-1 has 256 MiB of hints for node-3, and rejects more.
       - series: quorate_hints_pending_bytes{instance="node-1", peer="node-3"}
         values: 268435456x120
-      - series: quorate_hints_refused_total{instance="node-1"}
+      - series: quorate_hints_rejected_total{instance="node-1"}
         values: 0+3x120
       # A partition has 5 GiB, and the others 1 GiB.
       - series: quorate_partition_max_bytes{instance="node-1"}
@@ -42,13 +42,13 @@ tests:
         exp_samples:
           - labels: '{alertname="QuorateDiskSlow", instance="node-1"}'
             value: 1
-          - labels: '{alertname="QuorateGcBehind", instance="node-1"}'
+          - labels: '{alertname="QuorateGcBacklog", instance="node-1"}'
             value: 1
           - labels: '{alertname="QuorateHintsFull"}'
             value: 1
           - labels: '{alertname="QuoratePartitionTooLarge", instance="node-1"}'
             value: 1
-          - labels: '{alertname="QuorateRepairLate", instance="node-1"}'
+          - labels: '{alertname="QuorateRepairOverdue", instance="node-1"}'
             value: 1
 
   # node-1 is flapping, and misses scrapes. node-2 has two short stalls.
@@ -74,7 +74,7 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 35m
         exp_samples:
-          - labels: '{alertname="QuorateBackupsFail"}'
+          - labels: '{alertname="QuorateBackupFailing"}'
             value: 1
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 65m
@@ -91,5 +91,5 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 25h
         exp_samples:
-          - labels: '{alertname="QuorateBackupsFail"}'
+          - labels: '{alertname="QuorateBackupFailing"}'
             value: 1

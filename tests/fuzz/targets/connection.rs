@@ -53,7 +53,7 @@ fuzz_target!(|input: &[u8]| {
             assert!(error.to_string().len() < 2_000);
         }
         let list = Reply::Array(argv.iter().cloned().map(Reply::Bulk).collect());
-        let written: Vec<Bytes> = ReplyWriter::new(vec![list], Version::Two, false).collect();
+        let written: Vec<Bytes> = ReplyWriter::new(vec![list], Version::Resp2, false).collect();
         assert_eq!(
             read(&written.concat(), usize::MAX, &limits),
             (vec![argv], None)

@@ -14,7 +14,7 @@ use arbitrary::{Result, Unstructured};
 use libfuzzer_sys::fuzz_target;
 use quorate_client::Client;
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, serve_redis};
-use quorate_protocol::{Answer, Header, Request};
+use quorate_protocol::{Header, Request, Response};
 use quorate_redis::Command;
 use quorate_testing::Cluster;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -30,13 +30,13 @@ const SCRIPTS: [&str; 3] = [
     "redis.setresp(3) return {redis.pcall(ARGV[1], unpack(ARGV, 2))}",
 ];
 
-struct Nodes {
+struct MockBackend {
     client: Client,
     _cluster: Cluster,
 }
 
-impl Backend for Nodes {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+impl Backend for MockBackend {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
         Box::pin(self.client.forward(header, request))
     }
 
@@ -50,7 +50,7 @@ static FRONTEND: LazyLock<(Runtime, SocketAddr)> = LazyLock::new(|| {
     let address = runtime.block_on(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, cluster) = (listener.local_addr().unwrap(), Cluster::start(3));
-        let nodes = Arc::new(Nodes {
+        let nodes = Arc::new(MockBackend {
             client: cluster.client(),
             _cluster: cluster,
         });
@@ -98,7 +98,7 @@ fn command(input: &mut Unstructured<'_>, out: &mut Vec<u8>) -> Result<()> {
 }
 
 /// Returns all replies.
-async fn ask(bytes: &[u8]) -> Vec<u8> {
+async fn call(bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(FRONTEND.1).await.unwrap();
     let mut replies = Vec::new();
     // After a malformed request, the frontend may close the connection before it has read
@@ -111,13 +111,13 @@ async fn ask(bytes: &[u8]) -> Vec<u8> {
 
 fuzz_target!(init: quorate_script::run_if_child(), |input: &[u8]| {
     if let [0..64, bytes @ ..] = input {
-        FRONTEND.0.block_on(ask(bytes));
+        FRONTEND.0.block_on(call(bytes));
         return;
     }
     let (mut input, mut bytes) = (Unstructured::new(input), Vec::new());
     while !input.is_empty() && command(&mut input, &mut bytes).is_ok() {}
     bytes.extend(b"RESET\r\nECHO end\r\n");
-    let replies = FRONTEND.0.block_on(ask(&bytes));
+    let replies = FRONTEND.0.block_on(call(&bytes));
     let (bytes, text) = (bytes.escape_ascii(), replies.escape_ascii());
     assert!(replies.ends_with(b"+RESET\r\n$3\r\nend\r\n"), "{bytes}\n{text}");
 });

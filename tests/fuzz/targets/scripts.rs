@@ -15,8 +15,8 @@ use std::time::Duration;
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use quorate_redis::{Budget, Command, Draft, Reply};
-use quorate_script::internals::{ELEMENTS_MAX, FromChild};
+use quorate_redis::{Budget, Command, Reply, WorkingValue};
+use quorate_script::internals::{ChildMessage, ELEMENTS_MAX};
 use quorate_script::{Failure, Owner, Pool, Script, Settings};
 use tokio::runtime::{Builder, Runtime};
 
@@ -97,7 +97,7 @@ fn check(reply: &Reply, depth: usize) -> usize {
 }
 
 async fn run(script: &Script) -> std::result::Result<Reply, Failure> {
-    let (mut draft, mut budget) = (Draft::new(None, None, 1), Budget::new(1 << 20));
+    let (mut draft, mut budget) = (WorkingValue::new(None, None, 1), Budget::new(1 << 20));
     let mut call = |argv: Vec<Bytes>| {
         let on_keys = Command::of(&argv).map(|command| {
             let replies = command
@@ -120,7 +120,9 @@ async fn run(script: &Script) -> std::result::Result<Reply, Failure> {
 fuzz_target!(|input: &[u8]| {
     let text = match input {
         [0..64, frame @ ..] => {
-            if let Ok(FromChild::Done(reply)) = FromChild::decode(Bytes::copy_from_slice(frame)) {
+            if let Ok(ChildMessage::Done(reply)) =
+                ChildMessage::decode(Bytes::copy_from_slice(frame))
+            {
                 assert!(check(&reply, 0) <= ELEMENTS_MAX);
             }
             return;
@@ -140,7 +142,7 @@ fuzz_target!(|input: &[u8]| {
     }
     match RUNTIME.block_on(run(&Script::new(CANARY.into()).unwrap())) {
         // The machine is busy.
-        Err(Failure::Time(_)) => {}
+        Err(Failure::Timeout(_)) => {}
         Err(Failure::CannotConfine(why)) if why.contains("not started within") => {}
         result => assert_eq!(result, Ok(Reply::bulk("AB1kfalse")), "{:?}", script.text()),
     }

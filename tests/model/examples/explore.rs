@@ -14,9 +14,9 @@
 
 use std::time::Duration;
 
-use quorate_model::explore::{Bounds, Contexts, Interleaved};
+use quorate_model::explore::{Bounds, ContextPolicy, InterleavingOptions};
 use quorate_model::rules::{Defect, Rules};
-use quorate_model::run::{Order, explore};
+use quorate_model::run::{SearchOrder, explore};
 use quorate_model::world::{Fault, MAX_WRITES};
 
 fn main() {
@@ -31,7 +31,7 @@ fn main() {
 
 fn run() -> Result<(), String> {
     let mut bounds = Bounds::small();
-    let (mut order, mut seconds, mut threads) = (Order::Breadth, 600, 1);
+    let (mut order, mut seconds, mut threads) = (SearchOrder::Breadth, 600, 1);
     for word in std::env::args().skip(1) {
         let (name, value) = word.split_once('=').ok_or(&word)?;
         let number = || value.parse::<u32>().map_err(|_| word.clone());
@@ -49,15 +49,15 @@ fn run() -> Result<(), String> {
             "threads" => threads = number()?,
             "order" => {
                 order = match value {
-                    "breadth" => Order::Breadth,
-                    "depth" => Order::Depth,
+                    "breadth" => SearchOrder::Breadth,
+                    "depth" => SearchOrder::Depth,
                     _ => return Err(word),
                 }
             }
             "contexts" => {
                 bounds.contexts = match value {
-                    "fresh" => Contexts::Fresh,
-                    "any" => Contexts::Any,
+                    "fresh" => ContextPolicy::Fresh,
+                    "any" => ContextPolicy::Any,
                     _ => return Err(word),
                 }
             }
@@ -69,7 +69,7 @@ fn run() -> Result<(), String> {
                 bounds.faults = list().map(named).collect::<Result<_, _>>()?;
             }
             "interleaved" => {
-                bounds.interleaved = Interleaved::default();
+                bounds.interleaved = InterleavingOptions::default();
                 for name in list() {
                     match name {
                         "exchanges" => bounds.interleaved.exchanges = true,

@@ -2,14 +2,16 @@
 
 use stateright::{Model, Property};
 
-use crate::judge::{Breach, judge};
+use crate::invariants::{Violation, check_invariants};
 use crate::replica::{Dots, Peers, Replica};
 use crate::rules::Rules;
-use crate::world::{Begun, Check, Fault, MAX_WRITES, REPLICAS, Round, World, WriteKind};
+use crate::world::{
+    Fault, MAX_WRITES, MissingValueCheck, PendingExchange, REPLICAS, Round, World, WriteKind,
+};
 
 /// The contexts that clients send with their writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Contexts {
+pub enum ContextPolicy {
     /// The live dots that an intact replica has now.
     Fresh,
     /// Any set of dots, however old.
@@ -19,7 +21,7 @@ pub enum Contexts {
 /// The operations that take several steps, so that other steps can happen in between. All other
 /// operations happen in one step, with the replicas that can be reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Interleaved {
+pub struct InterleavingOptions {
     /// Exchanges.
     pub exchanges: bool,
     /// Missing-value checks.
@@ -43,9 +45,9 @@ pub struct Bounds {
     /// How often replicas may be moved to another node in one run.
     pub moves: u8,
     /// The contexts that clients send.
-    pub contexts: Contexts,
+    pub contexts: ContextPolicy,
     /// The operations that take several steps.
-    pub interleaved: Interleaved,
+    pub interleaved: InterleavingOptions,
     /// Whether any put may find its tombstones too large for a self-contained record.
     pub large_tombstones: bool,
     /// The maximum number of read repairs in one run.
@@ -112,8 +114,8 @@ pub enum Step {
         /// The dot.
         dot: Dots,
     },
-    /// A replica answers the check.
-    Answer {
+    /// A replica responds to the check.
+    Respond {
         /// The replica.
         at: usize,
     },
@@ -130,7 +132,7 @@ pub enum Step {
         at: usize,
     },
     /// The collector asks a replica to confirm.
-    Ask {
+    RequestConfirmation {
         /// The replica.
         at: usize,
     },
@@ -143,7 +145,7 @@ pub enum Step {
     Read {
         /// The replica that the read repairs.
         target: usize,
-        /// The replicas that answer the read.
+        /// The replicas that respond to the read.
         heard: Peers,
     },
     /// The read repair arrives.
@@ -195,8 +197,8 @@ impl Bounds {
             faults: Fault::ALL.to_vec(),
             faults_max: 1,
             moves: 0,
-            contexts: Contexts::Fresh,
-            interleaved: Interleaved::default(),
+            contexts: ContextPolicy::Fresh,
+            interleaved: InterleavingOptions::default(),
             large_tombstones: false,
             repairs: 0,
             rules: Rules::default(),
@@ -212,8 +214,8 @@ impl Bounds {
     fn contexts(&self, world: &World) -> Vec<Dots> {
         let generated = world.generated();
         let shown = |c: &Dots| match self.contexts {
-            Contexts::Any => c & !generated == 0,
-            Contexts::Fresh => world
+            ContextPolicy::Any => c & !generated == 0,
+            ContextPolicy::Fresh => world
                 .replicas
                 .iter()
                 .any(|r| r.intact() && r.record.live == *c),
@@ -221,12 +223,12 @@ impl Bounds {
         (1..1 << MAX_WRITES).filter(shown).collect()
     }
 
-    /// Checks a state, as [`judge`] does.
+    /// Checks a state, as [`check_invariants`] does.
     ///
     /// # Errors
     /// The invariant that the state violates.
-    pub fn judge(&self, world: &World) -> Result<(), Breach> {
-        judge(world, self.rules)
+    pub fn check_invariants(&self, world: &World) -> Result<(), Violation> {
+        check_invariants(world, self.rules)
     }
 
     /// Applies a step to `world`. Returns false if the step is not possible.
@@ -255,21 +257,21 @@ impl Bounds {
             Step::Check { by, dot, heard } => {
                 world.begin_check(by, dot);
                 for at in (0..REPLICAS).filter(|r| heard & 1 << r != 0) {
-                    world.answer(at, rules);
+                    world.respond(at, rules);
                 }
                 world.conclude(rules);
             }
             Step::BeginCheck { by, dot } => world.begin_check(by, dot),
-            Step::Answer { at } => world.answer(at, rules),
+            Step::Respond { at } => world.respond(at, rules),
             Step::Conclude => world.conclude(rules),
             Step::Round { at } => {
                 world.begin_round(at, rules);
                 while let Some(next) = world.to_ask(rules).first() {
-                    world.ask(*next, rules);
+                    world.request_confirmation(*next, rules);
                 }
             }
             Step::BeginRound { at } => world.begin_round(at, rules),
-            Step::Ask { at } => world.ask(at, rules),
+            Step::RequestConfirmation { at } => world.request_confirmation(at, rules),
             Step::Purge { at } => world.purge(at),
             Step::Read { target, heard } => {
                 if !world.read(target, heard, rules) {
@@ -312,8 +314,8 @@ impl Bounds {
                 steps.extend(all.map(|(by, dot)| Step::BeginCheck { by, dot }));
             }
             (true, Some(check)) => {
-                let silent = (0..REPLICAS).filter(|r| check.answers[*r].is_none());
-                steps.extend(silent.map(|at| Step::Answer { at }));
+                let silent = (0..REPLICAS).filter(|r| check.responses[*r].is_none());
+                steps.extend(silent.map(|at| Step::Respond { at }));
                 steps.push(Step::Conclude);
             }
             (false, _) => {
@@ -339,7 +341,7 @@ impl Bounds {
             world
                 .to_ask(self.rules)
                 .into_iter()
-                .map(|at| Step::Ask { at }),
+                .map(|at| Step::RequestConfirmation { at }),
         );
     }
 
@@ -441,7 +443,7 @@ impl Model for Bounds {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![Property::always(
             "judged",
-            |bounds: &Bounds, world: &World| bounds.judge(world).is_ok(),
+            |bounds: &Bounds, world: &World| bounds.check_invariants(world).is_ok(),
         )]
     }
 }
@@ -507,19 +509,19 @@ fn renamed(world: &World, to: [usize; 3]) -> World {
         confirmed: peers(round.confirmed),
         ..round
     });
-    next.begun = world.begun.map(|begun| Begun {
+    next.begun = world.begun.map(|begun| PendingExchange {
         by: name(begun.by),
         with: name(begun.with),
         ..begun
     });
     next.check = world.check.map(|check| {
-        let mut answers = [None; REPLICAS];
-        for (r, status) in check.answers.iter().enumerate() {
-            answers[to[r]] = *status;
+        let mut responses = [None; REPLICAS];
+        for (r, status) in check.responses.iter().enumerate() {
+            responses[to[r]] = *status;
         }
-        Check {
+        MissingValueCheck {
             by: name(check.by),
-            answers,
+            responses,
             ..check
         }
     });

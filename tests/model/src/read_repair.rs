@@ -1,6 +1,6 @@
 //! Read repair. Its message may arrive after the target has lost what it showed to the read.
 
-use crate::replica::{Account, Peers};
+use crate::replica::{DotRecord, Peers};
 use crate::rules::{Defect, Rules};
 use crate::world::{REPLICAS, World};
 
@@ -25,21 +25,21 @@ impl World {
             replies.push(self.replicas[at].record);
         }
         let stale = self.replicas[target].record;
-        let merge = |all: Account, reply: &Account| all.merged(*reply, rules);
-        let merged = replies.iter().fold(Account::default(), merge);
-        let missing = Account::new(
+        let merge = |all: DotRecord, reply: &DotRecord| all.merged(*reply, rules);
+        let merged = replies.iter().fold(DotRecord::default(), merge);
+        let missing = DotRecord::new(
             merged.live & !stale.live,
             merged.tombstones & !stale.tombstones,
         );
-        if replies.iter().all(|reply| reply.live == stale.live) || missing == Account::default() {
+        if replies.iter().all(|reply| reply.live == stale.live) || missing == DotRecord::default() {
             return false;
         }
         let repair = if rules.has(Defect::RepairSendsDifference) {
             missing
         } else if rules.has(Defect::RepairEchoesTombstones) {
-            Account::new(missing.live, merged.tombstones)
+            DotRecord::new(missing.live, merged.tombstones)
         } else {
-            let is_needed = |r: &&Account| r.is_self_contained && r.live & missing.live != 0;
+            let is_needed = |r: &&DotRecord| r.is_self_contained && r.live & missing.live != 0;
             replies.iter().filter(is_needed).fold(missing, merge)
         };
         self.repair = Some((target as u8, repair));

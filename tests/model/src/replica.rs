@@ -11,7 +11,7 @@ pub type Peers = u8;
 
 /// What an exchange, a write or a hint carries: live dots and tombstones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Account {
+pub struct DotRecord {
     /// Dots whose values are live.
     pub live: Dots,
     /// Tombstones: dots that are known to be removed.
@@ -22,11 +22,11 @@ pub struct Account {
     pub is_self_contained: bool,
 }
 
-impl Account {
+impl DotRecord {
     /// A record that is not self-contained.
     #[must_use]
     pub fn new(live: Dots, tombstones: Dots) -> Self {
-        Account {
+        DotRecord {
             live,
             tombstones,
             is_self_contained: false,
@@ -46,19 +46,19 @@ impl Account {
 
     /// Merges two records without a clock, as the coordinator of a read does.
     #[must_use]
-    pub fn merged(self, other: Account, rules: Rules) -> Self {
+    pub fn merged(self, other: DotRecord, rules: Rules) -> Self {
         let tombstones = self.tombstones | other.tombstones;
-        Account::new((self.live | other.live) & !tombstones, tombstones)
+        DotRecord::new((self.live | other.live) & !tombstones, tombstones)
             .with_flag_of([self, other], rules)
     }
 
     /// The result of a merge is self-contained only if it equals an input that is self-contained.
-    fn with_flag_of(self, inputs: [Account; 2], rules: Rules) -> Self {
-        let is_equal = |input: &Account| {
+    fn with_flag_of(self, inputs: [DotRecord; 2], rules: Rules) -> Self {
+        let is_equal = |input: &DotRecord| {
             input.live == self.live
                 && (input.tombstones == self.tombstones || rules.has(Defect::MergeKeepsFlag))
         };
-        Account {
+        DotRecord {
             is_self_contained: inputs.iter().any(|i| i.is_self_contained && is_equal(i)),
             ..self
         }
@@ -79,7 +79,7 @@ pub enum Source {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Replica {
     /// The record: the live dots, and the tombstones that are not garbage-collected yet.
-    pub record: Account,
+    pub record: DotRecord,
     /// The vnode's own clock: all dots that were applied here, live or removed. The replica votes
     /// on these dots.
     pub own: Dots,
@@ -150,7 +150,7 @@ impl Replica {
     }
 
     /// Merges incoming data. All data except [`Replica::restore`] comes in here.
-    pub fn merge(&mut self, incoming: Account, source: Source, rules: Rules) {
+    pub fn merge(&mut self, incoming: DotRecord, source: Source, rules: Rules) {
         let before = self.record;
         let brings_value = incoming.live & !self.seen() != 0;
         let ignored = match source {
@@ -177,13 +177,13 @@ impl Replica {
     pub fn purge(&mut self, confirmed: Dots) {
         let left = self.record.tombstones & !(confirmed & self.seen());
         if left != self.record.tombstones {
-            self.record = Account::new(self.record.live, left);
+            self.record = DotRecord::new(self.record.live, left);
         }
     }
 
     /// Restores a dot that this replica has lost, and merges `theirs`, the record of the replicas
     /// that hold the dot. The filter for old values does not apply to the restored dot (R3).
-    pub fn restore(&mut self, dot: Dots, theirs: Account, rules: Rules) {
+    pub fn restore(&mut self, dot: Dots, theirs: DotRecord, rules: Rules) {
         if dot & (self.record.live | self.record.tombstones) != 0 {
             return;
         }
@@ -217,7 +217,7 @@ impl Replica {
         }
     }
 
-    /// The replica's answer about one dot in a missing-value check.
+    /// The replica's response about one dot in a missing-value check.
     #[must_use]
     pub fn dot_status(&self, dot: Dots, rules: Rules) -> DotStatus {
         let voting = if rules.has(Defect::AdoptedVotes) {
@@ -260,6 +260,6 @@ impl Replica {
     /// removals whose tombstones were garbage-collected, but not the others.
     pub fn lose_record(&mut self) {
         self.recorded_removals &= !self.record.tombstones;
-        self.record = Account::default();
+        self.record = DotRecord::default();
     }
 }

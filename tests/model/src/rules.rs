@@ -62,7 +62,7 @@ pub enum Defect {
     ReusesDot,
     /// A replica confirms every removal whose dot it has seen, even if the dot is live there.
     ConfirmsUnapplied,
-    /// A replica that did not answer is assumed to hold the dot.
+    /// A replica that did not respond is assumed to hold the dot.
     UnansweredHolds,
     /// A dot is also removed if no replica that answered holds it.
     NobodyHoldsRemoves,

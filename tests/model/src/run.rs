@@ -6,18 +6,18 @@ use std::time::{Duration, Instant};
 use stateright::{Checker, Model};
 
 use crate::explore::{Bounds, Step};
-use crate::judge::Breach;
+use crate::invariants::Violation;
 use crate::replica::Replica;
 use crate::world::World;
 
 /// The result of an exploration.
 #[derive(Clone, Debug)]
-pub struct Explored {
+pub struct ExplorationResult {
     /// The number of different states. Worlds that differ only in the numbers of their replicas
     /// count once.
     pub states: usize,
-    /// The number of steps on the longest path that was followed. In [`Order::Breadth`] this is the
-    /// distance of the farthest state.
+    /// The number of steps on the longest path that was followed. In [`SearchOrder::Breadth`] this
+    /// is the distance of the farthest state.
     pub depth: usize,
     /// The duration.
     pub took: Duration,
@@ -31,7 +31,7 @@ pub struct Explored {
 #[derive(Clone, Debug)]
 pub struct Counterexample {
     /// The violated invariant.
-    pub breach: Breach,
+    pub breach: Violation,
     /// The steps, each with the world before it.
     pub steps: Vec<(World, Step)>,
     /// The last world.
@@ -40,7 +40,7 @@ pub struct Counterexample {
 
 /// The order in which states are visited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum SearchOrder {
     /// Breadth first: counter-examples are as short as possible.
     Breadth,
     /// Depth first: needs a tenth of the memory.
@@ -50,12 +50,17 @@ pub enum Order {
 /// Explores all states within the bounds on `threads` threads, until an invariant is violated or
 /// the time is up.
 #[must_use]
-pub fn explore(bounds: &Bounds, order: Order, threads: usize, limit: Duration) -> Explored {
+pub fn explore(
+    bounds: &Bounds,
+    order: SearchOrder,
+    threads: usize,
+    limit: Duration,
+) -> ExplorationResult {
     let started = Instant::now();
     let builder = bounds.clone().checker().threads(threads).timeout(limit);
     match order {
-        Order::Breadth => report(bounds, builder.spawn_bfs().join(), started, limit),
-        Order::Depth => report(bounds, builder.spawn_dfs().join(), started, limit),
+        SearchOrder::Breadth => report(bounds, builder.spawn_bfs().join(), started, limit),
+        SearchOrder::Depth => report(bounds, builder.spawn_dfs().join(), started, limit),
     }
 }
 
@@ -64,12 +69,12 @@ fn report(
     checker: impl Checker<Bounds>,
     started: Instant,
     limit: Duration,
-) -> Explored {
+) -> ExplorationResult {
     let took = started.elapsed();
     let found = checker.discovery("judged").map(|path| {
         let end = path.last_state().clone();
         let breach = bounds
-            .judge(&end)
+            .check_invariants(&end)
             .expect_err("the checker has found a breach");
         let steps = path.into_vec().into_iter();
         let steps = steps
@@ -77,7 +82,7 @@ fn report(
             .collect();
         Counterexample { breach, steps, end }
     });
-    Explored {
+    ExplorationResult {
         states: checker.unique_state_count(),
         // The checker counts the states on the path, including the first one.
         depth: checker.max_depth().saturating_sub(1),
@@ -87,7 +92,7 @@ fn report(
     }
 }
 
-impl fmt::Display for Explored {
+impl fmt::Display for ExplorationResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

@@ -11,12 +11,12 @@ pub enum CheckOutcome {
     Deleted,
     /// The dot is live. A replica that lacks it has lost it.
     Alive,
-    /// Too few replicas answered.
+    /// Too few replicas responded.
     Inconclusive,
 }
 
-/// Derives the outcome from the answers of all primaries; `None` stands for a replica that did not
-/// answer.
+/// Derives the outcome from the responses of all primaries; `None` stands for a replica that did
+/// not respond.
 #[must_use]
 pub fn check_outcome(statuses: &[Option<DotStatus>; REPLICAS], rules: Rules) -> CheckOutcome {
     let count = |status: Option<DotStatus>| statuses.iter().filter(|v| **v == status).count();

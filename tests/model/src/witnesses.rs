@@ -35,7 +35,7 @@ pub enum Defect {
 
 /// The parameters of the model.
 #[derive(Clone, Copy, Debug)]
-pub struct Witnesses {
+pub struct WitnessModel {
     /// The number of other machines.
     pub machines: usize,
     /// Whether a machine that has missed the lost commits may return after the rollback.
@@ -93,15 +93,15 @@ impl State {
     }
 }
 
-impl Witnesses {
+impl WitnessModel {
     fn has(&self, defect: Defect) -> bool {
         self.defect == Some(defect)
     }
 
-    /// Whether the answers of these nodes verify the node.
-    fn verifies(&self, state: &State, answers: impl Fn(&usize) -> bool) -> bool {
+    /// Whether the responses of these nodes verify the node.
+    fn verifies(&self, state: &State, responses: impl Fn(&usize) -> bool) -> bool {
         let all = state.remembered.len();
-        let heard: Vec<usize> = (0..all).filter(answers).collect();
+        let heard: Vec<usize> = (0..all).filter(responses).collect();
         let oldest = state.disk.stage / 2;
         let witnesses = heard.iter().filter(|peer| *peer % LAYOUTS == oldest);
         2 * heard.len() >= all
@@ -109,7 +109,7 @@ impl Witnesses {
     }
 }
 
-impl Model for Witnesses {
+impl Model for WitnessModel {
     type State = State;
     type Action = Step;
 

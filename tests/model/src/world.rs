@@ -1,6 +1,6 @@
 //! Three replicas, the messages between them, and every step that may happen.
 
-use crate::replica::{Account, DotStatus, Dots, Peers, Replica, Source};
+use crate::replica::{DotRecord, DotStatus, Dots, Peers, Replica, Source};
 use crate::rules::{Defect, Rules};
 use crate::vote::{CheckOutcome, check_outcome};
 
@@ -91,7 +91,7 @@ pub enum WriteKind {
 pub struct Write {
     /// What the write sends to the replicas: its dot (none for a delete), and either its context or
     /// all tombstones of the coordinator's record.
-    pub change: Account,
+    pub change: DotRecord,
     /// The dots that the client removes.
     pub context: Dots,
     /// The replicas that its message has not reached yet.
@@ -104,7 +104,7 @@ pub struct Write {
 
 /// What the acknowledged writes guarantee, by dot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Guaranteed {
+pub struct WriteGuarantees {
     /// Dots of acknowledged puts. In the end they must be live or superseded.
     pub live: Dots,
     /// Dots that an acknowledged write removed. In the end they must be live nowhere.
@@ -129,31 +129,31 @@ pub struct Round {
 
 /// An exchange in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Begun {
+pub struct PendingExchange {
     /// The replica that started it.
     pub by: u8,
     /// Its peer.
     pub with: u8,
     /// The record of the replica that started the exchange; `None` if the live dots of both were
     /// equal. Then the peer sends only its tombstones.
-    pub record: Option<Account>,
+    pub record: Option<DotRecord>,
     /// The peer's clock at the start of the exchange.
     pub seen: Dots,
 }
 
 /// A missing-value check: a dot is live on one replica and missing on another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Check {
+pub struct MissingValueCheck {
     /// The replica that lacks the dot and runs the check.
     pub by: u8,
     /// The dot.
     pub dot: Dots,
-    /// The answers, by replica.
-    pub answers: [Option<DotStatus>; REPLICAS],
-    /// The merged records that came with the answers.
-    pub records: Account,
+    /// The responses, by replica.
+    pub responses: [Option<DotStatus>; REPLICAS],
+    /// The merged records that came with the responses.
+    pub records: DotRecord,
     /// The same, but only of the replicas that hold the dot.
-    pub of_holders: Account,
+    pub of_holders: DotRecord,
     /// Whether the checking replica has learnt of a removal since the check started (R3).
     pub disturbed: bool,
 }
@@ -168,7 +168,7 @@ pub struct World {
     /// The number of writes so far.
     pub issued: u8,
     /// What the acknowledged writes guarantee.
-    pub guaranteed: Guaranteed,
+    pub guaranteed: WriteGuarantees,
     /// Dots that were removed after two faults because no intact replica held them. They are no
     /// longer guaranteed.
     pub given_up: Dots,
@@ -187,11 +187,11 @@ pub struct World {
     /// purged them yet.
     pub purging: (Dots, Peers),
     /// The exchange in progress.
-    pub begun: Option<Begun>,
+    pub begun: Option<PendingExchange>,
     /// The missing-value check in progress.
-    pub check: Option<Check>,
+    pub check: Option<MissingValueCheck>,
     /// The read repair in flight: its target and its record.
-    pub repair: Option<(u8, Account)>,
+    pub repair: Option<(u8, DotRecord)>,
     /// How many read repairs were sent.
     pub repairs: u8,
     /// The dots that each replica has generated. Only tracked if a dot may be generated twice.
@@ -243,14 +243,14 @@ impl World {
             WriteKind::Put | WriteKind::LargePut => self.next_dot(at, rules),
             WriteKind::Delete => 0,
         };
-        let mut change = Account::new(live, context);
+        let mut change = DotRecord::new(live, context);
         self.merge(at, change, Source::Write, rules);
         let record = &mut self.replicas[at].record;
         if kind == WriteKind::Put && record.live == live && record.tombstones != 0 {
             record.is_self_contained = true;
             change = *record;
             if rules.has(Defect::PutSendsContextAlone) {
-                change = Account::new(live, context);
+                change = DotRecord::new(live, context);
             }
         } else if kind == WriteKind::Put && rules.has(Defect::PutOmitsSiblings) {
             change.tombstones = record.tombstones;
@@ -291,7 +291,7 @@ impl World {
 
     /// Merges data into a replica. Every merge uses this function, because a missing-value check
     /// becomes void once its replica learns of a removal.
-    fn merge(&mut self, at: usize, incoming: Account, source: Source, rules: Rules) {
+    fn merge(&mut self, at: usize, incoming: DotRecord, source: Source, rules: Rules) {
         let before = self.replicas[at].record.tombstones;
         self.replicas[at].merge(incoming, source, rules);
         let heard = if rules.has(Defect::PullVoidByStoredAlone) {
@@ -316,7 +316,7 @@ impl World {
         let are_new = dots & (replica.record.live | !replica.ignores(rules)) != 0;
         if !are_new || rules.has(Defect::RemovalComesAlone) {
             // This merge makes a running missing-value check void, even if it changes nothing.
-            self.merge(at, Account::new(0, dots), Source::Replica, rules);
+            self.merge(at, DotRecord::new(0, dots), Source::Replica, rules);
             return true;
         }
         let record = self.replicas[by].record;
@@ -335,7 +335,7 @@ impl World {
     /// It rejects a value that an adopted clock covers but that was never applied here, because no
     /// replica depends on this copy. During recovery it also rejects a value that the peer of the
     /// current exchange has seen. Such a value can only arrive with the exchange.
-    pub(crate) fn take(&mut self, at: usize, change: Account, rules: Rules) -> bool {
+    pub(crate) fn take(&mut self, at: usize, change: DotRecord, rules: Rules) -> bool {
         let replica = &self.replicas[at];
         let recovery = self
             .begun
@@ -351,7 +351,12 @@ impl World {
             return true;
         }
         if rules.has(Defect::WritesTakenInPart) {
-            self.merge(at, Account::new(0, change.tombstones), Source::Write, rules);
+            self.merge(
+                at,
+                DotRecord::new(0, change.tombstones),
+                Source::Write,
+                rules,
+            );
         }
         false
     }
@@ -387,10 +392,10 @@ impl World {
 
     /// A replica starts an exchange with another one.
     #[must_use]
-    pub fn begin(&self, by: usize, with: usize) -> Begun {
+    pub fn begin(&self, by: usize, with: usize) -> PendingExchange {
         let (mine, theirs) = (&self.replicas[by], &self.replicas[with]);
         let record = (mine.record.live != theirs.record.live).then_some(mine.record);
-        Begun {
+        PendingExchange {
             by: by as u8,
             with: with as u8,
             record,
@@ -400,7 +405,7 @@ impl World {
 
     /// Finishes an exchange. Both replicas merge each other's records. The replica that started the
     /// exchange adopts the clock that the other had at the start.
-    pub fn finish(&mut self, begun: Begun, rules: Rules) {
+    pub fn finish(&mut self, begun: PendingExchange, rules: Rules) {
         let (by, with) = (usize::from(begun.by), usize::from(begun.with));
         let at_end = self.replicas[with].seen();
         // The recovering replica may hold dots that its peer rejects, because they are older than
@@ -441,23 +446,23 @@ impl World {
 
     /// Starts a missing-value check.
     pub fn begin_check(&mut self, by: usize, dot: Dots) {
-        let answers = [None; REPLICAS];
-        let records = Account::default();
-        self.check = Some(Check {
+        let responses = [None; REPLICAS];
+        let records = DotRecord::default();
+        self.check = Some(MissingValueCheck {
             by: by as u8,
             dot,
-            answers,
+            responses,
             records,
             of_holders: records,
             disturbed: false,
         });
     }
 
-    /// A replica answers the missing-value check.
-    pub fn answer(&mut self, at: usize, rules: Rules) {
+    /// A replica responds to the missing-value check.
+    pub fn respond(&mut self, at: usize, rules: Rules) {
         if let Some(check) = &mut self.check {
             let replica = &self.replicas[at];
-            check.answers[at] = Some(replica.dot_status(check.dot, rules));
+            check.responses[at] = Some(replica.dot_status(check.dot, rules));
             check.records.live |= replica.record.live;
             check.records.tombstones |= replica.record.tombstones;
             if replica.record.live & check.dot != 0 {
@@ -467,7 +472,7 @@ impl World {
         }
     }
 
-    /// Decides the missing-value check from the answers so far.
+    /// Decides the missing-value check from the responses so far.
     pub fn conclude(&mut self, rules: Rules) {
         let Some(check) = self.check.take() else {
             return;
@@ -475,28 +480,28 @@ impl World {
         let holds = |status: &Option<DotStatus>| {
             matches!(status, Some(DotStatus::Live | DotStatus::LiveUnsure))
         };
-        match check_outcome(&check.answers, rules) {
+        match check_outcome(&check.responses, rules) {
             CheckOutcome::Deleted => {
                 if count_destructive(self.past_faults) >= 2
-                    && !check.answers.contains(&Some(DotStatus::Live))
+                    && !check.responses.contains(&Some(DotStatus::Live))
                 {
                     self.given_up |= check.dot;
                     self.relax_guarantees();
                 }
                 let records = if rules.has(Defect::RemovalComesAlone) {
-                    Account::default()
+                    DotRecord::default()
                 } else {
                     check.records
                 };
                 let tombstones = records.tombstones | check.dot;
-                let removal = Account::new(records.live & !tombstones, tombstones);
+                let removal = DotRecord::new(records.live & !tombstones, tombstones);
                 let by = usize::from(check.by);
-                for at in (0..REPLICAS).filter(|r| *r == by || holds(&check.answers[*r])) {
+                for at in (0..REPLICAS).filter(|r| *r == by || holds(&check.responses[*r])) {
                     self.merge(at, removal, Source::Replica, rules);
                 }
             }
-            // The value can only be restored if one of the answers contained it.
-            CheckOutcome::Alive if check.answers.iter().any(holds) => {
+            // The value can only be restored if one of the responses contained it.
+            CheckOutcome::Alive if check.responses.iter().any(holds) => {
                 if !check.disturbed || rules.has(Defect::PullNotVoid) {
                     self.replicas[usize::from(check.by)].restore(
                         check.dot,
@@ -521,7 +526,7 @@ impl World {
             confirmed: 0,
         });
         if rules.has(Defect::CollectorConfirmsFirst) {
-            self.ask(collector, rules);
+            self.request_confirmation(collector, rules);
         }
     }
 
@@ -549,7 +554,7 @@ impl World {
 
     /// The round asks a replica, which syncs and reports the removals that it has applied. If some
     /// removals are new to the replica, it confirms nothing and receives the collector's record.
-    pub fn ask(&mut self, at: usize, rules: Rules) {
+    pub fn request_confirmation(&mut self, at: usize, rules: Rules) {
         let Some(mut round) = self.round.take() else {
             return;
         };
@@ -713,7 +718,7 @@ impl World {
     /// Forgets the messages that have reached all replicas. Only a late hint would need them.
     pub fn clear_delivered_messages(&mut self) {
         for write in self.writes.iter_mut().filter(|w| w.pending == 0) {
-            write.change = Account::new(write.change.live, 0);
+            write.change = DotRecord::new(write.change.live, 0);
         }
     }
 

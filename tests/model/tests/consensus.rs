@@ -10,7 +10,7 @@ use quorate_model::consensus::Batch::{Empty, Write};
 use quorate_model::consensus::Step::{
     Crash, Exchange, Introduce, Learn, LoseDisk, Outbid, Prepare, Propose, Read, Vote,
 };
-use quorate_model::consensus::{ANSWERS, Bounds, Budget, Defect, LINEARIZABLE, Step};
+use quorate_model::consensus::{Bounds, Budget, Defect, LINEARIZABLE, RESPONSES, Step};
 use stateright::{Checker, HasDiscoveries, Model};
 
 /// Node 0 begins a term with the help of node 1, and catches up.
@@ -51,7 +51,10 @@ fn check(name: &str, bounds: Bounds) -> bool {
     let (states, seconds) = (checker.unique_state_count(), began.elapsed().as_secs_f64());
     println!("{name}: {states} states, {seconds:.1} s");
     let Some(path) = checker.discovery(LINEARIZABLE) else {
-        assert!(checker.discovery(ANSWERS).is_some(), "{name}: no takeover");
+        assert!(
+            checker.discovery(RESPONSES).is_some(),
+            "{name}: no takeover"
+        );
         return true;
     };
     let breach = path.last_state().breach().expect("the invariant is broken");
@@ -155,7 +158,7 @@ fn an_adopted_entry_is_not_chosen_yet() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn a_late_request_changes_no_answer() {
+fn a_late_request_changes_no_response() {
     let budget = Budget {
         late_requests: 1,
         ..budget([1, 1], 2, 1)
@@ -166,7 +169,7 @@ fn a_late_request_changes_no_answer() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn anti_entropy_changes_no_answer() {
+fn anti_entropy_changes_no_response() {
     let budget = Budget {
         exchanges: 1,
         ..budget([1, 1], 2, 1)

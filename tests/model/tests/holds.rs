@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use quorate_model::explore::{Bounds, Contexts, Interleaved};
-use quorate_model::run::{Order, explore};
+use quorate_model::explore::{Bounds, ContextPolicy, InterleavingOptions};
+use quorate_model::run::{SearchOrder, explore};
 use quorate_model::world::Fault;
 
 /// Far more than any of these explorations takes. Only a run that hangs reaches it.
@@ -16,7 +16,7 @@ const LIMIT: Duration = Duration::from_secs(600);
 /// Explores all states within the bounds. Expects no violation, and exactly `states` states.
 #[track_caller]
 fn holds(what: &str, bounds: Bounds, states: usize) {
-    let explored = explore(&bounds, Order::Breadth, 1, LIMIT);
+    let explored = explore(&bounds, SearchOrder::Breadth, 1, LIMIT);
     println!("{what}: {explored}");
     if let Some(found) = &explored.found {
         panic!("{what}:\n{found}");
@@ -42,7 +42,7 @@ fn bounds(writes: usize, puts: u32, faults: &[Fault]) -> Bounds {
     }
 }
 
-const AT_ONCE: Interleaved = Interleaved {
+const AT_ONCE: InterleavingOptions = InterleavingOptions {
     exchanges: false,
     checks: false,
     rounds: false,
@@ -53,7 +53,7 @@ const AT_ONCE: Interleaved = Interleaved {
 fn writes_alone() {
     holds("four writes, one a put", bounds(4, 1, &[]), 25_970);
     let any = Bounds {
-        contexts: Contexts::Any,
+        contexts: ContextPolicy::Any,
         ..bounds(3, 2, &[])
     };
     holds("three writes with contexts of any age", any, 138_161);
@@ -63,7 +63,7 @@ fn writes_alone() {
 #[ignore = "exhaustive"]
 fn any_one_fault() {
     let any = Bounds {
-        contexts: Contexts::Any,
+        contexts: ContextPolicy::Any,
         ..bounds(2, 2, &Fault::ALL)
     };
     holds("two writes with contexts of any age", any, 1_185_101);
@@ -97,7 +97,7 @@ fn interleaved_operations() {
         interleaved,
         ..bounds(2, 1, faults)
     };
-    let all = Interleaved {
+    let all = InterleavingOptions {
         exchanges: true,
         checks: true,
         rounds: true,
@@ -107,7 +107,7 @@ fn interleaved_operations() {
         interleaved(all, &[]),
         108_127,
     );
-    let exchanges = Interleaved {
+    let exchanges = InterleavingOptions {
         exchanges: true,
         ..AT_ONCE
     };
@@ -117,7 +117,7 @@ fn interleaved_operations() {
         interleaved(exchanges, &faults),
         708_669,
     );
-    let checks = Interleaved {
+    let checks = InterleavingOptions {
         checks: true,
         ..AT_ONCE
     };
@@ -129,7 +129,7 @@ fn interleaved_operations() {
         ..interleaved(checks, &[Fault::RecordLoss])
     };
     holds("checks interleaved, two puts", overwrite, 461_752);
-    let rounds = Interleaved {
+    let rounds = InterleavingOptions {
         rounds: true,
         ..AT_ONCE
     };

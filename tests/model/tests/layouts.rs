@@ -4,9 +4,9 @@
 //! Each test prints the number of its states:
 //! `cargo test --profile checked -p quorate-model --test layouts -- --ignored --nocapture`.
 
-use quorate_model::layouts::amnesia::{self, Claim};
+use quorate_model::layouts::amnesia::{self, CheckedProperty};
 use quorate_model::layouts::transition::{Bounds, Defect};
-use quorate_model::layouts::{Explored, agreement, explore, home};
+use quorate_model::layouts::{ExplorationResult, agreement, explore, home};
 
 /// The replicas of a key before and after the change, as bit sets of nodes.
 const CHANGES: [(&str, [u8; 2]); 6] = [
@@ -20,7 +20,7 @@ const CHANGES: [(&str, [u8; 2]); 6] = [
 
 const FIVE_BECOME_THREE: [u8; 2] = [0b11111, 0b00111];
 
-fn print(what: &str, explored: &Explored) {
+fn print(what: &str, explored: &ExplorationResult) {
     println!(
         "{what}: {} states, {:.1} s",
         explored.states, explored.seconds
@@ -121,7 +121,7 @@ fn every_majority_needs_a_node_that_was_not_declared_dead() {
             "one of two",
             [0b0011, 0b0110],
             0b0001,
-            Some(Defect::DeadAnswer),
+            Some(Defect::DeadResponse),
         ),
         ("two of three", [0b00111, 0b11001], 0b00110, None),
     ] {
@@ -231,10 +231,10 @@ fn assert_needs(name: &str, layouts: [u8; 2], defect: Defect) {
     }
 }
 
-/// A replica set gets another `n`, or other regions.
+/// A keyspace gets another `n`, or other regions.
 #[test]
 #[ignore = "exhaustive"]
-fn strict_reads_hold_while_a_replica_set_is_altered() {
+fn strict_reads_hold_while_a_keyspace_is_altered() {
     assert_needs("one becomes three", [0b001, 0b111], Defect::OldQuorumSize);
     assert_needs("three become one", [0b111, 0b001], Defect::NewQuorumSize);
     assert_needs("a region joins", [0b0011, 0b1111], Defect::OldQuorumSize);
@@ -377,7 +377,7 @@ fn one_wipe(proposers: &[usize]) -> amnesia::Bounds {
         crashes: 0,
         mortal: 0,
         forced: 0,
-        claim: Claim::Agreement,
+        claim: CheckedProperty::Agreement,
         without: None,
     }
 }
@@ -450,7 +450,7 @@ fn amnesia_recovery_asks_a_proposer_that_is_no_acceptor() {
 fn amnesia_ends_after_a_power_loss_of_all_nodes() {
     let bounds = amnesia::Bounds {
         crashes: 3,
-        claim: Claim::Recovery,
+        claim: CheckedProperty::Recovery,
         ..one_wipe(&[0])
     };
     let defects = [amnesia::Defect::OnlyRecoveredRespond];
@@ -472,7 +472,7 @@ fn amnesia_does_not_block_a_forced_change() {
     assert_amnesia_needs("forced, live proposer", &forced(0), &defects);
     let bounds = amnesia::Bounds {
         crashes: 1,
-        claim: Claim::ForcedChange,
+        claim: CheckedProperty::ForcedChange,
         ..forced(2)
     };
     assert_amnesia_needs("forced, progress", &bounds, &[ForcedNeedsRecovered]);

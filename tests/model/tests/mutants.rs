@@ -9,37 +9,37 @@
 
 use std::time::Duration;
 
-use quorate_model::explore::{Bounds, Interleaved};
-use quorate_model::judge::Breach;
+use quorate_model::explore::{Bounds, InterleavingOptions};
+use quorate_model::invariants::Violation;
 use quorate_model::rules::{Defect, Rules};
-use quorate_model::run::{Explored, Order, explore};
+use quorate_model::run::{ExplorationResult, SearchOrder, explore};
 use quorate_model::world::Fault::{self, Crash, RecordLoss, Replacement, Rollback};
 
 /// Far more than any of these explorations takes. Only a run that hangs reaches it.
 const LIMIT: Duration = Duration::from_secs(600);
 
-const AT_ONCE: Interleaved = Interleaved {
+const AT_ONCE: InterleavingOptions = InterleavingOptions {
     exchanges: false,
     checks: false,
     rounds: false,
 };
-const EXCHANGES: Interleaved = Interleaved {
+const EXCHANGES: InterleavingOptions = InterleavingOptions {
     exchanges: true,
     ..AT_ONCE
 };
-const CHECKS: Interleaved = Interleaved {
+const CHECKS: InterleavingOptions = InterleavingOptions {
     checks: true,
     ..AT_ONCE
 };
-const ROUNDS: Interleaved = Interleaved {
+const ROUNDS: InterleavingOptions = InterleavingOptions {
     rounds: true,
     ..AT_ONCE
 };
-const EXCHANGES_AND_ROUNDS: Interleaved = Interleaved {
+const EXCHANGES_AND_ROUNDS: InterleavingOptions = InterleavingOptions {
     checks: false,
     ..ALL_INTERLEAVED
 };
-const ALL_INTERLEAVED: Interleaved = Interleaved {
+const ALL_INTERLEAVED: InterleavingOptions = InterleavingOptions {
     exchanges: true,
     checks: true,
     rounds: true,
@@ -55,11 +55,11 @@ const READ_REPAIR_DEFECTS: [Defect; 3] = [
 /// The bounds within which the lack of a rule causes a violation: the maximum numbers of writes and
 /// puts, the faults (each at most once, all of them possible in one run), the operations that take
 /// several steps, and how often a replica may move.
-struct Within(usize, u32, &'static [Fault], Interleaved, u8);
+struct MutantBounds(usize, u32, &'static [Fault], InterleavingOptions, u8);
 
-impl Within {
-    fn explored(&self, defects: &[Defect]) -> Explored {
-        let Within(writes, puts, faults, interleaved, moves) = *self;
+impl MutantBounds {
+    fn explored(&self, defects: &[Defect]) -> ExplorationResult {
+        let MutantBounds(writes, puts, faults, interleaved, moves) = *self;
         let bounds = Bounds {
             writes,
             puts,
@@ -76,7 +76,7 @@ impl Within {
             rules: Rules::without(defects),
             ..Bounds::small()
         };
-        let explored = explore(&bounds, Order::Breadth, 1, LIMIT);
+        let explored = explore(&bounds, SearchOrder::Breadth, 1, LIMIT);
         println!("without {defects:?}: {explored}");
         explored
     }
@@ -84,58 +84,88 @@ impl Within {
 
 /// The violation that occurs without this rule, the number of steps to it, and the bounds; `None`
 /// if another rule backs this one up.
-fn missed(defect: Defect) -> Option<(Within, Breach, usize)> {
-    use Breach::{Lost, Returned, StrictRead, TombstoneNeverSpreads};
+fn missed(defect: Defect) -> Option<(MutantBounds, Violation, usize)> {
+    use Violation::{Lost, Returned, StrictRead, TombstoneNeverSpreads};
     // The dot of the first write is 1.
     let (lost, returned, unknown) = (Lost(1), Returned(1), TombstoneNeverSpreads(1));
     Some(match defect {
-        Defect::NoFilter => (Within(2, 1, &[], AT_ONCE, 0), StrictRead, 8),
-        Defect::PurgeAtMajority => (Within(2, 1, &[], AT_ONCE, 0), StrictRead, 5),
-        Defect::ConfirmBeforeSync => (Within(2, 1, &[Crash], AT_ONCE, 0), StrictRead, 8),
+        Defect::NoFilter => (MutantBounds(2, 1, &[], AT_ONCE, 0), StrictRead, 8),
+        Defect::PurgeAtMajority => (MutantBounds(2, 1, &[], AT_ONCE, 0), StrictRead, 5),
+        Defect::ConfirmBeforeSync => (MutantBounds(2, 1, &[Crash], AT_ONCE, 0), StrictRead, 8),
         Defect::CollectorConfirmsFirst => {
             let faults = &[RecordLoss, Replacement];
-            (Within(2, 1, faults, ROUNDS, 0), returned, 11)
+            (MutantBounds(2, 1, faults, ROUNDS, 0), returned, 11)
         }
-        Defect::AdoptedRemovalIgnored => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), returned, 5),
-        Defect::KeptOutIsAcknowledged => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 4),
-        Defect::TombstonesStayBehind => (Within(2, 1, &[Replacement], AT_ONCE, 0), StrictRead, 6),
-        Defect::AdoptedVotes => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 4),
-        Defect::AdoptedIsMute => (Within(2, 1, &[Rollback], AT_ONCE, 2), returned, 12),
+        Defect::AdoptedRemovalIgnored => {
+            (MutantBounds(2, 1, &[RecordLoss], AT_ONCE, 0), returned, 5)
+        }
+        Defect::KeptOutIsAcknowledged => (MutantBounds(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 4),
+        Defect::TombstonesStayBehind => (
+            MutantBounds(2, 1, &[Replacement], AT_ONCE, 0),
+            StrictRead,
+            6,
+        ),
+        Defect::AdoptedVotes => (MutantBounds(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 4),
+        Defect::AdoptedIsMute => (MutantBounds(2, 1, &[Rollback], AT_ONCE, 2), returned, 12),
         Defect::RecoveringVotes => (
-            Within(2, 1, &[RecordLoss, Replacement], AT_ONCE, 0),
+            MutantBounds(2, 1, &[RecordLoss, Replacement], AT_ONCE, 0),
             lost,
             4,
         ),
         Defect::RecoveringHolds => (
-            Within(2, 1, &[Rollback, Replacement], AT_ONCE, 0),
+            MutantBounds(2, 1, &[Rollback, Replacement], AT_ONCE, 0),
             returned,
             9,
         ),
-        Defect::RollbackUnnoticed => (Within(2, 1, &[Replacement], AT_ONCE, 0), StrictRead, 3),
-        Defect::DoubtIsComplete => (Within(2, 1, &[Replacement], AT_ONCE, 0), StrictRead, 11),
-        Defect::OneExchangeRecovers => (Within(2, 1, &[Replacement], AT_ONCE, 0), StrictRead, 4),
-        Defect::NeverSeenVotes => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 3),
-        Defect::OneVoteRemoves => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 4),
-        Defect::AlwaysRestored => (Within(2, 1, &[Replacement], AT_ONCE, 0), returned, 9),
+        Defect::RollbackUnnoticed => (
+            MutantBounds(2, 1, &[Replacement], AT_ONCE, 0),
+            StrictRead,
+            3,
+        ),
+        Defect::DoubtIsComplete => (
+            MutantBounds(2, 1, &[Replacement], AT_ONCE, 0),
+            StrictRead,
+            11,
+        ),
+        Defect::OneExchangeRecovers => (
+            MutantBounds(2, 1, &[Replacement], AT_ONCE, 0),
+            StrictRead,
+            4,
+        ),
+        Defect::NeverSeenVotes => (MutantBounds(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 3),
+        Defect::OneVoteRemoves => (MutantBounds(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 4),
+        Defect::AlwaysRestored => (MutantBounds(2, 1, &[Replacement], AT_ONCE, 0), returned, 9),
         Defect::PullNotVoid | Defect::PullVoidByStoredAlone => {
             let faults = &[RecordLoss, Replacement];
-            (Within(2, 1, faults, CHECKS, 0), returned, 12)
+            (MutantBounds(2, 1, faults, CHECKS, 0), returned, 12)
         }
-        Defect::AdoptsAtEnd => (Within(2, 1, &[Replacement], EXCHANGES, 0), StrictRead, 9),
-        Defect::RemovalComesAlone => (Within(2, 2, &[RecordLoss], AT_ONCE, 0), StrictRead, 4),
-        Defect::WritesTakenInPart => (Within(2, 2, &[RecordLoss], AT_ONCE, 0), lost, 6),
-        Defect::ReusesDot => (Within(2, 2, &[Replacement], AT_ONCE, 0), lost, 5),
-        Defect::ConfirmsUnapplied => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), StrictRead, 5),
-        Defect::UnansweredHolds => (Within(2, 1, &[RecordLoss], ROUNDS, 0), returned, 13),
-        Defect::NobodyHoldsRemoves => (Within(1, 1, &[RecordLoss, Crash], CHECKS, 0), lost, 12),
-        Defect::PutSendsContextAlone => (Within(3, 2, &[], AT_ONCE, 0), unknown, 4),
-        Defect::PutOmitsSiblings => (Within(3, 3, &[], AT_ONCE, 0), StrictRead, 5),
-        Defect::MergeKeepsFlag => (Within(3, 3, &[], AT_ONCE, 0), unknown, 4),
-        Defect::FiltersTombstonesOfValue => (Within(2, 2, &[RecordLoss], AT_ONCE, 0), unknown, 4),
-        Defect::RestoresValueAlone => (Within(2, 2, &[RecordLoss], AT_ONCE, 0), unknown, 5),
-        Defect::RepairSendsDifference => (Within(3, 2, &[RecordLoss], AT_ONCE, 0), unknown, 6),
-        Defect::RepairEchoesTombstones => (Within(3, 3, &[RecordLoss], AT_ONCE, 0), lost, 7),
-        Defect::RepliesBeforeSync => (Within(3, 3, &[Crash], AT_ONCE, 0), StrictRead, 8),
+        Defect::AdoptsAtEnd => (
+            MutantBounds(2, 1, &[Replacement], EXCHANGES, 0),
+            StrictRead,
+            9,
+        ),
+        Defect::RemovalComesAlone => (MutantBounds(2, 2, &[RecordLoss], AT_ONCE, 0), StrictRead, 4),
+        Defect::WritesTakenInPart => (MutantBounds(2, 2, &[RecordLoss], AT_ONCE, 0), lost, 6),
+        Defect::ReusesDot => (MutantBounds(2, 2, &[Replacement], AT_ONCE, 0), lost, 5),
+        Defect::ConfirmsUnapplied => (MutantBounds(2, 1, &[RecordLoss], AT_ONCE, 0), StrictRead, 5),
+        Defect::UnansweredHolds => (MutantBounds(2, 1, &[RecordLoss], ROUNDS, 0), returned, 13),
+        Defect::NobodyHoldsRemoves => (
+            MutantBounds(1, 1, &[RecordLoss, Crash], CHECKS, 0),
+            lost,
+            12,
+        ),
+        Defect::PutSendsContextAlone => (MutantBounds(3, 2, &[], AT_ONCE, 0), unknown, 4),
+        Defect::PutOmitsSiblings => (MutantBounds(3, 3, &[], AT_ONCE, 0), StrictRead, 5),
+        Defect::MergeKeepsFlag => (MutantBounds(3, 3, &[], AT_ONCE, 0), unknown, 4),
+        Defect::FiltersTombstonesOfValue => {
+            (MutantBounds(2, 2, &[RecordLoss], AT_ONCE, 0), unknown, 4)
+        }
+        Defect::RestoresValueAlone => (MutantBounds(2, 2, &[RecordLoss], AT_ONCE, 0), unknown, 5),
+        Defect::RepairSendsDifference => {
+            (MutantBounds(3, 2, &[RecordLoss], AT_ONCE, 0), unknown, 6)
+        }
+        Defect::RepairEchoesTombstones => (MutantBounds(3, 3, &[RecordLoss], AT_ONCE, 0), lost, 7),
+        Defect::RepliesBeforeSync => (MutantBounds(3, 3, &[Crash], AT_ONCE, 0), StrictRead, 8),
         Defect::RoundOutlivesCollector
         | Defect::RecoveringConfirms
         | Defect::WritesPassRecovery
@@ -144,7 +174,7 @@ fn missed(defect: Defect) -> Option<(Within, Breach, usize)> {
 }
 
 #[track_caller]
-fn is_caught(within: &Within, defects: &[Defect], breach: Breach, steps: usize) {
+fn is_caught(within: &MutantBounds, defects: &[Defect], breach: Violation, steps: usize) {
     let explored = within.explored(defects);
     let found = explored
         .found
@@ -175,9 +205,9 @@ fn each_rule_is_needed() {
 #[test]
 #[ignore = "exhaustive"]
 fn a_collector_that_lost_state_needs_one_of_two_rules() {
-    let within = Within(2, 1, &[RecordLoss, Replacement], ROUNDS, 0);
+    let within = MutantBounds(2, 1, &[RecordLoss, Replacement], ROUNDS, 0);
     let both = [Defect::RoundOutlivesCollector, Defect::RecoveringConfirms];
-    is_caught(&within, &both, Breach::Returned(1), 14);
+    is_caught(&within, &both, Violation::Returned(1), 14);
     for alone in both {
         assert!(within.explored(&[alone]).is_complete, "{alone:?}");
     }
@@ -188,7 +218,7 @@ fn a_collector_that_lost_state_needs_one_of_two_rules() {
 #[test]
 #[ignore = "exhaustive"]
 fn a_confirmation_that_was_lost_needs_one_of_two_rules() {
-    let within = Within(2, 1, &[Replacement], EXCHANGES_AND_ROUNDS, 0);
+    let within = MutantBounds(2, 1, &[Replacement], EXCHANGES_AND_ROUNDS, 0);
     let both = [Defect::ConfirmationOutlivesLoss, Defect::WritesPassRecovery];
-    is_caught(&within, &both, Breach::StrictRead, 15);
+    is_caught(&within, &both, Violation::StrictRead, 15);
 }

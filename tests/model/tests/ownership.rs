@@ -5,7 +5,7 @@
 //! `cargo test --profile checked -p quorate-model --test ownership -- --ignored --nocapture`.
 
 use quorate_model::layouts::explore;
-use quorate_model::ownership::{Bounds, Claim, Defect, Exception};
+use quorate_model::ownership::{Bounds, CheckedProperty, Defect, Exception};
 
 /// One of two replicas is replaced.
 const REPLACEMENT: [u8; 2] = [0b011, 0b110];
@@ -39,7 +39,7 @@ fn assert_holds(bounds: &Bounds) {
 }
 
 /// Two replicas with all harmless events: a planned stop, a glitch, idle peers, an avoided node.
-fn pair(claim: Claim) -> Bounds {
+fn pair(claim: CheckedProperty) -> Bounds {
     Bounds {
         stops: 1,
         glitches: 1,
@@ -50,7 +50,7 @@ fn pair(claim: Claim) -> Bounds {
 }
 
 /// The same with these exceptions, and one fault.
-fn failing_pair(claim: Claim, exceptions: &[Exception]) -> Bounds {
+fn failing_pair(claim: CheckedProperty, exceptions: &[Exception]) -> Bounds {
     Bounds {
         exceptions: exceptions.to_vec(),
         faults: 1,
@@ -61,11 +61,11 @@ fn failing_pair(claim: Claim, exceptions: &[Exception]) -> Bounds {
 fn recovering_pair(exceptions: &[Exception]) -> Bounds {
     Bounds {
         glitches: 0,
-        ..failing_pair(Claim::Recovery, exceptions)
+        ..failing_pair(CheckedProperty::Recovery, exceptions)
     }
 }
 
-fn change(claim: Claim, layouts: &[u8]) -> Bounds {
+fn change(claim: CheckedProperty, layouts: &[u8]) -> Bounds {
     Bounds {
         layouts: layouts.to_vec(),
         writes: 2,
@@ -74,7 +74,7 @@ fn change(claim: Claim, layouts: &[u8]) -> Bounds {
 }
 
 /// The cases without an exception.
-fn healthy(claim: Claim) -> [Bounds; 6] {
+fn healthy(claim: CheckedProperty) -> [Bounds; 6] {
     let three = Bounds::new(claim, 3);
     [
         Bounds {
@@ -101,7 +101,7 @@ fn healthy(claim: Claim) -> [Bounds; 6] {
     ]
 }
 
-fn one_hangs(claim: Claim) -> Bounds {
+fn one_hangs(claim: CheckedProperty) -> Bounds {
     Bounds {
         hung: Some(0),
         ..Bounds::new(claim, 3)
@@ -138,24 +138,28 @@ fn assert_two_own(bounds: Bounds, exception: Exception, step: &str) {
 #[test]
 #[ignore = "exhaustive"]
 fn one_replica_owns_without_exceptions() {
-    healthy(Claim::OneOwner).iter().for_each(assert_holds);
-    assert_holds(&one_hangs(Claim::OneOwner));
+    healthy(CheckedProperty::OneOwner)
+        .iter()
+        .for_each(assert_holds);
+    assert_holds(&one_hangs(CheckedProperty::OneOwner));
 }
 
 #[test]
 #[ignore = "exhaustive"]
 fn no_replica_deadlocks_or_keeps_the_ownership_from_another() {
-    healthy(Claim::Progress).iter().for_each(assert_holds);
+    healthy(CheckedProperty::Progress)
+        .iter()
+        .for_each(assert_holds);
     assert_holds(&Bounds {
         stops: 0,
-        ..failing_pair(Claim::Progress, &FAILURES)
+        ..failing_pair(CheckedProperty::Progress, &FAILURES)
     });
 }
 
 #[test]
 #[ignore = "exhaustive"]
 fn two_own_after_a_timeout_of_the_permission() {
-    let bounds = Bounds::new(Claim::OneOwner, 2);
+    let bounds = Bounds::new(CheckedProperty::OneOwner, 2);
     assert_two_own(bounds, Exception::PermissionTimeout, "TimeOutPermission");
 }
 
@@ -163,14 +167,18 @@ fn two_own_after_a_timeout_of_the_permission() {
 #[test]
 #[ignore = "exhaustive"]
 fn two_own_after_a_wrong_suspicion() {
-    let bounds = Bounds::new(Claim::OneOwner, 2);
+    let bounds = Bounds::new(CheckedProperty::OneOwner, 2);
     assert_two_own(bounds, Exception::LostConnection, "Disconnect");
 }
 
 #[test]
 #[ignore = "exhaustive"]
 fn two_own_if_a_restarted_node_connects_slowly() {
-    assert_two_own(pair(Claim::OneOwner), Exception::SlowConnection, "TimeOut");
+    assert_two_own(
+        pair(CheckedProperty::OneOwner),
+        Exception::SlowConnection,
+        "TimeOut",
+    );
 }
 
 /// The restarted node gets the permission of its peer. Then the peer notices the end of the old
@@ -178,47 +186,55 @@ fn two_own_if_a_restarted_node_connects_slowly() {
 #[test]
 #[ignore = "exhaustive"]
 fn two_own_if_a_restart_is_noticed_late() {
-    assert_two_own(pair(Claim::OneOwner), Exception::UnnoticedRestart, "Start");
+    assert_two_own(
+        pair(CheckedProperty::OneOwner),
+        Exception::UnnoticedRestart,
+        "Start",
+    );
 }
 
 #[test]
 #[ignore = "exhaustive"]
 fn two_own_while_the_write_of_a_crashed_node_is_in_flight() {
-    assert_two_own(Bounds::new(Claim::OneOwner, 2), Exception::Crash, "Crash");
+    assert_two_own(
+        Bounds::new(CheckedProperty::OneOwner, 2),
+        Exception::Crash,
+        "Crash",
+    );
 }
 
 #[test]
 #[ignore = "exhaustive"]
 fn two_own_after_an_unknown_outcome() {
-    let bounds = Bounds::new(Claim::OneOwner, 2);
+    let bounds = Bounds::new(CheckedProperty::OneOwner, 2);
     assert_two_own(bounds, Exception::UnknownOutcome, "AbandonWrites");
 }
 
 #[test]
 #[ignore = "exhaustive"]
 fn two_own_if_a_replica_that_was_declared_dead_still_runs() {
-    let bounds = change(Claim::OneOwner, &REPLACEMENT);
+    let bounds = change(CheckedProperty::OneOwner, &REPLACEMENT);
     assert_two_own(bounds, Exception::DeclaredDead, "LearnLayouts");
 }
 
 #[test]
 #[ignore = "exhaustive"]
 fn two_own_if_a_write_outlasts_its_layout() {
-    let bounds = change(Claim::OneOwner, &REPLACEMENT);
+    let bounds = change(CheckedProperty::OneOwner, &REPLACEMENT);
     assert_two_own(bounds, Exception::WriteOutlastsLayout, "LearnLayouts");
 }
 
 #[test]
 #[ignore = "exhaustive"]
 fn two_own_if_quorums_do_not_overlap() {
-    let bounds = Bounds::new(Claim::OneOwner, 2);
+    let bounds = Bounds::new(CheckedProperty::OneOwner, 2);
     assert_two_own(bounds, Exception::WeakQuorum, "EndWrites");
 }
 
 #[test]
 #[ignore = "exhaustive"]
 fn each_region_has_an_owner_with_local_conditions() {
-    let bounds = Bounds::new(Claim::OneOwner, 2);
+    let bounds = Bounds::new(CheckedProperty::OneOwner, 2);
     assert_two_own(bounds, Exception::LocalConditions, "Write");
 }
 
@@ -253,13 +269,13 @@ fn an_owner_misses_a_timeout_if_the_request_is_lost() {
 #[test]
 #[ignore = "exhaustive"]
 fn each_rule_of_the_exclusion_is_needed() {
-    let claim = Claim::OneOwner;
+    let claim = CheckedProperty::OneOwner;
     let defects = [
         Defect::GrantsWhileWriting,
         Defect::GrantKeepsPermission,
         Defect::GrantKeepsRequest,
         Defect::AnyReplyCounts,
-        Defect::RefusalGrants,
+        Defect::RejectionGrants,
         Defect::NoCatchUp,
         Defect::NoWaitAfterStart,
         Defect::NoWaitForAsker,
@@ -278,7 +294,7 @@ fn each_rule_of_the_exclusion_is_needed() {
 fn the_exclusion_resumes_after_failures_and_each_rule_for_this_is_needed() {
     let failing = Bounds {
         stops: 0,
-        ..failing_pair(Claim::KnownCauses, &FAILURES)
+        ..failing_pair(CheckedProperty::KnownCauses, &FAILURES)
     };
     let defects = [
         Defect::IgnoresConnections,
@@ -303,14 +319,14 @@ fn each_rule_for_progress_is_needed() {
         Defect::NoRetry,
         Defect::WaitsForDownPeers,
     ];
-    assert_needed(&pair(Claim::Progress), &defects);
-    assert_needed(&one_hangs(Claim::Progress), &[Defect::NoTimeout]);
+    assert_needed(&pair(CheckedProperty::Progress), &defects);
+    assert_needed(&one_hangs(CheckedProperty::Progress), &[Defect::NoTimeout]);
 }
 
 #[test]
 #[ignore = "exhaustive"]
 fn the_claims_hold_within_larger_bounds() {
-    for claim in [Claim::OneOwner, Claim::Progress] {
+    for claim in [CheckedProperty::OneOwner, CheckedProperty::Progress] {
         assert_holds(&Bounds {
             stops: 1,
             glitches: 1,
@@ -326,7 +342,7 @@ fn the_claims_hold_within_larger_bounds() {
             ..change(claim, &RETURN)
         });
     }
-    for claim in [Claim::KnownCauses, Claim::Progress] {
+    for claim in [CheckedProperty::KnownCauses, CheckedProperty::Progress] {
         assert_holds(&Bounds {
             faults: 2,
             are_idle: false,

@@ -1,11 +1,11 @@
 //! Checks the model of rollback detection, with all rules and without each one.
 
-use quorate_model::witnesses::{DETECTED, Defect, Witnesses};
+use quorate_model::witnesses::{DETECTED, Defect, WitnessModel};
 use stateright::{Checker as _, Model as _};
 
 /// The violated properties, with this many other machines.
 fn check(machines: usize, returns: bool, defect: Option<Defect>) -> Vec<&'static str> {
-    let model = Witnesses {
+    let model = WitnessModel {
         machines,
         stale_machine_returns: returns,
         defect,

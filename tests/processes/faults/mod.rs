@@ -33,10 +33,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_sim::history::{Operation, Outcome};
-use quorate_sim::losses::{Loss, excuse};
+use quorate_sim::losses::{DataLossEvent, excuse};
 use quorate_tests::changes::{complete, stage_joins};
+use quorate_tests::checker::{BOUND, SaveOnPanic, StopOnDrop, at_rest, check_consistency, count};
 use quorate_tests::clients::{Client, Quorums, REPLICAS, Recorder};
-use quorate_tests::judgement::{BOUND, SaveOnPanic, StopOnDrop, at_rest, count, judge};
 use quorate_tests::nemesis::{Fault, Nemesis};
 use quorate_tests::network::{Link, Network};
 use quorate_tests::{Cluster, free_address, http, network, wait_until};
@@ -76,8 +76,8 @@ fn hints(cluster: &Cluster, nodes: u16) -> Option<u64> {
     let mut sum = 0;
     for number in 1..=nodes {
         let url = format!("http://{}/metrics", cluster.address(number));
-        let mut answer = http().get(url).call().ok()?;
-        let text = answer.body_mut().read_to_string().ok()?;
+        let mut response = http().get(url).call().ok()?;
+        let text = response.body_mut().read_to_string().ok()?;
         for line in text
             .lines()
             .filter(|line| line.starts_with("quorate_hints_pending{"))
@@ -92,12 +92,12 @@ fn hints(cluster: &Cluster, nodes: u16) -> Option<u64> {
 /// of them have the same value.
 fn primaries_with_value(url: &str) -> Option<Vec<u16>> {
     let request = http().get(format!("{url}?r=all&sloppy=false&explain=true"));
-    let answer = request
+    let response = request
         .call()
         .ok()
-        .filter(|answer| matches!(answer.status().as_u16(), 200 | 300))?;
+        .filter(|response| matches!(response.status().as_u16(), 200 | 300))?;
     let explanation: Json =
-        serde_json::from_slice(answer.headers()["quorate-explain"].as_bytes()).unwrap();
+        serde_json::from_slice(response.headers()["quorate-explain"].as_bytes()).unwrap();
     let replicas = explanation["replicas"].as_array().unwrap();
     // If the digests differ, the coordinator asks all replicas for their records.
     let steps = replicas
@@ -159,9 +159,9 @@ fn no_fault_loses_acknowledged_writes_or_restores_deleted_values() {
 #[ignore = "slow"]
 fn no_fault_loses_acknowledged_writes_in_a_cluster_that_grew_from_one_node() {
     check_faults("faults-grown", |nodes, seed| {
-        let mut cluster = Cluster::init_with_room(1, nodes - 1);
+        let mut cluster = Cluster::init_with_capacity(1, nodes - 1);
         for number in 2..=nodes {
-            let _ = cluster.admit_as(number, &[]);
+            let _ = cluster.enroll_as(number, &[]);
         }
         let network = network::between_regions(&cluster, &vec!["local"; nodes.into()], seed);
         cluster.start_all();
@@ -224,11 +224,11 @@ fn check_faults(name: &str, create: impl FnOnce(u16, u64) -> (Cluster, Network))
     // All faults have ended, so the cluster has to work again.
     let counts = nemesis.counts().clone();
     let losses = nemesis.losses().iter();
-    let losses = losses.map(|moment| Loss {
+    let losses = losses.map(|moment| DataLossEvent {
         at: recorder.at(*moment),
         key: None,
     });
-    let losses: Vec<Loss> = losses.collect();
+    let losses: Vec<DataLossEvent> = losses.collect();
     let cluster = nemesis.cluster();
     cluster.await_all();
     let all = Quorums::of_primaries(REPLICAS, REPLICAS);
@@ -258,7 +258,7 @@ fn check_faults(name: &str, create: impl FnOnce(u16, u64) -> (Cluster, Network))
 
     let mut history = recorder.history();
     excuse(&mut history, &losses, false);
-    let found = judge(&history, &shown);
+    let found = check_consistency(&history, &shown);
     let with = |outcome| count(&history, |op| op.outcome == outcome);
     let (passed, lost) = network.counts();
     let faults: Vec<String> = Fault::ALL
@@ -283,7 +283,7 @@ fn check_faults(name: &str, create: impl FnOnce(u16, u64) -> (Cluster, Network))
     // Check that the oracle detects errors: it must report a put that is removed from the result.
     let values = shown.get_mut(after).expect("it was read");
     values.retain(|value| *value != put);
-    let found = judge(&history, &shown);
+    let found = check_consistency(&history, &shown);
     let lost = format!("key {after}: put {put} was acknowledged and is lost");
     assert!(
         found.len() == 1 && found[0].starts_with(&lost),
@@ -309,7 +309,10 @@ fn the_oracle_detects_lost_writes() {
         put.extend(number);
     }
     let rest = at_rest(&mut client, &all_of(NODES), &keys);
-    assert_eq!(judge(&recorder.history(), &rest), Vec::<String>::new());
+    assert_eq!(
+        check_consistency(&recorder.history(), &rest),
+        Vec::<String>::new()
+    );
 
     // Delete the data of all nodes, because a single node would recover its data from the others.
     for number in 1..=NODES {
@@ -318,14 +321,14 @@ fn the_oracle_detects_lost_writes() {
         fs::remove_dir_all(data).expect("a node has data");
     }
     cluster.ok(&[
-        "found",
+        "create-cluster",
         "--force",
         "--config",
         &cluster.node_config(1).to_string_lossy(),
     ]);
     cluster.start_all();
     let rest = at_rest(&mut client, &all_of(NODES), &keys);
-    let found = judge(&recorder.history(), &rest);
+    let found = check_consistency(&recorder.history(), &rest);
     for (key, number) in keys.iter().zip(put) {
         let lost = format!("key {key}: put {number} was acknowledged and is lost");
         assert!(

@@ -3,7 +3,7 @@
 //! In each test, the first replica runs a write while it loses its network. A client goes on at
 //! another node, and then the first replica returns.
 
-use quorate_tests::judgement::BOUND;
+use quorate_tests::checker::BOUND;
 use quorate_tests::{Cluster, RedisClient, network, wait_until};
 
 use super::{listen_for_redis, partition, primaries_with_value};
@@ -35,11 +35,11 @@ impl Scenario {
         let attempt = |tag: usize| {
             let run = |node: u16, commands: &str| {
                 let mut client = RedisClient::connect(&ports[usize::from(node) - 1]);
-                client.ask(&["MULTI"]);
+                client.call(&["MULTI"]);
                 for command in commands.replace('@', &format!("{{{tag}}}")).split(';') {
-                    client.ask(&Vec::from_iter(command.split_whitespace()));
+                    client.call(&Vec::from_iter(command.split_whitespace()));
                 }
-                client.ask(&["EXEC"])
+                client.call(&["EXEC"])
             };
             let succeeds = |node, commands: &str| {
                 let reply = run(node, commands);

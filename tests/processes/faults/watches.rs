@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_tests::changes::{apply, is_done};
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 use quorate_tests::nemesis::Nemesis;
 use quorate_tests::{Cluster, http, network, wait_until};
 use rand::seq::IndexedRandom as _;
@@ -19,7 +19,7 @@ use crate::common::start_gateway;
 use crate::followers::{Follower, Values, connect, mirror, mirrored, prefix_url, read_strictly};
 
 /// Each kind has a bucket of its name.
-const KINDS: [&str; 5] = ["register", "lww", "counter", "set", "map"];
+const KINDS: [&str; 5] = ["multi-value", "lww", "counter", "set", "map"];
 /// The watches follow the first key, or the prefix. Other keys must not appear.
 const KEYS: [&str; 5] = ["in-0", "in-1", "in-2", "in-3", "out"];
 const PREFIX: &str = "in-";
@@ -38,27 +38,27 @@ fn change(origin: &str, kind: &str, key: &str, number: u32, query: &str) -> bool
         let request = http().post(url("crdt")).content_type("application/json");
         request.send(change.to_string())
     };
-    let answer = match kind {
+    let response = match kind {
         "counter" => post(json!({"increment": number})),
         "set" => post(json!({"add": [text]})),
         "map" => post(json!({"update": {"name_register": text}})),
-        // Every second put to a register adds a sibling.
-        "register" if number % 2 == 1 => {
+        // Every second put to a multi-value bucket adds a sibling.
+        "multi-value" if number % 2 == 1 => {
             let put = http().put(url("keys")).header("Quorate-Context", "none");
             put.send(text)
         }
         _ => http().put(url("keys")).send(text),
     };
-    answer.is_ok_and(|answer| answer.status().is_success())
+    response.is_ok_and(|response| response.status().is_success())
 }
 
 fn delete(origin: &str, kind: &str, key: &str, query: &str) -> bool {
     let is_crdt = !KINDS[..2].contains(&kind);
     let route = if is_crdt { "crdt" } else { "keys" };
-    let answer = http().delete(format!("{origin}/v1/buckets/{kind}/{route}/{key}?{query}"));
-    answer
+    let response = http().delete(format!("{origin}/v1/buckets/{kind}/{route}/{key}?{query}"));
+    response
         .call()
-        .is_ok_and(|answer| answer.status().is_success())
+        .is_ok_and(|response| response.status().is_success())
 }
 
 /// Changes and deletes keys at all nodes. Some values expire.
@@ -84,8 +84,8 @@ fn watches_end_right(settings: &str) -> i64 {
     let seed = from_environment("QUORATE_FAULTS_SEED", SEED);
     eprintln!("QUORATE_FAULTS_SEED={seed}");
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    let mut cluster = Cluster::init_with_room(NODES - 1, 1);
-    let joiner = cluster.admit_as(NODES, &[]);
+    let mut cluster = Cluster::init_with_capacity(NODES - 1, 1);
+    let joiner = cluster.enroll_as(NODES, &[]);
     for config in (1..=NODES).map(|number| cluster.node_config(number)) {
         let rest = fs::read_to_string(&config).unwrap();
         fs::write(config, format!("{settings}\n{rest}")).unwrap();

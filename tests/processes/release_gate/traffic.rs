@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_tests::judgement::BOUND;
+use quorate_tests::checker::BOUND;
 use quorate_tests::network::{self, Link, Network};
 use quorate_tests::{Cluster, http, is_ok, wait_until};
 use rand::RngCore;
@@ -27,7 +27,7 @@ fn start(regions: &str, nodes: u16, link: Link, variables: &[(&str, &str)]) -> (
         }
     }
     cluster.start_all_with(|_, server| _ = server.envs(variables.iter().copied()));
-    // A node answers clients before it is connected to all others.
+    // A node responds to clients before it is connected to all others.
     assert!(wait_until(BOUND, || cluster.is_connected()));
     (cluster, network)
 }
@@ -41,9 +41,9 @@ fn random(bytes: usize) -> Vec<u8> {
 /// Puts a value through a node, and returns the latency. Panics if the put fails.
 fn put(agent: &ureq::Agent, url: &str, value: &[u8]) -> Duration {
     let began = Instant::now();
-    let mut answer = agent.put(url).send(value).expect("the node answers");
-    let body = answer.body_mut().read_to_string();
-    assert_eq!(answer.status(), 204, "{url}: {body:?}");
+    let mut response = agent.put(url).send(value).expect("the node responds");
+    let body = response.body_mut().read_to_string();
+    assert_eq!(response.status(), 204, "{url}: {body:?}");
     began.elapsed()
 }
 
@@ -135,7 +135,7 @@ fn a_link_that_is_too_slow_delays_no_request() {
     let (cluster, network) = start("eu,us", 4, slow, &variables);
     let resident = || {
         let node = [1, 3].map(|node| cluster.metric(node, "quorate_process_resident_memory_bytes"));
-        node.into_iter().flatten().max().expect("a node answers")
+        node.into_iter().flatten().max().expect("a node responds")
     };
     put(&http(), &cluster.url(1, "b", "first"), &random(VALUE));
     let before = resident();

@@ -86,7 +86,7 @@ PARTS = {
     "limit": "LIMIT count index",
 }
 
-# Quorate refuses these commands if their keys have several tags.
+# Quorate rejects these commands if their keys have several tags.
 NEED_ONE_TAG = {"msetnx", "sunionstore", "sinterstore", "sdiffstore"}
 # These commands run more often, so that values grow.
 FILLING = ["hset", "sadd", "zadd", "zadd", "lpush", "rpush"]

@@ -35,7 +35,7 @@ NOT_COMPARED = {
 # These commands reach beyond one tag. So scripts, and transactions after `WATCH`, cannot use them.
 BEYOND_A_TAG = {"keys", "dbsize", "select"}
 
-# Only Quorate refuses a huge number, and with it the whole script or transaction.
+# Only Quorate rejects a huge number, and with it the whole script or transaction.
 MAY_EXCEED_A_LIMIT = FRACTIONS
 
 # Scripts that compute, with the syntax of their keys and arguments.
@@ -132,7 +132,7 @@ class Run:
         if name in NEED_ONE_TAG or self.chance(0.5):
             tag = tag or self.pick(TAGS)
         argv = [name, *self.generator.expand(SYNTAX[name], tag)]
-        # If a value is missing, Valkey queues `MSET` after `MULTI`, and Quorate refuses it at once.
+        # If a value is missing, Valkey queues `MSET` after `MULTI`, and Quorate rejects it at once.
         if may_garble and name not in ("mset", "msetnx") and self.chance(0.04):
             return Command(self.generator.garble(argv), is_garbled=True)
         return Command(argv)

@@ -120,7 +120,7 @@ class Command:
 
     def may_differ(self, ours, theirs, before):
         if self.name in FRACTIONS and re.search(r"below 1e20|E-\d{4}", f"{ours} {before}"):
-            # Quorate refuses a huge number, and rounds a tiny one to 0. `APPEND` makes such texts.
+            # Quorate rejects a huge number, and rounds a tiny one to 0. `APPEND` makes such texts.
             return True
         if isinstance(ours, Error) and isinstance(theirs, Error):
             return self.is_garbled or without_place(ours) == without_place(theirs)

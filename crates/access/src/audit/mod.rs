@@ -11,11 +11,11 @@ mod throttle;
 use std::fmt::{self, Display, Write as _};
 use std::net::{IpAddr, SocketAddr};
 
-use quorate_protocol::{Answer, Refusal, Request};
+use quorate_protocol::{Rejection, Request, Response};
 
 use self::operation::Operation;
 pub use self::throttle::flush;
-use crate::table::Denied;
+use crate::table::AuthError;
 
 /// The `tracing` target of the audit log.
 pub const TARGET: &str = "quorate_audit";
@@ -96,12 +96,12 @@ impl<'a> Actor<'a> {
     }
 
     /// Logs that the actor's credential is unknown, revoked or expired.
-    pub fn credential_denied(self, denied: &Denied) {
+    pub fn credential_denied(self, denied: &AuthError) {
         let credential = match denied {
             // The credential was not checked.
-            Denied::NotLoaded => return,
-            Denied::Unknown => self.credential,
-            Denied::Revoked(name, _) | Denied::Expired(name, _) => Some(name.as_str()),
+            AuthError::NotLoaded => return,
+            AuthError::Unknown => self.credential,
+            AuthError::Revoked(name, _) | AuthError::Expired(name, _) => Some(name.as_str()),
         };
         let actor = Actor {
             credential,
@@ -118,10 +118,10 @@ impl<'a> Actor<'a> {
     }
 
     /// Logs a request that was rejected before it began, if it was forbidden or administrative.
-    pub fn request_rejected(self, request: &Request, refusal: &Refusal) {
-        let outcome = outcome_of(refusal);
+    pub fn request_rejected(self, request: &Request, rejection: &Rejection) {
+        let outcome = outcome_of(rejection);
         if outcome == Outcome::Forbidden || operation::is_administrative(request) {
-            self.log(None, &Operation::of(request), outcome, Some(refusal));
+            self.log(None, &Operation::of(request), outcome, Some(rejection));
         }
     }
 
@@ -202,9 +202,9 @@ pub fn handshake_failed(address: SocketAddr, reason: &str) {
     actor.log(None, &operation, Outcome::Unauthenticated, Some(&reason));
 }
 
-fn outcome_of(refusal: &Refusal) -> Outcome {
-    match refusal {
-        Refusal::NotAllowed(_) => Outcome::Forbidden,
+fn outcome_of(rejection: &Rejection) -> Outcome {
+    match rejection {
+        Rejection::NotAllowed(_) => Outcome::Forbidden,
         _ => Outcome::Rejected,
     }
 }
@@ -238,15 +238,15 @@ impl Entry {
     }
 
     /// Logs the request with the outcome that its response shows.
-    pub fn finish(mut self, answer: &Answer) {
-        match answer {
-            Answer::Explained(explained) => match explained.answer() {
-                Ok(answer) => self.finish(&answer),
+    pub fn finish(mut self, response: &Response) {
+        match response {
+            Response::Explained(explained) => match explained.response() {
+                Ok(response) => self.finish(&response),
                 Err(error) => self.log(Outcome::Unknown, Some(&error)),
             },
-            Answer::Refused(refusal) => self.log(outcome_of(refusal), Some(refusal)),
-            Answer::QuorumTimeout(timeout) => self.log(Outcome::Unknown, Some(timeout)),
-            Answer::Repaired(repaired) if !repaired.unfinished.is_empty() => {
+            Response::Rejected(rejection) => self.log(outcome_of(rejection), Some(rejection)),
+            Response::QuorumTimeout(timeout) => self.log(Outcome::Unknown, Some(timeout)),
+            Response::Repaired(repaired) if !repaired.unfinished.is_empty() => {
                 self.log(Outcome::Unknown, Some(&repaired.unfinished[0]));
             }
             _ => self.log(Outcome::Ok, None),

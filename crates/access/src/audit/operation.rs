@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use quorate_protocol::{
-    Action, ApplyLayout, BucketAction, CLUSTER_BUCKET, KeyWrite, RESERVED_PREFIX, Request,
+    Action, ApplyLayoutRequest, BucketAction, CLUSTER_BUCKET, KeyWrite, RESERVED_PREFIX, Request,
 };
 use serde_json::{Value as Json, json};
 
@@ -115,12 +115,12 @@ impl Operation {
         }
     }
 
-    fn of_layout(layout: &ApplyLayout) -> Self {
+    fn of_layout(layout: &ApplyLayoutRequest) -> Self {
         let detail = json!({
             "accept_loss": layout.accept_loss,
             "alterations": layout.alterations.len(),
             "dead": layout.dead,
-            "level": layout.level,
+            "feature_level": layout.feature_level,
             "override_buckets": layout.override_buckets,
             // Members are sorted by name, so truncation affects this list first.
             "target_nodes": Vec::from_iter(layout.nodes.iter().map(|node| &node.name)),

@@ -26,7 +26,7 @@ const CREDENTIAL_SOURCES_MAX: usize = 8;
 /// Classes have separate limits. So handshakes from forged addresses hide no wrong tokens, and
 /// anonymous clients hide no failures of credentials.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Class {
+struct ThrottleClass {
     protocol: Protocol,
     outcome: Outcome,
     has_credential: bool,
@@ -34,13 +34,13 @@ struct Class {
     change: Option<&'static str>,
 }
 
-impl Class {
+impl ThrottleClass {
     /// `None` if the line is never suppressed.
-    fn of(actor: Actor<'_>, action: &'static str, outcome: Outcome) -> Option<Class> {
+    fn of(actor: Actor<'_>, action: &'static str, outcome: Outcome) -> Option<ThrottleClass> {
         let is_change = matches!(outcome, Outcome::Ok | Outcome::Unknown);
         let is_exempt =
             !action.starts_with("bucket.") || actor.credential.is_some_and(has_all_roles);
-        (!(is_change && is_exempt)).then_some(Class {
+        (!(is_change && is_exempt)).then_some(ThrottleClass {
             protocol: actor.protocol,
             outcome,
             has_credential: actor.credential.is_some(),
@@ -76,7 +76,7 @@ impl Source {
 
 /// The line counts of the current window.
 struct Window {
-    counts: BTreeMap<Class, BTreeMap<Source, u64>>,
+    counts: BTreeMap<ThrottleClass, BTreeMap<Source, u64>>,
     has_timer: bool,
 }
 
@@ -87,7 +87,7 @@ impl Window {
     };
 
     /// Counts a line, and returns whether to log it.
-    fn count(&mut self, class: Class, mut source: Source) -> bool {
+    fn count(&mut self, class: ThrottleClass, mut source: Source) -> bool {
         let sources = self.counts.entry(class).or_default();
         if class.has_credential && !sources.contains_key(&source) {
             let own = sources.keys().filter(|s| s.credential == source.credential);
@@ -103,7 +103,7 @@ impl Window {
         *count <= class.lines_max()
     }
 
-    fn suppressed(&self) -> impl Iterator<Item = (&Class, &Source, u64)> {
+    fn suppressed(&self) -> impl Iterator<Item = (&ThrottleClass, &Source, u64)> {
         self.counts.iter().flat_map(|(class, sources)| {
             let max = class.lines_max();
             let over_limit = sources.iter().filter(move |(_, count)| **count > max);
@@ -124,7 +124,7 @@ pub(super) fn allows(
     action: &'static str,
     outcome: Outcome,
 ) -> bool {
-    let Some(class) = Class::of(actor, action, outcome) else {
+    let Some(class) = ThrottleClass::of(actor, action, outcome) else {
         return true;
     };
     let mut window = current();
@@ -168,7 +168,7 @@ mod tests {
             address: Some(address),
             protocol: Protocol::Http,
         };
-        let class = Class::of(actor, "authenticate", Outcome::Unauthenticated);
+        let class = ThrottleClass::of(actor, "authenticate", Outcome::Unauthenticated);
         window.count(class.unwrap(), Source::of(actor, None))
     }
 

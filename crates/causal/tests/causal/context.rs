@@ -62,7 +62,7 @@ proptest! {
     }
 
     #[test]
-    fn a_forged_body_with_a_valid_header_is_refused(
+    fn a_forged_body_with_a_valid_header_is_rejected(
         bytes in prop::collection::vec(any::<u8>(), 0..120),
     ) {
         let mut forged = cluster().seal("b", b"k", &[])[..5].to_vec();
@@ -95,16 +95,16 @@ fn every_flipped_bit_is_detected() {
 }
 
 #[test]
-fn every_truncation_and_extension_is_refused() {
+fn every_truncation_and_extension_is_rejected() {
     for body in [&[], BODY] {
         let sealed = cluster().seal("bucket", b"key", body);
         for len in 0..sealed.len() {
-            let refused = cluster()
+            let rejected = cluster()
                 .open("bucket", b"key", &sealed[..len])
                 .unwrap_err();
             assert!(
-                matches!(refused, ContextError::Malformed | ContextError::Forged),
-                "{len}: {refused:?}"
+                matches!(rejected, ContextError::Malformed | ContextError::Forged),
+                "{len}: {rejected:?}"
             );
             assert!(
                 cluster()
@@ -193,12 +193,12 @@ fn a_secret_is_not_printed() {
 
 #[test]
 fn errors_mention_the_context() {
-    for refusal in [
+    for rejection in [
         ContextError::Malformed,
         ContextError::Foreign,
         ContextError::Forged,
     ] {
-        assert!(refusal.to_string().contains("context"), "{refusal}");
+        assert!(rejection.to_string().contains("context"), "{rejection}");
     }
 }
 

@@ -92,17 +92,17 @@ fn the_encoding_of_interval_sets_does_not_change() {
 }
 
 #[test]
-fn non_canonical_bytes_are_refused() {
+fn non_canonical_bytes_are_rejected() {
     let one = "00000000000000000000000000000001";
     let two = "00000000000000000000000000000002";
-    let refused = |hex: &str| Record::decode(&bytes(hex)).unwrap_err();
-    let not_canonical = |hex: &str| match refused(hex) {
+    let rejected = |hex: &str| Record::decode(&bytes(hex)).unwrap_err();
+    let not_canonical = |hex: &str| match rejected(hex) {
         DecodeError::NotCanonical(why) => why,
         other => panic!("{hex}: {other:?}"),
     };
-    assert_eq!(refused(""), DecodeError::Truncated);
-    assert_eq!(refused("05"), DecodeError::Format(5));
-    assert_eq!(refused("0100"), DecodeError::Truncated);
+    assert_eq!(rejected(""), DecodeError::Truncated);
+    assert_eq!(rejected("05"), DecodeError::Format(5));
+    assert_eq!(rejected("0100"), DecodeError::Truncated);
     assert_eq!(not_canonical("01000000"), "bytes are left over");
     assert_eq!(not_canonical("018000"), "a number with leading zeros");
     assert_eq!(
@@ -184,7 +184,7 @@ fn a_digest_needs_only_the_head_of_a_record() {
 }
 
 #[test]
-fn every_truncation_is_refused() {
+fn every_truncation_is_rejected() {
     let record = some_record().encode();
     for len in 0..record.len() {
         assert!(
@@ -299,22 +299,22 @@ fn the_encoding_of_record_format_3_does_not_change() {
     assert_eq!(hex(&record(16).encode()), golden);
     assert_eq!(Record::decode(&bytes(&golden)).unwrap(), record(16));
     assert_eq!(record(15).encode()[0], 1);
-    let refused = |hex: &str| Record::decode(&bytes(hex)).unwrap_err();
+    let rejected = |hex: &str| Record::decode(&bytes(hex)).unwrap_err();
     assert_eq!(
-        refused(&format!("0301{one}{ten}{removed}0103050709")),
+        rejected(&format!("0301{one}{ten}{removed}0103050709")),
         DecodeError::NotCanonical("few values in the format for many")
     );
     assert_eq!(
-        refused(&format!("0302{one}{ten}{one}{six}{removed}{payloads}")),
+        rejected(&format!("0302{one}{ten}{one}{six}{removed}{payloads}")),
         DecodeError::NotCanonical("actors out of order")
     );
     assert_eq!(
-        refused(&golden.replacen("030101", "000101", 1)),
+        rejected(&golden.replacen("030101", "000101", 1)),
         DecodeError::NotCanonical("dots out of order")
     );
     let as_few: String = (0..16).map(|i| format!("{one}{:02x}0000", i + 1)).collect();
     assert_eq!(
-        refused(&format!("0110{as_few}00")),
+        rejected(&format!("0110{as_few}00")),
         DecodeError::NotCanonical("many values in the format for few")
     );
 }

@@ -30,8 +30,8 @@ enum Step {
     Delete { replica: usize, context: usize },
     /// The replica generates this many dots for other keys.
     OtherKeys { replica: usize, count: u64 },
-    /// A client reads at a replica, and keeps the dots whose bit is set (all of them, if the answer
-    /// shows all).
+    /// A client reads at a replica, and keeps the dots whose bit is set (all of them, if the
+    /// response shows all).
     Read { replica: usize, shown: u8 },
     /// A client joins two contexts, as a client that reads at two nodes may do.
     JoinContexts { one: usize, other: usize },
@@ -77,23 +77,23 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// A record with its model.
 #[derive(Clone, Default, Debug)]
-struct Account {
+struct ModeledRecord {
     record: Record,
     written: BTreeSet<Dot>,
     removed: BTreeSet<Dot>,
 }
 
-impl Account {
+impl ModeledRecord {
     fn live(&self) -> BTreeSet<Dot> {
         &self.written - &self.removed
     }
 
     /// Merges, and checks the reported change against the model.
-    fn merge(&mut self, incoming: &Account) {
+    fn merge(&mut self, incoming: &ModeledRecord) {
         self.merge_as(incoming, &incoming.record);
     }
 
-    fn merge_as(&mut self, incoming: &Account, record: &Record) {
+    fn merge_as(&mut self, incoming: &ModeledRecord, record: &Record) {
         let before = self.clone();
         let change = self.record.merge(record);
         self.written.extend(&incoming.written);
@@ -123,7 +123,7 @@ struct Replica {
     /// The counter of the actor's last dot on the key. The replica holds it in memory, so it does
     /// not depend on the disk.
     last: Option<u64>,
-    account: Account,
+    account: ModeledRecord,
 }
 
 impl Replica {
@@ -132,7 +132,7 @@ impl Replica {
             actor,
             last_counter: 0,
             last: None,
-            account: Account::default(),
+            account: ModeledRecord::default(),
         }
     }
 
@@ -155,7 +155,7 @@ struct World {
     /// Every context that a client ever had, with the dots in it. The first one is empty.
     contexts: Vec<(Context, BTreeSet<Dot>)>,
     /// Every write, as it was sent to the other replicas.
-    writes: Vec<Account>,
+    writes: Vec<ModeledRecord>,
     /// Every dot ever written on the key.
     dots: BTreeSet<Dot>,
     actors: u128,
@@ -201,14 +201,14 @@ impl World {
             }
         });
         let written: BTreeSet<Dot> = put.iter().map(|s| s.range.dot).collect();
-        let delta = Account {
+        let delta = ModeledRecord {
             record: Record::of_write(&context, put),
             written: written.clone(),
             removed,
         };
         replica.account.merge(&delta);
         for dot in &written {
-            // The answer to a put has a context that contains only this write (rule R8).
+            // The response to a put has a context that contains only this write (rule R8).
             self.contexts
                 .push((delta.record.context(), BTreeSet::from([*dot])));
         }
@@ -282,13 +282,15 @@ impl World {
                 let actor = self.actor();
                 self.replicas[replica] = Replica::new(actor);
             }
-            Step::LoseRecord { replica } => self.replicas[replica].account = Account::default(),
+            Step::LoseRecord { replica } => {
+                self.replicas[replica].account = ModeledRecord::default()
+            }
             Step::Forget { replica } => self.replicas[replica].last = None,
         }
     }
 
     /// Checks one record against its model.
-    fn check(&self, account: &Account) {
+    fn check(&self, account: &ModeledRecord) {
         let record = &account.record;
         assert!(
             !record.is_self_contained() || self.writes.iter().any(|write| write.record == *record),
@@ -399,7 +401,7 @@ proptest! {
     #[test]
     fn merge_commutes_associates_and_is_idempotent(steps in history(), from in any::<usize>()) {
         let world = played(&steps);
-        let mut accounts: Vec<&Account> = world.replicas.iter().map(|s| &s.account).collect();
+        let mut accounts: Vec<&ModeledRecord> = world.replicas.iter().map(|s| &s.account).collect();
         // Writes in transit are records too. Check three of them, from a random position on.
         accounts.extend(world.writes.iter().cycle().skip(from % 64).take(3));
         for a in &accounts {
@@ -458,7 +460,7 @@ proptest! {
     #[test]
     fn digests_are_equal_if_and_only_if_live_dots_are(steps in history()) {
         let world = played(&steps);
-        let accounts: Vec<&Account> =
+        let accounts: Vec<&ModeledRecord> =
             world.replicas.iter().map(|s| &s.account).chain(&world.writes).collect();
         let mut dots_of = BTreeMap::new();
         for account in accounts {

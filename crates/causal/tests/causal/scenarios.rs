@@ -76,8 +76,8 @@ const MANY: u64 = if cfg!(debug_assertions) {
 #[test]
 fn interleaved_stale_writers_leave_one_sibling_each() {
     // Riak's `sibling_explosion`: several clients write in turns, each with the context of its own
-    // previous answer. A store that keeps one version vector per key, instead of one dot per value,
-    // doubles its siblings here or loses some.
+    // previous response. A store that keeps one version vector per key, instead of one dot per
+    // value, doubles its siblings here or loses some.
     for writers in [2, 3, 10] {
         for coordinators in 1..=3 {
             let mut replicas: Vec<Replica> = (1..=coordinators).map(Replica::new).collect();

@@ -9,7 +9,7 @@ use quorate_protocol::{CLUSTER_BUCKET, Quorum};
 use rand::RngCore as _;
 use serde_json::json;
 
-use super::revoke::Revoke;
+use super::revoke::RevokeArgs;
 use crate::failure::Failure;
 use crate::options::{ClusterArgs, duration};
 use crate::output::{self, Format};
@@ -18,27 +18,27 @@ use crate::runtime;
 /// Manage who may use the cluster
 ///
 /// Clients show a token over HTTP, or a client certificate over QUIC. Each token and each
-/// certificate has roles. A new credential is valid at once. Every reachable node refuses a revoked
+/// certificate has roles. A new credential is valid at once. Every reachable node rejects a revoked
 /// credential within a few seconds.
 #[derive(clap::Args)]
-pub(crate) struct Access {
+pub(crate) struct AccessArgs {
     #[command(subcommand)]
-    command: Command,
+    command: AccessCommand,
 }
 
 #[derive(Subcommand)]
-enum Command {
-    Create(Create),
-    List(List),
-    Revoke(Revoke),
+enum AccessCommand {
+    Create(CreateArgs),
+    List(ListArgs),
+    Revoke(RevokeArgs),
 }
 
-impl Access {
+impl AccessArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         match self.command {
-            Command::Create(create) => create.run(format),
-            Command::List(list) => list.run(format),
-            Command::Revoke(revoke) => revoke.run(format),
+            AccessCommand::Create(create) => create.run(format),
+            AccessCommand::List(list) => list.run(format),
+            AccessCommand::Revoke(revoke) => revoke.run(format),
         }
     }
 }
@@ -71,7 +71,7 @@ impl GrantArgs {
 /// The cluster stores only a hash, so the token cannot be shown again. Clients send it as
 /// `Authorization: Bearer TOKEN`. For clients over QUIC, use `quorate certificates issue`.
 #[derive(clap::Args)]
-struct Create {
+struct CreateArgs {
     /// A name for the token, such as that of the application that uses it
     name: String,
 
@@ -88,7 +88,7 @@ struct Create {
 
 /// List the credentials
 #[derive(clap::Args)]
-struct List {
+struct ListArgs {
     /// Also list revoked and expired credentials
     #[arg(long)]
     all: bool,
@@ -97,7 +97,7 @@ struct List {
     cluster: ClusterArgs,
 }
 
-impl Create {
+impl CreateArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         let grant = self.grant.grant();
         if grant.roles.is_empty() {
@@ -130,7 +130,7 @@ impl Create {
     }
 }
 
-impl List {
+impl ListArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         let (table, _) = runtime::block_on(async {
             let client = self.cluster.connect().await?;

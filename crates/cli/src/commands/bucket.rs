@@ -1,16 +1,16 @@
 //! `quorate bucket`
 
 use clap::{Args, Subcommand};
-use quorate_client::internal::refusal;
+use quorate_client::internal::rejection;
 use quorate_client::{Client, Error};
 use quorate_protocol::{
     BucketAction, BucketDescription, BucketDocument, Consistency, PROPERTIES, PropertyChanges,
-    Refusal, Superseded, ttl_text,
+    Rejection, SupersededGenerations, ttl_text,
 };
-use quorate_ring::{Layout, Replication, is_given_set_name};
+use quorate_ring::{Layout, Replication, is_user_keyspace_name};
 use serde_json::json;
 
-use super::replica_set::description::{RegionCopies, regions_text};
+use super::keyspace::description::{RegionReplicaCounts, regions_text};
 use crate::failure::Failure;
 use crate::hints::error_message;
 use crate::options::ClusterArgs;
@@ -23,36 +23,36 @@ const NEEDS_ALL_NODES: &str =
 /// Buckets and their properties
 ///
 /// A bucket exists as soon as something is put into it, with the cluster's defaults. Creating one
-/// sets properties of its own. kind, consistency, group-by and replica-set are fixed when the
-/// bucket is created. `quorate replica-set alter` changes n and regions for all buckets of a set.
+/// sets properties of its own. kind, consistency, group-by and keyspace are fixed when the
+/// bucket is created. `quorate keyspace alter` changes n and regions for all buckets of a set.
 /// The others can be changed at any time. A request can override r, w, pr, pw, dw, sloppy and ttl.
 #[derive(Args)]
-pub(crate) struct Bucket {
+pub(crate) struct BucketArgs {
     #[command(subcommand)]
-    action: Action,
+    action: BucketCommand,
 }
 
 #[derive(Subcommand)]
-enum Action {
+enum BucketCommand {
     /// Create a bucket with its own properties
-    Create(Change),
+    Create(ChangeArgs),
     /// Show a bucket's properties
     ///
     /// The exit code is 3 if the bucket does not exist.
     #[command(alias = "describe")]
-    Show(Show),
+    Show(ShowArgs),
     /// Change properties of a bucket that was created
-    Update(Change),
+    Update(ChangeArgs),
     /// List the buckets that were created or written to
-    List(List),
+    List(ListArgs),
     /// Drop a bucket with everything in it
     ///
     /// The name can be used again at once. No node returns any of the old data.
-    Drop(DropBucket),
+    Drop(DropArgs),
 }
 
 #[derive(Args)]
-struct Show {
+struct ShowArgs {
     /// The bucket
     bucket: String,
 
@@ -61,13 +61,13 @@ struct Show {
 }
 
 #[derive(Args)]
-struct List {
+struct ListArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
 }
 
 #[derive(Args)]
-struct DropBucket {
+struct DropArgs {
     /// The bucket
     bucket: String,
 
@@ -80,7 +80,7 @@ struct DropBucket {
 }
 
 #[derive(Args)]
-struct Change {
+struct ChangeArgs {
     /// The bucket
     bucket: String,
 
@@ -95,7 +95,7 @@ struct Change {
 #[derive(Args)]
 #[command(next_help_heading = "Properties")]
 struct PropertyArgs {
-    /// The data type of its values: register, lww (last writer wins), counter, set, map or redis
+    /// The data type of its values: multi-value, lww (last writer wins), counter, set, map or redis
     #[arg(long)]
     kind: Option<String>,
 
@@ -109,13 +109,13 @@ struct PropertyArgs {
     #[arg(long, alias = "group_by")]
     group_by: Option<String>,
 
-    /// The replica set: its buckets have the same n and regions, and change them together. The
+    /// The keyspace: its buckets have the same n and regions, and change them together. The
     /// first bucket with a new name creates the set [default: the one without a given name that
     /// has the same n, regions and consistency]
-    #[arg(long, alias = "replica_set", value_name = "NAME")]
-    replica_set: Option<String>,
+    #[arg(long, value_name = "NAME")]
+    keyspace: Option<String>,
 
-    /// Copies in each region [default: as in the replica set, or else in the set `default`]
+    /// Copies in each region [default: as in the keyspace, or else in the set `default`]
     #[arg(long)]
     n: Option<String>,
 
@@ -124,7 +124,8 @@ struct PropertyArgs {
     #[arg(long)]
     regions: Option<String>,
 
-    /// Replicas that must answer a read: a number, one, quorum, all, local_quorum or each_quorum
+    /// Replicas that must respond to a read: a number, one, quorum, all, local_quorum or
+    /// each_quorum
     #[arg(long)]
     r: Option<String>,
 
@@ -132,7 +133,7 @@ struct PropertyArgs {
     #[arg(long)]
     w: Option<String>,
 
-    /// How many of the replicas that answer a read must be primaries
+    /// How many of the replicas that respond to a read must be primaries
     #[arg(long)]
     pr: Option<String>,
 
@@ -169,7 +170,7 @@ impl PropertyArgs {
                 "kind" => &self.kind,
                 "consistency" => &self.consistency,
                 "group_by" => &self.group_by,
-                "replica_set" => &self.replica_set,
+                "keyspace" => &self.keyspace,
                 "n" => &self.n,
                 "regions" => &self.regions,
                 "r" => &self.r,
@@ -190,10 +191,10 @@ impl PropertyArgs {
     }
 }
 
-impl Bucket {
+impl BucketArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         match self.action {
-            Action::Create(change) => {
+            BucketCommand::Create(change) => {
                 let changes = change.properties.changes()?;
                 let needs_all_nodes = changes.regions.is_some()
                     || changes.consistency == Some(Consistency::Linearizable);
@@ -201,8 +202,8 @@ impl Bucket {
                     let client = change.cluster.connect().await?;
                     let created = client.bucket(change.bucket);
                     let created = created.manage(BucketAction::Create(changes)).await;
-                    let created = created.map_err(|error| match refusal(&error) {
-                        Some(Refusal::Unavailable { .. }) if needs_all_nodes => {
+                    let created = created.map_err(|error| match rejection(&error) {
+                        Some(Rejection::Unavailable { .. }) if needs_all_nodes => {
                             Failure::new(format!("{NEEDS_ALL_NODES}: check `quorate status`"))
                         }
                         _ => Failure::of_request(&error),
@@ -214,7 +215,7 @@ impl Bucket {
                 })?;
                 show(&bucket, format)
             }
-            Action::Update(change) => {
+            BucketCommand::Update(change) => {
                 let changes = change.properties.changes()?;
                 if changes == PropertyChanges::default() {
                     return Err(Failure::Usage(
@@ -234,26 +235,26 @@ impl Bucket {
                 })?;
                 show(&bucket, format)
             }
-            Action::Show(Show { bucket, cluster }) => {
+            BucketCommand::Show(ShowArgs { bucket, cluster }) => {
                 let bucket = runtime::block_on(async {
                     let client = cluster.connect().await?;
                     describe_existing(&client, &bucket).await
                 })?;
                 show(&bucket, format)
             }
-            Action::List(List { cluster }) => {
+            BucketCommand::List(ListArgs { cluster }) => {
                 let buckets = runtime::block_on(async {
                     let client = cluster.connect().await?;
                     all_buckets(&client).await
                 })?;
                 list(&buckets, format)
             }
-            Action::Drop(command) => command.run(format),
+            BucketCommand::Drop(command) => command.run(format),
         }
     }
 }
 
-impl DropBucket {
+impl DropArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         if self.confirm != self.bucket {
             return Err(Failure::Usage(format!(
@@ -277,7 +278,10 @@ impl DropBucket {
 async fn describe_existing(client: &Client, name: &str) -> Result<BucketDescription, Failure> {
     let bucket = client.bucket(name).manage(BucketAction::Show).await;
     let bucket = bucket.map_err(not_found)?;
-    if bucket.has_fixed_kind() || bucket.version > 0 || Superseded::parse_name(name).is_some() {
+    if bucket.has_fixed_kind()
+        || bucket.version > 0
+        || SupersededGenerations::parse_name(name).is_some()
+    {
         return Ok(bucket);
     }
     // The node may not know of the first write yet. This check is best effort, because listing
@@ -298,9 +302,9 @@ fn check_replication_update(bucket: &BucketDescription) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(format!(
-        "cannot change replication per bucket: '{0}' inherits n and regions from replica set \
-         '{1}'; run `quorate replica-set alter {1}` to change them for all its buckets",
-        bucket.name, bucket.replica_set
+        "cannot change replication per bucket: '{0}' inherits n and regions from keyspace \
+         '{1}'; run `quorate keyspace alter {1}` to change them for all its buckets",
+        bucket.name, bucket.keyspace
     )))
 }
 
@@ -322,7 +326,7 @@ fn linearizable_warnings(bucket: &BucketDescription, layout: &Layout) -> Vec<Str
         regions: bucket.regions.clone(),
         home: None,
     };
-    let copies = RegionCopies::new(&replication, layout);
+    let copies = RegionReplicaCounts::new(&replication, layout);
     if copies.total() < 3 {
         let warning = "warning: one stopped node makes keys of the bucket unavailable, because it \
                        has fewer than 3 copies";
@@ -335,8 +339,8 @@ fn linearizable_warnings(bucket: &BucketDescription, layout: &Layout) -> Vec<Str
 }
 
 fn not_found(error: Error) -> Failure {
-    match refusal(&error) {
-        Some(Refusal::NotFound(_)) => Failure::NotFound(error_message(&error)),
+    match rejection(&error) {
+        Some(Rejection::NotFound(_)) => Failure::NotFound(error_message(&error)),
         _ => Failure::of_request(&error),
     }
 }
@@ -350,8 +354,8 @@ fn show(bucket: &BucketDescription, format: Format) -> Result<(), Failure> {
         table.add_row([name, &text]);
     }
     // The properties have only a name that a client has given.
-    if !is_given_set_name(&bucket.replica_set) {
-        table.add_row(["replica_set", bucket.replica_set.as_str()]);
+    if !is_user_keyspace_name(&bucket.keyspace) {
+        table.add_row(["keyspace", bucket.keyspace.as_str()]);
     }
     if bucket.regions.is_none() {
         table.add_row(["regions", "all"]);
@@ -376,7 +380,7 @@ fn list(buckets: &[BucketDescription], format: Format) -> Result<(), Failure> {
         "KIND",
         "CONSISTENCY",
         "GROUP_BY",
-        "REPLICA_SET",
+        "KEYSPACE",
         "N",
         "REGIONS",
         "HOME",
@@ -396,7 +400,7 @@ fn list(buckets: &[BucketDescription], format: Format) -> Result<(), Failure> {
             bucket.kind.to_string(),
             bucket.consistency.to_string(),
             bucket.group_by.clone().unwrap_or_else(|| "none".to_owned()),
-            bucket.replica_set.clone(),
+            bucket.keyspace.clone(),
             bucket.n.to_string(),
             regions_text(bucket.regions.as_deref()),
             bucket.home.clone().unwrap_or_else(|| "-".to_owned()),

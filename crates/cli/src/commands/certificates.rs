@@ -6,50 +6,52 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Subcommand;
 use quorate_access::{AccessTable, OPERATOR};
 use quorate_client::Pem;
-use quorate_protocol::{CertificateTimes, Revocations};
+use quorate_protocol::{CertificateValidity, Revocations};
 use quorate_report::{Warning, WarningCode};
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_server::Membership;
-use quorate_trust::{Authority, Certificate, CertificateClient, Files, Identity};
+use quorate_trust::{
+    Certificate, CertificateAuthority, CertificateClient, CertificatePaths, Identity,
+};
 use serde::Serialize;
 
 use super::access::{self, GrantArgs};
 use super::cluster::all_nodes;
 use super::enrollment;
 use crate::failure::Failure;
-use crate::options::{AuthorityArgs, ClusterArgs, ValidityArgs};
+use crate::options::{CaArgs, ClusterArgs, ValidityArgs};
 use crate::output::{self, Format};
 use crate::runtime;
 
 /// Show how long the nodes' certificates are valid, and renew them
 ///
 /// Without a subcommand, this command lists the certificates. Those that expire before the CA must
-/// be renewed regularly. A node can do this for all nodes, if it has the CA's key and `authority`
+/// be renewed regularly. A node can do this for all nodes, if it has the CA's key and `ca_dir`
 /// in its configuration. Otherwise, run `renew` from a timer.
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub(crate) struct Certificates {
+pub(crate) struct CertificatesArgs {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<CertificatesCommand>,
 
     #[command(flatten)]
     cluster: ClusterArgs,
 }
 
 #[derive(Subcommand)]
-enum Command {
-    Renew(Renew),
-    Issue(Issue),
-    CreateCa(CreateCa),
+enum CertificatesCommand {
+    Renew(RenewArgs),
+    Issue(IssueArgs),
+    CreateCa(CreateCaArgs),
 }
 
-impl Certificates {
+impl CertificatesArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         match self.command {
             None => show(&self.cluster, format),
-            Some(Command::Renew(renew)) => renew.run(format),
-            Some(Command::Issue(issue)) => issue.run(format),
-            Some(Command::CreateCa(create)) => create.run(format),
+            Some(CertificatesCommand::Renew(renew)) => renew.run(format),
+            Some(CertificatesCommand::Issue(issue)) => issue.run(format),
+            Some(CertificatesCommand::CreateCa(create)) => create.run(format),
         }
     }
 }
@@ -61,7 +63,7 @@ impl Certificates {
 /// private key, which never leaves the node. It uses the new certificate at once, and no connection
 /// breaks. The exit code is 1 if a node cannot be reached.
 #[derive(clap::Args)]
-struct Renew {
+struct RenewArgs {
     /// The names of nodes to renew, due or not
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
@@ -84,7 +86,7 @@ struct Renew {
     validity: ValidityArgs,
 
     #[command(flatten)]
-    authority: AuthorityArgs,
+    authority: CaArgs,
 
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -102,7 +104,7 @@ struct Renew {
 /// node.pem and node.key replace the certificate and the key that its configuration names. A
 /// removed node's previous certificate is revoked.
 #[derive(clap::Args)]
-struct Issue {
+struct IssueArgs {
     /// The name of the client or the node
     name: String,
 
@@ -122,7 +124,7 @@ struct Issue {
     validity: ValidityArgs,
 
     #[command(flatten)]
-    authority: AuthorityArgs,
+    authority: CaArgs,
 
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -133,7 +135,7 @@ struct Issue {
 /// It writes ca.pem, ca.key and ca.conf to DIR, and does not change the cluster. The guide
 /// docs/operating/certificates.md has the further steps.
 #[derive(clap::Args)]
-struct CreateCa {
+struct CreateCaArgs {
     /// The directory for the files
     dir: PathBuf,
 
@@ -141,11 +143,11 @@ struct CreateCa {
     cluster: ClusterArgs,
 }
 
-impl CreateCa {
+impl CreateCaArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         // The old CA may have expired, or its key may be lost.
         let own = Certificate::read(&client_files(&self.cluster)?.certificate);
-        let new = Authority::create(own.map_err(Failure::new)?.name.cluster);
+        let new = CertificateAuthority::create(own.map_err(Failure::new)?.name.cluster);
         let saved = new.and_then(|new| new.save(&self.dir));
         saved.map_err(Failure::new)?;
         match format {
@@ -156,10 +158,10 @@ impl CreateCa {
 }
 
 /// The certificate files that client.toml names.
-fn client_files(cluster: &ClusterArgs) -> Result<Files, Failure> {
+fn client_files(cluster: &ClusterArgs) -> Result<CertificatePaths, Failure> {
     let config = cluster.load()?;
     match (config.ca, config.certificate, config.key) {
-        (Pem::File(ca), Pem::File(certificate), Pem::File(key)) => Ok(Files {
+        (Pem::File(ca), Pem::File(certificate), Pem::File(key)) => Ok(CertificatePaths {
             ca,
             certificate,
             key,
@@ -171,11 +173,11 @@ fn client_files(cluster: &ClusterArgs) -> Result<Files, Failure> {
 }
 
 /// The certificate files in the directory of a node or a client.
-fn files_in(dir: &Path) -> Result<Files, Failure> {
+fn files_in(dir: &Path) -> Result<CertificatePaths, Failure> {
     let candidates = [
-        Files::in_dir(dir, "node"),
-        Files::in_dir(dir, "client"),
-        Files::in_dir(&dir.join("client"), "client"),
+        CertificatePaths::in_dir(dir, "node"),
+        CertificatePaths::in_dir(dir, "client"),
+        CertificatePaths::in_dir(&dir.join("client"), "client"),
     ];
     let found = candidates.into_iter().find(|f| f.certificate.exists());
     found
@@ -200,7 +202,7 @@ pub(crate) fn expiry_warning(cluster: &ClusterArgs) -> Option<Warning> {
 
 /// Explains the next step if the CA in this directory is external.
 pub(crate) fn remark_if_external(ca: &Path) {
-    if Authority::load(ca).is_ok_and(|authority| authority.is_external()) {
+    if CertificateAuthority::load(ca).is_ok_and(|authority| authority.is_external()) {
         output::remark(
             "Have your CA sign each new node.csr or client.csr with its extensions, and save the \
              certificate beside it as node.pem or client.pem.",
@@ -209,17 +211,17 @@ pub(crate) fn remark_if_external(ca: &Path) {
 }
 
 /// The lifetime of a new certificate.
-fn lifetime(validity: ValidityArgs, authority: &Authority) -> Result<Duration, Failure> {
+fn lifetime(validity: ValidityArgs, authority: &CertificateAuthority) -> Result<Duration, Failure> {
     match validity.valid()? {
         Some(_) if authority.is_external() => Err(Failure::Usage(
-            "--valid has no effect: the external CA sets the lifetime".to_owned(),
+            "--validity has no effect: the external CA sets the lifetime".to_owned(),
         )),
         valid => Ok(valid.unwrap_or(authority.lifetime())),
     }
 }
 
 /// The file that a command has written for these files: the certificate, or its signing request.
-fn written(files: &Files, authority: &Authority) -> PathBuf {
+fn written(files: &CertificatePaths, authority: &CertificateAuthority) -> PathBuf {
     if authority.is_external() {
         files.request()
     } else {
@@ -228,7 +230,7 @@ fn written(files: &Files, authority: &Authority) -> PathBuf {
 }
 
 /// Prints when a new certificate expires, unless an external CA has yet to sign it.
-fn print_expiry(files: &Files, authority: &Authority) -> Result<(), Failure> {
+fn print_expiry(files: &CertificatePaths, authority: &CertificateAuthority) -> Result<(), Failure> {
     if authority.is_external() {
         return Ok(());
     }
@@ -238,7 +240,11 @@ fn print_expiry(files: &Files, authority: &Authority) -> Result<(), Failure> {
 }
 
 /// Renews a certificate on disk. Returns its identity.
-fn renew_files(files: &Files, authority: &Authority, valid: Duration) -> Result<Identity, Failure> {
+fn renew_files(
+    files: &CertificatePaths,
+    authority: &CertificateAuthority,
+    valid: Duration,
+) -> Result<Identity, Failure> {
     let old = Certificate::read(&files.certificate).map_err(Failure::new)?;
     // Otherwise the owner of the files could choose any identity and enrollment.
     if old.name.cluster != authority.cluster() || !old.is_issued_by(authority.certificate_pem()) {
@@ -269,31 +275,31 @@ struct CertificateState {
     renewed: bool,
     /// Why the certificate could not be read or renewed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    trouble: Option<String>,
+    error: Option<String>,
 }
 
 impl CertificateState {
     fn new(
         node: &NodeSpec,
-        answer: Result<CertificateTimes, String>,
+        response: Result<CertificateValidity, String>,
         renewed: bool,
     ) -> CertificateState {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now_s = now.map_or(0, |since| since.as_secs());
-        let times = answer.as_ref().ok();
+        let times = response.as_ref().ok();
         CertificateState {
             node: node.name.clone(),
             until: times.map(|times| times.until_text()),
             until_s: times.map(|times| times.until_s),
             due: times.is_some_and(|times| times.is_due(now_s)),
             renewed,
-            trouble: answer.err(),
+            error: response.err(),
         }
     }
 
     fn describe(&self) -> String {
-        match (&self.trouble, self.renewed, self.due) {
-            (Some(trouble), ..) => trouble.clone(),
+        match (&self.error, self.renewed, self.due) {
+            (Some(error), ..) => error.clone(),
             (None, true, _) => "renewed".to_owned(),
             (None, false, true) => "due for renewal".to_owned(),
             (None, false, false) => "good".to_owned(),
@@ -321,19 +327,19 @@ fn show(cluster: &ClusterArgs, format: Format) -> Result<(), Failure> {
         let certificates = CertificateClient::new(&credentials).map_err(Failure::new)?;
         let mut found = Vec::new();
         for node in all_nodes(&client).await? {
-            let answer = certificates.show(&node).await;
-            found.push(CertificateState::new(&node, answer, false));
+            let response = certificates.show(&node).await;
+            found.push(CertificateState::new(&node, response, false));
         }
         print(&found, format)
     })
 }
 
-impl Renew {
+impl RenewArgs {
     fn run_offline(&self, dirs: &[PathBuf], format: Format) -> Result<(), Failure> {
         let ca = self.authority.dir(&self.cluster)?;
-        let authority = Authority::load(&ca).map_err(Failure::new)?;
+        let authority = CertificateAuthority::load(&ca).map_err(Failure::new)?;
         let valid = lifetime(self.validity, &authority)?;
-        let all: Vec<Files> = match dirs {
+        let all: Vec<CertificatePaths> = match dirs {
             [] => vec![client_files(&self.cluster)?],
             _ => dirs
                 .iter()
@@ -366,13 +372,12 @@ impl Renew {
                 "--at is the address of one node: name only that node".to_owned(),
             ));
         }
-        let authority = Authority::load(&self.authority.dir(&self.cluster)?);
+        let authority = CertificateAuthority::load(&self.authority.dir(&self.cluster)?);
         let authority = authority.map_err(Failure::new)?;
         let valid = lifetime(self.validity, &authority)?;
         let found = runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            let certificates =
-                CertificateClient::with_authority(&authority).map_err(Failure::new)?;
+            let certificates = CertificateClient::with_ca(&authority).map_err(Failure::new)?;
             let revocations = client.latest_revocations().await.map_err(Failure::new)?;
             certificates.revoke(&revocations);
             let mut nodes = all_nodes(&client).await?;
@@ -395,7 +400,7 @@ impl Renew {
             for node in nodes {
                 let now = CertificateState::new(&node, certificates.show(&node).await, false);
                 let is_wanted = now.due || self.all || !self.nodes.is_empty();
-                if now.trouble.is_some() || !is_wanted {
+                if now.error.is_some() || !is_wanted {
                     found.push(now);
                     continue;
                 }
@@ -406,27 +411,27 @@ impl Renew {
             Ok(found)
         })?;
         print(&found, format)?;
-        Failure::reported_unless(found.iter().all(|found| found.trouble.is_none()))
+        Failure::reported_unless(found.iter().all(|found| found.error.is_none()))
     }
 }
 
 /// The highest `--enrollment` of a client. It leaves room for later revocations.
 const CLIENT_ENROLLMENT_MAX: u64 = 1 << 48;
 
-impl Issue {
+impl IssueArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         if self.grant.roles.is_empty() && !self.grant.buckets.is_empty() {
             return Err(access::no_role());
         }
         let ca = self.authority.dir(&self.cluster)?;
-        let authority = Authority::load(&ca).map_err(Failure::new)?;
+        let authority = CertificateAuthority::load(&ca).map_err(Failure::new)?;
         let valid = lifetime(self.validity, &authority)?;
         remark_if_external(&ca);
         if !self.grant.roles.is_empty() || self.name == OPERATOR {
             return self.for_client(&ca, &authority, valid, format);
         }
-        let identity = quorate_server::admitted_identity(&ca, &self.name).map_err(Failure::new)?;
-        let files = Files::in_dir(&self.dir, "node");
+        let identity = quorate_server::enrolled_identity(&ca, &self.name).map_err(Failure::new)?;
+        let files = CertificatePaths::in_dir(&self.dir, "node");
         if files.key.exists() || files.certificate.exists() {
             return Err(Failure::new(format!(
                 "node.pem or node.key exists already in {}: choose another directory",
@@ -458,7 +463,7 @@ impl Issue {
     fn begin_enrollment(
         &self,
         ca: &Path,
-        authority: &Authority,
+        authority: &CertificateAuthority,
         identity: &Identity,
     ) -> Result<u64, Failure> {
         if let (Some(enrollment), Identity::Client(_)) = (self.enrollment, identity) {
@@ -496,7 +501,7 @@ impl Issue {
                     }
                     enrollment::for_node(&client, NodeId(*id), self.enrollment).await
                 }
-                (Ok(client), Identity::Client(_)) => enrollment::ask(&client, identity).await,
+                (Ok(client), Identity::Client(_)) => enrollment::query(&client, identity).await,
                 (Err(_), _) => self.offline_enrollment(ca),
             }
         }))
@@ -526,7 +531,7 @@ impl Issue {
     /// Writes the files of a client, and adds its roles to the access table.
     async fn enroll(&self, ca: &Path, valid: Duration) -> Result<(), Failure> {
         let now_s = access::now_s();
-        // Only an explicit --valid also ends the roles, because renewals do not extend them.
+        // Only an explicit --validity also ends the roles, because renewals do not extend them.
         let explicit = self.validity.valid()?;
         let expires_s = explicit.map(|valid| now_s.saturating_add(valid.as_secs()));
         // First check the name and the roles with an empty table. The cluster's table is changed
@@ -548,7 +553,7 @@ impl Issue {
     fn for_client(
         &self,
         ca: &Path,
-        authority: &Authority,
+        authority: &CertificateAuthority,
         valid: Duration,
         format: Format,
     ) -> Result<(), Failure> {
@@ -578,7 +583,7 @@ impl Issue {
                     self.name
                 ))?;
                 let dir = self.dir.join("client");
-                print_expiry(&Files::in_dir(&dir, "client"), authority)?;
+                print_expiry(&CertificatePaths::in_dir(&dir, "client"), authority)?;
                 if self.name == OPERATOR {
                     output::remark(&format!(
                         "To replace a revoked certificate in the cluster directory, run:\n  \

@@ -11,12 +11,12 @@ use crate::output;
 /// Example for bash: `quorate completions bash >
 /// ~/.local/share/bash-completion/completions/quorate`.
 #[derive(clap::Args)]
-pub(crate) struct Completions {
+pub(crate) struct CompletionsArgs {
     /// The shell
     shell: Shell,
 }
 
-impl Completions {
+impl CompletionsArgs {
     pub(crate) fn run(self, mut command: Command) -> Result<(), Failure> {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut command, "quorate", &mut script);

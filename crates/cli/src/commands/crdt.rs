@@ -17,15 +17,15 @@ use crate::request::KeyArgs;
 ///
 /// Create the bucket with `quorate bucket create NAME --kind counter`.
 #[derive(Args)]
-pub(crate) struct Counter {
+pub(crate) struct CounterArgs {
     #[command(subcommand)]
-    action: CounterAction,
+    action: CounterCommand,
 }
 
 #[derive(Subcommand)]
-enum CounterAction {
+enum CounterCommand {
     /// Print a counter
-    Get(Get),
+    Get(GetArgs),
     /// Add to a counter
     ///
     /// If the outcome is unknown, an operation without --ttl is sent again until --timeout expires.
@@ -36,10 +36,10 @@ enum CounterAction {
         /// The number to add; negative to count down
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         by: i64,
-        /// Refuse the operation if the result would be less than this number
+        /// Reject the operation if the result would be less than this number
         #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
         min: Option<i64>,
-        /// Refuse the operation if the result would be more than this number
+        /// Reject the operation if the result would be more than this number
         #[arg(
             long,
             value_name = "NUMBER",
@@ -48,25 +48,25 @@ enum CounterAction {
         )]
         max: Option<i64>,
         #[command(flatten)]
-        change: Change,
+        change: ChangeArgs,
     },
     /// Reset a counter: remove the increments that a read quorum has seen
-    Delete(Delete),
+    Delete(DeleteArgs),
 }
 
 /// Change sets, which are the keys of a bucket of kind set
 ///
 /// Create the bucket with `quorate bucket create NAME --kind set`.
 #[derive(Args)]
-pub(crate) struct Set {
+pub(crate) struct SetArgs {
     #[command(subcommand)]
-    action: SetAction,
+    action: SetCommand,
 }
 
 #[derive(Subcommand)]
-enum SetAction {
+enum SetCommand {
     /// Print a set's elements, one per line
-    Get(Get),
+    Get(GetArgs),
     /// Add elements
     Add {
         #[command(flatten)]
@@ -75,7 +75,7 @@ enum SetAction {
         #[arg(required = true, value_name = "ELEMENT")]
         elements: Vec<String>,
         #[command(flatten)]
-        change: Change,
+        change: ChangeArgs,
     },
     /// Remove elements; additions that a read quorum has not seen stay
     Remove {
@@ -85,10 +85,10 @@ enum SetAction {
         #[arg(required = true, value_name = "ELEMENT")]
         elements: Vec<String>,
         #[command(flatten)]
-        change: Change,
+        change: ChangeArgs,
     },
     /// Remove all elements that a read quorum has seen
-    Delete(Delete),
+    Delete(DeleteArgs),
 }
 
 /// Change maps, which are the keys of a bucket of kind map
@@ -96,15 +96,15 @@ enum SetAction {
 /// Create the bucket with `quorate bucket create NAME --kind map`. A field's name ends in its kind:
 /// _register, _counter, _set, _flag or _map.
 #[derive(Args)]
-pub(crate) struct Map {
+pub(crate) struct MapArgs {
     #[command(subcommand)]
-    action: MapAction,
+    action: MapCommand,
 }
 
 #[derive(Subcommand)]
-enum MapAction {
+enum MapCommand {
     /// Print a map as JSON
-    Get(Get),
+    Get(GetArgs),
     /// Change fields
     Update {
         #[command(flatten)]
@@ -114,7 +114,7 @@ enum MapAction {
         #[arg(value_name = "JSON", value_parser = fields)]
         fields: Operation,
         #[command(flatten)]
-        change: Change,
+        change: ChangeArgs,
     },
     /// Remove fields with the contents that a read quorum has seen
     Remove {
@@ -124,14 +124,14 @@ enum MapAction {
         #[arg(required = true, value_name = "FIELD")]
         fields: Vec<Field>,
         #[command(flatten)]
-        change: Change,
+        change: ChangeArgs,
     },
     /// Remove all fields that a read quorum has seen
-    Delete(Delete),
+    Delete(DeleteArgs),
 }
 
 #[derive(Args)]
-struct Get {
+struct GetArgs {
     #[command(flatten)]
     key: KeyArgs,
 
@@ -140,30 +140,30 @@ struct Get {
 }
 
 #[derive(Args)]
-struct Delete {
+struct DeleteArgs {
     #[command(flatten)]
     key: KeyArgs,
 
     #[command(flatten)]
-    options: ChangeOptions,
+    options: UpdateOptionArgs,
 }
 
 #[derive(Args)]
-struct Change {
+struct ChangeArgs {
     #[command(flatten)]
     ttl: TtlArgs,
 
     #[command(flatten)]
-    options: ChangeOptions,
+    options: UpdateOptionArgs,
 }
 
 #[derive(Args)]
-struct ChangeOptions {
+struct UpdateOptionArgs {
     /// Print the value afterwards
     #[arg(long)]
     show: bool,
 
-    /// The context of an earlier answer for this key: remove only what was read
+    /// The context of an earlier response for this key: remove only what was read
     #[arg(long)]
     context: Option<Context>,
 
@@ -176,11 +176,11 @@ struct ChangeOptions {
     write: WriteArgs,
 }
 
-impl Counter {
+impl CounterArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         match self.action {
-            CounterAction::Get(get) => get.run(format, BucketKind::Counter),
-            CounterAction::Add {
+            CounterCommand::Get(get) => get.run(format, BucketKind::Counter),
+            CounterCommand::Add {
                 key,
                 by,
                 min,
@@ -193,22 +193,22 @@ impl Counter {
                 };
                 change.run(format, &key, &operation)
             }
-            CounterAction::Delete(delete) => delete.run(format, BucketKind::Counter),
+            CounterCommand::Delete(delete) => delete.run(format, BucketKind::Counter),
         }
     }
 }
 
-impl Set {
+impl SetArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let (key, add, remove, change) = match self.action {
-            SetAction::Get(get) => return get.run(format, BucketKind::Set),
-            SetAction::Delete(delete) => return delete.run(format, BucketKind::Set),
-            SetAction::Add {
+            SetCommand::Get(get) => return get.run(format, BucketKind::Set),
+            SetCommand::Delete(delete) => return delete.run(format, BucketKind::Set),
+            SetCommand::Add {
                 key,
                 elements,
                 change,
             } => (key, elements, Vec::new(), change),
-            SetAction::Remove {
+            SetCommand::Remove {
                 key,
                 elements,
                 change,
@@ -218,17 +218,17 @@ impl Set {
     }
 }
 
-impl Map {
+impl MapArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         match self.action {
-            MapAction::Get(get) => get.run(format, BucketKind::Map),
-            MapAction::Delete(delete) => delete.run(format, BucketKind::Map),
-            MapAction::Update {
+            MapCommand::Get(get) => get.run(format, BucketKind::Map),
+            MapCommand::Delete(delete) => delete.run(format, BucketKind::Map),
+            MapCommand::Update {
                 key,
                 fields,
                 change,
             } => change.run(format, &key, &fields),
-            MapAction::Remove {
+            MapCommand::Remove {
                 key,
                 fields,
                 change,
@@ -243,7 +243,7 @@ impl Map {
     }
 }
 
-impl Get {
+impl GetArgs {
     fn run(mut self, format: Format, kind: BucketKind) -> Result<(), Failure> {
         self.key.expected_kind = Some(kind);
         let build = |bucket: Bucket, options, timeout| {
@@ -263,22 +263,22 @@ impl Get {
     }
 }
 
-impl Delete {
+impl DeleteArgs {
     fn run(mut self, format: Format, kind: BucketKind) -> Result<(), Failure> {
         self.key.expected_kind = Some(kind);
-        let Delete { key, options } = self;
+        let DeleteArgs { key, options } = self;
         options.run(format, &key, &Operation::Delete, None)
     }
 }
 
-impl Change {
+impl ChangeArgs {
     fn run(self, format: Format, key: &KeyArgs, operation: &Operation) -> Result<(), Failure> {
         let lifetime = self.ttl.lifetime();
         self.options.run(format, key, operation, lifetime)
     }
 }
 
-impl ChangeOptions {
+impl UpdateOptionArgs {
     fn run(
         self,
         format: Format,

@@ -16,11 +16,11 @@ use crate::request::KeyArgs;
 /// Deleting an absent key is not an error, unless a condition says so. If a condition does not
 /// hold, nothing changes and the exit code is 4.
 #[derive(clap::Args)]
-pub(crate) struct Delete {
+pub(crate) struct DeleteArgs {
     #[command(flatten)]
     at: KeyArgs,
 
-    /// The context of an earlier answer for this key: delete only the values that were read
+    /// The context of an earlier response for this key: delete only the values that were read
     #[arg(long)]
     context: Option<Context>,
 
@@ -31,7 +31,7 @@ pub(crate) struct Delete {
     write: WriteArgs,
 }
 
-impl Delete {
+impl DeleteArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let KeyArgs { bucket, key, .. } = &self.at;
         let build = |bucket: Bucket, options, timeout| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_client::internal::local::{self, LocalCluster};
 use quorate_client::{Client, ClientConfig};
-use quorate_server::{DevCluster, DevNode, DevOptions, Distance, LogFormat, REDIS_PORT};
+use quorate_server::{DevCluster, DevNode, DevOptions, LogFormat, REDIS_PORT, RegionLatency};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -20,14 +20,14 @@ use crate::runtime;
 /// `--http-port`, the second one on the next port, and so on. Other commands of the same user find
 /// this cluster automatically. It ends on SIGINT (Ctrl-C) and SIGTERM.
 #[derive(clap::Args)]
-pub(crate) struct Dev {
+pub(crate) struct DevArgs {
     /// Number of nodes
     #[arg(long, default_value_t = 3)]
     nodes: u16,
 
     /// Allow more than 16 nodes, which need much memory and disk space
     #[arg(long)]
-    many: bool,
+    no_node_limit: bool,
 
     /// The regions, to which the nodes are assigned in turn
     #[arg(long, value_name = "REGION,…", value_delimiter = ',')]
@@ -47,7 +47,7 @@ pub(crate) struct Dev {
         requires = "regions",
         value_parser = distance
     )]
-    latency: Option<Vec<Distance>>,
+    latency: Option<Vec<RegionLatency>>,
 
     /// Where to keep the data for the next run [default: a temporary directory, removed at the end]
     #[arg(long, value_name = "DIR")]
@@ -72,7 +72,7 @@ pub(crate) struct Dev {
     pub(crate) log_format: LogFormat,
 }
 
-/// The maximum number of nodes without `--many`.
+/// The maximum number of nodes without `--no-node-limit`.
 const NODES_MAX: u16 = 16;
 /// The needs of an idle node in a large cluster. A measurement with 1,000 nodes took 23 GB of
 /// memory and 46 GB of disk in total.
@@ -85,7 +85,7 @@ const READY_MAX: Duration = Duration::from_secs(30);
 const READY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Parses `eu:us=45ms`.
-fn distance(text: &str) -> Result<Distance, String> {
+fn distance(text: &str) -> Result<RegionLatency, String> {
     let parts = text.split_once('=').and_then(|(regions, delay)| {
         let (one, other) = regions.split_once(':')?;
         Some(([one.into(), other.into()], delay))
@@ -94,26 +94,26 @@ fn distance(text: &str) -> Result<Distance, String> {
         parts.ok_or("write two regions and the time from one to the other, such as eu:us=45ms")?;
     let delay = humantime::parse_duration(delay)
         .map_err(|error| format!("\"{delay}\" is not a duration such as 45ms: {error}"))?;
-    Ok(Distance { between, delay })
+    Ok(RegionLatency { between, delay })
 }
 
-/// Refuses a number of nodes that may be a typing error, unless `many` is set.
-fn check_count(nodes: u16, many: bool) -> Result<(), Failure> {
-    if many || nodes <= NODES_MAX {
+/// Rejects a number of nodes that may be a typing error, unless `many` is set.
+fn check_count(nodes: u16, no_node_limit: bool) -> Result<(), Failure> {
+    if no_node_limit || nodes <= NODES_MAX {
         return Ok(());
     }
     let gigabytes = |megabytes| f64::from(u32::from(nodes) * megabytes) / 1000.0;
     Err(Failure::Usage(format!(
         "{nodes} nodes on one machine take about {:.1} GB of memory and {:.1} GB of disk before \
-         they store anything: ask for at most {NODES_MAX}, or use --many if you mean it",
+         they store anything: ask for at most {NODES_MAX}, or use --no-node-limit if you mean it",
         gigabytes(NODE_MEMORY_MB),
         gigabytes(NODE_DISK_MB)
     )))
 }
 
-impl Dev {
+impl DevArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        check_count(self.nodes, self.many)?;
+        check_count(self.nodes, self.no_node_limit)?;
         runtime::block_on(async move {
             let mut stop = pin!(runtime::stop_signal()?);
             let options = DevOptions {
@@ -255,7 +255,7 @@ fn other_region(nodes: &[DevNode]) -> &str {
 /// Describes the simulated latency, and how to place a client in a region.
 fn latency(cluster: &DevCluster) -> String {
     let distances = cluster.distances().iter();
-    let distances = distances.map(|Distance { between, delay }| {
+    let distances = distances.map(|RegionLatency { between, delay }| {
         let delay = humantime::format_duration(*delay);
         format!("{}-{} {delay}", between[0], between[1])
     });
@@ -291,9 +291,9 @@ mod tests {
     fn many_nodes_need_the_flag_many() {
         assert!(check_count(16, false).is_ok());
         assert!(check_count(1000, true).is_ok());
-        let refused = check_count(1000, false).expect_err("too many");
-        let why = refused.to_string();
-        for part in ["23.0 GB of memory", "46.0 GB of disk", "--many"] {
+        let rejected = check_count(1000, false).expect_err("too many");
+        let why = rejected.to_string();
+        for part in ["23.0 GB of memory", "46.0 GB of disk", "--no-node-limit"] {
             assert!(why.contains(part), "{why}");
         }
     }

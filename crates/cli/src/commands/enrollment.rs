@@ -4,26 +4,26 @@ use std::time::Duration;
 
 use quorate_access::CredentialKind;
 use quorate_client::{Client, ClientConfig};
-use quorate_protocol::{AUTHORITY_NAME, KnownLayouts, Revocations};
+use quorate_protocol::{CA_CLIENT_NAME, KnownLayouts, Revocations};
 use quorate_ring::{NodeId, NodeSpec};
-use quorate_trust::{Authority, Identity};
+use quorate_trust::{CertificateAuthority, Identity};
 
 use super::access;
 use crate::failure::Failure;
 
 /// The lifetime of the certificate that a command signs for itself. It cannot be revoked.
-const AUTHORITY_LIFETIME: Duration = Duration::from_secs(3_600);
+const CA_CLIENT_LIFETIME: Duration = Duration::from_secs(3_600);
 
 /// How long a node that joins again may take to respond.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Connects as the holder of the CA key, who has all roles.
 pub(crate) async fn connect(
-    authority: &Authority,
+    authority: &CertificateAuthority,
     addresses: &[String],
 ) -> Result<Client, Failure> {
-    let own = Identity::Client(AUTHORITY_NAME.to_owned());
-    let issued = authority.issue(&own, AUTHORITY_LIFETIME);
+    let own = Identity::Client(CA_CLIENT_NAME.to_owned());
+    let issued = authority.issue(&own, CA_CLIENT_LIFETIME);
     let issued = issued.map_err(Failure::new)?;
     let ca = authority.certificate_pem();
     let config = ClientConfig::new(addresses, ca, issued.certificate_pem, issued.key_pem);
@@ -33,15 +33,15 @@ pub(crate) async fn connect(
 
 /// The valid enrollment of a node or of `cli`. One reachable node is enough.
 pub(crate) async fn current(
-    authority: &Authority,
+    authority: &CertificateAuthority,
     addresses: &[String],
     identity: &Identity,
 ) -> Result<u64, Failure> {
-    ask(&connect(authority, addresses).await?, identity).await
+    query(&connect(authority, addresses).await?, identity).await
 }
 
 /// As [`current`], over an existing connection.
-pub(crate) async fn ask(client: &Client, identity: &Identity) -> Result<u64, Failure> {
+pub(crate) async fn query(client: &Client, identity: &Identity) -> Result<u64, Failure> {
     let revoked = client.latest_revocations().await.map_err(Failure::new)?;
     Ok(match identity {
         Identity::Node(id) => revoked.node(NodeId(*id)),
@@ -51,7 +51,7 @@ pub(crate) async fn ask(client: &Client, identity: &Identity) -> Result<u64, Fai
 
 /// As [`for_node`], for a node that joins afterwards. Fails while it is still leaving.
 pub(crate) async fn for_new_volume(
-    authority: &Authority,
+    authority: &CertificateAuthority,
     addresses: &[String],
     node: NodeId,
 ) -> Result<u64, Failure> {

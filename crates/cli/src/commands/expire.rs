@@ -15,9 +15,9 @@ use crate::request::KeyArgs;
 ///
 /// The value can be of any kind, and stays as it is. The exit code is 3 if the key is absent.
 #[derive(Args)]
-pub(crate) struct Expire {
+pub(crate) struct ExpireArgs {
     #[command(flatten)]
-    target: Target,
+    target: TargetArgs,
 
     /// The time to live, from 1s to 10 years, or none for no expiry
     #[arg(value_name = "DURATION", value_parser = options::lifetime)]
@@ -25,20 +25,20 @@ pub(crate) struct Expire {
 
     /// Change nothing if the value would expire earlier than before
     #[arg(long)]
-    only_later: bool,
+    extend_only: bool,
 }
 
 /// Keep a value until it is deleted, although it had a time to live
 ///
 /// The value can be of any kind, and stays as it is. The exit code is 3 if the key is absent.
 #[derive(Args)]
-pub(crate) struct Persist {
+pub(crate) struct PersistArgs {
     #[command(flatten)]
-    target: Target,
+    target: TargetArgs,
 }
 
 #[derive(Args)]
-struct Target {
+struct TargetArgs {
     #[command(flatten)]
     at: KeyArgs,
 
@@ -46,26 +46,26 @@ struct Target {
     write: WriteArgs,
 }
 
-impl Expire {
+impl ExpireArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        self.target.run(format, self.ttl, self.only_later)
+        self.target.run(format, self.ttl, self.extend_only)
     }
 }
 
-impl Persist {
+impl PersistArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         self.target.run(format, Lifetime::Unlimited, false)
     }
 }
 
-impl Target {
-    fn run(self, format: Format, lifetime: Lifetime, only_later: bool) -> Result<(), Failure> {
+impl TargetArgs {
+    fn run(self, format: Format, lifetime: Lifetime, extend_only: bool) -> Result<(), Failure> {
         let KeyArgs { bucket, key, .. } = &self.at;
         let build = |bucket: Bucket, options, timeout| {
             let expire = bucket.expire(key, lifetime);
             let expire = expire.options(options).timeout(timeout);
-            if only_later {
-                expire.only_later().fenced()
+            if extend_only {
+                expire.extend_only().fenced()
             } else {
                 expire.fenced()
             }

@@ -4,14 +4,14 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use quorate_backup::{Listed, Pages, Retries};
+use quorate_backup::{Paginator, RetryState, ScanEntry};
 use quorate_client::{Client, Error};
-use quorate_protocol::{BucketAction, BucketDescription, List, Options};
+use quorate_protocol::{BucketAction, BucketDescription, ListRequest, Options};
 use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::failure::Failure;
-use crate::lines::{Closed, Writer};
+use crate::lines::{Writer, WriterClosedError};
 use crate::ndjson::{self, Entry, LineContent};
 use crate::options::{ClusterArgs, ReadArgs, TimeoutArgs};
 use crate::output::{self, Format, human_bytes};
@@ -28,7 +28,7 @@ use crate::runtime;
 /// Keys are written in order. Keys that change during the export may or may not be included. An
 /// interrupted export cannot be continued: remove its file, and run it again.
 #[derive(clap::Args)]
-pub(crate) struct Export {
+pub(crate) struct ExportArgs {
     /// The buckets
     #[arg(required = true, value_name = "BUCKET")]
     buckets: Vec<String>,
@@ -53,29 +53,29 @@ pub(crate) struct Export {
 
 /// The counts of an export.
 #[derive(Default)]
-struct Counts {
+struct ExportStats {
     keys: u64,
     siblings: u64,
     bytes: u64,
 }
 
 /// Why an export ended early.
-enum Interruption {
+enum ExportError {
     /// The writer has ended. [`Writer::finish`] says why.
     WriterClosed,
     Failed(String),
 }
 
-impl From<Closed> for Interruption {
-    fn from(_: Closed) -> Self {
-        Interruption::WriterClosed
+impl From<WriterClosedError> for ExportError {
+    fn from(_: WriterClosedError) -> Self {
+        ExportError::WriterClosed
     }
 }
 
-impl Export {
+impl ExportArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let began = std::time::Instant::now();
-        let Counts {
+        let ExportStats {
             keys,
             siblings,
             bytes,
@@ -102,7 +102,7 @@ impl Export {
         Ok(())
     }
 
-    async fn export(&self) -> Result<Counts, Failure> {
+    async fn export(&self) -> Result<ExportStats, Failure> {
         let client = self.cluster.connect().await?;
         let mut buckets = Vec::new();
         for bucket in &self.buckets {
@@ -115,7 +115,7 @@ impl Export {
         };
         let writer = Writer::start(target);
         let mut progress = RunProgress::start("keys", None, None);
-        let mut counts = Counts::default();
+        let mut counts = ExportStats::default();
         let mut ended = Ok(());
         for bucket in &buckets {
             ended = self
@@ -128,7 +128,7 @@ impl Export {
         progress.finish();
         let why = match (writer.finish().result, ended) {
             (Err(error), _) => format!("cannot write: {error}"),
-            (Ok(()), Err(Interruption::Failed(why))) => why,
+            (Ok(()), Err(ExportError::Failed(why))) => why,
             (Ok(()), _) => return Ok(counts),
         };
         Err(Failure::new(format!(
@@ -141,7 +141,7 @@ impl Export {
     async fn describe(&self, client: &Client, name: &str) -> Result<BucketDescription, Failure> {
         let describe = async || {
             let bucket = client.bucket(name).manage(BucketAction::Show).await?;
-            let is_superseded = quorate_protocol::Superseded::parse_name(name).is_some();
+            let is_superseded = quorate_protocol::SupersededGenerations::parse_name(name).is_some();
             let exists = bucket.has_fixed_kind() || is_superseded || {
                 let keys = client.bucket(name).keys().limit(1);
                 let keys = keys.options(self.read.into_options(Options::default()));
@@ -149,7 +149,7 @@ impl Export {
             };
             Ok::<_, Error>(exists.then_some(bucket))
         };
-        let mut retries = Retries::default();
+        let mut retries = RetryState::default();
         loop {
             match describe().await {
                 Ok(Some(bucket)) => return Ok(bucket),
@@ -171,8 +171,8 @@ impl Export {
         bucket: &BucketDescription,
         writer: &Writer,
         progress: &mut RunProgress,
-        counts: &mut Counts,
-    ) -> Result<(), Interruption> {
+        counts: &mut ExportStats,
+    ) -> Result<(), ExportError> {
         let name = &bucket.name;
         if bucket.has_own_properties() {
             let properties = Entry {
@@ -182,11 +182,11 @@ impl Export {
             };
             writer.write(properties.to_line(), None).await?;
         }
-        let mut pages = Pages::new(List {
+        let mut pages = Paginator::new(ListRequest {
             bucket: name.clone(),
             prefix: self.prefix.clone(),
             options: self.read.into_options(Options::default()),
-            ..List::default()
+            ..ListRequest::default()
         });
         let (client, timeout) = (client.clone(), self.timeout.timeout);
         // A separate task, so that the next page is requested while this one is written.
@@ -210,8 +210,8 @@ impl Export {
             let Some(page) = page else {
                 return Ok(());
             };
-            let page = page.map_err(|error| Interruption::Failed(format!("'{name}': {error}")))?;
-            for Listed { key, content, .. } in page {
+            let page = page.map_err(|error| ExportError::Failed(format!("'{name}': {error}")))?;
+            for ScanEntry { key, content, .. } in page {
                 let (size, siblings) = (content.bytes() as u64, content.siblings());
                 let entry = Entry {
                     bucket: name.clone(),

@@ -6,7 +6,7 @@ use quorate_client::Client;
 use quorate_server::{FrontendConfig, LogFormat, StandaloneGateway};
 use tracing::{info, warn};
 
-use super::server::{KeyFlags, environment};
+use super::server::{ConfigFlags, environment};
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::runtime;
@@ -21,7 +21,7 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 /// gateways can run behind a load balancer. On SIGTERM or SIGINT it finishes the current requests
 /// and exits.
 #[derive(clap::Args)]
-pub(crate) struct Gateway {
+pub(crate) struct GatewayArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
 
@@ -35,10 +35,10 @@ pub(crate) struct Gateway {
     pub(crate) log_format: LogFormat,
 
     #[command(flatten)]
-    keys: KeyFlags<true>,
+    keys: ConfigFlags<true>,
 }
 
-impl Gateway {
+impl GatewayArgs {
     pub(crate) fn run(self) -> Result<(), Failure> {
         let config = FrontendConfig::load(environment(), self.keys.0).map_err(Failure::new)?;
         runtime::block_on(async move {

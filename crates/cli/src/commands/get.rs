@@ -22,7 +22,7 @@ use crate::request::KeyArgs;
 /// If the key has siblings, they are listed on standard error and the exit code is 6. With -o json,
 /// all siblings are printed with their context and metadata, and the exit code is 0.
 #[derive(clap::Args)]
-pub(crate) struct Get {
+pub(crate) struct GetArgs {
     #[command(flatten)]
     at: KeyArgs,
 
@@ -36,18 +36,18 @@ pub(crate) struct Get {
 
 /// The current values of a key, in the form of the JSON output.
 #[derive(Serialize)]
-struct Document<'a> {
+struct GetOutput<'a> {
     bucket: &'a str,
     key: &'a str,
     /// `none` if the key has no value.
     context: String,
-    siblings: Vec<ShownSibling<'a>>,
+    siblings: Vec<SiblingOutput<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     explain: Option<&'a Explanation>,
 }
 
 #[derive(Serialize)]
-struct ShownSibling<'a> {
+struct SiblingOutput<'a> {
     dot: &'a str,
     /// If the value is text.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -62,7 +62,7 @@ struct ShownSibling<'a> {
     meta: serde_json::Map<String, serde_json::Value>,
 }
 
-impl Get {
+impl GetArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let (entry, explanation) = self.at.send(
             format,
@@ -96,11 +96,11 @@ impl Get {
             },
         };
         if format == Format::Json {
-            output::json(&Document {
+            output::json(&GetOutput {
                 bucket: &self.at.bucket,
                 key: &self.at.key,
                 context: context.to_string(),
-                siblings: siblings.iter().map(ShownSibling::of).collect(),
+                siblings: siblings.iter().map(SiblingOutput::of).collect(),
                 explain: explanation.as_ref(),
             })?;
         }
@@ -139,10 +139,10 @@ impl Get {
     }
 }
 
-impl<'a> ShownSibling<'a> {
+impl<'a> SiblingOutput<'a> {
     fn of(sibling: &'a FoundValue) -> Self {
         let value = &sibling.value;
-        ShownSibling {
+        SiblingOutput {
             dot: &sibling.dot,
             value: value.text(),
             value_base64: output::value_base64(value),

@@ -3,22 +3,22 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use quorate_backup::Retries;
-use quorate_client::{Client, Error, Refusal};
+use quorate_backup::RetryState;
+use quorate_client::{Client, Error, RejectionKind};
 use quorate_protocol::{Options, VALUE_BYTES_MAX};
 use serde_json::json;
 
-use crate::commands::import_lines::{self, Lines};
-use crate::commands::import_redis::FromRedis;
+use crate::commands::import_lines::{self, LineImportArgs};
+use crate::commands::import_redis::RedisImportArgs;
 use crate::content_type;
 use crate::failure::Failure;
 use crate::feed::{self, LoadedFile};
 use crate::hints::error_message;
 use crate::options::{ClusterArgs, TimeoutArgs, WriteArgs};
 use crate::output::{self, Format, human_bytes};
-use crate::problems::Problems;
+use crate::problems::ErrorReport;
 use crate::runtime;
-use crate::tree::{Root, Skip};
+use crate::tree::{Root, SkipReason};
 
 /// Import the output of an export, every file of a directory, or the data of a Redis server
 ///
@@ -26,7 +26,7 @@ use crate::tree::{Root, Skip};
 /// has "bucket" and "key". A plain value has "value" or "value_base64", and optionally
 /// "content_type", "meta" and "expires". Several values are a list "siblings". A counter, set or
 /// map has "type" and "value". A line with "bucket" and "properties" creates the bucket if it does
-/// not exist. An existing bucket keeps its properties and its replica set. So to move a bucket to
+/// not exist. An existing bucket keeps its properties and its keyspace. So to move a bucket to
 /// another set, create a new bucket there, and give it as --bucket. Expired values are skipped and
 /// counted.
 ///
@@ -42,7 +42,7 @@ use crate::tree::{Root, Skip};
 /// Database 3 goes to the bucket redis-3. A key arrives whole or not at all. The keys that do not
 /// fit are listed, and the exit code is then 1.
 #[derive(clap::Args)]
-pub(crate) struct Import {
+pub(crate) struct ImportArgs {
     /// The bucket, with --dir; otherwise a file of lines, or - for standard input, which is the
     /// default
     #[arg(value_name = "FILE|BUCKET")]
@@ -54,7 +54,7 @@ pub(crate) struct Import {
         long = "dir",
         value_name = "[NAME=]PATH",
         requires = "from",
-        conflicts_with_all = ["bucket", "skip_bad"]
+        conflicts_with_all = ["bucket", "skip_invalid"]
     )]
     dirs: Vec<Root>,
 
@@ -63,13 +63,13 @@ pub(crate) struct Import {
     value_bytes_max: u64,
 
     #[command(flatten)]
-    lines: Lines,
+    lines: LineImportArgs,
 
     #[command(flatten)]
     timeout: TimeoutArgs,
 
     #[command(flatten)]
-    redis: FromRedis,
+    redis: RedisImportArgs,
 
     #[command(flatten)]
     write: WriteArgs,
@@ -88,13 +88,13 @@ enum FileOutcome {
 
 /// The counts of a run.
 #[derive(Default)]
-struct Counts {
+struct ImportStats {
     stored: u64,
     unchanged: u64,
     bytes: u64,
 }
 
-impl Import {
+impl ImportArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let options = self.write.into_options(Options::default());
         if self.redis.url.is_some() {
@@ -120,12 +120,12 @@ impl Import {
         // The parser makes sure that the argument is present.
         let bucket = self.from.unwrap_or_default();
         let began = Instant::now();
-        let mut problems = Problems::default();
-        let mut counts = Counts::default();
+        let mut problems = ErrorReport::default();
+        let mut counts = ImportStats::default();
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let work = |item| store(client.clone(), bucket.clone(), item, options, self.timeout);
-            let done = |problems: &mut Problems, outcome| match outcome {
+            let done = |problems: &mut ErrorReport, outcome| match outcome {
                 FileOutcome::Stored(bytes) => {
                     counts.stored += 1;
                     counts.bytes += bytes;
@@ -134,13 +134,13 @@ impl Import {
                     counts.unchanged += 1;
                     counts.bytes += bytes;
                 }
-                FileOutcome::TooLarge(path) => problems.skip(&path, Skip::ValueTooLarge),
+                FileOutcome::TooLarge(path) => problems.skip(&path, SkipReason::ValueTooLarge),
                 FileOutcome::Failed(key, error) => problems.fail(&key, &error_message(&error)),
             };
             feed::process_files(self.dirs, self.value_bytes_max, &mut problems, work, done).await
         })?;
         let seconds = began.elapsed().as_secs_f64();
-        let Counts {
+        let ImportStats {
             stored,
             unchanged,
             bytes,
@@ -153,7 +153,7 @@ impl Import {
                 "stored": stored,
                 "unchanged": unchanged,
                 "seconds": seconds,
-                "exceptions": problems.to_json(),
+                "problems": problems.to_json(),
             }))?,
             Format::Table => {
                 problems.print();
@@ -180,13 +180,13 @@ async fn store(
     timeout: TimeoutArgs,
 ) -> FileOutcome {
     let size = item.data.len() as u64;
-    let mut retries = Retries::default();
+    let mut retries = RetryState::default();
     loop {
         match store_once(&client, &bucket, &item, options, timeout).await {
             Ok(true) => return FileOutcome::Stored(size),
             Ok(false) => return FileOutcome::Unchanged(size),
             Err(error) => {
-                if error.refusal() == Some(Refusal::TooLarge) {
+                if error.rejection() == Some(RejectionKind::TooLarge) {
                     return FileOutcome::TooLarge(item.path);
                 }
                 if !retries.wait_to_write(&error, &client, &bucket).await {

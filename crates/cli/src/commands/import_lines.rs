@@ -8,10 +8,12 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
-use quorate_backup::{Retries, change_crdt, create_bucket, missing_regions_remedy, replace_values};
-use quorate_client::internal::refusal;
+use quorate_backup::{
+    RetryState, change_crdt, create_bucket, missing_regions_hint, replace_values,
+};
+use quorate_client::internal::rejection;
 use quorate_client::{Client, Error};
-use quorate_protocol::{Options, Quorum, Refusal};
+use quorate_protocol::{Options, Quorum, Rejection};
 use serde_json::json;
 
 use crate::failure::Failure;
@@ -36,19 +38,19 @@ const REPORTED_MAX: u64 = 20;
 
 /// How lines are processed.
 #[derive(clap::Args)]
-pub(crate) struct Lines {
+pub(crate) struct LineImportArgs {
     /// Store every line in this bucket, whichever bucket it names
     #[arg(long)]
     bucket: Option<String>,
 
     /// Skip and report lines that cannot be stored, instead of stopping at the first one
     #[arg(long)]
-    skip_bad: bool,
+    skip_invalid: bool,
 }
 
 /// The results, counted in keys.
 #[derive(Default)]
-struct Counts {
+struct ImportStats {
     stored: u64,
     unchanged: u64,
     /// All values of the line have expired.
@@ -80,7 +82,7 @@ struct ProcessedLine {
 /// Imports a file, or standard input.
 pub(crate) fn run(
     file: Option<PathBuf>,
-    lines: Lines,
+    lines: LineImportArgs,
     options: Options,
     timeout: TimeoutArgs,
     cluster: &ClusterArgs,
@@ -88,7 +90,7 @@ pub(crate) fn run(
 ) -> Result<(), Failure> {
     let began = Instant::now();
     let (source, length) = open(file.as_deref())?;
-    let mut counts = Counts::default();
+    let mut counts = ImportStats::default();
     let ended = runtime::block_on(async {
         let client = cluster.connect().await?;
         let mut progress = RunProgress::start("keys", None, length);
@@ -111,7 +113,7 @@ pub(crate) fn run(
         )));
     }
     let seconds = began.elapsed().as_secs_f64();
-    let Counts {
+    let ImportStats {
         stored,
         unchanged,
         expired,
@@ -125,7 +127,7 @@ pub(crate) fn run(
             "stored": stored,
             "unchanged": unchanged,
             "expired": expired,
-            "bad": bad,
+            "invalid": bad,
             "seconds": seconds,
         })),
         Format::Table => output::line(&format!(
@@ -163,11 +165,11 @@ fn open(file: Option<&Path>) -> Result<(Box<dyn Read + Send>, Option<u64>), Fail
 async fn store_all(
     client: &Client,
     mut batches: tokio::sync::mpsc::Receiver<lines::Batch>,
-    lines: &Lines,
+    lines: &LineImportArgs,
     options: Options,
     timeout: TimeoutArgs,
     progress: &mut RunProgress,
-    counts: &mut Counts,
+    counts: &mut ImportStats,
 ) -> Result<(), String> {
     let mut waiting = Vec::<Line>::new().into_iter();
     let mut storing = FuturesOrdered::new();
@@ -195,7 +197,7 @@ async fn store_all(
                 };
                 match Entry::parse(&line.text, lines.bucket.as_deref()) {
                     Ok(entry) => next = Some((line, entry)),
-                    Err(why) if lines.skip_bad => report_skipped(counts, line.number, &why),
+                    Err(why) if lines.skip_invalid => report_skipped(counts, line.number, &why),
                     Err(why) => broken = Some(format!("line {}: {why}", line.number)),
                 }
                 continue;
@@ -245,7 +247,9 @@ async fn store_all(
                     LineOutcome::Stored => counts.stored += 1,
                     LineOutcome::Unchanged => counts.unchanged += 1,
                     LineOutcome::Expired => counts.expired += 1,
-                    LineOutcome::Bad(why) if lines.skip_bad => report_skipped(counts, number, &why),
+                    LineOutcome::Bad(why) if lines.skip_invalid => {
+                        report_skipped(counts, number, &why);
+                    }
                     LineOutcome::Bad(why) | LineOutcome::Failed(why) => {
                         let place = match &*place.1 {
                             "" => format!("bucket '{}'", place.0),
@@ -263,7 +267,7 @@ async fn store_all(
     }
 }
 
-fn report_skipped(counts: &mut Counts, number: u64, why: &str) {
+fn report_skipped(counts: &mut ImportStats, number: u64, why: &str) {
     counts.bad += 1;
     if counts.bad <= REPORTED_MAX {
         output::remark(&format!("left out line {number}: {why}"));
@@ -286,7 +290,7 @@ async fn store(
     options: Options,
     timeout: TimeoutArgs,
 ) -> ProcessedLine {
-    let mut retries = Retries::default();
+    let mut retries = RetryState::default();
     let is_crdt = matches!(entry.content, LineContent::Crdt(_));
     let outcome = loop {
         let now = now_ms();
@@ -307,17 +311,17 @@ async fn store(
                         remark.iter().for_each(|remark| output::remark(remark));
                         break LineOutcome::Bucket;
                     }
-                    Err(error) if matches!(refusal(&error), Some(Refusal::NoReplicas(_))) => {
-                        let remedy = missing_regions_remedy(&entry.bucket, &properties);
+                    Err(error) if matches!(rejection(&error), Some(Rejection::NoReplicas(_))) => {
+                        let remedy = missing_regions_hint(&entry.bucket, &properties);
                         break LineOutcome::Failed(format!("{error}. {remedy}."));
                     }
                     // This line must not be skipped, because the keys would go to other regions, to
-                    // another replica set, or to an eventually consistent bucket.
+                    // another keyspace, or to an eventually consistent bucket.
                     Err(error)
                         if !error.is_retryable()
                             && properties.iter().any(|(name, text)| {
                                 name == "regions"
-                                    || name == "replica_set"
+                                    || name == "keyspace"
                                     || (name == "consistency" && text != "eventual")
                             }) =>
                     {
@@ -356,37 +360,39 @@ async fn store(
             Err(error @ Error::Decode { .. }) if is_crdt => {
                 break LineOutcome::Bad(error.to_string());
             }
-            Err(error) => match refusal(&error) {
+            Err(error) => match rejection(&error) {
                 // The change is too large for one value, or the value has another kind than its
                 // bucket.
-                Some(refusal) if is_crdt && (refusal.is_conflict() || refusal.is_impossible()) => {
-                    break LineOutcome::Bad(refusal.to_string());
+                Some(rejection)
+                    if is_crdt && (rejection.is_conflict() || rejection.is_impossible()) =>
+                {
+                    break LineOutcome::Bad(rejection.to_string());
                 }
-                Some(Refusal::SiblingsTooLarge { size, limit }) => {
+                Some(Rejection::SiblingsTooLarge { size, limit }) => {
                     break LineOutcome::Bad(format!(
                         "its siblings have {size} bytes together, and the limit of the nodes is \
                          {limit}: raise value_bytes_max in their configuration"
                     ));
                 }
-                // This line is wrong. Any other refusal would affect every line.
-                Some(refusal @ (Refusal::TooLarge { .. } | Refusal::Conflict(_))) => {
-                    break LineOutcome::Bad(refusal.to_string());
+                // This line is wrong. Any other rejection would affect every line.
+                Some(rejection @ (Rejection::TooLarge { .. } | Rejection::Conflict(_))) => {
+                    break LineOutcome::Bad(rejection.to_string());
                 }
                 // The value has expired by the cluster's clock, or its expiry is too far in the
                 // future.
-                Some(refusal @ Refusal::Impossible(_))
+                Some(rejection @ Rejection::Impossible(_))
                     if matches!(
                         &entry.content,
                         LineContent::Values(values)
                             if values.iter().any(|stored| stored.expires_ms.is_some())
                     ) =>
                 {
-                    break LineOutcome::Bad(refusal.to_string());
+                    break LineOutcome::Bad(rejection.to_string());
                 }
-                Some(Refusal::ConditionFailed(_)) if retries.wait(&error).await => {}
-                Some(refusal)
-                    if !refusal.may_succeed_elsewhere()
-                        && !matches!(refusal, Refusal::NotFound(_)) =>
+                Some(Rejection::ConditionFailed(_)) if retries.wait(&error).await => {}
+                Some(rejection)
+                    if !rejection.may_succeed_elsewhere()
+                        && !matches!(rejection, Rejection::NotFound(_)) =>
                 {
                     break LineOutcome::Failed(error_message(&error));
                 }

@@ -13,9 +13,9 @@ use crate::output::{self, Format};
 /// Creates a cluster CA, node-I.toml and a certificate for each node, and client.toml for clients.
 /// With --nodes-per-machine, there is one file machine-I.toml for all nodes of a machine.
 /// Node I, counted from 1, listens on the base port + I: UDP for QUIC, TCP for HTTP. The CA's
-/// private key stays in DIR/ca. It is needed only to admit nodes and to renew certificates.
+/// private key stays in DIR/ca. It is needed only to enroll nodes and to renew certificates.
 #[derive(clap::Args)]
-pub(crate) struct Init {
+pub(crate) struct InitArgs {
     /// The directory for the files; it must not contain a cluster yet
     dir: PathBuf,
 
@@ -70,7 +70,7 @@ pub(crate) struct Init {
     if_missing: bool,
 }
 
-impl Init {
+impl InitArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         if self.if_missing && self.dir.join("layout.json").exists() {
             output::remark(&format!(
@@ -117,7 +117,8 @@ impl Init {
         output::lines(&table.trim_fmt())?;
         output::remark(&format!(
             "\nStart each {} with: quorate server --config FILE\n\
-             If the data is stored elsewhere, run once on one node: quorate found --config FILE\n\
+             If the data is stored elsewhere, run once on one node: quorate create-cluster \
+             --config FILE\n\
              Then speak to them with: export QUORATE_CONFIG={}",
             if self.nodes_per_machine == 1 {
                 "node"

@@ -8,7 +8,7 @@ use quorate_protocol::Options;
 use serde_json::json;
 
 use crate::failure::Failure;
-use crate::lines::{Writer, Written};
+use crate::lines::{Writer, WriterStats};
 use crate::ndjson;
 use crate::options::{ClusterArgs, ReadArgs, TimeoutArgs};
 use crate::output::{self, Format};
@@ -28,7 +28,7 @@ const PAGE_KEYS: u32 = 4_000;
 /// With --values, each line has the key, a tab and the value. A key with siblings has a line for
 /// each of them. With -o json, the lines are those of an export.
 #[derive(clap::Args)]
-pub(crate) struct List {
+pub(crate) struct ListArgs {
     /// The bucket
     bucket: String,
 
@@ -73,7 +73,7 @@ pub(crate) struct List {
 /// How many bytes of lines are written at a time.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-impl List {
+impl ListArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);
@@ -171,7 +171,7 @@ async fn print<T>(
         }
     };
     let _ = writer.write(chunk.into_bytes(), last).await;
-    let Written { last, result } = writer.finish();
+    let WriterStats { last, result } = writer.finish();
     let ended = match result {
         Ok(()) => ended.map_err(|error| error.to_string()),
         Err(error) => Err(format!("cannot write: {error}")),

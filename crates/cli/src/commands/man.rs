@@ -15,13 +15,13 @@ use crate::output::{self, Format};
 /// To read one: `quorate man | man -l -`. To install all: `quorate man --dir
 /// /usr/local/share/man/man1`.
 #[derive(clap::Args)]
-pub(crate) struct Man {
+pub(crate) struct ManArgs {
     /// Write one page for each command into this directory, which is created if necessary
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
 
-impl Man {
+impl ManArgs {
     pub(crate) fn run(self, format: Format, mut command: Command) -> Result<(), Failure> {
         // Sets the full name of every subcommand, and copies the global options to all of them.
         command.build();

@@ -1,7 +1,6 @@
 //! One file per command.
 
 pub(crate) mod access;
-pub(crate) mod admit;
 pub(crate) mod backup;
 pub(crate) mod bench;
 pub(crate) mod bucket;
@@ -11,6 +10,7 @@ pub(crate) mod completions;
 pub(crate) mod crdt;
 pub(crate) mod delete;
 pub(crate) mod dev;
+pub(crate) mod enroll;
 pub(crate) mod enrollment;
 pub(crate) mod expire;
 pub(crate) mod export;
@@ -20,6 +20,7 @@ pub(crate) mod import;
 pub(crate) mod import_lines;
 pub(crate) mod import_redis;
 pub(crate) mod init;
+pub(crate) mod keyspace;
 pub(crate) mod list;
 pub(crate) mod lock;
 pub(crate) mod man;
@@ -27,7 +28,6 @@ pub(crate) mod prepare;
 pub(crate) mod put;
 pub(crate) mod ready;
 pub(crate) mod repair;
-pub(crate) mod replica_set;
 pub(crate) mod revoke;
 pub(crate) mod server;
 pub(crate) mod sim;

@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// If DIR exists, the command updates the node's trusted CAs, and renews its certificate if that is
 /// due or was signed by a previous CA.
 #[derive(clap::Args)]
-pub(crate) struct Prepare {
+pub(crate) struct PrepareArgs {
     /// The directory that `quorate init` made, or one with copies of its files layout.json,
     /// ca/ca.pem, ca/ca.key, ca/ca.conf and ca/secret
     cluster: PathBuf,
@@ -54,7 +54,7 @@ pub(crate) struct Prepare {
     client_dir: Option<PathBuf>,
 }
 
-impl Prepare {
+impl PrepareArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let dir = std::path::absolute(&self.dir);
         let dir = dir.map_err(|error| Failure::io("use the directory", &error))?;

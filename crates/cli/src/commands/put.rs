@@ -30,7 +30,7 @@ use crate::request::KeyArgs;
 /// Prints nothing. With -o json it prints the context of this write, and its fencing token if the
 /// bucket is linearizable.
 #[derive(clap::Args)]
-pub(crate) struct Put {
+pub(crate) struct PutArgs {
     #[command(flatten)]
     at: KeyArgs,
 
@@ -42,8 +42,8 @@ pub(crate) struct Put {
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 
-    /// The context of an earlier answer for this key: replace exactly the values that were read; or
-    /// none, to keep all values
+    /// The context of an earlier response for this key: replace exactly the values that were read;
+    /// or none, to keep all values
     #[arg(long)]
     context: Option<Context>,
 
@@ -65,7 +65,7 @@ pub(crate) struct Put {
     write: WriteArgs,
 }
 
-impl Put {
+impl PutArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let condition = self.condition.condition();
         let keeps_ttl = matches!(self.ttl.lifetime(), Some(Lifetime::MsIfNew(_)));
@@ -120,7 +120,7 @@ impl Put {
     }
 }
 
-/// Reads the value from standard input. An empty one is refused unless the user has named standard
+/// Reads the value from standard input. An empty one is rejected unless the user has named standard
 /// input: probably an argument is missing, as in `quorate put products/tea x`.
 fn standard_input(is_named: bool) -> Result<Bytes, Failure> {
     let mut stdin = io::stdin().lock();

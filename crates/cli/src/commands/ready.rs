@@ -12,8 +12,8 @@ use crate::options::{ClusterArgs, duration};
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// How long one attempt may take. A node that is starting refuses at once. A node that is stopped
-/// or behind a firewall does not answer.
+/// How long one attempt may take. A node that is starting rejects at once. A node that is stopped
+/// or behind a firewall does not respond.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 /// The pause between two attempts. A node takes some hundred milliseconds to start. A shorter pause
 /// would take CPU time from it.
@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// It can when it reaches enough other nodes for reads and writes, as its /readyz says. By default,
 /// any of the cluster's endpoints may be ready; choose a certain node with --endpoint.
 #[derive(clap::Args)]
-pub(crate) struct Ready {
+pub(crate) struct ReadyArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
 
@@ -33,7 +33,7 @@ pub(crate) struct Ready {
     timeout: Duration,
 }
 
-impl Ready {
+impl ReadyArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async move {
             let described = self.wait().await?;
@@ -62,7 +62,7 @@ impl Ready {
     async fn wait(&self) -> Result<NodeDescription, Failure> {
         let until = Instant::now() + self.timeout;
         // The last attempt may have no time to find out more than an earlier one.
-        let mut last = Failure::new("no node answered");
+        let mut last = Failure::new("no node responded");
         loop {
             last = match self.cluster.load() {
                 Ok(config) => match timeout_at(until, attempt(config)).await {

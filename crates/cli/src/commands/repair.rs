@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::Client;
-use quorate_protocol::Repaired;
+use quorate_protocol::RepairSummary;
 use serde_json::json;
 
 use crate::failure::Failure;
@@ -18,7 +18,7 @@ use crate::runtime;
 /// number of differences and the cost. The exit code is 1 if some replicas could not be compared.
 /// It names replicas that are unreachable.
 #[derive(clap::Args)]
-pub(crate) struct Repair {
+pub(crate) struct RepairArgs {
     /// Only the partition with this number
     #[arg(long, value_name = "P")]
     partition: Option<u16>,
@@ -31,7 +31,7 @@ pub(crate) struct Repair {
     cluster: ClusterArgs,
 }
 
-impl Repair {
+impl RepairArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let began = Instant::now();
         let (partitions, repaired) = runtime::block_on(async {
@@ -52,7 +52,7 @@ impl Repair {
             Format::Json => output::json(&json!({
                 "partitions": partitions,
                 "exchanges": repaired.exchanges,
-                "broken": repaired.broken,
+                "aborted": repaired.aborted,
                 "keys": repaired.keys,
                 "rounds": repaired.rounds,
                 "bytes": repaired.bytes,
@@ -87,8 +87,8 @@ async fn repair(
     partitions: Vec<u16>,
     timeout: Duration,
     progress: &mut RunProgress,
-) -> Result<Repaired, Failure> {
-    let mut total = Repaired::default();
+) -> Result<RepairSummary, Failure> {
+    let mut total = RepairSummary::default();
     for partition in partitions {
         let request = client.repair(partition, timeout);
         tokio::pin!(request);

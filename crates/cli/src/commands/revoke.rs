@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use quorate_access::{AccessTable, CredentialKind, OPERATOR};
 use quorate_client::Client;
 use quorate_client::internal::RevokeOutcome;
-use quorate_protocol::{AUTHORITY_NAME, KnownLayouts, NonMember, Quorum, Revocations};
+use quorate_protocol::{CA_CLIENT_NAME, KnownLayouts, NonMember, Quorum, Revocations};
 use quorate_ring::{Layout, NodeId, NodeSpec};
-use quorate_trust::Authority;
+use quorate_trust::CertificateAuthority;
 use serde_json::json;
 
 use super::{access, enrollment};
@@ -26,14 +26,14 @@ use crate::runtime;
 /// the CA key. A node that leaves is revoked automatically once it has delivered its hints. If you
 /// revoke it earlier, it cannot deliver them.
 #[derive(clap::Args)]
-pub(crate) struct Revoke {
+pub(crate) struct RevokeArgs {
     /// The name of the credential or the node
     name: String,
 
     /// What NAME is, if a credential and a node share it. A certificate is then revoked even if
     /// `quorate access list` does not show it
     #[arg(long, value_enum)]
-    kind: Option<Kind>,
+    kind: Option<RevocationTarget>,
 
     /// Authenticate with the CA key in this directory, instead of the certificate of client.toml
     #[arg(long, value_name = "DIR")]
@@ -45,16 +45,16 @@ pub(crate) struct Revoke {
 
 /// What a name stands for.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Kind {
+enum RevocationTarget {
     Token,
     Certificate,
     Node,
 }
 
-impl Revoke {
+impl RevokeArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let name = &self.name;
-        if name == AUTHORITY_NAME {
+        if name == CA_CLIENT_NAME {
             return Err(Failure::Usage(
                 "the holder of the CA key cannot be revoked: rotate the CA".to_owned(),
             ));
@@ -84,7 +84,8 @@ impl Revoke {
             None => self.cluster.connect().await?,
             Some(dir) => {
                 let within = dir.join("ca");
-                let authority = Authority::load(if within.is_dir() { &within } else { dir });
+                let authority =
+                    CertificateAuthority::load(if within.is_dir() { &within } else { dir });
                 let authority = authority.map_err(Failure::new)?;
                 enrollment::connect(&authority, &self.cluster.load()?.endpoints).await?
             }
@@ -95,9 +96,9 @@ impl Revoke {
         let revoked = self.resolve(&client, &known, others).await?;
         if revoked.nodes().next().is_none() && self.name != OPERATOR {
             let kind = match self.kind {
-                Some(Kind::Token) => Some(CredentialKind::Token),
-                Some(Kind::Certificate) => Some(CredentialKind::Certificate),
-                Some(Kind::Node) | None => None,
+                Some(RevocationTarget::Token) => Some(CredentialKind::Token),
+                Some(RevocationTarget::Certificate) => Some(CredentialKind::Certificate),
+                Some(RevocationTarget::Node) | None => None,
             };
             let marked = access::change(&client, |table| {
                 Ok(table.revoke_kind(&self.name, kind.as_ref(), access::now_s()))
@@ -122,7 +123,7 @@ impl Revoke {
                 why.unwrap_or_default()
             )));
         }
-        let remains = |node: &&NonMember| !node.is_copy && revoked.node(node.id) == 0;
+        let remains = |node: &&NonMember| !node.is_duplicate && revoked.node(node.id) == 0;
         let others = Vec::from_iter(others.iter().filter(remains).map(spec_for_dialling));
         outcomes.extend(client.revoke(&others, &revoked).await);
         outcomes.extend(running.err().map(|why| RevokeOutcome {
@@ -144,8 +145,8 @@ impl Revoke {
         let mut listed = Revocations::default();
         let next_enrollment = before.client(name).saturating_add(1);
         match (self.kind, name) {
-            (Some(Kind::Node), _) => {}
-            (Some(Kind::Certificate), _) | (None, OPERATOR) => {
+            (Some(RevocationTarget::Node), _) => {}
+            (Some(RevocationTarget::Certificate), _) | (None, OPERATOR) => {
                 if name != OPERATOR {
                     self.check_certificate(client).await?;
                 }
@@ -160,13 +161,13 @@ impl Revoke {
             revoked.revoke_token(hash);
         }
         for (certificate, _) in pending.clients() {
-            if self.kind != Some(Kind::Token) {
+            if self.kind != Some(RevocationTarget::Token) {
                 revoked.revoke_client(certificate, before.client(certificate).saturating_add(1));
             }
         }
 
         let nodes = match self.kind {
-            None | Some(Kind::Node) => self.nodes(known, running)?,
+            None | Some(RevocationTarget::Node) => self.nodes(known, running)?,
             Some(_) => BTreeSet::new(),
         };
         if !nodes.is_empty() && !revoked.is_empty() {
@@ -234,19 +235,19 @@ impl Revoke {
         Ok(table.revocations_of(&self.name))
     }
 
-    /// The present, former and admitted nodes with this name.
+    /// The present, former and enrolled nodes with this name.
     fn nodes(
         &self,
         known: &KnownLayouts,
         running: &[NonMember],
     ) -> Result<BTreeSet<NodeId>, Failure> {
         let file = self.cluster.file()?;
-        let admitted = quorate_server::admitted(file.parent().unwrap_or(Path::new("")));
+        let enrolled = quorate_server::enrolled(file.parent().unwrap_or(Path::new("")));
         // Not every operator may read the CA directory.
-        let admitted = admitted.unwrap_or_default();
+        let enrolled = enrolled.unwrap_or_default();
         let past = known.history.iter().flat_map(|past| &past.nodes);
         let members = known.live.all().flat_map(Layout::nodes).chain(past);
-        let recorded = members.chain(&admitted).map(|node| (node.id, &node.name));
+        let recorded = members.chain(&enrolled).map(|node| (node.id, &node.name));
         let all = recorded.chain(running.iter().map(|node| (node.id, &node.name)));
         let named = all.filter(|(_, name)| **name == self.name);
         Ok(named.map(|(id, _)| id).collect())

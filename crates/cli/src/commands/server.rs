@@ -24,7 +24,7 @@ use crate::runtime;
 /// If one of them cannot run, for example because a file is corrupt, the others go on. `quorate
 /// status` then says why, and the process starts it as soon as it can run.
 #[derive(clap::Args)]
-pub(crate) struct Server {
+pub(crate) struct ServerArgs {
     /// The configuration, which `quorate init` writes
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
@@ -35,20 +35,20 @@ pub(crate) struct Server {
     check_config: bool,
 
     #[command(flatten)]
-    keys: KeyFlags<false>,
+    keys: ConfigFlags<false>,
 }
 
 /// A flag for each key of the configuration, generated from the server's table. With `GATEWAY`,
 /// only for the keys that a gateway without a node has too.
-pub(super) struct KeyFlags<const GATEWAY: bool>(pub(super) BTreeMap<String, String>);
+pub(super) struct ConfigFlags<const GATEWAY: bool>(pub(super) BTreeMap<String, String>);
 
-impl<const GATEWAY: bool> KeyFlags<GATEWAY> {
+impl<const GATEWAY: bool> ConfigFlags<GATEWAY> {
     fn keys() -> impl Iterator<Item = &'static Key> {
         KEYS.iter().filter(|key| !GATEWAY || key.is_for_gateways())
     }
 }
 
-impl<const GATEWAY: bool> clap::Args for KeyFlags<GATEWAY> {
+impl<const GATEWAY: bool> clap::Args for ConfigFlags<GATEWAY> {
     fn augment_args(command: Command) -> Command {
         let flags = Self::keys().map(|key| {
             let help = match key.default {
@@ -73,13 +73,13 @@ impl<const GATEWAY: bool> clap::Args for KeyFlags<GATEWAY> {
     }
 }
 
-impl<const GATEWAY: bool> clap::FromArgMatches for KeyFlags<GATEWAY> {
+impl<const GATEWAY: bool> clap::FromArgMatches for ConfigFlags<GATEWAY> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let given = Self::keys().filter_map(|key| {
             let value = matches.get_one::<String>(key.name)?;
             Some((key.name.to_owned(), value.clone()))
         });
-        Ok(KeyFlags(given.collect()))
+        Ok(ConfigFlags(given.collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -88,7 +88,7 @@ impl<const GATEWAY: bool> clap::FromArgMatches for KeyFlags<GATEWAY> {
     }
 }
 
-impl Server {
+impl ServerArgs {
     pub(crate) fn run(self, format: Format, log: &str) -> Result<(), Failure> {
         let configs =
             NodeConfig::load_all(&self.config, environment(), self.keys.0).map_err(Failure::new)?;

@@ -24,10 +24,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// seed failed. Every tenth seed runs twice, to check that both runs are identical. With a single
 /// seed, all violations are printed.
 #[derive(clap::Args)]
-pub(crate) struct Sim {
+pub(crate) struct SimArgs {
     /// The seeds: A..B without B, A..=B, A alone, or A.. with --hours
     #[arg(long, value_name = "A..B")]
-    seeds: Seeds,
+    seeds: SeedRange,
 
     /// Start no new seed after this many hours (0.5 is half an hour)
     #[arg(long, value_name = "H", value_parser = hours)]
@@ -48,13 +48,13 @@ pub(crate) struct Sim {
 
 /// A range of seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Seeds {
+struct SeedRange {
     first: u64,
     /// The first seed after the range. `None` if the range has no end.
     end: Option<u64>,
 }
 
-impl FromStr for Seeds {
+impl FromStr for SeedRange {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -77,7 +77,7 @@ impl FromStr for Seeds {
         if end.is_some_and(|end| end <= first) {
             return Err(format!("{text} contains no seed"));
         }
-        Ok(Seeds { first, end })
+        Ok(SeedRange { first, end })
     }
 }
 
@@ -89,24 +89,24 @@ fn hours(text: &str) -> Result<Duration, String> {
 }
 
 /// A seed that failed.
-struct Failed {
+struct SeedFailure {
     seed: u64,
     violations: Vec<String>,
 }
 
 /// The totals of all seeds.
 #[derive(Default)]
-struct Totals {
+struct RunSummary {
     seeds: u64,
     operations: u64,
     succeeded: u64,
     virtual_time: Duration,
-    failed: Vec<Failed>,
+    failed: Vec<SeedFailure>,
 }
 
-impl Sim {
+impl SimArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let Seeds { first, end } = self.seeds;
+        let SeedRange { first, end } = self.seeds;
         if end.is_none() && self.hours.is_none() {
             return Err(Failure::Usage(
                 "seeds without an end need --hours".to_owned(),
@@ -163,7 +163,12 @@ impl Sim {
     }
 
     /// Runs the seeds on as many threads as there are jobs, and prints each failure as it occurs.
-    fn campaign(&self, began: Instant, format: Format, single: bool) -> Result<Totals, Failure> {
+    fn campaign(
+        &self,
+        began: Instant,
+        format: Format,
+        single: bool,
+    ) -> Result<RunSummary, Failure> {
         let jobs = self
             .jobs
             .or_else(|| std::thread::available_parallelism().ok())
@@ -206,8 +211,8 @@ impl Sim {
         reports: mpsc::Receiver<Report>,
         format: Format,
         single: bool,
-    ) -> Result<Totals, Failure> {
-        let mut totals = Totals::default();
+    ) -> Result<RunSummary, Failure> {
+        let mut totals = RunSummary::default();
         let mut last_progress = Instant::now();
         for report in reports {
             totals.seeds += 1;
@@ -226,7 +231,7 @@ impl Sim {
                 if format == Format::Table {
                     self.print_failure(&report, single)?;
                 }
-                totals.failed.push(Failed {
+                totals.failed.push(SeedFailure {
                     seed: report.seed,
                     violations: report.violations,
                 });
@@ -295,7 +300,7 @@ mod tests {
 
     #[test]
     fn seeds_are_a_range() {
-        let seeds = |text: &str| text.parse::<Seeds>().map(|s| (s.first, s.end));
+        let seeds = |text: &str| text.parse::<SeedRange>().map(|s| (s.first, s.end));
         assert_eq!(seeds("0..1000"), Ok((0, Some(1000))));
         assert_eq!(seeds("7..=7"), Ok((7, Some(8))));
         assert_eq!(seeds("7"), Ok((7, Some(8))));

@@ -1,4 +1,5 @@
-//! `quorate found` and `quorate force-start`, which let a node start without an intact peer.
+//! `quorate create-cluster` and `quorate force-start`, which let a node start without an intact
+//! peer.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Never run it while any node still has data of the cluster: the cluster would split. The command
 /// fails if local files or a reachable peer show that the cluster exists.
 #[derive(clap::Args)]
-pub(crate) struct Found {
+pub(crate) struct CreateClusterArgs {
     /// The node's configuration
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
@@ -43,13 +44,13 @@ pub(crate) struct Found {
 /// the node's user. The node then takes its own layout and buckets for the current ones, and the
 /// other nodes follow. No data is deleted. The command fails if the node is not waiting for it.
 #[derive(clap::Args)]
-pub(crate) struct ForceStart {
+pub(crate) struct ForceStartArgs {
     /// The node's configuration
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }
 
-impl Found {
+impl CreateClusterArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let node = first_node(&self.config)?;
         if !self.force
@@ -65,7 +66,7 @@ impl Found {
     }
 }
 
-impl ForceStart {
+impl ForceStartArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let node = first_node(&self.config)?;
         let success = "started without an intact peer";

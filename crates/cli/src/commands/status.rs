@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_protocol::{NonMember, RegionLink, Work, WorkProgress, span_text};
+use quorate_protocol::{MaintenanceProgress, MaintenanceTask, NonMember, RegionLink, span_text};
 use quorate_report::{
-    Machines, NodeOverview, NodeState, Overview, RegionOverview, RegionState, ReportedStatus,
+    MachineMap, NodeOverview, NodeState, Overview, RegionOverview, RegionState, ReportedStatus,
     Warning, WarningCode, group_in_order,
 };
 use quorate_server::host_of;
@@ -25,7 +25,7 @@ use crate::runtime;
 /// buckets, and whether layout changes fail. Only replicas that may serve or vote count.
 ///
 /// KEYS is the number of keys that have a value on the node. Each replica of a key counts on its
-/// node. A key that has expired, or was deleted from a bucket that is not of kind `register`,
+/// node. A key that has expired, or was deleted from a bucket that is not of kind `multi-value`,
 /// counts until the node removes its record. A ~ marks an estimate, which a node shows until it has
 /// counted its keys after a start.
 ///
@@ -34,11 +34,11 @@ use crate::runtime;
 /// If machines have several nodes, the warnings come first. The nodes of a machine that have the
 /// same state are one line, with their sums, the shortest uptime and the oldest repair.
 ///
-/// A region of which no node answers is one line. If there are several regions, a second table has
+/// A region of which no node responds is one line. If there are several regions, a second table has
 /// a line for each pair. RTT is the round trip. SENT is what the nodes of FROM send per second. LAG
 /// is the replication lag: how much older the data in TO is than that in FROM.
 #[derive(clap::Args)]
-pub(crate) struct Status {
+pub(crate) struct StatusArgs {
     /// Exit with 1 if there is a warning above severity `info`
     #[arg(long)]
     check: bool,
@@ -51,7 +51,7 @@ pub(crate) struct Status {
     cluster: ClusterArgs,
 }
 
-impl Status {
+impl StatusArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let overview = runtime::block_on(async {
             let client = self.cluster.connect().await?;
@@ -83,8 +83,8 @@ impl Status {
     }
 }
 
-fn machines(overview: &Overview) -> Machines {
-    Machines::new(overview.nodes.iter().map(|n| (&*n.name, &*n.machine)))
+fn machines(overview: &Overview) -> MachineMap {
+    MachineMap::new(overview.nodes.iter().map(|n| (&*n.name, &*n.machine)))
 }
 
 fn show(overview: &Overview, each_node: bool) -> Result<(), Failure> {
@@ -135,7 +135,7 @@ fn show(overview: &Overview, each_node: bool) -> Result<(), Failure> {
 
 /// A line for each kind of background work that is under way, about the node that is last in it.
 fn background_work(nodes: &[NodeOverview]) -> Vec<String> {
-    let mut by_kind: BTreeMap<Work, Vec<(&WorkProgress, &str)>> = BTreeMap::new();
+    let mut by_kind: BTreeMap<MaintenanceTask, Vec<(&MaintenanceProgress, &str)>> = BTreeMap::new();
     for node in nodes {
         let told = node.reported.iter();
         let work = told.flat_map(|told| &told.maintenance.work);
@@ -144,15 +144,15 @@ fn background_work(nodes: &[NodeOverview]) -> Vec<String> {
             alike.push((progress, &node.name));
         }
     }
-    let line = |all: &Vec<(&WorkProgress, &str)>| {
+    let line = |all: &Vec<(&MaintenanceProgress, &str)>| {
         let (last, name) = all.iter().min_by_key(|(progress, _)| progress.percent)?;
         let what = match last.work {
-            Work::Copy => "Copying partitions",
-            Work::LoadTrees => "Loading Merkle trees",
-            Work::Purge => "Deleting dropped buckets",
-            Work::Scrub => "Scrubbing",
+            MaintenanceTask::Copy => "Copying partitions",
+            MaintenanceTask::LoadTrees => "Loading Merkle trees",
+            MaintenanceTask::Purge => "Deleting dropped buckets",
+            MaintenanceTask::Scrub => "Scrubbing",
         };
-        let left = last.seconds_left.map(span_text);
+        let left = last.remaining_seconds.map(span_text);
         let left = left.map_or(String::new(), |span| format!(", about {span} left"));
         let others = match all.len() {
             1 => String::new(),
@@ -214,7 +214,7 @@ impl Columns {
             .map(|region| away_region_row(region, overview));
         let non_members = group_in_order(&overview.non_members, |node| {
             if by_machine {
-                (host_of(&node.quic), node.is_copy.then_some(node.id))
+                (host_of(&node.quic), node.is_duplicate.then_some(node.id))
             } else {
                 (&*node.quic, Some(node.id))
             }
@@ -290,7 +290,7 @@ fn row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
     };
     let (name, address) = name_and_address(nodes.len(), &first.name, &first.quic);
     let weight: u64 = nodes.iter().map(|node| u64::from(node.weight)).sum();
-    let share: f64 = nodes.iter().map(|node| node.share).sum();
+    let share: f64 = nodes.iter().map(|node| node.ownership).sum();
     let versions: BTreeSet<&str> = told.iter().map(|told| &*told.version).collect();
     [
         first.id.0.to_string(),
@@ -314,13 +314,13 @@ fn row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
     ]
 }
 
-/// The row for all nodes of a region of which no node answers.
+/// The row for all nodes of a region of which no node responds.
 fn away_region_row(region: &RegionOverview, overview: &Overview) -> [String; HEADINGS.len()] {
     let nodes = overview.nodes.iter();
     let share = nodes.filter(|node| node.region == region.name);
-    let share: f64 = share.map(|node| node.share).sum();
+    let share: f64 = share.map(|node| node.ownership).sum();
     HEADINGS.map(|heading| match heading {
-        "NAME" if region.nodes == 1 => region.not_up.concat(),
+        "NAME" if region.nodes == 1 => region.unavailable_nodes.concat(),
         "NAME" => format!("{} nodes in {}", region.nodes, region.name),
         "REGION" => region.name.clone(),
         "STATE" => match region.unreachable_s {
@@ -369,7 +369,7 @@ fn non_member_row(nodes: &[&NonMember]) -> [String; HEADINGS.len()] {
         "ID" => node.id.0.to_string(),
         "NAME" => name.clone(),
         "ADDRESS" => address.clone(),
-        "STATE" if node.is_copy => "a copy".to_owned(),
+        "STATE" if node.is_duplicate => "a copy".to_owned(),
         "STATE" => "in no layout".to_owned(),
         _ => "-".to_owned(),
     })
@@ -446,7 +446,7 @@ mod tests {
             quic: node.quic,
             http: node.http,
             has_left: false,
-            is_copy: false,
+            is_duplicate: false,
         };
         let status = ClusterStatus {
             node: "node-1".into(),

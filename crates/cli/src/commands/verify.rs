@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use quorate_backup::Retries;
+use quorate_backup::RetryState;
 use quorate_client::Client;
 use quorate_protocol::{Options, VALUE_BYTES_MAX};
 use serde_json::json;
@@ -11,7 +11,7 @@ use crate::failure::Failure;
 use crate::feed::{self, LoadedFile};
 use crate::options::{ClusterArgs, ReadArgs, TimeoutArgs};
 use crate::output::{self, Format, human_bytes};
-use crate::problems::Problems;
+use crate::problems::ErrorReport;
 use crate::runtime;
 use crate::tree::Root;
 
@@ -21,9 +21,9 @@ use crate::tree::Root;
 /// BLAKE3 hashes of file and value. The exit code is 1 if any key is absent, differs, cannot be
 /// read, or has siblings that are not all equal to the file.
 #[derive(clap::Args)]
-pub(crate) struct Verify {
+pub(crate) struct VerifyArgs {
     #[command(flatten)]
-    source: Source,
+    source: SourceArgs,
 
     /// The bucket
     bucket: String,
@@ -40,7 +40,7 @@ pub(crate) struct Verify {
 
 /// The files to verify.
 #[derive(clap::Args)]
-struct Source {
+struct SourceArgs {
     /// A directory; with NAME=PATH the keys begin with NAME/; may be repeated. If the path contains
     /// '=', begin it with / or ./
     #[arg(long = "dir", value_name = "[NAME=]PATH", required = true)]
@@ -59,10 +59,10 @@ struct Comparison {
     wrong: Option<String>,
 }
 
-impl Verify {
+impl VerifyArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let began = Instant::now();
-        let mut problems = Problems::default();
+        let mut problems = ErrorReport::default();
         let (mut intact, mut bytes) = (0u64, 0u64);
         let options = self.read.into_options(Options::default());
         runtime::block_on(async {
@@ -76,7 +76,7 @@ impl Verify {
                     self.timeout,
                 )
             };
-            let done = |problems: &mut Problems, outcome: Comparison| match outcome.wrong {
+            let done = |problems: &mut ErrorReport, outcome: Comparison| match outcome.wrong {
                 None => {
                     intact += 1;
                     bytes += outcome.bytes;
@@ -99,7 +99,7 @@ impl Verify {
                 "intact": intact,
                 "bytes": bytes,
                 "seconds": seconds,
-                "exceptions": problems.to_json(),
+                "problems": problems.to_json(),
             }))?,
             Format::Table => {
                 problems.print();
@@ -123,7 +123,7 @@ async fn compare(
     options: Options,
     TimeoutArgs { timeout }: TimeoutArgs,
 ) -> Comparison {
-    let mut retries = Retries::default();
+    let mut retries = RetryState::default();
     let wrong = loop {
         match client
             .bucket(&bucket)

@@ -22,7 +22,7 @@ use crate::runtime;
 /// With -o json, values are the lines of an export. A key without a value is
 /// {"absent":true,"bucket":"...","key":"..."}, and {"ready":true} follows the present values.
 #[derive(clap::Args)]
-pub(crate) struct Watch {
+pub(crate) struct WatchArgs {
     /// The bucket
     bucket: String,
 
@@ -38,7 +38,7 @@ pub(crate) struct Watch {
     cluster: ClusterArgs,
 }
 
-impl Watch {
+impl WatchArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);

@@ -140,7 +140,7 @@ class BaseClient:
         A get returns the values, and a put only the context. Operations succeed or fail
         independently: if any fail, `BatchError` holds the errors and the remaining results.
         `timeout` covers the whole batch, and operations that have not started by then fail with
-        kind `not-begun`. Sessions are not supported.
+        kind `batch-deadline-exceeded`. Sessions are not supported.
 
         With `atomic`, all operations succeed or fail together. They must be writes to one group,
         which may span several buckets with `group_by`. A failure raises the same error as a single
@@ -158,12 +158,12 @@ class BaseClient:
             results.append(_values.decode_entry(op["key"], document))
             if "error" in document:
                 error = problem(document["error"], is_write=op["op"] != "get")
-                if error.kind != "absent":
+                if error.kind != "key-not-found":
                     errors[index] = error
         if errors:
             writes = [index for index, op in enumerate(ops) if op["op"] != "get"]
-            unchanged = {index for index, error in errors.items() if not error.may_have_happened}
-            raise BatchError(results, errors, may_have_happened=not unchanged.issuperset(writes))
+            unchanged = {index for index, error in errors.items() if not error.is_outcome_unknown}
+            raise BatchError(results, errors, is_outcome_unknown=not unchanged.issuperset(writes))
         return results
 
     async def close(self) -> None:
@@ -305,7 +305,7 @@ class AsyncBucket:
             if not lacks_primary(error) or options.get("pr") is not None:
                 raise
             properties = await self._manage("GET", params={"timeout": _remaining_s(deadline)})
-            if (properties["kind"], properties["pr"]) != ("register", 0):
+            if (properties["kind"], properties["pr"]) != ("multi-value", 0):
                 raise
             no_primary = error
 
@@ -377,14 +377,14 @@ class AsyncBucket:
         return _values.fencing_token(response)
 
     async def expire(
-        self, key: str, ttl: Ttl, *, only_later: bool = False, **options: Unpack[WriteOptions]
+        self, key: str, ttl: Ttl, *, extend_only: bool = False, **options: Unpack[WriteOptions]
     ) -> bool:
         """Sets the TTL of a key without changing its value. Returns whether the key exists.
 
-        With `only_later`, the TTL is only ever extended.
+        With `extend_only`, the TTL is only ever extended.
         """
-        check_options(options, WriteOptions, only_later=only_later)
-        params = {**options, "ttl": ttl, "only_later": only_later}
+        check_options(options, WriteOptions, extend_only=extend_only)
+        params = {**options, "ttl": ttl, "extend_only": extend_only}
         response = await self._send("PUT", "ttl", key, params)
         return response.is_success
 
@@ -595,10 +595,10 @@ class AsyncCrdtHandle:
         for field in reversed(self._fields):
             operation = {"update": {field: operation}}
         check_options(options, CrdtUpdateOptions)
-        if options.get("again") and "op_id" not in options:
-            raise ValueError("again=True requires the op_id of the first attempt")
+        if options.get("retry") and "op_id" not in options:
+            raise ValueError("retry=True requires the op_id of the first attempt")
         params: dict[str, Any] = {**options}
-        document = {**operation, **_pop_options(params, "context", "op_id", "again")}
+        document = {**operation, **_pop_options(params, "context", "op_id", "retry")}
         if has_increment(document):
             document.setdefault("op_id", new_op_id())
         headers = _preconditions(params)
@@ -625,7 +625,7 @@ class AsyncCounter(AsyncCrdtHandle):
 
         After an unknown outcome, the client retries increments without a `ttl` or a condition, and
         they count once. To retry a failed call yourself, pass a unique `op_id`, and repeat the call
-        within a minute with the same `op_id` and `again=True`.
+        within a minute with the same `op_id` and `retry=True`.
         """
         check_options(options, IncrementOptions)
         deadline = self._bucket._client._sender.deadline(options)
@@ -638,7 +638,7 @@ class AsyncCounter(AsyncCrdtHandle):
             value = self._select(result) if result else await self.get(**reads)
         except QuorateError as error:
             text = f"increment applied, but reading the new value failed: {error}"
-            raise NoResponseError(text, may_have_happened=True) from error
+            raise NoResponseError(text, is_outcome_unknown=True) from error
         number = IncrementResult(value or 0)
         number.fencing_token = result.fencing_token
         return number

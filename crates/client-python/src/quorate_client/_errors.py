@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 class QuorateError(Exception):
     """The base class of request errors. Its attributes indicate whether a retry is safe."""
 
-    may_have_happened: bool = False
+    is_outcome_unknown: bool = False
     """Whether the write may have been applied. If false, it was definitely not applied."""
 
     is_retryable: bool = False
@@ -28,10 +28,10 @@ class ProblemError(QuorateError):
         self.kind: str = document["type"].rpartition(":")[2]
         """The kind of problem, such as `quorum-timeout`. The HTTP reference lists all kinds."""
         self.document = document
-        """The whole problem document, with members such as `needed` and `answered`."""
+        """The whole problem document, with members such as `needed` and `responded`."""
         # A proxy between client and node may send these statuses without a problem document.
         is_unknown = is_write and self.status in (500, 502, 504)
-        self.may_have_happened = document.get("may_have_written", is_unknown)
+        self.is_outcome_unknown = document.get("may_have_written", is_unknown)
         self.is_retryable = self.status in (429, 502, 503, 504)
 
 
@@ -44,9 +44,9 @@ class NoResponseError(QuorateError):
 
     is_retryable = True
 
-    def __init__(self, text: str, may_have_happened: bool) -> None:
+    def __init__(self, text: str, is_outcome_unknown: bool) -> None:
         super().__init__(text)
-        self.may_have_happened = may_have_happened
+        self.is_outcome_unknown = is_outcome_unknown
 
 
 class SiblingsError(QuorateError):
@@ -89,7 +89,7 @@ class BatchError(QuorateError):
     """
 
     def __init__(
-        self, results: list[Entry], errors: dict[int, ProblemError], may_have_happened: bool
+        self, results: list[Entry], errors: dict[int, ProblemError], is_outcome_unknown: bool
     ) -> None:
         first = min(errors)
         failed = f"{len(errors)} of {len(results)} operations failed"
@@ -98,7 +98,7 @@ class BatchError(QuorateError):
         """The errors, by the index of their operation."""
         self.results = results
         """The results of all operations. A failed operation has no values."""
-        self.may_have_happened = may_have_happened
+        self.is_outcome_unknown = is_outcome_unknown
         self.is_retryable = all(error.is_retryable for error in errors.values())
 
 
@@ -106,7 +106,7 @@ def lacks_primary(error: QuorateError | None) -> bool:
     """Whether the request was rejected because no primary responded."""
     if not isinstance(error, ProblemError):
         return False
-    return error.status == 503 and error.document.get("answered") == 0
+    return error.status == 503 and error.document.get("responded") == 0
 
 
 def problem(document: Mapping[str, Any], is_write: bool) -> ProblemError:

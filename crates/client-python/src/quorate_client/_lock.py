@@ -37,7 +37,7 @@ RENEW_BELOW = USABLE - 0.25
 # A node ends a long poll after this time, or after a third of the lease.
 WAIT_MAX_S = 5.0
 # The problems for a bucket or key that cannot store a lock.
-NOT_A_LOCK = ("conflict", "impossible", "not-found")
+NOT_A_LOCK = ("conflict", "invalid-argument", "not-found")
 # How often the holder reads its clocks. Timers do not count the time of a system suspend.
 CLOCK_INTERVAL_S = 0.1
 # The mean backoff after a failed request.
@@ -106,7 +106,7 @@ class LockAcquisition:
         try:
             return await self._acquire(timeout_s)
         except (QuorateError, asyncio.CancelledError, KeyboardInterrupt, SystemExit) as error:
-            if timeout_s or not isinstance(error, QuorateError) or error.may_have_happened:
+            if timeout_s or not isinstance(error, QuorateError) or error.is_outcome_unknown:
                 # If this fails, other clients wait for one lease.
                 with suppress(QuorateError):
                     await self._send("DELETE")
@@ -138,7 +138,7 @@ class LockAcquisition:
         # After a late response, too little of the lease remains for the first renewal.
         if sent_at.elapsed_s() >= self._lease_s / 2:
             raise NoResponseError(
-                "lock granted too late: half of the lease has elapsed", may_have_happened=True
+                "lock granted too late: half of the lease has elapsed", is_outcome_unknown=True
             )
         return int(response.headers["Quorate-Fencing-Token"]), Lease(
             USABLE * self._lease_s, sent_at
@@ -171,7 +171,7 @@ class LockAcquisition:
                     return
                 raise LockLostError(f"lock '{self._key}' was lost before it was released")
             except QuorateError as error:
-                may_have_released |= error.may_have_happened
+                may_have_released |= error.is_outcome_unknown
                 if not error.is_retryable or time.monotonic() >= deadline:
                     raise
             await self._back_off()

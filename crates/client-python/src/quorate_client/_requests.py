@@ -79,7 +79,7 @@ class CrdtWriteOptions(ConditionalOptions, total=False):
     """Options shared by all CRDT updates."""
 
     op_id: str  # A unique ID that makes retries idempotent.
-    again: bool  # Whether this is a retry of an operation with the same `op_id`.
+    retry: bool  # Whether this is a retry of an operation with the same `op_id`.
     ttl: Ttl | None  # The new TTL of the whole key. Unchanged by default.
     ttl_if_new: Ttl | None  # The same, but only if the operation creates the value.
 
@@ -100,10 +100,10 @@ class CrdtUpdateOptions(CrdtWriteOptions, total=False):
 class BucketProperties(TypedDict, total=False):
     """Bucket properties. See `docs/using/buckets.md`."""
 
-    kind: Literal["register", "lww", "counter", "set", "map", "redis"]
+    kind: Literal["multi-value", "lww", "counter", "set", "map", "redis"]
     consistency: Literal["eventual", "linearizable"]
     group_by: str
-    replica_set: str
+    keyspace: str
     n: int
     regions: list[str]
     r: Quorum
@@ -144,7 +144,7 @@ class BatchOperation(_Operation, total=False):
     update: Mapping[str, Any]
     remove: list[str]
     op_id: str
-    again: bool
+    retry: bool
 
 
 @dataclass(frozen=True)
@@ -194,7 +194,7 @@ class Request:
     def as_retry(self) -> Request:
         """The request to send after an unknown outcome."""
         if self.json and "op_id" in self.json:
-            return replace(self, json={**self.json, "again": True})
+            return replace(self, json={**self.json, "retry": True})
         return self
 
 

@@ -112,7 +112,7 @@ class Sender:
                     unreachable.add(node)
                 else:
                     unreachable.discard(node)
-                unknown = error if error.may_have_happened else unknown
+                unknown = error if error.is_outcome_unknown else unknown
                 if not _should_retry(error):
                     raise unknown or error
                 if rejection and not unknown and len(unreachable) == len(self._urls) - 1 > 0:
@@ -223,9 +223,9 @@ def _validate_url(url: str) -> str:
     return text.rstrip("/")
 
 
-def no_response(url: str, may_have_happened: bool, reason: str) -> NoResponseError:
-    outcome = "outcome unknown" if may_have_happened else "not applied"
-    return NoResponseError(f"no response from {url} ({outcome}): {reason}", may_have_happened)
+def no_response(url: str, is_outcome_unknown: bool, reason: str) -> NoResponseError:
+    outcome = "outcome unknown" if is_outcome_unknown else "not applied"
+    return NoResponseError(f"no response from {url} ({outcome}): {reason}", is_outcome_unknown)
 
 
 def _should_retry(error: QuorateError) -> bool:
@@ -245,6 +245,6 @@ def _raise_for_problem(response: httpx.Response, is_write: bool) -> httpx.Respon
     if response.headers.get("content-type", "").startswith("application/problem+json"):
         document |= response.json()
     error = problem(document, is_write)
-    if error.kind == "absent":
+    if error.kind == "key-not-found":
         return response
     raise error

@@ -1,7 +1,7 @@
 //! Raw protocol requests for a bucket.
 
 use quorate_protocol::{
-    Action, Answer, BucketAction, BucketDescription, BucketRequest, NewValue, Request, Write,
+    Action, BucketAction, BucketDescription, BucketRequest, NewValue, Request, Response, Write,
 };
 
 use crate::bucket::Bucket;
@@ -28,7 +28,7 @@ impl Bucket {
         let request = Request::Bucket(BucketRequest { bucket, action });
         let write = request.is_write();
         match self.client.call(request, None).await? {
-            Answer::Bucket(bucket) => {
+            Response::Bucket(bucket) => {
                 self.client.shared.learn_groups(&bucket);
                 Ok(*bucket)
             }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, Explained, Header, QuorumTimeout, Refusal, Request, TIMEOUT_DEFAULT,
+    ExplainResponse, Header, QuorumTimeout, Rejection, Request, Response, TIMEOUT_DEFAULT,
 };
 use quorate_ring::NodeId;
 
@@ -13,14 +13,14 @@ use crate::routing::LinkStatus;
 
 #[doc(hidden)]
 impl Client {
-    /// Passes on the request of another client, such as one that speaks HTTP. Returns the answer
-    /// that a node would give: refusals and missed quorums are answers here, not errors.
+    /// Passes on the request of another client, such as one that speaks HTTP. Returns the response
+    /// that a node would give: rejections and missed quorums are answers here, not errors.
     ///
     /// The node receives the whole `header`, with the remaining time and the layout version of this
     /// client.
-    pub async fn forward(&self, header: Header, request: Request) -> Answer {
+    pub async fn forward(&self, header: Header, request: Request) -> Response {
         if let Request::Notify(notify) = &request {
-            return self.ask_node(notify.node, header, request).await;
+            return self.send_to_node(notify.node, header, request).await;
         }
         let timeout = Duration::from_millis(header.timeout_ms.into());
         let timeout = if timeout.is_zero() {
@@ -31,20 +31,25 @@ impl Client {
         let timer = self.begin(&request);
         let explained = self.execute(request, timeout, header).await;
         timer.finish(&explained.result);
-        let answer = explained.result.unwrap_or_else(|error| {
-            match self.own_revocation().filter(|_| !error.may_have_happened()) {
-                Some(reason) => Answer::Refused(Refusal::NotAllowed(reason)),
-                None => answer_of(error),
+        let response = explained.result.unwrap_or_else(|error| {
+            match self
+                .own_revocation()
+                .filter(|_| !error.is_outcome_unknown())
+            {
+                Some(reason) => Response::Rejected(Rejection::NotAllowed(reason)),
+                None => response_of(error),
             }
         });
         match explained.explanation {
-            Some(explanation) => Answer::Explained(Explained::new(&answer, explanation.0)),
-            None => answer,
+            Some(explanation) => {
+                Response::Explained(ExplainResponse::new(&response, explanation.0))
+            }
+            None => response,
         }
     }
 
     /// Sends a request to this node and to no other, once and without a timeout.
-    async fn ask_node(&self, node: NodeId, header: Header, request: Request) -> Answer {
+    async fn send_to_node(&self, node: NodeId, header: Header, request: Request) -> Response {
         let view = self.view();
         if !view.links.contains_key(&node) {
             self.refresh(view.layout.version()).await;
@@ -57,25 +62,25 @@ impl Client {
             && let Ok(mut sent) = open.send(header, request)
         {
             return sent
-                .answer()
+                .response()
                 .await
-                .unwrap_or(Answer::QuorumTimeout(unknown));
+                .unwrap_or(Response::QuorumTimeout(unknown));
         }
-        Answer::Refused(Refusal::NO_NODE)
+        Response::Rejected(Rejection::NO_NODE)
     }
 }
 
-/// The answer of a node that corresponds to an error.
-fn answer_of(error: Error) -> Answer {
-    let may_have_written = error.may_have_happened();
+/// The response of a node that corresponds to an error.
+fn response_of(error: Error) -> Response {
+    let may_have_written = error.is_outcome_unknown();
     match error {
-        Error::Refused { refusal, .. } => Answer::Refused(refusal),
-        Error::QuorumTimeout { timeout, .. } => Answer::QuorumTimeout(timeout),
-        Error::Unreachable { .. } => Answer::Refused(Refusal::NO_NODE),
+        Error::Rejected { rejection, .. } => Response::Rejected(rejection),
+        Error::QuorumTimeout { timeout, .. } => Response::QuorumTimeout(timeout),
+        Error::Unreachable { .. } => Response::Rejected(Rejection::NO_NODE),
         error => {
             tracing::debug!(%error, "a request for another client has failed");
             let timed_out = matches!(error, Error::TimedOut { .. });
-            Answer::QuorumTimeout(QuorumTimeout::unanswered(timed_out, may_have_written))
+            Response::QuorumTimeout(QuorumTimeout::unanswered(timed_out, may_have_written))
         }
     }
 }

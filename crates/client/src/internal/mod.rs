@@ -11,7 +11,7 @@ mod operations;
 mod revocations;
 mod single_node;
 
-use quorate_protocol::Refusal;
+use quorate_protocol::Rejection;
 
 pub use crate::dial::NodeDescription;
 pub use crate::entry::Content;
@@ -28,11 +28,11 @@ pub mod local {
     pub use crate::local::{LocalCluster, LocalClusterFile, client_config, path, publish};
 }
 
-/// Why a node refused the request, with all details.
+/// Why a node rejected the request, with all details.
 #[must_use]
-pub fn refusal(error: &Error) -> Option<&Refusal> {
+pub fn rejection(error: &Error) -> Option<&Rejection> {
     match error {
-        Error::Refused { refusal, .. } => Some(refusal),
+        Error::Rejected { rejection, .. } => Some(rejection),
         _ => None,
     }
 }

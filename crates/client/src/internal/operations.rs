@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, ApplyLayout, BootstrapThrottle, ClusterStatus, KnownLayouts, Repair, Repaired, Request,
+    ApplyLayoutRequest, BootstrapThrottle, ClusterStatus, KnownLayouts, RepairRequest,
+    RepairSummary, Request, Response,
 };
 use quorate_ring::{Layout, MAX_NODES, NodeSpec};
 use tokio::task::JoinSet;
@@ -30,7 +31,7 @@ pub struct FailoverStats {
     pub failovers: u64,
     /// How often it has returned to its local region.
     pub failbacks: u64,
-    /// How many refused requests it has sent to another region.
+    /// How many rejected requests it has sent to another region.
     pub cross_region_retries: u64,
     /// Whether it uses another region than its own now.
     pub is_failed_over: bool,
@@ -63,7 +64,7 @@ impl Client {
     #[must_use]
     pub fn for_commands(&self) -> Client {
         let mut client = self.clone();
-        client.is_command = true;
+        client.is_admin = true;
         client
     }
 
@@ -91,7 +92,7 @@ impl Client {
     /// The errors of any request.
     pub async fn describe(&self) -> Result<NodeDescription, Error> {
         match self.call(Request::Describe, None).await? {
-            Answer::Described(description) => NodeDescription::parse(description),
+            Response::Described(description) => NodeDescription::parse(description),
             other => Err(unexpected(&other, false)),
         }
     }
@@ -134,8 +135,8 @@ impl Client {
         let dial = |endpoint: &String| dial_endpoint(transport.clone(), endpoint.clone());
         let mut asked: JoinSet<_> = endpoints.iter().map(dial).collect();
         let find = async {
-            while let Some(answer) = asked.join_next().await {
-                if let Ok(Ok((.., described))) = answer
+            while let Some(response) = asked.join_next().await {
+                if let Ok(Ok((.., described))) = response
                     && described.not_ready.is_none()
                 {
                     return Some(described);
@@ -147,7 +148,7 @@ impl Client {
         found.ok().flatten()
     }
 
-    /// Asks a node for the status of all nodes. It answers within about a second, even if other
+    /// Asks a node for the status of all nodes. It responds within about a second, even if other
     /// nodes are down, and names the nodes that did not respond.
     ///
     /// # Errors
@@ -155,7 +156,7 @@ impl Client {
     /// The errors of any request.
     pub async fn status(&self) -> Result<ClusterStatus, Error> {
         match self.call(Request::Status, None).await? {
-            Answer::Status(status) => Ok(status),
+            Response::Status(status) => Ok(status),
             other => Err(unexpected(&other, false)),
         }
     }
@@ -165,11 +166,11 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The errors of any request. Refused if there is no such partition.
-    pub async fn repair(&self, partition: u16, timeout: Duration) -> Result<Repaired, Error> {
-        let request = Request::Repair(Repair { partition });
+    /// The errors of any request. Rejected if there is no such partition.
+    pub async fn repair(&self, partition: u16, timeout: Duration) -> Result<RepairSummary, Error> {
+        let request = Request::Repair(RepairRequest { partition });
         match self.call(request, Some(timeout)).await? {
-            Answer::Repaired(repaired) => Ok(repaired),
+            Response::Repaired(repaired) => Ok(repaired),
             other => Err(unexpected(&other, false)),
         }
     }
@@ -182,7 +183,7 @@ impl Client {
     /// The errors of any request.
     pub async fn layouts(&self) -> Result<KnownLayouts, Error> {
         match self.call(Request::Layouts, None).await? {
-            Answer::Layouts(known) => Ok(*known),
+            Response::Layouts(known) => Ok(*known),
             other => Err(unexpected(&other, false)),
         }
     }
@@ -193,16 +194,16 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Refused if the layout has changed in the meantime, if another change is in progress, or if
+    /// Rejected if the layout has changed in the meantime, if another change is in progress, or if
     /// this change is not allowed. If the outcome is unknown, [`Client::layouts`] shows it.
-    pub async fn apply_layout(&self, apply: ApplyLayout) -> Result<u64, Error> {
+    pub async fn apply_layout(&self, apply: ApplyLayoutRequest) -> Result<u64, Error> {
         let computation = APPLY_TIME_PER_NODE * apply.nodes.len().min(MAX_NODES) as u32;
         let request = Request::Apply(Box::new(apply));
         match self
             .call(request, Some(self.timeout.saturating_add(computation)))
             .await?
         {
-            Answer::Applied(version) => Ok(version),
+            Response::Applied(version) => Ok(version),
             other => Err(unexpected(&other, true)),
         }
     }
@@ -222,12 +223,12 @@ impl Client {
             .call(Request::SetThrottle(bytes_per_second), None)
             .await?
         {
-            Answer::Throttle(throttle) => Ok(throttle),
+            Response::Throttle(throttle) => Ok(throttle),
             other => Err(unexpected(&other, false)),
         }
     }
 
-    /// Checks that a node answers at its address. The node need not be in any layout.
+    /// Checks that a node responds at its address. The node need not be in any layout.
     ///
     /// # Errors
     ///
@@ -235,7 +236,7 @@ impl Client {
     pub async fn probe(&self, node: &NodeSpec, within: Duration) -> Result<(), String> {
         let dial = dial_endpoint(self.shared.transport.clone(), node.quic.clone());
         match tokio::time::timeout(within, dial).await {
-            Err(_) => Err(format!("no answer from {} within {within:?}", node.quic)),
+            Err(_) => Err(format!("no response from {} within {within:?}", node.quic)),
             Ok(Err(why)) => Err(why.reason),
             Ok(Ok((id, ..))) if id != node.id => Err(format!("{} is node {}", node.quic, id.0)),
             Ok(Ok(_)) => Ok(()),

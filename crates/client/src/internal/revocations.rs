@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{Answer, Header, Request, Revocations};
+use quorate_protocol::{Header, Request, Response, Revocations};
 use quorate_ring::NodeSpec;
 use quorate_transport::{DialError, Endpoint, FindError};
 use tokio::task::JoinSet;
@@ -43,7 +43,7 @@ impl Client {
     /// The errors of any request.
     pub async fn revocations(&self) -> Result<Revocations, Error> {
         match self.call(Request::Revocations, None).await? {
-            Answer::Revocations(all) => Ok(*all),
+            Response::Revocations(all) => Ok(*all),
             other => Err(unexpected(&other, false)),
         }
     }
@@ -56,7 +56,7 @@ impl Client {
     pub async fn latest_revocations(&self) -> Result<Revocations, Error> {
         let mut all = self.revocations().await?;
         let layout = self.layout();
-        let responses = self.ask_each(layout.nodes(), Request::Revocations).await;
+        let responses = self.query_each(layout.nodes(), Request::Revocations).await;
         for list in responses.into_iter().filter_map(|(_, list)| list.ok()) {
             all.merge(&list);
         }
@@ -70,7 +70,7 @@ impl Client {
             .is_some_and(|endpoint| endpoint.credentials().name().is_revoked(revoked));
         let request = Request::Revoke(Box::new(revoked.clone()));
         let mut outcomes = Vec::new();
-        for (node, response) in self.ask_each(nodes, request).await {
+        for (node, response) in self.query_each(nodes, request).await {
             let failure = match response {
                 Ok(_) => None,
                 Err(Failure::Revoked(_)) if revokes_itself => None,
@@ -97,7 +97,7 @@ impl Client {
     }
 
     /// Returns the name and the response of each node.
-    async fn ask_each(
+    async fn query_each(
         &self,
         nodes: &[NodeSpec],
         request: Request,
@@ -109,10 +109,10 @@ impl Client {
         for node in nodes {
             let (endpoint, node, request) = (endpoint.clone(), node.clone(), request.clone());
             tasks.spawn(async move {
-                let mut response = ask(&endpoint, &node, &request).await;
+                let mut response = query(&endpoint, &node, &request).await;
                 // A client that revokes itself loses its connection.
                 if matches!(response, Err(Failure::Closed(_))) {
-                    response = ask(&endpoint, &node, &request).await;
+                    response = query(&endpoint, &node, &request).await;
                 }
                 (node.name, response)
             });
@@ -122,7 +122,7 @@ impl Client {
 }
 
 /// Sends a request on a new connection.
-async fn ask(
+async fn query(
     endpoint: &Endpoint,
     node: &NodeSpec,
     request: &Request,
@@ -137,9 +137,9 @@ async fn ask(
         let connection = NodeConnection::new(connection, endpoint);
         let sent = connection.send(Header::default(), request.clone());
         let mut sent = sent.map_err(|why| Failure::Closed(why.reason))?;
-        match sent.answer().await.map_err(Failure::Closed)? {
-            Answer::Revocations(all) => Ok(*all),
-            Answer::Refused(refusal) => Err(Failure::Other(refusal.to_string())),
+        match sent.response().await.map_err(Failure::Closed)? {
+            Response::Revocations(all) => Ok(*all),
+            Response::Rejected(rejection) => Err(Failure::Other(rejection.to_string())),
             other => Err(Failure::Other(unexpected(&other, false).to_string())),
         }
     });

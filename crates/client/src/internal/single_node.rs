@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::{Answer, Header, KnownLayouts, PendingHints, Request};
+use quorate_protocol::{Header, KnownLayouts, PendingHints, Request, Response};
 use quorate_ring::NodeId;
 
 use crate::config::ClientConfig;
@@ -50,22 +50,22 @@ impl SingleNode {
     /// The layouts that the node knows. `None` if the request fails.
     pub async fn layouts(&self) -> Option<KnownLayouts> {
         match self.call(Request::Layouts).await? {
-            Answer::Layouts(known) => Some(*known),
+            Response::Layouts(known) => Some(*known),
             _ => None,
         }
     }
 
     /// The hints that the node stores for other nodes. `None` if the request fails.
     pub async fn hints(&self) -> Option<Vec<PendingHints>> {
-        let Answer::Status(status) = self.call(Request::Status).await? else {
+        let Response::Status(status) = self.call(Request::Status).await? else {
             return None;
         };
         let own = status.nodes.into_iter().find(|node| node.id == self.id.0);
         own.map(|node| node.hints)
     }
 
-    async fn call(&self, request: Request) -> Option<Answer> {
+    async fn call(&self, request: Request) -> Option<Response> {
         let mut sent = self.connection.send(Header::default(), request).ok()?;
-        sent.answer().await.ok()
+        sent.response().await.ok()
     }
 }

@@ -1,10 +1,10 @@
 //! The failure detector for one region. A region is down in three cases:
 //!
 //! 1. None of its nodes accepts a connection.
-//! 2. None of its nodes has answered for a second, although the client has probed them. An overdue
+//! 2. None of its nodes has responded for a second, although the client has probed them. An overdue
 //!    answer only makes the region *suspect*, which starts the probes.
-//! 3. It has refused requests of one class for a second because of a [`Shortage`], it has served no
-//!    request that needs the same resource, and another region serves them.
+//! 3. It has rejected requests of one class for a second because of a [`RejectionCause`], it has
+//!    served no request that needs the same resource, and another region serves them.
 //!
 //! In the first two cases, the region is back when a node says that it is ready. A node without
 //! room says that too. So the third case works like a circuit breaker: the region is back when it
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use quorate_protocol::Request;
 use quorate_ring::NodeId;
 
-use super::shortage::{RequestClass, Shortage};
+use super::rejection_cause::{RejectionCause, RequestClass};
 
 /// The minimum time between two rounds of probes.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(100);
@@ -25,55 +25,55 @@ pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// client does not blame a region for a stall of its own process.
 const PROBE_ROUNDS: u32 = 10;
 
-/// For how long a region must refuse, and the time between two half-open requests.
-const REFUSING_TIME: Duration = Duration::from_secs(1);
+/// For how long a region must reject, and the time between two half-open requests.
+const REJECTING_TIME: Duration = Duration::from_secs(1);
 
-/// Refusals that are further apart do not belong to the same streak.
+/// Rejections that are further apart do not belong to the same streak.
 const STREAK_GAP_MAX: Duration = Duration::from_secs(2);
 
-/// The number of classes whose refusals are tracked at a time.
+/// The number of classes whose rejections are tracked at a time.
 const STREAKS_MAX: usize = 32;
 
 /// If the client has had no half-open request for this long, a ready node ends the outage.
-const REFUSAL_AGE_MAX: Duration = Duration::from_secs(10);
+const REJECTION_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// Refusals of one class of requests, without a success in between that disproves the shortage.
+/// Rejections of one class of requests, without a success in between that disproves the shortage.
 #[derive(Debug)]
-struct Streak {
+struct RejectionStreak {
     class: RequestClass,
-    shortage: Shortage,
+    cause: RejectionCause,
     first_at: Instant,
     last_at: Instant,
 }
 
-impl Streak {
+impl RejectionStreak {
     fn is_ended_by(&self, served: &Request) -> bool {
-        RequestClass::of(served).is_some_and(|class| class.disproves(self.shortage, &self.class))
+        RequestClass::of(served).is_some_and(|class| class.disproves(self.cause, &self.class))
     }
 }
 
 #[derive(Debug)]
 enum Outage {
     NoConnection,
-    NoAnswer,
-    Refusals {
-        streak: Streak,
+    NoResponse,
+    Rejections {
+        streak: RejectionStreak,
         half_open_at: Instant,
     },
 }
 
-/// What a refusal says about a region.
+/// What a rejection says about a region.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Refusing {
+pub(super) enum RejectionSeverity {
     /// The region serves other requests that need the same resource.
     Intermittent,
-    /// It has refused the class for less than a second.
+    /// It has rejected the class for less than a second.
     BelowThreshold,
     Sustained,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Health {
+pub(super) struct RegionHealth {
     outage: Option<Outage>,
     /// Whether the region is down, and has not answered since.
     is_unreachable: bool,
@@ -81,16 +81,16 @@ pub(super) struct Health {
     rounds: Option<u32>,
     /// The nodes whose dials have failed since the region last answered.
     failed_dials: BTreeSet<NodeId>,
-    streaks: Vec<Streak>,
+    streaks: Vec<RejectionStreak>,
 }
 
-impl Health {
+impl RegionHealth {
     /// Why the region is down. `None` if it is up.
     pub(super) fn outage(&self) -> Option<&'static str> {
         Some(match self.outage.as_ref()? {
             Outage::NoConnection => "none of its nodes accepts a connection",
-            Outage::NoAnswer => "none of its nodes has answered for a second",
-            Outage::Refusals { streak, .. } => streak.shortage.text(),
+            Outage::NoResponse => "none of its nodes has responded for a second",
+            Outage::Rejections { streak, .. } => streak.cause.text(),
         })
     }
 
@@ -111,7 +111,7 @@ impl Health {
     /// Counts a round of probes. Returns whether to send them.
     pub(super) fn next_round(&mut self) -> bool {
         match &mut self.rounds {
-            Some(PROBE_ROUNDS) => self.become_unreachable(Outage::NoAnswer),
+            Some(PROBE_ROUNDS) => self.become_unreachable(Outage::NoResponse),
             Some(rounds) => *rounds += 1,
             None => {}
         }
@@ -129,82 +129,82 @@ impl Health {
         (self.outage, self.is_unreachable, self.rounds) = (Some(outage), true, None);
     }
 
-    pub(super) fn answered(&mut self) {
+    pub(super) fn responded(&mut self) {
         (self.is_unreachable, self.rounds) = (false, None);
         self.failed_dials.clear();
     }
 
     pub(super) fn ready(&mut self, now: Instant) {
-        self.end_outage_unless(|streak| now < streak.last_at + REFUSAL_AGE_MAX);
+        self.end_outage_unless(|streak| now < streak.last_at + REJECTION_AGE_MAX);
     }
 
     pub(super) fn served(&mut self, request: &Request) {
-        self.answered();
+        self.responded();
         self.streaks.retain(|streak| !streak.is_ended_by(request));
         self.end_outage_unless(|streak| !streak.is_ended_by(request));
     }
 
-    fn end_outage_unless(&mut self, goes_on: impl Fn(&Streak) -> bool) {
-        if !matches!(&self.outage, Some(Outage::Refusals { streak, .. }) if goes_on(streak)) {
+    fn end_outage_unless(&mut self, goes_on: impl Fn(&RejectionStreak) -> bool) {
+        if !matches!(&self.outage, Some(Outage::Rejections { streak, .. }) if goes_on(streak)) {
             self.outage = None;
         }
     }
 
-    /// Records a refusal. `first_at` is when this request was first refused.
-    pub(super) fn refused(
+    /// Records a rejection. `first_at` is when this request was first rejected.
+    pub(super) fn rejected(
         &mut self,
         request: &Request,
-        shortage: Shortage,
+        cause: RejectionCause,
         first_at: Instant,
         now: Instant,
-    ) -> Refusing {
-        if let Some(Outage::Refusals { streak, .. }) = &mut self.outage {
+    ) -> RejectionSeverity {
+        if let Some(Outage::Rejections { streak, .. }) = &mut self.outage {
             streak.last_at = now;
-            return Refusing::Sustained;
+            return RejectionSeverity::Sustained;
         }
         self.streaks
             .retain(|one| now < one.last_at + STREAK_GAP_MAX);
         let Some(class) = RequestClass::of(request) else {
-            return Refusing::Intermittent;
+            return RejectionSeverity::Intermittent;
         };
         if let Some(streak) = self.streaks.iter_mut().find(|one| one.class == class) {
-            (streak.shortage, streak.last_at) = (shortage, now);
-            if now >= streak.first_at + REFUSING_TIME {
-                return Refusing::Sustained;
+            (streak.cause, streak.last_at) = (cause, now);
+            if now >= streak.first_at + REJECTING_TIME {
+                return RejectionSeverity::Sustained;
             }
             if streak.first_at <= first_at {
-                return Refusing::BelowThreshold;
+                return RejectionSeverity::BelowThreshold;
             }
         } else if self.streaks.len() < STREAKS_MAX {
-            self.streaks.push(Streak {
+            self.streaks.push(RejectionStreak {
                 class,
-                shortage,
+                cause,
                 first_at: now,
                 last_at: now,
             });
             if now <= first_at {
-                return Refusing::BelowThreshold;
+                return RejectionSeverity::BelowThreshold;
             }
         }
-        Refusing::Intermittent
+        RejectionSeverity::Intermittent
     }
 
-    /// Records that another region has served a request that this one refuses steadily.
+    /// Records that another region has served a request that this one rejects steadily.
     pub(super) fn served_elsewhere(&mut self, request: &Request, now: Instant) {
         let class = RequestClass::of(request);
-        let has_class = |streak: &Streak| Some(&streak.class) == class.as_ref();
+        let has_class = |streak: &RejectionStreak| Some(&streak.class) == class.as_ref();
         let at = self.streaks.iter().position(has_class);
         if let (Some(at), None) = (at, &self.outage) {
-            self.outage = Some(Outage::Refusals {
+            self.outage = Some(Outage::Rejections {
                 streak: self.streaks.swap_remove(at),
-                half_open_at: now + REFUSING_TIME,
+                half_open_at: now + REJECTING_TIME,
             });
         }
     }
 
-    /// Whether this request shall find out if the region still refuses.
+    /// Whether this request shall find out if the region still rejects.
     pub(super) fn take_half_open(&mut self, request: &Request, now: Instant) -> bool {
-        let Some(Outage::Refusals {
+        let Some(Outage::Rejections {
             streak,
             half_open_at,
         }) = &mut self.outage
@@ -213,7 +213,7 @@ impl Health {
         };
         let is_half_open = now >= *half_open_at && streak.is_ended_by(request);
         if is_half_open {
-            *half_open_at = now + REFUSING_TIME;
+            *half_open_at = now + REJECTING_TIME;
         }
         is_half_open
     }

@@ -15,7 +15,7 @@ pub(crate) enum DefaultLocalRegion {
 }
 
 impl DefaultLocalRegion {
-    /// The local region, or `None` for the nearest one. `reached` is the node that has answered.
+    /// The local region, or `None` for the nearest one. `reached` is the node that has responded.
     ///
     /// # Errors
     /// If the configured region does not exist, because a misspelt name would go unnoticed. If

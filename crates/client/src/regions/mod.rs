@@ -13,20 +13,20 @@
 
 mod health;
 mod local_region;
-mod shortage;
+mod rejection_cause;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::{Refusal, Request};
+use quorate_protocol::{Rejection, Request};
 use quorate_ring::{Layout, NodeId};
 
 pub(crate) use self::health::PROBE_INTERVAL;
-use self::health::{Health, Refusing};
+use self::health::{RegionHealth, RejectionSeverity};
 pub(crate) use self::local_region::DefaultLocalRegion;
-use self::shortage::Shortage;
+use self::rejection_cause::RejectionCause;
 
 /// The time between two RTT probes of a region. It limits how often a client dials a region that is
 /// down.
@@ -76,15 +76,15 @@ pub(crate) enum EventKind {
     CrossRegionRetry(&'static str),
 }
 
-/// What to do with a request that the nodes of a region have refused.
+/// What to do with a request that the nodes of a region have rejected.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) enum AfterRefusal {
-    /// Return the refusal.
+pub(crate) enum RetryDecision {
+    /// Return the rejection.
     Fail,
     /// Send the request again after a pause.
     Retry,
     /// Send the request to this region. If that serves it, call [`Regions::served_instead`].
-    Try(RegionName),
+    TryRegion(RegionName),
 }
 
 /// The RTT probe of one region.
@@ -109,7 +109,7 @@ struct Region {
     may_be_nearest: bool,
     /// Counts probes, so that each goes to another node.
     probes: usize,
-    health: Health,
+    health: RegionHealth,
 }
 
 impl Region {
@@ -174,7 +174,7 @@ impl Regions {
         for region in &mut regions.all {
             region.may_be_nearest = policy.region.is_none() && region.name != regions.local;
         }
-        regions.answered(first);
+        regions.responded(first);
         regions
     }
 
@@ -190,7 +190,7 @@ impl Regions {
                 round_trip: None,
                 may_be_nearest: false,
                 probes: self.random,
-                health: Health::default(),
+                health: RegionHealth::default(),
             };
             if let Some(old) = before.iter_mut().find(|old| old.name == region.name) {
                 region.contact = old.contact.filter(|node| region.nodes.contains(node));
@@ -300,7 +300,7 @@ impl Regions {
         self.allows_failover || *self.local == *region
     }
 
-    /// The region for a request. If the local region is down because it refuses such requests, it
+    /// The region for a request. If the local region is down because it rejects such requests, it
     /// gets one of them each second.
     pub(crate) fn route(&mut self, request: &Request, now: Instant) -> RegionName {
         self.is_used = true;
@@ -317,7 +317,7 @@ impl Regions {
         Some(region.contact.unwrap_or(region.nodes[0]))
     }
 
-    /// Whether the client still finds out if this region answers.
+    /// Whether the client still finds out if this region responds.
     pub(crate) fn is_suspect(&self, region: &str) -> bool {
         self.named(region).is_some_and(|r| r.health.is_suspect())
     }
@@ -328,21 +328,21 @@ impl Regions {
         is_unreachable && *self.current != *region
     }
 
-    /// Records any answer of a node, also a refusal.
-    pub(crate) fn answered(&mut self, node: NodeId) {
+    /// Records any response of a node, also a rejection.
+    pub(crate) fn responded(&mut self, node: NodeId) {
         if let Some(region) = self.of_node(node) {
             region.contact = Some(node);
-            region.health.answered();
+            region.health.responded();
             self.choose();
         }
     }
 
-    /// Records that a node has answered a probe, and has said that it is ready.
+    /// Records that a node has responded to a probe, and has said that it is ready.
     pub(crate) fn ready(&mut self, node: NodeId, now: Instant) {
         if let Some(region) = self.of_node(node) {
             region.health.ready(now);
         }
-        self.answered(node);
+        self.responded(node);
     }
 
     /// Records that a region has carried out a request.
@@ -372,41 +372,41 @@ impl Regions {
         }
     }
 
-    /// Records that all reachable nodes of a region have refused a request. `first_at` is when the
-    /// request was first refused.
-    pub(crate) fn refused(
+    /// Records that all reachable nodes of a region have rejected a request. `first_at` is when the
+    /// request was first rejected.
+    pub(crate) fn rejected(
         &mut self,
         region: &str,
         request: &Request,
-        refusals: &[Refusal],
+        rejections: &[Rejection],
         first_at: Instant,
         now: Instant,
-    ) -> AfterRefusal {
-        let shortage = Shortage::of(refusals, region).filter(|_| self.may_fail_over());
-        let (Some(shortage), Some(refuser)) = (shortage, self.named_mut(region)) else {
-            return AfterRefusal::Fail;
+    ) -> RetryDecision {
+        let cause = RejectionCause::of(rejections, region).filter(|_| self.may_fail_over());
+        let (Some(cause), Some(rejecter)) = (cause, self.named_mut(region)) else {
+            return RetryDecision::Fail;
         };
-        let refusing = refuser.health.refused(request, shortage, first_at, now);
+        let rejecting = rejecter.health.rejected(request, cause, first_at, now);
         let other = self.best(Some(region));
-        match (refusing, other.filter(|r| r.health.outage().is_none())) {
-            (Refusing::BelowThreshold, Some(_)) => AfterRefusal::Retry,
-            (Refusing::Sustained, Some(other)) => {
+        match (rejecting, other.filter(|r| r.health.outage().is_none())) {
+            (RejectionSeverity::BelowThreshold, Some(_)) => RetryDecision::Retry,
+            (RejectionSeverity::Sustained, Some(other)) => {
                 let to = other.name.clone();
                 if to != self.current && now >= self.next_retry_log {
                     self.next_retry_log = now + RETRY_LOG_INTERVAL;
-                    let kind = EventKind::CrossRegionRetry(shortage.text());
+                    let kind = EventKind::CrossRegionRetry(cause.text());
                     self.report(region.into(), to.clone(), kind);
                 }
-                AfterRefusal::Try(to)
+                RetryDecision::TryRegion(to)
             }
-            (Refusing::Intermittent, _) | (_, None) => AfterRefusal::Fail,
+            (RejectionSeverity::Intermittent, _) | (_, None) => RetryDecision::Fail,
         }
     }
 
-    /// Records that another region has served a request that `refuser` refuses. Only this proves
+    /// Records that another region has served a request that `rejecter` rejects. Only this proves
     /// that the cause is in that region, and not in the request or in the whole cluster.
-    pub(crate) fn served_instead(&mut self, refuser: &str, request: &Request, now: Instant) {
-        if let Some(region) = self.named_mut(refuser) {
+    pub(crate) fn served_instead(&mut self, rejecter: &str, request: &Request, now: Instant) {
+        if let Some(region) = self.named_mut(rejecter) {
             region.health.served_elsewhere(request, now);
             self.choose();
         }

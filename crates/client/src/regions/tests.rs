@@ -11,7 +11,7 @@ use super::*;
 use crate::config::{ClientConfig, ConfigError};
 
 const MS: Duration = Duration::from_millis(1);
-const FULL: Refusal = Refusal::DiskFull { free: 0, needed: 1 };
+const FULL: Rejection = Rejection::DiskFull { free: 0, needed: 1 };
 
 /// The nodes of `eu`. Nodes 7 to 12 are in `us`, and 13 to 18 in `ap`.
 const EU: [u64; 6] = [1, 2, 3, 4, 5, 6];
@@ -59,14 +59,14 @@ fn get_from_one_replica() -> Request {
     Request::Get(Get::new("b", "k", options))
 }
 
-fn lacks_replicas(region: &str, answered: u32) -> Refusal {
-    Refusal::Unavailable {
-        needed: answered + 1,
-        answered,
+fn quorum_unavailable(region: &str, responded: u32) -> Rejection {
+    Rejection::Unavailable {
+        needed: responded + 1,
+        responded,
         regions: vec![RegionReplicas {
             region: region.to_owned(),
             replicas: 3,
-            answered,
+            responded,
         }],
     }
 }
@@ -114,7 +114,7 @@ impl World {
         events.into_iter().filter_map(reason).collect()
     }
 
-    /// Lets time pass. All nodes but the `silent` ones answer their probes, and are ready.
+    /// Lets time pass. All nodes but the `silent` ones respond to their probes, and are ready.
     fn run(&mut self, ms: u32, silent: &[u64]) {
         let until = self.now + ms * MS;
         while self.now < until {
@@ -139,15 +139,15 @@ impl World {
         }
     }
 
-    /// Lets `eu` refuse a put again and again. Returns the last decision, and the time until then.
-    fn refuse(&mut self, refusals: &[Refusal]) -> (AfterRefusal, Duration) {
+    /// Lets `eu` reject a put again and again. Returns the last decision, and the time until then.
+    fn reject(&mut self, rejections: &[Rejection]) -> (RetryDecision, Duration) {
         let began = self.now;
         loop {
             match self
                 .regions
-                .refused("eu", &put(), refusals, began, self.now)
+                .rejected("eu", &put(), rejections, began, self.now)
             {
-                AfterRefusal::Retry => self.run(200, &[]),
+                RetryDecision::Retry => self.run(200, &[]),
                 other => return (other, self.now - began),
             }
             // This read needs no quorum, no disk space and no clock.
@@ -155,18 +155,20 @@ impl World {
         }
     }
 
-    /// Lets `eu` refuse one request for two seconds while it serves another one. Returns whether
-    /// the client fails over. If it does, checks that only the refused request ends the outage.
-    fn fails_over(refused: &Request, refusal: Refusal, served: &Request) -> bool {
-        let (mut world, refusals) = (World::in_eu(true), [refusal]);
+    /// Lets `eu` reject one request for two seconds while it serves another one. Returns whether
+    /// the client fails over. If it does, checks that only the rejected request ends the outage.
+    fn fails_over(rejected: &Request, rejection: Rejection, served: &Request) -> bool {
+        let (mut world, rejections) = (World::in_eu(true), [rejection]);
         for _ in 0..10 {
             let now = world.now;
-            let next = world.regions.refused("eu", refused, &refusals, now, now);
-            if next == AfterRefusal::Try("us".into()) {
-                world.regions.served_instead("eu", refused, now);
+            let next = world
+                .regions
+                .rejected("eu", rejected, &rejections, now, now);
+            if next == RetryDecision::TryRegion("us".into()) {
+                world.regions.served_instead("eu", rejected, now);
                 world.run(1_000, &[]);
                 assert_eq!(&*world.regions.route(served, world.now), "us");
-                assert_eq!(&*world.regions.route(refused, world.now), "eu");
+                assert_eq!(&*world.regions.route(rejected, world.now), "eu");
                 return true;
             }
             world.run(200, &[]);
@@ -175,11 +177,11 @@ impl World {
         false
     }
 
-    /// A client that has left `eu` because of this refusal.
-    fn refused_with(refusal: Refusal) -> World {
+    /// A client that has left `eu` because of this rejection.
+    fn rejected_with(rejection: Rejection) -> World {
         let mut world = World::in_eu(true);
-        let elsewhere = AfterRefusal::Try("us".into());
-        assert_eq!(world.refuse(&[refusal]), (elsewhere, 1_000 * MS));
+        let elsewhere = RetryDecision::TryRegion("us".into());
+        assert_eq!(world.reject(&[rejection]), (elsewhere, 1_000 * MS));
         assert_eq!(world.region(), "eu");
         world.regions.served_instead("eu", &put(), world.now);
         assert_eq!(world.region(), "us");
@@ -236,12 +238,12 @@ fn a_client_leaves_a_silent_region_after_a_second_and_returns_when_a_node_is_rea
     assert!(world.regions.has_left("eu"));
     world.run(30_000, &EU);
     // This node has just started, and is not ready.
-    world.regions.answered(NodeId(1));
+    world.regions.responded(NodeId(1));
     assert_eq!(world.region(), "us");
     assert!(world.regions.tick().is_some(), "an idle client probes too");
     world.run(1_000, &[]);
     assert_eq!(world.region(), "eu");
-    let silent = Some("none of its nodes has answered for a second");
+    let silent = Some("none of its nodes has responded for a second");
     assert_eq!(world.reasons(), [silent, None]);
 }
 
@@ -263,17 +265,17 @@ fn a_client_moves_at_once_if_no_node_accepts_a_connection() {
 }
 
 #[test]
-fn a_region_that_refuses_for_a_second_is_left_until_it_serves_a_half_open_request() {
-    let clock = Refusal::ClockOff(String::new());
-    for refusal in [lacks_replicas("eu", 1), FULL, clock] {
-        let mut world = World::refused_with(refusal.clone());
+fn a_region_that_rejects_for_a_second_is_left_until_it_serves_a_half_open_request() {
+    let clock = Rejection::ClockOff(String::new());
+    for rejection in [quorum_unavailable("eu", 1), FULL, clock] {
+        let mut world = World::rejected_with(rejection.clone());
         let mut half_open = 0;
         for _ in 0..300 {
             world.run(100, &[]);
             if &*world.regions.route(&put(), world.now) == "eu" {
                 half_open += 1;
-                let at_once = (AfterRefusal::Try("us".into()), Duration::ZERO);
-                assert_eq!(world.refuse(std::slice::from_ref(&refusal)), at_once);
+                let at_once = (RetryDecision::TryRegion("us".into()), Duration::ZERO);
+                assert_eq!(world.reject(std::slice::from_ref(&rejection)), at_once);
             }
         }
         assert_eq!((half_open, world.reasons().len()), (30, 1));
@@ -284,7 +286,7 @@ fn a_region_that_refuses_for_a_second_is_left_until_it_serves_a_half_open_reques
 
 #[test]
 fn a_client_without_half_open_requests_returns_after_ten_seconds() {
-    let mut world = World::refused_with(FULL);
+    let mut world = World::rejected_with(FULL);
     world.run(9_900, &[]);
     assert_eq!(world.region(), "us");
     world.run(1_100, &[]);
@@ -294,17 +296,17 @@ fn a_client_without_half_open_requests_returns_after_ten_seconds() {
 #[test]
 fn overload_and_quorums_beyond_a_local_majority_fail_in_the_region() {
     let all = [
-        vec![Refusal::Overloaded],
-        vec![FULL, Refusal::Overloaded],
-        vec![lacks_replicas("eu", 2)],
-        vec![lacks_replicas("us", 0)],
+        vec![Rejection::Overloaded],
+        vec![FULL, Rejection::Overloaded],
+        vec![quorum_unavailable("eu", 2)],
+        vec![quorum_unavailable("us", 0)],
     ];
-    for refusals in all {
+    for rejections in all {
         let mut world = World::in_eu(true);
         for _ in 0..30 {
             assert_eq!(
-                world.refuse(&refusals),
-                (AfterRefusal::Fail, Duration::ZERO)
+                world.reject(&rejections),
+                (RetryDecision::Fail, Duration::ZERO)
             );
             world.run(100, &[]);
         }
@@ -314,21 +316,23 @@ fn overload_and_quorums_beyond_a_local_majority_fail_in_the_region() {
 #[test]
 fn a_key_without_replicas_fails_while_the_region_serves_other_keys() {
     let mut world = World::in_eu(true);
-    let refusals = [lacks_replicas("eu", 1)];
+    let rejections = [quorum_unavailable("eu", 1)];
     for _ in 0..30 {
         let began = world.now;
-        let first = world.regions.refused("eu", &put(), &refusals, began, began);
+        let first = world
+            .regions
+            .rejected("eu", &put(), &rejections, began, began);
         world.run(200, &[]);
         world.regions.served("eu", &put());
-        let second = (world.regions).refused("eu", &put(), &refusals, began, world.now);
-        assert_eq!((first, second), (AfterRefusal::Retry, AfterRefusal::Fail));
+        let second = (world.regions).rejected("eu", &put(), &rejections, began, world.now);
+        assert_eq!((first, second), (RetryDecision::Retry, RetryDecision::Fail));
     }
 }
 
 #[test]
 fn without_failover_a_client_never_moves() {
     let mut world = World::in_eu(false);
-    assert_eq!(world.refuse(&[FULL]), (AfterRefusal::Fail, Duration::ZERO));
+    assert_eq!(world.reject(&[FULL]), (RetryDecision::Fail, Duration::ZERO));
     world.overdue();
     for node in EU {
         world.regions.dial_failed(NodeId(node));
@@ -393,7 +397,7 @@ fn rtts_are_probed_once_a_second_and_only_where_there_are_several() {
 #[test]
 fn one_unavailable_bucket_causes_no_failover_while_the_region_serves_quorums() {
     let rare = Request::Get(Get::new("rare", "k", Options::default()));
-    let fails_over = |served| World::fails_over(&rare, lacks_replicas("eu", 0), &served);
+    let fails_over = |served| World::fails_over(&rare, quorum_unavailable("eu", 0), &served);
     assert!(!fails_over(change(&Operation::Increment(1))));
     assert!(!fails_over(get()));
     assert!(fails_over(get_from_one_replica()));
@@ -411,7 +415,7 @@ fn only_writes_that_add_data_show_that_disks_have_space() {
 
 #[test]
 fn only_writes_that_store_a_time_show_that_clock_skew_has_ended() {
-    let skew = || Refusal::ClockOff(String::new());
+    let skew = || Rejection::ClockOff(String::new());
     let expiring = |bucket| {
         let (value, lifetime) = (Value::new("v"), Some(Lifetime::Ms(60_000)));
         write(bucket, Action::Put(vec![NewValue { value, lifetime }]))
@@ -456,10 +460,13 @@ fn the_nearest_region_replaces_a_retired_local_region_unless_that_is_configured(
 fn a_cross_region_retry_is_reported_before_its_outcome_is_known() {
     let mut world = World::in_eu(true);
     for _ in 0..3 {
-        assert_eq!(world.refuse(&[FULL]).0, AfterRefusal::Try("us".into()));
+        assert_eq!(
+            world.reject(&[FULL]).0,
+            RetryDecision::TryRegion("us".into())
+        );
     }
     let [event] = world.regions.take_events().try_into().unwrap();
-    let kind = EventKind::CrossRegionRetry(Shortage::DiskSpace.text());
+    let kind = EventKind::CrossRegionRetry(RejectionCause::DiskSpace.text());
     assert_eq!((&*event.from, &*event.to, event.kind), ("eu", "us", kind));
 }
 
@@ -480,8 +487,8 @@ fn the_local_region_does_not_depend_on_the_endpoint_that_answers_first() {
         assert_eq!(local(default, false, &[1, 2], 2).unwrap(), eu);
         assert_eq!(local(default, false, &[99], 2).unwrap(), eu);
         for nodes in [[1, 7], [98, 99]] {
-            let refused = local(default, false, &nodes, 7);
-            assert!(matches!(refused, Err(ConfigError::NoRegion { .. })));
+            let rejected = local(default, false, &nodes, 7);
+            assert!(matches!(rejected, Err(ConfigError::NoRegion { .. })));
         }
     }
 }

@@ -4,10 +4,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Dot, DotSet, Reader, Sibling};
 
 use crate::base::timestamp::Timestamp;
-use crate::base::totals::Sums;
+use crate::base::totals::TotalVersions;
 use crate::base::wire::{decoded, encoded};
 
-/// The causal context of an answer: what a client has read of a key.
+/// The causal context of a response: what a client has read of a key.
 ///
 /// For whole values and most items, the context contains their dots. For a counter it contains the
 /// sum that was read. A removal then subtracts this sum, and keeps what others have added since.
@@ -15,7 +15,7 @@ use crate::base::wire::{decoded, encoded};
 pub struct CausalContext {
     /// The dot ranges of the values or items that were read. Counters are in `sums` instead.
     pub(crate) dots: DotSet,
-    pub(crate) sums: Sums,
+    pub(crate) sums: TotalVersions,
     /// The latest timestamp that was read.
     pub(crate) latest: Timestamp,
 }
@@ -56,7 +56,7 @@ impl CausalContext {
         self.dots.contains(dot)
     }
 
-    /// Whether another answer has shown exactly the same items, with the same sums.
+    /// Whether another response has shown exactly the same items, with the same sums.
     pub(crate) fn has_same_items(&self, other: &CausalContext) -> bool {
         (&self.dots, &self.sums) == (&other.dots, &other.sums)
     }
@@ -90,7 +90,7 @@ impl CausalContext {
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(CausalContext {
             dots: reader.dots()?,
-            sums: Sums::read(reader)?,
+            sums: TotalVersions::read(reader)?,
             latest: Timestamp::read(reader)?,
         })
     }

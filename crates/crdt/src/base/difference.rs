@@ -12,7 +12,7 @@ use crate::base::value::Value;
 /// The difference between a counter and its new total does not fit into one operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("counter overflow: a delta of {0} exceeds 64 bits")]
-pub struct TooFar(pub i128);
+pub struct DeltaOverflow(pub i128);
 
 impl Value {
     /// The operation that turns `before` into this value. `None` if both are equal. Without
@@ -23,7 +23,7 @@ impl Value {
     ///
     /// # Errors
     /// If a counter is too far from its new total.
-    pub fn change_from(&self, before: Option<&Value>) -> Result<Option<Operation>, TooFar> {
+    pub fn change_from(&self, before: Option<&Value>) -> Result<Option<Operation>, DeltaOverflow> {
         if before == Some(self) {
             return Ok(None);
         }
@@ -34,7 +34,7 @@ impl Value {
                     _ => 0,
                 };
                 let by = total.saturating_sub(counted);
-                Operation::Increment(i64::try_from(by).map_err(|_| TooFar(by))?)
+                Operation::Increment(i64::try_from(by).map_err(|_| DeltaOverflow(by))?)
             }
             (Value::Set(elements), before) => {
                 let nothing = BTreeSet::new();

@@ -4,14 +4,14 @@ use quorate_causal::Expiry;
 
 /// The expiry time that a write sets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct NewExpiry {
+pub struct ExpiryUpdate {
     /// In milliseconds since the Unix epoch. `None` if the value does not expire.
     pub at_ms: Option<u64>,
     /// What becomes of the expiry time that the value has.
     pub rule: ExpiryRule,
 }
 
-/// Whether a [`NewExpiry`] replaces the present one.
+/// Whether a [`ExpiryUpdate`] replaces the present one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ExpiryRule {
     /// It always does.
@@ -56,7 +56,7 @@ pub(crate) fn latest_end(ends: impl Iterator<Item = Option<u64>>) -> Option<u64>
     ends.reduce(|a, b| Some(a?.max(b?))).flatten()
 }
 
-impl NewExpiry {
+impl ExpiryUpdate {
     /// Whether the result depends on the present expiry time of the value.
     pub(crate) fn needs_present(self) -> bool {
         self.rule != ExpiryRule::Set

@@ -34,7 +34,7 @@ pub(crate) trait Format {
     }
 
     /// Whether the data of this value was deleted.
-    fn lacks_data(&self, _value: &Sibling) -> bool {
+    fn is_missing_data(&self, _value: &Sibling) -> bool {
         false
     }
 

@@ -9,7 +9,7 @@ pub(crate) mod format;
 pub(crate) mod op_id;
 pub(crate) mod operation;
 pub(crate) mod properties;
-pub(crate) mod room;
+pub(crate) mod retention;
 pub(crate) mod rules;
 pub(crate) mod shared_expiry;
 pub(crate) mod timestamp;

@@ -3,7 +3,7 @@
 use thiserror::Error;
 
 /// How long an operation may be retried after the client created its id: a minute. If the id
-/// contains its time, an operation that is older is refused.
+/// contains its time, an operation that is older is rejected.
 pub const RETRY_MS: u64 = 60_000;
 /// How long a counter remembers the ids of counted operations at least. It is twice [`RETRY_MS`],
 /// so that clocks may differ by [`RETRY_MS`].
@@ -11,7 +11,7 @@ pub const REMEMBERED_MS: u64 = 2 * RETRY_MS;
 /// The minimum time for which a counter remembers the id of an operation that the client marks as
 /// retried: a day, because the first node that counted the operation may have crashed before it
 /// told any other node. Such operations are rare.
-pub const REMEMBERED_AGAIN_MS: u64 = 86_400_000;
+pub const RETRIED_OP_ID_RETENTION_MS: u64 = 86_400_000;
 /// Maximum length of an id's text in bytes.
 pub const OP_ID_BYTES_MAX: usize = 128;
 
@@ -19,7 +19,7 @@ pub const OP_ID_BYTES_MAX: usize = 128;
 /// operation, and sends the same id again if the outcome is unknown.
 ///
 /// Any text is valid. A UUID of version 7 is best. It contains the time of its creation, so a node
-/// can refuse an operation that is too old to be recognised, instead of counting it twice.
+/// can reject an operation that is too old to be recognised, instead of counting it twice.
 /// Consecutive ids also need less space: one byte each instead of nine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpId {

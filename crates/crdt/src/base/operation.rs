@@ -101,7 +101,7 @@ impl Operation {
         self.is_bounded() || (!has_context && self.removes())
     }
 
-    /// Whether the operation is refused if a counter would be out of bounds.
+    /// Whether the operation is rejected if a counter would be out of bounds.
     #[must_use]
     pub fn is_bounded(&self) -> bool {
         match self {
@@ -118,7 +118,7 @@ impl Operation {
         self.is_bounded() || matches!(self, Operation::Redis(_))
     }
 
-    /// Whether the effect and the answer do not depend on the value. Such an operation needs no
+    /// Whether the effect and the response do not depend on the value. Such an operation needs no
     /// replica that is up to date.
     #[must_use]
     pub fn is_blind(&self) -> bool {
@@ -273,7 +273,7 @@ impl Operation {
     /// # Errors
     /// If the bytes are not the output of [`Operation::encode`], if maps are nested more than
     /// [`DEPTH_MAX`] deep, or if the operation names more than [`NAMED_MAX`] elements and fields.
-    /// The numbers are checked before the elements are read, so that a refusal costs little.
+    /// The numbers are checked before the elements are read, so that a rejection costs little.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut room = NAMED_MAX;
         decoded(FORMAT, bytes, |reader| {

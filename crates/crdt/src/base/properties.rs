@@ -59,7 +59,7 @@ impl KindProperties {
         !self.has_siblings
     }
 
-    /// Whether a node with a wrong clock refuses every write that comes to it as the first replica.
+    /// Whether a node with a wrong clock rejects every write that comes to it as the first replica.
     #[must_use]
     pub fn needs_clock_to_own(self) -> bool {
         self.is_exclusive && self.is_ordered_by_time

@@ -1,6 +1,7 @@
 //! The interface of a CRDT: its delta mutator, its query and its garbage collection.
 //!
-//! A node replicates all records alike, and calls the [`Rules`] of the bucket's type for the rest.
+//! A node replicates all records alike, and calls the [`ValueSemantics`] of the bucket's type for
+//! the rest.
 
 use std::fmt::Debug;
 
@@ -9,17 +10,17 @@ use quorate_causal::{DecodeError, Digest, Dot, Record};
 use quorate_redis::{KeyCommand, Reply};
 
 use crate::base::context::CausalContext;
-use crate::base::expiry::{CrdtExpiry, NewExpiry};
+use crate::base::expiry::{CrdtExpiry, ExpiryUpdate};
 use crate::base::op_id::OpId;
 use crate::base::properties::KindProperties;
 use crate::base::value::Value;
-use crate::base::write::{Action, Change, NextDot, Refusal, Write, WriteInputs};
+use crate::base::write::{Action, Change, NextDot, Write, WriteError, WriteInputs};
 
 /// How writes change the records of one kind, and what clients see of them.
 ///
 /// `now_ms` is the time of day, in milliseconds since the Unix epoch. With 0, nothing has expired.
 /// A [`DecodeError`] means that the record does not belong to a bucket of this kind.
-pub trait Rules: Debug + Sync {
+pub trait ValueSemantics: Debug + Sync {
     /// What a node must know to route, check and maintain values of this kind.
     fn properties(&self) -> KindProperties;
 
@@ -35,15 +36,15 @@ pub trait Rules: Debug + Sync {
         write: &Write,
         inputs: WriteInputs<'_>,
         next_dot: NextDot<'_>,
-    ) -> Result<Change, Refusal>;
+    ) -> Result<Change, WriteError>;
 
     /// What clients see of a record. `None` if the key has no value.
-    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<Shown>, DecodeError>;
+    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError>;
 
     /// The dots of what clients see. Empty if the key has no value.
     fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError>;
 
-    /// The context of an answer that shows everything in this record.
+    /// The context of a response that shows everything in this record.
     fn context(&self, record: &Record) -> Result<CausalContext, DecodeError>;
 
     /// Whether a record shows any value.
@@ -68,7 +69,7 @@ pub trait Rules: Debug + Sync {
     fn keeps_expiry(
         &self,
         record: &Record,
-        new: NewExpiry,
+        new: ExpiryUpdate,
         now_ms: u64,
     ) -> Result<bool, DecodeError> {
         let shown = self.shown_dots(record, now_ms)?;
@@ -113,7 +114,7 @@ pub trait Rules: Debug + Sync {
 }
 
 /// What follows from the rules in the same way for all kinds.
-impl dyn Rules {
+impl dyn ValueSemantics {
     /// Leaves out what clients do not see any more, because it has expired.
     pub fn hide_expired(&self, record: &mut Record, now_ms: u64) {
         if !self.properties().is_ordered_by_time {
@@ -153,25 +154,25 @@ impl dyn Rules {
 
 /// What clients see of a record.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Shown {
+pub struct RecordView {
     /// The value, or several concurrent ones.
-    pub content: ShownValue,
-    /// The context of the answer: exactly what `content` shows (rule R8).
+    pub content: VisibleValue,
+    /// The context of the response: exactly what `content` shows (rule R8).
     pub context: CausalContext,
 }
 
-/// The content of a [`Shown`].
+/// The content of a [`RecordView`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ShownValue {
+pub enum VisibleValue {
     /// At least one value, in ascending order of the dots.
-    Whole(Vec<WholeValue>),
+    Whole(Vec<OpaqueValue>),
     /// A CRDT, and when it expires.
     Crdt(Value, CrdtExpiry),
 }
 
 /// A whole value.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WholeValue {
+pub struct OpaqueValue {
     /// The dot of the write that stored it.
     pub dot: Dot,
     /// The value, as the client's write has encoded it.

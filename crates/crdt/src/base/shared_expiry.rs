@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, Expiry, ExpiryTime, Sibling};
 
-use crate::base::room::Room;
+use crate::base::retention::RetentionBudget;
 use crate::base::write::{NextDot, WriteInputs};
 
 /// What a record stores of the expiry time of one value. If nodes have set it at the same time,
@@ -69,7 +69,7 @@ pub(crate) fn forget_oldest<T: Ord>(
     removed: &mut DotSet,
 ) {
     unused.sort_by_key(|sibling| Reverse(began(sibling)));
-    let mut room = Room::EXPIRIES;
+    let mut room = RetentionBudget::EXPIRIES;
     for sibling in unused.iter().filter(|_| !room.take(0)) {
         removed.insert_range(sibling.range);
     }

@@ -13,23 +13,23 @@ use crate::base::wire::{put_wide, wide};
 
 /// A total, as an item stores it. Its actor is that of the item's dot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Total {
+pub(crate) struct ActorTotal {
     /// The counter of the dot that began the total.
     pub(crate) began: u64,
     pub(crate) sum: i128,
 }
 
-impl Total {
+impl ActorTotal {
     /// A total that begins with this dot.
     pub(crate) fn new(dot: Dot) -> Self {
         let began = dot.counter;
-        Total { began, sum: 0 }
+        ActorTotal { began, sum: 0 }
     }
 
     /// The next version of the total.
     pub(crate) fn plus(self, by: i128) -> Self {
         let sum = self.sum.saturating_add(by);
-        Total { sum, ..self }
+        ActorTotal { sum, ..self }
     }
 
     /// The dot that began the total, if it is stored under `dot`.
@@ -39,14 +39,14 @@ impl Total {
     }
 
     /// The dot that began the total, and the sum up to `dot`, under which it is stored.
-    pub(crate) fn sum_at(self, dot: Dot) -> Result<(Dot, Sum), DecodeError> {
+    pub(crate) fn sum_at(self, dot: Dot) -> Result<(Dot, TotalVersion), DecodeError> {
         if self.began == 0 || self.began > dot.counter {
             return Err(DecodeError::NotCanonical(
                 "a total that begins after its end",
             ));
         }
         let (through, sum) = (dot.counter, self.sum);
-        Ok((self.first_dot(dot), Sum { through, sum }))
+        Ok((self.first_dot(dot), TotalVersion { through, sum }))
     }
 
     pub(crate) fn put(self, out: &mut BytesMut) {
@@ -57,13 +57,13 @@ impl Total {
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let began = reader.varint()?;
         let sum = wide(reader)?;
-        Ok(Total { began, sum })
+        Ok(ActorTotal { began, sum })
     }
 }
 
 /// One version of a total: a number, or the item that stores it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Sum<T = i128> {
+pub(crate) struct TotalVersion<T = i128> {
     /// The counter of the last dot in the sum.
     pub(crate) through: u64,
     pub(crate) sum: T,
@@ -71,32 +71,32 @@ pub(crate) struct Sum<T = i128> {
 
 /// The latest known versions of totals, by the dots that began them.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Sums<T = i128>(BTreeMap<Dot, Sum<T>>);
+pub(crate) struct TotalVersions<T = i128>(BTreeMap<Dot, TotalVersion<T>>);
 
-impl<T> Default for Sums<T> {
+impl<T> Default for TotalVersions<T> {
     fn default() -> Self {
-        Sums(BTreeMap::new())
+        TotalVersions(BTreeMap::new())
     }
 }
 
-impl<T: Copy> Sums<T> {
-    pub(crate) fn get(&self, began: Dot) -> Option<Sum<T>> {
+impl<T: Copy> TotalVersions<T> {
+    pub(crate) fn get(&self, began: Dot) -> Option<TotalVersion<T>> {
         self.0.get(&began).copied()
     }
 
-    pub(crate) fn remove(&mut self, began: Dot) -> Option<Sum<T>> {
+    pub(crate) fn remove(&mut self, began: Dot) -> Option<TotalVersion<T>> {
         self.0.remove(&began)
     }
 
     /// Adds a version of a total, unless a later one is known.
-    pub(crate) fn note(&mut self, began: Dot, sum: Sum<T>) {
+    pub(crate) fn note(&mut self, began: Dot, sum: TotalVersion<T>) {
         let known = self.0.entry(began).or_insert(sum);
         if sum.through > known.through {
             *known = sum;
         }
     }
 
-    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (Dot, Sum<T>)> + '_ {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (Dot, TotalVersion<T>)> + '_ {
         self.0.iter().map(|(began, sum)| (*began, *sum))
     }
 
@@ -105,10 +105,10 @@ impl<T: Copy> Sums<T> {
     }
 }
 
-impl Sums {
+impl TotalVersions {
     /// Writes the number of actors, and for each actor its sums in ascending order.
     pub(crate) fn put(&self, out: &mut BytesMut) {
-        let mut by_actor: BTreeMap<Actor, Vec<(u64, Sum)>> = BTreeMap::new();
+        let mut by_actor: BTreeMap<Actor, Vec<(u64, TotalVersion)>> = BTreeMap::new();
         for (began, sum) in self.iter() {
             let sums = by_actor.entry(began.actor).or_default();
             sums.push((began.counter, sum));
@@ -117,7 +117,7 @@ impl Sums {
         for (actor, sums) in by_actor {
             out.put_u128(actor.0);
             put_varint(out, sums.len() as u64);
-            for (began, Sum { through, sum }) in sums {
+            for (began, TotalVersion { through, sum }) in sums {
                 put_varint(out, began);
                 put_varint(out, through - began);
                 put_wide(out, sum);
@@ -144,7 +144,7 @@ impl Sums {
                     return Err(DecodeError::NotCanonical("sums out of order"));
                 }
                 let sum = wide(reader)?;
-                sums.0.insert(began, Sum { through, sum });
+                sums.0.insert(began, TotalVersion { through, sum });
             }
         }
         Ok(sums)

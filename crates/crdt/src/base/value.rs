@@ -54,7 +54,7 @@ impl Value {
         self.kind().map_or("redis", Kind::name)
     }
 
-    /// Encodes the value, for the answer to a client.
+    /// Encodes the value, for the response to a client.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         encoded(FORMAT, |out| {

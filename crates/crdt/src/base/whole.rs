@@ -3,11 +3,11 @@
 
 use quorate_causal::Record;
 
-use crate::base::expiry::NewExpiry;
-use crate::base::rules::Rules;
-use crate::base::write::{Action, Change, Refusal, WriteInputs};
+use crate::base::expiry::ExpiryUpdate;
+use crate::base::rules::ValueSemantics;
+use crate::base::write::{Action, Change, WriteError, WriteInputs};
 
-/// Implements [`Rules::supports`].
+/// Implements [`ValueSemantics::supports`].
 pub(crate) fn supports(action: &Action) -> bool {
     !matches!(action, Action::Change(_))
 }
@@ -15,10 +15,10 @@ pub(crate) fn supports(action: &Action) -> bool {
 /// The change that a new expiry time makes, and nothing else. Empty if there is no value, for
 /// example because it was deleted since the read.
 pub(crate) fn expire(
-    rules: &dyn Rules,
-    expiry: NewExpiry,
+    rules: &dyn ValueSemantics,
+    expiry: ExpiryUpdate,
     inputs: WriteInputs<'_>,
-) -> Result<Change, Refusal> {
+) -> Result<Change, WriteError> {
     let mut all = inputs.read.clone();
     all.merge(inputs.own);
     let shown = rules.shown_dots(&all, inputs.now_ms)?;

@@ -89,7 +89,7 @@ pub(crate) fn rest(reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
     Ok(Bytes::copy_from_slice(rest))
 }
 
-pub(crate) fn malformed(error: quorate_redis::Malformed) -> DecodeError {
+pub(crate) fn malformed(error: quorate_redis::DecodeError) -> DecodeError {
     DecodeError::NotCanonical(error.0)
 }
 

@@ -11,7 +11,7 @@ use quorate_redis::{KeyCommand, Reply};
 use thiserror::Error;
 
 use crate::base::context::CausalContext;
-use crate::base::expiry::NewExpiry;
+use crate::base::expiry::ExpiryUpdate;
 use crate::base::field::{FieldError, Kind};
 use crate::base::op_id::{OpId, RETRY_MS};
 use crate::base::operation::{Bound, DEPTH_MAX, Operation};
@@ -35,9 +35,9 @@ pub enum Action {
     /// Removes the value.
     Delete,
     /// Changes a counter, set or map.
-    Change(Operations),
+    Change(OperationBatch),
     /// Changes only the expiry time.
-    Expire(NewExpiry),
+    Expire(ExpiryUpdate),
 }
 
 /// A whole value that has no dot yet.
@@ -46,21 +46,21 @@ pub struct NewValue {
     /// The value, as the caller has encoded it.
     pub payload: Bytes,
     /// When it expires.
-    pub expiry: NewExpiry,
+    pub expiry: ExpiryUpdate,
 }
 
 /// Operations on a counter, set or map. They are carried out together.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Operations {
+pub struct OperationBatch {
     /// What to do. The operations must not contradict each other.
     pub operations: Vec<Operation>,
     /// The id by which a retry is recognised. Only counters need it. Any other operation has the
     /// same effect when it is done twice, unless another client reversed it in between.
     pub id: Option<OpId>,
     /// Whether this is a retry, so that the operations may have been done before.
-    pub again: bool,
+    pub retry: bool,
     /// The new expiry time of the whole value, if it is to change.
-    pub expiry: Option<NewExpiry>,
+    pub expiry: Option<ExpiryUpdate>,
 }
 
 /// What the vnode that makes a write knows about the key.
@@ -71,7 +71,7 @@ pub struct WriteInputs<'a> {
     /// The merged records of a read quorum, if it was asked first. Otherwise empty.
     pub read: &'a Record,
     /// Whether a read quorum was asked first. The change of a CRDT then includes the removals that
-    /// the read found, because the answer to the client is based on them.
+    /// the read found, because the response to the client is based on them.
     pub was_read: bool,
     /// Whether the write had a condition, which is true for these records.
     pub is_conditional: bool,
@@ -177,12 +177,12 @@ impl From<Record> for Change {
 }
 
 /// Creates the next dot of a vnode for one key. It is called once for each new live value, and only
-/// after all checks that could refuse the write.
+/// after all checks that could reject the write.
 pub type NextDot<'a> = &'a mut dyn FnMut() -> DotRange;
 
-/// Why a write was refused. Nothing was changed, and no dot was created.
+/// Why a write was rejected. Nothing was changed, and no dot was created.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-pub enum Refusal {
+pub enum WriteError {
     /// The operation is for values of another kind.
     #[error("unsupported operation: {0} is of kind {1}")]
     Kind(String, Kind),
@@ -354,7 +354,7 @@ impl Write {
     #[must_use]
     pub fn only_reads(&self) -> bool {
         let reads = |one: &Operation| matches!(one, Operation::Redis(it) if it.only_reads());
-        let Action::Change(Operations { operations, .. }) = &self.action else {
+        let Action::Change(OperationBatch { operations, .. }) = &self.action else {
             return false;
         };
         !operations.is_empty() && operations.iter().all(reads)

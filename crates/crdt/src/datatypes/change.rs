@@ -7,14 +7,14 @@ use quorate_causal::{Actor, Dot, DotRange, DotSet, Expiry, Record, Sibling};
 
 use crate::base::context::CausalContext;
 use crate::base::field::{Field, Kind};
-use crate::base::op_id::{OpId, REMEMBERED_AGAIN_MS, REMEMBERED_MS, RETRY_MS};
+use crate::base::op_id::{OpId, REMEMBERED_MS, RETRIED_OP_ID_RETENTION_MS, RETRY_MS};
 use crate::base::operation::{Bound, DEPTH_MAX, Operation};
-use crate::base::room::DEFERRED_KEPT_MS;
+use crate::base::retention::DEFERRED_RETENTION_MS;
 use crate::base::timestamp::Timestamp;
-use crate::base::totals::Total;
-use crate::base::write::{Limits, NextDot, Operations, Refusal, WriteInputs};
+use crate::base::totals::ActorTotal;
+use crate::base::write::{Limits, NextDot, OperationBatch, WriteError, WriteInputs};
 use crate::datatypes::item::{
-    self, Deferred, IdempotencyRecord, IdempotencyRecords, ItemContent, Place,
+    self, DeferredRemoval, IdempotencyRecord, IdempotencyRecords, ItemContent, ItemPath,
 };
 use crate::datatypes::obsolete::oldest_removals;
 use crate::datatypes::targets::{covers, normalized};
@@ -67,12 +67,12 @@ impl<'a> WriteInputs<'a> {
 /// sends the record to them, and a retry is acknowledged by the same quorum as any other write.
 pub(crate) fn change_items(
     kind: Kind,
-    operations: &Operations,
+    operations: &OperationBatch,
     inputs: WriteInputs<'_>,
     context: Option<&CausalContext>,
     limits: Limits,
     next_dot: NextDot<'_>,
-) -> Result<Record, Refusal> {
+) -> Result<Record, WriteError> {
     let now_ms = inputs.now_ms;
     let all = inputs.merged();
     let view = View::of(&all)?;
@@ -83,12 +83,12 @@ pub(crate) fn change_items(
         let age_ms = id.made_ms().and_then(|made| now_ms.checked_sub(made));
         if let Some(age_ms) = age_ms.filter(|age_ms| *age_ms > RETRY_MS) {
             let age_s = age_ms / 1000;
-            return Err(Refusal::TooOld { age_s });
+            return Err(WriteError::TooOld { age_s });
         }
     }
-    let mut plan = Plan::default();
+    let mut plan = ChangePlan::default();
     for operation in &operations.operations {
-        plan.take(operation, kind, &Place::root(), 0)?;
+        plan.take(operation, kind, &ItemPath::root(), 0)?;
     }
     if operations.operations.len() > 1 {
         plan.combine()?;
@@ -103,7 +103,7 @@ pub(crate) fn change_items(
     }
     plan.check(&view, &removed, operations.id.is_some(), limits)?;
 
-    // Nothing is refused after this point.
+    // Nothing is rejected after this point.
     let mut live = Vec::new();
     let item = |range: DotRange, payload: Bytes| Sibling {
         range,
@@ -124,9 +124,9 @@ pub(crate) fn change_items(
             ));
         }
     }
-    for Count { place, by, .. } in &plan.counts {
+    for CounterIncrement { place, by, .. } in &plan.counts {
         let range = next_dot();
-        let mine = OwnTotal::of(&view, inputs.own, place, range);
+        let mine = LocalTotal::of(&view, inputs.own, place, range);
         let total = mine.total.plus((*by).into());
         live.push(item(range, place.payload(&ItemContent::Total(total))));
         removed.join(&mine.replaced);
@@ -137,8 +137,8 @@ pub(crate) fn change_items(
             live.extend(entries.into_iter().map(|(sibling, _)| sibling.clone()));
             continue;
         };
-        let remembered_ms = if operations.again {
-            REMEMBERED_AGAIN_MS
+        let remembered_ms = if operations.retry {
+            RETRIED_OP_ID_RETENTION_MS
         } else {
             REMEMBERED_MS
         };
@@ -149,7 +149,7 @@ pub(crate) fn change_items(
             until_ms: now_ms + remembered_ms,
         };
         let counter = view.counters.get(place.bytes());
-        let remembered = counter.map(|counter| counter.remembered(false, now_ms));
+        let remembered = counter.map(|counter| counter.retained_operations(false, now_ms));
         let is_remembered = |r: &&IdempotencyRecord| {
             remembered
                 .as_ref()
@@ -200,29 +200,29 @@ pub(crate) fn change_items(
             }
         }
         let deferred = ItemContent::Deferred(Box::new(deferred));
-        live.push(item(next_dot(), Place::root().payload(&deferred)));
+        live.push(item(next_dot(), ItemPath::root().payload(&deferred)));
     }
     Ok(Record::from_parts(live, removed))
 }
 
 /// The total of the actor that creates the next dot, at one place, as far as it is not removed. The
 /// next total continues from it.
-struct OwnTotal {
+struct LocalTotal {
     actor: Actor,
     /// If the actor has none, a new one that begins with the next dot.
-    total: Total,
+    total: ActorTotal,
     /// The totals that the next one replaces.
     replaced: DotSet,
 }
 
-impl OwnTotal {
+impl LocalTotal {
     /// Uses only what the vnode itself holds, because another replica may show an earlier total of
     /// this actor.
-    fn of(view: &View<'_>, own: &Record, place: &Place, next: DotRange) -> Self {
+    fn of(view: &View<'_>, own: &Record, place: &ItemPath, next: DotRange) -> Self {
         let actor = next.dot.actor;
-        let mut mine = OwnTotal {
+        let mut mine = LocalTotal {
             actor,
-            total: Total::new(next.dot),
+            total: ActorTotal::new(next.dot),
             replaced: DotSet::new(),
         };
         // The totals are in ascending order. Each one includes all earlier ones that began with the
@@ -250,7 +250,7 @@ impl OwnTotal {
         &self,
         view: &'v View<'_>,
         own: &Record,
-        place: &Place,
+        place: &ItemPath,
     ) -> Vec<(&'v Sibling, &'v IdempotencyRecords)> {
         let items = view.items.iter();
         let entries = items.filter_map(|(sibling, item)| match &item.content {
@@ -277,8 +277,8 @@ pub(crate) fn was_counted(view: &View<'_>, id: OpId) -> bool {
 }
 
 /// What to add to a counter.
-struct Count {
-    place: Place,
+struct CounterIncrement {
+    place: ItemPath,
     by: i64,
     /// The bounds of the result.
     bounds: Vec<Bound>,
@@ -286,40 +286,42 @@ struct Count {
 
 /// The parts of the operations before any dot is created.
 #[derive(Default)]
-struct Plan<'o> {
+struct ChangePlan<'o> {
     /// New elements and flags.
     payloads: BTreeSet<Bytes>,
-    texts: Vec<(Place, &'o str)>,
-    counts: Vec<Count>,
+    texts: Vec<(ItemPath, &'o str)>,
+    counts: Vec<CounterIncrement>,
     /// Prefixes of the payloads that the new items replace.
     replaced: Vec<Bytes>,
     /// Prefixes of the payloads to remove.
     removed: Vec<Bytes>,
 }
 
-impl<'o> Plan<'o> {
+impl<'o> ChangePlan<'o> {
     fn take(
         &mut self,
         operation: &'o Operation,
         kind: Kind,
-        place: &Place,
+        place: &ItemPath,
         depth: usize,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), WriteError> {
         match (operation, kind) {
-            (Operation::Increment(by), Kind::Counter) => self.counts.push(Count {
+            (Operation::Increment(by), Kind::Counter) => self.counts.push(CounterIncrement {
                 place: place.clone(),
                 by: *by,
                 bounds: Vec::new(),
             }),
-            (Operation::BoundedIncrement { by, bound }, Kind::Counter) => self.counts.push(Count {
-                place: place.clone(),
-                by: *by,
-                bounds: vec![*bound],
-            }),
+            (Operation::BoundedIncrement { by, bound }, Kind::Counter) => {
+                self.counts.push(CounterIncrement {
+                    place: place.clone(),
+                    by: *by,
+                    bounds: vec![*bound],
+                })
+            }
             (Operation::Change { add, remove }, Kind::Set) => {
                 let added: BTreeSet<&String> = add.iter().collect();
                 if let Some(both) = remove.iter().find(|element| added.contains(element)) {
-                    return Err(Refusal::Contradiction(both.clone()));
+                    return Err(WriteError::Contradiction(both.clone()));
                 }
                 let element = |text: &String| place.payload(&ItemContent::Element(text));
                 self.payloads.extend(add.iter().map(element));
@@ -334,14 +336,14 @@ impl<'o> Plan<'o> {
             }
             (Operation::Update { update, remove }, Kind::Map) => {
                 if depth > DEPTH_MAX {
-                    return Err(Refusal::TooDeep);
+                    return Err(WriteError::TooDeep);
                 }
                 for (field, operation) in update {
                     self.take(operation, field.kind(), &place.within(field), depth + 1)?;
                 }
                 for field in remove {
                     if update.contains_key(field) {
-                        return Err(Refusal::Contradiction(field.to_string()));
+                        return Err(WriteError::Contradiction(field.to_string()));
                     }
                     self.remove_field(place, field);
                 }
@@ -362,7 +364,7 @@ impl<'o> Plan<'o> {
             (Operation::Delete, _) => self.removed.push(Bytes::copy_from_slice(place.bytes())),
             _ => {
                 let name = item::named(place.bytes())?;
-                return Err(Refusal::Kind(name, kind));
+                return Err(WriteError::Kind(name, kind));
             }
         }
         Ok(())
@@ -373,7 +375,7 @@ impl<'o> Plan<'o> {
     ///
     /// # Errors
     /// If one operation removes what another one changes.
-    fn combine(&mut self) -> Result<(), Refusal> {
+    fn combine(&mut self) -> Result<(), WriteError> {
         self.counts
             .sort_by(|a, b| a.place.bytes().cmp(b.place.bytes()));
         self.counts.dedup_by(|later, first| {
@@ -390,18 +392,18 @@ impl<'o> Plan<'o> {
             .windows(2)
             .any(|both| both[0].place == both[1].place)
         {
-            return Err(Refusal::Overflow { total: 0 });
+            return Err(WriteError::Overflow { total: 0 });
         }
         let removed = normalized(self.removed.clone());
         let counters = self.counts.iter().map(|count| &count.place);
         for place in counters.chain(self.texts.iter().map(|(place, _)| place)) {
             if covers(&removed, place.bytes()) {
-                return Err(Refusal::Contradiction(item::named(place.bytes())?));
+                return Err(WriteError::Contradiction(item::named(place.bytes())?));
             }
         }
         if let Some(payload) = self.payloads.iter().find(|p| covers(&removed, p)) {
             let item = item::parse(payload)?;
-            return Err(Refusal::Contradiction(match item.content {
+            return Err(WriteError::Contradiction(match item.content {
                 ItemContent::Element(element) => element.to_owned(),
                 _ => item::named(item.place)?,
             }));
@@ -409,7 +411,7 @@ impl<'o> Plan<'o> {
         Ok(())
     }
 
-    fn remove_field(&mut self, place: &Place, field: &Field) {
+    fn remove_field(&mut self, place: &ItemPath, field: &Field) {
         let place = place.within(field);
         self.removed.push(Bytes::copy_from_slice(place.bytes()));
     }
@@ -433,7 +435,7 @@ impl<'o> Plan<'o> {
         inputs: WriteInputs<'_>,
         context: Option<&CausalContext>,
         removed: &mut DotSet,
-    ) -> Result<Option<Deferred>, Refusal> {
+    ) -> Result<Option<DeferredRemoval>, WriteError> {
         let now_ms = inputs.now_ms;
         if self.removed.is_empty() {
             return Ok(None);
@@ -484,14 +486,14 @@ impl<'o> Plan<'o> {
             return Ok(None);
         }
         let mut until_ms = if is_lasting {
-            now_ms + DEFERRED_KEPT_MS
+            now_ms + DEFERRED_RETENTION_MS
         } else {
             0
         };
         // A merged removal lasts as long as its longest part. Old removals are therefore not
         // merged, so that they can expire.
         let since_ms = until_ms.saturating_sub(JOINED_MS);
-        let is_old = |d: &Deferred| d.until_ms > 0 && d.until_ms < since_ms;
+        let is_old = |d: &DeferredRemoval| d.until_ms > 0 && d.until_ms < since_ms;
         for (sibling, deferred) in view.deferred() {
             let is_small = sibling.payload.len() < JOINED_BYTES_MAX;
             if deferred.targets == targets && !is_old(deferred) && is_small {
@@ -503,14 +505,14 @@ impl<'o> Plan<'o> {
                 until_ms = until_ms.max(deferred.until_ms);
             }
         }
-        Ok(Some(Deferred {
+        Ok(Some(DeferredRemoval {
             until_ms,
             targets,
             context: deferred_context,
         }))
     }
 
-    /// Refuses an operation that would exceed a limit. If the value already exceeds a limit, an
+    /// Rejects an operation that would exceed a limit. If the value already exceeds a limit, an
     /// operation that does not enlarge it is accepted. Otherwise the value could never be reduced.
     fn check(
         &self,
@@ -518,7 +520,7 @@ impl<'o> Plan<'o> {
         removed: &DotSet,
         has_id: bool,
         limits: Limits,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), WriteError> {
         let siblings = view.items.iter().map(|(sibling, _)| sibling);
         let size = |s: &&&Sibling| s.payload.len();
         let before = siblings.clone().count();
@@ -529,7 +531,7 @@ impl<'o> Plan<'o> {
         bytes += self.payloads.iter().map(Bytes::len).sum::<usize>();
         bytes += self.texts.iter().map(|(_, text)| text.len()).sum::<usize>();
         if !self.counts.is_empty() {
-            for Count { place, by, bounds } in &self.counts {
+            for CounterIncrement { place, by, bounds } in &self.counts {
                 let counter = view.counters.get(place.bytes());
                 if counter.is_none() {
                     count += 1;
@@ -537,11 +539,11 @@ impl<'o> Plan<'o> {
                 let total = counter.and_then(|c| c.value()).unwrap_or(0);
                 let after = total.saturating_add((*by).into());
                 if let Some(&bound) = bounds.iter().find(|bound| !bound.allows(after)) {
-                    return Err(Refusal::OutOfBounds { total, bound });
+                    return Err(WriteError::OutOfBounds { total, bound });
                 }
                 let is_worse = after.unsigned_abs() > total.unsigned_abs();
                 if i64::try_from(after).is_err() && is_worse {
-                    return Err(Refusal::Overflow { total });
+                    return Err(WriteError::Overflow { total });
                 }
             }
         }
@@ -551,14 +553,14 @@ impl<'o> Plan<'o> {
         }
         if count > limits.items_max && count > before {
             let limit = limits.items_max;
-            return Err(Refusal::TooMany { count, limit });
+            return Err(WriteError::TooMany { count, limit });
         }
         let (size, limit) = (bytes, limits.bytes_max);
         if size > limit && !self.counts.is_empty() && has_id {
-            return Err(Refusal::TooManyIds { size, limit });
+            return Err(WriteError::TooManyIds { size, limit });
         }
         if size > limit && size > before_bytes {
-            return Err(Refusal::TooLarge { size, limit });
+            return Err(WriteError::TooLarge { size, limit });
         }
         Ok(())
     }

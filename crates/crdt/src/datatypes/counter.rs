@@ -11,21 +11,21 @@ use std::collections::BTreeSet;
 
 use quorate_causal::{Actor, Dot};
 
-use crate::base::totals::{Sum, Sums};
+use crate::base::totals::{TotalVersion, TotalVersions};
 use crate::datatypes::item::{IdempotencyRecord, IdempotencyRecords};
 
 #[derive(Default, Debug)]
 pub(crate) struct Counter {
     /// The sums of the totals.
-    pub(crate) totals: Sums,
+    pub(crate) totals: TotalVersions,
     /// The part of each total that was removed.
-    pub(crate) removed: Sums,
+    pub(crate) removed: TotalVersions,
     pub(crate) idempotency_records: Vec<(Actor, IdempotencyRecords)>,
 }
 
 /// Whether the shown value includes an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Counted {
+enum InclusionStatus {
     Yes,
     /// It was counted, and then removed by a client that had seen it.
     Removed,
@@ -55,8 +55,8 @@ impl Counter {
         through <= self.removed_of(began).through
     }
 
-    fn removed_of(&self, began: Dot) -> Sum {
-        let nothing = Sum { through: 0, sum: 0 };
+    fn removed_of(&self, began: Dot) -> TotalVersion {
+        let nothing = TotalVersion { through: 0, sum: 0 };
         self.removed.get(began).unwrap_or(nothing)
     }
 
@@ -65,10 +65,12 @@ impl Counter {
     fn excess(&self) -> i128 {
         let mut excess = 0;
         for copies in self.counted_by_several() {
-            let shown = copies.iter().filter(|(_, _, c)| *c == Counted::Yes);
+            let shown = copies.iter().filter(|(_, _, c)| *c == InclusionStatus::Yes);
             // If one copy was seen and removed, no copy counts. Otherwise only one copy counts: of
             // those that the shown value includes, the one with the smallest dot.
-            let is_removed = copies.iter().any(|(_, _, c)| *c == Counted::Removed);
+            let is_removed = copies
+                .iter()
+                .any(|(_, _, c)| *c == InclusionStatus::Removed);
             let again = shown.skip(usize::from(!is_removed));
             excess += again
                 .map(|(_, change, _)| i128::from(*change))
@@ -79,7 +81,7 @@ impl Counter {
 
     /// The operations with more than one idempotency record. For each idempotency record, in order:
     /// its dot, the amount, and whether the shown value includes it.
-    fn counted_by_several(&self) -> Vec<Vec<(Dot, i64, Counted)>> {
+    fn counted_by_several(&self) -> Vec<Vec<(Dot, i64, InclusionStatus)>> {
         if self.idempotency_records.len() < 2 {
             return Vec::new();
         }
@@ -121,17 +123,17 @@ impl Counter {
         several.collect()
     }
 
-    fn counted(&self, dot: Dot, began: u64) -> Counted {
+    fn counted(&self, dot: Dot, began: u64) -> InclusionStatus {
         let began = Dot {
             counter: began,
             ..dot
         };
         match self.totals.get(began) {
-            _ if self.is_removed(began, dot.counter) => Counted::Removed,
-            Some(total) if total.through >= dot.counter => Counted::Yes,
-            Some(_) => Counted::NotYet,
+            _ if self.is_removed(began, dot.counter) => InclusionStatus::Removed,
+            Some(total) if total.through >= dot.counter => InclusionStatus::Yes,
+            Some(_) => InclusionStatus::NotYet,
             // The total is gone, so it was removed completely, and all replicas have the removal.
-            None => Counted::Removed,
+            None => InclusionStatus::Removed,
         }
     }
 
@@ -139,29 +141,29 @@ impl Counter {
     /// counted more than once is remembered as long as any replica may still show one of its
     /// copies. With `agreed`, all replicas hold the same record, so only the copies in this record
     /// matter.
-    pub(crate) fn remembered(&self, agreed: bool, now_ms: u64) -> Remembered {
-        let is_shown = |copies: &Vec<(Dot, i64, Counted)>| {
+    pub(crate) fn retained_operations(&self, agreed: bool, now_ms: u64) -> RetainedOperations {
+        let is_shown = |copies: &Vec<(Dot, i64, InclusionStatus)>| {
             !agreed
                 || copies
                     .iter()
-                    .any(|(_, _, counted)| *counted == Counted::Yes)
+                    .any(|(_, _, counted)| *counted == InclusionStatus::Yes)
         };
         let several = self.counted_by_several().into_iter();
         let again = several.filter(is_shown).flatten().map(|(dot, ..)| dot);
-        Remembered {
+        RetainedOperations {
             now_ms,
             again: again.collect(),
         }
     }
 }
 
-/// See [`Counter::remembered`].
-pub(crate) struct Remembered {
+/// See [`Counter::retained_operations`].
+pub(crate) struct RetainedOperations {
     now_ms: u64,
     again: BTreeSet<Dot>,
 }
 
-impl Remembered {
+impl RetainedOperations {
     pub(crate) fn has(&self, actor: Actor, entry: &IdempotencyRecord) -> bool {
         let counter = entry.at;
         entry.until_ms > self.now_ms || self.again.contains(&Dot { actor, counter })

@@ -6,23 +6,23 @@ use std::collections::BTreeSet;
 use quorate_causal::{DotSet, Expiry, ExpiryTime, Record, Sibling};
 
 use crate::base::context::CausalContext;
-use crate::base::expiry::{ExpiryRule, NewExpiry, is_over};
+use crate::base::expiry::{ExpiryRule, ExpiryUpdate, is_over};
 use crate::base::field::Kind;
 use crate::base::shared_expiry::{SharedExpiry, forget_oldest};
-use crate::base::write::{Change, Limits, NextDot, Operations, Refusal, WriteInputs};
+use crate::base::write::{Change, Limits, NextDot, OperationBatch, WriteError, WriteInputs};
 use crate::datatypes::change::change_items;
 use crate::datatypes::item::{is_removal, is_shown};
-use crate::datatypes::shown::{items, unexpired, value_of};
+use crate::datatypes::visible::{items, unexpired, value_of};
 
 /// A change of a CRDT that has an expiry time, or gets one. What has expired here does not
 /// belong to the value any more. The change also removes [`outdated`] parts of the record.
-pub(crate) fn change_dated(
+pub(crate) fn change_with_ttl(
     kind: Kind,
-    operations: &Operations,
+    operations: &OperationBatch,
     context: Option<&CausalContext>,
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
-) -> Result<Record, Refusal> {
+) -> Result<Record, WriteError> {
     let (now_ms, new_expiry) = (inputs.now_ms, operations.expiry);
     let mut all = inputs.own.clone();
     all.merge(inputs.read);
@@ -63,10 +63,12 @@ pub(crate) fn change_dated(
     let up_to_ms = up_to_ms.min(now_ms);
     let (mut removed, limits) = outdated(&all, inputs.limits, up_to_ms, now_ms);
     let mut change = change_items(kind, operations, own, context, limits, next_dot);
-    let has_no_room = |why: &Refusal| {
+    let has_no_room = |why: &WriteError| {
         matches!(
             why,
-            Refusal::TooMany { .. } | Refusal::TooLarge { .. } | Refusal::TooManyIds { .. }
+            WriteError::TooMany { .. }
+                | WriteError::TooLarge { .. }
+                | WriteError::TooManyIds { .. }
         )
     };
     if limits != inputs.limits && change.as_ref().is_err_and(has_no_room) {
@@ -164,7 +166,7 @@ fn is_used(all: &Record, name: ExpiryTime) -> bool {
 fn expiries_of(
     items: &[&Sibling],
     all: &Record,
-    expiry: Option<NewExpiry>,
+    expiry: Option<ExpiryUpdate>,
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Record {
@@ -194,7 +196,7 @@ fn expiries_of(
         && let Some(at_ms) = new.at_ms
         && items.iter().any(is_undated)
     {
-        let name = ExpiryTime::name_of_undated(|name| is_used(all, name));
+        let name = ExpiryTime::name_without_ttl(|name| is_used(all, name));
         let time = ExpiryTime::default().changed(Some(at_ms));
         live.push(SharedExpiry::new(name, []).store(time, inputs, next_dot));
         // A replica that receives a total also needs the idempotency records of the operations in
@@ -214,10 +216,10 @@ fn expiries_of(
 /// example because it was deleted since the read.
 pub(crate) fn expire(
     kind: Kind,
-    expiry: NewExpiry,
+    expiry: ExpiryUpdate,
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
-) -> Result<Change, Refusal> {
+) -> Result<Change, WriteError> {
     let mut all = inputs.read.clone();
     all.merge(inputs.own);
     let shown = unexpired(&all, inputs.now_ms);
@@ -228,7 +230,7 @@ pub(crate) fn expire(
     let mut change = expiries_of(&items, &all, Some(expiry), inputs, next_dot);
     let is_known = |item: &Sibling| inputs.own.find(item.range.dot).is_some();
     if !shown.live().iter().all(is_known) {
-        // The answer to the client shows what this vnode has after the write.
+        // The response to the client shows what this vnode has after the write.
         change.merge(&shown);
     }
     Ok(change.into())

@@ -14,7 +14,7 @@ use crate::base::context::CausalContext;
 use crate::base::field::{Field, Kind};
 use crate::base::operation::DEPTH_MAX;
 use crate::base::timestamp::Timestamp;
-use crate::base::totals::Total;
+use crate::base::totals::ActorTotal;
 use crate::base::wire::{as_text, put_signed, put_text, signed, text};
 
 /// The format of payloads.
@@ -40,11 +40,11 @@ pub(crate) enum ItemContent<'a> {
     /// The text of a register in a map.
     Text(Timestamp, &'a str),
     /// The sum of one actor's increments.
-    Total(Total),
+    Total(ActorTotal),
     /// The operations that one actor has counted.
     Idempotency(IdempotencyRecords),
     /// A removal of items that may still arrive.
-    Deferred(Box<Deferred>),
+    Deferred(Box<DeferredRemoval>),
 }
 
 /// The operations with an id that are included in one total of one actor, in ascending order of
@@ -70,7 +70,7 @@ pub(crate) struct IdempotencyRecord {
 /// A deferred removal. It removes items that the client has seen, even if they arrive at a replica
 /// later.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Deferred {
+pub(crate) struct DeferredRemoval {
     /// The removal is kept at least until this time, even if all replicas have it.
     pub(crate) until_ms: u64,
     /// The payload prefixes, ascending. None begins with another.
@@ -87,19 +87,19 @@ pub(crate) struct Item<'a> {
 
 /// The place of items, as the first bytes of their payloads.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Place(BytesMut);
+pub(crate) struct ItemPath(BytesMut);
 
-impl Place {
+impl ItemPath {
     /// The place of a bucket's own value. It contains all others.
     pub(crate) fn root() -> Self {
-        Place(BytesMut::from(&[FORMAT][..]))
+        ItemPath(BytesMut::from(&[FORMAT][..]))
     }
 
     pub(crate) fn within(&self, field: &Field) -> Self {
         let mut place = self.0.clone();
         place.put_u8(field.kind().code());
         put_text(&mut place, field.name());
-        Place(place)
+        ItemPath(place)
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
@@ -161,9 +161,9 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
         ELEMENT => ItemContent::Element(text(&mut reader)?),
         FLAG => ItemContent::Flag,
         TEXT => ItemContent::Text(Timestamp::read(&mut reader)?, as_text(rest(&mut reader)?)?),
-        TOTAL => ItemContent::Total(Total::read(&mut reader)?),
+        TOTAL => ItemContent::Total(ActorTotal::read(&mut reader)?),
         IDEMPOTENCY_RECORDS => ItemContent::Idempotency(IdempotencyRecords::read(&mut reader)?),
-        DEFERRED => ItemContent::Deferred(Box::new(Deferred::read(&mut reader)?)),
+        DEFERRED => ItemContent::Deferred(Box::new(DeferredRemoval::read(&mut reader)?)),
         _ => return Err(DecodeError::NotCanonical("an item of unknown type")),
     };
     if reader.is_empty() {
@@ -270,7 +270,7 @@ impl IdempotencyRecords {
     }
 }
 
-impl Deferred {
+impl DeferredRemoval {
     fn put(&self, out: &mut BytesMut) {
         put_varint(out, self.until_ms);
         put_varint(out, self.targets.len() as u64);
@@ -295,7 +295,7 @@ impl Deferred {
             targets.push(Bytes::copy_from_slice(target));
         }
         let context = CausalContext::read(reader)?;
-        Ok(Deferred {
+        Ok(DeferredRemoval {
             until_ms,
             targets,
             context,

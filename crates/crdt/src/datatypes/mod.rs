@@ -9,34 +9,34 @@ mod counter;
 mod expiry;
 mod item;
 mod obsolete;
-mod shown;
 mod targets;
 mod view;
+mod visible;
 
 use quorate_causal::{DecodeError, Dot, Record};
 
 pub(crate) use item::FORMAT;
 pub use obsolete::obsolete;
-pub use shown::{context, value_of};
+pub use visible::{context, value_of};
 
 use crate::base::context::CausalContext;
-use crate::base::expiry::NewExpiry;
+use crate::base::expiry::ExpiryUpdate;
 use crate::base::field::Kind;
 use crate::base::format::Format;
 use crate::base::op_id::OpId;
 use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
-use crate::base::rules::{Rules, Shown, ShownValue};
-use crate::base::write::{Action, Change, NextDot, Operations, Refusal, Write, WriteInputs};
+use crate::base::rules::{RecordView, ValueSemantics, VisibleValue};
+use crate::base::write::{Action, Change, NextDot, OperationBatch, Write, WriteError, WriteInputs};
 use change::change_items;
-use shown::{expiry_of, items, unexpired};
 use view::View;
+use visible::{expiry_of, items, unexpired};
 
 /// The rules of CRDTs of this kind.
 #[derive(Debug)]
 pub(crate) struct DataType(pub(crate) Kind);
 
-impl Rules for DataType {
+impl ValueSemantics for DataType {
     fn properties(&self) -> KindProperties {
         KindProperties {
             has_items: true,
@@ -57,14 +57,14 @@ impl Rules for DataType {
         write: &Write,
         inputs: WriteInputs<'_>,
         next_dot: NextDot<'_>,
-    ) -> Result<Change, Refusal> {
+    ) -> Result<Change, WriteError> {
         let (kind, context) = (self.0, write.context.as_ref());
         match &write.action {
             Action::Change(operations) => apply(kind, operations, context, inputs, next_dot),
             Action::Delete => {
-                let operations = Operations {
+                let operations = OperationBatch {
                     operations: vec![Operation::Delete],
-                    ..Operations::default()
+                    ..OperationBatch::default()
                 };
                 apply(kind, &operations, context, inputs, next_dot)
             }
@@ -73,13 +73,13 @@ impl Rules for DataType {
         }
     }
 
-    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<Shown>, DecodeError> {
+    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError> {
         let record = unexpired(record, now_ms);
         let Some(value) = value_of(self.0, &record)? else {
             return Ok(None);
         };
-        Ok(Some(Shown {
-            content: ShownValue::Crdt(value, expiry_of(&record)),
+        Ok(Some(RecordView {
+            content: VisibleValue::Crdt(value, expiry_of(&record)),
             context: context(&record)?,
         }))
     }
@@ -115,7 +115,7 @@ impl Rules for DataType {
     fn keeps_expiry(
         &self,
         record: &Record,
-        new: NewExpiry,
+        new: ExpiryUpdate,
         now_ms: u64,
     ) -> Result<bool, DecodeError> {
         let shown = unexpired(record, now_ms);
@@ -142,9 +142,9 @@ impl Rules for DataType {
 }
 
 /// The format of the items of all CRDTs.
-pub(crate) struct Items;
+pub(crate) struct ItemFormat;
 
-impl Format for Items {
+impl Format for ItemFormat {
     fn is_removal(&self, payload: &[u8]) -> bool {
         item::is_removal(payload)
     }
@@ -153,22 +153,22 @@ impl Format for Items {
 /// The change that operations on a counter, set or map make.
 fn apply(
     kind: Kind,
-    operations: &Operations,
+    operations: &OperationBatch,
     context: Option<&CausalContext>,
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
-) -> Result<Change, Refusal> {
+) -> Result<Change, WriteError> {
     let mut live = inputs.own.live().iter().chain(inputs.read.live());
     let has_expiry = operations.expiry.is_some() || live.any(|s| s.expiry.has_any());
     let change = if has_expiry {
-        expiry::change_dated(kind, operations, context, inputs, next_dot)
+        expiry::change_with_ttl(kind, operations, context, inputs, next_dot)
     } else {
         change_items(kind, operations, inputs, context, inputs.limits, next_dot)
     }?;
     if !inputs.was_read {
         return Ok(change.into());
     }
-    // The answer to the client is based on the removals that the read found. So the replicas that
+    // The response to the client is based on the removals that the read found. So the replicas that
     // acknowledge this write must know these removals.
     let has_removals = |record: &Record| !record.tombstones().is_empty();
     Ok(if has_removals(inputs.read) || has_removals(inputs.own) {

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use quorate_causal::{DecodeError, DotSet, Record};
 
 use crate::base::context::CausalContext;
-use crate::base::room::Room;
-use crate::datatypes::counter::{Counter, Remembered};
-use crate::datatypes::item::{Deferred, ItemContent};
+use crate::base::retention::RetentionBudget;
+use crate::datatypes::counter::{Counter, RetainedOperations};
+use crate::datatypes::item::{DeferredRemoval, ItemContent};
 use crate::datatypes::view::View;
 
 /// The dots of the items that are no longer needed, because a deferred removal has removed them.
@@ -27,8 +27,9 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
     let view = View::of(record)?;
     let removals = view.removals();
     let counters = view.counters.iter();
-    let remembered = counters.map(|(place, counter)| (*place, counter.remembered(agreed, now_ms)));
-    let remembered: BTreeMap<&[u8], Remembered> = remembered.collect();
+    let remembered =
+        counters.map(|(place, counter)| (*place, counter.retained_operations(agreed, now_ms)));
+    let remembered: BTreeMap<&[u8], RetainedOperations> = remembered.collect();
     let mut obsolete = DotSet::new();
     for (sibling, item) in &view.items {
         let dot = sibling.range.dot;
@@ -70,7 +71,7 @@ pub(crate) fn oldest_removals(
 ) -> Result<DotSet, DecodeError> {
     let mut removals = view.deferred();
     removals.sort_by_key(|(sibling, removal)| Reverse((removal.until_ms, sibling.range.dot)));
-    let (mut room, mut oldest) = (Room::DEFERRED_REMOVALS, DotSet::new());
+    let (mut room, mut oldest) = (RetentionBudget::DEFERRED_REMOVALS, DotSet::new());
     for (sibling, removal) in removals {
         let is_needed = || {
             awaits_items(&removal.context) || view.counters.values().any(|c| is_reduced(c, removal))
@@ -86,7 +87,7 @@ pub(crate) fn oldest_removals(
 }
 
 /// Whether the counter has a total that this removal has removed only in part.
-fn is_reduced(counter: &Counter, removal: &Deferred) -> bool {
+fn is_reduced(counter: &Counter, removal: &DeferredRemoval) -> bool {
     let mut totals = counter.totals.iter();
     totals.any(|(began, total)| {
         let removed = removal.context.sums.get(began);

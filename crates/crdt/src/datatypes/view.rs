@@ -7,7 +7,7 @@ use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 
 use crate::base::timestamp::Timestamp;
 use crate::datatypes::counter::Counter;
-use crate::datatypes::item::{Deferred, Item, ItemContent, parse};
+use crate::datatypes::item::{DeferredRemoval, Item, ItemContent, parse};
 use crate::datatypes::targets::covers;
 
 pub(crate) struct View<'a> {
@@ -35,7 +35,7 @@ impl<'a> View<'a> {
     }
 
     /// The deferred removals, with their live values.
-    pub(crate) fn deferred(&self) -> Vec<(&'a Sibling, &Deferred)> {
+    pub(crate) fn deferred(&self) -> Vec<(&'a Sibling, &DeferredRemoval)> {
         let items = self.items.iter();
         let deferred = items.filter_map(|(sibling, item)| match &item.content {
             ItemContent::Deferred(deferred) => Some((*sibling, &**deferred)),
@@ -45,11 +45,11 @@ impl<'a> View<'a> {
     }
 
     /// The deferred removals, indexed to look up many items.
-    pub(crate) fn removals(&self) -> Removals<'_> {
-        let all: Vec<&Deferred> = self.deferred().into_iter().map(|(_, r)| r).collect();
+    pub(crate) fn removals(&self) -> RemovalIndex<'_> {
+        let all: Vec<&DeferredRemoval> = self.deferred().into_iter().map(|(_, r)| r).collect();
         let mut dots = DotSet::new();
         all.iter().for_each(|r| _ = dots.join(&r.context.dots));
-        Removals { all, dots }
+        RemovalIndex { all, dots }
     }
 
     /// The latest timestamp of any register in a map.
@@ -102,20 +102,21 @@ impl<'a> View<'a> {
 }
 
 /// The deferred removals of a value, indexed to look up many items.
-pub(crate) struct Removals<'v> {
-    all: Vec<&'v Deferred>,
+pub(crate) struct RemovalIndex<'v> {
+    all: Vec<&'v DeferredRemoval>,
     /// The union of the dots of all removals. Most live items are not in it, so one lookup is
     /// usually enough.
     dots: DotSet,
 }
 
-impl Removals<'_> {
+impl RemovalIndex<'_> {
     /// Whether a removal removes this item. Do not call it for a total: a removal may remove only a
     /// part of a total, which [`Counter`] computes.
     pub(crate) fn take(&self, sibling: &Sibling) -> bool {
         let dot = sibling.range.dot;
-        let takes =
-            |r: &&Deferred| r.context.dots.contains(dot) && covers(&r.targets, &sibling.payload);
+        let takes = |r: &&DeferredRemoval| {
+            r.context.dots.contains(dot) && covers(&r.targets, &sibling.payload)
+        };
         self.dots.contains(dot) && self.all.iter().any(takes)
     }
 }

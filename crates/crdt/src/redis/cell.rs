@@ -5,18 +5,18 @@ use bytes::Bytes;
 use quorate_causal::{Dot, Sibling};
 use quorate_redis::{Decimal, Score};
 
-use super::item::{Added, Amount, score_in};
+use super::item::{Amount, IncrementTotal, score_in};
 use crate::base::timestamp::Timestamp;
-use crate::base::totals::{Sum, Sums};
+use crate::base::totals::{TotalVersion, TotalVersions};
 
 #[derive(Default)]
 pub(super) struct Cell<'a> {
-    pub(super) assigned: Option<Assigned<'a>>,
-    totals: Sums<StoredTotal<'a>>,
+    pub(super) assigned: Option<Assignment<'a>>,
+    totals: TotalVersions<StoredTotal<'a>>,
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Assigned<'a> {
+pub(super) struct Assignment<'a> {
     pub(super) timestamp: Timestamp,
     pub(super) sibling: &'a Sibling,
     /// `None` if a field was removed.
@@ -27,7 +27,7 @@ pub(super) struct Assigned<'a> {
 pub(super) struct StoredTotal<'a> {
     pub(super) sibling: &'a Sibling,
     pub(super) epoch: u64,
-    pub(super) added: Added<'a>,
+    pub(super) added: IncrementTotal<'a>,
 }
 
 /// A number that identifies a set of dots, whatever their order.
@@ -46,8 +46,9 @@ pub(super) fn fingerprint(dots: impl Iterator<Item = Dot>) -> u64 {
 impl<'a> Cell<'a> {
     /// Notes a text, unless a later one is known. A removal has deleted the texts that it has seen,
     /// so it loses against every text that is left.
-    pub(super) fn assign(&mut self, new: Assigned<'a>) {
-        let order = |one: &Assigned<'_>| (one.text.is_some(), one.timestamp, one.sibling.range.dot);
+    pub(super) fn assign(&mut self, new: Assignment<'a>) {
+        let order =
+            |one: &Assignment<'_>| (one.text.is_some(), one.timestamp, one.sibling.range.dot);
         if self.assigned.is_none_or(|old| order(&old) < order(&new)) {
             self.assigned = Some(new);
         }
@@ -58,7 +59,7 @@ impl<'a> Cell<'a> {
         let dot = sum.sibling.range.dot;
         let (counter, through) = (sum.added.began, dot.counter);
         let began = Dot { counter, ..dot };
-        self.totals.note(began, Sum { through, sum });
+        self.totals.note(began, TotalVersion { through, sum });
     }
 
     /// What was added to the latest text, in the order of the actors.

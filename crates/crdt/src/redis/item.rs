@@ -55,27 +55,27 @@ pub(super) enum RedisContent<'a> {
     String(&'a [u8]),
     /// A field of a hash with its text, or a member of a sorted set with the bytes of its score.
     /// `None` if it was removed while nodes were adding to it.
-    Field(Timestamp, Name<'a>, Option<&'a [u8]>),
+    Field(Timestamp, FieldName<'a>, Option<&'a [u8]>),
     /// An element of a set.
     Element(&'a [u8]),
     /// An element of a list, with its position.
     ListElement(i64, &'a [u8]),
     /// What one actor has added to a number.
-    Total(Added<'a>),
+    Total(IncrementTotal<'a>),
 }
 
 /// The name of a field of a hash, or of a member of a sorted set.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Name<'a> {
+pub(super) struct FieldName<'a> {
     pub(super) is_member: bool,
     pub(super) bytes: &'a [u8],
 }
 
 /// The total of one actor (see `base/totals.rs`), and the number to which it belongs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Added<'a> {
+pub(super) struct IncrementTotal<'a> {
     /// `None` for a string.
-    pub(super) field: Option<Name<'a>>,
+    pub(super) field: Option<FieldName<'a>>,
     /// The timestamp of the text to which the actor has added. A text with a later one replaces the
     /// total.
     pub(super) base: Timestamp,
@@ -266,7 +266,7 @@ impl<'a> Item<'a> {
             Ok::<_, DecodeError>(Timestamp { ms, tick })
         };
         let is_member = matches!(what, MEMBER | NO_MEMBER | TOTAL_OF_SCORE);
-        let name = |bytes| Name { is_member, bytes };
+        let name = |bytes| FieldName { is_member, bytes };
         let content = match what {
             DELETE_MARKER => RedisContent::DeleteMarker,
             NO_DATA => RedisContent::NoData,
@@ -292,7 +292,7 @@ impl<'a> Item<'a> {
                     0 => None,
                     len => Some(name(reader.bytes(len - 1)?)),
                 };
-                RedisContent::Total(Added {
+                RedisContent::Total(IncrementTotal {
                     field,
                     base: timestamp(&mut reader)?,
                     began: reader.varint()?,
@@ -336,12 +336,12 @@ mod tests {
     #[test]
     fn items_round_trip() {
         let timestamp = Timestamp { ms: 99, tick: 3 };
-        let [field, member] = [false, true].map(|is_member| Name {
+        let [field, member] = [false, true].map(|is_member| FieldName {
             is_member,
             bytes: b"",
         });
         let (sum, result) = (Score::parse(b"inf").unwrap(), Score::default());
-        let total = Added {
+        let total = IncrementTotal {
             field: Some(field),
             base: timestamp,
             began: 1,
@@ -356,7 +356,7 @@ mod tests {
             RedisContent::Field(timestamp, member, Some(&score_bytes(sum))),
             RedisContent::Field(timestamp, member, None),
             RedisContent::ListElement(-3, b"text"),
-            RedisContent::Total(Added {
+            RedisContent::Total(IncrementTotal {
                 field: Some(member),
                 amount: Amount::Score {
                     sum,
@@ -367,7 +367,7 @@ mod tests {
             }),
             RedisContent::Element(b"\xff"),
             RedisContent::Total(total),
-            RedisContent::Total(Added {
+            RedisContent::Total(IncrementTotal {
                 field: None,
                 amount: Amount::Decimal(Decimal(-5)),
                 ..total

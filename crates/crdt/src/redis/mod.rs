@@ -40,7 +40,7 @@ mod writer;
 use std::collections::BTreeSet;
 
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
-use quorate_redis::{Budget, Draft, ValueLimits};
+use quorate_redis::{Budget, ValueLimits, WorkingValue};
 
 pub(crate) use item::FORMAT;
 pub use item::{has_no_data, is_item};
@@ -49,15 +49,15 @@ pub use key_name::{from_text, to_text};
 pub use quorate_redis::{KeyCommand, RedisValue, Reply, Score};
 
 use crate::base::context::CausalContext;
-use crate::base::expiry::{ExpiryRule, NewExpiry};
+use crate::base::expiry::{ExpiryRule, ExpiryUpdate};
 use crate::base::format::Format;
 use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
-use crate::base::room::DEFERRED_KEPT_MS;
-use crate::base::rules::{Rules, Shown, ShownValue};
+use crate::base::retention::DEFERRED_RETENTION_MS;
+use crate::base::rules::{RecordView, ValueSemantics, VisibleValue};
 use crate::base::timestamp::DRIFT_MAX_MS;
 use crate::base::value::Value;
-use crate::base::write::{Action, Change, NextDot, Refusal, Write, WriteInputs};
+use crate::base::write::{Action, Change, NextDot, Write, WriteError, WriteInputs};
 use epoch::began_ms;
 use item::RedisContent;
 use state::State;
@@ -67,7 +67,7 @@ use writer::Writer;
 #[derive(Debug)]
 pub(crate) struct Redis;
 
-impl Rules for Redis {
+impl ValueSemantics for Redis {
     fn properties(&self) -> KindProperties {
         KindProperties {
             name: "redis",
@@ -85,10 +85,10 @@ impl Rules for Redis {
     }
 
     fn supports(&self, action: &Action) -> bool {
-        let is_command = |operation: &Operation| matches!(operation, Operation::Redis(_));
+        let is_admin = |operation: &Operation| matches!(operation, Operation::Redis(_));
         match action {
             Action::Put(_) => false,
-            Action::Change(one) => one.id.is_none() && one.operations.iter().all(is_command),
+            Action::Change(one) => one.id.is_none() && one.operations.iter().all(is_admin),
             _ => true,
         }
     }
@@ -98,7 +98,7 @@ impl Rules for Redis {
         write: &Write,
         inputs: WriteInputs<'_>,
         next_dot: NextDot<'_>,
-    ) -> Result<Change, Refusal> {
+    ) -> Result<Change, WriteError> {
         match &write.action {
             Action::Change(change) => {
                 let commands = change.operations.iter().filter_map(|one| match one {
@@ -113,10 +113,10 @@ impl Rules for Redis {
         }
     }
 
-    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<Shown>, DecodeError> {
+    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError> {
         let state = State::of(record, now_ms)?;
-        Ok(state.value().map(|value| Shown {
-            content: ShownValue::Crdt(Value::Redis(value), state.expiry()),
+        Ok(state.value().map(|value| RecordView {
+            content: VisibleValue::Crdt(Value::Redis(value), state.expiry()),
             context: state.context(),
         }))
     }
@@ -143,7 +143,7 @@ impl Rules for Redis {
     }
 
     /// The write always runs, because only its command knows whether it changes the expiry time.
-    fn keeps_expiry(&self, _: &Record, _: NewExpiry, _: u64) -> Result<bool, DecodeError> {
+    fn keeps_expiry(&self, _: &Record, _: ExpiryUpdate, _: u64) -> Result<bool, DecodeError> {
         Ok(false)
     }
 
@@ -161,7 +161,7 @@ impl Rules for Redis {
         let named: Option<BTreeSet<&[u8]>> =
             named.map(|all| all.into_iter().flatten().map(|name| &name[..]).collect());
         let value = state.part_of_value(|name| named.as_ref().is_none_or(|all| all.contains(name)));
-        let mut draft = Draft::new(value, state.end_ms(), now_ms);
+        let mut draft = WorkingValue::new(value, state.end_ms(), now_ms);
         Ok(draft.run_some(commands, &mut Budget::for_values(bytes_max)))
     }
 
@@ -183,7 +183,7 @@ impl Format for Redis {
         no_data::without_data(record, dots, min)
     }
 
-    fn lacks_data(&self, value: &Sibling) -> bool {
+    fn is_missing_data(&self, value: &Sibling) -> bool {
         has_no_data(&value.payload)
     }
 
@@ -197,7 +197,7 @@ impl Format for Redis {
 }
 
 /// The command that sets an expiry time.
-fn expire(expiry: NewExpiry) -> KeyCommand {
+fn expire(expiry: ExpiryUpdate) -> KeyCommand {
     let at_ms = expiry.at_ms.map(|ms| ms.min(i64::MAX as u64));
     let line = match (at_ms, expiry.rule) {
         (Some(ms), ExpiryRule::Set) => format!("PEXPIREAT {ms}"),
@@ -228,14 +228,14 @@ pub fn delete() -> KeyCommand {
 /// now and for which no command sets one.
 ///
 /// The commands of a write with a condition come from scripts, which have seen the replies already.
-/// So all of them run, and the only reply is `OK`. An error refuses the write, with all its keys.
+/// So all of them run, and the only reply is `OK`. An error rejects the write, with all its keys.
 /// If a command belongs to a transaction, only a limit does so.
 fn run(
     commands: &[&KeyCommand],
-    ttl: Option<NewExpiry>,
+    ttl: Option<ExpiryUpdate>,
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
-) -> Result<Change, Refusal> {
+) -> Result<Change, WriteError> {
     let now_ms = inputs.now_ms;
     let all = inputs.merged();
     if commands == [&KeyCommand::version()] {
@@ -248,19 +248,20 @@ fn run(
     let state = State::of(&all, now_ms)?;
     // The expiry time may have passed on the way here. Then the new value ends at once.
     let ttl_ms = ttl.and_then(|ttl| Some(ttl.at_ms?.saturating_sub(now_ms)));
-    let mut draft = Draft::new(state.value(), state.end_ms(), now_ms).with_limits(ValueLimits {
-        items_max: inputs.limits.items_max,
-        bytes_max: inputs.limits.value_bytes_max,
-        ttl_ms,
-    });
+    let mut draft =
+        WorkingValue::new(state.value(), state.end_ms(), now_ms).with_limits(ValueLimits {
+            items_max: inputs.limits.items_max,
+            bytes_max: inputs.limits.value_bytes_max,
+            ttl_ms,
+        });
     let mut budget = Budget::for_values(inputs.limits.value_bytes_max);
     let replies = if inputs.is_conditional {
         let repeated = draft.repeat(commands.iter().copied(), &mut budget);
-        repeated.map_err(Refusal::Command)?;
+        repeated.map_err(WriteError::Command)?;
         vec![Reply::ok()]
     } else if commands.iter().any(|command| command.is_in_transaction()) {
         let replies = draft.run_all(commands.iter().copied(), &mut budget);
-        replies.map_err(Refusal::Command)?
+        replies.map_err(WriteError::Command)?
     } else {
         draft.run_some(commands.iter().copied(), &mut budget)
     };
@@ -276,8 +277,8 @@ fn run(
         || all.needs_purge() || (follows_read && !all.tombstones().is_empty()) || state.has_marks();
     // The other replicas may delete the data of a value whose new expiry time only this one knows.
     let is_unknown = |item: &Sibling| inputs.own.find(item.range.dot).is_none();
-    let lacks_data = follows_read && inputs.read.live().iter().any(is_unknown);
-    let record = if lacks_data || ((follows_read || may_be_repeated) && has_removals()) {
+    let is_missing_data = follows_read && inputs.read.live().iter().any(is_unknown);
+    let record = if is_missing_data || ((follows_read || may_be_repeated) && has_removals()) {
         inputs.with_all(&change)
     } else {
         change
@@ -294,7 +295,7 @@ fn run(
 fn needless(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
     let state = State::of(record, 0)?;
     let mut removed = state.hidden();
-    let is_old = |ms: u64| ms.saturating_add(DEFERRED_KEPT_MS) <= now_ms;
+    let is_old = |ms: u64| ms.saturating_add(DEFERRED_RETENTION_MS) <= now_ms;
     let others = state.items.iter().map(|stored| stored.item);
     let others = others.filter(|item| item.content != RedisContent::DeleteMarker);
     let ends_together = state.ends_together();

@@ -16,9 +16,9 @@ use bytes::Bytes;
 use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Record, Sibling};
 use quorate_redis::RedisValue;
 
-use super::cell::{Assigned, Cell, StoredTotal};
+use super::cell::{Assignment, Cell, StoredTotal};
 use super::epoch::began_ms;
-use super::item::{Item, Name, RedisContent, epoch_of};
+use super::item::{FieldName, Item, RedisContent, epoch_of};
 use crate::base::context::CausalContext;
 use crate::base::expiry::{CrdtExpiry, is_over, latest_end};
 use crate::base::timestamp::Timestamp;
@@ -37,7 +37,7 @@ pub(super) struct State<'a> {
     /// The latest epoch that is known.
     pub(super) latest: u64,
     /// The string itself (`None`), the fields of a hash, and the members of a sorted set.
-    cells: BTreeMap<Option<Name<'a>>, Cell<'a>>,
+    cells: BTreeMap<Option<FieldName<'a>>, Cell<'a>>,
 }
 
 pub(super) struct StoredItem<'a> {
@@ -54,7 +54,7 @@ pub(super) struct StoredItem<'a> {
 
 impl<'a> RedisContent<'a> {
     /// The field or member to which an item belongs.
-    pub(super) fn field(&self) -> Option<Name<'a>> {
+    pub(super) fn field(&self) -> Option<FieldName<'a>> {
         match self {
             RedisContent::Field(_, name, _) => Some(*name),
             RedisContent::Total(added) => added.field,
@@ -173,7 +173,7 @@ impl<'a> State<'a> {
                 }
                 _ => continue,
             };
-            let new = Assigned {
+            let new = Assignment {
                 timestamp,
                 sibling,
                 text,
@@ -291,8 +291,8 @@ impl<'a> State<'a> {
         CrdtExpiry::new(self.end_ms(), self.current().map(|stored| stored.end_ms))
     }
 
-    /// The context of an answer that shows the record. In place of the latest timestamp, it has the
-    /// expiry time of the value, so that a changed expiry time is a change, too.
+    /// The context of a response that shows the record. In place of the latest timestamp, it has
+    /// the expiry time of the value, so that a changed expiry time is a change, too.
     pub(super) fn context(&self) -> CausalContext {
         let ms = self.end_ms().unwrap_or(0);
         CausalContext {
@@ -320,7 +320,7 @@ impl<'a> State<'a> {
     }
 
     /// The string itself (`None`), a field or a member.
-    pub(super) fn cell(&self, field: Option<Name<'a>>) -> Option<&Cell<'a>> {
+    pub(super) fn cell(&self, field: Option<FieldName<'a>>) -> Option<&Cell<'a>> {
         self.cells.get(&field)
     }
 

@@ -155,7 +155,7 @@ proptest! {
                 (value, end_ms) = (None, None);
             }
             let commands: Vec<KeyCommand> = lines.iter().map(|line| command(line)).collect();
-            let mut memory = Draft::new(value, end_ms, now_ms);
+            let mut memory = WorkingValue::new(value, end_ms, now_ms);
             let expected: Vec<Reply> = memory.run_some(&commands, &mut Budget::for_values(0));
             (value, end_ms) = (memory.value().cloned(), memory.expires_ms());
             let commands: Vec<&KeyCommand> = commands.iter().collect();

@@ -6,7 +6,7 @@
 use quorate_causal::{DotSet, Record};
 use quorate_redis::KeyCommand;
 
-use crate::base::write::Refusal;
+use crate::base::write::WriteError;
 
 /// For each actor, all counters up to the highest one among the items and the tombstones.
 pub(super) fn of(record: &Record) -> DotSet {
@@ -30,14 +30,14 @@ pub(super) fn check(
     commands: &[&KeyCommand],
     record: &Record,
     tombstones_kept_ms: u64,
-) -> Result<(), Refusal> {
+) -> Result<(), WriteError> {
     // The age lacks the time for which the write was under way. A fifth is left for that.
     let age_ms_max = tombstones_kept_ms / 5 * 4;
     let mut present = None;
     for (expected, age_ms) in commands.iter().filter_map(|one| one.expected_version()) {
         let expected = DotSet::decode(expected).unwrap_or_default();
         if age_ms > age_ms_max || !expected.covers(present.get_or_insert_with(|| of(record))) {
-            return Err(Refusal::VersionChanged);
+            return Err(WriteError::VersionChanged);
         }
     }
     Ok(())

@@ -5,20 +5,20 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotRange, DotSet, Expiry, ExpiryTime, Record, Sibling};
-use quorate_redis::{Changes, Draft, FieldChange, RedisValue, Score};
+use quorate_redis::{ChangeSet, FieldChange, RedisValue, Score, WorkingValue};
 
 use super::cell::{Cell, fingerprint};
 use super::epoch;
-use super::item::{Added, Amount, Item, Name, RedisContent, name_of, score_bytes};
+use super::item::{Amount, FieldName, IncrementTotal, Item, RedisContent, name_of, score_bytes};
 use super::state::{State, start_of};
-use crate::base::room::Room;
+use crate::base::retention::RetentionBudget;
 use crate::base::shared_expiry::{SharedExpiry, forget_oldest};
 use crate::base::timestamp::Timestamp;
 use crate::base::write::{NextDot, WriteInputs};
 
 pub(super) struct Writer<'a, 'n> {
     state: &'a State<'a>,
-    draft: &'a Draft,
+    draft: &'a WorkingValue,
     inputs: WriteInputs<'a>,
     next_dot: NextDot<'n>,
     /// The epoch of new items, and their low-water mark.
@@ -30,13 +30,13 @@ pub(super) struct Writer<'a, 'n> {
     live: Vec<Sibling>,
     removed: DotSet,
     /// The room that is left for removed fields.
-    room: Room,
+    room: RetentionBudget,
 }
 
 impl<'a, 'n> Writer<'a, 'n> {
     pub(super) fn new(
         state: &'a State<'a>,
-        draft: &'a Draft,
+        draft: &'a WorkingValue,
         inputs: WriteInputs<'a>,
         next_dot: NextDot<'n>,
     ) -> Self {
@@ -67,7 +67,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             timestamp: Timestamp::after(state.timestamp().max(start_of(epoch)), now_ms),
             live: Vec::new(),
             removed: DotSet::new(),
-            room: Room::REMOVED_FIELDS,
+            room: RetentionBudget::REMOVED_FIELDS,
         }
     }
 
@@ -76,7 +76,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         let has_added = self.draft.has_added();
         let stays_absent = !has_added && self.draft.value().is_none() && self.state.is_blank();
         let is_needless = stays_absent && !(changes.is_renewed && self.inputs.marks_absent);
-        if is_needless || *changes == Changes::default() {
+        if is_needless || *changes == ChangeSet::default() {
             return Record::new();
         }
         if changes.is_renewed {
@@ -162,7 +162,7 @@ impl<'a, 'n> Writer<'a, 'n> {
     }
 
     fn put_field(&mut self, bytes: &[u8], text: &[u8]) {
-        let name = Name {
+        let name = FieldName {
             is_member: false,
             bytes,
         };
@@ -170,7 +170,7 @@ impl<'a, 'n> Writer<'a, 'n> {
     }
 
     fn put_member(&mut self, bytes: &[u8], score: Score) {
-        let name = Name {
+        let name = FieldName {
             is_member: true,
             bytes,
         };
@@ -244,9 +244,9 @@ impl<'a, 'n> Writer<'a, 'n> {
     }
 
     /// Writes the change of a field or member. Returns its name, unless the value lacks it now.
-    fn write_field(&mut self, bytes: &'a [u8], change: FieldChange) -> Option<Name<'a>> {
+    fn write_field(&mut self, bytes: &'a [u8], change: FieldChange) -> Option<FieldName<'a>> {
         let is_member = matches!(self.draft.value(), Some(RedisValue::SortedSet(_)));
-        let name = Some(Name { is_member, bytes });
+        let name = Some(FieldName { is_member, bytes });
         match (self.draft.value()?, change) {
             (RedisValue::Hash(_), FieldChange::Added(by)) => self.add(name, Amount::Decimal(by)),
             (RedisValue::Hash(fields), _) => self.put_field(bytes, fields.get(bytes)?),
@@ -295,7 +295,7 @@ impl<'a, 'n> Writer<'a, 'n> {
     /// Removes the items of fields and elements that were changed. If no part of the value is left,
     /// removes everything: other regions may have created values of other types. Returns the fields
     /// that had totals.
-    fn remove_changed(&mut self) -> BTreeSet<Name<'a>> {
+    fn remove_changed(&mut self) -> BTreeSet<FieldName<'a>> {
         let (changes, mut had_totals) = (self.draft.changes(), BTreeSet::new());
         let is_over = self.draft.value().is_none() || changes.has_begun;
         for stored in self.state.current() {
@@ -310,7 +310,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             };
             if is_changed || (is_over && content.is_data()) {
                 self.removed.insert_range(stored.sibling.range);
-                if let RedisContent::Total(Added { field, .. }) = content
+                if let RedisContent::Total(IncrementTotal { field, .. }) = content
                     && (is_changed || stored.is_visible)
                 {
                     had_totals.extend(field);
@@ -321,12 +321,12 @@ impl<'a, 'n> Writer<'a, 'n> {
     }
 
     /// Adds to a number: to the total of this actor (rule R7).
-    fn add(&mut self, field: Option<Name<'a>>, by: Amount) {
+    fn add(&mut self, field: Option<FieldName<'a>>, by: Amount) {
         let range = (self.next_dot)();
         let cell = self.state.cell(field);
         let text = cell.and_then(|cell| cell.assigned);
         let base = text.map_or(Timestamp::default(), |text| text.timestamp);
-        let mut added = Added {
+        let mut added = IncrementTotal {
             field,
             base: base.max(start_of(self.epoch)),
             began: range.dot.counter,
@@ -339,7 +339,7 @@ impl<'a, 'n> Writer<'a, 'n> {
                 && self.inputs.own.find(dot).is_some()
         });
         if let Some(own) = own {
-            added = Added {
+            added = IncrementTotal {
                 amount: own.added.amount.plus(by),
                 ..own.added
             };

@@ -253,7 +253,7 @@ fn announced_lengths_are_not_allocated() {
 
 /// An operation may name as many elements and fields as the limit, over all its lists.
 #[test]
-fn an_operation_with_too_many_names_is_refused() {
+fn an_operation_with_too_many_names_is_rejected() {
     let of = |add: usize, remove: usize| {
         let operation = Operation::Change {
             add: vec![String::new(); add],
@@ -266,8 +266,8 @@ fn an_operation_with_too_many_names_is_refused() {
         assert_eq!(Operation::decode(&operation.encode()), Ok(operation));
     }
     for operation in of(NAMED_MAX / 2, NAMED_MAX / 2 + 1) {
-        let refused = Operation::decode(&operation.encode()).unwrap_err();
-        let words = refused.to_string();
+        let rejected = Operation::decode(&operation.encode()).unwrap_err();
+        let words = rejected.to_string();
         assert!(words.contains(&NAMED_MAX.to_string()), "{words}");
     }
 }

@@ -2,8 +2,8 @@
 
 use quorate_causal::{Actor, Dot, DotRange, Record};
 use quorate_crdt::{
-    Action, CausalContext, ExpiryRule, KeyCommand, NewExpiry, NewValue, Operation, Operations,
-    ValueKind, Write, header_of,
+    Action, CausalContext, ExpiryRule, ExpiryUpdate, KeyCommand, NewValue, Operation,
+    OperationBatch, ValueKind, Write, header_of,
 };
 
 use crate::common::{Replica, START_MS, inputs};
@@ -13,14 +13,14 @@ const LATER_MS: u64 = START_MS + 60_000;
 fn put(at_ms: Option<u64>, rule: ExpiryRule) -> Action {
     Action::Put(vec![NewValue {
         payload: vec![b'v'; 1_000].into(),
-        expiry: NewExpiry { at_ms, rule },
+        expiry: ExpiryUpdate { at_ms, rule },
     }])
 }
 
 fn command(line: &str) -> Action {
-    Action::Change(Operations {
+    Action::Change(OperationBatch {
         operations: vec![Operation::Redis(KeyCommand::parse(line).unwrap())],
-        ..Operations::default()
+        ..OperationBatch::default()
     })
 }
 
@@ -56,7 +56,7 @@ fn record_after(kind: ValueKind, writes: &[Write]) -> Record {
 #[test]
 fn a_header_gives_the_same_change_as_its_record() {
     let (actor, counter) = (Actor(2), 1);
-    for kind in [ValueKind::Register, ValueKind::Lww, ValueKind::Redis] {
+    for kind in [ValueKind::MultiValue, ValueKind::Lww, ValueKind::Redis] {
         for old in &overwrites(kind) {
             let record = record_after(kind, &[write(old), write(old)]);
             let header = header_of(&record).unwrap();
@@ -89,7 +89,7 @@ fn only_a_record_with_one_whole_value_has_a_header() {
         ..write(&value)
     };
     for (kind, writes) in [
-        (ValueKind::Register, vec![write(&value), sibling]),
+        (ValueKind::MultiValue, vec![write(&value), sibling]),
         (ValueKind::Lww, vec![write(&value), write(&Action::Delete)]),
         (ValueKind::Redis, vec![write(&command("HSET field v"))]),
         (ValueKind::Redis, vec![write(&command("SADD member"))]),

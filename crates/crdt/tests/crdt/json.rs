@@ -72,12 +72,12 @@ fn documented_request_bodies_are_accepted() {
 #[test]
 fn the_context_and_the_op_id_are_read() {
     let body = r#"{"update": {"n_counter": {"increment": 1}}, "context": "AbC", "op_id": "17",
-                   "again": true}"#;
+                   "retry": true}"#;
     let right = Request {
         operation: at(&["n_counter"], Operation::Increment(1)),
         context: Some("AbC".to_owned()),
         op_id: Some("17".to_owned()),
-        again: true,
+        retry: true,
     };
     assert_eq!(read(body), Ok(right));
 }

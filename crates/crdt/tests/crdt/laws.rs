@@ -1,7 +1,7 @@
 //! Four laws that hold for every kind of value:
 //!
 //! - Replicas converge, in whatever order they get the changes.
-//! - Pruning changes no answer, now or later.
+//! - Pruning changes no response, now or later.
 //! - What clients do not see takes a bounded number of bytes, at every moment while all replicas
 //!   are up.
 //! - Tombstones do not grow with overwrites while a replica is away, also with many keys in a
@@ -15,7 +15,8 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use quorate_causal::Record;
 use quorate_crdt::{
-    Action, ExpiryRule, NewExpiry, NewValue, Operation, Operations, ShownValue, ValueKind, Write,
+    Action, ExpiryRule, ExpiryUpdate, NewValue, Operation, OperationBatch, ValueKind, VisibleValue,
+    Write,
 };
 
 use crate::common::{Replica, START_MS, at};
@@ -32,7 +33,7 @@ const HEAD_BYTES: usize = 48;
 /// Writes for random histories. There are few of them, so that they interact.
 fn writes_of(kind: ValueKind) -> Vec<&'static str> {
     let own: &[&str] = match kind {
-        ValueKind::Register | ValueKind::Lww => &["put a", "put b", "ttl 60 put c"],
+        ValueKind::MultiValue | ValueKind::Lww => &["put a", "put b", "ttl 60 put c"],
         ValueKind::Counter => &["count", "count", "ttl 60 count"],
         ValueKind::Set => &["add a", "add b", "remove a", "ttl 60 add c"],
         ValueKind::Map => &[
@@ -70,22 +71,22 @@ fn writes_of(kind: ValueKind) -> Vec<&'static str> {
 }
 
 /// Writes that an application repeats on one key. `{}` stands for a new name in each round.
-struct Habit {
+struct WritePattern {
     writes: &'static [&'static str],
     rounds: usize,
     name_bytes: usize,
     pause_ms: u64,
 }
 
-fn habits_of(kind: ValueKind) -> Vec<Habit> {
-    let habit = |writes| Habit {
+fn habits_of(kind: ValueKind) -> Vec<WritePattern> {
+    let habit = |writes| WritePattern {
         writes,
         rounds: 600,
         name_bytes: 10,
         pause_ms: 1_000,
     };
     match kind {
-        ValueKind::Register | ValueKind::Lww => vec![
+        ValueKind::MultiValue | ValueKind::Lww => vec![
             habit(&["put {}", "delete"]),
             habit(&["ttl 1 put {}"]),
             habit(&["put {}", "expire 86400"]),
@@ -93,7 +94,7 @@ fn habits_of(kind: ValueKind) -> Vec<Habit> {
         ValueKind::Counter => vec![
             habit(&["ttl 1 count"]),
             habit(&["ttl 86400 count", "expire 1"]),
-            Habit {
+            WritePattern {
                 rounds: 3_000,
                 pause_ms: 30 * MINUTE_MS,
                 ..habit(&["count", "delete"])
@@ -107,7 +108,7 @@ fn habits_of(kind: ValueKind) -> Vec<Habit> {
         ],
         ValueKind::Map => vec![
             habit(&["assign {}_register", "remove {}_register"]),
-            Habit {
+            WritePattern {
                 rounds: 1_200,
                 name_bytes: 240,
                 ..habit(&["count {}_counter", "remove {}_counter"])
@@ -128,11 +129,11 @@ fn habits_of(kind: ValueKind) -> Vec<Habit> {
             habit(&["ZADD 1 stays", "ZINCRBY 0.5 {}", "ZPOPMIN"]),
             habit(&["LPUSH {}", "LTRIM 0 9", "EXPIRE 60"]),
             habit(&["ttl 86400 RPUSH {}", "LPOP"]),
-            Habit {
+            WritePattern {
                 name_bytes: 1_000,
                 ..habit(&["HINCRBY {} 1", "HDEL {}"])
             },
-            Habit {
+            WritePattern {
                 rounds: 16,
                 name_bytes: 4_000_000,
                 ..habit(&["HINCRBY {} 1", "HDEL {}"])
@@ -144,7 +145,7 @@ fn habits_of(kind: ValueKind) -> Vec<Habit> {
 /// The most bytes that a record of small values may take for what clients do not see.
 fn hidden_bytes_max(kind: ValueKind) -> usize {
     match kind {
-        ValueKind::Register | ValueKind::Lww => 1 << 10,
+        ValueKind::MultiValue | ValueKind::Lww => 1 << 10,
         ValueKind::Counter | ValueKind::Set | ValueKind::Map => 192 << 10,
         ValueKind::Redis => 40 << 10,
     }
@@ -152,7 +153,7 @@ fn hidden_bytes_max(kind: ValueKind) -> usize {
 
 /// The write that a line describes. `ttl` stands for the time to live of the bucket, in seconds.
 fn write_of(line: &str, now_ms: u64) -> Write {
-    let after = |seconds: &str, rule| NewExpiry {
+    let after = |seconds: &str, rule| ExpiryUpdate {
         at_ms: Some(now_ms + seconds.parse::<u64>().unwrap() * 1_000),
         rule,
     };
@@ -161,10 +162,10 @@ fn write_of(line: &str, now_ms: u64) -> Write {
         None => (None, line),
     };
     let change = |operation| {
-        Action::Change(Operations {
+        Action::Change(OperationBatch {
             operations: vec![operation],
             expiry,
-            ..Operations::default()
+            ..OperationBatch::default()
         })
     };
     let elements = |add, remove| change(Operation::Change { add, remove });
@@ -189,7 +190,7 @@ fn write_of(line: &str, now_ms: u64) -> Write {
 }
 
 /// Three replicas of one key. Each step checks the laws.
-struct Key {
+struct ReplicatedKey {
     kind: ValueKind,
     replicas: [Replica; 3],
     /// The changes that have not reached all replicas yet.
@@ -198,14 +199,14 @@ struct Key {
     scrubbed_ms: u64,
 }
 
-impl Key {
-    fn new(kind: ValueKind) -> Key {
+impl ReplicatedKey {
+    fn new(kind: ValueKind) -> ReplicatedKey {
         let mut replicas = [1, 2, 3].map(Replica::new);
         for replica in &mut replicas {
             replica.limits.bytes_max = 8 << 20;
             replica.limits.value_bytes_max = 8 << 20;
         }
-        Key {
+        ReplicatedKey {
             kind,
             replicas,
             under_way: Vec::new(),
@@ -259,7 +260,7 @@ impl Key {
             replica.merge(&removal);
         }
         for later_ms in [0, 1, MINUTE_MS, HOUR_MS, 60 * HOUR_MS] {
-            let shown = |record: &Record| -> Option<ShownValue> {
+            let shown = |record: &Record| -> Option<VisibleValue> {
                 let shown = self
                     .kind
                     .rules()
@@ -267,7 +268,7 @@ impl Key {
                     .unwrap();
                 let mut content = shown?.content;
                 // Pruning may remove an invisible item that expires first.
-                if let ShownValue::Crdt(_, expiry) = &mut content {
+                if let VisibleValue::Crdt(_, expiry) = &mut content {
                     expiry.partial_ms = None;
                 }
                 Some(content)
@@ -288,7 +289,7 @@ fn check_random_histories(kind: ValueKind) {
     };
     let writes = writes_of(kind);
     proptest!(config, |(steps in steps)| {
-        let mut key = Key::new(kind);
+        let mut key = ReplicatedKey::new(kind);
         for (pause_ms, at, write, meets) in steps {
             key.now_ms += pause_ms;
             key.write(at, write.get::<&str>(&writes));
@@ -302,8 +303,8 @@ fn check_random_histories(kind: ValueKind) {
 }
 
 /// The record must be no larger in the second half of the rounds than in the first one.
-fn check_habit(kind: ValueKind, habit: &Habit) {
-    let (mut key, mut most) = (Key::new(kind), [0, 0]);
+fn check_habit(kind: ValueKind, habit: &WritePattern) {
+    let (mut key, mut most) = (ReplicatedKey::new(kind), [0, 0]);
     let padding = "x".repeat(habit.name_bytes - 5);
     for round in 0..habit.rounds {
         key.now_ms += habit.pause_ms;
@@ -323,8 +324,8 @@ fn check_habit(kind: ValueKind, habit: &Habit) {
 
 /// A replica is away, so nothing is purged or pruned. Only a live item may separate two tombstone
 /// intervals of an actor.
-fn check_habit_during_an_outage(kind: ValueKind, habit: &Habit) {
-    let mut key = Key::new(kind);
+fn check_habit_during_an_outage(kind: ValueKind, habit: &WritePattern) {
+    let mut key = ReplicatedKey::new(kind);
     for round in 0..60 {
         key.now_ms += habit.pause_ms;
         key.scrubbed_ms = key.now_ms;
@@ -359,7 +360,7 @@ macro_rules! laws_hold {
 }
 
 laws_hold! {
-    for_registers: ValueKind::Register,
+    for_multi_value: ValueKind::MultiValue,
     for_lww_values: ValueKind::Lww,
     #[ignore = "slow"]
     for_counters: ValueKind::Counter,

@@ -11,16 +11,16 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use quorate_causal::{DotSet, Record};
 use quorate_crdt::datatypes::obsolete;
-use quorate_crdt::{CausalContext, DEFERRED_KEPT_MS, Field, Kind, OpId, Operation, Value};
+use quorate_crdt::{CausalContext, DEFERRED_RETENTION_MS, Field, Kind, OpId, Operation, Value};
 
 use crate::common::{self, Replica, START_MS, at, plain};
 
 type Event = usize;
 type Events = BTreeSet<Event>;
-type Place = Vec<&'static str>;
+type ItemPath = Vec<&'static str>;
 
 #[derive(Clone, Debug)]
-enum Adds {
+enum AddedItem {
     Nothing,
     /// The amount, the actor with the event that began its total, and the id of the operation.
     Count(i64, (u128, Event), Option<u128>),
@@ -31,9 +31,9 @@ enum Adds {
 }
 
 #[derive(Clone, Debug)]
-struct Happened {
-    place: Place,
-    adds: Adds,
+struct HistoryEntry {
+    place: ItemPath,
+    adds: AddedItem,
     removes: Events,
     /// The events in `removes` that a deferred removal names, under the dots in `dots`, because
     /// their own dots do not suffice.
@@ -43,7 +43,7 @@ struct Happened {
 
 #[derive(Default)]
 struct Model {
-    events: Vec<Happened>,
+    events: Vec<HistoryEntry>,
 }
 
 impl Model {
@@ -58,11 +58,11 @@ impl Model {
 
     /// An event of a counter arrives together with all earlier ones of the same total.
     fn heard_with(&self, event: Event) -> Events {
-        let Adds::Count(_, of, _) = &self.events[event].adds else {
+        let AddedItem::Count(_, of, _) = &self.events[event].adds else {
             return [event].into();
         };
         let earlier = (0..=event).filter(|e| match &self.events[*e].adds {
-            Adds::Count(_, other, _) => {
+            AddedItem::Count(_, other, _) => {
                 of == other && self.events[*e].place == self.events[event].place
             }
             _ => false,
@@ -73,11 +73,11 @@ impl Model {
     /// The value that a replica shows after it has heard of these events.
     fn value(&self, kind: Kind, heard: &Events) -> Option<Value> {
         let live = self.live(heard);
-        let mut counters: BTreeMap<&Place, i128> = BTreeMap::new();
-        let mut operations: BTreeMap<(&Place, u128), Vec<Event>> = BTreeMap::new();
+        let mut counters: BTreeMap<&ItemPath, i128> = BTreeMap::new();
+        let mut operations: BTreeMap<(&ItemPath, u128), Vec<Event>> = BTreeMap::new();
         for event in heard {
-            let Happened { place, adds, .. } = &self.events[*event];
-            if let Adds::Count(by, _, id) = adds {
+            let HistoryEntry { place, adds, .. } = &self.events[*event];
+            if let AddedItem::Count(by, _, id) = adds {
                 if live.contains(event) {
                     *counters.entry(place).or_default() += i128::from(*by);
                 }
@@ -90,7 +90,7 @@ impl Model {
             let shown = copies.iter().filter(|e| live.contains(e)).count();
             // The operation counts once, or not at all if a client that had seen it removed it.
             let right = usize::from(shown == copies.len());
-            if let Adds::Count(by, ..) = self.events[copies[0]].adds
+            if let AddedItem::Count(by, ..) = self.events[copies[0]].adds
                 && shown > right
             {
                 *counters.get_mut(place).unwrap() -= i128::from(by) * (shown - right) as i128;
@@ -98,13 +98,13 @@ impl Model {
         }
         let mut root = None;
         for event in &live {
-            let Happened { place, adds, .. } = &self.events[*event];
+            let HistoryEntry { place, adds, .. } = &self.events[*event];
             let value = match adds {
-                Adds::Nothing => continue,
-                Adds::Count(..) => Value::Counter(counters[place]),
-                Adds::Element(element) => Value::Set([(*element).to_owned()].into()),
-                Adds::Flag => Value::Flag,
-                Adds::Text(text) => Value::Register(text.clone()),
+                AddedItem::Nothing => continue,
+                AddedItem::Count(..) => Value::Counter(counters[place]),
+                AddedItem::Element(element) => Value::Set([(*element).to_owned()].into()),
+                AddedItem::Flag => Value::Flag,
+                AddedItem::Text(text) => Value::Register(text.clone()),
             };
             match (find(&mut root, kind, place), value) {
                 (Value::Set(all), Value::Set(mut one)) => all.append(&mut one),
@@ -115,7 +115,7 @@ impl Model {
     }
 }
 
-fn find<'v>(root: &'v mut Option<Value>, kind: Kind, place: &Place) -> &'v mut Value {
+fn find<'v>(root: &'v mut Option<Value>, kind: Kind, place: &ItemPath) -> &'v mut Value {
     let empty = |kind: Kind| match kind {
         Kind::Counter => Value::Counter(0),
         Kind::Set => Value::Set(BTreeSet::new()),
@@ -146,7 +146,7 @@ enum Step {
         read: Option<usize>,
         /// An earlier read, whose context is sent.
         context: Option<Index>,
-        id: Id,
+        id: OpIdChoice,
         to: [bool; 3],
     },
     /// Two replicas exchange everything they have.
@@ -171,7 +171,7 @@ enum Edit {
 }
 
 #[derive(Clone, Debug)]
-enum Id {
+enum OpIdChoice {
     None,
     New,
     Again(Index),
@@ -189,9 +189,9 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0..3u8).prop_map(Edit::Drop),
     ];
     let id = prop_oneof![
-        2 => Just(Id::None),
-        2 => Just(Id::New),
-        2 => any::<Index>().prop_map(Id::Again),
+        2 => Just(OpIdChoice::None),
+        2 => Just(OpIdChoice::New),
+        2 => any::<Index>().prop_map(OpIdChoice::Again),
     ];
     let read = prop::option::weighted(0.3, 0..3usize);
     let context = prop::option::weighted(0.3, any::<Index>());
@@ -219,7 +219,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 struct World {
     kind: Kind,
-    places: Vec<Place>,
+    places: Vec<ItemPath>,
     model: Model,
     replicas: Vec<Replica>,
     heard: Vec<Events>,
@@ -301,25 +301,25 @@ impl World {
         place: Index,
         read: Option<usize>,
         context: Option<Index>,
-        id: Id,
+        id: OpIdChoice,
         to: [bool; 3],
     ) {
         let (mut place, mut what) = (place, what);
         let mut named = None;
         if let Edit::Count(change) = what {
             match id {
-                Id::None => {}
-                Id::New => {
+                OpIdChoice::None => {}
+                OpIdChoice::New => {
                     // The clock moves with each step, so this id is unique.
                     let id = u128::from(self.now_ms);
                     named = Some(id);
                     self.ids.push((id, place, change));
                 }
-                Id::Again(which) if !self.ids.is_empty() => {
+                OpIdChoice::Again(which) if !self.ids.is_empty() => {
                     let (id, first, change) = *which.get(&self.ids);
                     (named, place, what) = (Some(id), first, Edit::Count(change));
                 }
-                Id::Again(_) => {}
+                OpIdChoice::Again(_) => {}
             }
         }
         let place = place.get(&self.places).clone();
@@ -330,7 +330,10 @@ impl World {
         let (inner, adds) = match what {
             Edit::Count(by) if of_kind(Kind::Counter) => {
                 let by = i64::from(by);
-                (Operation::Increment(by), Adds::Count(by, (0, 0), named))
+                (
+                    Operation::Increment(by),
+                    AddedItem::Count(by, (0, 0), named),
+                )
             }
             Edit::Add(which) if of_kind(Kind::Set) => {
                 let element = ELEMENTS[usize::from(which)];
@@ -340,7 +343,7 @@ impl World {
                         add,
                         remove: vec![],
                     },
-                    Adds::Element(element),
+                    AddedItem::Element(element),
                 )
             }
             Edit::Remove(which) if of_kind(Kind::Set) => {
@@ -350,16 +353,16 @@ impl World {
                         add: vec![],
                         remove,
                     },
-                    Adds::Nothing,
+                    AddedItem::Nothing,
                 )
             }
-            Edit::Put if of_kind(Kind::Flag) => (Operation::Flag(true), Adds::Flag),
-            Edit::Clear if of_kind(Kind::Flag) => (Operation::Flag(false), Adds::Nothing),
+            Edit::Put if of_kind(Kind::Flag) => (Operation::Flag(true), AddedItem::Flag),
+            Edit::Clear if of_kind(Kind::Flag) => (Operation::Flag(false), AddedItem::Nothing),
             Edit::Put if of_kind(Kind::Register) => {
                 let text = self.now_ms.to_string();
-                (Operation::Assign(text.clone()), Adds::Text(text))
+                (Operation::Assign(text.clone()), AddedItem::Text(text))
             }
-            Edit::Drop(_) => (Operation::Delete, Adds::Nothing),
+            Edit::Drop(_) => (Operation::Delete, AddedItem::Nothing),
             _ => return,
         };
         let reached = match what {
@@ -395,7 +398,7 @@ impl World {
         let mut both = self.replicas[by].record.clone();
         let mut there: DotSet = both.live().iter().map(|s| s.range.dot).collect();
         there.join(&other.live().iter().map(|s| s.range.dot).collect());
-        if !matches!(adds, Adds::Nothing) {
+        if !matches!(adds, AddedItem::Nothing) {
             both.merge(&other);
             there = both.live().iter().map(|s| s.range.dot).collect();
         }
@@ -403,7 +406,7 @@ impl World {
         known.extend(read.iter().flat_map(|r| self.heard[*r].iter().copied()));
         let was_known = named.is_some_and(|id| {
             let mut counted = known.iter().map(|e| &self.model.events[*e].adds);
-            counted.any(|adds| matches!(adds, Adds::Count(_, _, Some(other)) if *other == id))
+            counted.any(|adds| matches!(adds, AddedItem::Count(_, _, Some(other)) if *other == id))
         });
         let change = self.replicas[by]
             .write(self.kind, &write, &other, self.now_ms)
@@ -424,12 +427,12 @@ impl World {
             let mut events = self.model.heard_with(event);
             // A deferred removal is sent with the counted operations that it concerns.
             let told = &self.model.events[event];
-            if matches!(told.adds, Adds::Nothing) && !told.dots.is_empty() {
+            if matches!(told.adds, AddedItem::Nothing) && !told.dots.is_empty() {
                 let live = self.model.live(&known);
                 let counted = known.iter().copied().filter(|e| {
                     let other = &self.model.events[*e];
                     let is_there = live.contains(e) || told.removes.contains(e);
-                    matches!(other.adds, Adds::Count(..))
+                    matches!(other.adds, AddedItem::Count(..))
                         && is_there
                         && other.place.starts_with(&told.place)
                 });
@@ -450,9 +453,9 @@ impl World {
         &mut self,
         by: usize,
         other: Option<usize>,
-        place: Place,
+        place: ItemPath,
         what: Edit,
-        mut adds: Adds,
+        mut adds: AddedItem,
         was_read: Option<&Events>,
         there: &DotSet,
         change: &Record,
@@ -462,12 +465,12 @@ impl World {
         known.extend(other.iter().flat_map(|r| self.heard[*r].iter().copied()));
         let live = self.model.live(&known);
         let actor = self.replicas[by].actor.0;
-        if let Adds::Count(_, since, _) = &mut adds {
+        if let AddedItem::Count(_, since, _) = &mut adds {
             // An actor continues its total, unless all of it is removed.
             let own = live.iter().rev().filter(|e| self.heard[by].contains(e));
             let mut own = own.filter(|e| self.model.events[**e].place == place);
             let last = own.find_map(|e| match self.model.events[*e].adds {
-                Adds::Count(_, since, _) if since.0 == actor => Some(since),
+                AddedItem::Count(_, since, _) if since.0 == actor => Some(since),
                 _ => None,
             });
             *since = last.unwrap_or((actor, event));
@@ -476,15 +479,17 @@ impl World {
             let other = &self.model.events[*e];
             match (&adds, what, &other.adds) {
                 (_, Edit::Drop(_), _) => other.place.starts_with(&place),
-                (Adds::Count(..), ..) => false,
-                (_, Edit::Add(i) | Edit::Remove(i), Adds::Element(element)) => {
+                (AddedItem::Count(..), ..) => false,
+                (_, Edit::Add(i) | Edit::Remove(i), AddedItem::Element(element)) => {
                     other.place == place && *element == ELEMENTS[usize::from(i)]
                 }
-                (_, Edit::Put | Edit::Clear, Adds::Flag | Adds::Text(_)) => other.place == place,
+                (_, Edit::Put | Edit::Clear, AddedItem::Flag | AddedItem::Text(_)) => {
+                    other.place == place
+                }
                 _ => false,
             }
         };
-        let is_removal = matches!(adds, Adds::Nothing);
+        let is_removal = matches!(adds, AddedItem::Nothing);
         let dots = |e: &Event| &self.model.events[*e].dots;
         let shown = known.iter().copied();
         let shown: Events = shown
@@ -500,7 +505,7 @@ impl World {
         let mut said = Events::new();
         if is_removal {
             let is_said = |e: &Event| {
-                matches!(self.model.events[*e].adds, Adds::Count(..)) || !shown.contains(e)
+                matches!(self.model.events[*e].adds, AddedItem::Count(..)) || !shown.contains(e)
             };
             said = removes.iter().copied().filter(is_said).collect();
             // A removal that supersedes an earlier one also includes it.
@@ -513,11 +518,11 @@ impl World {
         }
         // A counter stores a total, which includes what the actor counted before. Its idempotency
         // records stay.
-        let is_count = matches!(adds, Adds::Count(..));
+        let is_count = matches!(adds, AddedItem::Count(..));
         let new_dots = change.live().iter().map(|s| s.range.dot);
         let new_dots = new_dots.filter(|dot| !there.contains(*dot));
         let dots = new_dots.take(if is_count { 1 } else { usize::MAX });
-        self.model.events.push(Happened {
+        self.model.events.push(HistoryEntry {
             place,
             adds,
             removes,
@@ -549,7 +554,7 @@ impl World {
         );
         if days > 0 {
             // Ids from before are not recognised any more.
-            self.now_ms += days * DEFERRED_KEPT_MS;
+            self.now_ms += days * DEFERRED_RETENTION_MS;
             self.ids.clear();
         }
         let over = obsolete(&self.replicas[0].record, true, self.now_ms).unwrap();

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_crdt::redis::{KeyCommand, RedisValue, Reply};
 use quorate_crdt::{
-    Action, CrdtExpiry, Operation, Operations, ShownValue, Value, ValueKind, Write,
+    Action, CrdtExpiry, Operation, OperationBatch, Value, ValueKind, VisibleValue, Write,
 };
 use quorate_redis::Error;
 
@@ -45,9 +45,9 @@ impl Region {
     fn run(&mut self, at_ms: u64, commands: &str) -> (Reply, Record) {
         let operations = commands.split("; ").map(command);
         let write = Write {
-            action: Action::Change(Operations {
+            action: Action::Change(OperationBatch {
                 operations: operations.collect(),
-                ..Operations::default()
+                ..OperationBatch::default()
             }),
             context: None,
         };
@@ -71,7 +71,7 @@ impl Region {
             .show(&self.replica.record, now_ms)
             .unwrap();
         shown.map(|shown| match shown.content {
-            ShownValue::Crdt(Value::Redis(value), end) => (value, end),
+            VisibleValue::Crdt(Value::Redis(value), end) => (value, end),
             other => panic!("{other:?}"),
         })
     }

@@ -4,8 +4,8 @@
 use quorate_causal::Record;
 use quorate_crdt::datatypes::obsolete;
 use quorate_crdt::{
-    Bound, DEFERRED_KEPT_MS, Kind, Limits, OpId, Operation, REMEMBERED_AGAIN_MS, REMEMBERED_MS,
-    RETRY_MS, Refusal, Value, WriteInputs, lww,
+    Bound, DEFERRED_RETENTION_MS, Kind, Limits, OpId, Operation, REMEMBERED_MS,
+    RETRIED_OP_ID_RETENTION_MS, RETRY_MS, Value, WriteError, WriteInputs, lww,
 };
 
 use crate::common::{Replica, START_MS, Write, add, at, inputs, named, plain, remove, set};
@@ -89,7 +89,8 @@ fn a_reset_keeps_concurrent_increments() {
     assert_eq!([total(&a), total(&b)], [6, 6]);
 }
 
-/// R7 (c). The answer of A is lost. The client retries at B, which has not heard of the operation.
+/// R7 (c). The response of A is lost. The client retries at B, which has not heard of the
+/// operation.
 #[test]
 fn a_retried_operation_counts_once() {
     let [mut a, mut b, mut c] = three();
@@ -117,7 +118,7 @@ fn a_retried_operation_counts_once() {
 
 /// The client does not know whether its first attempt took the last item. It did.
 #[test]
-fn a_retry_is_not_refused_because_of_its_first_attempt() {
+fn a_retry_is_not_rejected_because_of_its_first_attempt() {
     let [mut a, mut b, _] = three();
     let bound = Bound::Min(0);
     let take = |id: &str| named(Operation::BoundedIncrement { by: -1, bound }, id);
@@ -125,8 +126,8 @@ fn a_retry_is_not_refused_because_of_its_first_attempt() {
     b.merge(&write(&mut a, Kind::Counter, &take("order 17")));
     write(&mut b, Kind::Counter, &take("order 17"));
     let other = b.write(Kind::Counter, &take("order 18"), &Record::new(), START_MS);
-    let refused = Refusal::OutOfBounds { total: 0, bound };
-    assert_eq!(other, Err(refused));
+    let rejected = WriteError::OutOfBounds { total: 0, bound };
+    assert_eq!(other, Err(rejected));
     assert_eq!([total(&a), total(&b)], [0, 0]);
     // What other replicas have counts too.
     let [mut c, mut d, _] = three();
@@ -162,12 +163,12 @@ fn a_retry_counts_once_after_an_outage_of_hours() {
     let increment = named(Operation::Increment(5), "order 17");
     write(&mut a, Kind::Counter, &increment);
     let again = Write {
-        again: true,
+        retry: true,
         ..increment
     };
     write(&mut b, Kind::Counter, &again);
     a.restart(4);
-    let hours_later = START_MS + REMEMBERED_AGAIN_MS - 1;
+    let hours_later = START_MS + RETRIED_OP_ID_RETENTION_MS - 1;
     assert!(hours_later > START_MS + REMEMBERED_MS);
     for (replica, id) in [(&mut a, "18"), (&mut b, "19")] {
         let next = named(Operation::Increment(1), id);
@@ -180,7 +181,7 @@ fn a_retry_counts_once_after_an_outage_of_hours() {
 }
 
 #[test]
-fn op_ids_expire_and_operations_with_expired_ids_are_refused() {
+fn op_ids_expire_and_operations_with_expired_ids_are_rejected() {
     let mut a = Replica::new(1);
     let id = |n: u64| {
         OpId::of(&format!(
@@ -213,8 +214,8 @@ fn op_ids_expire_and_operations_with_expired_ids_are_refused() {
     let too_late = START_MS + 2 * REMEMBERED_MS;
     let next = named(Operation::Increment(1), "next");
     a.write(Kind::Counter, &next, &nothing, too_late).unwrap();
-    let refused = a.write(Kind::Counter, &with(id(3)), &nothing, too_late);
-    assert_eq!(refused, Err(Refusal::TooOld { age_s: 240 }));
+    let rejected = a.write(Kind::Counter, &with(id(3)), &nothing, too_late);
+    assert_eq!(rejected, Err(WriteError::TooOld { age_s: 240 }));
     assert_eq!(total(&a), 1001);
     assert!(a.record.encode().len() < 120, "{}", a.record.encode().len());
 }
@@ -298,14 +299,14 @@ fn a_deleted_counter_leaves_nothing_behind_after_a_day() {
     write(&mut a, Kind::Counter, &plain(Operation::Delete));
     assert_eq!(a.value(Kind::Counter), None);
     assert!(
-        obsolete(&a.record, true, START_MS + DEFERRED_KEPT_MS - 1)
+        obsolete(&a.record, true, START_MS + DEFERRED_RETENTION_MS - 1)
             .unwrap()
             .intersection(a.record.tombstones())
             .is_empty()
     );
     for (now_ms, left) in [
-        (START_MS + DEFERRED_KEPT_MS - 1, 1),
-        (START_MS + DEFERRED_KEPT_MS, 0),
+        (START_MS + DEFERRED_RETENTION_MS - 1, 1),
+        (START_MS + DEFERRED_RETENTION_MS, 0),
     ] {
         let over = obsolete(&a.record, true, now_ms).unwrap();
         a.merge(&Record::from_parts(vec![], over));
@@ -314,8 +315,8 @@ fn a_deleted_counter_leaves_nothing_behind_after_a_day() {
 }
 
 #[test]
-fn invalid_operations_are_refused_before_a_dot_is_generated() {
-    let refused = |kind, operation: Operation, own: &Record, limits| {
+fn invalid_operations_are_rejected_before_a_dot_is_generated() {
+    let rejected = |kind, operation: Operation, own: &Record, limits| {
         let write = plain(operation);
         let inputs = WriteInputs {
             limits,
@@ -339,23 +340,23 @@ fn invalid_operations_are_refused_before_a_dot_is_generated() {
         remove: texts(remove),
     };
     let mut all = vec![
-        refused(Kind::Set, Operation::Increment(1), &nothing, few),
-        refused(
+        rejected(Kind::Set, Operation::Increment(1), &nothing, few),
+        rejected(
             Kind::Map,
             at(&["in_map", "name_register"], Operation::Flag(true)),
             &nothing,
             few,
         ),
-        refused(Kind::Set, change(&["a"], &["a"]), &nothing, few),
-        refused(Kind::Map, change(&[], &["hits"]), &nothing, few),
-        refused(Kind::Set, change(&["a", "b", "c"], &[]), &nothing, few),
-        refused(
+        rejected(Kind::Set, change(&["a"], &["a"]), &nothing, few),
+        rejected(Kind::Map, change(&[], &["hits"]), &nothing, few),
+        rejected(Kind::Set, change(&["a", "b", "c"], &[]), &nothing, few),
+        rejected(
             Kind::Set,
             change(&["a long element, longer than all may be"], &[]),
             &nothing,
             few,
         ),
-        refused(
+        rejected(
             Kind::Map,
             at(&["in_map"; 10], Operation::Delete),
             &nothing,
@@ -363,7 +364,7 @@ fn invalid_operations_are_refused_before_a_dot_is_generated() {
         ),
     ];
     write(&mut a, Kind::Counter, &count(i64::MAX));
-    all.push(refused(
+    all.push(rejected(
         Kind::Counter,
         Operation::Increment(1),
         &a.record,
@@ -386,23 +387,23 @@ fn invalid_operations_are_refused_before_a_dot_is_generated() {
     assert_eq!(total(&a), i128::from(i64::MAX) - 1);
 }
 
-/// A counter remembers every id for its full time. When it reaches its size limit, it refuses
+/// A counter remembers every id for its full time. When it reaches its size limit, it rejects
 /// operations with an id, and forgets none.
 #[test]
-fn a_full_counter_refuses_operations_with_new_ids() {
+fn a_full_counter_rejects_operations_with_new_ids() {
     let mut a = Replica::new(1);
     a.limits.bytes_max = 1_000;
     let mut counted = 0u32;
-    let refusal = loop {
+    let rejection = loop {
         let next = named(Operation::Increment(1), &counted.to_string());
         match a.write(Kind::Counter, &next, &Record::new(), START_MS) {
             Ok(_) => counted += 1,
-            Err(refusal) => break refusal,
+            Err(rejection) => break rejection,
         }
     };
     assert!(
-        matches!(refusal, Refusal::TooManyIds { limit: 1_000, .. }),
-        "{refusal}"
+        matches!(rejection, WriteError::TooManyIds { limit: 1_000, .. }),
+        "{rejection}"
     );
     assert!(counted > 50, "{counted}");
     assert_eq!(total(&a), i128::from(counted));
@@ -483,7 +484,7 @@ fn the_next_write_corrects_the_timestamp_of_a_clock_that_jumped() {
     assert_eq!(lww::latest(&record).unwrap().unwrap().value, None);
     record.merge(&lww::cleanup(&record, false, START_MS + 11).unwrap());
     assert_eq!(record.live().len(), 1);
-    let a_day_later = START_MS + 10 + DEFERRED_KEPT_MS;
+    let a_day_later = START_MS + 10 + DEFERRED_RETENTION_MS;
     assert_eq!(
         lww::cleanup(&record, true, a_day_later - 1),
         Ok(Record::new())

@@ -6,7 +6,7 @@ use quorate_client::Quorum;
 
 use crate::record::{DataType, Key};
 use crate::regions::Region;
-use crate::story::Story;
+use crate::scenario::Scenario;
 
 const PUTS: usize = 300;
 const VALUE_BYTES: usize = 1024;
@@ -14,36 +14,39 @@ const VALUE_BYTES: usize = 1024;
 /// follows a put.
 const QUIET: Duration = Duration::from_secs(4);
 
-pub(super) async fn run(story: &mut Story) -> Result<(), String> {
-    let client = story.client(Region::Eu);
-    let paused = story.shop.pause().await;
+pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
+    let client = scenario.client(Region::Eu);
+    let paused = scenario.shop.pause().await;
     // Writes that the other clients made last may still be on their way to the other regions.
     tokio::time::sleep(QUIET).await;
-    let (began, before) = (Instant::now(), story.regions.bytes_between());
+    let (began, before) = (Instant::now(), scenario.regions.bytes_between());
     tokio::time::sleep(QUIET).await;
-    let idle = (story.regions.bytes_between() - before) as f64 / began.elapsed().as_secs_f64();
+    let idle = (scenario.regions.bytes_between() - before) as f64 / began.elapsed().as_secs_f64();
 
-    let (began, before) = (Instant::now(), story.regions.bytes_between());
+    let (began, before) = (Instant::now(), scenario.regions.bytes_between());
     for number in 0..PUTS {
-        let key = Key::new(DataType::Register, "profiles", format!("photo-{number}"));
+        let key = Key::new(DataType::MultiValue, "profiles", format!("photo-{number}"));
         let mut value = [0; VALUE_BYTES];
         rand::fill(&mut value[..]);
-        let done = story.shop.put(&client, &key, &value, Quorum::Local).await;
+        let done = scenario
+            .shop
+            .put(&client, &key, &value, Quorum::Local)
+            .await;
         done.map_err(|error| format!("a put of {VALUE_BYTES} bytes: {error}"))?;
     }
     tokio::time::sleep(QUIET).await;
-    let all = (story.regions.bytes_between() - before) as f64;
+    let all = (scenario.regions.bytes_between() - before) as f64;
     drop(paused);
 
     let each = (all - idle * began.elapsed().as_secs_f64()) / PUTS as f64;
     let times = each / VALUE_BYTES as f64;
-    story.view.print_paragraph(&format!(
+    scenario.view.print_paragraph(&format!(
         "{PUTS} puts of {VALUE_BYTES} random bytes in eu: {each:.0} bytes between regions for \
          each, {times:.1} times the value, for two other regions. Idle regions exchange {:.1} \
          kB/s.",
         idle / 1000.0
     ));
-    story.report.add(
+    scenario.report.add(
         "bytes between regions per put of 1,024 bytes",
         format!("{each:.0}"),
     );

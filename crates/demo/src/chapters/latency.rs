@@ -7,7 +7,7 @@ use quorate_client::Quorum;
 use crate::record::{DataType, Key};
 use crate::regions::Region;
 use crate::samples::{format_ms, median, ms};
-use crate::story::Story;
+use crate::scenario::Scenario;
 
 const LEVELS: [(&str, Quorum); 4] = [
     ("one", Quorum::Count(1)),
@@ -19,23 +19,23 @@ const LEVELS: [(&str, Quorum); 4] = [
 /// Number of writes per level. The demo shows their median.
 const WRITES: usize = 9;
 
-pub(super) async fn run(story: &mut Story) -> Result<(), String> {
+pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let width = |name: &str| name.len().max(6) + 2;
     let names = LEVELS.map(|(name, _)| format!("{name:>0$}", width(name)));
-    story
+    scenario
         .view
         .print_line(format!("{:8}{}  round trips", "write in", names.concat()));
     for region in Region::ALL {
-        let client = story.client(region);
+        let client = scenario.client(region);
         let mut line = format!("{:8}", region.name());
         let mut all = Vec::new();
         for (name, level) in LEVELS {
             let mut took = Vec::new();
             for number in 0..WRITES {
                 let key = format!("{}-{name}-{number}", region.name());
-                let key = Key::new(DataType::Register, "profiles", key);
+                let key = Key::new(DataType::MultiValue, "profiles", key);
                 let began = Instant::now();
-                let done = story.shop.put(&client, &key, b"measured", level).await;
+                let done = scenario.shop.put(&client, &key, b"measured", level).await;
                 done.map_err(|error| format!("a write with w={name}: {error}"))?;
                 took.push(ms(began.elapsed()));
             }
@@ -45,12 +45,12 @@ pub(super) async fn run(story: &mut Story) -> Result<(), String> {
         }
         let levels = "one, local_quorum, quorum, each_quorum";
         let row = format!("{}: {levels}", region.name());
-        story.report.add(row, format!("{} ms", all.join(", ")));
+        scenario.report.add(row, format!("{} ms", all.join(", ")));
         let trips = region.others().map(|other| {
             let trip = 2 * region.delay_to(other);
             format!("{} {} ms", other.name(), trip.as_millis())
         });
-        story
+        scenario
             .view
             .print_line(format!("{line}  {}", trips.join(", ")));
     }

@@ -8,26 +8,26 @@ use quorate_client::Session;
 use crate::record::{DataType, Key, Value};
 use crate::regions::Region;
 use crate::samples::{format_ms, ms};
-use crate::story::Story;
+use crate::scenario::Scenario;
 use crate::view::RegionState;
 
 /// How long the clients of a region may take until a write is acknowledged.
 const WRITE_MAX: Duration = Duration::from_secs(30);
 
-pub(super) async fn run(story: &mut Story) -> Result<(), String> {
+pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let key = Key::new(DataType::Set, "carts", "grace");
     let session = Session::default();
-    let client = story.client(Region::Us).in_session(&session);
-    let item = story.shop.text(Region::Us, "book");
-    let added = story.shop.add(&client, &key, &item).await;
+    let client = scenario.client(Region::Us).in_session(&session);
+    let item = scenario.shop.text(Region::Us, "book");
+    let added = scenario.shop.add(&client, &key, &item).await;
     added.map_err(|error| format!("a write in us: {error}"))?;
     // Wait until the write has reached another region. Otherwise it would be unavailable until the
     // killed region returns.
     let cart = Value::Texts([item.clone()].into());
-    story.appears(Region::Eu, &key, &cart).await?;
+    scenario.appears(Region::Eu, &key, &cart).await?;
 
-    story.regions.kill(Region::Us);
-    story.view.set_state(Region::Us, RegionState::Down);
+    scenario.regions.kill(Region::Us);
+    scenario.view.set_state(Region::Us, RegionState::Down);
     let killed = Instant::now();
     let cart = client.bucket(key.bucket).set(&key.name).get().await;
     let cart = cart.map_err(|error| format!("a client of us reads elsewhere: {error}"))?;
@@ -37,17 +37,17 @@ pub(super) async fn run(story: &mut Story) -> Result<(), String> {
         ));
     }
     let after = format_ms(ms(killed.elapsed()));
-    story.view.print_paragraph(&format!(
+    scenario.view.print_paragraph(&format!(
         "All processes of us were killed. {after} later its client has its cart from another \
          region."
     ));
-    story
+    scenario
         .report
         .add("a client of us reads on elsewhere, after", after);
-    let before = story.shop.record.totals();
-    let samples = &story.shop.samples;
+    let before = scenario.shop.record.totals();
+    let samples = &scenario.shop.samples;
     let written = Region::ALL.map(|region| (region, samples.writes(region)));
-    story.watch(12).await;
+    scenario.watch(12).await;
     let until = Instant::now() + WRITE_MAX;
     let mut since = Vec::new();
     for (region, before) in written {
@@ -66,19 +66,19 @@ pub(super) async fn run(story: &mut Story) -> Result<(), String> {
             region.name()
         ));
     }
-    let now = story.shop.record.totals();
-    story.view.print_paragraph(&format!(
-        "Clients in all regions kept writing. Acknowledged meanwhile: {}. {} writes were refused, \
+    let now = scenario.shop.record.totals();
+    scenario.view.print_paragraph(&format!(
+        "Clients in all regions kept writing. Acknowledged meanwhile: {}. {} writes were rejected, \
          and {} have an unknown outcome.",
         since.join(", "),
-        now.refused - before.refused,
+        now.rejected - before.rejected,
         now.unknown - before.unknown,
     ));
 
-    story.regions.restart(Region::Us);
-    story.view.set_state(Region::Us, RegionState::CatchingUp);
-    story.regions.ready(&[Region::Us]).await?;
-    story.converge(Instant::now(), "us returned").await?;
-    story.view.set_state(Region::Us, RegionState::Connected);
+    scenario.regions.restart(Region::Us);
+    scenario.view.set_state(Region::Us, RegionState::CatchingUp);
+    scenario.regions.ready(&[Region::Us]).await?;
+    scenario.converge(Instant::now(), "us returned").await?;
+    scenario.view.set_state(Region::Us, RegionState::Connected);
     Ok(())
 }

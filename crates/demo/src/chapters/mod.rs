@@ -10,7 +10,7 @@ mod spread;
 
 use console::style;
 
-use crate::story::Story;
+use crate::scenario::Scenario;
 
 /// The last chapter.
 pub(crate) const LAST: u8 = 8;
@@ -70,24 +70,24 @@ pub(crate) fn selected(chapter: Option<u8>) -> Vec<u8> {
 ///
 /// # Errors
 /// Describes which expectation of the chapter failed.
-pub(crate) async fn run(story: &mut Story, number: u8) -> Result<(), String> {
+pub(crate) async fn run(scenario: &mut Scenario, number: u8) -> Result<(), String> {
     let (_, look) = CHAPTERS[usize::from(number) - 1];
-    story.view.print_line("");
+    scenario.view.print_line("");
     let heading = style(title(number)).bold();
-    story.view.print_line(heading.to_string());
-    story.view.print_paragraph(look);
-    story.shop.samples.chapter(number);
+    scenario.view.print_line(heading.to_string());
+    scenario.view.print_paragraph(look);
+    scenario.shop.samples.chapter(number);
     match number {
-        1 => latency::run(story).await,
-        2 => spread::run(story).await,
-        3 => cut::part(story).await,
-        4 => cut::heal(story).await,
-        5 => residency::run(story).await,
-        6 => loss::run(story).await,
-        7 => bytes::run(story).await,
-        _ => relocation::run(story).await,
+        1 => latency::run(scenario).await,
+        2 => spread::run(scenario).await,
+        3 => cut::part(scenario).await,
+        4 => cut::heal(scenario).await,
+        5 => residency::run(scenario).await,
+        6 => loss::run(scenario).await,
+        7 => bytes::run(scenario).await,
+        _ => relocation::run(scenario).await,
     }?;
     // Gives the viewer time to read the result.
-    story.watch(6).await;
+    scenario.watch(6).await;
     Ok(())
 }

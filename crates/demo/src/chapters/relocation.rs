@@ -1,4 +1,4 @@
-//! Online change of the replication: a replica set moves from `eu` to `us`, with its home region.
+//! Online change of the replication: a keyspace moves from `eu` to `us`, with its home region.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -8,25 +8,25 @@ use quorate_tests::marks::{MARK_BYTES, random_text};
 use crate::record::{DataType, Key, MOVED, WriteOutcome};
 use crate::regions::Region;
 use crate::samples::{format_ms, median, ms};
-use crate::story::Story;
+use crate::scenario::Scenario;
 use crate::workload;
 
 /// The old and the new home region. Both have a client that writes.
 const HOMES: [Region; 2] = [Region::Eu, Region::Us];
 /// Number of writes in each region for one measurement. The demo shows their median.
 const WRITES: usize = 5;
-/// How long the change may take, including the erasure in `eu`. It usually takes seconds.
+/// How long the change may take, including the keyspace purge in `eu`. It usually takes seconds.
 const MOVE_MAX: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(story: &mut Story) -> Result<(), String> {
-    workload::create_bucket(&story.clients, MOVED, |bucket| {
+pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
+    workload::create_bucket(&scenario.clients, MOVED, |bucket| {
         let in_eu = workload::by_region(bucket).regions([Region::Eu.name()]);
-        in_eu.replica_set("shop")
+        in_eu.keyspace("shop")
     })
     .await?;
-    let orders = Orders {
-        story: &*story,
+    let orders = OrderWorkload {
+        scenario: &*scenario,
         mark: random_text(MARK_BYTES),
         count: Cell::new(0),
     };
@@ -35,7 +35,7 @@ pub(super) async fn run(story: &mut Story) -> Result<(), String> {
     let (began, before) = (Instant::now(), orders.count.get());
     let has_moved = Cell::new(false);
     let change = async {
-        let moved = move_to_us(orders.story).await;
+        let moved = move_to_us(orders.scenario).await;
         has_moved.set(true);
         moved
     };
@@ -49,33 +49,33 @@ pub(super) async fn run(story: &mut Story) -> Result<(), String> {
     };
     tokio::try_join!(change, load)?;
     let (took, written) = (began.elapsed().as_secs_f64(), orders.count.get() - before);
-    orders.story.view.print_paragraph(&format!(
+    orders.scenario.view.print_paragraph(&format!(
         "After {took:.1} s, eu is free of the set. {written} orders were written meanwhile, and \
          none failed."
     ));
 
     orders.measure(Region::Us).await?;
-    let name = "seconds to move a replica set, and erase it in eu";
-    story.report.add(name, format!("{took:.1}"));
+    let name = "seconds to move a keyspace, and purge it in eu";
+    scenario.report.add(name, format!("{took:.1}"));
     Ok(())
 }
 
-/// Stages and applies the change, and waits until `eu` has erased the set.
-async fn move_to_us(story: &Story) -> Result<(), String> {
+/// Stages and applies the change, and waits until `eu` has purged the set.
+async fn move_to_us(scenario: &Scenario) -> Result<(), String> {
     for line in [
-        "replica-set alter shop --regions us --home us",
+        "keyspace alter shop --regions us --home us",
         "cluster apply --version 2",
     ] {
-        story.view.print_line(format!("$ quorate {line}"));
-        story.regions.quorate(line).await?;
+        scenario.view.print_line(format!("$ quorate {line}"));
+        scenario.regions.quorate(line).await?;
     }
     let until = Instant::now() + MOVE_MAX;
     loop {
-        let progress = story.regions.quorate("cluster progress -o json").await?;
+        let progress = scenario.regions.quorate("cluster progress -o json").await?;
         let report: serde_json::Value = serde_json::from_str(&progress)
             .map_err(|error| format!("invalid progress report: {error}"))?;
-        let mut erasures = report["erasures"].as_array().into_iter().flatten();
-        if erasures.any(|erasure| erasure["free"] == true) {
+        let mut keyspace_purges = report["keyspace_purges"].as_array().into_iter().flatten();
+        if keyspace_purges.any(|keyspace_purge| keyspace_purge["free"] == true) {
             return Ok(());
         }
         if Instant::now() > until {
@@ -86,22 +86,22 @@ async fn move_to_us(story: &Story) -> Result<(), String> {
 }
 
 /// The clients that write orders.
-struct Orders<'a> {
-    story: &'a Story,
+struct OrderWorkload<'a> {
+    scenario: &'a Scenario,
     /// The beginning of every value.
     mark: String,
     count: Cell<u32>,
 }
 
-impl Orders<'_> {
+impl OrderWorkload<'_> {
     /// Writes a new order, on condition that its key is absent. Returns the latency.
     async fn place(&self, region: Region) -> Result<Duration, String> {
         let number = self.count.replace(self.count.get() + 1);
-        let key = Key::new(DataType::Register, MOVED, format!("order-{number}"));
+        let key = Key::new(DataType::MultiValue, MOVED, format!("order-{number}"));
         let text = format!("{}, number {number}", self.mark);
-        let (bucket, began) = (self.story.client(region).bucket(MOVED), Instant::now());
+        let (bucket, began) = (self.scenario.client(region).bucket(MOVED), Instant::now());
         let done = bucket.put(&key.name, text.clone()).if_absent().await;
-        let record = &self.story.shop.record;
+        let record = &self.scenario.shop.record;
         record.wrote(&key, &text, &[], WriteOutcome::of(&done));
         done.map_err(|error| format!("an order in {}: {error}", region.name()))?;
         Ok(began.elapsed())
@@ -118,11 +118,11 @@ impl Orders<'_> {
             let took = format_ms(median(took).unwrap_or_default());
             latencies.push(format!("{took} in {}", region.name()));
         }
-        let files_in = |region| self.story.regions.files_with(region, &self.mark);
+        let files_in = |region| self.scenario.regions.files_with(region, &self.mark);
         let at_home = files_in(home);
         let elsewhere: usize = home.others().map(files_in).iter().sum();
         let (home, latencies) = (home.name(), latencies.join(", and "));
-        self.story.view.print_paragraph(&format!(
+        self.scenario.view.print_paragraph(&format!(
             "The set is in {home}. A conditional write takes {latencies}. Files in which grep \
              finds orders: {at_home} in {home}, {elsewhere} elsewhere."
         ));

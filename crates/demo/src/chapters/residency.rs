@@ -5,56 +5,60 @@ use quorate_tests::marks::{MARK_BYTES, random_text};
 
 use crate::record::{DataType, Key, RESTRICTED};
 use crate::regions::Region;
-use crate::story::Story;
+use crate::scenario::Scenario;
 use crate::view::RegionState;
 use crate::workload;
 
 const PATIENTS: usize = 50;
 
-pub(super) async fn run(story: &mut Story) -> Result<(), String> {
-    workload::create_bucket(&story.clients, RESTRICTED, |bucket| {
+pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
+    workload::create_bucket(&scenario.clients, RESTRICTED, |bucket| {
         workload::by_region(bucket).regions([Region::Eu.name()])
     })
     .await?;
 
     let down = Region::Eu.nodes()[1];
-    story.regions.cluster.kill_node(down);
-    story.view.set_state(Region::Eu, RegionState::Degraded);
+    scenario.regions.cluster.kill_node(down);
+    scenario.view.set_state(Region::Eu, RegionState::Degraded);
     // Every value begins with this mark, so that grep finds all of them.
     let mark = random_text(MARK_BYTES);
-    let client = story.client(Region::Eu);
+    let client = scenario.client(Region::Eu);
     for number in 0..PATIENTS {
-        let key = Key::new(DataType::Register, RESTRICTED, format!("patient-{number}"));
+        let key = Key::new(
+            DataType::MultiValue,
+            RESTRICTED,
+            format!("patient-{number}"),
+        );
         let value = format!("{mark}, number {number}");
         let put = || {
-            story
+            scenario
                 .shop
                 .put(&client, &key, value.as_bytes(), Quorum::Local)
         };
         // The node that was killed may have received this write. Its outcome is then unknown, so
         // the client repeats it.
         let done = match put().await {
-            Err(error) if error.may_have_happened() => put().await,
+            Err(error) if error.is_outcome_unknown() => put().await,
             done => done,
         };
         done.map_err(|error| format!("a write to '{RESTRICTED}': {error}"))?;
     }
     // Wait, because a faulty hinted handoff or anti-entropy would need time to copy data to the
     // other regions.
-    story.watch(12).await;
+    scenario.watch(12).await;
 
-    let [eu, us, ap] = Region::ALL.map(|region| story.regions.files_with(region, &mark));
-    story.view.print_paragraph(&format!(
+    let [eu, us, ap] = Region::ALL.map(|region| scenario.regions.files_with(region, &mark));
+    scenario.view.print_paragraph(&format!(
         "node-{down} in eu is down, and {PATIENTS} patients were written. Files in which grep \
          finds them: {eu} in eu, {us} in us, {ap} in ap."
     ));
-    story.report.add(
+    scenario.report.add(
         "files elsewhere with data for eu only",
         (us + ap).to_string(),
     );
-    story.regions.start_node(down);
-    story.regions.ready(&[Region::Eu]).await?;
-    story.view.set_state(Region::Eu, RegionState::Connected);
+    scenario.regions.start_node(down);
+    scenario.regions.ready(&[Region::Eu]).await?;
+    scenario.view.set_state(Region::Eu, RegionState::Connected);
     if eu == 0 {
         return Err("the search does not even find the data where it must be".into());
     }

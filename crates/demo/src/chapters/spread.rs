@@ -7,38 +7,38 @@ use quorate_client::Quorum;
 use crate::record::{DataType, Key, Value};
 use crate::regions::Region;
 use crate::samples::{format_ms, ms};
-use crate::story::Story;
+use crate::scenario::Scenario;
 
-pub(super) async fn run(story: &mut Story) -> Result<(), String> {
-    let key = Key::new(DataType::Register, "profiles", "one-write");
-    let text = story.shop.text(Region::Eu, "hello");
-    let client = story.client(Region::Eu);
+pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
+    let key = Key::new(DataType::MultiValue, "profiles", "one-write");
+    let text = scenario.shop.text(Region::Eu, "hello");
+    let client = scenario.client(Region::Eu);
     let value = Value::Texts([text.clone()].into());
     let began = Instant::now();
     let written = async {
-        let done = story
+        let done = scenario
             .shop
             .put(&client, &key, text.as_bytes(), Quorum::Local);
         let done = done.await.map(|()| began.elapsed());
         done.map_err(|error| format!("a write in eu: {error}"))
     };
     let appears = |region| {
-        let (story, key, value) = (&*story, &key, &value);
+        let (scenario, key, value) = (&*scenario, &key, &value);
         async move {
-            story.appears(region, key, value).await?;
+            scenario.appears(region, key, value).await?;
             Ok(began.elapsed())
         }
     };
     let (written, us, ap) = tokio::try_join!(written, appears(Region::Us), appears(Region::Ap))?;
     let line = format!("eu: acknowledged after {}", format_ms(ms(written)));
-    story.view.print_line(line);
+    scenario.view.print_line(line);
     for (region, after) in [(Region::Us, us), (Region::Ap, ap)] {
         let (name, after) = (region.name(), format_ms(ms(after)));
         let delay = Region::Eu.delay_to(region).as_millis();
         let line = format!("{name}: there after {after}; the link takes {delay} ms");
-        story.view.print_line(line);
+        scenario.view.print_line(line);
         let row = format!("a write in eu appears in {name}");
-        story.report.add(row, after);
+        scenario.report.add(row, after);
     }
     Ok(())
 }

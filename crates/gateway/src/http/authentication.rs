@@ -8,27 +8,27 @@
 //! every page that a browser shows can send requests to `127.0.0.1`:
 //!
 //! - A page can send a request. But the browser adds the page's `Origin`, or says in
-//!   `Sec-Fetch-Site` that the page belongs to another site. Such requests are refused.
+//!   `Sec-Fetch-Site` that the page belongs to another site. Such requests are rejected.
 //! - By DNS rebinding, an attacker's host name can resolve to `127.0.0.1`. The browser then takes
 //!   page and gateway for the same site. But the `Host` header still has the attacker's name, so
-//!   unknown names are refused.
+//!   unknown names are rejected.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use axum::http::header::{AUTHORIZATION, CONTENT_RANGE, ETAG, HOST, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode};
-use quorate_access::Denied;
+use quorate_access::AuthError;
 use quorate_access::audit::{Actor, Protocol};
-use quorate_protocol::Refusal;
+use quorate_protocol::Rejection;
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 
 use super::problem::{Problem, ProblemKind};
 use super::routes::{console, openapi};
 use super::tags;
-use crate::shared::access::{AccessRules, Routes, Sender};
+use crate::shared::access::{AccessRules, RequestCredential, RouteScope};
 use crate::shared::backend::Backend;
-use crate::shared::shares::Client;
+use crate::shared::shares::ClientAddress;
 
 /// Browsers say in this header whether the page belongs to the same site.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -66,7 +66,7 @@ impl AccessRules {
         &self,
         backend: &dyn Backend,
         parts: &Parts,
-    ) -> Result<Option<Sender>, Problem> {
+    ) -> Result<Option<RequestCredential>, Problem> {
         let token = self.token_of(parts).inspect_err(|problem| {
             if problem.status() == StatusCode::UNAUTHORIZED {
                 anonymous(parts).authentication_failed(&"missing token");
@@ -77,22 +77,22 @@ impl AccessRules {
         let Some(token) = token else {
             return Ok(None);
         };
-        let sender = Sender::of(backend, token).await;
+        let sender = RequestCredential::of(backend, token).await;
         let sender = sender.inspect_err(|denied| anonymous(parts).credential_denied(denied))?;
         Ok(Some(sender))
     }
 
     /// Checks a request's route, origin and host. Returns its token, or `None` if it needs none.
     fn token_of<'a>(&self, parts: &'a Parts) -> Result<Option<&'a str>, Problem> {
-        // These answers are public. Load balancers and supervisors request them, under any name.
+        // These responses are public. Load balancers and supervisors request them, under any name.
         let path = parts.uri.path();
-        let is_console = console::File::at(path).is_some();
+        let is_console = console::StaticAsset::at(path).is_some();
         if matches!(path, "/healthz" | "/readyz" | openapi::PATH) || is_console {
             return Ok(None);
         }
         let elsewhere = match (self.routes, is_admin(parts.uri.path())) {
-            (Routes::Clients, true) => Some("administrators (admin_listen)"),
-            (Routes::Administrators, false) => Some("clients (http_listen)"),
+            (RouteScope::Clients, true) => Some("administrators (admin_listen)"),
+            (RouteScope::Administrators, false) => Some("clients (http_listen)"),
             _ => None,
         };
         if let Some(whose) = elsewhere {
@@ -168,7 +168,7 @@ pub(super) fn is_admin(path: &str) -> bool {
 fn anonymous(parts: &Parts) -> Actor<'static> {
     Actor {
         credential: None,
-        address: parts.extensions.get().copied().map(Client::address),
+        address: parts.extensions.get().copied().map(ClientAddress::address),
         protocol: Protocol::Http,
     }
 }
@@ -204,10 +204,10 @@ fn unauthenticated(detail: &str) -> Problem {
     Problem::new(ProblemKind::Unauthenticated, detail)
 }
 
-impl From<Denied> for Problem {
-    fn from(denied: Denied) -> Self {
+impl From<AuthError> for Problem {
+    fn from(denied: AuthError) -> Self {
         match denied {
-            Denied::NotLoaded => Refusal::Recovering(denied.to_string()).into(),
+            AuthError::NotLoaded => Rejection::Recovering(denied.to_string()).into(),
             _ => unauthenticated(&format!("The token is not accepted: {denied}.")),
         }
     }
@@ -243,8 +243,8 @@ mod tests {
             "[::1].evil.example",
             "",
         ] {
-            let refused = rules.check_host(Some(unknown)).unwrap_err();
-            assert_eq!(refused.kind(), ProblemKind::WrongHost, "{unknown}");
+            let rejected = rules.check_host(Some(unknown)).unwrap_err();
+            assert_eq!(rejected.kind(), ProblemKind::WrongHost, "{unknown}");
         }
     }
 
@@ -264,8 +264,8 @@ mod tests {
             "http://shop.example",
             "https://shop.example.evil",
         ] {
-            let refused = rules.check_origin(foreign, host).unwrap_err();
-            assert_eq!(refused.kind(), ProblemKind::ForeignOrigin, "{foreign}");
+            let rejected = rules.check_origin(foreign, host).unwrap_err();
+            assert_eq!(rejected.kind(), ProblemKind::ForeignOrigin, "{foreign}");
         }
     }
 

@@ -12,28 +12,28 @@ use axum::http::header::{
     X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::request::Parts;
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Response as HttpResponse};
 use quorate_access::audit::bounded;
-use quorate_protocol::Refusal;
+use quorate_protocol::Rejection;
 use tracing::Instrument as _;
 
 use super::authentication::is_admin;
-use super::gateway::{Gateway, ValuesCharged, discard};
+use super::gateway::{Gateway, QuotaChargedMarker, discard};
 use super::problem::{Problem, ProblemKind};
 use super::request::charged_body::charge_body;
 use super::request::request_id::{self, REQUEST_ID};
-use super::response::answers::{self, JSON};
 use super::response::compression;
+use super::response::render::{self, JSON};
 use super::routes::table::Route;
 use super::routes::{
     batch, buckets, cluster, experiment, keys, listing, locks, openapi, repair, watch,
 };
-use crate::shared::access::{AccessRules, Sender};
+use crate::shared::access::{AccessRules, RequestCredential};
 use crate::shared::backend::Backend;
 use crate::shared::connections::OpenConnection;
 use crate::shared::limits::Limits;
-use crate::shared::run_queue::Begun;
-use crate::shared::shares::Client;
+use crate::shared::run_queue::InFlightGuard;
+use crate::shared::shares::ClientAddress;
 
 /// Values are untrusted bytes, but they have the same origin as the console. With this policy, a
 /// browser that opens one runs no script in it, loads nothing for it, and gives it an origin of its
@@ -41,7 +41,7 @@ use crate::shared::shares::Client;
 const POLICY: HeaderValue = HeaderValue::from_static(
     "sandbox; default-src 'none'; style-src 'unsafe-inline'; img-src data:; font-src data:",
 );
-/// Stops the pages of other sites from embedding an answer.
+/// Stops the pages of other sites from embedding a response.
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
 /// What all requests share.
@@ -73,7 +73,10 @@ pub fn router(backend: Arc<dyn Backend>, limits: Limits, access: AccessRules) ->
     }
 }
 
-async fn dispatch(State(shared): State<Arc<Shared>>, request: axum::extract::Request) -> Response {
+async fn dispatch(
+    State(shared): State<Arc<Shared>>,
+    request: axum::extract::Request,
+) -> HttpResponse {
     let began = Instant::now();
     let Shared {
         backend,
@@ -120,7 +123,7 @@ async fn dispatch(State(shared): State<Arc<Shared>>, request: axum::extract::Req
         out.insert(CONNECTION, HeaderValue::from_static("close"));
     }
     out.insert(REQUEST_ID, id.clone());
-    // Caches may keep an answer, but have to revalidate it before they use it.
+    // Caches may keep a response, but have to revalidate it before they use it.
     out.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     // The console has a policy of its own.
     out.entry(CONTENT_SECURITY_POLICY).or_insert(POLICY);
@@ -135,9 +138,9 @@ async fn dispatch(State(shared): State<Arc<Shared>>, request: axum::extract::Req
         path = bounded(parts.uri.path()),
         status = response.status().as_u16(),
         elapsed_us = began.elapsed().as_micros() as u64,
-        client = parts.extensions.get::<Client>().map(tracing::field::display),
+        client = parts.extensions.get::<ClientAddress>().map(tracing::field::display),
         credential = credential.as_deref(),
-        "answered"
+        "responded"
     );
     response
 }
@@ -160,8 +163,8 @@ async fn serve(
     gateway: &Gateway,
     parts: &Parts,
     body: Body,
-    sender: Option<Sender>,
-) -> Result<Response, Problem> {
+    sender: Option<RequestCredential>,
+) -> Result<HttpResponse, Problem> {
     let Some(name) = sender.as_ref().map(|sender| Arc::clone(&sender.name)) else {
         return handle(&gateway.restrict(sender, parts), parts, body).await;
     };
@@ -171,13 +174,13 @@ async fn serve(
         return Err(Problem::too_many_requests(&name, exceeded));
     }
     let response = handle(&gateway.restrict(sender, parts), parts, body).await?;
-    match response.extensions().get::<ValuesCharged>() {
-        Some(ValuesCharged) => Ok(response),
+    match response.extensions().get::<QuotaChargedMarker>() {
+        Some(QuotaChargedMarker) => Ok(response),
         None => Ok(response.map(|body| charge_body(&gateway.quotas, &name, body))),
     }
 }
 
-async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<Response, Problem> {
+async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<HttpResponse, Problem> {
     let (route, begun) = match admit(gateway, parts, &mut body).await {
         Ok(admitted) => admitted,
         Err(problem) => {
@@ -186,7 +189,7 @@ async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<Resp
         }
     };
     let backend = &gateway.backend;
-    let text = |text| answers::ok(HeaderValue::from_static("text/plain; charset=utf-8"), text);
+    let text = |text| render::ok(HeaderValue::from_static("text/plain; charset=utf-8"), text);
     match route {
         Route::Key(operation, path) => keys::on_key(gateway, parts, operation, path, body).await,
         Route::WatchKey(path) => Box::pin(watch::on_key(gateway, parts, path)).await,
@@ -204,11 +207,11 @@ async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<Resp
         Route::DropBucket(name) => buckets::delete(backend, parts, name).await,
         Route::Metrics => cluster::metrics(backend, parts),
         Route::Overview => cluster::overview(backend, parts).await,
-        Route::Layout => Ok(answers::ok(JSON, cluster::layout(backend, parts).await?)),
+        Route::Layout => Ok(render::ok(JSON, cluster::layout(backend, parts).await?)),
         Route::Plan => cluster::plan(backend, parts).await,
         Route::Progress => cluster::progress(backend, parts).await,
         Route::Repair => repair::on_repair(backend, parts).await,
-        Route::GetExperiment => Ok(answers::ok_json(&backend.experiment(None).await?)),
+        Route::GetExperiment => Ok(render::ok_json(&backend.experiment(None).await?)),
         Route::PutExperiment => experiment::put(gateway, parts, body).await,
         Route::Health => Ok(text("alive\n")),
         Route::Readiness => match backend.ready() {
@@ -225,7 +228,7 @@ async fn admit<'a>(
     gateway: &Gateway,
     parts: &'a Parts,
     body: &mut Body,
-) -> Result<(Route<'a>, Option<Begun>), Problem> {
+) -> Result<(Route<'a>, Option<InFlightGuard>), Problem> {
     let route = Route::of(parts)?;
     let mut begun = None;
     if matches!(
@@ -233,7 +236,7 @@ async fn admit<'a>(
         Route::Key(..) | Route::Lock(..) | Route::List(_) | Route::Batch
     ) {
         let admitted = gateway.backend.begin_or_shed().await;
-        begun = Some(admitted.ok_or(Refusal::Overloaded)?);
+        begun = Some(admitted.ok_or(Rejection::Overloaded)?);
     }
     if let Some(inputs) = route.inputs() {
         inputs

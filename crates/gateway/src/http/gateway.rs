@@ -6,22 +6,22 @@ use axum::body::Body;
 use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_ENCODING, EXPECT};
 use axum::http::request::Parts;
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 use bytes::Bytes;
-use quorate_notify::{Target, Watch, Watches};
-use quorate_protocol::{Answer, Explanation, Header, KeyAnswer, KeyContent, Request};
+use quorate_notify::{Target, Watch, WatchRegistry};
+use quorate_protocol::{Explanation, Header, KeyContent, KeyResponse, Request, Response};
 
 use super::problem::{Problem, ProblemKind};
 use super::request::params::Params;
 use super::request::{body, session, trace};
 use super::response::memory::ResponseMemory;
 use super::response::{degraded, explain, fencing};
-use crate::shared::access::{RestrictedBackend, Sender};
+use crate::shared::access::{RequestCredential, RestrictedBackend};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
-use crate::shared::notify::{Account, Accounts, cluster_of};
+use crate::shared::notify::{WatchAccount, WatchAccounts, cluster_of};
 use crate::shared::quotas::Quotas;
-use crate::shared::shares::{Share, Shares};
+use crate::shared::shares::{ResourcePermit, ResourcePool};
 
 /// The gateway as one client sees it.
 #[derive(Clone)]
@@ -29,24 +29,24 @@ pub(crate) struct Gateway {
     pub(crate) backend: RestrictedBackend,
     pub(crate) limits: Limits,
     /// The memory for unfinished bodies, over all connections.
-    in_flight: Arc<Shares>,
+    in_flight: Arc<ResourcePool>,
     pub(crate) quotas: Arc<Quotas>,
     /// The name of the client's credential, if it has one.
     credential: Option<Arc<str>>,
     /// The memory for responses, over all connections.
-    responses: Arc<Shares>,
-    watches: Arc<Watches>,
-    accounts: Arc<Accounts>,
+    responses: Arc<ResourcePool>,
+    watches: Arc<WatchRegistry>,
+    accounts: Arc<WatchAccounts>,
 }
 
 /// Tells a response without an end that its frontend closes. It is an extension of the request.
 #[derive(Clone)]
-pub(crate) struct Closing(pub(crate) tokio::sync::watch::Receiver<bool>);
+pub(crate) struct ShutdownSignal(pub(crate) tokio::sync::watch::Receiver<bool>);
 
-impl Closing {
+impl ShutdownSignal {
     /// Waits until the frontend closes. Returns `None` if the request has no frontend.
-    pub(crate) async fn wait(closing: Option<Closing>) -> Option<()> {
-        let Closing(mut receiver) = closing?;
+    pub(crate) async fn wait(closing: Option<ShutdownSignal>) -> Option<()> {
+        let ShutdownSignal(mut receiver) = closing?;
         receiver.wait_for(|closes| *closes).await.ok().map(drop)
     }
 }
@@ -54,28 +54,28 @@ impl Closing {
 /// Marks a response with values. The client was charged when they were read, so the response is not
 /// charged again.
 #[derive(Clone, Copy)]
-pub(crate) struct ValuesCharged;
+pub(crate) struct QuotaChargedMarker;
 
-/// Additional information that came with an answer.
+/// Additional information that came with a response.
 #[derive(Default)]
-pub(crate) struct AnswerExtras {
+pub(crate) struct ResponseExtras {
     pub(crate) explanation: Option<Explanation>,
     /// The new session token, which says what the client's session has seen of the key.
     seen: Option<Bytes>,
-    /// Whether the answer is that of a single replica, because the quorum could not be reached.
+    /// Whether the response is that of a single replica, because the quorum could not be reached.
     pub(crate) is_degraded: bool,
     /// The fencing token of a write to a linearizable bucket.
     pub(crate) token: Option<u64>,
 }
 
-impl AnswerExtras {
+impl ResponseExtras {
     /// Adds all of it to the response.
     pub(crate) fn attach(
         &self,
-        mut response: Result<Response, Problem>,
-    ) -> Result<Response, Problem> {
+        mut response: Result<HttpResponse, Problem>,
+    ) -> Result<HttpResponse, Problem> {
         if let Ok(response) = &mut response {
-            response.extensions_mut().insert(ValuesCharged);
+            response.extensions_mut().insert(QuotaChargedMarker);
             fencing::attach(response, self.token);
         }
         let response = explain::attach(response, self.explanation.as_ref());
@@ -91,8 +91,8 @@ impl AnswerExtras {
 impl Gateway {
     pub(crate) fn new(backend: Arc<dyn Backend>, limits: Limits) -> Gateway {
         Gateway {
-            watches: Watches::new(cluster_of(&backend)),
-            accounts: Arc::new(Accounts::new(&limits)),
+            watches: WatchRegistry::new(cluster_of(&backend)),
+            accounts: Arc::new(WatchAccounts::new(&limits)),
             backend: RestrictedBackend::new(backend, limits.requests()),
             in_flight: limits.bodies(),
             quotas: Quotas::new(&limits),
@@ -103,7 +103,7 @@ impl Gateway {
     }
 
     /// The same gateway for the client with this credential.
-    pub(crate) fn restrict(&self, sender: Option<Sender>, parts: &Parts) -> Gateway {
+    pub(crate) fn restrict(&self, sender: Option<RequestCredential>, parts: &Parts) -> Gateway {
         Gateway {
             credential: sender.as_ref().map(|sender| Arc::clone(&sender.name)),
             backend: self.backend.of(sender, parts.extensions.get().copied()),
@@ -128,21 +128,21 @@ impl Gateway {
     }
 
     /// Begins a watch within the budget of the client. Also returns the client's account.
-    pub(crate) fn watch(&self, bucket: &str, target: Target) -> (Watch, Account) {
+    pub(crate) fn watch(&self, bucket: &str, target: Target) -> (Watch, WatchAccount) {
         let account = self.accounts.of(&self.backend);
         let budget = || account.budget(&self.backend, &self.quotas);
         (self.watches.watch(bucket, target, budget), account)
     }
 
     /// The same for a lock waiter, which has just read the lock.
-    pub(crate) fn watch_lock(&self, bucket: &str, target: Target) -> (Watch, Account) {
+    pub(crate) fn watch_lock(&self, bucket: &str, target: Target) -> (Watch, WatchAccount) {
         let account = self.accounts.of(&self.backend);
         let budget = || account.budget(&self.backend, &self.quotas);
         (self.watches.watch_cached(bucket, target, budget), account)
     }
 
     /// A share of the memory for bodies, for the client of this request.
-    pub(crate) fn share(&self) -> Share {
+    pub(crate) fn share(&self) -> ResourcePermit {
         self.backend.share_of(&self.in_flight)
     }
 
@@ -165,7 +165,7 @@ impl Gateway {
         &self,
         parts: &Parts,
         mut body: Body,
-    ) -> Result<(Bytes, Share), Problem> {
+    ) -> Result<(Bytes, ResourcePermit), Problem> {
         let read = body::read(&parts.headers, &mut body, &self.limits, self.share()).await;
         match (&read, &self.credential) {
             (Err(_), _) => discard(&parts.headers, body),
@@ -178,15 +178,15 @@ impl Gateway {
         read
     }
 
-    /// Sends the request to the backend. Returns its answer and the additional information. With
+    /// Sends the request to the backend. Returns its response and the additional information. With
     /// `degraded=one`, it sends the request again for one replica, if the first attempt missed its
     /// quorum and changed nothing.
-    pub(crate) async fn ask(
+    pub(crate) async fn send_request(
         &self,
         parts: &Parts,
         params: &Params,
         mut request: Request,
-    ) -> Result<(Answer, AnswerExtras), Problem> {
+    ) -> Result<(Response, ResponseExtras), Problem> {
         let header = Header {
             timeout_ms: params.timeout_ms,
             trace: trace::of(parts),
@@ -201,27 +201,27 @@ impl Gateway {
         } else {
             None
         };
-        let (answer, extras) = self.ask_once(header.clone(), request).await?;
+        let (response, extras) = self.send_once(header.clone(), request).await?;
         match for_one {
-            Some(request) if degraded::lacks_quorum(&answer) => {
-                let (answer, mut extras) = self.ask_once(header, request).await?;
+            Some(request) if degraded::is_quorum_failure(&response) => {
+                let (response, mut extras) = self.send_once(header, request).await?;
                 extras.is_degraded = true;
-                Ok((answer, extras))
+                Ok((response, extras))
             }
-            _ => Ok((answer, extras)),
+            _ => Ok((response, extras)),
         }
     }
 
-    async fn ask_once(
+    async fn send_once(
         &self,
         header: Header,
         request: Request,
-    ) -> Result<(Answer, AnswerExtras), Problem> {
+    ) -> Result<(Response, ResponseExtras), Problem> {
         let opened = open(self.backend.call(header, request).await).map_err(|why| {
-            tracing::error!(why, "the answer of the backend cannot be decoded");
+            tracing::error!(why, "the response of the backend cannot be decoded");
             Problem::new(
                 ProblemKind::Internal,
-                "The answer cannot be read. This is a defect; whether anything was changed is \
+                "The response cannot be read. This is a defect; whether anything was changed is \
                  unknown.",
             )
         })?;
@@ -234,47 +234,47 @@ impl Gateway {
     }
 }
 
-/// The size of all values in an answer.
-fn value_bytes(answer: &Answer) -> usize {
-    let Answer::Keys(keys) = answer else {
+/// The size of all values in a response.
+fn value_bytes(response: &Response) -> usize {
+    let Response::Keys(keys) = response else {
         return 0;
     };
     let sizes = keys.iter().map(|key| match key {
-        KeyAnswer::Found(KeyContent::Values { siblings, .. }) => {
+        KeyResponse::Found(KeyContent::Values { siblings, .. }) => {
             siblings.iter().map(|found| found.value.data.len()).sum()
         }
-        KeyAnswer::Found(KeyContent::Crdt(crdt)) => crdt.value.len(),
-        KeyAnswer::Written { .. } | KeyAnswer::Absent => 0,
-        KeyAnswer::Replies(replies) => replies.len(),
+        KeyResponse::Found(KeyContent::Crdt(crdt)) => crdt.value.len(),
+        KeyResponse::Written { .. } | KeyResponse::Absent => 0,
+        KeyResponse::Replies(replies) => replies.len(),
     });
     sizes.sum()
 }
 
-/// Separates an answer from the additional information.
-fn open(answer: Answer) -> Result<(Answer, AnswerExtras), String> {
-    let mut extras = AnswerExtras::default();
-    let answer = match answer {
-        Answer::Explained(explained) => {
-            let (answer, explanation) = explained.open()?;
+/// Separates a response from the additional information.
+fn open(response: Response) -> Result<(Response, ResponseExtras), String> {
+    let mut extras = ResponseExtras::default();
+    let response = match response {
+        Response::Explained(explained) => {
+            let (response, explanation) = explained.open()?;
             extras.explanation = Some(explanation);
-            answer
+            response
         }
-        answer => answer,
+        response => response,
     };
-    let answer = match answer {
-        Answer::InSession(answer) => {
-            let (answer, seen) = answer.open()?;
+    let response = match response {
+        Response::InSession(response) => {
+            let (response, seen) = response.open()?;
             extras.seen = Some(seen);
-            answer
+            response
         }
-        answer => answer,
+        response => response,
     };
-    let (answer, token) = answer.split_token();
+    let (response, token) = response.split_token();
     extras.token = token;
-    Ok((answer, extras))
+    Ok((response, extras))
 }
 
-/// Discards the body of a refused request. A client that sent `Expect: 100-continue` has not sent
+/// Discards the body of a rejected request. A client that sent `Expect: 100-continue` has not sent
 /// its body yet. Reading would then tell it to send the body, so nothing is read.
 pub(crate) fn discard(headers: &HeaderMap, body: Body) {
     if !headers.contains_key(EXPECT) {

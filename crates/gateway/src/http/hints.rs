@@ -1,15 +1,15 @@
 //! Error hints in terms of HTTP routes and headers.
 
-use quorate_protocol::{BucketKind, BucketMismatch, BucketRequirement, MissingResource, Refusal};
+use quorate_protocol::{BucketKind, BucketMismatch, BucketRequirement, MissingResource, Rejection};
 
 /// The hint for a rejected request.
-pub(super) fn for_refusal(refusal: &Refusal) -> Option<String> {
-    Some(match refusal {
-        Refusal::BucketMismatch(mismatch) => for_mismatch(mismatch),
-        Refusal::NotFound(MissingResource::Bucket(name, _)) => {
+pub(super) fn for_rejection(rejection: &Rejection) -> Option<String> {
+    Some(match rejection {
+        Rejection::BucketMismatch(mismatch) => for_mismatch(mismatch),
+        Rejection::NotFound(MissingResource::Bucket(name, _)) => {
             format!("create it with PUT /v1/buckets/{name}")
         }
-        Refusal::TooManySiblings { .. } | Refusal::SiblingsTooLarge { .. } => {
+        Rejection::TooManySiblings { .. } | Rejection::SiblingsTooLarge { .. } => {
             "GET the key and PUT a merged value with the returned Quorate-Context".to_owned()
         }
         other => other.default_hint()?.to_owned(),
@@ -24,7 +24,7 @@ fn for_mismatch(mismatch: &BucketMismatch) -> String {
     };
     match (mismatch.actual, mismatch.required) {
         (None, _) => format!("create it with PUT {path} and the body {properties}"),
-        (Some(BucketKind::Register | BucketKind::Lww), _) | (_, BucketRequirement::Locks) => {
+        (Some(BucketKind::MultiValue | BucketKind::Lww), _) | (_, BucketRequirement::Locks) => {
             format!("use a bucket created with {properties}")
         }
         (Some(BucketKind::Redis), _) => "use a Redis client".to_owned(),

@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 use bytes::Bytes;
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::http2;
@@ -46,7 +46,7 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Stream
 
 /// The requests on a connection.
 #[derive(Default)]
-struct Activity {
+struct ConnectionActivity {
     /// The requests that have begun since the last check, or were open then.
     requests: Mutex<Vec<Weak<RequestState>>>,
 }
@@ -67,7 +67,7 @@ impl RequestState {
     }
 }
 
-impl Activity {
+impl ConnectionActivity {
     fn begin(&self) -> Arc<RequestState> {
         let request = Arc::new(RequestState::default());
         request.set_waiting(true);
@@ -155,9 +155,9 @@ pub(crate) async fn serve<I, R, F>(
 where
     I: AsyncRead + AsyncWrite + Unpin + 'static,
     R: Fn(hyper::Request<Incoming>) -> F,
-    F: Future<Output = Result<Response, Infallible>> + Send + 'static,
+    F: Future<Output = Result<HttpResponse, Infallible>> + Send + 'static,
 {
-    let activity = Arc::new(Activity::default());
+    let activity = Arc::new(ConnectionActivity::default());
     let service = {
         let activity = Arc::clone(&activity);
         service_fn(move |request| {
@@ -186,7 +186,7 @@ where
     }
 }
 
-async fn until_stalled(activity: &Activity, idle_max: Duration) {
+async fn until_stalled(activity: &ConnectionActivity, idle_max: Duration) {
     loop {
         tokio::time::sleep(idle_max).await;
         if activity.is_stalled() {

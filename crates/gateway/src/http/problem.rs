@@ -3,14 +3,14 @@
 use axum::body::Body;
 use axum::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
-use axum::response::{IntoResponse, Response};
-use quorate_protocol::{QuorumCause, QuorumTimeout, Refusal, RegionReplicas, with_hint};
+use axum::response::{IntoResponse, Response as HttpResponse};
+use quorate_protocol::{QuorumCause, QuorumTimeout, RegionReplicas, Rejection, with_hint};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Value as Json, json};
 
 use super::hints;
 use super::tags::{CONTEXT, NO_VALUE};
-use crate::shared::quotas::Exceeded;
+use crate::shared::quotas::QuotaExceeded;
 
 /// Defines [`ProblemKind`] from one row for each kind: its status, slug and title, and the seconds
 /// after which another attempt makes sense, if it does.
@@ -53,20 +53,20 @@ kinds! {
     UnsupportedEncoding: UNSUPPORTED_MEDIA_TYPE, "unsupported-encoding",
         "Content encoding not supported";
     Unauthenticated: UNAUTHORIZED, "unauthenticated", "No valid token";
-    NotAllowed: FORBIDDEN, "not-allowed", "Not allowed";
-    ForeignOrigin: FORBIDDEN, "foreign-origin", "Origin not allowed";
-    WrongHost: MISDIRECTED_REQUEST, "wrong-host", "Unknown host name";
-    WrongMediaType: UNSUPPORTED_MEDIA_TYPE, "wrong-media-type", "Unsupported media type";
+    NotAllowed: FORBIDDEN, "permission-denied", "Not allowed";
+    ForeignOrigin: FORBIDDEN, "origin-not-allowed", "Origin not allowed";
+    WrongHost: MISDIRECTED_REQUEST, "unknown-host", "Unknown host name";
+    WrongMediaType: UNSUPPORTED_MEDIA_TYPE, "unsupported-media-type", "Unsupported media type";
     TooManyRequests: TOO_MANY_REQUESTS, "too-many-requests", "Too many requests", retry 1;
     RangeNotSatisfiable: RANGE_NOT_SATISFIABLE, "range-not-satisfiable", "Range not satisfiable";
-    Absent: NOT_FOUND, "absent", "No value";
+    Absent: NOT_FOUND, "key-not-found", "No value";
     NoSuchRoute: NOT_FOUND, "no-such-route", "No such route";
     MethodNotAllowed: METHOD_NOT_ALLOWED, "method-not-allowed", "Method not allowed";
-    BodyStalled: REQUEST_TIMEOUT, "body-stalled", "Request body timeout";
+    BodyStalled: REQUEST_TIMEOUT, "body-timeout", "Request body timeout";
     TooManySiblings: CONFLICT, "too-many-siblings", "Too many siblings";
     TooLarge: PAYLOAD_TOO_LARGE, "too-large", "Value too large";
-    Impossible: UNPROCESSABLE_ENTITY, "impossible", "Unprocessable request";
-    NotYet: UNPROCESSABLE_ENTITY, "not-yet", "Not supported yet";
+    Impossible: UNPROCESSABLE_ENTITY, "invalid-argument", "Unprocessable request";
+    NotYet: UNPROCESSABLE_ENTITY, "not-supported", "Not supported yet";
     Internal: INTERNAL_SERVER_ERROR, "internal", "Internal error";
     Unavailable: SERVICE_UNAVAILABLE, "unavailable", "Quorum unavailable", retry 1;
     Overloaded: SERVICE_UNAVAILABLE, "overloaded", "Overloaded", retry 1;
@@ -74,7 +74,7 @@ kinds! {
     NodeRemoved: SERVICE_UNAVAILABLE, "node-removed", "Node removed", retry 1;
     // Some problems take longer to resolve. A failed disk, for example, needs an operator.
     DiskFailed: SERVICE_UNAVAILABLE, "disk-failed", "Disk failed", retry 30;
-    WrongLayout: SERVICE_UNAVAILABLE, "wrong-layout", "Layout version mismatch", retry 1;
+    WrongLayout: SERVICE_UNAVAILABLE, "layout-mismatch", "Layout version mismatch", retry 1;
     Corrupt: SERVICE_UNAVAILABLE, "corrupt", "Corrupt record", retry 1;
     Recovering: SERVICE_UNAVAILABLE, "recovering", "Replica not ready", retry 1;
     NotReady: SERVICE_UNAVAILABLE, "not-ready", "Not ready", retry 1;
@@ -90,8 +90,8 @@ kinds! {
     SessionNotSatisfied: SERVICE_UNAVAILABLE, "session-not-satisfied",
         "Session guarantee not met", retry 1;
     ReadFailed: SERVICE_UNAVAILABLE, "read-failed", "Disk read failed", retry 1;
-    ClockOff: SERVICE_UNAVAILABLE, "clock-off", "Clock not synchronized", retry 30;
-    NotBegun: SERVICE_UNAVAILABLE, "not-begun", "Batch deadline exceeded", retry 1;
+    ClockOff: SERVICE_UNAVAILABLE, "clock-skew", "Clock not synchronized", retry 30;
+    NotBegun: SERVICE_UNAVAILABLE, "batch-deadline-exceeded", "Batch deadline exceeded", retry 1;
     QuorumTimeout: GATEWAY_TIMEOUT, "quorum-timeout", "Quorum timeout", retry 1;
 }
 
@@ -153,8 +153,8 @@ impl Problem {
     }
 
     /// The problem for a credential that has exceeded a rate limit.
-    pub(crate) fn too_many_requests(credential: &str, exceeded: Exceeded) -> Self {
-        let Exceeded { setting, wait } = exceeded;
+    pub(crate) fn too_many_requests(credential: &str, exceeded: QuotaExceeded) -> Self {
+        let QuotaExceeded { setting, wait } = exceeded;
         let detail = format!(
             "rate limit exceeded: credential '{credential}' on this node ({setting}); retry later."
         );
@@ -205,10 +205,10 @@ impl Serialize for Problem {
 }
 
 impl IntoResponse for Problem {
-    fn into_response(self) -> Response {
+    fn into_response(self) -> HttpResponse {
         // Strings, numbers and maps with string keys always serialise.
         let body = serde_json::to_vec(&self).unwrap_or_default();
-        let mut response = Response::new(Body::from(body));
+        let mut response = HttpResponse::new(Body::from(body));
         *response.status_mut() = self.status();
         let headers = response.headers_mut();
         headers.insert(
@@ -231,64 +231,66 @@ impl IntoResponse for Problem {
     }
 }
 
-impl From<Refusal> for Problem {
-    fn from(refusal: Refusal) -> Self {
-        let detail = sentence(&with_hint(&refusal, hints::for_refusal(&refusal)));
+impl From<Rejection> for Problem {
+    fn from(rejection: Rejection) -> Self {
+        let detail = sentence(&with_hint(&rejection, hints::for_rejection(&rejection)));
         let problem = |kind| Problem::new(kind, detail.clone());
-        match refusal {
-            Refusal::Malformed(_) => problem(ProblemKind::Malformed),
-            Refusal::BadContext(_) => problem(ProblemKind::BadContext),
-            Refusal::TooLarge { size, limit } => problem(ProblemKind::TooLarge)
+        match rejection {
+            Rejection::Malformed(_) => problem(ProblemKind::Malformed),
+            Rejection::BadContext(_) => problem(ProblemKind::BadContext),
+            Rejection::TooLarge { size, limit } => problem(ProblemKind::TooLarge)
                 .with("size", size)
                 .with("limit", limit),
-            Refusal::ChangeBlocked(_) if refusal.is_conflict() => problem(ProblemKind::Conflict),
-            Refusal::Impossible(_) | Refusal::BucketMismatch(_) | Refusal::ChangeBlocked(_) => {
-                problem(ProblemKind::Impossible)
+            Rejection::ChangeBlocked(_) if rejection.is_conflict() => {
+                problem(ProblemKind::Conflict)
             }
-            Refusal::TooManySiblings { count, limit } => problem(ProblemKind::TooManySiblings)
+            Rejection::Impossible(_)
+            | Rejection::BucketMismatch(_)
+            | Rejection::ChangeBlocked(_) => problem(ProblemKind::Impossible),
+            Rejection::TooManySiblings { count, limit } => problem(ProblemKind::TooManySiblings)
                 .with("count", count)
                 .with("limit", limit),
-            Refusal::SiblingsTooLarge { size, limit } => problem(ProblemKind::TooManySiblings)
+            Rejection::SiblingsTooLarge { size, limit } => problem(ProblemKind::TooManySiblings)
                 .with("size", size)
                 .with("limit", limit),
-            Refusal::Unavailable {
+            Rejection::Unavailable {
                 needed,
-                answered,
+                responded,
                 regions,
             } => problem(ProblemKind::Unavailable)
                 .with("needed", needed)
-                .with("answered", answered)
+                .with("responded", responded)
                 .with_regions(&regions),
-            Refusal::NoReplicas(_) => problem(ProblemKind::Unavailable)
+            Rejection::NoReplicas(_) => problem(ProblemKind::Unavailable)
                 .with("needed", 1)
-                .with("answered", 0),
-            Refusal::Overloaded => problem(ProblemKind::Overloaded),
-            Refusal::Draining => problem(ProblemKind::Draining),
-            Refusal::NodeRemoved => problem(ProblemKind::NodeRemoved),
-            Refusal::DiskFailed(_) => problem(ProblemKind::DiskFailed),
-            Refusal::WrongLayout { version } => {
+                .with("responded", 0),
+            Rejection::Overloaded => problem(ProblemKind::Overloaded),
+            Rejection::Draining => problem(ProblemKind::Draining),
+            Rejection::NodeRemoved => problem(ProblemKind::NodeRemoved),
+            Rejection::DiskFailed(_) => problem(ProblemKind::DiskFailed),
+            Rejection::WrongLayout { version } => {
                 problem(ProblemKind::WrongLayout).with("layout_version", version)
             }
-            Refusal::Corrupt(_) => problem(ProblemKind::Corrupt),
-            Refusal::Recovering(_) => problem(ProblemKind::Recovering),
-            Refusal::NotAllowed(_) => problem(ProblemKind::NotAllowed),
-            Refusal::ConditionFailed(_) => problem(ProblemKind::ConditionFailed),
-            Refusal::Conflict(_) => problem(ProblemKind::Conflict),
-            Refusal::NotFound(_) => problem(ProblemKind::NotFound),
-            Refusal::BucketChanged(_) => problem(ProblemKind::BucketChanged),
-            Refusal::DiskFull { .. } => problem(ProblemKind::DiskFull),
-            Refusal::HintsFull { .. } => problem(ProblemKind::HintsFull),
-            Refusal::SessionNotSatisfied => problem(ProblemKind::SessionNotSatisfied),
-            Refusal::ReadFailed(_) => problem(ProblemKind::ReadFailed),
-            Refusal::ClockOff(_) => problem(ProblemKind::ClockOff),
+            Rejection::Corrupt(_) => problem(ProblemKind::Corrupt),
+            Rejection::Recovering(_) => problem(ProblemKind::Recovering),
+            Rejection::NotAllowed(_) => problem(ProblemKind::NotAllowed),
+            Rejection::ConditionFailed(_) => problem(ProblemKind::ConditionFailed),
+            Rejection::Conflict(_) => problem(ProblemKind::Conflict),
+            Rejection::NotFound(_) => problem(ProblemKind::NotFound),
+            Rejection::BucketChanged(_) => problem(ProblemKind::BucketChanged),
+            Rejection::DiskFull { .. } => problem(ProblemKind::DiskFull),
+            Rejection::HintsFull { .. } => problem(ProblemKind::HintsFull),
+            Rejection::SessionNotSatisfied => problem(ProblemKind::SessionNotSatisfied),
+            Rejection::ReadFailed(_) => problem(ProblemKind::ReadFailed),
+            Rejection::ClockOff(_) => problem(ProblemKind::ClockOff),
         }
     }
 }
 
 impl From<QuorumTimeout> for Problem {
     fn from(timeout: QuorumTimeout) -> Self {
-        let hint = "in a register bucket, retry a put with the same Quorate-Context (this may add \
-                    a sibling)";
+        let hint = "in a multi-value bucket, retry a put with the same Quorate-Context (this may \
+            add a sibling)";
         Problem::quorum_timeout(timeout, hint)
     }
 }
@@ -297,7 +299,7 @@ impl Problem {
     /// The problem for an operation on a CRDT that missed its quorum. The operation may have
     /// happened.
     pub(crate) fn of_change(timeout: QuorumTimeout) -> Self {
-        let hint = "retry an increment without ttl with the same op_id and \"again\": true, so \
+        let hint = "retry an increment without ttl with the same op_id and \"retry\": true, so \
                     that it counts once";
         Problem::quorum_timeout(timeout, hint)
     }
@@ -315,7 +317,7 @@ impl Problem {
             sentence(&with_hint(&timeout, hint)),
         )
         .with("needed", timeout.needed)
-        .with("answered", timeout.answered)
+        .with("responded", timeout.responded)
         .with("timed_out", timeout.timed_out)
         .with("cause", timeout.cause().name())
         .with("may_have_written", json!(timeout.may_have_written))
@@ -342,7 +344,7 @@ mod tests {
         let problem = Problem::new(ProblemKind::Absent, "Nothing here.").with("count", 3);
         assert_eq!(
             serde_json::to_string(&problem).unwrap(),
-            "{\"type\":\"urn:quorate:problem:absent\",\"title\":\"No value\",\
+            "{\"type\":\"urn:quorate:problem:key-not-found\",\"title\":\"No value\",\
              \"status\":404,\"detail\":\"Nothing here.\",\"count\":3}"
         );
     }

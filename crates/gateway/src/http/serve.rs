@@ -10,7 +10,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
 use axum::http::{StatusCode, Version};
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tower::ServiceExt as _;
 
-use super::gateway::Closing;
+use super::gateway::ShutdownSignal;
 use super::http2;
 use crate::shared::connections::{
     ConnectionStats, DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept,
@@ -29,8 +29,8 @@ use crate::shared::connections::{
 use crate::shared::limits::Limits;
 use crate::shared::listener::Listener;
 use crate::shared::min_rate::MinRateStream;
-use crate::shared::shares::Client;
-use crate::shared::tls::{self, Tls};
+use crate::shared::shares::ClientAddress;
+use crate::shared::tls::{self, ServerTls};
 
 /// How long idle connections stay open after a shutdown begins. A client may be sending its next
 /// request just then. If the connection were closed at once, the client could not know whether the
@@ -56,7 +56,7 @@ const TOO_MANY: &str = "HTTP/1.1 503 Service Unavailable\r\n\
 /// Pass the same `limits` as to the router. It needs a tokio runtime with I/O and timer enabled.
 pub async fn serve<F>(
     listener: impl Into<Listener>,
-    tls: Option<Arc<Tls>>,
+    tls: Option<Arc<ServerTls>>,
     router: Router,
     limits: Limits,
     stats: Arc<ConnectionStats>,
@@ -93,14 +93,14 @@ pub async fn serve<F>(
 struct Server<'a> {
     router: &'a Router,
     limits: &'a Limits,
-    tls: &'a Option<Arc<Tls>>,
+    tls: &'a Option<Arc<ServerTls>>,
     closing: &'a watch::Receiver<bool>,
 }
 
 /// Serves a connection.
 fn connect(
     stream: TcpStream,
-    client: Client,
+    client: ClientAddress,
     place: Arc<OpenConnection>,
     server: Server<'_>,
     watcher: Watcher,
@@ -119,7 +119,9 @@ fn connect(
         let respond = move |request: hyper::Request<Incoming>| {
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(client);
-            request.extensions_mut().insert(Closing(closing.clone()));
+            request
+                .extensions_mut()
+                .insert(ShutdownSignal(closing.clone()));
             request.extensions_mut().insert(Arc::clone(&place));
             let (router, closing) = (router.clone(), closing.clone());
             let version = request.version();
@@ -176,7 +178,7 @@ async fn serve_http1<I, R, F>(
 where
     I: AsyncRead + AsyncWrite + Unpin + 'static,
     R: Fn(hyper::Request<Incoming>) -> F,
-    F: Future<Output = Result<Response, Infallible>>,
+    F: Future<Output = Result<HttpResponse, Infallible>>,
 {
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -198,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_refusal_of_a_connection_has_the_right_length() {
+    fn the_rejection_of_a_connection_has_the_right_length() {
         let (head, body) = TOO_MANY.split_once("\r\n\r\n").unwrap();
         assert!(
             head.contains(&format!("content-length: {}\r\n", body.len())),

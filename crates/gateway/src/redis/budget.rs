@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use quorate_redis::{ARGUMENT_BYTES, Error, KeyCommand};
 
-use crate::shared::shares::Share;
+use crate::shared::shares::ResourcePermit;
 
 /// After handling so many bytes, a connection lets other tasks run. They take about a millisecond.
 const SLICE_BYTES: usize = 256 << 10;
@@ -24,39 +24,39 @@ pub(crate) fn size_of(argv: &[Bytes]) -> usize {
 }
 
 /// The error for a command that was not run, because its reply has no room.
-pub(crate) fn no_room() -> Error {
+pub(crate) fn out_of_memory() -> Error {
     let why =
         "too many replies are in memory, and nothing was changed: send fewer commands at once";
-    Error::NoRoom(why.into())
+    Error::OutOfMemory(why.into())
 }
 
 /// The memory of a connection, or of a pipeline. A little is its own, so that small commands work
 /// while other clients use all they can. The rest is a share of the frontend's memory. Clones count
 /// together, and the last one releases the share.
 #[derive(Clone)]
-pub(crate) struct Memory(Arc<Mutex<Taken>>);
+pub(crate) struct MemoryBudget(Arc<Mutex<MemoryUsage>>);
 
-struct Taken {
+struct MemoryUsage {
     bytes: usize,
     own_bytes: usize,
-    share: Share,
+    share: ResourcePermit,
 }
 
-impl Memory {
-    pub(crate) fn new(share: Share, own_bytes: usize) -> Memory {
-        Memory(Arc::new(Mutex::new(Taken {
+impl MemoryBudget {
+    pub(crate) fn new(share: ResourcePermit, own_bytes: usize) -> MemoryBudget {
+        MemoryBudget(Arc::new(Mutex::new(MemoryUsage {
             bytes: 0,
             own_bytes,
             share,
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Taken> {
+    fn lock(&self) -> MutexGuard<'_, MemoryUsage> {
         // Nothing panics under this lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// See [`Share::assign`].
+    /// See [`ResourcePermit::assign`].
     pub(crate) fn assign(&self, credential: &Arc<str>) -> bool {
         self.lock().share.assign(credential)
     }
@@ -68,7 +68,7 @@ impl Memory {
     pub(crate) fn take(&self, bytes: usize) -> Result<(), Error> {
         let mut taken = self.lock();
         let bytes = taken.bytes.saturating_add(bytes);
-        taken.resize(bytes).then_some(()).ok_or_else(no_room)
+        taken.resize(bytes).then_some(()).ok_or_else(out_of_memory)
     }
 
     /// Releases memory that was taken.
@@ -84,7 +84,7 @@ impl Memory {
     }
 }
 
-impl Taken {
+impl MemoryUsage {
     fn resize(&mut self, bytes: usize) -> bool {
         let [old, new] = [self.bytes, bytes].map(|all| all.saturating_sub(self.own_bytes));
         if new < old {
@@ -100,12 +100,12 @@ impl Taken {
 /// The bytes that the commands of one write may create without carrying them. The frontend counts
 /// them as if the client had sent them, because all replicas receive and store them.
 #[derive(Default)]
-pub(crate) struct Padding {
+pub(crate) struct PaddingBudget {
     by_key: BTreeMap<Bytes, usize>,
     bytes: usize,
 }
 
-impl Padding {
+impl PaddingBudget {
     /// Adds a command. `bytes_max` is the limit of a value.
     pub(crate) fn add(&mut self, key: &Bytes, command: &KeyCommand, bytes_max: usize) {
         let bytes = command.padding_bytes(bytes_max);
@@ -124,11 +124,11 @@ impl Padding {
 /// Divides long work into slices. The frontend shares its thread with all other clients, and with
 /// the node itself.
 #[derive(Default)]
-pub(crate) struct Pace {
+pub(crate) struct YieldBudget {
     bytes: usize,
 }
 
-impl Pace {
+impl YieldBudget {
     /// Counts bytes that were handled. Lets other tasks run at the end of a slice.
     pub(crate) async fn spend(&mut self, bytes: usize) {
         self.bytes += bytes;

@@ -11,7 +11,7 @@
 //! - `store`: the store client, with authorization, rate limits and backpressure.
 //! - `budget` and `stats`: memory accounting and statistics.
 //!
-//! *Invariant:* a command that is not in the table is refused, and changes nothing.
+//! *Invariant:* a command that is not in the table is rejected, and changes nothing.
 //!
 //! *Invariant:* the frontend takes memory before a client makes it keep something, and yields to
 //! other tasks after each slice of work.

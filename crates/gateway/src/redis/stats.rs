@@ -1,7 +1,7 @@
 //! Statistics of the Redis frontend, for metrics, `INFO` and `quorate status`.
 //!
 //! Many libraries hide errors from their application, so these numbers are often the only sign that
-//! a command is refused.
+//! a command is rejected.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -30,7 +30,7 @@ pub enum Outcome {
     Denied,
     /// The command has exceeded a limit of size, work, memory or disk space.
     OverLimit,
-    /// Too few replicas were in reach, or it is unknown whether a write was stored.
+    /// Too few replicas were reachable, or it is unknown whether a write was stored.
     Unavailable,
 }
 
@@ -60,11 +60,11 @@ impl Outcome {
 
     /// Whether Quorate has not done what a correct command asked for. Operators must see this.
     #[must_use]
-    pub fn is_refusal(self) -> bool {
+    pub fn is_rejection(self) -> bool {
         !matches!(self, Outcome::Ok | Outcome::Invalid)
     }
 
-    /// Load balancers send `PING` without a token each second. That must not look like a refusal.
+    /// Load balancers send `PING` without a token each second. That must not look like a rejection.
     fn as_counted(self, name: &str) -> Outcome {
         match (self, name) {
             (Outcome::Denied, "ping") => Outcome::Invalid,
@@ -79,7 +79,7 @@ pub(crate) fn outcome_of(error: &Error) -> Outcome {
         Error::Invalid(_) | Error::WrongType | Error::Other(_) => Outcome::Invalid,
         Error::Unsupported(_) => Outcome::Unsupported,
         Error::NoAuth(_) | Error::WrongPass(_) | Error::NoPermission(_) => Outcome::Denied,
-        Error::TooLarge(_) | Error::OverBudget | Error::NoRoom(_) => Outcome::OverLimit,
+        Error::TooLarge(_) | Error::OverBudget | Error::OutOfMemory(_) => Outcome::OverLimit,
         Error::Loading(_)
         | Error::NoReplicas(_)
         | Error::Unavailable(_)
@@ -99,13 +99,13 @@ pub struct CommandCount {
 }
 
 #[derive(Clone, Copy, Default, Debug)]
-struct Tally {
+struct OutcomeCounter {
     count: u64,
     is_logged: bool,
 }
 
 /// For each name, a tally for each of [`Outcome::ALL`].
-type Tallies = HashMap<&'static str, [Tally; Outcome::ALL.len()]>;
+type Tallies = HashMap<&'static str, [OutcomeCounter; Outcome::ALL.len()]>;
 
 /// Statistics of the Redis frontend, since its start.
 ///
@@ -147,24 +147,24 @@ impl RedisStats {
         self.tallies().entry(name).or_default()[outcome as usize].count += 1;
     }
 
-    /// Counts a command that has got this reply. Logs the first refusal of each kind.
+    /// Counts a command that has got this reply. Logs the first rejection of each kind.
     pub(crate) fn count_reply(&self, name: &'static str, reply: &Reply) {
         let outcome = reply.error().map_or(Outcome::Ok, outcome_of);
         self.count(name, outcome);
-        if let Some(error) = reply.error().filter(|_| outcome.is_refusal()) {
-            self.log_first_refusal(name, outcome, error);
+        if let Some(error) = reply.error().filter(|_| outcome.is_rejection()) {
+            self.log_first_rejection(name, outcome, error);
         }
     }
 
-    /// Logs a refusal, if it is the first one with this name and this outcome. Returns whether it
+    /// Logs a rejection, if it is the first one with this name and this outcome. Returns whether it
     /// was. The error must contain no values and no tokens.
-    pub fn log_first_refusal(
+    pub fn log_first_rejection(
         &self,
         name: &'static str,
         outcome: Outcome,
         error: &dyn Display,
     ) -> bool {
-        if !outcome.as_counted(name).is_refusal() {
+        if !outcome.as_counted(name).is_rejection() {
             return false;
         }
         let was_logged = {
@@ -178,7 +178,7 @@ impl RedisStats {
                 command = name,
                 outcome = outcome.name(),
                 error,
-                "a command of a Redis client was refused; further ones are only counted, in \
+                "a command of a Redis client was rejected; further ones are only counted, in \
                  quorate_redis_commands_total"
             );
         }
@@ -213,7 +213,7 @@ impl RedisStats {
     pub fn commands(&self) -> Vec<CommandCount> {
         let mut counts = Vec::new();
         for (name, tallies) in &*self.tallies() {
-            for (outcome, &Tally { count, .. }) in Outcome::ALL.into_iter().zip(tallies) {
+            for (outcome, &OutcomeCounter { count, .. }) in Outcome::ALL.into_iter().zip(tallies) {
                 counts.extend((count > 0).then_some(CommandCount {
                     name,
                     outcome,
@@ -275,23 +275,24 @@ mod tests {
     }
 
     #[test]
-    fn the_check_of_a_load_balancer_is_no_refusal() {
+    fn the_check_of_a_load_balancer_is_no_rejection() {
         let stats = RedisStats::default();
         stats.count("ping", Outcome::Denied);
-        assert!(!stats.commands()[0].outcome.is_refusal());
-        assert!(!stats.log_first_refusal("ping", Outcome::Denied, &"NOAUTH"));
+        assert!(!stats.commands()[0].outcome.is_rejection());
+        assert!(!stats.log_first_rejection("ping", Outcome::Denied, &"NOAUTH"));
     }
 
     #[test]
-    fn only_the_first_refusal_of_each_name_and_outcome_is_logged() {
+    fn only_the_first_rejection_of_each_name_and_outcome_is_logged() {
         let stats = RedisStats::default();
-        let refusals = [
+        let rejections = [
             ("lpush", Outcome::Unsupported),
             ("set", Outcome::Denied),
             ("set", Outcome::OverLimit),
         ];
-        let logged = (0..1_000).flat_map(|_| refusals);
-        let logged = logged.filter(|(name, outcome)| stats.log_first_refusal(name, *outcome, &""));
-        assert_eq!(logged.collect::<Vec<_>>(), refusals);
+        let logged = (0..1_000).flat_map(|_| rejections);
+        let logged =
+            logged.filter(|(name, outcome)| stats.log_first_rejection(name, *outcome, &""));
+        assert_eq!(logged.collect::<Vec<_>>(), rejections);
     }
 }

@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_access::audit::{Actor, Protocol};
-use quorate_access::{Credential, Denied};
-use quorate_protocol::{Answer, Flow, Get, Header, Options, Refusal, Request};
+use quorate_access::{AuthError, Credential};
+use quorate_protocol::{Flow, Get, Header, Options, Rejection, Request, Response};
 
 use super::backend::{Backend, Experiment, Origin};
-use super::run_queue::{self, Begun};
-use super::shares::{Client, Payer, Share, Shares};
+use super::run_queue::{self, InFlightGuard};
+use super::shares::{ClientAddress, QuotaKey, ResourcePermit, ResourcePool};
 
 /// A shed request that has not waited in a queue is answered after this time. Otherwise clients
-/// that retry at once would keep the thread busy with refusals.
-const REFUSAL_DELAY: Duration = Duration::from_millis(20);
+/// that retry at once would keep the thread busy with rejections.
+const REJECTION_DELAY: Duration = Duration::from_millis(20);
 
 /// Who may use a gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -27,15 +27,15 @@ pub struct AccessRules {
     /// The origins of web pages that may send requests, such as `https://shop.example.org`.
     pub origins: Vec<String>,
     /// Which routes this address serves.
-    pub routes: Routes,
-    /// Whether the scripts of Redis clients are refused.
-    pub refuses_scripts: bool,
+    pub routes: RouteScope,
+    /// Whether the scripts of Redis clients are rejected.
+    pub rejects_scripts: bool,
 }
 
 /// The routes that an address serves. Every address also serves the public ones. The routes of
 /// administrators are `/metrics`, `/v1/cluster` and all below it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Routes {
+pub enum RouteScope {
     /// All routes.
     #[default]
     All,
@@ -47,21 +47,24 @@ pub enum Routes {
 
 /// The credential of a request.
 #[derive(Clone)]
-pub(crate) struct Sender {
+pub(crate) struct RequestCredential {
     token: Arc<str>,
     /// The credential's name.
     pub(crate) name: Arc<str>,
 }
 
-impl Sender {
+impl RequestCredential {
     /// The client that has sent this token.
-    pub(crate) async fn of(backend: &dyn Backend, token: &str) -> Result<Sender, Denied> {
+    pub(crate) async fn of(
+        backend: &dyn Backend,
+        token: &str,
+    ) -> Result<RequestCredential, AuthError> {
         let mut found = backend.credential(token);
-        if found.as_ref().is_err_and(Denied::may_be_outdated) {
+        if found.as_ref().is_err_and(AuthError::may_be_outdated) {
             backend.refresh_credentials().await;
             found = backend.credential(token);
         }
-        Ok(Sender {
+        Ok(RequestCredential {
             token: token.into(),
             name: found?.name.as_str().into(),
         })
@@ -75,17 +78,17 @@ impl Sender {
 pub(crate) struct RestrictedBackend {
     backend: Arc<dyn Backend>,
     /// `None` allows every request.
-    sender: Option<Sender>,
+    sender: Option<RequestCredential>,
     /// The requests that the backend handles, over all clients.
-    requests: Arc<Shares>,
-    client: Option<Client>,
+    requests: Arc<ResourcePool>,
+    client: Option<ClientAddress>,
     prefers_backpressure: bool,
     protocol: Protocol,
 }
 
 impl RestrictedBackend {
     /// Access without a token, to all of the backend.
-    pub(crate) fn new(backend: Arc<dyn Backend>, requests: Arc<Shares>) -> Self {
+    pub(crate) fn new(backend: Arc<dyn Backend>, requests: Arc<ResourcePool>) -> Self {
         RestrictedBackend {
             backend,
             sender: None,
@@ -104,7 +107,11 @@ impl RestrictedBackend {
     }
 
     /// Access to the same backend for this sender, at this address.
-    pub(crate) fn of(&self, sender: Option<Sender>, client: Option<Client>) -> Self {
+    pub(crate) fn of(
+        &self,
+        sender: Option<RequestCredential>,
+        client: Option<ClientAddress>,
+    ) -> Self {
         RestrictedBackend {
             sender,
             client,
@@ -113,7 +120,7 @@ impl RestrictedBackend {
     }
 
     /// The same access for another sender.
-    pub(crate) fn with_sender(&self, sender: Option<Sender>) -> Self {
+    pub(crate) fn with_sender(&self, sender: Option<RequestCredential>) -> Self {
         RestrictedBackend {
             sender,
             ..self.clone()
@@ -121,15 +128,15 @@ impl RestrictedBackend {
     }
 
     /// Who is charged for the sender's watches and subscriptions.
-    pub(crate) fn payer(&self) -> Payer {
+    pub(crate) fn quota_key(&self) -> QuotaKey {
         match &self.sender {
-            Some(sender) => Payer::Credential(Arc::clone(&sender.name)),
-            None => self.client.map_or(Payer::Local, Payer::Address),
+            Some(sender) => QuotaKey::Credential(Arc::clone(&sender.name)),
+            None => self.client.map_or(QuotaKey::Local, QuotaKey::Address),
         }
     }
 
     /// An empty share of a resource, for the sender's address and credential.
-    pub(crate) fn share_of(&self, resource: &Arc<Shares>) -> Share {
+    pub(crate) fn share_of(&self, resource: &Arc<ResourcePool>) -> ResourcePermit {
         resource.share_at(self.client, self.sender.as_ref().map(|sender| &sender.name))
     }
 
@@ -142,26 +149,26 @@ impl RestrictedBackend {
     pub(crate) fn actor(&self) -> Actor<'_> {
         Actor {
             credential: self.sender.as_ref().map(|sender| &*sender.name),
-            address: self.client.map(Client::address),
+            address: self.client.map(ClientAddress::address),
             protocol: self.protocol,
         }
     }
 
     /// Why the sender's token is not accepted now, if it has sent one. Logs the failure.
-    pub(crate) fn denied(&self) -> Option<Denied> {
+    pub(crate) fn denied(&self) -> Option<AuthError> {
         let denied = self.backend.credential(&self.sender.as_ref()?.token).err();
         denied.inspect(|denied| self.actor().credential_denied(denied))
     }
 
     /// Checks that the token allows a request, and logs a failure.
-    pub(crate) fn check_request(&self, request: &Request) -> Result<(), Refusal> {
+    pub(crate) fn check_request(&self, request: &Request) -> Result<(), Rejection> {
         let credential = self.credential()?;
         let checked = credential.map_or(Ok(()), |credential| credential.check(request));
-        checked.inspect_err(|refusal| self.actor().request_rejected(request, refusal))
+        checked.inspect_err(|rejection| self.actor().request_rejected(request, rejection))
     }
 
     /// Checks that the token allows reading a bucket, and logs a failure.
-    pub(crate) fn check_reads(&self, bucket: &str) -> Result<(), Refusal> {
+    pub(crate) fn check_reads(&self, bucket: &str) -> Result<(), Rejection> {
         self.check_request(&Request::Get(Get::new(bucket, "", Options::default())))
     }
 
@@ -177,31 +184,31 @@ impl RestrictedBackend {
         self.allows(&Request::Get(Get::new(bucket, "", Options::default())))
     }
 
-    fn credential(&self) -> Result<Option<Arc<Credential>>, Refusal> {
+    fn credential(&self) -> Result<Option<Arc<Credential>>, Rejection> {
         let found = self
             .sender
             .as_ref()
             .map(|sender| self.backend.credential(&sender.token));
         found.transpose().map_err(|denied| {
             self.actor().credential_denied(&denied);
-            Refusal::NotAllowed(format!("the token is not accepted: {denied}"))
+            Rejection::NotAllowed(format!("the token is not accepted: {denied}"))
         })
     }
 
-    fn authorize(&self, header: &mut Header, request: &Request) -> Result<(), Refusal> {
+    fn authorize(&self, header: &mut Header, request: &Request) -> Result<(), Rejection> {
         let Some(credential) = self.credential()? else {
             return Ok(());
         };
         let checked = credential.authorize(header, request);
-        checked.inspect_err(|refusal| self.actor().request_rejected(request, refusal))
+        checked.inspect_err(|rejection| self.actor().request_rejected(request, rejection))
     }
 
     /// Carries out the request, if the token allows it.
-    pub(crate) async fn call(&self, mut header: Header, request: Request) -> Answer {
-        if let Err(refusal) = self.authorize(&mut header, &request) {
-            return Answer::Refused(refusal);
+    pub(crate) async fn call(&self, mut header: Header, request: Request) -> Response {
+        if let Err(rejection) = self.authorize(&mut header, &request) {
+            return Response::Rejected(rejection);
         }
-        // The node answers these even if it is overloaded.
+        // The node responds to these even if it is overloaded.
         let is_status = matches!(
             request,
             Request::Status | Request::Layouts | Request::Describe
@@ -211,8 +218,8 @@ impl RestrictedBackend {
         if !is_status && !place.grow(1) {
             self.backend.count_shed();
             self.actor()
-                .request_rejected(&request, &Refusal::Overloaded);
-            return Answer::Refused(Refusal::Overloaded);
+                .request_rejected(&request, &Rejection::Overloaded);
+            return Response::Rejected(Rejection::Overloaded);
         }
         let origin = Origin {
             flow: self.flow(),
@@ -220,13 +227,13 @@ impl RestrictedBackend {
         };
         let _begun = run_queue::begin(origin.flow);
         let audit = self.actor().begin(&request);
-        let answer = self.backend.call_for(origin, header, request).await;
+        let response = self.backend.call_for(origin, header, request).await;
         if let Some(entry) = audit {
-            entry.finish(&answer);
-        } else if let Answer::Refused(Refusal::NotAllowed(reason)) = &answer {
+            entry.finish(&response);
+        } else if let Response::Rejected(Rejection::NotAllowed(reason)) = &response {
             self.actor().authorization_failed("request", reason);
         }
-        answer
+        response
     }
 
     fn flow(&self) -> Flow {
@@ -237,18 +244,18 @@ impl RestrictedBackend {
     }
 
     /// Marks the current task as working on a request, until the result is dropped.
-    pub(crate) fn begin(&self) -> Begun {
+    pub(crate) fn begin(&self) -> InFlightGuard {
         run_queue::begin(self.flow())
     }
 
     /// Begins a read or a write of which only the head was read. Returns `None` if it is shed.
-    pub(crate) async fn begin_or_shed(&self) -> Option<Begun> {
+    pub(crate) async fn begin_or_shed(&self) -> Option<InFlightGuard> {
         let flow = self.flow();
         if !run_queue::sheds(flow) {
             if !self.backend.sheds(flow) {
                 return Some(self.begin());
             }
-            tokio::time::sleep(REFUSAL_DELAY).await;
+            tokio::time::sleep(REJECTION_DELAY).await;
         }
         self.backend.count_shed();
         None
@@ -259,7 +266,7 @@ impl RestrictedBackend {
     pub(crate) async fn experiment(
         &self,
         wanted: Option<Experiment>,
-    ) -> Result<Experiment, Refusal> {
+    ) -> Result<Experiment, Rejection> {
         self.check_metrics()?;
         if wanted.is_none() {
             return self.backend.experiment(None).await;
@@ -271,15 +278,15 @@ impl RestrictedBackend {
     }
 
     /// The metrics, if the token allows reading them.
-    pub(crate) fn metrics(&self) -> Result<String, Refusal> {
+    pub(crate) fn metrics(&self) -> Result<String, Rejection> {
         self.check_metrics()?;
         self.backend.metrics()
     }
 
     /// Checks that the token allows reading metrics.
-    fn check_metrics(&self) -> Result<(), Refusal> {
+    fn check_metrics(&self) -> Result<(), Rejection> {
         let credential = self.credential()?;
         let checked = credential.map_or(Ok(()), |credential| credential.check_metrics());
-        checked.inspect_err(|refusal| self.actor().authorization_failed("metrics", refusal))
+        checked.inspect_err(|rejection| self.actor().authorization_failed("metrics", rejection))
     }
 }

@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_access::{Credential, Denied};
-use quorate_protocol::{Answer, Flow, Header, MissingResource, Refusal, Request};
+use quorate_access::{AuthError, Credential};
+use quorate_protocol::{Flow, Header, MissingResource, Rejection, Request, Response};
 use quorate_ring::Layout;
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ pub struct Origin {
     /// The client's flow.
     pub flow: Flow,
     /// The time that the frontend has spent on the client's connection since its previous request,
-    /// for example to encode the answer.
+    /// for example to encode the response.
     pub frontend_time: Duration,
 }
 
@@ -28,15 +28,20 @@ pub struct Origin {
 /// The gateway is not generic over its backend, because the compiler would generate all of its code
 /// again for each one.
 pub trait Backend: Send + Sync + 'static {
-    /// Carries out the request and returns its answer.
+    /// Carries out the request and returns its response.
     ///
-    /// The backend has to answer within the `timeout_ms` of the header, because the gateway has no
+    /// The backend has to respond within the `timeout_ms` of the header, because the gateway has no
     /// timer of its own. 0 means the backend's default. If the HTTP client disconnects, the gateway
     /// drops the future. The backend should then end the request, because it may wait for minutes.
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer>;
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response>;
 
     /// Like [`Backend::call`], for a backend with fair queueing among its clients.
-    fn call_for(&self, _origin: Origin, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+    fn call_for(
+        &self,
+        _origin: Origin,
+        header: Header,
+        request: Request,
+    ) -> BoxFuture<'_, Response> {
         self.call(header, request)
     }
 
@@ -59,7 +64,10 @@ pub trait Backend: Send + Sync + 'static {
     ///
     /// # Errors
     /// If the cluster has no experiments, or if this experiment is impossible.
-    fn experiment(&self, wanted: Option<Experiment>) -> BoxFuture<'_, Result<Experiment, Refusal>> {
+    fn experiment(
+        &self,
+        wanted: Option<Experiment>,
+    ) -> BoxFuture<'_, Result<Experiment, Rejection>> {
         let _ = wanted;
         Box::pin(async { Err(no_experiments()) })
     }
@@ -68,17 +76,17 @@ pub trait Backend: Send + Sync + 'static {
     ///
     /// # Errors
     /// If the backend is not a node, or if the client may not read them.
-    fn metrics(&self) -> Result<String, Refusal> {
+    fn metrics(&self) -> Result<String, Rejection> {
         let why = "metrics are not available on this endpoint; query a node";
-        Err(Refusal::NotFound(MissingResource::Other(why.to_owned())))
+        Err(Rejection::NotFound(MissingResource::Other(why.to_owned())))
     }
 
     /// The credential that a bearer token belongs to.
     ///
     /// # Errors
     /// Why the token is not accepted.
-    fn credential(&self, _token: &str) -> Result<Arc<Credential>, Denied> {
-        Err(Denied::Unknown)
+    fn credential(&self, _token: &str) -> Result<Arc<Credential>, AuthError> {
+        Err(AuthError::Unknown)
     }
 
     /// Reads the credentials again, because a client has sent an unknown token, which may be new.
@@ -98,13 +106,13 @@ pub struct Experiment {
     /// The names of the nodes that are stopped.
     pub stopped: Vec<String>,
     /// The names of the regions that are cut off from all others.
-    pub cut_off: Vec<String>,
+    pub partitioned: Vec<String>,
 }
 
-/// The refusal of a cluster that has no experiments.
+/// The rejection of a cluster that has no experiments.
 #[must_use]
-pub fn no_experiments() -> Refusal {
-    Refusal::NotFound(MissingResource::Other(
+pub fn no_experiments() -> Rejection {
+    Rejection::NotFound(MissingResource::Other(
         "experiments are available only in a `quorate dev` cluster".to_owned(),
     ))
 }

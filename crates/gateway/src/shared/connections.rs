@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use super::limits::Limits;
 use super::listener::Listener;
 use super::run_queue::RunQueue;
-use super::shares::{Client, Share};
+use super::shares::{ClientAddress, ResourcePermit};
 
 /// How long current requests may continue after a shutdown begins. This is longer than the default
 /// timeout of a request, so that ordinary requests can end. It is limited, because a client that
@@ -32,8 +32,8 @@ pub const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
 /// the system's queue, so without a pause the next attempt would fail at once.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A frontend logs at most one refused connection in this time.
-const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// A frontend logs at most one rejected connection in this time.
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long a client may take for the TLS handshake.
 pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ const PROVISIONAL_TIME_MAX: Duration = Duration::from_secs(3);
 pub struct ConnectionStats {
     open: AtomicUsize,
     accepted: AtomicU64,
-    refused: AtomicU64,
+    rejected: AtomicU64,
     timed_out: AtomicU64,
     response_bytes: AtomicUsize,
     watches: AtomicUsize,
@@ -66,10 +66,10 @@ impl ConnectionStats {
         self.accepted.load(Ordering::Relaxed)
     }
 
-    /// How many connections were refused because the limit was reached.
+    /// How many connections were rejected because the limit was reached.
     #[must_use]
-    pub fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
+    pub fn rejected(&self) -> u64 {
+        self.rejected.load(Ordering::Relaxed)
     }
 
     /// How many connections were closed because the client was idle, read a response too slowly, or
@@ -112,13 +112,13 @@ impl ConnectionStats {
 }
 
 /// Counts a watch until it is dropped.
-pub(crate) struct OpenWatch(Arc<ConnectionStats>);
+pub(crate) struct WatchGuard(Arc<ConnectionStats>);
 
-impl OpenWatch {
-    pub(crate) fn new(connection: Option<&Arc<OpenConnection>>) -> OpenWatch {
+impl WatchGuard {
+    pub(crate) fn new(connection: Option<&Arc<OpenConnection>>) -> WatchGuard {
         let stats = connection.map_or_else(Arc::default, |open| Arc::clone(&open.stats));
         stats.watches.fetch_add(1, Ordering::Relaxed);
-        OpenWatch(stats)
+        WatchGuard(stats)
     }
 
     pub(crate) fn count_failure(&self) {
@@ -126,7 +126,7 @@ impl OpenWatch {
     }
 }
 
-impl Drop for OpenWatch {
+impl Drop for WatchGuard {
     fn drop(&mut self) {
         self.0.watches.fetch_sub(1, Ordering::Relaxed);
     }
@@ -134,7 +134,7 @@ impl Drop for OpenWatch {
 
 /// An open connection, with its slot unless it is provisional.
 pub(crate) struct OpenConnection {
-    client: Client,
+    client: ClientAddress,
     state: Mutex<State>,
     evicted: Notify,
     /// See [`accept`].
@@ -144,7 +144,7 @@ pub(crate) struct OpenConnection {
 
 struct State {
     /// Empty while the connection is provisional.
-    slot: Share,
+    slot: ResourcePermit,
     /// Whether it has sent a request that needs no slot.
     is_exempt: bool,
     is_evicted: bool,
@@ -210,7 +210,7 @@ impl OpenConnection {
                 () = &mut expired => true,
             };
         if is_silent {
-            return refuse(stream, self.too_many);
+            return reject(stream, self.too_many);
         }
         tokio::select! {
             biased;
@@ -226,19 +226,19 @@ impl Drop for OpenConnection {
         if state.slot.amount() > 0 {
             self.stats.open.fetch_sub(1, Ordering::Relaxed);
         } else if !state.is_exempt {
-            self.stats.refused.fetch_add(1, Ordering::Relaxed);
+            self.stats.rejected.fetch_add(1, Ordering::Relaxed);
             state.slot.report();
         }
     }
 }
 
 /// The provisional connections of a frontend, the oldest first.
-struct Provisional {
+struct ProvisionalConnections {
     connections: Vec<Weak<OpenConnection>>,
     max: usize,
 }
 
-impl Provisional {
+impl ProvisionalConnections {
     /// Adds a connection. If half of the places are taken, evicts the oldest connection of the
     /// address that has the most. Returns false if evicted connections still fill the other half.
     fn add(&mut self, new: &Arc<OpenConnection>) -> bool {
@@ -249,7 +249,7 @@ impl Provisional {
         }
         let all = self.connections.iter().filter_map(Weak::upgrade);
         let waiting: Vec<_> = all.filter(|open| !open.state().is_evicted).collect();
-        let mut counts = BTreeMap::<Client, usize>::new();
+        let mut counts = BTreeMap::<ClientAddress, usize>::new();
         for open in &waiting {
             *counts.entry(open.client).or_default() += 1;
         }
@@ -277,12 +277,12 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
     stats: &Arc<ConnectionStats>,
     too_many: Option<&'static str>,
     shutdown: impl Future<Output = ()>,
-    mut connect: impl FnMut(TcpStream, Client, Arc<OpenConnection>) -> F,
+    mut connect: impl FnMut(TcpStream, ClientAddress, Arc<OpenConnection>) -> F,
 ) {
     let run_queue = Arc::new(RunQueue::default());
     let mut listener = listener.into();
     let slots = limits.connections();
-    let mut provisional = Provisional {
+    let mut provisional = ProvisionalConnections {
         connections: Vec::new(),
         max: (limits.connections_max / 8).clamp(16, 128),
     };
@@ -301,7 +301,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
                 continue;
             }
         };
-        let client = Client::at(address.ip());
+        let client = ClientAddress::at(address.ip());
         let open = Arc::new(OpenConnection {
             client,
             state: Mutex::new(State {
@@ -314,21 +314,21 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
             stats: Arc::clone(stats),
         });
         if !open.claim(None) {
-            if logged_at.is_none_or(|at| at.elapsed() >= REFUSAL_LOG_INTERVAL) {
+            if logged_at.is_none_or(|at| at.elapsed() >= REJECTION_LOG_INTERVAL) {
                 logged_at = Some(Instant::now());
                 let is_full = !slots.share(None).grow(1);
-                log_refusal(&listener, client, limits, is_full);
+                log_rejection(&listener, client, limits, is_full);
             }
             if provisional.connections.len() >= provisional.max / 4 * 3 {
                 // Evicted connections close, and the others read their requests.
                 tokio::task::yield_now().await;
             }
             if !provisional.add(&open) {
-                refuse(stream, too_many);
+                reject(stream, too_many);
                 continue;
             }
         }
-        // A small answer would otherwise wait for the acknowledgement of the previous one.
+        // A small response would otherwise wait for the acknowledgement of the previous one.
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, "TCP_NODELAY could not be set");
         }
@@ -337,9 +337,9 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
     }
 }
 
-/// Logs a refused connection, with the setting that has caused it. `is_full` says whether the limit
-/// of the whole frontend was reached, and not only that of the client.
-fn log_refusal(listener: &Listener, client: Client, limits: &Limits, is_full: bool) {
+/// Logs a rejected connection, with the setting that has caused it. `is_full` says whether the
+/// limit of the whole frontend was reached, and not only that of the client.
+fn log_rejection(listener: &Listener, client: ClientAddress, limits: &Limits, is_full: bool) {
     let why = if is_full {
         "the port has too many: see http_connections_max and the limit of open files"
     } else {
@@ -350,12 +350,12 @@ fn log_refusal(listener: &Listener, client: Client, limits: &Limits, is_full: bo
         %client,
         connections_max = limits.connections_max,
         client_percent = limits.client_percent,
-        "connections are refused, because {why} (logged once a minute)"
+        "connections are rejected, because {why} (logged once a minute)"
     );
 }
 
 /// Sends the reason, as far as this is possible without waiting, and closes the connection.
-fn refuse(stream: TcpStream, reason: Option<&str>) {
+fn reject(stream: TcpStream, reason: Option<&str>) {
     let Some(reason) = reason else {
         return;
     };
@@ -364,10 +364,10 @@ fn refuse(stream: TcpStream, reason: Option<&str>) {
         stream.write_all(reason.as_bytes())?;
         stream.shutdown(Shutdown::Write)?;
         // Closing a socket with unread bytes resets the connection, and the client might lose the
-        // answer.
+        // response.
         stream.read(&mut [0; 4096])
     };
     if let Err(error) = say() {
-        tracing::trace!(%error, "a client could not be told why its connection was refused");
+        tracing::trace!(%error, "a client could not be told why its connection was rejected");
     }
 }

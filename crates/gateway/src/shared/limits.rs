@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_access::Offenders;
+use quorate_access::ThrottledClients;
 use quorate_protocol::{SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX};
 
-use super::shares::{self, Shares};
+use super::shares::{self, ResourcePool};
 
 /// A credential gets at most this share of the memory for watches, because they last.
 const WATCH_PERCENT_MAX: usize = 50;
@@ -14,17 +14,17 @@ const WATCH_PERCENT_MAX: usize = 50;
 /// The limits of a gateway.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// The largest value, in bytes. If a request announces more, it is refused before its body is
+    /// The largest value, in bytes. If a request announces more, it is rejected before its body is
     /// read.
     pub value_bytes_max: usize,
     /// The maximum size of all unfinished bodies in memory, in bytes, over all connections. When
-    /// they reach this size, the gateway refuses further bodies with 503 until one is finished. A
+    /// they reach this size, the gateway rejects further bodies with 503 until one is finished. A
     /// limit below `value_bytes_max` is raised to `value_bytes_max`. Each compressed body needs
     /// half a MiB more. Without a limit, a thousand slow uploads of the largest value would use
     /// gigabytes.
     pub body_bytes_max: usize,
     /// The maximum size of all responses in memory, in bytes, over all connections. A response is
-    /// in memory until its client has read it. When they reach this size, the gateway answers
+    /// in memory until its client has read it. When they reach this size, the gateway responds to
     /// requests with 503. A limit below the largest possible response is raised.
     pub response_bytes_max: usize,
     /// The maximum number of open connections. Each takes a file descriptor.
@@ -40,24 +40,24 @@ pub struct Limits {
     /// get a [reserve](Shares::with_reserve).
     pub credential_percent: usize,
     /// How long a connection may take to send the complete head of a request. The time starts when
-    /// the connection opens or when the last answer was sent, so this also limits how long a
+    /// the connection opens or when the last response was sent, so this also limits how long a
     /// connection may be idle.
     pub idle_max: Duration,
-    /// The time in which a body or an answer must make progress. If it has transferred at least
-    /// `bytes_per_second_min` on average, it gets another window. Otherwise a body is refused with
-    /// 408, and the connection of an answer is closed. A shorter window would disconnect clients on
-    /// bad links. With a longer one, slow clients would occupy memory for longer.
+    /// The time in which a body or a response must make progress. If it has transferred at least
+    /// `bytes_per_second_min` on average, it gets another window. Otherwise a body is rejected with
+    /// 408, and the connection of a response is closed. A shorter window would disconnect clients
+    /// on bad links. With a longer one, slow clients would occupy memory for longer.
     pub rate_window: Duration,
-    /// The minimum rate at which a client must send a body or read an answer.
+    /// The minimum rate at which a client must send a body or read a response.
     pub bytes_per_second_min: usize,
-    /// The maximum rate of requests for each credential. More are refused with 429. 0 means no
+    /// The maximum rate of requests for each credential. More are rejected with 429. 0 means no
     /// limit.
     pub requests_per_second_max: usize,
     /// The maximum rate of the bodies of each credential's requests and responses together. 0 means
     /// no limit.
     pub bytes_per_second_max: usize,
     /// Records the clients that reach these limits.
-    pub offenders: Offenders,
+    pub throttled_clients: ThrottledClients,
 }
 
 impl Default for Limits {
@@ -80,7 +80,7 @@ impl Default for Limits {
             bytes_per_second_min: 4 << 10,
             requests_per_second_max: 50_000,
             bytes_per_second_max: 1 << 30,
-            offenders: Offenders::default(),
+            throttled_clients: ThrottledClients::default(),
         }
     }
 }
@@ -88,15 +88,15 @@ impl Default for Limits {
 impl Limits {
     /// Divides `max` of a resource among the clients. The limit of a client is at least `min`.
     #[must_use]
-    pub fn shares(&self, resource: &'static str, max: usize, min: usize) -> Arc<Shares> {
+    pub fn shares(&self, resource: &'static str, max: usize, min: usize) -> Arc<ResourcePool> {
         let [address_max, credential_max] = [self.client_percent, self.credential_percent]
             .map(|percent| shares::part(max, percent).max(min));
-        let offenders = Some((self.offenders.clone(), resource));
-        Shares::new(max.max(min), address_max, credential_max, offenders)
+        let throttled_clients = Some((self.throttled_clients.clone(), resource));
+        ResourcePool::new(max.max(min), address_max, credential_max, throttled_clients)
     }
 
     /// The memory for watches and subscriptions.
-    pub(crate) fn watches(&self) -> Arc<Shares> {
+    pub(crate) fn watches(&self) -> Arc<ResourcePool> {
         let limits = Limits {
             credential_percent: self.watch_percent(),
             ..self.clone()
@@ -106,11 +106,11 @@ impl Limits {
     }
 
     /// The memory for the encoded events that watches share. A full cache rejects no request.
-    pub(crate) fn event_cache(&self) -> Arc<Shares> {
+    pub(crate) fn event_cache(&self) -> Arc<ResourcePool> {
         let max = self.response_memory_max() / 4;
         let [address_max, credential_max] =
             [self.client_percent, self.watch_percent()].map(|percent| shares::part(max, percent));
-        Shares::new(max, address_max, credential_max, None)
+        ResourcePool::new(max, address_max, credential_max, None)
     }
 
     fn watch_percent(&self) -> usize {
@@ -119,13 +119,13 @@ impl Limits {
     }
 
     /// The memory for unfinished bodies, shared by all clients.
-    pub(crate) fn bodies(&self) -> Arc<Shares> {
+    pub(crate) fn bodies(&self) -> Arc<ResourcePool> {
         let max = self.body_bytes_max.max(self.value_bytes_max);
         self.shares("request memory", max, self.value_bytes_max)
     }
 
     /// The memory for responses, shared by all clients.
-    pub(crate) fn responses(&self) -> Arc<Shares> {
+    pub(crate) fn responses(&self) -> Arc<ResourcePool> {
         let max = self.response_memory_max();
         self.shares("response memory", max, self.response_max())
     }
@@ -150,12 +150,12 @@ impl Limits {
     }
 
     /// The requests that the backend handles at the same time, shared by all clients.
-    pub(crate) fn requests(&self) -> Arc<Shares> {
+    pub(crate) fn requests(&self) -> Arc<ResourcePool> {
         self.shares("concurrent requests", self.requests_max, 1)
     }
 
     /// The connections, shared by all clients.
-    pub(crate) fn connections(&self) -> Arc<Shares> {
+    pub(crate) fn connections(&self) -> Arc<ResourcePool> {
         self.shares("connections", self.connections_max, 1)
     }
 }

@@ -25,7 +25,7 @@ pub(crate) fn bytes_in(window: Duration, bytes_per_second: usize) -> usize {
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
-/// A connection that fails if its client reads an answer too slowly.
+/// A connection that fails if its client reads a response too slowly.
 #[derive(Debug)]
 pub(crate) struct MinRateStream {
     stream: TcpStream,
@@ -86,7 +86,7 @@ impl MinRateStream {
                     Poll::Pending => Poll::Pending,
                     Poll::Ready(()) => Poll::Ready(Err(io::Error::new(
                         io::ErrorKind::TimedOut,
-                        "the client does not read its answer",
+                        "the client does not read its response",
                     ))),
                 }
             }

@@ -5,14 +5,14 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use quorate_notify::{Budget, Cluster, Throttle};
+use quorate_notify::{Budget, ClusterClient, Throttle};
 use tokio::time::Instant;
 
 use super::access::RestrictedBackend;
 use super::backend::Backend;
 use super::limits::Limits;
 use super::quotas::Quotas;
-use super::shares::{Payer, Share, Shares};
+use super::shares::{QuotaKey, ResourcePermit, ResourcePool};
 
 /// How often a stream checks that its token is still accepted, and that its node is ready.
 pub(crate) const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -22,9 +22,9 @@ const UNREADY_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The cluster behind a backend. Its requests serve all clients of the frontend, so no token limits
 /// them. The frontend checks the token of each client that gets notifications.
-pub(crate) fn cluster_of(backend: &Arc<dyn Backend>) -> Arc<Cluster> {
+pub(crate) fn cluster_of(backend: &Arc<dyn Backend>) -> Arc<ClusterClient> {
     let backend = Arc::clone(backend);
-    Cluster::new(move |header, request| {
+    ClusterClient::new(move |header, request| {
         let backend = Arc::clone(&backend);
         async move { backend.call(header, request).await }
     })
@@ -52,24 +52,24 @@ impl ReadinessCheck {
 
 /// The memory and the time for the watches and subscriptions of a frontend. The memory is separate
 /// from that for responses, because they last and must not crowd out responses.
-pub(crate) struct Accounts {
-    memory: Arc<Shares>,
-    cache_memory: Arc<Shares>,
-    throttles: Mutex<HashMap<Payer, Weak<Throttle>>>,
+pub(crate) struct WatchAccounts {
+    memory: Arc<ResourcePool>,
+    cache_memory: Arc<ResourcePool>,
+    throttles: Mutex<HashMap<QuotaKey, Weak<Throttle>>>,
 }
 
 /// What all watches and subscriptions of one payer share.
 #[derive(Clone)]
-pub(crate) struct Account {
-    pub(crate) payer: Payer,
+pub(crate) struct WatchAccount {
+    pub(crate) quota_key: QuotaKey,
     pub(crate) throttle: Arc<Throttle>,
-    memory: Arc<Shares>,
-    cache_memory: Arc<Shares>,
+    memory: Arc<ResourcePool>,
+    cache_memory: Arc<ResourcePool>,
 }
 
-impl Accounts {
-    pub(crate) fn new(limits: &Limits) -> Accounts {
-        Accounts {
+impl WatchAccounts {
+    pub(crate) fn new(limits: &Limits) -> WatchAccounts {
+        WatchAccounts {
             memory: limits.watches(),
             cache_memory: limits.event_cache(),
             throttles: Mutex::default(),
@@ -77,7 +77,7 @@ impl Accounts {
     }
 
     /// The account of the client that has this access.
-    pub(crate) fn of(&self, backend: &RestrictedBackend) -> Account {
+    pub(crate) fn of(&self, backend: &RestrictedBackend) -> WatchAccount {
         // Nothing panics under this lock.
         let mut all = self
             .throttles
@@ -88,11 +88,11 @@ impl Accounts {
             let len = all.len();
             all.reserve(len);
         }
-        let known = all.entry(backend.payer()).or_default();
+        let known = all.entry(backend.quota_key()).or_default();
         let throttle = known.upgrade().unwrap_or_default();
         *known = Arc::downgrade(&throttle);
-        Account {
-            payer: backend.payer(),
+        WatchAccount {
+            quota_key: backend.quota_key(),
             throttle,
             memory: Arc::clone(&self.memory),
             cache_memory: Arc::clone(&self.cache_memory),
@@ -100,16 +100,16 @@ impl Accounts {
     }
 }
 
-impl Account {
+impl WatchAccount {
     /// A new part of the payer's memory.
-    pub(crate) fn share(&self) -> Share {
-        self.memory.share_of(self.payer.clone())
+    pub(crate) fn share(&self) -> ResourcePermit {
+        self.memory.share_of(self.quota_key.clone())
     }
 
     /// A new part of the payer's memory for encoded events. This cache has its own limit, so that
     /// it never takes the memory that a watch needs.
-    pub(crate) fn cache_share(&self) -> Share {
-        self.cache_memory.share_of(self.payer.clone())
+    pub(crate) fn cache_share(&self) -> ResourcePermit {
+        self.cache_memory.share_of(self.quota_key.clone())
     }
 
     /// The budget for a watch of the client that has this access.
@@ -125,7 +125,7 @@ impl Account {
 
 /// What the watch of a client may use. Without a credential, its rates have no limit.
 pub(crate) struct WatchBudget {
-    memory: Share,
+    memory: ResourcePermit,
     throttle: Arc<Throttle>,
     quotas: Arc<Quotas>,
     backend: RestrictedBackend,
@@ -143,21 +143,21 @@ impl Budget for WatchBudget {
     }
 
     fn admit(&self) -> bool {
-        let Payer::Credential(name) = self.backend.payer() else {
+        let QuotaKey::Credential(name) = self.backend.quota_key() else {
             return true;
         };
         self.backend.denied().is_none() && self.quotas.admit(&name).is_ok()
     }
 
     fn charge(&self, bytes: usize) {
-        if let Payer::Credential(name) = self.backend.payer() {
+        if let QuotaKey::Credential(name) = self.backend.quota_key() {
             self.quotas.charge_bytes(&name, bytes);
         }
     }
 
     fn credential(&self) -> Option<Arc<str>> {
-        match self.backend.payer() {
-            Payer::Credential(name) => Some(name),
+        match self.backend.quota_key() {
+            QuotaKey::Credential(name) => Some(name),
             _ => None,
         }
     }

@@ -1,7 +1,7 @@
 //! Rate limiting with token buckets: requests and bytes per second for each credential.
 //!
 //! Each credential has two token buckets. They fill up continuously, and hold at most what fills up
-//! in one second. A request is refused while one of them is used up.
+//! in one second. A request is rejected while one of them is used up.
 //!
 //! Values are charged when they were read, and other bodies when they are transferred, because
 //! their size is not known before. So a token bucket can go below zero, and a value larger than the
@@ -12,23 +12,23 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use quorate_access::Offenders;
+use quorate_access::ThrottledClients;
 
 use super::limits::Limits;
 
 /// The rate limits, and what each credential may still use.
 #[derive(Debug)]
 pub struct Quotas {
-    offenders: Offenders,
+    throttled_clients: ThrottledClients,
     requests: Rate,
     bytes: Rate,
     /// Each credential by its name. Only valid credentials get here, so their number is limited.
-    left: Mutex<BTreeMap<String, Remaining>>,
+    left: Mutex<BTreeMap<String, QuotaBalance>>,
 }
 
 /// A credential has used up a token bucket. Each protocol reports this in its own way.
 #[derive(Clone, Copy, Debug)]
-pub struct Exceeded {
+pub struct QuotaExceeded {
     /// The setting with the limit.
     pub setting: &'static str,
     /// How long until the token bucket covers the request.
@@ -41,7 +41,7 @@ struct Rate(Option<f64>);
 
 /// What one credential may still use.
 #[derive(Debug)]
-struct Remaining {
+struct QuotaBalance {
     requests: f64,
     bytes: f64,
     /// When both numbers were last updated.
@@ -74,7 +74,7 @@ impl Quotas {
     #[must_use]
     pub fn new(limits: &Limits) -> Arc<Quotas> {
         Arc::new(Quotas {
-            offenders: limits.offenders.clone(),
+            throttled_clients: limits.throttled_clients.clone(),
             requests: Rate::new(limits.requests_per_second_max),
             bytes: Rate::new(limits.bytes_per_second_max),
             left: Mutex::default(),
@@ -83,22 +83,22 @@ impl Quotas {
 
     /// Charges one request, once the token buckets of the credential cover it.
     pub(crate) async fn wait(&self, credential: &str) {
-        while let Err(Exceeded { wait, .. }) = self.admit(credential) {
+        while let Err(QuotaExceeded { wait, .. }) = self.admit(credential) {
             tokio::time::sleep(wait).await;
         }
     }
 
-    /// Charges one request. Refuses it if the credential has used up a token bucket.
-    pub(crate) fn admit(&self, credential: &str) -> Result<(), Exceeded> {
+    /// Charges one request. Rejects it if the credential has used up a token bucket.
+    pub(crate) fn admit(&self, credential: &str) -> Result<(), QuotaExceeded> {
         self.try_admit(credential, 0)
-            .inspect_err(|exceeded| self.offenders.report(credential, exceeded.setting))
+            .inspect_err(|exceeded| self.throttled_clients.report(credential, exceeded.setting))
     }
 
     /// Charges one request of `size` bytes.
     ///
     /// # Errors
     /// If the credential has used up a token bucket. Nothing is charged or reported then.
-    pub fn try_admit(&self, credential: &str, size: usize) -> Result<(), Exceeded> {
+    pub fn try_admit(&self, credential: &str, size: usize) -> Result<(), QuotaExceeded> {
         let mut all = self.lock();
         let left = self.remaining_of(&mut all, credential, Instant::now());
         let requests = self.requests.wait(left.requests);
@@ -114,19 +114,23 @@ impl Quotas {
             ("http_requests_per_second_max", requests)
         };
         let wait = wait.unwrap_or_default();
-        Err(Exceeded { setting, wait })
+        Err(QuotaExceeded { setting, wait })
     }
 
     /// Charges a batch for every operation but the first, which `admit` has already charged.
-    /// Refuses the batch if other requests have used up the token bucket since.
-    pub(crate) fn charge_requests(&self, credential: &str, count: usize) -> Result<(), Exceeded> {
+    /// Rejects the batch if other requests have used up the token bucket since.
+    pub(crate) fn charge_requests(
+        &self,
+        credential: &str,
+        count: usize,
+    ) -> Result<(), QuotaExceeded> {
         let mut all = self.lock();
         let left = self.remaining_of(&mut all, credential, Instant::now());
         if self.requests.0.is_some() && left.requests < 0.0 {
             let wait = self.requests.wait(left.requests).unwrap_or_default();
             let setting = "http_requests_per_second_max";
-            self.offenders.report(credential, setting);
-            return Err(Exceeded { setting, wait });
+            self.throttled_clients.report(credential, setting);
+            return Err(QuotaExceeded { setting, wait });
         }
         left.requests -= count as f64;
         Ok(())
@@ -157,13 +161,13 @@ impl Quotas {
 
     fn remaining_of<'a>(
         &self,
-        all: &'a mut BTreeMap<String, Remaining>,
+        all: &'a mut BTreeMap<String, QuotaBalance>,
         credential: &str,
         now: Instant,
-    ) -> &'a mut Remaining {
+    ) -> &'a mut QuotaBalance {
         if !all.contains_key(credential) {
             let full = |rate: Rate| rate.0.unwrap_or_default().max(1.0);
-            let left = Remaining {
+            let left = QuotaBalance {
                 requests: full(self.requests),
                 bytes: full(self.bytes),
                 at: now,
@@ -184,7 +188,7 @@ impl Quotas {
         self.lock().get_mut(credential).unwrap().at -= time;
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Remaining>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, QuotaBalance>> {
         // Nothing panics under this lock.
         self.left.lock().unwrap_or_else(PoisonError::into_inner)
     }

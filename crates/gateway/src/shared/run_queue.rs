@@ -29,10 +29,11 @@ const BURST_TIME_MAX: Duration = Duration::from_millis(500);
 const RECOVERY: Duration = Duration::from_secs(1);
 /// The queue sheds only while it has more tasks than this. A few tasks only wait.
 const TASKS_WITHOUT_SHEDDING: usize = 64;
-/// A queue that sheds takes its newest tasks while fewer [`Begun`] guards exist. Most requests have
-/// two. So refusals get only the time that is left, and served requests have hardly waited.
-const BEGUN_MIN: usize = 128;
-/// One turn in this many goes to the oldest task in any case, so that each request gets an answer.
+/// A queue that sheds takes its newest tasks while fewer [`InFlightGuard`] guards exist. Most
+/// requests have two. So rejections get only the time that is left, and served requests have hardly
+/// waited.
+const IN_FLIGHT_MIN: usize = 128;
+/// One turn in this many goes to the oldest task in any case, so that each request gets a response.
 const OLDEST_EVERY: u64 = 4;
 /// A flow is shed only after this many late requests, so that its share is known.
 const LATE_REQUESTS_MIN: usize = 8;
@@ -45,7 +46,7 @@ thread_local! {
 /// The tasks that share a queue. Each flow has a second queue for the requests that have begun, so
 /// that these do not wait behind its new requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Class {
+struct SchedulingClass {
     flow: Flow,
     has_begun: bool,
 }
@@ -56,21 +57,21 @@ pub(crate) struct RunQueue(Mutex<QueueState>);
 
 #[derive(Default)]
 struct QueueState {
-    waiting: FairQueue<Class, Waiting>,
+    waiting: FairQueue<SchedulingClass, Waiter>,
     /// The time that tasks have run in this slice.
     used: Duration,
     /// Since when tasks wait. [`RunQueue::dispatch`] runs while this is set.
     waiting_since: Option<Instant>,
-    /// The number of [`Begun`] guards.
+    /// The number of [`InFlightGuard`] guards.
     begun: usize,
     /// The queue sheds until this time.
     sheds_until: Option<Instant>,
-    late: LateRequests,
+    late: LateRequestCounts,
     /// Counts the turns in which the newest task is preferred.
     turns: u64,
 }
 
-struct Waiting {
+struct Waiter {
     task: Arc<Task>,
     waker: Waker,
     since: Instant,
@@ -78,13 +79,13 @@ struct Waiting {
 
 /// The recent late requests of each flow. The counts have a half-life of [`RECOVERY`].
 #[derive(Default)]
-struct LateRequests {
+struct LateRequestCounts {
     by_flow: BTreeMap<Flow, usize>,
     total: usize,
     halved_at: Option<Instant>,
 }
 
-impl LateRequests {
+impl LateRequestCounts {
     /// Counts a request. Returns whether its flow has at least the mean number. The connections of
     /// a proxy carry several flows, so a modest flow may be late, too.
     fn count(&mut self, now: Instant, flow: Flow) -> bool {
@@ -102,14 +103,14 @@ impl LateRequests {
 
 struct Task {
     connection: Arc<Connection>,
-    turn: Mutex<Turn>,
+    turn: Mutex<TaskState>,
 }
 
 #[derive(Clone, Copy)]
-enum Turn {
+enum TaskState {
     /// The task has waited this long for its latest turn.
-    Taken(Duration),
-    Awaited,
+    Running(Duration),
+    Queued,
     /// The task may run, after it has waited this long.
     Granted(Duration),
 }
@@ -124,27 +125,27 @@ struct Connection {
 struct ConnectionState {
     /// The flow of its latest request.
     flow: Flow,
-    /// The number of its [`Begun`] guards.
+    /// The number of its [`InFlightGuard`] guards.
     begun: usize,
     /// The time that its tasks have run for begun requests since [`take_time`].
     ran: Duration,
 }
 
 impl Connection {
-    fn class(&self) -> Class {
+    fn class(&self) -> SchedulingClass {
         let state = lock(&self.state);
-        Class {
+        SchedulingClass {
             flow: state.flow,
             has_begun: state.begun > 0,
         }
     }
 
-    fn schedule<F>(self: Arc<Self>, future: F) -> Scheduled<F> {
+    fn schedule<F>(self: Arc<Self>, future: F) -> ScheduledFuture<F> {
         let task = Task {
             connection: self,
-            turn: Mutex::new(Turn::Taken(Duration::ZERO)),
+            turn: Mutex::new(TaskState::Running(Duration::ZERO)),
         };
-        Scheduled {
+        ScheduledFuture {
             task: Some(Arc::new(task)),
             future: Box::pin(future),
         }
@@ -159,7 +160,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl RunQueue {
     /// Puts the future of a connection under this queue. It belongs to `flow` until its first
     /// request.
-    pub(crate) fn schedule<F>(self: &Arc<Self>, flow: Flow, future: F) -> Scheduled<F> {
+    pub(crate) fn schedule<F>(self: &Arc<Self>, flow: Flow, future: F) -> ScheduledFuture<F> {
         let connection = Connection {
             queue: Arc::clone(self),
             state: Mutex::new(ConnectionState {
@@ -187,10 +188,10 @@ impl RunQueue {
                     let has_time = queue.used < TIME_SLICE;
                     has_time.then(|| queue.pop(Instant::now(), class)).flatten()
                 };
-                let Some(Waiting { task, waker, since }) = next else {
+                let Some(Waiter { task, waker, since }) = next else {
                     break;
                 };
-                *lock(&task.turn) = Turn::Granted(since.elapsed());
+                *lock(&task.turn) = TaskState::Granted(since.elapsed());
                 waker.wake();
                 run_after_ready_tasks().await;
             }
@@ -217,8 +218,8 @@ impl QueueState {
     }
 
     /// Takes the task of a class that runs next.
-    fn pop(&mut self, now: Instant, class: Class) -> Option<Waiting> {
-        if !class.has_begun && self.is_shedding(now) && self.begun < BEGUN_MIN {
+    fn pop(&mut self, now: Instant, class: SchedulingClass) -> Option<Waiter> {
+        if !class.has_begun && self.is_shedding(now) && self.begun < IN_FLIGHT_MIN {
             self.turns += 1;
             if !self.turns.is_multiple_of(OLDEST_EVERY) {
                 return self.waiting.pop_newest(class);
@@ -244,23 +245,23 @@ impl QueueState {
 
 impl Task {
     /// Whether the task may run now. If not, it is woken when it may.
-    fn takes_turn(self: &Arc<Self>, class: Class, waker: &Waker) -> bool {
+    fn takes_turn(self: &Arc<Self>, class: SchedulingClass, waker: &Waker) -> bool {
         let mut turn = lock(&self.turn);
         match *turn {
-            Turn::Awaited => return false,
-            Turn::Granted(waited) => {
-                *turn = Turn::Taken(waited);
+            TaskState::Queued => return false,
+            TaskState::Granted(waited) => {
+                *turn = TaskState::Running(waited);
                 return true;
             }
-            Turn::Taken(_) => *turn = Turn::Taken(Duration::ZERO),
+            TaskState::Running(_) => *turn = TaskState::Running(Duration::ZERO),
         }
         let mut queue = lock(&self.connection.queue.0);
         if queue.used < TIME_SLICE && queue.waiting.is_empty() {
             return true;
         }
         let (task, waker, since) = (Arc::clone(self), waker.clone(), Instant::now());
-        queue.waiting.push(class, Waiting { task, waker, since });
-        *turn = Turn::Awaited;
+        queue.waiting.push(class, Waiter { task, waker, since });
+        *turn = TaskState::Queued;
         let needs_dispatch = queue.waiting_since.is_none();
         queue.waiting_since.get_or_insert(since);
         drop((turn, queue));
@@ -272,17 +273,17 @@ impl Task {
 }
 
 /// A future that runs only in its turns. It must be the whole future of a task.
-pub(crate) struct Scheduled<F> {
+pub(crate) struct ScheduledFuture<F> {
     /// `None` outside of a frontend.
     task: Option<Arc<Task>>,
     future: Pin<Box<F>>,
 }
 
-impl<F: Future> Future for Scheduled<F> {
+impl<F: Future> Future for ScheduledFuture<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        let Scheduled { task, future } = &mut *self;
+        let ScheduledFuture { task, future } = &mut *self;
         let Some(task) = task else {
             return future.as_mut().poll(cx);
         };
@@ -292,7 +293,7 @@ impl<F: Future> Future for Scheduled<F> {
         }
         let began = Instant::now();
         let polled = {
-            let _current = Current::enter(task);
+            let _current = CurrentTaskGuard::enter(task);
             future.as_mut().poll(cx)
         };
         let took = began.elapsed();
@@ -307,16 +308,16 @@ impl<F: Future> Future for Scheduled<F> {
 }
 
 /// Sets [`CURRENT`] until it is dropped, also by a panic.
-struct Current;
+struct CurrentTaskGuard;
 
-impl Current {
-    fn enter(task: &Arc<Task>) -> Current {
+impl CurrentTaskGuard {
+    fn enter(task: &Arc<Task>) -> CurrentTaskGuard {
         CURRENT.set(Some(Arc::clone(task)));
-        Current
+        CurrentTaskGuard
     }
 }
 
-impl Drop for Current {
+impl Drop for CurrentTaskGuard {
     fn drop(&mut self) {
         CURRENT.set(None);
     }
@@ -327,10 +328,10 @@ fn current() -> Option<Arc<Task>> {
 }
 
 /// Makes the future of a new task belong to the connection of the current task.
-pub(crate) fn inherit<F>(future: F) -> Scheduled<F> {
+pub(crate) fn inherit<F>(future: F) -> ScheduledFuture<F> {
     match current() {
         Some(parent) => Arc::clone(&parent.connection).schedule(future),
-        None => Scheduled {
+        None => ScheduledFuture {
             task: None,
             future: Box::pin(future),
         },
@@ -341,15 +342,16 @@ pub(crate) fn inherit<F>(future: F) -> Scheduled<F> {
 pub(crate) fn sheds(flow: Flow) -> bool {
     current().is_some_and(|task| {
         lock(&task.connection.state).flow = flow;
-        let is_late = matches!(*lock(&task.turn), Turn::Taken(waited) if waited > WAIT_TARGET);
+        let is_late =
+            matches!(*lock(&task.turn), TaskState::Running(waited) if waited > WAIT_TARGET);
         is_late && lock(&task.connection.queue.0).sheds_late(Instant::now(), flow)
     })
 }
 
 /// Marks the current connection as working on a request of this flow, until the result is dropped.
-pub(crate) fn begin(flow: Flow) -> Begun {
+pub(crate) fn begin(flow: Flow) -> InFlightGuard {
     let connection = current().map(|task| Arc::clone(&task.connection));
-    Begun(connection.inspect(|connection| {
+    InFlightGuard(connection.inspect(|connection| {
         let mut state = lock(&connection.state);
         (state.flow, state.begun) = (flow, state.begun + 1);
         lock(&connection.queue.0).begun += 1;
@@ -357,9 +359,9 @@ pub(crate) fn begin(flow: Flow) -> Begun {
 }
 
 /// See [`begin`].
-pub(crate) struct Begun(Option<Arc<Connection>>);
+pub(crate) struct InFlightGuard(Option<Arc<Connection>>);
 
-impl Drop for Begun {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         if let Some(connection) = &self.0 {
             lock(&connection.state).begun -= 1;
@@ -368,8 +370,8 @@ impl Drop for Begun {
     }
 }
 
-/// The time that the current connection has spent on answers since the last call. Refusals do not
-/// count, because shedding would otherwise make the client's other requests look expensive.
+/// The time that the current connection has spent on responses since the last call. Rejections do
+/// not count, because shedding would otherwise make the client's other requests look expensive.
 pub(crate) fn take_time() -> Duration {
     let take = |task: Arc<Task>| std::mem::take(&mut lock(&task.connection.state).ran);
     current().map_or(Duration::ZERO, take)
@@ -436,7 +438,7 @@ mod tests {
         };
         let add_task = |state: &mut QueueState| {
             let (task, waker) = (Arc::clone(&task), Waker::noop().clone());
-            state.waiting.push(class, Waiting { task, waker, since });
+            state.waiting.push(class, Waiter { task, waker, since });
         };
         (0..TASKS_WITHOUT_SHEDDING).for_each(|_| add_task(&mut state));
         let later = since + 2 * BURST_TIME_MAX;
@@ -450,7 +452,7 @@ mod tests {
         assert!((0..10).all(|_| !state.sheds_late(later, modest)));
         let (task, waker) = (Arc::clone(&task), Waker::noop().clone());
         let since = later;
-        state.waiting.push(class, Waiting { task, waker, since });
+        state.waiting.push(class, Waiter { task, waker, since });
         assert_eq!(state.pop(later, class).unwrap().since, later, "the newest");
         state.waiting_since = Some(later + RECOVERY);
         assert!(!state.sheds_late(later + RECOVERY, greedy), "a new burst");

@@ -9,17 +9,17 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_access::Offenders;
+use quorate_access::ThrottledClients;
 
 /// The unit that a limit applies to: an IPv4 address, or the /64 network of an IPv6 address,
 /// because one machine commonly has all addresses of such a network.
 /// Clients are equal if that unit is equal.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Client(IpAddr);
+pub(crate) struct ClientAddress(IpAddr);
 
-impl Client {
-    pub(crate) fn at(address: IpAddr) -> Client {
-        Client(address.to_canonical())
+impl ClientAddress {
+    pub(crate) fn at(address: IpAddr) -> ClientAddress {
+        ClientAddress(address.to_canonical())
     }
 
     /// The full address, for the audit log.
@@ -35,33 +35,33 @@ impl Client {
     }
 }
 
-impl PartialEq for Client {
+impl PartialEq for ClientAddress {
     fn eq(&self, other: &Self) -> bool {
         self.network() == other.network()
     }
 }
 
-impl Eq for Client {}
+impl Eq for ClientAddress {}
 
-impl PartialOrd for Client {
+impl PartialOrd for ClientAddress {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Client {
+impl Ord for ClientAddress {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.network().cmp(&other.network())
     }
 }
 
-impl std::hash::Hash for Client {
+impl std::hash::Hash for ClientAddress {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         self.network().hash(state);
     }
 }
 
-impl fmt::Display for Client {
+impl fmt::Display for ClientAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.network().fmt(f)
     }
@@ -70,10 +70,10 @@ impl fmt::Display for Client {
 /// Who is charged for a resource. Watches and subscriptions are charged to their credential if they
 /// have one, because all clients behind a proxy have the same address.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) enum Payer {
+pub(crate) enum QuotaKey {
     /// A request that did not come over a socket, as in tests. Only the total limit applies.
     Local,
-    Address(Client),
+    Address(ClientAddress),
     Credential(Arc<str>),
 }
 
@@ -82,19 +82,19 @@ const RESERVE_DIVISOR: usize = 4;
 
 /// The limits of a resource, and how much of it each client uses.
 #[derive(Debug)]
-pub struct Shares {
+pub struct ResourcePool {
     max: usize,
     address_max: usize,
     credential_max: usize,
     /// Where rejections are reported, and the name of the resource.
-    offenders: Option<(Offenders, &'static str)>,
-    taken: Mutex<Taken>,
+    throttled_clients: Option<(ThrottledClients, &'static str)>,
+    taken: Mutex<PoolUsage>,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
+struct PoolUsage {
     all: usize,
-    by_address: Usage<Client>,
+    by_address: Usage<ClientAddress>,
     by_credential: Usage<Arc<str>>,
 }
 
@@ -133,9 +133,9 @@ impl<K: Ord + Clone> Usage<K> {
 
 /// The amount that one request or connection uses. Dropping it releases the amount.
 #[derive(Debug)]
-pub struct Share {
-    of: Arc<Shares>,
-    address: Option<Client>,
+pub struct ResourcePermit {
+    of: Arc<ResourcePool>,
+    address: Option<ClientAddress>,
     credential: Option<Arc<str>>,
     amount: usize,
 }
@@ -145,19 +145,19 @@ pub(crate) fn part(max: usize, percent: usize) -> usize {
     max / 100 * percent + max % 100 * percent / 100
 }
 
-impl Shares {
+impl ResourcePool {
     /// Allows `max` in total, and the other amounts per address and per credential.
     pub(crate) fn new(
         max: usize,
         address_max: usize,
         credential_max: usize,
-        offenders: Option<(Offenders, &'static str)>,
-    ) -> Arc<Shares> {
-        Arc::new(Shares {
+        throttled_clients: Option<(ThrottledClients, &'static str)>,
+    ) -> Arc<ResourcePool> {
+        Arc::new(ResourcePool {
             max,
             address_max,
             credential_max,
-            offenders,
+            throttled_clients,
             taken: Mutex::default(),
         })
     }
@@ -175,32 +175,32 @@ impl Shares {
     }
 
     /// An empty share for a client without a credential.
-    pub(crate) fn share(self: &Arc<Self>, address: Option<Client>) -> Share {
+    pub(crate) fn share(self: &Arc<Self>, address: Option<ClientAddress>) -> ResourcePermit {
         self.share_at(address, None)
     }
 
     /// An empty share for a credential, regardless of its address.
     #[must_use]
-    pub fn share_for(self: &Arc<Self>, credential: &Arc<str>) -> Share {
+    pub fn share_for(self: &Arc<Self>, credential: &Arc<str>) -> ResourcePermit {
         self.share_at(None, Some(credential))
     }
 
     /// An empty share for a payer.
-    pub(crate) fn share_of(self: &Arc<Self>, payer: Payer) -> Share {
-        match payer {
-            Payer::Local => self.share(None),
-            Payer::Address(address) => self.share(Some(address)),
-            Payer::Credential(name) => self.share_for(&name),
+    pub(crate) fn share_of(self: &Arc<Self>, quota_key: QuotaKey) -> ResourcePermit {
+        match quota_key {
+            QuotaKey::Local => self.share(None),
+            QuotaKey::Address(address) => self.share(Some(address)),
+            QuotaKey::Credential(name) => self.share_for(&name),
         }
     }
 
     /// An empty share that counts for both an address and a credential.
     pub(crate) fn share_at(
         self: &Arc<Self>,
-        address: Option<Client>,
+        address: Option<ClientAddress>,
         credential: Option<&Arc<str>>,
-    ) -> Share {
-        Share {
+    ) -> ResourcePermit {
+        ResourcePermit {
             of: Arc::clone(self),
             address,
             credential: credential.cloned(),
@@ -209,7 +209,11 @@ impl Shares {
     }
 
     /// How much a client can take, so that half of its limit is still available to it afterwards.
-    pub(crate) fn headroom(&self, address: Option<Client>, credential: Option<&Arc<str>>) -> usize {
+    pub(crate) fn headroom(
+        &self,
+        address: Option<ClientAddress>,
+        credential: Option<&Arc<str>>,
+    ) -> usize {
         let taken = self.lock();
         let own = address.map_or(0, |address| taken.by_address.of(&address));
         let free = self.max.saturating_sub(taken.all);
@@ -228,18 +232,18 @@ impl Shares {
     }
 
     fn report(&self, client: &str) {
-        if let Some((offenders, resource)) = &self.offenders {
-            offenders.report(client, resource);
+        if let Some((throttled_clients, resource)) = &self.throttled_clients {
+            throttled_clients.report(client, resource);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Taken> {
+    fn lock(&self) -> MutexGuard<'_, PoolUsage> {
         // Nothing panics under this lock.
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Share {
+impl ResourcePermit {
     /// The current size.
     #[must_use]
     pub fn amount(&self) -> usize {
@@ -339,7 +343,7 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for ResourcePermit {
     fn drop(&mut self) {
         self.shrink(self.amount);
     }
@@ -349,13 +353,13 @@ impl Drop for Share {
 mod tests {
     use super::*;
 
-    fn client(address: &str) -> Option<Client> {
-        Some(Client::at(address.parse().unwrap()))
+    fn client(address: &str) -> Option<ClientAddress> {
+        Some(ClientAddress::at(address.parse().unwrap()))
     }
 
     #[test]
     fn one_client_cannot_use_everything() {
-        let shares = Shares::new(10, 5, 10, None);
+        let shares = ResourcePool::new(10, 5, 10, None);
         let mut greedy = shares.share(client("10.0.0.1"));
         assert!(greedy.grow(3) && greedy.grow(2));
         assert!(
@@ -377,16 +381,21 @@ mod tests {
     fn one_credential_gets_the_whole_limit_and_others_get_the_reserve() {
         // The total limit, and then the limit of a shared address.
         for (max, address_max) in [(100, 1_000), (1_000, 100)] {
-            let offenders = Offenders::default();
-            let shares = Shares::new(max, address_max, max, Some((offenders.clone(), "bytes")));
+            let throttled_clients = ThrottledClients::default();
+            let shares = ResourcePool::new(
+                max,
+                address_max,
+                max,
+                Some((throttled_clients.clone(), "bytes")),
+            );
             let held = ["a", "b", "c"].map(|name| {
                 let mut share = shares.share_at(client("10.0.0.1"), Some(&name.into()));
                 while share.grow(1) {}
                 share
             });
-            assert_eq!(held.each_ref().map(Share::amount), [100, 20, 4]);
+            assert_eq!(held.each_ref().map(ResourcePermit::amount), [100, 20, 4]);
             assert!(!shares.share(client("10.0.0.1")).grow(1));
-            assert_eq!(offenders.recent()[0].client, "a");
+            assert_eq!(throttled_clients.recent()[0].client, "a");
             drop(held);
             assert!(shares.lock().by_credential.0.is_empty());
         }
@@ -394,7 +403,7 @@ mod tests {
 
     #[test]
     fn the_limit_of_a_credential_covers_all_its_addresses() {
-        let (shares, name) = (Shares::new(10, 10, 3, None), Arc::<str>::from("a"));
+        let (shares, name) = (ResourcePool::new(10, 10, 3, None), Arc::<str>::from("a"));
         let mut first = shares.share_at(client("10.0.0.1"), Some(&name));
         assert!(first.grow(3) && !first.grow(1));
         let mut second = shares.share(client("10.0.0.2"));
@@ -405,7 +414,7 @@ mod tests {
 
     #[test]
     fn the_largest_limit_does_not_overflow() {
-        let full = Shares::new(usize::MAX, part(usize::MAX, 100), 0, None);
+        let full = ResourcePool::new(usize::MAX, part(usize::MAX, 100), 0, None);
         assert!(full.share(client("10.0.0.1")).grow(usize::MAX));
     }
 

@@ -19,7 +19,7 @@ const PROTOCOLS: [&[u8]; 2] = [HTTP_2, b"http/1.1"];
 const HTTP_2: &[u8] = b"h2";
 
 /// A certificate and its key, in files. Connections use TLS 1.3.
-pub struct Tls {
+pub struct ServerTls {
     certificate: PathBuf,
     key: PathBuf,
     current: Arc<CurrentCertificate>,
@@ -38,12 +38,12 @@ impl ResolvesServerCert for CurrentCertificate {
     }
 }
 
-impl Tls {
+impl ServerTls {
     /// Reads a certificate chain and its private key, both PEM.
     ///
     /// # Errors
     /// A sentence that names the file.
-    pub fn load(certificate: &Path, key: &Path) -> Result<Tls, String> {
+    pub fn load(certificate: &Path, key: &Path) -> Result<ServerTls, String> {
         let current = Arc::new(CurrentCertificate(RwLock::new(read(certificate, key)?)));
         let mut config = ServerConfig::builder_with_provider(ring::default_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -51,7 +51,7 @@ impl Tls {
             .with_no_client_auth()
             .with_cert_resolver(Arc::clone(&current) as _);
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
-        Ok(Tls {
+        Ok(ServerTls {
             certificate: certificate.to_owned(),
             key: key.to_owned(),
             current,
@@ -63,7 +63,7 @@ impl Tls {
     /// another one.
     ///
     /// # Errors
-    /// As [`Tls::load`]. The previous certificate stays in use.
+    /// As [`ServerTls::load`]. The previous certificate stays in use.
     pub fn reload(&self) -> Result<bool, String> {
         let new = read(&self.certificate, &self.key)?;
         let mut current = self

@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use quorate_access::{Grant, Role};
-use quorate_gateway::{AccessRules, Limits, Routes};
+use quorate_gateway::{AccessRules, Limits, RouteScope};
 
-use crate::common::Http;
+use crate::common::TestGateway;
 
 const KEY: &str = "/v1/buckets/carts/keys/ada";
 
-fn with_tokens(limits: Limits) -> Http {
+fn with_tokens(limits: Limits) -> TestGateway {
     let rules = AccessRules {
         requires_token: true,
         ..AccessRules::default()
     };
-    Http::with_rules(limits, rules)
+    TestGateway::with_rules(limits, rules)
 }
 
 pub(crate) fn grant(roles: &[Role], bucket: Option<&str>) -> Grant {
@@ -28,13 +28,18 @@ pub(crate) fn grant(roles: &[Role], bucket: Option<&str>) -> Grant {
 }
 
 /// The header with a new token.
-fn bearer(http: &Http, name: &str, role: Role, bucket: Option<&str>) -> (&'static str, String) {
+fn bearer(
+    http: &TestGateway,
+    name: &str,
+    role: Role,
+    bucket: Option<&str>,
+) -> (&'static str, String) {
     let token = http.store.token(name, grant(&[role], bucket));
     ("authorization", format!("Bearer {token}"))
 }
 
 #[tokio::test]
-async fn without_a_valid_token_only_health_checks_are_answered() {
+async fn without_a_valid_token_only_health_checks_are_served() {
     let http = with_tokens(Limits::default());
     let token = http.store.token("shop", grant(&[Role::Write], None));
     http.store.revoke("shop");
@@ -60,15 +65,25 @@ async fn without_a_valid_token_only_health_checks_are_answered() {
             ("GET", "/metrics"),
             ("GET", "/nothing/here"),
         ] {
-            let reply = http.ask(method, path, &headers, "v").await;
+            let reply = http.send_request(method, path, &headers, "v").await;
             assert_eq!(
                 reply.headers["www-authenticate"], "Bearer",
                 "{method} {path}"
             );
             reply.problem(401, "unauthenticated");
         }
-        assert_eq!(http.ask("GET", "/healthz", &headers, "").await.status, 200);
-        assert_eq!(http.ask("GET", "/readyz", &headers, "").await.status, 200);
+        assert_eq!(
+            http.send_request("GET", "/healthz", &headers, "")
+                .await
+                .status,
+            200
+        );
+        assert_eq!(
+            http.send_request("GET", "/readyz", &headers, "")
+                .await
+                .status,
+            200
+        );
     }
     assert!(http.store.calls().is_empty());
 }
@@ -78,8 +93,14 @@ async fn a_token_allows_what_its_roles_and_buckets_say() {
     let http = with_tokens(Limits::default());
     let (name, token) = bearer(&http, "shop", Role::Write, Some("cart*"));
     let headers = [(name, &*token)];
-    assert_eq!(http.ask("PUT", KEY, &headers, "milk").await.status, 204);
-    assert_eq!(http.ask("GET", KEY, &headers, "").await.body, "milk");
+    assert_eq!(
+        http.send_request("PUT", KEY, &headers, "milk").await.status,
+        204
+    );
+    assert_eq!(
+        http.send_request("GET", KEY, &headers, "").await.body,
+        "milk"
+    );
     let calls = http.store.calls().len();
     for (method, path, role) in [
         (
@@ -102,8 +123,8 @@ async fn a_token_allows_what_its_roles_and_buckets_say() {
         ("GET", "/metrics", "'metrics'"),
         ("POST", "/v1/cluster/repair?partition=1", "'operator'"),
     ] {
-        let reply = http.ask(method, path, &headers, "").await;
-        reply.says(role).problem(403, "not-allowed");
+        let reply = http.send_request(method, path, &headers, "").await;
+        reply.says(role).problem(403, "permission-denied");
     }
     assert_eq!(http.store.calls().len(), calls, "nothing reached the store");
 }
@@ -113,10 +134,10 @@ async fn a_touch_needs_the_role_write() {
     let http = with_tokens(Limits::default());
     let (name, token) = bearer(&http, "report", Role::Read, None);
     let headers = [(name, &*token)];
-    http.ask("GET", KEY, &headers, "").await.is(404);
+    http.send_request("GET", KEY, &headers, "").await.is(404);
     let path = format!("{KEY}?touch=30m");
-    let refused = http.ask("GET", &path, &headers, "").await;
-    refused.problem(403, "not-allowed");
+    let rejected = http.send_request("GET", &path, &headers, "").await;
+    rejected.problem(403, "permission-denied");
 }
 
 #[tokio::test]
@@ -126,32 +147,36 @@ async fn a_local_gateway_without_tokens_is_safe_from_web_pages() {
         origins: vec!["https://shop.example".to_owned()],
         ..AccessRules::default()
     };
-    let http = Http::with_rules(Limits::default(), rules);
-    let get =
-        async |headers: &[(&str, &str)]| http.ask("GET", "/v1/buckets/b/keys/k", headers, "").await;
+    let http = TestGateway::with_rules(Limits::default(), rules);
+    let get = async |headers: &[(&str, &str)]| {
+        http.send_request("GET", "/v1/buckets/b/keys/k", headers, "")
+            .await
+    };
     http.put("/v1/buckets/b/keys/k", "v").await;
     let calls = http.store.calls().len();
     // DNS rebinding.
     get(&[("host", "evil.example:7401")])
         .await
-        .problem(421, "wrong-host");
+        .problem(421, "unknown-host");
     // A page of another site.
     let local = ("host", "127.0.0.1:7401");
     for origin in ["http://evil.example", "null", "http://127.0.0.1:3000"] {
         get(&[local, ("origin", origin)])
             .await
-            .problem(403, "foreign-origin");
+            .problem(403, "origin-not-allowed");
     }
     // An image or a script that a page includes.
     for site in ["cross-site", "same-site"] {
         let reply = get(&[local, ("sec-fetch-site", site)]).await;
-        reply.problem(403, "foreign-origin");
+        reply.problem(403, "origin-not-allowed");
     }
     // A form of another site cannot send JSON. Old browsers send no origin with a form.
     let plain = [local, ("content-type", "text/plain")];
     let path = "/v1/buckets/hits/crdt/home";
-    let reply = http.ask("POST", path, &plain, r#"{"increment": 1}"#).await;
-    reply.problem(415, "wrong-media-type");
+    let reply = http
+        .send_request("POST", path, &plain, r#"{"increment": 1}"#)
+        .await;
+    reply.problem(415, "unsupported-media-type");
     assert_eq!(http.store.calls().len(), calls, "nothing reached the store");
 
     get(&[local]).await.is(200);
@@ -176,7 +201,7 @@ async fn pages_of_allowed_origins_may_read_responses_and_send_json() {
         origins: vec!["https://shop.example".to_owned()],
         ..AccessRules::default()
     };
-    let http = Http::with_rules(Limits::default(), rules);
+    let http = TestGateway::with_rules(Limits::default(), rules);
     let (name, token) = bearer(&http, "shop", Role::Write, None);
     let preflight = async |origin| {
         let headers = [
@@ -204,7 +229,7 @@ async fn pages_of_allowed_origins_may_read_responses_and_send_json() {
             .contains_key(allow)
     );
     let headers = [("origin", "https://shop.example"), (name, &*token)];
-    let put = http.ask("PUT", KEY, &headers, "milk").await;
+    let put = http.send_request("PUT", KEY, &headers, "milk").await;
     assert_eq!(put.is(204).header(allow), "https://shop.example");
 }
 
@@ -217,18 +242,19 @@ async fn a_token_that_exceeds_its_rate_must_wait() {
     let greedy = bearer(&http, "greedy", Role::Write, None);
     let other = bearer(&http, "other", Role::Write, None);
     let put = async |(name, token): &(&'static str, String)| {
-        http.ask("PUT", KEY, &[(*name, &**token)], "v").await
+        http.send_request("PUT", KEY, &[(*name, &**token)], "v")
+            .await
     };
-    let mut refused = put(&greedy).await;
+    let mut rejected = put(&greedy).await;
     for _ in 0..1000 {
-        if refused.status == 429 {
+        if rejected.status == 429 {
             break;
         }
-        refused = put(&greedy).await;
+        rejected = put(&greedy).await;
     }
-    assert_eq!(refused.headers["retry-after"], "1");
-    refused.says("'greedy'").problem(429, "too-many-requests");
-    refused.says("http_requests_per_second_max");
+    assert_eq!(rejected.headers["retry-after"], "1");
+    rejected.says("'greedy'").problem(429, "too-many-requests");
+    rejected.says("http_requests_per_second_max");
     assert_eq!(put(&other).await.status, 204);
     let recovered = async {
         while put(&greedy).await.status != 204 {
@@ -236,7 +262,7 @@ async fn a_token_that_exceeds_its_rate_must_wait() {
         }
     };
     let within = tokio::time::timeout(Duration::from_secs(30), recovered).await;
-    assert!(within.is_ok(), "the token stays refused");
+    assert!(within.is_ok(), "the token stays rejected");
 }
 
 #[tokio::test]
@@ -248,7 +274,9 @@ async fn a_token_pays_for_values_that_were_read_and_not_returned() {
     let token = |name: &str| bearer(&http, name, Role::Write, None);
     let (name, writer) = token("writer");
     let value = "x".repeat(500_000);
-    let put = http.ask("PUT", KEY, &[(name, &writer)], &value).await;
+    let put = http
+        .send_request("PUT", KEY, &[(name, &writer)], &value)
+        .await;
     assert_eq!(put.status, 204);
     for (method, header, status) in [
         ("GET", ("accept", "*/*"), 200),
@@ -259,9 +287,9 @@ async fn a_token_pays_for_values_that_were_read_and_not_returned() {
     ] {
         let (name, reader) = token(&format!("{method}-{status}").to_lowercase());
         let headers = [(name, &*reader), header];
-        let first = http.ask(method, KEY, &headers, "").await;
+        let first = http.send_request(method, KEY, &headers, "").await;
         assert_eq!(first.status, status, "{method} {header:?}");
-        let second = http.ask("GET", KEY, &headers, "").await;
+        let second = http.send_request("GET", KEY, &headers, "").await;
         second
             .says("http_bytes_per_second_max")
             .problem(429, "too-many-requests");
@@ -278,9 +306,12 @@ async fn administrators_and_clients_can_have_separate_addresses() {
             routes,
             ..AccessRules::default()
         };
-        Http::with_rules(Limits::default(), rules)
+        TestGateway::with_rules(Limits::default(), rules)
     };
-    let (clients, administrators) = (serving(Routes::Clients), serving(Routes::Administrators));
+    let (clients, administrators) = (
+        serving(RouteScope::Clients),
+        serving(RouteScope::Administrators),
+    );
     for path in [
         "/metrics",
         "/v1/cluster",
@@ -288,11 +319,14 @@ async fn administrators_and_clients_can_have_separate_addresses() {
         "/v1/cluster/progress",
     ] {
         let reply = clients.get(path).await;
-        reply.says("admin_listen").problem(403, "not-allowed");
+        reply.says("admin_listen").problem(403, "permission-denied");
         assert_ne!(administrators.get(path).await.status, 403, "{path}");
     }
     for path in [KEY, "/v1/buckets", "/v1/clusters"] {
-        administrators.get(path).await.problem(403, "not-allowed");
+        administrators
+            .get(path)
+            .await
+            .problem(403, "permission-denied");
         assert_ne!(clients.get(path).await.status, 403, "{path}");
     }
     for http in [clients, administrators] {

@@ -6,22 +6,22 @@ use futures_util::StreamExt as _;
 use quorate_access::{Grant, Role};
 use quorate_crdt::Operation;
 use quorate_gateway::Limits;
-use quorate_protocol::{Action, Condition, KeyAnswer, Lifetime, Quorum, Request};
+use quorate_protocol::{Action, Condition, KeyResponse, Lifetime, Quorum, Request};
 use serde_json::{Value as Json, json};
 use tower::ServiceExt as _;
 
 use crate::access::grant;
-use crate::common::{Http, Reply, counter, found};
+use crate::common::{Reply, TestGateway, counter, found};
 
 const BATCH: &str = "/v1/batch";
 
-async fn send(http: &Http, path: &str, ops: Json) -> Reply {
+async fn send(http: &TestGateway, path: &str, ops: Json) -> Reply {
     let body = json!({ "ops": ops }).to_string();
     http.post(path, &body).await
 }
 
-/// The results of a batch that was not refused.
-async fn results(http: &Http, ops: Json) -> Vec<Json> {
+/// The results of a batch that was not rejected.
+async fn results(http: &TestGateway, ops: Json) -> Vec<Json> {
     let reply = send(http, BATCH, ops).await;
     assert_eq!(reply.is(200).header("content-type"), "application/json");
     let mut document = reply.json();
@@ -36,7 +36,7 @@ fn statuses(results: &Json) -> Vec<Json> {
 
 #[tokio::test]
 async fn each_operation_has_the_result_of_a_single_request() {
-    let http = Http::new();
+    let http = TestGateway::new();
     http.put("/v1/buckets/b/keys/one", "1").await.is(204);
     http.put("/v1/buckets/b/keys/two", "1").await.is(204);
     http.put("/v1/buckets/b/keys/two", "2").await.is(204);
@@ -96,7 +96,7 @@ async fn each_operation_has_the_result_of_a_single_request() {
 
 #[tokio::test]
 async fn an_atomic_batch_succeeds_or_fails_as_a_whole() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let new = |key: &str| {
         json!({
             "op": "put", "bucket": "b", "key": key, "value": "v", "if_none_match": "*",
@@ -123,13 +123,13 @@ async fn an_atomic_batch_succeeds_or_fails_as_a_whole() {
     assert_eq!(statuses(&json!(third)), [204, 412]);
 
     let read = json!({"op": "get", "bucket": "b", "key": "ada/1"});
-    let refused = atomic([read, new("ada/5")]).await;
-    refused.problem(422, "impossible");
+    let rejected = atomic([read, new("ada/5")]).await;
+    rejected.problem(422, "invalid-argument");
 }
 
 #[tokio::test]
 async fn operations_have_contexts_conditions_and_options() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let first = results(
         &http,
         json!([{"op": "put", "bucket": "b", "key": "k", "value": "1"}]),
@@ -177,7 +177,7 @@ async fn operations_have_contexts_conditions_and_options() {
 
 #[tokio::test]
 async fn a_change_returns_the_new_value() {
-    let http = Http::new();
+    let http = TestGateway::new();
     http.store.script(found(counter(5)));
     let change = json!([{"op": "change", "bucket": "hits", "key": "home", "increment": 5,
                          "ttl_if_new": "1m"}]);
@@ -192,8 +192,8 @@ async fn a_change_returns_the_new_value() {
 }
 
 #[tokio::test]
-async fn a_malformed_batch_is_refused_before_anything_is_done() {
-    let http = Http::new();
+async fn a_malformed_batch_is_rejected_before_anything_is_done() {
+    let http = TestGateway::new();
     let put = |key: &str| json!({"op": "put", "bucket": "b", "key": key, "value": ""});
     // An operation on the key `k`, with more members.
     let op = |name: &str, mut members: Json| {
@@ -257,16 +257,17 @@ async fn a_malformed_batch_is_refused_before_anything_is_done() {
     let many: Vec<Json> = (0..1001)
         .map(|i| json!({"op": "get", "bucket": "b", "key": i.to_string()}))
         .collect();
-    let large = Http::with(Limits::default());
+    let large = TestGateway::with(Limits::default());
     send(&large, BATCH, json!(many))
         .await
-        .problem(422, "impossible");
+        .problem(422, "invalid-argument");
     let names = json!([{"op": "change", "bucket": "b", "key": "k", "add": vec![""; 100_000]}]);
     send(&large, BATCH, names).await.problem(400, "malformed");
     assert!(large.store.calls().is_empty());
 
-    let ask = async |method: &str, path: &str, header: (&str, &str)| {
-        http.ask(method, path, &[header], r#"{"ops": []}"#).await
+    let send_request = async |method: &str, path: &str, header: (&str, &str)| {
+        http.send_request(method, path, &[header], r#"{"ops": []}"#)
+            .await
     };
     let none = ("x-none", "");
     let (condition, session) = (("if-match", "*"), ("quorate-session", "new"));
@@ -274,22 +275,24 @@ async fn a_malformed_batch_is_refused_before_anything_is_done() {
     for (method, path, header, status, slug) in [
         ("GET", BATCH, none, 405, "method-not-allowed"),
         ("POST", "/v1/batch?ttl=1h", none, 400, "bad-parameter"),
-        ("POST", BATCH, condition, 422, "not-yet"),
-        ("POST", BATCH, session, 422, "not-yet"),
-        ("POST", BATCH, plain, 415, "wrong-media-type"),
+        ("POST", BATCH, condition, 422, "not-supported"),
+        ("POST", BATCH, session, 422, "not-supported"),
+        ("POST", BATCH, plain, 415, "unsupported-media-type"),
     ] {
-        ask(method, path, header).await.problem(status, slug);
+        send_request(method, path, header)
+            .await
+            .problem(status, slug);
     }
     assert!(http.store.calls().is_empty());
     assert_eq!(
-        ask("POST", BATCH, none).await.is(200).json(),
+        send_request("POST", BATCH, none).await.is(200).json(),
         json!({"results": []})
     );
 }
 
 #[tokio::test]
 async fn a_large_batch_has_its_results_in_order() {
-    let http = Http::with(Limits::default());
+    let http = TestGateway::with(Limits::default());
     let value = |i: usize| format!("value {i}");
     let put = |i| json!({"op": "put", "bucket": "b", "key": value(i), "value": value(i)});
     let get = |i| json!({"op": "get", "bucket": "b", "key": value(i)});
@@ -304,7 +307,7 @@ async fn a_large_batch_has_its_results_in_order() {
 
 #[tokio::test]
 async fn every_operation_needs_its_own_permission() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let token = http
         .store
         .token("reader", grant(&[Role::Read], Some("open")));
@@ -315,14 +318,16 @@ async fn every_operation_needs_its_own_permission() {
         {"op": "put", "bucket": "open", "key": "l", "value": ""},
     ]});
     let headers = [("authorization", &*bearer)];
-    let reply = http.ask("POST", BATCH, &headers, &body.to_string()).await;
+    let reply = http
+        .send_request("POST", BATCH, &headers, &body.to_string())
+        .await;
     assert_eq!(statuses(&reply.is(200).json()["results"]), [404, 403, 403]);
     assert_eq!(http.store.calls().len(), 1);
 }
 
 #[tokio::test]
 async fn operations_wait_until_the_client_reads_earlier_results() {
-    let http = Http::with(Limits::default());
+    let http = TestGateway::with(Limits::default());
     let get = |i: usize| json!({"op": "get", "bucket": "b", "key": i.to_string()});
     let batch = json!({ "ops": (0..100).map(get).collect::<Vec<_>>() });
     let request = HttpRequest::post(BATCH)
@@ -341,7 +346,7 @@ async fn operations_wait_until_the_client_reads_earlier_results() {
 /// Browsers and proxies remove a path segment that is a dot, so only a batch can name these keys.
 #[tokio::test]
 async fn a_counter_is_read_and_deleted() {
-    let http = Http::new();
+    let http = TestGateway::new();
     http.store.script(found(counter(42)));
     let right = json!({"status": 200, "type": "counter", "value": 42, "context": "AQL_"});
     for get in [
@@ -352,7 +357,7 @@ async fn a_counter_is_read_and_deleted() {
     }
     assert!(matches!(http.store.last_call().1, Request::Get(get) if get.key == ".."));
 
-    http.store.script(KeyAnswer::Absent.into());
+    http.store.script(KeyResponse::Absent.into());
     for (seen, condition) in [("context", None), ("if_match", Some(Condition::Unchanged))] {
         let delete = json!({"op": "delete", "bucket": "hits", "key": "..", seen: "AQL_"});
         assert_eq!(
@@ -368,7 +373,7 @@ async fn a_counter_is_read_and_deleted() {
 
 #[tokio::test]
 async fn a_change_can_have_a_condition() {
-    let http = Http::new();
+    let http = TestGateway::new();
     for (member, value, condition, has_context) in [
         ("if_match", "AQL_", Condition::Unchanged, true),
         ("if_match", "none", Condition::Unchanged, true),
@@ -384,13 +389,13 @@ async fn a_change_can_have_a_condition() {
     }
     let twice = json!([{"op": "change", "bucket": "b", "key": "k", "remove": ["a"],
                         "context": "AQL_", "if_match": "AQL_"}]);
-    let refused = send(&http, BATCH, twice).await;
-    refused.problem(422, "impossible");
+    let rejected = send(&http, BATCH, twice).await;
+    rejected.problem(422, "invalid-argument");
 }
 
 #[tokio::test]
 async fn an_atomic_batch_can_write_to_several_buckets() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let grant = Grant {
         roles: [Role::Write].into_iter().collect(),
         buckets: vec!["orders".parse().unwrap(), "stock".parse().unwrap()],
@@ -403,7 +408,8 @@ async fn an_atomic_batch_can_write_to_several_buckets() {
             {"op": "change", "bucket": bucket, "key": "ada/apples", "increment": -3},
         ]});
         let headers = [("authorization", &*bearer)];
-        http.ask("POST", BATCH, &headers, &body.to_string()).await
+        http.send_request("POST", BATCH, &headers, &body.to_string())
+            .await
     };
     let results = buy_from("stock").await.is(200).json();
     assert_eq!(statuses(&results["results"]), [204, 204]);
@@ -415,7 +421,7 @@ async fn an_atomic_batch_can_write_to_several_buckets() {
 
     // The token must allow the writes to all buckets.
     for forbidden in ["users", "quorate.cluster"] {
-        buy_from(forbidden).await.problem(403, "not-allowed");
+        buy_from(forbidden).await.problem(403, "permission-denied");
     }
     assert_eq!(http.store.calls().len(), 1);
 }

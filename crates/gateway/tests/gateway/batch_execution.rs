@@ -8,22 +8,22 @@ use axum::body::{Body, BodyDataStream};
 use axum::http::Request as HttpRequest;
 use futures_util::StreamExt as _;
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
-use quorate_protocol::{Answer, Header, Refusal, Request};
+use quorate_protocol::{Header, Rejection, Request, Response};
 use serde_json::{Value as Json, json};
 use tokio::sync::oneshot;
 use tower::ServiceExt as _;
 
-use crate::common::{Http, Store};
+use crate::common::{Store, TestGateway};
 
-/// A store that answers a request only when the test releases it.
+/// A store that responds to a request only when the test releases it.
 #[derive(Default)]
-struct HeldStore {
+struct BlockingStore {
     store: Store,
     held: Mutex<Vec<oneshot::Sender<()>>>,
 }
 
-impl Backend for HeldStore {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+impl Backend for BlockingStore {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
         let (release, released) = oneshot::channel();
         self.held.lock().unwrap().push(release);
         Box::pin(async move {
@@ -37,9 +37,9 @@ impl Backend for HeldStore {
     }
 }
 
-impl HeldStore {
-    fn with_router() -> (Arc<HeldStore>, Router) {
-        let held = Arc::<HeldStore>::default();
+impl BlockingStore {
+    fn with_router() -> (Arc<BlockingStore>, Router) {
+        let held = Arc::<BlockingStore>::default();
         let router = router(held.clone(), Limits::default(), AccessRules::default());
         (held, router)
     }
@@ -95,7 +95,7 @@ fn statuses(response: &Json) -> Vec<(u64, usize)> {
 #[tokio::test]
 async fn a_thousand_operations_take_at_most_seventeen_round_trips() {
     for (batch, status) in [(puts(1_000), 204), (gets(1_000), 404)] {
-        let (held, router) = HeldStore::with_router();
+        let (held, router) = BlockingStore::with_router();
         let response = tokio::spawn(execute(router, "timeout=5m", batch));
         let mut windows = Vec::new();
         while !response.is_finished() {
@@ -110,7 +110,7 @@ async fn a_thousand_operations_take_at_most_seventeen_round_trips() {
 
 #[tokio::test]
 async fn a_slow_operation_does_not_delay_the_others() {
-    let (held, router) = HeldStore::with_router();
+    let (held, router) = BlockingStore::with_router();
     let response = tokio::spawn(execute(router, "timeout=5m", puts(200)));
     let first = loop {
         if let Some(first) = held.round_trip().await.into_iter().next() {
@@ -125,7 +125,7 @@ async fn a_slow_operation_does_not_delay_the_others() {
 
 #[tokio::test]
 async fn at_the_deadline_each_operation_is_unknown_or_not_begun() {
-    let (held, router) = HeldStore::with_router();
+    let (held, router) = BlockingStore::with_router();
     let in_time = |query, batch| {
         tokio::time::timeout(
             Duration::from_secs(10),
@@ -138,7 +138,10 @@ async fn at_the_deadline_each_operation_is_unknown_or_not_begun() {
         assert_eq!(held.round_trip().await.len(), 64);
         let error = |index: usize| &response["results"][index]["error"];
         assert_eq!(error(63)["may_have_written"], true);
-        assert_eq!(error(64)["type"], "urn:quorate:problem:not-begun");
+        assert_eq!(
+            error(64)["type"],
+            "urn:quorate:problem:batch-deadline-exceeded"
+        );
     }
     let response = in_time("timeout=50ms", gets(100)).await.unwrap();
     assert_eq!(statuses(&response), [(504, 8), (503, 92)]);
@@ -152,7 +155,7 @@ async fn at_the_deadline_each_operation_is_unknown_or_not_begun() {
 
 #[tokio::test]
 async fn the_time_that_the_client_takes_to_read_does_not_count() {
-    let http = Http::with(Limits::default());
+    let http = TestGateway::with(Limits::default());
     let mut body = send(http.router.clone(), "timeout=2s", gets(100)).await;
     let mut text = body.next().await.unwrap().unwrap().to_vec();
     text.extend_from_slice(&body.next().await.unwrap().unwrap());
@@ -166,7 +169,7 @@ async fn the_time_that_the_client_takes_to_read_does_not_count() {
 async fn large_results_narrow_the_window_instead_of_failing() {
     const VALUE_BYTES: usize = 20_000;
     // The memory is enough for eight values.
-    let http = Http::with(Limits {
+    let http = TestGateway::with(Limits {
         value_bytes_max: VALUE_BYTES,
         response_bytes_max: 0,
         ..Limits::default()
@@ -186,8 +189,8 @@ async fn large_results_narrow_the_window_instead_of_failing() {
 
 #[tokio::test]
 async fn a_get_that_finds_no_memory_in_the_backend_is_repeated_once() {
-    let http = Http::with(Limits::default());
-    http.store.script(Answer::Refused(Refusal::Overloaded));
+    let http = TestGateway::with(Limits::default());
+    http.store.script(Response::Rejected(Rejection::Overloaded));
     let response = execute(http.router.clone(), "timeout=5m", gets(100)).await;
     assert_eq!(statuses(&response), [(503, 100)]);
     assert_eq!(http.store.calls().len(), 200);
@@ -195,7 +198,7 @@ async fn a_get_that_finds_no_memory_in_the_backend_is_repeated_once() {
 
 #[tokio::test]
 async fn the_window_recovers_after_a_large_result() {
-    let (held, router) = HeldStore::with_router();
+    let (held, router) = BlockingStore::with_router();
     let mut large = puts(1);
     large["ops"][0]["value"] = "x".repeat(Limits::default().value_bytes_max / 2).into();
     let stored = tokio::spawn(execute(router.clone(), "timeout=5m", large));
@@ -215,7 +218,7 @@ async fn the_window_recovers_after_a_large_result() {
 
 #[tokio::test]
 async fn only_a_degraded_get_keeps_time_for_a_second_attempt() {
-    let http = Http::with(Limits::default());
+    let http = TestGateway::with(Limits::default());
     for (batch, is_halved) in [(puts(1), false), (gets(1), true)] {
         execute(http.router.clone(), "timeout=5m&degraded=one", batch).await;
         let timeout_ms = http.store.last_call().0.timeout_ms;

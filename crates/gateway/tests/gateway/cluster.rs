@@ -1,19 +1,19 @@
 //! Tests the routes about the cluster and the node.
 
 use quorate_protocol::{
-    Answer, ClusterStatus, Description, KeyAnswer, KnownLayouts, LayoutChange, LiveLayouts,
-    MaintenanceStatus, NodeStatus, ProposedLayout, Refusal, Repair, Request,
+    ClusterStatus, DescribeResponse, KeyResponse, KnownLayouts, LayoutChange, LiveLayouts,
+    MaintenanceStatus, NodeStatus, ProposedLayout, Rejection, RepairRequest, Request, Response,
 };
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 
-use crate::common::{BUSY, Http, quorum_timeout};
+use crate::common::{BUSY, TestGateway, quorum_timeout};
 
 const LAYOUT: &str = r#"{"any": "JSON"}"#;
 
 #[tokio::test]
 async fn the_layout_is_returned_unchanged() {
-    let http = Http::new();
-    http.store.script(Answer::Described(Description {
+    let http = TestGateway::new();
+    http.store.script(Response::Described(DescribeResponse {
         node: "node-1".into(),
         not_ready: None,
         layout: LAYOUT.into(),
@@ -25,21 +25,23 @@ async fn the_layout_is_returned_unchanged() {
     let (header, request) = http.store.last_call();
     assert_eq!(request, Request::Describe);
     assert!(header.trace.is_some());
-    let head = http.ask("HEAD", "/v1/cluster/layout", &[], "").await;
+    let head = http
+        .send_request("HEAD", "/v1/cluster/layout", &[], "")
+        .await;
     assert_eq!((head.status.as_u16(), head.body.len()), (200, 0));
     assert_eq!(head.header("content-length"), LAYOUT.len().to_string());
 }
 
 #[tokio::test]
 async fn errors_are_problem_documents() {
-    let http = Http::new();
+    let http = TestGateway::new();
     for route in ["/v1/cluster", "/v1/cluster/layout", "/v1/cluster/progress"] {
-        http.store.script(Answer::Refused(Refusal::Overloaded));
+        http.store.script(Response::Rejected(Rejection::Overloaded));
         http.get(route).await.problem(503, "overloaded");
         http.store
-            .script(Answer::QuorumTimeout(quorum_timeout(false)));
+            .script(Response::QuorumTimeout(quorum_timeout(false)));
         http.get(route).await.problem(504, "quorum-timeout");
-        http.store.script(KeyAnswer::Absent.into());
+        http.store.script(KeyResponse::Absent.into());
         http.get(route).await.problem(500, "internal");
         let asked = http.store.calls().len();
         http.post(route, "")
@@ -50,7 +52,7 @@ async fn errors_are_problem_documents() {
         assert_eq!(http.store.calls().len(), asked, "nothing was asked");
     }
     // The backend returns a status instead of a layout, and then a layout that cannot be decoded.
-    http.store.script(Answer::Status(ClusterStatus {
+    http.store.script(Response::Status(ClusterStatus {
         node: "node-1".into(),
         nodes: vec![NodeStatus::default()],
         ..ClusterStatus::default()
@@ -61,7 +63,7 @@ async fn errors_are_problem_documents() {
 
 #[tokio::test]
 async fn a_backend_without_metrics_returns_404() {
-    let http = Http::new();
+    let http = TestGateway::new();
     http.get("/metrics").await.problem(404, "not-found");
     http.post("/metrics", "")
         .await
@@ -70,7 +72,7 @@ async fn a_backend_without_metrics_returns_404() {
 
 #[tokio::test]
 async fn a_repair_covers_one_partition_or_all() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let path = "/v1/cluster/repair";
     let reply = http.post(&format!("{path}?partition=7"), "").await;
     assert_eq!(reply.status, 200);
@@ -78,7 +80,7 @@ async fn a_repair_covers_one_partition_or_all() {
     assert_eq!(reply.json()["partition"], 7);
     assert_eq!(reply.json()["keys"], 7);
     let (header, request) = http.store.last_call();
-    assert_eq!(request, Request::Repair(Repair { partition: 7 }));
+    assert_eq!(request, Request::Repair(RepairRequest { partition: 7 }));
     assert_eq!(header.timeout_ms, 300_000);
 
     let mut spec = LayoutSpec::new(1, (1..=3).map(node).collect());
@@ -106,8 +108,8 @@ async fn a_repair_covers_one_partition_or_all() {
 }
 
 #[tokio::test]
-async fn malformed_and_refused_repairs_return_problems() {
-    let http = Http::new();
+async fn malformed_and_rejected_repairs_return_problems() {
+    let http = TestGateway::new();
     let path = "/v1/cluster/repair";
     http.get(path).await.problem(405, "method-not-allowed");
     for query in ["partition=", "partition=x", "partition=65536", "all=1"] {
@@ -116,10 +118,10 @@ async fn malformed_and_refused_repairs_return_problems() {
             .problem(400, "bad-parameter");
     }
     http.store
-        .script(Answer::Refused(Refusal::Impossible("none".into())));
+        .script(Response::Rejected(Rejection::Impossible("none".into())));
     http.post(&format!("{path}?partition=9"), "")
         .await
-        .problem(422, "impossible");
+        .problem(422, "invalid-argument");
 }
 
 fn node(id: u64) -> NodeSpec {
@@ -136,7 +138,7 @@ fn node(id: u64) -> NodeSpec {
 }
 
 /// Three nodes become nodes 1, 2 and 4, because the third was declared dead. The second does not
-/// answer.
+/// respond.
 #[tokio::test]
 async fn the_progress_of_a_layout_change_is_returned() {
     let first = Layout::first(
@@ -150,12 +152,12 @@ async fn the_progress_of_a_layout_change_is_returned() {
         maintenance: MaintenanceStatus {
             bootstrap_partitions: 256,
             bootstrap_partitions_done: done,
-            to_drop: 1,
+            pending_cleanup: 1,
             ..MaintenanceStatus::default()
         },
         ..NodeStatus::default()
     };
-    let http = Http::new();
+    let http = TestGateway::new();
     let mut live = LiveLayouts {
         current: first,
         changes: vec![LayoutChange {
@@ -164,19 +166,19 @@ async fn the_progress_of_a_layout_change_is_returned() {
                 dead: [NodeId(3)].into(),
             },
             bootstrapped: quorate_protocol::node_set([NodeId(1)]),
-            handed_over: Default::default(),
+            final_sync_done: Default::default(),
         }],
         throttle: Default::default(),
     };
     let script = |live: &LiveLayouts| {
-        http.store.script(Answer::Layouts(Box::new(KnownLayouts {
+        http.store.script(Response::Layouts(Box::new(KnownLayouts {
             node: "node-1".into(),
             live: live.clone(),
             history: Vec::new(),
-            sets: Vec::new(),
+            keyspaces: Vec::new(),
         })));
         let asked = http.store.calls().len();
-        let status = Answer::Status(ClusterStatus {
+        let status = Response::Status(ClusterStatus {
             node: "node-1".into(),
             nodes: vec![told(1, 256), told(4, 56)],
             silent: vec!["node-2".into()],
@@ -201,16 +203,16 @@ async fn the_progress_of_a_layout_change_is_returned() {
     let names = (0..4).map(|at| of(at, "name"));
     assert!(names.eq(["node-1", "node-2", "node-4", "node-3"]));
     assert_eq!(
-        (of(0, "part"), of(0, "bootstrapped")),
-        ("stays".into(), true.into())
+        (of(0, "role"), of(0, "bootstrapped")),
+        ("normal".into(), true.into())
     );
     assert_eq!(
         (of(1, "bootstrap_partitions_done"), of(1, "bootstrapped")),
         (serde_json::Value::Null, false.into())
     );
     assert_eq!(
-        (of(2, "part"), of(3, "part")),
-        ("joins".into(), "dead".into())
+        (of(2, "role"), of(3, "role")),
+        ("joining".into(), "dead".into())
     );
 
     let change = live.changes.last_mut().unwrap();
@@ -229,7 +231,7 @@ async fn the_document_has_all_fields_of_a_layout() {
     let spec = LayoutSpec::new(1, (1..=3).map(node).collect());
     let layout = Layout::first(ClusterId(7), spec).expect("a layout");
     let layout = serde_json::to_value(&layout).expect("JSON");
-    let document = Http::new().get("/openapi.json").await.json();
+    let document = TestGateway::new().get("/openapi.json").await.json();
     let documented = &document["components"]["schemas"]["Layout"]["properties"];
     for field in layout.as_object().expect("an object").keys() {
         assert!(documented.get(field).is_some(), "{field}");

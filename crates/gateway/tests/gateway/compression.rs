@@ -11,20 +11,20 @@ use axum::http::Request as HttpRequest;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
-use quorate_protocol::{Answer, Header, Listing, Request};
+use quorate_protocol::{Header, Listing, Request, Response};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::sync::oneshot;
 use tokio_util::io::StreamReader;
 use tower::ServiceExt as _;
 
-use crate::common::{Http, Reply};
+use crate::common::{Reply, TestGateway};
 
 const KEY: &str = "/v1/buckets/b/keys/k";
 const TEXT: (&str, &str) = ("content-type", "text/plain; charset=utf-8");
 const GZIP: (&str, &str) = ("accept-encoding", "deflate, gzip");
 
-fn with_large_values() -> Http {
-    Http::with(Limits::default())
+fn with_large_values() -> TestGateway {
+    TestGateway::with(Limits::default())
 }
 
 async fn gzip(data: &[u8]) -> Vec<u8> {
@@ -65,7 +65,7 @@ async fn decompressed(reply: &Reply) -> String {
 async fn text_is_compressed_if_the_client_accepts_it() {
     let http = with_large_values();
     let text = "All work and no play. ".repeat(20_000);
-    http.ask("PUT", KEY, &[TEXT], &text).await.is(204);
+    http.send_request("PUT", KEY, &[TEXT], &text).await.is(204);
     for (accepted, coding) in [
         (GZIP, "gzip"),
         (("accept-encoding", "gzip, deflate, br, zstd"), "zstd"),
@@ -76,7 +76,7 @@ async fn text_is_compressed_if_the_client_accepts_it() {
         assert!(!get.headers.contains_key("content-length"));
         assert!(get.body.len() < text.len() / 10, "{}", get.body.len());
         assert!(decompressed(&get).await == text);
-        let head = http.ask("HEAD", KEY, &[accepted], "").await;
+        let head = http.send_request("HEAD", KEY, &[accepted], "").await;
         assert_eq!(head.is(200).header("etag"), get.header("etag"));
         assert!(!head.headers.contains_key("content-length"));
     }
@@ -103,7 +103,9 @@ async fn only_what_is_worth_it_is_compressed() {
     ] {
         let key = format!("/v1/buckets/b/keys/{}", content_type.len() * value.len());
         let described = [("content-type", content_type)];
-        http.ask("PUT", &key, &described, value).await.is(204);
+        http.send_request("PUT", &key, &described, value)
+            .await
+            .is(204);
         let get = http.get_with(&key, GZIP).await.is(200).headers.clone();
         assert_eq!(
             get.contains_key("content-encoding"),
@@ -111,9 +113,9 @@ async fn only_what_is_worth_it_is_compressed() {
             "{content_type}"
         );
     }
-    http.ask("PUT", KEY, &[TEXT], &large).await.is(204);
+    http.send_request("PUT", KEY, &[TEXT], &large).await.is(204);
     let part = http
-        .ask("GET", KEY, &[GZIP, ("range", "bytes=0-4999")], "")
+        .send_request("GET", KEY, &[GZIP, ("range", "bytes=0-4999")], "")
         .await;
     assert_eq!(part.is(206).body, large[..5_000]);
     assert_eq!(part.header("vary"), "accept-encoding");
@@ -123,22 +125,22 @@ async fn only_what_is_worth_it_is_compressed() {
 async fn the_etag_of_a_compressed_response_can_be_used() {
     let http = with_large_values();
     let text = "text ".repeat(5_000);
-    http.ask("PUT", KEY, &[TEXT], &text).await.is(204);
+    http.send_request("PUT", KEY, &[TEXT], &text).await.is(204);
     let plain = http.get(KEY).await.header("etag").to_owned();
     let tag = http.get_with(KEY, GZIP).await.header("etag").to_owned();
     assert_ne!(plain, tag);
     let known = http
-        .ask("GET", KEY, &[GZIP, ("if-none-match", &tag)], "")
+        .send_request("GET", KEY, &[GZIP, ("if-none-match", &tag)], "")
         .await;
     assert_eq!(known.is(304).header("etag"), tag);
     http.get_with(KEY, ("if-match", &tag)).await.is(200);
     // The client has the beginning of the compressed bytes, so the original ones do not fit.
     let rest = [GZIP, ("range", "bytes=10-"), ("if-range", &tag)];
-    http.ask("GET", KEY, &rest, "").await.is(200);
-    http.ask("PUT", KEY, &[("if-match", &tag)], "new")
+    http.send_request("GET", KEY, &rest, "").await.is(200);
+    http.send_request("PUT", KEY, &[("if-match", &tag)], "new")
         .await
         .is(204);
-    http.ask("PUT", KEY, &[("if-match", &tag)], "newer")
+    http.send_request("PUT", KEY, &[("if-match", &tag)], "newer")
         .await
         .is(412);
 }
@@ -173,7 +175,7 @@ async fn compressed_bodies_are_stored_uncompressed() {
 
 /// The attack: a body of a megabyte decompresses to a gigabyte.
 #[tokio::test]
-async fn a_compression_bomb_is_refused_after_a_few_bytes() {
+async fn a_compression_bomb_is_rejected_after_a_few_bytes() {
     const MEGABYTE: usize = 1 << 20;
     let http = with_large_values();
     let zeros = vec![0; MEGABYTE];
@@ -189,7 +191,7 @@ async fn a_compression_bomb_is_refused_after_a_few_bytes() {
             });
         let request = HttpRequest::put(KEY)
             .header("content-encoding", coding)
-            // So the gateway does not read the rest of the refused body.
+            // So the gateway does not read the rest of the rejected body.
             .header("expect", "100-continue")
             .body(Body::from_stream(bomb));
         http.send(request.unwrap()).await.problem(413, "too-large");
@@ -207,7 +209,7 @@ async fn a_compression_bomb_is_refused_after_a_few_bytes() {
 
 #[tokio::test]
 async fn unfinished_bodies_count_with_their_decompressed_size() {
-    let http = Http::with(Limits {
+    let http = TestGateway::with(Limits {
         value_bytes_max: 2 << 20,
         body_bytes_max: 4 << 20,
         ..Limits::default()
@@ -241,10 +243,10 @@ async fn unfinished_bodies_count_with_their_decompressed_size() {
 }
 
 /// A store whose listings have a second page that never arrives.
-struct Endless;
+struct StalledListingStore;
 
-impl Backend for Endless {
-    fn call(&self, _header: Header, request: Request) -> BoxFuture<'_, Answer> {
+impl Backend for StalledListingStore {
+    fn call(&self, _header: Header, request: Request) -> BoxFuture<'_, Response> {
         Box::pin(async move {
             let Request::List(list) = request else {
                 panic!("{request:?}");
@@ -254,7 +256,7 @@ impl Backend for Endless {
             }
             let keys: Vec<String> = (0..100).map(|i| format!("key-{i:02}")).collect();
             let next = keys.last().cloned();
-            Answer::Listed(Listing {
+            Response::Listed(Listing {
                 keys,
                 next,
                 ..Listing::default()
@@ -269,7 +271,11 @@ impl Backend for Endless {
 
 #[tokio::test]
 async fn a_compressed_stream_does_not_hold_lines_back() {
-    let router = router(Arc::new(Endless), Limits::default(), AccessRules::default());
+    let router = router(
+        Arc::new(StalledListingStore),
+        Limits::default(),
+        AccessRules::default(),
+    );
     for coding in ["gzip", "zstd"] {
         let request = HttpRequest::get("/v1/buckets/b/keys")
             .header("accept", "application/x-ndjson")

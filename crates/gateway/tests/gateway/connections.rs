@@ -1,12 +1,12 @@
-//! Tests that need real sockets: bodies shorter and longer than announced, chunks, refusals before
-//! the body is read, and shutdown.
+//! Tests that need real sockets: bodies shorter and longer than announced, chunks, rejections
+//! before the body is read, and shutdown.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use quorate_gateway::{ConnectionStats, Limits, Tls};
+use quorate_gateway::{ConnectionStats, Limits, ServerTls};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::oneshot;
@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::common::{Http, VALUE_BYTES_MAX};
+use crate::common::{TestGateway, VALUE_BYTES_MAX};
 
 /// The limit for every wait. Nothing takes this long unless it hangs.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const KEY: &str = "/v1/buckets/b/keys/k";
 
 struct Server {
-    http: Http,
+    http: TestGateway,
     address: SocketAddr,
     traffic: Arc<ConnectionStats>,
     stop: oneshot::Sender<()>,
@@ -43,8 +43,8 @@ impl Server {
         Server::with_tls(limits, None).await
     }
 
-    async fn with_tls(limits: Limits, tls: Option<Arc<Tls>>) -> Self {
-        let http = Http::with(limits.clone());
+    async fn with_tls(limits: Limits, tls: Option<Arc<ServerTls>>) -> Self {
+        let http = TestGateway::with(limits.clone());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel();
@@ -113,7 +113,7 @@ async fn until(server: &Server, holds: impl Fn(&ConnectionStats) -> bool) {
 async fn read_to_end(stream: &mut TcpStream) -> String {
     let mut out = Vec::new();
     let read = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut out)).await;
-    // A reset after the answer also counts as the end.
+    // A reset after the response also counts as the end.
     let _ = read.expect("the server did not close");
     String::from_utf8_lossy(&out).into_owned()
 }
@@ -124,7 +124,7 @@ async fn read_until(stream: &mut TcpStream, wanted: &str) -> String {
     let mut buffer = [0; 4096];
     while !out.contains(wanted) {
         let read = tokio::time::timeout(TIMEOUT, stream.read(&mut buffer)).await;
-        let count = read.expect("no answer").unwrap();
+        let count = read.expect("no response").unwrap();
         assert_ne!(count, 0, "closed after {out:?}");
         out.push_str(&String::from_utf8_lossy(&buffer[..count]));
     }
@@ -148,28 +148,28 @@ async fn put_and_get_on_one_connection() {
     request.extend_from_slice(
         b"GET /v1/buckets/b/keys/k HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n",
     );
-    let answer = server.exchange(&request).await;
-    assert!(answer.starts_with("HTTP/1.1 204 "), "{answer}");
-    assert!(answer.contains("HTTP/1.1 200 OK"), "{answer}");
-    assert!(answer.ends_with("\r\n\r\nhello"), "{answer}");
-    let stored = answer.split("HTTP/1.1 200").next().unwrap();
+    let response = server.exchange(&request).await;
+    assert!(response.starts_with("HTTP/1.1 204 "), "{response}");
+    assert!(response.contains("HTTP/1.1 200 OK"), "{response}");
+    assert!(response.ends_with("\r\n\r\nhello"), "{response}");
+    let stored = response.split("HTTP/1.1 200").next().unwrap();
     assert!(!stored.contains("content-length"), "{stored}");
 }
 
 #[tokio::test]
 async fn a_body_shorter_than_announced_stores_nothing() {
     let server = Server::start().await;
-    let answer = server
+    let response = server
         .send_and_end(&put("content-length: 10", "short"))
         .await;
-    assert!(!answer.contains("HTTP/1.1 2"), "{answer}");
+    assert!(!response.contains("HTTP/1.1 2"), "{response}");
     // Chunked bodies without the last chunk, with a chunk that is too short, and with an invalid
     // size.
     for body in ["5\r\nshort\r\n", "a\r\nshort", "zz\r\n"] {
-        let answer = server
+        let response = server
             .send_and_end(&put("transfer-encoding: chunked", body))
             .await;
-        assert!(!answer.contains("HTTP/1.1 2"), "{answer}");
+        assert!(!response.contains("HTTP/1.1 2"), "{response}");
     }
     assert!(server.http.store.calls().is_empty());
 }
@@ -177,13 +177,13 @@ async fn a_body_shorter_than_announced_stores_nothing() {
 #[tokio::test]
 async fn bytes_after_the_announced_length_are_not_stored() {
     let server = Server::start().await;
-    let answer = server
+    let response = server
         .exchange(&put("content-length: 2", "long\r\n\r\n"))
         .await;
-    assert!(answer.starts_with("HTTP/1.1 204 "), "{answer}");
-    // The server reads the extra bytes as the next request. They are not valid, so it refuses them
+    assert!(response.starts_with("HTTP/1.1 204 "), "{response}");
+    // The server reads the extra bytes as the next request. They are not valid, so it rejects them
     // and closes the connection.
-    assert!(answer.contains("HTTP/1.1 400 "), "{answer}");
+    assert!(response.contains("HTTP/1.1 400 "), "{response}");
     let values = server.http.store.values("b", "k");
     assert_eq!(&values[0].data[..], b"lo");
 }
@@ -191,13 +191,13 @@ async fn bytes_after_the_announced_length_are_not_stored() {
 #[tokio::test]
 async fn a_chunked_body_is_one_value() {
     let server = Server::start().await;
-    let answer = server
+    let response = server
         .exchange(&last_put(
             "transfer-encoding: chunked",
             "3\r\nhel\r\n2\r\nlo\r\n0\r\n\r\n",
         ))
         .await;
-    assert!(answer.starts_with("HTTP/1.1 204 "), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 204 "), "{response}");
     assert_eq!(&server.http.store.values("b", "k")[0].data[..], b"hello");
 }
 
@@ -206,30 +206,33 @@ async fn a_chunked_body_over_the_limit_stores_nothing() {
     let server = Server::start().await;
     let chunk = format!("190\r\n{}\r\n", "x".repeat(0x190));
     let body = chunk.repeat(VALUE_BYTES_MAX / 0x190 + 1) + "0\r\n\r\n";
-    let answer = server
+    let response = server
         .exchange(&last_put("transfer-encoding: chunked", &body))
         .await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
-    assert!(answer.contains("urn:quorate:problem:too-large"), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
+    assert!(
+        response.contains("urn:quorate:problem:too-large"),
+        "{response}"
+    );
     assert!(server.http.store.calls().is_empty());
 }
 
 #[tokio::test]
-async fn a_too_large_length_is_refused_before_the_body() {
+async fn a_too_large_length_is_rejected_before_the_body() {
     let server = Server::start().await;
     let mut stream = server.send(&put("content-length: 1001", "")).await;
-    let answer = read_until(&mut stream, "too-large").await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
+    let response = read_until(&mut stream, "too-large").await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
 
     let mut stream = server
         .send(&put("content-length: 1001\r\nexpect: 100-continue", ""))
         .await;
-    let answer = read_until(&mut stream, "too-large").await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
+    let response = read_until(&mut stream, "too-large").await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
 }
 
 #[tokio::test]
-async fn a_client_that_sends_a_refused_body_gets_the_refusal() {
+async fn a_client_that_sends_a_rejected_body_gets_the_rejection() {
     let server = Server::start().await;
     let length = 4 * 1024 * 1024;
     let mut stream = server
@@ -237,15 +240,15 @@ async fn a_client_that_sends_a_refused_body_gets_the_refusal() {
         .await;
     // This is more than the sockets' buffers hold, so the server has to read it.
     stream.write_all(&vec![b'x'; length]).await.unwrap();
-    let answer = read_until(&mut stream, "too-large").await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
+    let response = read_until(&mut stream, "too-large").await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
     // The connection can be used again.
     stream
         .write_all(&put("content-length: 1", "y"))
         .await
         .unwrap();
-    let answer = read_until(&mut stream, "\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.1 204 "), "{answer}");
+    let response = read_until(&mut stream, "\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.1 204 "), "{response}");
 }
 
 #[tokio::test]
@@ -256,14 +259,14 @@ async fn continue_is_sent_only_if_the_body_is_needed() {
         .await;
     read_until(&mut stream, "HTTP/1.1 100 Continue\r\n\r\n").await;
     stream.write_all(b"ok").await.unwrap();
-    let answer = read_until(&mut stream, "\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.1 204 "), "{answer}");
+    let response = read_until(&mut stream, "\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.1 204 "), "{response}");
 
     let request = "PUT /v1/buckets/b/keys/k?w=0 HTTP/1.1\r\nhost: localhost\r\n\
                    content-length: 2\r\nexpect: 100-continue\r\n\r\n";
     let mut stream = server.send(request.as_bytes()).await;
-    let answer = read_until(&mut stream, "impossible").await;
-    assert!(answer.starts_with("HTTP/1.1 422 "), "{answer}");
+    let response = read_until(&mut stream, "invalid-argument").await;
+    assert!(response.starts_with("HTTP/1.1 422 "), "{response}");
     assert_eq!(server.http.store.calls().len(), 1);
 }
 
@@ -280,8 +283,8 @@ async fn raw_paths_survive_the_socket() {
     requests.extend_from_slice(
         b"GET /healthz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n",
     );
-    let answer = server.exchange(&requests).await;
-    assert_eq!(answer.matches("HTTP/1.1 204 ").count(), 6, "{answer}");
+    let response = server.exchange(&requests).await;
+    assert_eq!(response.matches("HTTP/1.1 204 ").count(), 6, "{response}");
     for key in ["a//b", "..", "../x", "../", "ü", "a/b"] {
         assert_eq!(server.http.store.values("b", key).len(), 1, "{key}");
     }
@@ -293,14 +296,14 @@ async fn head_sends_no_body() {
     server
         .exchange(&last_put("content-length: 5", "hello"))
         .await;
-    let answer = server
+    let response = server
         .exchange(
             b"HEAD /v1/buckets/b/keys/k HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n",
         )
         .await;
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
-    assert!(answer.contains("content-length: 5\r\n"), "{answer}");
-    assert!(answer.ends_with("\r\n\r\n"), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+    assert!(response.contains("content-length: 5\r\n"), "{response}");
+    assert!(response.ends_with("\r\n\r\n"), "{response}");
 }
 
 #[tokio::test]
@@ -313,13 +316,13 @@ async fn siblings_are_sent_with_their_length() {
             "GET /v1/buckets/b/keys/k HTTP/1.1\r\nhost: localhost\r\naccept: {accept}\r\n\
              connection: close\r\n\r\n"
         );
-        let answer = server.exchange(get.as_bytes()).await;
-        assert!(answer.starts_with("HTTP/1.1 300 "), "{answer}");
-        assert!(!answer.contains("transfer-encoding"), "{answer}");
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let response = server.exchange(get.as_bytes()).await;
+        assert!(response.starts_with("HTTP/1.1 300 "), "{response}");
+        assert!(!response.contains("transfer-encoding"), "{response}");
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         assert!(
             head.contains(&format!("content-length: {}", body.len())),
-            "{answer}"
+            "{response}"
         );
     }
 }
@@ -333,11 +336,11 @@ async fn invalid_requests_do_not_affect_other_connections() {
         b"PUT /v1/buckets/b/keys/\xff HTTP/1.1\r\nhost: localhost\r\n\r\n",
         b"GET /v1/buckets/b/keys/k HTTP/9.9\r\n\r\n",
     ] {
-        let answer = server.exchange(rubbish).await;
-        assert!(!answer.contains("HTTP/1.1 2"), "{answer}");
+        let response = server.exchange(rubbish).await;
+        assert!(!response.contains("HTTP/1.1 2"), "{response}");
     }
-    let answer = server.exchange(&last_put("content-length: 1", "x")).await;
-    assert!(answer.starts_with("HTTP/1.1 204 "), "{answer}");
+    let response = server.exchange(&last_put("content-length: 1", "x")).await;
+    assert!(response.starts_with("HTTP/1.1 204 "), "{response}");
     assert_eq!(server.http.store.calls().len(), 1);
 }
 
@@ -351,23 +354,23 @@ async fn shutdown_finishes_a_request_and_accepts_no_new_one() {
         .await;
     read_until(&mut busy, "100 Continue\r\n\r\n").await;
     let mut next = server.send(HEALTH).await;
-    let answer = read_until(&mut next, "alive\n").await;
-    assert!(!answer.contains("connection:"), "{answer}");
+    let response = read_until(&mut next, "alive\n").await;
+    assert!(!response.contains("connection:"), "{response}");
     server.stop.send(()).unwrap();
     while TcpStream::connect(server.address).await.is_ok() {
         tokio::task::yield_now().await;
     }
-    // A kept connection still answers the next request, and announces that it is the last one.
+    // A kept connection still responds to the next request, and announces that it is the last one.
     next.write_all(HEALTH).await.unwrap();
-    let answer = read_to_end(&mut next).await;
+    let response = read_to_end(&mut next).await;
     assert!(
-        answer.ends_with("alive\n") && answer.contains("connection: close\r\n"),
-        "{answer}"
+        response.ends_with("alive\n") && response.contains("connection: close\r\n"),
+        "{response}"
     );
     assert_eq!(read_to_end(&mut idle).await, "");
     busy.write_all(b"ok").await.unwrap();
-    let answer = read_to_end(&mut busy).await;
-    assert!(answer.starts_with("HTTP/1.1 204 "), "{answer}");
+    let response = read_to_end(&mut busy).await;
+    assert!(response.starts_with("HTTP/1.1 204 "), "{response}");
     tokio::time::timeout(TIMEOUT, server.ended)
         .await
         .unwrap()
@@ -378,7 +381,7 @@ async fn shutdown_finishes_a_request_and_accepts_no_new_one() {
 const HEALTH: &[u8] = b"GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n";
 
 #[tokio::test]
-async fn a_refused_connection_gets_the_reason() {
+async fn a_rejected_connection_gets_the_reason() {
     let server = Server::with(Limits {
         connections_max: 4,
         client_percent: 50,
@@ -389,10 +392,10 @@ async fn a_refused_connection_gets_the_reason() {
     let _second = server.connect().await;
     until(&server, |traffic| traffic.open() == 2).await;
     let mut third = server.connect().await;
-    let answer = read_to_end(&mut third).await;
-    assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
-    assert!(answer.contains("retry-after: 1"), "{answer}");
-    assert_eq!((server.traffic.open(), server.traffic.refused()), (2, 1));
+    let response = read_to_end(&mut third).await;
+    assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
+    assert!(response.contains("retry-after: 1"), "{response}");
+    assert_eq!((server.traffic.open(), server.traffic.rejected()), (2, 1));
 
     // The open connections are served. A new one is accepted when one of them ends.
     first.write_all(HEALTH).await.unwrap();
@@ -416,26 +419,26 @@ async fn idle_connections_of_one_client_leave_places_for_others() {
     for _ in 0..300 {
         idle.push(server.connect().await);
     }
-    until(&server, |traffic| traffic.refused() == 200).await;
+    until(&server, |traffic| traffic.rejected() == 200).await;
     assert_eq!(server.traffic.open(), 100);
     let mut other = server.send_as_other(HEALTH).await;
     read_until(&mut other, "alive").await;
 }
 
 #[tokio::test]
-async fn endless_headers_are_refused() {
+async fn endless_headers_are_rejected() {
     let server = Server::start().await;
     let mut client = server.send(b"GET /healthz HTTP/1.1\r\n").await;
     let line = format!("x: {}\r\n", "y".repeat(8_000));
     let mut sent = 0;
-    // The node answers and closes the connection. So it never holds more than a megabyte.
+    // The node responds and closes the connection. So it never holds more than a megabyte.
     while client.write_all(line.as_bytes()).await.is_ok() {
         sent += line.len();
         assert!(sent < 64 << 20, "the node reads headers without limit");
     }
     let many = format!("GET /healthz HTTP/1.1\r\n{}\r\n", "x: y\r\n".repeat(200));
-    let answer = server.exchange(many.as_bytes()).await;
-    assert!(answer.starts_with("HTTP/1.1 431 "), "{answer}");
+    let response = server.exchange(many.as_bytes()).await;
+    assert!(response.starts_with("HTTP/1.1 431 "), "{response}");
     until(&server, |traffic| traffic.open() == 0).await;
 }
 
@@ -465,7 +468,7 @@ async fn a_client_that_does_not_finish_its_request_is_disconnected() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_its_answer_is_disconnected() {
+async fn a_client_that_does_not_read_its_response_is_disconnected() {
     let server = Server::with(Limits {
         rate_window: Duration::from_millis(100),
         ..Limits::default()
@@ -495,7 +498,7 @@ async fn an_http2_client_that_holds_back_answers_is_disconnected() {
         idle_max: Duration::from_millis(100),
         ..Limits::default()
     };
-    let tls = Tls::load(&certificate, &key).unwrap();
+    let tls = ServerTls::load(&certificate, &key).unwrap();
     let server = Server::with_tls(limits, Some(Arc::new(tls))).await;
     server.http.put(KEY, "v").await.is(204);
 
@@ -551,7 +554,7 @@ fn large_put() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn uploads_below_the_minimum_rate_are_refused() {
+async fn uploads_below_the_minimum_rate_are_rejected() {
     let server = Server::with(Limits {
         rate_window: Duration::from_millis(200),
         bytes_per_second_min: 1_000,
@@ -559,7 +562,7 @@ async fn uploads_below_the_minimum_rate_are_refused() {
     })
     .await;
     let trickle = async || {
-        let (mut answer, mut upload) = begin_upload(&server).await.into_split();
+        let (mut response, mut upload) = begin_upload(&server).await.into_split();
         let mut pace = tokio::time::interval(Duration::from_millis(20));
         // Sends single bytes, far below the minimum rate. The whole body would take longer than the
         // test waits.
@@ -571,18 +574,18 @@ async fn uploads_below_the_minimum_rate_are_refused() {
         };
         let mut text = String::new();
         tokio::select! {
-            _ = answer.read_to_string(&mut text) => text,
+            _ = response.read_to_string(&mut text) => text,
             () = sending => unreachable!(),
         }
     };
     let all = async { tokio::join!(trickle(), trickle(), trickle()) };
-    let answers = tokio::time::timeout(TIMEOUT, all).await;
-    let answers = answers.expect("the slow uploads were not refused");
-    for answer in [answers.0, answers.1, answers.2] {
-        assert!(answer.starts_with("HTTP/1.1 408 "), "{answer}");
+    let responses = tokio::time::timeout(TIMEOUT, all).await;
+    let responses = responses.expect("the slow uploads were not rejected");
+    for response in [responses.0, responses.1, responses.2] {
+        assert!(response.starts_with("HTTP/1.1 408 "), "{response}");
     }
-    let answer = server.exchange(&large_put()).await;
-    assert!(answer.starts_with("HTTP/1.1 204 "), "{answer}");
+    let response = server.exchange(&large_put()).await;
+    assert!(response.starts_with("HTTP/1.1 204 "), "{response}");
 }
 
 /// Only Linux accepts all addresses of 127.0.0.0/8 without configuration.
@@ -595,29 +598,29 @@ async fn unfinished_uploads_of_one_client_leave_memory_for_others() {
         begin_upload(&server).await,
         begin_upload(&server).await,
     ];
-    let refused = async {
+    let rejected = async {
         while !server
             .exchange(&large_put())
             .await
             .starts_with("HTTP/1.1 503 ")
         {}
     };
-    let refused = tokio::time::timeout(TIMEOUT, refused).await;
-    refused.expect("this client got more than its share");
+    let rejected = tokio::time::timeout(TIMEOUT, rejected).await;
+    rejected.expect("this client got more than its share");
 
     let mut other = server.send_as_other(&large_put()).await;
-    let answer = read_to_end(&mut other).await;
-    assert!(answer.starts_with("HTTP/1.1 204 "), "{answer}");
+    let response = read_to_end(&mut other).await;
+    assert!(response.starts_with("HTTP/1.1 204 "), "{response}");
 }
 
-/// With the default limits, one client may hold this many unread answers of the maximum size.
+/// With the default limits, one client may hold this many unread responses of the maximum size.
 #[cfg(target_os = "linux")]
 const UNREAD_MAX: usize = 16;
 
 /// Only Linux accepts all addresses of 127.0.0.0/8 without configuration.
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn unread_answers_of_one_client_leave_memory_for_others() {
+async fn unread_responses_of_one_client_leave_memory_for_others() {
     let limits = Limits::default();
     let size = limits.value_bytes_max;
     let server = Server::with(limits).await;
@@ -633,14 +636,14 @@ async fn unread_answers_of_one_client_leave_memory_for_others() {
         traffic.response_bytes() == UNREAD_MAX * size
     })
     .await;
-    let refused = server.exchange(get).await;
-    assert!(refused.starts_with("HTTP/1.1 503 "), "{refused}");
-    assert!(refused.contains("retry-after: 1"), "{refused}");
+    let rejected = server.exchange(get).await;
+    assert!(rejected.starts_with("HTTP/1.1 503 "), "{rejected}");
+    assert!(rejected.contains("retry-after: 1"), "{rejected}");
 
     let mut other = server.send_as_other(get).await;
     assert!(read_to_end(&mut other).await.ends_with(&value));
 
-    // The memory is free when the clients have read their answers, or are gone.
+    // The memory is free when the clients have read their responses, or are gone.
     assert!(read_to_end(&mut unread[0]).await.ends_with(&value));
     drop(unread);
     until(&server, |traffic| traffic.response_bytes() == 0).await;

@@ -4,16 +4,16 @@ use bytes::Bytes;
 use quorate_crdt::{NAMED_MAX, Operation};
 use quorate_gateway::Limits;
 use quorate_protocol::{
-    Action, Answer, Change, Condition, Get, KeyAnswer, KeyWrite, Lifetime, Options, Refusal,
-    Request, TypedValue,
+    Action, Change, Condition, Get, KeyResponse, KeyWrite, Lifetime, Options, Rejection, Request,
+    Response, TypedValue,
 };
 use serde_json::json;
 
-use crate::common::{Http, counter, found, quorum_timeout};
+use crate::common::{TestGateway, counter, found, quorum_timeout};
 
 const KEY: &str = "/v1/buckets/hits/crdt/home";
 
-fn five(expires_ms: Option<u64>) -> Answer {
+fn five(expires_ms: Option<u64>) -> Response {
     found(TypedValue {
         expires_ms,
         ..counter(5)
@@ -21,7 +21,7 @@ fn five(expires_ms: Option<u64>) -> Answer {
 }
 
 /// The last request to the backend, which must be a change.
-fn asked(http: &Http) -> (Change, KeyWrite) {
+fn asked(http: &TestGateway) -> (Change, KeyWrite) {
     let write = http.store.last_write().0;
     match write.action.clone() {
         Action::Change(change) => (change, write),
@@ -31,7 +31,7 @@ fn asked(http: &Http) -> (Change, KeyWrite) {
 
 #[tokio::test]
 async fn a_value_is_shown_as_json() {
-    let http = Http::new();
+    let http = TestGateway::new();
     http.store.script(five(None));
     let shown = http.get(KEY).await;
     shown.is(200);
@@ -41,19 +41,19 @@ async fn a_value_is_shown_as_json() {
     let get = Get::new("hits", "home", Options::default());
     assert_eq!(http.store.last_call().1, Request::Get(get));
 
-    http.store.script(KeyAnswer::Absent.into());
-    http.get(KEY).await.problem(404, "absent");
+    http.store.script(KeyResponse::Absent.into());
+    http.get(KEY).await.problem(404, "key-not-found");
 }
 
 #[tokio::test]
 async fn the_body_contains_the_operation() {
-    let http = Http::new();
-    let body = r#"{"increment": 5, "op_id": "order 17", "again": true}"#;
+    let http = TestGateway::new();
+    let body = r#"{"increment": 5, "op_id": "order 17", "retry": true}"#;
     http.post(KEY, body).await.is(204);
     let (change, write) = asked(&http);
     assert_eq!(change.operations, [Operation::Increment(5).encode()]);
     assert_eq!(change.op_id.as_deref(), Some("order 17"));
-    assert!(change.again);
+    assert!(change.retry);
     assert_eq!((write.context, write.condition), (None, None));
     let body = r#"{"remove": ["a"], "context": "AQL_"}"#;
     http.post(KEY, body).await.is(204);
@@ -68,7 +68,7 @@ async fn the_body_contains_the_operation() {
 
 #[tokio::test]
 async fn a_change_can_set_the_time_to_live() {
-    let http = Http::new();
+    let http = TestGateway::new();
     for (query, lifetime) in [
         ("", None),
         ("?ttl=30m", Some(Lifetime::Ms(1_800_000))),
@@ -83,8 +83,8 @@ async fn a_change_can_set_the_time_to_live() {
 }
 
 #[tokio::test]
-async fn an_answer_says_when_the_value_expires() {
-    let http = Http::new();
+async fn a_response_says_when_the_value_expires() {
+    let http = TestGateway::new();
     http.store.script(five(Some(1_900_000_000_000)));
     let expires = "2030-03-17T17:46:40.000Z";
     let shown = http.get(KEY).await;
@@ -97,10 +97,10 @@ async fn an_answer_says_when_the_value_expires() {
 
 #[tokio::test]
 async fn a_delete_removes_what_was_read() {
-    let http = Http::new();
-    http.store.script(KeyAnswer::Absent.into());
+    let http = TestGateway::new();
+    http.store.script(KeyResponse::Absent.into());
     let seen = [("quorate-context", "AQL_")];
-    http.ask("DELETE", KEY, &seen, "").await.is(204);
+    http.send_request("DELETE", KEY, &seen, "").await.is(204);
     let (write, _) = http.store.last_write();
     assert_eq!(write.action, Action::Delete);
     assert_eq!(write.context.as_deref(), Some(&[1, 2, 255][..]));
@@ -108,7 +108,7 @@ async fn a_delete_removes_what_was_read() {
 
 #[tokio::test]
 async fn the_entity_tag_is_the_context() {
-    let http = Http::new();
+    let http = TestGateway::new();
     http.store.script(five(None));
     let tag = "\"AQL_\"";
     assert_eq!(http.get(KEY).await.is(200).header("etag"), tag);
@@ -124,7 +124,7 @@ async fn the_entity_tag_is_the_context() {
         reply.is(status);
     }
 
-    let http = Http::new();
+    let http = TestGateway::new();
     let context = Bytes::from_static(&[1, 2, 255]);
     for (name, value, condition, context) in [
         ("if-match", tag, Condition::Unchanged, Some(context.clone())),
@@ -146,35 +146,43 @@ async fn the_entity_tag_is_the_context() {
         ),
     ] {
         for (method, body) in [("POST", r#"{"increment": 5}"#), ("DELETE", "")] {
-            http.store.script(KeyAnswer::Absent.into());
-            http.ask(method, KEY, &[(name, value)], body).await.is(204);
+            http.store.script(KeyResponse::Absent.into());
+            http.send_request(method, KEY, &[(name, value)], body)
+                .await
+                .is(204);
             let (write, _) = http.store.last_write();
             assert_eq!(write.condition, Some(condition.clone()), "{name}: {value}");
             assert_eq!(write.context, context, "{name}: {value}");
         }
     }
-    let why = Refusal::ConditionFailed("it has changed".to_owned());
-    http.store.script(Answer::Refused(why));
-    let refused = http.ask("DELETE", KEY, &[("if-match", tag)], "").await;
-    refused.problem(412, "condition-failed");
+    let why = Rejection::ConditionFailed("it has changed".to_owned());
+    http.store.script(Response::Rejected(why));
+    let rejected = http
+        .send_request("DELETE", KEY, &[("if-match", tag)], "")
+        .await;
+    rejected.problem(412, "condition-failed");
 
     let calls = http.store.calls().len();
     for (tags, status, slug) in [
-        ("\"AQL_\", \"AQI\"", 422, "not-yet"),
-        ("W/\"AQL_\"", 422, "not-yet"),
+        ("\"AQL_\", \"AQI\"", 422, "not-supported"),
+        ("W/\"AQL_\"", 422, "not-supported"),
     ] {
-        let refused = http.ask("DELETE", KEY, &[("if-match", tags)], "").await;
-        refused.problem(status, slug);
+        let rejected = http
+            .send_request("DELETE", KEY, &[("if-match", tags)], "")
+            .await;
+        rejected.problem(status, slug);
     }
     let twice = r#"{"remove": ["a"], "context": "AQL_"}"#;
-    let refused = http.ask("POST", KEY, &[("if-match", tag)], twice).await;
-    refused.problem(422, "impossible");
+    let rejected = http
+        .send_request("POST", KEY, &[("if-match", tag)], twice)
+        .await;
+    rejected.problem(422, "invalid-argument");
     assert_eq!(http.store.calls().len(), calls);
 }
 
 #[tokio::test]
 async fn a_long_context_is_only_in_the_body() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let mut long = counter(5);
     long.context = vec![7; 3_000].into();
     http.store.script(found(long));
@@ -184,29 +192,29 @@ async fn a_long_context_is_only_in_the_body() {
 }
 
 #[tokio::test]
-async fn a_get_on_the_route_of_another_kind_is_refused() {
-    let http = Http::new();
+async fn a_get_on_the_route_of_another_kind_is_rejected() {
+    let http = TestGateway::new();
     http.put("/v1/buckets/hits/keys/home", "x").await.is(204);
     let reply = http.get(KEY).await;
     reply
         .says("/v1/buckets/hits/keys/KEY")
-        .problem(422, "impossible");
+        .problem(422, "invalid-argument");
     http.store.script(five(None));
     let crdt = http.get("/v1/buckets/hits/keys/home").await;
-    let crdt = crdt.problem(422, "impossible");
+    let crdt = crdt.problem(422, "invalid-argument");
     let detail = crdt["detail"].as_str().unwrap();
     assert!(detail.contains("has kind counter"), "{detail}");
     assert!(detail.contains("/v1/buckets/hits/crdt/KEY"), "{detail}");
 }
 
 #[tokio::test]
-async fn an_operation_with_too_many_names_is_refused() {
-    let http = Http::with(Limits::default());
-    // The second is refused before it is parsed.
+async fn an_operation_with_too_many_names_is_rejected() {
+    let http = TestGateway::with(Limits::default());
+    // The second is rejected before it is parsed.
     for elements in [NAMED_MAX + 1, 3 * NAMED_MAX] {
         let body = json!({ "add": vec![""; elements] }).to_string();
-        let refused = http.post(KEY, &body).await;
-        let problem = refused.problem(400, "malformed");
+        let rejected = http.post(KEY, &body).await;
+        let problem = rejected.problem(400, "malformed");
         let detail = problem["detail"].to_string();
         assert!(detail.contains(&NAMED_MAX.to_string()), "{detail}");
     }
@@ -216,8 +224,8 @@ async fn an_operation_with_too_many_names_is_refused() {
 }
 
 #[tokio::test]
-async fn deep_and_long_json_is_refused() {
-    let http = Http::with(Limits::default());
+async fn deep_and_long_json_is_rejected() {
+    let http = TestGateway::with(Limits::default());
     let deep = |depth: usize| format!("{}1{}", r#"{"update":"#.repeat(depth), "}".repeat(depth));
     let long = format!(r#"{{"increment": {}}}"#, "1".repeat(1 << 20));
     for body in [
@@ -227,20 +235,20 @@ async fn deep_and_long_json_is_refused() {
         "[".repeat(1 << 20),
         long,
     ] {
-        let refused = http.post(KEY, &body).await;
-        refused.problem(400, "malformed");
+        let rejected = http.post(KEY, &body).await;
+        rejected.problem(400, "malformed");
     }
     let properties = "/v1/buckets/b";
     for body in [deep(200), deep(5_000)] {
-        let refused = http.ask("PUT", properties, &[], &body).await;
-        refused.problem(400, "bad-properties");
+        let rejected = http.send_request("PUT", properties, &[], &body).await;
+        rejected.problem(400, "bad-properties");
     }
     assert!(http.store.calls().is_empty());
 }
 
 #[tokio::test]
-async fn invalid_operations_are_refused_before_the_backend() {
-    let http = Http::new();
+async fn invalid_operations_are_rejected_before_the_backend() {
+    let http = TestGateway::new();
     for (body, says) in [
         ("", "not JSON"),
         ("5", "increment"),
@@ -250,30 +258,30 @@ async fn invalid_operations_are_refused_before_the_backend() {
         ),
         (r#"{"incremnt": 5}"#, "incremnt"),
         (
-            r#"{"increment": 5, "again": 1}"#,
-            "again: expected true or false",
+            r#"{"increment": 5, "retry": 1}"#,
+            "retry: expected true or false",
         ),
     ] {
-        let refused = http.post(KEY, body).await;
-        refused.says(says).problem(400, "malformed");
+        let rejected = http.post(KEY, body).await;
+        rejected.says(says).problem(400, "malformed");
     }
     let bad_context = r#"{"remove": ["a"], "context": "*"}"#;
-    let refused = http.post(KEY, bad_context).await;
-    refused.problem(400, "bad-context");
+    let rejected = http.post(KEY, bad_context).await;
+    rejected.problem(400, "bad-context");
     let condition = [("if-unmodified-since", "now")];
-    let refused = http
-        .ask("POST", KEY, &condition, r#"{"increment": 5}"#)
+    let rejected = http
+        .send_request("POST", KEY, &condition, r#"{"increment": 5}"#)
         .await;
-    refused.problem(422, "not-yet");
+    rejected.problem(422, "not-supported");
     http.put(KEY, "5").await.problem(405, "method-not-allowed");
     assert!(http.store.calls().is_empty());
 }
 
 #[tokio::test]
 async fn a_timeout_of_an_operation_says_how_to_retry() {
-    let http = Http::new();
+    let http = TestGateway::new();
     http.store
-        .script(Answer::QuorumTimeout(quorum_timeout(true)));
+        .script(Response::QuorumTimeout(quorum_timeout(true)));
     let unknown = http.post(KEY, r#"{"increment": 5}"#).await;
     unknown.says("same op_id").problem(504, "quorum-timeout");
 }

@@ -1,4 +1,4 @@
-//! An input has its effect, or is refused. The tests send every header, parameter and member of
+//! An input has its effect, or is rejected. The tests send every header, parameter and member of
 //! the OpenAPI document to every route.
 //!
 //! An input has an effect if it changes the requests to the backend, or the response.
@@ -10,13 +10,13 @@ use axum::body::Body;
 use axum::http::{Request as HttpRequest, StatusCode};
 use bytes::Bytes;
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Experiment, Limits, router};
-use quorate_protocol::{Answer, Header, Quorum, Refusal, Request};
+use quorate_protocol::{Header, Quorum, Rejection, Request, Response};
 use serde_json::{Value as Json, json};
 use tower::ServiceExt as _;
 
-use crate::common::{Http, Store, counter, found, quorum_timeout};
+use crate::common::{Store, TestGateway, counter, found, quorum_timeout};
 
-/// Headers that the document does not have as parameters or in answers.
+/// Headers that the document does not have as parameters or in responses.
 const OTHER_HEADERS: [&str; 5] = [
     "content-encoding",
     "if-unmodified-since",
@@ -30,7 +30,7 @@ const LISTS: [&str; 3] = ["if-match", "if-none-match", "quorate-session"];
 const CONTEXT: &str = "WyJiIiwiayIsWzFdXQ";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Place {
+enum InputLocation {
     Header,
     Query,
     /// A member of the body.
@@ -41,13 +41,13 @@ enum Place {
 
 #[derive(Clone, PartialEq, Debug)]
 struct Input {
-    place: Place,
+    place: InputLocation,
     name: String,
     value: Json,
 }
 
 impl Input {
-    fn new(place: Place, name: &str, value: Json) -> Input {
+    fn new(place: InputLocation, name: &str, value: Json) -> Input {
         let name = name.to_owned();
         Input { place, name, value }
     }
@@ -100,14 +100,14 @@ struct Case {
     declared: Vec<String>,
 }
 
-struct Table {
+struct InputMatrix {
     cases: Vec<Case>,
     inputs: Vec<Input>,
 }
 
-impl Table {
-    async fn new() -> Table {
-        let document = Http::new().get("/openapi.json").await.json();
+impl InputMatrix {
+    async fn new() -> InputMatrix {
+        let document = TestGateway::new().get("/openapi.json").await.json();
         let mut known = BTreeMap::new();
         let mut cases = Vec::new();
         for (template, operations) in document["paths"].as_object().unwrap() {
@@ -116,8 +116,8 @@ impl Table {
                 for parameter in operation["parameters"].as_array().into_iter().flatten() {
                     let parameter = resolve(&document, parameter);
                     let place = match parameter["in"].as_str().unwrap() {
-                        "header" => Place::Header,
-                        "query" => Place::Query,
+                        "header" => InputLocation::Header,
+                        "query" => InputLocation::Query,
                         _ => continue,
                     };
                     let name = parameter["name"].as_str().unwrap().to_lowercase();
@@ -129,13 +129,13 @@ impl Table {
                     let names = headers.into_iter().flatten().map(|h| h.0.to_lowercase());
                     for name in names.filter(|n| n.starts_with("quorate-") || n == "content-range")
                     {
-                        known.entry((Place::Header, name)).or_default();
+                        known.entry((InputLocation::Header, name)).or_default();
                     }
                 }
                 let body = &operation["requestBody"]["content"]["application/json"]["schema"];
                 for (name, schema) in members(&document, body) {
-                    known.insert((Place::Member, name.clone()), schema.clone());
-                    known.insert((Place::Operation, name), schema);
+                    known.insert((InputLocation::Member, name.clone()), schema.clone());
+                    known.insert((InputLocation::Operation, name), schema);
                 }
                 for needs in needs(method, template) {
                     cases.push(Case {
@@ -147,18 +147,21 @@ impl Table {
                 }
             }
         }
-        known.extend(OTHER_HEADERS.map(|name| ((Place::Header, name.to_owned()), Json::Null)));
+        known.extend(
+            OTHER_HEADERS.map(|name| ((InputLocation::Header, name.to_owned()), Json::Null)),
+        );
         let inputs = known.into_iter();
         let inputs =
             inputs.map(|((at, name), schema)| Input::new(at, &name, sample(&name, &schema)));
         let inputs: Vec<Input> = inputs.collect();
         assert!(cases.len() > 40 && inputs.len() > 100);
-        Table { cases, inputs }
+        InputMatrix { cases, inputs }
     }
 
     /// The inputs that can be added to a request.
     fn inputs_for<'a>(&'a self, case: &'a Case) -> impl Iterator<Item = &'a Input> {
-        let fits = |input: &&Input| input.place != Place::Operation || case.path == "/v1/batch";
+        let fits =
+            |input: &&Input| input.place != InputLocation::Operation || case.path == "/v1/batch";
         self.inputs.iter().filter(fits)
     }
 }
@@ -182,7 +185,7 @@ fn members(document: &Json, schema: &Json) -> Vec<(String, Json)> {
     all
 }
 
-fn inputs_of(place: Place, object: &Json) -> Vec<Input> {
+fn inputs_of(place: InputLocation, object: &Json) -> Vec<Input> {
     let members = object.as_object().unwrap().iter();
     let inputs = members.map(|(name, value)| Input::new(place, name, value.clone()));
     inputs.collect()
@@ -197,7 +200,7 @@ fn needs(method: &str, template: &str) -> Vec<Vec<Input>> {
     ];
     match (method, template) {
         ("post", "/v1/buckets/{bucket}/crdt/{key}") => {
-            Vec::from(changes.map(|change| inputs_of(Place::Member, &change)))
+            Vec::from(changes.map(|change| inputs_of(InputLocation::Member, &change)))
         }
         ("post", "/v1/batch") => {
             let plain = [
@@ -208,19 +211,20 @@ fn needs(method: &str, template: &str) -> Vec<Vec<Input>> {
             let all = plain.into_iter().chain(changes.map(|one| ("change", one)));
             let operation = |(op, members): (&str, Json)| {
                 let common = json!({"op": op, "bucket": "b", "key": "k"});
-                let parts = [common, members].map(|part| inputs_of(Place::Operation, &part));
+                let parts =
+                    [common, members].map(|part| inputs_of(InputLocation::Operation, &part));
                 parts.concat()
             };
             all.map(operation).collect()
         }
         ("put", "/v1/buckets/{bucket}/ttl/{key}") => {
-            vec![inputs_of(Place::Query, &json!({"ttl": "1h"}))]
+            vec![inputs_of(InputLocation::Query, &json!({"ttl": "1h"}))]
         }
         (_, "/v1/buckets/{bucket}/locks/{key}") => {
-            vec![inputs_of(Place::Query, &json!({"id": "a"}))]
+            vec![inputs_of(InputLocation::Query, &json!({"id": "a"}))]
         }
         ("delete", "/v1/buckets/{bucket}") => {
-            vec![inputs_of(Place::Query, &json!({"confirm": "b"}))]
+            vec![inputs_of(InputLocation::Query, &json!({"confirm": "b"}))]
         }
         _ => vec![Vec::new()],
     }
@@ -230,7 +234,7 @@ fn needs(method: &str, template: &str) -> Vec<Vec<Input>> {
 struct Cluster(Store);
 
 impl Backend for Cluster {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
         self.0.call(header, request)
     }
 
@@ -238,7 +242,10 @@ impl Backend for Cluster {
         Ok(())
     }
 
-    fn experiment(&self, wanted: Option<Experiment>) -> BoxFuture<'_, Result<Experiment, Refusal>> {
+    fn experiment(
+        &self,
+        wanted: Option<Experiment>,
+    ) -> BoxFuture<'_, Result<Experiment, Rejection>> {
         Box::pin(std::future::ready(Ok(wanted.unwrap_or_default())))
     }
 }
@@ -253,8 +260,8 @@ struct Outcome {
 }
 
 impl Outcome {
-    /// Whether the gateway has refused the request before the backend saw it.
-    fn is_refused(&self) -> bool {
+    /// Whether the gateway has rejected the request before the backend saw it.
+    fn is_rejected(&self) -> bool {
         matches!(self.status.as_u16(), 400 | 415 | 422) && self.calls.is_empty()
     }
 }
@@ -265,13 +272,14 @@ impl Case {
             let all = self.needs.iter().chain(extra.iter().copied());
             all.filter(move |input| input.place == place)
         };
-        let query = at(Place::Query).map(|input| format!("{}={}", input.name, input.text()));
+        let query =
+            at(InputLocation::Query).map(|input| format!("{}={}", input.name, input.text()));
         let query = Vec::from_iter(query).join("&");
         let mut request = HttpRequest::builder()
             .method(&*self.method)
             .uri(format!("{}?{query}", self.path))
             .header("content-type", "application/json");
-        for input in at(Place::Header) {
+        for input in at(InputLocation::Header) {
             request = request.header(&input.name, input.text());
         }
         // A JSON object could not hold a member twice.
@@ -279,11 +287,11 @@ impl Case {
             let text = |input: &Input| format!("\"{}\":{}", input.name, input.value);
             at(place).map(text).collect()
         };
-        let mut members = texts(Place::Member);
+        let mut members = texts(InputLocation::Member);
         if self.path == "/v1/batch" {
             members.push(format!(
                 "\"ops\":[{{{}}}]",
-                texts(Place::Operation).join(",")
+                texts(InputLocation::Operation).join(",")
             ));
         }
         let is_bodyless = self.path.contains("/ttl/") || self.path.contains("/locks/");
@@ -292,18 +300,19 @@ impl Case {
         request.body(body.unwrap_or_default().into()).unwrap()
     }
 
-    /// Sends the request to a new store with one value, and checks that a refusal changes nothing.
+    /// Sends the request to a new store with one value, and checks that a rejection changes
+    /// nothing.
     async fn send(&self, extra: &[&Input], has_quorum: bool) -> Outcome {
         let store = Store::default();
         let backend = Arc::new(Cluster(store.clone()));
         let router = router(backend, Limits::default(), AccessRules::default());
-        let http = Http { store, router };
+        let http = TestGateway { store, router };
         let put = HttpRequest::put("/v1/buckets/b/keys/k").body(Body::from("value"));
         http.router.clone().oneshot(put.unwrap()).await.unwrap();
         let before = http.store.values("b", "k");
         if !has_quorum {
             http.store
-                .script(Answer::QuorumTimeout(quorum_timeout(false)));
+                .script(Response::QuorumTimeout(quorum_timeout(false)));
         } else if self.path.contains("/crdt/") && matches!(&*self.method, "GET" | "HEAD") {
             http.store.script(found(counter(5)));
         }
@@ -314,7 +323,10 @@ impl Case {
             assert_eq!(http.store.values("b", "k"), before, "{self:?} {extra:?}");
             let is_read = matches!(&*self.method, "GET" | "HEAD");
             let has_touched = is_read && calls.iter().any(|(_, call)| call.is_write());
-            assert!(!has_touched, "{self:?} {extra:?} was refused after a write");
+            assert!(
+                !has_touched,
+                "{self:?} {extra:?} was rejected after a write"
+            );
         }
         let id = reply.header("quorate-request-id");
         Outcome {
@@ -331,7 +343,7 @@ impl Case {
         let all = [others, &[input]].concat();
         for has_quorum in [true, false] {
             let outcome = self.send(&all, has_quorum).await;
-            if outcome.is_refused() || outcome != self.send(others, has_quorum).await {
+            if outcome.is_rejected() || outcome != self.send(others, has_quorum).await {
                 return true;
             }
         }
@@ -358,11 +370,11 @@ fn assert_none(wrong: &[String]) {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn each_input_has_an_effect_or_is_refused() {
-    let table = Table::new().await;
+async fn each_input_has_an_effect_or_is_rejected() {
+    let table = InputMatrix::new().await;
     let mut ignored = Vec::new();
     for case in &table.cases {
-        assert!(!case.send(&[], true).await.is_refused(), "{case:?}");
+        assert!(!case.send(&[], true).await.is_rejected(), "{case:?}");
         for input in table.inputs_for(case) {
             if !case.needs_range(input) && !case.has_effect(input, &[]).await {
                 ignored.push(case.name(&[input]));
@@ -374,7 +386,7 @@ async fn each_input_has_an_effect_or_is_refused() {
 
 #[tokio::test]
 async fn a_route_takes_only_the_headers_and_parameters_in_the_document() {
-    let table = Table::new().await;
+    let table = InputMatrix::new().await;
     let mut taken = Vec::new();
     for case in &table.cases {
         for input in table.inputs_for(case) {
@@ -384,8 +396,11 @@ async fn a_route_takes_only_the_headers_and_parameters_in_the_document() {
                 "quorate-meta-by" => case.method == "PUT" && case.path.contains("/keys/"),
                 _ => case.declared.contains(&input.name),
             };
-            let is_member = matches!(input.place, Place::Member | Place::Operation);
-            if !is_member && !is_described && !case.send(&[input], true).await.is_refused() {
+            let is_member = matches!(
+                input.place,
+                InputLocation::Member | InputLocation::Operation
+            );
+            if !is_member && !is_described && !case.send(&[input], true).await.is_rejected() {
                 taken.push(case.name(&[input]));
             }
         }
@@ -395,20 +410,23 @@ async fn a_route_takes_only_the_headers_and_parameters_in_the_document() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn null_and_repeated_inputs_are_refused() {
-    let table = Table::new().await;
+async fn null_and_repeated_inputs_are_rejected() {
+    let table = InputMatrix::new().await;
     let mut taken = Vec::new();
     for case in &table.cases {
         let is_value = case.method == "PUT" && case.path.contains("/keys/");
         for input in table.inputs_for(case) {
-            let is_member = matches!(input.place, Place::Member | Place::Operation);
+            let is_member = matches!(
+                input.place,
+                InputLocation::Member | InputLocation::Operation
+            );
             if is_member && is_value {
                 continue;
             }
             let null = input.with(Json::Null);
             // Elsewhere, `null` is a text, which may be a prefix.
             let is_null_taken = if is_member {
-                !case.send(&[&null], true).await.is_refused()
+                !case.send(&[&null], true).await.is_rejected()
             } else {
                 !case.needs_range(input) && !case.has_effect(&null, &[]).await
             };
@@ -419,7 +437,7 @@ async fn null_and_repeated_inputs_are_refused() {
             if LISTS.contains(&&*input.name) {
                 second.value = json!("!!!");
             }
-            if !case.send(&[input, &second], true).await.is_refused() {
+            if !case.send(&[input, &second], true).await.is_rejected() {
                 taken.push(case.name(&[input, &second]));
             }
         }
@@ -430,15 +448,16 @@ async fn null_and_repeated_inputs_are_refused() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn no_input_overrides_another_one() {
-    let table = Table::new().await;
+    let table = InputMatrix::new().await;
     let mut overridden = Vec::new();
     for case in table.cases.iter().filter(|case| case.method != "HEAD") {
         let is_value = case.method == "PUT" && case.path.contains("/keys/");
         let mut taken = Vec::new();
         for input in table.inputs_for(case).filter(|one| !case.needs_range(one)) {
-            let is_data = is_value && input.place == Place::Member;
-            let is_declared = input.place <= Place::Query && case.declared.contains(&input.name);
-            if is_declared || !(is_data || case.send(&[input], true).await.is_refused()) {
+            let is_data = is_value && input.place == InputLocation::Member;
+            let is_declared =
+                input.place <= InputLocation::Query && case.declared.contains(&input.name);
+            if is_declared || !(is_data || case.send(&[input], true).await.is_rejected()) {
                 taken.push(input);
             }
         }
@@ -452,7 +471,7 @@ async fn no_input_overrides_another_one() {
             for other in 0..one {
                 let both = case.send(&[taken[one], taken[other]], true).await;
                 // A false condition ends a request, whatever else it asks for.
-                if both.is_refused() || matches!(both.status.as_u16(), 304 | 412) {
+                if both.is_rejected() || matches!(both.status.as_u16(), 304 | 412) {
                     continue;
                 }
                 for (lost, kept) in [(one, other), (other, one)] {
@@ -468,8 +487,8 @@ async fn no_input_overrides_another_one() {
 
 #[tokio::test]
 async fn a_watch_takes_only_a_prefix_and_the_last_id() {
-    let table = Table::new().await;
-    let accept = Input::new(Place::Header, "accept", json!("text/event-stream"));
+    let table = InputMatrix::new().await;
+    let accept = Input::new(InputLocation::Header, "accept", json!("text/event-stream"));
     let mut taken = Vec::new();
     let is_watched = |case: &&Case| case.method == "GET" && case.path.starts_with("/v1/buckets/b/");
     for case in table.cases.iter().filter(is_watched) {
@@ -481,7 +500,7 @@ async fn a_watch_takes_only_a_prefix_and_the_last_id() {
                 _ => input.clone(),
             };
             // The body of a watch has no end.
-            let http = Http::new();
+            let http = TestGateway::new();
             let response = http.router.oneshot(case.request(&[&accept, &input])).await;
             let status = response.unwrap().status();
             if !status.is_client_error() || !http.store.calls().is_empty() {
@@ -494,7 +513,7 @@ async fn a_watch_takes_only_a_prefix_and_the_last_id() {
 
 /// The tables cannot see these, because the backend would get the input and not use it.
 #[tokio::test]
-async fn an_input_that_its_operation_cannot_use_is_refused() {
+async fn an_input_that_its_operation_cannot_use_is_rejected() {
     let (key, crdt) = ("/v1/buckets/b/keys/k", "/v1/buckets/b/crdt/k");
     let context = ("quorate-context", CONTEXT);
     let batch = |op: &str| format!(r#"{{"ops": [{{"bucket": "b", "key": "k", {op}}}]}}"#);
@@ -511,7 +530,7 @@ async fn an_input_that_its_operation_cannot_use_is_refused() {
         ("POST", crdt, "r=all", &[], seen),
         ("POST", crdt, "", &[context], r#"{"remove": ["a"]}"#),
         ("POST", crdt, "", &[], r#"{"add": ["a"], "op_id": "17"}"#),
-        ("POST", crdt, "", &[], r#"{"increment": 1, "again": true}"#),
+        ("POST", crdt, "", &[], r#"{"increment": 1, "retry": true}"#),
         (
             "POST",
             crdt,
@@ -535,9 +554,9 @@ async fn an_input_that_its_operation_cannot_use_is_refused() {
         ("POST", "/v1/batch", "", &[], &present),
         ("POST", "/v1/batch", "", &[], &empty),
     ] {
-        let http = Http::new();
+        let http = TestGateway::new();
         let path = format!("{path}?{query}");
-        let reply = http.ask(method, &path, headers, body).await;
+        let reply = http.send_request(method, &path, headers, body).await;
         if !reply.status.is_client_error() || !http.store.calls().is_empty() {
             taken.push(format!("{method} {path} {headers:?} {body}"));
         }
@@ -558,10 +577,11 @@ async fn headers_of_browsers_and_proxies_are_accepted() {
         ("via", "1.1 second"),
         ("x-forwarded-for", "192.0.2.7"),
     ];
-    let headers = headers.map(|(name, value)| Input::new(Place::Header, name, json!(value)));
+    let headers =
+        headers.map(|(name, value)| Input::new(InputLocation::Header, name, json!(value)));
     let date = json!("Thu, 01 Jan 1970 00:00:00 GMT");
-    let since = Input::new(Place::Header, "if-modified-since", date);
-    for case in Table::new().await.cases {
+    let since = Input::new(InputLocation::Header, "if-modified-since", date);
+    for case in InputMatrix::new().await.cases {
         let mut all = Vec::from_iter(&headers);
         all.extend((case.method == "GET").then_some(&since));
         let status = case.send(&[], true).await.status;
@@ -569,7 +589,7 @@ async fn headers_of_browsers_and_proxies_are_accepted() {
     }
 
     // A proxy may send an empty body in chunks, without its length.
-    let http = Http::new();
+    let http = TestGateway::new();
     for (chunk, status) in [("", 204), ("x", 400)] {
         let chunks = futures_util::stream::iter(["", chunk].map(Ok::<_, std::io::Error>));
         let delete = HttpRequest::delete("/v1/buckets/b/keys/k").body(Body::from_stream(chunks));
@@ -579,7 +599,7 @@ async fn headers_of_browsers_and_proxies_are_accepted() {
 
 #[tokio::test]
 async fn quorum_names_are_case_insensitive() {
-    let http = Http::new();
+    let http = TestGateway::new();
     http.put("/v1/buckets/b/keys/k?w=QUORUM&degraded=ONE", "v")
         .await
         .is(204);
@@ -588,12 +608,12 @@ async fn quorum_names_are_case_insensitive() {
 
 #[tokio::test]
 async fn writes_reject_an_idempotency_key() {
-    for case in Table::new().await.cases {
+    for case in InputMatrix::new().await.cases {
         for name in ["idempotency-key", "x-idempotency-key"] {
-            let key = Input::new(Place::Header, name, json!("order-17"));
+            let key = Input::new(InputLocation::Header, name, json!("order-17"));
             let outcome = case.send(&[&key], true).await;
             let is_write = !matches!(&*case.method, "GET" | "HEAD");
-            assert_eq!(outcome.is_refused(), is_write, "{case:?}");
+            assert_eq!(outcome.is_rejected(), is_write, "{case:?}");
             if is_write {
                 assert!(String::from_utf8_lossy(&outcome.body).contains("'op_id'"));
             }

@@ -2,27 +2,27 @@
 
 use bytes::Bytes;
 use quorate_protocol::{
-    Answer, BucketAction, BucketRequest, Consistency, Explained, Explanation, InSession, KeyAnswer,
-    Request,
+    BucketAction, BucketRequest, Consistency, ExplainResponse, Explanation, KeyResponse, Request,
+    Response, SessionResponse,
 };
 
-use crate::common::Http;
+use crate::common::TestGateway;
 
 const KEY: &str = "/v1/buckets/b/keys/k";
 const TOKEN: &str = "quorate-fencing-token";
 
-/// The answer to a write of so many keys.
-fn fenced(keys: usize) -> Answer {
+/// The response to a write of so many keys.
+fn fenced(keys: usize) -> Response {
     let context = Bytes::new();
-    Answer::FencedKeys {
-        keys: vec![KeyAnswer::Written { context }; keys],
+    Response::FencedKeys {
+        keys: vec![KeyResponse::Written { context }; keys],
         token: 17,
     }
 }
 
 #[tokio::test]
 async fn the_consistency_is_a_property_of_a_bucket() {
-    let (http, path) = (Http::new(), "/v1/buckets/b");
+    let (http, path) = (TestGateway::new(), "/v1/buckets/b");
     let shown = http.get(path).await;
     assert_eq!(shown.is(200).json()["consistency"], "eventual");
 
@@ -36,23 +36,26 @@ async fn the_consistency_is_a_property_of_a_bucket() {
     };
     assert_eq!(changes.consistency, Some(Consistency::Linearizable));
 
-    let refused = http.put(path, r#"{"consistency": "strong"}"#).await;
-    refused.says("give eventual or linearizable");
+    let rejected = http.put(path, r#"{"consistency": "strong"}"#).await;
+    rejected.says("give eventual or linearizable");
 }
 
 #[tokio::test]
 async fn each_write_returns_its_token() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let eventual = http.put(KEY, "v").await;
     assert!(!eventual.is(204).headers.contains_key(TOKEN));
 
-    let in_session = Answer::InSession(InSession::new(&fenced(1), Bytes::from_static(b"seen")));
-    let explained = Answer::Explained(Explained::new(&in_session, Explanation::default()));
-    for answer in [fenced(1), in_session, explained] {
-        http.store.script(answer);
+    let in_session = Response::InSession(SessionResponse::new(
+        &fenced(1),
+        Bytes::from_static(b"seen"),
+    ));
+    let explained = Response::Explained(ExplainResponse::new(&in_session, Explanation::default()));
+    for response in [fenced(1), in_session, explained] {
+        http.store.script(response);
         for reply in [
             http.put(KEY, "v").await,
-            http.ask("DELETE", KEY, &[], "").await,
+            http.send_request("DELETE", KEY, &[], "").await,
             http.post("/v1/buckets/b/crdt/k", r#"{"add": ["a"]}"#).await,
         ] {
             assert!(reply.status.is_success(), "{reply:?}");
@@ -63,7 +66,7 @@ async fn each_write_returns_its_token() {
 
 #[tokio::test]
 async fn each_result_of_a_batch_has_its_token() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let ops = r#"[{"op": "put", "bucket": "b", "key": "g/1", "value": "v"},
                   {"op": "delete", "bucket": "b", "key": "g/2"}]"#;
     for (is_atomic, keys) in [(false, 1), (true, 2)] {

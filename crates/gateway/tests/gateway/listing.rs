@@ -4,16 +4,16 @@
 use std::sync::Arc;
 
 use quorate_gateway::Limits;
-use quorate_protocol::{Answer, KeyAnswer, Quorum, Refusal, Request};
+use quorate_protocol::{KeyResponse, Quorum, Rejection, Request, Response};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::{Http, Reply, quorum_timeout};
+use crate::common::{Reply, TestGateway, quorum_timeout};
 
 const LINES: (&str, &str) = ("accept", "application/x-ndjson");
 
-async fn with_keys(count: usize) -> Http {
-    let http = Http::new();
+async fn with_keys(count: usize) -> TestGateway {
+    let http = TestGateway::new();
     for i in 0..count {
         let path = format!("/v1/buckets/b/keys/key-{i:05}");
         http.put(&path, "v").await.is(204);
@@ -36,7 +36,7 @@ fn keys(reply: &Reply) -> Vec<String> {
 /// Reads the pages of a bucket like a client that copies `next` into the URL without encoding it.
 #[tokio::test]
 async fn next_can_be_copied_into_a_url() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let keys = ["a b", "a%2Bb", "a+b", "a+c", "b&c=d#e", "b64:x", "ü"];
     for key in keys {
         let path = percent_encoding::utf8_percent_encode(key, percent_encoding::NON_ALPHANUMERIC);
@@ -94,13 +94,15 @@ async fn pages() {
         reply.is(200).json(),
         serde_json::json!({"keys": [], "next": null})
     );
-    let reply = http.ask("HEAD", "/v1/buckets/b/keys", &[], "").await;
+    let reply = http
+        .send_request("HEAD", "/v1/buckets/b/keys", &[], "")
+        .await;
     assert!(reply.is(200).body.is_empty());
 }
 
 #[tokio::test]
 async fn a_listing_with_values_has_what_gets_return() {
-    let http = Http::new();
+    let http = TestGateway::new();
     http.put("/v1/buckets/b/keys/one", "1").await.is(204);
     http.put("/v1/buckets/b/keys/two", "2").await.is(204);
     http.put("/v1/buckets/b/keys/two", "3").await.is(204);
@@ -151,29 +153,31 @@ async fn a_stream_returns_all_pages() {
     assert_eq!((found.len(), found[0].as_str()), (1_200, "key-00010"));
     let path = "/v1/buckets/none/keys";
     assert_eq!(keys(&http.get_with(path, LINES).await).len(), 0);
-    let reply = http.ask("HEAD", "/v1/buckets/b/keys", &[LINES], "").await;
+    let reply = http
+        .send_request("HEAD", "/v1/buckets/b/keys", &[LINES], "")
+        .await;
     assert!(reply.is(200).body.is_empty());
 }
 
 #[tokio::test]
-async fn invalid_listings_are_refused() {
+async fn invalid_listings_are_rejected() {
     let http = with_keys(1).await;
     let long = "x".repeat(1025);
     for (query, status, slug) in [
-        ("limit=0", 422, "impossible"),
-        ("limit=10001", 422, "impossible"),
+        ("limit=0", 422, "invalid-argument"),
+        ("limit=10001", 422, "invalid-argument"),
         ("limit=many", 400, "bad-parameter"),
         ("limit=%2B1", 400, "bad-parameter"),
         ("limit=", 400, "bad-parameter"),
         ("limit=99999999999999999999", 400, "bad-parameter"),
         ("limit=1&limit=1", 400, "bad-parameter"),
-        ("r=0", 422, "impossible"),
+        ("r=0", 422, "invalid-argument"),
         ("w=1", 400, "bad-parameter"),
         ("explain=true", 400, "bad-parameter"),
         ("prefx=a", 400, "bad-parameter"),
         ("prefix=%FF", 400, "bad-parameter"),
-        (&format!("prefix={long}"), 422, "impossible"),
-        (&format!("after={long}"), 422, "impossible"),
+        (&format!("prefix={long}"), 422, "invalid-argument"),
+        (&format!("after={long}"), 422, "invalid-argument"),
     ] {
         for headers in [&[][..], &[LINES]] {
             // For a stream, the limit may be larger than a page.
@@ -182,7 +186,7 @@ async fn invalid_listings_are_refused() {
             }
             let path = format!("/v1/buckets/b/keys?{query}");
             let before = http.store.calls().len();
-            http.ask("GET", &path, headers, "")
+            http.send_request("GET", &path, headers, "")
                 .await
                 .problem(status, slug);
             assert_eq!(http.store.calls().len(), before, "{query}");
@@ -194,11 +198,11 @@ async fn invalid_listings_are_refused() {
     reply.problem(405, "method-not-allowed");
     assert_eq!(reply.header("allow"), "GET, HEAD");
     let name = format!("/v1/buckets/{}/keys", "b".repeat(129));
-    http.get(&name).await.problem(422, "impossible");
+    http.get(&name).await.problem(422, "invalid-argument");
     // This path has an empty key, and is not a listing.
     http.get("/v1/buckets/b/keys/")
         .await
-        .problem(422, "impossible");
+        .problem(422, "invalid-argument");
     // `limit` is valid for a listing, but not for a key.
     let get = http.get("/v1/buckets/b/keys/key-00000?limit=1").await;
     get.problem(400, "bad-parameter");
@@ -207,20 +211,23 @@ async fn invalid_listings_are_refused() {
 #[tokio::test]
 async fn an_error_before_the_stream_has_a_status() {
     let http = with_keys(1).await;
-    http.store.script(Answer::Refused(Refusal::Unavailable {
-        needed: 2,
-        answered: 1,
-        regions: Vec::new(),
-    }));
+    http.store
+        .script(Response::Rejected(Rejection::Unavailable {
+            needed: 2,
+            responded: 1,
+            regions: Vec::new(),
+        }));
     for headers in [&[][..], &[LINES]] {
-        let reply = http.ask("GET", "/v1/buckets/b/keys", headers, "").await;
+        let reply = http
+            .send_request("GET", "/v1/buckets/b/keys", headers, "")
+            .await;
         reply.problem(503, "unavailable");
     }
     http.store
-        .script(Answer::QuorumTimeout(quorum_timeout(false)));
+        .script(Response::QuorumTimeout(quorum_timeout(false)));
     let reply = http.get("/v1/buckets/b/keys").await;
     reply.problem(504, "quorum-timeout");
-    http.store.script(KeyAnswer::Absent.into());
+    http.store.script(KeyResponse::Absent.into());
     http.get("/v1/buckets/b/keys")
         .await
         .problem(500, "internal");
@@ -229,7 +236,7 @@ async fn an_error_before_the_stream_has_a_status() {
 #[tokio::test]
 async fn an_aborted_stream_ends_with_an_error_line() {
     let http = with_keys(1_500).await;
-    let fails = Answer::Refused(Refusal::NotAllowed("no more".to_owned()));
+    let fails = Response::Rejected(Rejection::NotAllowed("no more".to_owned()));
     http.store.script_after(1_501, fails);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -1,17 +1,17 @@
 //! Tests the lock routes against scripted outcomes.
 
 use quorate_access::Role;
-use quorate_protocol::{Action, Answer, LockBusy, LockClient, LockOperation, LockOutcome};
+use quorate_protocol::{Action, LockClient, LockContention, LockOperation, LockOutcome, Response};
 
 use crate::access::grant;
-use crate::common::Http;
+use crate::common::TestGateway;
 
 fn path(query: &str) -> String {
     format!("/v1/buckets/b/locks/k?{query}")
 }
 
-fn busy(retry_after_ms: u32) -> Answer {
-    Answer::Lock(LockOutcome::Busy(LockBusy {
+fn busy(retry_after_ms: u32) -> Response {
+    Response::Lock(LockOutcome::Busy(LockContention {
         holder: "ada".to_owned(),
         predecessor: Some("first".to_owned()),
         retry_after_ms,
@@ -25,7 +25,7 @@ async fn each_method_sends_its_operation() {
         let client = LockClient { id, name, lease_ms };
         LockOperation::Acquire { client, waits }
     };
-    let http = Http::new();
+    let http = TestGateway::new();
     for (method, query, operation) in [
         ("POST", "id=a", acquire("a", 15_000, false)),
         (
@@ -36,10 +36,12 @@ async fn each_method_sends_its_operation() {
         ("PUT", "id=a", LockOperation::Renew("a".to_owned())),
         ("DELETE", "id=a", LockOperation::Release("a".to_owned())),
     ] {
-        http.ask(method, &path(query), &[], "").await.is(204);
+        http.send_request(method, &path(query), &[], "")
+            .await
+            .is(204);
         assert_eq!(http.store.last_write().0.action, Action::Lock(operation));
     }
-    http.store.script(Answer::Lock(LockOutcome::NotHeld));
+    http.store.script(Response::Lock(LockOutcome::NotHeld));
     let reply = http.put(&path("id=a"), "").await;
     reply.problem(409, "lock-not-held");
 }
@@ -52,7 +54,7 @@ async fn a_request_waits_at_most_once_and_names_the_holder() {
         ("id=a&wait=1d", 1, 2),
         ("id=a&wait=1ms", 1, 1),
     ] {
-        let http = Http::new();
+        let http = TestGateway::new();
         http.store.script(busy(retry_after_ms));
         let reply = http.post(&path(query), "").await;
         assert_eq!(reply.problem(423, "locked")["holder"], "ada");
@@ -64,8 +66,8 @@ async fn a_request_waits_at_most_once_and_names_the_holder() {
 
 #[tokio::test]
 async fn a_waiter_gets_the_token_of_its_second_attempt() {
-    let http = Http::new();
-    let acquired = Answer::Lock(LockOutcome::Acquired { token: 17 });
+    let http = TestGateway::new();
+    let acquired = Response::Lock(LockOutcome::Acquired { token: 17 });
     http.store.script(busy(1));
     http.store.script_after(1, acquired);
     let reply = http.post(&path("id=a&wait=5s"), "").await;
@@ -74,7 +76,7 @@ async fn a_waiter_gets_the_token_of_its_second_attempt() {
 
 #[tokio::test]
 async fn invalid_and_unauthorized_requests_do_not_reach_the_backend() {
-    let http = Http::new();
+    let http = TestGateway::new();
     for query in ["", "id=", "id=a&name=%0A", "id=a&lease=0", "id=a&lease=99d"] {
         http.post(&path(query), "").await.is(400);
     }
@@ -82,7 +84,9 @@ async fn invalid_and_unauthorized_requests_do_not_reach_the_backend() {
     let bearer = format!("Bearer {token}");
     let headers = [("authorization", bearer.as_str())];
     for method in ["POST", "PUT", "DELETE"] {
-        http.ask(method, &path("id=a"), &headers, "").await.is(403);
+        http.send_request(method, &path("id=a"), &headers, "")
+            .await
+            .is(403);
     }
     assert!(http.store.calls().is_empty());
 }

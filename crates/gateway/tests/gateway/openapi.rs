@@ -2,7 +2,7 @@
 
 use quorate_gateway::{AccessRules, Limits};
 
-use crate::common::Http;
+use crate::common::TestGateway;
 
 #[tokio::test]
 async fn the_document_is_public() {
@@ -10,27 +10,27 @@ async fn the_document_is_public() {
         requires_token: true,
         ..AccessRules::default()
     };
-    let http = Http::with_rules(Limits::default(), rules);
+    let http = TestGateway::with_rules(Limits::default(), rules);
     let host = [("host", "db1.example.org")];
-    let reply = http.ask("GET", "/openapi.json", &host, "").await;
+    let reply = http.send_request("GET", "/openapi.json", &host, "").await;
     assert_eq!(reply.status, 200);
     assert_eq!(reply.header("content-type"), "application/json");
     assert_eq!(reply.json()["openapi"], "3.1.0");
     assert!(http.store.calls().is_empty());
 }
 
-/// The answers in all other tests are compared with the document too, which finds routes that it
+/// The responses in all other tests are compared with the document too, which finds routes that it
 /// lacks (see `common::document`).
 #[tokio::test]
 async fn the_document_has_exactly_the_methods_that_the_routes_have() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let document = http.get("/openapi.json").await.json();
     for (template, operations) in document["paths"].as_object().unwrap() {
         let path = template.replace("{bucket}", "b").replace("{key}", "k");
         for method in [
             "GET", "HEAD", "PUT", "POST", "DELETE", "PATCH", "OPTIONS", "TRACE",
         ] {
-            let reply = http.ask(method, &path, &[], "").await;
+            let reply = http.send_request(method, &path, &[], "").await;
             assert!(
                 !reply.is_problem("no-such-route"),
                 "there is no route {path}"

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_access::Role;
 use quorate_gateway::{AccessRules, Backend as _, Limits, RedisStats, serve_redis};
-use quorate_protocol::{Answer, BucketAction, BucketRequest, Header, QuorumTimeout, Request};
+use quorate_protocol::{BucketAction, BucketRequest, Header, QuorumTimeout, Request, Response};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -53,7 +53,7 @@ impl Frontend {
     }
 
     /// Sends these bytes, and returns all replies until the frontend closes the connection.
-    async fn ask(&self, commands: &str) -> String {
+    async fn send_request(&self, commands: &str) -> String {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
         stream.write_all(commands.as_bytes()).await.unwrap();
         read_to_end(&mut stream).await
@@ -72,26 +72,26 @@ async fn read_to_end(stream: &mut TcpStream) -> String {
 #[tokio::test]
 async fn clients_need_a_token_with_the_right_role() {
     let frontend = Frontend::start(true).await;
-    let refused = frontend
-        .ask("PING\r\nGET a\r\nAUTH wrong\r\nQUIT\r\n")
+    let rejected = frontend
+        .send_request("PING\r\nGET a\r\nAUTH wrong\r\nQUIT\r\n")
         .await;
-    let lines: Vec<&str> = refused.lines().collect();
+    let lines: Vec<&str> = rejected.lines().collect();
     assert_eq!(lines[..2], ["-NOAUTH Authentication required."; 2]);
-    assert!(lines[2].starts_with("-WRONGPASS "), "{refused}");
+    assert!(lines[2].starts_with("-WRONGPASS "), "{rejected}");
 
     let reader = frontend
         .store
         .token("reader", grant(&[Role::Read], Some("redis-0")));
     let commands =
         format!("AUTH {reader}\r\nGET a\r\nSELECT 1\r\nGET a\r\nRESET\r\nGET a\r\nQUIT\r\n");
-    let replies = frontend.ask(&commands).await;
+    let replies = frontend.send_request(&commands).await;
     let lines: Vec<&str> = replies.lines().collect();
     assert_eq!(lines[..3], ["+OK", "$-1", "+OK"], "{replies}");
     assert!(lines[3].starts_with("-NOPERM "), "{replies}");
     assert_eq!(lines[4..6], ["+RESET", "-NOAUTH Authentication required."]);
 
     let hello = format!("HELLO 3 AUTH default {reader}\r\nGET a\r\nQUIT\r\n");
-    let replies = frontend.ask(&hello).await;
+    let replies = frontend.send_request(&hello).await;
     assert!(replies.starts_with("%7\r\n"), "{replies}");
     assert!(replies.ends_with("_\r\n+OK\r\n"), "{replies}");
 }
@@ -101,15 +101,15 @@ async fn a_set_with_an_unknown_outcome_is_not_sent_again() {
     let frontend = Frontend::start(false).await;
     let (bucket, action) = ("redis-0".to_owned(), BucketAction::Show);
     let show = Request::Bucket(BucketRequest { bucket, action });
-    let Answer::Bucket(mut bucket) = frontend.store.call(Header::default(), show).await else {
+    let Response::Bucket(mut bucket) = frontend.store.call(Header::default(), show).await else {
         panic!("the store shows every bucket");
     };
     (bucket.created, bucket.kind) = (true, "redis".to_owned());
-    frontend.store.script(Answer::Bucket(bucket));
-    let lost = Answer::QuorumTimeout(QuorumTimeout::unanswered(false, true));
+    frontend.store.script(Response::Bucket(bucket));
+    let lost = Response::QuorumTimeout(QuorumTimeout::unanswered(false, true));
     frontend.store.script_after(2, lost);
 
-    let replies = frontend.ask("SET k old\r\nQUIT\r\n").await;
+    let replies = frontend.send_request("SET k old\r\nQUIT\r\n").await;
     assert!(replies.starts_with("-ERR outcome unknown"), "{replies}");
     let calls = frontend.store.calls();
     assert_eq!(calls.iter().filter(|(_, sent)| sent.is_write()).count(), 1);
@@ -120,11 +120,11 @@ async fn without_database(accepts_writes: bool) -> Frontend {
     let frontend = Frontend::start(false).await;
     let (bucket, action) = ("redis-0".to_owned(), BucketAction::Show);
     let show = Request::Bucket(BucketRequest { bucket, action });
-    let Answer::Bucket(mut bucket) = frontend.store.call(Header::default(), show).await else {
+    let Response::Bucket(mut bucket) = frontend.store.call(Header::default(), show).await else {
         panic!("the store shows every bucket");
     };
     (bucket.created, bucket.accepts_writes) = (false, accepts_writes);
-    frontend.store.script(Answer::Bucket(bucket));
+    frontend.store.script(Response::Bucket(bucket));
     frontend
 }
 
@@ -133,7 +133,7 @@ async fn without_database(accepts_writes: bool) -> Frontend {
 #[tokio::test]
 async fn the_first_write_creates_its_database_only_automatically() {
     let frontend = without_database(true).await;
-    frontend.ask("SET k v\r\nQUIT\r\n").await;
+    frontend.send_request("SET k v\r\nQUIT\r\n").await;
     let calls = frontend.store.calls().into_iter();
     let changes = calls.filter_map(|(_, sent)| match sent {
         Request::Bucket(sent) if sent.action != BucketAction::Show => Some(sent.action),
@@ -145,7 +145,7 @@ async fn the_first_write_creates_its_database_only_automatically() {
 #[tokio::test]
 async fn a_write_does_not_create_a_dropped_database() {
     let frontend = without_database(false).await;
-    let replies = frontend.ask("SET k v\r\nQUIT\r\n").await;
+    let replies = frontend.send_request("SET k v\r\nQUIT\r\n").await;
     assert!(replies.starts_with("-ERR bucket not found"), "{replies}");
     let calls = frontend.store.calls();
     assert!(!calls.iter().any(|(_, sent)| sent.is_write()), "{calls:?}");
@@ -154,7 +154,9 @@ async fn a_write_does_not_create_a_dropped_database() {
 #[tokio::test]
 async fn strangers_cannot_send_much() {
     let frontend = Frontend::start(true).await;
-    let replies = frontend.ask("*2\r\n$4\r\nAUTH\r\n$1000000\r\n").await;
+    let replies = frontend
+        .send_request("*2\r\n$4\r\nAUTH\r\n$1000000\r\n")
+        .await;
     assert!(replies.starts_with("-ERR Protocol error"), "{replies}");
 }
 
@@ -162,11 +164,14 @@ async fn strangers_cannot_send_much() {
 async fn a_malformed_request_ends_only_its_connection() {
     let frontend = Frontend::start(false).await;
     for wrong in ["*1\r\n$-5\r\n", "*x\r\n", "*1\r\n:5\r\n", "*99999999\r\n"] {
-        let replies = frontend.ask(&format!("PING\r\n{wrong}")).await;
+        let replies = frontend.send_request(&format!("PING\r\n{wrong}")).await;
         let error = replies.strip_prefix("+PONG\r\n-ERR Protocol error");
         assert!(error.is_some(), "{wrong:?}: {replies}");
     }
-    assert_eq!(frontend.ask("PING\r\nQUIT\r\n").await, "+PONG\r\n+OK\r\n");
+    assert_eq!(
+        frontend.send_request("PING\r\nQUIT\r\n").await,
+        "+PONG\r\n+OK\r\n"
+    );
 }
 
 #[tokio::test]
@@ -190,7 +195,7 @@ async fn a_new_token_applies_to_keys_that_were_used_before_it() {
     let reader = frontend.store.token("reader", grant(&[Role::Read], None));
     let other = frontend.store.token("other", grant(&[Role::Metrics], None));
     let commands = format!("AUTH {reader}\r\nGET p\r\nAUTH {other}\r\nGET p\r\nQUIT\r\n");
-    let replies = frontend.ask(&commands).await;
+    let replies = frontend.send_request(&commands).await;
     assert!(
         replies.starts_with("+OK\r\n$-1\r\n+OK\r\n-NOPERM "),
         "{replies}"
@@ -204,7 +209,7 @@ async fn flushall_empties_nothing_unless_the_token_allows_all_of_it() {
         .store
         .token("one", grant(&[Role::Buckets], Some("redis-0")));
     let replies = frontend
-        .ask(&format!("AUTH {token}\r\nFLUSHALL\r\nQUIT\r\n"))
+        .send_request(&format!("AUTH {token}\r\nFLUSHALL\r\nQUIT\r\n"))
         .await;
     assert!(replies.starts_with("+OK\r\n-NOPERM "), "{replies}");
     assert_eq!(frontend.store.calls(), []);
@@ -236,20 +241,20 @@ async fn scripts_need_a_role_and_belong_to_their_credential() {
         .store
         .token("metrics", grant(&[Role::Metrics], None));
     let replies = frontend
-        .ask(&format!("AUTH {metrics}\r\nEVAL 'return 1' 0\r\nQUIT\r\n"))
+        .send_request(&format!("AUTH {metrics}\r\nEVAL 'return 1' 0\r\nQUIT\r\n"))
         .await;
     assert!(replies.starts_with("+OK\r\n-NOPERM "), "{replies}");
 
     let [shop, other] =
         ["shop", "other"].map(|n| frontend.store.token(n, grant(&[Role::Read], None)));
-    // The frontend remembers this script, although it refuses two keys.
+    // The frontend remembers this script, although it rejects two keys.
     let load = "EVAL 'return 1' 2 a b";
     let exists = "SCRIPT EXISTS e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
     let commands = format!(
         "AUTH {shop}\r\n{load}\r\nAUTH {other}\r\n{exists}\r\nSCRIPT FLUSH\r\n\
          AUTH {shop}\r\n{exists}\r\nQUIT\r\n"
     );
-    let replies = frontend.ask(&commands).await;
+    let replies = frontend.send_request(&commands).await;
     assert!(
         replies.ends_with("*1\r\n:0\r\n+OK\r\n+OK\r\n*1\r\n:1\r\n+OK\r\n"),
         "{replies}"
@@ -260,10 +265,10 @@ async fn scripts_need_a_role_and_belong_to_their_credential() {
 async fn ping_fails_while_the_store_is_not_ready_also_without_a_token() {
     for requires_token in [false, true] {
         let frontend = Frontend::start(requires_token).await;
-        frontend.store.unready("no other node is in reach");
-        let replies = frontend.ask("PING\r\nQUIT\r\n").await;
+        frontend.store.unready("no other node is reachable");
+        let replies = frontend.send_request("PING\r\nQUIT\r\n").await;
         assert!(
-            replies.contains(" no other node is in reach\r\n"),
+            replies.contains(" no other node is reachable\r\n"),
             "{replies}"
         );
     }
@@ -318,7 +323,7 @@ async fn long_work_is_done_in_slices() {
         "CONFIG GET *a*b*c*d\r\n".repeat(900)
     );
     let commands = commands.replace("GET", &format!("GET{}", " ?*x".repeat(10)));
-    let (asking, mut iterations) = (frontend.ask(&commands), 0);
+    let (asking, mut iterations) = (frontend.send_request(&commands), 0);
     let counting = async {
         loop {
             tokio::task::yield_now().await;
@@ -333,11 +338,11 @@ async fn long_work_is_done_in_slices() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_too_long_is_refused_with_its_own_length() {
+async fn a_key_that_is_too_long_is_rejected_with_its_own_length() {
     let frontend = Frontend::start(false).await;
     let get = |bytes: usize| format!("GET \"{}\"\r\n", "\\xff".repeat(bytes));
     let replies = frontend
-        .ask(&format!("{}{}QUIT\r\n", get(511), get(512)))
+        .send_request(&format!("{}{}QUIT\r\n", get(511), get(512)))
         .await;
     assert!(
         replies.starts_with("$-1\r\n-ERR the key has 512 bytes"),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use quorate_access::Role;
 use quorate_gateway::{AccessRules, Limits, Outcome, RedisStats, serve_redis};
-use quorate_protocol::{Answer, Listing};
+use quorate_protocol::{Listing, Response};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -16,7 +16,7 @@ use crate::common::Store;
 /// Starts a frontend. Each of its databases has three keys.
 async fn start(stats: Arc<RedisStats>) -> (Store, SocketAddr) {
     let store = Store::default();
-    store.script(Answer::Listed(Listing {
+    store.script(Response::Listed(Listing {
         keys: ["a", "b", "c"].map(String::from).into(),
         ..Listing::default()
     }));
@@ -30,7 +30,7 @@ async fn start(stats: Arc<RedisStats>) -> (Store, SocketAddr) {
     (store, address)
 }
 
-async fn ask(address: SocketAddr, commands: &str) -> String {
+async fn send_request(address: SocketAddr, commands: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let commands = format!("{commands}\r\nQUIT\r\n");
     stream.write_all(commands.as_bytes()).await.unwrap();
@@ -50,7 +50,7 @@ async fn info_has_the_fields_that_tools_read() {
         stats.read_key(is_hit);
     }
     let (_store, address) = start(stats).await;
-    let info = ask(address, "INFO all").await;
+    let info = send_request(address, "INFO all").await;
     for line in [
         "connected_clients:1",
         "blocked_clients:0",
@@ -73,26 +73,26 @@ async fn info_has_the_fields_that_tools_read() {
 async fn info_shows_only_what_the_token_allows() {
     let (store, address) = start(Arc::default()).await;
     // The frontend remembers the numbers of keys from now on.
-    assert!(ask(address, "INFO").await.contains("db0:keys=3"));
+    assert!(send_request(address, "INFO").await.contains("db0:keys=3"));
     let reader = store.token("reader", grant(&[Role::Read], Some("redis-1")));
-    let info = ask(address, &format!("AUTH {reader}\r\nINFO all")).await;
+    let info = send_request(address, &format!("AUTH {reader}\r\nINFO all")).await;
     let databases = info.lines().filter(|line| line.starts_with("db"));
     let databases: Vec<&str> = databases.collect();
     assert_eq!(databases, ["db1:keys=3,expires=nan,avg_ttl=nan"]);
     assert!(!info.contains("Commandstats"), "{info}");
     let watcher = store.token("watcher", grant(&[Role::Metrics], None));
-    let info = ask(address, &format!("AUTH {watcher}\r\nINFO all")).await;
+    let info = send_request(address, &format!("AUTH {watcher}\r\nINFO all")).await;
     assert!(info.contains("# Commandstats") && !info.contains(":keys="));
 }
 
 #[tokio::test]
 async fn many_names_of_sections_cause_no_more_work() {
     let (store, address) = start(Arc::default()).await;
-    let info = ask(address, "INFO SERVER memory").await;
+    let info = send_request(address, "INFO SERVER memory").await;
     assert_eq!((info.matches("# ").count(), store.calls().len()), (2, 0));
     let mut command = "*10001\r\n$4\r\nINFO".to_owned();
     (0..10_000).for_each(|_| write!(command, "\r\n$8\r\nkeyspace").unwrap());
-    let info = ask(address, &command).await;
+    let info = send_request(address, &command).await;
     assert_eq!((info.matches("# ").count(), store.calls().len()), (1, 16));
 }
 
@@ -100,7 +100,7 @@ async fn many_names_of_sections_cause_no_more_work() {
 async fn a_node_that_is_not_ready_does_not_look_empty() {
     let (store, address) = start(Arc::default()).await;
     store.unready("starting");
-    let info = ask(address, "INFO").await;
+    let info = send_request(address, "INFO").await;
     assert!(info.contains("loading:1") && info.contains("db0:keys=nan"));
     assert!(store.calls().is_empty());
 }

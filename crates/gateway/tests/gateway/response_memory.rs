@@ -1,4 +1,4 @@
-//! What the gateway answers when clients do not read their responses.
+//! What the gateway responds when clients do not read their responses.
 
 use axum::body::Body;
 use axum::http::Request;
@@ -6,7 +6,7 @@ use quorate_gateway::Limits;
 use serde_json::json;
 use tower::ServiceExt as _;
 
-use crate::common::Http;
+use crate::common::TestGateway;
 
 const KEY: &str = "/v1/buckets/b/keys/k";
 
@@ -15,8 +15,8 @@ const VALUE_BYTES: usize = 2_000;
 const UNREAD_MAX: usize = 8;
 
 #[tokio::test]
-async fn without_memory_reads_are_refused_and_writes_return_no_values() {
-    let http = Http::with(Limits {
+async fn without_memory_reads_are_rejected_and_writes_return_no_values() {
+    let http = TestGateway::with(Limits {
         value_bytes_max: VALUE_BYTES,
         response_bytes_max: 0,
         ..Limits::default()
@@ -31,9 +31,9 @@ async fn without_memory_reads_are_refused_and_writes_return_no_values() {
         unread.push(response);
     }
 
-    let refused = http.get(KEY).await;
-    refused.problem(503, "overloaded");
-    assert_eq!(refused.header("retry-after"), "1");
+    let rejected = http.get(KEY).await;
+    rejected.problem(503, "overloaded");
+    assert_eq!(rejected.header("retry-after"), "1");
     // These writes are executed, so 503 would be wrong.
     let put = http
         .put("/v1/buckets/b/keys/l?return_body=true", &value)

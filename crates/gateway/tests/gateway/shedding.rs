@@ -3,23 +3,23 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate_access::{Credential, Denied};
+use quorate_access::{AuthError, Credential};
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
-use quorate_protocol::{Answer, Flow, Header, Refusal, Request};
+use quorate_protocol::{Flow, Header, Rejection, Request, Response};
 
-use crate::common::{Http, Store, quorum_timeout};
+use crate::common::{Store, TestGateway, quorum_timeout};
 
 const KEY: &str = "/v1/buckets/b/keys/k";
 
 /// A store that sheds all flows.
 #[derive(Default)]
-struct Overloaded {
+struct OverloadedStore {
     store: Store,
     shed: AtomicUsize,
 }
 
-impl Backend for Overloaded {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+impl Backend for OverloadedStore {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
         self.store.call(header, request)
     }
 
@@ -35,18 +35,18 @@ impl Backend for Overloaded {
         Ok(())
     }
 
-    fn metrics(&self) -> Result<String, Refusal> {
+    fn metrics(&self) -> Result<String, Rejection> {
         Ok("quorate_ready 1\n# EOF\n".to_owned())
     }
 
-    fn credential(&self, token: &str) -> Result<Arc<Credential>, Denied> {
+    fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
         self.store.credential(token)
     }
 }
 
-fn overloaded() -> (Http, Arc<Overloaded>) {
-    let backend = Arc::new(Overloaded::default());
-    let http = Http {
+fn overloaded() -> (TestGateway, Arc<OverloadedStore>) {
+    let backend = Arc::new(OverloadedStore::default());
+    let http = TestGateway {
         store: backend.store.clone(),
         router: router(backend.clone(), Limits::default(), AccessRules::default()),
     };
@@ -66,7 +66,7 @@ async fn reads_and_writes_are_shed_without_a_call_of_the_backend() {
         ("POST", "/v1/batch", "no JSON"),
     ];
     for (method, path, body) in requests {
-        let reply = http.ask(method, path, &[], body).await;
+        let reply = http.send_request(method, path, &[], body).await;
         reply.problem(503, "overloaded");
         assert_eq!(reply.header("retry-after"), "1", "{method} {path}");
     }
@@ -79,8 +79,8 @@ async fn operators_and_bad_tokens_are_not_shed() {
     let (http, backend) = overloaded();
     http.get("/healthz").await.is(200);
     http.get("/metrics").await.is(200);
-    // Only the backend gives this answer.
-    let timeout = Answer::QuorumTimeout(quorum_timeout(false));
+    // Only the backend gives this response.
+    let timeout = Response::QuorumTimeout(quorum_timeout(false));
     http.store.script(timeout);
     http.get("/v1/cluster").await.problem(504, "quorum-timeout");
 

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
 use quorate_protocol::{
-    Answer, FoundValue, Header, InSession, KeyAnswer, KeyContent, Refusal, Request, Value,
+    FoundValue, Header, KeyContent, KeyResponse, Rejection, Request, Response, SessionResponse,
+    Value,
 };
 use tokio::task::JoinSet;
 use tower::ServiceExt as _;
@@ -18,21 +19,21 @@ const VALUE_BYTES: usize = 150_000;
 const STREAMS: usize = 200;
 
 /// Answers only gets, always with the same value.
-struct OneValue;
+struct ConstantStore;
 
-impl Backend for OneValue {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+impl Backend for ConstantStore {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
         let value = FoundValue {
             dot: "1".to_owned(),
             value: Value::new(vec![0; VALUE_BYTES]),
             expires_ms: None,
         };
         let (siblings, context) = (vec![value], Bytes::new());
-        let found = KeyAnswer::Found(KeyContent::Values { siblings, context }).into();
+        let found = KeyResponse::Found(KeyContent::Values { siblings, context }).into();
         Box::pin(std::future::ready(match (request, header.session) {
             (Request::Get(_), None) => found,
-            (Request::Get(_), _) => Answer::InSession(InSession::new(&found, Bytes::new())),
-            _ => Answer::Refused(Refusal::NO_NODE),
+            (Request::Get(_), _) => Response::InSession(SessionResponse::new(&found, Bytes::new())),
+            _ => Response::Rejected(Rejection::NO_NODE),
         }))
     }
 
@@ -44,7 +45,7 @@ impl Backend for OneValue {
 #[tokio::test]
 async fn a_value_is_encoded_once_and_sent_in_time_slices() {
     let router = router(
-        Arc::new(OneValue),
+        Arc::new(ConstantStore),
         Limits::default(),
         AccessRules::default(),
     );

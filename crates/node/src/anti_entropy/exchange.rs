@@ -25,32 +25,33 @@ use quorate_causal::DotSet;
 use quorate_merkle::Range;
 use quorate_protocol::{
     BucketId, KeyRecord, KeyTombstones, MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest,
-    PartsRequest, RangeSummary, Reconcile, Refusal, Repaired, TombstonesRequest, VnodeId,
+    RangeSummary, ReconcileRequest, Rejection, RepairSummary, TombstonesRequest, TreeRangesRequest,
+    VnodeId,
 };
 use quorate_ring::NodeId;
 
 use crate::anti_entropy::AntiEntropy;
-use crate::anti_entropy::stream::{Stream, lacks_many};
+use crate::anti_entropy::stream::{StreamState, is_missing_many};
 use crate::api::Event;
 use crate::context::NodeContext;
-use crate::context::pending_requests::Purpose;
+use crate::context::pending_requests::RequestPurpose;
 use crate::replica::encoded;
-use crate::replica::merkle::trees::Differing;
+use crate::replica::merkle::trees::TreeDiff;
 use crate::replica::prefetch::Prefetch;
 use crate::replica::rows::prefetch;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The most ranges in one request. For each range, the answer has up to 256 hashes or 64 keys. In
+/// The most ranges in one request. For each range, the response has up to 256 hashes or 64 keys. In
 /// total, these are about 80 KB of hashes, or 1 MB of keys if all have the maximum length.
-const RANGES_AT_ONCE: usize = 16;
-/// The most leaves that one request reads, in slices. Its last range may exceed this. So the answer
-/// comes in time, however large the vnode is.
+const BATCH_RANGES_MAX: usize = 16;
+/// The most leaves that one request reads, in slices. Its last range may exceed this. So the
+/// response comes in time, however large the vnode is.
 const PARTS_SLICES_MAX: usize = 4;
 /// The most keys in a page of tombstones. Each side reads their records in one step.
 pub(crate) const TOMBSTONES_PER_PAGE: usize = 64;
 /// The most bytes of records in one message. A single record may be larger.
-const BYTES_AT_ONCE: usize = 256 * 1024;
+const BATCH_BYTES_MAX: usize = 256 * 1024;
 /// An exchange is interrupted if this many keys of dropped buckets differ. One replica has then
 /// purged the vnode, and the other has not. Purging these keys costs much less than listing them.
 const DROPPED_KEYS_MAX: usize = 256;
@@ -64,9 +65,9 @@ pub(crate) struct Exchange {
     pub(crate) vnode: VnodeId,
     pub(crate) peer: NodeId,
     pub(crate) began: Time,
-    pub(crate) step: Step,
-    /// The answer of each side in this step.
-    answers: SmallMap<NodeId, MaintenanceReply>,
+    pub(crate) step: ExchangePhase,
+    /// The response of each side in this step.
+    responses: SmallMap<NodeId, MaintenanceReply>,
     /// Whether this node adopts the dots that the other replica had seen, because the vnode
     /// recovers or is being bootstrapped.
     pub(crate) adopts: bool,
@@ -80,14 +81,14 @@ pub(crate) struct Exchange {
     /// How many of the keys that differed belong to dropped buckets.
     dropped_keys: usize,
     /// Whether the exchange has asked for tombstones.
-    tombstones_asked: bool,
+    tombstones_requested: bool,
     /// Where to continue with the other replica's tombstones. `None` if there are no more.
     tombstones_from: Option<Bytes>,
     /// Tombstones of keys whose whole records must be merged first.
     pub(crate) removed: BTreeMap<(BucketId, Bytes), DotSet>,
     /// Whether this node hands over the vnode, and ignores what the other replica returns.
-    pub(crate) is_handover: bool,
-    /// In a handover: where to continue with the tombstones of this node, if there are more.
+    pub(crate) is_final_sync: bool,
+    /// In a final sync: where to continue with the tombstones of this node, if there are more.
     pub(crate) unsent_tombstones: Option<Vec<u8>>,
     /// Whether the exchange must be repeated, because some records are not equal afterwards. This
     /// happens if a record could not be read. It also happens if this vnode has lost state, and the
@@ -99,16 +100,16 @@ pub(crate) struct Exchange {
     /// Whether an overloaded node may defer it. See `routine`.
     pub(crate) is_routine: bool,
     /// What the exchange has cost so far.
-    pub(crate) cost: Repaired,
-    /// The part of the byte budget that is reserved for the awaited answer, as the time in which
+    pub(crate) cost: RepairSummary,
+    /// The part of the byte budget that is reserved for the awaited response, as the time in which
     /// the budget recovers from it.
     pub(crate) reserved: Duration,
-    /// How much this answer counts for the limit of the answers that are awaited from the peer.
+    /// How much this response counts for the limit of the responses that are awaited from the peer.
     pub(crate) awaited: Duration,
     /// Whether the exchange has brought anything that this node did not have.
-    pub(crate) learnt: bool,
+    pub(crate) learned: bool,
     /// The stream that the exchange waits for.
-    pub(crate) stream: Option<Stream>,
+    pub(crate) stream: Option<StreamState>,
     /// Whether the exchange has asked for a stream. It does so only once.
     pub(crate) has_tried_stream: bool,
     /// Whether the rows of the next step are cached.
@@ -116,7 +117,7 @@ pub(crate) struct Exchange {
 }
 
 #[derive(Debug)]
-pub(crate) enum Step {
+pub(crate) enum ExchangePhase {
     /// Both replicas send the root hashes of their trees.
     Root,
     /// Both replicas send the hashes or the keys in these ranges.
@@ -149,26 +150,26 @@ impl Exchange {
             vnode,
             peer,
             began,
-            step: Step::Root,
-            answers: SmallMap::new(),
+            step: ExchangePhase::Root,
+            responses: SmallMap::new(),
             adopts: false,
             seen: None,
             is_peer_intact: false,
             ranges: Vec::new(),
             keys: BTreeSet::new(),
             dropped_keys: 0,
-            tombstones_asked: false,
+            tombstones_requested: false,
             tombstones_from: None,
             removed: BTreeMap::new(),
-            is_handover: false,
+            is_final_sync: false,
             unsent_tombstones: None,
             must_repeat: false,
             demanded: false,
             is_routine: false,
-            cost: Repaired::default(),
+            cost: RepairSummary::default(),
             reserved: Duration::ZERO,
             awaited: Duration::ZERO,
-            learnt: false,
+            learned: false,
             stream: None,
             has_tried_stream: false,
             prefetch: Prefetch::default(),
@@ -179,11 +180,11 @@ impl Exchange {
     fn next_ranges(&mut self, cx: &NodeContext) -> Vec<Range> {
         let leaves_max = (PARTS_SLICES_MAX * cx.config.limits.slice_units) as u64;
         let mut leaves = 0;
-        let last = self.ranges.iter().rev().take(RANGES_AT_ONCE);
+        let last = self.ranges.iter().rev().take(BATCH_RANGES_MAX);
         let taken = last.take_while(|range| {
-            let has_room = leaves <= leaves_max;
+            let has_capacity = leaves <= leaves_max;
             leaves += cx.replica.leaves_to_read(self.vnode, **range);
-            has_room
+            has_capacity
         });
         let at = self.ranges.len() - taken.count();
         self.ranges.split_off(at)
@@ -191,8 +192,8 @@ impl Exchange {
 }
 
 impl AntiEntropy {
-    /// Handles the answer of one side in the exchange of this vnode. `None` means that no answer
-    /// will come.
+    /// Handles the response of one side in the exchange of this vnode. `None` means that no
+    /// response will come.
     pub(crate) fn on_exchange_reply(
         &mut self,
         cx: &mut NodeContext,
@@ -200,7 +201,7 @@ impl AntiEntropy {
         from: NodeId,
         reply: Option<MaintenanceReply>,
     ) {
-        let Some(mut exchange) = self.under_way.remove(&vnode) else {
+        let Some(mut exchange) = self.in_progress.remove(&vnode) else {
             return;
         };
         self.release(&mut exchange);
@@ -212,24 +213,24 @@ impl AntiEntropy {
             exchange.cost.bytes += bytes;
             self.pay(cx, Some(&exchange), bytes);
         }
-        exchange.answers.insert(from, reply);
+        exchange.responses.insert(from, reply);
         let needed = match exchange.step {
-            Step::Root | Step::Parts(_) => 2,
+            ExchangePhase::Root | ExchangePhase::Parts(_) => 2,
             _ => 1,
         };
-        if exchange.answers.len() < needed {
+        if exchange.responses.len() < needed {
             self.keep(exchange);
             return;
         }
-        let mut answers = std::mem::take(&mut exchange.answers);
+        let mut responses = std::mem::take(&mut exchange.responses);
         let (mine, theirs) = (
-            answers.remove(&cx.config.me),
-            answers.remove(&exchange.peer),
+            responses.remove(&cx.config.me),
+            responses.remove(&exchange.peer),
         );
-        let step = std::mem::replace(&mut exchange.step, Step::Root);
+        let step = std::mem::replace(&mut exchange.step, ExchangePhase::Root);
         let goes_on = match (step, mine, theirs) {
             (
-                Step::Root,
+                ExchangePhase::Root,
                 Some(MaintenanceReply::Root(mine, ..)),
                 Some(MaintenanceReply::Root(theirs, seen, acceptor)),
             ) => match seen.map(|seen| DotSet::decode(&seen)) {
@@ -258,26 +259,26 @@ impl AntiEntropy {
                 }
             },
             (
-                Step::Parts(ranges),
+                ExchangePhase::Parts(ranges),
                 Some(MaintenanceReply::Parts(mine)),
                 Some(MaintenanceReply::Parts(theirs)),
             ) => compare(&mut exchange, &ranges, &mine, &theirs),
-            (Step::Reconcile(sent), _, Some(MaintenanceReply::Records(records))) => {
+            (ExchangePhase::Reconcile(sent), _, Some(MaintenanceReply::Records(records))) => {
                 if records.len() <= sent.len() {
                     self.note_records(&sent, &records);
-                    // Large records come back in several answers, so the rest of the keys is sent
-                    // again. An empty answer means that the other replica's record of the first key
-                    // is corrupt. Skip that key until it is repaired.
+                    // Large records come back in several responses, so the rest of the keys is sent
+                    // again. An empty response means that the other replica's record of the first
+                    // key is corrupt. Skip that key until it is repaired.
                     exchange.must_repeat |= records.is_empty();
                     let rest = sent.iter().skip(records.len().max(1));
                     exchange
                         .keys
                         .extend(rest.map(|r| (r.bucket, r.key.clone())));
-                    if exchange.is_handover {
+                    if exchange.is_final_sync {
                         exchange.cost.keys += records.len() as u64;
                         return self.take_next_step(cx, exchange);
                     }
-                    if lacks_many(&sent) {
+                    if is_missing_many(&sent) {
                         exchange.try_stream(cx);
                     }
                     let pairs = sent.into_iter().zip(records);
@@ -285,24 +286,28 @@ impl AntiEntropy {
                         let record = record.unwrap_or_else(|| sent.record.clone());
                         (sent, record)
                     });
-                    return self.merge_soon(cx, exchange, Step::Merge(returned.collect()));
+                    return self.merge_soon(cx, exchange, ExchangePhase::Merge(returned.collect()));
                 }
                 false
             }
-            (Step::Tombstones, _, Some(MaintenanceReply::Tombstones(tombstones, next))) => {
+            (
+                ExchangePhase::Tombstones,
+                _,
+                Some(MaintenanceReply::Tombstones(tombstones, next)),
+            ) => {
                 exchange.tombstones_from = next;
                 return if tombstones.is_empty() {
                     self.take_next_step(cx, exchange)
                 } else {
-                    self.merge_soon(cx, exchange, Step::CompareTombstones(tombstones))
+                    self.merge_soon(cx, exchange, ExchangePhase::CompareTombstones(tombstones))
                 };
             }
             (
-                Step::SendTombstones(sent),
+                ExchangePhase::SendTombstones(sent),
                 _,
                 Some(MaintenanceReply::TombstonesConfirmed(confirmed)),
             ) => exchange.add_unconfirmed(&sent, &confirmed),
-            (Step::Page, _, Some(MaintenanceReply::Stream(page))) => {
+            (ExchangePhase::Page, _, Some(MaintenanceReply::Stream(page))) => {
                 return self.on_page(cx, exchange, page);
             }
             _ => false,
@@ -328,33 +333,33 @@ impl AntiEntropy {
         let enough = exchange.keys.len() >= MAINTENANCE_KEYS_MAX;
         if !exchange.ranges.is_empty() && !enough {
             let ranges = exchange.next_ranges(cx);
-            let asked = PartsRequest {
+            let asked = TreeRangesRequest {
                 vnode,
                 ranges: ranges.iter().map(|r| (r.first(), r.depth())).collect(),
                 is_routine: exchange.is_routine,
             };
-            exchange.step = Step::Parts(ranges);
+            exchange.step = ExchangePhase::Parts(ranges);
             self.keep(exchange);
             for node in [me, peer] {
                 let asked = MaintenanceRequest::Parts(asked.clone());
-                self.ask_in_exchange(cx, vnode, node, asked);
+                self.send_exchange_request(cx, vnode, node, asked);
             }
             return;
         }
-        if !exchange.keys.is_empty() && !self.can_pay(now, peer) {
+        if !exchange.keys.is_empty() && !self.has_budget(now, peer) {
             // Rows that are cached now may be evicted before the budget allows the step.
-            (exchange.step, exchange.prefetch) = (Step::AwaitsBudget, Prefetch::default());
+            (exchange.step, exchange.prefetch) = (ExchangePhase::AwaitsBudget, Prefetch::default());
             return self.keep(exchange);
         }
         let next = exchange.keys.iter().take(MAINTENANCE_KEYS_MAX);
         let wanted = || {
-            prefetch::wanted(
+            prefetch::prefetch_targets(
                 cx.replica
                     .rows_of(vnode, next.map(|(bucket, key)| (*bucket, &key[..]))),
             )
         };
         if !exchange.keys.is_empty() && !exchange.prefetch.may_run(&cx.replica, (), wanted) {
-            exchange.step = Step::Prefetch;
+            exchange.step = ExchangePhase::Prefetch;
             return self.keep(exchange);
         }
         let mut records = Vec::new();
@@ -366,7 +371,7 @@ impl AntiEntropy {
                 cx.request_bucket_table(peer);
                 return self.interrupt(cx, &exchange);
             }
-            if !cx.may_touch(bucket, vnode.set) {
+            if !cx.may_touch(bucket, vnode.keyspace) {
                 exchange.dropped_keys += 1;
                 let equal_at = cx.last_equal_at.get(&(vnode, peer)).copied();
                 let may_wait = now.since(equal_at.unwrap_or_default()) < PURGE_AWAITED_MAX;
@@ -380,7 +385,7 @@ impl AntiEntropy {
                 exchange.must_repeat = true;
                 continue;
             };
-            if exchange.is_handover && record.is_empty() {
+            if exchange.is_final_sync && record.is_empty() {
                 continue;
             }
             let record = encoded(&record);
@@ -390,28 +395,28 @@ impl AntiEntropy {
                 key,
                 record,
             });
-            if records.len() >= MAINTENANCE_KEYS_MAX || bytes >= BYTES_AT_ONCE {
+            if records.len() >= MAINTENANCE_KEYS_MAX || bytes >= BATCH_BYTES_MAX {
                 break;
             }
         }
         if !records.is_empty() {
-            let asked = MaintenanceRequest::Reconcile(Reconcile {
+            let asked = MaintenanceRequest::Reconcile(ReconcileRequest {
                 vnode,
                 records: records.clone(),
                 is_routine: exchange.is_routine,
             });
-            // Reserve budget for the answer, too.
+            // Reserve budget for the response, too.
             let returned = self.expected_bytes(&records);
-            exchange.step = Step::Reconcile(records);
+            exchange.step = ExchangePhase::Reconcile(records);
             self.reserve(cx, &mut exchange, returned);
             self.keep(exchange);
-            self.ask_in_exchange(cx, vnode, peer, asked);
+            self.send_exchange_request(cx, vnode, peer, asked);
             return;
         }
         if !exchange.ranges.is_empty() {
             return self.take_next_step(cx, exchange);
         }
-        if exchange.tombstones_asked {
+        if exchange.tombstones_requested {
             return match exchange.tombstones_from.take() {
                 Some(from) => self.request_tombstones(cx, exchange, Some(from)),
                 None => self.finish_exchange(cx, exchange),
@@ -433,23 +438,23 @@ impl AntiEntropy {
         from: Option<Bytes>,
     ) {
         let (vnode, peer) = (exchange.vnode, exchange.peer);
-        exchange.step = Step::Tombstones;
-        exchange.tombstones_asked = true;
+        exchange.step = ExchangePhase::Tombstones;
+        exchange.tombstones_requested = true;
         self.keep(exchange);
         let asked = MaintenanceRequest::Tombstones(TombstonesRequest { vnode, from });
-        self.ask_in_exchange(cx, vnode, peer, asked);
+        self.send_exchange_request(cx, vnode, peer, asked);
     }
 
     /// Continues the exchanges whose rows are cached now.
     pub(crate) fn on_prefetched(&mut self, cx: &mut NodeContext) {
-        let ready = self.under_way.values().filter(|exchange| {
-            matches!(exchange.step, Step::Prefetch) && !exchange.prefetch.is_waiting()
+        let ready = self.in_progress.values().filter(|exchange| {
+            matches!(exchange.step, ExchangePhase::Prefetch) && !exchange.prefetch.is_waiting()
         });
         for vnode in Vec::from_iter(ready.map(|exchange| exchange.vnode)) {
-            let Some(mut exchange) = self.under_way.remove(&vnode) else {
+            let Some(mut exchange) = self.in_progress.remove(&vnode) else {
                 continue;
             };
-            exchange.step = Step::Root;
+            exchange.step = ExchangePhase::Root;
             self.take_next_step(cx, exchange);
         }
     }
@@ -471,7 +476,7 @@ impl AntiEntropy {
             };
             let record = match cx.replica.load_record(vnode, bucket, &key) {
                 Ok(record) => record,
-                Err(Refusal::Corrupt(_)) => {
+                Err(Rejection::Corrupt(_)) => {
                     exchange.must_repeat = true;
                     continue;
                 }
@@ -479,7 +484,7 @@ impl AntiEntropy {
             };
             let changes = cx
                 .replica
-                .would_change_answers(vnode, bucket, &key, &record, &removed);
+                .would_change_responses(vnode, bucket, &key, &record, &removed);
             match changes {
                 Ok(false) => {}
                 Ok(true) => {
@@ -499,8 +504,8 @@ impl AntiEntropy {
         if exchange.must_repeat {
             return self.interrupt(cx, &exchange);
         }
-        if exchange.is_handover {
-            self.handovers.remove(&(vnode, peer));
+        if exchange.is_final_sync {
+            self.final_syncs.remove(&(vnode, peer));
             return self.end_completed(cx, &exchange);
         }
         if let Some(seen) = &exchange.seen {
@@ -524,15 +529,15 @@ impl AntiEntropy {
         if cx.replica.is_complete(vnode) && cx.replica.stream_position(vnode).is_some() {
             let _ = cx.replica.end_stream(vnode);
         }
-        if exchange.learnt {
-            self.pass_on_to_region(cx, vnode, peer);
+        if exchange.learned {
+            self.propagate_to_region(cx, vnode, peer);
         }
         self.end_completed(cx, &exchange);
     }
 
     fn end_completed(&mut self, cx: &mut NodeContext, exchange: &Exchange) {
-        cx.emit(Event::Exchanged);
-        let cost = Repaired {
+        cx.emit(Event::ExchangeCompleted);
+        let cost = RepairSummary {
             exchanges: 1,
             ..exchange.cost.clone()
         };
@@ -543,15 +548,15 @@ impl AntiEntropy {
     pub(crate) fn interrupt(&mut self, cx: &mut NodeContext, exchange: &Exchange) {
         let now = cx.now;
         let Exchange { vnode, peer, .. } = *exchange;
-        cx.forget_requests(&Purpose::Exchange(vnode));
+        cx.forget_requests(&RequestPurpose::Exchange(vnode));
         cx.replica.set_peer_seen(vnode, None);
-        cx.emit(Event::ExchangeBroken);
-        // A repair on request may name replicas of a retired layout. They would refuse each retry.
+        cx.emit(Event::ExchangeInterrupted);
+        // A repair on request may name replicas of a retired layout. They would reject each retry.
         if cx.is_replica(vnode) && cx.primaries(vnode).contains(&peer) {
             self.queue_retry(now, (vnode, peer));
         }
-        let cost = Repaired {
-            broken: 1,
+        let cost = RepairSummary {
+            aborted: 1,
             ..exchange.cost.clone()
         };
         self.exchange_ended(cx, exchange, cost);
@@ -567,7 +572,7 @@ fn compare(
     if mine.len() != ranges.len() || theirs.len() != ranges.len() {
         return false;
     }
-    let mut differing = Differing::default();
+    let mut differing = TreeDiff::default();
     for (range, (mine, theirs)) in ranges.iter().zip(mine.iter().zip(theirs)) {
         differing.note(*range, mine, theirs);
     }

@@ -15,9 +15,9 @@
 //! regions, an exchange mostly waits for messages. All exchanges share one budget of bytes.
 
 pub(crate) mod catch_up;
-pub(crate) mod demand;
 pub(crate) mod exchange;
-pub(crate) mod handover;
+pub(crate) mod final_sync;
+pub(crate) mod on_demand;
 mod queue;
 pub(crate) mod reconcile;
 pub(crate) mod roots;
@@ -29,19 +29,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_merkle::Range;
-use quorate_protocol::{KeyRecord, MaintenanceRequest, Repaired, RootRequest, VnodeId};
+use quorate_protocol::{KeyRecord, MaintenanceRequest, RepairSummary, RootRequest, VnodeId};
 use quorate_ring::NodeId;
 use rand::Rng;
 
-use crate::anti_entropy::catch_up::CatchUp;
-use crate::anti_entropy::demand::Demand;
-use crate::anti_entropy::exchange::{Exchange, Step};
+use crate::anti_entropy::catch_up::RegionCatchUp;
+use crate::anti_entropy::exchange::{Exchange, ExchangePhase};
+use crate::anti_entropy::on_demand::OnDemandRepair;
 use crate::anti_entropy::queue::ExchangeQueue;
-use crate::anti_entropy::roots::Roots;
-use crate::anti_entropy::routine::{Pair, Routine};
+use crate::anti_entropy::roots::RootComparisons;
+use crate::anti_entropy::routine::{RecheckSchedule, VnodePeer};
 use crate::context::NodeContext;
-use crate::context::pending_requests::Purpose;
-use crate::context::reconcile::RETURNED_AT_ONCE;
+use crate::context::pending_requests::RequestPurpose;
+use crate::context::reconcile::RETURNED_MAX;
 use crate::context::scheduler::Worker;
 use crate::replica::rows::tombstone_index;
 use crate::small_map::SmallMap;
@@ -51,23 +51,23 @@ use crate::time::Time;
 /// distances their number limits the speed. The budget limits how many of them wait for records.
 const EXCHANGES_MAX: usize = 256;
 /// The most exchanges with one other node. When a node returns, all others ask it at the same time.
-/// With a higher limit, its answers would arrive after their timeouts.
-const WITH_ONE_PEER_MAX: usize = 48;
+/// With a higher limit, its responses would arrive after their timeouts.
+const PER_PEER_MAX: usize = 48;
 /// The pause before an interrupted exchange is repeated.
-const AFTER_FAILURE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The assumed size of a record that this node lacks, until the first ones arrive.
 const RECORD_BYTES: u64 = 64 * 1024;
 /// The maximum amount of unused budget that is saved, as the time in which it accumulates. If this
-/// were less than a round trip, a node that waits for answers could not use its whole budget.
+/// were less than a round trip, a node that waits for responses could not use its whole budget.
 const BUDGET_SAVED_MAX: Duration = Duration::from_millis(250);
 /// New exchanges begin this long before the budget has recovered, because their first requests are
 /// small. Otherwise, two equal replicas would wait for the data of all other exchanges before they
 /// learn that they are equal.
 const BEGIN_EARLIER: Duration = Duration::from_millis(500);
-/// The maximum size of the answers that are awaited from one node, as the time in which the budget
-/// recovers from them. With a higher limit, a slow node would send most answers after their
-/// timeouts, and would have to send them again. This would also use up the budget of the exchanges
-/// with other nodes.
+/// The maximum size of the responses that are awaited from one node, as the time in which the
+/// budget recovers from them. With a higher limit, a slow node would send most responses after
+/// their timeouts, and would have to send them again. This would also use up the budget of the
+/// exchanges with other nodes.
 const AWAITED_MAX: Duration = Duration::from_millis(300);
 /// The most pages of streams that are awaited from one node of this region. Round trips are short
 /// there. More pages would arrive in bursts, and the requests of clients would wait behind them.
@@ -76,15 +76,15 @@ const PAGES_AWAITED_MAX: u32 = 2;
 /// The exchanges under way, and the next ones.
 #[derive(Debug, Default)]
 pub(crate) struct AntiEntropy {
-    under_way: SmallMap<VnodeId, Exchange>,
-    roots: Roots,
-    routine: Routine,
+    in_progress: SmallMap<VnodeId, Exchange>,
+    roots: RootComparisons,
+    routine: RecheckSchedule,
     /// Exchanges to begin as soon as possible. The flag says whether the roots are known to differ.
     urgent: ExchangeQueue<bool>,
     /// When to look again for an urgent or requested exchange that can begin. `None` while none of
     /// them can.
     next_check_at: Option<Time>,
-    /// Interrupted exchanges. One of them is repeated every [`AFTER_FAILURE`], and at once when any
+    /// Interrupted exchanges. One of them is repeated every [`RETRY_DELAY`], and at once when any
     /// exchange succeeds. They are kept apart from the other exchanges, because the cause of an
     /// interruption may last, for example a full disk.
     retries: ExchangeQueue<()>,
@@ -94,37 +94,37 @@ pub(crate) struct AntiEntropy {
     last_peer: Option<NodeId>,
     next_peer_at: Time,
     /// The catch-up with other regions, after connections to them were lost.
-    catch_up: Option<CatchUp>,
+    catch_up: Option<RegionCatchUp>,
     /// The average size of the records that this node lacked and received lately. `None` before the
     /// first one.
     missing_bytes: Option<u64>,
     /// When the budget has recovered from what was spent. If this time is past, some of the budget
     /// is left.
     paid_until: Time,
-    copied: stream::Copied,
-    /// The budget that is reserved for the awaited answers of each node, as the time in which it
+    copied: stream::StreamTotals,
+    /// The budget that is reserved for the awaited responses of each node, as the time in which it
     /// recovers.
     awaited: SmallMap<NodeId, Duration>,
     /// Exchanges that a client requested. They come before all others.
-    demands: VecDeque<Demand>,
+    demands: VecDeque<OnDemandRepair>,
     /// The vnodes that this node loses in the layout change, each with a new replica to which this
     /// node has not handed it over yet.
-    handovers: BTreeSet<(VnodeId, NodeId)>,
+    final_syncs: BTreeSet<(VnodeId, NodeId)>,
     /// The totals of all exchanges.
-    totals: Repaired,
+    totals: RepairSummary,
 }
 
 impl Worker for AntiEntropy {
     fn due_at(&self, _: &NodeContext) -> Option<Time> {
         let waiting = self.awaiting_budget();
         let resume_at = waiting.map(|_| self.paid_until);
-        let is_full = self.under_way.len() >= EXCHANGES_MAX;
+        let is_full = self.in_progress.len() >= EXCHANGES_MAX;
         let begin_at = (!is_full).then(|| {
             let retry = (!self.retries.is_empty()).then_some(self.retry_at);
             let retries = retry.into_iter().chain(self.roots.retry_at());
             let soon = self.next_check_at.into_iter().chain(retries);
             let soon = soon.chain(self.routine.next_at());
-            let soon = soon.chain(self.catch_up.as_ref().map(CatchUp::next_at));
+            let soon = soon.chain(self.catch_up.as_ref().map(RegionCatchUp::next_at));
             let next = soon.fold(self.next_peer_at, Time::min);
             next.max(self.paid_until.before(BEGIN_EARLIER))
         });
@@ -140,20 +140,20 @@ impl Worker for AntiEntropy {
         self.compare_roots(cx);
         // A client waits for a requested exchange. So it begins before the exchanges that wait for
         // the budget are continued, which may take minutes.
-        if self.under_way.len() < EXCHANGES_MAX
+        if self.in_progress.len() < EXCHANGES_MAX
             && let Some(pair) = self.demanded(cx)
         {
             return self.begin_exchange(cx, pair, true);
         }
         let waiting = self.awaiting_budget().filter(|_| self.paid_until <= now);
-        if let Some(exchange) = waiting.and_then(|vnode| self.under_way.remove(&vnode)) {
+        if let Some(exchange) = waiting.and_then(|vnode| self.in_progress.remove(&vnode)) {
             return if cx.is_up(exchange.peer) {
                 self.take_next_step(cx, exchange)
             } else {
                 self.interrupt(cx, &exchange)
             };
         }
-        if self.under_way.len() >= EXCHANGES_MAX {
+        if self.in_progress.len() >= EXCHANGES_MAX {
             return;
         }
         let urgent = self.urgent(cx);
@@ -168,14 +168,14 @@ impl Worker for AntiEntropy {
 
 impl AntiEntropy {
     /// The totals of all exchanges.
-    pub(crate) fn totals(&self) -> Repaired {
+    pub(crate) fn totals(&self) -> RepairSummary {
         self.totals.clone()
     }
 
-    /// Keeps an exchange that continues with the next answer, slice or wake.
+    /// Keeps an exchange that continues with the next response, slice or wake.
     pub(crate) fn keep(&mut self, exchange: Exchange) {
         // A vnode that recovers adopts the dots of one other replica at a time.
-        let other = self.under_way.insert(exchange.vnode, exchange);
+        let other = self.in_progress.insert(exchange.vnode, exchange);
         assert!(other.is_none(), "a vnode has one exchange at a time");
     }
 
@@ -193,7 +193,7 @@ impl AntiEntropy {
     /// An estimate of the bytes that come back for these records.
     ///
     /// The estimate matters for a replica that lacks thousands of records. If it were too low, the
-    /// replica would request all of them at once, and most answers would arrive after their
+    /// replica would request all of them at once, and most responses would arrive after their
     /// timeouts.
     pub(crate) fn expected_bytes(&self, sent: &[KeyRecord]) -> u64 {
         let missing = self.missing_bytes.unwrap_or(RECORD_BYTES);
@@ -204,7 +204,7 @@ impl AntiEntropy {
                 sent.record.len() as u64
             }
         });
-        expected.sum::<u64>().min(RETURNED_AT_ONCE as u64)
+        expected.sum::<u64>().min(RETURNED_MAX as u64)
     }
 
     /// Notes how many bytes came back for the records that were sent.
@@ -222,9 +222,9 @@ impl AntiEntropy {
     }
 
     /// Queues an interrupted exchange for a retry.
-    pub(crate) fn queue_retry(&mut self, now: Time, pair: Pair) {
+    pub(crate) fn queue_retry(&mut self, now: Time, pair: VnodePeer) {
         if self.retries.is_empty() {
-            self.retry_at = now.after(AFTER_FAILURE);
+            self.retry_at = now.after(RETRY_DELAY);
         }
         self.retries.insert(pair, ());
     }
@@ -237,7 +237,7 @@ impl AntiEntropy {
 
     /// Schedules an exchange as soon as possible. `differs` says whether the roots are known to
     /// differ. If not, the exchange has another reason, and is not routine.
-    pub(crate) fn queue_exchange(&mut self, pair: Pair, differs: bool) {
+    pub(crate) fn queue_exchange(&mut self, pair: VnodePeer, differs: bool) {
         if !differs {
             self.routine.remove(pair);
         }
@@ -253,11 +253,11 @@ impl AntiEntropy {
     }
 
     /// Whether an exchange with this node may send or request records now.
-    pub(crate) fn can_pay(&self, now: Time, peer: NodeId) -> bool {
+    pub(crate) fn has_budget(&self, now: Time, peer: NodeId) -> bool {
         self.paid_until <= now && self.may_request(peer)
     }
 
-    /// Whether the answers that are awaited from a node leave room for more.
+    /// Whether the responses that are awaited from a node leave room for more.
     fn may_request(&self, peer: NodeId) -> bool {
         let awaited = self.awaited.get(&peer);
         awaited.is_none_or(|awaited| *awaited < AWAITED_MAX)
@@ -266,8 +266,8 @@ impl AntiEntropy {
     /// The exchange that continues as soon as the budget allows it. Exchanges that a client
     /// requested come first.
     fn awaiting_budget(&self) -> Option<VnodeId> {
-        let waiting = self.under_way.values().filter(|exchange| {
-            matches!(exchange.step, Step::AwaitsBudget) && self.may_request(exchange.peer)
+        let waiting = self.in_progress.values().filter(|exchange| {
+            matches!(exchange.step, ExchangePhase::AwaitsBudget) && self.may_request(exchange.peer)
         });
         let next = waiting.min_by_key(|exchange| !exchange.demanded);
         next.map(|exchange| exchange.vnode)
@@ -290,7 +290,7 @@ impl AntiEntropy {
                 let is_partner =
                     partners.contains(peer) || cx.replica.is_to_compare_residual(vnode, *peer);
                 missing.contains(peer)
-                    || self.handovers.contains(&(vnode, *peer))
+                    || self.final_syncs.contains(&(vnode, *peer))
                     || is_partner && !cx.is_new_on(vnode, *peer)
             });
         }
@@ -302,7 +302,7 @@ impl AntiEntropy {
     pub(crate) fn restart_exchanges(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         cx.update_regions();
-        for (_, mut exchange) in std::mem::take(&mut self.under_way) {
+        for (_, mut exchange) in std::mem::take(&mut self.in_progress) {
             self.release(&mut exchange);
             self.interrupt(cx, &exchange);
         }
@@ -317,18 +317,18 @@ impl AntiEntropy {
         let own = cx.own_vnodes();
         cx.missed_writes_at
             .retain(|vnode, _| own.binary_search(vnode).is_ok());
-        self.begin_handovers(cx);
+        self.begin_final_syncs(cx);
         self.reset_budget(now);
     }
 
     /// Interrupts all exchanges with a node that went down. Its disk may have lost data that the
     /// node had already reported.
     pub(crate) fn interrupt_all_with(&mut self, cx: &mut NodeContext, node: NodeId) {
-        let under_way = self.under_way.values();
-        let with_node = under_way.filter(|exchange| exchange.peer == node);
+        let in_progress = self.in_progress.values();
+        let with_node = in_progress.filter(|exchange| exchange.peer == node);
         let vnodes: Vec<VnodeId> = with_node.map(|exchange| exchange.vnode).collect();
         for vnode in vnodes {
-            if let Some(mut exchange) = self.under_way.remove(&vnode) {
+            if let Some(mut exchange) = self.in_progress.remove(&vnode) {
                 self.release(&mut exchange);
                 self.interrupt(cx, &exchange);
             }
@@ -347,7 +347,7 @@ impl AntiEntropy {
     }
 
     /// Schedules the comparison of one pair as soon as possible.
-    pub(crate) fn compare_pair_soon(&mut self, now: Time, pair: Pair) {
+    pub(crate) fn compare_pair_soon(&mut self, now: Time, pair: VnodePeer) {
         self.routine.remove(pair);
         self.roots.queue(pair);
         self.check_soon(now);
@@ -359,7 +359,10 @@ impl AntiEntropy {
             let is_scheduled = self.roots.contains(pair)
                 || self.urgent.contains(&pair)
                 || self.retries.contains(&pair)
-                || self.under_way.get(&vnode).is_some_and(|of| of.peer == peer);
+                || self
+                    .in_progress
+                    .get(&vnode)
+                    .is_some_and(|of| of.peer == peer);
             if cx.may_be_behind(vnode) || cx.has_region_missed_writes(vnode, peer) {
                 self.routine.remove(pair);
             } else if !is_scheduled {
@@ -401,21 +404,21 @@ impl AntiEntropy {
         self.check_soon(cx.now);
     }
 
-    fn begin_exchange(&mut self, cx: &mut NodeContext, pair: Pair, demanded: bool) {
+    fn begin_exchange(&mut self, cx: &mut NodeContext, pair: VnodePeer, demanded: bool) {
         let (vnode, peer) = pair;
         let differs = self.urgent.remove(&(vnode, peer));
         self.retries.remove(&(vnode, peer));
         let mut exchange = Exchange::new(vnode, peer, cx.now);
         exchange.demanded = demanded;
         exchange.is_routine = !demanded && self.routine.contains((vnode, peer));
-        exchange.is_handover = self.handovers.contains(&(vnode, peer));
+        exchange.is_final_sync = self.final_syncs.contains(&(vnode, peer));
         exchange.unsent_tombstones = exchange
-            .is_handover
+            .is_final_sync
             .then(|| tombstone_index::start_of(vnode));
         if cx.replica.load_vnode(vnode).is_err() {
-            let broken = Repaired {
-                broken: 1,
-                ..Repaired::default()
+            let broken = RepairSummary {
+                aborted: 1,
+                ..RepairSummary::default()
             };
             return self.exchange_ended(cx, &exchange, broken);
         }
@@ -425,8 +428,8 @@ impl AntiEntropy {
     /// Takes the first step of an exchange. `differs` says whether the roots are known to differ.
     fn compare(&mut self, cx: &mut NodeContext, mut exchange: Exchange, differs: bool) {
         let (vnode, peer) = (exchange.vnode, exchange.peer);
-        // A handover only gives data away, so this node need not adopt any dots.
-        exchange.adopts = !cx.replica.is_complete(vnode) && !exchange.is_handover;
+        // A final sync only gives data away, so this node need not adopt any dots.
+        exchange.adopts = !cx.replica.is_complete(vnode) && !exchange.is_final_sync;
         let needs_seen = exchange.adopts || cx.replica.is_to_compare_residual(vnode, peer);
         let is_linearizable = cx.is_linearizable(vnode);
         if !needs_seen && !is_linearizable && differs {
@@ -443,28 +446,32 @@ impl AntiEntropy {
                 seen: needs_seen && node == peer,
                 acceptor: (is_linearizable && node == peer).then_some(known),
             });
-            self.ask_in_exchange(cx, vnode, node, asked);
+            self.send_exchange_request(cx, vnode, node, asked);
         }
     }
 
     /// The next exchange of a queue that could begin now, from the index `first` on.
-    fn startable<V>(&self, cx: &NodeContext, of: &ExchangeQueue<V>, first: usize) -> Option<Pair> {
-        let under_way = &self.under_way;
+    fn startable<V>(
+        &self,
+        cx: &NodeContext,
+        of: &ExchangeQueue<V>,
+        first: usize,
+    ) -> Option<VnodePeer> {
+        let in_progress = &self.in_progress;
         let mut with_peer: SmallMap<NodeId, usize> = SmallMap::new();
-        for exchange in under_way.values() {
+        for exchange in in_progress.values() {
             *with_peer.entry(exchange.peer).or_default() += 1;
         }
         // The steps of many deferred exchanges would end after their timeouts.
         let routine_waits =
-            cx.scheduler.defers(cx.now) && under_way.values().any(|exchange| exchange.is_routine);
-        let is_available = |peer: NodeId| {
-            cx.is_up(peer) && with_peer.get(&peer).is_none_or(|n| *n < WITH_ONE_PEER_MAX)
-        };
+            cx.scheduler.defers(cx.now) && in_progress.values().any(|exchange| exchange.is_routine);
+        let is_available =
+            |peer: NodeId| cx.is_up(peer) && with_peer.get(&peer).is_none_or(|n| *n < PER_PEER_MAX);
         of.find(first, is_available, |(vnode, peer)| {
             // Replicas differ until each has merged the log. An exchange would resend its records.
             let is_deferred = (routine_waits || cx.replica.has_slow_log(vnode))
                 && self.routine.contains((vnode, peer));
-            !is_deferred && !cx.is_paused(vnode) && !under_way.contains_key(&vnode)
+            !is_deferred && !cx.is_paused(vnode) && !in_progress.contains_key(&vnode)
         })
     }
 
@@ -511,7 +518,7 @@ impl AntiEntropy {
         }
         let first = self.last_retry.map(|last| self.retries.index_after(last));
         let next = self.startable(cx, &self.retries, first.unwrap_or(0));
-        self.retry_at = now.after(AFTER_FAILURE);
+        self.retry_at = now.after(RETRY_DELAY);
         self.last_retry = next;
         next
     }
@@ -528,7 +535,7 @@ impl AntiEntropy {
     }
 
     /// Sends the next request in the exchange of a vnode, and counts its cost.
-    pub(crate) fn ask_in_exchange(
+    pub(crate) fn send_exchange_request(
         &mut self,
         cx: &mut NodeContext,
         vnode: VnodeId,
@@ -537,24 +544,24 @@ impl AntiEntropy {
     ) {
         if of != cx.config.me {
             let bytes = what.bytes();
-            if let Some(exchange) = self.under_way.get_mut(&vnode) {
+            if let Some(exchange) = self.in_progress.get_mut(&vnode) {
                 exchange.cost.rounds += 1;
                 exchange.cost.bytes += bytes;
             }
             self.pay(cx, None, bytes);
         }
-        cx.request_maintenance(of, what, Purpose::Exchange(vnode));
+        cx.request_maintenance(of, what, RequestPurpose::Exchange(vnode));
     }
 
     /// Takes the cost of sent or received bytes from the budget of exchanges. Returns how long the
-    /// budget takes to recover. A stream within the region has the rate `copy_bytes_per_second`.
+    /// budget takes to recover. A stream within the region has the rate `stream_bytes_per_second`.
     pub(crate) fn pay(&mut self, cx: &NodeContext, of: Option<&Exchange>, bytes: u64) -> Duration {
         let (now, limits) = (cx.now, &cx.config.limits);
         let is_copy = of.is_some_and(|of| of.copies_within_region(cx));
         let rate = match (cx.layouts.change(), is_copy) {
             (Some(_), true) => cx.bootstrap_rates().within_region,
             (Some(_), false) => cx.bootstrap_rates().between_regions,
-            (None, true) => limits.copy_bytes_per_second.max(1),
+            (None, true) => limits.stream_bytes_per_second.max(1),
             (None, false) => limits.anti_entropy_bytes_per_second.max(1),
         };
         let took = Duration::from_micros(bytes * 1_000_000 / rate);
@@ -563,7 +570,7 @@ impl AntiEntropy {
         took
     }
 
-    /// Reserves budget for an answer of about this many bytes.
+    /// Reserves budget for a response of about this many bytes.
     pub(crate) fn reserve(&mut self, cx: &mut NodeContext, exchange: &mut Exchange, bytes: u64) {
         exchange.reserved = self.pay(cx, Some(exchange), bytes);
         exchange.awaited = if exchange.copies_within_region(cx) {
@@ -574,8 +581,8 @@ impl AntiEntropy {
         *self.awaited.entry(exchange.peer).or_default() += exchange.awaited;
     }
 
-    /// Gives back the budget that was reserved for an answer. Call this when the answer arrives,
-    /// because its actual size is paid then. Also call it when the answer will not arrive.
+    /// Gives back the budget that was reserved for a response. Call this when the response arrives,
+    /// because its actual size is paid then. Also call it when the response will not arrive.
     pub(crate) fn release(&mut self, exchange: &mut Exchange) {
         let reserved = std::mem::take(&mut exchange.reserved);
         if let Some(awaited) = self.awaited.get_mut(&exchange.peer) {

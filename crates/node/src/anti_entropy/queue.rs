@@ -109,28 +109,28 @@ mod tests {
 
     /// A vnode that counts its comparisons.
     #[derive(Clone, Copy)]
-    struct Counted<'a>(usize, &'a Cell<usize>);
+    struct CountingVnode<'a>(usize, &'a Cell<usize>);
 
-    impl Ord for Counted<'_> {
+    impl Ord for CountingVnode<'_> {
         fn cmp(&self, other: &Self) -> Ordering {
             self.1.set(self.1.get() + 1);
             self.0.cmp(&other.0)
         }
     }
 
-    impl PartialOrd for Counted<'_> {
+    impl PartialOrd for CountingVnode<'_> {
         fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
             Some(self.cmp(other))
         }
     }
 
-    impl PartialEq for Counted<'_> {
+    impl PartialEq for CountingVnode<'_> {
         fn eq(&self, other: &Self) -> bool {
             self.cmp(other).is_eq()
         }
     }
 
-    impl Eq for Counted<'_> {}
+    impl Eq for CountingVnode<'_> {}
 
     /// The steps to exchange all vnodes with one peer, which is busy after each exchange begins.
     fn steps_of_round(vnodes: usize) -> usize {
@@ -139,9 +139,9 @@ mod tests {
             steps.set(steps.get() + 1);
             result
         };
-        let mut queue: ExchangeQueue<(), Counted<'_>> = ExchangeQueue::default();
+        let mut queue: ExchangeQueue<(), CountingVnode<'_>> = ExchangeQueue::default();
         for vnode in 0..vnodes {
-            queue.insert((Counted(vnode, &steps), NodeId(1)), ());
+            queue.insert((CountingVnode(vnode, &steps), NodeId(1)), ());
         }
         while let Some(pair) = queue.find(queue.len() / 2, |_| counted(true), |_| true) {
             assert!(queue.has_vnode(pair.0, |peer| peer == NodeId(1)));

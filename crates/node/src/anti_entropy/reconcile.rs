@@ -7,22 +7,27 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use quorate_causal::{Dot, Record};
 use quorate_protocol::{KeyRecord, VnodeId};
-use quorate_storage::Wanted;
+use quorate_storage::PrefetchTarget;
 
 use crate::anti_entropy::AntiEntropy;
-use crate::anti_entropy::exchange::{Exchange, Step};
+use crate::anti_entropy::exchange::{Exchange, ExchangePhase};
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::reconcile::KEY_UNITS;
 use crate::replica::rows::prefetch;
 use crate::replica::units::cost;
-use crate::replica::{Source, decode};
+use crate::replica::{MergeSource, decode};
 use crate::time::Time;
 
 impl AntiEntropy {
-    /// Queues a job for [`Step::Merge`] or [`Step::CompareTombstones`].
-    pub(crate) fn merge_soon(&mut self, cx: &mut NodeContext, mut exchange: Exchange, step: Step) {
+    /// Queues a job for [`ExchangePhase::Merge`] or [`ExchangePhase::CompareTombstones`].
+    pub(crate) fn merge_soon(
+        &mut self,
+        cx: &mut NodeContext,
+        mut exchange: Exchange,
+        step: ExchangePhase,
+    ) {
         exchange.step = step;
         // If there are too many jobs, interrupt the exchange. It is repeated later.
         let job = Job::Merge(WorkClass::of_exchange(exchange.is_routine), exchange.vnode);
@@ -33,34 +38,34 @@ impl AntiEntropy {
     }
 
     pub(crate) fn compares_tombstones(&self, vnode: VnodeId) -> bool {
-        let step = self.under_way.get(&vnode).map(|exchange| &exchange.step);
-        matches!(step, Some(Step::CompareTombstones(_)))
+        let step = self.in_progress.get(&vnode).map(|exchange| &exchange.step);
+        matches!(step, Some(ExchangePhase::CompareTombstones(_)))
     }
 
     /// What the next [`AntiEntropy::merge_slice`] reads.
-    pub(crate) fn wanted_to_merge(
+    pub(crate) fn merge_prefetch_targets(
         &self,
         cx: &NodeContext,
         vnode: VnodeId,
         units: usize,
-    ) -> Vec<Wanted> {
-        let exchange = self.under_way.get(&vnode);
+    ) -> Vec<PrefetchTarget> {
+        let exchange = self.in_progress.get(&vnode);
         let rows = match exchange.map(|exchange| (&exchange.step, &exchange.stream)) {
-            Some((Step::MergePage, Some(stream))) => {
+            Some((ExchangePhase::MergePage, Some(stream))) => {
                 cx.replica.rows_of(vnode, stream.next_keys(units))
             }
-            Some((Step::Merge(records), _)) => {
+            Some((ExchangePhase::Merge(records), _)) => {
                 let next = records.iter().take(units.div_ceil(KEY_UNITS));
                 cx.replica
                     .rows_to_reconcile(vnode, next.map(|(sent, _)| (sent.bucket, &sent.key[..])))
             }
-            Some((Step::CompareTombstones(page), _)) => {
+            Some((ExchangePhase::CompareTombstones(page), _)) => {
                 let keys = page.iter().map(|entry| (entry.bucket, &entry.key[..]));
                 cx.replica.rows_of(vnode, keys)
             }
             _ => Vec::new(),
         };
-        prefetch::wanted(rows)
+        prefetch::prefetch_targets(rows)
     }
 
     /// Continues for about `units` units. Returns whether there are more. At the end, the exchange
@@ -71,15 +76,15 @@ impl AntiEntropy {
         vnode: VnodeId,
         units: usize,
     ) -> bool {
-        let Some(mut exchange) = self.under_way.remove(&vnode) else {
+        let Some(mut exchange) = self.in_progress.remove(&vnode) else {
             return false; // The exchange was interrupted.
         };
-        if let Step::MergePage = exchange.step {
+        if let ExchangePhase::MergePage = exchange.step {
             return self.merge_page_slice(cx, exchange, units);
         }
-        let mut records = match std::mem::replace(&mut exchange.step, Step::Root) {
-            Step::Merge(records) => records,
-            Step::CompareTombstones(page) => {
+        let mut records = match std::mem::replace(&mut exchange.step, ExchangePhase::Root) {
+            ExchangePhase::Merge(records) => records,
+            ExchangePhase::CompareTombstones(page) => {
                 if self.take_tombstones(cx, &mut exchange, page) {
                     self.take_next_step(cx, exchange);
                 } else {
@@ -102,7 +107,7 @@ impl AntiEntropy {
             self.take_next_step(cx, exchange);
             return false;
         }
-        exchange.step = Step::Merge(records);
+        exchange.step = ExchangePhase::Merge(records);
         self.keep(exchange);
         true
     }
@@ -131,13 +136,13 @@ impl AntiEntropy {
             }
             let at = (sent.bucket, sent.key.clone());
             let theirs = KeyRecord { record, ..sent };
-            let mut merged = cx.reconcile(vnode, &theirs, Source::OwnExchange);
+            let mut merged = cx.reconcile(vnode, &theirs, MergeSource::OwnExchange);
             if let Some(removed) = exchange.removed.remove(&at).filter(|_| merged.is_ok()) {
                 let removal = KeyRecord {
                     record: Record::from_parts(Vec::new(), removed).encode(),
                     ..theirs
                 };
-                merged = cx.reconcile(vnode, &removal, Source::OwnExchange);
+                merged = cx.reconcile(vnode, &removal, MergeSource::OwnExchange);
             }
             match merged {
                 Ok((ours, changed)) => {
@@ -151,7 +156,7 @@ impl AntiEntropy {
                     }
                     units = units.saturating_sub(KEY_UNITS + cost(&theirs.record) + cost(&ours));
                     exchange.cost.keys += 1;
-                    exchange.learnt |= changed;
+                    exchange.learned |= changed;
                     cx.emit(Event::KeyReconciled);
                 }
                 Err(_) => return false,

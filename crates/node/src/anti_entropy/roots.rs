@@ -8,40 +8,40 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_protocol::{MaintenanceReply, MaintenanceRequest, ROOTS_MAX, Repaired, VnodeId};
+use quorate_protocol::{MaintenanceReply, MaintenanceRequest, ROOTS_MAX, RepairSummary, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::anti_entropy::AntiEntropy;
-use crate::anti_entropy::routine::Pair;
+use crate::anti_entropy::routine::VnodePeer;
 use crate::api::Event;
 use crate::context::NodeContext;
-use crate::context::pending_requests::Purpose;
+use crate::context::pending_requests::RequestPurpose;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The pause after a node did not answer.
-const AFTER_FAILURE: Duration = Duration::from_millis(500);
+/// The pause after a node did not respond.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The comparisons of this node, at most one with each other node.
 #[derive(Debug, Default)]
-pub(crate) struct Roots {
+pub(crate) struct RootComparisons {
     /// The vnodes to compare as soon as possible, by node.
     due: SmallMap<NodeId, BTreeSet<VnodeId>>,
     /// The comparisons under way, by node.
-    under_way: SmallMap<NodeId, Comparison>,
+    in_progress: SmallMap<NodeId, RootComparison>,
     /// When to try again after a failure.
     retry_at: Option<Time>,
 }
 
 #[derive(Debug)]
-struct Comparison {
+struct RootComparison {
     began: Time,
     /// Ascending.
     vnodes: Vec<VnodeId>,
-    answers: SmallMap<NodeId, Vec<Option<u128>>>,
+    responses: SmallMap<NodeId, Vec<Option<u128>>>,
 }
 
-impl Roots {
+impl RootComparisons {
     /// Schedules the pairs in `all` that `which` selects. Pairs that were due before stay due if
     /// `all` contains them.
     pub(crate) fn queue_all(
@@ -55,16 +55,16 @@ impl Roots {
     }
 
     /// Schedules one pair.
-    pub(crate) fn queue(&mut self, pair: Pair) {
+    pub(crate) fn queue(&mut self, pair: VnodePeer) {
         let (vnode, node) = pair;
         self.due.entry(node).or_default().insert(vnode);
     }
 
-    fn extend(&mut self, pairs: impl IntoIterator<Item = Pair>) {
+    fn extend(&mut self, pairs: impl IntoIterator<Item = VnodePeer>) {
         pairs.into_iter().for_each(|pair| self.queue(pair));
     }
 
-    fn is_queued(&self, pair: Pair) -> bool {
+    fn is_queued(&self, pair: VnodePeer) -> bool {
         let (vnode, node) = pair;
         self.due.get(&node).is_some_and(|due| due.contains(&vnode))
     }
@@ -75,15 +75,16 @@ impl Roots {
 
     /// Whether a vnode is being compared with one of these nodes, or will be as soon as possible.
     pub(crate) fn is_due(&self, vnode: VnodeId, with: impl Fn(NodeId) -> bool) -> bool {
-        let mut nodes = self.due.keys().chain(self.under_way.keys());
+        let mut nodes = self.due.keys().chain(self.in_progress.keys());
         nodes.any(|node| self.contains((vnode, *node)) && with(*node))
     }
 
     /// Whether a pair is being compared, or will be as soon as possible.
-    pub(crate) fn contains(&self, pair: Pair) -> bool {
+    pub(crate) fn contains(&self, pair: VnodePeer) -> bool {
         let (vnode, node) = pair;
-        let under_way = self.under_way.get(&node);
-        self.is_queued(pair) || under_way.is_some_and(|of| of.vnodes.binary_search(&vnode).is_ok())
+        let in_progress = self.in_progress.get(&node);
+        self.is_queued(pair)
+            || in_progress.is_some_and(|of| of.vnodes.binary_search(&vnode).is_ok())
     }
 
     pub(crate) fn retry_at(&self) -> Option<Time> {
@@ -103,7 +104,7 @@ impl AntiEntropy {
         roots.retry_at = None;
         let nodes = Vec::from_iter(roots.due.keys().copied());
         for node in nodes {
-            if !cx.is_up(node) || self.roots.under_way.contains_key(&node) {
+            if !cx.is_up(node) || self.roots.in_progress.contains_key(&node) {
                 continue;
             }
             let due = self.roots.due.entry(node).or_default();
@@ -112,34 +113,34 @@ impl AntiEntropy {
                 let is_exchanged = !cx.replica.is_complete(*vnode)
                     || cx.replica.is_to_compare_residual(*vnode, node)
                     || cx.missing_sources(*vnode).contains(&node)
-                    || self.handovers.contains(&(*vnode, node));
+                    || self.final_syncs.contains(&(*vnode, node));
                 if is_exchanged {
                     self.queue_exchange((*vnode, node), false);
                 }
                 !is_exchanged
             });
             if !vnodes.is_empty() {
-                self.ask_for_roots(cx, node, vnodes);
+                self.request_roots(cx, node, vnodes);
             }
         }
     }
 
-    fn ask_for_roots(&mut self, cx: &mut NodeContext, peer: NodeId, vnodes: Vec<VnodeId>) {
+    fn request_roots(&mut self, cx: &mut NodeContext, peer: NodeId, vnodes: Vec<VnodeId>) {
         let asked = MaintenanceRequest::Roots(vnodes.clone());
-        let comparison = Comparison {
+        let comparison = RootComparison {
             began: cx.now,
             vnodes,
-            answers: SmallMap::new(),
+            responses: SmallMap::new(),
         };
         let roots = &mut self.roots;
-        roots.under_way.insert(peer, comparison);
-        self.pay_for_roots(cx, asked.bytes());
+        roots.in_progress.insert(peer, comparison);
+        self.charge_for_roots(cx, asked.bytes());
         for node in [cx.config.me, peer] {
-            cx.request_maintenance(node, asked.clone(), Purpose::Roots(peer));
+            cx.request_maintenance(node, asked.clone(), RequestPurpose::Roots(peer));
         }
     }
 
-    fn pay_for_roots(&mut self, cx: &mut NodeContext, bytes: u64) {
+    fn charge_for_roots(&mut self, cx: &mut NodeContext, bytes: u64) {
         self.pay(cx, None, bytes);
         self.totals.bytes += bytes;
     }
@@ -154,39 +155,40 @@ impl AntiEntropy {
     ) {
         let now = cx.now;
         if let Some(reply) = reply.as_ref().filter(|_| from == peer) {
-            self.pay_for_roots(cx, reply.bytes());
+            self.charge_for_roots(cx, reply.bytes());
         }
-        let under_way = &mut self.roots.under_way;
-        let Some(mut comparison) = under_way.remove(&peer) else {
+        let in_progress = &mut self.roots.in_progress;
+        let Some(mut comparison) = in_progress.remove(&peer) else {
             return;
         };
         let count = comparison.vnodes.len();
         match reply {
             Some(MaintenanceReply::Roots(roots)) if roots.len() == count => {
-                comparison.answers.insert(from, roots);
+                comparison.responses.insert(from, roots);
             }
             _ => return self.retry_comparison(cx, peer, comparison),
         }
-        let answers = &comparison.answers;
-        let (Some(mine), Some(theirs)) = (answers.get(&cx.config.me), answers.get(&peer)) else {
-            under_way.insert(peer, comparison);
+        let responses = &comparison.responses;
+        let (Some(mine), Some(theirs)) = (responses.get(&cx.config.me), responses.get(&peer))
+        else {
+            in_progress.insert(peer, comparison);
             return;
         };
         self.totals.rounds += 1;
         let both = mine.iter().zip(theirs);
         for (vnode, (mine, theirs)) in comparison.vnodes.iter().zip(both) {
             if mine.is_some() && mine == theirs {
-                self.totals.add(Repaired {
+                self.totals.add(RepairSummary {
                     exchanges: 1,
-                    ..Repaired::default()
+                    ..RepairSummary::default()
                 });
                 self.found_equal(cx, *vnode, peer, comparison.began);
-                cx.emit(Event::Exchanged);
+                cx.emit(Event::ExchangeCompleted);
             } else {
                 // If one side could not send its root, the exchange asks for it again.
                 let pair = (*vnode, peer);
                 let difference = mine.zip(*theirs).map(|(a, b)| a.wrapping_sub(b));
-                if !difference.is_some_and(|by| self.routine.compares_again(now, pair, by)) {
+                if !difference.is_some_and(|by| self.routine.schedules_recheck(now, pair, by)) {
                     self.queue_exchange(pair, difference.is_some());
                 }
             }
@@ -194,13 +196,13 @@ impl AntiEntropy {
         self.check_soon(now);
     }
 
-    fn retry_comparison(&mut self, cx: &mut NodeContext, peer: NodeId, comparison: Comparison) {
+    fn retry_comparison(&mut self, cx: &mut NodeContext, peer: NodeId, comparison: RootComparison) {
         let now = cx.now;
-        cx.forget_requests(&Purpose::Roots(peer));
+        cx.forget_requests(&RequestPurpose::Roots(peer));
         let pairs = comparison.vnodes.into_iter().map(|vnode| (vnode, peer));
         let roots = &mut self.roots;
         roots.extend(pairs);
-        roots.retry_at = Some(now.after(AFTER_FAILURE));
+        roots.retry_at = Some(now.after(RETRY_DELAY));
     }
 
     /// Starts the comparisons under way again, because the layouts have changed
@@ -210,9 +212,9 @@ impl AntiEntropy {
         cx: &mut NodeContext,
         pairs: &BTreeSet<(VnodeId, NodeId)>,
     ) {
-        let under_way = std::mem::take(&mut self.roots.under_way);
-        for (peer, comparison) in under_way {
-            cx.forget_requests(&Purpose::Roots(peer));
+        let in_progress = std::mem::take(&mut self.roots.in_progress);
+        for (peer, comparison) in in_progress {
+            cx.forget_requests(&RequestPurpose::Roots(peer));
             let vnodes = comparison.vnodes.into_iter();
             let due = vnodes.map(|vnode| (vnode, peer));
             self.roots.extend(due);

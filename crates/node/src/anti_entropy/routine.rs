@@ -21,18 +21,18 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// hide a lasting difference.
 const COMPARISONS_MAX: u32 = 16;
 
-pub(crate) type Pair = (VnodeId, NodeId);
+pub(crate) type VnodePeer = (VnodeId, NodeId);
 
 /// The routine pairs, from their first comparison until they are found equal.
 #[derive(Debug, Default)]
-pub(crate) struct Routine {
-    pairs: BTreeMap<Pair, Comparisons>,
+pub(crate) struct RecheckSchedule {
+    pairs: BTreeMap<VnodePeer, RecheckState>,
     /// When the waiting pairs are compared again.
     next_at: Option<Time>,
 }
 
 #[derive(Debug, Default)]
-struct Comparisons {
+struct RecheckState {
     count: u32,
     /// The difference of the last roots. Roots are sums, so a write that both sides have does not
     /// change it.
@@ -42,26 +42,31 @@ struct Comparisons {
     is_waiting: bool,
 }
 
-impl Routine {
-    pub(crate) fn insert(&mut self, pair: Pair) {
+impl RecheckSchedule {
+    pub(crate) fn insert(&mut self, pair: VnodePeer) {
         self.pairs.entry(pair).or_default();
     }
 
-    pub(crate) fn contains(&self, pair: Pair) -> bool {
+    pub(crate) fn contains(&self, pair: VnodePeer) -> bool {
         self.pairs.contains_key(&pair)
     }
 
-    pub(crate) fn remove(&mut self, pair: Pair) {
+    pub(crate) fn remove(&mut self, pair: VnodePeer) {
         self.pairs.remove(&pair);
     }
 
-    pub(crate) fn retain(&mut self, is_kept: impl Fn(Pair) -> bool) {
+    pub(crate) fn retain(&mut self, is_kept: impl Fn(VnodePeer) -> bool) {
         self.pairs.retain(|pair, _| is_kept(*pair));
     }
 
     /// Notes that the roots of a pair differ. Returns whether it is compared again before it
     /// exchanges.
-    pub(crate) fn compares_again(&mut self, now: Time, pair: Pair, difference: u128) -> bool {
+    pub(crate) fn schedules_recheck(
+        &mut self,
+        now: Time,
+        pair: VnodePeer,
+        difference: u128,
+    ) -> bool {
         let Some(so_far) = self.pairs.get_mut(&pair) else {
             return false;
         };
@@ -82,7 +87,7 @@ impl Routine {
     }
 
     /// Takes the pairs whose next comparison is due.
-    pub(crate) fn take_due(&mut self, now: Time) -> Vec<Pair> {
+    pub(crate) fn take_due(&mut self, now: Time) -> Vec<VnodePeer> {
         if self.next_at.take_if(|at| *at <= now).is_none() {
             return Vec::new();
         }

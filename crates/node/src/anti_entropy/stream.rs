@@ -19,18 +19,18 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use quorate_protocol::{
-    KeyRecord, MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, PartsRequest, Reconcile,
-    ReplicaReply, RootRequest, StreamPage, StreamRequest, VnodeId,
+    KeyRecord, MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, ReconcileRequest,
+    ReplicaReply, RootRequest, StreamPage, StreamRequest, TreeRangesRequest, VnodeId,
 };
 
 use crate::anti_entropy::AntiEntropy;
-use crate::anti_entropy::exchange::{Exchange, Step};
+use crate::anti_entropy::exchange::{Exchange, ExchangePhase};
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::replica::rows::disk_order::PAGE_BYTES_MAX;
-use crate::replica::rows::prefetch::Keys;
-use crate::replica::units::{cost, refused};
+use crate::replica::rows::prefetch::KeyIterator;
+use crate::replica::units::{cost, rejected};
 use crate::replica::unreadable;
 use crate::time::Time;
 
@@ -39,7 +39,7 @@ const KEY_UNITS: usize = 5;
 
 /// The stream of an exchange.
 #[derive(Debug)]
-pub(crate) struct Stream {
+pub(crate) struct StreamState {
     /// The position of the next page. `None` after the last one.
     next: Option<Bytes>,
     /// How many keys the sender must have. 0 once it has agreed.
@@ -50,9 +50,9 @@ pub(crate) struct Stream {
     records: VecDeque<KeyRecord>,
 }
 
-impl Stream {
+impl StreamState {
     /// The keys that a slice of `units` units merges at most.
-    pub(crate) fn next_keys(&self, units: usize) -> impl Keys<'_> {
+    pub(crate) fn next_keys(&self, units: usize) -> impl KeyIterator<'_> {
         let next = self.records.iter().take(units.div_ceil(KEY_UNITS + 1));
         next.map(|theirs| (theirs.bucket, &theirs.key[..]))
     }
@@ -60,34 +60,34 @@ impl Stream {
 
 /// The totals of all streams since the vnodes of this node began to wait for them.
 #[derive(Debug, Default)]
-pub(crate) struct Copied {
+pub(crate) struct StreamTotals {
     streams: u64,
     /// How many keys the senders had.
     sender_keys: u64,
     merged_keys: u64,
 }
 
-/// Whether an answer shows that this replica may lack most keys: it lacked three quarters of the
+/// Whether a response shows that this replica may lack most keys: it lacked three quarters of the
 /// keys of a full request.
-pub(crate) fn lacks_many(sent: &[KeyRecord]) -> bool {
+pub(crate) fn is_missing_many(sent: &[KeyRecord]) -> bool {
     let lacked = sent.iter().filter(|own| own.record.is_empty());
     4 * lacked.count() >= 3 * MAINTENANCE_KEYS_MAX
 }
 
 /// The number of keys of a vnode on this node. 0 if it is unknown.
 fn keys_of(cx: &NodeContext, vnode: VnodeId) -> u64 {
-    cx.replica.sums(vnode).map_or(0, |sums| sums.tree.count())
+    cx.replica.hashes(vnode).map_or(0, |sums| sums.tree.count())
 }
 
 impl Exchange {
     /// Whether the exchange waits for a page from a node of this region.
     pub(crate) fn copies_within_region(&self, cx: &NodeContext) -> bool {
-        matches!(self.step, Step::Page) && cx.is_in_own_region(self.peer)
+        matches!(self.step, ExchangePhase::Page) && cx.is_in_own_region(self.peer)
     }
 
     /// Makes the next step a request for a stream, unless the exchange has already asked for one.
     pub(crate) fn try_stream(&mut self, cx: &mut NodeContext) {
-        if self.has_tried_stream || self.is_handover {
+        if self.has_tried_stream || self.is_final_sync {
             return;
         }
         self.has_tried_stream = true;
@@ -95,7 +95,7 @@ impl Exchange {
         let position = cx.replica.stream_position(self.vnode);
         // An interrupted stream may already have brought more than half of the keys.
         let factor = if position.is_some() { 1 } else { 2 };
-        self.stream = Some(Stream {
+        self.stream = Some(StreamState {
             next: Some(position.unwrap_or_default()),
             keys_min: factor * keys_of(cx, self.vnode) + 1,
             sender_keys: 0,
@@ -105,16 +105,16 @@ impl Exchange {
 }
 
 impl AntiEntropy {
-    /// Whether to refuse a request of another node's exchange, because that exchange would send
+    /// Whether to reject a request of another node's exchange, because that exchange would send
     /// this node all keys beside its stream.
-    pub(crate) fn refuses(&self, cx: &NodeContext, asked: &MaintenanceRequest) -> bool {
+    pub(crate) fn rejects(&self, cx: &NodeContext, asked: &MaintenanceRequest) -> bool {
         let (vnode, is_busy) = match asked {
-            MaintenanceRequest::Parts(PartsRequest { vnode, .. })
-            | MaintenanceRequest::Reconcile(Reconcile { vnode, .. }) => {
+            MaintenanceRequest::Parts(TreeRangesRequest { vnode, .. })
+            | MaintenanceRequest::Reconcile(ReconcileRequest { vnode, .. }) => {
                 (*vnode, self.awaits_stream(cx, *vnode))
             }
-            // The clock has a hole for most keys now, so the answer would be large. Before its
-            // stream, a vnode must answer. Otherwise two such vnodes would wait for each other.
+            // The clock has a hole for most keys now, so the response would be large. Before its
+            // stream, a vnode must respond. Otherwise two such vnodes would wait for each other.
             MaintenanceRequest::Root(RootRequest {
                 vnode, seen: true, ..
             }) => (*vnode, self.is_streaming(*vnode)),
@@ -133,7 +133,7 @@ impl AntiEntropy {
 
     /// Whether another replica has agreed to a stream to this vnode.
     fn is_streaming(&self, vnode: VnodeId) -> bool {
-        let stream = self.under_way.get(&vnode).and_then(|e| e.stream.as_ref());
+        let stream = self.in_progress.get(&vnode).and_then(|e| e.stream.as_ref());
         stream.is_some_and(|stream| stream.keys_min == 0)
     }
 
@@ -144,11 +144,11 @@ impl AntiEntropy {
         let mut waiting = cx.vnodes_in_use();
         waiting.retain(|vnode| self.awaits_stream(cx, *vnode));
         if waiting.is_empty() {
-            self.copied = Copied::default();
+            self.copied = StreamTotals::default();
         }
         let average = self.copied.sender_keys.checked_div(self.copied.streams)?;
         let left = |vnode: VnodeId| {
-            let stream = self.under_way.get(&vnode).and_then(|e| e.stream.as_ref());
+            let stream = self.in_progress.get(&vnode).and_then(|e| e.stream.as_ref());
             let all = stream.map(|s| s.sender_keys).filter(|keys| *keys > 0);
             all.unwrap_or(average).saturating_sub(keys_of(cx, vnode))
         };
@@ -169,13 +169,13 @@ impl AntiEntropy {
         if keys < asked.keys_min || (asked.keys_min > 0 && self.awaits_stream(cx, vnode)) {
             return reply(None);
         }
-        let is_wanted = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
+        let is_wanted = |bucket| cx.buckets.keyspace_of(bucket) == Some(vnode.keyspace);
         let page = cx
             .replica
             .record_page(vnode.partition, &asked.from, units, is_wanted);
         let page = match page {
             Ok(page) => page,
-            Err(error) => return refused(unreadable(&error)),
+            Err(error) => return rejected(unreadable(&error)),
         };
         reply(Some(StreamPage {
             records: page.records,
@@ -189,12 +189,12 @@ impl AntiEntropy {
         &mut self,
         cx: &mut NodeContext,
         mut exchange: Exchange,
-        stream: Stream,
+        stream: StreamState,
     ) {
         let (vnode, peer) = (exchange.vnode, exchange.peer);
         let Some(from) = stream.next.clone() else {
             return match cx.replica.end_stream(vnode) {
-                Ok(()) => self.begin_anew(cx, exchange),
+                Ok(()) => self.restart_stream(cx, exchange),
                 Err(_) => self.interrupt(cx, &exchange),
             };
         };
@@ -205,30 +205,31 @@ impl AntiEntropy {
         });
         let has_begun = stream.keys_min == 0;
         exchange.stream = Some(stream);
-        if !self.can_pay(cx.now, peer) {
-            exchange.step = Step::AwaitsBudget;
+        if !self.has_budget(cx.now, peer) {
+            exchange.step = ExchangePhase::AwaitsBudget;
             return self.keep(exchange);
         }
-        exchange.step = Step::Page;
+        exchange.step = ExchangePhase::Page;
         // The first request may be declined, and then costs nothing. Within a region it is reserved
         // anyway, because the first pages of all streams would arrive in one burst.
         if has_begun || exchange.copies_within_region(cx) {
             self.reserve(cx, &mut exchange, PAGE_BYTES_MAX as u64);
         }
         self.keep(exchange);
-        self.ask_in_exchange(cx, vnode, peer, asked);
+        self.send_exchange_request(cx, vnode, peer, asked);
     }
 
     /// Forgets all that the exchange has found, and compares the roots again.
-    fn begin_anew(&mut self, cx: &mut NodeContext, old: Exchange) {
+    fn restart_stream(&mut self, cx: &mut NodeContext, old: Exchange) {
         cx.replica.mark_filled(old.vnode);
         let mut exchange = Exchange::new(old.vnode, old.peer, cx.now);
         exchange.has_tried_stream = true;
-        (exchange.demanded, exchange.cost, exchange.learnt) = (old.demanded, old.cost, old.learnt);
+        (exchange.demanded, exchange.cost, exchange.learned) =
+            (old.demanded, old.cost, old.learned);
         self.compare(cx, exchange, false);
     }
 
-    /// Handles the answer to a request for a page. `None` if the other replica declines.
+    /// Handles the response to a request for a page. `None` if the other replica declines.
     pub(crate) fn on_page(
         &mut self,
         cx: &mut NodeContext,
@@ -236,7 +237,7 @@ impl AntiEntropy {
         page: Option<StreamPage>,
     ) {
         let Some(page) = page else {
-            return self.begin_anew(cx, exchange);
+            return self.restart_stream(cx, exchange);
         };
         let (vnode, records) = (exchange.vnode, page.records);
         let is_unknown = |theirs: &KeyRecord| cx.buckets.is_unknown_generation(theirs.bucket);
@@ -259,13 +260,13 @@ impl AntiEntropy {
             self.copied.streams += 1;
             self.copied.sender_keys += sender_keys;
         }
-        exchange.stream = Some(Stream {
+        exchange.stream = Some(StreamState {
             next: page.next,
             keys_min: 0,
             sender_keys,
             records: records.into(),
         });
-        exchange.step = Step::MergePage;
+        exchange.step = ExchangePhase::MergePage;
         self.keep(exchange);
     }
 
@@ -284,7 +285,7 @@ impl AntiEntropy {
         {
             units = units.saturating_sub(KEY_UNITS + cost(&theirs.record));
             // The sender may not know yet that the bucket was dropped.
-            if cx.may_touch(theirs.bucket, vnode.set) {
+            if cx.may_touch(theirs.bucket, vnode.keyspace) {
                 records.push(theirs);
             }
         }
@@ -294,7 +295,7 @@ impl AntiEntropy {
         }
         exchange.cost.keys += records.len() as u64;
         self.copied.merged_keys += records.len() as u64;
-        exchange.learnt |= !records.is_empty();
+        exchange.learned |= !records.is_empty();
         if exchange
             .stream
             .as_ref()

@@ -2,25 +2,25 @@
 //!
 //! The timestamps of `lww` values and of registers in maps are wall-clock times, and so are the
 //! expiry times of values with a ttl. A timestamp that is far ahead would win over newer writes. So
-//! a node whose clock is off refuses these writes before anything happens, and clients go on to
+//! a node whose clock is off rejects these writes before anything happens, and clients go on to
 //! another node.
 //!
 //! Nodes tell each other their time in their commit reports
 //! ([`CommitReport`](quorate_protocol::CommitReport)). A clock is right if it is within
-//! [`CLOCK_OFF_MAX`](quorate_protocol::CLOCK_OFF_MAX) of the median of the clocks of all nodes that
-//! are up, including its own. So two clocks that are right are at most
+//! [`CLOCK_SKEW_MAX`](quorate_protocol::CLOCK_SKEW_MAX) of the median of the clocks of all nodes
+//! that are up, including its own. So two clocks that are right are at most
 //! [`TTL_SKEW_MAX`](quorate_protocol::TTL_SKEW_MAX) apart. An even number of clocks has two
 //! medians, and a clock must be near both. If two halves disagree, neither can know which one is
-//! wrong, and both refuse.
+//! wrong, and both reject.
 //!
 //! The loss of nodes must not turn a wrong clock into a right one:
 //!
 //! - A node remembers the last majority. While that majority contradicts its clock, the node is
-//!   *outvoted*, and refuses. This holds also if these nodes are down, and after a restart. A tie
+//!   *outvoted*, and rejects. This holds also if these nodes are down, and after a restart. A tie
 //!   does not end it while the nodes that contradict the clock are down.
 //! - An outvoted node does not confirm the clock of a node that has just started.
 //! - A node that is alone compares its clock with the time that others have last confirmed. Without
-//!   such a confirmation since its start, it refuses too, unless it is the cluster's only member.
+//!   such a confirmation since its start, it rejects too, unless it is the cluster's only member.
 //!
 //! A node whose clock is off still accepts reads, and writes that store no time. For these, an
 //! outvoted node uses the median, and any other node uses its own clock.
@@ -62,14 +62,14 @@ pub(crate) enum ClockState {
     /// A majority contradicted it before this node started, and has not reported its time since.
     OutvotedBeforeRestart,
     /// It agrees with the other clocks, or there are no others.
-    Right,
+    Synchronized,
     /// It is ahead of the others by so many milliseconds, or behind them if that is negative.
-    Off(i64),
+    Skewed(i64),
 }
 
 /// The result of comparing this node's clock with a set of clocks that includes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Vote {
+enum ClockVote {
     /// Fewer than half of the clocks are far ahead of it, and fewer than half are far behind it.
     Accepted,
     /// Half of the clocks are far ahead of it, or half are far behind it.
@@ -82,7 +82,7 @@ enum Vote {
 /// `Time(0)` of this node, in milliseconds since the Unix epoch. So clocks can be compared even if
 /// they were reported at different moments.
 #[derive(Debug, Default)]
-pub(crate) struct Clocks {
+pub(crate) struct ClockSkewMonitor {
     own: Option<i64>,
     others: SmallMap<NodeId, i64>,
     /// The nodes that have reported their time since this node's own clock last jumped. An earlier
@@ -106,18 +106,18 @@ pub(crate) struct Clocks {
     agreeing: usize,
 }
 
-impl Clocks {
+impl ClockSkewMonitor {
     /// The clocks of a node that starts. `majority` has outvoted it before, or is empty.
     pub(crate) fn after_start(majority: BTreeSet<NodeId>) -> Self {
-        Clocks {
+        ClockSkewMonitor {
             is_outvoted: !majority.is_empty(),
             majority,
-            ..Clocks::default()
+            ..ClockSkewMonitor::default()
         }
     }
 
     /// The driver reported the time: `clock_ms` since the Unix epoch, or 0 if it does not know.
-    pub(crate) fn tell(&mut self, now: Time, clock_ms: u64, off_max: Duration) {
+    pub(crate) fn record_local(&mut self, now: Time, clock_ms: u64, off_max: Duration) {
         if clock_ms > 0 {
             let own = at_start(now, clock_ms);
             if self
@@ -131,7 +131,7 @@ impl Clocks {
     }
 
     /// Another node reported the time of its clock, or 0 if it does not know.
-    pub(crate) fn hear(&mut self, from: NodeId, now: Time, clock_ms: u64) {
+    pub(crate) fn record_peer(&mut self, from: NodeId, now: Time, clock_ms: u64) {
         if clock_ms > 0 {
             self.others.insert(from, at_start(now, clock_ms));
             self.fresh.insert(from);
@@ -148,7 +148,7 @@ impl Clocks {
     }
 
     /// Whether any other node has reported its time.
-    pub(crate) fn has_heard_any(&self) -> bool {
+    pub(crate) fn has_peer_samples(&self) -> bool {
         !self.others.is_empty()
     }
 
@@ -174,14 +174,14 @@ impl Clocks {
         }
         let mut voters = &up | &self.majority;
         let mut vote = self.vote(own, &voters, off_max);
-        if vote == Vote::Tied && self.awaits_majority(own, &up, off_max) {
-            vote = Vote::Outvoted;
-        } else if vote == Vote::Tied {
+        if vote == ClockVote::Tied && self.awaits_majority(own, &up, off_max) {
+            vote = ClockVote::Outvoted;
+        } else if vote == ClockVote::Tied {
             // Nodes that are down cause no tie.
             voters = up.clone();
             vote = self.vote(own, &voters, off_max);
         }
-        self.is_outvoted = vote == Vote::Outvoted;
+        self.is_outvoted = vote == ClockVote::Outvoted;
         let compared = if self.is_outvoted { &voters } else { &up };
         let [near, far] = self.ahead_of_medians(own, compared);
         self.effective_clock = own
@@ -191,18 +191,20 @@ impl Clocks {
                 0
             };
         self.state = match self.confirmed {
-            _ if exceeds_max_skew(far, off_max) => ClockState::Off(far),
+            _ if exceeds_max_skew(far, off_max) => ClockState::Skewed(far),
             _ if self.is_outvoted => ClockState::OutvotedBeforeRestart,
-            _ if !voters.is_empty() => ClockState::Right,
+            _ if !voters.is_empty() => ClockState::Synchronized,
             Some(before) if exceeds_max_skew(own - before, off_max) => {
-                ClockState::Off(own - before)
+                ClockState::Skewed(own - before)
             }
-            Some(_) => ClockState::Right,
+            Some(_) => ClockState::Synchronized,
             // The only other node has disagreed, and is down now. It was no majority.
-            None if peers == 1 && !self.others.is_empty() => ClockState::Right,
+            None if peers == 1 && !self.others.is_empty() => ClockState::Synchronized,
             None => ClockState::Unchecked,
         };
-        if self.state == ClockState::Right && (!voters.is_empty() || self.confirmed.is_none()) {
+        if self.state == ClockState::Synchronized
+            && (!voters.is_empty() || self.confirmed.is_none())
+        {
             self.confirmed = Some(own);
         }
         let agrees = |node: &NodeId| {
@@ -212,7 +214,7 @@ impl Clocks {
         self.disagreeing_peers =
             Vec::from_iter(compared.iter().copied().filter(|node| !agrees(node)));
         self.agreeing = 1 + self.fresh.iter().filter(|node| agrees(node)).count();
-        voters.retain(|node| vote != Vote::Tied && agrees(node) != self.is_outvoted);
+        voters.retain(|node| vote != ClockVote::Tied && agrees(node) != self.is_outvoted);
         self.majority = voters;
     }
 
@@ -228,7 +230,7 @@ impl Clocks {
 
     /// Compares `own` with the clocks of `voters`. A voter whose clock is unknown has outvoted this
     /// node before its start.
-    fn vote(&self, own: i64, voters: &BTreeSet<NodeId>, off_max: Duration) -> Vote {
+    fn vote(&self, own: i64, voters: &BTreeSet<NodeId>, off_max: Duration) -> ClockVote {
         let (mut ahead, mut behind, mut unknown) = (0, 0, 0);
         for node in voters {
             match self.others.get(node) {
@@ -240,9 +242,9 @@ impl Clocks {
         }
         let against = usize::max(ahead, behind) + unknown;
         match (2 * against).cmp(&(1 + voters.len())) {
-            Ordering::Less => Vote::Accepted,
-            Ordering::Equal => Vote::Tied,
-            Ordering::Greater => Vote::Outvoted,
+            Ordering::Less => ClockVote::Accepted,
+            Ordering::Equal => ClockVote::Tied,
+            Ordering::Greater => ClockVote::Outvoted,
         }
     }
 
@@ -261,7 +263,7 @@ impl Clocks {
     /// report their time.
     pub(crate) fn state(&self, has_others: bool) -> ClockState {
         match self.own {
-            Some(_) if !has_others => ClockState::Right,
+            Some(_) if !has_others => ClockState::Synchronized,
             _ => self.state,
         }
     }
@@ -333,73 +335,85 @@ mod tests {
     /// of noon. `own` and `others` say how far each clock is ahead of noon.
     fn checked(own: i64, others: &[i64]) -> (ClockState, i64) {
         let now = Time(5_000_000);
-        let mut clocks = Clocks::default();
-        clocks.tell(now, NOON_MS.saturating_add_signed(own), OFF_MAX);
+        let mut clocks = ClockSkewMonitor::default();
+        clocks.record_local(now, NOON_MS.saturating_add_signed(own), OFF_MAX);
         for (id, other) in others.iter().enumerate() {
             let told = NOON_MS.saturating_add_signed(*other);
-            clocks.hear(NodeId(id as u64), now, told);
+            clocks.record_peer(NodeId(id as u64), now, told);
         }
         let up = Vec::from_iter((0..others.len() as u64).map(NodeId));
         clocks.compare(up.len().max(1), &up, OFF_MAX);
         let state = clocks.state(true);
         // There is another node, even if its clock is unknown.
         let wall_clock = clocks.wall_clock(now, 1 + others.len().max(1), OFF_MAX);
-        assert_eq!(wall_clock.expired_up_to_ms > 0, state == ClockState::Right);
+        assert_eq!(
+            wall_clock.expired_up_to_ms > 0,
+            state == ClockState::Synchronized
+        );
         (state, wall_clock.now_ms as i64 - NOON_MS as i64)
     }
 
     #[test]
     fn a_clock_far_from_the_median_is_wrong_and_the_median_is_used() {
-        assert_eq!(checked(YEAR_MS, &[0, 0]), (ClockState::Off(YEAR_MS), 0));
-        assert_eq!(checked(-YEAR_MS, &[0, 0]), (ClockState::Off(-YEAR_MS), 0));
-        assert_eq!(checked(YEAR_MS, &[0, 0, 0]), (ClockState::Off(YEAR_MS), 0));
-        assert_eq!(checked(7, &[0, YEAR_MS]), (ClockState::Right, 7));
-        assert_eq!(checked(7, &[0, 0, -YEAR_MS]), (ClockState::Right, 7));
+        assert_eq!(checked(YEAR_MS, &[0, 0]), (ClockState::Skewed(YEAR_MS), 0));
+        assert_eq!(
+            checked(-YEAR_MS, &[0, 0]),
+            (ClockState::Skewed(-YEAR_MS), 0)
+        );
+        assert_eq!(
+            checked(YEAR_MS, &[0, 0, 0]),
+            (ClockState::Skewed(YEAR_MS), 0)
+        );
+        assert_eq!(checked(7, &[0, YEAR_MS]), (ClockState::Synchronized, 7));
+        assert_eq!(checked(7, &[0, 0, -YEAR_MS]), (ClockState::Synchronized, 7));
         assert_eq!(
             checked(HOUR_MS / 3, &[0, 0]),
-            (ClockState::Right, HOUR_MS / 3)
+            (ClockState::Synchronized, HOUR_MS / 3)
         );
     }
 
     /// One clock is wrong after the other, and never both at the same time.
     #[test]
     fn an_old_report_does_not_confirm_a_clock_that_has_jumped() {
-        let mut clocks = Clocks::default();
+        let mut clocks = ClockSkewMonitor::default();
         let wrong = NOON_MS + YEAR_MS as u64;
-        clocks.tell(Time(0), NOON_MS, OFF_MAX);
-        clocks.hear(NodeId(1), Time(0), NOON_MS);
-        clocks.hear(NodeId(2), Time(0), wrong);
-        let may_delete = |clocks: &mut Clocks| {
+        clocks.record_local(Time(0), NOON_MS, OFF_MAX);
+        clocks.record_peer(NodeId(1), Time(0), NOON_MS);
+        clocks.record_peer(NodeId(2), Time(0), wrong);
+        let may_delete = |clocks: &mut ClockSkewMonitor| {
             clocks.compare(2, &[NodeId(1), NodeId(2)], OFF_MAX);
             let wall_clock = clocks.wall_clock(Time(0), 3, OFF_MAX);
             wall_clock.expired_up_to_ms > 0
         };
         assert!(may_delete(&mut clocks));
-        clocks.tell(Time(0), wrong, OFF_MAX);
+        clocks.record_local(Time(0), wrong, OFF_MAX);
         assert!(!may_delete(&mut clocks));
-        clocks.tell(Time(0), NOON_MS, OFF_MAX);
+        clocks.record_local(Time(0), NOON_MS, OFF_MAX);
         assert!(!may_delete(&mut clocks));
-        clocks.hear(NodeId(1), Time(0), NOON_MS);
+        clocks.record_peer(NodeId(1), Time(0), NOON_MS);
         assert!(may_delete(&mut clocks));
     }
 
     #[test]
     fn two_clocks_that_disagree_are_both_wrong() {
-        assert_eq!(checked(YEAR_MS, &[0]), (ClockState::Off(YEAR_MS), YEAR_MS));
-        assert_eq!(checked(0, &[YEAR_MS]), (ClockState::Off(-YEAR_MS), 0));
+        assert_eq!(
+            checked(YEAR_MS, &[0]),
+            (ClockState::Skewed(YEAR_MS), YEAR_MS)
+        );
+        assert_eq!(checked(0, &[YEAR_MS]), (ClockState::Skewed(-YEAR_MS), 0));
         assert_eq!(
             checked(0, &[0, YEAR_MS, YEAR_MS]),
-            (ClockState::Off(-YEAR_MS), 0)
+            (ClockState::Skewed(-YEAR_MS), 0)
         );
     }
 
     #[test]
     fn a_clock_cannot_be_checked_without_other_clocks() {
         assert_eq!(checked(0, &[]), (ClockState::Unchecked, 0));
-        let mut clocks = Clocks::default();
+        let mut clocks = ClockSkewMonitor::default();
         assert_eq!(clocks.state(false), ClockState::Unknown);
-        clocks.tell(Time(0), NOON_MS, OFF_MAX);
-        assert_eq!(clocks.state(false), ClockState::Right);
+        clocks.record_local(Time(0), NOON_MS, OFF_MAX);
+        assert_eq!(clocks.state(false), ClockState::Synchronized);
         assert_eq!(clocks.own_ms(Time(3_000_000)), NOON_MS + 3_000);
     }
 }

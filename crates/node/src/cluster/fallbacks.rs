@@ -21,12 +21,12 @@ pub(crate) fn choose(
 
 /// The fallbacks that one request has asked, each with the primary that it replaces.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Fallbacks {
+pub(crate) struct FallbackAssignments {
     /// Maps a fallback to its primary, and to whether both are in the same region.
     places: SmallMap<NodeId, (NodeId, bool)>,
 }
 
-impl Fallbacks {
+impl FallbackAssignments {
     pub(crate) fn add(&mut self, fallback: ReplicaNode, primary: ReplicaNode) {
         let same_region = fallback.region == primary.region;
         self.places
@@ -62,7 +62,7 @@ impl Fallbacks {
             .map(|(fallback, _)| *fallback)
     }
 
-    /// The state of a quorum in which the answer of a fallback also counts for its primary.
+    /// The state of a quorum in which the response of a fallback also counts for its primary.
     pub(crate) fn quorum_state(
         &self,
         needed: &QuorumSpec,
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn a_primary_and_its_fallback_count_once() {
         let replicas = [replica(0, 1), replica(1, 1), replica(2, 1)];
-        let mut chosen = Fallbacks::default();
+        let mut chosen = FallbackAssignments::default();
         chosen.add(replica(3, 1), replicas[0]);
         chosen.add(replica(4, 2), replicas[1]);
         let state = |quorum, yes: &[u64], no: &[u64]| {

@@ -1,33 +1,33 @@
 //! The dynamic snitch, as in Cassandra: ranks nodes by their latency, and by whether they respond
 //! at all.
 //!
-//! For each node and kind of request (`RpcKind`), this module estimates how long an answer takes.
+//! For each node and kind of request (`RpcKind`), this module estimates how long a response takes.
 //! The estimate is a smoothed mean and a smoothed mean deviation in whole microseconds, as in TCP
 //! (Jacobson 1988, RFC 6298). The *expected time* of a node is its mean plus four deviations,
 //! within bounds. About 95 to 99 of 100 answers take less. Other databases use a decaying peak
 //! instead. But that says nothing about the tail, and one stalled sync would rank a node last for
 //! many seconds.
 //!
-//! A stopped node sends no answers, so its estimate does not change. It might stay the fastest node
-//! until its connection is closed. So outstanding answers count too. A node is *unresponsive* if an
-//! answer is outstanding and the node has sent nothing for longer than its expected time.
-//! Unresponsive nodes are ranked last, until they send an answer.
+//! A stopped node sends no responses, so its estimate does not change. It might stay the fastest
+//! node until its connection is closed. So outstanding responses count too. A node is
+//! *unresponsive* if a response is outstanding and the node has sent nothing for longer than its
+//! expected time. Unresponsive nodes are ranked last, until they send a response.
 //!
 //! For each node and kind of request, only one request at a time is measured, as TCP measures one
-//! segment per round trip. So this needs no table of all requests under way. Late answers are
+//! segment per round trip. So this needs no table of all requests under way. Late responses are
 //! measured too, even if their requests have ended.
 //!
 //! Only nodes that are asked can be measured. So a node that is no longer ranked first is *probed*
 //! now and then, see `hedging`. Probes are reads, so they do not measure how fast a node
 //! coordinates requests. That estimate expires after a while without requests, and the next request
-//! measures it again. An outstanding answer also expires, because it may have been lost.
+//! measures it again. An outstanding response also expires, because it may have been lost.
 
 use std::time::Duration;
 
-use quorate_protocol::{Refusal, ReplicaReply, RequestId};
+use quorate_protocol::{Rejection, ReplicaReply, RequestId};
 use quorate_ring::NodeId;
 
-use crate::cluster::layouts::Layouts;
+use crate::cluster::layouts::LayoutView;
 use crate::config::Limits;
 use crate::time::Time;
 
@@ -35,9 +35,9 @@ use crate::time::Time;
 /// together. Otherwise a slow node that has become fast, and gets only one probe a second, would be
 /// ranked as slow for half a minute.
 const STALE_AFTER: Duration = Duration::from_secs(1);
-/// A timed request without an answer counts as lost after this time, and another one is timed.
+/// A timed request without a response counts as lost after this time, and another one is timed.
 const TIMED_AT_MOST: Duration = Duration::from_secs(2);
-/// After so much time without a new request, outstanding answers are forgotten, and so are
+/// After so much time without a new request, outstanding responses are forgotten, and so are
 /// estimates that probes do not renew. The next request then asks the node again, and may have to
 /// wait for it. That must be rare, because the request may be a write, and writes are not hedged.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
@@ -70,29 +70,29 @@ pub(crate) enum Distance {
     SameZone,
     SameRegion,
     #[default]
-    Elsewhere,
+    OtherRegion,
 }
 
 impl Distance {
-    pub(crate) fn between(layouts: &Layouts, a: NodeId, b: NodeId) -> Distance {
+    pub(crate) fn between(layouts: &LayoutView, a: NodeId, b: NodeId) -> Distance {
         let (Some(a), Some(b)) = (layouts.node(a), layouts.node(b)) else {
-            return Distance::Elsewhere;
+            return Distance::OtherRegion;
         };
         match (a.region == b.region, a.zone == b.zone) {
             (true, true) => Distance::SameZone,
             (true, false) => Distance::SameRegion,
-            (false, _) => Distance::Elsewhere,
+            (false, _) => Distance::OtherRegion,
         }
     }
 }
 
-/// How well a node answers now, the best first.
+/// How well a node responds now, the best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Responsiveness {
-    Prompt,
+    Responsive,
     /// Much slower than the best node.
     Slow,
-    /// An answer is overdue, or the node reports that it cannot answer.
+    /// A response is overdue, or the node reports that it cannot respond.
     Unresponsive,
 }
 
@@ -103,21 +103,21 @@ struct LatencyEstimate {
     deviation_us: u64,
     /// When the last sample was taken, if there is one.
     sampled_at: Option<Time>,
-    /// Since when an answer is outstanding and the node has sent none.
+    /// Since when a response is outstanding and the node has sent none.
     owes_since: Option<Time>,
     /// When the node was last asked.
-    asked_at: Option<Time>,
+    requested_at: Option<Time>,
     /// The latest request, and the latest one that was answered. Ids grow.
     asked: Option<RequestId>,
-    answered: Option<RequestId>,
+    responded: Option<RequestId>,
     /// The request that is being timed, and when it was sent.
     timed: Option<(RequestId, Time)>,
 }
 
 impl LatencyEstimate {
-    fn asked(&mut self, now: Time, id: RequestId) {
+    fn on_request(&mut self, now: Time, id: RequestId) {
         self.asked = self.asked.max(Some(id));
-        self.asked_at = Some(now);
+        self.requested_at = Some(now);
         self.owes_since.get_or_insert(now);
         if self
             .timed
@@ -127,14 +127,14 @@ impl LatencyEstimate {
         }
     }
 
-    fn answered(&mut self, now: Time, id: RequestId) {
+    fn responded(&mut self, now: Time, id: RequestId) {
         if Some(id) > self.asked {
             return; // This answers another kind of request.
         }
-        self.answered = self.answered.max(Some(id));
-        // The node is alive. So its silence begins again now, even if other answers are
+        self.responded = self.responded.max(Some(id));
+        // The node is alive. So its silence begins again now, even if other responses are
         // outstanding.
-        self.owes_since = (self.asked > self.answered).then_some(now);
+        self.owes_since = (self.asked > self.responded).then_some(now);
         if let Some((_, at)) = self.timed.take_if(|(timed, _)| *timed == id) {
             self.sample(now, now.since(at));
         }
@@ -159,8 +159,8 @@ impl LatencyEstimate {
     /// This request will not be answered any more, because it was abandoned.
     fn abandoned(&mut self, id: RequestId) {
         self.timed.take_if(|(timed, _)| *timed == id);
-        self.answered = self.answered.max(Some(id));
-        if self.answered >= self.asked {
+        self.responded = self.responded.max(Some(id));
+        if self.responded >= self.asked {
             self.owes_since = None;
         }
     }
@@ -169,10 +169,10 @@ impl LatencyEstimate {
     fn lost(&mut self) {
         self.owes_since = None;
         self.timed = None;
-        self.answered = self.asked;
+        self.responded = self.asked;
     }
 
-    /// The expected time: nearly all answers take less. If the node was never measured, it is the
+    /// The expected time: nearly all responses take less. If the node was never measured, it is the
     /// time after which a read asks all replicas.
     fn expected(&self, limits: &Limits) -> Duration {
         if self.sampled_at.is_none() {
@@ -189,17 +189,18 @@ impl LatencyEstimate {
 
     /// Whether the last request is so long ago that its result says nothing about now.
     fn is_forgotten(&self, now: Time) -> bool {
-        self.asked_at.is_none_or(|at| now.since(at) >= FORGET_AFTER)
+        self.requested_at
+            .is_none_or(|at| now.since(at) >= FORGET_AFTER)
     }
 }
 
-/// How another node has answered this one.
+/// How another node has responded to this one.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PeerStats {
     pub(crate) distance: Distance,
     estimates: [LatencyEstimate; RPC_KINDS],
-    /// Set if the node's last answer was a refusal because of its own state, such as a failed disk.
-    /// This is when it arrived.
+    /// Set if the node's last response was a rejection because of its own state, such as a failed
+    /// disk. This is when it arrived.
     failed_at: Option<Time>,
 }
 
@@ -212,29 +213,29 @@ impl PeerStats {
     }
 
     /// Records that the node is being asked.
-    pub(crate) fn asked(&mut self, now: Time, id: RequestId, kind: RpcKind) {
-        self.estimates[kind as usize].asked(now, id);
+    pub(crate) fn on_request(&mut self, now: Time, id: RequestId, kind: RpcKind) {
+        self.estimates[kind as usize].on_request(now, id);
     }
 
-    /// Records an answer. A refusal also shows that the node is alive. But it is not measured,
-    /// because refusals take less time than other answers.
-    pub(crate) fn answered(&mut self, now: Time, id: RequestId, refusal: Option<&Refusal>) {
-        // A refusal because of the request itself says nothing about the node.
+    /// Records a response. A rejection also shows that the node is alive. But it is not measured,
+    /// because rejections take less time than other responses.
+    pub(crate) fn responded(&mut self, now: Time, id: RequestId, rejection: Option<&Rejection>) {
+        // A rejection because of the request itself says nothing about the node.
         let failed = matches!(
-            refusal,
-            Some(Refusal::DiskFailed(_) | Refusal::Overloaded | Refusal::Draining)
+            rejection,
+            Some(Rejection::DiskFailed(_) | Rejection::Overloaded | Rejection::Draining)
         );
         self.failed_at = failed.then_some(now);
         for estimate in &mut self.estimates {
-            if refusal.is_some() {
+            if rejection.is_some() {
                 estimate.timed.take_if(|(timed, _)| *timed == id);
             }
-            estimate.answered(now, id);
+            estimate.responded(now, id);
         }
     }
 
-    /// Records that the node need not answer a request any more. If an answer is overdue already,
-    /// the node stays unresponsive.
+    /// Records that the node need not respond to a request any more. If a response is overdue
+    /// already, the node stays unresponsive.
     pub(crate) fn abandoned(&mut self, now: Time, id: RequestId, kind: RpcKind, limits: &Limits) {
         let estimate = &mut self.estimates[kind as usize];
         if !estimate.is_unresponsive(now, limits) {
@@ -249,13 +250,13 @@ impl PeerStats {
             | ReplicaReply::Record(_)
             | ReplicaReply::Incomplete { .. }
             | ReplicaReply::Merged { .. } => {
-                self.answered(now, id, None);
+                self.responded(now, id, None);
             }
             // The node has too many long jobs, such as scans of listings, or too much data waits
-            // for its disk. A refused scan says nothing about reads and writes. A refused write
+            // for its disk. A rejected scan says nothing about reads and writes. A rejected write
             // counts as unanswered, so a node with a slow disk is soon asked last.
-            ReplicaReply::Refused(Refusal::Overloaded) => {}
-            ReplicaReply::Refused(refusal) => self.answered(now, id, Some(refusal)),
+            ReplicaReply::Rejected(Rejection::Overloaded) => {}
+            ReplicaReply::Rejected(rejection) => self.responded(now, id, Some(rejection)),
             _ => {}
         }
     }
@@ -268,14 +269,15 @@ impl PeerStats {
 
     /// When the node was last asked for a read.
     pub(crate) fn read_at(&self) -> Option<Time> {
-        self.estimates[RpcKind::Read as usize].asked_at
+        self.estimates[RpcKind::Read as usize].requested_at
     }
 
     pub(crate) fn expected(&self, kind: RpcKind, limits: &Limits) -> Duration {
         self.estimates[kind as usize].expected(limits)
     }
 
-    /// The mean time of an answer. `None` if it was never measured, or if the estimate has expired.
+    /// The mean time of a response. `None` if it was never measured, or if the estimate has
+    /// expired.
     pub(crate) fn mean_us(&self, now: Time, kind: RpcKind) -> Option<u64> {
         let estimate = &self.estimates[kind as usize];
         let is_probed = matches!(kind, RpcKind::Read);
@@ -283,7 +285,7 @@ impl PeerStats {
         counts.then_some(estimate.mean_us)
     }
 
-    /// Whether the node does not answer now, or refuses because of its own state. Silence in one
+    /// Whether the node does not respond now, or rejects because of its own state. Silence in one
     /// kind of request counts for all kinds. A stopped process does nothing at all, and a disk that
     /// stalls also delays reads of what was just written.
     pub(crate) fn is_unresponsive(&self, now: Time, limits: &Limits) -> bool {
@@ -297,7 +299,7 @@ impl PeerStats {
                 .any(|estimate| estimate.is_unresponsive(now, limits))
     }
 
-    /// The responsiveness of the node, if the best node answers in `best_us` on average.
+    /// The responsiveness of the node, if the best node responds in `best_us` on average.
     pub(crate) fn responsiveness(
         &self,
         now: Time,
@@ -310,7 +312,7 @@ impl PeerStats {
         }
         match self.mean_us(now, kind) {
             Some(mean) if mean > SLOW_FACTOR * best_us + SLOW_SLACK_US => Responsiveness::Slow,
-            _ => Responsiveness::Prompt,
+            _ => Responsiveness::Responsive,
         }
     }
 }
@@ -336,9 +338,9 @@ mod tests {
         let mut stats = PeerStats::default();
         let mut now = Time(1_000_000);
         for id in 1..=asks {
-            stats.asked(now, RequestId(id), READ);
+            stats.on_request(now, RequestId(id), READ);
             now.0 += took_us;
-            stats.answered(now, RequestId(id), None);
+            stats.responded(now, RequestId(id), None);
         }
         (stats, now)
     }
@@ -357,9 +359,9 @@ mod tests {
         // The same mean, with a longer tail.
         let mut uneven = slow;
         for id in 101..300 {
-            uneven.asked(now, RequestId(id), READ);
+            uneven.on_request(now, RequestId(id), READ);
             now.0 += if id % 2 == 0 { 5_000 } else { 35_000 };
-            uneven.answered(now, RequestId(id), None);
+            uneven.responded(now, RequestId(id), None);
         }
         let tail = uneven.expected(READ, &limits()).as_millis();
         assert!((60..100).contains(&tail), "{tail}");
@@ -371,20 +373,20 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_ends_the_unresponsive_state() {
+    fn a_late_response_ends_the_unresponsive_state() {
         let (mut stats, mut now) = with_history(10, 300);
-        stats.asked(now, RequestId(11), READ);
-        stats.asked(now, RequestId(12), READ);
+        stats.on_request(now, RequestId(11), READ);
+        stats.on_request(now, RequestId(12), READ);
         now.0 += 4_999;
         assert!(!stats.is_unresponsive(now, &limits()));
         now.0 += 1;
         assert!(stats.is_unresponsive(now, &limits()));
-        stats.answered(now, RequestId(11), None);
+        stats.responded(now, RequestId(11), None);
         assert!(!stats.is_unresponsive(now, &limits()), "it is alive");
-        // This answer has raised the expected time.
+        // This response has raised the expected time.
         now.0 += 10_000;
         assert!(stats.is_unresponsive(now, &limits()), "it still owes one");
-        stats.answered(now, RequestId(12), None);
+        stats.responded(now, RequestId(12), None);
         now.0 += 1_000_000;
         assert!(!stats.is_unresponsive(now, &limits()), "it owes nothing");
     }
@@ -392,15 +394,15 @@ mod tests {
     #[test]
     fn answers_out_of_order_leave_no_request_pending() {
         let (mut stats, mut now) = with_history(10, 300);
-        stats.asked(now, RequestId(11), READ);
-        stats.asked(now, RequestId(12), READ);
-        stats.answered(now, RequestId(12), None);
-        stats.answered(now, RequestId(11), None);
+        stats.on_request(now, RequestId(11), READ);
+        stats.on_request(now, RequestId(12), READ);
+        stats.responded(now, RequestId(12), None);
+        stats.responded(now, RequestId(11), None);
         // One request is answered with a digest, and then with the record.
-        stats.asked(now, RequestId(13), READ);
-        stats.answered(now, RequestId(13), None);
-        stats.asked(now, RequestId(13), READ);
-        stats.answered(now, RequestId(13), None);
+        stats.on_request(now, RequestId(13), READ);
+        stats.responded(now, RequestId(13), None);
+        stats.on_request(now, RequestId(13), READ);
+        stats.responded(now, RequestId(13), None);
         now.0 += 1_000_000;
         assert!(!stats.is_unresponsive(now, &limits()));
     }
@@ -413,28 +415,28 @@ mod tests {
             now.0 += 1_000_000;
             probes += 1;
             let id = RequestId(100 + probes);
-            stats.asked(now, id, READ);
+            stats.on_request(now, id, READ);
             now.0 += 500;
-            stats.answered(now, id, None);
+            stats.responded(now, id, None);
         }
         assert!(probes <= 7, "{probes} probes");
     }
 
     #[test]
-    fn a_refusal_does_not_change_the_latency_estimate() {
+    fn a_rejection_does_not_change_the_latency_estimate() {
         let (mut stats, mut now) = with_history(10, 9_000);
-        let disk_failure = ReplicaReply::Refused(Refusal::DiskFailed("sync".to_owned()));
-        let wrong = ReplicaReply::Refused(Refusal::WrongLayout { version: 2 });
+        let disk_failure = ReplicaReply::Rejected(Rejection::DiskFailed("sync".to_owned()));
+        let wrong = ReplicaReply::Rejected(Rejection::WrongLayout { version: 2 });
         let mean = stats.mean_us(now, READ);
-        stats.asked(now, RequestId(11), READ);
+        stats.on_request(now, RequestId(11), READ);
         now.0 += 10;
         stats.replied(now, RequestId(11), &wrong);
         assert!(!stats.is_unresponsive(now, &limits()));
-        stats.asked(now, RequestId(12), READ);
+        stats.on_request(now, RequestId(12), READ);
         stats.replied(now, RequestId(12), &disk_failure);
         assert!(stats.is_unresponsive(now, &limits()));
         assert_eq!(stats.mean_us(now, READ), mean);
-        stats.asked(now, RequestId(13), READ);
+        stats.on_request(now, RequestId(13), READ);
         stats.replied(now, RequestId(13), &ReplicaReply::Digest([0; 16]));
         assert!(!stats.is_unresponsive(now, &limits()));
     }
@@ -442,17 +444,17 @@ mod tests {
     #[test]
     fn old_latencies_and_pending_requests_are_forgotten() {
         let (mut stats, mut now) = with_history(10, 9_000);
-        stats.asked(now, RequestId(11), RpcKind::ForwardedWrite);
+        stats.on_request(now, RequestId(11), RpcKind::ForwardedWrite);
         now.0 += 500_000;
-        stats.answered(now, RequestId(11), None);
-        let overloaded = Some(&Refusal::Overloaded);
-        stats.answered(now, RequestId(12), overloaded);
-        stats.asked(now, RequestId(13), RpcKind::Write);
-        let asked_at = now;
-        now = asked_at.after(FORGET_AFTER - Duration::from_secs(1));
+        stats.responded(now, RequestId(11), None);
+        let overloaded = Some(&Rejection::Overloaded);
+        stats.responded(now, RequestId(12), overloaded);
+        stats.on_request(now, RequestId(13), RpcKind::Write);
+        let requested_at = now;
+        now = requested_at.after(FORGET_AFTER - Duration::from_secs(1));
         assert!(stats.is_unresponsive(now, &limits()));
         assert!(stats.mean_us(now, RpcKind::ForwardedWrite).is_some());
-        now = asked_at.after(FORGET_AFTER);
+        now = requested_at.after(FORGET_AFTER);
         assert!(!stats.is_unresponsive(now, &limits()));
         assert_eq!(stats.mean_us(now, RpcKind::ForwardedWrite), None);
         assert!(stats.mean_us(now, READ).is_some(), "probes renew it");
@@ -462,8 +464,8 @@ mod tests {
     fn a_reconnect_clears_pending_requests_and_keeps_the_estimate() {
         let (mut stats, mut now) = with_history(10, 9_000);
         let mean = stats.mean_us(now, READ);
-        stats.asked(now, RequestId(11), READ);
-        stats.asked(now, RequestId(12), RpcKind::Write);
+        stats.on_request(now, RequestId(11), READ);
+        stats.on_request(now, RequestId(12), RpcKind::Write);
         stats.reconnected();
         now.0 += 10_000_000;
         assert!(!stats.is_unresponsive(now, &limits()));

@@ -5,7 +5,7 @@
 //! union. A node is at one of four stages, which follow from what it knows:
 //!
 //! - It knows only the old layout.
-//! - It knows a new layout, and is *fenced*: it refuses writes that name only the old one.
+//! - It knows a new layout, and is *fenced*: it rejects writes that name only the old one.
 //! - It knows that the change is *complete*, because every node of the new layout is
 //!   *bootstrapped*.
 //! - It knows that the old layout is *retired*, because all nodes of both layouts know that the
@@ -26,27 +26,27 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_protocol::{
-    BootstrapThrottle, LayoutChange, LayoutName, LiveLayouts, NamedChange, NamedLayouts,
-    ProposedLayout,
+    BootstrapThrottle, LayoutChange, LayoutChangeSummary, LayoutId, LiveLayouts,
+    LiveLayoutsSummary, ProposedLayout,
 };
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 
 /// What this node knows about layouts. See the [module](self).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Layouts {
+pub(crate) struct LayoutView {
     known: LiveLayouts,
     /// The index of the layout that reads use: the latest one whose nodes are all bootstrapped.
     read: usize,
     /// The same knowledge, with names instead of layouts. It is stored because a name takes long to
     /// compute, and a node sends the names to all other nodes whenever it learns something.
-    named: NamedLayouts,
+    named: LiveLayoutsSummary,
     /// A hash of the knowledge. Each commit report carries it.
     digest: u64,
 }
 
 /// Why layouts from another node or from the disk are not accepted.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum InvalidLayouts {
+pub(crate) enum LayoutValidationError {
     /// They belong to another cluster, or have another number of partitions.
     Foreign,
     /// There are two different layouts with this version, although Paxos should have chosen only
@@ -56,18 +56,18 @@ pub(crate) enum InvalidLayouts {
     Gap,
 }
 
-impl Layouts {
-    pub(crate) fn new(known: LiveLayouts) -> Result<Self, InvalidLayouts> {
+impl LayoutView {
+    pub(crate) fn new(known: LiveLayouts) -> Result<Self, LayoutValidationError> {
         let befores = known.all();
         for (before, change) in befores.zip(&known.changes) {
             follows(before, &change.chosen)?;
         }
-        Ok(Layouts::from_known(known))
+        Ok(LayoutView::from_known(known))
     }
 
     /// One layout, and no change under way.
     pub(crate) fn only(layout: Layout) -> Self {
-        Layouts::from_known(LiveLayouts {
+        LayoutView::from_known(LiveLayouts {
             current: layout,
             changes: Vec::new(),
             throttle: BootstrapThrottle::default(),
@@ -78,7 +78,8 @@ impl Layouts {
     fn from_known(mut known: LiveLayouts) -> Self {
         let is_retired = |change: &&LayoutChange| {
             let mut all = known.all().flat_map(Layout::nodes).map(|n| n.id);
-            change.is_complete() && all.all(|n| known.is_dead(n) || change.handed_over.contains(&n))
+            change.is_complete()
+                && all.all(|n| known.is_dead(n) || change.final_sync_done.contains(&n))
         };
         if known.change().filter(is_retired).is_some()
             && let Some(last) = known.changes.pop()
@@ -87,20 +88,20 @@ impl Layouts {
             known.changes.clear();
         }
         let complete = known.changes.iter().rposition(LayoutChange::is_complete);
-        let named = |change: &LayoutChange| NamedChange {
-            to: LayoutName::of(&change.chosen.layout),
+        let named = |change: &LayoutChange| LayoutChangeSummary {
+            to: LayoutId::of(&change.chosen.layout),
             dead: change.chosen.dead.clone(),
             bootstrapped: change.bootstrapped.clone(),
-            handed_over: change.handed_over.clone(),
+            final_sync_done: change.final_sync_done.clone(),
         };
-        let named = NamedLayouts {
-            current: LayoutName::of(&known.current),
+        let named = LiveLayoutsSummary {
+            current: LayoutId::of(&known.current),
             changes: known.changes.iter().map(named).collect(),
             throttle: known.throttle,
         };
         let hash = blake3::hash(&named.encode());
         let first = hash.as_bytes().first_chunk();
-        Layouts {
+        LayoutView {
             known,
             named,
             read: complete.map_or(0, |at| at + 1),
@@ -112,20 +113,23 @@ impl Layouts {
     ///
     /// # Errors
     /// If the two contradict each other.
-    pub(crate) fn merged_with(&self, told: &LiveLayouts) -> Result<Layouts, InvalidLayouts> {
+    pub(crate) fn merged_with(
+        &self,
+        told: &LiveLayouts,
+    ) -> Result<LayoutView, LayoutValidationError> {
         // The knowledge of the other node may imply that a layout has retired. `new` finds that
         // out.
-        let told = &Layouts::new(told.clone())?.known;
+        let told = &LayoutView::new(told.clone())?.known;
         let mine = &self.known;
         if told.current.cluster() != mine.current.cluster()
             || told.current.partitions() != mine.current.partitions()
         {
-            return Err(InvalidLayouts::Foreign);
+            return Err(LayoutValidationError::Foreign);
         }
         for layout in mine.all() {
             let version = layout.version();
             if told.all().any(|l| l.version() == version && l != layout) {
-                return Err(InvalidLayouts::Split(version));
+                return Err(LayoutValidationError::Split(version));
             }
         }
         // The node with the older current layout has missed that a layout has retired. But it may
@@ -142,7 +146,7 @@ impl Layouts {
             let mut known = merged.changes.iter_mut();
             match known.find(|c| c.chosen.layout.version() == version) {
                 Some(known) if known.chosen != change.chosen => {
-                    return Err(InvalidLayouts::Split(version));
+                    return Err(LayoutValidationError::Split(version));
                 }
                 Some(known) => known.merge_progress(change),
                 None if is_next => merged.changes.push(change.clone()),
@@ -150,7 +154,7 @@ impl Layouts {
             }
         }
         merged.throttle = mine.throttle.max(told.throttle);
-        Ok(Layouts::from_known(merged))
+        Ok(LayoutView::from_known(merged))
     }
 
     /// What is known, plus the next layout, which was just chosen.
@@ -182,12 +186,12 @@ impl Layouts {
     }
 
     /// What is known, plus this node's own progress. `None` if nothing is new. `is_bootstrapped`
-    /// and `has_handed_over` say what this node has done.
+    /// and `is_final_sync_done` say what this node has done.
     pub(crate) fn with_own_progress(
         &self,
         me: NodeId,
         is_bootstrapped: bool,
-        has_handed_over: bool,
+        is_final_sync_done: bool,
     ) -> Option<LiveLayouts> {
         let mut known = self.known.clone();
         let change = known.changes.last_mut()?;
@@ -197,8 +201,8 @@ impl Layouts {
         }
         // `self` does not contain what was just added to `bootstrapped`. If that completes the
         // change, this node has yet to hand over its data.
-        if self.is_change_complete() && has_handed_over {
-            change.handed_over.insert(me);
+        if self.is_change_complete() && is_final_sync_done {
+            change.final_sync_done.insert(me);
         }
         (known.changes != self.known.changes).then_some(known)
     }
@@ -209,13 +213,13 @@ impl Layouts {
     }
 
     /// The same, with names instead of layouts.
-    pub(crate) fn named(&self) -> &NamedLayouts {
+    pub(crate) fn named(&self) -> &LiveLayoutsSummary {
         &self.named
     }
 
     /// Replaces the layout names that another node has sent with the layouts themselves. `None` if
     /// this node does not know all of them.
-    pub(crate) fn resolve_names(&self, told: &NamedLayouts) -> Option<LiveLayouts> {
+    pub(crate) fn resolve_names(&self, told: &LiveLayoutsSummary) -> Option<LiveLayouts> {
         let names =
             std::iter::once(self.named.current).chain(self.named.changes.iter().map(|c| c.to));
         let known = names.zip(self.known.all());
@@ -230,7 +234,7 @@ impl Layouts {
             changes.push(LayoutChange {
                 chosen: self.known.changes[at].chosen.clone(),
                 bootstrapped: change.bootstrapped.clone(),
-                handed_over: change.handed_over.clone(),
+                final_sync_done: change.final_sync_done.clone(),
             });
         }
         Some(LiveLayouts {
@@ -276,7 +280,7 @@ impl Layouts {
         self.known.all()
     }
 
-    /// Whether this node may answer a read that names this layout version.
+    /// Whether this node may respond to a read that names this layout version.
     pub(crate) fn may_read(&self, version: u64) -> bool {
         (self.reading().version()..=self.version()).contains(&version)
     }
@@ -305,8 +309,8 @@ impl Layouts {
 
     /// What this node may write: the level of the oldest live layout. When the layout before an
     /// upgrade retires, all nodes have the new level on their disks.
-    pub(crate) fn usable_level(&self) -> u32 {
-        self.known.current.level()
+    pub(crate) fn usable_feature_level(&self) -> u32 {
+        self.known.current.feature_level()
     }
 
     pub(crate) fn partitions(&self) -> u16 {
@@ -330,9 +334,9 @@ pub(crate) fn load(
     stored: Option<LiveLayouts>,
     given: Layout,
     me: NodeId,
-) -> Result<Layouts, String> {
+) -> Result<LayoutView, String> {
     let is_later = given.version() > 1 && given.node(me).is_some();
-    let (version, given) = (given.version(), Layouts::only(given));
+    let (version, given) = (given.version(), LayoutView::only(given));
     let Some(stored) = stored else {
         if is_later {
             return Err(format!(
@@ -343,33 +347,36 @@ pub(crate) fn load(
         }
         return Ok(given);
     };
-    let unsound = |why: InvalidLayouts| format!("the stored layouts make no sense: {why:?}");
-    let stored = Layouts::new(stored).map_err(unsound)?;
+    let unsound = |why: LayoutValidationError| format!("the stored layouts make no sense: {why:?}");
+    let stored = LayoutView::new(stored).map_err(unsound)?;
     let (ours, theirs) = (stored.current(), given.current());
     if ours.cluster() != theirs.cluster() || ours.partitions() != theirs.partitions() {
-        return Err(unsound(InvalidLayouts::Foreign));
+        return Err(unsound(LayoutValidationError::Foreign));
     }
     Ok(stored)
 }
 
 /// The layout that reads use, as JSON.
-pub(crate) fn describe(layouts: &Layouts) -> Bytes {
+pub(crate) fn describe(layouts: &LayoutView) -> Bytes {
     let json = serde_json::to_vec(layouts.reading());
     json.expect("a layout serialises").into()
 }
 
 /// Checks whether a proposed layout may follow the current one.
-pub(crate) fn follows(current: &Layout, proposed: &ProposedLayout) -> Result<(), InvalidLayouts> {
+pub(crate) fn follows(
+    current: &Layout,
+    proposed: &ProposedLayout,
+) -> Result<(), LayoutValidationError> {
     let next = &proposed.layout;
     if next.cluster() != current.cluster() || next.partitions() != current.partitions() {
-        return Err(InvalidLayouts::Foreign);
+        return Err(LayoutValidationError::Foreign);
     }
     let is_next = next.version() == current.version() + 1;
     let are_gone = proposed.dead.iter().all(|n| next.node(*n).is_none());
     if is_next && are_gone {
         Ok(())
     } else {
-        Err(InvalidLayouts::Gap)
+        Err(LayoutValidationError::Gap)
     }
 }
 
@@ -403,8 +410,8 @@ mod tests {
         Layout::first(ClusterId(1), spec).expect("a sound layout")
     }
 
-    fn change(dead: &[u64]) -> Layouts {
-        let old = Layouts::only(first());
+    fn change(dead: &[u64]) -> LayoutView {
+        let old = LayoutView::only(first());
         let ids = (0..4).filter(|n| !dead.contains(n));
         let chosen = ProposedLayout {
             layout: first().next(specs(ids)).expect("a sound layout"),
@@ -414,7 +421,7 @@ mod tests {
         old.merged_with(&told).expect("it follows")
     }
 
-    fn with_progress(layouts: &Layouts, bootstrapped: &[u64], complete: &[u64]) -> LiveLayouts {
+    fn with_progress(layouts: &LayoutView, bootstrapped: &[u64], complete: &[u64]) -> LiveLayouts {
         let mut known = layouts.known().clone();
         let change = known.changes.last_mut().expect("a change is under way");
         bootstrapped
@@ -422,7 +429,7 @@ mod tests {
             .for_each(|n| change.bootstrapped.insert(NodeId(*n)));
         complete
             .iter()
-            .for_each(|n| change.handed_over.insert(NodeId(*n)));
+            .for_each(|n| change.final_sync_done.insert(NodeId(*n)));
         known
     }
 
@@ -448,7 +455,7 @@ mod tests {
         assert!(
             own.change()
                 .expect("a change")
-                .handed_over
+                .final_sync_done
                 .contains(&NodeId(0))
         );
         let retired = complete.merged_with(&with_progress(&complete, &[], &[0, 1, 2, 3]));
@@ -464,7 +471,7 @@ mod tests {
     #[test]
     fn the_latest_throttle_wins() {
         let new = change(&[]);
-        let old = Layouts::only(first());
+        let old = LayoutView::only(first());
         let throttled = old
             .merged_with(&old.with_throttle(Some(0)))
             .expect("consistent");
@@ -538,7 +545,7 @@ mod tests {
     /// layouts.
     #[test]
     fn layout_names_are_resolved_only_if_all_are_known() {
-        let old = Layouts::only(first());
+        let old = LayoutView::only(first());
         let new = change(&[2]);
         let some = new
             .merged_with(&with_progress(&new, &[0, 3], &[]))
@@ -558,15 +565,15 @@ mod tests {
     }
 
     #[test]
-    fn contradictory_layouts_are_refused() {
+    fn contradictory_layouts_are_rejected() {
         let new = change(&[]);
         let other = change(&[2]);
         assert_eq!(
             new.merged_with(other.known()),
-            Err(InvalidLayouts::Split(2))
+            Err(LayoutValidationError::Split(2))
         );
         let mut known = new.known().clone();
         known.changes[0].chosen.dead = [NodeId(1)].into();
-        assert_eq!(new.merged_with(&known), Err(InvalidLayouts::Gap));
+        assert_eq!(new.merged_with(&known), Err(LayoutValidationError::Gap));
     }
 }

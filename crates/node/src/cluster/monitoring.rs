@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_ring::{Layout, NodeId};
 
-use crate::cluster::layouts::Layouts;
+use crate::cluster::layouts::LayoutView;
 
 /// The number of witnesses in a node's region. Half of four are two, so a quorum survives one
 /// machine that is down, and another one that has missed reports.
@@ -22,7 +22,7 @@ const CANDIDATES: usize = 16;
 
 /// This node's part of the topology. It contains no dead nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Monitoring {
+pub(crate) struct MonitoringTopology {
     /// This node's witnesses in the oldest live layout that contains it.
     witnesses: BTreeSet<NodeId>,
     monitored: BTreeSet<NodeId>,
@@ -32,9 +32,9 @@ pub(crate) struct Monitoring {
     remote_observers: BTreeMap<NodeId, usize>,
 }
 
-impl Monitoring {
-    pub(crate) fn new(layouts: &Layouts, me: NodeId) -> Self {
-        let mut own = Monitoring::default();
+impl MonitoringTopology {
+    pub(crate) fn new(layouts: &LayoutView, me: NodeId) -> Self {
+        let mut own = MonitoringTopology::default();
         let others = layouts.nodes().into_iter().filter(|node| *node != me);
         if layouts.node(me).is_none() {
             own.monitored.extend(others.take(NEAR));
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     /// One region with three zones, and this many nodes on each machine.
-    fn layouts(machines: &[u64]) -> Layouts {
+    fn layouts(machines: &[u64]) -> LayoutView {
         let nodes = (0..).zip(machines).flat_map(|(machine, nodes): (u64, _)| {
             (0..*nodes).map(move |index| NodeSpec {
                 id: NodeId(100 * machine + index),
@@ -180,7 +180,7 @@ mod tests {
             partitions: 8,
             ..LayoutSpec::new(1, nodes.collect())
         };
-        Layouts::only(Layout::first(ClusterId(1), spec).expect("a valid layout"))
+        LayoutView::only(Layout::first(ClusterId(1), spec).expect("a valid layout"))
     }
 
     #[test]
@@ -188,7 +188,7 @@ mod tests {
         for machines in [&[4; 3][..], &[1, 2, 5, 3], &[1; 7], &[1; 10], &[4; 12]] {
             let layouts = layouts(machines);
             for me in layouts.nodes() {
-                let own = Monitoring::new(&layouts, me);
+                let own = MonitoringTopology::new(&layouts, me);
                 let hosts = BTreeSet::from_iter(own.witnesses.iter().map(|node| node.0 / 100));
                 let count = NEAR.min(machines.len() - 1);
                 assert_eq!((hosts.len(), own.witnesses.len()), (count, count));
@@ -198,7 +198,7 @@ mod tests {
                 }
                 assert!(own.witnesses.is_subset(&own.monitored));
                 for peer in &own.monitored {
-                    let other = Monitoring::new(&layouts, *peer);
+                    let other = MonitoringTopology::new(&layouts, *peer);
                     assert!(!other.is_idle(me));
                     assert_eq!(other.observers_of(me), Some(own.monitored.len()));
                 }
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn most_peers_of_a_large_cluster_are_idle() {
-        let own = Monitoring::new(&layouts(&[4; 12]), NodeId(0));
+        let own = MonitoringTopology::new(&layouts(&[4; 12]), NodeId(0));
         assert_eq!(own.monitored.len(), 4);
     }
 }

@@ -4,25 +4,25 @@
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
-use quorate_protocol::{Coverage, Refusal, VnodeId};
+use quorate_protocol::{Coverage, Rejection, VnodeId};
 use quorate_ring::{
-    Layout, Losses, NodeId, NodeSpec, Partition, ReplicaSet, ReplicaSetId, Replication,
+    Keyspace, KeyspaceId, Layout, NodeId, NodeSpec, Partition, PartitionLosses, Replication,
 };
 
-use crate::cluster::layouts::Layouts;
+use crate::cluster::layouts::LayoutView;
 use crate::cluster::quorum::{ReplicaNode, left_of};
 
-/// The replicas of every partition for one replica set.
+/// The replicas of every partition for one keyspace.
 #[derive(Debug)]
 pub(crate) struct Placement {
-    set: ReplicaSet,
-    id: ReplicaSetId,
+    keyspace: Keyspace,
+    id: KeyspaceId,
     /// The replication of the set in each live layout, the latest last.
     replications: Vec<Replication>,
     by_partition: Vec<PartitionReplicas>,
     /// The partitions of which this node is a replica, ascending.
     own: Vec<Partition>,
-    nodes: Nodes,
+    nodes: TopologyView,
     /// The region of this node, as a number.
     region: u16,
     /// See [`Placement::may_store`].
@@ -33,10 +33,10 @@ pub(crate) struct Placement {
 /// The replicas of one partition.
 #[derive(Debug)]
 struct PartitionReplicas {
-    /// The replicas in all live layouts, without dead nodes. Replicas that answer reads come first,
-    /// in the order of the preference list.
+    /// The replicas in all live layouts, without dead nodes. Replicas that respond to reads come
+    /// first, in the order of the preference list.
     replicas: Vec<ReplicaNode>,
-    /// The number of replicas that answer reads.
+    /// The number of replicas that respond to reads.
     readers: usize,
     /// During a layout change, the replicas in each live layout, including dead nodes. Otherwise
     /// empty, because `replicas` has the same nodes.
@@ -45,7 +45,7 @@ struct PartitionReplicas {
     read_layout: usize,
     /// The nodes that may be fallbacks, in the order of the preference list: one on each machine
     /// that has no replica, so that one failure does not destroy two copies. On its own machine,
-    /// this node chooses itself. If the replica set names regions, nodes of other regions are left
+    /// this node chooses itself. If the keyspace names regions, nodes of other regions are left
     /// out, because a fallback stores data.
     ///
     /// The list grows with the cluster, and a node needs it for few partitions. So it is computed
@@ -55,17 +55,17 @@ struct PartitionReplicas {
 
 /// The nodes of the live layouts, as this node sees them.
 #[derive(Debug)]
-struct Nodes {
-    layouts: Layouts,
+struct TopologyView {
+    layouts: LayoutView,
     me: NodeId,
     /// The names of all regions, ascending.
     regions: Vec<String>,
 }
 
-impl Nodes {
+impl TopologyView {
     /// If this node hears that it was declared dead, it goes on as a replica until the change is
     /// over. But it marks itself as dead, because the other nodes do not count on it. If no
-    /// majority is left without the dead nodes, its own answers do not count either.
+    /// majority is left without the dead nodes, its own responses do not count either.
     fn stays(&self, node: NodeId) -> bool {
         node == self.me || !self.layouts.is_dead(node)
     }
@@ -83,20 +83,20 @@ impl Nodes {
     fn is_covered(&self, node: NodeId, replications: &[Replication]) -> bool {
         let spec = self.layouts.node(node);
         let mut live = self.layouts.writing().zip(replications);
-        spec.is_none_or(|spec| live.any(|(layout, one)| has_copies_in(layout, one, &spec.region)))
+        spec.is_none_or(|spec| live.any(|(layout, one)| has_replicas_in(layout, one, &spec.region)))
     }
 }
 
 /// Whether a region has copies of a set with this replication. "All regions" does not include a
 /// region that joins with a later layout, because that layout may keep the set out of it.
-pub(crate) fn has_copies_in(layout: &Layout, replication: &Replication, region: &str) -> bool {
+pub(crate) fn has_replicas_in(layout: &Layout, replication: &Replication, region: &str) -> bool {
     replication.covers(region) && layout.regions().any(|with_nodes| with_nodes == region)
 }
 
 impl Placement {
-    pub(crate) fn new(layouts: &Layouts, set: &ReplicaSet, me: NodeId) -> Self {
+    pub(crate) fn new(layouts: &LayoutView, keyspace: &Keyspace, me: NodeId) -> Self {
         let regions: BTreeSet<&str> = layouts.writing().flat_map(Layout::regions).collect();
-        let nodes = Nodes {
+        let nodes = TopologyView {
             layouts: layouts.clone(),
             me,
             regions: regions.into_iter().map(str::to_owned).collect(),
@@ -106,7 +106,8 @@ impl Placement {
         let replica = |node: &NodeId| nodes.replica(*node);
         let changes = layouts.change().is_some();
         let replicas_of = |partition| {
-            let primaries = Vec::from_iter(layouts.writing().map(|l| l.primaries(partition, set)));
+            let primaries =
+                Vec::from_iter(layouts.writing().map(|l| l.primaries(partition, keyspace)));
             let is_read = |l: &Layout| l.version() == layouts.reading().version();
             let read = layouts.writing().position(is_read).unwrap_or(0);
             // If all replicas in the layout that reads use are dead, nothing is left to copy from
@@ -133,16 +134,16 @@ impl Placement {
             }
         };
         let partitions = (0..layouts.partitions()).map(Partition);
-        let replications = Vec::from_iter(layouts.writing().map(|l| l.replication(set)));
+        let replications = Vec::from_iter(layouts.writing().map(|l| l.replication(keyspace)));
         let mut placement = Placement {
-            id: set.id(),
+            id: keyspace.id(),
             by_partition: partitions.clone().map(replicas_of).collect(),
             own: Vec::new(),
             region: nodes.replica(me).region,
             may_store: nodes.is_covered(me, &replications),
             replications,
-            coverage: layouts.known().coverage(set),
-            set: set.clone(),
+            coverage: layouts.known().coverage(keyspace),
+            keyspace: keyspace.clone(),
             nodes,
         };
         placement.own = partitions
@@ -165,7 +166,7 @@ impl Placement {
         &self.of(partition).replicas
     }
 
-    /// The primaries that answer reads.
+    /// The primaries that respond to reads.
     pub(crate) fn readers(&self, partition: Partition) -> &[ReplicaNode] {
         let entry = self.of(partition);
         &entry.replicas[..entry.readers]
@@ -211,7 +212,7 @@ impl Placement {
     /// its data.
     ///
     /// The dead replicas of a layout are not needed once reads use a later one. The old layout
-    /// could not retire otherwise, because its handover waits for recovering replicas.
+    /// could not retire otherwise, because its final sync waits for recovering replicas.
     pub(crate) fn covers(
         &self,
         partition: Partition,
@@ -243,11 +244,11 @@ impl Placement {
     pub(crate) fn fallbacks(&self, partition: Partition) -> &[ReplicaNode] {
         let (entry, nodes) = (self.of(partition), &self.nodes);
         entry.fallbacks.get_or_init(|| {
-            let Nodes { layouts, me, .. } = nodes;
+            let TopologyView { layouts, me, .. } = nodes;
             let preferences = Vec::from_iter(
                 layouts
                     .writing()
-                    .map(|l| l.preference(partition, &self.set)),
+                    .map(|l| l.preference(partition, &self.keyspace)),
             );
             let machine_of = |node: NodeId| layouts.node(node).map(NodeSpec::machine_name);
             let mut machines =
@@ -273,8 +274,8 @@ impl Placement {
         })
     }
 
-    /// A node that may still hold hints of a vnode. `None` if it answers reads as a replica by now,
-    /// was declared dead, or has left.
+    /// A node that may still hold hints of a vnode. `None` if it responds to reads as a replica by
+    /// now, was declared dead, or has left.
     pub(crate) fn as_fallback(&self, vnode: VnodeId, node: NodeId) -> Option<ReplicaNode> {
         let is_member = self.nodes.layouts.node(node).is_some() && self.nodes.stays(node);
         let mut readers = self.readers(vnode.partition).iter();
@@ -284,14 +285,15 @@ impl Placement {
     pub(crate) fn vnode(&self, partition: Partition) -> VnodeId {
         VnodeId {
             partition,
-            set: self.id,
+            keyspace: self.id,
         }
     }
 
     /// Whether a node is a replica of this vnode. False for a vnode that does not exist.
     pub(crate) fn is_replica(&self, vnode: VnodeId, node: NodeId) -> bool {
         let entry = self.by_partition.get(usize::from(vnode.partition.0));
-        vnode.set == self.id && entry.is_some_and(|a| a.replicas.iter().any(|s| s.node == node))
+        vnode.keyspace == self.id
+            && entry.is_some_and(|a| a.replicas.iter().any(|s| s.node == node))
     }
 
     /// The region of a node, as a number. A node in no live layout is in no replica's region.
@@ -299,14 +301,14 @@ impl Placement {
         self.nodes.replica(node).region
     }
 
-    /// The id of the replica set.
-    pub(crate) fn set(&self) -> ReplicaSetId {
+    /// The id of the keyspace.
+    pub(crate) fn keyspace_id(&self) -> KeyspaceId {
         self.id
     }
 
-    /// The replica set.
-    pub(crate) fn replica_set(&self) -> &ReplicaSet {
-        &self.set
+    /// The keyspace.
+    pub(crate) fn keyspace(&self) -> &Keyspace {
+        &self.keyspace
     }
 
     /// The replication of the set in the latest layout.
@@ -319,35 +321,35 @@ impl Placement {
         self.replications.iter().any(|one| one.regions.is_some())
     }
 
-    /// Whether the buckets of the replica set are linearizable.
+    /// Whether the buckets of the keyspace are linearizable.
     pub(crate) fn is_linearizable(&self) -> bool {
-        self.set.is_linearizable
+        self.keyspace.is_linearizable
     }
 
-    /// Whether the live layouts have nodes in the regions of the replica set.
+    /// Whether the live layouts have nodes in the regions of the keyspace.
     pub(crate) fn coverage(&self) -> Coverage {
         self.coverage
     }
 
-    /// Refuses a request for a bucket without replicas. Its quorum would need no answer.
-    pub(crate) fn check_readable(&self, bucket: &str) -> Result<(), Refusal> {
+    /// Rejects a request for a bucket without replicas. Its quorum would need no response.
+    pub(crate) fn check_readable(&self, bucket: &str) -> Result<(), Rejection> {
         if self.coverage == Coverage::NoReplicas {
-            return Err(Refusal::NoReplicas(format!(
+            return Err(Rejection::NoReplicas(format!(
                 "bucket '{bucket}' has no replicas: the cluster has no node in its regions ({}); \
-                 add a node there or alter its replica set",
+                 add a node there or alter its keyspace",
                 self.regions_text()
             )));
         }
         Ok(())
     }
 
-    /// Like [`Placement::check_readable`], and also refuses if the last replicas are leaving. They
+    /// Like [`Placement::check_readable`], and also rejects if the last replicas are leaving. They
     /// may have agreed to the retirement of their layout before they heard of the bucket.
-    pub(crate) fn check_writable(&self, bucket: &str) -> Result<(), Refusal> {
+    pub(crate) fn check_writable(&self, bucket: &str) -> Result<(), Rejection> {
         if self.coverage == Coverage::LastRegionRetiring {
-            return Err(Refusal::NoReplicas(format!(
+            return Err(Rejection::NoReplicas(format!(
                 "bucket '{bucket}' is read-only: the new layout has no node in its regions ({}); \
-                 add a node there or alter its replica set",
+                 add a node there or alter its keyspace",
                 self.regions_text()
             )));
         }
@@ -359,14 +361,14 @@ impl Placement {
         regions.unwrap_or_default().join(", ")
     }
 
-    /// What this replica set loses if these nodes of a layout are permanently lost.
-    pub(crate) fn losses(&self, layout: &Layout, dead: &BTreeSet<NodeId>) -> Losses {
-        layout.losses(&self.set, dead)
+    /// What this keyspace loses if these nodes of a layout are permanently lost.
+    pub(crate) fn losses(&self, layout: &Layout, dead: &BTreeSet<NodeId>) -> PartitionLosses {
+        layout.losses(&self.keyspace, dead)
     }
 
-    /// The replicas for the same replica set in other layouts.
-    pub(crate) fn under(&self, layouts: &Layouts, me: NodeId) -> Self {
-        Placement::new(layouts, &self.set, me)
+    /// The replicas for the same keyspace in other layouts.
+    pub(crate) fn under(&self, layouts: &LayoutView, me: NodeId) -> Self {
+        Placement::new(layouts, &self.keyspace, me)
     }
 
     /// All different groups of nodes that hold some partition in a live layout. Two groups with the
@@ -389,13 +391,13 @@ impl Placement {
         self.region
     }
 
-    /// Whether this node may store data of the replica set, as a primary or as a fallback. It may
-    /// not if the replica set names only other regions in all live layouts.
+    /// Whether this node may store data of the keyspace, as a primary or as a fallback. It may
+    /// not if the keyspace names only other regions in all live layouts.
     pub(crate) fn may_store(&self) -> bool {
         self.may_store
     }
 
-    /// Whether nodes of this region may store data of the replica set in some live layout.
+    /// Whether nodes of this region may store data of the keyspace in some live layout.
     pub(crate) fn stores_in(&self, region: &str) -> bool {
         self.replications.iter().any(|one| one.covers(region))
     }
@@ -413,7 +415,7 @@ mod tests {
     use crate::coordinator::requirements::QuorumRequirements;
 
     /// Five nodes, of which two were declared dead and are replaced by two others.
-    fn changing() -> Layouts {
+    fn changing() -> LayoutView {
         let spec = LayoutSpec {
             partitions: 4,
             replicas: 5,
@@ -424,7 +426,7 @@ mod tests {
             layout: first.next(specs([0, 1, 2, 5, 6])).expect("a sound layout"),
             dead: [NodeId(3), NodeId(4)].into(),
         };
-        let old = Layouts::only(first);
+        let old = LayoutView::only(first);
         let told = old.with_next(chosen);
         old.merged_with(&told).expect("it follows")
     }
@@ -433,8 +435,8 @@ mod tests {
     /// to ask all three that are left.
     #[test]
     fn dead_nodes_count_for_the_size_of_a_quorum() {
-        let set = ReplicaSet::new(5, None).expect("a sound set");
-        let placement = Placement::new(&changing(), &set, NodeId(0));
+        let keyspace = Keyspace::new(5, None).expect("a sound set");
+        let placement = Placement::new(&changing(), &keyspace, NodeId(0));
         let defaults = BucketDefaults {
             n: 5,
             ..BucketDefaults::default()
@@ -477,8 +479,8 @@ mod tests {
         }
         let layout =
             Layout::first(ClusterId(1), LayoutSpec::new(1, nodes)).expect("a sound layout");
-        let set = ReplicaSet::new(3, None).expect("a sound set");
-        let placement = Placement::new(&Layouts::only(layout), &set, NodeId(0));
+        let keyspace = Keyspace::new(3, None).expect("a sound set");
+        let placement = Placement::new(&LayoutView::only(layout), &keyspace, NodeId(0));
         for partition in (0..256).map(Partition) {
             let replicas = placement.primaries(partition).iter();
             let all = replicas.chain(placement.fallbacks(partition));
@@ -501,8 +503,8 @@ mod tests {
             ..LayoutSpec::new(1, nodes)
         };
         let layout = Layout::first(ClusterId(1), spec).expect("a sound layout");
-        let set = ReplicaSet::new(3, None).expect("a sound set");
-        let placement = Placement::new(&Layouts::only(layout), &set, NodeId(0));
+        let keyspace = Keyspace::new(3, None).expect("a sound set");
+        let placement = Placement::new(&LayoutView::only(layout), &keyspace, NodeId(0));
         let covers = |these: &[u64]| {
             let these = these.iter().map(|n| NodeId(*n)).collect();
             placement.covers(Partition(0), NodeId(0), &these)

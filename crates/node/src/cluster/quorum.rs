@@ -1,7 +1,7 @@
 //! Quorums: which nodes must take part in a request, and whether they have. This is only
 //! arithmetic. The state of a request, with its timers, is in `coordinator`.
 
-use quorate_protocol::{Quorum, Refusal};
+use quorate_protocol::{Quorum, Rejection};
 use quorate_ring::NodeId;
 
 use crate::small_map::SmallMap;
@@ -21,9 +21,9 @@ pub(crate) struct ReplicaNode {
 /// The state of a quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum QuorumState {
-    /// Enough nodes have answered.
+    /// Enough nodes have responded.
     Reached,
-    /// Enough nodes may still answer.
+    /// Enough nodes may still respond.
     Pending,
     /// So many nodes have failed that the quorum can never be met.
     Unreachable,
@@ -45,7 +45,7 @@ impl QuorumState {
 /// Why a request ends without its quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum QuorumFailure {
-    /// So many nodes have refused or were lost that the quorum cannot be met.
+    /// So many nodes have rejected or were lost that the quorum cannot be met.
     Unreachable,
     /// The request has reached its deadline.
     TimedOut,
@@ -53,28 +53,28 @@ pub(crate) enum QuorumFailure {
 
 /// The nodes that are missing for a quorum.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Shortage {
-    /// How many replicas of the first incomplete group must answer.
+pub(crate) struct QuorumShortfall {
+    /// How many replicas of the first incomplete group must respond.
     pub(crate) needed: u32,
-    /// How many replicas of that group have answered.
-    pub(crate) answered: u32,
-    /// The members of all incomplete groups, and whether each has answered.
+    /// How many replicas of that group have responded.
+    pub(crate) responded: u32,
+    /// The members of all incomplete groups, and whether each has responded.
     pub(crate) members: SmallMap<NodeId, bool>,
 }
 
-/// How many nodes must answer, and which ones count. The nodes form groups, for example one for
-/// each region. Each group needs a number of answers, and the quorum is met when all groups have
-/// theirs. A group lists each node once, so its answers come from different nodes.
+/// How many nodes must respond, and which ones count. The nodes form groups, for example one for
+/// each region. Each group needs a number of responses, and the quorum is met when all groups have
+/// theirs. A group lists each node once, so its responses come from different nodes.
 ///
-/// If so many nodes of a group are dead that the others are no majority, the answers of all
+/// If so many nodes of a group are dead that the others are no majority, the responses of all
 /// remaining nodes are enough. These nodes hold all the data that is left.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct QuorumSpec {
-    groups: Vec<Group>,
+    groups: Vec<QuorumGroup>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Group {
+struct QuorumGroup {
     members: Vec<NodeId>,
     need: usize,
     /// Whether the group consists of the replicas of one region. In such a group, a fallback from
@@ -91,17 +91,17 @@ pub(crate) fn left_of<'a>(
     (left <= replicas.count() / 2).then_some(left)
 }
 
-impl Group {
+impl QuorumGroup {
     fn new<'a>(
         replicas: impl Iterator<Item = &'a ReplicaNode> + Clone,
         need: usize,
         regional: bool,
-    ) -> Group {
+    ) -> QuorumGroup {
         let left = left_of(replicas.clone());
         // If no majority is left, a dead replica does not count, even if it still runs and
         // acknowledges a write. It might be the only one that has the write.
         let counts = |s: &&ReplicaNode| left.is_none() || !s.is_dead;
-        Group {
+        QuorumGroup {
             members: replicas.filter(counts).map(|s| s.node).collect(),
             need: need.min(left.unwrap_or(usize::MAX)),
             regional,
@@ -111,10 +111,10 @@ impl Group {
 
 impl QuorumSpec {
     /// The quorum that a parameter such as `w=each_quorum` asks of these replicas. `region` is the
-    /// local region. `name` is the name of the parameter, for the refusal.
+    /// local region. `name` is the name of the parameter, for the rejection.
     ///
     /// # Errors
-    /// A refusal, if the quorum can never be met, or if it is zero where at least one node is
+    /// A rejection, if the quorum can never be met, or if it is zero where at least one node is
     /// needed.
     pub(crate) fn new(
         name: &str,
@@ -122,23 +122,23 @@ impl QuorumSpec {
         replicas: &[ReplicaNode],
         region: u16,
         may_be_zero: bool,
-    ) -> Result<Self, Refusal> {
-        let all = |need| Group::new(replicas.iter(), need, false);
+    ) -> Result<Self, Rejection> {
+        let all = |need| QuorumGroup::new(replicas.iter(), need, false);
         let majority_in = |region: u16| {
             let members = replicas.iter().filter(|s| s.region == region);
             let need = members.clone().count() / 2 + 1;
-            Group::new(members, need, true)
+            QuorumGroup::new(members, need, true)
         };
         let majority = all(replicas.len() / 2 + 1);
         let groups = match quorum {
             Quorum::Count(0) if may_be_zero => Vec::new(),
             Quorum::Count(0) => {
-                return Err(Refusal::Impossible(format!(
+                return Err(Rejection::Impossible(format!(
                     "invalid quorum {name}=0: must be at least 1"
                 )));
             }
             Quorum::Count(count) if usize::from(count) > replicas.len() => {
-                return Err(Refusal::Impossible(format!(
+                return Err(Rejection::Impossible(format!(
                     "invalid quorum {name}={count}: the key has only {} replicas",
                     replicas.len()
                 )));
@@ -173,7 +173,7 @@ impl QuorumSpec {
         self
     }
 
-    /// The state of the quorum if the nodes in `yes` have answered and the nodes in `no` never
+    /// The state of the quorum if the nodes in `yes` have responded and the nodes in `no` never
     /// will. A node in both counts as `yes`.
     #[must_use]
     pub(crate) fn quorum_state(
@@ -211,24 +211,24 @@ impl QuorumSpec {
         state
     }
 
-    /// What is missing if only the nodes in `yes` have answered. `None` if the quorum is met. `yes`
-    /// also gets whether the group consists of the replicas of one region.
-    pub(crate) fn shortage(&self, yes: impl Fn(NodeId, bool) -> bool) -> Option<Shortage> {
-        let answered = |group: &Group| {
+    /// What is missing if only the nodes in `yes` have responded. `None` if the quorum is met.
+    /// `yes` also gets whether the group consists of the replicas of one region.
+    pub(crate) fn shortfall(&self, yes: impl Fn(NodeId, bool) -> bool) -> Option<QuorumShortfall> {
+        let responded = |group: &QuorumGroup| {
             let members = group.members.iter();
             members.filter(|n| yes(**n, group.regional)).count()
         };
-        let short = self.groups.iter().filter(|g| answered(g) < g.need);
+        let short = self.groups.iter().filter(|g| responded(g) < g.need);
         let first = short.clone().next()?;
         let members = short.flat_map(|g| g.members.iter().map(|n| (*n, yes(*n, g.regional))));
-        Some(Shortage {
+        Some(QuorumShortfall {
             needed: first.need as u32,
-            answered: answered(first) as u32,
+            responded: responded(first) as u32,
             members: members.collect(),
         })
     }
 
-    /// Whether an answer from this node can help to meet the quorum.
+    /// Whether a response from this node can help to meet the quorum.
     #[must_use]
     pub(crate) fn counts(&self, node: NodeId) -> bool {
         self.groups.iter().any(|g| g.members.contains(&node))
@@ -237,7 +237,7 @@ impl QuorumSpec {
     /// The quorum in words, such as `r=2 of 3`. `None` if it needs no node. `quorum` and `replicas`
     /// are the values from which it was created.
     #[must_use]
-    pub(crate) fn words(
+    pub(crate) fn describe(
         &self,
         name: &str,
         quorum: Quorum,
@@ -301,7 +301,7 @@ mod tests {
     }
 
     /// Dead replicas took part in earlier writes, so they count for the size of a majority. If no
-    /// majority is left, the answers of all remaining replicas are enough.
+    /// majority is left, the responses of all remaining replicas are enough.
     #[test]
     fn dead_replicas_count_until_no_majority_is_left() {
         let needed = |dead: &[usize], of: usize, quorum| {
@@ -316,7 +316,8 @@ mod tests {
         assert_eq!(needed(&[0], 3, Quorum::All), 3);
         assert_eq!(needed(&[0, 1, 2], 6, Quorum::Majority), 3);
         assert_eq!(needed(&[0, 1], 3, Quorum::Each), 1);
-        // A replica that was asked before it was declared dead may still answer. It does not count.
+        // A replica that was asked before it was declared dead may still respond. It does not
+        // count.
         let mut half = replicas(&[1, 1]);
         half[0].is_dead = true;
         let needed = QuorumSpec::new("w", Quorum::Majority, &half, 1, false);
@@ -344,7 +345,7 @@ mod tests {
         );
     }
 
-    /// Otherwise, requests in a region that has just joined, or has no replicas, would be refused.
+    /// Otherwise, requests in a region that has just joined, or has no replicas, would be rejected.
     #[test]
     fn a_local_quorum_without_local_replicas_is_a_majority_of_all() {
         let regions = [2, 2, 2, 3, 3];
@@ -376,13 +377,13 @@ mod tests {
     }
 
     #[test]
-    fn an_impossible_quorum_is_refused_with_the_reason() {
-        let refused = |q| match QuorumSpec::new("w", q, &replicas(&[2, 2, 2]), 1, false) {
-            Err(Refusal::Impossible(why)) => why,
+    fn an_impossible_quorum_is_rejected_with_the_reason() {
+        let rejected = |q| match QuorumSpec::new("w", q, &replicas(&[2, 2, 2]), 1, false) {
+            Err(Rejection::Impossible(why)) => why,
             other => panic!("{other:?}"),
         };
-        assert!(refused(Quorum::Count(4)).contains("w=4"));
-        assert!(refused(Quorum::Count(0)).contains("at least 1"));
+        assert!(rejected(Quorum::Count(4)).contains("w=4"));
+        assert!(rejected(Quorum::Count(0)).contains("at least 1"));
         assert_eq!(
             QuorumSpec::new("pw", Quorum::Count(0), &replicas(&[1]), 1, true),
             Ok(QuorumSpec::default())
@@ -392,36 +393,40 @@ mod tests {
     #[test]
     fn a_shortage_covers_only_the_regions_that_lack_replicas() {
         let replicas = replicas(&[1, 1, 1, 2, 2, 3, 3]);
-        let shortage = |quorum, up: &[u64]| {
+        let shortfall = |quorum, up: &[u64]| {
             let needed = QuorumSpec::new("w", quorum, &replicas, 1, false).expect("a valid quorum");
-            needed.shortage(|n, _| up.contains(&n.0))
+            needed.shortfall(|n, _| up.contains(&n.0))
         };
-        assert_eq!(shortage(Quorum::Each, &[0, 1, 3, 4, 5, 6]), None);
-        let short = shortage(Quorum::Each, &[0, 1, 3, 4, 6]).expect("region 3 lacks one");
-        assert_eq!((short.needed, short.answered), (2, 1));
+        assert_eq!(shortfall(Quorum::Each, &[0, 1, 3, 4, 5, 6]), None);
+        let short = shortfall(Quorum::Each, &[0, 1, 3, 4, 6]).expect("region 3 lacks one");
+        assert_eq!((short.needed, short.responded), (2, 1));
         let members = [(NodeId(5), false), (NodeId(6), true)];
         assert_eq!(short.members, SmallMap::from_iter(members));
-        let short = shortage(Quorum::Majority, &[0, 1, 2]).expect("one is missing");
-        assert_eq!((short.needed, short.answered), (4, 3));
+        let short = shortfall(Quorum::Majority, &[0, 1, 2]).expect("one is missing");
+        assert_eq!((short.needed, short.responded), (4, 3));
         assert_eq!(short.members.len(), 7);
     }
 
     #[test]
     fn quorums_are_described_in_words() {
-        let words = |quorum| {
+        let describe = |quorum| {
             let regions = replicas(&[1, 1, 1, 2, 2]);
             let spec = QuorumSpec::new("r", quorum, &regions, 1, true);
-            spec.expect("a valid quorum").words("r", quorum, &regions)
+            spec.expect("a valid quorum")
+                .describe("r", quorum, &regions)
         };
         let some = |text: &str| Some(text.to_owned());
-        assert_eq!(words(Quorum::Count(2)), some("r=2 of 5"));
-        assert_eq!(words(Quorum::All), some("r=5 of 5"));
+        assert_eq!(describe(Quorum::Count(2)), some("r=2 of 5"));
+        assert_eq!(describe(Quorum::All), some("r=5 of 5"));
         assert_eq!(
-            words(Quorum::Local),
+            describe(Quorum::Local),
             some("r=2 of 3 in the coordinator's region")
         );
-        assert_eq!(words(Quorum::Each), some("r=2 of 3 and 2 of 2, by region"));
-        assert_eq!(words(Quorum::Count(0)), None);
+        assert_eq!(
+            describe(Quorum::Each),
+            some("r=2 of 3 and 2 of 2, by region")
+        );
+        assert_eq!(describe(Quorum::Count(0)), None);
     }
 
     #[test]

@@ -6,19 +6,19 @@ use bytes::Bytes;
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::NodeId;
 
-use crate::cluster::buckets::Policy;
+use crate::cluster::buckets::BucketPolicy;
 
 /// One key of one bucket, with its placement.
 #[derive(Clone, Debug)]
-pub(crate) struct Target {
+pub(crate) struct KeyTarget {
     /// The bucket's name.
     pub(crate) bucket: Arc<str>,
     pub(crate) key: String,
     pub(crate) id: BucketId,
     pub(crate) vnode: VnodeId,
-    pub(crate) policy: Arc<Policy>,
+    pub(crate) policy: Arc<BucketPolicy>,
     /// Set if the local quorums of the request do not refer to this node's region.
-    pub(crate) origin: Option<Origin>,
+    pub(crate) origin: Option<RemoteOrigin>,
     /// Set if the request has one write owner for all regions, and no consensus: the result of
     /// [`NodeContext::other_homes`](crate::context::NodeContext::other_homes).
     pub(crate) homes: Option<Vec<u16>>,
@@ -26,14 +26,14 @@ pub(crate) struct Target {
 
 /// The node that got a client's request, in a region without copies of the key.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Origin {
+pub(crate) struct RemoteOrigin {
     pub(crate) node: NodeId,
     /// Whether the request also needs the local quorum of its owner, which is this node. The next
     /// owner reads only that quorum.
     pub(crate) needs_owner_quorum: bool,
 }
 
-impl Target {
+impl KeyTarget {
     /// The other home regions whose majorities the request needs.
     pub(crate) fn homes(&self) -> &[u16] {
         self.homes.as_deref().unwrap_or_default()

@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_protocol::Backlog;
+use quorate_protocol::BacklogTrend;
 
 /// The number of samples in the window. There is one each second. With fewer, each half would be
 /// shorter than the time between two batches at 2 Mbit/s. With more, operators would be told later.
@@ -47,7 +47,7 @@ impl QueueTrend {
     }
 
     /// `None` without a standing queue.
-    pub(crate) fn backlog(&self) -> Option<Backlog> {
+    pub(crate) fn backlog(&self) -> Option<BacklogTrend> {
         if self.0.len() < WINDOW {
             return None;
         }
@@ -56,9 +56,9 @@ impl QueueTrend {
         let shrinks = later < earlier - earlier / SHRINK_DIVISOR;
         let overflows = self.0.range(WINDOW / 2..).any(|sample| sample.has_dropped);
         Some(if shrinks && !overflows {
-            Backlog::Draining
+            BacklogTrend::Draining
         } else {
-            Backlog::Growing
+            BacklogTrend::Growing
         })
     }
 }

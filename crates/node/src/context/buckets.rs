@@ -1,18 +1,18 @@
 //! Merges entries into the schema (bucket table), and stores them. The entries come from changes
-//! that coordinators propose, and from the tables and refusals of other nodes.
+//! that coordinators propose, and from the tables and rejections of other nodes.
 //!
 //! An entry that drops a bucket also starts the deletion of its data. `cluster::buckets` has the
 //! table itself and its invariants.
 
 use quorate_protocol::{
-    Backoff, BucketEntry, BucketId, BucketsRequest, Message, Principal, Refusal, ReplicaReply,
+    Backoff, BucketEntry, BucketId, BucketsRequest, Message, Principal, Rejection, ReplicaReply,
     RequestId,
 };
 use quorate_ring::NodeId;
 use quorate_storage::StorageError;
 
 use crate::api::{Event, Output};
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::{NodeContext, Waiter};
 use crate::replica::deletion::bucket_purge::BucketPurgeJob;
 
@@ -28,8 +28,8 @@ impl NodeContext {
         if !is_repeated && let Some(entry) = self.buckets.too_late(&entry) {
             return Some((waiter, ReplicaReply::Bucket(Box::new(entry))));
         }
-        if let Err(refusal) = self.merge_entry(entry.clone()) {
-            return Some((waiter, ReplicaReply::Refused(refusal)));
+        if let Err(rejection) = self.merge_entry(entry.clone()) {
+            return Some((waiter, ReplicaReply::Rejected(rejection)));
         }
         let now = self.buckets.entry(&entry.name);
         if !is_repeated && !now.is_same_version(&entry) {
@@ -41,7 +41,7 @@ impl NodeContext {
                 let (waiter, synced) = self.replica.wait_for(due, waiter)?;
                 Some((waiter, ReplicaReply::Merged { synced }))
             }
-            Err(refusal) => Some((waiter, ReplicaReply::Refused(refusal))),
+            Err(rejection) => Some((waiter, ReplicaReply::Rejected(rejection))),
         }
     }
 
@@ -51,26 +51,26 @@ impl NodeContext {
         &mut self,
         entry: &BucketEntry,
         principals: &[Principal],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let Err(exceeded) = self.buckets.check_quotas(entry, principals) else {
             return Ok(());
         };
-        if let Some(payer) = Principal::payer(principals).filter(|_| exceeded.is_share) {
+        if let Some(payer) = Principal::quota_owner(principals).filter(|_| exceeded.is_share) {
             self.output(Output::LimitReached(payer.to_owned(), exceeded.resource));
         }
-        Err(Refusal::Impossible(exceeded.message))
+        Err(Rejection::Impossible(exceeded.message))
     }
 
     /// Adds a bucket to the table if this is the first write to it, and tells all other nodes. The
     /// entry is on disk before the write is.
     ///
     /// # Errors
-    /// A refusal, if the table is full.
+    /// A rejection, if the table is full.
     pub(crate) fn use_bucket(
         &mut self,
-        target: &Target,
+        target: &KeyTarget,
         principals: &[Principal],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if target.policy.is_in_use {
             return Ok(());
         }
@@ -93,16 +93,17 @@ impl NodeContext {
     }
 
     /// Merges an entry into the bucket table and stores it.
-    pub(crate) fn merge_entry(&mut self, entry: BucketEntry) -> Result<(), Refusal> {
-        let sets = |cx: &Self| Vec::from_iter(cx.buckets.placements().map(|p| p.set()));
-        let sets_before = sets(self);
+    pub(crate) fn merge_entry(&mut self, entry: BucketEntry) -> Result<(), Rejection> {
+        let keyspaces =
+            |cx: &Self| Vec::from_iter(cx.buckets.placements().map(|p| p.keyspace_id()));
+        let sets_before = keyspaces(self);
         let merged = self.buckets.merge(entry, &self.layouts);
-        let Some(merged) = merged.map_err(Refusal::Impossible)? else {
+        let Some(merged) = merged.map_err(Rejection::Impossible)? else {
             return Ok(());
         };
-        for set in sets(self) {
-            if !sets_before.contains(&set) {
-                self.on_new_set(set);
+        for keyspace in keyspaces(self) {
+            if !sets_before.contains(&keyspace) {
+                self.on_new_keyspace(keyspace);
             }
         }
         if let Some(id) = merged.dropped_before {
@@ -145,8 +146,8 @@ impl NodeContext {
         Some(self.request_bucket_table(node))
     }
 
-    /// Answers a node that compares bucket tables. The reply contains no table if the digests are
-    /// equal.
+    /// Responds to a node that compares bucket tables. The reply contains no table if the digests
+    /// are equal.
     pub(crate) fn table(&self, asked: &BucketsRequest) -> ReplicaReply {
         ReplicaReply::Buckets(
             (asked.digest != self.buckets.digest()).then(|| self.buckets.entries()),
@@ -158,7 +159,7 @@ impl NodeContext {
         for entry in entries {
             let own = self.buckets.entry(&entry.name);
             if entry != own && own.join(&entry) != own {
-                self.emit(Event::BucketLearnt);
+                self.emit(Event::BucketLearned);
                 // An entry that is invalid here, or cannot be stored, must not keep out the others.
                 let _ = self.merge_entry(entry);
             }

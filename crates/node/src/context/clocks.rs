@@ -1,13 +1,13 @@
 //! Monitors clock skew against the other nodes. While the skew is too large or unknown, this node
-//! refuses writes that store a wall-clock time. `cluster::clocks` has the rules and the reasons.
+//! rejects writes that store a wall-clock time. `cluster::clocks` has the rules and the reasons.
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{CommitReport, Refusal, span_text};
+use quorate_protocol::{CommitReport, Rejection, span_text};
 use quorate_ring::NodeId;
 use quorate_storage::StorageError;
 
-use crate::cluster::clocks::{ClockState, Clocks};
+use crate::cluster::clocks::{ClockSkewMonitor, ClockState};
 use crate::context::NodeContext;
 
 impl NodeContext {
@@ -16,7 +16,7 @@ impl NodeContext {
         match self.clocks.state(self.nodes_with_clocks() > 1) {
             // A single node has no clock to compare with, so its own counts as right. That stays so
             // while the first other nodes join, until their clocks contradict it.
-            ClockState::Unchecked if self.is_only_member() => ClockState::Right,
+            ClockState::Unchecked if self.is_only_member() => ClockState::Synchronized,
             state => state,
         }
     }
@@ -31,7 +31,7 @@ impl NodeContext {
         self.stored_outvoted_by = self.replica.outvoted_by()?;
         let mut majority = self.stored_outvoted_by.clone();
         majority.retain(|node| self.peers.contains_key(node));
-        self.clocks = Clocks::after_start(majority);
+        self.clocks = ClockSkewMonitor::after_start(majority);
         Ok(())
     }
 
@@ -68,9 +68,9 @@ impl NodeContext {
     }
 
     /// Another node reported the time of its clock.
-    pub(crate) fn hear_clock(&mut self, from: NodeId, report: &CommitReport) {
+    pub(crate) fn record_peer_clock(&mut self, from: NodeId, report: &CommitReport) {
         if self.peers.contains_key(&from) {
-            self.clocks.hear(from, self.now, report.clock_ms);
+            self.clocks.record_peer(from, self.now, report.clock_ms);
             self.clocks.note_outvoted(from, report.is_outvoted);
             self.compare_clocks();
         }
@@ -81,7 +81,7 @@ impl NodeContext {
     pub(crate) fn clock_fault(&self) -> Option<String> {
         let name = self.name_of(self.config.me);
         match self.clock_state() {
-            ClockState::Unknown | ClockState::Right => None,
+            ClockState::Unknown | ClockState::Synchronized => None,
             ClockState::Unchecked => Some(format!(
                 "{name} has not compared its clock with a peer since startup"
             )),
@@ -89,7 +89,7 @@ impl NodeContext {
                 "{name}'s clock disagreed with the majority before its restart and has not been \
                  checked since"
             )),
-            ClockState::Off(ahead_ms) => {
+            ClockState::Skewed(ahead_ms) => {
                 let way = if ahead_ms > 0 { "ahead of" } else { "behind" };
                 let span = span_text(ahead_ms.unsigned_abs() / 1_000);
                 let others = self.contradicting_clocks();
@@ -125,11 +125,11 @@ impl NodeContext {
         }
     }
 
-    /// Refuses a write that stores a time of day, unless this node's clock is right.
-    pub(crate) fn check_clock(&self) -> Result<(), Refusal> {
+    /// Rejects a write that stores a time of day, unless this node's clock is right.
+    pub(crate) fn check_clock(&self) -> Result<(), Rejection> {
         match (self.clock_state(), self.clock_fault()) {
-            (ClockState::Unknown, _) => Err(Refusal::Overloaded),
-            (_, Some(fault)) => Err(Refusal::ClockOff(fault)),
+            (ClockState::Unknown, _) => Err(Rejection::Overloaded),
+            (_, Some(fault)) => Err(Rejection::ClockOff(fault)),
             (_, None) => Ok(()),
         }
     }

@@ -13,7 +13,7 @@ use quorate_protocol::{CommitReport, HealthReport, MaintenanceRequest, Suspicion
 use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
-use crate::context::pending_requests::Purpose;
+use crate::context::pending_requests::RequestPurpose;
 use crate::time::Time;
 
 /// A step of the wall clock is broadcast if it exceeds `clock_off_max` divided by this.
@@ -21,7 +21,7 @@ const CLOCK_STEP_DIVISOR: u32 = 100;
 
 /// What all peers were last told, and whose turn it is.
 #[derive(Debug, Default)]
-pub(crate) struct CommitReports {
+pub(crate) struct CommitReporter {
     /// The wall clock at `Time(0)`, in milliseconds.
     clock_ms: u64,
     is_outvoted: bool,
@@ -52,7 +52,7 @@ impl NodeContext {
     /// Returns whether something has changed that all peers act on.
     fn note_reported_state(&mut self) -> bool {
         let last = &self.commit_reports;
-        let now = CommitReports {
+        let now = CommitReporter {
             clock_ms: self.clocks.own_ms(Time(0)),
             is_outvoted: self.clocks.outvoted_by().is_some(),
             is_full: self.host_stats.full().is_some(),
@@ -89,7 +89,7 @@ impl NodeContext {
                 disconnects: peer.disconnects,
                 ..report.clone()
             });
-            self.request_maintenance(node, report, Purpose::CommitReport);
+            self.request_maintenance(node, report, RequestPurpose::CommitReport);
         }
     }
 }

@@ -11,10 +11,10 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{BootstrapRates, VnodeId};
-use quorate_ring::{NodeId, Partition, ReplicaSetId};
+use quorate_ring::{KeyspaceId, NodeId, Partition};
 
 use crate::api::Event;
-use crate::cluster::layouts::Layouts;
+use crate::cluster::layouts::LayoutView;
 use crate::context::NodeContext;
 use crate::permissions::{Permission, VnodeState};
 
@@ -36,7 +36,7 @@ impl NodeContext {
         self.replica.mark_incomplete(&own);
         self.exchanged.clear();
         self.replica.record_loss(before);
-        self.update_standing();
+        self.update_member_state();
     }
 
     /// The state of a vnode of this node.
@@ -99,7 +99,7 @@ impl NodeContext {
             // does not know which values were deleted.
             return self.is_in_latest_layout(vnode) && self.missing_sources(vnode).is_empty();
         }
-        let placement = self.buckets.placement(vnode.set);
+        let placement = self.buckets.placement(vnode.keyspace);
         placement.is_some_and(|p| p.covers(vnode.partition, me, exchanged))
     }
 
@@ -115,7 +115,7 @@ impl NodeContext {
         // Include the replicas of all older live layouts. Hints for a replica that leaves may have
         // been handed to the replica that took its place.
         let changes = self.layouts.known().changes.len();
-        let placement = self.buckets.placement(vnode.set).into_iter();
+        let placement = self.buckets.placement(vnode.keyspace).into_iter();
         let older = placement.flat_map(|p| p.writers(vnode.partition).take(changes).flatten());
         let left = older.filter(|replica| !replica.is_dead && replica.node != me);
         let mut left: BTreeSet<NodeId> = left.map(|replica| replica.node).collect();
@@ -148,7 +148,7 @@ impl NodeContext {
     }
 
     fn will_hold(&self, node: NodeId, vnode: VnodeId) -> bool {
-        let placement = self.buckets.placement(vnode.set);
+        let placement = self.buckets.placement(vnode.keyspace);
         let newest = placement.map_or(&[][..], |p| p.newest(vnode.partition));
         newest.iter().any(|replica| replica.node == node)
     }
@@ -161,7 +161,7 @@ impl NodeContext {
     /// Whether a vnode is new on a node, and the node has not reported yet that it is bootstrapped.
     pub(crate) fn is_new_on(&self, vnode: VnodeId, node: NodeId) -> bool {
         let changes = &self.layouts.known().changes;
-        let placement = self.buckets.placement(vnode.set);
+        let placement = self.buckets.placement(vnode.keyspace);
         let Some(placement) = placement.filter(|_| !changes.is_empty()) else {
             return false;
         };
@@ -173,8 +173,8 @@ impl NodeContext {
 
     /// Marks the vnodes that these layouts give to this node as incomplete. Call this before the
     /// layouts are stored, so that the marks survive a crash too. Call it again before they are
-    /// used, because this node may know more replica sets by then.
-    pub(crate) fn mark_gained_vnodes(&mut self, layouts: &Layouts) {
+    /// used, because this node may know more keyspaces by then.
+    pub(crate) fn mark_gained_vnodes(&mut self, layouts: &LayoutView) {
         if layouts.version() <= self.layouts.version() {
             return;
         }
@@ -202,19 +202,19 @@ impl NodeContext {
         self.complete_recovered_vnodes();
     }
 
-    /// Handles a replica set that is new to this node. This node may have lost data of the set. Or
+    /// Handles a keyspace that is new to this node. This node may have lost data of the set. Or
     /// other nodes may have stored data in it during the layout change.
     ///
     /// The second case is impossible if this node has already reported that it is bootstrapped.
-    /// Before that, it had compared bucket tables with every node of the old layout. So the replica
-    /// set was created later, and all its writes have met their quorums in the new layout.
-    pub(crate) fn on_new_set(&mut self, set: ReplicaSetId) {
+    /// Before that, it had compared bucket tables with every node of the old layout. So the
+    /// keyspace was created later, and all its writes have met their quorums in the new layout.
+    pub(crate) fn on_new_keyspace(&mut self, keyspace: KeyspaceId) {
         self.update_staying_vnodes();
         let me = self.config.me;
         // The cluster's own set is new at its first write, which may come long after a loss. If the
         // set had data before the loss, the comparison of bucket tables would have shown it.
-        let placement = self.buckets.placement(set);
-        let is_first_write = placement.is_some_and(|p| p.replica_set().is_of_cluster())
+        let placement = self.buckets.placement(keyspace);
+        let is_first_write = placement.is_some_and(|p| p.keyspace().is_of_cluster())
             && self.may(Permission::Coordinate);
         // After vote recovery, this node knows every set that existed before the loss.
         let has_lost_state =
@@ -222,9 +222,9 @@ impl NodeContext {
         let change = self.layouts.change();
         if has_lost_state || change.is_some_and(|c| !c.bootstrapped.contains(&me)) {
             let mut own = self.own_vnodes();
-            own.retain(|v| v.set == set && (has_lost_state || self.is_new_on(*v, me)));
+            own.retain(|v| v.keyspace == keyspace && (has_lost_state || self.is_new_on(*v, me)));
             self.mark_incomplete(&own);
-            self.new_sets.push(set);
+            self.new_keyspaces.push(keyspace);
         }
     }
 
@@ -240,7 +240,7 @@ impl NodeContext {
         let throttle = self.layouts.throttle().bytes_per_second;
         let rate = |configured| throttle.filter(|b| *b > 0).unwrap_or(configured).max(1);
         BootstrapRates {
-            within_region: rate(self.config.limits.copy_bytes_per_second),
+            within_region: rate(self.config.limits.stream_bytes_per_second),
             between_regions: rate(self.config.limits.bootstrap_bytes_per_second),
         }
     }

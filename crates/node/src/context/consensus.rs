@@ -4,15 +4,15 @@
 use std::time::Duration;
 
 use quorate_protocol::{
-    AcceptorRow, Backoff, BucketId, ConsensusRequest, Get, LogEntry, Merge, Options, Phase,
-    Proposal, Quorum, Refusal, ReplicaReply, Route, VnodeId, Vote,
+    AcceptorRow, Backoff, BucketId, ConsensusRequest, Get, LogEntry, MergeRequest, Options, Phase,
+    Proposal, Quorum, Rejection, ReplicaReply, Route, VnodeId, Vote,
 };
 use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::cluster::clocks::ClockState;
 use crate::cluster::quorum::{QuorumSpec, QuorumState, ReplicaNode};
-use crate::context::parked::Work;
+use crate::context::parked::ParkedWork;
 use crate::context::{NodeContext, Waiter};
 use crate::permissions::Permission;
 use crate::time::Time;
@@ -26,16 +26,16 @@ fn majority_of(replicas: &[ReplicaNode]) -> QuorumSpec {
 
 impl NodeContext {
     pub(crate) fn is_linearizable(&self, vnode: VnodeId) -> bool {
-        let placement = self.buckets.placement(vnode.set);
+        let placement = self.buckets.placement(vnode.keyspace);
         placement.is_some_and(|placement| placement.is_linearizable())
     }
 
     /// The quorum of a round: a majority in each live layout (rule L11).
     ///
     /// # Errors
-    /// A refusal, if the reachable nodes cannot meet it.
-    pub(crate) fn consensus_quorum(&self, vnode: VnodeId) -> Result<QuorumSpec, Refusal> {
-        let placement = self.buckets.placement(vnode.set).into_iter();
+    /// A rejection, if the reachable nodes cannot meet it.
+    pub(crate) fn consensus_quorum(&self, vnode: VnodeId) -> Result<QuorumSpec, Rejection> {
+        let placement = self.buckets.placement(vnode.keyspace).into_iter();
         let layouts = placement.flat_map(|placement| placement.writers(vnode.partition));
         let majorities = layouts.filter(|all| !all.is_empty()).map(majority_of);
         let quorum = majorities.fold(QuorumSpec::default(), QuorumSpec::and);
@@ -43,11 +43,11 @@ impl NodeContext {
         Ok(quorum)
     }
 
-    /// Refuses unless this node may be the proposer of a vnode now.
-    pub(crate) fn check_may_propose(&self, vnode: VnodeId) -> Result<(), Refusal> {
+    /// Rejects unless this node may be the proposer of a vnode now.
+    pub(crate) fn check_may_propose(&self, vnode: VnodeId) -> Result<(), Rejection> {
         if !self.is_replica(vnode) {
             let version = self.layouts.version();
-            return Err(Refusal::WrongLayout { version });
+            return Err(Rejection::WrongLayout { version });
         }
         self.replica.check(Permission::ProposeInVnode, vnode)?;
         let backoff = self.proposer_backoffs.get(&vnode);
@@ -58,25 +58,25 @@ impl NodeContext {
         } else {
             return self.check_clock();
         };
-        Err(Refusal::Recovering(why.to_owned()))
+        Err(Rejection::Recovering(why.to_owned()))
     }
 
-    /// Refuses if this node's disk is nearly full, and another replica with room is up. That one
+    /// Rejects if this node's disk is nearly full, and another replica with room is up. That one
     /// should be the owner. Otherwise gets and puts would move the ownership back and forth.
-    pub(crate) fn check_room_to_own(&self, vnode: VnodeId) -> Result<(), Refusal> {
-        let placement = self.buckets.placement(vnode.set).into_iter();
+    pub(crate) fn check_owner_space(&self, vnode: VnodeId) -> Result<(), Rejection> {
+        let placement = self.buckets.placement(vnode.keyspace).into_iter();
         let mut readers = placement.flat_map(|placement| placement.readers(vnode.partition));
-        let has_room = |replica: &ReplicaNode| {
+        let has_capacity = |replica: &ReplicaNode| {
             let peer = self.peers.get(&replica.node);
             peer.is_some_and(|peer| peer.up && peer.full.is_none())
         };
-        if self.replica.is_full() && readers.any(has_room) {
-            self.replica.check_room()?;
+        if self.replica.is_full() && readers.any(has_capacity) {
+            self.replica.check_space()?;
         }
         Ok(())
     }
 
-    /// Another proposer has preempted this one. If the rival may be out of reach, ownership cannot
+    /// Another proposer has preempted this one. If the rival may be unreachable, ownership cannot
     /// end the duel. Then this node backs off, and this function returns true.
     pub(crate) fn back_off_from_duel(&mut self, vnode: VnodeId) -> bool {
         if self.primaries(vnode).iter().all(|node| self.is_up(*node)) {
@@ -98,30 +98,32 @@ impl NodeContext {
             let began = self.exchanged_with_intact.get(&(vnode, node));
             node == self.config.me || began.is_some_and(|at| *at >= since)
         };
-        self.buckets.placement(vnode.set).is_some_and(|placement| {
-            let majority = majority_of(placement.readers_with_dead(vnode.partition));
-            majority.quorum_state(has_exchanged, |_| false) == QuorumState::Reached
-        })
+        self.buckets
+            .placement(vnode.keyspace)
+            .is_some_and(|placement| {
+                let majority = majority_of(placement.readers_with_dead(vnode.partition));
+                majority.quorum_state(has_exchanged, |_| false) == QuorumState::Reached
+            })
     }
 
     /// Replies to another node's proposer.
     pub(crate) fn on_consensus(&mut self, waiter: Waiter, asked: &ConsensusRequest) {
         match self.vote_for_peer(asked) {
             Ok(vote) => self.send_vote(asked.vnode, vote, waiter),
-            Err(refusal) => self.reply(waiter, ReplicaReply::Refused(refusal)),
+            Err(rejection) => self.reply(waiter, ReplicaReply::Rejected(rejection)),
         }
     }
 
-    fn vote_for_peer(&mut self, asked: &ConsensusRequest) -> Result<Vote, Refusal> {
+    fn vote_for_peer(&mut self, asked: &ConsensusRequest) -> Result<Vote, Rejection> {
         let state = self.vnode_state(asked.vnode);
         self.replica
-            .standing()
+            .member_state()
             .check_for(Permission::VoteInVnode, state)?;
-        let stale = |id: &BucketId| self.buckets.reject_stale(*id, asked.vnode.set);
+        let stale = |id: &BucketId| self.buckets.reject_stale(*id, asked.vnode.keyspace);
         if let Phase::Accept { buckets, .. } = &asked.phase
-            && let Some(refusal) = buckets.iter().find_map(stale)
+            && let Some(rejection) = buckets.iter().find_map(stale)
         {
-            return Err(refusal);
+            return Err(rejection);
         }
         if let Phase::Accept {
             proposal,
@@ -135,7 +137,7 @@ impl NodeContext {
             if *uses_reserve {
                 self.replica.check_backlog()?;
             } else {
-                self.replica.check_room()?;
+                self.replica.check_space()?;
             }
             self.merge_chosen(asked.vnode, asked.chosen())?;
         }
@@ -163,7 +165,12 @@ impl NodeContext {
         if !adopted.log.is_empty()
             && let Some(wait) = self.wait_for_rows(adopted.changes().count(), || None, rows)
         {
-            self.park(Work::AdoptedLog(vnode), wait, 0, self.now.after(timeout));
+            self.park(
+                ParkedWork::AdoptedLog(vnode),
+                wait,
+                0,
+                self.now.after(timeout),
+            );
             return true;
         }
         false
@@ -174,15 +181,15 @@ impl NodeContext {
         &mut self,
         vnode: VnodeId,
         entries: &[LogEntry],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         for entry in entries {
             let mut changes = entry.changes.clone();
-            changes.retain(|change| !self.buckets.is_over(change.bucket, vnode.set));
+            changes.retain(|change| !self.buckets.is_over(change.bucket, vnode.keyspace));
             if !changes.iter().all(|c| self.buckets.is_named(c.bucket)) {
                 let why = "the consensus log references an unknown bucket";
-                return Err(Refusal::Recovering(why.to_owned()));
+                return Err(Rejection::Recovering(why.to_owned()));
             }
-            self.replica.merge_chosen(&Merge {
+            self.replica.merge_chosen(&MergeRequest {
                 vnode,
                 changes,
                 durable: true,
@@ -201,7 +208,7 @@ impl NodeContext {
             let Some(row) = self.replica.acceptor_row(vnode) else {
                 continue;
             };
-            let is_stale = |bucket| self.buckets.reject_stale(bucket, vnode.set).is_some();
+            let is_stale = |bucket| self.buckets.reject_stale(bucket, vnode.keyspace).is_some();
             let live = row.accepted.changes().find(|one| !is_stale(one.bucket));
             if let Some(change) = live {
                 let key = String::from_utf8_lossy(&change.key);

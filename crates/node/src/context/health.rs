@@ -45,7 +45,7 @@ const REPORT_LIFETIME: Duration = Duration::from_secs(30);
 const RELAPSE_ROUNDS: u32 = 120;
 
 /// The thresholds of one symptom, in rounds.
-struct Rule {
+struct SymptomThresholds {
     symptom: Symptom,
     /// The bad rounds that raise a suspicion, and that confirm it.
     suspect_at: u32,
@@ -58,7 +58,7 @@ struct Rule {
 }
 
 /// A congested link may recover only because its node is avoided. So the probation backs off.
-const SLOW: Rule = Rule {
+const SLOW: SymptomThresholds = SymptomThresholds {
     symptom: Symptom::Slow,
     suspect_at: 3,
     confirm_at: 6,
@@ -67,18 +67,18 @@ const SLOW: Rule = Rule {
     doublings_max: 3,
 };
 
-const SLOW_LINK: Rule = Rule {
+const SLOW_LINK: SymptomThresholds = SymptomThresholds {
     symptom: Symptom::SlowLink,
     ..SLOW
 };
 
-const SYNCS_HANG: Rule = Rule {
+const SYNCS_HANG: SymptomThresholds = SymptomThresholds {
     symptom: Symptom::SyncsHang,
     doublings_max: 0,
     ..SLOW
 };
 
-const FLAPPING: Rule = Rule {
+const FLAPPING: SymptomThresholds = SymptomThresholds {
     symptom: Symptom::Flapping,
     suspect_at: 2,
     confirm_at: 4,
@@ -95,16 +95,16 @@ const READS_HANG: Suspicion = Suspicion {
 
 /// Hysteresis for one symptom of one node, as in flap damping (RFC 2439).
 #[derive(Debug, Default)]
-struct Damper {
+struct FlapDamper {
     bad_rounds: u32,
     /// The good rounds since the last bad one.
     good_rounds: u32,
     doublings: u32,
 }
 
-impl Damper {
+impl FlapDamper {
     /// Counts a round. Returns the suspicion that holds afterwards.
-    fn count(&mut self, rule: &Rule, is_bad: bool) -> Option<Suspicion> {
+    fn count(&mut self, rule: &SymptomThresholds, is_bad: bool) -> Option<Suspicion> {
         let was_suspected = self.bad_rounds >= rule.suspect_at;
         if is_bad {
             self.bad_rounds = rule.confirm_at.min(self.bad_rounds + 1);
@@ -134,7 +134,7 @@ impl Damper {
 struct Probe {
     id: RequestId,
     sent_at: Time,
-    answered_at: Option<Time>,
+    responded_at: Option<Time>,
 }
 
 /// What this node observes of another one, and hears from it.
@@ -148,9 +148,9 @@ pub(crate) struct PeerHealth {
     remote_delay: Option<Duration>,
     /// Whether its connection was lost in this round, without a planned stop.
     was_lost: bool,
-    slow: Damper,
-    slow_link: Damper,
-    flapping: Damper,
+    slow: FlapDamper,
+    slow_link: FlapDamper,
+    flapping: FlapDamper,
     suspicion: Option<Suspicion>,
     report: HealthReport,
     reported_at: Time,
@@ -162,13 +162,13 @@ impl PeerHealth {
         self.probe.get_or_insert(Probe {
             id,
             sent_at,
-            answered_at: None,
+            responded_at: None,
         });
     }
 
     pub(crate) fn on_reply(&mut self, id: RequestId, now: Time) {
         if let Some(probe) = self.probe.as_mut().filter(|probe| probe.id == id) {
-            probe.answered_at = Some(now);
+            probe.responded_at = Some(now);
         }
     }
 
@@ -187,19 +187,19 @@ impl PeerHealth {
 
 /// What this node observes of itself, and the result of all votes.
 #[derive(Debug, Default)]
-pub(crate) struct Health {
+pub(crate) struct HealthMonitor {
     next_round_at: Time,
     /// The oldest commit that waited for the disk in the last round.
     oldest_commit_at: Option<Time>,
     /// The median delay of the last round's probes.
     median_delay: Option<Duration>,
-    syncs: Damper,
+    syncs: FlapDamper,
     suspicion: Option<Suspicion>,
     suspected: SmallMap<NodeId, Suspicion>,
     avoided: Vec<NodeId>,
 }
 
-impl Health {
+impl HealthMonitor {
     /// Whether a node is the last choice for all requests.
     pub(crate) fn avoids(&self, node: NodeId) -> bool {
         self.avoided.contains(&node)
@@ -271,7 +271,7 @@ impl NodeContext {
         for (node, peer) in self.peers.iter_mut() {
             let (health, is_near) = (&mut peer.health, near.contains(&node));
             let probe = health.probe.take().filter(|_| monitored.contains(node));
-            let delay = probe.map(|probe| probe.answered_at.unwrap_or(now).since(probe.sent_at));
+            let delay = probe.map(|probe| probe.responded_at.unwrap_or(now).since(probe.sent_at));
             health.delay = delay.filter(|_| is_near);
             health.remote_delay = delay.filter(|_| !is_near);
             delays.extend(health.delay);
@@ -452,14 +452,14 @@ mod tests {
     use super::*;
 
     /// Raises a suspicion. Returns the number of good rounds that end it.
-    fn probation(damper: &mut Damper) -> usize {
+    fn probation(damper: &mut FlapDamper) -> usize {
         while damper.count(&SLOW, true).is_none() {}
         1 + std::iter::from_fn(|| damper.count(&SLOW, false)).count()
     }
 
     #[test]
     fn each_relapse_doubles_the_probation_until_the_node_is_stable() {
-        let mut damper = Damper::default();
+        let mut damper = FlapDamper::default();
         assert_eq!(
             [(); 5].map(|()| probation(&mut damper)),
             [5, 10, 20, 40, 40]
@@ -470,7 +470,7 @@ mod tests {
 
     #[test]
     fn short_stalls_do_not_add_up() {
-        let mut damper = Damper::default();
+        let mut damper = FlapDamper::default();
         assert!((0..100).all(|round| damper.count(&SLOW, round % 4 < 2).is_none()));
     }
 }

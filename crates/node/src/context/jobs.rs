@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_protocol::{
-    Header, Refusal, ReplicaRequest, RequestId, RootRequest, StreamRequest, VnodeId,
+    Header, Rejection, ReplicaRequest, RequestId, RootRequest, StreamRequest, VnodeId,
 };
 use quorate_ring::NodeId;
 
@@ -21,7 +21,7 @@ use crate::context::{NodeContext, Waiter};
 use crate::replica::deletion::bucket_purge::BucketPurgeJob;
 use crate::replica::deletion::vnode_cleanup::CleanupJob;
 use crate::replica::merkle::roots::RootsJob;
-use crate::replica::merkle::trees::PartsJob;
+use crate::replica::merkle::trees::RangeHashJob;
 use crate::replica::prefetch::Prefetch;
 use crate::replica::read::scan::ScanJob;
 use crate::replica::recovery::rebuild::RebuildJob;
@@ -31,7 +31,7 @@ use crate::time::Time;
 /// writes. The usual causes, such as too many open files, last for seconds.
 pub(crate) const DISK_PAUSE: Duration = Duration::from_millis(200);
 
-/// The maximum number of jobs for which clients wait. The node refuses more, so that the accepted
+/// The maximum number of jobs for which clients wait. The node rejects more, so that the accepted
 /// ones end in time. Each job holds up to a few megabytes.
 const JOBS_MAX: usize = 32;
 
@@ -55,7 +55,7 @@ pub(crate) enum Job {
     /// Returns the root hashes of the Merkle trees of several vnodes, after loading the trees.
     Roots(RootsJob),
     /// Returns parts of a vnode's Merkle tree.
-    Parts(WorkClass, PartsJob),
+    Parts(WorkClass, RangeHashJob),
     /// Merges records that another replica has sent.
     Reconcile(WorkClass, ReconcileJob),
     /// Returns the next records of a stream.
@@ -68,7 +68,7 @@ pub(crate) enum Job {
     /// Does one slice of the scrub.
     Scrub,
     /// Computes the sums of the Merkle trees of these vnodes.
-    LoadSums(Vec<VnodeId>),
+    LoadHashes(Vec<VnodeId>),
     /// Deletes residual tombstones that are not needed any more.
     TrimResidual,
     /// Counts the keys with tombstones, for the status.
@@ -85,9 +85,11 @@ impl Job {
             Job::Scan(scan) if scan.is_bulk() => WorkClass::BulkScan,
             Job::Scan(_) => WorkClass::Listing,
             Job::PurgeBucket(_) | Job::Cleanup(_) => WorkClass::Deletion,
-            Job::Root(_) | Job::Roots(_) | Job::Stream(_) | Job::LoadSums(_) | Job::Rebuild(_) => {
-                WorkClass::Repair
-            }
+            Job::Root(_)
+            | Job::Roots(_)
+            | Job::Stream(_)
+            | Job::LoadHashes(_)
+            | Job::Rebuild(_) => WorkClass::Repair,
             Job::Parts(class, _)
             | Job::Reconcile(class, _)
             | Job::Merge(class, _)
@@ -132,7 +134,7 @@ impl QueuedJob {
 
 /// The jobs of a node.
 #[derive(Debug, Default)]
-pub(crate) struct Jobs {
+pub(crate) struct JobQueue {
     /// The queue. The first job gets the next slice.
     pub(crate) queue: VecDeque<QueuedJob>,
     /// The purges of dropped buckets that wait for the current purge to end. Only one purge is in
@@ -142,7 +144,7 @@ pub(crate) struct Jobs {
     backoff_until: Time,
 }
 
-impl Jobs {
+impl JobQueue {
     /// When a job can do its next slice. `None` while it waits for a prefetch.
     fn due_at(&self, queued: &QueuedJob) -> Option<Time> {
         let at = queued.job.is_maintenance().then_some(self.backoff_until);
@@ -162,7 +164,7 @@ impl Jobs {
     }
 
     /// Drops the jobs that are past their deadline. Returns who waits for them. These must be
-    /// refused now, because another node may have a longer timeout.
+    /// rejected now, because another node may have a longer timeout.
     pub(crate) fn drop_expired(&mut self, now: Time) -> Vec<Waiter> {
         let is_expired = |queued: &QueuedJob| queued.deadline <= now;
         let expired = self.queue.iter().filter(|queued| is_expired(queued));
@@ -189,7 +191,7 @@ impl Jobs {
             Job::Parts(_, parts) => is_held(parts.vnode()),
             Job::Reconcile(_, reconcile) => is_held(reconcile.vnode()),
             // A new job continues, with the vnodes that this node holds now.
-            Job::LoadSums(_) => false,
+            Job::LoadHashes(_) => false,
             // A `Merge` ends when its exchange is broken off.
             Job::Scan(_)
             | Job::PurgeBucket(_)
@@ -254,13 +256,13 @@ impl NodeContext {
     /// Accepts a job. Its reply goes to `waiter`, if the job is done before the deadline.
     ///
     /// # Errors
-    /// [`Refusal::Overloaded`], if there are too many jobs already.
+    /// [`Rejection::Overloaded`], if there are too many jobs already.
     pub(crate) fn add_job(
         &mut self,
         waiter: Option<Waiter>,
         deadline: Time,
         job: Job,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let is_maintenance = job.is_maintenance();
         let jobs_max = if is_maintenance {
             MAINTENANCE_JOBS_MAX
@@ -278,7 +280,7 @@ impl NodeContext {
         let is_full =
             alike.count() >= jobs_max || (is_deferred && deferred.count() >= DEFERRED_JOBS_MAX);
         if waiter.is_some() && is_full {
-            return Err(Refusal::Overloaded);
+            return Err(Rejection::Overloaded);
         }
         self.jobs
             .queue
@@ -295,6 +297,6 @@ impl NodeContext {
     /// Drops the job of a request of this node that has ended.
     pub(crate) fn forget_own_job(&mut self, id: RequestId) {
         self.jobs
-            .forget(|waiter| matches!(waiter, Waiter::Own(of) if *of == id));
+            .forget(|waiter| matches!(waiter, Waiter::Local(of) if *of == id));
     }
 }

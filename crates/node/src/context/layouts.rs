@@ -2,66 +2,67 @@
 //!
 //! Two nodes first send each other only the names of the layouts that they know. They send whole
 //! layouts only if one of them does not know all names. Such an exchange begins, for example, when
-//! a heartbeat (`CommitReport`) shows that two nodes know different layouts, or when a node refuses
+//! a heartbeat (`CommitReport`) shows that two nodes know different layouts, or when a node rejects
 //! a request because of its layout.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_protocol::{
-    KnownLayouts, LayoutReply, LayoutRequest, LiveLayouts, PastLayout, Refusal, ReplicaReply,
-    ReplicaRequest,
+    KnownLayouts, LayoutHistoryEntry, LayoutReply, LayoutRequest, LiveLayouts, Rejection,
+    ReplicaReply, ReplicaRequest,
 };
 use quorate_ring::{Layout, NodeId, NodeSpec};
 
 use crate::api::Event;
 use crate::cluster::latency::Distance;
-use crate::cluster::layouts::Layouts;
-use crate::cluster::monitoring::Monitoring;
+use crate::cluster::layouts::LayoutView;
+use crate::cluster::monitoring::MonitoringTopology;
 use crate::context::{NodeContext, Peer, Waiter};
-use crate::levels;
+use crate::feature_levels;
 use crate::replica::metadata::LayoutHistoryUpdate;
-use crate::replica::recovery::rollback::Verifiers;
+use crate::replica::recovery::rollback::VerifierSet;
 
 impl NodeContext {
     /// Marks the data of this node with the level of a layout, before the layout is stored.
-    /// Versions that do not know the level then refuse the data.
+    /// Versions that do not know the level then reject the data.
     ///
     /// # Errors
     /// If this version does not know the level either, or if the disk cannot be written. The layout
     /// must not be stored then.
-    pub(crate) fn mark_level(&mut self, layout: &Layout) -> Result<(), ()> {
-        let level = levels::find(self.config.levels, layout.level()).map_err(drop)?;
-        self.replica.mark_level(level).map_err(drop)
+    pub(crate) fn mark_feature_level(&mut self, layout: &Layout) -> Result<(), ()> {
+        let level = feature_levels::find(self.config.feature_levels, layout.feature_level())
+            .map_err(drop)?;
+        self.replica.mark_feature_level(level).map_err(drop)
     }
 
     // ---- Sharing layouts with other nodes ----
 
-    /// Tells another node which layouts this one knows. The other node answers with the layouts
+    /// Tells another node which layouts this one knows. The other node responds with the layouts
     /// that it knows. Both send only the names of layouts. If one of them does not know all of
     /// these names, whole layouts are sent next.
-    pub(crate) fn tell_layouts(&mut self, node: NodeId) {
-        self.layouts_told_at.insert(node, self.now);
+    pub(crate) fn announce_layouts(&mut self, node: NodeId) {
+        self.layouts_sent_at.insert(node, self.now);
         let named = Box::new(self.layouts.named().clone());
-        self.send_layout_request(node, LayoutRequest::Name(named));
+        self.send_layout_request(node, LayoutRequest::Summary(named));
     }
 
-    /// Like [`NodeContext::tell_layouts`], with whole layouts instead of names.
-    pub(crate) fn tell_whole_layouts(&mut self, node: NodeId) {
-        self.layouts_told_at.insert(node, self.now);
+    /// Like [`NodeContext::announce_layouts`], with whole layouts instead of names.
+    pub(crate) fn announce_full_layouts(&mut self, node: NodeId) {
+        self.layouts_sent_at.insert(node, self.now);
         let known = self.layouts.known().clone();
         self.send_layouts(node, &known);
     }
 
     /// Another node has replied with its own layouts.
     pub(crate) fn on_layouts_received(&mut self, from: NodeId) {
-        self.layouts_told_at.remove(&from);
+        self.layouts_sent_at.remove(&from);
     }
 
     /// Sends whole layouts to a node.
     pub(crate) fn send_layouts(&mut self, node: NodeId, known: &LiveLayouts) {
         let told = Box::new(known.clone());
-        self.send_layout_request(node, LayoutRequest::Tell(told));
+        self.send_layout_request(node, LayoutRequest::Announce(told));
     }
 
     fn send_layout_request(&mut self, node: NodeId, asked: LayoutRequest) {
@@ -79,15 +80,15 @@ impl NodeContext {
 
     /// The history update that adds the layouts newer than `before`, with the current time. It also
     /// adds the newest layout of `before` if the history lacks it.
-    pub(crate) fn history_update(&self, before: &Layouts) -> LayoutHistoryUpdate {
+    pub(crate) fn history_update(&self, before: &LayoutView) -> LayoutHistoryUpdate {
         let mut added = Vec::new();
         let mut put = |layout: &Layout, since_s: u64, dead: BTreeSet<NodeId>| {
-            added.push(PastLayout {
+            added.push(LayoutHistoryEntry {
                 version: layout.version(),
                 since_s,
                 nodes: layout.nodes().to_vec(),
                 dead,
-                level: layout.level(),
+                feature_level: layout.feature_level(),
                 altered_sets: layout.altered_sets().clone(),
             });
         };
@@ -114,17 +115,17 @@ impl NodeContext {
     }
 
     /// What this node knows of layouts, for operators.
-    pub(crate) fn known_layouts(&self) -> Result<KnownLayouts, Refusal> {
+    pub(crate) fn known_layouts(&self) -> Result<KnownLayouts, Rejection> {
         let history = self.replica.layout_history();
         let mut history = history.map_err(|e| crate::replica::unreadable(&e))?;
         if history.is_empty() {
             let first = self.layouts.newest();
-            history.push(PastLayout {
+            history.push(LayoutHistoryEntry {
                 version: first.version(),
                 since_s: 0,
                 nodes: first.nodes().to_vec(),
                 dead: BTreeSet::new(),
-                level: first.level(),
+                feature_level: first.feature_level(),
                 altered_sets: first.altered_sets().clone(),
             });
         }
@@ -132,14 +133,14 @@ impl NodeContext {
             node: self.name_of(self.config.me),
             live: self.layouts.known().clone(),
             history,
-            sets: self.buckets.named_sets(),
+            keyspaces: self.buckets.named_keyspaces(),
         })
     }
 
     /// Tells every connected node which layouts this one knows.
-    pub(crate) fn tell_all_layouts(&mut self) {
+    pub(crate) fn broadcast_layouts(&mut self) {
         for node in self.reachable.clone() {
-            self.tell_layouts(node);
+            self.announce_layouts(node);
         }
     }
 
@@ -155,17 +156,17 @@ impl NodeContext {
                 ..Peer::new(distance)
             });
         }
-        self.monitoring = Monitoring::new(&self.layouts, me);
+        self.monitoring = MonitoringTopology::new(&self.layouts, me);
         if self.config.maintenance {
             let verifiers = self.verifiers();
             self.replica.set_verifiers(verifiers);
         }
-        self.update_standing();
+        self.update_member_state();
     }
 
-    /// The nodes whose answers verify this one (rule R2). Nodes that are only in later layouts may
-    /// never have heard of it. Nodes on its machine may have been rolled back together with it.
-    fn verifiers(&self) -> Verifiers {
+    /// The nodes whose responses verify this one (rule R2). Nodes that are only in later layouts
+    /// may never have heard of it. Nodes on its machine may have been rolled back together with it.
+    fn verifiers(&self) -> VerifierSet {
         let (layouts, me) = (&self.layouts, self.config.me);
         let machine = layouts.node(me).map(NodeSpec::machine_name);
         let nodes = layouts.current().nodes().iter();
@@ -177,27 +178,27 @@ impl NodeContext {
         let members =
             BTreeSet::from_iter(others.map(|n| n.id).filter(|node| !layouts.is_dead(*node)));
         let witnesses = Some(self.monitoring.witnesses()).filter(|all| !members.is_subset(all));
-        Verifiers {
+        VerifierSet {
             witnesses: witnesses.cloned().unwrap_or_default(),
             members,
             near: near.collect(),
         }
     }
 
-    // ---- Requests refused because of the layout ----
+    // ---- Requests rejected because of the layout ----
 
-    /// Another node refused a request, because the two nodes know different layouts. They tell each
-    /// other which layouts they know. Then the request is sent again, see
+    /// Another node rejected a request, because the two nodes know different layouts. They tell
+    /// each other which layouts they know. Then the request is sent again, see
     /// [`crate::Node::on_layout_state`].
     pub(crate) fn on_wrong_layout(&mut self, from: NodeId) {
         if from == self.config.me {
             return; // This node has nothing new to tell itself.
         }
         self.emit(Event::WrongLayout);
-        // One message is enough, even if the node refuses many requests at the same time.
-        let since = self.layouts_told_at.get(&from);
-        if since.is_none_or(|at| self.now.since(*at) >= TELL_AGAIN) {
-            self.tell_layouts(from);
+        // One message is enough, even if the node rejects many requests at the same time.
+        let since = self.layouts_sent_at.get(&from);
+        if since.is_none_or(|at| self.now.since(*at) >= RESEND_INTERVAL) {
+            self.announce_layouts(from);
         }
     }
 }
@@ -205,5 +206,5 @@ impl NodeContext {
 /// How many layouts a node remembers.
 pub(crate) const HISTORY_MAX: u64 = 100;
 
-/// A message about layouts without an answer counts as lost after this time.
-pub(crate) const TELL_AGAIN: Duration = Duration::from_millis(300);
+/// A message about layouts without a response counts as lost after this time.
+pub(crate) const RESEND_INTERVAL: Duration = Duration::from_millis(300);

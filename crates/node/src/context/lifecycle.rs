@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_protocol::{
-    BucketId, HandshakeRequest, HandshakeResponse, LifecycleState, MaintenanceRequest, Refusal,
+    BucketId, HandshakeRequest, HandshakeResponse, LifecycleState, MaintenanceRequest, Rejection,
 };
 use quorate_ring::NodeId;
 use quorate_storage::CommitSeq;
@@ -23,10 +23,10 @@ use quorate_storage::CommitSeq;
 use crate::api::{Event, StartCommand};
 use crate::config::LossCause;
 use crate::context::NodeContext;
-use crate::context::pending_requests::Purpose;
-use crate::permissions::{Permission, Role, Standing};
-use crate::replica::merkle::sums::is_own_bucket;
-use crate::replica::metadata::{LifecycleRow, Origin};
+use crate::context::pending_requests::RequestPurpose;
+use crate::permissions::{MemberState, Permission, Role};
+use crate::replica::merkle::hashes::is_own_bucket;
+use crate::replica::metadata::{DataDirOrigin, LifecycleRow};
 use crate::time::Time;
 
 /// For how long the first founder admits further founders after it has admitted one. Waiting nodes
@@ -54,7 +54,7 @@ impl Lifecycle {
     pub(crate) fn new(stored: Option<LifecycleRow>, random_id: u64) -> Self {
         let row = stored.unwrap_or(LifecycleRow {
             directory: random_id,
-            origin: Origin::Empty,
+            origin: DataDirOrigin::Empty,
             synced_after_losses: None,
             recovered_after_losses: None,
             amnesia_up_to: 0,
@@ -70,7 +70,10 @@ impl Lifecycle {
     }
 
     fn is_intact(&self) -> bool {
-        matches!(self.row.origin, Origin::Intact | Origin::FirstFounder)
+        matches!(
+            self.row.origin,
+            DataDirOrigin::Intact | DataDirOrigin::FirstFounder
+        )
     }
 }
 
@@ -87,17 +90,17 @@ impl NodeContext {
     // ---- The current state ----
 
     pub(crate) fn state(&self) -> LifecycleState {
-        self.replica.standing().state
+        self.replica.member_state().state
     }
 
     /// Whether this node has a permission that concerns no vnode.
     pub(crate) fn may(&self, permission: Permission) -> bool {
-        self.replica.standing().allows(permission)
+        self.replica.member_state().allows(permission)
     }
 
     /// Like [`NodeContext::may`], with the reason of a denial.
-    pub(crate) fn check(&self, permission: Permission) -> Result<(), Refusal> {
-        self.replica.standing().check(permission)
+    pub(crate) fn check(&self, permission: Permission) -> Result<(), Rejection> {
+        self.replica.member_state().check(permission)
     }
 
     /// Whether this node has learned the layouts and the bucket table since it last lost state.
@@ -141,7 +144,7 @@ impl NodeContext {
     }
 
     /// Derives the state and the role. Call this whenever one of their inputs has changed.
-    pub(crate) fn update_standing(&mut self) {
+    pub(crate) fn update_member_state(&mut self) {
         let state = if self.has_learned_cluster() {
             let limit = self
                 .amnesia_up_to()
@@ -153,7 +156,7 @@ impl NodeContext {
             LifecycleState::Waiting
         };
         let role = self.role();
-        self.replica.set_standing(Standing { state, role });
+        self.replica.set_member_state(MemberState { state, role });
     }
 
     /// Whether the latest transition is on disk.
@@ -167,18 +170,18 @@ impl NodeContext {
     fn update_lifecycle_row(&mut self, change: impl FnOnce(&mut LifecycleRow)) {
         change(&mut self.lifecycle.row);
         self.lifecycle.stored_at = Some(self.replica.store_lifecycle(&self.lifecycle.row));
-        self.update_standing();
+        self.update_member_state();
     }
 
     // ---- Starts and operator commands ----
 
     /// Applies what the driver knows about the data directory. Returns whether state was lost.
     pub(crate) fn begin_lifecycle(&mut self) -> bool {
-        let is_empty = self.lifecycle.row.origin == Origin::Empty;
+        let is_empty = self.lifecycle.row.origin == DataDirOrigin::Empty;
         if self.config.loss == Some(LossCause::Restored) {
-            self.update_lifecycle_row(|row| row.origin = Origin::Restored);
+            self.update_lifecycle_row(|row| row.origin = DataDirOrigin::Restored);
         } else if is_empty && self.config.is_founder {
-            self.become_founder(Origin::Intact);
+            self.become_founder(DataDirOrigin::Intact);
         } else if is_empty {
             // Stores the directory id. A crash changes nothing: the peers tell what it has lost.
             self.update_lifecycle_row(|_| {});
@@ -187,7 +190,7 @@ impl NodeContext {
         self.config.loss.is_some()
     }
 
-    fn become_founder(&mut self, origin: Origin) {
+    fn become_founder(&mut self, origin: DataDirOrigin) {
         self.update_lifecycle_row(|row| {
             row.origin = origin;
             row.recovered_after_losses = Some(0);
@@ -196,7 +199,7 @@ impl NodeContext {
 
     /// Whether nothing shows that this member of the first layout has had another directory.
     fn may_be_founder(&self) -> bool {
-        self.lifecycle.row.origin == Origin::Empty
+        self.lifecycle.row.origin == DataDirOrigin::Empty
             && self.replica.losses() == 0
             && self.layouts.version().max(self.lifecycle.newest_version) == 1
             && self.role() == Role::Member
@@ -208,7 +211,7 @@ impl NodeContext {
         if self.state() != LifecycleState::Waiting || is_behind || self.role() == Role::NonMember {
             None
         } else if self.may_be_founder() {
-            Some(StartCommand::Found)
+            Some(StartCommand::FoundCluster)
         } else {
             Some(StartCommand::ForceStart)
         }
@@ -220,12 +223,12 @@ impl NodeContext {
             return;
         }
         match command {
-            StartCommand::Found => self.become_founder(Origin::FirstFounder),
+            StartCommand::FoundCluster => self.become_founder(DataDirOrigin::FirstFounder),
             StartCommand::ForceStart => {
                 if self.replica.losses() == 0 {
                     self.record_loss(0);
                 }
-                self.update_lifecycle_row(|row| row.origin = Origin::Intact);
+                self.update_lifecycle_row(|row| row.origin = DataDirOrigin::Intact);
             }
         }
     }
@@ -238,7 +241,7 @@ impl NodeContext {
             return;
         }
         let mut done = self.lifecycle.intact.clone();
-        done.extend(self.peers_asked_for(&Purpose::Handshake));
+        done.extend(self.peers_with_pending(&RequestPurpose::Handshake));
         let may_be_new = self.replica.losses() == 0 && self.amnesia_up_to().is_none();
         let request = HandshakeRequest {
             directory: may_be_new.then_some(self.lifecycle.row.directory),
@@ -250,7 +253,7 @@ impl NodeContext {
             .filter(|node| !done.contains(node))
         {
             let request = MaintenanceRequest::Handshake(request.clone());
-            self.request_maintenance(node, request, Purpose::Handshake);
+            self.request_maintenance(node, request, RequestPurpose::Handshake);
         }
     }
 
@@ -260,7 +263,7 @@ impl NodeContext {
         &mut self,
         from: NodeId,
         request: &HandshakeRequest,
-    ) -> Result<(HandshakeResponse, bool), Refusal> {
+    ) -> Result<(HandshakeResponse, bool), Rejection> {
         let known = self.replica.first_directory(from);
         let known = known.map_err(|error| crate::replica::unreadable(&error))?;
         let mut needs_sync = false;
@@ -268,9 +271,9 @@ impl NodeContext {
             needs_sync = self.replica.store_first_directory(from, directory).is_ok();
         }
         let may_found = request.directory.is_some() && self.layouts.node(from).is_some();
-        if self.lifecycle.row.origin == Origin::FirstFounder && may_found {
+        if self.lifecycle.row.origin == DataDirOrigin::FirstFounder && may_found {
             self.lifecycle.admits_until = self.now.after(ADMISSION_TIME);
-            self.update_lifecycle_row(|row| row.origin = Origin::Intact);
+            self.update_lifecycle_row(|row| row.origin = DataDirOrigin::Intact);
         }
         let (layout_version, buckets) = (self.layouts.version(), &self.buckets);
         let response = HandshakeResponse {
@@ -290,15 +293,15 @@ impl NodeContext {
         lifecycle.newest_version = lifecycle.newest_version.max(response.layout_version);
         let own = lifecycle.row.directory;
         if self.replica.losses() == 0 && response.first_directory.is_some_and(|id| id != own) {
-            self.emit(Event::LossFound);
+            self.emit(Event::LossDetected);
             self.record_loss(0);
         }
         if response.layout_version > self.layouts.version() {
             // The handshake is repeated once this node uses that layout.
-            return self.tell_layouts(from);
+            return self.announce_layouts(from);
         }
         if response.admits_founders && self.may_be_founder() {
-            self.become_founder(Origin::Intact);
+            self.become_founder(DataDirOrigin::Intact);
         }
         self.on_table(response.buckets.unwrap_or_default());
         self.lifecycle.responded.insert(from);
@@ -312,8 +315,11 @@ impl NodeContext {
     /// Makes the transitions that the responses allow.
     pub(crate) fn advance_lifecycle(&mut self) {
         // A pending response may come from the first founder.
-        let may_be_admitted =
-            self.may_be_founder() && self.peers_asked_for(&Purpose::Handshake).next().is_some();
+        let may_be_admitted = self.may_be_founder()
+            && self
+                .peers_with_pending(&RequestPurpose::Handshake)
+                .next()
+                .is_some();
         if !self.has_learned_cluster()
             && !may_be_admitted
             && self.knows_layout()
@@ -321,16 +327,18 @@ impl NodeContext {
         {
             // A member has stored data, or would have done so if it had run.
             let is_member = matches!(self.role(), Role::Member | Role::Dead);
-            if self.lifecycle.row.origin == Origin::Empty && is_member && self.replica.losses() == 0
+            if self.lifecycle.row.origin == DataDirOrigin::Empty
+                && is_member
+                && self.replica.losses() == 0
             {
-                self.emit(Event::LossFound);
+                self.emit(Event::LossDetected);
                 self.record_loss(0);
             }
             let (losses, was_intact) = (self.replica.losses(), self.lifecycle.is_intact());
             self.update_lifecycle_row(|row| {
                 row.synced_after_losses = Some(losses);
                 if !was_intact {
-                    row.origin = Origin::Intact;
+                    row.origin = DataDirOrigin::Intact;
                 }
             });
             self.complete_recovered_vnodes();
@@ -350,7 +358,7 @@ impl NodeContext {
                 row.amnesia_up_to = amnesia_up_to;
             });
         }
-        self.update_standing();
+        self.update_member_state();
     }
 
     /// Whether half of the other nodes are intact and have sent their bucket tables. Once all

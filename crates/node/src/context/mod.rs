@@ -37,32 +37,32 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, BucketsRequest, Header, Message, Refusal, ReplicaReply, ReplicaRequest, RequestId,
-    Superseded, VnodeId,
+    BucketsRequest, Header, Message, Rejection, ReplicaReply, ReplicaRequest, RequestId, Response,
+    SupersededGenerations, VnodeId,
 };
-use quorate_ring::{NodeId, ReplicaSetId};
-use quorate_storage::DurableUpTo;
+use quorate_ring::{KeyspaceId, NodeId};
+use quorate_storage::DurableWatermark;
 use rand_chacha::ChaCha12Rng;
 
 use crate::api::{Caller, Event, Output};
-use crate::cluster::buckets::Buckets;
-use crate::cluster::clocks::Clocks;
+use crate::cluster::buckets::BucketCatalog;
+use crate::cluster::clocks::ClockSkewMonitor;
 use crate::cluster::latency::{Distance, PeerStats};
-use crate::cluster::layouts::Layouts;
-use crate::cluster::monitoring::Monitoring;
-use crate::cluster::target::Target;
+use crate::cluster::layouts::LayoutView;
+use crate::cluster::monitoring::MonitoringTopology;
+use crate::cluster::target::KeyTarget;
 use crate::config::Config;
-use crate::context::commit_reports::CommitReports;
-use crate::context::health::{Health, PeerHealth};
-use crate::context::jobs::Jobs;
+use crate::context::commit_reports::CommitReporter;
+use crate::context::health::{HealthMonitor, PeerHealth};
+use crate::context::jobs::JobQueue;
 use crate::context::lifecycle::Lifecycle;
-use crate::context::parked::Parked;
+use crate::context::parked::ParkedQueue;
 use crate::context::pending_requests::PendingRequest;
-use crate::context::regions::Regions;
+use crate::context::regions::RegionTracker;
 use crate::context::scheduler::Scheduler;
-use crate::context::timeouts::Timeouts;
-use crate::host_stats::{Full, HostStats};
-use crate::replica::{Replica, VnodeWrite, Written};
+use crate::context::timeouts::AdaptiveTimeouts;
+use crate::host_stats::{DiskShortfall, HostStats};
+use crate::replica::{Replica, VnodeWrite, WriteResult};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -76,47 +76,47 @@ pub(crate) struct NodeContext {
     /// When the first input arrived.
     started_at: Option<Time>,
     pub(crate) config: Config,
-    pub(crate) layouts: Layouts,
+    pub(crate) layouts: LayoutView,
     /// When this node learned of the latest layout, but at the earliest when it started.
     pub(crate) layout_learned_at: Option<Time>,
     /// All connected nodes, including nodes in no live layout.
     pub(crate) reachable: BTreeSet<NodeId>,
-    pub(crate) buckets: Buckets,
+    pub(crate) buckets: BucketCatalog,
     lifecycle: Lifecycle,
     pub(crate) replica: Replica<Waiter>,
     pub(crate) peers: SmallMap<NodeId, Peer>,
-    pub(crate) monitoring: Monitoring,
-    commit_reports: CommitReports,
-    pub(crate) health: Health,
+    pub(crate) monitoring: MonitoringTopology,
+    commit_reports: CommitReporter,
+    pub(crate) health: HealthMonitor,
     /// The messages of this node to itself that it has not handled yet.
-    local: VecDeque<Local>,
+    local: VecDeque<LocalMessage>,
     /// The outputs of the current input.
     out: Vec<Output>,
-    pub(crate) jobs: Jobs,
+    pub(crate) jobs: JobQueue,
     pub(crate) scheduler: Scheduler,
-    pub(crate) parked: Parked,
+    pub(crate) parked: ParkedQueue,
     /// When this node last counted its keys with tombstones in a job, and the result.
     pub(crate) counted_tombstones: Option<(Time, u64)>,
-    pub(crate) timeouts: Timeouts,
+    pub(crate) timeouts: AdaptiveTimeouts,
     next_id: u64,
     pub(crate) host_stats: HostStats,
     /// The wall clocks of this node and of the others.
-    pub(crate) clocks: Clocks,
+    pub(crate) clocks: ClockSkewMonitor,
     /// The majority that outvotes the wall clock of this node, as the disk has it.
     stored_outvoted_by: BTreeSet<NodeId>,
-    regions: Regions,
-    /// Replica sets that are new on this node. Their vnodes are compared with other replicas soon.
-    new_sets: Vec<ReplicaSetId>,
+    regions: RegionTracker,
+    /// Keyspaces that are new on this node. Their vnodes are compared with other replicas soon.
+    new_keyspaces: Vec<KeyspaceId>,
     /// When this node last told each other node its layouts. The entry is removed when that node
     /// replies with its own.
-    layouts_told_at: SmallMap<NodeId, Time>,
+    layouts_sent_at: SmallMap<NodeId, Time>,
     /// The replicas with which each vnode of this node has completed an exchange since the latest
     /// layout change, and since the vnode became incomplete.
     exchanged: BTreeMap<VnodeId, BTreeSet<NodeId>>,
     /// When the last comparison began that found a pair of replicas equal, or made them equal. One
     /// of the two is on this node.
     pub(crate) last_equal_at: SmallMap<(VnodeId, NodeId), Time>,
-    /// When each vnode of this node may last have missed writes. It refused or dropped one, or it
+    /// When each vnode of this node may last have missed writes. It rejected or dropped one, or it
     /// took ownership of exclusive writes.
     pub(crate) missed_writes_at: SmallMap<VnodeId, Time>,
     /// For each linearizable vnode and other replica: when their last complete exchange began, if
@@ -151,15 +151,15 @@ pub(crate) struct Peer {
     pub(crate) is_known: bool,
     /// Until when it counts as stopping. No requests are forwarded to it before.
     pub(crate) stopping_until: Time,
-    /// When it may be asked for its bucket table again, and how many requests it has not answered.
+    /// When it may be asked for its bucket table again, and how many requests it has not responded.
     pub(crate) table_retry: (Time, u32),
     pub(crate) health: PeerHealth,
-    /// How quickly it has been answering.
+    /// How quickly it has been responding.
     pub(crate) stats: PeerStats,
     /// The id of the secret with which it authenticates contexts, once it has reported it.
     pub(crate) secret: Option<u32>,
     /// Set if it has reported that its disk is nearly full.
-    pub(crate) full: Option<Full>,
+    pub(crate) full: Option<DiskShortfall>,
 }
 
 impl Peer {
@@ -171,7 +171,7 @@ impl Peer {
     }
 }
 
-/// Who gets the answer to a request.
+/// Who gets the response to a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ReplyTo {
     Client(Caller),
@@ -186,16 +186,16 @@ pub(crate) enum ReplyTo {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Waiter {
     /// This node itself, for this request.
-    Own(RequestId),
+    Local(RequestId),
     /// Another node, for the request that it sent with this id.
     Peer(NodeId, RequestId),
 }
 
 /// The messages of a node to itself. Its coordinator and its replica talk only by messages, so that
 /// partitions can later be distributed over threads.
-pub(crate) enum Local {
+pub(crate) enum LocalMessage {
     /// To the replica: a request, as other nodes send it too.
-    Ask(RequestId, ReplicaRequest),
+    Request(RequestId, ReplicaRequest),
     /// To the replica: a client's write, for which it creates the dots.
     Write(RequestId, VnodeWrite),
     /// To the coordinator: the wait of this request has ended.
@@ -203,9 +203,9 @@ pub(crate) enum Local {
     /// To the coordinator: the reply to a request.
     Reply(RequestId, ReplicaReply),
     /// To the coordinator: the write is made, and can be sent to the other replicas.
-    Written(RequestId, Vec<Written>),
+    Written(RequestId, Vec<WriteResult>),
     /// To the coordinator: the write was not made.
-    WriteRefused(RequestId, Refusal),
+    WriteRejected(RequestId, Rejection),
     /// To the coordinator: a request that is a part of another one has ended. The coordinator has
     /// its result.
     SubrequestEnded,
@@ -223,11 +223,11 @@ pub(crate) fn remaining_ms(now: Time, deadline: Time) -> u32 {
 fn deliver_reply(
     waiter: Waiter,
     reply: ReplicaReply,
-    local: &mut VecDeque<Local>,
+    local: &mut VecDeque<LocalMessage>,
     out: &mut Vec<Output>,
 ) {
     match waiter {
-        Waiter::Own(id) => local.push_back(Local::Reply(id, reply)),
+        Waiter::Local(id) => local.push_back(LocalMessage::Reply(id, reply)),
         Waiter::Peer(node, id) => out.push(Output::Send(node, Message::Reply(id, reply))),
     }
 }
@@ -236,8 +236,8 @@ impl NodeContext {
     /// The state of a node that has just started. Request ids begin at `next_id` + 1.
     pub(crate) fn new(
         config: Config,
-        layouts: Layouts,
-        buckets: Buckets,
+        layouts: LayoutView,
+        buckets: BucketCatalog,
         lifecycle: Lifecycle,
         replica: Replica<Waiter>,
         next_id: u64,
@@ -247,9 +247,9 @@ impl NodeContext {
             now: Time::default(),
             started_at: None,
             peers: SmallMap::new(),
-            monitoring: Monitoring::default(),
-            commit_reports: CommitReports::default(),
-            health: Health::default(),
+            monitoring: MonitoringTopology::default(),
+            commit_reports: CommitReporter::default(),
+            health: HealthMonitor::default(),
             scheduler: Scheduler::new(config.limits.deferral_max),
             config,
             layouts,
@@ -260,17 +260,17 @@ impl NodeContext {
             replica,
             local: VecDeque::new(),
             out: Vec::new(),
-            jobs: Jobs::default(),
-            parked: Parked::default(),
+            jobs: JobQueue::default(),
+            parked: ParkedQueue::default(),
             counted_tombstones: None,
-            timeouts: Timeouts::default(),
+            timeouts: AdaptiveTimeouts::default(),
             next_id,
             host_stats: HostStats::default(),
-            clocks: Clocks::default(),
+            clocks: ClockSkewMonitor::default(),
             stored_outvoted_by: BTreeSet::new(),
-            regions: Regions::default(),
-            new_sets: Vec::new(),
-            layouts_told_at: SmallMap::new(),
+            regions: RegionTracker::default(),
+            new_keyspaces: Vec::new(),
+            layouts_sent_at: SmallMap::new(),
             exchanged: BTreeMap::new(),
             last_equal_at: SmallMap::new(),
             exchanged_with_intact: SmallMap::new(),
@@ -318,17 +318,17 @@ impl NodeContext {
     }
 
     /// Sends a message to this node itself.
-    pub(crate) fn enqueue(&mut self, local: Local) {
+    pub(crate) fn enqueue(&mut self, local: LocalMessage) {
         self.local.push_back(local);
     }
 
     /// Like [`NodeContext::enqueue`], but ahead of the queued messages.
-    pub(crate) fn enqueue_first(&mut self, local: Local) {
+    pub(crate) fn enqueue_first(&mut self, local: LocalMessage) {
         self.local.push_front(local);
     }
 
     /// Takes the oldest message of this node to itself.
-    pub(crate) fn next_local(&mut self) -> Option<Local> {
+    pub(crate) fn next_local(&mut self) -> Option<LocalMessage> {
         self.local.pop_front()
     }
 
@@ -338,28 +338,28 @@ impl NodeContext {
     }
 
     /// All commits up to `durable_up_to` are on disk. Sends the replies that waited for them.
-    pub(crate) fn on_durable(&mut self, durable_up_to: DurableUpTo) {
+    pub(crate) fn on_durable(&mut self, durable_up_to: DurableWatermark) {
         let (local, out) = (&mut self.local, &mut self.out);
         self.replica.advance(durable_up_to, |waiter, reply| {
             deliver_reply(waiter, reply, local, out);
         });
     }
 
-    /// The replica sets that are new on this node since the last call.
-    pub(crate) fn take_new_sets(&mut self) -> Vec<ReplicaSetId> {
-        std::mem::take(&mut self.new_sets)
+    /// The keyspaces that are new on this node since the last call.
+    pub(crate) fn take_new_keyspaces(&mut self) -> Vec<KeyspaceId> {
+        std::mem::take(&mut self.new_keyspaces)
     }
 
     // ---- Requests ----
 
     /// The partition, replicas and settings that apply to a key.
-    pub(crate) fn target(&self, bucket: &str, key: &str) -> Target {
+    pub(crate) fn target(&self, bucket: &str, key: &str) -> KeyTarget {
         let (id, policy) = self.buckets.resolve(bucket);
         let (name, group) = policy
             .grouping
-            .placed_by(Superseded::bucket_of(bucket), key);
+            .placed_by(SupersededGenerations::bucket_of(bucket), key);
         let partition = self.layouts.partition_of(name, &group);
-        Target {
+        KeyTarget {
             bucket: bucket.into(),
             key: key.to_owned(),
             id,
@@ -375,11 +375,11 @@ impl NodeContext {
         RequestId(self.next_id)
     }
 
-    /// Sends the answer to a request, to the client or to the node that forwarded it.
-    pub(crate) fn answer(&mut self, reply_to: ReplyTo, answer: Answer) {
+    /// Sends the response to a request, to the client or to the node that forwarded it.
+    pub(crate) fn respond(&mut self, reply_to: ReplyTo, response: Response) {
         self.out.push(match reply_to {
-            ReplyTo::Client(caller) => Output::Answer(caller, answer),
-            ReplyTo::Node(node, id) => Output::Send(node, Message::Answer(id, answer)),
+            ReplyTo::Client(caller) => Output::Response(caller, response),
+            ReplyTo::Node(node, id) => Output::Send(node, Message::Response(id, response)),
             ReplyTo::Internal => return,
         });
     }
@@ -412,7 +412,7 @@ impl NodeContext {
     pub(crate) fn call(&mut self, to: NodeId, request: ReplicaRequest) -> RequestId {
         let id = self.fresh_id();
         if to == self.config.me {
-            self.local.push_back(Local::Ask(id, request));
+            self.local.push_back(LocalMessage::Request(id, request));
             return id;
         }
         let header = Header {

@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_protocol::{Header, Refusal, ReplicaRequest, RequestId, VnodeId};
-use quorate_storage::{Priority, Row, Shortcut, Ticket, Wanted};
+use quorate_protocol::{Header, Rejection, ReplicaRequest, RequestId, VnodeId};
+use quorate_storage::{PrefetchShortcut, PrefetchTarget, PrefetchTicket, Priority, Row};
 
 use crate::context::{NodeContext, Waiter};
 use crate::replica::rows::prefetch;
@@ -26,7 +26,7 @@ const ROW_BYTES: usize = 128;
 
 /// What is parked.
 #[derive(Debug)]
-pub(crate) enum Work {
+pub(crate) enum ParkedWork {
     /// A client's write. The coordinator has its state.
     Write(RequestId),
     /// A request to this node's replica.
@@ -37,17 +37,17 @@ pub(crate) enum Work {
 
 /// What a request has to wait for.
 #[derive(Debug)]
-pub(crate) struct Wait {
+pub(crate) struct WaitCondition {
     /// `None` if it waits only for earlier requests.
-    ticket: Option<Ticket>,
+    ticket: Option<PrefetchTicket>,
     /// The rows for which it keeps its order.
     rows: Vec<Row>,
 }
 
 #[derive(Debug)]
 struct Entry {
-    work: Work,
-    wait: Wait,
+    work: ParkedWork,
+    wait: WaitCondition,
     bytes: usize,
     since: Time,
     deadline: Time,
@@ -55,15 +55,15 @@ struct Entry {
 
 /// Work that is no longer parked.
 #[derive(Debug)]
-pub(crate) struct Resumed {
-    pub(crate) work: Work,
+pub(crate) struct ResumedWork {
+    pub(crate) work: ParkedWork,
     /// How long it has waited. `None` if its deadline has come before its rows were prefetch.
     pub(crate) waited: Option<Duration>,
 }
 
 /// The parked requests of a node.
 #[derive(Debug, Default)]
-pub(crate) struct Parked {
+pub(crate) struct ParkedQueue {
     /// By a number that rises in the order of arrival.
     entries: BTreeMap<u64, Entry>,
     last: u64,
@@ -73,7 +73,7 @@ pub(crate) struct Parked {
     bytes: usize,
 }
 
-impl Parked {
+impl ParkedQueue {
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
@@ -85,17 +85,17 @@ impl Parked {
 
     /// Takes the first request after number `after` that may continue, or whose deadline has come.
     /// Sets `after` to its number.
-    pub(crate) fn take_next(&mut self, now: Time, after: &mut u64) -> Option<Resumed> {
-        let is_ready = |number: u64, Wait { ticket, rows }: &Wait| {
+    pub(crate) fn take_next(&mut self, now: Time, after: &mut u64) -> Option<ResumedWork> {
+        let is_ready = |number: u64, WaitCondition { ticket, rows }: &WaitCondition| {
             let is_first = |row| self.by_row[row].first() == Some(&number);
-            ticket.as_ref().is_none_or(Ticket::is_done) && rows.iter().all(is_first)
+            ticket.as_ref().is_none_or(PrefetchTicket::is_done) && rows.iter().all(is_first)
         };
         let mut rest = self.entries.range(*after + 1..);
         let (number, _) =
             rest.find(|(number, entry)| entry.deadline <= now || is_ready(**number, &entry.wait))?;
         *after = *number;
         let entry = self.remove(*after)?;
-        Some(Resumed {
+        Some(ResumedWork {
             work: entry.work,
             waited: (now < entry.deadline).then(|| now.since(entry.since)),
         })
@@ -105,8 +105,8 @@ impl Parked {
     pub(crate) fn take_writes(&mut self) -> Vec<RequestId> {
         let entries = self.entries.iter();
         let writes = entries.filter_map(|(number, entry)| match entry.work {
-            Work::Write(id) => Some((*number, id)),
-            Work::Replica(..) | Work::AdoptedLog(_) => None,
+            ParkedWork::Write(id) => Some((*number, id)),
+            ParkedWork::Replica(..) | ParkedWork::AdoptedLog(_) => None,
         });
         let (numbers, writes): (Vec<u64>, Vec<RequestId>) = writes.unzip();
         for number in numbers {
@@ -138,51 +138,60 @@ impl NodeContext {
     pub(crate) fn wait_for_rows(
         &self,
         keys: usize,
-        shortcut: impl FnOnce() -> Option<Shortcut>,
+        shortcut: impl FnOnce() -> Option<PrefetchShortcut>,
         rows: impl FnOnce() -> Vec<Row>,
-    ) -> Option<Wait> {
+    ) -> Option<WaitCondition> {
         let is_prefetched = self.replica.has_slow_reads() || keys > KEYS_WITHOUT_PREFETCH_MAX;
         if !is_prefetched && self.parked.entries.is_empty() {
             return None;
         }
         let rows = rows();
         let wanted = || match shortcut() {
-            Some(shortcut) => vec![Wanted::Either(shortcut, rows.clone())],
-            None => prefetch::wanted(rows.iter().cloned()),
+            Some(shortcut) => vec![PrefetchTarget::Either(shortcut, rows.clone())],
+            None => prefetch::prefetch_targets(rows.iter().cloned()),
         };
         let prefetch = || self.replica.prefetch(wanted(), Priority::Request);
         let ticket = is_prefetched.then(prefetch).flatten();
         let is_behind = || rows.iter().any(|row| self.parked.by_row.contains_key(row));
-        (ticket.is_some() || is_behind()).then_some(Wait { ticket, rows })
+        (ticket.is_some() || is_behind()).then_some(WaitCondition { ticket, rows })
     }
 
     /// Like [`NodeContext::wait_for_rows`], for a request of maintenance. It keeps no order,
     /// because requests of clients would have to wait behind it.
-    pub(crate) fn wait_in_background(&self, wanted: impl FnOnce() -> Vec<Wanted>) -> Option<Wait> {
+    pub(crate) fn wait_in_background(
+        &self,
+        wanted: impl FnOnce() -> Vec<PrefetchTarget>,
+    ) -> Option<WaitCondition> {
         let ticket = self
             .replica
             .has_slow_reads()
             .then(|| self.replica.prefetch(wanted(), Priority::Background))??;
-        Some(Wait {
+        Some(WaitCondition {
             ticket: Some(ticket),
             rows: Vec::new(),
         })
     }
 
-    /// Refuses if no more work may be parked.
-    pub(crate) fn check_room_to_park(&self) -> Result<(), Refusal> {
+    /// Rejects if no more work may be parked.
+    pub(crate) fn check_park_capacity(&self) -> Result<(), Rejection> {
         let limits = &self.config.limits;
         let is_full = self.parked.len() >= limits.parked_max
             || self.parked.bytes >= limits.disk_backlog_bytes_max;
         if is_full {
-            Err(Refusal::Overloaded)
+            Err(Rejection::Overloaded)
         } else {
             Ok(())
         }
     }
 
-    /// Parks work whose data has this many bytes. Call [`NodeContext::check_room_to_park`] first.
-    pub(crate) fn park(&mut self, work: Work, wait: Wait, bytes: usize, deadline: Time) {
+    /// Parks work whose data has this many bytes. Call [`NodeContext::check_park_capacity`] first.
+    pub(crate) fn park(
+        &mut self,
+        work: ParkedWork,
+        wait: WaitCondition,
+        bytes: usize,
+        deadline: Time,
+    ) {
         let parked = &mut self.parked;
         parked.last += 1;
         let mut bytes = bytes;

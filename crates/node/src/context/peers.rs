@@ -6,16 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_protocol::{Refusal, RegionReplicas, RequestId};
+use quorate_protocol::{RegionReplicas, Rejection, RequestId};
 use quorate_ring::NodeId;
 
-use crate::cluster::fallbacks::{Fallbacks, choose};
+use crate::cluster::fallbacks::{FallbackAssignments, choose};
 use crate::cluster::latency::{PeerStats, Responsiveness, RpcKind};
-use crate::cluster::quorum::{QuorumSpec, ReplicaNode, Shortage};
-use crate::cluster::target::Target;
+use crate::cluster::quorum::{QuorumShortfall, QuorumSpec, ReplicaNode};
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
-use crate::host_stats::Full;
-use crate::replica::merkle::sums::is_own_bucket;
+use crate::host_stats::DiskShortfall;
+use crate::replica::merkle::hashes::is_own_bucket;
 use crate::small_map::SmallMap;
 
 /// How long an exclusive write waits for the connection to a replica that probably runs. Running
@@ -135,14 +135,14 @@ impl NodeContext {
     }
 
     /// Records that another node is being asked.
-    pub(crate) fn note_asked(&mut self, node: NodeId, id: RequestId, kind: RpcKind) {
+    pub(crate) fn record_request(&mut self, node: NodeId, id: RequestId, kind: RpcKind) {
         let now = self.now;
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.stats.asked(now, id, kind);
+            peer.stats.on_request(now, id, kind);
         }
     }
 
-    /// After which time the answer of a node is overdue.
+    /// After which time the response of a node is overdue.
     pub(crate) fn expected(&self, node: NodeId, kind: RpcKind) -> Duration {
         let limits = &self.config.limits;
         let peer = self.peers.get(&node);
@@ -151,14 +151,14 @@ impl NodeContext {
         })
     }
 
-    /// Refuses a request whose quorum the reachable nodes cannot meet, before anything is sent.
-    pub(crate) fn check_reachable(&self, needed: &QuorumSpec) -> Result<(), Refusal> {
+    /// Rejects a request whose quorum the reachable nodes cannot meet, before anything is sent.
+    pub(crate) fn check_reachable(&self, needed: &QuorumSpec) -> Result<(), Rejection> {
         if let Some(reason) = self.replica.disk_failure() {
-            return Err(Refusal::DiskFailed(reason.to_owned()));
+            return Err(Rejection::DiskFailed(reason.to_owned()));
         }
-        match needed.shortage(|n, _| self.is_up(n)) {
+        match needed.shortfall(|n, _| self.is_up(n)) {
             None => Ok(()),
-            Some(shortage) => Err(self.unavailable(&shortage)),
+            Some(shortfall) => Err(self.unavailable(&shortfall)),
         }
     }
 
@@ -166,23 +166,23 @@ impl NodeContext {
     /// unreachable primaries.
     pub(crate) fn check_reachable_sloppy(
         &self,
-        target: &Target,
+        target: &KeyTarget,
         needed: &QuorumSpec,
-    ) -> Result<(), Refusal> {
-        match sloppy_shortage(target, needed, |node| self.is_up(node)) {
+    ) -> Result<(), Rejection> {
+        match sloppy_shortfall(target, needed, |node| self.is_up(node)) {
             None => Ok(()),
-            Some(shortage) => Err(self.unavailable(&shortage)),
+            Some(shortfall) => Err(self.unavailable(&shortfall)),
         }
     }
 
-    /// Refuses a write that adds data, if its quorum needs a node that has reported a nearly full
+    /// Rejects a write that adds data, if its quorum needs a node that has reported a nearly full
     /// disk. Otherwise this node would store a write that cannot be acknowledged.
-    pub(crate) fn check_room_of_others(
+    pub(crate) fn check_peer_space(
         &self,
-        target: &Target,
+        target: &KeyTarget,
         needed: &QuorumSpec,
         sloppy: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if is_own_bucket(target.id) {
             return Ok(());
         }
@@ -191,71 +191,74 @@ impl NodeContext {
         let primaries = placement.primaries(target.vnode.partition).iter();
         let fallbacks = placement.fallbacks(target.vnode.partition).iter();
         let mut nodes = primaries.chain(fallbacks);
-        let Some(Full { free, needed: room }) = nodes.find_map(|replica| full(replica.node)) else {
+        let Some(DiskShortfall { free, needed: room }) =
+            nodes.find_map(|replica| full(replica.node))
+        else {
             return Ok(());
         };
-        let has_room = |node: NodeId| self.is_up(node) && full(node).is_none();
-        let shortage = if sloppy {
-            sloppy_shortage(target, needed, has_room)
+        let has_capacity = |node: NodeId| self.is_up(node) && full(node).is_none();
+        let shortfall = if sloppy {
+            sloppy_shortfall(target, needed, has_capacity)
         } else {
-            needed.shortage(|node, _| has_room(node))
+            needed.shortfall(|node, _| has_capacity(node))
         };
-        shortage.map_or(Ok(()), |_| Err(Refusal::DiskFull { free, needed: room }))
+        shortfall.map_or(Ok(()), |_| Err(Rejection::DiskFull { free, needed: room }))
     }
 
-    /// The refusal of a request for which too few replicas are reachable.
-    pub(crate) fn unavailable(&self, shortage: &Shortage) -> Refusal {
-        Refusal::Unavailable {
-            needed: shortage.needed,
-            answered: shortage.answered,
-            regions: self.by_region(&shortage.members),
+    /// The rejection of a request for which too few replicas are reachable.
+    pub(crate) fn unavailable(&self, shortfall: &QuorumShortfall) -> Rejection {
+        Rejection::Unavailable {
+            needed: shortfall.needed,
+            responded: shortfall.responded,
+            regions: self.by_region(&shortfall.members),
         }
     }
 
-    /// The refusal of a request if none of its replicas is reachable.
-    pub(crate) fn no_replica_in_reach(&self, replicas: impl Iterator<Item = NodeId>) -> Refusal {
-        self.unavailable(&Shortage {
+    /// The rejection of a request if none of its replicas is reachable.
+    pub(crate) fn no_replica_reachable(&self, replicas: impl Iterator<Item = NodeId>) -> Rejection {
+        self.unavailable(&QuorumShortfall {
             needed: 1,
-            answered: 0,
+            responded: 0,
             members: replicas.map(|node| (node, false)).collect(),
         })
     }
 
-    /// The refusal of a request that needs the value of a key, if no complete primary has answered.
-    pub(crate) fn no_primary(&self, target: &Target) -> Refusal {
-        self.no_replica_in_reach(self.primaries(target.vnode).into_iter())
+    /// The rejection of a request that needs the value of a key, if no complete primary has
+    /// responded.
+    pub(crate) fn no_primary(&self, target: &KeyTarget) -> Rejection {
+        self.no_replica_reachable(self.primaries(target.vnode).into_iter())
     }
 
-    /// The regions in which some of these replicas have not answered. `replicas` says for each
+    /// The regions in which some of these replicas have not responded. `replicas` says for each
     /// replica whether it has. Empty if the cluster has only one region.
     pub(crate) fn by_region(&self, replicas: &SmallMap<NodeId, bool>) -> Vec<RegionReplicas> {
         if self.regions.is_only_one() {
             return Vec::new();
         }
         let mut regions: BTreeMap<&str, RegionReplicas> = BTreeMap::new();
-        for (node, has_answered) in replicas {
+        for (node, has_responded) in replicas {
             let name = self.region_of(*node);
             let region = regions.entry(name).or_insert_with(|| RegionReplicas {
                 region: name.to_owned(),
                 ..RegionReplicas::default()
             });
             region.replicas += 1;
-            region.answered += u32::from(*has_answered);
+            region.responded += u32::from(*has_responded);
         }
         let regions = regions.into_values();
-        regions.filter(|r| r.answered < r.replicas).collect()
+        regions.filter(|r| r.responded < r.replicas).collect()
     }
 }
 
 /// What a sloppy quorum lacks if only the nodes for which `is_usable` is true take part.
-fn sloppy_shortage(
-    target: &Target,
+fn sloppy_shortfall(
+    target: &KeyTarget,
     needed: &QuorumSpec,
     is_usable: impl Fn(NodeId) -> bool,
-) -> Option<Shortage> {
+) -> Option<QuorumShortfall> {
     let placement = &target.policy.placement;
     let fallbacks = placement.fallbacks(target.vnode.partition);
-    let mut chosen = Fallbacks::default();
+    let mut chosen = FallbackAssignments::default();
     for replica in placement.primaries(target.vnode.partition) {
         if !is_usable(replica.node)
             && let Some(fallback) = choose(fallbacks, *replica, |n| is_usable(n) && !chosen.has(n))
@@ -264,5 +267,5 @@ fn sloppy_shortage(
         }
     }
     // `chosen` contains only usable nodes, so each of them fills its place.
-    needed.shortage(|n, regional| is_usable(n) || chosen.of(n, regional).next().is_some())
+    needed.shortfall(|n, regional| is_usable(n) || chosen.of(n, regional).next().is_some())
 }

@@ -2,8 +2,8 @@
 //! purpose of each until its reply arrives.
 //!
 //! The request may go to this node itself. `node::maintenance` passes the reply to the component
-//! that the [`Purpose`] names. If the node is lost or the time is over, it tells that component
-//! that no reply will come.
+//! that the [`RequestPurpose`] names. If the node is lost or the time is over, it tells that
+//! component that no reply will come.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use quorate_ring::NodeId;
 
 use crate::context::jobs::Job;
 use crate::context::{NodeContext, Waiter};
-use crate::replica::KeyAt;
+use crate::replica::OwnedKey;
 use crate::time::Time;
 
 /// A maintenance request without a reply.
@@ -22,39 +22,39 @@ pub(crate) struct PendingRequest {
     pub(crate) of: NodeId,
     /// When the reply counts as lost.
     pub(crate) until: Time,
-    pub(crate) purpose: Purpose,
+    pub(crate) purpose: RequestPurpose,
 }
 
 /// The purpose of a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Purpose {
+pub(crate) enum RequestPurpose {
     CommitReport,
     Handshake,
     /// To compare the roots of Merkle trees with the named node.
     Roots(NodeId),
     /// For the exchange of this vnode.
     Exchange(VnodeId),
-    CheckMissing(KeyAt),
-    RepairRecord(KeyAt),
+    CheckMissing(OwnedKey),
+    RepairRecord(OwnedKey),
     /// For the round of tombstone garbage collection with this number.
     TombstoneGc(u64),
     /// To delete the data of expired values.
     ExpiredData,
-    Prune(KeyAt),
+    Prune(OwnedKey),
     /// For a repair that a client requested.
     Repair(RequestId, VnodeId),
 }
 
 /// After this time, a reply counts as lost. If the other node has recently taken longer than that,
 /// it gets more time.
-pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl NodeContext {
-    /// Accepts a job for another replica, or refuses it.
+    /// Accepts a job for another replica, or rejects it.
     pub(crate) fn add_maintenance_job(&mut self, waiter: Waiter, job: Job) {
-        let deadline = self.now.after(ANSWER_WITHIN);
-        if let Err(refusal) = self.add_job(Some(waiter), deadline, job) {
-            self.reply(waiter, ReplicaReply::Refused(refusal));
+        let deadline = self.now.after(RESPONSE_TIMEOUT);
+        if let Err(rejection) = self.add_job(Some(waiter), deadline, job) {
+            self.reply(waiter, ReplicaReply::Rejected(rejection));
         }
     }
 
@@ -63,7 +63,7 @@ impl NodeContext {
         &mut self,
         of: NodeId,
         what: MaintenanceRequest,
-        purpose: Purpose,
+        purpose: RequestPurpose,
     ) {
         let request = ReplicaRequest::Maintenance(Box::new(what));
         self.send_for_maintenance(of, request, purpose);
@@ -74,22 +74,22 @@ impl NodeContext {
         &mut self,
         of: NodeId,
         request: ReplicaRequest,
-        purpose: Purpose,
+        purpose: RequestPurpose,
     ) {
         let now = self.now;
         let id = self.call(of, request);
-        if let (Purpose::CommitReport, Some(peer)) = (&purpose, self.peers.get_mut(&of)) {
+        if let (RequestPurpose::CommitReport, Some(peer)) = (&purpose, self.peers.get_mut(&of)) {
             peer.health.on_probe(id, now);
         }
         let until = match purpose {
             // The client's request has a timeout of its own, which is not longer than this.
-            Purpose::Repair(..) => now.after(self.config.limits.timeout_max),
-            _ if of == self.config.me => now.after(ANSWER_WITHIN),
-            Purpose::Exchange(vnode) => {
-                let shortest = ANSWER_WITHIN * self.timeouts.backoff(of, vnode);
+            RequestPurpose::Repair(..) => now.after(self.config.limits.timeout_max),
+            _ if of == self.config.me => now.after(RESPONSE_TIMEOUT),
+            RequestPurpose::Exchange(vnode) => {
+                let shortest = RESPONSE_TIMEOUT * self.timeouts.backoff(of, vnode);
                 self.timeouts.begin(now, id, of, shortest)
             }
-            _ => self.timeouts.begin(now, id, of, ANSWER_WITHIN),
+            _ => self.timeouts.begin(now, id, of, RESPONSE_TIMEOUT),
         };
         self.pending_requests
             .insert(id, PendingRequest { of, until, purpose });
@@ -103,7 +103,7 @@ impl NodeContext {
     /// Records that a request has timed out.
     pub(crate) fn back_off(&mut self, id: RequestId) {
         if let Some(request) = self.pending_requests.get(&id)
-            && let Purpose::Exchange(vnode) = request.purpose
+            && let RequestPurpose::Exchange(vnode) = request.purpose
             && request.of != self.config.me
         {
             self.timeouts.increase_backoff(request.of, vnode);
@@ -123,7 +123,10 @@ impl NodeContext {
     }
 
     /// The nodes that have not replied yet to a request with this purpose.
-    pub(crate) fn peers_asked_for(&self, purpose: &Purpose) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn peers_with_pending(
+        &self,
+        purpose: &RequestPurpose,
+    ) -> impl Iterator<Item = NodeId> {
         let pending = self.pending_requests.values();
         pending
             .filter(move |asked| asked.purpose == *purpose)
@@ -141,8 +144,8 @@ impl NodeContext {
         self.pending_requests.remove(&id)
     }
 
-    /// Drops the requests with this purpose, because their answers are not needed any more.
-    pub(crate) fn forget_requests(&mut self, purpose: &Purpose) {
+    /// Drops the requests with this purpose, because their responses are not needed any more.
+    pub(crate) fn forget_requests(&mut self, purpose: &RequestPurpose) {
         self.pending_requests.retain(|_, a| a.purpose != *purpose);
     }
 }

@@ -2,35 +2,37 @@
 //! The replica that began the exchange merges the returned records in `anti_entropy::reconcile`.
 
 use bytes::Bytes;
-use quorate_protocol::{KeyRecord, MaintenanceReply, Reconcile, Refusal, ReplicaReply, VnodeId};
-use quorate_storage::Wanted;
+use quorate_protocol::{
+    KeyRecord, MaintenanceReply, ReconcileRequest, Rejection, ReplicaReply, VnodeId,
+};
+use quorate_storage::PrefetchTarget;
 
 use crate::context::NodeContext;
 use crate::replica::rows::prefetch;
-use crate::replica::units::{cost, refused};
-use crate::replica::{Source, encoded};
+use crate::replica::units::{cost, rejected};
+use crate::replica::{MergeSource, encoded};
 
 /// The cost of reading, merging and writing a key, in units. The bytes of its records cost extra.
 pub(crate) const KEY_UNITS: usize = 30;
 
 /// The maximum size of the records in one reply, in bytes. A single record may be larger. The other
 /// replica then sends the remaining records again.
-pub(crate) const RETURNED_AT_ONCE: usize = 1024 * 1024;
+pub(crate) const RETURNED_MAX: usize = 1024 * 1024;
 
 /// Merges the records that another replica has sent, and returns what this replica has then.
 #[derive(Debug)]
 pub(crate) struct ReconcileJob {
-    pub(crate) asked: Reconcile,
+    pub(crate) asked: ReconcileRequest,
     /// This replica's record of each finished key, after the merge. `None` if it equals the record
     /// that was sent.
     pub(crate) done: Vec<Option<Bytes>>,
     /// Whether the records contained anything that this node lacked.
-    pub(crate) has_learnt: bool,
+    pub(crate) has_learned: bool,
     /// The size of the records that are returned, in bytes.
     pub(crate) returned: usize,
     /// Whether the other replica bootstraps. It needs the records of this replica (rule R4), and
-    /// keeps its own. So this replica also answers if it has no room for them. In a handover it
-    /// must refuse, because the other replica deletes its records afterwards (rule R12).
+    /// keeps its own. So this replica also responds if it has no room for them. In a final sync it
+    /// must reject, because the other replica deletes its records afterwards (rule R12).
     is_for_bootstrap: bool,
 }
 
@@ -39,24 +41,24 @@ impl ReconcileJob {
         self.asked.vnode
     }
 
-    pub(crate) fn has_learnt(&self) -> bool {
-        self.has_learnt
+    pub(crate) fn has_learned(&self) -> bool {
+        self.has_learned
     }
 
     /// What the next slice reads.
-    pub(crate) fn wanted(&self, cx: &NodeContext, units: usize) -> Vec<Wanted> {
+    pub(crate) fn prefetch_targets(&self, cx: &NodeContext, units: usize) -> Vec<PrefetchTarget> {
         let next = self.asked.records.iter().skip(self.done.len());
         let keys = next
             .take(units.div_ceil(KEY_UNITS))
             .map(|theirs| (theirs.bucket, &theirs.key[..]));
-        prefetch::wanted(cx.replica.rows_to_reconcile(self.vnode(), keys))
+        prefetch::prefetch_targets(cx.replica.rows_to_reconcile(self.vnode(), keys))
     }
 
-    pub(crate) fn new(asked: Reconcile, is_for_bootstrap: bool) -> Self {
+    pub(crate) fn new(asked: ReconcileRequest, is_for_bootstrap: bool) -> Self {
         ReconcileJob {
             asked,
             done: Vec::new(),
-            has_learnt: false,
+            has_learned: false,
             returned: 0,
             is_for_bootstrap,
         }
@@ -71,9 +73,9 @@ impl NodeContext {
         &mut self,
         vnode: VnodeId,
         theirs: &KeyRecord,
-        source: Source,
-    ) -> Result<(Bytes, bool), Refusal> {
-        if !self.may_touch(theirs.bucket, vnode.set) {
+        source: MergeSource,
+    ) -> Result<(Bytes, bool), Rejection> {
+        if !self.may_touch(theirs.bucket, vnode.keyspace) {
             return Ok((Bytes::new(), false));
         }
         let (record, changed) = self.replica.reconcile(vnode, theirs, source)?;
@@ -91,21 +93,21 @@ impl NodeContext {
     ) -> Option<ReplicaReply> {
         let mut units = units.max(1);
         while let Some(theirs) = job.asked.records.get(job.done.len())
-            && job.returned < RETURNED_AT_ONCE
+            && job.returned < RETURNED_MAX
         {
             match units {
                 0 if is_late => break,
                 0 => return None,
                 _ => {}
             }
-            let mut merged = self.reconcile(job.asked.vnode, theirs, Source::Replica);
-            if job.is_for_bootstrap && matches!(merged, Err(Refusal::DiskFull { .. })) {
+            let mut merged = self.reconcile(job.asked.vnode, theirs, MergeSource::Replica);
+            if job.is_for_bootstrap && matches!(merged, Err(Rejection::DiskFull { .. })) {
                 let record = self.replica.reconcile_dry_run(job.asked.vnode, theirs);
                 merged = record.map(|record| (encoded(&record), false));
             }
             match merged {
                 Ok((ours, changed)) => {
-                    job.has_learnt |= changed;
+                    job.has_learned |= changed;
                     units = units.saturating_sub(KEY_UNITS + cost(&theirs.record) + cost(&ours));
                     let returned = Some(ours).filter(|ours| *ours != theirs.record);
                     job.returned += returned.as_ref().map_or(0, Bytes::len);
@@ -115,8 +117,8 @@ impl NodeContext {
                 // is the first one then.
                 Err(_) if !job.done.is_empty() => break,
                 // No records mean that the first one cannot be read. The other replica skips it.
-                Err(Refusal::Corrupt(_)) => break,
-                Err(refusal) => return Some(refused(refusal)),
+                Err(Rejection::Corrupt(_)) => break,
+                Err(rejection) => return Some(rejected(rejection)),
             }
         }
         let records = MaintenanceReply::Records(std::mem::take(&mut job.done));

@@ -6,20 +6,20 @@
 
 use std::time::Duration;
 
-use quorate_crdt::{ExpiryRule, NewExpiry};
+use quorate_crdt::{ExpiryRule, ExpiryUpdate};
 use quorate_protocol::{
-    KEYS_WITH_TOMBSTONES_MAX, KeyChange, Lifetime, Merge, Refusal, TTL_MAX, VnodeId,
+    KEYS_WITH_TOMBSTONES_MAX, KeyChange, Lifetime, MergeRequest, Rejection, TTL_MAX, VnodeId,
 };
 use quorate_storage::StorageError;
 
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::cluster::ttl::ttl;
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::tombstone_count::TombstoneCount;
 use crate::replica::recovery::rebuild::RebuildJob;
-use crate::replica::write::extensions::Unwritten;
-use crate::replica::{Due, VnodeWrite, Written, decode};
+use crate::replica::write::extensions::LocalWriteError;
+use crate::replica::{CommitBarrier, VnodeWrite, WriteResult, decode};
 use crate::time::Time;
 
 /// How often a node with a slow disk counts its keys with tombstones.
@@ -27,20 +27,20 @@ const COUNT_TOMBSTONES_EVERY: Duration = Duration::from_secs(10);
 
 impl NodeContext {
     /// Merges a write into this node's records, or stores it as hints for another node.
-    pub(crate) fn store_merge(&mut self, merge: &Merge) -> Result<Due, Refusal> {
+    pub(crate) fn store_merge(&mut self, merge: &MergeRequest) -> Result<CommitBarrier, Rejection> {
         let limit = self.config.limits.hint_bytes_max;
         let merged = match merge.hint_for {
             None => self.replica.merge(merge),
             Some(target) => self.replica.store_hint(target, merge, limit),
         };
-        if let Err(Refusal::Overloaded | Refusal::DiskFull { .. }) = merged {
-            self.note_refused(merge);
+        if let Err(Rejection::Overloaded | Rejection::DiskFull { .. }) = merged {
+            self.note_rejected(merge);
         }
         merged
     }
 
-    /// This node has refused or dropped a merge. So its replica is behind (rule R17).
-    pub(crate) fn note_refused(&mut self, merge: &Merge) {
+    /// This node has rejected or dropped a merge. So its replica is behind (rule R17).
+    pub(crate) fn note_rejected(&mut self, merge: &MergeRequest) {
         if merge.hint_for.is_none() {
             self.missed_writes_at.insert(merge.vnode, self.now);
         }
@@ -51,7 +51,7 @@ impl NodeContext {
     pub(crate) fn apply_client_write(
         &mut self,
         write: &VnodeWrite,
-    ) -> Result<(Option<Due>, Vec<Written>), Unwritten> {
+    ) -> Result<(Option<CommitBarrier>, Vec<WriteResult>), LocalWriteError> {
         let Some(targets) = &write.hint_for else {
             return self.replica.write(write).map(|(due, w)| (Some(due), w));
         };
@@ -98,9 +98,9 @@ impl NodeContext {
     /// from the bucket's `ttl`. `None` if there is neither.
     pub(crate) fn new_expiry(
         &self,
-        target: &Target,
+        target: &KeyTarget,
         lifetime: Option<Lifetime>,
-    ) -> Result<Option<NewExpiry>, Refusal> {
+    ) -> Result<Option<ExpiryUpdate>, Rejection> {
         // Operations on a CRDT change a part of it. So only the first one begins a new
         // value, and each put does.
         let default = target.policy.ttl_ms.map(if target.policy.values.has_items {
@@ -114,7 +114,7 @@ impl NodeContext {
             Some(Lifetime::MsAtLeast(_)) => ExpiryRule::AtLeast,
             _ => ExpiryRule::Set,
         };
-        let new = |at_ms| NewExpiry { at_ms, rule };
+        let new = |at_ms| ExpiryUpdate { at_ms, rule };
         if let Some(Lifetime::Until(at)) = lifetime
             && target.policy.values.allows_any_expiry
         {
@@ -128,7 +128,7 @@ impl NodeContext {
 
     /// When a value with this lifetime expires, in milliseconds since the Unix epoch. `None` if it
     /// does not expire.
-    pub(crate) fn expiry_ms(&self, lifetime: Lifetime) -> Result<Option<u64>, Refusal> {
+    pub(crate) fn expiry_ms(&self, lifetime: Lifetime) -> Result<Option<u64>, Rejection> {
         if lifetime == Lifetime::Unlimited {
             return Ok(None);
         }
@@ -144,12 +144,12 @@ impl NodeContext {
             Lifetime::Until(at) => at,
         };
         if expires_ms <= now_ms {
-            return Err(Refusal::Impossible(
+            return Err(Rejection::Impossible(
                 "invalid expiry time: the value has already expired".to_owned(),
             ));
         }
         if expires_ms > most {
-            return Err(Refusal::Impossible(
+            return Err(Rejection::Impossible(
                 "invalid expiry time: more than 10 years in the future".to_owned(),
             ));
         }
@@ -165,38 +165,38 @@ impl NodeContext {
     /// is pruned.
     pub(crate) fn keys_held(&self) -> Option<u64> {
         let own = self.own_vnodes().into_iter();
-        own.map(|vnode| Some(self.replica.sums(vnode)?.keys()))
+        own.map(|vnode| Some(self.replica.hashes(vnode)?.keys()))
             .sum()
     }
 
     /// Begins to load the sums of the Merkle trees that need it.
-    pub(crate) fn begin_to_load_sums(&mut self) {
-        if self.jobs.has(|job| matches!(job, Job::LoadSums(_))) {
+    pub(crate) fn begin_hash_load(&mut self) {
+        if self.jobs.has(|job| matches!(job, Job::LoadHashes(_))) {
             return;
         }
         let units = self.config.limits.slice_units;
         let mut vnodes = self.own_vnodes();
-        vnodes.retain(|vnode| self.replica.needs_to_load_sums(*vnode, units));
+        vnodes.retain(|vnode| self.replica.needs_hash_load(*vnode, units));
         if !vnodes.is_empty() {
-            let _ = self.add_job(None, Time(u64::MAX), Job::LoadSums(vnodes));
+            let _ = self.add_job(None, Time(u64::MAX), Job::LoadHashes(vnodes));
         }
     }
 
     /// Continues to load the sums of these vnodes. Returns whether there is more to do. If a tree
     /// cannot be read, the next job tries again.
-    pub(crate) fn load_sums_slice(&mut self, vnodes: &mut Vec<VnodeId>, units: usize) -> bool {
+    pub(crate) fn load_hashes_slice(&mut self, vnodes: &mut Vec<VnodeId>, units: usize) -> bool {
         let replica = &mut self.replica;
         while vnodes
-            .pop_if(|v| !replica.needs_to_load_sums(*v, units))
+            .pop_if(|v| !replica.needs_hash_load(*v, units))
             .is_some()
         {}
-        vnodes.pop_if(|vnode| !matches!(replica.load_sums(*vnode, units), Ok(true)));
+        vnodes.pop_if(|vnode| !matches!(replica.load_hashes(*vnode, units), Ok(true)));
         !vnodes.is_empty()
     }
 
     /// Begins to trim the residual tombstones, if there are any. The job ends with the first slice
     /// that deletes none.
-    pub(crate) fn begin_to_trim(&mut self) {
+    pub(crate) fn begin_trim(&mut self) {
         let is_trimming = self.jobs.has(|job| matches!(job, Job::TrimResidual));
         if !is_trimming && self.replica.has_residual_tombstones() {
             let _ = self.add_job(None, Time(u64::MAX), Job::TrimResidual);
@@ -207,7 +207,7 @@ impl NodeContext {
     pub(crate) fn trim_residual_tombstones(&mut self) -> bool {
         let buckets = &self.buckets;
         self.replica
-            .trim_residual_tombstones(|(vnode, bucket, _)| buckets.is_over(*bucket, vnode.set))
+            .trim_residual_tombstones(|(vnode, bucket, _)| buckets.is_over(*bucket, vnode.keyspace))
     }
 
     /// Begins to rebuild the dot clocks that were found to be corrupt.
@@ -247,7 +247,7 @@ impl NodeContext {
     }
 
     /// Begins to count the keys with tombstones, if the disk is slow and the last count is old.
-    pub(crate) fn begin_to_count_tombstones(&mut self) {
+    pub(crate) fn begin_tombstone_count(&mut self) {
         let is_old = |(at, _)| self.now.since(at) >= COUNT_TOMBSTONES_EVERY;
         if self.replica.has_slow_reads()
             && self.counted_tombstones.is_none_or(is_old)

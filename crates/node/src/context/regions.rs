@@ -13,7 +13,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quorate_protocol::{Refusal, RegionLink, ReplicaReply, RequestId, VnodeId};
+use quorate_protocol::{RegionLink, Rejection, ReplicaReply, RequestId, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
@@ -34,12 +34,12 @@ const BACKLOG_LAG_MIN: Duration = Duration::from_secs(2);
 
 /// The other regions of the live layouts.
 #[derive(Debug, Default)]
-pub(crate) struct Regions {
-    others: SmallMap<String, Region>,
+pub(crate) struct RegionTracker {
+    others: SmallMap<String, RegionState>,
     probe: Option<LagProbe>,
 }
 
-impl Regions {
+impl RegionTracker {
     /// Whether the cluster has only one region.
     pub(crate) fn is_only_one(&self) -> bool {
         self.others.is_empty()
@@ -47,7 +47,7 @@ impl Regions {
 }
 
 #[derive(Debug, Default)]
-struct Region {
+struct RegionState {
     /// Since when no node of the region is reachable.
     lost_at: Option<Time>,
     /// The vnodes whose replicas in the region may lack writes, and since when.
@@ -62,7 +62,7 @@ struct Region {
     dropped_at: Option<Time>,
 }
 
-impl Region {
+impl RegionState {
     fn add_lag(&mut self, now: Time, lag: Duration) {
         if self.lags.len() >= LAG_SAMPLES_MAX {
             self.lags.pop_front();
@@ -104,9 +104,9 @@ impl NodeContext {
         for (name, is_reached) in names {
             // Replicas in a new region answer no reads until they are bootstrapped. So what they
             // lack is no lag.
-            regions.others.entry(name).or_insert_with(|| Region {
+            regions.others.entry(name).or_insert_with(|| RegionState {
                 lost_at: (!is_reached).then_some(now),
-                ..Region::default()
+                ..RegionState::default()
             });
         }
     }
@@ -270,7 +270,7 @@ impl NodeContext {
                 probe.record_ack(self.now, region, return_trip.unwrap_or_default());
             }
             // The replica is asked again.
-            ReplicaReply::Refused(Refusal::WrongLayout { .. }) => return,
+            ReplicaReply::Rejected(Rejection::WrongLayout { .. }) => return,
             _ => {}
         }
         probe.remove(from);
@@ -309,7 +309,7 @@ impl NodeContext {
         links.collect()
     }
 
-    fn region_link(&self, name: &str, region: &Region) -> RegionLink {
+    fn region_link(&self, name: &str, region: &RegionState) -> RegionLink {
         let now = self.now;
         let links = self.links_to(name);
         let round_trips = links.iter().map(|link| link.round_trip);
@@ -366,7 +366,7 @@ impl NodeContext {
     }
 
     /// Whether this node and a node of another region both store a vnode. `in_use` is the result of
-    /// [`NodeContext::vnodes_in_use`], because no exchange ends the lag of a dropped replica set.
+    /// [`NodeContext::vnodes_in_use`], because no exchange ends the lag of a dropped keyspace.
     fn shares_with(&self, region: &str, vnode: VnodeId, in_use: &[VnodeId]) -> bool {
         in_use.binary_search(&vnode).is_ok() && !self.replicas_in(region, vnode).is_empty()
     }

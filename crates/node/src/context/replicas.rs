@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
-    BucketId, Header, MaintenanceRequest, Message, OldestExchange, Refusal, ReplicaReply,
+    BucketId, Header, MaintenanceRequest, Message, OldestExchange, Rejection, ReplicaReply,
     ReplicaRequest, RequestId, VnodeId, VnodeTombstones,
 };
-use quorate_ring::{NodeId, ReplicaSetId};
+use quorate_ring::{KeyspaceId, NodeId};
 
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::time::Time;
 
@@ -25,7 +25,7 @@ impl NodeContext {
     }
 
     /// Whether this node's replica of a vnode may lack writes that the others in its region have.
-    /// That is so after a start or a stall, after this node was cut off, and after it refused
+    /// That is so after a start or a stall, after this node was cut off, and after it rejected
     /// writes because its disk was too slow or too full. It is also so when it takes ownership of
     /// exclusive writes. It ends with the next complete exchange with each of the others that are
     /// up. Replicas in other regions do not count, because they are compared less often, and most
@@ -57,7 +57,7 @@ impl NodeContext {
     /// Whether this node's replica of a key may lack writes that another replica in its region has
     /// coordinated. Exclusive writes go to the first replica in a region, so only that one has all
     /// of them at once.
-    pub(crate) fn may_lack_exclusive_writes(&self, target: &Target) -> bool {
+    pub(crate) fn may_miss_exclusive_writes(&self, target: &KeyTarget) -> bool {
         let (placement, me) = (&target.policy.placement, self.config.me);
         let replicas = placement.readers(target.vnode.partition).iter();
         let mut replicas = replicas.filter(|replica| replica.region == placement.region());
@@ -76,7 +76,7 @@ impl NodeContext {
     ///
     /// An owner's quorums include a majority of each of them. So while a home region moves, the
     /// owners in both regions read each other's writes.
-    pub(crate) fn other_homes(&self, target: &Target) -> Vec<u16> {
+    pub(crate) fn other_homes(&self, target: &KeyTarget) -> Vec<u16> {
         let placement = &target.policy.placement;
         let homes = placement.writers(target.vnode.partition).filter_map(|all| {
             let home = all.first()?.region;
@@ -117,7 +117,7 @@ impl NodeContext {
 
     /// Whether this node may serve a request for a vnode. If the request is about the vnode's own
     /// records, this node must be one of its replicas. If it is about hints, this node must not be
-    /// one. A region that has left the replica set stores no new hints, but still answers reads of
+    /// one. A region that has left the keyspace stores no new hints, but still responds to reads of
     /// its hints, because a session may name their holders.
     pub(crate) fn owns_request_target(&self, request: &ReplicaRequest) -> bool {
         // For a request about hints: the replica for which they are, if the request names it.
@@ -131,7 +131,7 @@ impl NodeContext {
         let Some(hint_for) = hint_for else {
             return self.is_replica(vnode);
         };
-        let placement = self.buckets.placement(vnode.set);
+        let placement = self.buckets.placement(vnode.keyspace);
         placement.is_some_and(|p| {
             vnode.partition.0 < self.layouts.partitions()
                 && !p.is_replica(vnode, self.config.me)
@@ -140,16 +140,16 @@ impl NodeContext {
     }
 
     pub(crate) fn is_replica(&self, vnode: VnodeId) -> bool {
-        let placement = self.buckets.placement(vnode.set);
+        let placement = self.buckets.placement(vnode.keyspace);
         placement.is_some_and(|p| p.is_replica(vnode, self.config.me))
     }
 
     /// For each of these keys: whether this node must not write it any more, because the generation
     /// of its bucket is over.
     pub(crate) fn are_over(&mut self, asked: &VnodeTombstones) -> Vec<bool> {
-        let set = asked.vnode.set;
+        let keyspace = asked.vnode.keyspace;
         let keys = asked.keys.iter();
-        keys.map(|entry| !self.may_touch(entry.bucket, set))
+        keys.map(|entry| !self.may_touch(entry.bucket, keyspace))
             .collect()
     }
 
@@ -173,13 +173,13 @@ impl NodeContext {
 
     /// Whether records of this bucket generation may be read and written: this node knows the
     /// generation, and it is not over.
-    pub(crate) fn may_touch(&self, bucket: BucketId, set: ReplicaSetId) -> bool {
-        !self.buckets.is_over(bucket, set) && !self.buckets.is_unknown_generation(bucket)
+    pub(crate) fn may_touch(&self, bucket: BucketId, keyspace: KeyspaceId) -> bool {
+        !self.buckets.is_over(bucket, keyspace) && !self.buckets.is_unknown_generation(bucket)
     }
 
     /// The primaries of a vnode, in the order of the preference list.
     pub(crate) fn primaries(&self, vnode: VnodeId) -> Vec<NodeId> {
-        let placement = self.buckets.placement(vnode.set);
+        let placement = self.buckets.placement(vnode.keyspace);
         let replicas = placement.map_or(&[][..], |p| p.primaries(vnode.partition));
         replicas.iter().map(|replica| replica.node).collect()
     }
@@ -190,13 +190,13 @@ impl NodeContext {
         all.into_iter().collect()
     }
 
-    /// Like [`NodeContext::own_vnodes`], without replica sets whose buckets were all dropped. Nodes
-    /// that have restarted since do not know such a set, and refuse exchanges of its vnodes.
+    /// Like [`NodeContext::own_vnodes`], without keyspaces whose buckets were all dropped. Nodes
+    /// that have restarted since do not know such a set, and reject exchanges of its vnodes.
     pub(crate) fn vnodes_in_use(&self) -> Vec<VnodeId> {
-        let in_use = self.buckets.placements_in_use().map(|p| p.set());
-        let in_use: BTreeSet<ReplicaSetId> = in_use.collect();
+        let in_use = self.buckets.placements_in_use().map(|p| p.keyspace_id());
+        let in_use: BTreeSet<KeyspaceId> = in_use.collect();
         let mut own = self.own_vnodes();
-        own.retain(|vnode| in_use.contains(&vnode.set));
+        own.retain(|vnode| in_use.contains(&vnode.keyspace));
         own
     }
 
@@ -285,13 +285,13 @@ pub(crate) fn about(request: &ReplicaRequest) -> (Vec<BucketId>, usize) {
 
 impl NodeContext {
     /// The same target, with its replicas in the layouts that are live now. `None` if its bucket
-    /// has another replica set or kind by now. Then the target belongs to an earlier generation.
+    /// has another keyspace or kind by now. Then the target belongs to an earlier generation.
     /// Otherwise, a write of the old kind could go on in the new generation.
-    pub(crate) fn updated_target(&self, target: &Target) -> Option<Target> {
+    pub(crate) fn updated_target(&self, target: &KeyTarget) -> Option<KeyTarget> {
         let policy = self.buckets.resolve(&target.bucket).1;
-        let same_set = policy.placement.set() == target.vnode.set;
+        let same_keyspace = policy.placement.keyspace_id() == target.vnode.keyspace;
         let same_kind = policy.kind == target.policy.kind;
-        let mut updated = (same_set && same_kind).then(|| Target {
+        let mut updated = (same_keyspace && same_kind).then(|| KeyTarget {
             policy,
             ..target.clone()
         })?;
@@ -299,12 +299,12 @@ impl NodeContext {
         Some(updated)
     }
 
-    /// Refuses a request that is not for this node in the layouts that it knows. The refusal
+    /// Rejects a request that is not for this node in the layouts that it knows. The rejection
     /// contains the version of its latest layout.
-    pub(crate) fn refuse_wrong_layout(&mut self, from: NodeId, id: RequestId) {
+    pub(crate) fn reject_wrong_layout(&mut self, from: NodeId, id: RequestId) {
         let version = self.layouts.version();
-        let refused = ReplicaReply::Refused(Refusal::WrongLayout { version });
-        self.send(from, Message::Reply(id, refused));
+        let rejected = ReplicaReply::Rejected(Rejection::WrongLayout { version });
+        self.send(from, Message::Reply(id, rejected));
     }
 
     /// Whether this node may serve a request that names this layout version. See decision 20.
@@ -324,7 +324,7 @@ impl NodeContext {
                     Some(0) => true,
                     // The sender knows one more layout than this node. In that layout, this node
                     // may be a replica, so it accepts the write. But if it does not hold the vnode
-                    // in its own latest layout, it refuses. It would delete the write with its old
+                    // in its own latest layout, it rejects. It would delete the write with its old
                     // data. If the sender's layout made it a replica again, the write would be
                     // missing.
                     Some(1) => self.holds_in_newest(merge.vnode),
@@ -337,7 +337,7 @@ impl NodeContext {
 
     /// Whether this node holds a vnode in the latest layout that it knows.
     fn holds_in_newest(&self, vnode: VnodeId) -> bool {
-        let placement = self.buckets.placement(vnode.set);
+        let placement = self.buckets.placement(vnode.keyspace);
         let mut replicas = placement
             .into_iter()
             .flat_map(|p| p.newest(vnode.partition));
@@ -348,7 +348,7 @@ impl NodeContext {
     /// tombstone can be purged then. The dead node may still run, and may become a replica again
     /// after the change. So its confirmation would be needed too.
     pub(crate) fn has_dead(&self, vnode: VnodeId) -> bool {
-        let placement = self.buckets.placement(vnode.set);
+        let placement = self.buckets.placement(vnode.keyspace);
         placement.is_some_and(|p| p.dead(vnode.partition).next().is_some())
     }
 }

@@ -117,7 +117,7 @@ struct ClassState {
 
 /// The deferral of background work on an overloaded node.
 #[derive(Debug, Default)]
-struct Deferral {
+struct DeferralState {
     overloaded_until: Time,
     /// Every step of a deferrable class is charged here.
     budget: TimeBudget,
@@ -125,12 +125,12 @@ struct Deferral {
     age: Duration,
     age_max: Duration,
     is_overdue: bool,
-    is_short_of_room: bool,
+    is_low_on_space: bool,
 }
 
-impl Deferral {
+impl DeferralState {
     fn is_suspended(&self) -> bool {
-        self.is_overdue || self.is_short_of_room
+        self.is_overdue || self.is_low_on_space
     }
 
     /// Whether an overloaded node has more deferrable work than the budget allows.
@@ -164,7 +164,7 @@ pub(crate) struct Scheduler {
     /// The sum of the late samples.
     late_time: Duration,
     interval_began: Time,
-    deferral: Deferral,
+    deferral: DeferralState,
 }
 
 impl Scheduler {
@@ -180,9 +180,9 @@ impl Scheduler {
             samples: (0, 0),
             late_time: Duration::ZERO,
             interval_began: Time::default(),
-            deferral: Deferral {
+            deferral: DeferralState {
                 age_max: deferral_max,
-                ..Deferral::default()
+                ..DeferralState::default()
             },
         }
     }
@@ -203,8 +203,8 @@ impl Scheduler {
     }
 
     /// A disk that is short of room needs the deferrable work, which frees space.
-    pub(crate) fn set_short_of_room(&mut self, is_short: bool) {
-        self.deferral.is_short_of_room = is_short;
+    pub(crate) fn set_low_on_space(&mut self, is_short: bool) {
+        self.deferral.is_low_on_space = is_short;
     }
 
     /// Whether the deferrable classes are deferred.
@@ -411,7 +411,7 @@ mod tests {
     #[test]
     fn a_disk_that_is_short_of_room_defers_nothing() {
         let scheduler = &mut Scheduler::new(HOUR);
-        scheduler.set_short_of_room(true);
+        scheduler.set_low_on_space(true);
         assert_eq!(run(scheduler, 1..40, OVERLOAD), [25, 15]);
         assert!(scheduler.runs_deferred_work(Time(40_000_000)));
     }

@@ -1,12 +1,12 @@
 //! Adaptive timeouts for background requests, based on each node's response times.
 //!
-//! One answer can hold a megabyte of records, or a single value of several megabytes. A slow link
+//! One response can hold a megabyte of records, or a single value of several megabytes. A slow link
 //! needs many seconds for it. With a fixed timeout, the node would give up, request the same data
 //! again, and never receive it in time.
 //!
-//! An answer that arrives after its timeout is dropped, but it shows how long the other node needs.
-//! The next requests to that node wait long enough, until its connection ends. Before such an
-//! answer arrives, an exchange backs off, so that it does not queue copies of a large record.
+//! A response that arrives after its timeout is dropped, but it shows how long the other node
+//! needs. The next requests to that node wait long enough, until its connection ends. Before such a
+//! response arrives, an exchange backs off, so that it does not queue copies of a large record.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use quorate_ring::NodeId;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The longest timeout. The node also forgets unanswered requests, and the slowest answer of
+/// The longest timeout. The node also forgets unanswered requests, and the slowest response of
 /// another node, after this time.
 const LONGEST: Duration = Duration::from_secs(300);
 
@@ -26,24 +26,24 @@ const BACKOFF_FACTOR: u32 = 3;
 const BACKOFF_MAX: u32 = 9;
 
 #[derive(Debug, Default)]
-pub(crate) struct Timeouts {
-    /// The requests without an answer: the node that was asked, and when.
+pub(crate) struct AdaptiveTimeouts {
+    /// The requests without a response: the node that was asked, and when.
     sent: BTreeMap<RequestId, (NodeId, Time)>,
-    slowest: SmallMap<NodeId, Slowest>,
+    slowest: SmallMap<NodeId, PeakLatency>,
     /// The timeout factor of each exchange that has timed out since its last success.
     backoffs: BTreeMap<(NodeId, VnodeId), u32>,
 }
 
-/// The slowest answer of a node.
+/// The slowest response of a node.
 #[derive(Debug)]
-struct Slowest {
+struct PeakLatency {
     took: Duration,
     arrived_at: Time,
 }
 
-impl Timeouts {
-    /// A request is sent to a node. Returns when its answer counts as lost: after `shortest`, or
-    /// after twice the time that the slowest answer took, whichever is later.
+impl AdaptiveTimeouts {
+    /// A request is sent to a node. Returns when its response counts as lost: after `shortest`, or
+    /// after twice the time that the slowest response took, whichever is later.
     pub(crate) fn begin(
         &mut self,
         now: Time,
@@ -62,7 +62,7 @@ impl Timeouts {
         now.after(needed.min(LONGEST).max(shortest))
     }
 
-    /// The connection to a node has ended. A new one may be faster, and no more answers arrive.
+    /// The connection to a node has ended. A new one may be faster, and no more responses arrive.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.slowest.remove(&node);
         self.sent.retain(|_, (to, _)| *to != node);
@@ -83,8 +83,8 @@ impl Timeouts {
         self.backoffs.remove(&(peer, vnode));
     }
 
-    /// A node has answered a request, in time or not.
-    pub(crate) fn answered(&mut self, now: Time, id: RequestId, from: NodeId) {
+    /// A node has responded to a request, in time or not.
+    pub(crate) fn responded(&mut self, now: Time, id: RequestId, from: NodeId) {
         let Some((_, sent_at)) = self.sent.remove(&id).filter(|(to, _)| *to == from) else {
             return;
         };
@@ -92,7 +92,7 @@ impl Timeouts {
         let slowest = self.slowest.get(&from);
         if slowest.is_none_or(|s| took >= s.took || now.since(s.arrived_at) > LONGEST) {
             let arrived_at = now;
-            self.slowest.insert(from, Slowest { took, arrived_at });
+            self.slowest.insert(from, PeakLatency { took, arrived_at });
         }
     }
 }
@@ -104,40 +104,51 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
     const NODE: NodeId = NodeId(1);
 
-    /// Sends a request whose answer takes so long. Returns the timeout that it had.
-    fn ask(timeouts: &mut Timeouts, now: &mut Time, id: u64, takes: Duration) -> Duration {
+    /// Sends a request whose response takes so long. Returns the timeout that it had.
+    fn send_request(
+        timeouts: &mut AdaptiveTimeouts,
+        now: &mut Time,
+        id: u64,
+        takes: Duration,
+    ) -> Duration {
         let until = timeouts.begin(*now, RequestId(id), NODE, SECOND);
         let timeout = until.since(*now);
         *now = now.after(takes);
-        timeouts.answered(*now, RequestId(id), NODE);
+        timeouts.responded(*now, RequestId(id), NODE);
         timeout
     }
 
     #[test]
-    fn a_late_answer_makes_the_next_timeout_longer() {
-        let (mut timeouts, mut now) = (Timeouts::default(), Time(0));
-        assert_eq!(ask(&mut timeouts, &mut now, 1, SECOND / 4), SECOND);
-        assert_eq!(ask(&mut timeouts, &mut now, 2, 7 * SECOND), SECOND);
-        assert_eq!(ask(&mut timeouts, &mut now, 3, SECOND / 4), 14 * SECOND);
+    fn a_late_response_makes_the_next_timeout_longer() {
+        let (mut timeouts, mut now) = (AdaptiveTimeouts::default(), Time(0));
+        assert_eq!(send_request(&mut timeouts, &mut now, 1, SECOND / 4), SECOND);
+        assert_eq!(send_request(&mut timeouts, &mut now, 2, 7 * SECOND), SECOND);
+        assert_eq!(
+            send_request(&mut timeouts, &mut now, 3, SECOND / 4),
+            14 * SECOND
+        );
         let other = timeouts.begin(now, RequestId(4), NodeId(2), SECOND);
         assert_eq!(other.since(now), SECOND, "another node");
         // Nothing was that slow for a while.
         now = now.after(LONGEST);
-        assert_eq!(ask(&mut timeouts, &mut now, 5, SECOND / 4), 14 * SECOND);
-        assert_eq!(ask(&mut timeouts, &mut now, 6, SECOND / 4), SECOND);
+        assert_eq!(
+            send_request(&mut timeouts, &mut now, 5, SECOND / 4),
+            14 * SECOND
+        );
+        assert_eq!(send_request(&mut timeouts, &mut now, 6, SECOND / 4), SECOND);
     }
 
     #[test]
-    fn lost_answers_do_not_change_the_timeout() {
-        let (mut timeouts, mut now) = (Timeouts::default(), Time(0));
+    fn lost_responses_do_not_change_the_timeout() {
+        let (mut timeouts, mut now) = (AdaptiveTimeouts::default(), Time(0));
         for id in 0..10 {
             let until = timeouts.begin(now, RequestId(id), NODE, SECOND);
             assert_eq!(until.since(now), SECOND);
             now = now.after(LONGEST);
         }
         assert_eq!(timeouts.sent.len(), 2);
-        // An answer from another node does not count, even if it has the same id.
-        timeouts.answered(now, RequestId(9), NodeId(2));
+        // A response from another node does not count, even if it has the same id.
+        timeouts.responded(now, RequestId(9), NodeId(2));
         assert!(timeouts.slowest.is_empty());
     }
 }

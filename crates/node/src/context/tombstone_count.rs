@@ -1,7 +1,7 @@
 //! The job that counts the keys with tombstones, one vnode at a time.
 
 use quorate_protocol::{KEYS_WITH_TOMBSTONES_MAX, VnodeId};
-use quorate_storage::Wanted;
+use quorate_storage::PrefetchTarget;
 
 use crate::context::NodeContext;
 use crate::replica::rows::tombstone_index;
@@ -30,9 +30,9 @@ impl TombstoneCount {
     }
 
     /// What the next [`TombstoneCount::count_next`] reads.
-    pub(crate) fn wanted(&self) -> Option<Wanted> {
+    pub(crate) fn prefetch_targets(&self) -> Option<PrefetchTarget> {
         let (vnode, count) = self.next_vnode()?;
-        Some(tombstone_index::wanted(vnode, count))
+        Some(tombstone_index::prefetch_targets(vnode, count))
     }
 
     /// Counts the keys of the next vnode. Returns the result at the end.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{Answer, Explained, Message, QuorumTimeout, RequestId};
+use quorate_protocol::{ExplainResponse, Message, QuorumTimeout, RequestId, Response};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
@@ -15,18 +15,18 @@ use crate::coordinator::{
 };
 
 impl Coordinator {
-    /// Ends a request with this answer. The answer goes to the client. If the request is only a
-    /// part of another request, the answer goes to the other request instead.
-    pub(crate) fn finish(&mut self, cx: &mut NodeContext, id: RequestId, mut answer: Answer) {
+    /// Ends a request with this response. The response goes to the client. If the request is only a
+    /// part of another request, the response goes to the other request instead.
+    pub(crate) fn finish(&mut self, cx: &mut NodeContext, id: RequestId, mut response: Response) {
         if let Some(state) = self.remove_request(cx, id) {
-            self.add_unresponsive_regions(cx, &state.kind, &mut answer);
+            self.add_unresponsive_regions(cx, &state.kind, &mut response);
             if let RequestKind::Read(read) = &state.kind
                 && let Some(of) = read.purpose.parent_write()
             {
                 let read = KeyRead {
                     of,
                     read: id,
-                    found: Err(answer),
+                    found: Err(response),
                     log: state.request_cx.explain_log,
                 };
                 return self.end_subrequest(cx, Subrequest::KeyRead(read));
@@ -37,39 +37,40 @@ impl Coordinator {
                 let check = BucketCheck {
                     request_cx: state.request_cx,
                     request: request.clone(),
-                    found: answer,
+                    found: response,
                 };
                 return self.end_subrequest(cx, Subrequest::BucketCheck(Box::new(check)));
             }
-            self.slow_log_entry(cx, &state).report(&answer, cx);
-            if matches!(answer, Answer::QuorumTimeout(QuorumTimeout { .. })) {
+            self.slow_log_entry(cx, &state).report(&response, cx);
+            if matches!(response, Response::QuorumTimeout(QuorumTimeout { .. })) {
                 cx.emit(Event::QuorumTimeout);
             }
-            self.send_answer(cx, state.request_cx, answer);
+            self.send_response(cx, state.request_cx, response);
         }
     }
 
-    /// Sends the answer of a request, with the explanation if the client asked for one.
-    pub(crate) fn send_answer(
+    /// Sends the response of a request, with the explanation if the client asked for one.
+    pub(crate) fn send_response(
         &mut self,
         cx: &mut NodeContext,
         request_cx: RequestContext,
-        answer: Answer,
+        response: Response,
     ) {
-        let answer = match (request_cx.explain_log, answer) {
-            (None, answer) => answer,
-            // This answer comes from another coordinator, which has already added its explanation.
-            (Some(_), answer @ Answer::Explained(_)) => answer,
-            (Some(log), answer) => {
+        let response = match (request_cx.explain_log, response) {
+            (None, response) => response,
+            // This response comes from another coordinator, which has already added its
+            // explanation.
+            (Some(_), response @ Response::Explained(_)) => response,
+            (Some(log), response) => {
                 cx.emit(Event::Explained);
                 let explanation = log.finish(cx.now, |node| cx.is_up(node));
-                Answer::Explained(Explained::new(&answer, explanation))
+                Response::Explained(ExplainResponse::new(&response, explanation))
             }
         };
-        cx.answer(request_cx.reply_to, answer);
+        cx.respond(request_cx.reply_to, response);
     }
 
-    /// Ends the reads and writes whose clients are gone, without an answer. Other nodes that
+    /// Ends the reads and writes whose clients are gone, without a response. Other nodes that
     /// coordinate them end them too. Changes of buckets and of the cluster go on.
     pub(crate) fn abandon(&mut self, cx: &mut NodeContext, is_gone: impl Fn(ReplyTo) -> bool) {
         let may_end = |state: &RequestState| match &state.kind {
@@ -108,7 +109,7 @@ impl Coordinator {
         }
     }
 
-    /// Removes a request, its timers, its scans and its reads. Sends no answer.
+    /// Removes a request, its timers, its scans and its reads. Sends no response.
     pub(crate) fn remove_request(
         &mut self,
         cx: &mut NodeContext,
@@ -140,31 +141,31 @@ impl Coordinator {
         Some(state)
     }
 
-    /// If a request failed because too few replicas answered, adds to the answer in which regions
-    /// they are missing.
+    /// If a request failed because too few replicas responded, adds to the response in which
+    /// regions they are missing.
     fn add_unresponsive_regions(
         &self,
         cx: &NodeContext,
         request: &RequestKind,
-        answer: &mut Answer,
+        response: &mut Response,
     ) {
-        let Answer::QuorumTimeout(timeout) = answer else {
+        let Response::QuorumTimeout(timeout) = response else {
             return;
         };
-        let shortage = match request {
-            RequestKind::Write(write) => write.shortage(),
-            RequestKind::Read(read) => read.shortage(),
+        let shortfall = match request {
+            RequestKind::Write(write) => write.shortfall(),
+            RequestKind::Read(read) => read.shortfall(),
             _ => None,
         };
-        let Some(shortage) = shortage else {
+        let Some(shortfall) = shortfall else {
             return;
         };
-        timeout.regions = cx.by_region(&shortage.members);
+        timeout.regions = cx.by_region(&shortfall.members);
         if let RequestKind::Write(write) = request
             && !timeout.timed_out
         {
             // Omit regions without a failed replica, because their replies may be in flight.
-            let members = shortage.members.keys();
+            let members = shortfall.members.keys();
             let failed = members.filter(|node| write.has_failed(**node));
             let regions = Vec::from_iter(failed.map(|node| cx.region_of(*node)));
             timeout
@@ -172,7 +173,7 @@ impl Coordinator {
                 .retain(|one| regions.contains(&one.region.as_str()));
         }
         if !timeout.regions.is_empty() {
-            (timeout.needed, timeout.answered) = (shortage.needed, shortage.answered);
+            (timeout.needed, timeout.responded) = (shortfall.needed, shortfall.responded);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Decides whether this node coordinates a request or forwards it, given its path's ranking of the
 //! replicas.
 
-use quorate_protocol::Refusal;
+use quorate_protocol::Rejection;
 use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
@@ -54,7 +54,7 @@ pub(crate) fn destination(
     req: &KeyRequest,
     locality: Locality,
     candidates: impl FnOnce() -> Vec<NodeId>,
-) -> Result<Destination, Refusal> {
+) -> Result<Destination, Rejection> {
     let me = cx.config.me;
     let local = || {
         cx.check(permission_to_coordinate(req.target.id))?;
@@ -68,7 +68,7 @@ pub(crate) fn destination(
         // The sender must choose again. For its own clients, this node is the sender.
         if req.forwarded_by().is_some() {
             let version = cx.layouts.version();
-            return Err(Refusal::WrongLayout { version });
+            return Err(Rejection::WrongLayout { version });
         }
     }
     let nodes = candidates();

@@ -1,6 +1,6 @@
 //! Dispatches replica replies and connection losses to the requests that they affect.
 
-use quorate_protocol::{Refusal, ReplicaReply, RequestId};
+use quorate_protocol::{Rejection, ReplicaReply, RequestId};
 use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
@@ -17,17 +17,17 @@ impl Coordinator {
         reply: ReplicaReply,
     ) {
         let now = cx.now;
-        if let ReplicaReply::NotPassedOn(nodes) = reply {
+        if let ReplicaReply::NotForwarded(nodes) = reply {
             return self.send_directly(cx, message_id, nodes);
         }
         let (id, repeats) = match self.follow_ups.remove(&message_id) {
             Some(follow_up) => follow_up,
             None => (self.scans.remove(&message_id).unwrap_or(message_id), 0),
         };
-        if let ReplicaReply::Refused(Refusal::BucketChanged(entry)) = &reply {
+        if let ReplicaReply::Rejected(Rejection::BucketChanged(entry)) = &reply {
             self.on_bucket_changed(cx, id, entry);
         }
-        if self.repairs.answered(id, from) {
+        if self.repairs.responded(id, from) {
             return;
         }
         cx.on_lag_probe_reply(from, message_id, &reply);
@@ -46,7 +46,7 @@ impl Coordinator {
             RequestKind::Read(_) => self.on_read_reply(cx, id, from, reply, repeats),
             RequestKind::Change(_) => self.on_change_reply(cx, from, id, reply),
             RequestKind::List(_) => {
-                if let ReplicaReply::Refused(Refusal::WrongLayout { .. }) = reply {
+                if let ReplicaReply::Rejected(Rejection::WrongLayout { .. }) = reply {
                     cx.on_wrong_layout(from);
                 }
                 self.on_scanned(cx, id, message_id, Some(reply));

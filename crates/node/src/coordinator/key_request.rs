@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_protocol::{Header, KeyWrite, Options, Request};
 use quorate_ring::NodeId;
 
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::ReplyTo;
 use crate::coordinator::RequestContext;
 use crate::coordinator::operations::DecodedOperations;
@@ -18,7 +18,7 @@ pub(crate) struct KeyRequest {
     pub(crate) header: Header,
     pub(crate) request: Request,
     /// The first key. All keys of a write have the same replicas.
-    pub(crate) target: Target,
+    pub(crate) target: KeyTarget,
     pub(crate) operations: DecodedOperations,
     pub(crate) session: Option<Arc<Session>>,
     /// The stage that the request has just completed.

@@ -2,11 +2,11 @@
 //! when the layouts of this node have changed.
 //!
 //! A write is also sent to the new replicas, and must meet the quorums of the new layouts. A read
-//! or a listing starts again if the replicas of another layout answer reads now. Requests that
-//! another node refused because of its layout are sent again, at most [`ATTEMPTS_MAX`] times to the
-//! same node.
+//! or a listing starts again if the replicas of another layout respond to reads now. Requests that
+//! another node rejected because of its layout are sent again, at most [`ATTEMPTS_MAX`] times to
+//! the same node.
 
-use quorate_protocol::{Refusal, RequestId};
+use quorate_protocol::{Rejection, RequestId};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
@@ -20,7 +20,7 @@ use crate::coordinator::{
 
 impl Coordinator {
     /// Adapts the requests under way to the layouts that are live now. `reads_switch` says whether
-    /// the replicas of another layout answer reads now.
+    /// the replicas of another layout respond to reads now.
     pub(crate) fn retarget_requests(&mut self, cx: &mut NodeContext, reads_switch: bool) {
         let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {
@@ -60,8 +60,8 @@ impl Coordinator {
         // With these layouts, the write can never meet its quorums. Its outcome is unknown, because
         // it may have been sent.
         let Ok(requirements) = requirements else {
-            let answer = write.quorum_failure(QuorumFailure::Unreachable);
-            return self.finish(cx, id, answer);
+            let response = write.quorum_failure(QuorumFailure::Unreachable);
+            return self.finish(cx, id, response);
         };
         let replicas = target.policy.placement.primaries(target.vnode.partition);
         let replicas: Vec<NodeId> = replicas.iter().map(|replica| replica.node).collect();
@@ -113,7 +113,7 @@ impl Coordinator {
         .read();
         let mut request_cx = state.request_cx;
         request_cx.began = cx.now;
-        cx.emit(Event::ReadMoved);
+        cx.emit(Event::ReadRerouted);
         let begun = requirements.and_then(|requirements| {
             self.read(
                 cx,
@@ -132,9 +132,9 @@ impl Coordinator {
                 }
             }
             (Ok(_), None) => {}
-            (Err(refusal), Some(of)) => {
-                let refused = quorate_protocol::Answer::Refused(refusal);
-                let (found, log) = (Err(refused), request_cx.explain_log);
+            (Err(rejection), Some(of)) => {
+                let rejected = quorate_protocol::Response::Rejected(rejection);
+                let (found, log) = (Err(rejected), request_cx.explain_log);
                 self.end_subrequest(
                     cx,
                     Subrequest::KeyRead(KeyRead {
@@ -145,9 +145,9 @@ impl Coordinator {
                     }),
                 );
             }
-            (Err(refusal), None) => {
-                let refused = quorate_protocol::Answer::Refused(refusal);
-                self.send_answer(cx, request_cx, refused);
+            (Err(rejection), None) => {
+                let rejected = quorate_protocol::Response::Rejected(rejection);
+                self.send_response(cx, request_cx, rejected);
             }
         }
     }
@@ -163,25 +163,25 @@ impl Coordinator {
         let mut request_cx = state.request_cx;
         request_cx.began = cx.now;
         let change = list.change.clone();
-        if let Err(refusal) =
+        if let Err(rejection) =
             self.begin_list(cx, request_cx.clone(), list.query.list, change.clone())
         {
-            let refused = quorate_protocol::Answer::Refused(refusal);
+            let rejected = quorate_protocol::Response::Rejected(rejection);
             match change {
                 Some(change) => {
                     let check = BucketCheck {
                         request_cx,
                         request: change,
-                        found: refused,
+                        found: rejected,
                     };
                     self.end_subrequest(cx, Subrequest::BucketCheck(Box::new(check)));
                 }
-                None => self.send_answer(cx, request_cx, refused),
+                None => self.send_response(cx, request_cx, rejected),
             }
         }
     }
 
-    /// Repeats the requests that a node has refused because of the layout.
+    /// Repeats the requests that a node has rejected because of the layout.
     pub(crate) fn retry_wrong_layout(&mut self, cx: &mut NodeContext, from: NodeId) {
         let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {
@@ -204,8 +204,8 @@ impl Coordinator {
         }
     }
 
-    /// Forwards a request again, if a candidate refused it because of its layouts. Sends the
-    /// request to the replicas that answer reads in the current layouts.
+    /// Forwards a request again, if a candidate rejected it because of its layouts. Sends the
+    /// request to the replicas that respond to reads in the current layouts.
     fn retarget_forward(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(forward) = self.forward_state_mut(id) else {
             return;
@@ -215,13 +215,13 @@ impl Coordinator {
         }
         let candidates = failover_candidates(cx, &forward.request, forward.routing);
         if forward.retry(candidates, ATTEMPTS_MAX) {
-            cx.emit(Event::ForwardedAgain);
+            cx.emit(Event::ForwardRetried);
             self.send_to_next_coordinator(cx, id);
         } else {
-            let refused = Refusal::WrongLayout {
+            let rejected = Rejection::WrongLayout {
                 version: cx.layouts.version(),
             };
-            self.finish(cx, id, quorate_protocol::Answer::Refused(refused));
+            self.finish(cx, id, quorate_protocol::Response::Rejected(rejected));
         }
     }
 }

@@ -11,7 +11,7 @@ use quorate_protocol::{KeyWrite, Quorum, Request};
 use quorate_ring::NodeId;
 
 use crate::cluster::quorum::ReplicaNode;
-use crate::cluster::target::{Origin, Target};
+use crate::cluster::target::{KeyTarget, RemoteOrigin};
 use crate::config::BucketDefaults;
 use crate::context::NodeContext;
 use crate::coordinator::key_request::KeyRequest;
@@ -68,12 +68,12 @@ impl Locality {
     }
 
     /// The replicas of a key among which this node chooses the coordinator, in the order of the
-    /// preference list. Only replicas that answer reads coordinate. During a layout change, the
+    /// preference list. Only replicas that respond to reads coordinate. During a layout change, the
     /// others may lack values, or may soon delete values that only they have.
     pub(crate) fn replicas<'a>(
         self,
         cx: &NodeContext,
-        target: &'a Target,
+        target: &'a KeyTarget,
     ) -> impl Iterator<Item = &'a ReplicaNode> + Clone + use<'a> {
         let placement = &target.policy.placement;
         let all = placement.readers(target.vnode.partition).iter();
@@ -94,7 +94,7 @@ impl Locality {
     pub(crate) fn nodes<'a>(
         self,
         cx: &NodeContext,
-        target: &'a Target,
+        target: &'a KeyTarget,
     ) -> impl Iterator<Item = NodeId> + Clone + use<'a> {
         self.replicas(cx, target).map(|replica| replica.node)
     }
@@ -102,13 +102,13 @@ impl Locality {
 
 /// The origin of a request that a node has forwarded from a region without copies of the key. This
 /// includes a region that is joining or retiring. `None` for all other requests.
-pub(crate) fn remote_origin(req: &KeyRequest) -> Option<Origin> {
+pub(crate) fn remote_origin(req: &KeyRequest) -> Option<RemoteOrigin> {
     let (node, target) = (req.forwarded_by()?, &req.target);
     let placement = &target.policy.placement;
     let region = placement.region_of(node);
     let mut layouts = placement.writers(target.vnode.partition);
     let has_copies = layouts.all(|replicas| replicas.iter().any(|r| r.region == region));
-    (!has_copies).then_some(Origin {
+    (!has_copies).then_some(RemoteOrigin {
         node,
         needs_owner_quorum: false,
     })

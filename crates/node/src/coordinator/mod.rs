@@ -11,7 +11,7 @@
 //! | wait | `waiting` holds requests for `prefetch`, `ownership` and `reservations`. |
 //! | execute | `write`, `read`, `consensus`, `list` and `admin`. `requirements` resolves R and W. |
 //! | handle events | `dispatch`, `timers` and `layout_change` |
-//! | respond | `answers` and `completion`. `explain` and `request_log` only observe. |
+//! | respond | `responses` and `completion`. `explain` and `request_log` only observe. |
 //!
 //! [`Coordinator`] owns the in-flight requests and their timers. Each `state` module is a sans-I/O
 //! quorum tally: it takes replies, and returns the next node to contact or the result.
@@ -20,7 +20,6 @@
 //! Background work belongs in the folder of its mechanism, such as `handoff` or `anti_entropy`.
 
 pub(crate) mod admin;
-pub(crate) mod answers;
 pub(crate) mod completion;
 pub(crate) mod consensus;
 pub(crate) mod destination;
@@ -39,6 +38,7 @@ pub(crate) mod read;
 pub(crate) mod request_log;
 pub(crate) mod requirements;
 pub(crate) mod reservations;
+pub(crate) mod responses;
 pub(crate) mod routing;
 pub(crate) mod session;
 pub(crate) mod timers;
@@ -52,16 +52,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_protocol::{Answer, BucketRequest, Header, OwnershipId, Principal, RequestId, Trace};
+use quorate_protocol::{BucketRequest, Header, OwnershipId, Principal, RequestId, Response, Trace};
 use quorate_ring::NodeId;
 
 use crate::api::RequestLogConfig;
 use crate::cluster::layouts;
-use crate::context::{Local, NodeContext, ReplyTo};
+use crate::context::{LocalMessage, NodeContext, ReplyTo};
 use crate::coordinator::admin::bucket_proposal::BucketChangeState;
 use crate::coordinator::admin::partition_repair::RepairState;
-use crate::coordinator::admin::status::StatusState;
-use crate::coordinator::consensus::Proposers;
+use crate::coordinator::admin::status::StatusRequestState;
+use crate::coordinator::consensus::ProposerTable;
 use crate::coordinator::consensus::request::ConsensusState;
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::shutdown::ShutdownState;
@@ -69,7 +69,7 @@ use crate::coordinator::forward::state::ForwardState;
 use crate::coordinator::list::state::ListState;
 use crate::coordinator::ownership::OwnershipTable;
 use crate::coordinator::read::hedging::HedgeBudget;
-use crate::coordinator::read::read_repair::ReadRepairs;
+use crate::coordinator::read::read_repair::ReadRepairQueue;
 use crate::coordinator::read::state::ReadState;
 use crate::coordinator::reservations::Reservations;
 use crate::coordinator::waiting::WaitingRequest;
@@ -83,7 +83,7 @@ pub(crate) const ATTEMPTS_MAX: u32 = 8;
 
 /// The requests that this node coordinates or forwards.
 pub(crate) struct Coordinator {
-    /// The layout whose replicas answer reads, as JSON for clients. It is built when the first
+    /// The layout whose replicas respond to reads, as JSON for clients. It is built when the first
     /// client asks.
     layout_json: OnceCell<Bytes>,
     requests: BTreeMap<RequestId, RequestState>,
@@ -97,16 +97,16 @@ pub(crate) struct Coordinator {
     /// The timers of all requests.
     timers: BTreeSet<(Time, RequestId, Timer)>,
     hedging: HedgeBudget,
-    repairs: ReadRepairs,
+    repairs: ReadRepairQueue,
     reservations: Reservations,
     /// The number of hints that fallbacks were asked to store, and that they have not acknowledged.
     hint_writes: usize,
     pub(crate) ownerships: OwnershipTable,
-    pub(crate) proposers: Proposers,
+    pub(crate) proposers: ProposerTable,
     pub(crate) shutdown: ShutdownState,
     request_log: RequestLogConfig,
     /// The subrequests that have ended. For each of them, the queue of local messages has a
-    /// [`Local::SubrequestEnded`].
+    /// [`LocalMessage::SubrequestEnded`].
     ended_subrequests: VecDeque<Subrequest>,
 }
 
@@ -119,11 +119,11 @@ impl Coordinator {
             bytes_in_flight: 0,
             timers: BTreeSet::new(),
             hedging,
-            repairs: ReadRepairs::default(),
+            repairs: ReadRepairQueue::default(),
             reservations: Reservations::default(),
             hint_writes: 0,
             ownerships: OwnershipTable::default(),
-            proposers: Proposers::default(),
+            proposers: ProposerTable::default(),
             shutdown: ShutdownState::default(),
             request_log: RequestLogConfig::default(),
             ended_subrequests: VecDeque::new(),
@@ -309,7 +309,7 @@ pub(crate) enum RequestKind {
     PreRead(Box<PreReadState>),
     /// A get or write in a linearizable bucket.
     Consensus(Box<ConsensusState>),
-    Status(StatusState),
+    Status(StatusRequestState),
     Repair(RepairState),
     /// A layout that a client applies. `membership` has its state.
     Apply,
@@ -321,9 +321,9 @@ pub(crate) enum Timer {
     Deadline,
     /// One of the first nodes that were asked is overdue. Time to ask one more.
     Hedge,
-    /// The first nodes that were asked have not answered in time. Time to ask all others.
+    /// The first nodes that were asked have not responded in time. Time to ask all others.
     Escalation,
-    /// A relay has not answered in time. Time to send the write past it.
+    /// A relay has not responded in time. Time to send the write past it.
     Relay,
     /// No node has reconnected in time, and the request cannot go on without one.
     Reconnect,
@@ -368,7 +368,7 @@ impl Coordinator {
     /// Notes that a subrequest has ended.
     pub(crate) fn end_subrequest(&mut self, cx: &mut NodeContext, ended: Subrequest) {
         self.ended_subrequests.push_back(ended);
-        cx.enqueue(Local::SubrequestEnded);
+        cx.enqueue(LocalMessage::SubrequestEnded);
     }
 
     /// Goes on with the request to which the oldest ended subrequest belongs.
@@ -389,8 +389,8 @@ pub(crate) struct BucketCheck {
     pub(crate) request_cx: RequestContext,
     /// The change, and the generation of the bucket that was checked.
     pub(crate) request: (BucketRequest, u32),
-    /// The answer of the listing: at most one key.
-    pub(crate) found: Answer,
+    /// The response of the listing: at most one key.
+    pub(crate) found: Response,
 }
 
 /// A read that belongs to a write has ended.
@@ -398,8 +398,8 @@ pub(crate) struct KeyRead {
     /// The write.
     pub(crate) of: RequestId,
     pub(crate) read: RequestId,
-    /// The result, or the answer of the read if it failed.
-    pub(crate) found: Result<KeyReadResult, Answer>,
+    /// The result, or the response of the read if it failed.
+    pub(crate) found: Result<KeyReadResult, Response>,
     /// The explanation of the request, if the read has gone on with it.
     pub(crate) log: Option<Box<ExplainLog>>,
 }
@@ -409,7 +409,7 @@ pub(crate) struct KeyReadResult {
     pub(crate) record: Record,
     /// Whether all replicas that were asked had the same values.
     pub(crate) replicas_agree: bool,
-    /// Whether a primary has answered, and not only fallbacks.
+    /// Whether a primary has responded, and not only fallbacks.
     pub(crate) has_primary: bool,
     /// The fallbacks that have returned hints.
     pub(crate) hint_holders: Vec<NodeId>,

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use quorate_crdt::{NAMED_MAX, Operation};
-use quorate_protocol::{Action, Get, KeyWrite, Refusal, Request, Write};
+use quorate_protocol::{Action, Get, KeyWrite, Rejection, Request, Write};
 
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::read::state::ReadPurpose;
 
@@ -13,7 +13,7 @@ use crate::coordinator::read::state::ReadPurpose;
 pub(crate) type DecodedOperations = Vec<Vec<Operation>>;
 
 /// Decodes the operations of a request. Only a write has any.
-pub(crate) fn operations_of(request: &Request) -> Result<DecodedOperations, Refusal> {
+pub(crate) fn operations_of(request: &Request) -> Result<DecodedOperations, Rejection> {
     match request {
         Request::Write(write) => decode_operations(write),
         _ => Ok(DecodedOperations::new()),
@@ -22,7 +22,7 @@ pub(crate) fn operations_of(request: &Request) -> Result<DecodedOperations, Refu
 
 /// Decodes the operations of a write. Together, they may name as many elements and fields as a
 /// single one.
-pub(crate) fn decode_operations(write: &Write) -> Result<DecodedOperations, Refusal> {
+pub(crate) fn decode_operations(write: &Write) -> Result<DecodedOperations, Rejection> {
     let mut named = 0;
     let keys = write.keys.iter().map(|key| match &key.action {
         Action::Change(change) => decode_all(&change.operations, &mut named),
@@ -32,14 +32,14 @@ pub(crate) fn decode_operations(write: &Write) -> Result<DecodedOperations, Refu
 }
 
 /// Decodes operations. `named` counts the elements and fields that their request names.
-fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>, Refusal> {
+fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>, Rejection> {
     let decode = |bytes: &Bytes| {
         let operation = Operation::decode(bytes);
         let operation = operation
-            .map_err(|e| Refusal::Malformed(format!("cannot decode the operation: {e}")))?;
+            .map_err(|e| Rejection::Malformed(format!("cannot decode the operation: {e}")))?;
         *named += operation.named();
         if *named > NAMED_MAX {
-            Err(Refusal::Impossible(format!(
+            Err(Rejection::Impossible(format!(
                 "too many elements and fields (limit {NAMED_MAX}); split the request"
             )))
         } else {
@@ -50,15 +50,15 @@ fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>,
 }
 
 /// What a get reads its key for.
-pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<ReadPurpose, Refusal> {
-    // In other buckets, the answer shows the client that the bucket is empty or has another kind.
+pub(crate) fn purpose_of(get: &Get, target: &KeyTarget) -> Result<ReadPurpose, Rejection> {
+    // In other buckets, the response shows the client that the bucket is empty or has another kind.
     let commands = get.commands.as_ref();
     let Some(commands) = commands.filter(|_| target.policy.values.has_commands) else {
-        return Ok(ReadPurpose::Answer);
+        return Ok(ReadPurpose::Response);
     };
     let read_only = |operation: Operation| match operation.into_command() {
         Some(command) if command.only_reads() => Ok(command),
-        _ => Err(Refusal::Malformed(
+        _ => Err(Rejection::Malformed(
             "a get accepts only read-only commands".to_owned(),
         )),
     };

@@ -28,7 +28,7 @@ use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::cluster::quorum::ReplicaNode;
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::context::peers::CONNECT_TIME_MAX;
 use crate::coordinator::waiting::Stage;
@@ -86,7 +86,7 @@ impl Ownership {
 }
 
 /// The ownership that the exclusive writes of a key need.
-pub(crate) fn ownership_of(target: &Target) -> OwnershipId {
+pub(crate) fn ownership_of(target: &KeyTarget) -> OwnershipId {
     OwnershipId {
         vnode: target.vnode,
         is_local: target.policy.local_conditions,
@@ -116,12 +116,14 @@ fn contenders(cx: &NodeContext, id: OwnershipId) -> Vec<NodeId> {
 /// Whether the region of a replica has its own owner for local conditions. It has none if it only
 /// takes the place of this node's region, because no layout then allows two owners.
 fn has_separate_owner(cx: &NodeContext, vnode: VnodeId, node: NodeId) -> bool {
-    cx.buckets.placement(vnode.set).is_some_and(|placement| {
-        let (own, other) = (placement.region(), placement.region_of(node));
-        let has = |all: &[ReplicaNode], region: u16| all.iter().any(|one| one.region == region);
-        let mut layouts = placement.writers(vnode.partition);
-        own != other && layouts.any(|all| has(all, own) && has(all, other))
-    })
+    cx.buckets
+        .placement(vnode.keyspace)
+        .is_some_and(|placement| {
+            let (own, other) = (placement.region(), placement.region_of(node));
+            let has = |all: &[ReplicaNode], region: u16| all.iter().any(|one| one.region == region);
+            let mut layouts = placement.writers(vnode.partition);
+            own != other && layouts.any(|all| has(all, own) && has(all, other))
+        })
 }
 
 impl OwnershipTable {
@@ -209,7 +211,7 @@ impl OwnershipTable {
     }
 
     /// Takes [`ReplicaReply::Done`] as a permission, if this node has asked for one with this
-    /// message. A refusal is no permission, so the node asks again.
+    /// message. A rejection is no permission, so the node asks again.
     pub(crate) fn on_reply(&mut self, from: NodeId, request: RequestId) {
         let mut all = self.all.iter_mut();
         if let Some((id, ownership)) = all.find(|(_, ownership)| {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{Answer, Refusal, Request, RequestId};
+use quorate_protocol::{Rejection, Request, RequestId, Response};
 use quorate_storage::Row;
 
 use crate::api::Event;
-use crate::context::parked::{Wait, Work};
+use crate::context::parked::{ParkedWork, WaitCondition};
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::Coordinator;
 use crate::coordinator::key_request::KeyRequest;
@@ -17,7 +17,7 @@ use crate::replica::rows::{KeyRef, leaves};
 
 /// What a write must wait for before the local replica applies it. `None` if it can proceed, and
 /// for a get, whose replicas prefetch for themselves. An overwrite may need only a record's header.
-pub(crate) fn wait_for_write(cx: &NodeContext, req: &KeyRequest) -> Option<Wait> {
+pub(crate) fn wait_for_write(cx: &NodeContext, req: &KeyRequest) -> Option<WaitCondition> {
     if !req.request.is_write() || is_prefetched(req) {
         return None;
     }
@@ -33,7 +33,7 @@ pub(crate) fn wait_for_write(cx: &NodeContext, req: &KeyRequest) -> Option<Wait>
 }
 
 /// What a get or write must wait for before this node loads its whole records.
-pub(crate) fn wait_for_records(cx: &NodeContext, req: &KeyRequest) -> Option<Wait> {
+pub(crate) fn wait_for_records(cx: &NodeContext, req: &KeyRequest) -> Option<WaitCondition> {
     if is_prefetched(req) {
         return None;
     }
@@ -68,13 +68,13 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         req: KeyRequest,
-        wait: Wait,
-    ) -> Result<(), Refusal> {
-        cx.check_room_to_park()
-            .inspect_err(|_| cx.emit(Event::ParkedRefused))?;
+        wait: WaitCondition,
+    ) -> Result<(), Rejection> {
+        cx.check_park_capacity()
+            .inspect_err(|_| cx.emit(Event::ParkedRejected))?;
         let (bytes, deadline) = (req.request.bytes(), req.request_cx.deadline);
         let id = self.wait(cx, req.request_cx, req.header, req.request, Stage::Prefetch);
-        cx.park(Work::Write(id), wait, bytes, deadline);
+        cx.park(ParkedWork::Write(id), wait, bytes, deadline);
         Ok(())
     }
 
@@ -88,8 +88,8 @@ impl Coordinator {
                 .map(|state| state.request_cx.reply_to)
             {
                 Some(ReplyTo::Node(..)) => {
-                    let refusal = Refusal::ReadFailed("disk reads are stalled".to_owned());
-                    self.finish(cx, id, Answer::Refused(refusal));
+                    let rejection = Rejection::ReadFailed("disk reads are stalled".to_owned());
+                    self.finish(cx, id, Response::Rejected(rejection));
                 }
                 _ => {
                     // The prefetch has not ended. The write waits again if it must stay here.

@@ -2,10 +2,10 @@
 //! for requests that belong to a trace. The driver chooses what to report. By default, nothing is
 //! reported. The reports do not influence how requests are handled.
 
-use quorate_protocol::{Answer, ReplicaReply, RequestId};
+use quorate_protocol::{ReplicaReply, RequestId, Response};
 use quorate_ring::NodeId;
 
-use crate::api::{Output, OwnReplicaStep, SlowRequest};
+use crate::api::{LocalReplicaEvent, Output, SlowRequest};
 use crate::context::NodeContext;
 use crate::coordinator::{Coordinator, RequestContext, RequestKind, RequestState};
 
@@ -30,7 +30,7 @@ impl Coordinator {
         }
     }
 
-    /// Reports the end of a request. If the request was slow, the report still lacks its answer,
+    /// Reports the end of a request. If the request was slow, the report still lacks its response,
     /// which is not known yet.
     pub(crate) fn slow_log_entry(
         &self,
@@ -65,7 +65,7 @@ impl Coordinator {
 
 fn report_own_replica(cx: &mut NodeContext, request_cx: &RequestContext, what: &'static str) {
     if let Some(trace) = request_cx.trace {
-        cx.output(Output::OwnReplica(OwnReplicaStep {
+        cx.output(Output::LocalReplica(LocalReplicaEvent {
             trace,
             what,
             after: cx.now.since(request_cx.began),
@@ -83,7 +83,7 @@ fn awaits_own_copy(kind: &RequestKind, me: NodeId) -> bool {
     write.is_written() && write.stores_copy && !has_replied
 }
 
-/// The nodes that were asked for an answer and have not sent one.
+/// The nodes that were asked for a response and have not sent one.
 fn silent(state: &RequestState) -> Vec<NodeId> {
     let mut contacted = match &state.kind {
         RequestKind::Write(write) => write.contacted(),
@@ -100,9 +100,9 @@ pub(crate) struct SlowLogEntry(Option<Box<SlowRequest>>);
 
 impl SlowLogEntry {
     /// Sends the report, with the outcome of the request.
-    pub(crate) fn report(self, answer: &Answer, cx: &mut NodeContext) {
+    pub(crate) fn report(self, response: &Response, cx: &mut NodeContext) {
         if let Some(mut slow) = self.0 {
-            slow.outcome = answer.name();
+            slow.outcome = response.name();
             cx.output(Output::SlowRequest(slow));
         }
     }
@@ -152,14 +152,14 @@ pub fn reply_label(reply: &ReplicaReply) -> &'static str {
         ReplicaReply::Merged { synced: false } => "taken",
         ReplicaReply::Record(_) | ReplicaReply::Incomplete { .. } => "record",
         ReplicaReply::Digest(_) => "digest",
-        ReplicaReply::Refused(_) => "refused",
+        ReplicaReply::Rejected(_) => "rejected",
         ReplicaReply::Scanned(_) => "keys",
         ReplicaReply::Bucket(_) => "bucket",
         ReplicaReply::Buckets(_) => "buckets",
         ReplicaReply::Status(_) => "status",
         ReplicaReply::Maintenance(_) => "maintenance",
         ReplicaReply::Layout(_) => "layouts",
-        ReplicaReply::NotPassedOn(_) => "not passed on",
+        ReplicaReply::NotForwarded(_) => "not passed on",
         ReplicaReply::Done => "done",
         ReplicaReply::Vote(_) => "vote",
     }

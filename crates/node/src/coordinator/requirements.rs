@@ -3,19 +3,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_protocol::{Options, Quorum, Refusal};
+use quorate_protocol::{Options, Quorum, Rejection};
 use quorate_ring::{NodeId, Partition};
 
 use crate::cluster::placement::Placement;
 use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
-use crate::cluster::target::{Origin, Target};
+use crate::cluster::target::{KeyTarget, RemoteOrigin};
 use crate::config::BucketDefaults;
 use crate::replica::session::Session;
 
 /// The quorums and options of a read.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadRequirements {
-    /// How many must answer.
+    /// How many must respond.
     pub(crate) r: QuorumSpec,
     /// How many of these must be primaries.
     pub(crate) pr: QuorumSpec,
@@ -29,8 +29,8 @@ pub(crate) struct ReadRequirements {
 }
 
 impl ReadRequirements {
-    /// Whether a replica that may have lost acknowledged writes must refuse this read. A read with
-    /// `r=1` and without a session may miss writes anyway, so any replica may answer it.
+    /// Whether a replica that may have lost acknowledged writes must reject this read. A read with
+    /// `r=1` and without a session may miss writes anyway, so any replica may respond to it.
     pub(crate) fn is_strict(&self) -> bool {
         self.r.needed() > 1 || self.pr.needed() > 0 || self.session.is_some()
     }
@@ -50,7 +50,7 @@ pub(crate) struct WriteRequirements {
     pub(crate) dw: QuorumSpec,
     /// Whether acknowledgements must wait for a sync.
     pub(crate) durable: bool,
-    /// Whether the answer contains the values of the key.
+    /// Whether the response contains the values of the key.
     pub(crate) return_body: bool,
     /// The options of the client's request. After a layout change, the quorums are computed from
     /// them again.
@@ -75,16 +75,16 @@ pub(crate) struct QuorumRequirements<'a> {
     pub(crate) options: &'a Options,
     /// What the client's session has seen of the key, if the request belongs to a session.
     pub(crate) session: Option<&'a Arc<Session>>,
-    /// See [`Target::origin`].
-    pub(crate) origin: Option<Origin>,
-    /// See [`Target::homes`].
+    /// See [`KeyTarget::origin`].
+    pub(crate) origin: Option<RemoteOrigin>,
+    /// See [`KeyTarget::homes`].
     pub(crate) homes: &'a [u16],
 }
 
 impl<'a> QuorumRequirements<'a> {
     /// The terms of a request about this key.
     pub(crate) fn new(
-        target: &'a Target,
+        target: &'a KeyTarget,
         options: &'a Options,
         session: Option<&'a Arc<Session>>,
     ) -> Self {
@@ -107,7 +107,7 @@ impl<'a> QuorumRequirements<'a> {
         requested: Option<Quorum>,
         default: Quorum,
         may_be_zero: bool,
-    ) -> Result<QuorumSpec, Refusal> {
+    ) -> Result<QuorumSpec, Rejection> {
         let quorum = self.quorum(replicas, requested, default);
         let in_region = |region| QuorumSpec::new(name, quorum, replicas, region, may_be_zero);
         let own = in_region(self.placement.region());
@@ -137,14 +137,14 @@ impl<'a> QuorumRequirements<'a> {
         needed.and(majority.expect("a majority is possible"))
     }
 
-    /// The quorum for a parameter of a read, among the replicas that answer reads.
+    /// The quorum for a parameter of a read, among the replicas that respond to reads.
     fn read_quorum(
         &self,
         name: &str,
         requested: Option<Quorum>,
         default: Quorum,
         may_be_zero: bool,
-    ) -> Result<QuorumSpec, Refusal> {
+    ) -> Result<QuorumSpec, Rejection> {
         let replicas = self.placement.readers_with_dead(self.partition);
         self.quorum_spec(replicas, name, requested, default, may_be_zero)
     }
@@ -157,7 +157,7 @@ impl<'a> QuorumRequirements<'a> {
         requested: Option<Quorum>,
         default: Quorum,
         may_be_zero: bool,
-    ) -> Result<QuorumSpec, Refusal> {
+    ) -> Result<QuorumSpec, Rejection> {
         let mut all = QuorumSpec::default();
         let layouts = self.placement.writers(self.partition);
         for replicas in layouts.filter(|replicas| !replicas.is_empty()) {
@@ -167,7 +167,7 @@ impl<'a> QuorumRequirements<'a> {
     }
 
     /// Describes the quorums for an explanation, for example `w=2 of 3`. A quorum that can never be
-    /// met is left out, because the request is refused anyway.
+    /// met is left out, because the request is rejected anyway.
     pub(crate) fn describe(&self, reads: bool, writes: bool) -> Vec<String> {
         let (options, defaults) = (self.options, self.defaults);
         let all = [
@@ -185,7 +185,7 @@ impl<'a> QuorumRequirements<'a> {
             } else {
                 self.read_quorum(name, requested, default, true).ok()?
             };
-            needed.words(name, self.quorum(replicas, requested, default), replicas)
+            needed.describe(name, self.quorum(replicas, requested, default), replicas)
         });
         let needs_home = self.needed_home(replicas).is_some() || (writes && !self.homes.is_empty());
         let home = needs_home.then(|| "a majority in another home region".to_owned());
@@ -193,7 +193,7 @@ impl<'a> QuorumRequirements<'a> {
     }
 
     /// The quorums and options of a read.
-    pub(crate) fn read(&self) -> Result<ReadRequirements, Refusal> {
+    pub(crate) fn read(&self) -> Result<ReadRequirements, Rejection> {
         let r = self.read_quorum("r", self.options.r, self.defaults.r, false)?;
         Ok(ReadRequirements {
             r: self.with_home(r, self.placement.readers_with_dead(self.partition)),
@@ -225,7 +225,7 @@ impl<'a> QuorumRequirements<'a> {
         default: Quorum,
     ) -> Quorum {
         // If a key has fewer replicas than the default asks for, all of them are enough. Otherwise
-        // a cluster of two nodes could refuse all requests.
+        // a cluster of two nodes could reject all requests.
         let quorum = match (requested, default) {
             (Some(requested), _) => requested,
             (None, Quorum::Count(count)) => Quorum::Count(count.min(replicas.len() as u8)),
@@ -243,7 +243,7 @@ impl<'a> QuorumRequirements<'a> {
     }
 
     /// The quorums and options of a write.
-    pub(crate) fn write(&self) -> Result<WriteRequirements, Refusal> {
+    pub(crate) fn write(&self) -> Result<WriteRequirements, Rejection> {
         let w = self.write_quorum("w", self.options.w, self.defaults.w, false)?;
         let layouts = self.placement.writers(self.partition);
         let w = layouts.fold(w, |w, replicas| self.with_home(w, replicas));
@@ -265,10 +265,10 @@ impl<'a> QuorumRequirements<'a> {
 /// The quorums and options of a write to these keys. Their buckets may have different defaults, and
 /// the write meets all of them.
 pub(crate) fn write_requirements<'a>(
-    targets: impl Iterator<Item = &'a Target>,
+    targets: impl Iterator<Item = &'a KeyTarget>,
     options: &Options,
     session: Option<&Arc<Session>>,
-) -> Result<WriteRequirements, Refusal> {
+) -> Result<WriteRequirements, Rejection> {
     let mut buckets = BTreeSet::new();
     let mut all: Option<WriteRequirements> = None;
     for target in targets {

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use quorate_protocol::{BucketId, Request, RequestId};
 
-use crate::cluster::target::Target;
-use crate::context::{Local, NodeContext};
+use crate::cluster::target::KeyTarget;
+use crate::context::{LocalMessage, NodeContext};
 use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::ownership::ownership_of;
 use crate::coordinator::waiting::Stage;
@@ -38,10 +38,10 @@ const WAITING_MAX: usize = 512;
 const WAITING_BEFORE_ADMISSION_MAX: usize = 16;
 
 /// A bucket, and a group of its keys.
-type Group = (BucketId, Vec<u8>);
+type GroupKey = (BucketId, Vec<u8>);
 
 /// The reservations that this node has granted.
-pub(crate) type Reservations = BTreeMap<Group, Reservation>;
+pub(crate) type Reservations = BTreeMap<GroupKey, Reservation>;
 
 pub(crate) struct Reservation {
     /// The number that the client has chosen.
@@ -62,14 +62,14 @@ pub(crate) enum ReservationDecision {
     Blocked,
 }
 
-fn group_of(target: &Target) -> Group {
+fn group_of(target: &KeyTarget) -> GroupKey {
     let group = target.policy.grouping.group_of(&target.key);
     (target.id, group.into_owned())
 }
 
 /// How long a reservation lasts at most. If the owner serves all regions, the quorum of the read
 /// and the way to the client may each take a round trip to another region.
-fn duration_max(cx: &NodeContext, target: &Target) -> Duration {
+fn duration_max(cx: &NodeContext, target: &KeyTarget) -> Duration {
     if target.policy.local_conditions {
         return RESERVATION_MAX;
     }
@@ -85,7 +85,7 @@ impl Coordinator {
     pub(crate) fn reserve(
         &mut self,
         cx: &mut NodeContext,
-        target: &Target,
+        target: &KeyTarget,
         request: &Request,
         deadline: Time,
     ) -> ReservationDecision {
@@ -106,13 +106,13 @@ impl Coordinator {
                 WAITING_BEFORE_ADMISSION_MAX
             };
             // Blocked requests must leave memory for the requests of other groups.
-            let has_room = held.waiting.len() < waiting_max
+            let has_capacity = held.waiting.len() < waiting_max
                 && self.bytes_in_flight + request.bytes()
                     <= cx.config.limits.requests_bytes_max / 4;
             let is_holder = number == Some(held.number);
             return if is_holder && request.is_write() {
                 ReservationDecision::Releases(held.timer.1)
-            } else if !is_holder && has_time && has_room {
+            } else if !is_holder && has_time && has_capacity {
                 ReservationDecision::Blocked
             } else {
                 ReservationDecision::Granted
@@ -122,7 +122,7 @@ impl Coordinator {
         // hold them back again.
         if let Some(number) = number
             && !request.is_write()
-            // A draining node would refuse the write that ends the reservation.
+            // A draining node would reject the write that ends the reservation.
             && !self.is_draining()
             && self.reservations.len() < RESERVATIONS_MAX
             && !self.ownerships.is_awaited(ownership_of(target))
@@ -159,7 +159,7 @@ impl Coordinator {
         let is_read = |id: &RequestId| self.waiting(*id).is_some_and(|w| !w.request.is_write());
         ended.waiting.sort_by_key(is_read);
         for id in ended.waiting {
-            cx.enqueue(Local::Resume(id));
+            cx.enqueue(LocalMessage::Resume(id));
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::{Answer, Header, Refusal, Request, RequestId};
+use quorate_protocol::{Header, Rejection, Request, RequestId, Response};
 
 use crate::api::Event;
 use crate::context::lifecycle::permission_to_coordinate;
@@ -25,25 +25,25 @@ impl Coordinator {
         reply_to: ReplyTo,
         header: Header,
         request: Request,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if let Request::Layouts = request {
             cx.check(Permission::Administer)?;
             let layouts = cx.known_layouts()?;
-            cx.answer(reply_to, Answer::Layouts(Box::new(layouts)));
+            cx.respond(reply_to, Response::Layouts(Box::new(layouts)));
             return Ok(());
         }
         let request_cx = self.validate(cx, reply_to, &header, &request)?;
         self.route(cx, request_cx, header, request, Stage::Validation)
     }
 
-    /// Answers a request that could not begin.
-    pub(crate) fn refuse(cx: &mut NodeContext, reply_to: ReplyTo, refusal: Refusal) {
-        match refusal {
-            Refusal::Unavailable { .. } => cx.emit(Event::Unavailable),
-            Refusal::DiskFull { .. } => cx.emit(Event::DiskFull),
+    /// Responds to a request that could not begin.
+    pub(crate) fn reject(cx: &mut NodeContext, reply_to: ReplyTo, rejection: Rejection) {
+        match rejection {
+            Rejection::Unavailable { .. } => cx.emit(Event::Unavailable),
+            Rejection::DiskFull { .. } => cx.emit(Event::DiskFull),
             _ => {}
         }
-        cx.answer(reply_to, Answer::Refused(refusal));
+        cx.respond(reply_to, Response::Rejected(rejection));
     }
 
     /// Routes a request whose wait has ended. Another node may be its coordinator by now.
@@ -67,8 +67,8 @@ impl Coordinator {
             request_cx.began = cx.now;
         }
         let reply_to = request_cx.reply_to;
-        if let Err(refusal) = self.route(cx, request_cx, header, request, stage) {
-            Self::refuse(cx, reply_to, refusal);
+        if let Err(rejection) = self.route(cx, request_cx, header, request, stage) {
+            Self::reject(cx, reply_to, rejection);
         }
     }
 
@@ -80,7 +80,7 @@ impl Coordinator {
         header: Header,
         request: Request,
         passed: Stage,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let Some((bucket, key)) = request.target() else {
             return self.serve(cx, request_cx, request);
         };
@@ -113,7 +113,7 @@ impl Coordinator {
         cx: &mut NodeContext,
         request_cx: RequestContext,
         request: Request,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         cx.check(match &request {
             Request::List(list) => permission_to_coordinate(cx.buckets.resolve(&list.bucket).0),
             // The plan of a forced change names the buckets that it loses.
@@ -123,8 +123,8 @@ impl Coordinator {
         match request {
             Request::Bucket(request) => self.on_bucket_request(cx, request_cx, request),
             Request::Buckets => {
-                let buckets = Answer::Buckets(cx.buckets.in_use(&cx.layouts));
-                cx.answer(request_cx.reply_to, buckets);
+                let buckets = Response::Buckets(cx.buckets.in_use(&cx.layouts));
+                cx.respond(request_cx.reply_to, buckets);
                 Ok(())
             }
             Request::List(list) => self.begin_list(cx, request_cx, list, None),

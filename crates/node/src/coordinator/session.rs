@@ -1,7 +1,7 @@
 //! Session guarantees (Terry et al., 1994): a client sends its causal history of the key with each
 //! request, so that it never reads an older state.
 //!
-//! Each answer in a session contains an updated description of what the session has seen. It is
+//! Each response in a session contains an updated description of what the session has seen. It is
 //! authenticated like a context. Nodes store nothing about sessions. The following guarantees hold
 //! for any `r` and `w`, and for any nodes that the client asks:
 //!
@@ -16,10 +16,10 @@ use std::cmp::Ordering;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{Reader, put_varint};
-use quorate_protocol::{Answer, InSession, Options, Refusal};
+use quorate_protocol::{Options, Rejection, Response, SessionResponse};
 use quorate_ring::NodeId;
 
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
 use crate::replica::session::{Session, bad};
@@ -28,15 +28,15 @@ impl Coordinator {
     /// Decodes what a client's session has seen of this key.
     ///
     /// # Errors
-    /// A refusal, if the session was altered, belongs to another key, or names a later generation
+    /// A rejection, if the session was altered, belongs to another key, or names a later generation
     /// of the bucket than this node knows. In the last case, this node also asks the other nodes
     /// for their bucket tables.
     pub(crate) fn decode_session(
         &mut self,
         cx: &mut NodeContext,
-        target: &Target,
+        target: &KeyTarget,
         tokens: &[Bytes],
-    ) -> Result<Session, Refusal> {
+    ) -> Result<Session, Rejection> {
         let mut session = Session::default();
         for sealed in tokens {
             let mut reader = Reader::new(sealed);
@@ -52,27 +52,27 @@ impl Coordinator {
                     for other in others {
                         cx.request_bucket_table(other);
                     }
-                    return Err(Refusal::SessionNotSatisfied);
+                    return Err(Rejection::SessionNotSatisfied);
                 }
             }
             let secret = &cx.config.secret;
             let body = secret.open(target.id.0, target.key.as_bytes(), sealed);
-            let body = body.map_err(|e| Refusal::BadContext(e.to_string()))?;
+            let body = body.map_err(|e| Rejection::BadContext(e.to_string()))?;
             session.join(Session::decode(body).map_err(bad)?);
         }
         Ok(session)
     }
 
-    /// Adds to an answer what the session has now seen of the key. `options` are those of the
+    /// Adds to a response what the session has now seen of the key. `options` are those of the
     /// request.
     pub(crate) fn wrap_in_session(
         &self,
         cx: &NodeContext,
-        target: &Target,
+        target: &KeyTarget,
         options: &Options,
         session: &Session,
-        given: &Answer,
-    ) -> Answer {
+        given: &Response,
+    ) -> Response {
         let token_of = |session: &Session| {
             let secret = &cx.config.secret;
             let sealed = secret.seal(target.id.0, target.key.as_bytes(), &session.encode());
@@ -88,6 +88,6 @@ impl Coordinator {
         {
             token = token_of(&session.truncated());
         }
-        Answer::InSession(InSession::new(given, token))
+        Response::InSession(SessionResponse::new(given, token))
     }
 }

@@ -45,7 +45,7 @@ impl Coordinator {
             return;
         };
         let failure = QuorumFailure::TimedOut;
-        let answer = match &state.kind {
+        let response = match &state.kind {
             RequestKind::Write(write) => write.quorum_failure(failure),
             RequestKind::Read(read) => read.quorum_failure(failure),
             RequestKind::Consensus(consensus) => consensus.quorum_failure(failure),
@@ -60,7 +60,7 @@ impl Coordinator {
             // `membership` responds to this request.
             RequestKind::Apply => return,
         };
-        self.finish(cx, id, answer);
+        self.finish(cx, id, response);
     }
 
     /// Cancels all timers of a request that has ended.

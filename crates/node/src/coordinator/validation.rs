@@ -4,15 +4,15 @@
 use std::time::Duration;
 
 use quorate_protocol::{
-    Action, BUCKET_BYTES_MAX, BucketAction, Header, KEY_BYTES_MAX, LIST_KEYS_MAX, List,
-    META_PAIRS_MAX, Options, PUT_VALUES_MAX, RESERVED_PREFIX, Refusal, Request, RequestId,
-    Superseded, Value, WRITE_KEYS_MAX, Write,
+    Action, BUCKET_BYTES_MAX, BucketAction, Header, KEY_BYTES_MAX, LIST_KEYS_MAX, ListRequest,
+    META_PAIRS_MAX, Options, PUT_VALUES_MAX, RESERVED_PREFIX, Rejection, Request, RequestId,
+    SupersededGenerations, Value, WRITE_KEYS_MAX, Write,
 };
 
 use crate::config::Limits;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::{Coordinator, RequestContext};
-use crate::replica::{VnodeWrite, Written};
+use crate::replica::{VnodeWrite, WriteResult};
 
 /// How many requests may be under way beyond the limit for clients. They are for the status, and
 /// for reads of the cluster's own data. So an overloaded node still reports its status, and still
@@ -27,9 +27,9 @@ impl Coordinator {
         reply_to: ReplyTo,
         header: &Header,
         request: &Request,
-    ) -> Result<RequestContext, Refusal> {
+    ) -> Result<RequestContext, Rejection> {
         if self.is_draining() {
-            return Err(Refusal::Draining);
+            return Err(Rejection::Draining);
         }
         let timeout = self.check(cx, header, request)?;
         Ok(RequestContext {
@@ -52,13 +52,13 @@ impl Coordinator {
         cx: &NodeContext,
         header: &Header,
         request: &Request,
-    ) -> Result<Duration, Refusal> {
+    ) -> Result<Duration, Rejection> {
         // A client that knows no layout yet sends version 0. All other clients have chosen this
         // node by a layout, which must still be live. The version in a forwarded request does not
         // matter, because this node checks itself whether it is a replica.
         let is_known = header.layout_version == 0 || cx.layouts.is_live(header.layout_version);
         if !is_known && !header.forwarded {
-            return Err(Refusal::WrongLayout {
+            return Err(Rejection::WrongLayout {
                 version: cx.layouts.version(),
             });
         }
@@ -83,7 +83,7 @@ impl Coordinator {
             self.requests.len() >= limits.requests_max || self.is_out_of_memory(cx)
         };
         if is_overloaded {
-            Err(Refusal::Overloaded)
+            Err(Rejection::Overloaded)
         } else {
             Ok(timeout)
         }
@@ -96,7 +96,7 @@ impl Coordinator {
 
     /// Whether a get that has waited for a prefetch finds no memory for its value. Validation could
     /// not count this value, nor those of the other gets that waited.
-    pub(crate) fn lacks_room_for_value(&self, cx: &NodeContext, id: RequestId) -> bool {
+    pub(crate) fn exceeds_value_memory(&self, cx: &NodeContext, id: RequestId) -> bool {
         let get = self
             .read_state(id)
             .filter(|read| read.purpose.parent_write().is_none());
@@ -110,7 +110,7 @@ impl Coordinator {
 
     /// Whether there is no memory for the replies of this write. A small request may have large
     /// replies, and many writes may have been accepted before the first one was made.
-    pub(crate) fn lacks_room_for_replies(&self, cx: &NodeContext, write: &VnodeWrite) -> bool {
+    pub(crate) fn exceeds_reply_memory(&self, cx: &NodeContext, write: &VnodeWrite) -> bool {
         let has_replies = write
             .keys
             .iter()
@@ -119,7 +119,7 @@ impl Coordinator {
     }
 
     /// Counts the memory for the replies of a write, which wait for its quorum.
-    pub(crate) fn count_replies(&mut self, id: RequestId, written: &[Written]) {
+    pub(crate) fn count_replies(&mut self, id: RequestId, written: &[WriteResult]) {
         let bytes: usize = written.iter().map(|key| key.replies.len()).sum();
         if let Some(write) = self.write_state_mut(id) {
             write.bytes += bytes;
@@ -130,17 +130,17 @@ impl Coordinator {
 
 /// Whether a bucket holds the cluster's own data.
 fn is_system_bucket(bucket: &str) -> bool {
-    Superseded::bucket_of(bucket).starts_with(RESERVED_PREFIX)
+    SupersededGenerations::bucket_of(bucket).starts_with(RESERVED_PREFIX)
 }
 
 /// Checks the name of a bucket.
-pub(crate) fn bucket_name(bucket: &str) -> Result<(), Refusal> {
-    let bucket = Superseded::bucket_of(bucket);
+pub(crate) fn bucket_name(bucket: &str) -> Result<(), Rejection> {
+    let bucket = SupersededGenerations::bucket_of(bucket);
     if bucket.is_empty() {
-        return Err(Refusal::Malformed("bucket name is empty".to_owned()));
+        return Err(Rejection::Malformed("bucket name is empty".to_owned()));
     }
     if bucket.len() > BUCKET_BYTES_MAX {
-        return Err(Refusal::Impossible(format!(
+        return Err(Rejection::Impossible(format!(
             "bucket name too long: {} bytes (limit {BUCKET_BYTES_MAX})",
             bucket.len()
         )));
@@ -148,12 +148,12 @@ pub(crate) fn bucket_name(bucket: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses a request for one of the cluster's own buckets, unless the request comes from a `quorate
+/// Rejects a request for one of the cluster's own buckets, unless the request comes from a `quorate
 /// cluster` command. A superseded generation can only be shown, listed and dropped.
-pub(crate) fn reserved(header: &Header, request: &Request) -> Result<(), Refusal> {
+pub(crate) fn reserved(header: &Header, request: &Request) -> Result<(), Rejection> {
     if let Some(name) = request
         .buckets()
-        .find(|b| Superseded::parse_name(b).is_some())
+        .find(|b| SupersededGenerations::parse_name(b).is_some())
     {
         return match request {
             Request::List(_) => Ok(()),
@@ -162,14 +162,14 @@ pub(crate) fn reserved(header: &Header, request: &Request) -> Result<(), Refusal
             {
                 Ok(())
             }
-            _ => Err(Refusal::NotAllowed(format!(
+            _ => Err(Rejection::NotAllowed(format!(
                 "'{name}' is a superseded generation: only list, export and drop are supported"
             ))),
         };
     }
     let mut reserved = request.buckets().filter(|b| b.starts_with(RESERVED_PREFIX));
     match reserved.next() {
-        Some(bucket) if !header.is_command => Err(Refusal::NotAllowed(format!(
+        Some(bucket) if !header.is_admin => Err(Rejection::NotAllowed(format!(
             "bucket name '{bucket}' is reserved: the prefix '{RESERVED_PREFIX}' is for system \
              buckets; use another name"
         ))),
@@ -178,15 +178,15 @@ pub(crate) fn reserved(header: &Header, request: &Request) -> Result<(), Refusal
 }
 
 /// Checks the names of a bucket and a key.
-pub(crate) fn names(bucket: &str, key: &str) -> Result<(), Refusal> {
+pub(crate) fn names(bucket: &str, key: &str) -> Result<(), Rejection> {
     bucket_name(bucket)?;
     if key.is_empty() {
-        return Err(Refusal::Malformed(
+        return Err(Rejection::Malformed(
             "key is empty: must be 1 to 1,024 bytes".to_owned(),
         ));
     }
     if key.len() > KEY_BYTES_MAX {
-        return Err(Refusal::Impossible(format!(
+        return Err(Rejection::Impossible(format!(
             "key too long: {} bytes (limit {KEY_BYTES_MAX})",
             key.len()
         )));
@@ -195,10 +195,10 @@ pub(crate) fn names(bucket: &str, key: &str) -> Result<(), Refusal> {
 }
 
 /// Checks the parameters of a listing.
-pub(crate) fn list(list: &List) -> Result<(), Refusal> {
+pub(crate) fn list(list: &ListRequest) -> Result<(), Rejection> {
     bucket_name(&list.bucket)?;
     if list.limit == 0 || list.limit > LIST_KEYS_MAX {
-        return Err(Refusal::Impossible(format!(
+        return Err(Rejection::Impossible(format!(
             "invalid limit {}: must be from 1 to {LIST_KEYS_MAX}",
             list.limit
         )));
@@ -211,7 +211,7 @@ pub(crate) fn list(list: &List) -> Result<(), Refusal> {
         ("after", given(&list.after)),
     ] {
         if bytes > KEY_BYTES_MAX {
-            return Err(Refusal::Impossible(format!(
+            return Err(Rejection::Impossible(format!(
                 "{name} too long: {bytes} bytes (limit {KEY_BYTES_MAX})"
             )));
         }
@@ -220,23 +220,23 @@ pub(crate) fn list(list: &List) -> Result<(), Refusal> {
 }
 
 /// Checks the names, the number and the size of what a write stores.
-pub(crate) fn write(write: &Write, limits: &Limits) -> Result<(), Refusal> {
+pub(crate) fn write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
     let count = write.keys.len();
     if !(1..=WRITE_KEYS_MAX).contains(&count) {
-        return Err(Refusal::Impossible(format!(
+        return Err(Rejection::Impossible(format!(
             "invalid batch size: {count} keys (must be 1 to {WRITE_KEYS_MAX})"
         )));
     }
     for key in &write.keys {
         names(&key.bucket, &key.key)?;
-        action(&key.action, limits).map_err(|refusal| match count {
-            1 => refusal,
-            _ => refusal.of_key(&key.bucket, &key.key),
+        action(&key.action, limits).map_err(|rejection| match count {
+            1 => rejection,
+            _ => rejection.of_key(&key.bucket, &key.key),
         })?;
     }
     // All changes are in one message between nodes.
     match (write.bytes(), limits.value_bytes_max) {
-        (size, limit) if size > limit && count > 1 => Err(Refusal::TooLarge {
+        (size, limit) if size > limit && count > 1 => Err(Rejection::TooLarge {
             size: size as u64,
             limit: limit as u64,
         }),
@@ -245,7 +245,7 @@ pub(crate) fn write(write: &Write, limits: &Limits) -> Result<(), Refusal> {
 }
 
 /// Rejects a lock operation that is combined with anything else.
-fn check_lock_request(header: &Header, write: &Write) -> Result<(), Refusal> {
+fn check_lock_request(header: &Header, write: &Write) -> Result<(), Rejection> {
     let Some(lock) = write
         .keys
         .iter()
@@ -259,14 +259,14 @@ fn check_lock_request(header: &Header, write: &Write) -> Result<(), Refusal> {
     }
     let why = "invalid lock request: additional keys, options, contexts, conditions and sessions \
                are not supported";
-    Err(Refusal::Malformed(why.to_owned()))
+    Err(Rejection::Malformed(why.to_owned()))
 }
 
-fn action(action: &Action, limits: &Limits) -> Result<(), Refusal> {
+fn action(action: &Action, limits: &Limits) -> Result<(), Rejection> {
     match action {
         Action::Put(values) => {
             if !(1..=PUT_VALUES_MAX).contains(&values.len()) {
-                return Err(Refusal::Malformed(format!(
+                return Err(Rejection::Malformed(format!(
                     "invalid value count: {} values for one key (must be 1 to {PUT_VALUES_MAX})",
                     values.len()
                 )));
@@ -278,7 +278,7 @@ fn action(action: &Action, limits: &Limits) -> Result<(), Refusal> {
             // into one message.
             let (size, limit) = (action.bytes(), limits.siblings_bytes_max);
             if values.len() > 1 && size > limit {
-                Err(Refusal::SiblingsTooLarge {
+                Err(Rejection::SiblingsTooLarge {
                     size: size as u64,
                     limit: limit as u64,
                 })
@@ -289,20 +289,20 @@ fn action(action: &Action, limits: &Limits) -> Result<(), Refusal> {
         // The encoding of a restored Redis value is larger than the value. So the replica checks
         // the value itself, and only the frame of the request limits the encoding.
         Action::Change(change) => {
-            size(action.bytes(), limits).or_else(|refusal| match &change.operations[..] {
+            size(action.bytes(), limits).or_else(|rejection| match &change.operations[..] {
                 [only] if quorate_crdt::Operation::is_restore(only) => Ok(()),
-                _ => Err(refusal),
+                _ => Err(rejection),
             })
         }
         Action::Delete | Action::Expire(_) => Ok(()),
-        Action::Lock(operation) => operation.validate().map_err(Refusal::Malformed),
+        Action::Lock(operation) => operation.validate().map_err(Rejection::Malformed),
     }
 }
 
 /// Checks the size of a value, or of the operations on one.
-pub(crate) fn size(bytes: usize, limits: &Limits) -> Result<(), Refusal> {
+pub(crate) fn size(bytes: usize, limits: &Limits) -> Result<(), Rejection> {
     if bytes > limits.value_bytes_max {
-        Err(Refusal::TooLarge {
+        Err(Rejection::TooLarge {
             size: bytes as u64,
             limit: limits.value_bytes_max as u64,
         })
@@ -311,23 +311,23 @@ pub(crate) fn size(bytes: usize, limits: &Limits) -> Result<(), Refusal> {
     }
 }
 
-fn value(value: &Value, limits: &Limits) -> Result<(), Refusal> {
+fn value(value: &Value, limits: &Limits) -> Result<(), Rejection> {
     size(value.data.len(), limits)?;
     // The number of pairs is limited too, because even an empty pair takes memory and time.
     if value.meta.len() > META_PAIRS_MAX {
-        return Err(Refusal::Impossible(format!(
+        return Err(Rejection::Impossible(format!(
             "too many metadata entries: {} (limit {META_PAIRS_MAX})",
             value.meta.len()
         )));
     }
     if value.meta.iter().any(|(name, _)| name.is_empty()) {
         let why = "metadata name is empty";
-        return Err(Refusal::Malformed(why.to_owned()));
+        return Err(Rejection::Malformed(why.to_owned()));
     }
     let meta: usize = value.meta.iter().map(|(k, v)| k.len() + v.len()).sum();
     let meta = meta + value.content_type.as_ref().map_or(0, String::len);
     if meta > limits.meta_bytes_max {
-        return Err(Refusal::TooLarge {
+        return Err(Rejection::TooLarge {
             size: meta as u64,
             limit: limits.meta_bytes_max as u64,
         });
@@ -336,13 +336,13 @@ fn value(value: &Value, limits: &Limits) -> Result<(), Refusal> {
 }
 
 /// The timeout of a request.
-pub(crate) fn timeout(header: &Header, limits: &Limits) -> Result<Duration, Refusal> {
+pub(crate) fn timeout(header: &Header, limits: &Limits) -> Result<Duration, Rejection> {
     match header.timeout_ms {
         0 => Ok(limits.timeout),
         ms => {
             let asked = Duration::from_millis(u64::from(ms));
             if asked > limits.timeout_max {
-                return Err(Refusal::Malformed(format!(
+                return Err(Rejection::Malformed(format!(
                     "timeout too long: {}s (limit {}s)",
                     asked.as_secs(),
                     limits.timeout_max.as_secs()

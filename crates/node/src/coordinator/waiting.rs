@@ -3,7 +3,7 @@
 //! *Invariant:* a waiting request has had no effect. It counts against the limits of the node, and
 //! ends with its deadline or its client. The queue of each stage holds only its id.
 
-use quorate_protocol::{Answer, Header, OwnershipId, QuorumTimeout, Request, RequestId};
+use quorate_protocol::{Header, OwnershipId, QuorumTimeout, Request, RequestId, Response};
 
 use crate::context::NodeContext;
 use crate::coordinator::{Coordinator, RequestContext, RequestKind};
@@ -15,7 +15,7 @@ use crate::time::Time;
 pub(crate) enum Stage {
     /// The request is checked against all limits (`validation`).
     Validation,
-    /// Other nodes are asked to coordinate (`forward`). The request returns if they refuse.
+    /// Other nodes are asked to coordinate (`forward`). The request returns if they reject.
     Forwarding,
     /// A write waits until its rows are in memory (`context::parked`).
     Prefetch,
@@ -33,15 +33,15 @@ pub(crate) struct WaitingRequest {
 }
 
 impl WaitingRequest {
-    /// The answer if the request still waits at its deadline.
-    pub(crate) fn timeout() -> Answer {
-        Answer::QuorumTimeout(QuorumTimeout {
+    /// The response if the request still waits at its deadline.
+    pub(crate) fn timeout() -> Response {
+        Response::QuorumTimeout(QuorumTimeout {
             needed: 1,
-            answered: 0,
+            responded: 0,
             timed_out: true,
             may_have_written: false,
             regions: Vec::new(),
-            refused_for: None,
+            rejected_for: None,
         })
     }
 }

@@ -22,9 +22,9 @@ use quorate_ring::NodeId;
 use crate::api::{Event, WorkClass};
 use crate::cluster::quorum::ReplicaNode;
 use crate::context::NodeContext;
-use crate::context::pending_requests::Purpose;
+use crate::context::pending_requests::RequestPurpose;
 use crate::context::scheduler::Worker;
-use crate::replica::deletion::expired_data::{KEYS_AT_ONCE, Waiting};
+use crate::replica::deletion::expired_data::{BATCH_KEYS_MAX, ExpiredValueBatch};
 use crate::replica::prefetch::Prefetch;
 use crate::replica::rows::prefetch;
 use crate::time::Time;
@@ -35,13 +35,13 @@ const KEY_BYTES: u64 = 2_560;
 
 /// The state of the passes. There is one round at a time.
 #[derive(Debug, Default)]
-pub(crate) struct ExpiredData {
+pub(crate) struct ExpiredDataGc {
     /// When the next round begins.
     due: Time,
     /// The vnode that is visited, and the row at which its next round begins. `None` between two
     /// passes.
     position: Option<(VnodeId, Option<Vec<u8>>)>,
-    round: Option<Round>,
+    round: Option<ConfirmationRound>,
     /// The bytes of the expired values that this pass has left in the vnode so far.
     left_bytes: u64,
     /// The same for each vnode that a pass has finished.
@@ -51,7 +51,7 @@ pub(crate) struct ExpiredData {
 
 /// The expired values that replicas are confirming.
 #[derive(Debug)]
-struct Round {
+struct ConfirmationRound {
     vnode: VnodeId,
     /// The keys that all replicas so far have confirmed, each with the size of its values.
     keys: Vec<(KeyTombstones, u64)>,
@@ -60,7 +60,7 @@ struct Round {
     next: Option<Vec<u8>>,
 }
 
-impl Worker for ExpiredData {
+impl Worker for ExpiredDataGc {
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let may_have_work = !cx.replica.vnodes_with_tombstones().is_empty();
         (self.round.is_none() && may_have_work && !self.prefetch.is_waiting()).then_some(self.due)
@@ -71,7 +71,7 @@ impl Worker for ExpiredData {
         let Some((vnode, from)) = self.position.clone() else {
             return self.next_vnode(cx, None);
         };
-        let wanted = || vec![prefetch::tombstones(vnode, from.as_deref(), KEYS_AT_ONCE)];
+        let wanted = || vec![prefetch::tombstones(vnode, from.as_deref(), BATCH_KEYS_MAX)];
         if !self.prefetch.may_run(&cx.replica, (), wanted) {
             return;
         }
@@ -80,7 +80,7 @@ impl Worker for ExpiredData {
         let Ok(waiting) = cx.replica.waiting_values(vnode, from, confirms_expiry) else {
             return self.next_vnode(cx, Some(vnode));
         };
-        let Waiting {
+        let ExpiredValueBatch {
             large,
             bytes,
             visited,
@@ -90,14 +90,14 @@ impl Worker for ExpiredData {
         self.due = cx.charge_bytes(WorkClass::Expiry, bytes + visited * KEY_BYTES);
         let awaited = confirmers(cx, vnode).filter(|_| !large.is_empty());
         let Some(awaited) = awaited else {
-            return self.go_on(cx, vnode, next);
+            return self.advance(cx, vnode, next);
         };
         for node in &awaited {
             let keys = large.iter().map(|(entry, _)| entry.clone()).collect();
             let asked = MaintenanceRequest::ConfirmTombstones(VnodeTombstones { vnode, keys });
-            cx.request_maintenance(*node, asked, Purpose::ExpiredData);
+            cx.request_maintenance(*node, asked, RequestPurpose::ExpiredData);
         }
-        self.round = Some(Round {
+        self.round = Some(ConfirmationRound {
             vnode,
             keys: large,
             awaited,
@@ -106,7 +106,7 @@ impl Worker for ExpiredData {
     }
 }
 
-impl ExpiredData {
+impl ExpiredDataGc {
     /// How many bytes of expired values wait for unreachable replicas, and these replicas.
     pub(crate) fn waiting(&self, cx: &NodeContext) -> (u64, BTreeSet<NodeId>) {
         let (mut all, mut nodes) = (0, BTreeSet::new());
@@ -118,7 +118,7 @@ impl ExpiredData {
         (all, nodes)
     }
 
-    /// Handles the reply of a replica. `reply` is `None` if it refused or was lost.
+    /// Handles the reply of a replica. `reply` is `None` if it rejected or was lost.
     pub(crate) fn on_reply(
         &mut self,
         cx: &mut NodeContext,
@@ -133,8 +133,8 @@ impl ExpiredData {
                 sets
             }
             _ => {
-                cx.forget_requests(&Purpose::ExpiredData);
-                return self.go_on(cx, round.vnode, round.next);
+                cx.forget_requests(&RequestPurpose::ExpiredData);
+                return self.advance(cx, round.vnode, round.next);
             }
         };
         for ((entry, _), confirmed) in round.keys.iter_mut().zip(sets) {
@@ -151,18 +151,18 @@ impl ExpiredData {
         for (entry, bytes) in round.keys {
             if let Ok(dots) = DotSet::decode(&entry.dots)
                 && cx.is_replica(round.vnode)
-                && cx.may_touch(entry.bucket, round.vnode.set)
+                && cx.may_touch(entry.bucket, round.vnode.keyspace)
                 && let Some(left) = cx.replica.delete_data(round.vnode, &entry, &dots)
             {
                 self.left_bytes -= bytes.saturating_sub(left);
                 cx.emit(Event::ExpiredDataDeleted);
             }
         }
-        self.go_on(cx, round.vnode, round.next);
+        self.advance(cx, round.vnode, round.next);
     }
 
     /// Continues a pass after a round. If `next` is `None`, the vnode is finished.
-    fn go_on(&mut self, cx: &NodeContext, vnode: VnodeId, next: Option<Vec<u8>>) {
+    fn advance(&mut self, cx: &NodeContext, vnode: VnodeId, next: Option<Vec<u8>>) {
         if next.is_some() && !absent(cx, vnode).is_empty() {
             self.position = Some((vnode, next));
             return;
@@ -189,7 +189,7 @@ impl ExpiredData {
 
 /// The replicas of a vnode in each live layout.
 fn replicas(cx: &NodeContext, vnode: VnodeId) -> impl Iterator<Item = &[ReplicaNode]> {
-    let placement = cx.buckets.placement(vnode.set).into_iter();
+    let placement = cx.buckets.placement(vnode.keyspace).into_iter();
     placement.flat_map(move |placement| placement.writers(vnode.partition))
 }
 

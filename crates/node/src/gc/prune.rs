@@ -12,41 +12,41 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_causal::{Digest, Record};
 use quorate_protocol::{
-    BucketId, DotStatus, DotStatusRequest, MaintenanceReply, MaintenanceRequest, Merge,
+    BucketId, DotStatus, DotStatusRequest, MaintenanceReply, MaintenanceRequest, MergeRequest,
     ReplicaRequest, VnodeId,
 };
 use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::context::NodeContext;
-use crate::context::pending_requests::Purpose;
+use crate::context::pending_requests::RequestPurpose;
 use crate::context::scheduler::Worker;
-use crate::replica::{KeyAt, decode};
+use crate::replica::{OwnedKey, decode};
 use crate::time::Time;
 
 /// The maximum number of keys that wait for pruning. Keys beyond it are found again later.
 const FOUND_MAX: usize = 1024;
 /// The maximum number of keys about which other primaries are asked at the same time.
-const AT_ONCE: usize = 4;
+const IN_FLIGHT_MAX: usize = 4;
 
 /// The state of pruning.
 #[derive(Debug, Default)]
 pub(crate) struct Pruner {
-    found: BTreeSet<KeyAt>,
+    found: BTreeSet<OwnedKey>,
     /// For each key that is being pruned: the digest of the values that all replicas must have, and
-    /// the nodes whose answers are awaited.
-    asked: BTreeMap<KeyAt, (Digest, BTreeSet<NodeId>)>,
+    /// the nodes whose responses are awaited.
+    asked: BTreeMap<OwnedKey, (Digest, BTreeSet<NodeId>)>,
 }
 
 impl Worker for Pruner {
     fn due_at(&self, _: &NodeContext) -> Option<Time> {
-        let may = !self.found.is_empty() && self.asked.len() < AT_ONCE;
+        let may = !self.found.is_empty() && self.asked.len() < IN_FLIGHT_MAX;
         may.then(Time::default)
     }
 
     /// Asks the other primaries about the next keys.
     fn step(&mut self, cx: &mut NodeContext) {
-        while self.asked.len() < AT_ONCE {
+        while self.asked.len() < IN_FLIGHT_MAX {
             let Some(at) = self.found.pop_first() else {
                 return;
             };
@@ -82,7 +82,7 @@ impl Worker for Pruner {
                     key: key.clone(),
                     dots: vec![(first.actor.0, first.counter)],
                 });
-                cx.request_maintenance(node, asked, Purpose::Prune(at.clone()));
+                cx.request_maintenance(node, asked, RequestPurpose::Prune(at.clone()));
             }
         }
     }
@@ -113,7 +113,7 @@ impl Pruner {
     pub(crate) fn on_prune_reply(
         &mut self,
         cx: &mut NodeContext,
-        at: KeyAt,
+        at: OwnedKey,
         from: NodeId,
         reply: Option<MaintenanceReply>,
     ) {
@@ -129,14 +129,14 @@ impl Pruner {
         };
         if !is_equal {
             self.asked.remove(&at);
-            cx.forget_requests(&Purpose::Prune(at));
+            cx.forget_requests(&RequestPurpose::Prune(at));
         } else if awaited.is_empty() {
             self.prune(cx, &at);
         }
     }
 
     /// Removes what may be removed, because all replicas have the same values.
-    fn prune(&mut self, cx: &mut NodeContext, at: &KeyAt) {
+    fn prune(&mut self, cx: &mut NodeContext, at: &OwnedKey) {
         let Some((digest, _)) = self.asked.remove(at) else {
             return;
         };
@@ -150,7 +150,7 @@ impl Pruner {
             return;
         }
         cx.emit(Event::ValuePruned);
-        let merge = Merge::new(*vnode, *bucket, key.clone(), removal.encode());
+        let merge = MergeRequest::new(*vnode, *bucket, key.clone(), removal.encode());
         let merge = ReplicaRequest::Merge(merge);
         for node in cx.primaries(*vnode) {
             cx.call(node, merge.clone());

@@ -35,9 +35,14 @@ impl Worker for Sweeper {
         let buckets = BTreeSet::from_iter(cx.buckets.confirming_expiry());
         let kept_ms = (limits.ttl_skew_max + 2 * limits.tombstone_gc_interval).as_millis() as u64;
         let wanted = || {
-            let mut wanted = vec![replica.wanted_to_sweep(limits.slice_units, PREFETCH_AHEAD_MS)];
+            let mut wanted =
+                vec![replica.sweep_prefetch_targets(limits.slice_units, PREFETCH_AHEAD_MS)];
             if !buckets.is_empty() {
-                wanted.push(replica.wanted_to_measure(kept_ms, PREFETCH_AHEAD_MS, buckets.clone()));
+                wanted.push(replica.measure_prefetch_targets(
+                    kept_ms,
+                    PREFETCH_AHEAD_MS,
+                    buckets.clone(),
+                ));
             }
             wanted
         };

@@ -28,7 +28,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_causal::DotSet;
 use quorate_protocol::{
-    KeyTombstones, MaintenanceReply, MaintenanceRequest, Merge, ReplicaRequest, VnodeId,
+    KeyTombstones, MaintenanceReply, MaintenanceRequest, MergeRequest, ReplicaRequest, VnodeId,
     VnodeTombstones,
 };
 use quorate_ring::NodeId;
@@ -36,7 +36,7 @@ use rand::Rng;
 
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
-use crate::context::pending_requests::Purpose;
+use crate::context::pending_requests::RequestPurpose;
 use crate::context::scheduler::Worker;
 use crate::replica::deletion::tombstones::IndexPage;
 use crate::replica::prefetch::Prefetch;
@@ -46,7 +46,7 @@ use crate::time::Time;
 
 /// The maximum number of keys in one round. While a replica confirms or purges them, requests have
 /// to wait.
-const KEYS_AT_ONCE: usize = 64;
+const BATCH_KEYS_MAX: usize = 64;
 /// No round begins while this many wait for replies. So slow replicas exert backpressure.
 const ROUNDS_MAX: usize = 64;
 /// A replica syncs at most once in this time to confirm tombstones.
@@ -56,12 +56,12 @@ const EXPIRED_SYNC_PERIOD: Duration = Duration::from_millis(20);
 /// How many times longer the other primaries wait than the first one. The first one purges a
 /// tombstone in its second pass, so the others do not have to ask about it.
 const OTHER_PRIMARIES_FACTOR: u32 = 3;
-/// How long a vnode waits after a replica has refused a round.
+/// How long a vnode waits after a replica has rejected a round.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The garbage collection of one vnode.
 #[derive(Debug)]
-struct Pass {
+struct GcPass {
     /// When this pass was due, or will be. Failures postpone it.
     due: Time,
     /// When the first pass was due that has not succeeded yet.
@@ -71,7 +71,7 @@ struct Pass {
     /// Whether the pass has visited all keys, and only waits for its rounds.
     is_ending: bool,
     /// The keys that this pass has asked the replicas to confirm.
-    keys_asked: usize,
+    keys_requested: usize,
     /// The keys that all replicas have confirmed. The pass succeeds if these are at least half.
     keys_confirmed: usize,
     /// The replicas, each with the number that identifies its last start. A replica that has
@@ -84,16 +84,16 @@ struct Pass {
 
 /// A batch of keys that replicas are confirming or purging.
 #[derive(Debug)]
-struct Round {
+struct GcRound {
     vnode: VnodeId,
     awaited: BTreeSet<NodeId>,
     /// `None` if the round purges.
-    confirmation: Option<Confirmation>,
+    confirmation: Option<TombstoneConfirmation>,
 }
 
 /// The tombstones that all replicas so far have confirmed.
 #[derive(Debug)]
-struct Confirmation {
+struct TombstoneConfirmation {
     keys: Vec<KeyTombstones>,
     /// The epoch of the pass when the round began. A later round may begin another epoch.
     epoch: [u8; 8],
@@ -103,9 +103,9 @@ struct Confirmation {
 #[derive(Debug, Default)]
 pub(crate) struct TombstoneGc {
     /// The vnodes with tombstones.
-    passes: BTreeMap<VnodeId, Pass>,
+    passes: BTreeMap<VnodeId, GcPass>,
     /// The rounds that wait for replies, by their numbers.
-    rounds: BTreeMap<u64, Round>,
+    rounds: BTreeMap<u64, GcRound>,
     last_round: u64,
     /// No pass needs a round before this time.
     due: Time,
@@ -126,8 +126,8 @@ impl Worker for TombstoneGc {
         } else {
             ROUNDS_MAX
         };
-        let has_room = self.rounds.len() < rounds_max && cx.replica.check_backlog().is_ok();
-        (has_room && !self.prefetch.is_waiting()).then_some(at)
+        let has_capacity = self.rounds.len() < rounds_max && cx.replica.check_backlog().is_ok();
+        (has_capacity && !self.prefetch.is_waiting()).then_some(at)
     }
 
     /// Begins the next round.
@@ -146,12 +146,12 @@ impl Worker for TombstoneGc {
         for vnode in Vec::from_iter(new.into_iter().chain(rest).copied()) {
             self.passes.entry(vnode).or_insert_with(|| {
                 let due = now.after(TombstoneGc::first_wait(cx, vnode));
-                Pass {
+                GcPass {
                     due,
                     first_due: due,
                     from: None,
                     is_ending: false,
-                    keys_asked: 0,
+                    keys_requested: 0,
                     keys_confirmed: 0,
                     starts: Vec::new(),
                     epoch: [0; 8],
@@ -212,7 +212,7 @@ impl TombstoneGc {
             return;
         }
         let from = pass.from.clone();
-        let wanted = || vec![prefetch::tombstones(vnode, from.as_deref(), KEYS_AT_ONCE)];
+        let wanted = || vec![prefetch::tombstones(vnode, from.as_deref(), BATCH_KEYS_MAX)];
         if !self.prefetch.may_run(&cx.replica, vnode, wanted) {
             return;
         }
@@ -227,7 +227,7 @@ impl TombstoneGc {
         let expired_first = cx.rng.random();
         let page = match cx
             .replica
-            .next_to_collect(vnode, from, KEYS_AT_ONCE, expired_first)
+            .next_to_collect(vnode, from, BATCH_KEYS_MAX, expired_first)
         {
             Ok(Some(page)) => page,
             Ok(None) => {
@@ -244,7 +244,7 @@ impl TombstoneGc {
         let is_first = primaries.first() == Some(&cx.config.me);
         let (mut confirmed, mut asked, mut new) = (Vec::new(), Vec::new(), Vec::new());
         for (mut entry, mark) in keys {
-            if !cx.may_touch(entry.bucket, vnode.set) {
+            if !cx.may_touch(entry.bucket, vnode.keyspace) {
                 continue;
             }
             match mark.strip_prefix(&epoch) {
@@ -260,14 +260,14 @@ impl TombstoneGc {
                 }
             }
         }
-        pass.keys_asked += asked.len();
+        pass.keys_requested += asked.len();
         cx.charge_bytes(WorkClass::TombstoneGc, bytes);
         cx.replica.mark_tombstones(vnode, epoch, &new);
         let mut nodes = BTreeSet::from_iter(primaries);
         if !confirmed.is_empty() {
             let keys = confirmed;
             let request = MaintenanceRequest::PurgeTombstones(VnodeTombstones { vnode, keys });
-            let round = Round {
+            let round = GcRound {
                 vnode,
                 awaited: nodes.clone(),
                 confirmation: None,
@@ -280,22 +280,27 @@ impl TombstoneGc {
             if nodes.len() > 1 {
                 nodes.remove(&cx.config.me);
             }
-            self.ask(cx, vnode, Confirmation { keys: asked, epoch }, nodes);
+            self.send_request(
+                cx,
+                vnode,
+                TombstoneConfirmation { keys: asked, epoch },
+                nodes,
+            );
         }
         self.try_to_end_pass(cx, vnode);
     }
 
     /// Asks these replicas to confirm tombstones.
-    fn ask(
+    fn send_request(
         &mut self,
         cx: &mut NodeContext,
         vnode: VnodeId,
-        confirmation: Confirmation,
+        confirmation: TombstoneConfirmation,
         awaited: BTreeSet<NodeId>,
     ) {
         let keys = confirmation.keys.clone();
         let request = MaintenanceRequest::ConfirmTombstones(VnodeTombstones { vnode, keys });
-        let round = Round {
+        let round = GcRound {
             vnode,
             awaited,
             confirmation: Some(confirmation),
@@ -303,20 +308,20 @@ impl TombstoneGc {
         self.send(cx, round, &request);
     }
 
-    fn send(&mut self, cx: &mut NodeContext, round: Round, request: &MaintenanceRequest) {
+    fn send(&mut self, cx: &mut NodeContext, round: GcRound, request: &MaintenanceRequest) {
         self.last_round += 1;
         for node in &round.awaited {
             cx.request_maintenance(
                 *node,
                 request.clone(),
-                Purpose::TombstoneGc(self.last_round),
+                RequestPurpose::TombstoneGc(self.last_round),
             );
         }
         self.rounds.insert(self.last_round, round);
     }
 
     /// Handles the reply of a replica in the round with this number. `reply` is `None` if the
-    /// replica refused or was lost.
+    /// replica rejected or was lost.
     pub(crate) fn on_gc_reply(
         &mut self,
         cx: &mut NodeContext,
@@ -331,7 +336,7 @@ impl TombstoneGc {
         match (&mut round.confirmation, reply) {
             (None, Some(MaintenanceReply::TombstonesPurged)) => {}
             (
-                Some(Confirmation { keys, .. }),
+                Some(TombstoneConfirmation { keys, .. }),
                 Some(MaintenanceReply::TombstonesConfirmed(sets)),
             ) if sets.len() == keys.len() => {
                 for (entry, set) in keys.iter_mut().zip(sets) {
@@ -346,7 +351,7 @@ impl TombstoneGc {
             }
             // The pass goes on with the next keys. The next pass finds these again.
             _ => {
-                cx.emit(Event::TombstoneGcBroken);
+                cx.emit(Event::TombstoneGcFailed);
                 // Rows that are cached now may be evicted during the pause.
                 self.prefetch = Prefetch::default();
                 if let Some(pass) = self.passes.get_mut(&vnode) {
@@ -371,7 +376,7 @@ impl TombstoneGc {
         &mut self,
         cx: &mut NodeContext,
         vnode: VnodeId,
-        mut confirmation: Confirmation,
+        mut confirmation: TombstoneConfirmation,
         last: NodeId,
     ) {
         let (me, nothing) = (cx.config.me, DotSet::new().encode());
@@ -380,7 +385,7 @@ impl TombstoneGc {
             return;
         }
         if last != me {
-            return self.ask(cx, vnode, confirmation, [me].into());
+            return self.send_request(cx, vnode, confirmation, [me].into());
         }
         if let Some(pass) = self.passes.get_mut(&vnode) {
             pass.keys_confirmed += confirmation.keys.len();
@@ -399,7 +404,8 @@ impl TombstoneGc {
         if pass.is_ending && self.rounds.values().all(|round| round.vnode != vnode) {
             pass.is_ending = false;
             pass.due = cx.now.after(TombstoneGc::interval(cx, vnode));
-            if 2 * std::mem::take(&mut pass.keys_confirmed) >= std::mem::take(&mut pass.keys_asked)
+            if 2 * std::mem::take(&mut pass.keys_confirmed)
+                >= std::mem::take(&mut pass.keys_requested)
             {
                 pass.first_due = pass.due;
             }
@@ -439,7 +445,7 @@ fn send_record(cx: &mut NodeContext, vnode: VnodeId, entry: &KeyTombstones, to: 
     if record.is_empty() || to == cx.config.me {
         return 0;
     }
-    let merge = Merge::new(vnode, entry.bucket, entry.key.clone(), record.encode());
+    let merge = MergeRequest::new(vnode, entry.bucket, entry.key.clone(), record.encode());
     let merge = ReplicaRequest::Merge(merge);
     cx.call(to, merge);
     rate_limit_bytes(&entry.key, &record)

@@ -1,22 +1,22 @@
 //! The acceptor of layout Paxos. `paxos` has the proposer.
 //!
-//! An acceptor that may have forgotten a vote still responds, but as [`Voter::Unrecovered`]. It
-//! recovers by adopting the promises of all other nodes (see `context::lifecycle`).
+//! An acceptor that may have forgotten a vote still responds, but as [`VoterState::Unrecovered`].
+//! It recovers by adopting the promises of all other nodes (see `context::lifecycle`).
 
-use quorate_protocol::{Ballot, LayoutReply, Promise, ProposedLayout, Voter};
+use quorate_protocol::{Ballot, LayoutReply, Promise, ProposedLayout, VoterState};
 
 use crate::cluster::layouts::follows;
 use crate::context::NodeContext;
-use crate::levels::newest;
+use crate::feature_levels::newest;
 use crate::membership::Membership;
 use crate::membership::paxos::ROUND_MAX;
 use crate::permissions::Permission;
 
-fn voter(cx: &NodeContext) -> Voter {
+fn voter(cx: &NodeContext) -> VoterState {
     if cx.may(Permission::VoteOnLayouts) {
-        Voter::Recovered
+        VoterState::Recovered
     } else {
-        Voter::Unrecovered
+        VoterState::Unrecovered
     }
 }
 
@@ -40,7 +40,7 @@ impl Membership {
         }
         if let Some((_, proposed)) = &theirs.accepted {
             follows(cx.layouts.newest(), proposed).map_err(drop)?;
-            cx.mark_level(&proposed.layout)?;
+            cx.mark_feature_level(&proposed.layout)?;
         }
         if let Some(own) = self.next_promise(cx) {
             let ballot = |promise: &Promise| promise.accepted.as_ref().map(|(ballot, _)| *ballot);
@@ -89,7 +89,12 @@ impl Membership {
             accepted: accepted.clone(),
         };
         match self.keep_promise(cx, promise) {
-            Ok(()) => LayoutReply::Promised(ballot, newest(cx.config.levels), accepted, voter(cx)),
+            Ok(()) => LayoutReply::Promised(
+                ballot,
+                newest(cx.config.feature_levels),
+                accepted,
+                voter(cx),
+            ),
             Err(()) => LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone())),
         }
     }
@@ -110,7 +115,7 @@ impl Membership {
             return LayoutReply::Rejected(known.promised);
         }
         // The promise contains the layout, so it is of the same level.
-        let marked = cx.mark_level(&proposed.layout);
+        let marked = cx.mark_feature_level(&proposed.layout);
         let promise = Promise {
             version,
             promised: ballot,

@@ -9,10 +9,10 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use quorate_protocol::VnodeId;
-use quorate_ring::ReplicaSetId;
+use quorate_ring::KeyspaceId;
 
 use crate::api::Event;
-use crate::cluster::layouts::Layouts;
+use crate::cluster::layouts::LayoutView;
 use crate::cluster::placement::Placement;
 use crate::context::NodeContext;
 use crate::membership::Membership;
@@ -47,9 +47,9 @@ impl Membership {
         let mut expiries = Some(cx.replica.expiry_deletion());
         for vnode in self.stored_vnodes(cx) {
             // Keep the data if other nodes may not have it. This is so if no bucket uses the
-            // replica set any more, so that its replicas are unknown, or if the live layouts have
+            // keyspace any more, so that its replicas are unknown, or if the live layouts have
             // no replica for the partition.
-            let placement = cx.buckets.placement(vnode.set);
+            let placement = cx.buckets.placement(vnode.keyspace);
             let is_elsewhere = placement.is_some_and(|p| !p.primaries(vnode.partition).is_empty());
             if is_elsewhere && !cx.is_replica(vnode) && self.cleanups.insert(vnode) {
                 cx.jobs.clean_up(CleanupJob::new(vnode, expiries.take()));
@@ -58,14 +58,14 @@ impl Membership {
     }
 
     /// Whether these layouts would make this node hold a vnode whose old data is not deleted yet.
-    pub(crate) fn is_cleaning_up_for(&self, cx: &NodeContext, layouts: &Layouts) -> bool {
+    pub(crate) fn is_cleaning_up_for(&self, cx: &NodeContext, layouts: &LayoutView) -> bool {
         let me = cx.config.me;
         let cleanups = &self.cleanups;
-        let sets: BTreeSet<ReplicaSetId> = cleanups.iter().map(|vnode| vnode.set).collect();
-        sets.into_iter().any(|set| {
-            let placement = cx.buckets.placement(set);
+        let keyspaces: BTreeSet<KeyspaceId> = cleanups.iter().map(|vnode| vnode.keyspace).collect();
+        keyspaces.into_iter().any(|keyspace| {
+            let placement = cx.buckets.placement(keyspace);
             let placement = placement.map(|p| p.under(layouts, me));
-            let mut of_set = cleanups.iter().filter(|vnode| vnode.set == set);
+            let mut of_set = cleanups.iter().filter(|vnode| vnode.keyspace == keyspace);
             placement.is_some_and(|p: Placement| of_set.any(|vnode| p.is_replica(*vnode, me)))
         })
     }
@@ -79,7 +79,7 @@ impl Membership {
     ) -> bool {
         let vnode = job.vnode;
         assert!(!cx.is_replica(vnode), "this node holds the vnode again");
-        let is_of_vnode = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
+        let is_of_vnode = |bucket| cx.buckets.keyspace_of(bucket) == Some(vnode.keyspace);
         // Recomputed for each slice, because a vnode may come back during the expiry index scan.
         let slice = {
             let kept = LazyCell::new(|| &self.stored_vnodes(cx) - &self.cleanups);

@@ -5,7 +5,7 @@
 //! - `paxos` chooses the next layout, by a vote of the nodes. `acceptor` casts this node's votes.
 //! - This file stores new layouts, and bootstraps this node's vnodes.
 //! - `cleanup` deletes the data of vnodes that this node no longer holds.
-//! - `erasure` removes a replica set from the files, after this node's region has left the set.
+//! - `keyspace_purge` removes a keyspace from the files, after this node's region has left the set.
 //!
 //! The live layouts themselves are in `cluster::layouts`. The exchanges that copy the data are in
 //! `anti_entropy`. Once a new layout is on disk, `node::layouts` makes the other components use it.
@@ -21,14 +21,14 @@
 //! - The node has compared bucket tables with every node of the previous layout.
 //!
 //! Each of these steps must begin after both sides were *fenced*: they have the new layout on disk,
-//! and refuse writes that name only the previous one. So the node gets every write that a quorum of
+//! and reject writes that name only the previous one. So the node gets every write that a quorum of
 //! the previous layout acknowledged, and later writes go to the new replicas too.
 //!
 //! A node that holds a vnode in both layouts is bootstrapped too. Otherwise it might lack a write
 //! that a quorum of the previous layout had, and that quorum may have left.
 //!
 //! Once all nodes are bootstrapped, each node *hands over* the vnodes that it loses (see
-//! `anti_entropy::handover`). The old layouts retire after that.
+//! `anti_entropy::final_sync`). The old layouts retire after that.
 //!
 //! A node reports neither step while it knows a bucket whose last region is leaving
 //! ([`Coverage::LastRegionRetiring`]). The creation of such a bucket has raced with the vote. A
@@ -45,22 +45,22 @@
 
 mod acceptor;
 pub(crate) mod cleanup;
-mod erasure;
+mod keyspace_purge;
 pub(crate) mod next_layout;
 pub(crate) mod paxos;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
-    Answer, BootstrapThrottle, Coverage, LiveLayouts, Promise, RequestId, VnodeId,
+    BootstrapThrottle, Coverage, LiveLayouts, Promise, RequestId, Response, VnodeId,
 };
-use quorate_ring::{Layout, NodeId, ReplicaSetId};
+use quorate_ring::{KeyspaceId, Layout, NodeId};
 use quorate_storage::CommitSeq;
 
 use crate::api::Event;
-use crate::cluster::layouts::Layouts;
+use crate::cluster::layouts::LayoutView;
 use crate::context::NodeContext;
-use crate::membership::erasure::Erasure;
+use crate::membership::keyspace_purge::KeyspacePurge;
 use crate::membership::next_layout::ComputedLayout;
 use crate::membership::paxos::Proposer;
 use crate::permissions::Permission;
@@ -71,7 +71,7 @@ use crate::small_map::SmallMap;
 pub(crate) struct Membership {
     /// New layouts that this node uses once they are on disk, and the number of the commit that
     /// stores them.
-    awaiting_disk: Option<(CommitSeq, Layouts)>,
+    awaiting_disk: Option<(CommitSeq, LayoutView)>,
     /// New layouts that this node cannot accept yet, because it is still deleting the old data of a
     /// vnode that they give back to it.
     awaiting_cleanup: Option<LiveLayouts>,
@@ -89,17 +89,17 @@ pub(crate) struct Membership {
     /// The vnodes that had rows after the start, and were not deleted since. `None` until the disk
     /// was searched.
     found_on_disk: Option<BTreeSet<VnodeId>>,
-    /// The replica sets that have a marker for erasure, in the latest layouts.
-    erasures: BTreeMap<ReplicaSetId, Erasure>,
+    /// The keyspaces that have a marker for purge, in the latest layouts.
+    keyspace_purges: BTreeMap<KeyspaceId, KeyspacePurge>,
     /// The latest layout that the driver has computed.
     computed: Option<ComputedLayout>,
     /// What this node has promised in the vote on the next layout.
     promised: Option<Promise>,
     /// The layouts that this node proposes, by the id of the client's request.
     proposals: SmallMap<RequestId, Proposer>,
-    /// Requests whose proposals have ended, and their answers. The coordinator has yet to send
+    /// Requests whose proposals have ended, and their responses. The coordinator has yet to send
     /// them.
-    ended_proposals: Vec<(RequestId, Answer)>,
+    ended_proposals: Vec<(RequestId, Response)>,
     /// Whether to search again for vnodes to clean up, because the disk could not be read, or new
     /// layouts were not on disk yet.
     retry_cleanups: bool,
@@ -134,8 +134,8 @@ impl Membership {
         self.promised = None;
     }
 
-    /// Takes the requests whose proposals have ended, and their answers.
-    pub(crate) fn take_ended_proposals(&mut self) -> Vec<(RequestId, Answer)> {
+    /// Takes the requests whose proposals have ended, and their responses.
+    pub(crate) fn take_ended_proposals(&mut self) -> Vec<(RequestId, Response)> {
         std::mem::take(&mut self.ended_proposals)
     }
 
@@ -223,7 +223,7 @@ impl Membership {
 
     /// While the layout changes, repeats requests that were lost. Also reports when this node is
     /// bootstrapped, and when it has handed over the vnodes that it loses.
-    pub(crate) fn continue_bootstrap(&mut self, cx: &mut NodeContext, has_handed_over: bool) {
+    pub(crate) fn continue_bootstrap(&mut self, cx: &mut NodeContext, is_final_sync_done: bool) {
         if cx.layouts.change().is_none() {
             return;
         }
@@ -237,7 +237,7 @@ impl Membership {
                 let id = cx.retry_bucket_table(node);
                 self.table_requests.extend(id.map(|id| (id, node)));
             } else {
-                cx.tell_layouts(node);
+                cx.announce_layouts(node);
             }
         }
         if !cx
@@ -250,7 +250,8 @@ impl Membership {
         let has_just_bootstrapped = self.has_just_bootstrapped(cx);
         let me = cx.config.me;
         let layouts = &cx.layouts;
-        if let Some(layouts) = layouts.with_own_progress(me, has_just_bootstrapped, has_handed_over)
+        if let Some(layouts) =
+            layouts.with_own_progress(me, has_just_bootstrapped, is_final_sync_done)
         {
             self.has_own_update = true;
             self.merge_layouts(cx, &layouts);
@@ -268,26 +269,29 @@ impl Membership {
         let merged = match before.merged_with(new) {
             Ok(merged) if merged == *before => return,
             Ok(merged) => merged,
-            Err(_) => return cx.emit(Event::LayoutsUnsound),
+            Err(_) => return cx.emit(Event::LayoutConflictDetected),
         };
         let retires = merged.current().version() > before.current().version();
         if self.is_cleaning_up_for(cx, &merged) {
             self.awaiting_cleanup = Some(new.clone());
             return;
         }
-        if cx.mark_level(merged.newest()).is_err() {
+        if cx.mark_feature_level(merged.newest()).is_err() {
             return;
         }
         cx.mark_gained_vnodes(&merged);
-        let erasures = self.update_erasures(cx, &merged);
-        if let Ok(seq) = cx.replica.store_layouts(merged.known(), &erasures, retires) {
+        let keyspace_purges = self.update_keyspace_purges(cx, &merged);
+        if let Ok(seq) = cx
+            .replica
+            .store_layouts(merged.known(), &keyspace_purges, retires)
+        {
             self.awaiting_disk = Some((seq, merged));
         }
     }
 
     /// Takes the new layouts, if they are on disk by now. The caller must then use them.
-    pub(crate) fn take_durable_layouts(&mut self, cx: &mut NodeContext) -> Option<Layouts> {
-        let is_durable = |(seq, _): &mut (CommitSeq, Layouts)| cx.replica.is_synced(*seq);
+    pub(crate) fn take_durable_layouts(&mut self, cx: &mut NodeContext) -> Option<LayoutView> {
+        let is_durable = |(seq, _): &mut (CommitSeq, LayoutView)| cx.replica.is_synced(*seq);
         let (_, layouts) = self.awaiting_disk.take_if(is_durable)?;
         Some(layouts)
     }

@@ -4,7 +4,7 @@
 //! The node caches the latest result. Without a matching result, it computes the layout itself.
 //! The computation is deterministic, so the node decides the same in both cases.
 
-use quorate_protocol::ApplyLayout;
+use quorate_protocol::ApplyLayoutRequest;
 use quorate_ring::{Alteration, Layout, NodeSpec};
 
 use crate::membership::Membership;
@@ -26,7 +26,7 @@ pub struct ComputedLayout {
 }
 
 impl LayoutJob {
-    pub(crate) fn new(previous: &Layout, apply: &ApplyLayout) -> Self {
+    pub(crate) fn new(previous: &Layout, apply: &ApplyLayoutRequest) -> Self {
         LayoutJob {
             previous: previous.clone(),
             nodes: apply.nodes.clone(),

@@ -26,16 +26,17 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    Answer, ApplyLayout, Ballot, ChangeBlocker, Coverage, LayoutReply, LayoutRequest, Message,
-    ProposedLayout, QuorumTimeout, Refusal, ReplicaRequest, RequestId, Voter, last_region_text,
+    ApplyLayoutRequest, Ballot, ChangeBlocker, Coverage, LayoutReply, LayoutRequest, Message,
+    ProposedLayout, QuorumTimeout, Rejection, ReplicaRequest, RequestId, Response, VoterState,
+    last_region_text,
 };
-use quorate_ring::{Layout, Losses, NodeId};
+use quorate_ring::{Layout, NodeId, PartitionLosses};
 
-use crate::cluster::layouts::Layouts;
+use crate::cluster::layouts::LayoutView;
 use crate::cluster::placement::Placement;
 use crate::cluster::quorum::QuorumFailure;
-use crate::context::{Local, NodeContext};
-use crate::levels::newest;
+use crate::context::{LocalMessage, NodeContext};
+use crate::feature_levels::newest;
 use crate::membership::Membership;
 use crate::membership::next_layout::LayoutJob;
 use crate::permissions::Permission;
@@ -67,7 +68,7 @@ pub(crate) struct Proposer {
     /// of these nodes must first say that it knows no later layout.
     witnesses: BTreeSet<NodeId>,
     /// The witnesses that have said so.
-    witnesses_heard: BTreeSet<NodeId>,
+    witnesses_responded: BTreeSet<NodeId>,
     ballot: Ballot,
     rounds: u32,
     /// The layout to be accepted, once enough acceptors have promised.
@@ -82,20 +83,20 @@ pub(crate) struct Proposer {
     has_proposed: bool,
     /// The nodes that will not agree in this round.
     lost: BTreeSet<NodeId>,
-    /// Whether one of the lost nodes refused only because it does not use the latest layout yet. It
-    /// will soon, because it just has to write the layout to disk. So another round may succeed.
+    /// Whether one of the lost nodes rejected only because it does not use the latest layout yet.
+    /// It will soon, because it just has to write the layout to disk. So another round may succeed.
     is_too_early: bool,
     /// The proposal that was accepted in the highest earlier round.
     highest_accepted: Option<(Ballot, ProposedLayout)>,
     /// When the client's request times out.
     deadline: Time,
     /// Whether the chosen layout is the wanted one. `None` until a layout is chosen. The client
-    /// gets its answer when this node uses the chosen layout.
+    /// gets its response when this node uses the chosen layout.
     chosen: Option<bool>,
 }
 
 /// What a proposer does next.
-enum Next {
+enum ProposerAction {
     Wait,
     /// Ask the acceptors to accept a layout.
     Propose,
@@ -111,14 +112,14 @@ impl Proposer {
     fn new(
         me: NodeId,
         wanted: ProposedLayout,
-        known: &Layouts,
+        known: &LayoutView,
         accept_loss: bool,
         attempt: u64,
     ) -> Self {
         let previous_nodes = known.newest().nodes().iter().map(|n| n.id);
         let previous_nodes: BTreeSet<NodeId> = previous_nodes.collect();
         let mut witnesses = BTreeSet::new();
-        let raises_level = wanted.layout.level() > known.newest().level();
+        let raises_level = wanted.layout.feature_level() > known.newest().feature_level();
         let (acceptors, needed) = if raises_level {
             let all: BTreeSet<NodeId> = known.nodes().into_iter().collect();
             let needed = all.len();
@@ -140,7 +141,7 @@ impl Proposer {
             acceptors,
             needed,
             witnesses,
-            witnesses_heard: BTreeSet::new(),
+            witnesses_responded: BTreeSet::new(),
             ballot: Ballot { round: 0, attempt },
             rounds: 0,
             proposed: None,
@@ -188,25 +189,27 @@ impl Proposer {
                 || (self.is_forced && remaining.all(|node| voters.contains(node))))
     }
 
-    fn count_vote(&mut self, from: NodeId, voter: Voter) {
+    fn count_vote(&mut self, from: NodeId, voter: VoterState) {
         self.agreed.insert(from);
-        if voter == Voter::Unrecovered {
+        if voter == VoterState::Unrecovered {
             self.unrecovered.insert(from);
         }
     }
 
-    fn next(&self) -> Next {
+    fn next(&self) -> ProposerAction {
         if self.chosen.is_some() {
-            return Next::Wait;
+            return ProposerAction::Wait;
         }
         if self.lost.iter().any(|node| self.witnesses.contains(node)) {
-            return Next::Fail;
+            return ProposerAction::Fail;
         }
         if self.is_quorum(&self.agreed) {
             return match self.proposed {
-                None if self.witnesses_heard.len() < self.witnesses.len() => Next::Wait,
-                None => Next::Propose,
-                Some(_) => Next::Chosen,
+                None if self.witnesses_responded.len() < self.witnesses.len() => {
+                    ProposerAction::Wait
+                }
+                None => ProposerAction::Propose,
+                Some(_) => ProposerAction::Chosen,
             };
         }
         let left = &self.participants() - &self.lost;
@@ -214,11 +217,11 @@ impl Proposer {
         // A retry waits for the remaining nodes first. This also gives the disks of all nodes time
         // before the next round.
         if self.is_quorum(&left) || (may_retry && left.len() > self.agreed.len()) {
-            Next::Wait
+            ProposerAction::Wait
         } else if may_retry {
-            Next::Retry
+            ProposerAction::Retry
         } else {
-            Next::Fail
+            ProposerAction::Fail
         }
     }
 
@@ -228,19 +231,19 @@ impl Proposer {
             all.contains(&node) && !heard.contains(&node)
         };
         if is_awaited(&self.participants(), &self.agreed)
-            || is_awaited(&self.witnesses, &self.witnesses_heard)
+            || is_awaited(&self.witnesses, &self.witnesses_responded)
         {
             self.lost.insert(node);
         }
     }
 
     /// The response if too few acceptors can vote. It names those that have not recovered.
-    fn failure(&self, cx: &NodeContext) -> Answer {
+    fn failure(&self, cx: &NodeContext) -> Response {
         if self.has_proposed || self.unrecovered.is_empty() || self.is_forced {
             return self.without_quorum(QuorumFailure::Unreachable);
         }
         let names = Vec::from_iter(self.unrecovered.iter().map(|node| cx.name_of(*node)));
-        Answer::Refused(Refusal::blocked(
+        Response::Rejected(Rejection::blocked(
             ChangeBlocker::MissingVoters,
             format!(
                 "layout quorum unavailable: {} votes required; {} may have lost state and cannot \
@@ -251,16 +254,16 @@ impl Proposer {
         ))
     }
 
-    /// The answer if the vote has failed. Its outcome is unknown, because some nodes may have
+    /// The response if the vote has failed. Its outcome is unknown, because some nodes may have
     /// accepted the layout.
-    pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Answer {
-        Answer::QuorumTimeout(QuorumTimeout {
+    pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Response {
+        Response::QuorumTimeout(QuorumTimeout {
             needed: self.needed as u32,
-            answered: self.count_recovered(&self.agreed) as u32,
+            responded: self.count_recovered(&self.agreed) as u32,
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: true,
             regions: Vec::new(),
-            refused_for: None,
+            rejected_for: None,
         })
     }
 }
@@ -272,7 +275,7 @@ fn has_lost_majority(nodes: &BTreeSet<NodeId>, dead: &BTreeSet<NodeId>) -> bool 
 
 impl Membership {
     /// The latest layouts that this node knows, even if they are not on disk yet.
-    pub(crate) fn latest_layouts<'a>(&'a self, cx: &'a NodeContext) -> &'a Layouts {
+    pub(crate) fn latest_layouts<'a>(&'a self, cx: &'a NodeContext) -> &'a LayoutView {
         let awaiting_disk = self.awaiting_disk.as_ref();
         awaiting_disk.map_or(&cx.layouts, |(_, layouts)| layouts)
     }
@@ -292,14 +295,14 @@ impl Membership {
         self.prepare(cx, id, round);
     }
 
-    /// Ends a proposal. The client's request gets this answer.
-    fn end_proposal(&mut self, id: RequestId, answer: Answer) {
+    /// Ends a proposal. The client's request gets this response.
+    fn end_proposal(&mut self, id: RequestId, response: Response) {
         self.proposals.remove(&id);
-        self.ended_proposals.push((id, answer));
+        self.ended_proposals.push((id, response));
     }
 
-    /// The request of this proposal has timed out. Returns its answer.
-    pub(crate) fn time_out(&mut self, id: RequestId) -> Option<Answer> {
+    /// The request of this proposal has timed out. Returns its response.
+    pub(crate) fn time_out(&mut self, id: RequestId) -> Option<Response> {
         let proposal = self.proposals.remove(&id)?;
         Some(proposal.without_quorum(QuorumFailure::TimedOut))
     }
@@ -309,15 +312,15 @@ impl Membership {
     pub(crate) fn check_apply(
         &self,
         cx: &NodeContext,
-        apply: &ApplyLayout,
+        apply: &ApplyLayoutRequest,
         attempt: u64,
-    ) -> Result<Proposer, Refusal> {
+    ) -> Result<Proposer, Rejection> {
         cx.check(Permission::ProposeLayouts)?;
         let known = self.latest_layouts(cx);
         let newest = known.newest();
         let version = newest.version();
         if apply.version != version + 1 {
-            return Err(Refusal::blocked(
+            return Err(Rejection::blocked(
                 ChangeBlocker::StaleLayout,
                 format!(
                     "layout version conflict: latest is {version}, expected {}, got {}",
@@ -334,31 +337,31 @@ impl Membership {
                 .names_with(Coverage::LastRegionRetiring)
                 .is_empty();
         if known.known().changes.len() >= CHANGES_MAX && !ends_stall {
-            return Err(Refusal::blocked(
+            return Err(Rejection::blocked(
                 ChangeBlocker::ChangeInProgress,
                 format!("too many layout changes in progress (limit {CHANGES_MAX})"),
             ));
         }
-        let layout = match apply.level {
+        let layout = match apply.feature_level {
             None => self.next_layout(LayoutJob::new(newest, apply)),
             Some(level) => {
                 check_upgrade(cx, known, apply, level)?;
                 newest
-                    .next_at_level(level)
+                    .next_at_feature_level(level)
                     .map_err(|error| error.to_string())
             }
         };
-        let layout = layout.map_err(Refusal::Impossible)?;
+        let layout = layout.map_err(Rejection::Impossible)?;
         cx.buckets.check_alterations(apply, &layout)?;
         let dead = apply.dead.clone();
         if let Some(node) = dead.iter().find(|n| known.node(**n).is_none()) {
-            return Err(Refusal::Impossible(format!(
+            return Err(Rejection::Impossible(format!(
                 "cannot declare node {node} dead: not in the layout"
             )));
         }
         let is_gone = |n: &NodeId| dead.contains(n) || known.is_dead(*n);
         if let Some(node) = layout.nodes().iter().find(|n| is_gone(&n.id)) {
-            return Err(Refusal::Impossible(format!(
+            return Err(Rejection::Impossible(format!(
                 "dead node {} cannot be in the new layout; add it again after the change completes",
                 node.id
             )));
@@ -372,13 +375,13 @@ impl Membership {
         let proposer = Proposer::new(cx.config.me, wanted, known, apply.accept_loss, attempt);
         let (acceptors, all) = (proposer.acceptors.len(), proposer.previous_nodes.len());
         if acceptors == 0 {
-            return Err(Refusal::Impossible(
+            return Err(Rejection::Impossible(
                 "cannot remove every node: all data would be lost; create a new cluster".to_owned(),
             ));
         }
         let left = proposer.previous_nodes.difference(&apply.dead).count();
         if left <= all / 2 && !apply.accept_loss {
-            return Err(Refusal::blocked(
+            return Err(Rejection::blocked(
                 ChangeBlocker::DataLoss,
                 format!(
                     "no majority would remain: {left} of {all} nodes, so the others may have \
@@ -394,11 +397,11 @@ impl Membership {
     fn check_losses(
         &self,
         cx: &NodeContext,
-        known: &Layouts,
+        known: &LayoutView,
         dead: &BTreeSet<NodeId>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if dead.contains(&cx.config.me) {
-            return Err(Refusal::Impossible(format!(
+            return Err(Rejection::Impossible(format!(
                 "cannot declare {} dead: it is serving this request",
                 cx.name_of(cx.config.me)
             )));
@@ -415,7 +418,7 @@ impl Membership {
             .into_iter()
             .filter(|n| dead.contains(n) || known.is_dead(*n));
         let gone = gone.collect();
-        let mut most = Losses::default();
+        let mut most = PartitionLosses::default();
         for placement in cx.buckets.placements_in_use() {
             for layout in known.writing() {
                 let losses = placement.losses(layout, &gone);
@@ -427,7 +430,7 @@ impl Membership {
             return Ok(());
         }
         let loses = |of: &Placement| known.writing().any(|l| !of.losses(l, &gone).is_none());
-        Err(Refusal::blocked(
+        Err(Rejection::blocked(
             ChangeBlocker::DataLoss,
             format!(
                 "acknowledged writes may be lost: {most} (affected buckets include '{}')",
@@ -437,23 +440,23 @@ impl Membership {
     }
 
     /// Checks that a layout takes the last region of no bucket, unless the nodes there are dead.
-    /// `is_overridden` exempts all replica sets but `default`, which every bucket creation reads.
+    /// `is_overridden` exempts all keyspaces but `default`, which every bucket creation reads.
     /// Also checks that this node could use the layout at once.
     fn check_last_regions(
         &self,
         cx: &NodeContext,
         wanted: &ProposedLayout,
         is_overridden: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let live = self.latest_layouts(cx).with_next(wanted.clone());
         let is_leaving =
-            |of: &Placement| live.coverage(of.replica_set()) == Coverage::LastRegionRetiring;
+            |of: &Placement| live.coverage(of.keyspace()) == Coverage::LastRegionRetiring;
         let buckets = cx.buckets.names_where(is_leaving);
-        if live.coverage(cx.buckets.default_set()) == Coverage::LastRegionRetiring {
-            return Err(Refusal::Impossible(last_region_text(buckets)));
+        if live.coverage(cx.buckets.default_keyspace()) == Coverage::LastRegionRetiring {
+            return Err(Rejection::Impossible(last_region_text(buckets)));
         }
         if !buckets.is_empty() && !is_overridden {
-            return Err(Refusal::blocked(
+            return Err(Rejection::blocked(
                 ChangeBlocker::LastRegion,
                 format!(
                     "buckets would lose all replicas: the new layout has no node in the regions of \
@@ -462,9 +465,9 @@ impl Membership {
                 ),
             ));
         }
-        let then = Layouts::only(wanted.layout.clone());
+        let then = LayoutView::only(wanted.layout.clone());
         if self.is_cleaning_up_for(cx, &then) {
-            return Err(Refusal::Conflict(
+            return Err(Rejection::Conflict(
                 "cleanup in progress: the new layout assigns partitions that this node is still \
                  deleting; retry later"
                     .to_owned(),
@@ -483,16 +486,16 @@ impl Membership {
         proposer.proposed = None;
         proposer.agreed.clear();
         proposer.unrecovered.clear();
-        proposer.witnesses_heard.clear();
+        proposer.witnesses_responded.clear();
         proposer.lost.clear();
         proposer.is_too_early = false;
         proposer.highest_accepted = None;
         let asked = LayoutRequest::Prepare(proposer.wanted.layout.version(), proposer.ballot);
-        self.ask_acceptors(cx, id, asked);
+        self.send_to_acceptors(cx, id, asked);
     }
 
     /// Sends a request to all participants, and a `Prepare` to the witnesses too.
-    fn ask_acceptors(&mut self, cx: &mut NodeContext, id: RequestId, asked: LayoutRequest) {
+    fn send_to_acceptors(&mut self, cx: &mut NodeContext, id: RequestId, asked: LayoutRequest) {
         let Some(deadline) = self.proposer(id).map(|proposal| proposal.deadline) else {
             return;
         };
@@ -510,7 +513,7 @@ impl Membership {
         for node in asked_of {
             let request = ReplicaRequest::Layout(Box::new(asked.clone()));
             if node == cx.config.me {
-                cx.enqueue(Local::Ask(id, request));
+                cx.enqueue(LocalMessage::Request(id, request));
             } else if cx.reachable.contains(&node) {
                 cx.send(node, Message::Replica(id, header.clone(), request));
             } else if let Some(proposer) = self.proposer(id) {
@@ -540,17 +543,17 @@ impl Membership {
             return;
         }
         match reply {
-            LayoutReply::Promised(ballot, newest_level, accepted, voter)
+            LayoutReply::Promised(ballot, max_feature_level, accepted, voter)
                 if proposer.proposed.is_none() && ballot == proposer.ballot =>
             {
-                let level = proposer.wanted.layout.level();
-                if newest_level < level {
-                    let refused = Refusal::Conflict(format!(
+                let level = proposer.wanted.layout.feature_level();
+                if max_feature_level < level {
+                    let rejected = Rejection::Conflict(format!(
                         "unsupported feature level: {} does not support level {level}; upgrade \
                          that node first",
                         cx.name_of(from)
                     ));
-                    return self.end_proposal(id, Answer::Refused(refused));
+                    return self.end_proposal(id, Response::Rejected(rejected));
                 }
                 let accepted = accepted.map(|(ballot, proposed)| (ballot, *proposed));
                 if let Some((ballot, proposed)) = accepted
@@ -566,7 +569,7 @@ impl Membership {
                 // layout is retired. It then promises like an acceptor, but its promise does not
                 // count.
                 if is_witness {
-                    proposer.witnesses_heard.insert(from);
+                    proposer.witnesses_responded.insert(from);
                 } else {
                     proposer.count_vote(from, voter);
                 }
@@ -578,8 +581,8 @@ impl Membership {
             }
             LayoutReply::Rejected(by) if by > proposer.ballot => {
                 if proposer.rounds >= ROUNDS_MAX {
-                    let answer = proposer.without_quorum(QuorumFailure::Unreachable);
-                    return self.end_proposal(id, answer);
+                    let response = proposer.without_quorum(QuorumFailure::Unreachable);
+                    return self.end_proposal(id, response);
                 }
                 let round = by.round.saturating_add(1).min(ROUND_MAX);
                 return self.prepare(cx, id, round);
@@ -590,19 +593,19 @@ impl Membership {
                     if told.current.version() > version {
                         // A later layout has replaced the one of this version. So it is not known
                         // any more whose proposal was chosen.
-                        let answer = proposer.without_quorum(QuorumFailure::Unreachable);
-                        return self.end_proposal(id, answer);
+                        let response = proposer.without_quorum(QuorumFailure::Unreachable);
+                        return self.end_proposal(id, response);
                     }
                     // Another proposer has finished the vote. The chosen layout may still be the
                     // wanted one, if that proposer adopted it from an earlier round.
                     let mut changes = told.changes.iter().map(|change| &change.chosen);
                     let is_mine = changes.any(|chosen| *chosen == proposer.wanted);
                     proposer.chosen = Some(is_mine || told.current == proposer.wanted.layout);
-                    return self.answer_applied(cx);
+                    return self.respond_to_applied(cx);
                 }
                 proposer.is_too_early |= told.newest().version() + 1 == version;
                 if is_witness {
-                    proposer.witnesses_heard.insert(from);
+                    proposer.witnesses_responded.insert(from);
                 } else {
                     proposer.mark_lost(from);
                 }
@@ -634,16 +637,16 @@ impl Membership {
             return;
         };
         match proposer.next() {
-            Next::Wait => {}
-            Next::Retry => {
+            ProposerAction::Wait => {}
+            ProposerAction::Retry => {
                 let round = proposer.ballot.round.saturating_add(1).min(ROUND_MAX);
                 self.prepare(cx, id, round);
             }
-            Next::Fail => {
-                let answer = proposer.failure(cx);
-                self.end_proposal(id, answer);
+            ProposerAction::Fail => {
+                let response = proposer.failure(cx);
+                self.end_proposal(id, response);
             }
-            Next::Propose => {
+            ProposerAction::Propose => {
                 let before = proposer
                     .highest_accepted
                     .take()
@@ -654,9 +657,9 @@ impl Membership {
                 proposer.agreed.clear();
                 proposer.unrecovered.clear();
                 let asked = LayoutRequest::Accept(proposer.ballot, Box::new(proposed));
-                self.ask_acceptors(cx, id, asked);
+                self.send_to_acceptors(cx, id, asked);
             }
-            Next::Chosen => {
+            ProposerAction::Chosen => {
                 let Some(chosen) = proposer.proposed.take() else {
                     return;
                 };
@@ -672,28 +675,28 @@ impl Membership {
                     }
                     self.merge_layouts(cx, &known);
                 }
-                self.answer_applied(cx);
+                self.respond_to_applied(cx);
             }
         }
     }
 
-    /// Answers the clients that applied a layout, once this node uses the layout that was chosen.
-    /// By then, it is on disk here.
-    pub(crate) fn answer_applied(&mut self, cx: &mut NodeContext) {
+    /// Responds to the clients that applied a layout, once this node uses the layout that was
+    /// chosen. By then, it is on disk here.
+    pub(crate) fn respond_to_applied(&mut self, cx: &mut NodeContext) {
         let known = cx.layouts.version();
         let proposals = self.proposals.iter();
-        let done: Vec<(RequestId, Answer)> = proposals
+        let done: Vec<(RequestId, Response)> = proposals
             .filter_map(|(id, proposer)| {
                 let version = proposer.wanted.layout.version();
                 if proposer.chosen.filter(|_| version <= known)? {
-                    Some((*id, Answer::Applied(version)))
+                    Some((*id, Response::Applied(version)))
                 } else {
                     Some((*id, overtaken(version)))
                 }
             })
             .collect();
-        for (id, answer) in done {
-            self.end_proposal(id, answer);
+        for (id, response) in done {
+            self.end_proposal(id, response);
         }
     }
 }
@@ -701,34 +704,34 @@ impl Membership {
 /// Checks whether the cluster may rise to this level, as far as this node can tell.
 fn check_upgrade(
     cx: &NodeContext,
-    known: &Layouts,
-    apply: &ApplyLayout,
+    known: &LayoutView,
+    apply: &ApplyLayoutRequest,
     level: u32,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let latest = known.newest();
-    if level <= latest.level() {
-        return Err(Refusal::Conflict(format!(
+    if level <= latest.feature_level() {
+        return Err(Rejection::Conflict(format!(
             "cluster is already at feature level {}, which cannot be lowered",
-            latest.level()
+            latest.feature_level()
         )));
     }
-    if level > newest(cx.config.levels) {
-        return Err(Refusal::Impossible(format!(
+    if level > newest(cx.config.feature_levels) {
+        return Err(Rejection::Impossible(format!(
             "unsupported feature level: {} does not support level {level}; upgrade that node first",
             cx.name_of(cx.config.me)
         )));
     }
     if apply.nodes != latest.nodes() || !apply.dead.is_empty() || !apply.alterations.is_empty() {
-        return Err(Refusal::Impossible(
+        return Err(Rejection::Impossible(
             "a feature level upgrade cannot change nodes or replication".to_owned(),
         ));
     }
     Ok(())
 }
 
-/// The answer if another layout was chosen.
-fn overtaken(version: u64) -> Answer {
-    Answer::Refused(Refusal::blocked(
+/// The response if another layout was chosen.
+fn overtaken(version: u64) -> Response {
+    Response::Rejected(Rejection::blocked(
         ChangeBlocker::StaleLayout,
         format!("layout version conflict: version {version} was applied concurrently"),
     ))
@@ -753,7 +756,7 @@ mod tests {
                 .expect("a sound layout"),
             dead: dead.iter().copied().map(NodeId).collect(),
         };
-        let known = Layouts::only(current.clone());
+        let known = LayoutView::only(current.clone());
         let usual = Proposer::new(NodeId(0), proposed(&[0, 1, 3], &[2]), &known, false, 1);
         let forced = Proposer::new(NodeId(0), proposed(&[0, 3, 4], &[1, 2]), &known, true, 1);
         assert_eq!((usual.acceptors.len(), usual.needed), (3, 2));

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{Refusal, ReplicaReply};
+use quorate_protocol::{Rejection, ReplicaReply};
 
 use crate::api::WorkClass;
 use crate::context::NodeContext;
@@ -50,7 +50,7 @@ impl Node {
         let now = self.cx.now;
         for waiter in self.cx.jobs.drop_expired(now) {
             self.cx
-                .reply(waiter, ReplicaReply::Refused(Refusal::Overloaded));
+                .reply(waiter, ReplicaReply::Rejected(Rejection::Overloaded));
         }
         if self.cx.replica.check_backlog().is_err() {
             self.cx.jobs.back_off(now);

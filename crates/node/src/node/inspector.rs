@@ -4,7 +4,7 @@ use std::ops::Deref;
 
 use bytes::Bytes;
 use quorate_causal::DotSet;
-use quorate_protocol::{AcceptorRow, BucketEntry, BucketId, ExpiredSpace, VnodeId};
+use quorate_protocol::{AcceptorRow, BucketEntry, BucketId, ExpiredDataUsage, VnodeId};
 use quorate_ring::NodeId;
 use quorate_storage::StorageError;
 
@@ -13,7 +13,7 @@ use crate::context::jobs::Job;
 use crate::context::scheduler::Worker as _;
 use crate::node::Node;
 use crate::permissions::Permission;
-use crate::replica::merkle::sums::is_own_bucket;
+use crate::replica::merkle::hashes::is_own_bucket;
 
 /// A read-only view of a [`Node`], for tests and the simulator. A driver needs none of its methods.
 /// Some of them read the disk without a prefetch.
@@ -120,7 +120,7 @@ impl Inspector<'_> {
         self.stored_in(bucket, generation, key)
     }
 
-    /// The same for a given generation of the bucket. It uses the bucket's current replica set.
+    /// The same for a given generation of the bucket. It uses the bucket's current keyspace.
     #[must_use]
     pub fn stored_in(&self, bucket: &str, generation: u32, key: &str) -> Option<Bytes> {
         let target = self.cx.target(bucket, key);
@@ -189,7 +189,7 @@ impl Inspector<'_> {
 
     /// The disk space of expired values that wait for confirmation. `None` if there is none.
     #[must_use]
-    pub fn expired_space(&self) -> Option<ExpiredSpace> {
+    pub fn expired_space(&self) -> Option<ExpiredDataUsage> {
         self.0.expired_space()
     }
 

@@ -8,17 +8,17 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    Header, LayoutReply, LayoutRequest, LiveLayouts, Message, NamedLayouts, Refusal, ReplicaReply,
-    ReplicaRequest, Request, RequestId,
+    Header, LayoutReply, LayoutRequest, LiveLayouts, LiveLayoutsSummary, Message, Rejection,
+    ReplicaReply, ReplicaRequest, Request, RequestId,
 };
 use quorate_ring::NodeId;
 use rand::RngCore;
 
 use crate::api::{Event, Input};
-use crate::cluster::layouts::Layouts;
+use crate::cluster::layouts::LayoutView;
 use crate::context::{ReplyTo, Waiter};
 use crate::coordinator::RequestKind;
-use crate::levels::newest;
+use crate::feature_levels::newest;
 use crate::membership::next_layout::{ComputedLayout, LayoutJob};
 use crate::node::Node;
 
@@ -28,29 +28,29 @@ impl Node {
     /// exchange of layouts. It learns the level from them, and stops.
     #[must_use]
     pub fn may_send(&self, message: &Message, level: u32) -> bool {
-        level >= self.cx.layouts.known().newest().level()
+        level >= self.cx.layouts.known().newest().feature_level()
             || matches!(
                 message,
                 Message::Replica(_, _, ReplicaRequest::Layout(_))
                     | Message::Reply(_, ReplicaReply::Layout(_))
-                    | Message::Reply(_, ReplicaReply::Refused(Refusal::WrongLayout { .. }))
+                    | Message::Reply(_, ReplicaReply::Rejected(Rejection::WrongLayout { .. }))
             )
     }
 
     /// Handles a request about layouts from another node, or from this node itself.
-    pub(crate) fn on_layout_asked(&mut self, waiter: Waiter, request: LayoutRequest) {
+    pub(crate) fn on_layout_request(&mut self, waiter: Waiter, request: LayoutRequest) {
         match request {
-            LayoutRequest::Tell(told) => {
+            LayoutRequest::Announce(told) => {
                 if let Waiter::Peer(from, _) = waiter {
                     self.on_layouts(from, &told);
                 }
                 // The reply waits until these layouts are on disk, so this node uses them by then.
-                // The other node may then repeat a request that this one had refused.
+                // The other node may then repeat a request that this one had rejected.
                 let known = self.membership.latest_layouts(&self.cx).known().clone();
                 self.cx
                     .reply_synced(waiter, LayoutReply::State(Box::new(known)));
             }
-            LayoutRequest::Name(named) => {
+            LayoutRequest::Summary(named) => {
                 let told = self
                     .membership
                     .latest_layouts(&self.cx)
@@ -60,7 +60,7 @@ impl Node {
                 }
                 let named = self.membership.latest_layouts(&self.cx).named().clone();
                 self.cx
-                    .reply_synced(waiter, LayoutReply::Named(Box::new(named)));
+                    .reply_synced(waiter, LayoutReply::Summary(Box::new(named)));
             }
             LayoutRequest::Prepare(version, ballot) => {
                 let reply = self.membership.promise(&mut self.cx, version, ballot);
@@ -77,16 +77,16 @@ impl Node {
 
     /// Another node has sent the layouts that it knows.
     pub(crate) fn on_layouts(&mut self, from: NodeId, told: &LiveLayouts) {
-        let level = told.newest().level();
-        if level > newest(self.cx.config.levels) {
-            self.unknown_level = Some(level);
-            return self.cx.emit(Event::LevelUnknown);
+        let level = told.newest().feature_level();
+        if level > newest(self.cx.config.feature_levels) {
+            self.unsupported_feature_level = Some(level);
+            return self.cx.emit(Event::UnsupportedFeatureLevel);
         }
         self.membership.merge_layouts(&mut self.cx, told);
         if told.newest().version() >= self.cx.layouts.version()
             && self.membership.mark_fenced(&mut self.cx, from)
         {
-            // Until now, that node refused every exchange for the latest layout.
+            // Until now, that node rejected every exchange for the latest layout.
             self.anti_entropy
                 .compare_soon(&mut self.cx, |_, peer| peer == from);
         }
@@ -95,7 +95,7 @@ impl Node {
     // ---- Using new layouts ----
 
     /// Uses new layouts, which are on disk by now.
-    pub(crate) fn switch_layouts(&mut self, layouts: Layouts) {
+    pub(crate) fn switch_layouts(&mut self, layouts: LayoutView) {
         let now = self.cx.now;
         self.cx.mark_gained_vnodes(&layouts);
         let before = std::mem::replace(&mut self.cx.layouts, layouts);
@@ -118,16 +118,16 @@ impl Node {
             self.cx.emit(Event::LayoutRetired);
         }
         if !has_begun && !has_ended && !reads_switch {
-            self.cx.update_standing();
+            self.cx.update_member_state();
             // Pass on only what this node was the first to know. Other nodes do the same. If a node
             // misses something, its next `CommitReport` shows that.
             if has_own_update {
-                self.cx.tell_all_layouts();
+                self.cx.broadcast_layouts();
             }
             if has_new_throttle {
                 self.anti_entropy.reset_budget(now);
             }
-            // Repeat the requests that other nodes refused because this node did not know their
+            // Repeat the requests that other nodes rejected because this node did not know their
             // layouts.
             for node in self.cx.up_peers() {
                 self.coordinator.retry_wrong_layout(&mut self.cx, node);
@@ -135,10 +135,10 @@ impl Node {
             return;
         }
         if has_begun {
-            self.cx.emit(Event::LayoutBegun);
+            self.cx.emit(Event::LayoutChangeStarted);
             self.cx.layout_learned_at = Some(now);
             if before.change().is_some() {
-                self.cx.emit(Event::LayoutOvertaken);
+                self.cx.emit(Event::LayoutSuperseded);
             }
             let history = self.cx.history_update(&before);
             let _ = self.cx.replica.record_chosen_layouts(&history);
@@ -162,12 +162,12 @@ impl Node {
         self.anti_entropy.compare_soon(&mut self.cx, |_, _| true);
         let buckets = &self.cx.buckets;
         self.cx.jobs.retain_jobs_of(|vnode| {
-            let placement = buckets.placement(vnode.set);
+            let placement = buckets.placement(vnode.keyspace);
             placement.is_some_and(|p| p.is_replica(vnode, me))
         });
         self.membership.start_cleanups(&mut self.cx);
         self.handoff.reroute_hints(&mut self.cx);
-        self.cx.tell_all_layouts();
+        self.cx.broadcast_layouts();
         self.coordinator
             .retarget_requests(&mut self.cx, reads_switch);
         if has_ended && self.cx.config.maintenance {
@@ -175,13 +175,13 @@ impl Node {
         }
         self.remove_old_peers();
         self.continue_lifecycle();
-        self.membership.answer_applied(&mut self.cx);
-        self.answer_ended_proposals();
+        self.membership.respond_to_applied(&mut self.cx);
+        self.respond_to_ended_proposals();
         self.on_local();
     }
 
     /// Removes the peers that are in no live layout any more. They are no longer replicas. But they
-    /// still answer the requests that this node has forwarded to them.
+    /// still respond to the requests that this node has forwarded to them.
     fn remove_old_peers(&mut self) {
         let members: BTreeSet<NodeId> = self.cx.layouts.nodes().into_iter().collect();
         let peers: Vec<NodeId> = self.cx.peers.keys().copied().collect();
@@ -194,7 +194,7 @@ impl Node {
     }
 
     /// Another node has replied with the layouts that it knows, and has them on disk. It also knows
-    /// this node's layouts now. So the requests that it refused are sent to it again.
+    /// this node's layouts now. So the requests that it rejected are sent to it again.
     pub(crate) fn on_layout_state(&mut self, from: NodeId, told: &LiveLayouts) {
         self.cx.on_layouts_received(from);
         self.on_layouts(from, told);
@@ -206,7 +206,7 @@ impl Node {
 
     /// Another node has replied with the names of the layouts that it knows. If one of the two
     /// nodes does not know all layouts of the other, sends whole layouts.
-    pub(crate) fn on_layout_names(&mut self, from: NodeId, named: &NamedLayouts) {
+    pub(crate) fn on_layout_names(&mut self, from: NodeId, named: &LiveLayoutsSummary) {
         let told = self
             .membership
             .latest_layouts(&self.cx)
@@ -214,7 +214,7 @@ impl Node {
         match told.filter(|told| told.newest().version() >= self.cx.layouts.version()) {
             Some(told) => self.on_layout_state(from, &told),
             None => {
-                self.cx.tell_whole_layouts(from);
+                self.cx.announce_full_layouts(from);
             }
         }
     }
@@ -231,7 +231,8 @@ impl Node {
             return None;
         };
         let newest = self.membership.latest_layouts(&self.cx).newest();
-        let needs_placement = apply.level.is_none() && apply.version == newest.version() + 1;
+        let needs_placement =
+            apply.feature_level.is_none() && apply.version == newest.version() + 1;
         let job = needs_placement.then(|| LayoutJob::new(newest, apply))?;
         self.membership.cached_layout(&job).is_none().then_some(job)
     }
@@ -247,7 +248,7 @@ impl Node {
         reply_to: ReplyTo,
         header: &Header,
         request: &Request,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let request_cx = self
             .coordinator
             .validate(&self.cx, reply_to, header, request)?;
@@ -262,14 +263,14 @@ impl Node {
             .start(&mut self.cx, request_cx, RequestKind::Apply);
         self.membership
             .propose(&mut self.cx, id, proposal, deadline);
-        self.answer_ended_proposals();
+        self.respond_to_ended_proposals();
         Ok(())
     }
 
-    /// Answers the clients whose layouts were chosen or rejected.
-    pub(crate) fn answer_ended_proposals(&mut self) {
-        for (id, answer) in self.membership.take_ended_proposals() {
-            self.coordinator.finish(&mut self.cx, id, answer);
+    /// Responds to the clients whose layouts were chosen or rejected.
+    pub(crate) fn respond_to_ended_proposals(&mut self) {
+        for (id, response) in self.membership.take_ended_proposals() {
+            self.coordinator.finish(&mut self.cx, id, response);
         }
     }
 
@@ -278,10 +279,10 @@ impl Node {
     pub(crate) fn on_layout_reply(&mut self, from: NodeId, id: RequestId, reply: LayoutReply) {
         match &reply {
             LayoutReply::State(told) => self.on_layout_state(from, told),
-            LayoutReply::Named(named) => return self.on_layout_names(from, named),
+            LayoutReply::Summary(named) => return self.on_layout_names(from, named),
             _ => {}
         }
         self.membership.on_vote(&mut self.cx, from, id, reply);
-        self.answer_ended_proposals();
+        self.respond_to_ended_proposals();
     }
 }

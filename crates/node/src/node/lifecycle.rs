@@ -56,7 +56,7 @@ impl Node {
         };
         let (mut response, needs_sync) = match self.cx.handshake_response(from, request) {
             Ok(prepared) => prepared,
-            Err(refusal) => return self.cx.reply(waiter, ReplicaReply::Refused(refusal)),
+            Err(rejection) => return self.cx.reply(waiter, ReplicaReply::Rejected(rejection)),
         };
         response.promise = self.membership.next_promise(&self.cx).cloned();
         let reply = ReplicaReply::Maintenance(Box::new(MaintenanceReply::Handshake(response)));

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_protocol::{
-    CommitReport, MaintenanceReply, MaintenanceRequest, Refusal, ReplicaReply, RequestId,
+    CommitReport, MaintenanceReply, MaintenanceRequest, Rejection, ReplicaReply, RequestId,
 };
 use quorate_ring::NodeId;
 
@@ -21,13 +21,13 @@ use crate::anti_entropy::exchange::TOMBSTONES_PER_PAGE;
 use crate::api::{Event, WorkClass};
 use crate::context::Waiter;
 use crate::context::jobs::Job;
-use crate::context::pending_requests::{ANSWER_WITHIN, PendingRequest, Purpose};
+use crate::context::pending_requests::{PendingRequest, RESPONSE_TIMEOUT, RequestPurpose};
 use crate::context::reconcile::ReconcileJob;
 use crate::gc::tombstone_gc::sync_period;
-use crate::host_stats::Full;
+use crate::host_stats::DiskShortfall;
 use crate::node::Node;
 use crate::replica::merkle::roots::RootsJob;
-use crate::replica::merkle::trees::PartsJob;
+use crate::replica::merkle::trees::RangeHashJob;
 use crate::time::Time;
 
 impl Node {
@@ -78,16 +78,16 @@ impl Node {
             self.resume_stalled_logs();
             // An owner must stay a replica until its rounds have ended (rule L11).
             let leaves = |vnode| !self.cx.is_in_latest_layout(vnode);
-            let has_handed_over = self.anti_entropy.has_handed_over(&self.cx)
+            let is_final_sync_done = self.anti_entropy.is_final_sync_done(&self.cx)
                 && !self.coordinator.proposes_for(leaves);
             self.membership
-                .continue_bootstrap(&mut self.cx, has_handed_over);
+                .continue_bootstrap(&mut self.cx, is_final_sync_done);
             let has_misplaced_hints = self.handoff.may_have_misplaced_hints(&self.cx);
             self.membership
-                .continue_erasures(&mut self.cx, has_misplaced_hints);
-            self.cx.begin_to_load_sums();
-            self.cx.begin_to_trim();
-            self.cx.begin_to_count_tombstones();
+                .continue_keyspace_purges(&mut self.cx, has_misplaced_hints);
+            self.cx.begin_hash_load();
+            self.cx.begin_trim();
+            self.cx.begin_tombstone_count();
             self.measure_progress();
         }
         self.membership.retry_cleanups(&mut self.cx);
@@ -142,7 +142,7 @@ impl Node {
             other => {
                 // The other node may know a newer layout, in which it has left the cluster. No node
                 // connects to a node that has left. So this node has to ask it for its layouts.
-                if matches!(other, ReplicaReply::Refused(Refusal::WrongLayout { .. })) {
+                if matches!(other, ReplicaReply::Rejected(Rejection::WrongLayout { .. })) {
                     self.cx.on_wrong_layout(from);
                 }
                 None
@@ -158,34 +158,39 @@ impl Node {
             return;
         };
         match purpose {
-            Purpose::CommitReport => {
+            RequestPurpose::CommitReport => {
                 if let Some(MaintenanceReply::Known(before)) = reply {
                     self.on_remembered(of, before);
                 } else if let Some(peer) = self.cx.peers.get_mut(&of) {
                     peer.is_report_due = true;
                 }
             }
-            Purpose::Handshake => {
+            RequestPurpose::Handshake => {
                 if let Some(MaintenanceReply::Handshake(response)) = reply {
                     self.on_handshake_response(of, response);
                 }
             }
-            Purpose::Roots(peer) => self
-                .anti_entropy
-                .on_roots_reply(&mut self.cx, peer, of, reply),
-            Purpose::Exchange(vnode) => {
+            RequestPurpose::Roots(peer) => {
+                self.anti_entropy
+                    .on_roots_reply(&mut self.cx, peer, of, reply)
+            }
+            RequestPurpose::Exchange(vnode) => {
                 self.anti_entropy
                     .on_exchange_reply(&mut self.cx, vnode, of, reply)
             }
-            Purpose::CheckMissing(key) => self.checks.on_dot_statuses(&mut self.cx, key, of, reply),
-            Purpose::RepairRecord(key) => {
+            RequestPurpose::CheckMissing(key) => {
+                self.checks.on_dot_statuses(&mut self.cx, key, of, reply)
+            }
+            RequestPurpose::RepairRecord(key) => {
                 self.record_repairs
                     .on_record_repair_reply(&mut self.cx, key, of, reply)
             }
-            Purpose::TombstoneGc(round) => self.gc.on_gc_reply(&mut self.cx, round, of, reply),
-            Purpose::ExpiredData => self.expired_data.on_reply(&mut self.cx, of, reply),
-            Purpose::Prune(key) => self.pruner.on_prune_reply(&mut self.cx, key, of, reply),
-            Purpose::Repair(id, vnode) => {
+            RequestPurpose::TombstoneGc(round) => {
+                self.gc.on_gc_reply(&mut self.cx, round, of, reply)
+            }
+            RequestPurpose::ExpiredData => self.expired_data.on_reply(&mut self.cx, of, reply),
+            RequestPurpose::Prune(key) => self.pruner.on_prune_reply(&mut self.cx, key, of, reply),
+            RequestPurpose::Repair(id, vnode) => {
                 self.coordinator.on_repaired(&mut self.cx, id, vnode, reply)
             }
         }
@@ -196,7 +201,7 @@ impl Node {
     fn on_remembered(&mut self, by: NodeId, before: u64) {
         self.update_lifecycle(|node| {
             if node.cx.replica.check_for_loss(by, before) {
-                node.cx.emit(Event::LossFound);
+                node.cx.emit(Event::LossDetected);
                 node.cx.record_loss(before);
             }
         });
@@ -204,13 +209,15 @@ impl Node {
 
     /// Returns the highest commit number that this node remembers from the sender's earlier starts.
     fn on_commit_report(&mut self, from: NodeId, mut report: CommitReport) -> u64 {
-        self.cx.hear_clock(from, &report);
+        self.cx.record_peer_clock(from, &report);
         if let Some(peer) = self.cx.peers.get_mut(&from) {
             let is_first = peer.secret.replace(report.secret).is_none();
             // The sender has ignored all reports while this node was not in its layouts.
             peer.is_report_due |= is_first && self.cx.layouts.change().is_some();
             let has_restarted = !is_first && self.cx.replica.start_of(from) != report.open;
-            peer.full = report.full.map(|(free, needed)| Full { free, needed });
+            peer.full = report
+                .full
+                .map(|(free, needed)| DiskShortfall { free, needed });
             let before = std::mem::replace(&mut peer.reported_disconnects, report.disconnects);
             let health = report.health.take().unwrap_or_default();
             if peer.health.on_report(health, self.cx.now) {
@@ -222,7 +229,7 @@ impl Node {
             }
         }
         if report.layouts != self.cx.layouts.digest() {
-            self.cx.tell_layouts(from);
+            self.cx.announce_layouts(from);
         }
         self.cx.replica.witness(self.cx.now, from, &report)
     }
@@ -256,9 +263,9 @@ impl Node {
     }
 
     /// Handles a maintenance request from another node, or from this node itself.
-    pub(crate) fn on_maintenance_asked(&mut self, waiter: Waiter, asked: MaintenanceRequest) {
+    pub(crate) fn on_maintenance_request(&mut self, waiter: Waiter, asked: MaintenanceRequest) {
         let reply = match asked {
-            _ if self.anti_entropy.refuses(&self.cx, &asked) => Err(Refusal::Recovering(
+            _ if self.anti_entropy.rejects(&self.cx, &asked) => Err(Rejection::Recovering(
                 "streaming the partition from another replica".to_owned(),
             )),
             MaintenanceRequest::CommitReport(report) => {
@@ -279,19 +286,19 @@ impl Node {
                 let vnodes = vnodes
                     .into_iter()
                     .map(|v| self.cx.is_replica(v).then_some(v));
-                let until = self.cx.now.after(ANSWER_WITHIN / 2);
+                let until = self.cx.now.after(RESPONSE_TIMEOUT / 2);
                 let job = Job::Roots(RootsJob::new(vnodes.collect(), until));
                 return self.cx.add_maintenance_job(waiter, job);
             }
             MaintenanceRequest::Stream(asked) => {
                 return self.cx.add_maintenance_job(waiter, Job::Stream(asked));
             }
-            MaintenanceRequest::Parts(asked) => match PartsJob::new(&asked) {
+            MaintenanceRequest::Parts(asked) => match RangeHashJob::new(&asked) {
                 Ok(job) => {
                     let class = WorkClass::of_exchange(asked.is_routine);
                     return self.cx.add_maintenance_job(waiter, Job::Parts(class, job));
                 }
-                Err(refusal) => Err(refusal),
+                Err(rejection) => Err(rejection),
             },
             MaintenanceRequest::Tombstones(asked) => {
                 let from = asked.from.map(|from| from.to_vec());
@@ -322,7 +329,7 @@ impl Node {
                     Ok(confirmed) => ReplicaReply::Maintenance(Box::new(
                         MaintenanceReply::TombstonesConfirmed(confirmed),
                     )),
-                    Err(refusal) => ReplicaReply::Refused(refusal),
+                    Err(rejection) => ReplicaReply::Rejected(rejection),
                 };
                 let (replica, period) = (&mut self.cx.replica, sync_period(&asked));
                 if let Some((waiter, reply)) =
@@ -353,7 +360,7 @@ impl Node {
         };
         let reply = match reply {
             Ok(reply) => ReplicaReply::Maintenance(Box::new(reply)),
-            Err(refusal) => ReplicaReply::Refused(refusal),
+            Err(rejection) => ReplicaReply::Rejected(rejection),
         };
         // The reply must wait for the disk like the result of a read.
         if let Some((waiter, reply)) = self.cx.replica.reply_when_all_written(reply, waiter) {
@@ -379,7 +386,7 @@ impl Node {
     /// the other replicas.
     pub(crate) fn report_corruption(&mut self) {
         for _ in 0..self.cx.replica.take_corruption_found() {
-            self.cx.emit(Event::CorruptionFound);
+            self.cx.emit(Event::CorruptionDetected);
         }
         for _ in 0..self.cx.replica.take_leaves_repaired() {
             self.cx.emit(Event::CorruptionRepaired);

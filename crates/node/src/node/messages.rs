@@ -11,23 +11,24 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    Answer, Header, Merge, Message, Refusal, ReplicaReply, ReplicaRequest, RequestId, Route,
+    Header, MergeRequest, Message, Rejection, ReplicaReply, ReplicaRequest, RequestId, Response,
+    Route,
 };
 use quorate_ring::NodeId;
 
 use crate::api::Event;
-use crate::context::{Local, ReplyTo, Waiter};
+use crate::context::{LocalMessage, ReplyTo, Waiter};
 use crate::coordinator::validation;
 use crate::node::Node;
-use crate::node::prefetch::Arrival;
+use crate::node::prefetch::DispatchKind;
 use crate::permissions::Permission;
-use crate::replica::write::extensions::Unwritten;
+use crate::replica::write::extensions::LocalWriteError;
 
 impl Node {
     /// Handles a message from another node.
     pub(crate) fn on_message(&mut self, from: NodeId, mut message: Message) {
         // This node is about to end. It must not store what it may understand only in part.
-        if self.unknown_level.is_some() {
+        if self.unsupported_feature_level.is_some() {
             return;
         }
         let from = self.relay(from, &mut message);
@@ -35,8 +36,9 @@ impl Node {
             Message::Request(id, header, request) => {
                 self.begin(ReplyTo::Node(from, id), header, request);
             }
-            Message::Answer(id, answer) => {
-                self.coordinator.on_answer(&mut self.cx, from, id, answer)
+            Message::Response(id, response) => {
+                self.coordinator
+                    .on_response(&mut self.cx, from, id, response)
             }
             // Reply even if the sender has another layout, because the status also shows that
             // layouts differ.
@@ -45,7 +47,7 @@ impl Node {
                 self.cx.send(from, Message::Reply(id, status));
             }
             Message::Replica(id, header, request) => {
-                self.on_peer_request(from, id, header, request, Arrival::New);
+                self.on_peer_request(from, id, header, request, DispatchKind::New);
             }
             Message::Reply(id, reply) => {
                 if let Some(peer) = self.cx.peers.get_mut(&from) {
@@ -71,10 +73,10 @@ impl Node {
         id: RequestId,
         header: Header,
         request: ReplicaRequest,
-        arrival: Arrival,
+        arrival: DispatchKind,
     ) {
         // The node may have heard of a new level while the request was parked.
-        if self.unknown_level.is_some() {
+        if self.unsupported_feature_level.is_some() {
             return;
         }
         // This check must come before those of the layout. Without the bucket's entry, this node
@@ -85,9 +87,9 @@ impl Node {
         let owns_request_target = self.cx.owns_request_target(&request);
         let is_current = header.layout_version == self.cx.layouts.version();
         if !self.cx.fits(&header, &request) || (!owns_request_target && !is_current) {
-            return self.cx.refuse_wrong_layout(from, id);
+            return self.cx.reject_wrong_layout(from, id);
         }
-        // Refuse the request, because this node is not a replica for the key. No read would
+        // Reject the request, because this node is not a replica for the key. No read would
         // ask this node for what it stored.
         if !owns_request_target {
             // The sender may know a bucket that this node does not know yet.
@@ -95,20 +97,20 @@ impl Node {
             // The sender may not know yet that an earlier layout has retired. In that
             // layout, this node may have been a replica.
             if self.cx.layouts.current().version() > 1 {
-                return self.cx.refuse_wrong_layout(from, id);
+                return self.cx.reject_wrong_layout(from, id);
             }
-            let refused = ReplicaReply::Refused(Refusal::Malformed(
+            let rejected = ReplicaReply::Rejected(Rejection::Malformed(
                 "node is not a replica of the partition and stores no hints for it".to_owned(),
             ));
-            self.cx.send(from, Message::Reply(id, refused));
+            self.cx.send(from, Message::Reply(id, rejected));
             return;
         }
         if let ReplicaRequest::Scan(scan) = &request {
             let deadline = match validation::timeout(&header, &self.cx.config.limits) {
                 Ok(timeout) => self.cx.now.after(timeout),
-                Err(refusal) => {
-                    let refused = Message::Reply(id, ReplicaReply::Refused(refusal));
-                    self.cx.send(from, refused);
+                Err(rejection) => {
+                    let rejected = Message::Reply(id, ReplicaReply::Rejected(rejection));
+                    self.cx.send(from, rejected);
                     return;
                 }
             };
@@ -124,20 +126,20 @@ impl Node {
         &mut self,
         id: RequestId,
         request: ReplicaRequest,
-        arrival: Arrival,
+        arrival: DispatchKind,
     ) {
         let version = self.cx.layouts.version();
-        // The partition has moved to other nodes. So this node refuses its own request, as it would
-        // refuse one of another node.
+        // The partition has moved to other nodes. So this node rejects its own request, as it would
+        // reject one of another node.
         if !self.cx.owns_request_target(&request) {
-            let refused = ReplicaReply::Refused(Refusal::WrongLayout { version });
-            return self.cx.enqueue(Local::Reply(id, refused));
+            let rejected = ReplicaReply::Rejected(Rejection::WrongLayout { version });
+            return self.cx.enqueue(LocalMessage::Reply(id, rejected));
         }
         let header = Header {
             layout_version: version,
             ..Header::default()
         };
-        self.serve_or_park(Waiter::Own(id), header, request, arrival);
+        self.serve_or_park(Waiter::Local(id), header, request, arrival);
     }
 
     /// Handles the parked requests whose bucket generations are known now.
@@ -158,24 +160,26 @@ impl Node {
         // repair, go on in superseded generations.
         let is_awaited = || match waiter {
             Waiter::Peer(..) => header.timeout_ms > 0,
-            Waiter::Own(id) => self.coordinator.deadline_of(id).is_some(),
+            Waiter::Local(id) => self.coordinator.deadline_of(id).is_some(),
         };
         let buckets = &self.cx.buckets;
-        let reject = |id, set| {
-            let refusal = buckets.reject_stale(id, set)?;
-            (is_awaited() || buckets.is_over(id, set)).then_some(refusal)
+        let reject = |id, keyspace| {
+            let rejection = buckets.reject_stale(id, keyspace)?;
+            (is_awaited() || buckets.is_over(id, keyspace)).then_some(rejection)
         };
         let stale = match &request {
             ReplicaRequest::Merge(merge) => {
                 let mut changes = merge.changes.iter();
                 let denied = self.cx.check(Permission::AcceptWrites).err();
-                denied.or_else(|| changes.find_map(|change| reject(change.bucket, merge.vnode.set)))
+                denied.or_else(|| {
+                    changes.find_map(|change| reject(change.bucket, merge.vnode.keyspace))
+                })
             }
-            ReplicaRequest::Read(read) => reject(read.bucket, read.vnode.set),
+            ReplicaRequest::Read(read) => reject(read.bucket, read.vnode.keyspace),
             _ => None,
         };
-        if let Some(refusal) = stale {
-            self.cx.reply(waiter, ReplicaReply::Refused(refusal));
+        if let Some(rejection) = stale {
+            self.cx.reply(waiter, ReplicaReply::Rejected(rejection));
             return;
         }
         if matches!(request, ReplicaRequest::Merge(_) | ReplicaRequest::Read(_)) && is_awaited() {
@@ -215,8 +219,8 @@ impl Node {
                 }
                 self.cx.reply(waiter, table);
             }
-            ReplicaRequest::Maintenance(asked) => self.on_maintenance_asked(waiter, *asked),
-            ReplicaRequest::Layout(asked) => self.on_layout_asked(waiter, *asked),
+            ReplicaRequest::Maintenance(asked) => self.on_maintenance_request(waiter, *asked),
+            ReplicaRequest::Layout(asked) => self.on_layout_request(waiter, *asked),
             ReplicaRequest::Ownership(ownership) => {
                 if let Waiter::Peer(from, id) = waiter {
                     self.coordinator.ownerships.on_permission_request(
@@ -250,13 +254,13 @@ impl Node {
                         self.cx.reply(waiter, merged);
                     }
                 }
-                Err(refusal) => {
-                    match refusal {
-                        Refusal::DiskFull { .. } => self.cx.emit(Event::DiskFull),
-                        Refusal::Overloaded => self.cx.emit(Event::DiskBehind),
+                Err(rejection) => {
+                    match rejection {
+                        Rejection::DiskFull { .. } => self.cx.emit(Event::DiskFull),
+                        Rejection::Overloaded => self.cx.emit(Event::DiskBacklogExceeded),
                         _ => {}
                     }
-                    self.cx.reply(waiter, ReplicaReply::Refused(refusal));
+                    self.cx.reply(waiter, ReplicaReply::Rejected(rejection));
                 }
             },
         }
@@ -266,63 +270,65 @@ impl Node {
     pub(crate) fn on_local(&mut self) {
         while let Some(local) = self.cx.next_local() {
             match local {
-                Local::Ask(id, ReplicaRequest::Scan(scan)) => {
+                LocalMessage::Request(id, ReplicaRequest::Scan(scan)) => {
                     if let Some(deadline) = self.coordinator.deadline_of_scan(id) {
                         self.coordinator
-                            .on_scan(&mut self.cx, Waiter::Own(id), deadline, &scan);
+                            .on_scan(&mut self.cx, Waiter::Local(id), deadline, &scan);
                     }
                 }
                 // The read before a write that was parked. It must not wait behind later writes.
-                Local::Ask(id, request) if self.coordinator.has_waited_for_disk(id) => {
-                    self.on_own_request(id, request, Arrival::Resumed);
+                LocalMessage::Request(id, request) if self.coordinator.has_waited_for_disk(id) => {
+                    self.on_own_request(id, request, DispatchKind::Resumed);
                 }
-                Local::Ask(id, request) => self.on_own_request(id, request, Arrival::New),
-                Local::Write(id, write)
-                    if self.coordinator.lacks_room_for_replies(&self.cx, &write) =>
+                LocalMessage::Request(id, request) => {
+                    self.on_own_request(id, request, DispatchKind::New)
+                }
+                LocalMessage::Write(id, write)
+                    if self.coordinator.exceeds_reply_memory(&self.cx, &write) =>
                 {
-                    let refused = Answer::Refused(Refusal::Overloaded);
-                    self.coordinator.finish(&mut self.cx, id, refused);
+                    let rejected = Response::Rejected(Rejection::Overloaded);
+                    self.coordinator.finish(&mut self.cx, id, rejected);
                 }
-                Local::Write(id, write) => match self.cx.apply_client_write(&write) {
+                LocalMessage::Write(id, write) => match self.cx.apply_client_write(&write) {
                     Ok((due, written)) => {
                         self.coordinator.count_replies(id, &written);
-                        self.cx.enqueue(Local::Written(id, written));
+                        self.cx.enqueue(LocalMessage::Written(id, written));
                         if let Some((waiter, synced)) =
-                            due.and_then(|due| self.cx.replica.wait_for(due, Waiter::Own(id)))
+                            due.and_then(|due| self.cx.replica.wait_for(due, Waiter::Local(id)))
                         {
                             let merged = ReplicaReply::Merged { synced };
                             self.cx.reply(waiter, merged);
                         }
                     }
-                    Err(Unwritten::Refused(refusal)) => {
-                        self.cx.enqueue(Local::WriteRefused(id, refusal));
+                    Err(LocalWriteError::Rejected(rejection)) => {
+                        self.cx.enqueue(LocalMessage::WriteRejected(id, rejection));
                     }
-                    Err(Unwritten::NeedsQuorumRead(keys)) => {
+                    Err(LocalWriteError::NeedsQuorumRead(keys)) => {
                         self.coordinator
                             .read_expired(&mut self.cx, id, write, &keys);
                     }
                 },
-                Local::Resume(id) => self.coordinator.resume(&mut self.cx, id),
-                Local::Reply(id, reply) => self.on_reply(self.cx.config.me, id, reply),
-                Local::Written(id, written) => {
+                LocalMessage::Resume(id) => self.coordinator.resume(&mut self.cx, id),
+                LocalMessage::Reply(id, reply) => self.on_reply(self.cx.config.me, id, reply),
+                LocalMessage::Written(id, written) => {
                     self.coordinator.replicate(&mut self.cx, id, written)
                 }
-                // The write was not sent to any replica yet. So the client may get a refusal.
-                Local::WriteRefused(id, refusal) => {
-                    match refusal {
-                        Refusal::ConditionFailed(_) => self.cx.emit(Event::ConditionFailed),
-                        Refusal::Overloaded => self.cx.emit(Event::DiskBehind),
+                // The write was not sent to any replica yet. So the client may get a rejection.
+                LocalMessage::WriteRejected(id, rejection) => {
+                    match rejection {
+                        Rejection::ConditionFailed(_) => self.cx.emit(Event::ConditionFailed),
+                        Rejection::Overloaded => self.cx.emit(Event::DiskBacklogExceeded),
                         _ => {}
                     }
                     self.coordinator
-                        .finish(&mut self.cx, id, Answer::Refused(refusal))
+                        .finish(&mut self.cx, id, Response::Rejected(rejection))
                 }
-                Local::SubrequestEnded => self.coordinator.on_subrequest_ended(&mut self.cx),
+                LocalMessage::SubrequestEnded => self.coordinator.on_subrequest_ended(&mut self.cx),
             }
         }
-        for set in self.cx.take_new_sets() {
+        for keyspace in self.cx.take_new_keyspaces() {
             self.anti_entropy
-                .compare_soon(&mut self.cx, |vnode, _| vnode.set == set);
+                .compare_soon(&mut self.cx, |vnode, _| vnode.keyspace == keyspace);
         }
     }
 
@@ -347,18 +353,20 @@ impl Node {
         if let ReplicaReply::Layout(reply) = reply {
             return self.on_layout_reply(from, id, *reply);
         }
-        if let ReplicaReply::Refused(Refusal::BucketChanged(entry)) = &reply {
+        if let ReplicaReply::Rejected(Rejection::BucketChanged(entry)) = &reply {
             // If the entry cannot be stored, go on without it. Another node will send it again.
             let _ = self.cx.merge_entry((**entry).clone());
         }
-        self.cx.timeouts.answered(self.cx.now, id, from);
-        if self.handoff.on_handed_over(&mut self.cx, from, id, &reply)
+        self.cx.timeouts.responded(self.cx.now, id, from);
+        if self
+            .handoff
+            .on_handoff_reply(&mut self.cx, from, id, &reply)
             || self.on_maintenance_reply(from, id, &mut reply)
         {
             return;
         }
         self.membership.on_no_vote(&mut self.cx, from, id);
-        self.answer_ended_proposals();
+        self.respond_to_ended_proposals();
         self.coordinator.on_reply(&mut self.cx, from, id, reply);
     }
 
@@ -381,7 +389,7 @@ impl Node {
         // A proposer can be waiting for a node that is not a peer, because no live layout contains
         // it yet.
         self.membership.on_node_lost(&mut self.cx, node);
-        self.answer_ended_proposals();
+        self.respond_to_ended_proposals();
         self.lose_peer(node);
         self.coordinator.on_coordinator_lost(&mut self.cx, node);
     }
@@ -405,7 +413,7 @@ impl Node {
         self.handoff.forget(node);
         self.maintenance_peer_down(node);
         self.membership.on_node_lost(&mut self.cx, node);
-        self.answer_ended_proposals();
+        self.respond_to_ended_proposals();
         self.coordinator.on_replica_lost(&mut self.cx, node);
     }
 
@@ -416,14 +424,14 @@ impl Node {
         let Message::Replica(id, header, ReplicaRequest::Merge(merge)) = message else {
             return from;
         };
-        let receivers = std::mem::take(&mut merge.route.pass_on).into_iter();
+        let receivers = std::mem::take(&mut merge.route.forward_to).into_iter();
         if let Some(coordinator) = merge.route.coordinator.take() {
             return coordinator;
         }
         let (others, lost): (Vec<_>, Vec<_>) = receivers.partition(|node| self.cx.is_up(*node));
         for node in others {
             self.cx.emit(Event::Relayed);
-            let merge = Merge {
+            let merge = MergeRequest {
                 route: Route {
                     coordinator: Some(from),
                     ..merge.route.clone()
@@ -435,7 +443,7 @@ impl Node {
                 .send(node, Message::Replica(*id, header.clone(), request));
         }
         if !lost.is_empty() {
-            let reply = ReplicaReply::NotPassedOn(lost);
+            let reply = ReplicaReply::NotForwarded(lost);
             self.cx.send(from, Message::Reply(*id, reply));
         }
         from

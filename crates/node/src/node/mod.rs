@@ -16,11 +16,12 @@
 //! - `slices` runs the next slice of a long job.
 //! - `prefetch` lets work wait until its rows are in memory.
 //! - `progress` estimates how long the background work will take.
-//! - `set_sizes` estimates the bytes of each replica set.
+//! - `keyspace_sizes` estimates the bytes of each keyspace.
 //! - `status` shows the state of the node to the driver, and `inspector` shows more to tests.
 
 mod background;
 mod inspector;
+mod keyspace_sizes;
 mod layouts;
 mod lifecycle;
 mod maintenance;
@@ -28,11 +29,10 @@ mod messages;
 mod prefetch;
 mod progress;
 mod requests;
-mod set_sizes;
 mod slices;
 mod status;
 
-use quorate_protocol::{LIST_KEYS_DEFAULT, List, Refusal, ReplicaReply, Request};
+use quorate_protocol::{LIST_KEYS_DEFAULT, ListRequest, Rejection, ReplicaReply, Request};
 use quorate_ring::Layout;
 use quorate_storage::{CommitEvent, DiskSpace, Storage};
 use rand::{RngCore, SeedableRng};
@@ -40,27 +40,27 @@ use rand_chacha::ChaCha12Rng;
 
 use crate::anti_entropy::AntiEntropy;
 use crate::api::{Input, Output, StartCommand};
-use crate::cluster::buckets::Buckets;
+use crate::cluster::buckets::BucketCatalog;
 use crate::config::Config;
 use crate::context::lifecycle::Lifecycle;
 use crate::context::scheduler::Worker as _;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::Coordinator;
 use crate::coordinator::read::hedging::HedgeBudget;
-use crate::gc::expired_data::ExpiredData;
+use crate::feature_levels;
+use crate::gc::expired_data::ExpiredDataGc;
 use crate::gc::prune::Pruner;
 use crate::gc::sweep::Sweeper;
 use crate::gc::tombstone_gc::TombstoneGc;
 use crate::handoff::Handoff;
-use crate::levels;
 use crate::membership::Membership;
-use crate::node::progress::Progress;
-use crate::node::set_sizes::SetSizes;
-use crate::repair::corrupt_records::RecordRepairs;
-use crate::repair::missing::MissingValueChecks;
-use crate::repair::scrub::Scrub;
+use crate::node::keyspace_sizes::KeyspaceSizeEstimator;
+use crate::node::progress::ProgressTracker;
+use crate::repair::corrupt_records::RecordRepairer;
+use crate::repair::missing::MissingValueChecker;
+use crate::repair::scrub::Scrubber;
 use crate::replica::loader::ReplicaLoader;
-use crate::schema::Schema;
+use crate::schema::SchemaSync;
 use crate::time::Time;
 
 pub use inspector::Inspector;
@@ -72,25 +72,25 @@ pub use inspector::Inspector;
 pub struct Node {
     pub(crate) cx: NodeContext,
     pub(crate) coordinator: Coordinator,
-    pub(crate) schema: Schema,
+    pub(crate) schema: SchemaSync,
     pub(crate) membership: Membership,
     pub(crate) handoff: Handoff,
     pub(crate) sweeper: Sweeper,
     pub(crate) anti_entropy: AntiEntropy,
-    pub(crate) checks: MissingValueChecks,
-    pub(crate) record_repairs: RecordRepairs,
+    pub(crate) checks: MissingValueChecker,
+    pub(crate) record_repairs: RecordRepairer,
     pub(crate) gc: TombstoneGc,
-    pub(crate) expired_data: ExpiredData,
+    pub(crate) expired_data: ExpiredDataGc,
     pub(crate) pruner: Pruner,
     /// When to report this node's commit number to the other nodes again.
     pub(crate) commit_report_at: Time,
-    pub(crate) scrub: Scrub,
-    pub(crate) progress: Progress,
-    pub(crate) set_sizes: SetSizes,
+    pub(crate) scrub: Scrubber,
+    pub(crate) progress: ProgressTracker,
+    pub(crate) keyspace_sizes: KeyspaceSizeEstimator,
     /// What the driver waits for before this node is ready.
     pub(crate) awaited: Option<String>,
-    /// See [`Node::unknown_level`].
-    pub(crate) unknown_level: Option<u32>,
+    /// See [`Node::unsupported_feature_level`].
+    pub(crate) unsupported_feature_level: Option<u32>,
 }
 
 impl Node {
@@ -99,7 +99,7 @@ impl Node {
     /// R1).
     ///
     /// # Errors
-    /// A sentence that gives the reason: the bucket defaults make no valid replica set, this node
+    /// A sentence that gives the reason: the bucket defaults make no valid keyspace, this node
     /// must not start with the given layout, or its stored data cannot be read or belongs to
     /// another cluster.
     pub fn new(
@@ -110,13 +110,15 @@ impl Node {
     ) -> Result<Self, String> {
         let mut loader = ReplicaLoader::new(storage);
         let layouts = crate::cluster::layouts::load(loader.layouts()?, layout, config.me)?;
-        let level = levels::find(config.levels, layouts.newest().level())?;
-        loader.mark_level(level).map_err(|e| e.to_string())?;
-        let buckets = Buckets::load(&config, &layouts, loader.buckets()?)?;
+        let level = feature_levels::find(config.feature_levels, layouts.newest().feature_level())?;
+        loader
+            .mark_feature_level(level)
+            .map_err(|e| e.to_string())?;
+        let buckets = BucketCatalog::load(&config, &layouts, loader.buckets()?)?;
         let promised = loader.layout_promise()?;
         let mut rng = ChaCha12Rng::from_seed(seed);
-        // Request ids begin at a random number. So a late answer to a request from before a restart
-        // matches no request of this run.
+        // Request ids begin at a random number. So a late response to a request from before a
+        // restart matches no request of this run.
         let next_id = rng.next_u64() >> 1;
         let lifecycle = Lifecycle::new(loader.lifecycle().map_err(|e| e.to_string())?, next_id);
         let mut replica_seed = [0; 32];
@@ -129,27 +131,27 @@ impl Node {
         let mut node = Node {
             cx,
             coordinator: Coordinator::new(hedging),
-            schema: Schema::default(),
+            schema: SchemaSync::default(),
             handoff: Handoff::default(),
             sweeper: Sweeper::default(),
             membership: Membership::new(promised),
             anti_entropy: AntiEntropy::default(),
-            checks: MissingValueChecks::default(),
-            record_repairs: RecordRepairs::default(),
+            checks: MissingValueChecker::default(),
+            record_repairs: RecordRepairer::default(),
             gc: TombstoneGc::default(),
-            expired_data: ExpiredData::default(),
+            expired_data: ExpiredDataGc::default(),
             pruner: Pruner::default(),
             commit_report_at: Time::default(),
-            scrub: Scrub::default(),
-            progress: Progress::default(),
-            set_sizes: SetSizes::default(),
+            scrub: Scrubber::default(),
+            progress: ProgressTracker::default(),
+            keyspace_sizes: KeyspaceSizeEstimator::default(),
             awaited: None,
-            unknown_level: None,
+            unsupported_feature_level: None,
         };
         node.cx.update_peers();
         node.cx.load_clocks().map_err(|e| e.to_string())?;
         let own = node.cx.own_vnodes();
-        node.cx.replica.load_stored_sums(&own);
+        node.cx.replica.load_stored_hashes(&own);
         node.cx.replica.load_hints().map_err(|e| e.to_string())?;
         node.cx.resume_bucket_purges().map_err(|e| e.to_string())?;
         for vnode in &own {
@@ -175,20 +177,20 @@ impl Node {
         // The only node of a cluster has nothing to compare.
         node.cx.advance_lifecycle();
         node.membership.begin_bootstrap(&mut node.cx);
-        node.anti_entropy.begin_handovers(&node.cx);
+        node.anti_entropy.begin_final_syncs(&node.cx);
         node.cx.begin_regions();
         node.membership
-            .load_erasures(&node.cx)
+            .load_keyspace_purges(&node.cx)
             .map_err(|e| e.to_string())?;
         node.membership.start_cleanups(&mut node.cx);
         node.handoff.reroute_hints(&mut node.cx);
         Ok(node)
     }
 
-    /// The level of the cluster, if this node does not know it. The driver must stop the node then,
-    /// because it cannot take part in the cluster.
-    pub fn unknown_level(&self) -> Option<u32> {
-        self.unknown_level
+    /// The feature level of the cluster, if this node does not know it. The driver must stop the
+    /// node then, because it cannot take part in the cluster.
+    pub fn unsupported_feature_level(&self) -> Option<u32> {
+        self.unsupported_feature_level
     }
 
     /// Handles one input and appends the resulting outputs. `now` must never decrease.
@@ -206,7 +208,7 @@ impl Node {
             Input::Request(caller, header, request) => {
                 // An export or a backup must not slow itself down.
                 let is_bulk =
-                    |list: &List| list.limit > LIST_KEYS_DEFAULT || list.partition.is_some();
+                    |list: &ListRequest| list.limit > LIST_KEYS_DEFAULT || list.partition.is_some();
                 if !matches!(&request, Request::List(list) if is_bulk(list)) {
                     self.cx.scheduler.note_request(now);
                 }
@@ -220,7 +222,7 @@ impl Node {
                 self.coordinator.abandon(&mut self.cx, is_gone);
             }
             Input::Message(from, message) => self.on_message(from, message),
-            Input::MergeDropped(merge) => self.cx.note_refused(&merge),
+            Input::MergeDropped(merge) => self.cx.note_rejected(&merge),
             Input::Durable(durable_up_to) => {
                 self.cx.on_durable(durable_up_to);
                 if let Some(layouts) = self.membership.take_durable_layouts(&mut self.cx) {
@@ -229,8 +231,8 @@ impl Node {
             }
             Input::DiskFailed(reason) => {
                 for waiter in self.cx.replica.disk_failed(reason.clone()) {
-                    let refused = ReplicaReply::Refused(Refusal::DiskFailed(reason.clone()));
-                    self.cx.reply(waiter, refused);
+                    let rejected = ReplicaReply::Rejected(Rejection::DiskFailed(reason.clone()));
+                    self.cx.reply(waiter, rejected);
                 }
             }
             Input::Prefetched => {
@@ -244,7 +246,7 @@ impl Node {
                 let is_stranger = !self.cx.peers.contains_key(&node);
                 let is_old = self.cx.layouts.version() > 1;
                 if self.cx.reachable.insert(node) && (is_stranger || is_old) {
-                    self.cx.tell_layouts(node);
+                    self.cx.announce_layouts(node);
                 }
                 self.coordinator
                     .ownerships
@@ -276,25 +278,25 @@ impl Node {
             }
             Input::NewerLayout(node) => {
                 if self.cx.reachable.contains(&node) {
-                    self.cx.tell_layouts(node);
+                    self.cx.announce_layouts(node);
                 }
             }
             Input::HostStats(host_stats) => {
                 let full = host_stats.full();
                 let have_reads_changed = host_stats.reads_hang != self.cx.host_stats.reads_hang;
                 if full.is_some() != self.cx.replica.is_full() || have_reads_changed {
-                    // Other nodes route and refuse requests by this report.
+                    // Other nodes route and reject requests by this report.
                     self.commit_report_at = now;
                 }
                 self.cx.replica.set_full(full);
                 // A full peer frees its space only with the confirmations of this node.
-                let is_short = host_stats.is_short_of_room()
+                let is_short = host_stats.is_low_on_space()
                     || self
                         .cx
                         .peers
                         .values()
                         .any(|peer| peer.up && peer.full.is_some());
-                self.cx.scheduler.set_short_of_room(is_short);
+                self.cx.scheduler.set_low_on_space(is_short);
                 self.cx.replica.reclaim_space(DiskSpace {
                     free_bytes: host_stats.disk_free_bytes.unwrap_or(u64::MAX),
                     is_nearly_full: full.is_some(),
@@ -304,7 +306,7 @@ impl Node {
                 let off_max = self.cx.config.limits.clock_off_max;
                 self.cx
                     .clocks
-                    .tell(now, self.cx.host_stats.clock_ms, off_max);
+                    .record_local(now, self.cx.host_stats.clock_ms, off_max);
                 self.cx.compare_clocks();
                 self.cx.count_health_votes();
                 if self.cx.health.avoids(self.cx.config.me) && self.cx.host_stats.reads_hang {
@@ -315,8 +317,8 @@ impl Node {
                 self.sweeper.step(&mut self.cx);
             }
             Input::Wake => {}
-            Input::Found => {
-                self.update_lifecycle(|node| node.cx.on_start_command(StartCommand::Found))
+            Input::FoundCluster => {
+                self.update_lifecycle(|node| node.cx.on_start_command(StartCommand::FoundCluster))
             }
             Input::ForceStart => {
                 self.update_lifecycle(|node| node.cx.on_start_command(StartCommand::ForceStart))

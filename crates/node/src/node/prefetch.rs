@@ -8,15 +8,17 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{Answer, Header, MaintenanceRequest, Refusal, ReplicaReply, ReplicaRequest};
-use quorate_storage::Wanted;
+use quorate_protocol::{
+    Header, MaintenanceRequest, Rejection, ReplicaReply, ReplicaRequest, Response,
+};
+use quorate_storage::PrefetchTarget;
 
 use crate::anti_entropy::exchange::TOMBSTONES_PER_PAGE;
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::Waiter;
 use crate::context::jobs::Job;
-use crate::context::parked::{Resumed, Wait, Work};
+use crate::context::parked::{ParkedWork, ResumedWork, WaitCondition};
 use crate::context::replicas::about;
 use crate::coordinator::validation;
 use crate::node::Node;
@@ -25,7 +27,7 @@ use crate::time::Time;
 
 /// Whether a request has already been parked. It is parked only once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Arrival {
+pub(crate) enum DispatchKind {
     New,
     Resumed,
 }
@@ -37,24 +39,24 @@ impl Node {
         waiter: Waiter,
         header: Header,
         request: ReplicaRequest,
-        arrival: Arrival,
+        arrival: DispatchKind,
     ) {
-        if arrival == Arrival::New
+        if arrival == DispatchKind::New
             && let Some(class) = class_of(&self.cx, &request)
         {
             let job = Job::Tombstones(class, Box::new((header, request)));
             return self.cx.add_maintenance_job(waiter, job);
         }
-        let wait = (arrival == Arrival::New).then(|| self.what_to_wait_for(&request));
+        let wait = (arrival == DispatchKind::New).then(|| self.wait_condition(&request));
         let Some(wait) = wait.flatten() else {
             return self.on_replica_request(waiter, &header, request);
         };
-        if self.cx.check_room_to_park().is_err() {
-            return self.refuse_parked(waiter, &request);
+        if self.cx.check_park_capacity().is_err() {
+            return self.reject_parked(waiter, &request);
         }
         let deadline = self.deadline_to_park(waiter, &header, &request);
         let (_, bytes) = about(&request);
-        let work = Work::Replica(waiter, Box::new((header, request)));
+        let work = ParkedWork::Replica(waiter, Box::new((header, request)));
         self.cx.park(work, wait, bytes, deadline);
     }
 
@@ -62,7 +64,7 @@ impl Node {
     fn deadline_to_park(&self, waiter: Waiter, header: &Header, request: &ReplicaRequest) -> Time {
         let (now, limits) = (self.cx.now, &self.cx.config.limits);
         let of_request = match waiter {
-            Waiter::Own(id) => self.coordinator.deadline_of(id),
+            Waiter::Local(id) => self.coordinator.deadline_of(id),
             Waiter::Peer(..) => validation::timeout(header, limits)
                 .ok()
                 .map(|timeout| now.after(timeout)),
@@ -76,7 +78,7 @@ impl Node {
     }
 
     /// What a request to this node as a replica has to wait for. `None` if it may go on now.
-    fn what_to_wait_for(&self, request: &ReplicaRequest) -> Option<Wait> {
+    fn wait_condition(&self, request: &ReplicaRequest) -> Option<WaitCondition> {
         let replica = &self.cx.replica;
         match request {
             ReplicaRequest::Read(read) => self.cx.wait_for_rows(
@@ -111,27 +113,29 @@ impl Node {
                 let rows = || replica.rows_of(asked.vnode, keys);
                 self.cx.wait_for_rows(changes().count(), || None, rows)
             }
-            ReplicaRequest::Maintenance(asked) => {
-                self.cx.wait_in_background(|| self.wanted_by_request(asked))
-            }
+            ReplicaRequest::Maintenance(asked) => self
+                .cx
+                .wait_in_background(|| self.request_prefetch_targets(asked)),
             _ => None,
         }
     }
 
     /// What a request of maintenance reads. Nothing if it runs in several slices.
-    fn wanted_by_request(&self, asked: &MaintenanceRequest) -> Vec<Wanted> {
+    fn request_prefetch_targets(&self, asked: &MaintenanceRequest) -> Vec<PrefetchTarget> {
         let replica = &self.cx.replica;
         match asked {
-            MaintenanceRequest::DotStatuses(asked) => {
-                prefetch::wanted(replica.rows_of(asked.vnode, [(asked.bucket, &asked.key[..])]))
-            }
-            MaintenanceRequest::Tombstones(asked) => {
-                replica.wanted_tombstones(asked.vnode, asked.from.as_deref(), TOMBSTONES_PER_PAGE)
-            }
+            MaintenanceRequest::DotStatuses(asked) => prefetch::prefetch_targets(
+                replica.rows_of(asked.vnode, [(asked.bucket, &asked.key[..])]),
+            ),
+            MaintenanceRequest::Tombstones(asked) => replica.tombstone_prefetch_targets(
+                asked.vnode,
+                asked.from.as_deref(),
+                TOMBSTONES_PER_PAGE,
+            ),
             MaintenanceRequest::ConfirmTombstones(asked)
             | MaintenanceRequest::PurgeTombstones(asked) => {
                 let keys = asked.keys.iter().map(|one| (one.bucket, &one.key[..]));
-                prefetch::wanted(replica.rows_of(asked.vnode, keys))
+                prefetch::prefetch_targets(replica.rows_of(asked.vnode, keys))
             }
             MaintenanceRequest::CommitReport(_)
             | MaintenanceRequest::Handshake(_)
@@ -145,53 +149,56 @@ impl Node {
     }
 
     /// What the next slice of a job reads.
-    pub(crate) fn wanted_by_job(&self, job: &mut Job) -> Vec<Wanted> {
+    pub(crate) fn job_prefetch_targets(&self, job: &mut Job) -> Vec<PrefetchTarget> {
         let (cx, replica) = (&self.cx, &self.cx.replica);
         let units = cx.config.limits.slice_units;
         match job {
-            Job::Scan(scan) => scan.wanted(replica, units),
+            Job::Scan(scan) => scan.prefetch_targets(replica, units),
             Job::PurgeBucket(purge) => {
-                Vec::from_iter(purge.wanted(replica, &self.replica_sets(), units))
+                Vec::from_iter(purge.prefetch_targets(replica, &self.keyspaces(), units))
             }
-            Job::Root(asked) => Vec::from_iter(replica.wanted_for_root(asked.vnode, units)),
-            Job::Roots(roots) => roots.wanted(cx.now, replica, units),
-            Job::Parts(_, parts) => parts.wanted(replica, units),
-            Job::Reconcile(_, reconcile) => reconcile.wanted(cx, units),
+            Job::Root(asked) => Vec::from_iter(replica.root_prefetch_targets(asked.vnode, units)),
+            Job::Roots(roots) => roots.prefetch_targets(cx.now, replica, units),
+            Job::Parts(_, parts) => parts.prefetch_targets(replica, units),
+            Job::Reconcile(_, reconcile) => reconcile.prefetch_targets(cx, units),
             Job::Stream(asked) => vec![prefetch::page(asked.vnode, &asked.from, units)],
-            Job::Merge(_, vnode) => self.anti_entropy.wanted_to_merge(cx, *vnode, units),
+            Job::Merge(_, vnode) => self.anti_entropy.merge_prefetch_targets(cx, *vnode, units),
             Job::Tombstones(_, request) => match &request.1 {
-                ReplicaRequest::Maintenance(asked) => self.wanted_by_request(asked),
+                ReplicaRequest::Maintenance(asked) => self.request_prefetch_targets(asked),
                 _ => Vec::new(),
             },
-            Job::Scrub => Vec::from_iter(self.scrub.wanted(cx)),
-            Job::LoadSums(vnodes) => {
+            Job::Scrub => Vec::from_iter(self.scrub.prefetch_targets(cx)),
+            Job::LoadHashes(vnodes) => {
                 let next = vnodes
                     .iter()
-                    .rfind(|vnode| replica.needs_to_load_sums(**vnode, units));
-                Vec::from_iter(next.map(|vnode| replica.wanted_for_sums(*vnode, units)))
+                    .rfind(|vnode| replica.needs_hash_load(**vnode, units));
+                Vec::from_iter(next.map(|vnode| replica.hash_prefetch_targets(*vnode, units)))
             }
-            Job::TrimResidual => vec![replica.wanted_to_trim()],
-            Job::CountTombstones(count) => Vec::from_iter(count.wanted()),
-            Job::Rebuild(rebuild) => vec![rebuild.wanted(units)],
-            Job::Cleanup(cleanup) => cleanup.wanted(units),
+            Job::TrimResidual => vec![replica.trim_prefetch_targets()],
+            Job::CountTombstones(count) => Vec::from_iter(count.prefetch_targets()),
+            Job::Rebuild(rebuild) => vec![rebuild.prefetch_targets(units)],
+            Job::Cleanup(cleanup) => cleanup.prefetch_targets(units),
         }
     }
 
-    /// Resumes the parked requests whose rows are cached, and refuses those whose time is over.
+    /// Resumes the parked requests whose rows are cached, and rejects those whose time is over.
     pub(crate) fn continue_parked(&mut self) {
         let mut after = 0;
-        while let Some(Resumed { work, waited }) = self.cx.parked.take_next(self.cx.now, &mut after)
+        while let Some(ResumedWork { work, waited }) =
+            self.cx.parked.take_next(self.cx.now, &mut after)
         {
             match (work, waited) {
-                (Work::Write(id), Some(waited)) => {
+                (ParkedWork::Write(id), Some(waited)) => {
                     self.coordinator.note_disk_wait(&self.cx, id, waited);
                     self.coordinator.resume(&mut self.cx, id);
                 }
-                (Work::AdoptedLog(vnode), _) => self.coordinator.proposers.on_log_prefetched(vnode),
-                // The coordinator's timer answers it.
-                (Work::Write(_), None) => self.cx.emit(Event::ParkedRefused),
-                (Work::Replica(waiter, asked), None) => self.refuse_parked(waiter, &asked.1),
-                (Work::Replica(waiter, asked), Some(waited)) => {
+                (ParkedWork::AdoptedLog(vnode), _) => {
+                    self.coordinator.proposers.on_log_prefetched(vnode)
+                }
+                // The coordinator's timer responds to it.
+                (ParkedWork::Write(_), None) => self.cx.emit(Event::ParkedRejected),
+                (ParkedWork::Replica(waiter, asked), None) => self.reject_parked(waiter, &asked.1),
+                (ParkedWork::Replica(waiter, asked), Some(waited)) => {
                     let (header, request) = *asked;
                     self.resume_request(waiter, header, request, waited)
                 }
@@ -211,31 +218,31 @@ impl Node {
     ) {
         let id = match waiter {
             Waiter::Peer(from, id) => {
-                return self.on_peer_request(from, id, header, request, Arrival::Resumed);
+                return self.on_peer_request(from, id, header, request, DispatchKind::Resumed);
             }
-            Waiter::Own(id) => id,
+            Waiter::Local(id) => id,
         };
         // Only a read may continue under a new layout, because the coordinator starts it again if
         // it needs other replicas.
         let is_read = matches!(request, ReplicaRequest::Read(_));
         if !is_read && header.layout_version != self.cx.layouts.version() {
-            return self.refuse_parked(Waiter::Own(id), &request);
+            return self.reject_parked(Waiter::Local(id), &request);
         }
         self.coordinator.note_disk_wait(&self.cx, id, waited);
-        if self.coordinator.lacks_room_for_value(&self.cx, id) {
-            let refused = Answer::Refused(Refusal::Overloaded);
-            return self.coordinator.finish(&mut self.cx, id, refused);
+        if self.coordinator.exceeds_value_memory(&self.cx, id) {
+            let rejected = Response::Rejected(Rejection::Overloaded);
+            return self.coordinator.finish(&mut self.cx, id, rejected);
         }
-        self.on_own_request(id, request, Arrival::Resumed);
+        self.on_own_request(id, request, DispatchKind::Resumed);
     }
 
-    fn refuse_parked(&mut self, waiter: Waiter, request: &ReplicaRequest) {
+    fn reject_parked(&mut self, waiter: Waiter, request: &ReplicaRequest) {
         if let ReplicaRequest::Merge(merge) = request {
-            self.cx.note_refused(merge);
+            self.cx.note_rejected(merge);
         }
-        self.cx.emit(Event::ParkedRefused);
+        self.cx.emit(Event::ParkedRejected);
         self.cx
-            .reply(waiter, ReplicaReply::Refused(Refusal::Overloaded));
+            .reply(waiter, ReplicaReply::Rejected(Rejection::Overloaded));
     }
 }
 
@@ -246,7 +253,7 @@ fn class_of(cx: &NodeContext, request: &ReplicaRequest) -> Option<WorkClass> {
     };
     match &**asked {
         MaintenanceRequest::Tombstones(_) => Some(WorkClass::Repair),
-        // A handover sends its tombstones by this request.
+        // A final sync sends its tombstones by this request.
         MaintenanceRequest::ConfirmTombstones(_) if cx.layouts.change().is_some() => {
             Some(WorkClass::Repair)
         }

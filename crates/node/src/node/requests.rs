@@ -4,14 +4,14 @@
 //! readiness, the bootstrap throttle or a new layout, because they also need other components.
 
 use quorate_protocol::{
-    Answer, Coverage, Description, Header, MaintenanceStatus, NodeStatus, Refusal, Request,
+    Coverage, DescribeResponse, Header, MaintenanceStatus, NodeStatus, Rejection, Request, Response,
 };
 
 use crate::api::Event;
 use crate::cluster::clocks::ClockState;
 use crate::context::ReplyTo;
 use crate::coordinator::{Coordinator, Timer};
-use crate::levels::newest;
+use crate::feature_levels::newest;
 use crate::node::Node;
 
 impl Node {
@@ -20,12 +20,12 @@ impl Node {
         let begun = match request {
             Request::Describe => {
                 let me = self.cx.layouts.node(self.cx.config.me);
-                let description = Description {
+                let description = DescribeResponse {
                     node: me.map(|node| node.name.clone()).unwrap_or_default(),
                     not_ready: self.ready().err(),
                     layout: self.coordinator.layout_json(&self.cx),
                 };
-                self.cx.answer(reply_to, Answer::Described(description));
+                self.cx.respond(reply_to, Response::Described(description));
                 Ok(())
             }
             Request::Status => {
@@ -33,27 +33,27 @@ impl Node {
                 self.coordinator
                     .begin_status(&mut self.cx, reply_to, &header, own)
             }
-            Request::SetThrottle(_) if self.coordinator.is_draining() => Err(Refusal::Draining),
+            Request::SetThrottle(_) if self.coordinator.is_draining() => Err(Rejection::Draining),
             Request::SetThrottle(bytes_per_second) => {
                 let throttle = self.membership.set_throttle(&mut self.cx, bytes_per_second);
-                self.cx.answer(reply_to, Answer::Throttle(throttle));
+                self.cx.respond(reply_to, Response::Throttle(throttle));
                 Ok(())
             }
             Request::Notify(_) => {
                 let why = "notifications are not supported by this node";
-                Err(Refusal::Impossible(why.to_owned()))
+                Err(Rejection::Impossible(why.to_owned()))
             }
             Request::Revocations | Request::Revoke(_) => {
                 let why = "revocations are not supported by this node";
-                Err(Refusal::Impossible(why.to_owned()))
+                Err(Rejection::Impossible(why.to_owned()))
             }
             Request::Apply(_) => self.begin_apply(reply_to, &header, &request),
             request => self
                 .coordinator
                 .accept(&mut self.cx, reply_to, header, request),
         };
-        if let Err(refusal) = begun {
-            Coordinator::refuse(&mut self.cx, reply_to, refusal);
+        if let Err(rejection) = begun {
+            Coordinator::reject(&mut self.cx, reply_to, rejection);
         }
     }
 
@@ -94,7 +94,7 @@ impl Node {
             keys_with_tombstones: self.cx.keys_with_tombstones(),
             ..self.maintenance_status()
         };
-        let sets = self.set_statuses();
+        let keyspaces = self.keyspace_statuses();
         let peers = self.cx.peers.iter().filter(|(_, peer)| !peer.up);
         let keys = self.cx.keys_held();
         let unhealthy = self.cx.health.unhealthy();
@@ -106,7 +106,7 @@ impl Node {
             id: self.cx.config.me.0,
             name: self.cx.name_of(self.cx.config.me),
             release: self.cx.host_stats.release.clone(),
-            newest_level: newest(self.cx.config.levels),
+            max_feature_level: newest(self.cx.config.feature_levels),
             uptime_s: self.cx.host_stats.uptime_s,
             not_ready: self.ready().err(),
             layout_version: self.cx.layouts.version(),
@@ -118,7 +118,7 @@ impl Node {
             keys_counted: keys.is_some(),
             disk_bytes: self.cx.host_stats.disk_bytes,
             disk_free_bytes: self.cx.host_stats.disk_free_bytes.unwrap_or(0),
-            // If the free space is unknown, the node never refuses a write because of a full disk.
+            // If the free space is unknown, the node never rejects a write because of a full disk.
             disk_reserve_bytes: match self.cx.host_stats.disk_free_bytes {
                 Some(_) => self.cx.host_stats.disk_reserve_bytes,
                 None => 0,
@@ -129,7 +129,7 @@ impl Node {
             clock_s: self.cx.host_stats.clock_ms / 1_000,
             // Report no fault if the node has just not heard of any other clock yet.
             clock_fault: match self.cx.clock_state() {
-                ClockState::Off(_) | ClockState::OutvotedBeforeRestart => self.cx.clock_fault(),
+                ClockState::Skewed(_) | ClockState::OutvotedBeforeRestart => self.cx.clock_fault(),
                 _ => None,
             },
             secret: self.cx.config.secret.id(),
@@ -140,8 +140,8 @@ impl Node {
             traffic: self.cx.host_stats.traffic.clone(),
             backup: self.cx.host_stats.backup.clone(),
             largest_partition: self.largest_partition(),
-            failed_neighbours: self.cx.host_stats.failed_neighbours.clone(),
-            undated_keys: self.undated_keys(),
+            failed_colocated_nodes: self.cx.host_stats.failed_colocated_nodes.clone(),
+            keys_without_ttl: self.keys_without_ttl(),
             expired_space: self.expired_space(),
             superseded: self.cx.buckets.superseded_names(),
             unhealthy,
@@ -149,7 +149,7 @@ impl Node {
             bootstrap_rates: Some(self.cx.bootstrap_rates()),
             leaving_buckets: self.cx.buckets.names_with(Coverage::LastRegionRetiring),
             uncovered_buckets: self.cx.buckets.names_with(Coverage::NoReplicas),
-            sets,
+            keyspaces,
             has_failed_disk: self.cx.replica.disk_failure().is_some(),
         }
     }

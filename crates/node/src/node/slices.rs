@@ -5,19 +5,19 @@
 
 use std::time::Duration;
 
-use quorate_ring::ReplicaSetId;
+use quorate_ring::KeyspaceId;
 use quorate_storage::Priority;
 
 use crate::api::{Event, WorkClass};
 use crate::context::Waiter;
 use crate::context::jobs::{DISK_PAUSE, Job};
-use crate::context::pending_requests::ANSWER_WITHIN;
+use crate::context::pending_requests::RESPONSE_TIMEOUT;
 use crate::node::Node;
 use crate::replica::deletion::bucket_purge::BucketPurgeJob;
 use crate::replica::recovery::rebuild::RebuildJob;
 
 /// Jobs that delete data may fill one part in this many of the queue of the disk. They are faster
-/// than compactions, and with the whole queue, the node would refuse the writes of clients.
+/// than compactions, and with the whole queue, the node would reject the writes of clients.
 const DELETION_BACKLOG_SHARE: usize = 32;
 
 /// While requests arrive, a slice that copies records has at most this many units. A request passes
@@ -41,7 +41,7 @@ impl Node {
         } else {
             Priority::Request
         };
-        let wanted = || self.wanted_by_job(&mut queued.job);
+        let wanted = || self.job_prefetch_targets(&mut queued.job);
         if !queued
             .prefetch
             .may_run_for(priority, &self.cx.replica, (), wanted)
@@ -66,14 +66,14 @@ impl Node {
             Job::Stream(asked) => Some(self.anti_entropy.send_page(&self.cx, asked, units)),
             Job::Parts(_, parts) => parts.slice(&mut self.cx.replica, units),
             Job::Reconcile(_, reconcile) => {
-                let is_late = queued.deadline <= now.after(ANSWER_WITHIN / 2);
+                let is_late = queued.deadline <= now.after(RESPONSE_TIMEOUT / 2);
                 let reply = self.cx.reconcile_slice(reconcile, units, is_late);
                 if let Some(Waiter::Peer(from, _)) = &queued.waiter
                     && reply.is_some()
-                    && reconcile.has_learnt()
+                    && reconcile.has_learned()
                 {
                     self.anti_entropy
-                        .pass_on_to_region(&mut self.cx, reconcile.vnode(), *from);
+                        .propagate_to_region(&mut self.cx, reconcile.vnode(), *from);
                 }
                 reply
             }
@@ -94,8 +94,8 @@ impl Node {
                     pruner.note_record(cx, at.0, at.1, &at.2, record);
                 });
             }
-            Job::LoadSums(vnodes) => {
-                if self.cx.load_sums_slice(vnodes, units) {
+            Job::LoadHashes(vnodes) => {
+                if self.cx.load_hashes_slice(vnodes, units) {
                     self.cx.jobs.queue.push_back(queued);
                 }
                 return;
@@ -146,8 +146,8 @@ impl Node {
 
     /// Deletes some data of a dropped bucket. Returns whether there is more to do.
     fn purge_slice(&mut self, job: &mut BucketPurgeJob) -> bool {
-        let (sets, cx) = (self.replica_sets(), &mut self.cx);
-        let progress = match job.slice(&mut cx.replica, &sets, &cx.config.limits) {
+        let (keyspaces, cx) = (self.keyspaces(), &mut self.cx);
+        let progress = match job.slice(&mut cx.replica, &keyspaces, &cx.config.limits) {
             Ok(progress) => progress,
             Err(error) if error.is_transient() => {
                 cx.jobs.back_off(cx.now);
@@ -165,9 +165,13 @@ impl Node {
         progress.is_committed && !progress.is_finished
     }
 
-    /// All replica sets that this node knows.
-    pub(crate) fn replica_sets(&self) -> Vec<ReplicaSetId> {
-        self.cx.buckets.placements().map(|p| p.set()).collect()
+    /// All keyspaces that this node knows.
+    pub(crate) fn keyspaces(&self) -> Vec<KeyspaceId> {
+        self.cx
+            .buckets
+            .placements()
+            .map(|p| p.keyspace_id())
+            .collect()
     }
 
     /// Continues to rebuild a dot clock for about `units` units. Returns whether there is more to
@@ -187,7 +191,7 @@ impl Node {
         if let Err(error) = self.cx.replica.rebuild(vnode, &job.found) {
             return self.cx.rebuild_later(&error);
         }
-        self.cx.emit(Event::LossFound);
+        self.cx.emit(Event::LossDetected);
         self.anti_entropy
             .compare_soon(&mut self.cx, |of, _| of == vnode);
         false

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_protocol::{
-    BucketId, ExpiredSpace, LargestGroup, LargestPartition, LayoutReply, LayoutRequest,
-    LifecycleState, LiveLayouts, MaintenanceStatus, Message, PastLayout, PendingHints, RegionLink,
-    ReplicaReply, ReplicaRequest, Request, Symptom, UndatedKeys, VnodeId,
+    BucketId, ExpiredDataUsage, LargestGroup, LargestPartition, LayoutHistoryEntry, LayoutReply,
+    LayoutRequest, LifecycleState, LiveLayouts, MaintenanceStatus, Message, NonExpiringKeyStats,
+    PendingHints, RegionLink, ReplicaReply, ReplicaRequest, Request, Symptom, VnodeId,
 };
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::Storage;
@@ -32,8 +32,8 @@ impl Node {
         self.cx.parked.len()
     }
 
-    /// Whether the node was told to [drain](Input::Drain), has answered all requests, and all other
-    /// nodes have confirmed that they forward no more.
+    /// Whether the node was told to [drain](Input::Drain), has responded to all requests, and all
+    /// other nodes have confirmed that they forward no more.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.coordinator.is_drained()
@@ -49,7 +49,7 @@ impl Node {
     /// of the nodes in its region. So all nodes of a region stay ready if the region is cut off
     /// from the others.
     ///
-    /// Every answer to the question whether a node is ready comes from here: to clients that
+    /// Every response to the question whether a node is ready comes from here: to clients that
     /// connect, in the status, in the metrics, and over HTTP.
     ///
     /// # Errors
@@ -95,7 +95,7 @@ impl Node {
         // is in no layout does not get it, and does not need it to forward requests.
         let has_peer_up = self.cx.peers.values().any(|peer| peer.up);
         let is_unchecked = self.cx.clock_state() == ClockState::Unchecked;
-        if region.is_some() && has_peer_up && is_unchecked && !self.cx.clocks.has_heard_any() {
+        if region.is_some() && has_peer_up && is_unchecked && !self.cx.clocks.has_peer_samples() {
             return Err(
                 "its clock has not been compared with those of the other nodes yet".to_owned(),
             );
@@ -115,9 +115,9 @@ impl Node {
         }
         let hint = match self.awaited_command() {
             None => "",
-            Some(StartCommand::Found) => {
-                "; start the other nodes or, only for a new cluster, run `quorate found --config \
-                 FILE` on this machine"
+            Some(StartCommand::FoundCluster) => {
+                "; start the other nodes or, only for a new cluster, run `quorate create-cluster \
+                 --config FILE` on this machine"
             }
             Some(StartCommand::ForceStart) => {
                 "; start the other nodes or, if none has its original data directory, run \
@@ -141,7 +141,7 @@ impl Node {
     }
 
     /// The peers whose loss the driver must notice at all times. For other peers, it must notice
-    /// the loss only while a request to them has no answer.
+    /// the loss only while a request to them has no response.
     #[must_use]
     pub fn monitored(&self) -> &BTreeSet<NodeId> {
         self.cx.monitoring.monitored()
@@ -165,7 +165,7 @@ impl Node {
     pub fn into_storage(mut self) -> Box<dyn Storage> {
         let own = self.cx.own_vnodes();
         self.cx.replica.store_commit_reports();
-        self.cx.replica.store_sums(&own);
+        self.cx.replica.store_hashes(&own);
         self.cx.replica.into_storage()
     }
 
@@ -210,7 +210,7 @@ impl Node {
         let (done, partitions) = self.cx.bootstrap_progress();
         MaintenanceStatus {
             exchanges: totals.exchanges,
-            exchanges_broken: totals.broken,
+            exchanges_aborted: totals.aborted,
             differing_keys: totals.keys,
             exchange_rounds: totals.rounds,
             exchange_bytes: totals.bytes,
@@ -220,7 +220,7 @@ impl Node {
             recovering: self.recovering_vnodes() as u64,
             bootstrap_partitions: partitions as u64,
             bootstrap_partitions_done: done as u64,
-            to_drop: self.membership.cleanups().len() as u64,
+            pending_cleanup: self.membership.cleanups().len() as u64,
             state: self.state(),
             oldest: self.cx.oldest_exchange(),
             gc_backlog_seconds: self.gc.backlog_age(&self.cx).map(|age| age.as_secs()),
@@ -265,25 +265,25 @@ impl Node {
     }
 
     /// The disk space of expired values that wait for confirmation. `None` if there is none.
-    pub(crate) fn expired_space(&self) -> Option<ExpiredSpace> {
+    pub(crate) fn expired_space(&self) -> Option<ExpiredDataUsage> {
         self.cx.buckets.confirming_expiry().next()?;
         let (blocked_bytes, nodes) = self.expired_data.waiting(&self.cx);
-        let space = ExpiredSpace {
-            lately_bytes: self.cx.replica.lately_expired_bytes(),
+        let space = ExpiredDataUsage {
+            grace_period_bytes: self.cx.replica.grace_period_bytes(),
             blocked_bytes,
             waits_for: nodes.into_iter().map(|n| self.cx.name_of(n)).collect(),
         };
-        (space != ExpiredSpace::default()).then_some(space)
+        (space != ExpiredDataUsage::default()).then_some(space)
     }
 
     /// The bucket that has grown most by keys without an expiry time, if its clients expect
     /// eviction.
-    pub(crate) fn undated_keys(&self) -> Option<UndatedKeys> {
-        let grown = self.cx.replica.undated_growth();
+    pub(crate) fn keys_without_ttl(&self) -> Option<NonExpiringKeyStats> {
+        let grown = self.cx.replica.non_expiring_growth();
         let kind = |bucket: &BucketId| self.cx.buckets.rules_of(*bucket).properties();
         let grown = grown.filter(|(bucket, keys)| **keys > 0 && kind(bucket).expects_eviction);
         let (bucket, keys) = grown.max_by_key(|(_, keys)| **keys)?;
-        Some(UndatedKeys {
+        Some(NonExpiringKeyStats {
             bucket: self.cx.buckets.name_of(*bucket)?.to_owned(),
             keys: keys.unsigned_abs(),
         })
@@ -298,7 +298,7 @@ impl Node {
         let others = others.filter(|(_, peer)| peer.secret.is_some_and(|secret| secret != own));
         let secrets = others.map(|(node, _)| {
             format!(
-                "{} and {} have different `secret` files, and refuse the contexts that the other \
+                "{} and {} have different `secret` files, and reject the contexts that the other \
                  gives out",
                 self.cx.name_of(self.cx.config.me),
                 self.cx.name_of(*node)
@@ -334,7 +334,7 @@ impl Node {
 
     /// The layouts that this node remembers, the latest last. `None` if the disk cannot be read.
     #[must_use]
-    pub fn layout_history(&self) -> Option<Vec<PastLayout>> {
+    pub fn layout_history(&self) -> Option<Vec<LayoutHistoryEntry>> {
         Some(self.cx.known_layouts().ok()?.history)
     }
 
@@ -372,9 +372,9 @@ impl Node {
             }
             Input::Message(_, Message::Replica(_, _, ReplicaRequest::Layout(asked))) => {
                 match &**asked {
-                    LayoutRequest::Tell(told) => known.merged_with(told).is_ok(),
+                    LayoutRequest::Announce(told) => known.merged_with(told).is_ok(),
                     LayoutRequest::Accept(_, proposed) => follows(known.newest(), proposed).is_ok(),
-                    LayoutRequest::Prepare(..) | LayoutRequest::Name(_) => true,
+                    LayoutRequest::Prepare(..) | LayoutRequest::Summary(_) => true,
                 }
             }
             Input::Message(_, Message::Reply(_, ReplicaReply::Layout(reply))) => match &**reply {

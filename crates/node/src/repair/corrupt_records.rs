@@ -2,14 +2,14 @@
 //!
 //! A value may exist only on the corrupt replica and in a hint. So the corrupt replica first asks
 //! the fallbacks for hints, and then the other replicas for their records. In the other order, it
-//! could miss a value: a replica could answer before a hint reaches it, and the fallback could
-//! answer after it has deleted the hint.
+//! could miss a value: a replica could respond before a hint reaches it, and the fallback could
+//! respond after it has deleted the hint.
 //!
 //! A hint can also contain a value that was deleted long ago. So the other replicas vote on the
 //! values that only hints contain, as in a missing-value check (`missing`).
 //!
-//! *Invariant:* if a fallback does not answer, a record is repaired only if all other replicas
-//! answer and are intact. Otherwise, the fallback may have the only copy of a value, and the
+//! *Invariant:* if a fallback does not respond, a record is repaired only if all other replicas
+//! respond and are intact. Otherwise, the fallback may have the only copy of a value, and the
 //! repaired replica would vote that this value was deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,22 +18,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_protocol::{
-    DotStatus, DotStatusRequest, DotStatuses, MaintenanceReply, MaintenanceRequest, Read,
+    DotStatus, DotStatusRequest, DotStatuses, MaintenanceReply, MaintenanceRequest, ReadRequest,
     ReplicaRequest, VnodeId,
 };
 use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::context::NodeContext;
-use crate::context::pending_requests::Purpose;
+use crate::context::pending_requests::RequestPurpose;
 use crate::context::scheduler::Worker;
 use crate::repair::missing::{CheckOutcome, check_outcome};
-use crate::replica::{KeyAt, decode};
+use crate::replica::{OwnedKey, decode};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
 /// The most keys that are repaired at the same time.
-const AT_ONCE: usize = 32;
+const IN_FLIGHT_MAX: usize = 32;
 /// The pause before a failed repair is tried again.
 const RETRY_EVERY: Duration = Duration::from_millis(500);
 /// A dot that no node creates. It is added to each vote to learn which replicas are intact. An
@@ -42,12 +42,12 @@ const NEVER_GENERATED: (u128, u64) = (0, 1);
 
 /// The repairs under way.
 #[derive(Debug, Default)]
-pub(crate) struct RecordRepairs {
-    under_way: BTreeMap<KeyAt, Repair>,
+pub(crate) struct RecordRepairer {
+    in_progress: BTreeMap<OwnedKey, Repair>,
     next_at: Time,
     /// The last key that had its turn. Some records cannot be repaired for a long time, for example
     /// while another replica is down. So the keys take turns.
-    last: Option<KeyAt>,
+    last: Option<OwnedKey>,
 }
 
 #[derive(Debug)]
@@ -63,7 +63,7 @@ struct Repair {
 }
 
 impl Repair {
-    /// The record to merge into the corrupt one. `None` if too few nodes have answered.
+    /// The record to merge into the corrupt one. `None` if too few nodes have responded.
     fn outcome(&self, me: NodeId, replicas: &[NodeId]) -> Option<Record> {
         let others = replicas.iter().filter(|node| **node != me);
         let has_lost_nothing = |node: &NodeId| {
@@ -105,10 +105,10 @@ impl Repair {
     }
 }
 
-impl Worker for RecordRepairs {
+impl Worker for RecordRepairer {
     /// When the next repair may begin.
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
-        let is_left = cx.replica.corrupt_key_count() > self.under_way.len() as u64;
+        let is_left = cx.replica.corrupt_key_count() > self.in_progress.len() as u64;
         is_left.then_some(self.next_at)
     }
 
@@ -116,14 +116,16 @@ impl Worker for RecordRepairs {
     fn step(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         self.next_at = now.after(RETRY_EVERY);
-        let room = AT_ONCE.saturating_sub(self.under_way.len());
-        let mut corrupt_keys = cx.replica.next_corrupt_keys(self.last.as_ref(), AT_ONCE);
-        corrupt_keys.retain(|at| !self.under_way.contains_key(at));
+        let room = IN_FLIGHT_MAX.saturating_sub(self.in_progress.len());
+        let mut corrupt_keys = cx
+            .replica
+            .next_corrupt_keys(self.last.as_ref(), IN_FLIGHT_MAX);
+        corrupt_keys.retain(|at| !self.in_progress.contains_key(at));
         corrupt_keys.truncate(room);
         self.last = corrupt_keys.last().cloned().or(self.last.take());
         for at in corrupt_keys {
             let (vnode, bucket, _) = &at;
-            if cx.buckets.is_over(*bucket, vnode.set) {
+            if cx.buckets.is_over(*bucket, vnode.keyspace) {
                 cx.replica.forget_corrupt_key(&at);
                 continue;
             }
@@ -132,13 +134,13 @@ impl Worker for RecordRepairs {
             }
             let replicas = self.other_replicas_up(cx, *vnode);
             if !replicas.is_empty() && self.covers(cx, *vnode, &replicas) {
-                self.ask_for_hints(cx, &at);
+                self.request_hints(cx, &at);
             }
         }
     }
 }
 
-impl RecordRepairs {
+impl RecordRepairer {
     fn other_replicas_up(&self, cx: &NodeContext, vnode: VnodeId) -> BTreeSet<NodeId> {
         let others = cx.primaries(vnode).into_iter();
         let others = others.filter(|n| *n != cx.config.me && cx.is_up(*n));
@@ -146,12 +148,16 @@ impl RecordRepairs {
     }
 
     /// Begins a repair, and asks all nodes that may have hints. These are all nodes that may store
-    /// data of the replica set, except the replicas. Each of them may have been a fallback in an
+    /// data of the keyspace, except the replicas. Each of them may have been a fallback in an
     /// earlier layout. If the set was altered, a node of any region may still have hints.
-    fn ask_for_hints(&mut self, cx: &mut NodeContext, at: &KeyAt) {
+    fn request_hints(&mut self, cx: &mut NodeContext, at: &OwnedKey) {
         let (vnode, bucket, key) = at;
-        let placement = cx.buckets.placement(vnode.set);
-        let is_altered = cx.layouts.newest().altered_sets().contains_key(&vnode.set);
+        let placement = cx.buckets.placement(vnode.keyspace);
+        let is_altered = cx
+            .layouts
+            .newest()
+            .altered_sets()
+            .contains_key(&vnode.keyspace);
         let may_have_hints = |node: &NodeId| {
             placement.is_some_and(|p| {
                 (is_altered || p.stores_in(cx.region_of(*node))) && !p.is_replica(*vnode, *node)
@@ -166,13 +172,13 @@ impl RecordRepairs {
             dots: Vec::new(),
             votes: SmallMap::new(),
         };
-        let under_way = &mut self.under_way;
-        under_way.insert(at.clone(), repair);
+        let in_progress = &mut self.in_progress;
+        in_progress.insert(at.clone(), repair);
         if up.is_empty() {
-            return self.ask_replicas(cx, at);
+            return self.query_replicas(cx, at);
         }
         for node in up {
-            let asked = ReplicaRequest::Read(Read {
+            let asked = ReplicaRequest::Read(ReadRequest {
                 vnode: *vnode,
                 bucket: *bucket,
                 key: key.clone(),
@@ -181,17 +187,21 @@ impl RecordRepairs {
                 hinted: true,
                 known_dots: Bytes::new(),
             });
-            cx.send_for_maintenance(node, asked, Purpose::RepairRecord(at.clone()));
+            cx.send_for_maintenance(node, asked, RequestPurpose::RepairRecord(at.clone()));
         }
     }
 
     /// Asks the other replicas for their records, for their votes on the values in hints, and
     /// whether they have lost state themselves.
-    fn ask_replicas(&mut self, cx: &mut NodeContext, at: &KeyAt) {
+    fn query_replicas(&mut self, cx: &mut NodeContext, at: &OwnedKey) {
         let (vnode, bucket, key) = at;
         let replicas = self.other_replicas_up(cx, *vnode);
-        let Some(repair) = self.under_way.get_mut(at).filter(|_| !replicas.is_empty()) else {
-            self.under_way.remove(at);
+        let Some(repair) = self
+            .in_progress
+            .get_mut(at)
+            .filter(|_| !replicas.is_empty())
+        else {
+            self.in_progress.remove(at);
             return;
         };
         let hinted = repair.hints.live().iter().map(|value| value.range.dot);
@@ -205,27 +215,31 @@ impl RecordRepairs {
             dots: repair.dots.clone(),
         });
         for node in replicas {
-            cx.request_maintenance(node, asked.clone(), Purpose::RepairRecord(at.clone()));
+            cx.request_maintenance(
+                node,
+                asked.clone(),
+                RequestPurpose::RepairRecord(at.clone()),
+            );
         }
     }
 
     /// Whether these nodes together know every write that a majority of the replicas has
     /// acknowledged.
     fn covers(&self, cx: &NodeContext, vnode: VnodeId, these: &BTreeSet<NodeId>) -> bool {
-        let placement = cx.buckets.placement(vnode.set);
+        let placement = cx.buckets.placement(vnode.keyspace);
         placement.is_some_and(|p| p.covers(vnode.partition, cx.config.me, these))
     }
 
-    /// Handles the reply of another node about a corrupt key. `reply` is `None` if the node refused
-    /// or was lost.
+    /// Handles the reply of another node about a corrupt key. `reply` is `None` if the node
+    /// rejected or was lost.
     pub(crate) fn on_record_repair_reply(
         &mut self,
         cx: &mut NodeContext,
-        at: KeyAt,
+        at: OwnedKey,
         from: NodeId,
         reply: Option<MaintenanceReply>,
     ) {
-        let Some(repair) = self.under_way.get_mut(&at) else {
+        let Some(repair) = self.in_progress.get_mut(&at) else {
             return;
         };
         repair.awaited.remove(&from);
@@ -251,20 +265,20 @@ impl RecordRepairs {
         }
         match (repair.awaited.is_empty(), repair.dots.is_empty()) {
             (false, _) => {}
-            (true, true) => self.ask_replicas(cx, &at),
+            (true, true) => self.query_replicas(cx, &at),
             (true, false) => self.finish_record_repair(cx, &at),
         }
     }
 
-    fn finish_record_repair(&mut self, cx: &mut NodeContext, at: &KeyAt) {
-        let Some(repair) = self.under_way.remove(at) else {
+    fn finish_record_repair(&mut self, cx: &mut NodeContext, at: &OwnedKey) {
+        let Some(repair) = self.in_progress.remove(at) else {
             return;
         };
         let (vnode, bucket, key) = at;
         // If the bucket was dropped in the meantime, store nothing. Its purge may have passed this
         // key already, so nothing would delete the record.
         if !cx.is_replica(*vnode)
-            || !cx.may_touch(*bucket, vnode.set)
+            || !cx.may_touch(*bucket, vnode.keyspace)
             || !self.covers(cx, *vnode, &repair.votes.keys().copied().collect())
         {
             return;

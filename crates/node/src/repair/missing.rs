@@ -9,22 +9,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_causal::{Dot, DotSet, Record};
 use quorate_protocol::{
-    DotStatus, DotStatusRequest, DotStatuses, MaintenanceReply, MaintenanceRequest, Merge,
+    DotStatus, DotStatusRequest, DotStatuses, MaintenanceReply, MaintenanceRequest, MergeRequest,
     ReplicaRequest,
 };
 use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::context::NodeContext;
-use crate::context::pending_requests::Purpose;
+use crate::context::pending_requests::RequestPurpose;
 use crate::context::scheduler::Worker;
 use crate::replica::rows::KeyRef;
-use crate::replica::{KeyAt, decode};
+use crate::replica::{OwnedKey, decode};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
 /// The most keys that are checked at one time.
-const AT_ONCE: usize = 32;
+const IN_FLIGHT_MAX: usize = 32;
 
 /// The check of one key.
 #[derive(Debug)]
@@ -38,8 +38,8 @@ struct MissingValueCheck {
 
 /// The checks under way.
 #[derive(Debug, Default)]
-pub(crate) struct MissingValueChecks {
-    under_way: BTreeMap<KeyAt, MissingValueCheck>,
+pub(crate) struct MissingValueChecker {
+    in_progress: BTreeMap<OwnedKey, MissingValueCheck>,
 }
 
 /// The result of the vote on one dot.
@@ -54,7 +54,7 @@ pub(crate) enum CheckOutcome {
 }
 
 /// Counts the votes of all `n` primaries on one dot. `None` stands for a primary that did not
-/// answer.
+/// respond.
 pub(crate) fn check_outcome(statuses: &[Option<DotStatus>]) -> CheckOutcome {
     let count = |status: DotStatus| statuses.iter().filter(|v| **v == Some(status)).count();
     let unanswered = statuses.iter().filter(|v| v.is_none()).count();
@@ -94,22 +94,22 @@ pub(crate) fn check_outcome(statuses: &[Option<DotStatus>]) -> CheckOutcome {
     }
 }
 
-impl Worker for MissingValueChecks {
+impl Worker for MissingValueChecker {
     /// When the next check can begin. `Time::default()` is past, so it means at once. `None` if no
     /// value waits for a check, or if too many checks are under way.
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
-        let can_begin = cx.replica.keys_to_check() > 0 && self.under_way.len() < AT_ONCE;
+        let can_begin = cx.replica.keys_to_check() > 0 && self.in_progress.len() < IN_FLIGHT_MAX;
         can_begin.then_some(Time::default())
     }
 
     /// Starts missing-value checks.
     fn step(&mut self, cx: &mut NodeContext) {
-        while self.under_way.len() < AT_ONCE {
+        while self.in_progress.len() < IN_FLIGHT_MAX {
             let Some((at, dots)) = cx.replica.next_to_check() else {
                 break;
             };
             let (vnode, bucket, key) = at.clone();
-            if !cx.is_replica(vnode) || self.under_way.contains_key(&at) {
+            if !cx.is_replica(vnode) || self.in_progress.contains_key(&at) {
                 continue;
             }
             let dots: Vec<Dot> = dots.into_iter().collect();
@@ -130,26 +130,26 @@ impl Worker for MissingValueChecks {
                 votes: SmallMap::new(),
             };
             let nodes = check.awaited.clone();
-            self.under_way.insert(at.clone(), check);
+            self.in_progress.insert(at.clone(), check);
             cx.emit(Event::MissingValueChecked);
             for node in nodes {
                 let asked = MaintenanceRequest::DotStatuses(asked.clone());
-                cx.request_maintenance(node, asked, Purpose::CheckMissing(at.clone()));
+                cx.request_maintenance(node, asked, RequestPurpose::CheckMissing(at.clone()));
             }
         }
     }
 }
 
-impl MissingValueChecks {
+impl MissingValueChecker {
     /// Handles the vote of a primary. `reply` is `None` if it will not vote.
     pub(crate) fn on_dot_statuses(
         &mut self,
         cx: &mut NodeContext,
-        at: KeyAt,
+        at: OwnedKey,
         from: NodeId,
         reply: Option<MaintenanceReply>,
     ) {
-        let Some(check) = self.under_way.get_mut(&at) else {
+        let Some(check) = self.in_progress.get_mut(&at) else {
             return;
         };
         check.awaited.remove(&from);
@@ -159,14 +159,14 @@ impl MissingValueChecks {
             check.votes.insert(from, vote);
         }
         if check.awaited.is_empty()
-            && let Some(check) = self.under_way.remove(&at)
+            && let Some(check) = self.in_progress.remove(&at)
         {
             self.finish_check(cx, &at, &check);
         }
     }
 
     /// Counts the votes, and deletes or restores the values.
-    fn finish_check(&mut self, cx: &mut NodeContext, at: &KeyAt, check: &MissingValueCheck) {
+    fn finish_check(&mut self, cx: &mut NodeContext, at: &OwnedKey, check: &MissingValueCheck) {
         let (vnode, bucket, key) = at;
         let removal_arrived = cx.replica.unwatch_removals(*vnode, *bucket, key);
         if !cx.is_replica(*vnode) {
@@ -212,14 +212,14 @@ impl MissingValueChecks {
             // of the removal in another way.
             holders.insert(cx.config.me);
             for node in holders {
-                let merge = Merge::new(*vnode, *bucket, key.clone(), removal.clone());
+                let merge = MergeRequest::new(*vnode, *bucket, key.clone(), removal.clone());
                 let merge = ReplicaRequest::Merge(merge);
                 cx.call(node, merge);
             }
         }
         // If the bucket was dropped in the meantime, restore nothing. Its purge may have passed
         // this key already, so nothing would delete the restored value.
-        let may_touch = cx.may_touch(*bucket, vnode.set);
+        let may_touch = cx.may_touch(*bucket, vnode.keyspace);
         if alive.is_empty() || removal_arrived || !may_touch {
             return;
         }

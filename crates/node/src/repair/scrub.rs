@@ -17,20 +17,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_merkle::Range;
-use quorate_protocol::{KeyRecord, Refusal, VnodeId};
-use quorate_storage::Wanted;
+use quorate_protocol::{KeyRecord, Rejection, VnodeId};
+use quorate_storage::PrefetchTarget;
 use rand::Rng as _;
 
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::scheduler::Worker;
-use crate::replica::KeyAt;
+use crate::replica::OwnedKey;
+use crate::replica::merkle::hashes::LeafChange;
 use crate::replica::merkle::sizes::PartitionSize;
-use crate::replica::merkle::sums::LeafChange;
 use crate::replica::rows::disk_order::RecordPage;
 use crate::replica::rows::leaves::{self, Leaf};
-use crate::replica::rows::records::Shape;
+use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, prefetch};
 use crate::replica::units::{SEEK_UNITS, cost_of, value_bytes};
 use crate::time::Time;
@@ -49,21 +49,21 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The state of the scrub.
 #[derive(Debug, Default)]
-pub(crate) struct Scrub {
+pub(crate) struct Scrubber {
     /// When the next vnode is due.
     vnode_at: Time,
     /// The vnode that was begun last.
     last: Option<VnodeId>,
     /// How many vnodes are still to be begun in this round through all vnodes.
     round_left: usize,
-    under_way: Option<Pass>,
+    in_progress: Option<ScrubPass>,
 }
 
 /// The scrub of one vnode.
 #[derive(Debug)]
-struct Pass {
+struct ScrubPass {
     vnode: VnodeId,
-    step: Step,
+    step: ScrubPhase,
     /// When the next slice is due. `None` while it waits in the queue of jobs.
     slice_at: Option<Time>,
     /// The size of the records so far.
@@ -75,7 +75,7 @@ struct Pass {
 }
 
 #[derive(Debug)]
-enum Step {
+enum ScrubPhase {
     /// Adds up the records. The vnode has the sums and the position.
     Records,
     /// Adds up the leaves.
@@ -91,7 +91,7 @@ enum Step {
 }
 
 /// What a slice has done.
-enum Sliced {
+enum SliceOutcome {
     /// It has read this many bytes.
     Read(usize),
     /// The scrub cannot work at the moment.
@@ -99,9 +99,9 @@ enum Sliced {
     Finished,
 }
 
-impl Worker for Scrub {
+impl Worker for Scrubber {
     fn due_at(&self, _: &NodeContext) -> Option<Time> {
-        match &self.under_way {
+        match &self.in_progress {
             Some(pass) => pass.slice_at,
             None => Some(self.vnode_at),
         }
@@ -109,20 +109,20 @@ impl Worker for Scrub {
 
     /// Begins with the next vnode, or queues the next slice.
     fn step(&mut self, cx: &mut NodeContext) {
-        if self.under_way.is_none() {
+        if self.in_progress.is_none() {
             self.begin(cx);
         }
-        if let Some(pass) = &mut self.under_way {
+        if let Some(pass) = &mut self.in_progress {
             pass.slice_at = None;
             let _ = cx.add_job(None, Time(u64::MAX), Job::Scrub);
         }
     }
 }
 
-impl Scrub {
+impl Scrubber {
     /// How many vnodes are not scrubbed yet in this round through all vnodes.
     pub(crate) fn vnodes_left(&self) -> usize {
-        self.round_left + usize::from(self.under_way.is_some())
+        self.round_left + usize::from(self.in_progress.is_some())
     }
 
     fn begin(&mut self, cx: &mut NodeContext) {
@@ -144,9 +144,9 @@ impl Scrub {
         self.last = Some(vnode);
         self.round_left = self.round_left.checked_sub(1).unwrap_or(own.len() - 1);
         cx.replica.begin_scrub(vnode);
-        self.under_way = Some(Pass {
+        self.in_progress = Some(ScrubPass {
             vnode,
-            step: Step::Records,
+            step: ScrubPhase::Records,
             slice_at: None,
             size: PartitionSize::default(),
             has_gap: false,
@@ -155,21 +155,24 @@ impl Scrub {
     }
 
     /// What the next slice reads, if anything.
-    pub(crate) fn wanted(&self, cx: &NodeContext) -> Option<Wanted> {
-        let Pass { vnode, step, .. } = self.under_way.as_ref().filter(|_| !cx.jobs.is_purging())?;
+    pub(crate) fn prefetch_targets(&self, cx: &NodeContext) -> Option<PrefetchTarget> {
+        let ScrubPass { vnode, step, .. } = self
+            .in_progress
+            .as_ref()
+            .filter(|_| !cx.jobs.is_purging())?;
         let (vnode, units) = (*vnode, cx.config.limits.slice_units);
         Some(match step {
-            Step::Records => prefetch::page(
+            ScrubPhase::Records => prefetch::page(
                 vnode,
                 cx.replica.scrub_position(vnode)?,
                 units / RECORD_FACTOR,
             ),
-            Step::Leaves => cx.replica.wanted_for_sums(vnode, units),
-            Step::Lookups { ranges, from } => {
+            ScrubPhase::Leaves => cx.replica.hash_prefetch_targets(vnode, units),
+            ScrubPhase::Lookups { ranges, from } => {
                 let bounds = leaves::in_range(vnode, *ranges.last()?);
-                leaves::wanted_with_records(bounds.resumed_at(from.as_deref()), units)
+                leaves::targets_with_records(bounds.resumed_at(from.as_deref()), units)
             }
-            Step::LostLeaves { from } => prefetch::page(vnode, from, units / RECORD_FACTOR),
+            ScrubPhase::LostLeaves { from } => prefetch::page(vnode, from, units / RECORD_FACTOR),
         })
     }
 
@@ -177,9 +180,9 @@ impl Scrub {
     pub(crate) fn slice(
         &mut self,
         cx: &mut NodeContext,
-        visit: impl FnMut(&mut NodeContext, &KeyAt, &Record),
+        visit: impl FnMut(&mut NodeContext, &OwnedKey, &Record),
     ) {
-        let Some(mut pass) = self.under_way.take() else {
+        let Some(mut pass) = self.in_progress.take() else {
             return;
         };
         let vnode = pass.vnode;
@@ -193,35 +196,35 @@ impl Scrub {
         }
         let sliced = match &pass.step {
             // The leaves of a dropped bucket stay until they are purged, and the sums would differ.
-            _ if cx.jobs.is_purging() => Sliced::Blocked,
-            Step::Records => pass.add_records(cx, visit),
-            Step::Leaves => pass.add_leaves(cx),
-            Step::Lookups { .. } => pass.look_up(cx),
-            Step::LostLeaves { .. } => pass.restore_leaves(cx),
+            _ if cx.jobs.is_purging() => SliceOutcome::Blocked,
+            ScrubPhase::Records => pass.add_records(cx, visit),
+            ScrubPhase::Leaves => pass.add_leaves(cx),
+            ScrubPhase::Lookups { .. } => pass.look_up(cx),
+            ScrubPhase::LostLeaves { .. } => pass.restore_leaves(cx),
         };
         let next = match sliced {
-            Sliced::Read(bytes) => cx.charge_bytes(WorkClass::Scrub, bytes as u64),
-            Sliced::Blocked => cx.now.after(RETRY_AFTER),
-            Sliced::Finished => {
+            SliceOutcome::Read(bytes) => cx.charge_bytes(WorkClass::Scrub, bytes as u64),
+            SliceOutcome::Blocked => cx.now.after(RETRY_AFTER),
+            SliceOutcome::Finished => {
                 cx.replica.finish_scrub(vnode, &pass.size);
                 return cx.emit(Event::VnodeScrubbed);
             }
         };
         pass.slice_at = Some(next);
-        self.under_way = Some(pass);
+        self.in_progress = Some(pass);
     }
 }
 
-impl Pass {
+impl ScrubPass {
     fn add_records(
         &mut self,
         cx: &mut NodeContext,
-        mut visit: impl FnMut(&mut NodeContext, &KeyAt, &Record),
-    ) -> Sliced {
+        mut visit: impl FnMut(&mut NodeContext, &OwnedKey, &Record),
+    ) -> SliceOutcome {
         let vnode = self.vnode;
         let from = cx.replica.scrub_position(vnode).unwrap_or_default();
         let Some(page) = next_page(cx, vnode, from) else {
-            return Sliced::Blocked;
+            return SliceOutcome::Blocked;
         };
         let mut leaves = Vec::with_capacity(page.records.len());
         for KeyRecord {
@@ -234,7 +237,7 @@ impl Pass {
                 cx.replica.mark_corrupt(vnode, bucket, &key);
                 continue;
             };
-            let digest = Shape::of(record).digest();
+            let digest = RecordIndexInfo::of(record).digest();
             if digest.is_some() {
                 leaves.push(LeafChange::new(bucket, &key, None, digest));
                 let bytes = (key.len() + value_bytes(record)) as u64;
@@ -247,18 +250,18 @@ impl Pass {
         }
         self.has_gap |= page.has_gap;
         if page.next.is_none() {
-            self.step = Step::Leaves;
+            self.step = ScrubPhase::Leaves;
         }
         cx.replica.add_scrubbed(vnode, &leaves, page.next);
-        Sliced::Read(page.bytes)
+        SliceOutcome::Read(page.bytes)
     }
 
-    fn add_leaves(&mut self, cx: &mut NodeContext) -> Sliced {
+    fn add_leaves(&mut self, cx: &mut NodeContext) -> SliceOutcome {
         let units = cx.config.limits.slice_units;
-        match cx.replica.load_sums(self.vnode, units) {
-            Ok(true) => return Sliced::Read(units * LEAF_BYTES),
+        match cx.replica.load_hashes(self.vnode, units) {
+            Ok(true) => return SliceOutcome::Read(units * LEAF_BYTES),
             Ok(false) => {}
-            Err(error) if error.is_transient() => return Sliced::Blocked,
+            Err(error) if error.is_transient() => return SliceOutcome::Blocked,
             Err(_) => self.has_gap = true,
         }
         let ranges = match cx.replica.scrub_differences(self.vnode) {
@@ -269,19 +272,19 @@ impl Pass {
             _ => vec![Range::ALL],
         };
         if ranges.is_empty() {
-            return Sliced::Finished;
+            return SliceOutcome::Finished;
         }
-        self.step = Step::Lookups { ranges, from: None };
-        Sliced::Read(0)
+        self.step = ScrubPhase::Lookups { ranges, from: None };
+        SliceOutcome::Read(0)
     }
 
-    fn look_up(&mut self, cx: &mut NodeContext) -> Sliced {
+    fn look_up(&mut self, cx: &mut NodeContext) -> SliceOutcome {
         let vnode = self.vnode;
-        let Step::Lookups { ranges, from } = &mut self.step else {
-            return Sliced::Finished;
+        let ScrubPhase::Lookups { ranges, from } = &mut self.step else {
+            return SliceOutcome::Finished;
         };
         let Some(range) = ranges.last().copied() else {
-            return Sliced::Finished;
+            return SliceOutcome::Finished;
         };
         let bounds = leaves::in_range(vnode, range).resumed_at(from.as_deref());
         let mut units = cx.config.limits.slice_units.max(1);
@@ -289,36 +292,36 @@ impl Pass {
         let mut bytes = 0;
         for row in &page.rows {
             let Ok(cost) = check_leaf(cx, vnode, row) else {
-                return Sliced::Blocked;
+                return SliceOutcome::Blocked;
             };
             *from = Some([row, &[0][..]].concat());
             bytes += LOOKUP_BYTES * cost;
             units = units.saturating_sub(SEEK_UNITS - 1 + cost);
             if units == 0 {
-                return Sliced::Read(bytes);
+                return SliceOutcome::Read(bytes);
             }
         }
         match page.error {
-            Some(error) if error.is_transient() => return Sliced::Blocked,
+            Some(error) if error.is_transient() => return SliceOutcome::Blocked,
             Some(error) if cx.replica.repair_leaf(vnode, &error) => {}
             _ => {
                 ranges.pop();
                 *from = None;
                 if ranges.is_empty() && !self.differing.is_empty() {
-                    self.step = Step::LostLeaves { from: Vec::new() };
+                    self.step = ScrubPhase::LostLeaves { from: Vec::new() };
                 }
             }
         }
-        Sliced::Read(bytes)
+        SliceOutcome::Read(bytes)
     }
 
-    fn restore_leaves(&mut self, cx: &mut NodeContext) -> Sliced {
+    fn restore_leaves(&mut self, cx: &mut NodeContext) -> SliceOutcome {
         let vnode = self.vnode;
-        let Step::LostLeaves { from } = &mut self.step else {
-            return Sliced::Finished;
+        let ScrubPhase::LostLeaves { from } = &mut self.step else {
+            return SliceOutcome::Finished;
         };
         let Some(page) = next_page(cx, vnode, from) else {
-            return Sliced::Blocked;
+            return SliceOutcome::Blocked;
         };
         let mut next = page.next;
         let is_suspect = |one: &&KeyRecord| {
@@ -339,21 +342,21 @@ impl Pass {
                     .correct_leaf(vnode, one.bucket, &one.key, &record)
                     .is_err()
             {
-                return Sliced::Blocked;
+                return SliceOutcome::Blocked;
             }
         }
         match next {
             Some(next) => *from = next,
-            None => return Sliced::Finished,
+            None => return SliceOutcome::Finished,
         }
-        Sliced::Read(page.bytes)
+        SliceOutcome::Read(page.bytes)
     }
 }
 
 /// The records of one slice, from the storage key `from` on. `None` if the disk cannot be read now.
 fn next_page(cx: &NodeContext, vnode: VnodeId, from: &[u8]) -> Option<RecordPage> {
     let units = cx.config.limits.slice_units / RECORD_FACTOR;
-    let is_wanted = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
+    let is_wanted = |bucket| cx.buckets.keyspace_of(bucket) == Some(vnode.keyspace);
     cx.replica
         .record_page(vnode.partition, from, units, is_wanted)
         .ok()
@@ -362,8 +365,8 @@ fn next_page(cx: &NodeContext, vnode: VnodeId, from: &[u8]) -> Option<RecordPage
 /// Compares the leaf in this row with its record. Returns the cost in units.
 ///
 /// # Errors
-/// A refusal, if the disk cannot be read at the moment.
-fn check_leaf(cx: &mut NodeContext, vnode: VnodeId, row: &Bytes) -> Result<usize, Refusal> {
+/// A rejection, if the disk cannot be read at the moment.
+fn check_leaf(cx: &mut NodeContext, vnode: VnodeId, row: &Bytes) -> Result<usize, Rejection> {
     let Some(KeyRef { bucket, key, .. }) = Leaf::parse(row).map(|leaf| leaf.at) else {
         return Ok(1);
     };
@@ -373,7 +376,7 @@ fn check_leaf(cx: &mut NodeContext, vnode: VnodeId, row: &Bytes) -> Result<usize
     match cx.replica.load_record(vnode, bucket, key) {
         // The leaf says that the record has live values, so they were lost. But in a dropped
         // bucket, a purge that has failed may have left the leaf. The next arm deletes it.
-        Ok(record) if record.live().is_empty() && !cx.buckets.is_over(bucket, vnode.set) => {
+        Ok(record) if record.live().is_empty() && !cx.buckets.is_over(bucket, vnode.keyspace) => {
             cx.replica.mark_corrupt(vnode, bucket, &row.slice_ref(key));
             Ok(1)
         }
@@ -382,7 +385,7 @@ fn check_leaf(cx: &mut NodeContext, vnode: VnodeId, row: &Bytes) -> Result<usize
             Ok(cost_of(&record))
         }
         // `load_record` has marked the key as corrupt.
-        Err(Refusal::Corrupt(_)) => Ok(1),
-        Err(refusal) => Err(refusal),
+        Err(Rejection::Corrupt(_)) => Ok(1),
+        Err(rejection) => Err(rejection),
     }
 }

@@ -3,14 +3,14 @@
 //! *Invariant:* a vote is sent only when the row and the merges on which it is based are synced.
 
 use quorate_protocol::{
-    AcceptorRow, Ballot, Merge, Phase, Proposal, Refusal, ReplicaReply, VnodeId, Vote,
+    AcceptorRow, Ballot, MergeRequest, Phase, Proposal, Rejection, ReplicaReply, VnodeId, Vote,
 };
 use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
 use crate::replica::Replica;
-use crate::replica::durability::Due;
+use crate::replica::durability::CommitBarrier;
 use crate::replica::rows::meta;
-use crate::replica::write::merge::Source;
+use crate::replica::write::merge::MergeSource;
 
 /// A log is stalled after so many calls of [`Replica::stalled_logs`] without a vote.
 const STALLED_AFTER_CHECKS: u32 = 5;
@@ -25,7 +25,7 @@ pub(crate) const SMALL_LOG_BYTES_MAX: u32 = 16 << 10;
 pub(super) struct Acceptor {
     row: AcceptorRow,
     /// The last commit for which votes must wait.
-    due: Option<Due>,
+    due: Option<CommitBarrier>,
     checks_since_vote: u32,
     checks_since_proposal: u32,
 }
@@ -81,7 +81,7 @@ impl<W> Replica<W> {
 
     /// Votes, and commits the changed row. The caller merges the chosen entries of an `Accept`
     /// first. It passes the vote to [`Replica::reply_when_vote_synced`].
-    pub(crate) fn vote(&mut self, vnode: VnodeId, phase: &Phase) -> Result<Vote, Refusal> {
+    pub(crate) fn vote(&mut self, vnode: VnodeId, phase: &Phase) -> Result<Vote, Rejection> {
         self.check_disk()?;
         let acceptor = self.acceptors.entry(vnode).or_default();
         acceptor.checks_since_vote = 0;
@@ -115,7 +115,7 @@ impl<W> Replica<W> {
         &mut self,
         vnode: VnodeId,
         theirs: &AcceptorRow,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.check_disk()?;
         self.raise_row(vnode, theirs.promised, &theirs.accepted);
         Ok(())
@@ -137,7 +137,7 @@ impl<W> Replica<W> {
         meta::put_acceptor_row(vnode, row, &mut batch);
         if is_new {
             self.commit_numbered(batch, DurabilityLevel::Synced);
-            let due = self.last_due(DurabilityLevel::Synced);
+            let due = self.last_barrier(DurabilityLevel::Synced);
             self.acceptors.entry(vnode).or_default().due = Some(due);
         } else {
             // A truncation needs no sync, because the longer log is valid too.
@@ -145,9 +145,9 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Merges chosen deltas into the records. Neither a full nor a slow disk refuses them.
-    pub(crate) fn merge_chosen(&mut self, entry: &Merge) -> Result<(), Refusal> {
-        let due = self.merge_from(entry, Source::Chosen)?;
+    /// Merges chosen deltas into the records. Neither a full nor a slow disk rejects them.
+    pub(crate) fn merge_chosen(&mut self, entry: &MergeRequest) -> Result<(), Rejection> {
+        let due = self.merge_from(entry, MergeSource::Chosen)?;
         self.acceptors.entry(entry.vnode).or_default().due = Some(due);
         Ok(())
     }

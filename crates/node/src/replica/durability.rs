@@ -6,7 +6,7 @@
 //! acknowledged.
 //!
 //! *Invariant:* backpressure bounds the data that waits for the disk. While it exceeds the limit,
-//! [`Replica::check_backlog`] refuses all writes of clients and of other replicas, and jobs and the
+//! [`Replica::check_backlog`] rejects all writes of clients and of other replicas, and jobs and the
 //! deletion of expired values pause. Everything else goes on, because it is small and rare, such as
 //! the bucket table, or waits for the disk itself, such as tombstone garbage collection.
 
@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::{BucketId, Refusal, ReplicaReply};
-use quorate_storage::{Batch, CommitSeq, DurabilityLevel, DurableUpTo};
+use quorate_protocol::{BucketId, Rejection, ReplicaReply};
+use quorate_storage::{Batch, CommitSeq, DurabilityLevel, DurableWatermark};
 
 use crate::replica::Replica;
 use crate::small_map::SmallMap;
@@ -24,7 +24,7 @@ use crate::time::Time;
 /// When a request may be acknowledged: as soon as this commit is written or synced, depending on
 /// `level`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Due {
+pub(crate) struct CommitBarrier {
     seq: CommitSeq,
     level: DurabilityLevel,
 }
@@ -37,9 +37,9 @@ pub(super) struct CommitTracker<W> {
     /// The last commit that has requested a sync.
     last_to_sync: CommitSeq,
     /// For each input whose commits wait for the disk: how far the disk must come, and its time.
-    stamps: VecDeque<(DurableUpTo, Time)>,
+    stamps: VecDeque<(DurableWatermark, Time)>,
     /// The last commits that the disk has written and synced.
-    durable_up_to: DurableUpTo,
+    durable_up_to: DurableWatermark,
     /// The requests to acknowledge when a commit is written or synced.
     acks_when_written: VecDeque<(CommitSeq, W)>,
     acks_when_synced: VecDeque<(CommitSeq, W)>,
@@ -62,7 +62,7 @@ pub(super) struct CommitTracker<W> {
     backlog: VecDeque<(CommitSeq, usize)>,
     /// The sum of these sizes.
     backlog_bytes: usize,
-    /// The size of the backlog from which on writes are refused, in bytes.
+    /// The size of the backlog from which on writes are rejected, in bytes.
     backlog_bytes_max: usize,
     /// Why the disk has failed. Once this is set, the replica acknowledges nothing more.
     disk_failure: Option<String>,
@@ -74,7 +74,7 @@ impl<W> CommitTracker<W> {
             last: CommitSeq(0),
             last_to_sync: CommitSeq(0),
             stamps: VecDeque::new(),
-            durable_up_to: DurableUpTo::default(),
+            durable_up_to: DurableWatermark::default(),
             acks_when_written: VecDeque::new(),
             acks_when_synced: VecDeque::new(),
             unwritten: BTreeMap::new(),
@@ -97,7 +97,7 @@ impl<W> CommitTracker<W> {
     }
 
     /// The commit for which reads in a generation of a bucket have to wait, if there is one.
-    pub(super) fn generation_due(&self, id: BucketId) -> Option<CommitSeq> {
+    pub(super) fn generation_barrier(&self, id: BucketId) -> Option<CommitSeq> {
         let seq = self.new_generations.get(&id).copied();
         seq.filter(|at| *at > self.durable_up_to.written)
     }
@@ -113,27 +113,31 @@ impl<W> CommitTracker<W> {
         let Some(seq) = seq else {
             return Some((waiter, reply));
         };
-        if let Err(refusal) = self.check_disk() {
+        if let Err(rejection) = self.check_disk() {
             // The commit will never be durable.
-            return Some((waiter, ReplicaReply::Refused(refusal)));
+            return Some((waiter, ReplicaReply::Rejected(rejection)));
         }
         let replies = self.replies_when_written.entry(seq).or_default();
         replies.push((waiter, reply));
         None
     }
 
-    fn has_reached(&self, goal: DurableUpTo) -> bool {
+    fn has_reached(&self, goal: DurableWatermark) -> bool {
         self.durable_up_to.written >= goal.written && self.durable_up_to.synced >= goal.synced
     }
 
-    fn check_disk(&self) -> Result<(), Refusal> {
+    fn check_disk(&self) -> Result<(), Rejection> {
         match &self.disk_failure {
-            Some(reason) => Err(Refusal::DiskFailed(reason.clone())),
+            Some(reason) => Err(Rejection::DiskFailed(reason.clone())),
             None => Ok(()),
         }
     }
 
-    fn advance(&mut self, durable_up_to: DurableUpTo, mut tell: impl FnMut(W, ReplicaReply)) {
+    fn advance(
+        &mut self,
+        durable_up_to: DurableWatermark,
+        mut notify: impl FnMut(W, ReplicaReply),
+    ) {
         let before = std::mem::replace(&mut self.durable_up_to, durable_up_to);
         debug_assert!(
             before.written <= durable_up_to.written && before.synced <= durable_up_to.synced,
@@ -153,10 +157,10 @@ impl<W> CommitTracker<W> {
             pop_up_to(&mut self.acks_when_written, durable_up_to.written)
         {
             let synced = seq <= durable_up_to.synced;
-            tell(waiter, ReplicaReply::Merged { synced });
+            notify(waiter, ReplicaReply::Merged { synced });
         }
         while let Some((_, waiter)) = pop_up_to(&mut self.acks_when_synced, durable_up_to.synced) {
-            tell(waiter, ReplicaReply::Merged { synced: true });
+            notify(waiter, ReplicaReply::Merged { synced: true });
         }
         while let Some((seq, row)) = pop_up_to(&mut self.rows, durable_up_to.written) {
             if self.unwritten.get(&row) == Some(&seq) {
@@ -168,7 +172,7 @@ impl<W> CommitTracker<W> {
                 break;
             }
             for (waiter, reply) in replies.remove() {
-                tell(waiter, reply);
+                notify(waiter, reply);
             }
         }
         while let Some(replies) = self.replies_when_synced.first_entry() {
@@ -176,7 +180,7 @@ impl<W> CommitTracker<W> {
                 break;
             }
             for (waiter, reply) in replies.remove() {
-                tell(waiter, reply);
+                notify(waiter, reply);
             }
         }
     }
@@ -185,7 +189,7 @@ impl<W> CommitTracker<W> {
 /// Commits.
 impl<W> Replica<W> {
     /// Commits data that belongs to no vnode.
-    pub(super) fn commit(&mut self, batch: Batch) -> Result<(), Refusal> {
+    pub(super) fn commit(&mut self, batch: Batch) -> Result<(), Rejection> {
         self.check_disk()?;
         self.commit_unchecked(batch, DurabilityLevel::Written);
         Ok(())
@@ -193,7 +197,7 @@ impl<W> Replica<W> {
 
     /// Commits data that belongs to no vnode, and has it synced. Returns the sequence number of the
     /// commit.
-    pub(super) fn commit_synced(&mut self, batch: Batch) -> Result<CommitSeq, Refusal> {
+    pub(super) fn commit_synced(&mut self, batch: Batch) -> Result<CommitSeq, Rejection> {
         self.check_disk()?;
         Ok(self.commit_unchecked(batch, DurabilityLevel::Synced))
     }
@@ -220,15 +224,15 @@ impl<W> Replica<W> {
 
     /// Requests a sync of everything that was committed so far. Pass the result to
     /// [`Replica::wait_for`] to learn when it is done.
-    pub(crate) fn sync(&mut self) -> Result<Due, Refusal> {
+    pub(crate) fn sync(&mut self) -> Result<CommitBarrier, Rejection> {
         self.check_disk()?;
         self.request_sync();
-        Ok(self.last_due(DurabilityLevel::Synced))
+        Ok(self.last_barrier(DurabilityLevel::Synced))
     }
 
     /// Requests a sync even if everything is synced already. Returns a commit that follows all
     /// earlier ones.
-    pub(crate) fn force_sync(&mut self) -> Result<CommitSeq, Refusal> {
+    pub(crate) fn force_sync(&mut self) -> Result<CommitSeq, Rejection> {
         self.commit_synced(Batch::new())
     }
 
@@ -247,19 +251,19 @@ impl<W> Replica<W> {
         self.commits.disk_failure.as_deref()
     }
 
-    /// Refuses if the disk has failed.
-    pub(super) fn check_disk(&self) -> Result<(), Refusal> {
+    /// Rejects if the disk has failed.
+    pub(super) fn check_disk(&self) -> Result<(), Rejection> {
         self.commits.check_disk()
     }
 
-    /// Refuses if too much data waits for the disk. Call this before anything is changed. Otherwise
+    /// Rejects if too much data waits for the disk. Call this before anything is changed. Otherwise
     /// the memory of a node with a slow disk would grow without limit, because clients and other
     /// nodes need not wait for it.
-    pub(crate) fn check_backlog(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_backlog(&self) -> Result<(), Rejection> {
         if self.commits.backlog_bytes < self.commits.backlog_bytes_max {
             Ok(())
         } else {
-            Err(Refusal::Overloaded)
+            Err(Rejection::Overloaded)
         }
     }
 
@@ -271,7 +275,7 @@ impl<W> Replica<W> {
     /// Notes the time of the commits since the last call.
     pub(crate) fn stamp_commits(&mut self, now: Time) {
         let commits = &mut self.commits;
-        let goal = DurableUpTo {
+        let goal = DurableWatermark {
             written: commits.last,
             synced: commits.last_to_sync,
         };
@@ -302,9 +306,9 @@ impl<W> Replica<W> {
     }
 
     /// The condition that everything committed so far is written or synced, depending on `level`.
-    pub(super) fn last_due(&self, level: DurabilityLevel) -> Due {
+    pub(super) fn last_barrier(&self, level: DurabilityLevel) -> CommitBarrier {
         let seq = self.commits.last;
-        Due { seq, level }
+        CommitBarrier { seq, level }
     }
 
     /// Notes that the last commit has changed a row. Reads of the row wait until that commit is
@@ -319,7 +323,7 @@ impl<W> Replica<W> {
     /// Reads in this generation wait until that commit is written. Otherwise, a client could read
     /// that the new generation is empty, and after a crash see data of the previous one. If
     /// `is_stored` is false, the entry was not committed because the disk has failed. Then these
-    /// reads are refused.
+    /// reads are rejected.
     pub(crate) fn generation_began(&mut self, id: BucketId, is_stored: bool) {
         let written = self.commits.durable_up_to.written;
         self.commits.new_generations.retain(|_, seq| *seq > written);
@@ -328,18 +332,18 @@ impl<W> Replica<W> {
         self.commits.new_generations.insert(id, seq);
     }
 
-    /// Records how far the disk has come. Calls `tell` for each reply that can be sent now.
+    /// Records how far the disk has come. Calls `notify` for each reply that can be sent now.
     pub(crate) fn advance(
         &mut self,
-        durable_up_to: DurableUpTo,
-        tell: impl FnMut(W, ReplicaReply),
+        durable_up_to: DurableWatermark,
+        notify: impl FnMut(W, ReplicaReply),
     ) {
         if self.disk_failure().is_some() {
             return;
         }
         self.storage.advance(durable_up_to);
         self.rollback.advance(durable_up_to.written);
-        self.commits.advance(durable_up_to, tell);
+        self.commits.advance(durable_up_to, notify);
     }
 
     /// Notes that the disk has failed. From now on, nothing is acknowledged. Returns all requests
@@ -365,7 +369,7 @@ impl<W> Replica<W> {
     /// Holds back an acknowledgement until `due` is reached. [`Replica::advance`] then passes it
     /// on. If `due` is already reached, this returns `waiter` at once, and whether the commit is
     /// synced.
-    pub(crate) fn wait_for(&mut self, due: Due, waiter: W) -> Option<(W, bool)> {
+    pub(crate) fn wait_for(&mut self, due: CommitBarrier, waiter: W) -> Option<(W, bool)> {
         let synced = self.is_synced(due.seq);
         match due.level {
             _ if synced => Some((waiter, true)),
@@ -394,7 +398,7 @@ impl<W> Replica<W> {
         waiter: W,
     ) -> Option<(W, ReplicaReply)> {
         let unwritten = self.commits.unwritten(at);
-        let seq = unwritten.max(self.commits.generation_due(bucket));
+        let seq = unwritten.max(self.commits.generation_barrier(bucket));
         self.commits.reply_when_written(seq, reply, waiter)
     }
 
@@ -426,7 +430,7 @@ impl<W> Replica<W> {
     /// sync.
     pub(super) fn reply_when_synced(
         &mut self,
-        due: Due,
+        due: CommitBarrier,
         reply: ReplicaReply,
         waiter: W,
     ) -> Option<(W, ReplicaReply)> {
@@ -478,7 +482,7 @@ impl<W> Replica<W> {
                 replies.or_default().push((waiter, reply));
                 None
             }
-            Err(refusal) => Some((waiter, ReplicaReply::Refused(refusal))),
+            Err(rejection) => Some((waiter, ReplicaReply::Rejected(rejection))),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Storage engine operations that access no rows: submission, memory accounting and disk space.
 
 use bytes::Bytes;
-use quorate_storage::{CommitEvent, CommitSeq, DiskSpace, Level, Storage, StorageError};
+use quorate_storage::{CommitEvent, CommitSeq, DiskSpace, FeatureLevel, Storage, StorageError};
 
 use crate::replica::Replica;
 
@@ -11,9 +11,9 @@ impl<W> Replica<W> {
         self.storage.submit()
     }
 
-    /// See [`Storage::mark_level`].
-    pub(crate) fn mark_level(&mut self, level: Level) -> Result<(), StorageError> {
-        self.storage.mark_level(level)
+    /// See [`Storage::mark_feature_level`].
+    pub(crate) fn mark_feature_level(&mut self, level: FeatureLevel) -> Result<(), StorageError> {
+        self.storage.mark_feature_level(level)
     }
 
     /// The memory held by large values that were read and are still in use, in bytes.
@@ -32,9 +32,9 @@ impl<W> Replica<W> {
     }
 
     /// Compacts away the data that the commits up to `seq` have deleted, in the background. Poll
-    /// this until it returns true. See [`Storage::erase_deleted`].
-    pub(crate) fn erase_deleted(&self, seq: CommitSeq) -> bool {
-        self.storage.erase_deleted(seq)
+    /// this until it returns true. See [`Storage::purge_deleted_data`].
+    pub(crate) fn purge_deleted_data(&self, seq: CommitSeq) -> bool {
+        self.storage.purge_deleted_data(seq)
     }
 
     /// Lends the engine to the driver, read-only. Only [`Node::storage`](crate::Node::storage) may

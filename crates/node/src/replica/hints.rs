@@ -8,24 +8,24 @@
 //! *Invariant:* an acknowledged hint is deleted only when its target has it on disk, or when its
 //! incarnation (generation) of the bucket is discarded. If the target is no longer a replica of the
 //! key, another replica takes its place. So it does for an unreachable target, if this node's
-//! region has left the replica set.
+//! region has left the keyspace.
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_protocol::{BucketId, Merge, Read, Refusal, ReplicaReply, VnodeId};
+use quorate_protocol::{BucketId, MergeRequest, ReadRequest, Rejection, ReplicaReply, VnodeId};
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
 use crate::replica::Replica;
 use crate::replica::dots::VnodeDots;
 use crate::replica::dots::generator::Role;
-use crate::replica::durability::{Due, level_of};
-use crate::replica::rows::hints::{self, Held, Hint, HintKey};
+use crate::replica::durability::{CommitBarrier, level_of};
+use crate::replica::rows::hints::{self, Hint, HintKey, HintUsage};
 use crate::replica::rows::{KeyRef, decode, unreadable};
-use crate::replica::vnode::LoadedDots;
-use crate::replica::write::extensions::Unwritten;
+use crate::replica::vnode::DotsLoadState;
+use crate::replica::write::extensions::LocalWriteError;
 use crate::replica::write::merge::decode_changes;
-use crate::replica::write::{VnodeWrite, Written};
+use crate::replica::write::{VnodeWrite, WriteResult};
 use crate::small_map::SmallMap;
 
 /// The hints for all targets together may take this many times the limit for one target.
@@ -34,7 +34,7 @@ const FULL_TARGETS_MAX: u64 = 4;
 impl<W> Replica<W> {
     /// Loads the number and size of the hints for each target.
     pub(crate) fn load_hints(&mut self) -> Result<(), StorageError> {
-        self.hints = hints::load_held(self.storage())?;
+        self.hints = hints::load_usage(self.storage())?;
         Ok(())
     }
 
@@ -45,7 +45,7 @@ impl<W> Replica<W> {
     }
 
     /// The number and size of the hints for each target.
-    pub(crate) fn held(&self) -> &SmallMap<NodeId, Held> {
+    pub(crate) fn held(&self) -> &SmallMap<NodeId, HintUsage> {
         &self.hints
     }
 
@@ -53,13 +53,14 @@ impl<W> Replica<W> {
     /// [`Replica::wait_for`] before acknowledging the hints.
     ///
     /// # Errors
-    /// A refusal, if there is no room for the hints or the disk has failed. Then nothing is stored.
+    /// A rejection, if there is no room for the hints or the disk has failed. Then nothing is
+    /// stored.
     pub(crate) fn store_hint(
         &mut self,
         target: NodeId,
-        merge: &Merge,
+        merge: &MergeRequest,
         limit: u64,
-    ) -> Result<Due, Refusal> {
+    ) -> Result<CommitBarrier, Rejection> {
         let incoming = decode_changes(merge)?;
         let keys = merge.changes.iter().map(|c| (c.bucket, &c.key));
         let (mut batch, mut rows) = (Batch::new(), Vec::new());
@@ -70,7 +71,7 @@ impl<W> Replica<W> {
 
     /// Applies a client's write that no primary can coordinate. This node is a fallback, but
     /// creates the dots with a vnode of its own (rule R9). It stores the change as a hint for each
-    /// of `targets`. Without targets, it stores nothing and returns no [`Due`].
+    /// of `targets`. Without targets, it stores nothing and returns no [`CommitBarrier`].
     ///
     /// `all` are the targets of all hints on this node. The write sees the values of the key in
     /// these hints. A put without a context replaces them.
@@ -83,28 +84,28 @@ impl<W> Replica<W> {
         targets: &[NodeId],
         all: &[NodeId],
         limit: u64,
-    ) -> Result<(Option<Due>, Vec<Written>), Unwritten> {
+    ) -> Result<(Option<CommitBarrier>, Vec<WriteResult>), LocalWriteError> {
         self.check_backlog()?;
         let records =
             write.load(|key| self.hinted_record(write.vnode, key.bucket, &key.key, all))?;
         if self.dots(write.vnode).is_none() {
             let dots = VnodeDots::load(&*self.storage, write.vnode).map_err(|e| unreadable(&e))?;
-            self.vnode_state(write.vnode).dots = LoadedDots::Loaded(Box::new(dots));
+            self.vnode_state(write.vnode).dots = DotsLoadState::Loaded(Box::new(dots));
         }
         let made = self.changes(write, &records, Role::Fallback)?;
         let (mut batch, mut rows) = (Batch::new(), Vec::new());
-        let (mut kept, mut refused) = (0, None);
+        let (mut kept, mut rejected) = (0, None);
         for target in targets {
             let keys = write.keys.iter().map(|key| (key.bucket, &key.key));
             let changes = keys.zip(made.iter().map(|change| &change.record));
             match self.merge_into_hints(*target, write.vnode, changes, limit, &mut batch, &mut rows)
             {
                 Ok(()) => kept += 1,
-                Err(refusal) => refused = Some(refusal),
+                Err(rejection) => rejected = Some(rejection),
             }
         }
-        if let Some(refusal) = refused.filter(|_| kept == 0) {
-            return Err(refusal.into());
+        if let Some(rejection) = rejected.filter(|_| kept == 0) {
+            return Err(rejection.into());
         }
         if kept == 0
             && let Some(dots) = self.dots_mut(write.vnode)
@@ -117,7 +118,7 @@ impl<W> Replica<W> {
         let made = write.keys.iter().zip(made).zip(records);
         let written = made.map(|((key, change), mut record)| {
             record.merge(&change.record);
-            Written::new(key, change, record)
+            WriteResult::new(key, change, record)
         });
         Ok((due, written.collect()))
     }
@@ -126,14 +127,14 @@ impl<W> Replica<W> {
     /// [`Replica::reply_to_read`].
     pub(crate) fn reply_to_hint_read(
         &mut self,
-        read: &Read,
+        read: &ReadRequest,
         targets: &[NodeId],
         waiter: W,
     ) -> Option<(W, ReplicaReply)> {
         let reply = match self.hinted_record(read.vnode, read.bucket, &read.key, targets) {
             Ok(record) if record.is_empty() => ReplicaReply::Record(Bytes::new()),
             Ok(record) => ReplicaReply::Record(record.encode()),
-            Err(refusal) => ReplicaReply::Refused(refusal),
+            Err(rejection) => ReplicaReply::Rejected(rejection),
         };
         let at = KeyRef::new(read.vnode, read.bucket, &read.key);
         let unwritten = targets
@@ -141,7 +142,7 @@ impl<W> Replica<W> {
             .filter_map(|target| self.commits.unwritten(&hints::row_of(*target, at)));
         let seq = unwritten
             .max()
-            .max(self.commits.generation_due(read.bucket));
+            .max(self.commits.generation_barrier(read.bucket));
         self.commits.reply_when_written(seq, reply, waiter)
     }
 
@@ -152,7 +153,7 @@ impl<W> Replica<W> {
         bucket: BucketId,
         key: &[u8],
         targets: &[NodeId],
-    ) -> Result<Record, Refusal> {
+    ) -> Result<Record, Rejection> {
         let mut all = Record::new();
         for target in targets {
             let row = hints::row_of(*target, KeyRef::new(vnode, bucket, key));
@@ -178,8 +179,12 @@ impl<W> Replica<W> {
     /// stays. Returns whether the hint was deleted.
     ///
     /// # Errors
-    /// A refusal, if the disk has failed or cannot be read. The hint stays.
-    pub(crate) fn drop_hint(&mut self, row: &Bytes, only: Option<&Bytes>) -> Result<bool, Refusal> {
+    /// A rejection, if the disk has failed or cannot be read. The hint stays.
+    pub(crate) fn drop_hint(
+        &mut self,
+        row: &Bytes,
+        only: Option<&Bytes>,
+    ) -> Result<bool, Rejection> {
         self.check_disk()?;
         let Some(stored) = hints::get(self.storage(), row)? else {
             return Ok(false);
@@ -206,7 +211,7 @@ impl<W> Replica<W> {
         let size = (row.len() + record) as u64;
         held.count = held.count.checked_sub(1).expect("every hint is counted");
         held.bytes = held.bytes.checked_sub(size).expect("every hint is counted");
-        hints::put_held(target, *held, batch);
+        hints::put_usage(target, *held, batch);
         if held.count == 0 {
             self.hints.remove(&target);
         }
@@ -215,7 +220,7 @@ impl<W> Replica<W> {
     /// Merges changes into the hints for a target. Adds the rows that have changed to `rows`.
     ///
     /// # Errors
-    /// A refusal. Then none of the changes is in `batch`.
+    /// A rejection. Then none of the changes is in `batch`.
     fn merge_into_hints<'a>(
         &mut self,
         target: NodeId,
@@ -224,7 +229,7 @@ impl<W> Replica<W> {
         limit: u64,
         batch: &mut Batch,
         rows: &mut Vec<Bytes>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let held = self.hints.get(&target).copied();
         let (mut merged, mut changed) = (Batch::new(), Vec::new());
         for ((bucket, key), incoming) in changes {
@@ -235,12 +240,12 @@ impl<W> Replica<W> {
                     changed.push(row);
                     self.notifications.note(bucket, key);
                 }
-                Err(refusal) => {
+                Err(rejection) => {
                     match held {
                         Some(held) => self.hints.insert(target, held),
                         None => self.hints.remove(&target),
                     };
-                    return Err(refusal);
+                    return Err(rejection);
                 }
             }
         }
@@ -257,14 +262,14 @@ impl<W> Replica<W> {
         incoming: &Record,
         limit: u64,
         batch: &mut Batch,
-    ) -> Result<Option<Bytes>, Refusal> {
+    ) -> Result<Option<Bytes>, Rejection> {
         self.check_disk()?;
         let stored = hints::get(self.storage(), &row)?;
         let mut record = decode(&stored.clone().unwrap_or_default())?;
         if record.merge(incoming).is_none() {
             return Ok(None);
         }
-        self.check_room()?;
+        self.check_space()?;
         let encoded = record.encode();
         let before = stored.map_or(0, |stored| row.len() + stored.len()) as u64;
         let after = (row.len() + encoded.len()) as u64;
@@ -277,13 +282,13 @@ impl<W> Replica<W> {
                 .saturating_sub(of_others),
         );
         if bytes > limit && after > before {
-            return Err(Refusal::HintsFull {
+            return Err(Rejection::HintsFull {
                 held: held.bytes,
                 limit,
             });
         }
         let count = held.count + u64::from(before == 0);
-        let held = Held { count, bytes };
+        let held = HintUsage { count, bytes };
         self.hints.insert(target, held);
         let hint = Hint {
             row: row.clone(),
@@ -293,7 +298,7 @@ impl<W> Replica<W> {
         Ok(Some(row))
     }
 
-    fn commit_hints(&mut self, batch: Batch, rows: Vec<Bytes>, durable: bool) -> Due {
+    fn commit_hints(&mut self, batch: Batch, rows: Vec<Bytes>, durable: bool) -> CommitBarrier {
         let level = level_of(durable);
         // Even if nothing changed, sync if that is required, because a hint that was already here
         // may not be on disk yet.
@@ -303,6 +308,6 @@ impl<W> Replica<W> {
                 self.note_unwritten(row);
             }
         }
-        self.last_due(level)
+        self.last_barrier(level)
     }
 }

@@ -1,7 +1,7 @@
 //! Startup: reads the node's metadata, and then loads the replica.
 
 use quorate_protocol::{BucketEntry, LiveLayouts, Promise};
-use quorate_storage::{Level, Storage, StorageError};
+use quorate_storage::{FeatureLevel, Storage, StorageError};
 use rand_chacha::ChaCha12Rng;
 
 use crate::config::Limits;
@@ -24,9 +24,9 @@ impl ReplicaLoader {
         meta::layouts(&*self.storage)
     }
 
-    /// See [`Storage::mark_level`].
-    pub(crate) fn mark_level(&mut self, level: Level) -> Result<(), StorageError> {
-        self.storage.mark_level(level)
+    /// See [`Storage::mark_feature_level`].
+    pub(crate) fn mark_feature_level(&mut self, level: FeatureLevel) -> Result<(), StorageError> {
+        self.storage.mark_feature_level(level)
     }
 
     /// The entries of the bucket table.

@@ -6,46 +6,52 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{BucketEntry, BucketId, LiveLayouts, PastLayout, Promise, Refusal};
-use quorate_ring::{NodeId, ReplicaSetId};
+use quorate_protocol::{
+    BucketEntry, BucketId, LayoutHistoryEntry, LiveLayouts, Promise, Rejection,
+};
+use quorate_ring::{KeyspaceId, NodeId};
 use quorate_storage::{Batch, CommitSeq, DurabilityLevel, StorageError};
 
 use crate::replica::Replica;
 use crate::replica::rows::meta;
 
-pub(crate) use crate::replica::rows::meta::{LifecycleRow, Origin};
+pub(crate) use crate::replica::rows::meta::{DataDirOrigin, LifecycleRow};
 
-/// A change to the erasure marker of a replica set (rule A11).
+/// A change to the purge marker of a keyspace (rule A11).
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum ErasureChange {
-    Start(ReplicaSetId),
-    Cancel(ReplicaSetId),
+pub(crate) enum KeyspacePurgeChange {
+    Start(KeyspaceId),
+    Cancel(KeyspaceId),
 }
 
 /// A change to the stored layout history.
 #[derive(Debug)]
 pub(crate) struct LayoutHistoryUpdate {
-    pub(crate) added: Vec<PastLayout>,
+    pub(crate) added: Vec<LayoutHistoryEntry>,
     /// The version that falls out of the retention window.
     pub(crate) evicted_version: Option<u64>,
 }
 
 /// Layouts.
 impl<W> Replica<W> {
-    /// Stores new layouts with their erasure markers, and requests a sync. `retires` says whether
-    /// they retire a layout.
+    /// Stores new layouts with their keyspace purge markers, and requests a sync. `retires` says
+    /// whether they retire a layout.
     pub(crate) fn store_layouts(
         &mut self,
         layouts: &LiveLayouts,
-        erasures: &[ErasureChange],
+        keyspace_purges: &[KeyspacePurgeChange],
         retires: bool,
-    ) -> Result<CommitSeq, Refusal> {
+    ) -> Result<CommitSeq, Rejection> {
         let mut batch = Batch::new();
         meta::put_layouts(layouts, &mut batch);
-        for change in erasures {
+        for change in keyspace_purges {
             match *change {
-                ErasureChange::Start(set) => meta::put_erasure(set, &mut batch),
-                ErasureChange::Cancel(set) => meta::delete_erasure(set, &mut batch),
+                KeyspacePurgeChange::Start(keyspace) => {
+                    meta::put_keyspace_purge(keyspace, &mut batch)
+                }
+                KeyspacePurgeChange::Cancel(keyspace) => {
+                    meta::delete_keyspace_purge(keyspace, &mut batch)
+                }
             }
         }
         // The witnesses of a retired layout get no more reports. The number of this commit tells
@@ -59,7 +65,7 @@ impl<W> Replica<W> {
     }
 
     /// Stores this node's Paxos acceptor state for the next layout, and requests a sync.
-    pub(crate) fn store_layout_promise(&mut self, promise: &Promise) -> Result<(), Refusal> {
+    pub(crate) fn store_layout_promise(&mut self, promise: &Promise) -> Result<(), Rejection> {
         let mut batch = Batch::new();
         meta::put_promise(promise, &mut batch);
         self.commit_synced(batch).map(drop)
@@ -69,7 +75,7 @@ impl<W> Replica<W> {
     pub(crate) fn record_chosen_layouts(
         &mut self,
         history: &LayoutHistoryUpdate,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let mut batch = Batch::new();
         meta::delete_promise(&mut batch);
         for layout in &history.added {
@@ -82,7 +88,7 @@ impl<W> Replica<W> {
     }
 
     /// The layouts that this node has used, oldest first.
-    pub(crate) fn layout_history(&self) -> Result<Vec<PastLayout>, StorageError> {
+    pub(crate) fn layout_history(&self) -> Result<Vec<LayoutHistoryEntry>, StorageError> {
         meta::past_layouts(self.storage())
     }
 
@@ -90,15 +96,15 @@ impl<W> Replica<W> {
         meta::has_past_layout(self.storage(), version)
     }
 
-    /// The replica sets that have an erasure marker.
-    pub(crate) fn pending_erasures(&self) -> Result<Vec<ReplicaSetId>, StorageError> {
-        meta::erasures(self.storage())
+    /// The keyspaces that have a purge marker.
+    pub(crate) fn pending_keyspace_purges(&self) -> Result<Vec<KeyspaceId>, StorageError> {
+        meta::keyspace_purges(self.storage())
     }
 
-    /// Deletes the erasure marker of a replica set.
-    pub(crate) fn finish_erasure(&mut self, set: ReplicaSetId) -> Result<(), Refusal> {
+    /// Deletes the purge marker of a keyspace.
+    pub(crate) fn finish_keyspace_purge(&mut self, keyspace: KeyspaceId) -> Result<(), Rejection> {
         let mut batch = Batch::new();
-        meta::delete_erasure(set, &mut batch);
+        meta::delete_keyspace_purge(keyspace, &mut batch);
         self.commit(batch)
     }
 }
@@ -111,7 +117,7 @@ impl<W> Replica<W> {
         &mut self,
         entry: &BucketEntry,
         dropped_before: Option<BucketId>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let mut batch = Batch::new();
         meta::put_bucket(entry, &mut batch);
         if let Some(id) = dropped_before {
@@ -145,7 +151,7 @@ impl<W> Replica<W> {
         &mut self,
         peer: NodeId,
         directory: u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let mut batch = Batch::new();
         meta::put_first_directory(peer, directory, &mut batch);
         self.commit(batch)
@@ -157,7 +163,10 @@ impl<W> Replica<W> {
     }
 
     /// Stores the majority that disagrees with this node's wall clock, and requests a sync.
-    pub(crate) fn store_outvoted_by(&mut self, majority: &BTreeSet<NodeId>) -> Result<(), Refusal> {
+    pub(crate) fn store_outvoted_by(
+        &mut self,
+        majority: &BTreeSet<NodeId>,
+    ) -> Result<(), Rejection> {
         let mut batch = Batch::new();
         meta::put_outvoted_by(majority, &mut batch);
         self.commit_synced(batch).map(drop)

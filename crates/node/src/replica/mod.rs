@@ -33,32 +33,32 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotCache, DotSet, DotView as _, Record};
-use quorate_protocol::{BucketId, Refusal, VnodeId};
+use quorate_protocol::{BucketId, Rejection, VnodeId};
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, CommitSeq, Storage, StorageError};
 use rand_chacha::ChaCha12Rng;
 
 use crate::cluster::clocks::WallClock;
 use crate::config::Limits;
-use crate::permissions::Standing;
+use crate::permissions::MemberState;
 use crate::replica::acceptor::Acceptor;
-use crate::replica::deletion::expired_data::LatelyExpired;
-use crate::replica::deletion::expiry::Sweep;
+use crate::replica::deletion::expired_data::GracePeriodEstimate;
+use crate::replica::deletion::expiry::SweepCursor;
 use crate::replica::dots::VnodeDots;
 use crate::replica::durability::CommitTracker;
-use crate::replica::notifications::Notifications;
-use crate::replica::read::empty_ranges::EmptyRanges;
+use crate::replica::notifications::ChangeNotifier;
+use crate::replica::read::empty_ranges::EmptyRangeCache;
 use crate::replica::recovery::rollback::RollbackDetector;
-use crate::replica::rows::hints::Held;
+use crate::replica::rows::hints::HintUsage;
 use crate::replica::rows::{KeyRef, corrupt_marks, meta, records, tombstone_index};
-use crate::replica::vnode::{LoadedDots, Vnode};
-use crate::replica::write::reserve::Reserve;
+use crate::replica::vnode::{DotsLoadState, Vnode};
+use crate::replica::write::reserve::DiskReserve;
 use crate::small_map::SmallMap;
 
-pub(crate) use durability::Due;
-pub(crate) use rows::{KeyAt, corrupt, decode, encoded, unreadable};
-pub(crate) use write::merge::Source;
-pub(crate) use write::{VnodeWrite, Written};
+pub(crate) use durability::CommitBarrier;
+pub(crate) use rows::{OwnedKey, corrupt, decode, encoded, unreadable};
+pub(crate) use write::merge::MergeSource;
+pub(crate) use write::{VnodeWrite, WriteResult};
 
 /// The replica side of a node. `W` identifies a request that waits for the disk.
 pub(crate) struct Replica<W> {
@@ -83,15 +83,15 @@ pub(crate) struct Replica<W> {
     /// `corruption_found` counts them too.
     leaves_repaired: usize,
     /// How many more keys without an expiry time each bucket has since the start of the node.
-    undated: BTreeMap<BucketId, i64>,
+    non_expiring: BTreeMap<BucketId, i64>,
     /// The row of residual tombstones from which trimming continues.
     trimmed: Option<Vec<u8>>,
     rollback: RollbackDetector,
-    standing: Standing,
+    member_state: MemberState,
     /// The dots of values that this replica rejected because it had seen them before. A
     /// missing-value check decides whether they were deleted or lost (rule R3). It ignores vnodes
     /// that this node no longer holds.
-    awaiting_check: BTreeMap<KeyAt, BTreeSet<Dot>>,
+    awaiting_check: BTreeMap<OwnedKey, BTreeSet<Dot>>,
     /// The dots of values that such checks have lately found to be deleted. A record that had to
     /// wait for a check arrives again later. Without this set, it would have to wait again if the
     /// tombstones are purged before that. The set spares only the wait: the check is repeated.
@@ -103,18 +103,18 @@ pub(crate) struct Replica<W> {
     carried_tombstone_bytes_max: usize,
     header_value_bytes_min: usize,
     dot_cache: DotCache,
-    reserve: Reserve,
+    reserve: DiskReserve,
     /// The time of day at the current input.
     wall_clock: WallClock,
     /// How far the deletion of expired values has come.
-    sweep: Sweep,
-    lately_expired: LatelyExpired,
+    sweep: SweepCursor,
+    in_grace_period: GracePeriodEstimate,
     /// The commit that records the loss of state that the driver reported at the start.
     loss_at: Option<CommitSeq>,
     /// The number and size of the hints for each target.
-    hints: SmallMap<NodeId, Held>,
-    empty_ranges: EmptyRanges,
-    notifications: Notifications,
+    hints: SmallMap<NodeId, HintUsage>,
+    empty_ranges: EmptyRangeCache,
+    notifications: ChangeNotifier,
 }
 
 impl<W> Replica<W> {
@@ -143,10 +143,10 @@ impl<W> Replica<W> {
             corrupt_keys,
             corruption_found: 0,
             leaves_repaired: 0,
-            undated: BTreeMap::new(),
+            non_expiring: BTreeMap::new(),
             trimmed: None,
             rollback,
-            standing: Standing::default(),
+            member_state: MemberState::default(),
             awaiting_check: BTreeMap::new(),
             found_deleted: BTreeSet::new(),
             rng,
@@ -155,14 +155,14 @@ impl<W> Replica<W> {
             carried_tombstone_bytes_max: limits.carried_tombstone_bytes_max,
             header_value_bytes_min: limits.header_value_bytes_min,
             dot_cache: DotCache::new(limits.dot_cache_bytes),
-            reserve: Reserve::default(),
+            reserve: DiskReserve::default(),
             wall_clock: WallClock::default(),
-            sweep: Sweep::default(),
-            lately_expired: LatelyExpired::default(),
+            sweep: SweepCursor::default(),
+            in_grace_period: GracePeriodEstimate::default(),
             loss_at: None,
             hints: SmallMap::new(),
-            empty_ranges: EmptyRanges::default(),
-            notifications: Notifications::default(),
+            empty_ranges: EmptyRangeCache::default(),
+            notifications: ChangeNotifier::default(),
         };
         replica.load_residual_tombstones()?;
         Ok(replica)
@@ -205,13 +205,13 @@ impl<W> Replica<W> {
     }
 
     /// The state and role of this node.
-    pub(crate) fn standing(&self) -> Standing {
-        self.standing
+    pub(crate) fn member_state(&self) -> MemberState {
+        self.member_state
     }
 
     /// Only `context::lifecycle` calls this.
-    pub(crate) fn set_standing(&mut self, standing: Standing) {
-        self.standing = standing;
+    pub(crate) fn set_member_state(&mut self, member_state: MemberState) {
+        self.member_state = member_state;
     }
 
     /// The record of a key. `None` if there is none, or if it cannot be read. Unlike
@@ -244,8 +244,8 @@ impl<W> Replica<W> {
     /// Loads the dots of a vnode, if it was not used since the start.
     ///
     /// # Errors
-    /// A refusal, if the disk has failed or the dots cannot be read.
-    pub(crate) fn load_vnode(&mut self, id: VnodeId) -> Result<(), Refusal> {
+    /// A rejection, if the disk has failed or the dots cannot be read.
+    pub(crate) fn load_vnode(&mut self, id: VnodeId) -> Result<(), Rejection> {
         self.vnode(id).map(|_| ())
     }
 
@@ -281,11 +281,11 @@ impl<W> Replica<W> {
         id: VnodeId,
         bucket: BucketId,
         key: &[u8],
-    ) -> Result<Record, Refusal> {
+    ) -> Result<Record, Rejection> {
         self.vnode(id)?;
         let at = KeyRef::new(id, bucket, key);
         let stored = records::get(self.storage(), at);
-        if let Err(Refusal::Corrupt(_)) = stored {
+        if let Err(Rejection::Corrupt(_)) = stored {
             self.mark_corrupt(id, bucket, &Bytes::copy_from_slice(key));
         }
         let record = stored?;
@@ -297,27 +297,29 @@ impl<W> Replica<W> {
     }
 
     /// Returns the dots of a vnode, and loads them if it was not used since the start.
-    fn vnode(&mut self, id: VnodeId) -> Result<&mut VnodeDots, Refusal> {
+    fn vnode(&mut self, id: VnodeId) -> Result<&mut VnodeDots, Rejection> {
         self.check_disk()?;
         self.vnode_unchecked(id)
     }
 
     /// Like [`Replica::vnode`], but also works after the disk has failed.
-    fn vnode_unchecked(&mut self, id: VnodeId) -> Result<&mut VnodeDots, Refusal> {
+    fn vnode_unchecked(&mut self, id: VnodeId) -> Result<&mut VnodeDots, Rejection> {
         let vnode = self.vnodes.entry(id).or_default();
-        if let LoadedDots::Unused = vnode.dots {
+        if let DotsLoadState::Unused = vnode.dots {
             vnode.dots = match VnodeDots::load(&*self.storage, id) {
-                Ok(dots) => LoadedDots::Loaded(Box::new(dots.split_above(self.clock_page_bytes))),
+                Ok(dots) => {
+                    DotsLoadState::Loaded(Box::new(dots.split_above(self.clock_page_bytes)))
+                }
                 Err(StorageError::Corrupt { .. }) => {
                     self.awaiting_rebuild.insert(id);
-                    LoadedDots::Unreadable
+                    DotsLoadState::Unreadable
                 }
                 Err(error) => return Err(unreadable(&error)),
             };
         }
         vnode
             .dots_mut()
-            .ok_or_else(|| Refusal::Recovering("rebuilding a corrupt dot clock".to_owned()))
+            .ok_or_else(|| Rejection::Recovering("rebuilding a corrupt dot clock".to_owned()))
     }
 
     /// Adds the rows of a vnode's dots that have changed to `batch`.

@@ -14,14 +14,14 @@ use crate::api::Output;
 use crate::replica::Replica;
 
 #[derive(Debug, Default)]
-pub(crate) struct Notifications {
+pub(crate) struct ChangeNotifier {
     /// The names of the buckets that have listeners, by the ids of their first generations.
     listened: BTreeMap<BucketId, Arc<str>>,
     /// The changes of the current input.
     outputs: Vec<Output>,
 }
 
-impl Notifications {
+impl ChangeNotifier {
     pub(crate) fn note(&mut self, bucket: BucketId, key: &[u8]) {
         if let Some(name) = self.listened.get(&bucket.with_generation(0)) {
             let key = String::from_utf8_lossy(key).into_owned();

@@ -1,7 +1,7 @@
 //! Prefetches rows, so that the event loop does not block on a slow disk. `rows::prefetch` computes
 //! which rows each kind of work needs.
 
-use quorate_storage::{Priority, Ticket, Wanted};
+use quorate_storage::{PrefetchTarget, PrefetchTicket, Priority};
 
 use crate::replica::Replica;
 
@@ -13,7 +13,11 @@ impl<W> Replica<W> {
 
     /// Starts loading rows into the cache. Returns `None` if they are all cached already.
     #[must_use = "dropping the ticket cancels the reads"]
-    pub(crate) fn prefetch(&self, wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket> {
+    pub(crate) fn prefetch(
+        &self,
+        wanted: Vec<PrefetchTarget>,
+        priority: Priority,
+    ) -> Option<PrefetchTicket> {
         self.storage.prefetch(wanted, priority)
     }
 }
@@ -21,7 +25,7 @@ impl<W> Replica<W> {
 /// Lets work that runs in steps wait until the rows of its next step are cached. `K` tells the
 /// steps apart, if another one may be the next by then.
 #[derive(Debug)]
-pub(crate) struct Prefetch<K = ()>(Option<(K, Ticket)>);
+pub(crate) struct Prefetch<K = ()>(Option<(K, PrefetchTicket)>);
 
 impl<K> Default for Prefetch<K> {
     fn default() -> Self {
@@ -47,7 +51,7 @@ impl<K: PartialEq> Prefetch<K> {
         &mut self,
         replica: &Replica<W>,
         step: K,
-        wanted: impl FnOnce() -> Vec<Wanted>,
+        wanted: impl FnOnce() -> Vec<PrefetchTarget>,
     ) -> bool {
         self.may_run_for(Priority::Background, replica, step, wanted)
     }
@@ -58,7 +62,7 @@ impl<K: PartialEq> Prefetch<K> {
         priority: Priority,
         replica: &Replica<W>,
         step: K,
-        wanted: impl FnOnce() -> Vec<Wanted>,
+        wanted: impl FnOnce() -> Vec<PrefetchTarget>,
     ) -> bool {
         if self.is_waiting() {
             return false;

@@ -17,8 +17,8 @@ use quorate_causal::{
     Context, DecodeError, Dot, DotRange, DotSet, ExpiryTime, Reader, Record, put_expiry_time,
     put_varint,
 };
-use quorate_crdt::{CausalContext, Rules, Timestamp};
-use quorate_protocol::Refusal;
+use quorate_crdt::{CausalContext, Timestamp, ValueSemantics};
+use quorate_protocol::Rejection;
 use quorate_ring::NodeId;
 
 /// The first byte of an encoded session. Contexts are authenticated in the same way, but none
@@ -59,22 +59,23 @@ pub(crate) struct Session {
     needs_primary: bool,
     /// The fallbacks whose hints may be the only copies of writes that the session has seen.
     hint_holders: BTreeSet<NodeId>,
-    /// For a register: the values that the session's next put replaces, each with its dot range.
+    /// For a multi-value key: the values that the session's next put replaces, each with its dot
+    /// range.
     replaces: Vec<DotRange>,
     /// The latest timestamp that the session has seen, in milliseconds since the Unix epoch. 0 if
     /// there is none.
     latest_ms: u64,
-    /// Whether the session has had any answer for the key, even that it has no value.
+    /// Whether the session has had any response for the key, even that it has no value.
     knows_key: bool,
 }
 
-pub(crate) fn bad(error: DecodeError) -> Refusal {
-    Refusal::BadContext(format!("cannot decode the session: {error}"))
+pub(crate) fn bad(error: DecodeError) -> Rejection {
+    Rejection::BadContext(format!("cannot decode the session: {error}"))
 }
 
 impl Session {
     /// The session of a client that has seen this record at the time `now_ms`, and nothing else.
-    fn of(rules: &'static dyn Rules, record: &Record, now_ms: u64) -> Self {
+    fn of(rules: &'static dyn ValueSemantics, record: &Record, now_ms: u64) -> Self {
         let (replaces, latest) = if rules.properties().has_siblings {
             // A put must not replace an expired value, because another region may have extended it.
             let mut visible = record.clone();
@@ -257,7 +258,7 @@ impl Session {
         self.is_truncated
     }
 
-    /// Whether fallbacks alone must not answer a read of the session.
+    /// Whether fallbacks alone must not respond to a read of the session.
     pub(crate) fn needs_primary(&self) -> bool {
         self.needs_primary
     }
@@ -297,8 +298,8 @@ impl Session {
     }
 
     /// The context of a write in this session that has none itself. `None` if the session has had
-    /// no answer for the key yet, or if concurrent values do not become siblings.
-    pub(crate) fn context(&self, rules: &'static dyn Rules) -> Option<CausalContext> {
+    /// no response for the key yet, or if concurrent values do not become siblings.
+    pub(crate) fn context(&self, rules: &'static dyn ValueSemantics) -> Option<CausalContext> {
         let replaces = || Context::new(self.replaces.iter().copied()).removed();
         (self.knows_key && rules.properties().has_siblings).then(|| replaces().into())
     }
@@ -328,7 +329,12 @@ impl Session {
 
     /// The session after a read that returned `record` at the time `now_ms`. Everything else that
     /// the session had seen counts as removed.
-    pub(crate) fn read(&self, rules: &'static dyn Rules, record: &Record, now_ms: u64) -> Session {
+    pub(crate) fn read(
+        &self,
+        rules: &'static dyn ValueSemantics,
+        record: &Record,
+        now_ms: u64,
+    ) -> Session {
         let mut session = Session {
             removed_summary: self.removed_summary.clone(),
             is_truncated: self.is_truncated,
@@ -349,7 +355,7 @@ impl Session {
     /// removed value any more, so the session needs no removals.
     pub(crate) fn converged(
         &self,
-        rules: &'static dyn Rules,
+        rules: &'static dyn ValueSemantics,
         record: &Record,
         now_ms: u64,
     ) -> Session {
@@ -362,9 +368,9 @@ impl Session {
         }
     }
 
-    /// The session after a write that made the change `record`, or after an answer that showed
+    /// The session after a write that made the change `record`, or after a response that showed
     /// `record`. The record may be incomplete, so nothing that it lacks counts as removed.
-    pub(crate) fn learnt(&self, rules: &'static dyn Rules, record: &Record) -> Session {
+    pub(crate) fn learned(&self, rules: &'static dyn ValueSemantics, record: &Record) -> Session {
         let mut session = self.clone();
         session.join(Session::of(rules, record, 0));
         session
@@ -405,8 +411,8 @@ mod tests {
     /// key, and the value of that dot would count as removed.
     #[test]
     fn a_dot_range_is_replaced_whole_or_not_at_all() {
-        let register = quorate_crdt::ValueKind::Register.rules();
-        let begun = Session::default().learnt(register, &record(&[range(8, 5), range(9, 8)], &[]));
+        let register = quorate_crdt::ValueKind::MultiValue.rules();
+        let begun = Session::default().learned(register, &record(&[range(8, 5), range(9, 8)], &[]));
         // Another request found the first value gone, without a tombstone.
         let gone = begun.read(register, &record(&[range(9, 8)], &[]), 0);
         let mut both = begun.clone();
@@ -430,13 +436,13 @@ mod tests {
     fn a_session_that_only_writes_stays_small() {
         // Each put replaces the one before. The actor writes to other keys in between.
         let (register, mut session) = (
-            quorate_crdt::ValueKind::Register.rules(),
+            quorate_crdt::ValueKind::MultiValue.rules(),
             Session::default(),
         );
         let mut sizes = Vec::new();
         for i in 1..2_000 {
             let (last, next) = (range(3 * i, 3 * i - 1), range(3 * i + 3, 3 * i + 2));
-            session = session.learnt(register, &record(&[next], &[last]));
+            session = session.learned(register, &record(&[next], &[last]));
             assert_eq!(session.shown, live_dots(&record(&[next], &[])));
             sizes.push(session.encode().len());
         }
@@ -446,7 +452,7 @@ mod tests {
     /// Each start of a node adds an actor.
     #[test]
     fn a_session_does_not_grow_with_the_number_of_actors() {
-        let register = quorate_crdt::ValueKind::Register.rules();
+        let register = quorate_crdt::ValueKind::MultiValue.rules();
         let of_actor = |actor| {
             DotRange::single(Dot {
                 actor: Actor(actor),
@@ -455,7 +461,7 @@ mod tests {
         };
         let mut session = Session::default();
         for actor in 1..1_000 {
-            session = session.learnt(
+            session = session.learned(
                 register,
                 &record(&[of_actor(actor + 1)], &[of_actor(actor)]),
             );

@@ -2,7 +2,7 @@
 //! cost.
 
 use quorate_causal::Record;
-use quorate_protocol::{LIST_VALUE_BYTES_MAX, Refusal, ReplicaReply};
+use quorate_protocol::{LIST_VALUE_BYTES_MAX, Rejection, ReplicaReply};
 
 /// The cost of a seek, in units. One unit is the cost of looking at one record.
 pub(crate) const SEEK_UNITS: usize = 8;
@@ -65,10 +65,10 @@ impl BatchSize {
     /// Adds the record of the next key.
     ///
     /// # Errors
-    /// A refusal, if several keys have more than `bytes_max` bytes together, or more than
-    /// [`STEP_ITEMS_MAX`] items. A single key is never refused, so that clients can always delete
+    /// A rejection, if several keys have more than `bytes_max` bytes together, or more than
+    /// [`STEP_ITEMS_MAX`] items. A single key is never rejected, so that clients can always delete
     /// it.
-    pub(crate) fn add(&mut self, record: &Record, bytes_max: usize) -> Result<(), Refusal> {
+    pub(crate) fn add(&mut self, record: &Record, bytes_max: usize) -> Result<(), Rejection> {
         self.keys += 1;
         self.bytes += value_bytes(record);
         self.items += record.live().len();
@@ -81,7 +81,7 @@ impl BatchSize {
         } else {
             return Ok(());
         };
-        Err(Refusal::Impossible(format!(
+        Err(Rejection::Impossible(format!(
             "batch too large: its keys hold more than {limit}; split the batch"
         )))
     }
@@ -93,7 +93,7 @@ pub(crate) fn value_bytes(record: &Record) -> usize {
     values.sum()
 }
 
-/// A refusal, as the reply of a job.
-pub(crate) fn refused(refusal: Refusal) -> ReplicaReply {
-    ReplicaReply::Refused(refusal)
+/// A rejection, as the reply of a job.
+pub(crate) fn rejected(rejection: Rejection) -> ReplicaReply {
+    ReplicaReply::Rejected(rejection)
 }

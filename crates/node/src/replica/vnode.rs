@@ -4,8 +4,8 @@ use quorate_causal::DotSet;
 
 use crate::replica::deletion::residual_tombstones::ResidualTombstones;
 use crate::replica::dots::VnodeDots;
+use crate::replica::merkle::hashes::{TreeHashBuilder, VnodeHashes};
 use crate::replica::merkle::sizes::PartitionSize;
-use crate::replica::merkle::sums::{RunningSums, VnodeSums};
 
 /// Everything that a replica has in memory about one vnode. Two lists of work are in [`Replica`],
 /// because background jobs look at them after every input: the vnodes with tombstones, and the
@@ -14,15 +14,15 @@ use crate::replica::merkle::sums::{RunningSums, VnodeSums};
 /// [`Replica`]: crate::replica::Replica
 #[derive(Debug, Default)]
 pub(super) struct Vnode {
-    pub(super) dots: LoadedDots,
+    pub(super) dots: DotsLoadState,
     /// Whether the vnode may lack data (see `context::completeness`).
     pub(super) is_incomplete: bool,
     /// Whether the vnode needs no stream, or has finished one. A loss of state resets this.
     pub(super) is_filled: bool,
     /// The sums of the Merkle tree.
-    pub(super) sums: VnodeSums,
+    pub(super) hashes: VnodeHashes,
     /// While the vnode is scrubbed: the sums that the leaves should have, from the records.
-    pub(super) record_sums: Option<RunningSums>,
+    pub(super) record_hashes: Option<TreeHashBuilder>,
     /// The size of the vnode, if it was scrubbed since the start.
     pub(super) size: Option<PartitionSize>,
     pub(super) residual: ResidualTombstones,
@@ -35,7 +35,7 @@ pub(super) struct Vnode {
 
 /// The dots of a vnode, if it was used since the start.
 #[derive(Debug, Default)]
-pub(super) enum LoadedDots {
+pub(super) enum DotsLoadState {
     #[default]
     Unused,
     Loaded(Box<VnodeDots>),
@@ -48,7 +48,7 @@ impl Vnode {
     /// corrupt.
     pub(super) fn dots(&self) -> Option<&VnodeDots> {
         match &self.dots {
-            LoadedDots::Loaded(dots) => Some(dots),
+            DotsLoadState::Loaded(dots) => Some(dots),
             _ => None,
         }
     }
@@ -56,7 +56,7 @@ impl Vnode {
     /// Like [`Vnode::dots`].
     pub(super) fn dots_mut(&mut self) -> Option<&mut VnodeDots> {
         match &mut self.dots {
-            LoadedDots::Loaded(dots) => Some(dots),
+            DotsLoadState::Loaded(dots) => Some(dots),
             _ => None,
         }
     }
@@ -68,6 +68,6 @@ impl Vnode {
 
     /// Whether the vnode has all the data that it should have, and its clock can be read.
     pub(super) fn is_complete(&self) -> bool {
-        !self.is_incomplete && !matches!(self.dots, LoadedDots::Unreadable)
+        !self.is_incomplete && !matches!(self.dots, DotsLoadState::Unreadable)
     }
 }

@@ -4,15 +4,15 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use quorate_node::{Admission, Demand, Permit, Time, Verdict};
-use quorate_protocol::{Answer, Flow, Header, Options, Request};
+use quorate_node::{AdmissionController, AdmissionDecision, Permit, RequestCost, Time};
+use quorate_protocol::{Flow, Header, Options, Request, Response};
 
 use crate::harness::*;
 
 #[derive(Default)]
 struct Model {
     /// A request is its client, and its arrival.
-    admission: Admission<(usize, u64)>,
+    admission: AdmissionController<(usize, u64)>,
     admitted: VecDeque<((usize, u64), u64, Permit)>,
     now_ms: u64,
     base_latency_ms: u64,
@@ -55,7 +55,8 @@ impl Model {
             self.now_ms += 1;
             let (ms, now) = (self.now_ms, Time(self.now_ms * 1_000));
             for (client, rate) in rates.into_iter().enumerate() {
-                let demand = Demand::of(self.flow(client), &Header::default(), &request).unwrap();
+                let demand =
+                    RequestCost::of(self.flow(client), &Header::default(), &request).unwrap();
                 let room = self.outstanding_max.unwrap_or(u64::MAX) - self.outstanding[client];
                 for _ in 0..room.min(ms * rate / 1_000 - (ms - 1) * rate / 1_000) {
                     self.admission.push(now, demand, (client, ms));
@@ -72,7 +73,7 @@ impl Model {
                     self.admission
                         .charge(&permit, Duration::from_millis(cost_ms));
                     self.admission
-                        .finish(now, permit, &Answer::Keys(Vec::new()));
+                        .finish(now, permit, &Response::Keys(Vec::new()));
                     let outcome = &mut outcomes[client];
                     outcome.served += 1;
                     outcome.latency_ms_max = outcome.latency_ms_max.max(ms - since);
@@ -80,12 +81,12 @@ impl Model {
             }
             while let Some(verdict) = self.admission.poll(now, self.next_begin_ms <= ms) {
                 match verdict {
-                    Verdict::Admitted(request, permit) => {
+                    AdmissionDecision::Admitted(request, permit) => {
                         self.next_begin_ms = ms + self.begin_pause_ms;
                         self.admitted
                             .push_back((request, ms + self.base_latency_ms, permit));
                     }
-                    Verdict::Shed((client, _)) => {
+                    AdmissionDecision::Shed((client, _)) => {
                         self.outstanding[client] -= 1;
                         outcomes[client].shed += 1;
                     }
@@ -179,15 +180,15 @@ fn only_a_greedy_flow_without_backpressure_is_full() {
 /// All small requests together take less time than one batch.
 #[test]
 fn small_requests_do_not_wait_behind_the_large_batches_of_their_flow() {
-    let (mut admission, now) = (Admission::default(), Time::default());
+    let (mut admission, now) = (AdmissionController::default(), Time::default());
     let (large, small) = (8 * MS, MS / 100);
     for (writes, cost, count) in [(33, large, 10), (1, small, 100)] {
         let request = batch(&vec![put(KEY, "v"); writes]);
-        let demand = Demand::of(Flow::default(), &Header::default(), &request).unwrap();
+        let demand = RequestCost::of(Flow::default(), &Header::default(), &request).unwrap();
         (0..count).for_each(|_| admission.push(now, demand, cost));
     }
     let mut costs: Vec<Duration> = Vec::new();
-    while let Some(Verdict::Admitted(cost, permit)) = admission.poll(now, true) {
+    while let Some(AdmissionDecision::Admitted(cost, permit)) = admission.poll(now, true) {
         admission.charge(&permit, cost);
         costs.push(cost);
     }
@@ -258,10 +259,10 @@ fn the_queues_have_a_limit_in_bytes() {
 #[test]
 fn the_status_is_exempt_but_a_client_cannot_exempt_its_writes() {
     let header = Header {
-        is_command: true,
+        is_admin: true,
         ..Header::default()
     };
-    let is_exempt = |request| Demand::of(Flow::default(), &header, &request).is_none();
+    let is_exempt = |request| RequestCost::of(Flow::default(), &header, &request).is_none();
     assert!(is_exempt(Request::Status));
     assert!(!is_exempt(put(KEY, "v").with(Options {
         reservation: Some(1),

@@ -1,7 +1,7 @@
 //! The availability that the status reports is the one that requests meet.
 
 use quorate_node::LossCause;
-use quorate_protocol::{Answer, BucketKind, LifecycleState, Request};
+use quorate_protocol::{BucketKind, LifecycleState, Request, Response};
 use quorate_report::{Availability, Overview};
 
 use crate::harness::*;
@@ -12,7 +12,7 @@ fn availability(c: &mut Cluster) -> Availability {
     let status = c.call_and_wait(0, Request::Status).status();
     let mut overview = Overview::new(&status, c.nodes[0].described_layout(), 0);
     if overview.availability.is_none() {
-        let Answer::Layouts(known) = c.call_and_wait(0, Request::Layouts) else {
+        let Response::Layouts(known) = c.call_and_wait(0, Request::Layouts) else {
             panic!("no layouts");
         };
         overview.check_availability(&status, &known);
@@ -20,7 +20,7 @@ fn availability(c: &mut Cluster) -> Availability {
     overview.availability.expect("it was computed")
 }
 
-/// A get and a put for each partition. Their keys differ, because a hint could answer the get.
+/// A get and a put for each partition. Their keys differ, because a hint could respond to the get.
 fn requests(c: &Cluster) -> Vec<Request> {
     let of_partition = |at| {
         let keys = keys_where(2, |key| usize::from(c.vnode(key).partition.0) == at);
@@ -39,11 +39,11 @@ fn failing(c: &mut Cluster) -> [u16; 2] {
     let mut failed = [0; 2];
     let mut callers = Vec::new();
     for request in requests(c) {
-        callers.push((request.is_write(), c.ask_within(0, 500, request)));
+        callers.push((request.is_write(), c.submit_within(0, 500, request)));
     }
     for (is_write, caller) in callers {
-        let answer = c.wait_for(caller);
-        let has_failed = matches!(answer, Answer::Refused(_) | Answer::QuorumTimeout(_));
+        let response = c.wait_for(caller);
+        let has_failed = matches!(response, Response::Rejected(_) | Response::QuorumTimeout(_));
         failed[usize::from(is_write)] += u16::from(has_failed);
     }
     assert_eq!(predicted, failed);
@@ -53,11 +53,11 @@ fn failing(c: &mut Cluster) -> [u16; 2] {
 /// A cluster whose bucket has these properties, and has been written.
 fn filled(nodes: usize, is_linearizable: bool, sloppy: bool) -> Cluster {
     let properties = if is_linearizable {
-        linearizable(BucketKind::Register)
+        linearizable(BucketKind::MultiValue)
     } else {
         properties(|p| p.sloppy = Some(sloppy))
     };
-    let mut c = Cluster::with_room(nodes, 0, calm()).with_bucket(properties);
+    let mut c = Cluster::at_rest_with_spares(nodes, 0, no_maintenance()).with_bucket(properties);
     assert_eq!(failing(&mut c), [0; 2]);
     c
 }
@@ -98,7 +98,7 @@ fn the_status_predicts_the_failures_while_a_node_recovers() {
 fn the_status_predicts_that_writes_fail_while_all_nodes_are_waiting() {
     let mut c = filled(3, false, true);
     // A waiting node does not show its layouts.
-    let Answer::Layouts(known) = c.call_and_wait(0, Request::Layouts) else {
+    let Response::Layouts(known) = c.call_and_wait(0, Request::Layouts) else {
         panic!("no layouts");
     };
     for at in 0..3 {
@@ -113,5 +113,5 @@ fn the_status_predicts_that_writes_fail_while_all_nodes_are_waiting() {
     let mut overview = Overview::new(&status, c.nodes[0].described_layout(), 0);
     overview.check_availability(&status, &known);
     assert_eq!(overview.availability.unwrap().outages[0].failing_writes, 8);
-    assert_matches!(c.call_and_wait(0, put(KEY, "v")), Answer::Refused(_));
+    assert_matches!(c.call_and_wait(0, put(KEY, "v")), Response::Rejected(_));
 }

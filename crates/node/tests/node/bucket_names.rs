@@ -1,8 +1,8 @@
 //! Names of buckets: which ones are reserved for the cluster, and how many it can store.
 
 use quorate_protocol::{
-    Answer, BUCKETS_MAX, BucketAction, BucketEntry, LIMITED_BUCKETS_MAX, List, Properties,
-    PropertyChanges, Refusal, ReplicaReply, Request, RequestId,
+    BUCKETS_MAX, BucketAction, BucketEntry, LIMITED_BUCKETS_MAX, ListRequest, Properties,
+    PropertyChanges, Rejection, ReplicaReply, Request, RequestId, Response,
 };
 
 use crate::harness::*;
@@ -16,7 +16,7 @@ fn staged(bucket: &str) -> Request {
 #[test]
 fn internal_buckets_are_reserved_for_cluster_commands() {
     let mut c = Cluster::of(4);
-    let list = Request::List(List {
+    let list = Request::List(ListRequest {
         bucket: OWN.to_owned(),
         ..list("", 10)
     });
@@ -31,13 +31,13 @@ fn internal_buckets_are_reserved_for_cluster_commands() {
         // Every node rejects the request, including the one that is no replica of the key and would
         // forward it.
         for at in 0..4 {
-            let refusal = c.refused(at, request.clone());
-            assert_matches!(refusal, Refusal::NotAllowed(_));
-            assert_says(&refusal, "is reserved");
+            let rejection = c.rejected(at, request.clone());
+            assert_matches!(rejection, Rejection::NotAllowed(_));
+            assert_says(&rejection, "is reserved");
         }
     }
     for at in 0..4 {
-        assert!(c.call_as(at, as_command(), staged(OWN)).is_written());
+        assert!(c.call_as(at, as_admin(), staged(OWN)).is_written());
     }
     c.store(0, staged("quorate"));
 }
@@ -46,8 +46,8 @@ fn internal_buckets_are_reserved_for_cluster_commands() {
 fn dropping_a_bucket_that_does_not_exist_leaves_nothing_behind() {
     let mut c = Cluster::of(3);
     for at in 0..3 {
-        let refused = c.refused(at, bucket("junk", BucketAction::Drop));
-        assert_matches!(refused, Refusal::NotFound(_));
+        let rejected = c.rejected(at, bucket("junk", BucketAction::Drop));
+        assert_matches!(rejected, Rejection::NotFound(_));
     }
     for node in &c.nodes {
         assert!(
@@ -60,13 +60,13 @@ fn dropping_a_bucket_that_does_not_exist_leaves_nothing_behind() {
     // A bucket that was never created exists from the first write on.
     c.store(0, put("k", "v"));
     c.change(0, delete("k"));
-    assert_matches!(c.call(1, drop_bucket()), Answer::Bucket(_));
+    assert_matches!(c.call(1, drop_bucket()), Response::Bucket(_));
     assert_eq!(c.nodes[2].inspect().buckets().len(), 1);
     // A bucket that was created also exists without keys.
     let changes = PropertyChanges::default();
     c.call(0, bucket("created", BucketAction::Create(changes)));
     let dropped = c.call(1, bucket("created", BucketAction::Drop));
-    assert_matches!(dropped, Answer::Bucket(_));
+    assert_matches!(dropped, Response::Bucket(_));
 }
 
 /// The entry of a dropped bucket.
@@ -94,15 +94,15 @@ fn a_limited_client_leaves_room_in_the_bucket_table() {
     };
     learn(&mut c, (1..LIMITED_BUCKETS_MAX).map(dropped));
     let last = create(&mut c, "junk-a", &["junk*"]);
-    assert_matches!(last, Answer::Bucket(_));
-    let refused = create(&mut c, "junk-b", &["junk*"]);
-    let words = refused.refusal().to_string();
+    assert_matches!(last, Response::Bucket(_));
+    let rejected = create(&mut c, "junk-b", &["junk*"]);
+    let words = rejected.rejection().to_string();
     assert_says(&words, "(buckets junk*)");
     assert_says(&words, "such as 'junk-1'");
     // The limits of a token and of its gateway both apply.
     for credentials in [["junk*", "junk-b"], ["junk-b", "junk*"], ["junk*", ""]] {
-        let refused = create(&mut c, "junk-b", &credentials);
-        assert_says(&refused.why(Refusal::Impossible), "limit of 1000 bucket");
+        let rejected = create(&mut c, "junk-b", &credentials);
+        assert_says(&rejected.why(Rejection::Impossible), "limit of 1000 bucket");
     }
     for (name, credentials) in [
         ("junk-1", &["junk*"][..]),
@@ -110,7 +110,7 @@ fn a_limited_client_leaves_room_in_the_bucket_table() {
         ("junk-c", &[]),
     ] {
         let created = create(&mut c, name, credentials);
-        assert_matches!(created, Answer::Bucket(_));
+        assert_matches!(created, Response::Bucket(_));
     }
 }
 
@@ -124,7 +124,7 @@ fn put_into(name: &str) -> Request {
 #[test]
 fn a_replica_knows_the_name_of_a_bucket_before_it_stores_a_record() {
     let mut c = Cluster::of(3).comparing_tables();
-    let stored = c.ask(0, put_into("fresh"));
+    let stored = c.submit(0, put_into("fresh"));
     c.lose_bucket_tables();
     c.settle();
     assert!(c.is_written(stored));
@@ -133,7 +133,7 @@ fn a_replica_knows_the_name_of_a_bucket_before_it_stores_a_record() {
         let fresh = known.iter().find(|known| known.name == "fresh");
         assert!(fresh.is_some_and(BucketEntry::is_in_use), "{known:?}");
     }
-    let Answer::Buckets(listed) = c.call(2, Request::Buckets) else {
+    let Response::Buckets(listed) = c.call(2, Request::Buckets) else {
         panic!("the buckets are listed");
     };
     let fresh = listed.iter().find(|bucket| bucket.name == "fresh");
@@ -141,14 +141,14 @@ fn a_replica_knows_the_name_of_a_bucket_before_it_stores_a_record() {
 }
 
 #[test]
-fn a_full_bucket_table_refuses_writes_to_new_buckets() {
+fn a_full_bucket_table_rejects_writes_to_new_buckets() {
     let mut c = Cluster::of(1);
     c.call(0, put_into("old"));
     learn(&mut c, (0..BUCKETS_MAX).map(dropped));
-    assert_matches!(c.refused(0, put_into("new")), Refusal::Impossible(_));
+    assert_matches!(c.rejected(0, put_into("new")), Rejection::Impossible(_));
     c.store(0, put_into("old"));
     let dropped = c.call(0, bucket("old", BucketAction::Drop));
-    assert_matches!(dropped, Answer::Bucket(_));
+    assert_matches!(dropped, Response::Bucket(_));
 }
 
 #[test]
@@ -157,9 +157,9 @@ fn a_full_bucket_table_reuses_the_names_of_dropped_buckets() {
     let mut c = Cluster::of(1);
     learn(&mut c, (0..BUCKETS_MAX).map(dropped));
     let create = |name| bucket(name, BucketAction::Create(PropertyChanges::default()));
-    let words = c.refused(0, create("new"));
+    let words = c.rejected(0, create("new"));
     assert_says(&words, "dropped names, such as 'junk-0'");
-    assert_matches!(c.call(0, create("junk-0")), Answer::Bucket(_));
+    assert_matches!(c.call(0, create("junk-0")), Response::Bucket(_));
     // If all buckets are in use, the error suggests key prefixes instead.
     let used = |i: usize| BucketEntry {
         version: 1,
@@ -167,5 +167,5 @@ fn a_full_bucket_table_reuses_the_names_of_dropped_buckets() {
         ..dropped(i)
     };
     learn(&mut c, (0..BUCKETS_MAX).map(used));
-    assert_says(&c.refused(0, create("new")), "use key prefixes");
+    assert_says(&c.rejected(0, create("new")), "use key prefixes");
 }

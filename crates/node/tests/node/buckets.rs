@@ -2,8 +2,8 @@
 
 use quorate_node::Input;
 use quorate_protocol::{
-    Answer, BucketAction, BucketKind, ChangeBlocker, List, PropertyChanges, Quorum, Refusal,
-    Request,
+    BucketAction, BucketKind, ChangeBlocker, ListRequest, PropertyChanges, Quorum, Rejection,
+    Request, Response,
 };
 use quorate_storage::Family;
 
@@ -32,7 +32,7 @@ fn a_bucket_that_was_never_created_has_the_defaults() {
     );
     // Clients have written to it, so it is listed.
     let listed = c.call(0, Request::Buckets);
-    assert_eq!(listed, Answer::Buckets(vec![bucket.clone()]));
+    assert_eq!(listed, Response::Buckets(vec![bucket.clone()]));
 }
 
 #[test]
@@ -48,34 +48,34 @@ fn a_created_bucket_has_its_properties_on_every_node() {
     c.store(0, put("k", "v"));
     c.close_links(1);
     c.close_links(2);
-    let one = c.ask(0, get("k"));
+    let one = c.submit(0, get("k"));
     assert_eq!(c.shown(one), ["v"]);
-    let refused = c.refused_at_once(0, get("k").with(r(2)));
-    assert_matches!(refused, Refusal::Unavailable { .. });
+    let rejected = c.rejected_immediately(0, get("k").with(r(2)));
+    assert_matches!(rejected, Rejection::Unavailable { .. });
 }
 
 #[test]
-fn invalid_bucket_changes_are_refused_and_change_nothing() {
+fn invalid_bucket_changes_are_rejected_and_change_nothing() {
     let mut c = Cluster::of(3).comparing_tables();
     let update = |changes| of(BucketAction::Update(changes));
-    assert_matches!(c.refused(0, update(with_r(1))), Refusal::NotFound(_));
+    assert_matches!(c.rejected(0, update(with_r(1))), Rejection::NotFound(_));
     let created = c.call_and_wait(0, create(with_r(1)));
     let again = c.call_and_wait(1, create(with_r(1)));
-    assert_matches!(again.refusal(), Refusal::ConditionFailed(_));
+    assert_matches!(again.rejection(), Rejection::ConditionFailed(_));
     for (changes, says) in [
         (properties(|p| p.w = Some(Quorum::Count(4))), "w=4"),
         (with_r(0), "r=0"),
         (properties(|p| p.max_siblings = Some(0)), "max_siblings=0"),
     ] {
-        assert_says(&c.call(2, update(changes)).why(Refusal::Impossible), says);
+        assert_says(&c.call(2, update(changes)).why(Rejection::Impossible), says);
     }
     let elsewhere = properties(|p| p.regions = Some(vec!["mars".to_owned()]));
     let moved = c.call(2, update(elsewhere.clone()));
-    assert_says(&moved.why(Refusal::Conflict), "belongs to 'default'");
+    assert_says(&moved.why(Rejection::Conflict), "belongs to 'default'");
     let wide = properties(|p| p.n = Some(4));
     for (changes, says) in [(elsewhere, "unknown region 'mars'"), (wide, "n=4")] {
         let request = bucket("other", BucketAction::Create(changes));
-        assert_says(&c.call(0, request).why(Refusal::Impossible), says);
+        assert_says(&c.call(0, request).why(Rejection::Impossible), says);
     }
     for at in 0..3 {
         assert_eq!(c.manage(at, BucketAction::Show), created.bucket());
@@ -96,10 +96,10 @@ fn a_reused_bucket_name_shows_no_old_data() {
         for at in [asked_first, 2] {
             assert_eq!(c.call(at, get("k")), absent(), "n{at}");
         }
-        // After it has learnt of the drop, it gives the same answer alone.
+        // After it has learnt of the drop, it gives the same response alone.
         c.close_links(2);
-        let alone = c.ask(2, get("k").with(r(1)));
-        assert_eq!(c.answer_to(alone), Some(&absent()));
+        let alone = c.submit(2, get("k").with(r(1)));
+        assert_eq!(c.response_to(alone), Some(&absent()));
     }
 }
 
@@ -127,14 +127,14 @@ fn a_put_by_a_node_that_missed_a_drop_has_an_unknown_outcome() {
 /// The get cannot be repeated as it is, because it was checked for the old kind. Its client was
 /// told that the quorum was missed, and did not ask again (seed 11015038 of `restarts`).
 #[test]
-fn a_get_by_a_node_that_missed_a_new_kind_is_refused() {
+fn a_get_by_a_node_that_missed_a_new_kind_is_rejected() {
     let mut c = Cluster::of(3).comparing_tables();
     c.close_links(2);
     let lww = with_kind(BucketKind::Lww);
     assert!(c.call_and_wait(0, create(lww)).bucket().generation > 0);
     c.open_links(2);
     c.wire.clear();
-    assert_matches!(c.refused(2, get("k")), Refusal::BucketChanged(_));
+    assert_matches!(c.rejected(2, get("k")), Rejection::BucketChanged(_));
     assert_eq!(c.call(2, get("k")), absent());
 }
 
@@ -143,13 +143,13 @@ fn a_get_by_a_node_that_missed_a_new_kind_is_refused() {
 #[test]
 fn a_put_during_a_drop_has_an_unknown_outcome() {
     let mut c = Cluster::of(3).comparing_tables();
-    let write = c.ask(0, put("k", "lost").with(w(2)));
+    let write = c.submit(0, put("k", "lost").with(w(2)));
     c.deliver(0, 1);
     c.sync(1);
     let taken = c.take_oldest(1, 0);
     c.lose(0, 2);
     c.call(2, drop_bucket());
-    assert_eq!(c.answer_to(write), None);
+    assert_eq!(c.response_to(write), None);
     c.arrive(taken);
     c.settle();
     assert!(c.timeout(write).may_have_written);
@@ -159,29 +159,29 @@ fn a_put_during_a_drop_has_an_unknown_outcome() {
 /// with such a context left a tombstone that no other replica confirmed, so it stayed forever.
 /// Regression test for seed 17700568 of the profile `short`.
 #[test]
-fn a_listing_during_a_drop_is_refused() {
+fn a_listing_during_a_drop_is_rejected() {
     let mut c = Cluster::of(3).comparing_tables();
     c.store(0, put("k", "old").with(w(3)));
-    let with_values = List {
+    let with_values = ListRequest {
         values: true,
         ..list("", 10)
     };
-    let listing = c.ask(0, Request::List(with_values));
+    let listing = c.submit(0, Request::List(with_values));
     c.deliver(0, 1);
     c.pass(10 * MS); // both nodes scan
     let scanned = c.take_oldest(1, 0);
     c.call(2, drop_bucket());
-    assert_eq!(c.answer_to(listing), None);
+    assert_eq!(c.response_to(listing), None);
     c.arrive(scanned);
     c.settle();
-    assert_matches!(c.refusal(listing), Refusal::BucketChanged(_));
+    assert_matches!(c.rejection(listing), Rejection::BucketChanged(_));
 }
 
 #[test]
 fn a_second_drop_starts_another_generation() {
     let mut c = Cluster::of(3).comparing_tables();
     // The first drop reaches only its coordinator. That node then writes into the new generation.
-    let first = c.ask(0, drop_bucket());
+    let first = c.submit(0, drop_bucket());
     c.wire.clear();
 
     c.store(0, put("k", "between").with(w(3)));
@@ -191,7 +191,7 @@ fn a_second_drop_starts_another_generation() {
     for at in 0..3 {
         assert_eq!(c.call(at, get("k")), absent(), "n{at}");
     }
-    assert!(!matches!(c.answer_to(first), Some(Answer::Bucket(_))));
+    assert!(!matches!(c.response_to(first), Some(Response::Bucket(_))));
 }
 
 /// A node must not use a new generation before it knows the entry of the bucket table. Regression
@@ -201,12 +201,12 @@ fn a_second_drop_starts_another_generation() {
 fn a_generation_is_not_used_before_its_entry_is_known() {
     let mut c = Cluster::of(3).comparing_tables();
     c.store(0, put("k", "old").with(w(3)));
-    c.ask(0, drop_bucket());
+    c.submit(0, drop_bucket());
     c.wire.clear();
 
     // n0 sends a value of the new generation to the others. It is lost before it can send them the
     // entry of the bucket table.
-    c.ask(0, put("k", "new").with(w(3)));
+    c.submit(0, put("k", "new").with(w(3)));
     c.lose_bucket_tables();
     for at in [1, 2] {
         c.deliver(0, at);
@@ -223,7 +223,7 @@ fn a_generation_is_not_used_before_its_entry_is_known() {
 #[test]
 fn a_read_in_a_new_generation_waits_for_the_disk() {
     let mut c = with_a_node_that_missed_a_drop();
-    let got = c.ask(0, get("k").with(r(3)));
+    let got = c.submit(0, get("k").with(r(3)));
     c.round_trip(0, 1);
     // n2 receives the read, asks for the bucket table and receives it.
     c.round_trip(0, 2);
@@ -231,7 +231,7 @@ fn a_read_in_a_new_generation_waits_for_the_disk() {
     assert!(c.wire.iter().all(|e| e.from != 2), "n2 answers too early");
     c.write_disk(2);
     c.deliver(2, 0);
-    assert_eq!(c.answer_to(got), Some(&absent()));
+    assert_eq!(c.response_to(got), Some(&absent()));
 }
 
 #[test]
@@ -256,28 +256,28 @@ fn a_dropped_bucket_is_purged_also_after_a_restart() {
 }
 
 #[test]
-fn a_delete_whose_bucket_is_dropped_while_it_reads_is_refused() {
+fn a_delete_whose_bucket_is_dropped_while_it_reads_is_rejected() {
     let mut c = Cluster::of(3).comparing_tables();
     c.create_bucket();
     c.store(0, put("k", "old").with(w(3)));
-    let deleting = c.ask(0, delete("k"));
+    let deleting = c.submit(0, delete("k"));
     // The record of n1 is in flight when the drop arrives through n2.
     c.deliver(0, 1);
-    let dropping = c.ask(2, drop_bucket());
+    let dropping = c.submit(2, drop_bucket());
     c.deliver(2, 0);
     c.settle();
-    assert_matches!(c.refusal(deleting), Refusal::BucketChanged(_));
-    assert_eq!(c.answer(dropping).bucket().generation, 1);
+    assert_matches!(c.rejection(deleting), Rejection::BucketChanged(_));
+    assert_eq!(c.response(dropping).bucket().generation, 1);
 }
 
 #[test]
-fn contexts_of_an_old_generation_are_refused() {
+fn contexts_of_an_old_generation_are_rejected() {
     let mut c = Cluster::of(3).comparing_tables();
     c.store(0, put("k", "old"));
     let context = c.call(0, get("k")).context();
     c.call(0, drop_bucket());
-    let refused = c.refused(0, put("k", "new").having_seen(&context));
-    assert_matches!(refused, Refusal::BadContext(_));
+    let rejected = c.rejected(0, put("k", "new").having_seen(&context));
+    assert_matches!(rejected, Rejection::BadContext(_));
 }
 
 #[test]
@@ -285,8 +285,8 @@ fn a_drop_needs_a_majority_of_each_partition() {
     let mut c = Cluster::of(3).comparing_tables();
     c.store(0, put("k", "v"));
     c.close_links(0);
-    let refused = c.refused_at_once(0, drop_bucket());
-    assert_matches!(refused, Refusal::Unavailable { .. });
+    let rejected = c.rejected_immediately(0, drop_bucket());
+    assert_matches!(rejected, Rejection::Unavailable { .. });
     // The rejected drop has changed nothing.
     c.open_links(0);
     c.settle();
@@ -298,7 +298,7 @@ fn a_drop_without_a_majority_has_an_unknown_outcome() {
     let mut c = Cluster::of(3).comparing_tables();
     c.create_bucket();
     c.store(0, put("k", "v").with(w(3)));
-    let dropping = c.ask(0, drop_bucket());
+    let dropping = c.submit(0, drop_bucket());
     c.close_links(0);
     let timeout = c.timeout(dropping);
     assert!(timeout.may_have_written);
@@ -314,9 +314,9 @@ fn concurrent_changes_end_with_the_same_bucket_table() {
     let mut c = Cluster::of(3).comparing_tables();
     c.create_bucket();
     let update = |changes| of(BucketAction::Update(changes));
-    let one = c.ask(0, update(with_r(1)));
-    let two = c.ask(1, update(with_r(3)));
-    let three = c.ask(2, drop_bucket());
+    let one = c.submit(0, update(with_r(1)));
+    let two = c.submit(1, update(with_r(3)));
+    let three = c.submit(2, drop_bucket());
     c.settle();
     let first = c.manage(0, BucketAction::Show);
     assert_eq!(first.generation, 1);
@@ -326,24 +326,24 @@ fn concurrent_changes_end_with_the_same_bucket_table() {
     for caller in [one, two] {
         // The update succeeded before the drop, or was rejected because the bucket did not exist
         // any more.
-        match c.answer_to(caller) {
-            Some(Answer::Bucket(_) | Answer::Refused(Refusal::NotFound(_))) => {}
+        match c.response_to(caller) {
+            Some(Response::Bucket(_) | Response::Rejected(Rejection::NotFound(_))) => {}
             other => panic!("{other:?}"),
         }
     }
-    assert_matches!(c.answer(three), Answer::Bucket(_));
+    assert_matches!(c.response(three), Response::Bucket(_));
 }
 
 #[test]
 fn concurrent_updates_are_both_applied() {
     let mut c = Cluster::of(3).comparing_tables();
     c.create_bucket();
-    let one = c.ask(0, of(BucketAction::Update(with_r(1))));
+    let one = c.submit(0, of(BucketAction::Update(with_r(1))));
     let other = properties(|p| p.max_siblings = Some(5));
-    let two = c.ask(1, of(BucketAction::Update(other)));
+    let two = c.submit(1, of(BucketAction::Update(other)));
     c.settle();
-    assert_matches!(c.answer(one), Answer::Bucket(_));
-    assert_matches!(c.answer(two), Answer::Bucket(_));
+    assert_matches!(c.response(one), Response::Bucket(_));
+    assert_matches!(c.response(two), Response::Bucket(_));
     let bucket = c.manage(2, BucketAction::Show);
     // One of the changes was proposed again on top of the other.
     assert_eq!((bucket.max_siblings, &*bucket.r), (5, "1"));
@@ -362,8 +362,8 @@ fn the_bucket_table_survives_a_restart() {
             (bucket.generation, bucket.created, &*bucket.r),
             (1, true, "1")
         );
-        let got = c.ask(at, get("k"));
-        assert_eq!(c.answer_to(got), Some(&absent()));
+        let got = c.submit(at, get("k"));
+        assert_eq!(c.response_to(got), Some(&absent()));
     }
 }
 
@@ -371,18 +371,18 @@ fn the_bucket_table_survives_a_restart() {
 fn bucket_tables_are_compared_periodically() {
     let mut c = Cluster::of(3).comparing_tables();
     c.create_bucket();
-    let dropping = c.ask(0, drop_bucket());
+    let dropping = c.submit(0, drop_bucket());
     // The message to n2 is lost, and no node notices.
     c.lose(0, 2);
     c.settle();
-    assert_matches!(c.answer(dropping), Answer::Bucket(_));
+    assert_matches!(c.response(dropping), Response::Bucket(_));
     assert_eq!(c.manage(2, BucketAction::Show).generation, 0);
     c.run_in_steps(30 * SECOND, 10 * SECOND);
     assert_eq!(c.manage(2, BucketAction::Show).generation, 1);
 }
 
 #[test]
-fn a_new_replica_set_needs_an_empty_bucket() {
+fn a_new_keyspace_needs_an_empty_bucket() {
     let mut c = Cluster::of(5).comparing_tables();
     let two = properties(|p| p.n = Some(2));
     let created = c.call_and_wait(0, create(two.clone())).bucket();
@@ -405,36 +405,36 @@ fn a_new_replica_set_needs_an_empty_bucket() {
 fn a_node_with_a_failed_disk_accepts_no_bucket_change() {
     let mut c = Cluster::of(3).comparing_tables();
     c.input(1, Input::DiskFailed("why".to_owned()));
-    assert_matches!(c.call_and_wait(0, create(with_r(1))), Answer::Bucket(_));
-    let refused = c.call_and_wait(1, create(with_r(1)));
+    assert_matches!(c.call_and_wait(0, create(with_r(1))), Response::Bucket(_));
+    let rejected = c.call_and_wait(1, create(with_r(1)));
     assert_matches!(
-        refused.refusal(),
-        Refusal::DiskFailed(_) | Refusal::ConditionFailed(_) | Refusal::Unavailable { .. }
+        rejected.rejection(),
+        Rejection::DiskFailed(_) | Rejection::ConditionFailed(_) | Rejection::Unavailable { .. }
     );
     c.down(0, 1);
 }
 
-/// A node whose disk has failed does not answer reads in a generation that it cannot store. It
-/// still answers reads in all other buckets.
+/// A node whose disk has failed does not respond to reads in a generation that it cannot store. It
+/// still responds to reads in all other buckets.
 #[test]
 fn a_node_with_a_failed_disk_reads_only_known_generations() {
     let mut c = Cluster::of(3).comparing_tables();
     c.store(0, put("k", "v").with(w(3)));
     c.disks[1].fail_next_sync();
-    let failing = c.ask(1, put("other", "w").with(w(3)));
+    let failing = c.submit(1, put("other", "w").with(w(3)));
     c.settle();
-    assert!(c.nodes[1].ready().is_err(), "{:?}", c.answer_to(failing));
+    assert!(c.nodes[1].ready().is_err(), "{:?}", c.response_to(failing));
     c.call_and_wait(0, create(with_r(2)));
     c.call(0, bucket("another", BucketAction::Drop));
     c.close_links(1);
-    let read = c.ask(1, get("k").with(r(1)));
+    let read = c.submit(1, get("k").with(r(1)));
     assert_eq!(c.shown(read), ["v"]);
     c.open_links(1);
     c.call(0, drop_bucket());
     c.close_links(1);
-    let read = c.ask(1, get("k").with(r(1)));
+    let read = c.submit(1, get("k").with(r(1)));
     c.settle();
-    assert!(!matches!(c.answer_to(read), Some(Answer::Keys(_))));
+    assert!(!matches!(c.response_to(read), Some(Response::Keys(_))));
 }
 
 #[test]
@@ -442,16 +442,16 @@ fn an_acknowledged_change_is_not_lost_to_a_concurrent_one() {
     let mut c = Cluster::of(3).comparing_tables();
     c.create_bucket();
     // The messages of n0's change are delayed. Meanwhile n1 and n2 acknowledge another change.
-    let slow = c.ask(0, of(BucketAction::Update(with_r(1))));
+    let slow = c.submit(0, of(BucketAction::Update(with_r(1))));
     let held = std::mem::take(&mut c.wire);
     let other = properties(|p| p.max_siblings = Some(5));
-    let quick = c.ask(1, of(BucketAction::Update(other)));
+    let quick = c.submit(1, of(BucketAction::Update(other)));
     c.lose(1, 0);
     c.settle();
-    assert_matches!(c.answer(quick), Answer::Bucket(_));
+    assert_matches!(c.response(quick), Response::Bucket(_));
     c.wire = held;
     c.settle();
-    assert_matches!(c.answer(slow), Answer::Bucket(_));
+    assert_matches!(c.response(slow), Response::Bucket(_));
     for at in 0..3 {
         let bucket = c.manage(at, BucketAction::Show);
         assert_eq!((bucket.max_siblings, &*bucket.r), (5, "1"), "n{at}");
@@ -475,7 +475,7 @@ fn a_change_from_an_old_generation_does_not_drop_the_new_one() {
         ..five
     };
     let changed = c.call(4, of(BucketAction::Set(changes)));
-    assert_matches!(changed, Answer::QuorumTimeout(_));
+    assert_matches!(changed, Response::QuorumTimeout(_));
     for at in 0..5 {
         assert_eq!(c.read(at, get("k")), ["v"], "n{at}");
     }
@@ -484,12 +484,12 @@ fn a_change_from_an_old_generation_does_not_drop_the_new_one() {
 #[test]
 fn one_of_two_concurrent_creates_has_an_unknown_outcome() {
     let mut c = Cluster::of(3).comparing_tables();
-    let one = c.ask(0, create(with_r(1)));
+    let one = c.submit(0, create(with_r(1)));
     let held = std::mem::take(&mut c.wire);
-    let two = c.ask(1, create(with_r(3)));
+    let two = c.submit(1, create(with_r(3)));
     c.lose(1, 0);
     c.settle();
-    assert_matches!(c.answer(two), Answer::Bucket(_));
+    assert_matches!(c.response(two), Response::Bucket(_));
     c.wire = held;
     c.settle();
     assert!(c.timeout(one).may_have_written);

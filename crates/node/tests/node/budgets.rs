@@ -2,7 +2,9 @@
 
 use quorate_causal::{Actor, DotSet, Record};
 use quorate_crdt::Value;
-use quorate_protocol::{Answer, BucketAction, BucketKind, KeyContent, List, Listing, Request};
+use quorate_protocol::{
+    BucketAction, BucketKind, KeyContent, ListRequest, Listing, Request, Response,
+};
 
 use crate::harness::*;
 
@@ -35,11 +37,11 @@ fn fill(c: &mut Cluster, number: usize) {
     c.quietly(|c| c.change(0, write));
 }
 
-/// The answer to a request, and how many bytes its coordinator has read from the disk for it.
-fn counted(c: &mut Cluster, request: Request) -> (Answer, u64) {
+/// The response to a request, and how many bytes its coordinator has read from the disk for it.
+fn counted(c: &mut Cluster, request: Request) -> (Response, u64) {
     let before = c.disks[0].read_bytes();
-    let answer = c.quietly(|c| c.call_and_wait(0, request));
-    (answer, c.disks[0].read_bytes() - before)
+    let response = c.quietly(|c| c.call_and_wait(0, request));
+    (response, c.disks[0].read_bytes() - before)
 }
 
 fn all_of(sets: usize, write: &Request) -> Request {
@@ -49,13 +51,13 @@ fn all_of(sets: usize, write: &Request) -> Request {
 
 #[test]
 #[ignore = "slow"]
-fn a_batch_of_many_large_sets_is_refused_before_it_reads_all_of_them() {
+fn a_batch_of_many_large_sets_is_rejected_before_it_reads_all_of_them() {
     let mut c = large_sets(48);
     // A removal reads its keys from a quorum first, and an addition does not.
     for write in [elements(&["new"], &[]), elements(&[], &["0"])] {
         let [few, many] = [24, 48].map(|sets| {
-            let (answer, bytes) = counted(&mut c, all_of(sets, &write));
-            assert_says(&answer.refusal(), "30000 elements and fields");
+            let (response, bytes) = counted(&mut c, all_of(sets, &write));
+            assert_says(&response.rejection(), "30000 elements and fields");
             bytes
         });
         assert_eq!(few, many);
@@ -86,7 +88,7 @@ fn a_single_key_is_deleted_whatever_its_size() {
 }
 
 fn page(c: &mut Cluster, prefix: &str, values: bool, after: Option<String>) -> Listing {
-    let list = List {
+    let list = ListRequest {
         values,
         after,
         ..list(prefix, 1_000)
@@ -142,7 +144,7 @@ fn a_scan_reads_one_large_set_in_each_slice() {
     let mut c = large_sets(6);
     let one = c.record(0, &key(0)).encode().len() as u64;
     let before = c.disks[0].read_bytes();
-    c.ask(0, Request::List(list("ada/", 1_000)));
+    c.submit(0, Request::List(list("ada/", 1_000)));
     let read = c.disks[0].read_bytes() - before;
     assert!((one..2 * one).contains(&read), "{read} bytes of {one}");
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value};
-use quorate_protocol::{Answer, BucketKind, Lifetime, Refusal, Request};
+use quorate_protocol::{BucketKind, Lifetime, Rejection, Request, Response};
 use quorate_report::Overview;
 use quorate_report::WarningCode::{ClockFault, ClockSkew, RegionClockConflict};
 
@@ -17,7 +17,7 @@ const THREE_AND_TWO: [&str; 5] = ["eu", "eu", "eu", "us", "us"];
 
 /// A cluster with a bucket of this kind, whose nodes know each other's clocks.
 fn with_compared_clocks(nodes: usize, kind: BucketKind) -> Cluster {
-    let mut c = Cluster::at_rest(nodes, calm());
+    let mut c = Cluster::at_rest(nodes, no_maintenance());
     c.create_with_kind(kind);
     c.rested()
 }
@@ -25,16 +25,16 @@ fn with_compared_clocks(nodes: usize, kind: BucketKind) -> Cluster {
 /// Asserts that the node rejects the request because of its clock, and that the error contains
 /// `fault`.
 #[track_caller]
-fn refused(c: &mut Cluster, at: usize, request: Request, fault: &str) {
-    let refusal = c.refused(at, request);
-    assert_matches!(refusal, Refusal::ClockOff(_));
-    assert!(refusal.may_succeed_elsewhere());
-    assert_says(&refusal, fault);
-    assert_eq!(refusal.default_hint(), Some("check NTP"));
+fn rejected(c: &mut Cluster, at: usize, request: Request, fault: &str) {
+    let rejection = c.rejected(at, request);
+    assert_matches!(rejection, Rejection::ClockOff(_));
+    assert!(rejection.may_succeed_elsewhere());
+    assert_says(&rejection, fault);
+    assert_eq!(rejection.default_hint(), Some("check NTP"));
 }
 
 #[test]
-fn a_node_with_a_wrong_clock_refuses_lww_writes() {
+fn a_node_with_a_wrong_clock_rejects_lww_writes() {
     for (off_ms, fault) in [
         (YEAR_MS, "n2's clock is 365d ahead of the clocks"),
         (-YEAR_MS, "n2's clock is 365d behind the clocks"),
@@ -42,8 +42,8 @@ fn a_node_with_a_wrong_clock_refuses_lww_writes() {
         let mut c = with_compared_clocks(3, BucketKind::Lww);
         c.store(2, put(KEY, "before"));
         c.set_clock(2, off_ms);
-        refused(&mut c, 2, put(KEY, "wrong clock").with(w(1)), fault);
-        refused(&mut c, 2, delete(KEY).with(w(1)), fault);
+        rejected(&mut c, 2, put(KEY, "wrong clock").with(w(1)), fault);
+        rejected(&mut c, 2, delete(KEY).with(w(1)), fault);
         assert_eq!(c.nodes[2].faults().len(), 1);
         assert_eq!(c.nodes[0].faults(), [""; 0]);
         // The other nodes accept writes, and this node stores them as a replica.
@@ -59,10 +59,10 @@ fn a_node_with_a_wrong_clock_refuses_lww_writes() {
 
 #[test]
 fn a_wrong_clock_sets_no_expiries_and_expires_nothing_early() {
-    let mut c = with_compared_clocks(3, BucketKind::Register);
+    let mut c = with_compared_clocks(3, BucketKind::MultiValue);
     c.store(2, lasting_ttl(put(KEY, "a minute")));
     c.set_clock(2, YEAR_MS);
-    refused(&mut c, 2, lasting_ttl(put("other", "v")), "n2's clock");
+    rejected(&mut c, 2, lasting_ttl(put("other", "v")), "n2's clock");
     // By the other nodes' clocks, the value has not expired. So it is shown and its record is kept.
     assert_eq!(c.read(2, get(KEY)), ["a minute"]);
     assert!(!c.record(2, KEY).is_empty());
@@ -75,7 +75,7 @@ fn a_wrong_clock_sets_no_expiries_and_expires_nothing_early() {
 #[test]
 fn a_restarted_node_with_a_wrong_clock_deletes_no_data() {
     for others in [&[YEAR_MS][..], &[2 * YEAR_MS, -YEAR_MS]] {
-        let mut c = with_compared_clocks(4, BucketKind::Register);
+        let mut c = with_compared_clocks(4, BucketKind::MultiValue);
         let large = "v".repeat(1_000);
         c.store(0, lasting_ttl(put(KEY, &large)).with(w(3)));
         let replica = c.replicas(KEY)[0];
@@ -101,7 +101,7 @@ fn registers_in_maps_need_the_clock_and_counters_do_not() {
     let mut c = with_compared_clocks(3, BucketKind::Map);
     c.set_clock(1, YEAR_MS);
     let field = fields([("field_register", Operation::Assign("text".into()))]);
-    refused(&mut c, 1, change(&field), "n1's clock");
+    rejected(&mut c, 1, change(&field), "n1's clock");
     let mut c = with_compared_clocks(3, BucketKind::Counter);
     c.set_clock(1, YEAR_MS);
     c.change(1, increment(5));
@@ -109,26 +109,26 @@ fn registers_in_maps_need_the_clock_and_counters_do_not() {
 }
 
 #[test]
-fn two_nodes_with_different_clocks_both_refuse_lww_writes() {
+fn two_nodes_with_different_clocks_both_reject_lww_writes() {
     let mut c = with_compared_clocks(2, BucketKind::Lww);
     c.set_clock(1, YEAR_MS);
     c.quietly(|c| c.run_for(2 * SECOND));
     let fault = "behind that of n1, its only reference";
-    refused(&mut c, 0, put(KEY, "v"), fault);
+    rejected(&mut c, 0, put(KEY, "v"), fault);
     let fault = "ahead of that of n0, its only reference";
-    refused(&mut c, 1, put(KEY, "v"), fault);
+    rejected(&mut c, 1, put(KEY, "v"), fault);
 }
 
 #[test]
-fn lww_writes_are_refused_until_clocks_were_compared() {
+fn lww_writes_are_rejected_until_clocks_were_compared() {
     let mut c = with_compared_clocks(3, BucketKind::Lww);
     c.disconnect(2);
     c.restart(2, usize::MAX);
     c.set_clock(2, YEAR_MS);
-    refused(&mut c, 2, put(KEY, "v").with(w(1)), "compared its clock");
+    rejected(&mut c, 2, put(KEY, "v").with(w(1)), "compared its clock");
     c.reconnect(2);
     c.settle();
-    refused(&mut c, 2, put(KEY, "v").with(w(1)), "365d ahead");
+    rejected(&mut c, 2, put(KEY, "v").with(w(1)), "365d ahead");
     c.set_clock(2, 0);
     c.store(2, put(KEY, "v"));
 }
@@ -136,7 +136,7 @@ fn lww_writes_are_refused_until_clocks_were_compared() {
 /// The joining nodes may report their clocks late, or may not run yet.
 #[test]
 fn a_single_node_keeps_its_clock_while_the_first_nodes_join() {
-    let mut c = Cluster::with_room(1, 2, calm());
+    let mut c = Cluster::at_rest_with_spares(1, 2, no_maintenance());
     c.create_with_kind(BucketKind::Lww);
     c.set_clocks(0);
     (1..3).for_each(|at| c.disconnect(at));
@@ -148,13 +148,13 @@ fn a_single_node_keeps_its_clock_while_the_first_nodes_join() {
 
     // Their clocks count as soon as they are known.
     set_ahead(&mut c, 0..1, YEAR_MS);
-    refused(&mut c, 0, put(KEY, "v"), "ahead of the clocks");
+    rejected(&mut c, 0, put(KEY, "v"), "ahead of the clocks");
 }
 
 /// The nodes are connected before the change, and report their clocks only in their next round.
 #[test]
 fn growing_from_one_node_rejects_no_write() {
-    let mut c = Cluster::with_room(1, 2, calm());
+    let mut c = Cluster::at_rest_with_spares(1, 2, no_maintenance());
     c.create_with_kind(BucketKind::Lww);
     c.set_clocks(0);
     c.quietly(|c| c.run_for(2 * SECOND));
@@ -186,7 +186,7 @@ fn cut_off(c: &mut Cluster, nodes: Range<usize>) {
 }
 
 /// The nodes that refuse to store a time.
-fn refusing(c: &Cluster) -> Vec<usize> {
+fn rejecting(c: &Cluster) -> Vec<usize> {
     let nodes = 0..c.nodes.len();
     Vec::from_iter(nodes.filter(|at| c.nodes[*at].inspect().clock_fault().is_some()))
 }
@@ -196,13 +196,13 @@ fn a_region_goes_on_once_the_region_with_other_clocks_has_stopped() {
     let mut c = Cluster::for_redis(&EU_AND_US);
     set_ahead(&mut c, 3..6, HOUR_MS);
     let fault = "behind the clocks in region us, and neither side has a majority";
-    assert_eq!(refusing(&c), [0, 1, 2, 3, 4, 5]);
+    assert_eq!(rejecting(&c), [0, 1, 2, 3, 4, 5]);
     (3..6).for_each(|at| c.disconnect(at));
     assert_eq!(c.redis(0, KEY, "INCR"), Reply::Int(1));
     c.change(1, touch(HOUR));
     (3..6).for_each(|at| c.reconnect(at));
     c.settle();
-    refused(&mut c, 0, run(KEY, "INCR"), fault);
+    rejected(&mut c, 0, run(KEY, "INCR"), fault);
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn a_right_clock_stays_right_while_its_node_is_alone() {
             c.disconnect(other);
         }
         c.store(0, put(KEY, "v").with(alone()));
-        assert_eq!(refusing(&c), Vec::from_iter(1..nodes));
+        assert_eq!(rejecting(&c), Vec::from_iter(1..nodes));
     }
 }
 
@@ -250,7 +250,7 @@ fn a_clock_that_jumps_while_its_node_is_alone_is_wrong() {
         let mut c = with_compared_clocks(nodes, BucketKind::Lww);
         c.disconnect(0);
         c.set_clock(0, YEAR_MS);
-        refused(&mut c, 0, put(KEY, "v").with(alone()), "365d ahead");
+        rejected(&mut c, 0, put(KEY, "v").with(alone()), "365d ahead");
         c.set_clock(0, 0);
         c.store(0, put(KEY, "v").with(alone()));
     }
@@ -265,7 +265,7 @@ fn an_outvoted_region_stays_outvoted_while_it_is_cut_off() {
         (5..regions.len()).for_each(|at| c.disconnect(at));
         cut_off(&mut c, 3..5);
         c.run_for(2 * SECOND);
-        refused(&mut c, 3, run(KEY, "INCR"), "ahead of the clocks");
+        rejected(&mut c, 3, run(KEY, "INCR"), "ahead of the clocks");
         assert_eq!(c.redis(0, KEY, "INCR"), Reply::Int(1));
         set_ahead(&mut c, 3..5, 0);
         assert_eq!(c.redis(3, KEY, "INCR"), Reply::Int(1));
@@ -285,17 +285,17 @@ fn an_outvoted_region_stays_outvoted_after_a_restart() {
     set_ahead(&mut c, 3..5, HOUR_MS);
     for _ in 0..2 {
         restart_us(&mut c, HOUR_MS);
-        assert_eq!(refusing(&c), [3, 4]);
+        assert_eq!(rejecting(&c), [3, 4]);
     }
-    refused(&mut c, 3, run(KEY, "INCR"), "before its restart");
+    rejected(&mut c, 3, run(KEY, "INCR"), "before its restart");
 
     // One node of the majority is enough to confirm the corrected clocks.
     set_ahead(&mut c, 3..5, 0);
     (3..5).for_each(|at| c.link(0, at));
     c.run_for(2 * SECOND);
-    assert_eq!(refusing(&c), [0; 0]);
+    assert_eq!(rejecting(&c), [0; 0]);
     restart_us(&mut c, 0);
-    assert_eq!(refusing(&c), [0; 0]);
+    assert_eq!(rejecting(&c), [0; 0]);
 }
 
 /// n5 is away while n3 and n4 are outvoted. It returns to them with the same wrong time.
@@ -307,9 +307,9 @@ fn a_tie_does_not_confirm_outvoted_clocks_while_the_majority_is_away() {
     cut_off(&mut c, 3..5);
     (3..5).for_each(|at| c.link(at, 5));
     set_ahead(&mut c, 5..6, HOUR_MS);
-    assert_eq!(refusing(&c), [3, 4, 5]);
+    assert_eq!(rejecting(&c), [3, 4, 5]);
     set_ahead(&mut c, 3..6, 0);
-    assert_eq!(refusing(&c), [0; 0]);
+    assert_eq!(rejecting(&c), [0; 0]);
 }
 
 /// n5 is down while n3 and n4 are outvoted. It starts with the same wrong time.
@@ -322,9 +322,9 @@ fn outvoted_nodes_do_not_confirm_the_clock_of_a_node_that_starts() {
     c.stop_and_start(5);
     (3..5).for_each(|at| c.link(at, 5));
     set_ahead(&mut c, 5..6, HOUR_MS);
-    assert_eq!(refusing(&c), [3, 4, 5]);
+    assert_eq!(rejecting(&c), [3, 4, 5]);
     set_ahead(&mut c, 3..6, 0);
-    assert_eq!(refusing(&c), [0; 0]);
+    assert_eq!(rejecting(&c), [0; 0]);
 }
 
 /// Most peers are idle, so they send no regular reports. Their clocks count until they are down.
@@ -332,9 +332,9 @@ fn outvoted_nodes_do_not_confirm_the_clock_of_a_node_that_starts() {
 fn the_clocks_of_idle_peers_count_while_they_are_up() {
     let mut c = Cluster::for_redis(&[["eu"; 8], ["us"; 8]].concat());
     set_ahead(&mut c, 8..16, HOUR_MS);
-    assert_eq!(refusing(&c).len(), 16);
+    assert_eq!(rejecting(&c).len(), 16);
     cut_off(&mut c, 8..16);
-    assert_eq!(refusing(&c), [0; 0]);
+    assert_eq!(rejecting(&c), [0; 0]);
 }
 
 /// Half of the nodes have a clock that is far ahead, and are cut off. They delete no data.
@@ -346,7 +346,7 @@ fn half_of_all_clocks_are_too_few_to_delete_expired_data() {
     set_ahead(&mut c, 3..6, YEAR_MS);
     cut_off(&mut c, 3..6);
     set_ahead(&mut c, 3..6, YEAR_MS);
-    assert_eq!(refusing(&c), [0; 0]);
+    assert_eq!(rejecting(&c), [0; 0]);
     assert!((3..6).all(|at| !c.record(at, KEY).live()[0].has_no_data()));
 }
 
@@ -354,7 +354,7 @@ fn half_of_all_clocks_are_too_few_to_delete_expired_data() {
 #[test]
 fn a_put_removes_no_unseen_sibling_unless_most_clocks_agree() {
     for is_cut_off in [false, true] {
-        let mut c = Cluster::at_rest_in(&EU_AND_US, calm());
+        let mut c = Cluster::at_rest_in(&EU_AND_US, no_maintenance());
         set_ahead(&mut c, 0..6, 0);
         c.store(0, lasting_ttl(put(KEY, "a minute")));
         set_ahead(&mut c, 3..6, HOUR_MS);
@@ -432,8 +432,8 @@ fn a_fallback_stores_a_hint_after_a_corrected_jump() {
 fn lww_values_can_be_changed_after_a_corrected_jump() {
     let mut c = with_compared_clocks(3, BucketKind::Lww);
     during_a_jump(&mut c, |c| _ = c.store(0, lasting_ttl(put(KEY, "ahead"))));
-    let answer = c.call(1, expire(Lifetime::Ms(ms(TTL))).with(w(3)));
-    assert_matches!(answer, Answer::Keys(_));
+    let response = c.call(1, expire(Lifetime::Ms(ms(TTL))).with(w(3)));
+    assert_matches!(response, Response::Keys(_));
     assert_eq!(c.expiry(2, 3), Some(Some(c.now_ms() + ms(TTL))));
     c.store(2, put(KEY, "right").with(w(3)));
     assert_eq!(c.read_all(KEY), ["right"]);

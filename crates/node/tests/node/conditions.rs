@@ -3,7 +3,7 @@
 
 use quorate_causal::DotSet;
 use quorate_crdt::{Operation, Value};
-use quorate_protocol::{Answer, BucketKind, Condition, Refusal, Request};
+use quorate_protocol::{BucketKind, Condition, Rejection, Request, Response};
 
 use crate::harness::*;
 
@@ -21,8 +21,8 @@ fn if_dots(request: Request, dots: &[String]) -> Request {
 
 /// The reason why a conditional write was rejected.
 #[track_caller]
-fn failed(answer: &Answer) -> String {
-    answer.why(Refusal::ConditionFailed)
+fn failed(response: &Response) -> String {
+    response.why(Rejection::ConditionFailed)
 }
 
 #[test]
@@ -118,9 +118,9 @@ fn a_conditional_put_carries_the_removals_that_it_has_read() {
         c.store_record_on(0..3, "k", &record_with(&[(d, "old")], &[]));
         let removal = c.merge(1, "k", &record_with(&[], &[d]));
         c.inject(2, 1, removal);
-        let create = c.ask(coordinator, if_absent(put("k", "new")));
+        let create = c.submit(coordinator, if_absent(put("k", "new")));
         let other = 1 - coordinator;
-        while c.answer_to(create).is_none() {
+        while c.response_to(create).is_none() {
             c.grant_ownership();
             c.wire.retain(|e| !e.involves(2));
             if c.wire.is_empty() {
@@ -154,7 +154,7 @@ fn a_context_beside_a_condition_removes_its_values_too() {
 
     // A context of another key is rejected before any read, regardless of the condition.
     let forged = if_present(put("other", "v").having_seen(&seen));
-    assert_matches!(c.refused_at_once(0, forged), Refusal::BadContext(_));
+    assert_matches!(c.rejected_immediately(0, forged), Rejection::BadContext(_));
     assert!(c.wire.is_empty());
 }
 
@@ -164,13 +164,13 @@ fn a_conditional_write_without_a_write_quorum_is_not_started() {
     c.down(0, 1);
     c.down(0, 2);
     for request in [if_absent(put("k", "v")), if_present(delete("k"))] {
-        let refused = c.refused_at_once(0, request.with(r(1)));
-        assert_matches!(refused, Refusal::Unavailable { needed: 2, .. });
+        let rejected = c.rejected_immediately(0, request.with(r(1)));
+        assert_matches!(rejected, Rejection::Unavailable { needed: 2, .. });
     }
-    let refused = c.ask(0, if_absent(put("k", "v")).with(w(1).r(1).dw(2)));
-    assert!(c.answer(refused).nothing_happened());
-    let refused = c.refused_at_once(0, if_absent(put("k", "v")).with(r(4)));
-    assert_matches!(refused, Refusal::Impossible(_));
+    let rejected = c.submit(0, if_absent(put("k", "v")).with(w(1).r(1).dw(2)));
+    assert!(c.response(rejected).nothing_happened());
+    let rejected = c.rejected_immediately(0, if_absent(put("k", "v")).with(r(4)));
+    assert_matches!(rejected, Rejection::Impossible(_));
     assert!(c.wire.is_empty());
 }
 
@@ -179,14 +179,14 @@ fn a_write_that_fails_while_it_reads_has_a_known_outcome() {
     let mut c = Cluster::of(3);
     let replicas = c.replicas("k");
     let first = replicas[0];
-    let create = c.ask(first, if_absent(put("k", "v")));
+    let create = c.submit(first, if_absent(put("k", "v")));
     for other in &replicas[1..] {
         c.lose(first, *other);
         c.down(first, *other);
     }
     c.pass(700 * MS);
-    let answer = c.answer(create);
-    assert!(answer.nothing_happened(), "{answer:?}");
+    let response = c.response(create);
+    assert!(response.nothing_happened(), "{response:?}");
     c.settle();
     assert!((0..3).all(|at| c.record(at, "k").is_empty()));
 }
@@ -195,8 +195,11 @@ fn a_write_that_fails_while_it_reads_has_a_known_outcome() {
 fn a_waiting_conditional_put_counts_for_the_memory_limit() {
     let mut c = Cluster::limited(3, |l| l.requests_bytes_max = 100);
     let large = "x".repeat(200);
-    let waiting = c.ask(0, if_absent(put("k", &large)));
-    assert_eq!(c.refused_at_once(0, put("other", "v")), Refusal::Overloaded);
+    let waiting = c.submit(0, if_absent(put("k", &large)));
+    assert_eq!(
+        c.rejected_immediately(0, put("other", "v")),
+        Rejection::Overloaded
+    );
     c.settle();
     assert!(c.is_written(waiting));
     c.store(0, put("other", "v"));
@@ -238,8 +241,8 @@ fn a_condition_is_checked_again_in_a_new_generation() {
     c.up(second, first);
     c.wire.clear();
     let replace = if_dots(put("k", "new"), &old);
-    let (answer, explanation) = c.call(first, replace.clone().explained()).explained();
-    assert_matches!(answer.refusal(), Refusal::BucketChanged(_));
+    let (response, explanation) = c.call(first, replace.clone().explained()).explained();
+    assert_matches!(response.rejection(), Rejection::BucketChanged(_));
     assert!(explanation.replicas.iter().any(|r| !r.steps.is_empty()));
     assert_says(&failed(&c.call(first, replace)), "no longer exists");
     assert!(c.read_all("k").is_empty());
@@ -253,11 +256,11 @@ fn a_conditional_write_is_not_applied_to_a_later_generation() {
     let mut c = Cluster::of(3);
     c.create_bucket();
     c.store(0, put("k", "old").with(w(3)));
-    let replace = c.ask(0, if_present(put("k", "new")));
+    let replace = c.submit(0, if_present(put("k", "new")));
     c.round_trip(0, 1);
     // n0 has stored the write, and the messages to the others are in flight.
     c.down(1, 0);
-    c.ask(1, drop_bucket());
+    c.submit(1, drop_bucket());
     while let Some(at) = c.wire.iter().position(|e| !e.involves(0)) {
         c.deliver_nth(at);
         c.sync(1);
@@ -281,8 +284,8 @@ fn if_unchanged_replaces_only_what_the_client_has_read() {
     let seen = c.call(0, get("k")).context();
     c.store(0, unchanged("b", &seen));
     // The client has not read the second value.
-    let refused = c.refused(0, unchanged("c", &seen));
-    assert_matches!(refused, Refusal::ConditionFailed(_));
+    let rejected = c.rejected(0, unchanged("c", &seen));
+    assert_matches!(rejected, Rejection::ConditionFailed(_));
     assert_eq!(c.read(2, get("k").with(r(3))), ["b"]);
 }
 
@@ -310,8 +313,8 @@ fn if_unchanged_compares_a_crdt_with_what_the_client_has_read() {
         c.change(0, change(2));
         c.open_links(2);
         for stale in [delete(KEY), change(3)] {
-            let refused = c.refused(2, unchanged(stale, &first));
-            assert_matches!(refused, Refusal::ConditionFailed(_));
+            let rejected = c.rejected(2, unchanged(stale, &first));
+            assert_matches!(rejected, Rejection::ConditionFailed(_));
         }
         let second = read(&mut c, 2);
         c.change(2, unchanged(change(3), &second));
@@ -321,7 +324,7 @@ fn if_unchanged_compares_a_crdt_with_what_the_client_has_read() {
     }
 }
 
-/// The first answer to the increment was lost. Its condition was true then.
+/// The first response to the increment was lost. Its condition was true then.
 #[test]
 fn a_retry_of_a_counted_increment_succeeds_in_spite_of_its_condition() {
     let mut c = Cluster::of_kind(3, BucketKind::Counter);
@@ -346,7 +349,7 @@ fn a_stale_coordinator_of_an_lww_bucket_finds_out_that_a_value_has_changed() {
     let first = c.replicas(KEY)[0];
     c.store(first, put(KEY, "one").with(w(3)));
     let seen = c.call(first, get(KEY)).context();
-    let second = c.ask((first + 1) % 3, put(KEY, "two"));
+    let second = c.submit((first + 1) % 3, put(KEY, "two"));
     c.run_without(MS, |e| e.to == first);
     c.wire.clear();
     assert!(c.is_written(second));

@@ -1,7 +1,7 @@
 //! Corrupt clocks of vnodes and corrupt entries of Merkle trees. A node rebuilds both from its
 //! records and the other replicas.
 
-use quorate_protocol::{Answer, DotStatus, Refusal};
+use quorate_protocol::{DotStatus, Rejection, Response};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -37,7 +37,7 @@ fn a_corrupt_clock_is_rebuilt_and_its_vnode_recovers() {
 
     c.reconnect(2);
     c.run_without(2 * SECOND, is_exchange);
-    assert_eq!(c.counted(2, "LossFound"), 1);
+    assert_eq!(c.counted(2, "LossDetected"), 1);
     assert!(c.dot_clock(2).contains(live) && !c.dot_clock(2).contains(removed));
     assert!(c.nodes[2].inspect().incomplete_vnodes() > 0);
     assert_eq!(c.dot_status(2, 0, removed), Some(DotStatus::Unknown));
@@ -53,7 +53,7 @@ fn a_corrupt_clock_is_rebuilt_and_its_vnode_recovers() {
     // The new clock is on disk, so the loss is not reported again.
     c.reboot(2);
     c.run_for(2 * SECOND);
-    assert_eq!(c.counted(2, "LossFound"), 1);
+    assert_eq!(c.counted(2, "LossDetected"), 1);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
 }
 
@@ -61,21 +61,21 @@ fn a_corrupt_clock_is_rebuilt_and_its_vnode_recovers() {
 /// again.
 #[test]
 fn a_vnode_without_a_clock_accepts_no_writes() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put(KEY, "v").with(w(3)));
     let live = c.first_dot(0, KEY);
     corrupt_clock(&mut c, 2);
     for _ in 0..2 {
-        let refused = c.ask_within(2, 100, put(KEY, "new").with(w(1)));
+        let rejected = c.submit_within(2, 100, put(KEY, "new").with(w(1)));
         c.settle();
-        let refused = c.refusal(refused);
-        assert_matches!(refused, Refusal::Recovering(_));
-        assert!(refused.may_succeed_elsewhere());
+        let rejected = c.rejection(rejected);
+        assert_matches!(rejected, Rejection::Recovering(_));
+        assert!(rejected.may_succeed_elsewhere());
         assert_eq!(c.live(2, KEY), ["v"]);
-        let read = c.ask_within(2, 100, get(KEY).with(r(1)));
+        let read = c.submit_within(2, 100, get(KEY).with(r(1)));
         c.settle();
-        let answer = c.answer_to(read);
-        assert!(!matches!(answer, Some(Answer::Keys(_))), "{answer:?}");
+        let response = c.response_to(read);
+        assert!(!matches!(response, Some(Response::Keys(_))), "{response:?}");
         assert!(c.nodes[2].inspect().clock_of(BUCKET, KEY).is_err());
         c.restart(2, usize::MAX);
     }
@@ -88,7 +88,7 @@ fn a_vnode_without_a_clock_accepts_no_writes() {
 
 #[test]
 fn a_fallback_replaces_a_replica_without_a_clock() {
-    let mut c = Cluster::at_rest(4, calm());
+    let mut c = Cluster::at_rest(4, no_maintenance());
     let primaries = c.replicas(KEY);
     let fallback = (0..4).find(|at| !primaries.contains(at)).expect("one more");
     c.store(primaries[0], put(KEY, "v").with(w(3)));
@@ -107,7 +107,11 @@ fn a_fallback_replaces_a_replica_without_a_clock() {
 #[test]
 fn a_corrupt_merkle_tree_entry_is_rewritten() {
     for verified in [false, true] {
-        let limits = if verified { scrubbing(calm()) } else { calm() };
+        let limits = if verified {
+            scrubbing(no_maintenance())
+        } else {
+            no_maintenance()
+        };
         let mut c = Cluster::at_rest(3, limits);
         c.store(0, put(KEY, "v").with(w(3)));
         c.corrupt(2, Family::Trees, KEY);
@@ -119,12 +123,12 @@ fn a_corrupt_merkle_tree_entry_is_rewritten() {
             c.reboot(2);
             c.run_for(2 * SECOND);
         }
-        assert_eq!(c.counted(2, "CorruptionFound"), 1);
+        assert_eq!(c.counted(2, "CorruptionDetected"), 1);
         assert_eq!(c.counted(2, "CorruptionRepaired"), 1);
-        assert_eq!(c.counted(2, "ExchangeBroken"), 0);
+        assert_eq!(c.counted(2, "ExchangeInterrupted"), 0);
         c.reboot(2);
         c.run_for(2 * SECOND);
-        assert_eq!(c.counted(2, "CorruptionFound"), 1);
+        assert_eq!(c.counted(2, "CorruptionDetected"), 1);
         assert_eq!(c.live(2, KEY), ["v"]);
     }
 }
@@ -133,7 +137,7 @@ fn a_corrupt_merkle_tree_entry_is_rewritten() {
 /// repairs both from the other replicas.
 #[test]
 fn a_corrupt_merkle_tree_entry_reveals_a_lost_record() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put(KEY, "v").with(w(3)));
     lose_record(&c.disks[2], KEY, false);
     c.corrupt(2, Family::Trees, KEY);

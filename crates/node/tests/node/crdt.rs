@@ -3,7 +3,7 @@
 use quorate_causal::Record;
 use quorate_crdt::{Operation, Value};
 use quorate_node::HostStats;
-use quorate_protocol::{Answer, BucketAction, BucketKind, Lifetime, Quorum, Refusal};
+use quorate_protocol::{BucketAction, BucketKind, Lifetime, Quorum, Rejection, Response};
 
 use crate::harness::*;
 
@@ -75,7 +75,7 @@ fn several_operations_with_one_id_count_once() {
         remove: vec![field("a_counter")],
     };
     let contradiction = change_with_id(&[count("a_counter", 1), remove], "order 18", false);
-    assert_says(&c.refused(0, contradiction), "both changed and removed");
+    assert_says(&c.rejected(0, contradiction), "both changed and removed");
 }
 
 #[test]
@@ -116,19 +116,19 @@ fn a_map_has_fields_of_every_kind() {
 #[test]
 fn requests_must_match_the_kind_of_the_bucket() {
     let mut c = Cluster::of_kind(3, BucketKind::Counter);
-    let mut why = |request| c.call(0, request).why(Refusal::Impossible);
+    let mut why = |request| c.call(0, request).why(Rejection::Impossible);
     let put_in_counters = why(put(KEY, "v"));
     assert_says(&put_in_counters, "kind counter");
     let why = why(elements(&["a"], &[]));
     assert_says(&why, "wrong bucket kind");
 
     let mut c = Cluster::of(3);
-    let caller = c.ask(0, increment(1));
-    let why = c.answer(caller).why(Refusal::Impossible);
+    let caller = c.submit(0, increment(1));
+    let why = c.response(caller).why(Rejection::Impossible);
     assert_says(&why, "was not created: the operation requires kind counter");
     c.store(0, put(KEY, "v"));
-    let why = c.call(0, increment(1)).why(Refusal::Impossible);
-    assert_says(&why, "kind register");
+    let why = c.call(0, increment(1)).why(Rejection::Impossible);
+    assert_says(&why, "kind multi-value");
 }
 
 #[test]
@@ -137,13 +137,13 @@ fn a_bucket_with_keys_does_not_change_its_kind() {
     c.store(0, put(KEY, "v"));
 
     let set = bucket(BUCKET, BucketAction::Create(with_kind(BucketKind::Set)));
-    assert_matches!(c.call_and_wait(1, set.clone()), Answer::Refused(_));
+    assert_matches!(c.call_and_wait(1, set.clone()), Response::Rejected(_));
     c.store(0, delete(KEY));
-    assert_matches!(c.call_and_wait(1, set), Answer::Bucket(_));
+    assert_matches!(c.call_and_wait(1, set), Response::Bucket(_));
     let ttl = properties(|p| p.ttl = Some(Lifetime::Ms(60_000)));
     let ttl = bucket(BUCKET, BucketAction::Update(ttl));
     let updated = c.call(1, ttl);
-    assert_matches!(&updated, Answer::Bucket(b) if b.ttl_ms == Some(60_000));
+    assert_matches!(&updated, Response::Bucket(b) if b.ttl_ms == Some(60_000));
 }
 
 #[test]
@@ -188,8 +188,8 @@ fn a_fallback_increments_a_counter_while_primaries_are_down() {
         // The fallback stores two increments as hints for all primaries. One primary receives both,
         // and the others none yet.
         for _ in 0..2 {
-            let answer = c.call(fallback, increment(10).with(w(1)));
-            assert_eq!(answer, changed(), "{times}");
+            let response = c.call(fallback, increment(10).with(w(1)));
+            assert_eq!(response, changed(), "{times}");
         }
         c.open_links(primaries[0]);
         c.run_a_while();
@@ -289,7 +289,8 @@ fn elements_removed_with_one_context_leave_nothing_behind() {
     assert_eq!(items(&c), [0, 0, 0]);
 }
 
-/// Deletes succeed on full disks, because they free space. Registers behave in the same way.
+/// Deletes succeed on full disks, because they free space. Multi-value buckets behave in the same
+/// way.
 #[test]
 fn deletes_succeed_on_full_disks() {
     for kind in [BucketKind::Lww, BucketKind::Counter] {
@@ -308,7 +309,7 @@ fn deletes_succeed_on_full_disks() {
             };
             c.report(at, host_stats);
         }
-        assert_matches!(c.refused(1, write), Refusal::DiskFull { .. });
+        assert_matches!(c.rejected(1, write), Rejection::DiskFull { .. });
         c.change(1, delete(KEY).with(w(3)));
         assert!(c.page(2, list("", 10)).keys.is_empty());
     }

@@ -17,7 +17,7 @@ fn a_write_through_a_replica_that_has_only_the_expiry_keeps_the_elements() {
     c.change(0, touch(5 * HOUR).with(w(3)));
     c.change(2, elements(&["b"], &[]));
     c.run_for(5 * SECOND);
-    c.pass_on_clocks(TTL);
+    c.advance_clocks(TTL);
     assert_eq!(c.value(0), set(&["a", "b"]));
 }
 
@@ -49,7 +49,7 @@ fn an_expiry_does_not_apply_to_concurrent_elements_without_one() {
     c.reconnect(2);
     c.run_for(5 * SECOND);
     assert_eq!(c.value(0), set(&["a", "b"]));
-    c.pass_on_clocks(TTL);
+    c.advance_clocks(TTL);
     assert_eq!(c.value(0), set(&["a"]));
 }
 
@@ -67,7 +67,7 @@ fn a_read_says_when_a_part_of_the_value_expires() {
     assert_eq!(both.expires_ms, None);
     assert_eq!(both.partial_expiry_ms, Some(expires_ms));
     assert_eq!(both.read_ms, Some(c.now_ms()));
-    c.pass_on_clocks(TTL);
+    c.advance_clocks(TTL);
     assert_eq!(c.call(0, get(KEY)).crdt().partial_expiry_ms, None);
 }
 
@@ -97,10 +97,10 @@ fn of_two_first_expiries_the_later_one_counts() {
     c.change(2, expire(Lifetime::Ms(ms(HOUR))).with(alone()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
-    c.pass_on_clocks(TTL + SKEW);
+    c.advance_clocks(TTL + SKEW);
     c.run_for(10 * SECOND);
     assert_eq!(c.value(0), set(&["a"]));
-    c.pass_on_clocks(HOUR);
+    c.advance_clocks(HOUR);
     c.run_for(10 * SECOND);
     assert!(c.is_gone(KEY));
 }
@@ -117,7 +117,7 @@ fn an_expiry_is_deleted_together_with_all_elements() {
         let at = if missed_by_one { 0 } else { 2 };
         let alone = if missed_by_one { w(2) } else { alone() };
         c.change(at, elements(&["b"], &[]).with(alone));
-        c.pass_on_clocks(TTL + SKEW);
+        c.advance_clocks(TTL + SKEW);
         c.reconnect(2);
         c.run_without(5 * SECOND, is_exchange);
         assert_eq!(c.value(0), None);
@@ -136,12 +136,12 @@ fn a_counter_that_is_always_in_use_expires() {
     for _ in 0..10 {
         c.change(1, count.clone().with(w(3)));
     }
-    c.pass_on_clocks(TTL);
+    c.advance_clocks(TTL);
     let behind = c.now_ms() - ms(SECOND);
     c.set_clock_to(1, behind);
     c.change(0, count.clone().with(w(3)));
     c.change(1, count.with(w(3)));
-    c.pass_on_clocks(SECOND);
+    c.advance_clocks(SECOND);
     assert_eq!(c.value(1), Some(Value::Counter(2)));
 }
 
@@ -153,7 +153,7 @@ fn the_parts_of_a_counter_that_is_always_in_use_are_deleted() {
     let count = lasting(increment(1), Lifetime::MsIfNew(ms(TTL)));
     let mut sizes = Vec::new();
     for period in 0..40 {
-        c.pass_on_clocks(TTL);
+        c.advance_clocks(TTL);
         for step in 0..16 {
             c.change(step % 2, count.clone());
             c.run_for(SECOND / 4);
@@ -172,7 +172,7 @@ fn an_expired_set_does_not_return_with_the_expiry_of_the_next_one() {
     let until = Lifetime::Until(c.now_ms() + ms(5 * HOUR));
     c.change(0, lasting(elements(&["a"], &[]), until));
     c.change(0, expire(Lifetime::Ms(ms(TTL))));
-    c.pass_on_clocks(TTL);
+    c.advance_clocks(TTL);
     c.change(0, lasting(elements(&["b"], &[]), until));
     assert_eq!(c.value(0), set(&["b"]));
 }
@@ -208,7 +208,7 @@ fn a_new_counter_expires_although_parts_of_a_deleted_one_are_left() {
     c.change(0, count);
     let end = c.expiry(0, 3).flatten();
     assert!(end.is_some());
-    c.pass_on_clocks(TTL);
+    c.advance_clocks(TTL);
     assert_eq!(c.value(0), None);
 }
 
@@ -226,7 +226,7 @@ fn a_new_set_does_not_get_the_expiry_of_a_deleted_one() {
     c.reconnect(2);
     c.run_for(5 * SECOND);
     assert_eq!(c.value(2), set(&["b"]));
-    c.pass_on_clocks(TTL);
+    c.advance_clocks(TTL);
     assert_eq!(c.value(2), None);
 }
 
@@ -241,7 +241,7 @@ fn a_removal_does_not_expire() {
     c.change(0, delete(KEY));
     c.change(0, increment(1));
     c.change(0, expire(Lifetime::Ms(ms(TTL))));
-    c.pass_on_clocks(TTL + SKEW);
+    c.advance_clocks(TTL + SKEW);
     c.run_for(5 * SECOND);
     c.reconnect(2);
     c.run_for(5 * SECOND);
@@ -253,11 +253,11 @@ fn a_removal_does_not_expire() {
 fn a_write_that_is_confirmed_after_the_expiry_shows_the_value_that_it_has_made() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     let count = lasting(increment(1), Lifetime::Ms(1_000));
-    let write = c.ask(0, count.with(with_body()));
-    c.pass_on_clocks(1_100 * MS);
-    assert_eq!(c.answer_to(write), None);
+    let write = c.submit(0, count.with(with_body()));
+    c.advance_clocks(1_100 * MS);
+    assert_eq!(c.response_to(write), None);
     c.settle();
-    let shown = c.answer(write).crdt();
+    let shown = c.response(write).crdt();
     assert!(shown.read_ms < shown.expires_ms && shown.expires_ms < Some(c.now_ms()));
     assert_eq!(c.value(0), None);
 }

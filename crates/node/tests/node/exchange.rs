@@ -22,7 +22,7 @@ fn asks_for_parts(e: &Envelope, vnode: VnodeId) -> bool {
 
 #[test]
 fn replicas_converge_without_a_read() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     // These are so many keys that the first comparison cannot list them. The nodes have to descend
     // the Merkle tree.
     let keys: Vec<String> = (0..1_500).map(|i| format!("key-{i}")).collect();
@@ -61,12 +61,12 @@ fn replicas_converge_without_a_read() {
     }
     let reconciled = c.counted(0, "KeyReconciled");
     assert!(reconciled >= 60, "{reconciled}");
-    let exchanged = c.counted(0, "Exchanged");
+    let exchanged = c.counted(0, "ExchangeCompleted");
     assert!(exchanged >= 8, "one for each partition");
     // The replicas are equal now.
     c.start_exchanges(0, 1);
     c.run_for(SECOND);
-    assert!(c.counted(0, "Exchanged") >= exchanged + 8);
+    assert!(c.counted(0, "ExchangeCompleted") >= exchanged + 8);
     assert_eq!(c.counted(0, "KeyReconciled"), reconciled);
 }
 
@@ -75,7 +75,7 @@ fn replicas_converge_without_a_read() {
 fn every_pair_of_replicas_is_compared_in_turn() {
     let limits = Limits {
         anti_entropy_interval: 4 * SECOND,
-        ..calm()
+        ..no_maintenance()
     };
     let mut c = Cluster::at_rest(3, limits);
     let record = record_with(&[(foreign(1), "v")], &[]);
@@ -88,13 +88,13 @@ fn every_pair_of_replicas_is_compared_in_turn() {
 
 #[test]
 fn equal_replicas_are_compared_in_two_small_messages() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     for i in 0..200 {
         c.store(0, put(&format!("key-{i}"), &"v".repeat(1_000)).with(w(3)));
     }
     c.start_exchanges(0, 1);
     c.run_for(SECOND);
-    let before = c.counted(0, "Exchanged");
+    let before = c.counted(0, "ExchangeCompleted");
     let (mut bytes, mut messages) = (0, 0);
     c.start_exchanges(0, 1);
     c.run_without(SECOND, |e| {
@@ -104,7 +104,7 @@ fn equal_replicas_are_compared_in_two_small_messages() {
         }
         false
     });
-    let compared = c.counted(0, "Exchanged") - before;
+    let compared = c.counted(0, "ExchangeCompleted") - before;
     assert_eq!((compared, messages), (8, 2));
     assert!(bytes <= 50 * compared, "{} bytes each", bytes / compared);
 }
@@ -115,7 +115,7 @@ fn equal_replicas_are_compared_in_two_small_messages() {
 #[test]
 fn recovery_applies_a_removal_only_with_its_replacement() {
     let (d, p) = (foreign(10), foreign(11));
-    let (mut c, [a, b, third]) = (Cluster::at_rest(3, calm()), [0, 1, 2]);
+    let (mut c, [a, b, third]) = (Cluster::at_rest(3, no_maintenance()), [0, 1, 2]);
     c.disconnect(third);
     c.restart_unclean(third);
     c.disconnect(a);
@@ -137,12 +137,12 @@ fn recovery_applies_a_removal_only_with_its_replacement() {
 /// the clock of its peer, so it has to know which of these dots were removed.
 #[test]
 fn recovery_fetches_tombstones_even_if_hashes_are_equal() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let removed = record_with(&[], &[foreign(1)]);
     c.store_record(0, "k", &removed);
     c.start_exchanges(2, 0);
     c.run_for(SECOND);
-    assert!(c.counted(2, "Exchanged") >= 8);
+    assert!(c.counted(2, "ExchangeCompleted") >= 8);
     assert_eq!(
         c.record(2, "k"),
         record_with(&[], &[]),
@@ -162,7 +162,7 @@ fn recovery_fetches_tombstones_even_if_hashes_are_equal() {
 /// overloaded the nodes.
 #[test]
 fn both_replicas_leave_a_page_of_tombstones_to_the_scheduler() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store_record_on([0, 1, 2], "k", &record_with(&[], &[foreign(1)]));
     c.disconnect(2);
     c.restart_unclean(2);
@@ -182,11 +182,11 @@ fn both_replicas_leave_a_page_of_tombstones_to_the_scheduler() {
     }
 }
 
-/// An answer is lost, and the exchange times out. It is repeated soon, without waiting for the next
-/// anti-entropy interval.
+/// A response is lost, and the exchange times out. It is repeated soon, without waiting for the
+/// next anti-entropy interval.
 #[test]
 fn a_failed_exchange_is_repeated() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let record = record_with(&[(foreign(1), "v")], &[]);
     c.store_record(1, "k", &record);
     c.start_exchanges(0, 1);
@@ -194,10 +194,10 @@ fn a_failed_exchange_is_repeated() {
     c.run_without(SECOND, |e| asks_for_parts(e, vnode));
     c.wire.clear();
     c.run_for(3 * SECOND);
-    assert_eq!(c.counted(0, "ExchangeBroken"), 0);
+    assert_eq!(c.counted(0, "ExchangeInterrupted"), 0);
     assert!(c.has_nothing(0, "k"));
     c.run_for(3 * SECOND);
-    assert_eq!(c.counted(0, "ExchangeBroken"), 1);
+    assert_eq!(c.counted(0, "ExchangeInterrupted"), 1);
     assert_eq!(c.record(0, "k"), record);
 }
 
@@ -213,11 +213,11 @@ fn key_of_each_partition(c: &Cluster) -> Vec<String> {
     keys.into_values().collect()
 }
 
-/// The answers of one exchange are lost. All others finish meanwhile, and the failed one is
+/// The responses of one exchange are lost. All others finish meanwhile, and the failed one is
 /// repeated.
 #[test]
 fn a_failed_exchange_does_not_affect_others() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let keys = key_of_each_partition(&c);
     let record = record_with(&[(foreign(1), "v")], &[]);
     for key in &keys {
@@ -233,7 +233,7 @@ fn a_failed_exchange_does_not_affect_others() {
     assert_eq!(lacks(&c), [keys[3].clone()]);
     c.wire.clear();
     c.run_for(6 * SECOND);
-    assert_eq!(c.counted(0, "ExchangeBroken"), 1);
+    assert_eq!(c.counted(0, "ExchangeInterrupted"), 1);
     assert_eq!(lacks(&c), [""; 0]);
 }
 
@@ -243,7 +243,7 @@ fn a_failed_exchange_does_not_affect_others() {
 fn all_exchanges_share_one_budget() {
     let limits = Limits {
         anti_entropy_bytes_per_second: 500_000,
-        ..calm()
+        ..no_maintenance()
     };
     let mut c = Cluster::at_rest(3, limits);
     let value = "v".repeat(1_000);
@@ -261,11 +261,11 @@ fn all_exchanges_share_one_budget() {
     assert!(took >= 3 * SECOND && took <= 5 * SECOND, "{took:?}");
 }
 
-/// The other replica returns twelve records of 400 KB in several answers. One answer with all
+/// The other replica returns twelve records of 400 KB in several responses. One response with all
 /// records could exceed the maximum size of a message.
 #[test]
-fn large_records_are_sent_in_several_answers() {
-    let mut c = Cluster::at_rest(3, calm());
+fn large_records_are_sent_in_several_responses() {
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let keys = c.keys_of_one_partition(12);
     let value = "v".repeat(400_000);
     for (i, key) in keys.iter().enumerate() {
@@ -292,7 +292,7 @@ fn a_value_keeps_its_expiry_through_an_exchange() {
     c.store(0, lasting_ttl(put("k", "v")));
     let ends = c.record(0, "k").live()[0].expiry.at_ms();
     assert_eq!(ends, Some(began + TTL.as_millis() as u64));
-    c.pass_on_clocks(TTL / 2);
+    c.advance_clocks(TTL / 2);
     c.reconnect(2);
     c.run_for(2 * SECOND);
     assert_eq!(c.live(2, "k"), ["v"]);
@@ -302,7 +302,7 @@ fn a_value_keeps_its_expiry_through_an_exchange() {
         "not from now on"
     );
     assert_eq!(c.rows(2, Family::Expiries), 1);
-    c.pass_on_clocks(TTL / 2 + SKEW);
+    c.advance_clocks(TTL / 2 + SKEW);
     c.run_for(2 * SECOND);
     for at in 0..3 {
         assert!(c.live(at, "k").is_empty(), "n{at}");
@@ -316,7 +316,7 @@ fn a_value_keeps_its_expiry_through_an_exchange() {
 fn an_exchange_does_not_restore_an_expired_value() {
     let mut c = Cluster::collecting(3);
     c.store(0, lasting_ttl(put("k", "v")).with(w(3)));
-    c.pass_on_clocks(TTL + SKEW);
+    c.advance_clocks(TTL + SKEW);
     let last = c.replicas("k")[2];
     c.run_without(SECOND * 6 / 5, |e| is_purge(e) && e.to == last);
     c.wire.clear();
@@ -325,10 +325,10 @@ fn an_exchange_does_not_restore_an_expired_value() {
     assert!(is_deleted(&c));
     assert_eq!(c.live(last, "k"), ["v"]);
     for (from, to) in [(others[0], last), (last, others[1])] {
-        let exchanged = c.counted(from, "Exchanged");
+        let exchanged = c.counted(from, "ExchangeCompleted");
         c.start_exchanges(from, to);
         c.run_for(SECOND / 10);
-        assert!(c.counted(from, "Exchanged") > exchanged);
+        assert!(c.counted(from, "ExchangeCompleted") > exchanged);
         assert!(others.iter().all(|at| c.live(*at, "k").is_empty()));
     }
     c.run_for(10 * SECOND);

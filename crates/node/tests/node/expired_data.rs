@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_causal::Record;
-use quorate_crdt::lacks_data;
+use quorate_crdt::is_missing_data;
 use quorate_crdt::redis::Reply;
 use quorate_node::Limits;
 use quorate_protocol::{BucketKind, MaintenanceRequest};
@@ -28,9 +28,9 @@ fn collecting_redis(regions: &[&str]) -> Cluster {
 /// Lets this time pass, and a few seconds more for the background work.
 fn wait(c: &mut Cluster, time: Duration) {
     c.quietly(|c| {
-        c.pass_on_clocks(time);
+        c.advance_clocks(time);
         c.run_for(2 * SECOND);
-        c.pass_on_clocks(Duration::ZERO);
+        c.advance_clocks(Duration::ZERO);
         c.run_for(3 * SECOND);
     });
 }
@@ -68,7 +68,7 @@ fn a_majority_deletes_the_data_while_a_replica_is_down() {
     c.disconnect(2);
     wait(&mut c, TTL);
     let space = c.nodes[0].inspect().expired_space().unwrap();
-    assert_eq!(space.lately_bytes / 1_000, 100, "{space:?}");
+    assert_eq!(space.grace_period_bytes / 1_000, 100, "{space:?}");
     assert!(has_data(&c, 0), "a clock may be behind");
     wait(&mut c, SKEW);
     for at in 0..2 {
@@ -108,7 +108,7 @@ fn a_replica_that_has_missed_an_expire_keeps_the_data() {
     let replicas = store(&mut c);
     // After this, the first replica writes without a read.
     c.run_for(SECOND);
-    c.ask(replicas[0], run("k", "EXPIRE 9000"));
+    c.submit(replicas[0], run("k", "EXPIRE 9000"));
     c.lose(replicas[0], replicas[1]);
     c.settle();
     c.disconnect(replicas[0]);
@@ -149,9 +149,12 @@ fn a_read_brings_the_data_of_an_extended_value_back() {
     let mut c = collecting_redis(&["here"; 3]);
     let replicas = extended_without_data(&mut c);
     c.reconnect(replicas[2]);
-    let read = c.ask(replicas[0], get("k").with(r(3)));
+    let read = c.submit(replicas[0], get("k").with(r(3)));
     c.settle_without(is_exchange);
-    assert!(c.answer_to(read).is_some_and(|answer| *answer != absent()));
+    assert!(
+        c.response_to(read)
+            .is_some_and(|response| *response != absent())
+    );
     // The repair waits, because a write to several keys of the hash tag may be on its way.
     c.pass(SECOND);
     c.settle_without(is_exchange);
@@ -185,7 +188,7 @@ fn a_delete_hides_a_value_whose_data_comes_back() {
 }
 
 /// The kinds whose values can lack their data.
-const KINDS: [BucketKind; 3] = [BucketKind::Register, BucketKind::Lww, BucketKind::Redis];
+const KINDS: [BucketKind; 3] = [BucketKind::MultiValue, BucketKind::Lww, BucketKind::Redis];
 
 /// Three replicas have a large value that lives for a minute. Then n2 goes down.
 fn with_large_value(kind: BucketKind) -> Cluster {
@@ -215,7 +218,7 @@ fn run_ahead(c: &mut Cluster, ahead_ms: u64) {
 }
 
 fn replicas_without_data(c: &Cluster) -> Vec<usize> {
-    Vec::from_iter((0..3).filter(|at| lacks_data(&c.record(*at, "k"))))
+    Vec::from_iter((0..3).filter(|at| is_missing_data(&c.record(*at, "k"))))
 }
 
 /// Runs for a few seconds, in which no replica confirms an expiry for another one.
@@ -245,7 +248,7 @@ fn restore_after_wrong_clocks(kind: BucketKind) {
 
 #[test]
 fn an_ordinary_value_gets_back_the_data_that_wrong_clocks_have_deleted() {
-    restore_after_wrong_clocks(BucketKind::Register);
+    restore_after_wrong_clocks(BucketKind::MultiValue);
 }
 
 #[test]
@@ -272,13 +275,13 @@ fn after_return_with_expired_data(kind: BucketKind) -> Cluster {
 /// n2 deletes its data instead. So the records are equal, and no later exchange sends them.
 #[test]
 fn a_replica_that_returns_does_not_refill_the_others_with_expired_data() {
-    for kind in [BucketKind::Register, BucketKind::Lww] {
+    for kind in [BucketKind::MultiValue, BucketKind::Lww] {
         let c = after_return_with_expired_data(kind);
         assert_eq!(replicas_without_data(&c), [0, 1, 2], "{kind}");
     }
 }
 
-/// In a larger replica set, another replica may know an extension and lack a field.
+/// In a larger keyspace, another replica may know an extension and lack a field.
 #[test]
 fn an_exchange_neither_deletes_nor_refills_the_data_of_an_expired_redis_value() {
     let c = after_return_with_expired_data(BucketKind::Redis);

@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use quorate_crdt::{Operation, Value};
-use quorate_protocol::{BucketKind, Lifetime, Refusal, Request};
+use quorate_protocol::{BucketKind, Lifetime, Rejection, Request};
 use quorate_storage::Family;
 
 use crate::harness::*;
 
 const KINDS: [BucketKind; 5] = [
-    BucketKind::Register,
+    BucketKind::MultiValue,
     BucketKind::Lww,
     BucketKind::Counter,
     BucketKind::Set,
@@ -20,7 +20,7 @@ const KINDS: [BucketKind; 5] = [
 /// A write that creates a value of this kind.
 fn write(kind: BucketKind) -> Request {
     match kind {
-        BucketKind::Register | BucketKind::Lww => put(KEY, "v"),
+        BucketKind::MultiValue | BucketKind::Lww => put(KEY, "v"),
         BucketKind::Counter => increment(1),
         BucketKind::Set => elements(&["a"], &[]),
         BucketKind::Redis => change(&command("SET v")),
@@ -52,10 +52,10 @@ fn clients_can_change_the_expiry_of_every_kind_of_value() {
         c.change(1, expire(Lifetime::Ms(ms(TTL))));
         assert_eq!(c.expiry(2, 3), after(TTL), "{kind}");
 
-        c.pass_on_clocks(TTL);
+        c.advance_clocks(TTL);
         assert_eq!(c.expiry(0, 3), None, "{kind}");
         assert_eq!(c.call(0, expire(Lifetime::Unlimited)), absent(), "{kind}");
-        c.pass_on_clocks(SKEW);
+        c.advance_clocks(SKEW);
         c.run_for(3 * SECOND);
         // An `lww` value still hides earlier ones.
         assert_eq!(c.is_gone(KEY), kind != BucketKind::Lww, "{kind}");
@@ -90,7 +90,7 @@ fn extend_on_a_disconnected_node(kind: BucketKind, both_extend: bool) {
     if both_extend {
         c.change(0, expire(Lifetime::Ms(ms(2 * TTL))));
     }
-    c.pass_on_clocks(3 * HOUR);
+    c.advance_clocks(3 * HOUR);
     c.run_for(5 * SECOND);
     assert_eq!(c.expiry(0, 2), None, "{kind}");
     c.reconnect(2);
@@ -103,7 +103,7 @@ fn extend_on_a_disconnected_node(kind: BucketKind, both_extend: bool) {
         assert_eq!(found, Some(Some(extended)), "{kind}");
         assert_eq!(c.record(at, KEY), c.record(2, KEY), "{kind}");
     }
-    c.pass_on_clocks(2 * HOUR + SKEW);
+    c.advance_clocks(2 * HOUR + SKEW);
     c.run_for(5 * SECOND);
     assert_eq!(c.expiry(0, 3), None, "{kind}");
     assert_eq!(c.is_gone(KEY), kind != BucketKind::Lww, "{kind}");
@@ -134,11 +134,11 @@ fn a_shortening_counts_before_a_concurrent_extension() {
         c.change(0, expire(Lifetime::Ms(1_000)));
         c.reconnect(2);
         c.run_for(5 * SECOND);
-        c.pass_on_clocks(SECOND);
+        c.advance_clocks(SECOND);
         for at in 0..3 {
             assert_eq!(c.expiry(at, 1), None, "{kind}");
         }
-        c.pass_on_clocks(SKEW);
+        c.advance_clocks(SKEW);
         c.run_for(5 * SECOND);
         assert_eq!(c.is_gone(KEY), kind != BucketKind::Lww, "{kind}");
     }
@@ -172,7 +172,7 @@ fn a_value_whose_expiry_was_shortened_does_not_return() {
         c.call(0, write(kind).with(w(3)));
         c.disconnect(2);
         c.change(0, expire(Lifetime::Ms(1_000)));
-        c.pass_on_clocks(HOUR);
+        c.advance_clocks(HOUR);
         c.run_for(5 * SECOND);
         assert_eq!(c.expiry(2, 1), Some(None), "{kind}");
         c.reconnect(2);
@@ -189,7 +189,7 @@ fn the_next_write_after_the_expiry_begins_a_new_value() {
     for wait in [TTL, TTL + SKEW] {
         let mut c = Cluster::expiring(3, BucketKind::Counter);
         c.change(0, lasting_ttl(increment(5)).with(w(3)));
-        c.pass_on_clocks(wait);
+        c.advance_clocks(wait);
         c.run_for(3 * SECOND);
         assert_eq!(c.is_gone(KEY), wait > TTL);
         c.change(1, increment(1));
@@ -198,7 +198,7 @@ fn the_next_write_after_the_expiry_begins_a_new_value() {
 
         let mut c = Cluster::expiring(3, BucketKind::Set);
         c.change(0, lasting_ttl(elements(&["a"], &[])).with(w(3)));
-        c.pass_on_clocks(wait);
+        c.advance_clocks(wait);
         c.run_for(3 * SECOND);
         c.change(1, elements(&["b"], &[]));
         assert_eq!(c.value(2), set(&["b"]));
@@ -219,7 +219,7 @@ fn a_counter_with_a_ttl_if_new_limits_a_rate() {
         for i in 0..3 {
             let counted = count(&mut c, i);
             assert_eq!(counted, (Value::Counter(i as i128 + 1), Some(end)));
-            c.pass_on_clocks(TTL / 3);
+            c.advance_clocks(TTL / 3);
         }
     }
 }
@@ -238,7 +238,7 @@ fn a_new_counter_does_not_get_the_expiry_of_a_deleted_one() {
         }
         assert_eq!(c.value(1), Some(Value::Counter(2)));
         assert_eq!(c.expiry(1, 3), Some(Some(end)));
-        c.pass_on_clocks(TTL);
+        c.advance_clocks(TTL);
         assert_eq!(c.value(1), None);
     }
 }
@@ -249,9 +249,9 @@ fn an_expired_lww_value_hides_older_ones() {
     let mut c = Cluster::expiring_with(3, BucketKind::Lww, scrubbing(with_gc()));
     c.disconnect(2);
     c.store(2, put(KEY, "older").with(alone()));
-    c.pass_on_clocks(SECOND);
+    c.advance_clocks(SECOND);
     c.store(0, lasting_ttl(put(KEY, "newer")));
-    c.pass_on_clocks(HOUR);
+    c.advance_clocks(HOUR);
     c.run_for(5 * SECOND);
     assert_eq!(c.expiry(2, 1), Some(None));
     c.reconnect(2);
@@ -260,7 +260,7 @@ fn an_expired_lww_value_hides_older_ones() {
         assert_eq!(c.expiry(at, 1), None);
         assert_eq!(c.record(at, KEY).live().len(), 1);
     }
-    c.pass_on_clocks(24 * HOUR);
+    c.advance_clocks(24 * HOUR);
     c.run_for(10 * SECOND);
     assert!(c.is_gone(KEY));
 }
@@ -277,7 +277,7 @@ fn a_late_hint_does_not_restore_an_expired_counter() {
     c.run_for(SECOND);
     let is_deleted = |c: &Cluster| p.iter().all(|at| c.has_nothing(*at, KEY));
     assert!(!c.has_nothing(p[2], KEY));
-    c.pass_on_clocks(TTL + SKEW);
+    c.advance_clocks(TTL + SKEW);
     c.run_for(3 * SECOND);
     assert!(is_deleted(&c));
     c.reconnect(fallback);
@@ -296,7 +296,7 @@ fn the_expiry_of_an_emptied_set_does_not_apply_to_new_elements() {
     c.change(2, elements(&["b"], &[]));
     c.change(2, elements(&["c"], &[]));
     assert_eq!(c.expiry(0, 3), Some(None));
-    c.pass_on_clocks(TTL + SKEW);
+    c.advance_clocks(TTL + SKEW);
     c.run_for(3 * SECOND);
     assert_eq!(c.value(0), set(&["b", "c"]));
 }
@@ -309,7 +309,7 @@ fn an_expired_value_is_deleted_with_parts_that_one_replica_has() {
     c.change(0, lasting_ttl(increment(1)).with(w(3)));
     c.disconnect(2);
     c.change(2, increment(1).with(alone()));
-    c.pass_on_clocks(TTL + SKEW);
+    c.advance_clocks(TTL + SKEW);
     c.reconnect(2);
     c.run_without(5 * SECOND, is_exchange);
     assert_eq!(c.expiry(2, 1), None);
@@ -324,7 +324,7 @@ fn a_new_set_gets_no_elements_of_the_expired_one() {
     c.change(0, lasting_ttl(elements(&["a"], &[])).with(w(3)));
     c.disconnect(2);
     c.change(2, elements(&["old"], &[]).with(alone()));
-    c.pass_on_clocks(TTL);
+    c.advance_clocks(TTL);
     c.change(0, elements(&["new"], &[]));
     c.reconnect(2);
     c.run_for(5 * SECOND);
@@ -339,7 +339,7 @@ fn an_element_that_survives_a_delete_keeps_the_expiry() {
         c.change(0, lasting_ttl(elements(&["old"], &[])).with(w(3)));
         if is_extended {
             c.change(0, touch(5 * HOUR).with(w(3)));
-            c.pass_on_clocks(2 * HOUR);
+            c.advance_clocks(2 * HOUR);
             c.run_for(SECOND);
         }
         c.disconnect(2);
@@ -349,7 +349,7 @@ fn an_element_that_survives_a_delete_keeps_the_expiry() {
         c.reconnect(2);
         c.run_for(5 * SECOND);
         assert_eq!(c.value(2), set(&["new", "survives"]));
-        c.pass_on_clocks(if is_extended { 3 * HOUR } else { TTL });
+        c.advance_clocks(if is_extended { 3 * HOUR } else { TTL });
         assert_eq!(c.value(2), set(&["new"]));
     }
 }
@@ -367,7 +367,7 @@ fn an_increment_does_not_restore_an_expired_part_of_a_counter() {
     c.reconnect(2);
     c.run_for(5 * SECOND);
     assert_eq!(c.value(2), Some(Value::Counter(110)));
-    c.pass_on_clocks(TTL);
+    c.advance_clocks(TTL);
     assert_eq!(c.value(2), Some(Value::Counter(10)));
     c.change(2, increment(1));
     assert_eq!(c.value(2), Some(Value::Counter(11)));
@@ -387,7 +387,7 @@ fn an_increment_keeps_the_latest_expiry() {
     c.run_for(5 * SECOND);
     c.change(0, increment(1));
     assert_eq!(c.value(0), Some(Value::Counter(12)));
-    c.pass_on_clocks(3 * TTL);
+    c.advance_clocks(3 * TTL);
     assert_eq!(c.value(0), Some(Value::Counter(2)));
 }
 
@@ -410,8 +410,8 @@ fn a_fallback_does_not_change_expiries() {
     c.disconnect(p[2]);
     c.store(p[0], lasting_ttl(put(KEY, "v")).with(w(3)));
     c.disconnect(fallback);
-    let refused = c.refused(fallback, touch(5 * HOUR).with(alone().sloppy(true)));
-    assert_matches!(refused, Refusal::Unavailable { .. });
+    let rejected = c.rejected(fallback, touch(5 * HOUR).with(alone().sloppy(true)));
+    assert_matches!(rejected, Rejection::Unavailable { .. });
 }
 
 /// A fallback may change a CRDT, and then sets a new expiry time. The primaries delete the
@@ -434,7 +434,7 @@ fn a_crdt_write_through_a_fallback_outlives_the_old_expiry() {
         c.change(fallback, write.with(alone().sloppy(true)));
         c.reconnect(p[2]);
         c.run_for(2 * SECOND);
-        c.pass_on_clocks(TTL + SKEW);
+        c.advance_clocks(TTL + SKEW);
         c.run_for(5 * SECOND);
         assert!(p.iter().all(|at| c.has_nothing(*at, KEY)));
 
@@ -460,7 +460,7 @@ fn a_write_through_a_stale_replica_keeps_what_was_extended() {
             c.change(0, lasting_ttl(elements(&["a"], &[])).with(w(3)));
             c.disconnect(2);
             c.change(extends, touch(5 * HOUR).with(alone()));
-            c.pass_on_clocks(TTL);
+            c.advance_clocks(TTL);
             if is_back {
                 c.reconnect(2);
             }
@@ -482,13 +482,13 @@ fn a_new_value_through_a_replica_that_missed_the_expired_one_is_separate() {
             let mut c = Cluster::expiring(3, kind);
             c.disconnect(2);
             c.change(0, first);
-            c.pass_on_clocks(TTL);
+            c.advance_clocks(TTL);
             assert_eq!(c.value(0), None);
             if is_back {
                 c.reconnect(2);
-                let written = c.ask(2, second.with(w(3)));
+                let written = c.submit(2, second.with(w(3)));
                 c.settle_without(is_exchange);
-                assert_eq!(c.answer_to(written), Some(&changed()));
+                assert_eq!(c.response_to(written), Some(&changed()));
             } else {
                 c.change(2, second.with(alone()));
                 c.reconnect(2);
@@ -504,7 +504,7 @@ fn a_new_value_through_a_replica_that_missed_the_expired_one_is_separate() {
         let mut c = begin(BucketKind::Set, first, elements(&["b"], &[]));
         assert_eq!(c.value(0), set(&["b"]));
         // The new element stays when the replicas delete the expired one.
-        c.pass_on_clocks(SKEW);
+        c.advance_clocks(SKEW);
         c.run_for(10 * SECOND);
         assert_eq!(c.value(0), set(&["b"]));
         assert_eq!(c.record(0, KEY).live().len(), 1);
@@ -516,7 +516,7 @@ fn a_new_value_through_a_replica_that_missed_the_expired_one_is_separate() {
 fn clients_can_write_while_replicas_delete_an_expired_value() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.change(0, lasting_ttl(elements(&["a"], &[])).with(w(3)));
-    c.pass_on_clocks(TTL + SKEW);
+    c.advance_clocks(TTL + SKEW);
     let stays = |e: &Envelope| is_purge(e) && e.to != 1;
     c.run_without(2 * SECOND, stays);
     let is_deleted: Vec<bool> = (0..3).map(|at| c.has_nothing(at, KEY)).collect();
@@ -526,9 +526,9 @@ fn clients_can_write_while_replicas_delete_an_expired_value() {
         (touch(TTL), absent()),
         (elements(&["b"], &["a"]), changed()),
     ] {
-        let caller = c.ask(1, request.with(r(3)));
+        let caller = c.submit(1, request.with(r(3)));
         c.settle_without(stays);
-        assert_eq!(c.answer_to(caller), Some(&expected));
+        assert_eq!(c.response_to(caller), Some(&expected));
     }
     c.run_for(5 * SECOND);
     assert_eq!(c.value(0), set(&["b"]));
@@ -563,7 +563,7 @@ fn a_put_keeps_an_expiry_that_its_coordinator_missed() {
         if has_context {
             second = second.having_seen(&context);
         }
-        let stored = c.ask(2, second);
+        let stored = c.submit(2, second);
         c.settle_without(is_exchange);
         assert!(c.is_written(stored));
         c.run_for(5 * SECOND);
@@ -580,17 +580,17 @@ fn a_session_still_sees_a_value_that_it_has_extended() {
     let mut c = Cluster::collecting(3);
     let mut session = Session::default();
     let mut in_session = |c: &mut Cluster, at: usize, request: Request| {
-        let caller = session.ask(c, at, request);
+        let caller = session.submit(c, at, request);
         c.settle_without(is_exchange);
         session.receive(c, caller)
     };
     in_session(&mut c, 0, lasting_ttl(put(KEY, "v")).with(w(3)));
     c.disconnect(2);
-    // The first change leaves the expiry time as it is. Its answer belongs to the session too.
+    // The first change leaves the expiry time as it is. Its response belongs to the session too.
     for time in [SECOND, HOUR] {
         assert_eq!(in_session(&mut c, 0, touch(time)), changed());
     }
-    c.pass_on_clocks(TTL);
+    c.advance_clocks(TTL);
     c.reconnect(2);
     in_session(&mut c, 2, get(KEY).with(r(1)));
     c.run_for(20 * SECOND);
@@ -611,7 +611,7 @@ fn any_number_of_expired_lww_values_is_deleted() {
             c.store(0, lasting_ttl(put(&format!("k{i}"), "v")).with(w(3)));
         }
         assert_eq!(left(c), 6_000);
-        c.pass_on_clocks(25 * HOUR);
+        c.advance_clocks(25 * HOUR);
         c.run_for(16 * SECOND);
     });
     assert_eq!(left(&c), 0);

@@ -2,22 +2,22 @@
 //! fails.
 
 use quorate_protocol::{
-    Answer, Condition, ExplainedReplica, Explanation, Options, Refusal, Request, StepKind,
+    Condition, Explanation, Options, Rejection, ReplicaTrace, Request, Response, StepKind,
 };
 
 use crate::harness::*;
 
 /// What an explanation says about a replica.
-fn of(explanation: &Explanation, node: usize) -> &ExplainedReplica {
+fn of(explanation: &Explanation, node: usize) -> &ReplicaTrace {
     let mut replicas = explanation.replicas.iter();
     let replica = replicas.find(|r| r.node == format!("n{node}"));
     replica.expect("it is a replica")
 }
 
-/// The requests to a replica and its answers, as text.
+/// The requests to a replica and its responses, as text.
 fn steps(explanation: &Explanation, node: usize) -> Vec<&str> {
     let steps = &of(explanation, node).steps;
-    steps.iter().map(|s| s.what.as_str()).collect()
+    steps.iter().map(|s| s.description.as_str()).collect()
 }
 
 #[test]
@@ -27,11 +27,11 @@ fn a_read_explains_its_replicas_and_repairs() {
     c.store_record(0, "k", &record_with(&[(e, "new")], &[d]));
     c.store_record(1, "k", &record_with(&[(d, "old")], &[]));
     c.store_record(2, "k", &record_with(&[(e, "new")], &[d]));
-    let read = c.ask(0, get("k").with(r(3)).explained());
+    let read = c.submit(0, get("k").with(r(3)).explained());
     c.pass(7 * MS);
     c.settle();
-    let (answer, explanation) = c.answer(read).explained();
-    assert_eq!(answer.name(), "Found");
+    let (response, explanation) = c.response(read).explained();
+    assert_eq!(response.name(), "Found");
     assert_eq!(explanation.coordinator, "n0");
     assert_eq!(explanation.layout_version, c.layout.version());
     assert_eq!(explanation.partition, c.vnode("k").partition.0);
@@ -63,7 +63,7 @@ fn a_read_explains_its_replicas_and_repairs() {
         panic!("{explanation:?}");
     };
     assert_eq!(
-        (repair.what.as_str(), repair.tombstone_intervals),
+        (repair.description.as_str(), repair.tombstone_intervals),
         ("sent what it lacked", 1)
     );
     assert_eq!(repair.dots, [e.to_string()]);
@@ -91,7 +91,7 @@ fn the_replicas_come_in_the_order_of_the_preference_list() {
 }
 
 #[test]
-fn siblings_are_explained_by_the_answers_of_the_replicas() {
+fn siblings_are_explained_by_the_responses_of_the_replicas() {
     let mut c = Cluster::of(3);
     let (a, b, gone) = (foreign(5), foreign(9), foreign(3));
     c.store_record(0, "k", &record_with(&[(a, "a")], &[gone]));
@@ -122,8 +122,8 @@ fn a_put_explains_why_it_has_siblings() {
     let mut c = Cluster::of(3);
     let seen = c.call(0, put("k", "first")).context();
     let blind = put("k", "blind").keeping_all().with(w(3));
-    let (answer, explanation) = c.call(0, blind.explained()).explained();
-    assert!(answer.is_written());
+    let (response, explanation) = c.call(0, blind.explained()).explained();
+    assert!(response.is_written());
     assert_eq!(explanation.needed, ["w=3 of 3"]);
     let written = ["sent the write", "taken and synced"];
     assert!((0..3).all(|at| steps(&explanation, at) == written));
@@ -144,13 +144,13 @@ fn deletes_and_conditions_explain_their_read_and_write() {
     let mut c = Cluster::of(3);
     c.store(0, put("k", "v").with(w(3)));
     let failed = put("k", "w").on_condition(Condition::Absent).explained();
-    let (answer, explanation) = c.call(0, failed).explained();
-    assert_matches!(answer.refusal(), Refusal::ConditionFailed(_));
+    let (response, explanation) = c.call(0, failed).explained();
+    assert_matches!(response.rejection(), Rejection::ConditionFailed(_));
     assert_eq!(explanation.needed, ["r=2 of 3", "w=2 of 3"]);
     assert_eq!(steps(&explanation, 0), ["asked for the record", "record"]);
 
-    let (answer, explanation) = c.call(0, delete("k").with(w(3)).explained()).explained();
-    assert_eq!(answer, changed());
+    let (response, explanation) = c.call(0, delete("k").with(w(3)).explained()).explained();
+    assert_eq!(response, changed());
     assert_eq!(explanation.needed, ["r=2 of 3", "w=3 of 3"]);
     let both = [
         "asked for the record",
@@ -167,12 +167,12 @@ fn deletes_and_conditions_explain_their_read_and_write() {
 fn failed_requests_are_explained() {
     let mut c = Cluster::of(3);
     // The quorum is not reached: the connection to n2 is lost.
-    let write = c.ask(0, put("k", "v").with(w(3)).explained());
+    let write = c.submit(0, put("k", "v").with(w(3)).explained());
     c.sync(0);
     c.replicate(0, 1);
     c.down(0, 2);
-    let (answer, explanation) = c.answer(write).explained();
-    assert_matches!(answer, Answer::QuorumTimeout(_));
+    let (response, explanation) = c.response(write).explained();
+    assert_matches!(response, Response::QuorumTimeout(_));
     assert_eq!(
         steps(&explanation, 1),
         ["sent the write", "taken and synced"]
@@ -184,46 +184,46 @@ fn failed_requests_are_explained() {
 
     // The coordinator rejects the request before it sends anything. The explanation shows which
     // replicas are down.
-    let refused = c.ask(0, put("k", "v").with(w(3)).explained());
-    let (answer, explanation) = c.answer(refused).explained();
-    assert_matches!(answer.refusal(), Refusal::Unavailable { .. });
+    let rejected = c.submit(0, put("k", "v").with(w(3)).explained());
+    let (response, explanation) = c.response(rejected).explained();
+    assert_matches!(response.rejection(), Rejection::Unavailable { .. });
     assert_eq!(explanation.needed, ["w=3 of 3"]);
     assert!((0..3).all(|at| steps(&explanation, at).is_empty()));
 
     // The request times out.
-    let late = c.ask_within(0, 50, get("other").explained());
+    let late = c.submit_within(0, 50, get("other").explained());
     c.lose(0, 1);
     c.pass(50 * MS);
-    let (answer, explanation) = c.answer(late).explained();
-    assert_matches!(answer, Answer::QuorumTimeout(timeout) if timeout.timed_out);
+    let (response, explanation) = c.response(late).explained();
+    assert_matches!(response, Response::QuorumTimeout(timeout) if timeout.timed_out);
     assert_eq!(explanation.elapsed_us, 50_000);
     c.settle();
     // A malformed request is rejected without an explanation.
-    let refused = c.refused_at_once(0, get("").explained());
-    assert_matches!(refused, Refusal::Malformed(_));
+    let rejected = c.rejected_immediately(0, get("").explained());
+    assert_matches!(rejected, Rejection::Malformed(_));
 }
 
 #[test]
 fn the_coordinator_explains_a_forwarded_request() {
     let mut c = Cluster::of(4);
     let key = c.key_not_on(0);
-    let (answer, explanation) = c.call(0, get(&key).explained()).explained();
-    assert_eq!(answer, absent());
+    let (response, explanation) = c.call(0, get(&key).explained()).explained();
+    assert_eq!(response, absent());
     let replicas: Vec<String> = c.replicas(&key).iter().map(|i| format!("n{i}")).collect();
     assert!(replicas.contains(&explanation.coordinator));
 
-    let write = c.ask(0, put(&key, "v").explained());
+    let write = c.submit(0, put(&key, "v").explained());
     let at = c.wire[0].to;
     c.down(0, at);
-    let (answer, explanation) = c.answer(write).explained();
-    assert_matches!(answer, Answer::QuorumTimeout(timeout) if timeout.may_have_written);
+    let (response, explanation) = c.response(write).explained();
+    assert_matches!(response, Response::QuorumTimeout(timeout) if timeout.may_have_written);
     assert_eq!(explanation.coordinator, "n0");
     assert_eq!(steps(&explanation, at), ["passed on", "lost"]);
     c.settle();
 }
 
 #[test]
-fn a_forwarder_retries_after_a_refusal_with_an_explanation() {
+fn a_forwarder_retries_after_a_rejection_with_an_explanation() {
     let mut c = Cluster::of(4);
     let key = c.key_not_on(0);
     let read: Request = get(&key).with(r(2).sloppy(false)).explained();
@@ -233,11 +233,11 @@ fn a_forwarder_retries_after_a_refusal_with_an_explanation() {
     for peer in (0..4).filter(|at| *at != first && *at != 0) {
         c.down(first, peer);
     }
-    let read = c.ask(0, read);
+    let read = c.submit(0, read);
     assert_eq!(c.wire[0].to, first);
     c.settle();
-    let (answer, explanation) = c.answer(read).explained();
-    assert_eq!(answer, absent());
+    let (response, explanation) = c.response(read).explained();
+    assert_eq!(response, absent());
     assert_ne!(explanation.coordinator, format!("n{first}"));
 }
 
@@ -250,6 +250,6 @@ fn requests_without_explain_get_no_explanation() {
         delete("k"),
         get("k").with(Options::default()),
     ] {
-        assert!(!matches!(c.call(0, request), Answer::Explained(_)));
+        assert!(!matches!(c.call(0, request), Response::Explained(_)));
     }
 }

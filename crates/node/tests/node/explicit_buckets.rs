@@ -2,8 +2,8 @@
 
 use quorate_node::{BucketDefaults, Limits};
 use quorate_protocol::{
-    Answer, BucketAction, BucketDescription, BucketKind, CLUSTER_BUCKET, List, Message,
-    PropertyChanges, Refusal, ReplicaReply, ReplicaRequest, Request, RequestId,
+    BucketAction, BucketDescription, BucketKind, CLUSTER_BUCKET, ListRequest, Message,
+    PropertyChanges, Rejection, ReplicaReply, ReplicaRequest, Request, RequestId, Response,
 };
 
 use crate::harness::*;
@@ -11,7 +11,7 @@ use crate::harness::*;
 const DATABASE: &str = "redis-0";
 
 fn cluster() -> Cluster {
-    Cluster::at_rest_with_clocks(3, calm()).comparing_tables()
+    Cluster::at_rest_with_clocks(3, no_maintenance()).comparing_tables()
 }
 
 fn auto_create() -> Request {
@@ -31,18 +31,18 @@ fn set(key: &str) -> Request {
 }
 
 fn assert_written(c: &mut Cluster, at: usize, write: Request) {
-    let answer = c.call_and_wait(at, write);
-    assert_matches!(answer, Answer::Keys(_) | Answer::FencedKeys { .. });
+    let response = c.call_and_wait(at, write);
+    assert_matches!(response, Response::Keys(_) | Response::FencedKeys { .. });
 }
 
 fn assert_not_found(c: &mut Cluster, at: usize, write: Request) {
-    let refusal = c.call_and_wait(at, write).refusal();
-    assert_says(&refusal, "bucket not found");
-    assert_matches!(refusal, Refusal::NotFound(_));
+    let rejection = c.call_and_wait(at, write).rejection();
+    assert_says(&rejection, "bucket not found");
+    assert_matches!(rejection, Rejection::NotFound(_));
 }
 
 fn keys(c: &mut Cluster, name: &str) -> Vec<String> {
-    let all = List {
+    let all = ListRequest {
         bucket: name.to_owned(),
         ..list("", 100)
     };
@@ -61,7 +61,7 @@ fn disable_auto_creation(c: &mut Cluster) {
     for at in 0..3 {
         c.reboot(at);
     }
-    c.pass_on_clocks(SECOND);
+    c.advance_clocks(SECOND);
     c.run_for(10 * SECOND);
 }
 
@@ -70,7 +70,7 @@ fn disable_auto_creation(c: &mut Cluster) {
 fn an_explicit_bucket_supersedes_an_automatic_database_that_stays_exportable() {
     for changes in BucketKind::ALL.map(with_kind) {
         let mut c = cluster();
-        c.ask(0, auto_create());
+        c.submit(0, auto_create());
         c.run_without(100 * MS, is_proposal);
         assert!(!c.hold(is_proposal).is_empty());
         c.disconnect(0);
@@ -115,12 +115,12 @@ fn a_late_automatic_creation_does_not_hide_a_bucket_that_was_written_before_its_
 }
 
 #[test]
-fn a_register_bucket_with_a_database_name_can_be_created_only_while_it_is_empty() {
+fn a_multi_value_bucket_with_a_database_name_can_be_created_only_while_it_is_empty() {
     let mut c = cluster();
     assert_written(&mut c, 0, put("early", "v").in_bucket(DATABASE));
     c.run_for(2 * SECOND);
     let response = c.call_and_wait(0, bucket(DATABASE, create()));
-    assert_says(&response.refusal(), "Redis database name");
+    assert_says(&response.rejection(), "Redis database name");
     assert_eq!(keys(&mut c, DATABASE), ["early"]);
 }
 
@@ -247,7 +247,7 @@ fn without_auto_creation_a_write_creates_no_bucket() {
     assert_eq!(c.nodes[0].inspect().buckets(), before);
 
     let own = put("k", "v").in_bucket(CLUSTER_BUCKET);
-    assert_matches!(c.call_as(0, as_command(), own), Answer::Keys(_));
+    assert_matches!(c.call_as(0, as_admin(), own), Response::Keys(_));
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn without_auto_creation_existing_buckets_are_readable_and_can_be_created() {
     assert_not_found(&mut c, 0, set("other"));
     assert_eq!(c.read_all("k"), ["old"]);
     assert_written(&mut c, 0, run("k", "GET").in_bucket(DATABASE));
-    let Answer::Buckets(listed) = c.call(0, Request::Buckets) else {
+    let Response::Buckets(listed) = c.call(0, Request::Buckets) else {
         panic!("no list of buckets");
     };
     assert_eq!(listed.len(), 2);

@@ -18,14 +18,14 @@ fn short(request: Request) -> Request {
 }
 
 fn cluster(kind: BucketKind) -> Cluster {
-    Cluster::expiring_with(3, kind, calm()).rested()
+    Cluster::expiring_with(3, kind, no_maintenance()).rested()
 }
 
 /// n0 and n1 extend the value of [`KEY`]. n2 misses that, and the old expiry time passes.
 fn extend_without_n2(c: &mut Cluster) {
-    let caller = c.ask(0, touch(HOUR));
+    let caller = c.submit(0, touch(HOUR));
     c.settle_without(|e| is_merge(e) && e.to == 2);
-    assert!(c.answer_to(caller).is_some());
+    assert!(c.response_to(caller).is_some());
     c.lose(0, 2);
     c.run_for(LIFE);
     assert!(c.record(2, KEY).expired(c.now_ms()).next().is_some());
@@ -33,7 +33,7 @@ fn extend_without_n2(c: &mut Cluster) {
 
 #[test]
 fn a_put_keeps_an_extended_sibling() {
-    let mut c = cluster(BucketKind::Register);
+    let mut c = cluster(BucketKind::MultiValue);
     c.store(0, short(put(KEY, "extended")).with(w(3)));
     extend_without_n2(&mut c);
     c.store(2, put(KEY, "new").keeping_all());
@@ -44,10 +44,10 @@ fn a_put_keeps_an_extended_sibling() {
 /// tombstone, n1 would have neither "old" nor the value that replaced it.
 #[test]
 fn a_put_that_keeps_siblings_carries_no_tombstones_of_its_read() {
-    let mut c = cluster(BucketKind::Register);
+    let mut c = cluster(BucketKind::MultiValue);
     let old = c.store(0, put(KEY, "old").with(w(3))).context();
     c.store(0, short(put(KEY, "short")).keeping_all().with(w(3)));
-    c.ask(0, put(KEY, "new").having_seen(&old));
+    c.submit(0, put(KEY, "new").having_seen(&old));
     c.settle_without(|e| e.to == 1);
     c.lose(0, 1);
     c.run_for(LIFE);
@@ -58,10 +58,10 @@ fn a_put_that_keeps_siblings_carries_no_tombstones_of_its_read() {
 /// The coordinator's own copy has expired, and the read finds that "new" has replaced the value.
 #[test]
 fn a_put_does_not_remove_an_expired_copy_of_a_replaced_value() {
-    let mut c = cluster(BucketKind::Register);
+    let mut c = cluster(BucketKind::MultiValue);
     let old = c.store(0, short(put(KEY, "old")).with(w(3))).context();
     extend_without_n2(&mut c);
-    c.ask(0, put(KEY, "new").having_seen(&old));
+    c.submit(0, put(KEY, "new").having_seen(&old));
     c.settle_without(|e| e.to == 2);
     c.lose(0, 2);
     assert_put_removes_no_replaced_value(&mut c, &old);
@@ -69,7 +69,7 @@ fn a_put_does_not_remove_an_expired_copy_of_a_replaced_value() {
 
 /// n2 coordinates a put that reads first. No merge may remove `old` without bringing "new".
 fn assert_put_removes_no_replaced_value(c: &mut Cluster, old: &Bytes) {
-    c.ask(2, put(KEY, "other").keeping_all());
+    c.submit(2, put(KEY, "other").keeping_all());
     assert_eq!(c.in_flight(is_read), 1);
     c.settle_without(is_merge);
     let merges = c.hold(is_merge);
@@ -84,11 +84,11 @@ fn assert_put_removes_no_replaced_value(c: &mut Cluster, old: &Bytes) {
 
 #[test]
 fn a_batch_reads_only_its_expired_keys() {
-    let mut c = cluster(BucketKind::Register).grouped();
+    let mut c = cluster(BucketKind::MultiValue).grouped();
     let other = format!("{KEY}/other");
     c.store(0, short(put(KEY, "extended")).with(w(3)));
     extend_without_n2(&mut c);
-    let caller = c.ask(2, batch(&[put(&other, "v"), put(KEY, "new")]).keeping_all());
+    let caller = c.submit(2, batch(&[put(&other, "v"), put(KEY, "new")]).keeping_all());
     assert_eq!(c.in_flight(is_read), 1);
     c.wait_for(caller);
     assert_eq!(c.read_all(KEY), ["extended", "new"]);
@@ -130,7 +130,7 @@ fn a_full_set_does_not_make_room_by_removing_extended_elements() {
     c.quietly(|c| {
         c.change(0, short(add(0..6_000)).with(w(3)));
         extend_without_n2(c);
-        assert_says(&c.refused(2, add(6_000..12_000)), "(limit 10000)");
+        assert_says(&c.rejected(2, add(6_000..12_000)), "(limit 10000)");
         assert!(matches!(c.value(0), Some(Value::Set(all)) if all.len() == 6_000));
     });
 }
@@ -155,7 +155,7 @@ fn redis_commands_continue_an_extended_value() {
         c.redis(3, KEY, "EXPIRE 60");
         c.run_for(2 * SECOND);
         c.redis(0, KEY, "EXPIRE 2");
-        c.ask(3, run(KEY, "EXPIRE 3600"));
+        c.submit(3, run(KEY, "EXPIRE 3600"));
         c.settle_without(|e| is_merge(e) && e.to < 3);
         c.hold(is_merge);
         let extended = c.record(3, KEY);
@@ -170,7 +170,7 @@ fn redis_commands_continue_an_extended_value() {
 
 #[test]
 fn a_write_that_replaces_an_expired_value_anyway_reads_nothing() {
-    for kind in [BucketKind::Register, BucketKind::Lww, BucketKind::Redis] {
+    for kind in [BucketKind::MultiValue, BucketKind::Lww, BucketKind::Redis] {
         let mut c = cluster(kind);
         let write = match kind {
             BucketKind::Redis => run(KEY, "SET v EX 2"),
@@ -179,7 +179,7 @@ fn a_write_that_replaces_an_expired_value_anyway_reads_nothing() {
         let at = c.replicas(KEY)[0];
         c.call(at, write.clone());
         c.run_for(LIFE);
-        c.ask(at, write);
+        c.submit(at, write);
         assert_eq!((c.in_flight(is_read), c.in_flight(is_merge)), (0, 2));
     }
 }
@@ -192,18 +192,18 @@ fn the_owner_in_a_single_region_reads_nothing_for_an_expired_redis_value() {
         c.call(owner, run(KEY, "SET 1 EX 2"));
         c.run_for(LIFE);
         assert!(c.record(owner, KEY).expired(c.now_ms()).next().is_some());
-        c.ask(owner, run(KEY, line));
+        c.submit(owner, run(KEY, line));
         assert_eq!(c.in_flight(is_read), 0, "{line}");
     }
 }
 
 #[test]
-fn a_write_goes_on_if_the_other_replicas_do_not_answer_its_read() {
+fn a_write_goes_on_if_the_other_replicas_do_not_respond_to_its_read() {
     let mut c = cluster(BucketKind::Counter);
     c.change(0, short(increment(5)).with(w(3)));
     c.run_for(LIFE);
-    let caller = c.ask(2, short(increment(1)));
+    let caller = c.submit(2, short(increment(1)));
     c.run_without(SECOND, is_read);
-    assert_eq!(*c.answer(caller), changed());
+    assert_eq!(*c.response(caller), changed());
     assert_eq!(c.value(0), Some(Value::Counter(1)));
 }

@@ -1,11 +1,12 @@
-//! Full disks: nodes that start with one answer reads, and answers name them as the cause. A
+//! Full disks: nodes that start with one response reads, and answers name them as the cause. A
 //! layout change relieves them, or its progress says why it stalls.
 
 use std::time::Duration;
 
 use quorate_node::{HostStats, Input};
 use quorate_protocol::{
-    Answer, CLUSTER_BUCKET, ClusterStatus, NodeStatus, QuorumCause, Refusal, Repair, Request,
+    CLUSTER_BUCKET, ClusterStatus, NodeStatus, QuorumCause, Rejection, RepairRequest, Request,
+    Response,
 };
 use quorate_report::{LayoutProgress, WarningCode};
 
@@ -13,7 +14,7 @@ use crate::harness::*;
 
 #[test]
 fn nodes_that_all_start_on_a_full_disk_answer_strict_reads() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put("k", "v").with(w(3)));
     for at in 0..3 {
         c.disconnect(at);
@@ -30,12 +31,12 @@ fn nodes_that_all_start_on_a_full_disk_answer_strict_reads() {
     c.run_for(2 * SECOND);
     assert!(c.nodes.iter().all(|node| node.inspect().is_verified()));
     assert_eq!(c.read(0, get("k").with(r(3))), ["v"]);
-    assert_matches!(c.refused(0, put("k", "w")), Refusal::DiskFailed(_));
+    assert_matches!(c.rejected(0, put("k", "w")), Rejection::DiskFailed(_));
 }
 
 #[test]
-fn a_write_that_needs_a_full_disk_is_refused_before_it_is_stored() {
-    let mut c = Cluster::at_rest(3, calm());
+fn a_write_that_needs_a_full_disk_is_rejected_before_it_is_stored() {
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put("old", "v").with(w(3)));
     c.free_bytes(1, 99);
     c.free_bytes(2, 99);
@@ -48,7 +49,7 @@ fn a_write_that_needs_a_full_disk_is_refused_before_it_is_stored() {
     c.pass(Duration::ZERO);
     c.settle();
     for at in 0..3 {
-        assert_matches!(c.refused(at, put("k", "v")), Refusal::DiskFull { .. });
+        assert_matches!(c.rejected(at, put("k", "v")), Rejection::DiskFull { .. });
     }
     assert!((0..3).all(|at| c.record(at, "k").is_empty()));
     for request in [put("k", "v").with(w(1)), delete("old")] {
@@ -75,7 +76,7 @@ fn fill(c: &mut Cluster, at: usize, usable: u64) {
 
 /// Three members and three spare nodes. Node 2 is nearly full, and has missed the returned keys.
 fn with_one_behind(usable: u64) -> (Cluster, Vec<String>) {
-    let mut c = Cluster::with_room(3, 3, calm());
+    let mut c = Cluster::at_rest_with_spares(3, 3, no_maintenance());
     fill(&mut c, 2, usable);
     let keys = keys_where(21, |_| true);
     for key in &keys {
@@ -117,8 +118,8 @@ pub(crate) fn progress(c: &mut Cluster, at: usize) -> LayoutProgress {
 }
 
 fn progress_with(c: &mut Cluster, at: usize, status: &ClusterStatus) -> LayoutProgress {
-    let quorate_protocol::Answer::Layouts(known) = c.call_and_wait(at, Request::Layouts) else {
-        panic!("the node has not answered with its layouts");
+    let quorate_protocol::Response::Layouts(known) = c.call_and_wait(at, Request::Layouts) else {
+        panic!("the node has not responded with its layouts");
     };
     LayoutProgress::new(&known, status)
 }
@@ -138,7 +139,7 @@ fn assert_stall(progress: &LayoutProgress, node: usize, code: WarningCode) {
 
 #[test]
 fn a_full_node_that_is_behind_serves_as_a_source_and_leaves() {
-    let mut c = Cluster::with_room(3, 1, calm());
+    let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
     c.store_record(2, KEY, &record_with(&[(foreign(1), "a")], &[]));
     fill(&mut c, 2, 100_000);
     for at in [0, 1] {
@@ -157,7 +158,7 @@ fn a_full_node_that_is_behind_serves_as_a_source_and_leaves() {
 
 #[test]
 fn a_full_source_that_is_behind_and_has_lost_a_value_does_not_block_a_bootstrap() {
-    let mut c = Cluster::with_room(3, 1, calm());
+    let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
     let (a, b) = ((foreign(1), "a"), (foreign(3), "b"));
     c.store_record(2, KEY, &record_with(&[a], &[]));
     fill(&mut c, 2, 100_000);
@@ -213,19 +214,19 @@ fn new_partitions_and_writes_of_clients_do_not_use_the_reserve() {
 
 #[test]
 fn changes_are_staged_while_all_disks_are_nearly_full() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     (0..3).for_each(|at| fill(&mut c, at, 0));
     let staged = put("staged/node-4", "{}")
         .in_bucket(CLUSTER_BUCKET)
         .with(w(3));
-    assert_matches!(c.call_as(0, as_command(), staged), Answer::Keys(_));
-    assert_matches!(c.refused(0, put("k", "v")), Refusal::DiskFull { .. });
+    assert_matches!(c.call_as(0, as_admin(), staged), Response::Keys(_));
+    assert_matches!(c.rejected(0, put("k", "v")), Rejection::DiskFull { .. });
 }
 
 #[test]
 fn the_progress_names_the_node_and_the_reason_of_a_stall() {
     let stalls = |code: WarningCode, fault: fn(&mut Cluster)| {
-        let mut c = Cluster::with_room(3, 1, calm());
+        let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
         c.store(0, put(KEY, "v").with(w(3)));
         fault(&mut c);
         change_to(&mut c, 2, &[0, 1, 3]);
@@ -245,7 +246,7 @@ fn the_progress_names_the_node_and_the_reason_of_a_stall() {
 
 #[test]
 fn the_progress_names_a_broken_link_and_a_recovering_node() {
-    let mut c = Cluster::with_room(3, 1, calm());
+    let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
     c.store(0, put(KEY, "v").with(w(3)));
     c.unlink(1, 3);
     change_to(&mut c, 2, &[0, 1, 3]);
@@ -264,7 +265,7 @@ fn the_progress_names_a_broken_link_and_a_recovering_node() {
 
 #[test]
 fn the_progress_explains_the_faults_that_nodes_report() {
-    let mut c = Cluster::with_room(3, 1, calm());
+    let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
     c.disconnect(2);
     change_to(&mut c, 2, &[0, 1, 3]);
     let status = c.call_and_wait(0, Request::Status).status();
@@ -274,7 +275,7 @@ fn the_progress_explains_the_faults_that_nodes_report() {
         assert_stall(&progress_with(&mut c, 0, &status), node, code);
     };
     says(2, WarningCode::NodeFailed, |node| {
-        node.failed_neighbours
+        node.failed_colocated_nodes
             .insert("n2".into(), "no files".into());
     });
     says(1, WarningCode::NodeUnhealthy, |node| {
@@ -284,7 +285,7 @@ fn the_progress_explains_the_faults_that_nodes_report() {
         node.layout_version = 1
     });
     says(1, WarningCode::CleanupPending, |node| {
-        (node.layout_version, node.maintenance.to_drop) = (1, 1);
+        (node.layout_version, node.maintenance.pending_cleanup) = (1, 1);
     });
     says(1, WarningCode::RepairPending, |node| {
         node.maintenance.missing_value_checks_active = 1;
@@ -294,13 +295,13 @@ fn the_progress_explains_the_faults_that_nodes_report() {
 #[test]
 fn a_repair_names_a_full_replica_that_has_stored_nothing() {
     let (mut c, keys) = with_one_behind(0);
-    // Node 0 cannot finish its bootstrap, so node 2 answers it without storing.
+    // Node 0 cannot finish its bootstrap, so node 2 responds to it without storing.
     c.disconnect(1);
     change_to(&mut c, 2, &[0, 1, 3]);
     let partition = c.vnode(&keys[0]).partition.0;
-    let answer = c.call_and_wait(0, Request::Repair(Repair { partition }));
-    let Answer::Repaired(done) = answer else {
-        panic!("the repair has not ended: {answer:?}");
+    let response = c.call_and_wait(0, Request::Repair(RepairRequest { partition }));
+    let Response::Repaired(done) = response else {
+        panic!("the repair has not ended: {response:?}");
     };
     assert_eq!(count_on(&c, 2, &keys), 0);
     assert_says(&done.unfinished.join("\n"), "n2 may be missing records");
@@ -332,5 +333,5 @@ fn full_disks_accept_a_batch_that_adds_no_data() {
     c.call(0, both("SET v"));
     (0..3).for_each(|at| c.free_bytes(at, 0));
     c.run_for(SECOND);
-    assert_matches!(c.call(0, both("DEL")), Answer::Keys(_));
+    assert_matches!(c.call(0, both("DEL")), Response::Keys(_));
 }

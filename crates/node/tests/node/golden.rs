@@ -1,6 +1,6 @@
 //! Golden transcripts: the messages of typical requests as text, as documentation. They
-//! contain the request of a client, the messages between the nodes, and the answer to the client.
-//! `answers` has the tests that check only answers and stored values.
+//! contain the request of a client, the messages between the nodes, and the response to the client.
+//! `responses` has the tests that check only answers and stored values.
 //!
 //! `n0 -> n1: #1 merge {n0:1 = milk}` means that n0 sends a message, and `n1 <- n0: ...` that it
 //! arrives. `n0:1` is the first dot that n0 created. `#1` is the id of a request. To rewrite the
@@ -48,7 +48,7 @@ fn stocked() -> Cluster {
 #[test]
 fn put_at_two_of_three() {
     let mut c = Cluster::of(3);
-    c.ask(0, put("milk", "one litre").with(w(2)));
+    c.submit(0, put("milk", "one litre").with(w(2)));
     c.deliver(0, 1);
     c.deliver(0, 2);
     c.sync(1);
@@ -102,7 +102,7 @@ fn puts_without_a_context() {
     c.store(0, put("milk", "one litre"));
     c.store(1, put("milk", "two litres"));
     c.note("-- two puts at the same time leave siblings");
-    c.ask(0, put("milk", "three litres"));
+    c.submit(0, put("milk", "three litres"));
     c.store(1, put("milk", "four litres"));
     let both = c.call(2, get("milk")).context();
     let options = with_body();
@@ -113,7 +113,7 @@ fn puts_without_a_context() {
 
 #[test]
 fn linearizable_puts_and_get() {
-    let mut c = Cluster::of(3).with_bucket(linearizable(BucketKind::Register));
+    let mut c = Cluster::of(3).with_bucket(linearizable(BucketKind::MultiValue));
     let owner = c.primaries("milk")[0];
     c.note("-- the first write takes the ownership and a ballot");
     c.store(owner, put("milk", "one litre"));

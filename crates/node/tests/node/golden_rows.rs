@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use quorate_causal::Digest;
 use quorate_crdt::Operation;
-use quorate_protocol::{Answer, BucketAction, BucketKind, FORMAT, Lifetime};
+use quorate_protocol::{BucketAction, BucketKind, FORMAT, Lifetime, Response};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -33,7 +33,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn scenario() -> Cluster {
-    let mut c = Cluster::expiring(4, BucketKind::Register);
+    let mut c = Cluster::expiring(4, BucketKind::MultiValue);
     let field = fields([("a_register", Operation::Assign("text".into()))]);
     for (kind, write) in [
         (BucketKind::Lww, put(KEY, "v")),
@@ -45,8 +45,11 @@ fn scenario() -> Cluster {
         let create = bucket(kind.name(), BucketAction::Create(with_kind(kind)));
         c.call_and_wait(0, create).bucket();
         c.run_for(2 * SECOND);
-        let answer = c.call_and_wait(0, write.in_bucket(kind.name()));
-        assert!(matches!(answer, Answer::Keys(_)), "{kind}: {answer:?}");
+        let response = c.call_and_wait(0, write.in_bucket(kind.name()));
+        assert!(
+            matches!(response, Response::Keys(_)),
+            "{kind}: {response:?}"
+        );
     }
     c.store(0, lasting(put("expiring", "v"), Lifetime::Ms(ms(HOUR))));
 
@@ -68,7 +71,7 @@ fn scenario() -> Cluster {
     c.run_for(30 * SECOND);
 
     // No time passes after this write, so its entry stays in the rows of the acceptors.
-    let create = BucketAction::Create(linearizable(BucketKind::Register));
+    let create = BucketAction::Create(linearizable(BucketKind::MultiValue));
     c.call_and_wait(0, bucket("linearizable", create)).bucket();
     c.run_for(2 * SECOND);
     c.store(0, put(KEY, "v").in_bucket("linearizable"));

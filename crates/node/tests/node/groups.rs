@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use quorate_crdt::Value;
 use quorate_node::Limits;
 use quorate_protocol::{
-    Answer, BucketAction, BucketKind, Condition, KeyChange, List, Refusal, Request,
+    BucketAction, BucketKind, Condition, KeyChange, ListRequest, Rejection, Request, Response,
 };
 
 use crate::harness::*;
@@ -65,13 +65,13 @@ fn a_range_of_a_group_asks_only_its_replicas() {
         c.store(0, put(&format!("ada/{number:02}"), "v").with(w(3)));
     }
     let holders = holders(&c, "ada/00");
-    let last = List {
+    let last = ListRequest {
         reverse: true,
         limit: 3,
         values: true,
         ..list("ada/", 100)
     };
-    let caller = c.ask(holders[0], Request::List(last));
+    let caller = c.submit(holders[0], Request::List(last));
     let asked: Vec<usize> = c.recipients(|_| true);
     assert!(asked.len() == 1 && holders.contains(&asked[0]), "{asked:?}");
     let listing = c.wait_for(caller).listing();
@@ -94,7 +94,7 @@ fn large_groups_do_not_shorten_the_pages_of_a_bucket() {
         }
     }
     for reverse in [false, true] {
-        let mut next = List {
+        let mut next = ListRequest {
             reverse,
             ..list("", 100)
         };
@@ -115,13 +115,13 @@ fn large_groups_do_not_shorten_the_pages_of_a_bucket() {
 #[test]
 fn the_separator_is_fixed() {
     let mut c = five_with_groups();
-    let refused = c.call_and_wait(1, group_by("-"));
-    assert_matches!(refused.refusal(), Refusal::Conflict(why) if why.contains("group_by"));
+    let rejected = c.call_and_wait(1, group_by("-"));
+    assert_matches!(rejected.rejection(), Rejection::Conflict(why) if why.contains("group_by"));
 }
 
 /// The node was away when the bucket got groups. It would look for the key in another partition.
 #[test]
-fn a_node_that_does_not_know_the_groups_gives_no_wrong_answer() {
+fn a_node_that_does_not_know_the_groups_gives_no_wrong_response() {
     let mut c = Cluster::of(4);
     c.close_links(3);
     c.call_and_wait(0, group_by("/"));
@@ -130,7 +130,7 @@ fn a_node_that_does_not_know_the_groups_gives_no_wrong_answer() {
     for key in ["ada/1", "ada/2"] {
         match c.call_and_wait(3, get(key)) {
             // The client asks again, and the node has learnt of the change by then.
-            Answer::Refused(refusal) => assert!(refusal.may_succeed_elsewhere()),
+            Response::Rejected(rejection) => assert!(rejection.may_succeed_elsewhere()),
             found => assert_eq!(found != absent(), key == "ada/1", "{found:?}"),
         }
     }
@@ -155,7 +155,7 @@ fn each_replica_that_acknowledges_a_batch_has_all_of_it() {
         };
         assert_eq!((has("ada/1"), has("ada/2"), has("ada/old")), expected);
     }
-    // Each answer has the context of its own key.
+    // Each response has the context of its own key.
     c.store(0, put("ada/2", "new").having_seen(&contexts[1]));
     assert_eq!(c.read(2, get("ada/2").with(r(3))), ["new"]);
 }
@@ -165,7 +165,7 @@ fn a_replica_stores_a_batch_in_one_commit() {
     let mut c = five_with_groups();
     let writes: Vec<Request> = (0..4).map(|n| put(&format!("ada/{n}"), "v")).collect();
     let first = holders_of_group(&mut c);
-    c.ask(first, batch(&writes));
+    c.submit(first, batch(&writes));
     for keep in 0..4 {
         c.restart(first, keep);
         let there = (0..4).filter(|n| !c.record(first, &format!("ada/{n}")).live().is_empty());
@@ -198,7 +198,7 @@ fn if_one_condition_fails_nothing_of_a_batch_is_stored() {
             put("ada/3", "c"),
         ];
         let before = clock(&c);
-        let why = c.call(at, batch(&writes)).why(Refusal::ConditionFailed);
+        let why = c.call(at, batch(&writes)).why(Rejection::ConditionFailed);
         assert!(why.starts_with("'b/ada/2': "), "{why}");
         assert!(holders(&c, "ada/1").is_empty() && holders(&c, "ada/3").is_empty());
         assert_eq!(clock(&c), before);
@@ -208,8 +208,8 @@ fn if_one_condition_fails_nothing_of_a_batch_is_stored() {
     let stale = put("ada/2", "b")
         .keeping_all()
         .on_condition(Condition::Unchanged);
-    let refused = c.refused(at, batch(&[put("ada/1", "a"), stale]));
-    assert_matches!(refused, Refusal::ConditionFailed(_));
+    let rejected = c.rejected(at, batch(&[put("ada/1", "a"), stale]));
+    assert_matches!(rejected, Rejection::ConditionFailed(_));
     c.store(at, put("ada/1", "a").with(w(3)));
     let clock = clock(&c);
     for (_, dots) in clock.iter() {
@@ -246,7 +246,7 @@ fn changes_of_counters_succeed_or_fail_together() {
         take("ada/milk"),
     ]);
     c.call(0, order.clone()).all_written();
-    let why = c.call(2, order).why(Refusal::ConditionFailed);
+    let why = c.call(2, order).why(Rejection::ConditionFailed);
     assert!(why.starts_with("'b/ada/milk': "), "{why}");
     assert_eq!(count(&mut c, "ada/tea"), (Value::Counter(1), false));
     assert_eq!(count(&mut c, "ada/milk"), (Value::Counter(0), false));
@@ -262,7 +262,7 @@ fn a_value_of_a_batch_can_expire() {
         put("ada/1", "a").on_condition(Condition::Absent),
     ];
     c.call(0, batch(&writes)).all_written();
-    assert_matches!(c.refused(0, batch(&writes)), Refusal::ConditionFailed(_));
+    assert_matches!(c.rejected(0, batch(&writes)), Rejection::ConditionFailed(_));
     let after = TTL.as_millis() as i64 + 1;
     c.set_clocks(after);
     assert_eq!(c.call(1, get("ada/lock")), absent());
@@ -286,22 +286,22 @@ fn a_batch_reads_keys_that_need_it_first() {
 }
 
 #[test]
-fn batches_that_cannot_be_atomic_are_refused() {
+fn batches_that_cannot_be_atomic_are_rejected() {
     let mut c = five_with_groups();
 
     let two_groups = batch(&[put("ada/1", "v"), put("bob/1", "v")]);
-    assert_says(&c.refused(0, two_groups), "different groups");
+    assert_says(&c.rejected(0, two_groups), "different groups");
     let twice = batch(&[put("ada/1", "v"), delete("ada/1")]);
-    assert_says(&c.refused(0, twice), "duplicate key");
-    assert_says(&c.refused(0, batch(&[])), "0 keys");
+    assert_says(&c.rejected(0, twice), "duplicate key");
+    assert_says(&c.rejected(0, batch(&[])), "0 keys");
     let mut c = Cluster::of(3);
     let no_groups = batch(&[put("ada/1", "v"), put("ada/2", "v")]);
-    assert_says(&c.refused(0, no_groups), "no group_by");
+    assert_says(&c.rejected(0, no_groups), "no group_by");
     c.store(0, put("ada/1", "v"));
 }
 
 #[test]
-fn a_merge_with_a_key_twice_is_refused() {
+fn a_merge_with_a_key_twice_is_rejected() {
     let mut c = Cluster::of(3);
     let values = [
         record_with(&[(foreign(1), "a")], &[]),
@@ -318,10 +318,10 @@ fn a_merge_with_a_key_twice_is_refused() {
 }
 
 #[test]
-fn a_separator_that_is_too_long_is_refused() {
+fn a_separator_that_is_too_long_is_rejected() {
     let mut c = Cluster::of(3);
-    let refused = c.call_and_wait(0, group_by(&"/".repeat(17)));
-    assert_says(&refused.refusal(), "17 bytes");
+    let rejected = c.call_and_wait(0, group_by(&"/".repeat(17)));
+    assert_says(&rejected.rejection(), "17 bytes");
 }
 
 /// The node has all values of a batch's keys in memory at the same time.
@@ -333,8 +333,8 @@ fn a_batch_whose_keys_are_too_large_together_has_no_effect() {
         c.store(0, put(key, &"v".repeat(60)).with(w(3)));
     }
     let writes = [put("ada/1", "new"), put("ada/2", "new")];
-    for writes in [writes.clone(), writes.map(With::keeping_all)] {
-        assert_says(&c.refused(0, batch(&writes)), "split the batch");
+    for writes in [writes.clone(), writes.map(RequestExt::keeping_all)] {
+        assert_says(&c.rejected(0, batch(&writes)), "split the batch");
     }
     assert!(c.record(0, "ada/1").live()[0].payload.len() > 60);
     c.call(0, batch(&[put("ada/1", "new"), put("ada/3", "new")]));
@@ -365,7 +365,7 @@ fn a_primary_that_was_away_gets_the_whole_batch() {
 #[test]
 fn a_batch_for_an_unknown_bucket_waits_as_a_whole() {
     let mut c = five_with_groups();
-    let caller = c.ask(0, batch(&[put("ada/1", "a"), put("ada/2", "b")]).with(w(3)));
+    let caller = c.submit(0, batch(&[put("ada/1", "a"), put("ada/2", "b")]).with(w(3)));
     let mut merges = c.wire.iter().filter_map(Envelope::as_merge);
     assert!(merges.all(|merge| merge.changes.len() == 2));
     c.wait_for(caller);
@@ -383,7 +383,7 @@ fn reading_the_end_of_a_group_costs_little_after_many_deletes() {
     for number in 100..300 {
         c.store(0, delete(&key(number)).with(w(3)));
     }
-    let last = List {
+    let last = ListRequest {
         reverse: true,
         limit: 5,
         ..list("ada/", 100)
@@ -408,7 +408,7 @@ fn reading_the_end_of_a_group_costs_little_after_many_deletes() {
 }
 
 #[derive(Clone, Debug)]
-struct Question {
+struct RangeQuery {
     prefix: &'static str,
     start: Option<&'static str>,
     end: Option<&'static str>,
@@ -416,11 +416,11 @@ struct Question {
     limit: u32,
 }
 
-fn question() -> impl Strategy<Value = Question> {
+fn question() -> impl Strategy<Value = RangeQuery> {
     let text = || proptest::sample::select(vec!["", "a", "a/", "a/2", "a/5x", "b", "b/1", "c"]);
     let bound = || proptest::option::of(text());
     (text(), bound(), bound(), any::<bool>(), 1..5_u32).prop_map(
-        |(prefix, start, end, reverse, limit)| Question {
+        |(prefix, start, end, reverse, limit)| RangeQuery {
             prefix,
             start,
             end,
@@ -451,7 +451,7 @@ fn pages_continue_exactly_where_the_last_one_ended() {
         if question.reverse {
             expected.reverse();
         }
-        let mut list = List {
+        let mut list = ListRequest {
             start: question.start.map(str::to_owned),
             end: question.end.map(str::to_owned),
             reverse: question.reverse,
@@ -478,14 +478,14 @@ fn a_page_ends_after_a_number_of_bytes() {
         let value = "x".repeat(1_000);
         c.store(0, put(&format!("ada/{number}"), &value).with(w(3)));
     }
-    let list = List {
+    let list = ListRequest {
         values: true,
         bytes_max: 2_500,
         ..list("ada/", 100)
     };
     let first = c.page(0, list.clone());
     assert_eq!(first.keys, ["ada/0", "ada/1", "ada/2"]);
-    let rest = List {
+    let rest = ListRequest {
         after: first.next,
         bytes_max: 1,
         ..list

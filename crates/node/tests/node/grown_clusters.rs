@@ -1,29 +1,29 @@
 //! Disk replacements and joins in clusters whose first layout is long retired. Every empty node
-//! starts from layout 1, as it does with the files of `quorate init` and `quorate admit`.
+//! starts from layout 1, as it does with the files of `quorate init` and `quorate enroll`.
 
 use std::ops::Range;
 
 use quorate_protocol::{
-    Answer, ApplyLayout, BucketAction, BucketKind, ChangeBlocker, LayoutReply, LayoutRequest,
-    Message, PropertyChanges, ReplicaReply, Request,
+    ApplyLayoutRequest, BucketAction, BucketKind, ChangeBlocker, LayoutReply, LayoutRequest,
+    Message, PropertyChanges, ReplicaReply, Request, Response,
 };
-use quorate_ring::{Alteration, ReplicaSet, Replication};
+use quorate_ring::{Alteration, Keyspace, Replication};
 
 use crate::harness::*;
 
 /// A cluster with one founder for each of the first `founders` regions. The other nodes are empty.
 fn founded(regions: &[&str], founders: usize) -> Cluster {
-    let mut c = Cluster::with_spares(regions, founders, calm()).comparing_tables();
+    let mut c = Cluster::with_spares(regions, founders, no_maintenance()).comparing_tables();
     for at in founders..regions.len() {
         c.start_empty(at);
         c.disconnect(at);
     }
-    c.pass_on_clocks(MS);
+    c.advance_clocks(MS);
     c.rested()
 }
 
-fn next_layout(c: &Cluster, regions: &[&str], nodes: Range<usize>) -> ApplyLayout {
-    ApplyLayout {
+fn next_layout(c: &Cluster, regions: &[&str], nodes: Range<usize>) -> ApplyLayoutRequest {
+    ApplyLayoutRequest {
         nodes: nodes.map(|at| node_spec(at, regions[at])).collect(),
         ..layout(c.nodes[0].layouts().newest().version() + 1, [], &[])
     }
@@ -47,7 +47,7 @@ fn create_linearizable(c: &mut Cluster, n: u8, regions: &[&str]) {
     let properties = PropertyChanges {
         n: Some(n),
         regions: Some(regions.iter().map(|name| (*name).to_owned()).collect()),
-        ..linearizable(BucketKind::Register)
+        ..linearizable(BucketKind::MultiValue)
     };
     c.call_and_wait(0, bucket(BUCKET, BucketAction::Create(properties)))
         .bucket();
@@ -76,10 +76,10 @@ fn a_wiped_founder_grants_no_lock_under_the_first_layout() {
     c.reconnect(0);
     let hides_layouts = |e: &Envelope| e.involves(0) && is_layout_message(e);
     c.run_without(3 * SECOND, hides_layouts);
-    let callers = Vec::from_iter(keys.iter().map(|key| c.ask(0, get(key))));
+    let callers = Vec::from_iter(keys.iter().map(|key| c.submit(0, get(key))));
     c.run_without(SECOND, hides_layouts);
     for caller in callers {
-        assert_ne!(c.answer_to(caller).map(is_missing), Some(true));
+        assert_ne!(c.response_to(caller).map(is_missing), Some(true));
     }
     assert!(c.nodes[0].ready().is_err());
 
@@ -90,8 +90,9 @@ fn a_wiped_founder_grants_no_lock_under_the_first_layout() {
     }
 }
 
-fn is_missing(answer: &Answer) -> bool {
-    !matches!(answer, Answer::Refused(_) | Answer::QuorumTimeout(_)) && answer.values().is_empty()
+fn is_missing(response: &Response) -> bool {
+    !matches!(response, Response::Rejected(_) | Response::QuorumTimeout(_))
+        && response.values().is_empty()
 }
 
 /// Layout 1 has no other node, so the founder would have nobody to ask.
@@ -121,11 +122,11 @@ fn a_wiped_founder_of_a_one_node_cluster_waits_for_its_peers() {
 fn with_a_forgotten_vote() -> Cluster {
     let mut c = founded(&["here"; 5], 3);
     c.disconnect(2);
-    c.ask(0, layout_of(2, 0..4, &[]));
+    c.submit(0, layout_of(2, 0..4, &[]));
     c.settle_without(|e| {
         matches!(
             e.as_layout_request(),
-            Some(LayoutRequest::Tell(_) | LayoutRequest::Name(_))
+            Some(LayoutRequest::Announce(_) | LayoutRequest::Summary(_))
         )
     });
     assert_eq!((c.versions(0), c.versions(1)), ((1, Some(2)), (1, None)));
@@ -140,7 +141,7 @@ fn with_a_forgotten_vote() -> Cluster {
 fn a_wiped_acceptor_does_not_help_to_choose_a_second_layout() {
     let mut c = with_a_forgotten_vote();
     let response = c.call_and_wait(2, layout_of(2, [0, 1, 2, 4], &[]));
-    assert_says(&response.refusal(), "n1 may have lost state");
+    assert_says(&response.rejection(), "n1 may have lost state");
     assert_eq!(c.versions(2), (1, None));
 }
 
@@ -148,7 +149,7 @@ fn a_wiped_acceptor_does_not_help_to_choose_a_second_layout() {
 fn a_forced_change_counts_the_vote_of_a_wiped_acceptor() {
     let mut c = with_a_forgotten_vote();
     let mut without_first = layout(2, [1, 2], &[0]);
-    let request = |apply: &ApplyLayout| Request::Apply(Box::new(apply.clone()));
+    let request = |apply: &ApplyLayoutRequest| Request::Apply(Box::new(apply.clone()));
     let blocker = c.call(2, request(&without_first)).blocker();
     assert_matches!(
         blocker,
@@ -166,7 +167,7 @@ fn a_forced_change_counts_the_vote_of_a_wiped_acceptor() {
 fn a_wiped_acceptor_recovers_the_layout_that_it_had_accepted() {
     let mut c = founded(&["here"; 5], 3);
     c.disconnect(2);
-    let caller = c.ask(0, layout_of(2, 0..4, &[]));
+    let caller = c.submit(0, layout_of(2, 0..4, &[]));
     c.settle_without(|e| match &e.message {
         Message::Reply(_, ReplicaReply::Layout(reply)) => {
             matches!(**reply, LayoutReply::Accepted(..))
@@ -180,28 +181,28 @@ fn a_wiped_acceptor_recovers_the_layout_that_it_had_accepted() {
     c.run_for(5 * SECOND);
 
     c.disconnect(0);
-    let refusal = c
+    let rejection = c
         .call_and_wait(2, layout_of(2, [0, 1, 2, 4], &[]))
-        .refusal();
-    assert_says(&refusal, "version 2 was applied concurrently");
+        .rejection();
+    assert_says(&rejection, "version 2 was applied concurrently");
 }
 
 /// A round needs four of the six replicas, so the new ones must vote while they bootstrap.
 fn assert_new_region_votes(mut c: Cluster, regions: &[&str]) {
-    let mut set = ReplicaSet::new(3, Some(vec!["eu".to_owned()])).expect("a valid replica set");
+    let mut set = Keyspace::new(3, Some(vec!["eu".to_owned()])).expect("a valid keyspace");
     set.is_linearizable = true;
     let to = Replication {
         n: 3,
         regions: Some(vec!["eu".to_owned(), "us".to_owned()]),
         home: None,
     };
-    let next = ApplyLayout {
-        alterations: vec![Alteration { set, to }],
+    let next = ApplyLayoutRequest {
+        alterations: vec![Alteration { keyspace: set, to }],
         ..next_layout(&c, regions, 0..6)
     };
     c.apply(0, Request::Apply(Box::new(next)));
     c.run_without(3 * SECOND, is_exchange);
-    let caller = c.ask(0, put(KEY, "new"));
+    let caller = c.submit(0, put(KEY, "new"));
     c.run_without(2 * SECOND, is_exchange);
     assert!(c.is_written(caller));
     assert!(c.versions(0).1.is_some(), "the change is still in progress");

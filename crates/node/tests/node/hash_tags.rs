@@ -4,16 +4,16 @@
 use quorate_crdt::Operation;
 use quorate_crdt::redis::{KeyCommand, Reply};
 use quorate_node::Limits;
-use quorate_protocol::{Action, Answer, Condition, KeyAnswer, Refusal, Request};
+use quorate_protocol::{Action, Condition, KeyResponse, Rejection, Request, Response};
 
 use crate::harness::*;
 
 /// The first reply for each key of a write.
-fn replies(answer: Answer) -> Vec<Reply> {
-    let Answer::Keys(keys) = answer else {
-        panic!("{answer:?}");
+fn replies(response: Response) -> Vec<Reply> {
+    let Response::Keys(keys) = response else {
+        panic!("{response:?}");
     };
-    let first = |key: KeyAnswer| reply_in(&key.into());
+    let first = |key: KeyResponse| reply_in(&key.into());
     keys.into_iter().map(first).collect()
 }
 
@@ -33,7 +33,7 @@ fn the_keys_of_a_hash_tag_are_on_the_same_replicas() {
     let both = batch(&[run("{ada}:cart", "GETDEL"), run("{bob}:cart", "GETDEL")]);
     assert!(
         c.call(0, both)
-            .why(Refusal::Impossible)
+            .why(Rejection::Impossible)
             .contains("the hash tag")
     );
 }
@@ -47,7 +47,7 @@ fn a_listing_within_a_hash_tag_fills_its_page_from_one_partition() {
         c.redis(0, &format!("{{ada}}:{number}"), "SET x");
     }
     let at = c.replicas("ada")[0];
-    let caller = c.ask(at, Request::List(list("{ada}", 100)));
+    let caller = c.submit(at, Request::List(list("{ada}", 100)));
     assert_eq!(c.recipients(|_| true).len(), 1);
     assert_eq!(c.wait_for(caller).listing().keys.len(), 100);
 }
@@ -59,23 +59,23 @@ fn a_write_that_only_reads_is_sent_to_no_other_node() {
     c.call(first, batch(&[run("{t}a", "SET 1"), run("{t}b", "SET 2")]));
     // The first replica compares its data with the others, and then needs no reads.
     c.run_for(5 * SECOND);
-    let caller = c.ask(first, batch(&[run("{t}a", "GET"), run("{t}b", "GET")]));
+    let caller = c.submit(first, batch(&[run("{t}a", "GET"), run("{t}b", "GET")]));
     c.lose(first, second);
     c.lose(first, third);
     c.sync(first);
     assert_eq!(
-        replies(c.answer(caller).clone()),
+        replies(c.response(caller).clone()),
         ["1", "2"].map(Reply::bulk)
     );
 }
 
 /// A script has run its commands already. But the frontend may have had other limits than the node.
 #[test]
-fn a_command_that_fails_in_a_write_with_conditions_refuses_all_keys() {
+fn a_command_that_fails_in_a_write_with_conditions_rejects_all_keys() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let both = batch(&[run("{t}a", "SET 1"), run("{t}b", "INCRBY x")]);
-    let answer = c.call(0, both.keeping_all().on_condition(Condition::Unchanged));
-    assert!(answer.why(Refusal::Conflict).contains("not an integer"));
+    let response = c.call(0, both.keeping_all().on_condition(Condition::Unchanged));
+    assert!(response.why(Rejection::Conflict).contains("not an integer"));
     assert_eq!(c.redis(0, "{t}a", "EXISTS"), Reply::Int(0));
 }
 
@@ -95,8 +95,8 @@ fn a_watched_version_fails_after_a_new_tombstone_or_its_possible_purge() {
     let holds = |c: &mut Cluster, age_ms| {
         // The bucket is never flushed, so its generation does not matter.
         let condition = KeyCommand::if_version(version.clone(), age_ms, u32::MAX);
-        let answer = c.call(0, request(condition));
-        !matches!(answer, Answer::Refused(Refusal::ConditionFailed(_)))
+        let response = c.call(0, request(condition));
+        !matches!(response, Response::Rejected(Rejection::ConditionFailed(_)))
     };
     assert!(holds(&mut c, 0));
     c.run_for(10 * SECOND);
@@ -117,7 +117,7 @@ fn the_keys_of_a_write_share_one_budget() {
         let grow = |number| run(&format!("{{t}}{number}"), "SETRANGE 4000000 x");
         batch(&Vec::from_iter((0..count).map(grow)))
     };
-    let why = c.call(0, write(1_000)).why(Refusal::Impossible);
+    let why = c.call(0, write(1_000)).why(Rejection::Impossible);
     assert!(why.contains("split"), "{why}");
     assert_eq!(c.redis(0, "{t}0", "EXISTS"), Reply::Int(0));
     assert_eq!(replies(c.call(0, write(2))), vec![Reply::Int(4_000_001); 2]);
@@ -144,7 +144,7 @@ fn the_scrub_finds_the_largest_hash_tag() {
 
 /// The second replica does not reach the first one, and makes a write with the third one.
 #[test]
-fn a_write_that_only_reads_asks_a_quorum_while_a_replica_is_out_of_reach() {
+fn a_write_that_only_reads_asks_a_quorum_while_a_replica_is_unreachable() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let [first, second, _] = c.primaries("t");
     c.call(first, batch(&[run("{t}a", "SET 1"), run("{t}b", "SET 1")]));

@@ -9,7 +9,7 @@ use quorate_crdt::redis::Reply;
 use quorate_node::{Input, Limits};
 use quorate_protocol::{BucketKind, Condition, Lifetime};
 use quorate_storage::memory::Access;
-use quorate_storage::{Family, Priority, Row, Wanted};
+use quorate_storage::{Family, PrefetchTarget, Priority, Row};
 
 use crate::harness::*;
 
@@ -24,9 +24,9 @@ fn large(letter: &str) -> String {
 fn both_limits() -> [Limits; 2] {
     let without = Limits {
         header_value_bytes_min: usize::MAX,
-        ..calm()
+        ..no_maintenance()
     };
-    [calm(), without]
+    [no_maintenance(), without]
 }
 
 fn has_header(c: &Cluster, at: usize) -> bool {
@@ -73,13 +73,14 @@ fn no_replica_reads_the_record_for_an_overwrite() {
 
 #[test]
 fn a_get_looks_up_only_the_record() {
-    let mut c = overwritten(calm());
+    let mut c = overwritten(no_maintenance());
     let all = c.accesses(KEY, |c| assert_eq!(c.read_all(KEY), [large("b")]));
     assert_eq!(all, [RECORD_READ; 3]);
 }
 
 /// Replays the reads of a node through an LRU cache for a tenth of its blocks. Returns the misses
-/// of the second half. Bloom filters answer the lookups of absent rows, and there is no memtable.
+/// of the second half. Bloom filters respond to the lookups of absent rows, and there is no
+/// memtable.
 fn cache_misses(c: &Cluster, at: usize) -> usize {
     const BLOCK_BYTES: usize = 4 << 10;
     let accesses = c.disks[at].take_accesses();
@@ -133,9 +134,9 @@ fn overwrites_rarely_read_the_disk_if_the_data_is_ten_times_the_cache() {
 
 #[test]
 fn an_overwrite_prefetches_the_leaf_and_not_the_record() {
-    let mut c = overwritten(calm());
+    let mut c = overwritten(no_maintenance());
     c.make_cold();
-    let caller = c.ask(0, put(KEY, &large("c")).with(w(3)));
+    let caller = c.submit(0, put(KEY, &large("c")).with(w(3)));
     for at in 0..3 {
         c.deliver_all(|e| e.to == at);
         let [ticket] = c.disks[at].pending_tickets()[..] else {
@@ -143,7 +144,10 @@ fn an_overwrite_prefetches_the_leaf_and_not_the_record() {
         };
         c.disks[at].finish_ticket(ticket);
         let is_cold = [Family::Trees, Family::Records].map(|family| {
-            let wanted = vec![Wanted::Row((family, c.row(at, family, KEY).to_vec()))];
+            let wanted = vec![PrefetchTarget::Row((
+                family,
+                c.row(at, family, KEY).to_vec(),
+            ))];
             let storage = c.nodes[at].storage();
             storage.prefetch(wanted, Priority::Request).is_some()
         });
@@ -159,7 +163,7 @@ fn an_overwrite_prefetches_the_leaf_and_not_the_record() {
 fn an_overwrite_of_a_key_without_a_header_has_no_cold_reads() {
     let sibling = put(KEY, &large("s")).keeping_all();
     for before in [delete(KEY), sibling, put(KEY, "small")] {
-        let mut c = overwritten(calm());
+        let mut c = overwritten(no_maintenance());
         c.store(0, before);
         assert!((0..3).all(|at| !has_header(&c, at)));
         c.make_cold();
@@ -172,12 +176,12 @@ fn an_overwrite_of_a_key_without_a_header_has_no_cold_reads() {
 /// Only the records of a batch are prefetched, so no replica may read its leaves.
 #[test]
 fn a_batch_of_overwrites_has_no_cold_reads() {
-    let mut c = Cluster::at_rest(3, calm()).grouped();
+    let mut c = Cluster::at_rest(3, no_maintenance()).grouped();
     let keys = ["group/1", "group/2"];
     let overwrites = |letter| batch(&keys.map(|key| put(key, &large(letter)))).with(w(3));
     c.call(0, overwrites("a"));
     c.make_cold();
-    c.ask(0, overwrites("b"));
+    c.submit(0, overwrites("b"));
     c.settle_without(is_merge);
     let has_both = |e: &Envelope| e.as_merge().is_some_and(|merge| merge.changes.len() == 2);
     assert_eq!(c.in_flight(has_both), 2);
@@ -192,7 +196,7 @@ fn a_batch_of_overwrites_has_no_cold_reads() {
 
 #[test]
 fn puts_have_the_same_results_with_and_without_headers() {
-    for kind in [BucketKind::Register, BucketKind::Lww] {
+    for kind in [BucketKind::MultiValue, BucketKind::Lww] {
         let [with, without] = both_limits().map(|limits| {
             let mut c = Cluster::expiring_with(3, kind, limits);
             let new = |letter| put(KEY, &large(letter));
@@ -220,8 +224,8 @@ fn puts_have_the_same_results_with_and_without_headers() {
                 new("m").with(with_body()),
             ];
             let results = writes.into_iter().enumerate().map(|(i, write)| {
-                let answer = c.call((i + 1) % 3, write);
-                (answer, [0, 1, 2].map(|at| c.record(at, KEY)))
+                let response = c.call((i + 1) % 3, write);
+                (response, [0, 1, 2].map(|at| c.record(at, KEY)))
             });
             results.collect::<Vec<_>>()
         });
@@ -264,9 +268,9 @@ fn redis_commands_see_and_keep_the_whole_value() {
 
 #[test]
 fn a_concurrent_overwrite_keeps_the_whole_sibling() {
-    let mut c = overwritten(calm());
-    c.ask(0, put(KEY, &large("c")));
-    c.ask(1, put(KEY, &large("d")));
+    let mut c = overwritten(no_maintenance());
+    c.submit(0, put(KEY, &large("c")));
+    c.submit(1, put(KEY, &large("d")));
     c.settle();
     for at in 0..3 {
         assert_eq!(sorted(c.live(at, KEY)), [large("c"), large("d")]);
@@ -276,7 +280,7 @@ fn a_concurrent_overwrite_keeps_the_whole_sibling() {
 
 #[test]
 fn a_duplicate_or_late_merge_changes_nothing() {
-    let mut c = overwritten(calm());
+    let mut c = overwritten(no_maintenance());
     let late = c.record(0, KEY);
     c.store(0, put(KEY, &large("c")));
     let last = c.record(0, KEY);
@@ -290,7 +294,7 @@ fn a_duplicate_or_late_merge_changes_nothing() {
 /// The replica has seen the dot of the new value before, so it keeps the old value for now.
 #[test]
 fn a_rejected_overwrite_keeps_the_whole_old_value() {
-    let mut c = overwritten(calm());
+    let mut c = overwritten(no_maintenance());
     let other = keys_where(1, |key| c.vnode(key) == c.vnode(KEY)).remove(0);
     c.store_record(1, &other, &record_with(&[(foreign(1), "v")], &[]));
     let rejected = record_with(&[(foreign(1), &large("c"))], &[c.first_dot(1, KEY)]);
@@ -303,7 +307,7 @@ fn a_rejected_overwrite_keeps_the_whole_old_value() {
 #[test]
 fn an_overwrite_reads_the_record_if_the_leaf_is_absent_or_corrupt() {
     for (damaged, is_corrupt) in [(0, false), (0, true), (1, false), (1, true)] {
-        let mut c = overwritten(calm());
+        let mut c = overwritten(no_maintenance());
         if is_corrupt {
             c.corrupt(damaged, Family::Trees, KEY);
         } else {
@@ -327,11 +331,14 @@ fn damage_record(c: &Cluster, at: usize, is_corrupt: bool) {
 fn a_read_or_the_scrub_finds_a_damaged_record_beside_its_header() {
     let read = get(KEY).with(r(3));
     for is_corrupt in [false, true] {
-        for (limits, read) in [(calm(), Some(read.clone())), (scrubbing(calm()), None)] {
+        for (limits, read) in [
+            (no_maintenance(), Some(read.clone())),
+            (scrubbing(no_maintenance()), None),
+        ] {
             let mut c = overwritten(limits);
             damage_record(&c, 1, is_corrupt);
             if let Some(read) = read {
-                c.ask(0, read);
+                c.submit(0, read);
             }
             c.run_for(20 * SECOND);
             assert_eq!(c.live(1, KEY), [large("b")], "corrupt: {is_corrupt}");
@@ -343,7 +350,7 @@ fn a_read_or_the_scrub_finds_a_damaged_record_beside_its_header() {
 #[test]
 fn an_overwrite_replaces_a_damaged_record() {
     for (damaged, is_corrupt) in [(0, false), (0, true), (1, false), (1, true)] {
-        let mut c = overwritten(calm());
+        let mut c = overwritten(no_maintenance());
         damage_record(&c, damaged, is_corrupt);
         c.store(0, put(KEY, &large("c")).with(w(3)));
         c.assert_live(0..3, KEY, &[&large("c")]);
@@ -353,7 +360,7 @@ fn an_overwrite_replaces_a_damaged_record() {
 /// A later overwrite would otherwise start from the header, and drop the new tombstones.
 #[test]
 fn the_delete_of_a_lost_record_leaves_no_header() {
-    let mut c = overwritten(calm());
+    let mut c = overwritten(no_maintenance());
     let seen = c.call(0, get(KEY)).context();
     lose_record(&c.disks[1], KEY, false);
     c.store(0, delete(KEY).having_seen(&seen).with(w(3)));

@@ -72,10 +72,10 @@ fn a_node_behind_a_slow_link_is_avoided_until_it_has_proved_healthy() {
     c.run_with_delay(9 * SECOND, SECOND, |e| e.to == first);
     assert_unhealthy(&c, first, Symptom::Slow);
     for (at, number) in (0..5).zip(2..) {
-        let caller = c.ask(at, run("n", "INCR"));
+        let caller = c.submit(at, run("n", "INCR"));
         assert!(c.recipients(is_forwarded).iter().all(|to| *to == second));
         c.settle();
-        assert_eq!(reply_in(c.answer(caller)), Reply::Int(number));
+        assert_eq!(reply_in(c.response(caller)), Reply::Int(number));
     }
     assert_eq!(
         c.record(first, "n"),
@@ -99,19 +99,19 @@ fn a_node_behind_a_slow_link_is_avoided_until_it_has_proved_healthy() {
 fn the_next_owner_waits_the_full_time_for_the_permission_of_an_avoided_node() {
     let (mut c, [first, second, _]) = counting(3);
     c.run_without(5 * SECOND, |e| e.to == first);
-    let caller = c.ask(second, run("n", "INCR"));
+    let caller = c.submit(second, run("n", "INCR"));
     assert!(c.recipients(is_ownership_request).contains(&first));
     c.run_without(1_990 * MS, |e| e.to == first);
-    assert_eq!(c.answer_to(caller), None);
+    assert_eq!(c.response_to(caller), None);
     c.run_without(300 * MS, |e| e.to == first);
-    assert_eq!(reply_in(c.answer(caller)), Reply::Int(2));
+    assert_eq!(reply_in(c.response(caller)), Reply::Int(2));
 }
 
 #[test]
 fn a_write_that_was_sent_to_a_slow_node_goes_to_no_other_coordinator() {
     let (mut c, [first, _, third]) = counting(3);
     c.run_without(SECOND, |e| e.to == first);
-    let caller = c.ask(third, run("n", "INCR"));
+    let caller = c.submit(third, run("n", "INCR"));
     c.run_without(6 * SECOND, |e| e.to == first);
     assert_eq!(c.nodes[third].avoided(), [NodeId(first as u64)]);
     assert!(c.timeout(caller).may_have_written);
@@ -132,14 +132,14 @@ fn one_slow_link_or_a_slow_cluster_makes_no_outlier() {
 
 #[test]
 fn a_distant_region_is_no_outlier() {
-    let mut c = Cluster::at_rest_in(&["eu", "eu", "eu", "us"], calm());
+    let mut c = Cluster::at_rest_in(&["eu", "eu", "eu", "us"], no_maintenance());
     c.run_with_delay(10 * SECOND, SECOND, |e| e.involves(3));
     assert_avoided(&c, None);
 }
 
 #[test]
 fn an_overloaded_node_is_not_unhealthy() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let host_stats = HostStats {
         is_saturated: true,
         ..HostStats::default()
@@ -172,7 +172,7 @@ fn a_flapping_node_is_avoided_before_it_is_reported() {
 
 #[test]
 fn planned_restarts_are_not_flapping() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     for _ in 0..5 {
         c.input(0, Input::Drain);
         c.settle();
@@ -185,13 +185,13 @@ fn planned_restarts_are_not_flapping() {
 #[test]
 fn a_node_whose_syncs_hang_is_ready_only_if_the_others_are_no_quorum() {
     let (mut c, [first, second, third]) = counting(3);
-    c.ask(first, run("n", "INCR"));
+    c.submit(first, run("n", "INCR"));
     run_without_disks(&mut c, 8 * SECOND, &[first]);
     assert_unhealthy(&c, first, Symptom::SyncsHang);
-    let caller = c.ask(first, run("n", "INCR"));
+    let caller = c.submit(first, run("n", "INCR"));
     assert_eq!(c.recipients(is_forwarded), [second]);
     c.settle_without_disk(first);
-    assert_eq!(reply_in(c.answer(caller)), Reply::Int(3));
+    assert_eq!(reply_in(c.response(caller)), Reply::Int(3));
 
     c.disconnect(third);
     assert_avoided(&c, None);
@@ -202,7 +202,7 @@ fn a_node_whose_syncs_hang_is_ready_only_if_the_others_are_no_quorum() {
 #[test]
 fn an_idle_node_returns_only_when_its_syncs_are_fast() {
     let (mut c, [first, ..]) = counting(3);
-    c.ask(first, run("n", "INCR"));
+    c.submit(first, run("n", "INCR"));
     for _ in 0..3 {
         run_without_disks(&mut c, 8 * SECOND, &[first]);
         assert_unhealthy(&c, first, Symptom::SyncsHang);
@@ -214,34 +214,34 @@ fn an_idle_node_returns_only_when_its_syncs_are_fast() {
 
 #[test]
 fn all_nodes_go_on_serving_if_all_disks_hang() {
-    let mut c = Cluster::at_rest(3, calm());
-    c.ask(0, put("k", "v"));
+    let mut c = Cluster::at_rest(3, no_maintenance());
+    c.submit(0, put("k", "v"));
     run_without_disks(&mut c, 10 * SECOND, &[0, 1, 2]);
     assert_avoided(&c, None);
     assert!(c.nodes.iter().all(|node| node.ready().is_ok()));
-    c.ask(0, put("other", "v"));
+    c.submit(0, put("other", "v"));
     assert_eq!(c.in_flight(is_forwarded), 0);
 }
 
 #[test]
 fn a_replica_that_lags_passes_on_only_plain_writes() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let [first, ..] = c.primaries("k");
     for (lag, forwarded) in [(0, 0), (400, 0), (200, 1)] {
         run_without_disks(&mut c, lag * MS, &[first]);
-        let caller = c.ask(first, put("other", "v"));
+        let caller = c.submit(first, put("other", "v"));
         assert_eq!(c.in_flight(is_forwarded), forwarded);
         c.settle_without_disk(first);
         assert!(forwarded == 0 || c.is_written(caller));
     }
-    c.ask(first, put("k", "v").on_condition(Condition::Absent));
-    c.ask(first, get("k"));
+    c.submit(first, put("k", "v").on_condition(Condition::Absent));
+    c.submit(first, get("k"));
     assert_eq!(c.in_flight(is_forwarded), 0);
 }
 
 #[test]
 fn a_node_is_not_avoided_if_another_one_is_full() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.free_bytes(1, 1);
     c.run_with_delay(10 * SECOND, SECOND, |e| e.to == 0);
     assert_eq!(c.nodes[0].symptom(), Some(Symptom::Slow));
@@ -250,7 +250,7 @@ fn a_node_is_not_avoided_if_another_one_is_full() {
 
 #[test]
 fn a_probation_does_not_pass_while_the_node_is_down() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     (0..2).for_each(|_| flap(&mut c, 0));
     c.disconnect(0);
     c.run_for(30 * SECOND);

@@ -1,13 +1,13 @@
 //! Fallback nodes that replace unavailable primaries, and the handoff of their hints.
 
-use quorate_protocol::{Answer, BucketAction, Options, Quorum, Refusal, ReplicaReply};
+use quorate_protocol::{BucketAction, Options, Quorum, Rejection, ReplicaReply, Response};
 
 use crate::harness::*;
 
-fn two_of_three() -> Refusal {
-    Refusal::Unavailable {
+fn two_of_three() -> Rejection {
+    Rejection::Unavailable {
         needed: 3,
-        answered: 2,
+        responded: 2,
         regions: Vec::new(),
     }
 }
@@ -46,7 +46,7 @@ fn a_slow_target_gets_its_hints() {
     assert_eq!(c.all_hints(), 0);
 }
 
-/// One target does not answer, and the maximum number of its hints is in flight. Another target
+/// One target does not respond, and the maximum number of its hints is in flight. Another target
 /// still gets its hints.
 #[test]
 fn a_slow_target_does_not_hold_up_others() {
@@ -69,8 +69,8 @@ fn acknowledgements_come_from_distinct_nodes() {
     c.close_links(p[1]);
     c.close_links(p[2]);
     let sent = c.wire.len();
-    let refused = c.refused_at_once(p[0], put(KEY, "v").with(w(3)));
-    assert_eq!(refused, two_of_three());
+    let rejected = c.rejected_immediately(p[0], put(KEY, "v").with(w(3)));
+    assert_eq!(rejected, two_of_three());
     assert_eq!(c.wire.len(), sent, "nothing was sent");
     c.store(p[0], put(KEY, "v").with(w(2)));
     // With one more node, three nodes can acknowledge.
@@ -85,12 +85,12 @@ fn acknowledgements_come_from_distinct_nodes() {
 fn fallbacks_count_for_w_and_dw_and_not_for_pw() {
     let (mut c, p, _) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
-    let refused = c.refused_at_once(p[0], put(KEY, "v").with(w(3).pw(3)));
-    assert_eq!(refused, two_of_three());
+    let rejected = c.rejected_immediately(p[0], put(KEY, "v").with(w(3).pw(3)));
+    assert_eq!(rejected, two_of_three());
     c.store(p[0], put(KEY, "v").with(w(3).pw(2)));
     c.store(p[0], put(KEY, "v").with(w(3).dw(3)));
     // A primary goes down during the write. The fallback does not count for `pw`.
-    let late = c.ask(p[0], put(KEY, "v").with(w(3).pw(2)));
+    let late = c.submit(p[0], put(KEY, "v").with(w(3).pw(2)));
     c.close_links(p[1]);
     assert!(c.timeout(late).may_have_written);
 }
@@ -99,8 +99,8 @@ fn fallbacks_count_for_w_and_dw_and_not_for_pw() {
 fn a_strict_write_asks_no_fallback() {
     let (mut c, p, _) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
-    let refused = c.refused_at_once(p[0], put(KEY, "v").with(w(3).sloppy(false)));
-    assert_matches!(refused, Refusal::Unavailable { .. });
+    let rejected = c.rejected_immediately(p[0], put(KEY, "v").with(w(3).sloppy(false)));
+    assert_matches!(rejected, Rejection::Unavailable { .. });
     c.store(p[0], put(KEY, "v").with(w(2).sloppy(false)));
     assert_eq!(c.all_hints(), 0);
     // The same applies if the bucket disables sloppy quorums.
@@ -115,7 +115,7 @@ fn a_strict_write_asks_no_fallback() {
 #[test]
 fn a_fallback_replaces_a_primary_that_is_lost_during_a_write() {
     let (mut c, p, f) = with_roles(Cluster::of(4));
-    let write = c.ask(p[0], put(KEY, "v").with(w(3)));
+    let write = c.submit(p[0], put(KEY, "v").with(w(3)));
     c.close_links(p[1]);
     c.settle();
     assert!(c.is_written(write));
@@ -136,11 +136,16 @@ fn a_fallback_replaces_a_full_primary_but_no_overloaded_one() {
     assert_eq!((c.all_hints(), c.live(p[1], KEY).len()), (0, 1));
 
     let (mut c, p, _) = with_roles(Cluster::of(4));
-    let write = c.ask(p[0], put(KEY, "v").with(w(3)));
+    let write = c.submit(p[0], put(KEY, "v").with(w(3)));
     let id = c.request_id(p[0], p[1]);
     c.lose(p[0], p[1]);
-    c.inject_reply(p[1], p[0], id, ReplicaReply::Refused(Refusal::Overloaded));
-    assert_matches!(c.answer(write), Answer::QuorumTimeout(_));
+    c.inject_reply(
+        p[1],
+        p[0],
+        id,
+        ReplicaReply::Rejected(Rejection::Overloaded),
+    );
+    assert_matches!(c.response(write), Response::QuorumTimeout(_));
     c.settle();
     assert_eq!(c.all_hints(), 0);
 }
@@ -170,7 +175,7 @@ fn the_hints_for_all_targets_have_a_limit_in_sum() {
     let mut c = Cluster::limited(12, |l| l.hint_bytes_max = 1_000);
     (2..12).for_each(|node| c.disconnect(node));
     for number in 0..300 {
-        c.ask(0, put(&number.to_string(), "v"));
+        c.submit(0, put(&number.to_string(), "v"));
         c.run_for(20 * MS);
     }
     let hints = c.nodes[0].pending_hints();
@@ -195,12 +200,12 @@ fn the_number_of_pending_hint_writes_is_limited() {
     let c = Cluster::limited(4, |l| l.hint_writes_max = 1);
     let (mut c, p, f) = with_roles(c);
     c.close_links(p[2]);
-    let first = c.ask(p[0], put(KEY, "v").with(w(3)));
-    let second = c.ask(p[0], put(KEY, "v").with(w(3)));
+    let first = c.submit(p[0], put(KEY, "v").with(w(3)));
+    let second = c.submit(p[0], put(KEY, "v").with(w(3)));
     assert_eq!(c.in_flight(|e| e.goes(p[0], f[0]) && is_merge(e)), 1);
     c.settle();
     assert!(c.is_written(first));
-    assert_matches!(c.answer(second), Answer::QuorumTimeout(_));
+    assert_matches!(c.response(second), Response::QuorumTimeout(_));
     // The first write has finished, so the coordinator may request another hint.
     c.store(p[0], put(KEY, "v").with(w(3)));
 }
@@ -219,8 +224,8 @@ fn fallbacks_count_only_for_the_quorum_of_their_own_region() {
     c.store(mine[0], put(KEY, "v").with(each));
     assert_eq!(c.hints(spare[0]), 1);
     c.close_links(spare[0]);
-    let refused = c.refused_at_once(mine[0], put(KEY, "v").with(each));
-    assert_matches!(refused, Refusal::Unavailable { .. });
+    let rejected = c.rejected_immediately(mine[0], put(KEY, "v").with(each));
+    assert_matches!(rejected, Rejection::Unavailable { .. });
 }
 
 // ---- Fallbacks as coordinators, and reads ----
@@ -235,10 +240,10 @@ fn a_fallback_coordinates_while_all_primaries_are_down() {
     assert_eq!(c.read(f[1], get(KEY)), ["v"]);
     // Three replicas are too many, because only two nodes are up. A strict read fails because it
     // needs primaries.
-    let refused = c.refused_at_once(f[0], put(KEY, "v").with(w(3)));
-    assert_matches!(refused, Refusal::Unavailable { .. });
-    let refused = c.refused_at_once(f[0], get(KEY).with(Options::default().sloppy(false)));
-    assert_matches!(refused, Refusal::Unavailable { .. });
+    let rejected = c.rejected_immediately(f[0], put(KEY, "v").with(w(3)));
+    assert_matches!(rejected, Rejection::Unavailable { .. });
+    let rejected = c.rejected_immediately(f[0], get(KEY).with(Options::default().sloppy(false)));
+    assert_matches!(rejected, Rejection::Unavailable { .. });
     c.store(f[1], put(KEY, "w").having_seen(&seen));
     // The fallbacks return the new value.
     assert_eq!(c.read(f[0], get(KEY)), ["w"]);
@@ -268,7 +273,7 @@ fn a_read_asks_fallbacks_only_if_too_few_primaries_are_up() {
     let (mut c, p, f) = with_roles(Cluster::of(5));
     c.store(p[0], put(KEY, "old"));
     c.close_links(p[2]);
-    let read = c.ask(p[0], get(KEY));
+    let read = c.submit(p[0], get(KEY));
     assert!(c.wire.iter().all(|e| !f.contains(&e.to)));
     c.settle();
     assert_eq!(c.shown(read), ["old"]);
@@ -276,7 +281,7 @@ fn a_read_asks_fallbacks_only_if_too_few_primaries_are_up() {
     // The new value is on a fallback, and on a primary that goes down as well.
     c.close_links(p[1]);
 
-    let seen = c.answer(read).context();
+    let seen = c.response(read).context();
     c.store(p[0], put(KEY, "new").having_seen(&seen).with(w(2)));
     c.close_links(p[0]);
     for fallback in &f {
@@ -285,8 +290,8 @@ fn a_read_asks_fallbacks_only_if_too_few_primaries_are_up() {
     // No hint has been handed off yet.
     let hinted = f.iter().filter(|n| c.hints(**n) > 0).count();
     assert!(hinted > 0);
-    let (answer, explanation) = c.call(p[1], get(KEY).with(r(3)).explained()).explained();
-    let siblings = answer.siblings();
+    let (response, explanation) = c.call(p[1], get(KEY).with(r(3)).explained()).explained();
+    let siblings = response.siblings();
     assert_eq!(siblings.len(), 1, "the fallback's removal counts as well");
     let stood_in: Vec<_> = explanation
         .replicas
@@ -294,8 +299,8 @@ fn a_read_asks_fallbacks_only_if_too_few_primaries_are_up() {
         .filter_map(|r| Some((r.node.clone(), r.fallback_for.clone()?)))
         .collect();
     assert_eq!(stood_in.len(), 2, "{explanation:?}");
-    let refused = c.refused_at_once(p[1], get(KEY).with(r(2).pr(2)));
-    assert_matches!(refused, Refusal::Unavailable { .. });
+    let rejected = c.rejected_immediately(p[1], get(KEY).with(r(2).pr(2)));
+    assert_matches!(rejected, Rejection::Unavailable { .. });
     // Read repair did not write to the fallbacks.
     for node in f {
         assert_eq!(c.nodes[node].inspect().stored(BUCKET, KEY), None);
@@ -304,15 +309,15 @@ fn a_read_asks_fallbacks_only_if_too_few_primaries_are_up() {
 
 #[test]
 fn a_fallback_without_a_hint_does_not_count_for_a_read() {
-    // Regression test: the primary's digest was compared with the empty answer of a fallback, and
+    // Regression test: the primary's digest was compared with the empty response of a fallback, and
     // the read returned "absent".
     let (mut c, p, f) = with_roles(Cluster::of(5));
     c.store(p[0], put(KEY, "v").with(w(3)));
     c.close_links(p[2]);
     for coordinator in [p[0], p[1]] {
         let other = if coordinator == p[0] { p[1] } else { p[0] };
-        let read = c.ask(coordinator, get(KEY).with(r(3)));
-        // The answer of the fallback arrives before the digest of the other primary.
+        let read = c.submit(coordinator, get(KEY).with(r(3)));
+        // The response of the fallback arrives before the digest of the other primary.
         c.deliver_all(|e| e.involves(f[0]));
         c.deliver(coordinator, other);
         c.settle();
@@ -329,7 +334,7 @@ fn the_explanation_names_fallbacks_and_their_primaries() {
     let last = explanation.replicas.last().expect("four");
     assert_eq!(last.node, format!("n{}", f[0]));
     assert_eq!(last.fallback_for, Some(format!("n{}", p[2])));
-    let steps: Vec<&str> = last.steps.iter().map(|s| s.what.as_str()).collect();
+    let steps: Vec<&str> = last.steps.iter().map(|s| s.description.as_str()).collect();
     assert_eq!(steps, ["sent the write to keep", "taken and synced"]);
 }
 
@@ -392,7 +397,7 @@ fn a_holder_that_restarts_during_the_handoff_repeats_it() {
     let (mut c, p, f) = during_handoff();
     c.deliver(f[0], p[2]);
     c.sync(p[2]);
-    // The answer arrives after the holder's restart.
+    // The response arrives after the holder's restart.
     c.restart(f[0], 0);
     c.settle();
     assert_eq!(c.hints(f[0]), 1);
@@ -402,7 +407,7 @@ fn a_holder_that_restarts_during_the_handoff_repeats_it() {
 }
 
 #[test]
-fn a_handoff_without_an_answer_is_repeated() {
+fn a_handoff_without_a_response_is_repeated() {
     let (mut c, p, f) = during_handoff();
     c.lose(f[0], p[2]);
     c.run_a_while();
@@ -415,7 +420,7 @@ fn a_hint_that_changes_during_its_handoff_is_kept() {
     // The coordinator loses its connection to the target again, and sends a second value to the
     // holder.
     c.down(p[0], p[2]);
-    let write = c.ask(p[0], put(KEY, "w").keeping_all().with(w(3)));
+    let write = c.submit(p[0], put(KEY, "w").keeping_all().with(w(3)));
     c.deliver(p[0], f[0]);
     c.sync(f[0]);
     c.replicate(f[0], p[2]);
@@ -436,7 +441,7 @@ fn hints_of_a_dropped_bucket_are_deleted() {
     let (mut c, p, _) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
     c.store(p[0], put(KEY, "v").with(w(3)));
-    c.ask(p[0], drop_bucket());
+    c.submit(p[0], drop_bucket());
     c.run_a_while();
     assert_eq!(c.all_hints(), 0);
     // The target learns of the drop while the holder is down. The holder learns of it at the
@@ -447,7 +452,7 @@ fn hints_of_a_dropped_bucket_are_deleted() {
     c.close_links(f[0]);
     c.open_links(p[2]);
     c.close_links(f[0]);
-    c.ask(p[0], drop_bucket());
+    c.submit(p[0], drop_bucket());
     c.run_a_while();
     assert_eq!(c.all_hints(), 1);
     c.open_links(f[0]);

@@ -2,7 +2,7 @@
 //! on, and rollbacks and partitions are still noticed.
 
 use quorate_crdt::redis::Reply;
-use quorate_protocol::{Answer, MaintenanceRequest, Refusal, Request};
+use quorate_protocol::{MaintenanceRequest, Rejection, Request, Response};
 use quorate_report::{NodeState, Overview};
 use quorate_ring::NodeId;
 
@@ -40,7 +40,7 @@ fn key_of_idle_replicas(c: &Cluster) -> (String, [usize; 3]) {
 
 #[test]
 fn a_round_has_five_reports_and_one_commit() {
-    let mut c = Cluster::at_rest(NODES, calm());
+    let mut c = Cluster::at_rest(NODES, no_maintenance());
     for number in 0..50 {
         c.store(0, put(&number.to_string(), "v"));
     }
@@ -59,7 +59,7 @@ fn a_round_has_five_reports_and_one_commit() {
 
 #[test]
 fn idle_peers_alone_do_not_verify_a_node() {
-    let mut c = Cluster::at_rest(NODES, calm());
+    let mut c = Cluster::at_rest(NODES, no_maintenance());
     let [node, ..] = c.primaries(KEY);
     let witnesses = monitored(&c, node);
     let copy = c.disks[node].copy();
@@ -82,18 +82,18 @@ fn idle_peers_alone_do_not_verify_a_node() {
     c.settle();
     assert!(
         !c.nodes[node].inspect().is_verified(),
-        "the others may still answer"
+        "the others may still respond"
     );
     c.run_for(SECOND);
     assert!(c.nodes[node].inspect().is_verified());
-    assert_eq!(c.counted(node, "LossFound"), 1);
+    assert_eq!(c.counted(node, "LossDetected"), 1);
 }
 
 /// The node has no data, so only the retirement gets a commit number.
 #[test]
 #[ignore = "slow"]
 fn every_node_can_tell_that_a_disk_with_a_retired_layout_is_outdated() {
-    let mut c = Cluster::with_room(NODES - 1, 1, calm());
+    let mut c = Cluster::at_rest_with_spares(NODES - 1, 1, no_maintenance());
     let old = c.nodes[0].inspect().commits();
     c.apply(0, layout_of(2, 0..NODES, &[]));
     c.run_for(5 * SECOND);
@@ -122,7 +122,7 @@ fn an_owner_that_is_cut_off_while_idle_repeats_no_number() {
 /// The second replica loses the first, which does not notice, and misses a put. Returns the values
 /// after an `event`, and after a put without a context at the first replica.
 fn overwritten_after(event: impl Fn(&mut Cluster, usize, usize)) -> Vec<String> {
-    let mut c = Cluster::at_rest(NODES, calm());
+    let mut c = Cluster::at_rest(NODES, no_maintenance());
     let (key, [first, second, _]) = key_of_idle_replicas(&c);
     c.down(second, first);
     c.store(second, put(&key, "missed"));
@@ -153,7 +153,7 @@ fn a_node_notes_that_it_may_be_behind_its_idle_peers() {
 
 #[test]
 fn idle_peers_hear_of_a_full_disk_although_a_report_is_lost() {
-    let mut c = Cluster::at_rest(NODES, calm());
+    let mut c = Cluster::at_rest(NODES, no_maintenance());
     let (key, [first, second, _]) = key_of_idle_replicas(&c);
     c.free_bytes(second, 0);
     c.pass(MS);
@@ -163,13 +163,16 @@ fn idle_peers_hear_of_a_full_disk_although_a_report_is_lost() {
     );
     c.run_for(7 * SECOND);
     c.start_exchanges(first, second);
-    let answer = c.call(first, put(&key, "v").with(w(3).sloppy(false)));
-    assert!(matches!(answer, Answer::Refused(Refusal::DiskFull { .. })));
+    let response = c.call(first, put(&key, "v").with(w(3).sloppy(false)));
+    assert!(matches!(
+        response,
+        Response::Rejected(Rejection::DiskFull { .. })
+    ));
 }
 
 #[test]
 fn all_nodes_avoid_a_node_that_its_observers_find_slow() {
-    let mut c = Cluster::at_rest(NODES, calm());
+    let mut c = Cluster::at_rest(NODES, no_maintenance());
     c.run_with_delay(6 * SECOND, SECOND, |e| e.to == 0);
     assert!(c.nodes.iter().all(|node| node.avoided() == [NodeId(0)]));
     c.run_for(8 * SECOND);
@@ -178,7 +181,7 @@ fn all_nodes_avoid_a_node_that_its_observers_find_slow() {
 
 #[test]
 fn idle_peers_hear_of_a_step_of_the_clock() {
-    let mut c = Cluster::at_rest_with_clocks(NODES, calm());
+    let mut c = Cluster::at_rest_with_clocks(NODES, no_maintenance());
     c.set_clocks(2 * ms(HOUR) as i64);
     c.run_for(SECOND);
     assert!(
@@ -190,7 +193,7 @@ fn idle_peers_hear_of_a_step_of_the_clock() {
 
 #[test]
 fn the_status_takes_no_idle_connection_as_a_sign_of_life() {
-    let mut c = Cluster::at_rest(NODES, calm());
+    let mut c = Cluster::at_rest(NODES, no_maintenance());
     let monitors = monitored(&c, 0);
     let state = |c: &mut Cluster| {
         let status = c.call_and_wait(monitors[0], Request::Status).status();

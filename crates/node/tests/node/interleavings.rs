@@ -1,9 +1,9 @@
 //! Property tests with random steps in any order: requests, late, repeated and lost messages,
 //! disconnects, disk errors, restarts and timeouts.
 //!
-//! The tests check these properties. No node panics. Every request gets exactly one answer, before
-//! its deadline. A rejected write never takes effect. An acknowledged write is on as many disks as
-//! the client asked for. At the end, no node has a request or a timer left.
+//! The tests check these properties. No node panics. Every request gets exactly one response,
+//! before its deadline. A rejected write never takes effect. An acknowledged write is on as many
+//! disks as the client asked for. At the end, no node has a request or a timer left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,8 +13,8 @@ use proptest::prelude::*;
 use quorate_causal::Record;
 use quorate_node::{Caller, Time};
 use quorate_protocol::{
-    Action, Answer, Condition, KeyAnswer, Message, Options, Quorum, Refusal, ReplicaReply, Request,
-    RequestId, Value,
+    Action, Condition, KeyResponse, Message, Options, Quorum, Rejection, ReplicaReply, Request,
+    RequestId, Response, Value,
 };
 
 use crate::harness::*;
@@ -25,26 +25,26 @@ const KEYS: [&str; 3] = ["milk", "eggs", "flour"];
 /// One step. Large numbers select one of the existing items, modulo their number.
 #[derive(Clone, Debug)]
 enum Step {
-    Put(Ask),
-    Get(Ask),
-    Delete(Ask),
+    Put(RequestSpec),
+    Get(RequestSpec),
+    Delete(RequestSpec),
     Deliver(usize),
     /// A message arrives, and will arrive once more.
-    Double(usize),
+    Duplicate(usize),
     Lose(usize),
     Write(usize),
     Sync(usize),
     FailSync(usize),
     Up(usize, usize),
     Down(usize, usize),
-    Pass(u64),
+    AdvanceTime(u64),
     Restart(usize, usize),
     /// A node sends a message that is false or that no other node expects.
-    Forge(usize, usize, usize, Forgery),
+    Forge(usize, usize, usize, ForgedMessage),
 }
 
 #[derive(Clone, Debug)]
-struct Ask {
+struct RequestSpec {
     at: usize,
     key: usize,
     /// Selects one of the contexts that clients received for the key.
@@ -59,18 +59,18 @@ struct Ask {
 }
 
 #[derive(Clone, Debug)]
-enum Forgery {
+enum ForgedMessage {
     Merged(bool),
     Digest([u8; 16]),
     Record(Vec<u8>),
-    SoundRecord,
-    Refused,
-    Answer,
+    ValidRecord,
+    Rejected,
+    Response,
     Merge(Vec<u8>),
-    SoundMerge,
+    ValidMerge,
 }
 
-fn ask() -> impl Strategy<Value = Ask> {
+fn request_spec() -> impl Strategy<Value = RequestSpec> {
     let count = || prop::option::weighted(0.5, 1..=3u8);
     let context = prop::option::weighted(0.7, any::<usize>());
     let quorums = (count(), count(), prop::option::weighted(0.2, 0..=3u8));
@@ -91,15 +91,17 @@ fn ask() -> impl Strategy<Value = Ask> {
         prop::bool::weighted(0.2),
     )
         .prop_map(
-            |(at, key, context, quorums, timeout_ms, return_body, condition, explain)| Ask {
-                at,
-                key,
-                context,
-                quorums,
-                timeout_ms,
-                return_body,
-                condition,
-                explain,
+            |(at, key, context, quorums, timeout_ms, return_body, condition, explain)| {
+                RequestSpec {
+                    at,
+                    key,
+                    context,
+                    quorums,
+                    timeout_ms,
+                    return_body,
+                    condition,
+                    explain,
+                }
             },
         )
 }
@@ -108,14 +110,14 @@ fn forged() -> impl Strategy<Value = Step> {
     let node = || 0..NODES;
     let bytes = || prop::collection::vec(any::<u8>(), 0..40);
     let forgery = prop_oneof![
-        any::<bool>().prop_map(Forgery::Merged),
-        any::<[u8; 16]>().prop_map(Forgery::Digest),
-        bytes().prop_map(Forgery::Record),
-        Just(Forgery::SoundRecord),
-        Just(Forgery::Refused),
-        Just(Forgery::Answer),
-        bytes().prop_map(Forgery::Merge),
-        Just(Forgery::SoundMerge),
+        any::<bool>().prop_map(ForgedMessage::Merged),
+        any::<[u8; 16]>().prop_map(ForgedMessage::Digest),
+        bytes().prop_map(ForgedMessage::Record),
+        Just(ForgedMessage::ValidRecord),
+        Just(ForgedMessage::Rejected),
+        Just(ForgedMessage::Response),
+        bytes().prop_map(ForgedMessage::Merge),
+        Just(ForgedMessage::ValidMerge),
     ];
     (node(), node(), any::<usize>(), forgery)
         .prop_map(|(from, to, id, what)| Step::Forge(from, to, id, what))
@@ -125,31 +127,31 @@ fn step() -> impl Strategy<Value = Step> {
     let node = || 0..NODES;
     let which = || any::<usize>();
     prop_oneof![
-        6 => ask().prop_map(Step::Put),
-        4 => ask().prop_map(Step::Get),
-        2 => ask().prop_map(Step::Delete),
+        6 => request_spec().prop_map(Step::Put),
+        4 => request_spec().prop_map(Step::Get),
+        2 => request_spec().prop_map(Step::Delete),
         30 => which().prop_map(Step::Deliver),
-        3 => which().prop_map(Step::Double),
+        3 => which().prop_map(Step::Duplicate),
         2 => which().prop_map(Step::Lose),
         4 => node().prop_map(Step::Write),
         10 => node().prop_map(Step::Sync),
         1 => node().prop_map(Step::FailSync),
         3 => (node(), node()).prop_map(|(a, b)| Step::Up(a, b)),
         2 => (node(), node()).prop_map(|(a, b)| Step::Down(a, b)),
-        3 => prop_oneof![1..150u64, 1..2_000u64].prop_map(Step::Pass),
+        3 => prop_oneof![1..150u64, 1..2_000u64].prop_map(Step::AdvanceTime),
         1 => (node(), which()).prop_map(|(a, keep)| Step::Restart(a, keep)),
     ]
 }
 
 struct World {
     c: Cluster,
-    /// The deadline of each open request. If the node of a request has restarted, no answer is
+    /// The deadline of each open request. If the node of a request has restarted, no response is
     /// expected.
     open: BTreeMap<Caller, Time>,
     judged: usize,
     contexts: BTreeMap<String, Vec<Bytes>>,
     /// The values of rejected puts, whose clients were told that nothing was written.
-    refused: BTreeSet<(String, Bytes)>,
+    rejected: BTreeSet<(String, Bytes)>,
     /// Whether the nodes leave syncing to the operating system. Then only `dw` guarantees copies on
     /// disk.
     os: bool,
@@ -163,13 +165,13 @@ impl World {
             open: BTreeMap::new(),
             judged: 0,
             contexts: BTreeMap::new(),
-            refused: BTreeSet::new(),
+            rejected: BTreeSet::new(),
             os,
             honest,
         }
     }
 
-    fn ask(&mut self, ask: &Ask, request: fn(&str, &str) -> Request) {
+    fn submit(&mut self, ask: &RequestSpec, request: fn(&str, &str) -> Request) {
         let key = KEYS[ask.key];
         let value = format!("value {}", self.c.asked.len());
         let known = self.contexts.get(key).map_or(&[][..], Vec::as_slice);
@@ -198,7 +200,7 @@ impl World {
         let deadline = self.c.now.after(Duration::from_millis(ms));
         let next = Caller(self.c.asked.len() as u64 + 1);
         self.open.insert(next, deadline);
-        let caller = self.c.ask_within(ask.at, ask.timeout_ms, request);
+        let caller = self.c.submit_within(ask.at, ask.timeout_ms, request);
         assert_eq!(caller, next);
     }
 
@@ -206,15 +208,15 @@ impl World {
         let c = &mut self.c;
         let sent = c.wire.len().max(1);
         match step {
-            Step::Put(ask) => self.ask(ask, put),
-            Step::Get(ask) => self.ask(ask, |key, _| get(key)),
-            Step::Delete(ask) => self.ask(ask, |key, _| delete(key)),
+            Step::Put(ask) => self.submit(ask, put),
+            Step::Get(ask) => self.submit(ask, |key, _| get(key)),
+            Step::Delete(ask) => self.submit(ask, |key, _| delete(key)),
             Step::Deliver(which) => {
                 if !c.wire.is_empty() {
                     c.deliver_nth(which % sent);
                 }
             }
-            Step::Double(which) => {
+            Step::Duplicate(which) => {
                 if let Some(envelope) = c.wire.get(which % sent).cloned() {
                     // A forwarded request uses a stream, which delivers it only once.
                     if !matches!(envelope.message, Message::Request(..)) {
@@ -232,7 +234,7 @@ impl World {
             Step::FailSync(at) => c.disks[*at].fail_next_sync(),
             Step::Up(a, b) => c.up(*a, *b),
             Step::Down(a, b) => c.down(*a, *b),
-            Step::Pass(ms) => c.pass(Duration::from_millis(*ms)),
+            Step::AdvanceTime(ms) => c.pass(Duration::from_millis(*ms)),
             Step::Restart(at, keep) => {
                 let pending = c.disks[*at].pending();
                 let unsynced = (pending.last.0 - pending.durable_up_to.synced.0) as usize;
@@ -242,14 +244,14 @@ impl World {
             }
             Step::Forge(from, to, id, what) => self.forge(*from, *to, *id, what),
         }
-        self.check_answers();
+        self.check_responses();
     }
 
-    fn forge(&mut self, from: usize, to: usize, id: usize, what: &Forgery) {
+    fn forge(&mut self, from: usize, to: usize, id: usize, what: &ForgedMessage) {
         // Use the id of a message in flight if there is one.
         let of = |e: &Envelope| match &e.message {
             Message::Request(id, ..)
-            | Message::Answer(id, _)
+            | Message::Response(id, _)
             | Message::Replica(id, ..)
             | Message::Reply(id, _) => *id,
             Message::Abandon(ids) => ids[0],
@@ -264,81 +266,82 @@ impl World {
         let merge = |bytes| c.merge_bytes(id.0, key, bytes);
         let reply = |reply| Message::Reply(id, reply);
         let message = match what {
-            Forgery::Merged(synced) => reply(ReplicaReply::Merged { synced: *synced }),
-            Forgery::Digest(digest) => reply(ReplicaReply::Digest(*digest)),
-            Forgery::Record(bytes) => reply(ReplicaReply::Record(bytes.clone().into())),
-            Forgery::SoundRecord => reply(ReplicaReply::Record(record.encode())),
-            Forgery::Refused => reply(ReplicaReply::Refused(Refusal::Overloaded)),
-            Forgery::Answer => Message::Answer(id, changed()),
-            Forgery::Merge(bytes) => merge(bytes.clone().into()),
-            Forgery::SoundMerge => merge(record.encode()),
+            ForgedMessage::Merged(synced) => reply(ReplicaReply::Merged { synced: *synced }),
+            ForgedMessage::Digest(digest) => reply(ReplicaReply::Digest(*digest)),
+            ForgedMessage::Record(bytes) => reply(ReplicaReply::Record(bytes.clone().into())),
+            ForgedMessage::ValidRecord => reply(ReplicaReply::Record(record.encode())),
+            ForgedMessage::Rejected => reply(ReplicaReply::Rejected(Rejection::Overloaded)),
+            ForgedMessage::Response => Message::Response(id, changed()),
+            ForgedMessage::Merge(bytes) => merge(bytes.clone().into()),
+            ForgedMessage::ValidMerge => merge(record.encode()),
         };
         c.inject(from, to, message);
     }
 
-    /// Checks the answers since the last call.
-    fn check_answers(&mut self) {
+    /// Checks the responses since the last call.
+    fn check_responses(&mut self) {
         let c = &self.c;
-        for (at, caller, answer) in &c.answers[self.judged..] {
+        for (at, caller, response) in &c.responses[self.judged..] {
             let (asked_at, request) = &c.asked[caller];
             assert_eq!(at, asked_at);
             let waited = self.open.remove(caller);
-            assert!(waited.is_some(), "client {} expects no answer", caller.0);
+            assert!(waited.is_some(), "client {} expects no response", caller.0);
             let (_, key) = request.target().expect("a key");
-            let opened = match answer {
-                Answer::Explained(explained) => {
+            let opened = match response {
+                Response::Explained(explained) => {
                     assert!(request.explains(), "the client asked for no explanation");
-                    explained.answer().expect("it can be opened")
+                    explained.response().expect("it can be opened")
                 }
                 other => other.clone(),
             };
-            let answer = &opened;
-            if let (true, Some(value)) = (answer.nothing_happened(), value_put(request)) {
+            let response = &opened;
+            if let (true, Some(value)) = (response.nothing_happened(), value_put(request)) {
                 let value = payload(std::str::from_utf8(&value.data).expect("text"));
-                self.refused.insert((key.to_owned(), value));
+                self.rejected.insert((key.to_owned(), value));
             }
-            if let Ok(told) = answer.clone().of_key()
+            if let Ok(told) = response.clone().of_key()
                 && !told.context().is_empty()
             {
                 let known = self.contexts.entry(key.to_owned()).or_default();
                 known.push(told.context().clone());
             }
             if self.honest {
-                copies(c, self.os, request, answer);
+                copies(c, self.os, request, response);
             }
         }
-        self.judged = c.answers.len();
+        self.judged = c.responses.len();
         for (caller, deadline) in &self.open {
-            // Time advances in steps. A node that was woken has answered all requests whose
+            // Time advances in steps. A node that was woken has responded to all requests whose
             // deadline has passed.
             assert!(
                 *deadline > c.now,
-                "client {} got no answer before its deadline",
+                "client {} got no response before its deadline",
                 caller.0
             );
         }
     }
 
     fn end(mut self) {
-        // Wait for the longest timeout of a request, and then for the work that its answer causes.
+        // Wait for the longest timeout of a request, and then for the work that its response
+        // causes.
         self.c.pass(6 * SECOND);
-        self.check_answers();
+        self.check_responses();
         assert_eq!(self.open, BTreeMap::new());
         // The handoff of hints takes several rounds.
         for _ in 0..4 {
             self.c.settle();
             self.c.pass(6 * SECOND);
-            self.check_answers();
+            self.check_responses();
         }
         for (i, node) in self.c.nodes.iter().enumerate() {
             assert_eq!(node.in_flight(), 0, "n{i}");
             // If the disk of a target has failed, its hints are sent again and again.
             let hints = node.pending_hints();
             assert!(node.inspect().is_idle() || !hints.is_empty(), "n{i}");
-            for (key, value) in &self.refused {
+            for (key, value) in &self.rejected {
                 let record = self.c.record(i, key);
                 let found = record.live().iter().find(|s| s.payload == *value);
-                assert_eq!(found, None, "n{i} has a value that was refused");
+                assert_eq!(found, None, "n{i} has a value that was rejected");
             }
         }
     }
@@ -356,9 +359,9 @@ fn value_put(request: &Request) -> Option<&Value> {
 }
 
 /// Asserts that an acknowledged put is on the disks of as many replicas as its client asked for.
-fn copies(c: &Cluster, os: bool, request: &Request, answer: &Answer) {
-    let (Some(_), Ok(KeyAnswer::Written { context })) =
-        (value_put(request), answer.clone().of_key())
+fn copies(c: &Cluster, os: bool, request: &Request, response: &Response) {
+    let (Some(_), Ok(KeyResponse::Written { context })) =
+        (value_put(request), response.clone().of_key())
     else {
         return;
     };
@@ -416,10 +419,10 @@ proptest! {
         os: bool,
     ) {
         let mut world = World::new(os, false);
-        // Forged acknowledgements can make a node's answer wrong. The node still has to answer
+        // Forged acknowledgements can make a node's response wrong. The node still has to answer
         // exactly once.
         steps.iter().for_each(|step| world.play(step));
-        world.refused.clear();
+        world.rejected.clear();
         world.end();
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_node::{HostStats, Input, PeerLink};
-use quorate_protocol::{Backlog, BucketAction, RegionLink};
+use quorate_protocol::{BacklogTrend, BucketAction, RegionLink};
 use quorate_ring::NodeId;
 
 use crate::harness::*;
@@ -20,10 +20,10 @@ fn link(c: &mut Cluster, at: usize) -> RegionLink {
 }
 
 /// Writes some keys in `eu`, one after another.
-fn write(d: &mut Distant, keys: &[String]) {
+fn write(d: &mut WanCluster, keys: &[String]) {
     for (at, key) in keys.iter().enumerate() {
-        let caller = d.c.ask(at % 3, put(key, "v"));
-        d.drive(SECOND, FAR, |c| c.answer_to(caller).is_some());
+        let caller = d.c.submit(at % 3, put(key, "v"));
+        d.drive(SECOND, FAR, |c| c.response_to(caller).is_some());
         assert!(d.c.is_written(caller));
     }
 }
@@ -40,7 +40,7 @@ fn keys(name: &str) -> Vec<String> {
 #[test]
 #[ignore = "slow"]
 fn the_lag_grows_until_a_disconnected_region_has_caught_up() {
-    let mut d = Distant::new();
+    let mut d = WanCluster::new();
     let links = (3..6).map(|us| {
         let link = PeerLink {
             round_trip: 2 * FAR,
@@ -100,11 +100,11 @@ fn the_lag_grows_until_a_disconnected_region_has_caught_up() {
 
 /// What a node reports in each of 40 seconds, if its queue to `us` has so many KiB in that second.
 /// A queue of 16 MiB drops writes. With `is_late`, a write waits in the queue meanwhile.
-fn backlogs(is_late: bool, queued_kib: impl Fn(u64) -> u64) -> Vec<Option<Backlog>> {
-    let mut d = Distant::new();
+fn backlogs(is_late: bool, queued_kib: impl Fn(u64) -> u64) -> Vec<Option<BacklogTrend>> {
+    let mut d = WanCluster::new();
     let delay = if is_late { 100 * SECOND } else { FAR };
-    let caller = d.c.ask(0, put("k", "v"));
-    d.drive(SECOND, delay, |c| c.answer_to(caller).is_some());
+    let caller = d.c.submit(0, put("k", "v"));
+    d.drive(SECOND, delay, |c| c.response_to(caller).is_some());
     let report = |second| {
         let until = d.c.now.after(SECOND);
         d.drive(2 * SECOND, delay, |c| c.now >= until);
@@ -126,7 +126,7 @@ fn backlogs(is_late: bool, queued_kib: impl Fn(u64) -> u64) -> Vec<Option<Backlo
 #[test]
 #[ignore = "slow"]
 fn only_a_standing_queue_that_does_not_shrink_is_a_saturated_link() {
-    let (growing, draining) = (Some(Backlog::Growing), Some(Backlog::Draining));
+    let (growing, draining) = (Some(BacklogTrend::Growing), Some(BacklogTrend::Draining));
     // The link acknowledges 1.5 MiB at once, every six seconds.
     let sent = |second: u64| second / 6 * 1_536;
     for written_kib in [280, 600, 5_000] {
@@ -150,13 +150,13 @@ fn only_a_standing_queue_that_does_not_shrink_is_a_saturated_link() {
     assert_eq!(backlogs(false, |second| 100 * (second + 1)), [None; 40]);
 }
 
-/// The nodes in `us` forget the replica set in their restart, so they reject its exchanges.
+/// The nodes in `us` forget the keyspace in their restart, so they reject its exchanges.
 #[test]
-fn the_replica_set_of_a_dropped_bucket_causes_no_lag() {
-    let mut c = Cluster::at_rest_in(&EU_AND_US, calm());
+fn the_keyspace_of_a_dropped_bucket_causes_no_lag() {
+    let mut c = Cluster::at_rest_in(&EU_AND_US, no_maintenance());
     let two = properties(|p| p.n = Some(2));
     for action in [BucketAction::Create(two), BucketAction::Drop] {
-        c.ask(0, bucket("two", action));
+        c.submit(0, bucket("two", action));
         c.quietly(|c| c.run_for(2 * SECOND));
     }
     (3..6).for_each(|at| c.reboot(at));

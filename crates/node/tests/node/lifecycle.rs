@@ -1,7 +1,7 @@
 //! The transitions of the lifecycle state machine, and the commands of operators.
 
 use quorate_node::{Input, LossCause, StartCommand};
-use quorate_protocol::{Answer, BucketKind, LifecycleState, Refusal, ReplicaReply};
+use quorate_protocol::{BucketKind, LifecycleState, Rejection, ReplicaReply, Response};
 
 use crate::harness::*;
 
@@ -17,7 +17,7 @@ fn restore(c: &mut Cluster, at: usize) {
 
 /// Three empty nodes without a founding marker, as in Kubernetes. Node 2 is down.
 fn unfounded() -> Cluster {
-    let mut c = Cluster::at_rest_in(&["here"; 3], calm());
+    let mut c = Cluster::at_rest_in(&["here"; 3], no_maintenance());
     (0..3).for_each(|at| c.start_empty(at));
     c.disconnect(2);
     c.link(0, 1);
@@ -29,11 +29,11 @@ fn unfounded() -> Cluster {
 fn empty_nodes_wait_until_one_of_them_founds_the_cluster() {
     let mut c = unfounded();
     assert_eq!(states(&c), [LifecycleState::Waiting; 3]);
-    assert_says(&c.nodes[0].ready().unwrap_err(), "quorate found");
+    assert_says(&c.nodes[0].ready().unwrap_err(), "quorate create-cluster");
     c.input(0, Input::ForceStart);
     assert_eq!(c.nodes[0].state(), LifecycleState::Waiting);
 
-    c.input(0, Input::Found);
+    c.input(0, Input::FoundCluster);
     c.run_for(3 * SECOND);
     assert_eq!(states(&c)[..2], [LifecycleState::Active; 2]);
     c.store(1, put(KEY, "v").with(w(2).sloppy(false)));
@@ -43,7 +43,7 @@ fn empty_nodes_wait_until_one_of_them_founds_the_cluster() {
 #[test]
 fn the_first_founder_admits_each_node_only_once() {
     let mut c = unfounded();
-    c.input(0, Input::Found);
+    c.input(0, Input::FoundCluster);
     c.run_for(3 * SECOND);
     c.start_empty(1);
     c.reconnect(1);
@@ -60,21 +60,21 @@ fn an_empty_member_has_lost_state_even_if_no_peer_remembers_it() {
     c.restart_with(2, |config| config.is_founder = true);
     c.reconnect(2);
     c.run_for(5 * SECOND);
-    assert_eq!(c.counted(1, "LossFound"), 1);
+    assert_eq!(c.counted(1, "LossDetected"), 1);
     assert!(c.nodes[1].inspect().incomplete_vnodes() > 0);
 }
 
 #[test]
 fn a_restored_single_node_keeps_its_data_and_waits_for_an_operator() {
-    let mut c = Cluster::at_rest_in(&["here"], calm());
+    let mut c = Cluster::at_rest_in(&["here"], no_maintenance());
     c.store(0, put(KEY, "v"));
     restore(&mut c, 0);
     c.run_for(5 * SECOND);
-    c.input(0, Input::Found);
+    c.input(0, Input::FoundCluster);
     c.stop_and_start(0);
     assert_eq!(c.nodes[0].awaited_command(), Some(StartCommand::ForceStart));
     assert_says(&c.nodes[0].ready().unwrap_err(), "quorate force-start");
-    assert_matches!(c.refused(0, get(KEY)), Refusal::Recovering(_));
+    assert_matches!(c.rejected(0, get(KEY)), Rejection::Recovering(_));
 
     c.input(0, Input::ForceStart);
     assert_eq!(c.nodes[0].ready(), Ok(()));
@@ -83,7 +83,7 @@ fn a_restored_single_node_keeps_its_data_and_waits_for_an_operator() {
 
 #[test]
 fn restored_nodes_follow_the_one_that_is_forced_to_start() {
-    let mut c = Cluster::at_rest_in(&["here"; 3], calm());
+    let mut c = Cluster::at_rest_in(&["here"; 3], no_maintenance());
     c.store(0, put(KEY, "v").with(w(3)));
     (0..3).for_each(|at| restore(&mut c, at));
     (0..3).for_each(|at| c.open_links(at));
@@ -98,8 +98,8 @@ fn restored_nodes_follow_the_one_that_is_forced_to_start() {
 #[test]
 fn a_power_loss_of_all_nodes_needs_no_operator() {
     for nodes in [1, 3] {
-        let c = Cluster::at_rest_in(&vec!["here"; nodes], calm());
-        let mut c = c.with_bucket(linearizable(BucketKind::Register));
+        let c = Cluster::at_rest_in(&vec!["here"; nodes], no_maintenance());
+        let mut c = c.with_bucket(linearizable(BucketKind::MultiValue));
         c.call_and_wait(0, put(KEY, "v")).token();
         c.run_for(2 * SECOND);
         for at in 0..nodes {
@@ -118,25 +118,25 @@ fn a_power_loss_of_all_nodes_needs_no_operator() {
 /// An acceptor that is wiped later can recover its vote only from the proposer.
 #[test]
 fn a_proposer_completes_no_phase_before_its_own_disk_has_the_request() {
-    let mut c = Cluster::at_rest_in(&["here"; 3], calm());
-    let caller = c.ask(0, layout_of(2, 0..3, &[]));
+    let mut c = Cluster::at_rest_in(&["here"; 3], no_maintenance());
+    let caller = c.submit(0, layout_of(2, 0..3, &[]));
     c.settle_without_disk(0);
     assert!(c.log.contains("prepare a layout") && !c.log.contains("accept a layout"));
-    assert_eq!(c.wait_for(caller), Answer::Applied(2));
+    assert_eq!(c.wait_for(caller), Response::Applied(2));
 }
 
 /// It starts from the same files as before, and its peers may not know of any commit.
 #[test]
 fn a_wiped_joining_node_is_not_taken_for_a_new_one() {
-    let c = Cluster::with_room(3, 1, calm());
-    let mut c = c.with_bucket(linearizable(BucketKind::Register));
+    let c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
+    let mut c = c.with_bucket(linearizable(BucketKind::MultiValue));
     let join = |c: &mut Cluster| {
         c.start_empty(3);
         c.reconnect(3);
         c.run_without(SECOND / 2, is_exchange);
     };
     let reply_of_new_node = |c: &mut Cluster| {
-        c.ask(0, get(KEY));
+        c.submit(0, get(KEY));
         c.run_without(SECOND / 10, |e| {
             is_exchange(e) || (is_accept(e) && e.to == 3)
         });
@@ -153,7 +153,7 @@ fn a_wiped_joining_node_is_not_taken_for_a_new_one() {
     c.run_without(2 * SECOND, is_exchange);
     assert_matches!(
         reply_of_new_node(&mut c),
-        ReplicaReply::Refused(Refusal::Recovering(_))
+        ReplicaReply::Rejected(Rejection::Recovering(_))
     );
 }
 
@@ -161,7 +161,7 @@ fn a_wiped_joining_node_is_not_taken_for_a_new_one() {
 #[test]
 fn the_first_founder_admits_no_node_long_after_the_founding() {
     let mut c = unfounded();
-    c.input(0, Input::Found);
+    c.input(0, Input::FoundCluster);
     c.run_for(3 * SECOND);
     c.disconnect(0);
     c.reconnect(2);

@@ -3,8 +3,8 @@
 
 use quorate_node::{Caller, Input};
 use quorate_protocol::{
-    Action, ApplyLayout, Header, LayoutRequest, META_PAIRS_MAX, Message, Refusal, ReplicaRequest,
-    Request, RequestId, Value,
+    Action, ApplyLayoutRequest, Header, LayoutRequest, META_PAIRS_MAX, Message, Rejection,
+    ReplicaRequest, Request, RequestId, Value,
 };
 use quorate_ring::NodeId;
 
@@ -23,20 +23,20 @@ fn put_with_meta(names: impl IntoIterator<Item = String>) -> Request {
 fn the_number_of_metadata_pairs_is_limited() {
     let mut c = Cluster::of(3);
     let numbered = |count: usize| put_with_meta((0..count).map(|n| n.to_string()));
-    let most = c.ask(0, numbered(META_PAIRS_MAX));
-    let more = c.ask(0, numbered(META_PAIRS_MAX + 1));
-    let nameless = c.ask(0, put_with_meta([String::new()]));
+    let most = c.submit(0, numbered(META_PAIRS_MAX));
+    let more = c.submit(0, numbered(META_PAIRS_MAX + 1));
+    let nameless = c.submit(0, put_with_meta([String::new()]));
     c.settle();
     assert!(c.is_written(most));
-    let why = c.answer(more).why(Refusal::Impossible);
+    let why = c.response(more).why(Rejection::Impossible);
     assert_eq!(why, "too many metadata entries: 65 (limit 64)");
-    let why = c.answer(nameless).why(Refusal::Malformed);
+    let why = c.response(nameless).why(Rejection::Malformed);
     assert_says(&why, "metadata name is empty");
 }
 
 #[test]
 fn a_node_uses_a_computed_layout_only_for_the_same_inputs() {
-    let mut c = Cluster::with_room(3, 1, calm());
+    let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
     let input = |request| Input::Request(Caller(1), Header::default(), request);
     let node = &mut c.nodes[0];
     assert!(node.layout_job(&input(layout_of(3, 0..5, &[]))).is_none());
@@ -48,7 +48,7 @@ fn a_node_uses_a_computed_layout_only_for_the_same_inputs() {
         assert!(node.layout_job(&input).is_none());
         assert_eq!(node.accepts_layouts_of(&input), is_valid);
     }
-    c.ask(0, layout_of(2, 0..4, &[]));
+    c.submit(0, layout_of(2, 0..4, &[]));
     c.settle();
     assert_eq!(c.nodes[0].layouts().newest().nodes().len(), 4);
 }
@@ -59,7 +59,7 @@ fn a_node_uses_a_computed_layout_only_for_the_same_inputs() {
 fn a_node_knows_in_advance_whether_it_accepts_a_layout() {
     let c = Cluster::of(3);
 
-    let accepts = |header: &Header, apply: ApplyLayout| {
+    let accepts = |header: &Header, apply: ApplyLayoutRequest| {
         let request = Request::Apply(Box::new(apply));
         let input = Input::Request(Caller(1), header.clone(), request);
         c.nodes[0].accepts_layouts_of(&input)
@@ -87,7 +87,7 @@ fn a_node_knows_in_advance_whether_it_accepts_a_layout() {
     // Another node sends the layout of another cluster.
     let told = |cluster: &Cluster| {
         let live = Box::new(cluster.nodes[1].layouts().clone());
-        let asked = ReplicaRequest::Layout(Box::new(LayoutRequest::Tell(live)));
+        let asked = ReplicaRequest::Layout(Box::new(LayoutRequest::Announce(live)));
         Input::Message(
             NodeId(1),
             Message::Replica(RequestId(1), Header::default(), asked),

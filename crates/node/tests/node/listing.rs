@@ -7,8 +7,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_node::Caller;
 use quorate_protocol::{
-    Answer, BucketId, BucketKind, KeyAnswer, KeyContent, LIST_KEYS_MAX, List, Message, Quorum,
-    Refusal, ReplicaReply, ReplicaRequest, Request, RequestId, Scan, ScanEntry, Scanned,
+    BucketId, BucketKind, KeyContent, KeyResponse, LIST_KEYS_MAX, ListRequest, Message, Quorum,
+    Rejection, ReplicaReply, ReplicaRequest, Request, RequestId, Response, ScanEntry, ScanPage,
+    ScanRequest,
 };
 use quorate_ring::Partition;
 use quorate_storage::Family;
@@ -17,7 +18,7 @@ use crate::harness::*;
 
 /// A listing that begins after a key.
 fn from(prefix: &str, after: Option<&str>, limit: u32) -> Request {
-    Request::List(List {
+    Request::List(ListRequest {
         after: after.map(str::to_owned),
         ..list(prefix, limit)
     })
@@ -73,8 +74,8 @@ fn a_listing_is_complete_while_a_node_is_down() {
     c.down(0, 2);
     c.down(1, 2);
     assert_eq!(keys(&mut c, 0, all()).len(), 20);
-    let refused = c.refused_at_once(0, all().with(r(3)));
-    assert_unavailable(&refused, 3, 2);
+    let rejected = c.rejected_immediately(0, all().with(r(3)));
+    assert_unavailable(&rejected, 3, 2);
 }
 
 #[test]
@@ -83,7 +84,7 @@ fn a_listing_continues_with_other_replicas_if_one_is_lost() {
     for i in 0..20 {
         c.store(i % 3, put(&format!("key-{i:02}"), "v"));
     }
-    let caller = c.ask(0, all());
+    let caller = c.submit(0, all());
     let asked: Vec<usize> = c.recipients(|_| true);
     assert_eq!(
         asked.len(),
@@ -97,15 +98,15 @@ fn a_listing_continues_with_other_replicas_if_one_is_lost() {
 
     // If no other replica is left, the listing fails at once.
     c.pass(MS);
-    let caller = c.ask(0, all());
+    let caller = c.submit(0, all());
     c.pass(MS);
     let left = c.wire[0].to;
     c.lose(0, left);
     c.down(0, left);
-    let answer = c.answer(caller);
+    let response = c.response(caller);
     assert_matches!(
-        answer,
-        Answer::QuorumTimeout(t) if (t.needed, t.answered, t.timed_out) == (2, 1, false)
+        response,
+        Response::QuorumTimeout(t) if (t.needed, t.responded, t.timed_out) == (2, 1, false)
     );
     assert!(c.nodes[0].inspect().is_idle());
 }
@@ -114,7 +115,7 @@ fn a_listing_continues_with_other_replicas_if_one_is_lost() {
 fn a_listing_escalates_to_other_replicas_if_one_is_slow() {
     let mut c = Cluster::of(3);
     c.store(0, put("a", "v"));
-    let caller = c.ask(0, all());
+    let caller = c.submit(0, all());
     let slow = c.wire[0].to;
     c.lose(0, slow);
     c.pass(SECOND);
@@ -168,16 +169,16 @@ fn two_concurrent_deletes_leave_nothing_to_list() {
 #[test]
 fn a_listing_shows_only_durable_values() {
     let mut c = Cluster::of(3);
-    c.ask(0, put("k", "v"));
+    c.submit(0, put("k", "v"));
     // n0 has not synced the value yet, and no other replica has received it.
     c.lose(0, 1);
     c.lose(0, 2);
-    let caller = c.ask(0, all().with(r(1)));
+    let caller = c.submit(0, all().with(r(1)));
     c.pass(10 * MS);
-    assert_eq!(c.answer_to(caller), None);
+    assert_eq!(c.response_to(caller), None);
     c.sync(0);
-    let answer = c.answer(caller);
-    assert_eq!(answer.listing().keys, ["k"]);
+    let response = c.response(caller);
+    assert_eq!(response.listing().keys, ["k"]);
 }
 
 #[test]
@@ -191,8 +192,8 @@ fn a_listing_does_not_skip_a_corrupt_record() {
         c.disks[0].corrupt(Family::Records, &key);
     }
     assert_eq!(keys(&mut c, 0, all()), ["a", "b"], "the others have it");
-    let answer = c.call_and_wait(0, all().with(r(3)));
-    assert_matches!(&answer, Answer::QuorumTimeout(u) if !u.may_have_written);
+    let response = c.call_and_wait(0, all().with(r(3)));
+    assert_matches!(&response, Response::QuorumTimeout(u) if !u.may_have_written);
 }
 
 #[test]
@@ -201,11 +202,11 @@ fn requests_are_served_between_the_slices_of_a_long_scan() {
     for i in 0..100 {
         c.store(0, put(&format!("{i:03}"), "v"));
     }
-    let listing = c.ask(0, all());
+    let listing = c.submit(0, all());
     c.settle();
-    assert_eq!(c.answer_to(listing), None, "not in one go");
+    assert_eq!(c.response_to(listing), None, "not in one go");
     assert_eq!(c.read(0, get("007")), ["v"]);
-    assert_eq!(c.answer_to(listing), None);
+    assert_eq!(c.response_to(listing), None);
     assert_eq!(c.wait_for(listing).listing().keys.len(), 100);
 }
 
@@ -215,7 +216,7 @@ fn a_scan_stops_if_its_coordinator_has_given_up() {
     for i in 0..30 {
         c.store(0, put(&format!("{i:03}"), "v"));
     }
-    c.ask_within(0, 5, all());
+    c.submit_within(0, 5, all());
     let other = c.wire[0].to;
     c.deliver(0, other);
     assert!(!c.nodes[other].inspect().is_idle());
@@ -223,7 +224,7 @@ fn a_scan_stops_if_its_coordinator_has_given_up() {
     assert!(c.nodes[0].inspect().is_idle());
     assert!(c.nodes[other].inspect().is_idle());
 
-    c.ask(0, all());
+    c.submit(0, all());
     c.deliver(0, other);
     assert!(!c.nodes[other].inspect().is_idle());
     c.down(other, 0);
@@ -231,24 +232,24 @@ fn a_scan_stops_if_its_coordinator_has_given_up() {
 }
 
 #[test]
-fn too_many_scans_are_refused_as_an_overload() {
+fn too_many_scans_are_rejected_as_an_overload() {
     let mut c = Cluster::limited(3, |l| l.slice_units = 9);
     c.store(0, put("k", "v"));
-    let callers: Vec<Caller> = (0..40).map(|_| c.ask(0, all().with(r(1)))).collect();
-    // If this node is overloaded, it asks other replicas, which answer all listings.
+    let callers: Vec<Caller> = (0..40).map(|_| c.submit(0, all().with(r(1)))).collect();
+    // If this node is overloaded, it asks other replicas, which respond to all listings.
     c.settle();
     for caller in callers {
-        let answer = c.wait_for(caller);
-        assert_matches!(answer, Answer::Listed(_));
+        let response = c.wait_for(caller);
+        assert_matches!(response, Response::Listed(_));
     }
     c.down(0, 1);
     c.down(0, 2);
-    let callers: Vec<Caller> = (0..40).map(|_| c.ask(0, all().with(r(1)))).collect();
-    assert_eq!(c.refusal(callers[39]), Refusal::Overloaded);
+    let callers: Vec<Caller> = (0..40).map(|_| c.submit(0, all().with(r(1)))).collect();
+    assert_eq!(c.rejection(callers[39]), Rejection::Overloaded);
 }
 
 #[test]
-fn impossible_listings_are_refused() {
+fn impossible_listings_are_rejected() {
     let mut c = Cluster::of(3);
     let long = "x".repeat(1025);
     for (request, word) in [
@@ -259,8 +260,8 @@ fn impossible_listings_are_refused() {
         (all().with(r(4)), "r=4"),
         (all().with(r(0)), "r=0"),
     ] {
-        let caller = c.ask(0, request);
-        let why = c.answer(caller).why(Refusal::Impossible);
+        let caller = c.submit(0, request);
+        let why = c.response(caller).why(Rejection::Impossible);
         assert_says(&why, word);
     }
 }
@@ -270,7 +271,7 @@ fn a_local_quorum_lists_from_one_region_alone() {
     let regions = ["eu", "eu", "eu", "us", "us", "us"];
     let mut c = Cluster::in_regions(&regions);
     c.store(0, put("k", "v"));
-    let caller = c.ask(4, all().with(r(Quorum::Local)));
+    let caller = c.submit(4, all().with(r(Quorum::Local)));
     assert!(c.wire.iter().all(|e| e.to >= 3), "{:?}", c.wire);
     assert_eq!(c.wait_for(caller).listing().keys, ["k"]);
 }
@@ -284,7 +285,7 @@ fn contents(
     let mut found = Vec::new();
     let mut after = None;
     loop {
-        let asked = List {
+        let asked = ListRequest {
             after,
             partition,
             values: true,
@@ -320,7 +321,7 @@ fn a_listing_with_values_returns_what_gets_return() {
         assert_eq!(all.len(), 15);
         for (key, _, content) in &all {
             let found = c.call_and_wait(at, get(key));
-            let expected = KeyAnswer::Found(content.clone());
+            let expected = KeyResponse::Found(content.clone());
             assert_eq!(found, expected.into(), "{key}");
         }
         // Together, the partitions have the same keys.
@@ -341,17 +342,17 @@ fn a_listing_with_values_returns_what_gets_return() {
         .filter(|(new, old)| new.1 != old.1);
     let changed: Vec<&String> = changed.map(|(new, _)| &new.0).collect();
     assert_eq!(changed, ["key-19"], "only its version is another one");
-    let beyond = Request::List(List {
+    let beyond = Request::List(ListRequest {
         partition: Some(Partition(9_999)),
         ..list("", 1)
     });
-    assert_matches!(c.refused_at_once(0, beyond), Refusal::Impossible(_));
+    assert_matches!(c.rejected_immediately(0, beyond), Rejection::Impossible(_));
 }
 
 /// The node cannot verify that it has lost no writes, which a listing with `r=1` may miss anyway.
 #[test]
 fn a_restarted_lone_survivor_lists_with_r_1() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put("k", "v").with(w(3)));
     c.disconnect(0);
     c.stop_and_start(0);
@@ -363,18 +364,18 @@ fn a_restarted_lone_survivor_lists_with_r_1() {
     };
     assert_eq!(keys(&mut c, 0, with_pr(None)), ["k"]);
     let strict = c.call_and_wait(0, with_pr(Some(Quorum::Count(1))));
-    assert_matches!(strict, Answer::QuorumTimeout(_));
+    assert_matches!(strict, Response::QuorumTimeout(_));
 }
 
 #[test]
-fn a_scan_at_a_node_that_is_no_replica_is_refused() {
+fn a_scan_at_a_node_that_is_no_replica_is_rejected() {
     let mut c = Cluster::of(5);
-    let scan = Scan {
+    let scan = ScanRequest {
         superseded: false,
         strict: true,
-        set: c.vnode("k").set,
+        keyspace: c.vnode("k").keyspace,
         bucket: BucketId::new(BUCKET, 0),
-        kind: BucketKind::Register,
+        kind: BucketKind::MultiValue,
         partitions: Bytes::from_static(&[0xff]),
         from: Bytes::new(),
         to: None,
@@ -385,8 +386,9 @@ fn a_scan_at_a_node_that_is_no_replica_is_refused() {
         listed: Vec::new(),
     };
     let message = Message::Replica(RequestId(1), c.header(), ReplicaRequest::Scan(scan));
-    let [ReplicaReply::Refused(Refusal::Malformed(why))] = &c.replies_to(1, 0, message)[..] else {
-        panic!("not refused");
+    let [ReplicaReply::Rejected(Rejection::Malformed(why))] = &c.replies_to(1, 0, message)[..]
+    else {
+        panic!("not rejected");
     };
     assert_says(&why, "not a replica of partition");
 }
@@ -408,12 +410,12 @@ fn a_malformed_scan_reply_is_ignored() {
         (vec![], Some(&b""[..])),
         (vec![entry(b"b")], Some(&b"a"[..])),
     ] {
-        let caller = c.ask(0, all());
+        let caller = c.submit(0, all());
         let other = c.wire[0].to;
         let Message::Replica(id, ..) = c.wire.remove(0).message else {
             panic!("a scan was asked for");
         };
-        let scanned = Scanned {
+        let scanned = ScanPage {
             entries,
             upto: upto.map(Bytes::from_static),
         };
@@ -425,21 +427,21 @@ fn a_malformed_scan_reply_is_ignored() {
 
 /// The state of a key on one replica.
 #[derive(Clone, Copy, Debug)]
-enum Copy {
+enum ReplicaKeyState {
     Nothing,
     Live,
     Removed,
 }
 
-fn copies() -> impl Strategy<Value = [Copy; 3]> {
+fn copies() -> impl Strategy<Value = [ReplicaKeyState; 3]> {
     let copy = prop_oneof![
-        1 => Just(Copy::Nothing),
-        3 => Just(Copy::Live),
-        1 => Just(Copy::Removed)
+        1 => Just(ReplicaKeyState::Nothing),
+        3 => Just(ReplicaKeyState::Live),
+        1 => Just(ReplicaKeyState::Removed)
     ];
     prop_oneof![
-        4 => Just([Copy::Live; 3]),
-        2 => Just([Copy::Removed; 3]),
+        4 => Just([ReplicaKeyState::Live; 3]),
+        2 => Just([ReplicaKeyState::Removed; 3]),
         2 => proptest::array::uniform3(copy),
     ]
 }
@@ -465,13 +467,17 @@ proptest! {
             let dot = foreign(counter as u64 + 1);
             for (node, copy) in copies.iter().enumerate() {
                 match copy {
-                    Copy::Nothing => {}
-                    Copy::Live => c.store_record(node, key, &record_with(&[(dot, "v")], &[])),
-                    Copy::Removed => c.store_record(node, key, &record_with(&[], &[dot])),
+                    ReplicaKeyState::Nothing => {}
+                    ReplicaKeyState::Live => {
+                        c.store_record(node, key, &record_with(&[(dot, "v")], &[]))
+                    }
+                    ReplicaKeyState::Removed => {
+                        c.store_record(node, key, &record_with(&[], &[dot]))
+                    }
                 }
             }
-            let is_live = copies.iter().any(|c| matches!(c, Copy::Live))
-                && !copies.iter().any(|c| matches!(c, Copy::Removed));
+            let is_live = copies.iter().any(|c| matches!(c, ReplicaKeyState::Live))
+                && !copies.iter().any(|c| matches!(c, ReplicaKeyState::Removed));
             expected.insert(key, is_live && key.starts_with(&prefix));
         }
         let expected: Vec<&str> =

@@ -1,6 +1,8 @@
 //! `local_quorum` refers to the region of the node that gets a request, whichever node coordinates.
 
-use quorate_protocol::{Answer, BucketAction, BucketKind, Condition, Options, Refusal, Request};
+use quorate_protocol::{
+    BucketAction, BucketKind, Condition, Options, Rejection, Request, Response,
+};
 
 use crate::harness::*;
 
@@ -26,7 +28,7 @@ fn is_forwarded_to_us(e: &Envelope) -> bool {
 /// The replicas in `eu` answer nothing for 300 ms. So they are overdue, and rank below all others.
 #[test]
 fn a_slow_region_keeps_its_requests() {
-    let mut c = Cluster::at_rest_in(&FOUR_AND_FOUR, calm());
+    let mut c = Cluster::at_rest_in(&FOUR_AND_FOUR, no_maintenance());
     let (entry, _) = roles(&c);
     c.store(entry, put(KEY, "v"));
     // The node learns how fast the replicas usually are.
@@ -36,27 +38,27 @@ fn a_slow_region_keeps_its_requests() {
     let mut callers = Vec::new();
     for _ in 0..30 {
         for request in [get(KEY), get(KEY).with(strict()), delete(KEY)] {
-            callers.push(c.ask(entry, request));
+            callers.push(c.submit(entry, request));
         }
         c.pass(10 * MS);
     }
     assert_eq!(c.in_flight(is_forwarded_to_us), 0);
     c.run_for(SECOND);
     for caller in callers {
-        assert_matches!(c.answer(caller), Answer::Keys(_));
+        assert_matches!(c.response(caller), Response::Keys(_));
     }
 }
 
 /// The replicas in `eu` are connected, but their disks are full.
 #[test]
-fn a_refusal_does_not_move_a_request_to_another_region() {
+fn a_rejection_does_not_move_a_request_to_another_region() {
     let mut c = Cluster::in_regions(&FOUR_AND_FOUR);
     let (entry, replicas) = roles(&c);
     for at in &replicas {
         c.free_bytes(*at, 10);
     }
     for at in [entry, replicas[0]] {
-        assert_matches!(c.refused(at, put(KEY, "v")), Refusal::DiskFull { .. });
+        assert_matches!(c.rejected(at, put(KEY, "v")), Rejection::DiskFull { .. });
     }
     // Any replica will do for this put.
     c.store(entry, put(KEY, "v").with(w(1)));
@@ -69,7 +71,7 @@ fn only_a_sloppy_request_leaves_a_region_without_connected_replicas() {
     c.disconnect(replicas[0]);
     c.disconnect(replicas[1]);
     c.store(entry, put(KEY, "v"));
-    assert_unavailable(&c.refused(entry, get(KEY).with(strict())), 2, 1);
+    assert_unavailable(&c.rejected(entry, get(KEY).with(strict())), 2, 1);
 
     c.disconnect(replicas[2]);
     assert_eq!(c.read(entry, get(KEY)), ["v"]);
@@ -80,7 +82,7 @@ fn only_a_sloppy_request_leaves_a_region_without_connected_replicas() {
         put(KEY, "w").with(strict()),
         blind_delete,
     ] {
-        assert_says(&c.refused(entry, request), "region eu has 0 of 3;");
+        assert_says(&c.rejected(entry, request), "region eu has 0 of 3;");
     }
 }
 
@@ -91,8 +93,8 @@ fn a_strict_redis_write_keeps_to_the_owner_of_its_region() {
     for at in replicas {
         c.disconnect(at);
     }
-    let refused = c.refused(entry, run(KEY, "INCR").with(strict()));
-    assert_matches!(refused, Refusal::Unavailable { .. });
+    let rejected = c.rejected(entry, run(KEY, "INCR").with(strict()));
+    assert_matches!(rejected, Rejection::Unavailable { .. });
 }
 
 /// The node has just started. It is connected to `us`, and not yet to its own region.
@@ -104,13 +106,16 @@ fn a_node_that_starts_does_not_take_its_region_for_down() {
     for us in 4..8 {
         c.link(entry, us);
     }
-    c.ask(entry, get(KEY));
+    c.submit(entry, get(KEY));
     assert_eq!(c.in_flight(is_forwarded_to_us), 0);
 }
 
 /// Three nodes in each of `eu` and `us`, and one in `ap`.
 fn with_bucket_in_eu_and_us(kind: BucketKind) -> Cluster {
-    let mut c = Cluster::at_rest_in(&["eu", "eu", "eu", "us", "us", "us", "ap"], calm());
+    let mut c = Cluster::at_rest_in(
+        &["eu", "eu", "eu", "us", "us", "us", "ap"],
+        no_maintenance(),
+    );
     c.set_clocks(0);
     let restricted = properties(|p| {
         p.kind = Some(kind);
@@ -131,12 +136,12 @@ fn cut_eu_from_us(c: &mut Cluster) {
 
 #[track_caller]
 fn assert_needs_four(c: &mut Cluster, request: Request) {
-    assert_unavailable(&c.refused(AP, request.with(strict())), 4, 3);
+    assert_unavailable(&c.rejected(AP, request.with(strict())), 4, 3);
 }
 
 #[test]
 fn in_a_region_without_copies_local_quorum_means_quorum() {
-    let mut c = with_bucket_in_eu_and_us(BucketKind::Register);
+    let mut c = with_bucket_in_eu_and_us(BucketKind::MultiValue);
     c.store(AP, put(KEY, "v"));
     assert_eq!(c.read(AP, get(KEY)), ["v"]);
     cut_eu_from_us(&mut c);

@@ -1,20 +1,20 @@
 //! Layout changes after a node was cut off or restarted, and has missed something.
 
 use quorate_protocol::{
-    BucketAction, LayoutReply, LayoutRequest, LiveLayouts, Message, NamedLayouts, NodeSet,
+    BucketAction, LayoutReply, LayoutRequest, LiveLayouts, LiveLayoutsSummary, Message, NodeSet,
     ReplicaReply, ReplicaRequest,
 };
 use quorate_ring::NodeId;
 
 use crate::harness::*;
 
-/// A bucket had its own replica set, and was dropped. Node 1 has restarted since, so it does not
+/// A bucket had its own keyspace, and was dropped. Node 1 has restarted since, so it does not
 /// know this set any more.
-fn with_a_dropped_replica_set(nodes: usize) -> Cluster {
-    let mut c = Cluster::with_room(nodes, 4 - nodes, calm());
+fn with_a_dropped_keyspace(nodes: usize) -> Cluster {
+    let mut c = Cluster::at_rest_with_spares(nodes, 4 - nodes, no_maintenance());
     let two = properties(|p| p.n = Some(2));
     for action in [BucketAction::Create(two), BucketAction::Drop] {
-        c.ask(0, bucket("two", action));
+        c.submit(0, bucket("two", action));
         c.quietly(|c| c.run_for(5 * SECOND));
     }
     c.reboot(1);
@@ -24,9 +24,9 @@ fn with_a_dropped_replica_set(nodes: usize) -> Cluster {
 
 /// The other nodes must not wait for exchanges with node 1.
 #[test]
-fn the_replica_set_of_a_dropped_bucket_delays_no_layout_change() {
-    let mut c = with_a_dropped_replica_set(3);
-    c.ask(0, layout_of(2, 0..4, &[]));
+fn the_keyspace_of_a_dropped_bucket_delays_no_layout_change() {
+    let mut c = with_a_dropped_keyspace(3);
+    c.submit(0, layout_of(2, 0..4, &[]));
     c.quietly(|c| c.run_for(60 * SECOND));
     assert_eq!(c.versions(0), (2, None));
 }
@@ -34,29 +34,30 @@ fn the_replica_set_of_a_dropped_bucket_delays_no_layout_change() {
 /// A node that leaves had replicas of this set. The nodes that take them over cannot get their
 /// data, and no request needs it. So they do not count as incomplete.
 #[test]
-fn the_replica_set_of_a_dropped_bucket_leaves_no_vnode_incomplete() {
-    let mut c = with_a_dropped_replica_set(4);
-    c.ask(0, layout_of(2, 0..3, &[]));
+fn the_keyspace_of_a_dropped_bucket_leaves_no_vnode_incomplete() {
+    let mut c = with_a_dropped_keyspace(4);
+    c.submit(0, layout_of(2, 0..3, &[]));
     c.quietly(|c| c.run_for(60 * SECOND));
     assert_eq!(c.versions(0), (2, None));
     let incomplete = [0, 1, 2].map(|at| c.nodes[at].inspect().incomplete_vnodes());
     assert_eq!(incomplete, [0; 3]);
 }
 
-/// The bucket is dropped during the handover, and the new replicas forget its set in a restart.
+/// The bucket is dropped during the final sync, and the new replicas forget its set in a restart.
 #[test]
-fn the_replica_set_of_a_dropped_bucket_delays_no_handover() {
-    let mut c = Cluster::with_room(4, 0, calm());
+fn the_keyspace_of_a_dropped_bucket_delays_no_final_sync() {
+    let mut c = Cluster::at_rest_with_spares(4, 0, no_maintenance());
     c.call_and_wait(
         0,
         bucket("two", BucketAction::Create(properties(|p| p.n = Some(2)))),
     )
     .bucket();
-    let is_handover = |e: &Envelope| e.from == 3 && e.as_maintenance().is_some() && is_exchange(e);
-    c.ask(0, layout_of(2, 0..3, &[]));
-    c.quietly(|c| c.run_without(8 * SECOND, is_handover));
-    c.ask(0, bucket("two", BucketAction::Drop));
-    c.quietly(|c| c.run_without(SECOND, is_handover));
+    let is_final_sync =
+        |e: &Envelope| e.from == 3 && e.as_maintenance().is_some() && is_exchange(e);
+    c.submit(0, layout_of(2, 0..3, &[]));
+    c.quietly(|c| c.run_without(8 * SECOND, is_final_sync));
+    c.submit(0, bucket("two", BucketAction::Drop));
+    c.quietly(|c| c.run_without(SECOND, is_final_sync));
     assert_eq!(c.versions(3), (1, Some(2)));
     (0..3).for_each(|at| c.reboot(at));
     c.quietly(|c| c.run_for(20 * SECOND));
@@ -64,8 +65,8 @@ fn the_replica_set_of_a_dropped_bucket_delays_no_handover() {
 }
 
 /// Whether a message says that node 0 has handed over its data, or that layout 1 is retired.
-fn is_over<'a>(current: u64, mut handed_over: impl Iterator<Item = &'a NodeSet>) -> bool {
-    current >= 2 || handed_over.any(|nodes| nodes.contains(&NodeId(0)))
+fn is_over<'a>(current: u64, mut final_sync_done: impl Iterator<Item = &'a NodeSet>) -> bool {
+    current >= 2 || final_sync_done.any(|nodes| nodes.contains(&NodeId(0)))
 }
 
 /// A node loses its vnodes in layout 2 and gets them back in layout 3. It was cut off meanwhile, so
@@ -73,27 +74,27 @@ fn is_over<'a>(current: u64, mut handed_over: impl Iterator<Item = &'a NodeSet>)
 #[test]
 #[ignore = "slow"]
 fn a_vnode_that_left_and_returns_is_incomplete() {
-    let mut c = Cluster::with_room(3, 1, calm());
+    let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
     // Node 2 does not hear that node 0 has handed over its data. So it does not know that layout 1
     // is retired.
     let is_layout_update = |e: &Envelope| {
         let is_over_in = |known: &LiveLayouts| {
             let changes = known.changes.iter();
-            is_over(known.current.version(), changes.map(|c| &c.handed_over))
+            is_over(known.current.version(), changes.map(|c| &c.final_sync_done))
         };
-        let is_over_in_named = |known: &NamedLayouts| {
+        let is_over_in_named = |known: &LiveLayoutsSummary| {
             let changes = known.changes.iter();
-            is_over(known.current.version, changes.map(|c| &c.handed_over))
+            is_over(known.current.version, changes.map(|c| &c.final_sync_done))
         };
         let is_over = match &e.message {
             Message::Replica(_, _, ReplicaRequest::Layout(asked)) => match &**asked {
-                LayoutRequest::Tell(known) => is_over_in(known),
-                LayoutRequest::Name(known) => is_over_in_named(known),
+                LayoutRequest::Announce(known) => is_over_in(known),
+                LayoutRequest::Summary(known) => is_over_in_named(known),
                 _ => false,
             },
             Message::Reply(_, ReplicaReply::Layout(told)) => match &**told {
                 LayoutReply::State(known) => is_over_in(known),
-                LayoutReply::Named(known) => is_over_in_named(known),
+                LayoutReply::Summary(known) => is_over_in_named(known),
                 _ => false,
             },
             _ => false,
@@ -101,7 +102,7 @@ fn a_vnode_that_left_and_returns_is_incomplete() {
         e.to == 2 && is_over
     };
     for (version, members) in [(2, [0, 1, 3]), (3, [0, 1, 2])] {
-        c.ask(0, layout_of(version, members, &[]));
+        c.submit(0, layout_of(version, members, &[]));
         c.quietly(|c| c.run_without(30 * SECOND, is_layout_update));
     }
     assert_eq!(c.versions(0), (2, Some(3)));

@@ -16,7 +16,7 @@ fn a_removal_counts_if_no_hidden_value_explains_it() {
         vec![(hidden, "hidden")],
         vec![(hidden, "hidden"), (new, "new")],
     ] {
-        let (mut c, p, f) = with_roles(Cluster::at_rest(4, calm()));
+        let (mut c, p, f) = with_roles(Cluster::at_rest(4, no_maintenance()));
         c.store_record(p[0], KEY, &record_with(&[(hidden, "hidden")], &[]));
         c.store_record(p[0], KEY, &record_with(&[(old, "old")], &[hidden]));
         purge(&mut c, p[0], &[hidden]);
@@ -25,11 +25,11 @@ fn a_removal_counts_if_no_hidden_value_explains_it() {
         let hinted = record_with(&kept, &[old]);
         c.inject(p[0], f[0], c.hint(u64::MAX, &hinted, p[1]));
         c.settle();
-        let read = c.ask(p[0], get(KEY).with(r(2)));
+        let read = c.submit(p[0], get(KEY).with(r(2)));
         c.settle();
         assert_eq!(c.counted(p[0], "FallbackRead"), 1);
         match kept.len() {
-            1 => assert_eq!(c.answer_to(read), Some(&absent())),
+            1 => assert_eq!(c.response_to(read), Some(&absent())),
             _ => assert_eq!(c.shown(read), ["new"]),
         }
     }
@@ -39,14 +39,14 @@ fn a_removal_counts_if_no_hidden_value_explains_it() {
 /// is purged. Only a fallback still has the tombstone, together with a hidden value.
 #[test]
 fn a_primary_is_asked_again_about_a_value_removed_meanwhile() {
-    let (mut c, p, f) = with_roles(Cluster::at_rest(4, calm()));
+    let (mut c, p, f) = with_roles(Cluster::at_rest(4, no_maintenance()));
     let (old, hidden, new) = (foreign(1), foreign(2), foreign(3));
     let kept = record_with(&[(hidden, "hidden"), (new, "new")], &[old]);
     c.inject(p[0], f[0], c.hint(u64::MAX, &kept, p[2]));
     c.disconnect(p[2]);
     c.settle();
     c.store_record(p[0], KEY, &record_with(&[(old, "old")], &[]));
-    let read = c.ask(p[0], get(KEY).with(r(3)));
+    let read = c.submit(p[0], get(KEY).with(r(3)));
     c.store_record(p[1], KEY, &kept);
     c.store_record(p[1], KEY, &record_with(&[], &[hidden]));
     purge(&mut c, p[1], &[old, hidden]);
@@ -61,14 +61,14 @@ fn a_primary_is_asked_again_about_a_value_removed_meanwhile() {
 /// another value that replaces this one.
 #[test]
 fn a_primary_is_asked_again_if_it_received_a_hint_meanwhile() {
-    let (mut c, p, f) = with_roles(Cluster::at_rest(4, calm()));
+    let (mut c, p, f) = with_roles(Cluster::at_rest(4, no_maintenance()));
     let (old, new, newer, beside) = (foreign(1), foreign(2), foreign(3), foreign(4));
     let before = record_with(&[(old, "old"), (beside, "beside")], &[]);
     c.store_record(p[0], KEY, &before);
     let kept = record_with(&[(new, "new"), (beside, "beside")], &[old]);
     c.inject(p[0], f[0], c.hint(u64::MAX, &kept, p[1]));
     c.sync(f[0]);
-    let read = c.ask(p[0], get(KEY).with(r(2)));
+    let read = c.submit(p[0], get(KEY).with(r(2)));
     c.store_record(p[0], KEY, &record_with(&[(new, "new")], &[old]));
     c.store_record(p[0], KEY, &record_with(&[(newer, "newer")], &[new]));
     c.disconnect(p[1]);
@@ -84,7 +84,7 @@ fn a_primary_is_asked_again_if_it_received_a_hint_meanwhile() {
 /// count as the second reply.
 #[test]
 fn a_duplicate_reply_does_not_count_for_a_second_question() {
-    let (mut c, p, f) = with_roles(Cluster::at_rest(4, calm()));
+    let (mut c, p, f) = with_roles(Cluster::at_rest(4, no_maintenance()));
     let (old, new, newer) = (foreign(1), foreign(2), foreign(3));
     c.store_record(p[1], KEY, &record_with(&[(old, "old")], &[]));
     let kept = record_with(&[(new, "new")], &[old]);
@@ -93,7 +93,7 @@ fn a_duplicate_reply_does_not_count_for_a_second_question() {
     c.disconnect(p[2]);
     let is_reply = |e: &Envelope| e.from == p[1] && matches!(e.message, Message::Reply(..));
     let is_other_read = |e: &Envelope| is_read(e) && e.to != p[1];
-    let read = c.ask(p[0], get(KEY).with(r(3)));
+    let read = c.submit(p[0], get(KEY).with(r(3)));
     c.settle_without(|e| is_other_read(e) || is_reply(e));
     let first = c.wire.iter().find(|e| is_reply(e)).cloned();
     c.settle_without(is_other_read);
@@ -103,7 +103,7 @@ fn a_duplicate_reply_does_not_count_for_a_second_question() {
     c.settle_without(again);
     assert_eq!(c.in_flight(again), 1);
     c.arrive(first.expect("a reply"));
-    assert_eq!(c.answer_to(read), None);
+    assert_eq!(c.response_to(read), None);
     c.settle();
     assert_eq!(c.shown(read), ["newer"]);
 }

@@ -1,21 +1,23 @@
 //! A node with an empty or restored directory compares bucket tables before it coordinates a key.
 
 use quorate_node::LossCause;
-use quorate_protocol::{BucketAction, BucketKind, LifecycleState, Message, Refusal, ReplicaReply};
+use quorate_protocol::{
+    BucketAction, BucketKind, LifecycleState, Message, Rejection, ReplicaReply,
+};
 
 use crate::harness::*;
 
 fn with_lww_bucket(regions: &[&str]) -> Cluster {
-    let mut c = Cluster::at_rest_in(regions, calm());
+    let mut c = Cluster::at_rest_in(regions, no_maintenance());
     c.create_with_kind(BucketKind::Lww);
-    c.pass_on_clocks(SECOND);
+    c.advance_clocks(SECOND);
     c.rested()
 }
 
 #[track_caller]
-fn assert_refuses_writes(c: &mut Cluster, at: usize) {
-    let refused = c.refused(at, put(KEY, "v").with(w(1)));
-    assert_matches!(refused, Refusal::Recovering(_));
+fn assert_rejects_writes(c: &mut Cluster, at: usize) {
+    let rejected = c.rejected(at, put(KEY, "v").with(w(1)));
+    assert_matches!(rejected, Rejection::Recovering(_));
     assert!(c.nodes[at].state() <= LifecycleState::Syncing);
 }
 
@@ -28,14 +30,14 @@ fn is_table(e: &Envelope) -> bool {
 fn a_cut_off_node_with_an_empty_disk_coordinates_no_write() {
     let mut c = with_lww_bucket(&["here"; 3]);
     c.start_empty(2);
-    assert_refuses_writes(&mut c, 2);
+    assert_rejects_writes(&mut c, 2);
     // The directory is not empty at the next start, but the node still knows no bucket.
     c.run_for(5 * SECOND);
     c.stop_and_start(2);
-    assert_refuses_writes(&mut c, 2);
+    assert_rejects_writes(&mut c, 2);
 
     c.reconnect(2);
-    c.pass_on_clocks(SECOND);
+    c.advance_clocks(SECOND);
     c.run_for(2 * SECOND);
     c.disconnect(2);
     c.stop_and_start(2);
@@ -47,7 +49,7 @@ fn other_nodes_serve_the_clients_of_a_node_with_an_empty_disk() {
     let mut c = with_lww_bucket(&["here"; 3]);
     c.start_empty(2);
     c.open_links(2);
-    let caller = c.ask(2, put(KEY, "v").with(w(1)));
+    let caller = c.submit(2, put(KEY, "v").with(w(1)));
     c.settle();
     assert!(c.is_written(caller));
     c.run_for(5 * SECOND);
@@ -57,36 +59,36 @@ fn other_nodes_serve_the_clients_of_a_node_with_an_empty_disk() {
 /// The node takes the bucket for an ordinary one, and its empty replica would be a read quorum.
 #[test]
 fn l1_a_node_with_an_empty_disk_does_not_answer_that_a_linearizable_key_is_missing() {
-    let c = Cluster::at_rest_in(&["here"; 3], calm());
-    let mut c = c.with_bucket(linearizable(BucketKind::Register));
+    let c = Cluster::at_rest_in(&["here"; 3], no_maintenance());
+    let mut c = c.with_bucket(linearizable(BucketKind::MultiValue));
     c.call_and_wait(0, put(KEY, "v")).token();
     let mut c = c.rested();
     c.start_empty(2);
-    let refused = c.refused(2, get(KEY).with(alone()));
-    assert_says(&refused, "no intact peer");
+    let rejected = c.rejected(2, get(KEY).with(alone()));
+    assert_says(&rejected, "no intact peer");
 
     c.link(0, 2);
     c.deliver_all(|e| !is_table(e));
     c.hold(is_table);
-    c.ask(2, get(KEY).with(alone()));
+    c.submit(2, get(KEY).with(alone()));
     assert_eq!(c.recipients(is_forwarded), [0]);
 }
 
 /// The directory is from before the creation of the bucket, and has the file `RESTORED`.
 #[test]
 fn a_cut_off_node_with_a_restored_directory_coordinates_no_write() {
-    let mut c = Cluster::at_rest_in(&["here"; 3], calm());
+    let mut c = Cluster::at_rest_in(&["here"; 3], no_maintenance());
     let copy = c.disks[2].copy();
     c.create_with_kind(BucketKind::Lww);
     c.roll_back(2, copy);
     c.restart_with(2, |config| config.loss = Some(LossCause::Restored));
-    assert_refuses_writes(&mut c, 2);
+    assert_rejects_writes(&mut c, 2);
 }
 
 /// The only node that it reaches has missed the creation.
 #[test]
 fn one_of_four_other_nodes_is_not_enough() {
-    let mut c = Cluster::at_rest_in(&["here"; 5], calm());
+    let mut c = Cluster::at_rest_in(&["here"; 5], no_maintenance());
     let [new, stale, _] = c.primaries(KEY);
     c.disconnect(stale);
     c.call_and_wait(
@@ -98,7 +100,7 @@ fn one_of_four_other_nodes_is_not_enough() {
     c.link(new, stale);
     c.run_for(5 * SECOND);
     // The node can only forward the put.
-    c.ask(new, put(KEY, "v").with(w(1)));
+    c.submit(new, put(KEY, "v").with(w(1)));
     assert_eq!(c.recipients(is_forwarded), [stale]);
 }
 
@@ -111,7 +113,7 @@ fn an_announced_bucket_is_no_comparison_and_a_lost_table_is_requested_again() {
     c.settle_without(is_table);
     c.hold(is_table);
     c.store(0, put(KEY, "v").in_bucket("new"));
-    let caller = c.ask(2, put(KEY, "v").with(w(1)));
+    let caller = c.submit(2, put(KEY, "v").with(w(1)));
     assert_eq!(c.recipients(is_forwarded), [0]);
     c.settle();
     assert!(c.is_written(caller));
@@ -121,7 +123,7 @@ fn an_announced_bucket_is_no_comparison_and_a_lost_table_is_requested_again() {
 
 #[test]
 fn in_a_cut_off_region_half_of_its_other_nodes_are_enough() {
-    let mut c = Cluster::at_rest_in(&EU_AND_US, calm());
+    let mut c = Cluster::at_rest_in(&EU_AND_US, no_maintenance());
     c.call(
         0,
         bucket("limited", BucketAction::Create(properties(|_| {}))),
@@ -135,7 +137,7 @@ fn in_a_cut_off_region_half_of_its_other_nodes_are_enough() {
 
 #[test]
 fn a_new_cluster_accepts_its_first_write_with_one_node_down() {
-    let mut c = Cluster::at_rest_in(&["here"; 3], calm());
+    let mut c = Cluster::at_rest_in(&["here"; 3], no_maintenance());
     for at in 0..3 {
         c.start_empty(at);
         c.restart_with(at, |config| config.is_founder = true);

@@ -3,7 +3,7 @@
 use quorate_causal::Record;
 use quorate_node::{HostStats, Input, RequestLogConfig};
 use quorate_protocol::{
-    CLUSTER_BUCKET, CertificateTimes, ClusterStatus, Header, Message, NodeStatus, Refusal,
+    CLUSTER_BUCKET, CertificateValidity, ClusterStatus, Header, Message, NodeStatus, Rejection,
     ReplicaReply, ReplicaRequest, Request, RequestId, Trace,
 };
 use quorate_ring::NodeId;
@@ -27,7 +27,7 @@ fn status_contains_the_report_of_every_node() {
         disk_free_bytes: Some(5000),
         disk_reserve_bytes: 10,
         clock_ms: 1_800_000_000_000,
-        certificate: CertificateTimes::default(),
+        certificate: CertificateValidity::default(),
         ..HostStats::default()
     };
     c.report(1, host_stats);
@@ -53,17 +53,17 @@ fn status_contains_the_report_of_every_node() {
 }
 
 #[test]
-fn status_names_nodes_that_do_not_answer_within_a_second() {
+fn status_names_nodes_that_do_not_respond_within_a_second() {
     let mut c = Cluster::of(5);
     for other in [2, 3, 4] {
         c.down(0, other);
     }
-    let asked = c.ask(0, Request::Status);
+    let asked = c.submit(0, Request::Status);
     c.lose(0, 1);
     c.pass(900 * MS);
-    assert_eq!(c.answer_to(asked), None, "there is time left");
+    assert_eq!(c.response_to(asked), None, "there is time left");
     c.pass(200 * MS);
-    let alone = c.answer(asked).status();
+    let alone = c.response(asked).status();
     assert_eq!(reporting_nodes(&alone), ["n0"]);
     assert_eq!(alone.silent, ["n1", "n2", "n3", "n4"]);
     let why = alone.nodes[0].not_ready.as_deref().expect("a minority");
@@ -71,16 +71,16 @@ fn status_names_nodes_that_do_not_answer_within_a_second() {
     assert_eq!(c.nodes[0].in_flight(), 0);
 
     // If a node goes down, the status request stops waiting for it.
-    let asked = c.ask(0, Request::Status);
+    let asked = c.submit(0, Request::Status);
     c.down(0, 1);
-    assert_eq!(c.answer(asked).status().silent.len(), 4);
+    assert_eq!(c.response(asked).status().silent.len(), 4);
 }
 
 #[test]
 fn status_works_on_draining_nodes_and_across_layouts() {
     let mut c = Cluster::of(3);
     c.input(0, Input::Drain);
-    assert_eq!(c.refused_at_once(0, get("k")), Refusal::Draining);
+    assert_eq!(c.rejected_immediately(0, get("k")), Rejection::Draining);
     let status = c.call(0, Request::Status).status();
     assert_eq!(reporting_nodes(&status).len(), 3);
     assert_eq!(status.nodes[0].not_ready.as_deref(), Some("closing"));
@@ -102,7 +102,7 @@ fn status_works_on_draining_nodes_and_across_layouts() {
 #[test]
 fn forged_and_repeated_status_reports_are_ignored() {
     let mut c = Cluster::of(3);
-    let asked = c.ask(0, Request::Status);
+    let asked = c.submit(0, Request::Status);
     let id = c.request_id(0, 1);
     c.wire.clear();
     let mut lie = NodeStatus {
@@ -118,10 +118,10 @@ fn forged_and_repeated_status_reports_are_ignored() {
     lie.keys = 1;
     says(&mut c, 1, &lie);
     says(&mut c, 7, &lie);
-    assert_eq!(c.answer_to(asked), None, "n2 is awaited still");
-    let refused = ReplicaReply::Refused(Refusal::Overloaded);
-    c.inject_reply(2, 0, id, refused);
-    let status = c.answer(asked).status();
+    assert_eq!(c.response_to(asked), None, "n2 is awaited still");
+    let rejected = ReplicaReply::Rejected(Rejection::Overloaded);
+    c.inject_reply(2, 0, id, rejected);
+    let status = c.response(asked).status();
     let seen: Vec<(u64, u64)> = status.nodes.iter().map(|n| (n.id, n.keys)).collect();
     assert_eq!(
         seen,
@@ -132,16 +132,16 @@ fn forged_and_repeated_status_reports_are_ignored() {
 }
 
 #[test]
-fn status_is_answered_under_overload_up_to_a_limit() {
+fn status_is_served_under_overload_up_to_a_limit() {
     let mut c = Cluster::limited(3, |l| l.requests_max = 1);
-    c.ask(0, put("k", "v").with(w(3)));
-    assert_eq!(c.refused_at_once(0, get("k")), Refusal::Overloaded);
+    c.submit(0, put("k", "v").with(w(3)));
+    assert_eq!(c.rejected_immediately(0, get("k")), Rejection::Overloaded);
     let mut overloaded = 0;
     for _ in 0..100 {
-        let asked = c.ask(0, Request::Status);
-        overloaded += usize::from(c.answer_to(asked).is_some());
+        let asked = c.submit(0, Request::Status);
+        overloaded += usize::from(c.response_to(asked).is_some());
     }
-    assert!((80..90).contains(&overloaded), "{overloaded} were refused");
+    assert!((80..90).contains(&overloaded), "{overloaded} were rejected");
     c.settle();
     assert_eq!(c.nodes[0].in_flight(), 0);
 }
@@ -150,21 +150,21 @@ fn status_is_answered_under_overload_up_to_a_limit() {
 #[test]
 fn the_clusters_own_data_can_be_read_under_overload() {
     let mut c = Cluster::limited(3, |l| l.requests_max = 1);
-    c.ask(0, put("k", "v").with(w(3)));
+    c.submit(0, put("k", "v").with(w(3)));
     let own = get("access").in_bucket(CLUSTER_BUCKET);
-    let asked = c.ask_as(0, as_command(), own);
-    assert_eq!(c.answer_to(asked), None);
+    let asked = c.submit_as(0, as_admin(), own);
+    assert_eq!(c.response_to(asked), None);
     c.settle();
-    assert_eq!(c.answer_to(asked), Some(&absent()));
+    assert_eq!(c.response_to(asked), Some(&absent()));
 }
 
 /// Otherwise a client could take all places with requests that wait for a hung replica.
 #[test]
 fn requests_end_when_their_clients_are_gone_and_their_writes_stay() {
     let mut c = Cluster::of(3);
-    let write = c.ask_within(0, 300_000, put("k", "v").with(w(3)));
-    let read = c.ask_within(0, 300_000, get("k").with(r(3)));
-    let other = c.ask_within(0, 300_000, put("other", "v").with(w(3)));
+    let write = c.submit_within(0, 300_000, put("k", "v").with(w(3)));
+    let read = c.submit_within(0, 300_000, get("k").with(r(3)));
+    let other = c.submit_within(0, 300_000, put("other", "v").with(w(3)));
     assert_eq!(c.nodes[0].in_flight(), 3);
     c.input(0, Input::ClientsGone([write, read].into()));
     assert_eq!(c.nodes[0].in_flight(), 1);
@@ -181,7 +181,7 @@ fn a_forwarded_request_also_ends_at_its_coordinator() {
     let mut c = Cluster::of(4);
     let key = c.key_not_on(0);
     let replicas = c.replicas(&key);
-    let write = c.ask_within(0, 300_000, put(&key, "v").with(w(3)));
+    let write = c.submit_within(0, 300_000, put(&key, "v").with(w(3)));
     let coordinator = c.wire[0].to;
     c.deliver(0, coordinator);
     assert_eq!(c.nodes[coordinator].in_flight(), 1);
@@ -198,19 +198,19 @@ fn a_forwarded_request_also_ends_at_its_coordinator() {
     }
 }
 
-/// The coordinator never answers an abandoned request. That does not make it unresponsive.
+/// The coordinator never responds to an abandoned request. That does not make it unresponsive.
 #[test]
 fn a_coordinator_of_an_abandoned_request_is_still_the_first_choice() {
     let mut c = Cluster::of(4);
     let key = c.key_not_on(0);
     let coordinator = |c: &Cluster| c.recipients(is_forwarded).first().copied();
-    let write = c.ask(0, put(&key, "v"));
+    let write = c.submit(0, put(&key, "v"));
     let first = coordinator(&c).expect("the write is forwarded");
     c.deliver(0, first);
     c.input(0, Input::ClientsGone([write].into()));
     c.settle();
     c.pass(SECOND);
-    c.ask(0, put(&key, "w"));
+    c.submit(0, put(&key, "w"));
     assert_eq!(coordinator(&c), Some(first));
 }
 
@@ -225,7 +225,7 @@ fn a_node_with_a_full_disk_lets_others_coordinate_puts() {
     assert!(c.record(0, "k").is_empty());
     assert_eq!(c.nodes[0].ready(), Ok(()));
 
-    // Only one node has room. The first one that is asked may refuse.
+    // Only one node has room. The first one that is asked may reject.
     for full in [1, 2] {
         c.free_bytes(full, 99);
         c.store(0, put("l", "v").with(w(1)));
@@ -235,13 +235,13 @@ fn a_node_with_a_full_disk_lets_others_coordinate_puts() {
     // No node has room.
     c.free_bytes(1, 99);
     c.free_bytes(2, 99);
-    let refused = c.call(0, put("k", "new").having_seen(&context));
-    let full = Refusal::DiskFull {
+    let rejected = c.call(0, put("k", "new").having_seen(&context));
+    let full = Rejection::DiskFull {
         free: 99,
         needed: 100,
     };
-    assert_eq!(refused.refusal(), full);
-    assert!(refused.nothing_happened());
+    assert_eq!(rejected.rejection(), full);
+    assert!(rejected.nothing_happened());
 
     assert_eq!(c.read(0, get("k").with(r(3))), ["old"]);
     c.change(0, delete("k").having_seen(&context).with(w(3)));
@@ -255,12 +255,12 @@ fn a_node_with_a_full_disk_lets_others_coordinate_puts() {
 fn a_replica_with_a_full_disk_does_not_count_for_puts() {
     let mut c = Cluster::of(3);
     c.free_bytes(2, 0);
-    let two = c.ask(0, put("k", "v").with(w(2)));
-    let three = c.ask(0, put("l", "v").with(w(3)));
+    let two = c.submit(0, put("k", "v").with(w(2)));
+    let three = c.submit(0, put("l", "v").with(w(3)));
     c.settle();
     assert!(c.is_written(two));
     let timeout = c.timeout(three);
-    assert!(timeout.needed == 3 && timeout.answered < 3, "{timeout:?}");
+    assert!(timeout.needed == 3 && timeout.responded < 3, "{timeout:?}");
     assert!(timeout.may_have_written && !timeout.timed_out);
     assert!(c.record(2, "k").live().is_empty() && c.record(2, "l").live().is_empty());
 
@@ -282,28 +282,31 @@ fn a_replica_with_a_full_disk_does_not_count_for_puts() {
 }
 
 #[test]
-fn a_full_disk_refuses_a_new_value_together_with_its_removals() {
+fn a_full_disk_rejects_a_new_value_together_with_its_removals() {
     let mut c = Cluster::of(3);
     let (old, new) = (foreign(1), foreign(2));
     c.store_record(1, "k", &record_with(&[(old, "old")], &[]));
     c.free_bytes(1, 0);
-    let refused = |c: &mut Cluster, record: &Record| {
+    let rejected = |c: &mut Cluster, record: &Record| {
         let message = c.merge(5, "k", record);
         let replies = c.replies_after(|c| {
             c.inject(0, 1, message);
             c.sync(1);
         });
         assert_eq!(replies.len(), 1);
-        matches!(replies[0], ReplicaReply::Refused(Refusal::DiskFull { .. }))
+        matches!(
+            replies[0],
+            ReplicaReply::Rejected(Rejection::DiskFull { .. })
+        )
     };
     // If the replica applied only the removal, it would have no value at all.
-    assert!(refused(&mut c, &record_with(&[(new, "new")], &[old])));
+    assert!(rejected(&mut c, &record_with(&[(new, "new")], &[old])));
     assert_eq!(c.record(1, "k"), record_with(&[(old, "old")], &[]));
     // The replica already has this value, so there is nothing to store.
-    assert!(!refused(&mut c, &record_with(&[(old, "old")], &[])));
-    assert!(!refused(&mut c, &record_with(&[], &[old])));
+    assert!(!rejected(&mut c, &record_with(&[(old, "old")], &[])));
+    assert!(!rejected(&mut c, &record_with(&[], &[old])));
     // The replica knows that this value was removed, so it stores nothing.
-    assert!(!refused(&mut c, &record_with(&[(old, "old")], &[])));
+    assert!(!rejected(&mut c, &record_with(&[(old, "old")], &[])));
     assert!(c.record(1, "k").live().is_empty());
 }
 
@@ -343,7 +346,7 @@ fn traced(c: &mut Cluster, at: usize, request: Request) {
         trace: Some(TRACE),
         ..Header::default()
     };
-    c.ask_as(at, header, request);
+    c.submit_as(at, header, request);
 }
 
 #[test]
@@ -388,7 +391,7 @@ fn a_trace_follows_its_request_to_every_node() {
         assert!(kinds.contains(&kind), "no {kind} among {kinds:?}");
     }
     // A request without a trace causes messages without a trace.
-    c.ask(near, get(&far).with(r(3)));
+    c.submit(near, get(&far).with(r(3)));
     let headers = c.wire.iter().map(|e| &e.message);
     for message in headers {
         assert_matches!(message, Message::Replica(_, header, _) if header.trace.is_none());
@@ -482,7 +485,7 @@ fn a_slow_request_is_reported_with_the_times_of_its_replicas() {
 
     // A request that failed is reported as well, with the replicas that never answered.
     c.slow.clear();
-    c.ask(near, get(&far).with(r(3)));
+    c.submit(near, get(&far).with(r(3)));
     c.wire.clear();
     c.pass(6 * SECOND);
     assert_eq!(c.slow[0].1.outcome, "QuorumTimeout");

@@ -19,7 +19,7 @@ const WRITES_IN_FLIGHT: usize = 10;
 fn comparing() -> Limits {
     Limits {
         anti_entropy_interval: 4 * SECOND,
-        ..calm()
+        ..no_maintenance()
     }
 }
 
@@ -51,7 +51,7 @@ fn is_merge_for_n2(e: &Envelope) -> bool {
 fn write_with_lag(c: &mut Cluster, keys: &[String], time: Duration) -> usize {
     let (mut late, mut requests) = (VecDeque::new(), 0);
     for step in 0..(ms(time) / ms(STEP)) as usize {
-        c.ask(0, put(&keys[step / WRITES_IN_FLIGHT % keys.len()], "v"));
+        c.submit(0, put(&keys[step / WRITES_IN_FLIGHT % keys.len()], "v"));
         requests += exchange_requests(c, STEP, is_merge_for_n2).len();
         late.extend(c.hold(is_merge_for_n2));
         while late.len() > WRITES_IN_FLIGHT {
@@ -76,7 +76,10 @@ fn writes_in_flight_cause_no_exchange() {
     let key_of = |partition: u16| keys_where(1, |key| c.vnode(key).partition.0 == partition);
     let keys: Vec<String> = (0..8).flat_map(key_of).collect();
     assert_eq!(write_with_lag(&mut c, &keys, 10 * SECOND), 0);
-    assert!(c.counted(2, "Exchanged") >= 3 * 8, "it has compared");
+    assert!(
+        c.counted(2, "ExchangeCompleted") >= 3 * 8,
+        "it has compared"
+    );
 }
 
 #[test]
@@ -132,7 +135,7 @@ fn time_until(
 /// How long n2 needs to get 500 overwrites that it has missed. If it has reconnected, it knows that
 /// it may be behind.
 fn repair_time(has_reconnected: bool, overloaded: &[usize]) -> Duration {
-    let mut filled = Filled::new(500, comparing());
+    let mut filled = PopulatedCluster::new(500, comparing());
     (0..500).for_each(|i| filled.put(i, &[0, 1]));
     let (mut c, keys) = (filled.c, filled.keys);
     if has_reconnected {
@@ -166,9 +169,9 @@ fn overloaded_nodes_defer_garbage_collection() {
     let with_garbage = || {
         let limits = Limits {
             tombstone_gc_interval: 100 * MS,
-            ..calm()
+            ..no_maintenance()
         };
-        let mut filled = Filled::new(2_000, limits);
+        let mut filled = PopulatedCluster::new(2_000, limits);
         (0..2_000).for_each(|i| filled.put(i, &[0, 1, 2]));
         let [first, ..] = filled.c.primaries(&filled.keys[0]);
         (filled.c, first)

@@ -56,7 +56,7 @@ fn with_tombstones(keys: usize, value_bytes: usize, limits: Limits) -> (Cluster,
 #[test]
 #[ignore = "slow"]
 fn records_do_not_grow_while_a_replica_is_down() {
-    for kind in [BucketKind::Register, BucketKind::Lww] {
+    for kind in [BucketKind::MultiValue, BucketKind::Lww] {
         let mut c = Cluster::at_rest_with_clocks(3, with_gc());
         c.create_with_kind(kind);
         c.disconnect(2);
@@ -96,7 +96,7 @@ fn an_overwrite_after_a_lost_record_keeps_the_lost_sibling() {
 
 #[test]
 fn purged_tombstones_do_not_spread() {
-    let mut filled = Filled::with_holes(1_200);
+    let mut filled = PopulatedCluster::with_holes(1_200);
     filled.lose_disk();
     filled.recover();
     let (mut c, keys) = (filled.c, filled.keys);
@@ -124,7 +124,7 @@ fn purged_tombstones_do_not_spread() {
 
 #[test]
 fn a_corrupt_index_row_does_not_purge_tombstones() {
-    let (mut c, keys) = with_tombstones(1, 10, calm());
+    let (mut c, keys) = with_tombstones(1, 10, no_maintenance());
     c.corrupt(1, Family::Tombstones, &keys[0]);
     assert_eq!(c.read(1, get(&keys[0]).with(r(3))).len(), 1);
     c.store(0, put(&keys[0], "new").with(w(3)));
@@ -226,13 +226,13 @@ fn garbage_collection_is_paced_by_the_bytes_that_it_reads() {
 
 #[test]
 fn confirmations_share_a_sync_and_wait_for_it() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let is_confirmation = |envelope: &Envelope| {
         let reply = envelope.as_maintenance_reply();
         matches!(reply, Some(MaintenanceReply::TombstonesConfirmed(_)))
     };
-    let ask = |c: &mut Cluster, counter| {
-        let request = c.ask(1, put(KEY, "unsynced").with(w(1)));
+    let submit = |c: &mut Cluster, counter| {
+        let request = c.submit(1, put(KEY, "unsynced").with(w(1)));
         let asked = MaintenanceRequest::ConfirmTombstones(c.tombstones(&[foreign(counter)]));
         let before = c.disks[1].pending();
         c.inject(0, 1, c.maintenance(u64::MAX - counter, asked));
@@ -243,7 +243,7 @@ fn confirmations_share_a_sync_and_wait_for_it() {
         has_requested_sync
     };
     c.store(1, put(KEY, "v"));
-    assert_eq!((1..=10).filter(|i| ask(&mut c, *i)).count(), 1);
+    assert_eq!((1..=10).filter(|i| submit(&mut c, *i)).count(), 1);
     assert_eq!(c.in_flight(is_confirmation), 0);
     let before = c.disks[1].pending();
     c.pass(100 * MS);
@@ -319,7 +319,7 @@ fn a_hole_in_a_clock_leaves_no_residual_tombstones_for_cold_keys() {
 /// The records of the sender may be much smaller.
 #[test]
 fn a_replica_bounds_the_work_of_one_request() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let mut asked = c.tombstones(&[foreign(2)]);
     let entry = asked.keys.remove(0);
     let removed: Vec<Dot> = (1..4_000).map(|i| foreign(2 * i)).collect();

@@ -19,7 +19,7 @@ fn a_put_replaces_the_value_of_an_earlier_one() {
 fn concurrent_puts_do_not_remove_each_other() {
     let mut c = Cluster::of(3);
     c.store(0, put("k", "old").with(w(3)));
-    c.ask(0, put("k", "a"));
+    c.submit(0, put("k", "a"));
     c.store(1, put("k", "b"));
     assert_eq!(c.read_all("k"), ["a", "b"]);
     // The next put replaces both.
@@ -39,7 +39,7 @@ fn an_empty_context_removes_nothing() {
 
 /// Puts a value at n0. Returns whether n0 has asked another replica first.
 fn put_reads_first(c: &mut Cluster, value: &str) -> bool {
-    let stored = c.ask(0, put("k", value));
+    let stored = c.submit(0, put("k", value));
     let reads = c.wire.iter().any(is_read);
     c.settle();
     assert!(c.is_written(stored));
@@ -48,7 +48,7 @@ fn put_reads_first(c: &mut Cluster, value: &str) -> bool {
 
 #[test]
 fn a_replica_that_was_cut_off_reads_a_quorum_before_a_put() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     assert!(!put_reads_first(&mut c, "one"));
     c.disconnect(0);
     c.store(1, put("k", "two"));
@@ -72,13 +72,13 @@ fn a_replica_that_was_cut_off_reads_a_quorum_before_a_put() {
 /// A put with `w=1` succeeds on a replica that reaches no other, although the read before it fails.
 #[test]
 fn a_put_goes_on_if_its_read_fails() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put("k", "one").with(w(3)));
     c.disconnect(0);
     c.reconnect(0);
 
-    // The other replicas do not answer.
-    let silent = c.ask(0, put("k", "two").with(w(1)));
+    // The other replicas do not respond.
+    let silent = c.submit(0, put("k", "two").with(w(1)));
     c.run_without(SECOND / 4, |e| is_read(e) || is_exchange(e));
     assert!(!c.is_written(silent));
     c.run_without(SECOND / 2, |e| is_read(e) || is_exchange(e));
@@ -86,7 +86,7 @@ fn a_put_goes_on_if_its_read_fails() {
     assert_eq!(c.live(0, "k"), ["two"]);
 
     // The connections break during the read.
-    let lost = c.ask(0, put("k", "three").with(w(1)));
+    let lost = c.submit(0, put("k", "three").with(w(1)));
     c.disconnect(0);
     c.run_for(SECOND);
     assert!(c.is_written(lost));
@@ -126,12 +126,12 @@ fn a_session_replaces_only_what_it_has_seen() {
 
 #[test]
 fn a_put_that_reads_first_ends_at_its_own_deadline() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.disconnect(0);
     c.reconnect(0);
-    let late = c.ask_within(0, 1_000, put("k", "v").with(w(3)));
+    let late = c.submit_within(0, 1_000, put("k", "v").with(w(3)));
     c.run_without(990 * MS, |e| !is_read(e));
-    assert_eq!(c.answer_to(late), None);
+    assert_eq!(c.response_to(late), None);
     c.run_without(20 * MS, |_| true);
     assert!(c.timeout(late).may_have_written);
 }
@@ -152,8 +152,8 @@ fn a_put_with_a_context_keeps_a_sibling_that_its_read_has_found() {
 #[test]
 fn a_replica_that_has_dropped_an_overdue_merge_reads_before_it_overwrites() {
     for (is_told, left) in [(true, 1), (false, 2)] {
-        let mut c = Cluster::at_rest(3, calm());
-        c.ask(0, put("k", "missed"));
+        let mut c = Cluster::at_rest(3, no_maintenance());
+        c.submit(0, put("k", "missed"));
         let overdue = c.take_oldest(0, 2).as_merge().cloned().expect("a merge");
         c.settle();
         if is_told {

@@ -5,7 +5,7 @@ use quorate_causal::Record;
 use quorate_crdt::redis::Reply;
 use quorate_node::{Caller, Input};
 use quorate_protocol::{
-    Condition, Header, Message, Refusal, ReplicaReply, ReplicaRequest, Request,
+    Condition, Header, Message, Rejection, ReplicaReply, ReplicaRequest, Request,
 };
 
 use crate::harness::*;
@@ -20,17 +20,17 @@ fn counting() -> (Cluster, [usize; 3]) {
 }
 
 /// Sends a request to a replica that another node takes for the first one.
-fn ask_as_first(c: &mut Cluster, at: usize, request: Request) -> Caller {
+fn submit_as_first(c: &mut Cluster, at: usize, request: Request) -> Caller {
     let header = Header {
         forwarded: true,
         ..Header::default()
     };
-    c.ask_as(at, header, request)
+    c.submit_as(at, header, request)
 }
 
 #[track_caller]
 fn number(c: &Cluster, caller: Caller) -> i64 {
-    match reply_in(c.answer(caller)) {
+    match reply_in(c.response(caller)) {
         Reply::Int(number) => number,
         other => panic!("{other:?}"),
     }
@@ -39,7 +39,7 @@ fn number(c: &Cluster, caller: Caller) -> i64 {
 #[test]
 fn the_first_replica_neither_asks_nor_reads_once_it_has_ownership() {
     let (mut c, [first, ..]) = counting();
-    c.ask(first, run("n", "INCR"));
+    c.submit(first, run("n", "INCR"));
 
     assert!(c.wire.len() == 2 && c.wire.iter().all(is_merge));
 }
@@ -50,7 +50,7 @@ fn replicas_that_all_coordinate_return_each_number_once() {
         let (mut c, replicas) = counting();
         let mut callers = Vec::new();
         for _ in 0..4 {
-            callers.extend(replicas.map(|at| ask_as_first(&mut c, at, run("n", "INCR"))));
+            callers.extend(replicas.map(|at| submit_as_first(&mut c, at, run("n", "INCR"))));
             for _ in 0..5 {
                 match c.wire.len() {
                     0 => _ = c.sync_one(),
@@ -69,16 +69,19 @@ fn replicas_that_all_coordinate_return_each_number_once() {
 /// Its own replica would be enough for this condition, if it had all writes.
 #[test]
 fn a_replica_that_gets_ownership_back_reads_what_it_has_missed() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let [first, second, _] = c.primaries("k");
     let create = |value| put("k", value).on_condition(Condition::Unchanged);
     c.run_for(SECOND);
-    let won = ask_as_first(&mut c, second, create("a"));
+    let won = submit_as_first(&mut c, second, create("a"));
     let is_missed = |e: &Envelope| e.to == first && is_merge(e);
     c.settle_without(is_missed);
     c.wire.clear();
     assert!(c.is_written(won) && c.record(first, "k").is_empty());
-    assert_matches!(c.refused(first, create("b")), Refusal::ConditionFailed(_));
+    assert_matches!(
+        c.rejected(first, create("b")),
+        Rejection::ConditionFailed(_)
+    );
 }
 
 /// The write has to get ownership back after the reservation. The next reservation must not
@@ -87,10 +90,10 @@ fn a_replica_that_gets_ownership_back_reads_what_it_has_missed() {
 fn a_write_waits_for_only_one_reservation_although_ownership_changes() {
     let (mut c, [first, second, _]) = counting();
     for reservation in [7, 8] {
-        c.ask(first, get("n").with(reserving(reservation)));
+        c.submit(first, get("n").with(reserving(reservation)));
     }
-    let increment = c.ask(first, run("n", "INCR"));
-    ask_as_first(&mut c, second, run("n", "INCR"));
+    let increment = c.submit(first, run("n", "INCR"));
+    submit_as_first(&mut c, second, run("n", "INCR"));
     c.run_for(3 * SECOND / 10);
     assert_eq!(number(&c, increment), 3);
 }
@@ -105,9 +108,9 @@ fn a_replica_waits_for_its_connection_to_the_one_that_has_ownership() {
     c.down(first, second);
     c.up(first, second);
     assert_eq!(c.redis(first, "n", "INCR"), Reply::Int(3));
-    let waiting = c.ask(second, run("n", "INCR"));
+    let waiting = c.submit(second, run("n", "INCR"));
     c.settle();
-    assert_eq!(c.answer_to(waiting), None);
+    assert_eq!(c.response_to(waiting), None);
     assert_eq!(c.redis(first, "n", "INCR"), Reply::Int(4));
     c.up(second, first);
     c.settle();
@@ -117,11 +120,11 @@ fn a_replica_waits_for_its_connection_to_the_one_that_has_ownership() {
 #[test]
 fn a_lost_question_is_repeated_and_a_lost_replica_is_not_waited_for() {
     let (mut c, [first, second, third]) = counting();
-    let caller = ask_as_first(&mut c, second, run("n", "INCR"));
+    let caller = submit_as_first(&mut c, second, run("n", "INCR"));
     c.lose(second, first);
     c.lose(second, third);
     c.run_without(SECOND / 2, |e| e.to == first);
-    assert_eq!(c.answer_to(caller), None);
+    assert_eq!(c.response_to(caller), None);
     c.disconnect(first);
     c.settle();
     assert_eq!(number(&c, caller), 2);
@@ -135,7 +138,7 @@ fn a_write_that_waits_for_ownership_in_vain_stores_nothing() {
         timeout_ms: 1_000,
         ..Header::default()
     };
-    let caller = c.ask_as(second, header, run("n", "INCR"));
+    let caller = c.submit_as(second, header, run("n", "INCR"));
     c.run_without(2 * SECOND, is_ownership_request);
     let missed = c.timeout(caller);
     assert!(missed.timed_out && !missed.may_have_written);
@@ -144,10 +147,10 @@ fn a_write_that_waits_for_ownership_in_vain_stores_nothing() {
 }
 
 #[test]
-fn a_node_stops_only_after_it_has_answered_all_forwarded_requests() {
+fn a_node_stops_only_after_it_has_responded_to_all_forwarded_requests() {
     let (mut c, [first, second, third]) = counting();
-    let accepted = c.ask(first, run("n", "INCR"));
-    let under_way = c.ask(third, run("n", "INCR"));
+    let accepted = c.submit(first, run("n", "INCR"));
+    let under_way = c.submit(third, run("n", "INCR"));
     c.input(first, Input::Drain);
     let is_to_first = |e: &Envelope| e.to == first && is_forwarded(e);
     c.settle_without(is_to_first);
@@ -157,15 +160,15 @@ fn a_node_stops_only_after_it_has_answered_all_forwarded_requests() {
     assert!(c.nodes[first].is_drained());
     assert_eq!(number(&c, under_way), 3);
 
-    let later = [second, third].map(|at| c.ask(at, run("n", "INCR")));
+    let later = [second, third].map(|at| c.submit(at, run("n", "INCR")));
     assert!(!c.wire.iter().any(is_to_first));
     c.disconnect(first);
     c.settle();
     assert_eq!(later.map(|caller| number(&c, caller)), [4, 5]);
 }
 
-/// Answers all messages on the wire as a node does that cannot read them.
-fn refuse_as_unreadable(c: &mut Cluster) {
+/// Responds to all messages on the wire as a node does that cannot read them.
+fn reject_as_unreadable(c: &mut Cluster) {
     for Envelope { from, to, message } in std::mem::take(&mut c.wire) {
         let frame = message.encode();
         let unknown = quorate_protocol::DecodeError::Kind(frame[0]);
@@ -175,33 +178,33 @@ fn refuse_as_unreadable(c: &mut Cluster) {
 }
 
 #[test]
-fn a_refusal_is_no_permission() {
+fn a_rejection_is_no_permission() {
     let (mut c, [_, second, _]) = counting();
-    let caller = ask_as_first(&mut c, second, run("n", "INCR"));
+    let caller = submit_as_first(&mut c, second, run("n", "INCR"));
     assert_eq!(c.wire.len(), 2);
-    refuse_as_unreadable(&mut c);
-    assert_eq!(c.answer_to(caller), None);
+    reject_as_unreadable(&mut c);
+    assert_eq!(c.response_to(caller), None);
     c.run_for(SECOND / 2);
     assert_eq!(number(&c, caller), 2);
 }
 
 #[test]
-fn a_refusal_confirms_no_stop() {
+fn a_rejection_confirms_no_stop() {
     let (mut c, [_, second, _]) = counting();
     c.input(second, Input::Drain);
     assert_eq!(c.wire.len(), 2);
-    refuse_as_unreadable(&mut c);
+    reject_as_unreadable(&mut c);
     assert!(!c.nodes[second].is_drained());
 }
 
-/// The node reaches one other node, and must not use its own replica yet. Another node can answer.
+/// The node reaches one other node, and must not use its own replica yet. Another node can respond.
 #[test]
-fn a_get_just_after_the_start_is_refused_and_may_succeed_elsewhere() {
-    let mut c = Cluster::at_rest(3, calm());
+fn a_get_just_after_the_start_is_rejected_and_may_succeed_elsewhere() {
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.restart(0, usize::MAX);
     c.up(0, 1);
     c.wire.clear();
-    assert_matches!(c.refused(0, get("k").with(r(2))), Refusal::Recovering(_));
+    assert_matches!(c.rejected(0, get("k").with(r(2))), Rejection::Recovering(_));
 }
 
 /// The node has just started, and reaches only the other node that is no replica of the key.
@@ -212,18 +215,18 @@ fn a_node_that_has_just_started_is_no_fallback_for_exclusive_writes() {
     let others: Vec<usize> = (0..5).filter(|at| !replicas.contains(at)).collect();
     c.restart(others[0], usize::MAX);
     c.up(others[0], others[1]);
-    let refused = c.refused(others[0], put("k", "v").on_condition(Condition::Absent));
-    assert_matches!(refused, Refusal::Unavailable { .. });
+    let rejected = c.rejected(others[0], put("k", "v").on_condition(Condition::Absent));
+    assert_matches!(rejected, Rejection::Unavailable { .. });
 }
 
-/// A replica that is being bootstrapped would refuse the other fields while it copies them.
+/// A replica that is being bootstrapped would reject the other fields while it copies them.
 #[test]
 fn a_command_whose_read_finds_nothing_new_sends_only_its_change() {
     let (mut c, [_, second, _]) = counting();
     for line in ["DEL", "HSET other 1", "HSET more 1", "HDEL more"] {
         c.redis(0, "n", line);
     }
-    ask_as_first(&mut c, second, run("n", "HSET field 1"));
+    submit_as_first(&mut c, second, run("n", "HSET field 1"));
     let mut sent = None;
     c.settle_without(|e: &Envelope| {
         if let Some(merge) = e.as_merge() {
@@ -239,18 +242,18 @@ fn a_command_whose_read_finds_nothing_new_sends_only_its_change() {
 fn a_replica_that_never_grants_its_permission_stops_no_writes() {
     let (mut c, [_, second, _]) = counting();
     for expected in [2, 3] {
-        let caller = ask_as_first(&mut c, second, run("n", "INCR"));
+        let caller = submit_as_first(&mut c, second, run("n", "INCR"));
         c.run_without(3 * SECOND, is_ownership_request);
         assert_eq!(number(&c, caller), expected);
     }
 }
 
 #[test]
-fn a_replica_with_a_full_disk_does_not_take_ownership_only_to_refuse() {
+fn a_replica_with_a_full_disk_does_not_take_ownership_only_to_reject() {
     let (mut c, [_, second, _]) = counting();
     c.free_bytes(second, 0);
-    let caller = ask_as_first(&mut c, second, run("n", "INCR"));
-    assert_matches!(c.refusal(caller), Refusal::DiskFull { .. });
+    let caller = submit_as_first(&mut c, second, run("n", "INCR"));
+    assert_matches!(c.rejection(caller), Rejection::DiskFull { .. });
     assert!(!c.wire.iter().any(is_ownership_request));
 }
 
@@ -264,7 +267,7 @@ fn a_connection_to_a_node_that_is_no_replica_does_not_concern_ownership() {
     c.down(replicas[0], other);
     c.up(replicas[0], other);
     c.run_for(SECOND);
-    c.ask(replicas[0], run("n", "INCR"));
+    c.submit(replicas[0], run("n", "INCR"));
 
     assert!(c.wire.len() == 2 && c.wire.iter().all(is_merge));
 }
@@ -277,7 +280,7 @@ fn a_fallback_replaces_a_sick_primary_for_an_exclusive_write() {
         let [first, sick, down] = c.primaries("n");
         c.redis(0, "n", "INCR");
         c.disconnect(down);
-        let caller = c.ask(first, run("n", "INCR"));
+        let caller = c.submit(first, run("n", "INCR"));
         let is_withheld = |e: &Envelope| e.to == sick && (is_merge(e) || has_failed && is_read(e));
         c.settle_without(is_withheld);
         if has_failed {
@@ -285,8 +288,8 @@ fn a_fallback_replaces_a_sick_primary_for_an_exclusive_write() {
             let Message::Replica(id, _, ReplicaRequest::Read(_)) = c.wire.remove(at).message else {
                 panic!("a read is withheld");
             };
-            let refused = ReplicaReply::Refused(Refusal::DiskFailed("it is broken".to_owned()));
-            c.inject_reply(sick, first, id, refused);
+            let rejected = ReplicaReply::Rejected(Rejection::DiskFailed("it is broken".to_owned()));
+            c.inject_reply(sick, first, id, rejected);
         }
         c.run_without(2 * SECOND, is_withheld);
         assert_eq!(number(&c, caller), 2);
@@ -301,7 +304,7 @@ fn an_owner_that_was_stalled_does_not_add_to_a_deleted_value() {
     c.down(third, first);
     assert_eq!(c.redis(second, "n", "DEL"), Reply::Int(1));
     c.now = c.now.after(3 * SECOND);
-    let caller = c.ask(first, run("n", "INCR"));
+    let caller = c.submit(first, run("n", "INCR"));
     c.up(second, first);
     c.up(third, first);
     c.run_for(SECOND);

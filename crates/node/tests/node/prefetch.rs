@@ -3,7 +3,7 @@
 
 use quorate_crdt::redis::Reply;
 use quorate_node::{HostStats, Limits};
-use quorate_protocol::{Answer, BucketAction, Header, List, Refusal, Request};
+use quorate_protocol::{BucketAction, Header, ListRequest, Rejection, Request, Response};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -39,13 +39,13 @@ fn with_a_cold_key(limits: Limits) -> Cluster {
 
 #[test]
 fn a_get_of_a_hot_key_does_not_wait_for_a_cold_one() {
-    let mut c = with_a_cold_key(calm());
+    let mut c = with_a_cold_key(no_maintenance());
     c.hanging.extend([0, 1, 2]);
-    let (cold, hot) = (c.ask(0, get("cold")), c.ask(0, get("hot")));
+    let (cold, hot) = (c.submit(0, get("cold")), c.submit(0, get("hot")));
     assert_eq!(c.wire.len(), 2, "both gets ask another replica at once");
     c.settle();
     assert_eq!(
-        (c.answer_to(cold), c.shown(hot)),
+        (c.response_to(cold), c.shown(hot)),
         (None, vec!["old".to_owned()])
     );
     c.hanging.clear();
@@ -61,15 +61,15 @@ fn a_get_of_a_hot_key_does_not_wait_for_a_cold_one() {
 fn a_parked_get_loads_no_value_while_the_memory_is_used_up() {
     let mut c = with_a_cold_key(Limits {
         requests_bytes_max: 1_000,
-        ..calm()
+        ..no_maintenance()
     });
-    let parked = c.ask(0, get("cold").with(r(1)));
+    let parked = c.submit(0, get("cold").with(r(1)));
     let ticket = c.disks[0].pending_tickets()[0];
-    c.ask(0, put("hot", &"x".repeat(1_000)));
+    c.submit(0, put("hot", &"x".repeat(1_000)));
     c.prefetch(0, ticket);
     assert_eq!(
-        c.answer_to(parked),
-        Some(&Answer::Refused(Refusal::Overloaded))
+        c.response_to(parked),
+        Some(&Response::Rejected(Rejection::Overloaded))
     );
 }
 
@@ -77,36 +77,36 @@ fn a_parked_get_loads_no_value_while_the_memory_is_used_up() {
 #[test]
 fn a_parked_get_keeps_the_memory_limit_of_its_frontend() {
     // A `MemoryDisk` reports no bytes in use, so only a limit of 0 is reached.
-    let ask = |response_bytes_max, uses_response_memory| {
+    let submit = |response_bytes_max, uses_response_memory| {
         let mut c = with_a_cold_key(Limits {
             response_bytes_max,
-            ..calm()
+            ..no_maintenance()
         });
         let header = Header {
             uses_response_memory,
             ..Header::default()
         };
-        let caller = c.ask_as(0, header, get("cold").with(r(1)));
+        let caller = c.submit_as(0, header, get("cold").with(r(1)));
         c.settle();
         (c, caller)
     };
-    let (c, caller) = ask(0, true);
-    assert_eq!(c.refusal(caller), Refusal::Overloaded);
-    for (c, caller) in [ask(1_000, true), ask(0, false)] {
+    let (c, caller) = submit(0, true);
+    assert_eq!(c.rejection(caller), Rejection::Overloaded);
+    for (c, caller) in [submit(1_000, true), submit(0, false)] {
         assert_eq!(c.shown(caller), ["old"]);
     }
 }
 
 #[test]
 fn requests_for_one_key_keep_their_order() {
-    let mut c = with_a_cold_key(calm());
-    c.ask(0, put("cold", "first"));
-    c.ask(0, put("cold", "second"));
+    let mut c = with_a_cold_key(no_maintenance());
+    c.submit(0, put("cold", "first"));
+    c.submit(0, put("cold", "second"));
     let tickets = c.disks[0].pending_tickets();
     c.prefetch(0, tickets[1]);
     // The row is in memory now, but the get must not overtake the puts.
-    let read = c.ask(0, get("cold").with(r(1)));
-    assert!(c.wire.is_empty() && c.answer_to(read).is_none());
+    let read = c.submit(0, get("cold").with(r(1)));
+    assert!(c.wire.is_empty() && c.response_to(read).is_none());
     c.settle();
     assert_eq!(c.shown(read), ["second"]);
     c.assert_live(0..3, "cold", &["second"]);
@@ -115,15 +115,15 @@ fn requests_for_one_key_keep_their_order() {
 /// The delete reads its key first. That read was parked behind the put, and so deleted its value.
 #[test]
 fn a_parked_delete_does_not_see_a_later_put() {
-    let mut c = with_a_cold_key(calm());
-    c.ask(0, delete("cold").with(r(1)));
+    let mut c = with_a_cold_key(no_maintenance());
+    c.submit(0, delete("cold").with(r(1)));
     c.store(0, put("cold", "later"));
     assert_eq!(c.live(0, "cold"), ["later"]);
 }
 
 #[test]
 fn an_unhealthy_node_still_serves_hot_keys_if_no_other_replica_can() {
-    let mut c = Cluster::at_rest(4, calm());
+    let mut c = Cluster::at_rest(4, no_maintenance());
     let key = c.key_not_on(3);
     (0..3).for_each(|at| report_reads(&mut c, at, true));
     c.run_for(SECOND / 2);
@@ -132,26 +132,26 @@ fn an_unhealthy_node_still_serves_hot_keys_if_no_other_replica_can() {
 
 #[test]
 fn a_write_that_is_parked_until_its_deadline_changes_nothing() {
-    let mut c = with_a_cold_key(calm());
+    let mut c = with_a_cold_key(no_maintenance());
     c.hanging.insert(0);
-    let write = c.ask_within(0, 100, put("cold", "new"));
+    let write = c.submit_within(0, 100, put("cold", "new"));
     c.run_for(SECOND / 5);
-    assert!(c.answer(write).nothing_happened());
+    assert!(c.response(write).nothing_happened());
     c.hanging.clear();
     c.run_for(SECOND);
     assert!((0..3).all(|at| c.live(at, "cold") == ["old"] && c.nodes[at].inspect().is_idle()));
 }
 
 #[test]
-fn beyond_the_limit_only_requests_that_would_wait_are_refused() {
+fn beyond_the_limit_only_requests_that_would_wait_are_rejected() {
     let mut c = with_a_cold_key(Limits {
         parked_max: 2,
-        ..calm()
+        ..no_maintenance()
     });
     c.hanging.insert(0);
-    let callers = ["a", "b", "c", "hot"].map(|key| c.ask(0, put(key, "new")));
+    let callers = ["a", "b", "c", "hot"].map(|key| c.submit(0, put(key, "new")));
     c.settle();
-    assert_eq!(c.refusal(callers[2]), Refusal::Overloaded);
+    assert_eq!(c.rejection(callers[2]), Rejection::Overloaded);
     assert!(c.is_written(callers[3]));
     c.hanging.clear();
     c.settle();
@@ -161,14 +161,14 @@ fn beyond_the_limit_only_requests_that_would_wait_are_refused() {
 /// Rule R17. Otherwise its put would leave a sibling.
 #[test]
 fn a_replica_that_has_dropped_a_parked_merge_reads_before_it_overwrites() {
-    let mut c = with_a_cold_key(calm());
+    let mut c = with_a_cold_key(no_maintenance());
     c.hanging.insert(2);
     c.store(0, put("cold", "missed"));
     c.run_for(6 * SECOND);
     c.hanging.clear();
     c.settle();
     assert_eq!(
-        (c.counted(2, "ParkedRefused"), c.live(2, "cold")),
+        (c.counted(2, "ParkedRejected"), c.live(2, "cold")),
         (1, vec!["old".to_owned()])
     );
     c.store(2, put("cold", "new").with(w(3)));
@@ -178,11 +178,11 @@ fn a_replica_that_has_dropped_a_parked_merge_reads_before_it_overwrites() {
 /// Rule R4: the node is fenced by then, and its data may have been copied.
 #[test]
 fn a_parked_merge_is_checked_against_the_layout_when_it_continues() {
-    let mut c = Cluster::with_room(3, 1, calm());
+    let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
     c.make_cold();
     c.hanging.insert(2);
     c.store(0, put("k", "v"));
-    c.ask(0, layout_of(2, [0, 1, 3], &[]));
+    c.submit(0, layout_of(2, [0, 1, 3], &[]));
     c.settle();
     c.hanging.clear();
     c.settle();
@@ -192,18 +192,18 @@ fn a_parked_merge_is_checked_against_the_layout_when_it_continues() {
 #[test]
 fn an_explanation_shows_the_wait_for_the_disk() {
     for request in [get("cold"), put("cold", "new")] {
-        let mut c = with_a_cold_key(calm());
-        let caller = c.ask(0, request.explained());
+        let mut c = with_a_cold_key(no_maintenance());
+        let caller = c.submit(0, request.explained());
         c.pass(SECOND / 500);
         c.settle();
-        let (_, explanation) = c.answer(caller).explained();
+        let (_, explanation) = c.response(caller).explained();
         let own = explanation
             .replicas
             .iter()
             .find(|replica| replica.node == "n0");
         let mut steps = own.unwrap().steps.iter();
         assert!(
-            steps.any(|step| step.what == "waited for the disk for 2.0 ms"),
+            steps.any(|step| step.description == "waited for the disk for 2.0 ms"),
             "{explanation:?}"
         );
     }
@@ -216,10 +216,12 @@ fn a_node_whose_reads_hang_is_avoided_and_comes_back() {
     let [first, second, third] = c.primaries("n");
     c.make_cold();
     c.hanging.insert(first);
-    let callers = [first, third].map(|at| c.ask(at, run("n", "INCR")));
+    let callers = [first, third].map(|at| c.submit(at, run("n", "INCR")));
     c.run_for(SECOND);
     assert!(
-        callers.iter().all(|caller| c.answer_to(*caller).is_none()),
+        callers
+            .iter()
+            .all(|caller| c.response_to(*caller).is_none()),
         "it still counts as up"
     );
 
@@ -233,7 +235,7 @@ fn a_node_whose_reads_hang_is_avoided_and_comes_back() {
     assert!(
         callers
             .iter()
-            .all(|caller| matches!(c.answer_to(*caller), Some(Answer::Keys(_))))
+            .all(|caller| matches!(c.response_to(*caller), Some(Response::Keys(_))))
     );
     for (at, number) in [(first, 4), (second, 5), (third, 6)] {
         assert_eq!(c.redis(at, "n", "INCR"), Reply::Int(number));
@@ -255,7 +257,7 @@ fn a_node_whose_reads_hang_is_avoided_and_comes_back() {
 
 #[test]
 fn the_status_does_not_wait_for_the_disk() {
-    let mut c = with_a_cold_key(calm());
+    let mut c = with_a_cold_key(no_maintenance());
     c.store(0, delete("cold"));
     c.run_for(11 * SECOND);
     c.make_cold();
@@ -272,7 +274,7 @@ fn the_status_does_not_wait_for_the_disk() {
 
 #[test]
 fn batches_and_listings_prefetch_their_rows() {
-    let mut c = Cluster::with_partitions(&["here"; 3], 64, calm());
+    let mut c = Cluster::with_partitions(&["here"; 3], 64, no_maintenance());
     c.run_for(2 * SECOND);
     c.call_and_wait(0, group_by("/"));
     let value = "v".repeat(1_000);
@@ -282,24 +284,25 @@ fn batches_and_listings_prefetch_their_rows() {
     }
     c.make_cold();
     let deletes: Vec<Request> = (0..KEYS / 4).map(|i| delete(&key(i))).collect();
-    assert_matches!(c.call(0, batch(&deletes)), Answer::Keys(_));
+    assert_matches!(c.call(0, batch(&deletes)), Response::Keys(_));
     for (prefix, reverse) in [("", false), ("", true), ("300/", false), ("300/", true)] {
         c.make_cold();
-        let list = List {
+        let list = ListRequest {
             values: true,
             reverse,
             ..list(prefix, 1_000)
         };
-        let caller = c.ask(0, Request::List(list));
+        let caller = c.submit(0, Request::List(list));
         c.run_for(SECOND / 2);
-        assert_matches!(c.answer_to(caller), Some(Answer::Listed(page)) if !page.keys.is_empty());
+        let response = c.response_to(caller);
+        assert_matches!(response, Some(Response::Listed(page)) if !page.keys.is_empty());
     }
     assert_prefetched(&c);
 }
 
 #[test]
 fn copies_and_exchanges_prefetch_their_rows() {
-    let mut filled = Filled::new(KEYS, calm());
+    let mut filled = PopulatedCluster::new(KEYS, no_maintenance());
     filled.c.disconnect(1);
     (0..KEYS).for_each(|i| filled.put(i, &[0, 2]));
     filled.c.make_cold();
@@ -321,7 +324,7 @@ fn the_scrub_and_garbage_collection_prefetch_their_rows() {
         scrub_interval: SECOND,
         ..with_gc()
     };
-    let mut filled = Filled::new(KEYS, limits);
+    let mut filled = PopulatedCluster::new(KEYS, limits);
     (0..KEYS).for_each(|i| filled.put(i, &[0, 1, 2]));
     // The scrub has to look up each record, because it cannot read this one.
     let disk = filled.c.disks[1].clone();
@@ -355,11 +358,11 @@ fn the_records_after_a_corrupt_row_of_the_tombstone_index_are_prefetched() {
 #[ignore = "slow"]
 fn drops_and_layout_changes_prefetch_their_rows() {
     for request in [drop_bucket(), layout_of(2, [0, 1, 3], &[])] {
-        let c = Cluster::with_room(3, 1, calm());
-        let mut filled = Filled::of(c, KEYS);
+        let c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
+        let mut filled = PopulatedCluster::of(c, KEYS);
         (0..KEYS).for_each(|i| filled.put(i, &[0, 1, 2]));
         filled.c.make_cold();
-        filled.c.ask(0, request);
+        filled.c.submit(0, request);
         filled.run_until(|c| {
             c.make_cold();
             c.disks[2].keys(Family::Trees).is_empty()
@@ -370,8 +373,8 @@ fn drops_and_layout_changes_prefetch_their_rows() {
 
 /// Seed 15 of `regions`: the first comparison of roots loaded the clocks of all new vnodes.
 #[test]
-fn a_new_replica_set_prefetches_its_clocks() {
-    let mut c = Cluster::with_partitions(&["here"; 3], 64, calm());
+fn a_new_keyspace_prefetches_its_clocks() {
+    let mut c = Cluster::with_partitions(&["here"; 3], 64, no_maintenance());
     c.run_for(2 * SECOND);
     c.make_cold();
     let properties = properties(|p| p.n = Some(2));
@@ -395,7 +398,7 @@ fn handoff_and_expiry_prefetch_their_rows() {
     c.run_for(5 * SECOND);
     assert!((0..3).all(|at| c.hints(at) == 0));
     c.make_cold();
-    c.pass_on_clocks(TTL + SKEW + SECOND);
+    c.advance_clocks(TTL + SKEW + SECOND);
     c.run_for(10 * SECOND);
     assert!(
         c.disks

@@ -1,7 +1,7 @@
 //! Range deletes of dropped buckets, and of vnodes that have moved away.
 
 use quorate_node::Limits;
-use quorate_protocol::{Answer, BucketAction, Request};
+use quorate_protocol::{BucketAction, Request, Response};
 use quorate_storage::Family;
 use quorate_storage::memory::Access;
 
@@ -15,7 +15,7 @@ fn limits() -> Limits {
     Limits {
         slice_units: 16,
         range_delete_rows_min: 8,
-        ..calm()
+        ..no_maintenance()
     }
 }
 
@@ -29,7 +29,7 @@ fn fill(c: &mut Cluster, count: usize) {
 
 /// Stores keys in all partitions of a bucket with `n` copies.
 fn fill_other(c: &mut Cluster, n: u8) {
-    c.ask(
+    c.submit(
         0,
         bucket("other", BucketAction::Create(properties(|p| p.n = Some(n)))),
     );
@@ -61,7 +61,7 @@ fn run_to_the_middle(c: &mut Cluster) {
 
 #[test]
 fn a_drop_keeps_the_rows_and_sums_of_other_buckets() {
-    let mut c = Cluster::with_room(3, 0, purging_overwrites(scrubbing(limits())));
+    let mut c = Cluster::at_rest_with_spares(3, 0, purging_overwrites(scrubbing(limits())));
     c.set_clocks(0);
     fill_other(&mut c, 3);
     // The other bucket gets expiry times, and both get unconfirmed tombstones.
@@ -82,7 +82,7 @@ fn a_drop_keeps_the_rows_and_sums_of_other_buckets() {
         assert_eq!(c.rows(at, Family::Tombstones), OTHER_KEYS);
         assert_eq!(c.nodes[at].inspect().keys_held(), Some(OTHER_KEYS as u64));
     }
-    assert_eq!(c.total("CorruptionFound"), 0);
+    assert_eq!(c.total("CorruptionDetected"), 0);
 }
 
 /// A reload of the Merkle sums would read the leaves of the other bucket once more.
@@ -93,7 +93,7 @@ fn a_drop_reads_no_more_leaves_if_they_have_headers() {
             header_value_bytes_min,
             ..limits()
         };
-        let mut c = Cluster::with_room(3, 0, limits);
+        let mut c = Cluster::at_rest_with_spares(3, 0, limits);
         fill_other(&mut c, 3);
         for key in c.keys_of_one_partition(KEYS / 4) {
             c.store(0, put(&key, &"v".repeat(300)));
@@ -118,8 +118,8 @@ fn a_drop_reads_no_more_leaves_if_they_have_headers() {
 
 /// Rule R6. The bucket `other` has a copy on each of the four nodes.
 #[test]
-fn another_replica_set_in_the_same_partition_survives_the_cleanup() {
-    let mut c = Cluster::with_room(4, 1, limits());
+fn another_keyspace_in_the_same_partition_survives_the_cleanup() {
+    let mut c = Cluster::at_rest_with_spares(4, 1, limits());
     fill_other(&mut c, 4);
     for i in 0..KEYS {
         c.store(0, put(&format!("key-{i}"), "v").with(w(3)));
@@ -131,20 +131,20 @@ fn another_replica_set_in_the_same_partition_survives_the_cleanup() {
         let copies: usize = (0..5).map(|at| c.rows(at, family)).sum();
         assert_eq!(copies, 3 * KEYS + 4 * OTHER_KEYS);
     }
-    assert_eq!(c.total("CorruptionFound"), 0);
+    assert_eq!(c.total("CorruptionDetected"), 0);
 }
 
 #[test]
 fn a_crash_in_the_middle_leaves_no_rows() {
     for request in [drop_bucket(), without_node_2()] {
-        let mut c = Cluster::with_room(3, 1, scrubbing(limits()));
+        let mut c = Cluster::at_rest_with_spares(3, 1, scrubbing(limits()));
         fill(&mut c, KEYS);
-        c.ask(0, request);
+        c.submit(0, request);
         run_to_the_middle(&mut c);
         c.reboot(2);
         c.run_for(20 * SECOND);
         assert_eq!(rows(&c, 2), [0; 3]);
-        assert_eq!(c.total("CorruptionFound"), 0);
+        assert_eq!(c.total("CorruptionDetected"), 0);
     }
 }
 
@@ -152,16 +152,16 @@ fn a_crash_in_the_middle_leaves_no_rows() {
 #[ignore = "slow"]
 fn a_vnode_that_comes_back_during_its_cleanup_keeps_its_new_rows() {
     for crashes in [false, true] {
-        let mut c = Cluster::with_room(3, 1, limits());
+        let mut c = Cluster::at_rest_with_spares(3, 1, limits());
         fill(&mut c, KEYS);
-        c.ask(0, without_node_2());
+        c.submit(0, without_node_2());
         run_to_the_middle(&mut c);
         if crashes {
             c.reboot(2);
         }
         assert_eq!(
             c.call_and_wait(0, layout_of(3, 0..3, &[])),
-            Answer::Applied(3)
+            Response::Applied(3)
         );
         c.run_for(60 * SECOND);
         assert_eq!(c.versions(2), (3, None));
@@ -174,10 +174,10 @@ fn a_vnode_that_comes_back_during_its_cleanup_keeps_its_new_rows() {
 fn eight_times_the_keys_need_hardly_more_deletes() {
     for request in [drop_bucket(), without_node_2()] {
         let [few, many] = [1_200, 9_600].map(|count| {
-            let mut c = Cluster::with_room(3, 1, calm());
+            let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
             fill(&mut c, count);
             let before = c.disks[2].committed_bytes();
-            c.ask(0, request.clone());
+            c.submit(0, request.clone());
             c.run_for(30 * SECOND);
             assert_eq!(rows(&c, 2), [0; 3]);
             c.disks[2].committed_bytes() - before
@@ -190,7 +190,7 @@ fn eight_times_the_keys_need_hardly_more_deletes() {
 #[ignore = "slow"]
 fn the_drop_of_a_small_bucket_does_not_read_the_leaves_of_a_large_one() {
     let [few, many] = [300, 4_800].map(|count| {
-        let mut c = Cluster::with_room(3, 0, calm());
+        let mut c = Cluster::at_rest_with_spares(3, 0, no_maintenance());
         fill_other(&mut c, 3);
         fill(&mut c, count);
         let before = c.disks[2].read_bytes();

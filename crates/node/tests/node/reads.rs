@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use quorate_node::{BucketDefaults, Input, Limits, Time};
 use quorate_protocol::{
-    Condition, Message, Quorum, Refusal, ReplicaReply, ReplicaRequest, Request,
+    Condition, Message, Quorum, Rejection, ReplicaReply, ReplicaRequest, Request,
 };
 
 use crate::harness::*;
 
-/// Three nodes that hold a key. The coordinator is n0. n1 has answered its reads at once, so it
+/// Three nodes that hold a key. The coordinator is n0. n1 has responded to its reads at once, so it
 /// prefers n1 to n2.
 fn stocked(limits: Limits) -> Cluster {
     let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
@@ -29,10 +29,10 @@ fn asked_by_n0(c: &Cluster) -> Vec<usize> {
 
 /// Runs one read to which n1 does not respond. Returns whether the read had to wait.
 fn read_without_n1(c: &mut Cluster) -> bool {
-    let read = c.ask(0, get("k"));
+    let read = c.submit(0, get("k"));
     c.lose(0, 1);
     c.settle();
-    let waits = c.answer_to(read).is_none();
+    let waits = c.response_to(read).is_none();
     if waits {
         c.pass(5 * MS);
         c.settle();
@@ -44,7 +44,7 @@ fn read_without_n1(c: &mut Cluster) -> bool {
 #[test]
 fn a_slow_replica_is_hedged() {
     let mut c = stocked(Limits::default());
-    let read = c.ask(0, get("k"));
+    let read = c.submit(0, get("k"));
     assert_eq!(asked_by_n0(&c), [1]);
     c.pass(4 * MS);
     assert_eq!(asked_by_n0(&c), [1], "it is not overdue yet");
@@ -54,7 +54,7 @@ fn a_slow_replica_is_hedged() {
     c.round_trip(0, 2);
     assert_eq!(c.shown(read), ["v"]);
     assert_eq!(c.total("HedgeWon"), 1);
-    // The answer of the slow replica arrives late and is ignored.
+    // The response of the slow replica arrives late and is ignored.
     c.settle();
     assert_eq!(c.shown(read), ["v"]);
     c.pass(SECOND);
@@ -63,9 +63,9 @@ fn a_slow_replica_is_hedged() {
 }
 
 #[test]
-fn the_slow_replica_may_still_answer_before_the_hedge() {
+fn the_slow_replica_may_still_respond_before_the_hedge() {
     let mut c = stocked(Limits::default());
-    let read = c.ask(0, get("k"));
+    let read = c.submit(0, get("k"));
     c.pass(5 * MS);
     assert_eq!(asked_by_n0(&c), [1, 2]);
     c.round_trip(0, 1);
@@ -87,7 +87,7 @@ fn a_read_is_hedged_once_and_then_escalated_to_all_replicas() {
             c.call(0, get("k").with(r(5)));
         }
     });
-    let read = c.ask(0, get("k"));
+    let read = c.submit(0, get("k"));
     assert_eq!(asked_by_n0(&c), [1, 2]);
     for _ in 0..9 {
         c.pass(10 * MS);
@@ -98,7 +98,7 @@ fn a_read_is_hedged_once_and_then_escalated_to_all_replicas() {
     assert_eq!(c.total("ReadEscalated"), 1);
     assert_eq!(c.total("HedgeSent"), 1);
     c.settle();
-    assert_eq!(c.answer_to(read), Some(&absent()));
+    assert_eq!(c.response_to(read), Some(&absent()));
 }
 
 #[test]
@@ -108,31 +108,36 @@ fn the_budget_limits_the_number_of_hedges() {
         ..Limits::default()
     });
     // All reads are sent before the coordinator can know that n1 does not respond.
-    let reads: Vec<_> = (0..8).map(|_| c.ask(0, get("k"))).collect();
+    let reads: Vec<_> = (0..8).map(|_| c.submit(0, get("k"))).collect();
     c.lose(0, 1);
     c.pass(5 * MS);
     assert_eq!(c.total("HedgeSent"), 3);
-    assert_eq!(c.total("HedgeRefused"), 5);
+    assert_eq!(c.total("HedgeRejected"), 5);
     c.settle();
-    let answered = |c: &Cluster| reads.iter().filter(|r| c.answer_to(**r).is_some()).count();
-    assert_eq!(answered(&c), 3);
+    let responded = |c: &Cluster| {
+        reads
+            .iter()
+            .filter(|r| c.response_to(**r).is_some())
+            .count()
+    };
+    assert_eq!(responded(&c), 3);
     // The other reads wait as long as they would without hedging.
     c.pass(95 * MS);
     c.settle();
     assert_eq!(c.total("ReadEscalated"), 5);
-    assert_eq!(answered(&c), 8);
+    assert_eq!(responded(&c), 8);
     // Ten reads allow one more hedge.
     for _ in 0..10 {
         c.call(0, get("k"));
     }
-    c.ask(0, get("k"));
+    c.submit(0, get("k"));
     assert_eq!(asked_by_n0(&c), [2], "n1 is silent");
     c.pass(5 * MS);
     assert_eq!(c.total("HedgeSent"), 3, "an unresponsive one is no help");
     c.settle();
     c.down(0, 1);
     c.up(0, 1);
-    c.ask(0, get("k"));
+    c.submit(0, get("k"));
     c.lose(0, 1);
     c.pass(5 * MS);
     c.settle();
@@ -145,7 +150,7 @@ fn a_hedge_percentage_of_zero_disables_hedging() {
         hedge_percent: 0,
         ..Limits::default()
     });
-    let read = c.ask(0, get("k"));
+    let read = c.submit(0, get("k"));
     c.pass(50 * MS);
     assert_eq!(asked_by_n0(&c), [1]);
     c.pass(50 * MS);
@@ -171,17 +176,17 @@ fn an_unresponsive_node_is_avoided_at_once_and_probed_later() {
     c.pass(2 * SECOND);
     let mut reads = 0;
     while asked_by_n0(&c).is_empty() {
-        let read = c.ask(0, get("k"));
+        let read = c.submit(0, get("k"));
         assert!(asked_by_n0(&c).contains(&2));
         c.round_trip(0, 2);
         assert_eq!(c.shown(read), ["v"], "it does not wait for the probe");
         reads += 1;
     }
     assert!(reads <= 32, "{reads}");
-    // n1 answers this time.
+    // n1 responds to this time.
     assert_eq!(asked_by_n0(&c), [1]);
     c.settle();
-    let read = c.ask(0, get("k"));
+    let read = c.submit(0, get("k"));
     assert_eq!(asked_by_n0(&c), [1]);
     c.settle();
     assert_eq!(c.shown(read), ["v"]);
@@ -193,54 +198,54 @@ fn a_node_that_reports_a_failed_disk_is_avoided_at_once() {
     let mut c = stocked(Limits::default());
     c.input(1, Input::DiskFailed("the disk failed".to_owned()));
     c.store(0, put("k2", "v"));
-    let read = c.ask(0, get("k"));
+    let read = c.submit(0, get("k"));
     assert_eq!(asked_by_n0(&c), [2]);
     c.settle();
     assert_eq!(c.shown(read), ["v"]);
 }
 
 #[test]
-fn a_node_that_does_not_answer_writes_is_not_read_first() {
+fn a_node_that_does_not_respond_to_writes_is_not_read_first() {
     let mut c = stocked(Limits::default());
-    c.ask(0, put("k2", "v"));
+    c.submit(0, put("k2", "v"));
     c.lose(0, 1);
     c.settle();
     c.pass(5 * MS);
-    let read = c.ask(0, get("k"));
+    let read = c.submit(0, get("k"));
     assert_eq!(asked_by_n0(&c), [2]);
     c.settle();
     assert_eq!(c.shown(read), ["v"]);
 }
 
 #[test]
-fn a_late_answer_still_updates_the_latency_estimate() {
+fn a_late_response_still_updates_the_latency_estimate() {
     let mut c = stocked(Limits::default());
-    c.ask(0, get("k"));
+    c.submit(0, get("k"));
     c.pass(5 * MS);
     c.round_trip(0, 2);
     c.pass(60 * MS);
     c.settle();
     // n1 counts as responsive again, but as slow.
-    c.ask(0, get("k"));
+    c.submit(0, get("k"));
     assert_eq!(asked_by_n0(&c), [2]);
     c.settle();
 }
 
 /// The queue for long jobs is full. That says nothing about reads.
 #[test]
-fn a_node_that_refuses_a_scan_is_still_read_first() {
+fn a_node_that_rejects_a_scan_is_still_read_first() {
     let mut c = stocked(Limits::default());
     let list = list("", 10);
-    c.ask(0, Request::List(list));
+    c.submit(0, Request::List(list));
     let scan = c.wire.remove(0);
     let Message::Replica(id, _, ReplicaRequest::Scan(_)) = scan.message else {
         panic!("a scan is sent first: {scan:?}");
     };
     assert_eq!(scan.to, 1);
-    let refused = ReplicaReply::Refused(Refusal::Overloaded);
-    c.inject_reply(1, 0, id, refused);
+    let rejected = ReplicaReply::Rejected(Rejection::Overloaded);
+    c.inject_reply(1, 0, id, rejected);
     c.settle();
-    c.ask(0, get("k"));
+    c.submit(0, get("k"));
     assert_eq!(asked_by_n0(&c), [1]);
 }
 
@@ -251,7 +256,7 @@ fn strict_reads_are_hedged_only_to_primaries() {
     let replicas = c.replicas("k");
     assert!(replicas.contains(&0), "{replicas:?}");
     let pr = |count: u8| r(count).pr(count);
-    let read = c.ask(0, get("k").with(pr(2)));
+    let read = c.submit(0, get("k").with(pr(2)));
     c.pass(5 * MS);
     assert_eq!(c.total("HedgeSent"), 1);
     let asked = asked_by_n0(&c);
@@ -259,19 +264,19 @@ fn strict_reads_are_hedged_only_to_primaries() {
     assert!(asked.iter().all(|node| replicas.contains(node)));
     let hedge = asked[1];
     c.round_trip(0, hedge);
-    assert_eq!(c.answer_to(read), Some(&absent()));
+    assert_eq!(c.response_to(read), Some(&absent()));
     c.settle();
     // If all primaries are needed, there is no other node to ask, and fallbacks do not count.
-    let read = c.ask(0, get("k").with(pr(3)));
+    let read = c.submit(0, get("k").with(pr(3)));
     let asked = asked_by_n0(&c);
     c.pass(100 * MS);
     assert_eq!(asked_by_n0(&c), asked);
     assert_eq!(c.total("HedgeSent"), 1);
-    assert_eq!(c.total("HedgeRefused"), 0, "nothing is spent on it");
+    assert_eq!(c.total("HedgeRejected"), 0, "nothing is spent on it");
     assert_eq!(c.total("FallbackRead"), 0);
-    assert_eq!(c.answer_to(read), None);
+    assert_eq!(c.response_to(read), None);
     c.settle();
-    assert_eq!(c.answer_to(read), Some(&absent()));
+    assert_eq!(c.response_to(read), Some(&absent()));
 }
 
 #[test]
@@ -284,21 +289,21 @@ fn a_hedge_goes_only_to_a_replica_that_can_complete_the_quorum() {
     });
     // The only other replica of the coordinator's region is late. No replica in the west can
     // replace it.
-    let read = c.ask(0, get("k").with(options));
+    let read = c.submit(0, get("k").with(options));
     assert_eq!(asked_by_n0(&c), [1, 3]);
     c.round_trip(0, 3);
     c.pass(5 * MS);
     assert_eq!(asked_by_n0(&c), [1]);
     c.settle();
-    assert_eq!(c.answer_to(read), Some(&absent()));
-    assert_eq!(c.total("HedgeSent") + c.total("HedgeRefused"), 0);
+    assert_eq!(c.response_to(read), Some(&absent()));
+    assert_eq!(c.total("HedgeSent") + c.total("HedgeRejected"), 0);
     // The replica in the west is late. Another one there can replace it.
-    let read = c.ask(0, get("k").with(options));
+    let read = c.submit(0, get("k").with(options));
     c.round_trip(0, 1);
     c.pass(5 * MS);
     assert_eq!(asked_by_n0(&c), [3, 4]);
     c.round_trip(0, 4);
-    assert_eq!(c.answer_to(read), Some(&absent()));
+    assert_eq!(c.response_to(read), Some(&absent()));
     c.settle();
 }
 
@@ -310,7 +315,7 @@ fn the_own_region_is_preferred_unless_it_is_slow() {
     let read_often = |c: &mut Cluster, took: Duration| {
         c.quietly(|c| {
             for _ in 0..40 {
-                c.ask(0, get("k").with(r(5)));
+                c.submit(0, get("k").with(r(5)));
                 for to in 2..6 {
                     if c.wire.iter().any(|e| e.to == to) {
                         c.round_trip(0, to);
@@ -322,11 +327,11 @@ fn the_own_region_is_preferred_unless_it_is_slow() {
         });
     };
     read_often(&mut c, 2 * MS);
-    c.ask(0, get("k").with(r(2)));
+    c.submit(0, get("k").with(r(2)));
     assert_eq!(asked_by_n0(&c), [1]);
     c.settle();
     read_often(&mut c, 4 * MS);
-    c.ask(0, get("k").with(r(2)));
+    c.submit(0, get("k").with(r(2)));
     assert_eq!(asked_by_n0(&c).len(), 1);
     assert_ne!(asked_by_n0(&c), [1]);
     c.settle();
@@ -338,12 +343,12 @@ fn distant_replicas_are_not_hedged_too_early() {
     c.quietly(|c| {
         // Both other nodes are far away and take 150 ms.
         for _ in 0..20 {
-            c.ask(0, get("k").with(r(3)));
+            c.submit(0, get("k").with(r(3)));
             c.pass(150 * MS);
             c.settle();
         }
     });
-    let read = c.ask(0, get("k"));
+    let read = c.submit(0, get("k"));
     assert_eq!(asked_by_n0(&c), [1]);
     c.pass(100 * MS);
     c.pass(40 * MS);
@@ -351,13 +356,13 @@ fn distant_replicas_are_not_hedged_too_early() {
     c.pass(60 * MS);
     assert_eq!(asked_by_n0(&c), [1, 2]);
     c.settle();
-    assert_eq!(c.answer_to(read), Some(&absent()));
+    assert_eq!(c.response_to(read), Some(&absent()));
 }
 
 #[test]
 fn the_read_of_a_conditional_write_is_hedged_for_the_record() {
     let mut c = stocked(Limits::default());
-    let write = c.ask(0, put("k", "w").on_condition(Condition::Present));
+    let write = c.submit(0, put("k", "w").on_condition(Condition::Present));
     c.pass(5 * MS);
     let asked = c.log.lines().rfind(|line| line.contains("n0 -> n2: #"));
     let asked = asked.expect("n2 is asked");
@@ -373,7 +378,7 @@ fn a_hedge_with_a_different_digest_is_read_and_merged() {
     let mut c = stocked(Limits::default());
     let newer = record_with(&[(foreign(1), "newer")], &[]);
     c.store_record(2, "k", &newer);
-    let read = c.ask(0, get("k"));
+    let read = c.submit(0, get("k"));
     c.pass(5 * MS);
     c.lose(0, 1);
     c.settle();
@@ -391,7 +396,7 @@ fn forwarded_reads_are_hedged_and_forwarded_writes_are_not() {
         c.call(3, get(&key));
     });
 
-    let read = c.ask(3, get(&key));
+    let read = c.submit(3, get(&key));
     let first = forwarded_by_n3(&c);
     assert_eq!(first.len(), 1);
     c.pass(5 * MS);
@@ -405,22 +410,23 @@ fn forwarded_reads_are_hedged_and_forwarded_writes_are_not() {
     c.wire.extend(held);
     c.settle();
 
-    // If one of the two coordinators rejects the read or goes down, the other one may still answer.
+    // If one of the two coordinators rejects the read or goes down, the other one may still
+    // respond.
     c.pass(SECOND);
-    let read = c.ask(3, get(&key));
+    let read = c.submit(3, get(&key));
     let first = forwarded_by_n3(&c)[0];
     c.pass(100 * MS);
     let second = forwarded_by_n3(&c)[1];
     c.wire.clear();
     c.down(3, second);
-    assert_eq!(c.answer_to(read), None);
+    assert_eq!(c.response_to(read), None);
     c.down(3, first);
     c.settle();
     assert_eq!(c.shown(read), ["v"], "the third has it then");
     c.up(3, first);
     c.up(3, second);
 
-    let write = c.ask(3, put(&key, "w"));
+    let write = c.submit(3, put(&key, "w"));
     assert_eq!(forwarded_by_n3(&c).len(), 1);
     c.pass(500 * MS);
     assert_eq!(forwarded_by_n3(&c).len(), 1, "it would be made twice");
@@ -434,11 +440,11 @@ fn an_unresponsive_coordinator_gets_no_more_requests() {
     let key = c.key_not_on(3);
     c.quietly(|c| c.store(3, put(&key, "v")));
     let to = |c: &Cluster| c.wire.iter().find(|e| e.from == 3).map(|e| e.to);
-    c.ask(3, put(&key, "w"));
+    c.submit(3, put(&key, "w"));
     let silent = to(&c).expect("it is passed on");
     c.wire.clear();
     c.pass(5 * MS);
-    let write = c.ask(3, put(&key, "x"));
+    let write = c.submit(3, put(&key, "x"));
     assert_ne!(to(&c), Some(silent));
     c.settle();
     assert!(c.is_written(write));
@@ -455,7 +461,7 @@ fn read_at_n3(c: &mut Cluster, key: &str, times: usize) -> Vec<usize> {
     let mut passed = vec![0; c.nodes.len()];
     for _ in 0..times {
         c.pass(SECOND);
-        let read = c.ask(3, get(key));
+        let read = c.submit(3, get(key));
         for node in forwarded_by_n3(c) {
             passed[node] += 1;
         }
@@ -479,7 +485,7 @@ fn forwarding_cluster() -> (Cluster, String) {
 #[test]
 fn a_coordinator_that_was_slow_once_is_tried_again() {
     let (mut c, key) = forwarding_cluster();
-    let read = c.ask(3, get(&key));
+    let read = c.submit(3, get(&key));
     let slow = forwarded_by_n3(&c)[0];
     let held = c.hold(|e| e.to == slow);
     c.pass(5 * MS);
@@ -494,27 +500,27 @@ fn a_coordinator_that_was_slow_once_is_tried_again() {
 }
 
 #[test]
-fn a_lost_answer_does_not_count_against_a_node_forever() {
+fn a_lost_response_does_not_count_against_a_node_forever() {
     let (mut c, key) = forwarding_cluster();
-    let write = c.ask(3, put(&key, "never"));
+    let write = c.submit(3, put(&key, "never"));
     let silent = forwarded_by_n3(&c)[0];
     c.wire.clear();
     assert_eq!(read_at_n3(&mut c, &key, 9)[silent], 0);
-    assert!(c.answer_to(write).is_some(), "its time was up");
+    assert!(c.response_to(write).is_some(), "its time was up");
     assert!(read_at_n3(&mut c, &key, 10)[silent] > 5);
 }
 
 #[test]
-fn a_refusal_with_an_explanation_counts_as_a_refusal() {
+fn a_rejection_with_an_explanation_counts_as_a_rejection() {
     let (mut c, key) = forwarding_cluster();
-    let write = c.ask(3, put(&key, "w").explained());
+    let write = c.submit(3, put(&key, "w").explained());
     let broken = forwarded_by_n3(&c)[0];
     c.input(broken, Input::DiskFailed("the disk failed".to_owned()));
     c.round_trip(3, broken);
     c.settle();
-    let (stored, _) = c.answer(write).explained();
+    let (stored, _) = c.response(write).explained();
     assert!(stored.is_written(), "elsewhere");
-    c.ask(3, get(&key));
+    c.submit(3, get(&key));
     let asked = forwarded_by_n3(&c);
     assert!(asked.len() == 1 && asked != [broken], "{asked:?}");
     c.settle();
@@ -523,7 +529,7 @@ fn a_refusal_with_an_explanation_counts_as_a_refusal() {
 #[test]
 fn a_failed_hedge_does_not_fail_the_read() {
     let (mut c, key) = forwarding_cluster();
-    let read = c.ask(3, get(&key).with(r(2).pr(2)));
+    let read = c.submit(3, get(&key).with(r(2).pr(2)));
     let first = forwarded_by_n3(&c)[0];
     c.pass(5 * MS);
     let second = forwarded_by_n3(&c)[1];
@@ -539,7 +545,7 @@ fn a_failed_hedge_does_not_fail_the_read() {
         c.deliver(second, 3);
     }
     assert_eq!(c.total("QuorumTimeout"), 1);
-    assert_eq!(c.answer_to(read), None, "the first has it still");
+    assert_eq!(c.response_to(read), None, "the first has it still");
     c.wire.extend(held);
     c.settle();
     assert_eq!(c.shown(read), ["v"]);
@@ -549,7 +555,7 @@ fn a_failed_hedge_does_not_fail_the_read() {
 fn the_hedge_timer_restarts_for_a_record_after_its_digest() {
     let mut c = stocked(Limits::default());
     c.store_record(1, "k", &record_with(&[(foreign(1), "newer")], &[]));
-    let read = c.ask(0, get("k"));
+    let read = c.submit(0, get("k"));
     c.pass(4 * MS);
     c.round_trip(0, 1);
     assert_eq!(asked_by_n0(&c), [1], "for its record");
@@ -576,9 +582,9 @@ fn stale_n1(limits: Limits, keys: &[&str]) -> Cluster {
     c
 }
 
-/// Reads a key at n0, and delivers the answers of n1 but no repair. Returns the result.
+/// Reads a key at n0, and delivers the responses of n1 but no repair. Returns the result.
 fn read_and_find_stale(c: &mut Cluster, key: &str) -> Vec<String> {
-    let read = c.ask(0, get(key));
+    let read = c.submit(0, get(key));
     // n0 asks n1 for the digest, and then for the record.
     for _ in 0..2 {
         let at = c.wire.iter().position(|e| e.to == 1 && is_read(e));

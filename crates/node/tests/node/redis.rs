@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_crdt::redis::Reply;
 use quorate_node::{HostStats, Limits};
-use quorate_protocol::{Answer, Condition, Get, KeyAnswer, Options, Refusal, Request};
+use quorate_protocol::{Condition, Get, KeyResponse, Options, Rejection, Request, Response};
 
 use crate::harness::*;
 
@@ -25,7 +25,7 @@ fn a_script_reads_where_it_writes() {
     c.redis(first, "limit", "INCR");
     c.redis(first, "limit", "PEXPIRE 60000");
     c.set_clock(second, 10 * 60 * 1_000);
-    assert_eq!(c.call(second, get("limit")), KeyAnswer::Absent.into());
+    assert_eq!(c.call(second, get("limit")), KeyResponse::Absent.into());
 
     let before_write = Options {
         before_write: true,
@@ -34,8 +34,8 @@ fn a_script_reads_where_it_writes() {
     let read = c.call(second, get("limit").with(before_write)).crdt();
     assert!(read.expires_ms > read.read_ms, "{read:?}");
     let write = run("limit", "INCR").having_seen(&read.context);
-    let answer = c.call(second, write.on_condition(Condition::Unchanged));
-    assert_matches!(answer, Answer::Keys(_));
+    let response = c.call(second, write.on_condition(Condition::Unchanged));
+    assert_matches!(response, Response::Keys(_));
 }
 
 /// A node does not know whether its clock is right before it has heard of others. Its clients can
@@ -58,12 +58,12 @@ fn deletes_over_http_go_to_the_first_replica() {
     let replicas = c.replicas("session");
     let (first, third) = (replicas[0], replicas[2]);
     c.redis(first, "session", "SET ada");
-    let caller = c.ask(third, delete("session"));
+    let caller = c.submit(third, delete("session"));
     // Only the request is on its way.
     c.lose(third, replicas[1]);
     c.deliver(third, first);
     c.settle();
-    assert!(c.answer_to(caller).is_some());
+    assert!(c.response_to(caller).is_some());
     assert_eq!(c.redis(first, "session", "GETDEL"), Reply::Nil);
     assert_eq!(c.record(first, "session"), c.record(third, "session"));
 }
@@ -79,11 +79,11 @@ fn a_lock_outlives_the_replica_that_has_granted_it() {
     c.redis(first, "lock", "GETDEL");
     c.run_for(SECOND);
     let before = c.record(second, "lock");
-    let caller = c.ask(first, run("lock", "SET ada NX"));
+    let caller = c.submit(first, run("lock", "SET ada NX"));
     c.sync(first);
     c.lose(first, second);
     c.replicate(first, third);
-    assert_matches!(c.answer(caller), Answer::Keys(_));
+    assert_matches!(c.response(caller), Response::Keys(_));
     assert_eq!(c.record(second, "lock"), before);
 
     c.disconnect(first);
@@ -94,7 +94,7 @@ fn a_lock_outlives_the_replica_that_has_granted_it() {
 }
 
 /// Two fallbacks keep hints of a hash, and are cut off while the primaries delete it. Like a region
-/// that is cut off, they add to the deleted hash. A strict write is refused instead.
+/// that is cut off, they add to the deleted hash. A strict write is rejected instead.
 #[test]
 fn what_fallbacks_add_to_a_deleted_hash_stays_deleted() {
     let mut c = Cluster::for_redis(&["here"; 5]);
@@ -110,9 +110,9 @@ fn what_fallbacks_add_to_a_deleted_hash_stays_deleted() {
     c.pass(10 * MS);
     c.redis(fallbacks[0], "session", "HSET late 1");
     let strict = Options::default().sloppy(false);
-    let refused = c.ask(fallbacks[0], run("session", "HSET late 2").with(strict));
+    let rejected = c.submit(fallbacks[0], run("session", "HSET late 2").with(strict));
     c.run_for(10 * SECOND);
-    assert!(c.answer(refused).nothing_happened());
+    assert!(c.response(rejected).nothing_happened());
     fallbacks.iter().for_each(|at| c.reconnect(*at));
     c.run_for(20 * SECOND);
     assert!(fallbacks.iter().all(|at| c.hints(*at) == 0));
@@ -142,8 +142,8 @@ fn read(key: &str, lines: &[&str]) -> Request {
     Request::Get(Get { commands, ..get })
 }
 
-fn replies(replies: &[Reply]) -> Answer {
-    KeyAnswer::Replies(Reply::encode(replies)).into()
+fn replies(replies: &[Reply]) -> Response {
+    KeyResponse::Replies(Reply::encode(replies)).into()
 }
 
 #[test]
@@ -154,26 +154,29 @@ fn a_get_with_commands_returns_only_their_replies() {
         let found = c.call(at, read("tags", &["SISMEMBER z", "TTL"]));
         assert_eq!(found, replies(&[Reply::Int(0), Reply::Int(-1)]));
     }
-    let refused = c.refused(0, read("tags", &["SREM a"]));
-    assert_matches!(refused, Refusal::Malformed(_));
+    let rejected = c.rejected(0, read("tags", &["SREM a"]));
+    assert_matches!(rejected, Rejection::Malformed(_));
 }
 
 #[test]
-fn a_request_is_refused_if_its_client_has_no_room_for_the_answer() {
+fn a_request_is_rejected_if_its_client_has_no_room_for_the_response() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let text = "x".repeat(1_000);
     c.redis(0, "k", &format!("SET {text}"));
     let room = |bytes| Options {
-        answer_bytes_max: Some(bytes),
+        response_bytes_max: Some(bytes),
         ..Options::default()
     };
     for request in [get("k"), read("k", &["GET"]), run("k", "GETDEL")] {
-        let refused = c.call(0, request.clone().with(room(500)));
-        let Refusal::TooLarge { size, limit: 500 } = refused.refusal() else {
-            panic!("{refused:?}");
+        let rejected = c.call(0, request.clone().with(room(500)));
+        let Rejection::TooLarge { size, limit: 500 } = rejected.rejection() else {
+            panic!("{rejected:?}");
         };
         assert_eq!(c.redis(0, "k", "STRLEN"), Reply::Int(1_000));
-        assert_matches!(c.call(0, request.with(room(size as u32))), Answer::Keys(_));
+        assert_matches!(
+            c.call(0, request.with(room(size as u32))),
+            Response::Keys(_)
+        );
     }
 }
 
@@ -182,17 +185,17 @@ fn a_request_is_refused_if_its_client_has_no_room_for_the_answer() {
 fn replies_that_wait_for_a_quorum_count_as_memory_of_their_request() {
     let limits = Limits {
         requests_bytes_max: 1_000_000,
-        ..calm()
+        ..no_maintenance()
     };
     let mut c = Cluster::for_redis_with(&["here"; 3], limits);
     let first = c.replicas("h")[0];
     let line = format!("HSET f {}", "x".repeat(10_000));
     c.redis(first, "h", &line);
     let write = run_all("h", &["HSET g 1", &format!("HMGET{}", " f".repeat(60))]);
-    let callers = [(); 3].map(|()| c.ask(first, write.clone()));
+    let callers = [(); 3].map(|()| c.submit(first, write.clone()));
     c.settle();
-    assert_eq!(c.refusal(callers[2]), Refusal::Overloaded);
-    assert_matches!(c.answer(callers[1]), Answer::Keys(_));
+    assert_eq!(c.rejection(callers[2]), Rejection::Overloaded);
+    assert_matches!(c.response(callers[1]), Response::Keys(_));
 }
 
 /// A script has seen the replies. A thousand copies of a large value once filled a node's memory.
@@ -215,38 +218,41 @@ fn other_clients_wait_between_the_read_and_the_write_of_a_reservation() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     c.redis(0, "n", "INCR");
     let read = c.call(0, get("n").with(reserving(7))).crdt();
-    let next_reservation = c.ask(2, get("n").with(reserving(8)));
+    let next_reservation = c.submit(2, get("n").with(reserving(8)));
     c.settle();
     // It does not wait for the next reservation, too. Such queues made writes time out.
-    let increment = c.ask(1, run("n", "INCR"));
+    let increment = c.submit(1, run("n", "INCR"));
     c.settle();
     assert_eq!(
-        (c.answer_to(increment), c.answer_to(next_reservation)),
+        (c.response_to(increment), c.response_to(next_reservation)),
         (None, None)
     );
     assert_eq!(c.redis(1, "other", "INCR"), Reply::Int(1));
-    assert_matches!(c.call(1, get("n")), Answer::Keys(_));
+    assert_matches!(c.call(1, get("n")), Response::Keys(_));
 
     let write = run("n", "INCRBY 10").having_seen(&read.context);
     let write = write.on_condition(Condition::Unchanged).with(reserving(7));
     assert_eq!(c.call(0, write), replies(&[Reply::ok()]));
-    assert_eq!(c.answer_to(increment), Some(&replies(&[Reply::Int(12)])));
-    assert_matches!(c.answer(next_reservation), Answer::Keys(_));
+    assert_eq!(c.response_to(increment), Some(&replies(&[Reply::Int(12)])));
+    assert_matches!(c.response(next_reservation), Response::Keys(_));
 }
 
 #[test]
 fn a_request_that_waits_for_a_reservation_is_validated_once() {
-    let mut limits = calm();
+    let mut limits = no_maintenance();
     limits.requests_max = 2;
     let mut c = Cluster::for_redis_with(&["here"; 3], limits);
     let [owner, ..] = c.primaries("n");
     c.redis(owner, "n", "INCR");
     c.call(owner, get("n").with(reserving(7)));
-    let waiting = [2, 3].map(|count| (c.ask(owner, run("n", "INCR")), count));
-    assert_eq!(c.refused_at_once(owner, get("other")), Refusal::Overloaded);
+    let waiting = [2, 3].map(|count| (c.submit(owner, run("n", "INCR")), count));
+    assert_eq!(
+        c.rejected_immediately(owner, get("other")),
+        Rejection::Overloaded
+    );
     c.run_for(300 * MS);
     for (caller, count) in waiting {
-        assert_eq!(c.answer_to(caller), Some(&replies(&[Reply::Int(count)])));
+        assert_eq!(c.response_to(caller), Some(&replies(&[Reply::Int(count)])));
     }
 }
 
@@ -255,12 +261,12 @@ fn a_draining_node_grants_no_further_reservation() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let [owner, other, _] = c.primaries("n");
     c.call(other, get("n").with(reserving(7)));
-    let waiting = [8, 9, 10].map(|number| c.ask(other, get("n").with(reserving(number))));
+    let waiting = [8, 9, 10].map(|number| c.submit(other, get("n").with(reserving(number))));
     c.settle();
     c.input(owner, quorate_node::Input::Drain);
     c.run_for(300 * MS);
     for caller in waiting {
-        assert_matches!(c.answer(caller), Answer::Keys(_));
+        assert_matches!(c.response(caller), Response::Keys(_));
     }
 }
 
@@ -269,12 +275,12 @@ fn a_reservation_ends_by_itself_and_the_condition_is_still_checked() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     c.redis(0, "n", "INCR");
     let read = c.call(0, get("n").with(reserving(7))).crdt();
-    let increment = c.ask(1, run("n", "INCR"));
+    let increment = c.submit(1, run("n", "INCR"));
     c.run_for(300 * MS);
-    assert_eq!(c.answer_to(increment), Some(&replies(&[Reply::Int(2)])));
+    assert_eq!(c.response_to(increment), Some(&replies(&[Reply::Int(2)])));
     let write = run("n", "INCR").having_seen(&read.context);
     let write = write.on_condition(Condition::Unchanged).with(reserving(7));
-    assert_matches!(c.refused(0, write), Refusal::ConditionFailed(_));
+    assert_matches!(c.rejected(0, write), Rejection::ConditionFailed(_));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Several regions: each continues without the others, and data stays in its allowed regions.
 
 use quorate_protocol::{
-    Answer, BucketAction, BucketKind, Condition, Quorum, Refusal, RegionReplicas, Request,
+    BucketAction, BucketKind, Condition, Quorum, RegionReplicas, Rejection, Request, Response,
 };
 use quorate_storage::Family;
 
@@ -22,24 +22,24 @@ fn no_hint_of_a_restricted_bucket_leaves_its_regions() {
     let mut c = Cluster::in_regions(&EU_AND_US);
     let restricted = properties(|p| p.regions = Some(vec!["eu".to_owned()]));
     let create = bucket(BUCKET, BucketAction::Create(restricted));
-    let create = c.ask(0, create);
+    let create = c.submit(0, create);
     c.run_a_while();
-    let created = c.answer(create);
-    assert_matches!(created, Answer::Bucket(_));
+    let created = c.response(create);
+    assert_matches!(created, Response::Bucket(_));
     let rows = |c: &Cluster, at| c.rows(at, Family::Records) + c.rows(at, Family::Hints);
     let is_empty_in_us = |c: &Cluster| (3..6).all(|at| rows(c, at) == 0);
 
     c.close_links(1);
     c.store(0, put(KEY, "v").with(w(2)));
     // There is no node in `eu` for the third copy.
-    let refused = c.refused(0, put(KEY, "v").with(w(3)));
-    assert_matches!(refused, Refusal::Unavailable { .. });
+    let rejected = c.rejected(0, put(KEY, "v").with(w(3)));
+    assert_matches!(rejected, Rejection::Unavailable { .. });
     assert!(is_empty_in_us(&c));
 
     c.close_links(0);
     c.close_links(2);
-    let refused = c.refused(3, put(KEY, "v").with(w(1)));
-    assert_matches!(refused, Refusal::Unavailable { .. });
+    let rejected = c.rejected(3, put(KEY, "v").with(w(1)));
+    assert_matches!(rejected, Rejection::Unavailable { .. });
     assert!(is_empty_in_us(&c));
 }
 
@@ -61,16 +61,16 @@ fn a_disconnected_region_serves_reads_and_writes() {
 /// own region are enough, and deletes and conditions need no other region either.
 #[test]
 fn a_restarted_node_in_a_disconnected_region_serves_requests() {
-    let mut c = Cluster::at_rest_in(&EU_AND_US, calm());
+    let mut c = Cluster::at_rest_in(&EU_AND_US, no_maintenance());
     cut_apart(&mut c);
     c.store(0, put(KEY, "v"));
 
     c.disconnect(0);
     c.restart(0, usize::MAX);
     c.disconnected.remove(&0);
-    let early = c.ask(0, get(KEY));
+    let early = c.submit(0, get(KEY));
     c.settle();
-    assert!(!matches!(c.answer_to(early), Some(Answer::Keys(_))));
+    assert!(!matches!(c.response_to(early), Some(Response::Keys(_))));
     for other in [1, 2] {
         c.link(0, other);
     }
@@ -80,23 +80,27 @@ fn a_restarted_node_in_a_disconnected_region_serves_requests() {
     assert_eq!(c.nodes[0].ready(), Ok(()));
     assert_eq!(c.read(0, get(KEY)), ["v"]);
     c.store(0, put(KEY, "w").on_condition(Condition::Present));
-    let deleted = c.ask(0, delete(KEY));
+    let deleted = c.submit(0, delete(KEY));
     c.settle();
-    assert!(c.read(1, get(KEY)).is_empty(), "{:?}", c.answer_to(deleted));
+    assert!(
+        c.read(1, get(KEY)).is_empty(),
+        "{:?}",
+        c.response_to(deleted)
+    );
 }
 
 #[test]
 fn a_bucket_can_be_created_while_another_region_is_unreachable() {
-    let mut c = Cluster::at_rest_in(&EU_AND_US, calm());
+    let mut c = Cluster::at_rest_in(&EU_AND_US, no_maintenance());
     cut_apart(&mut c);
 
     let limited = properties(|p| p.max_siblings = Some(3));
     let created = c.call(0, bucket("plain", BucketAction::Create(limited)));
-    assert_matches!(created, Answer::Bucket(_));
+    assert_matches!(created, Response::Bucket(_));
     // Clients in the other region may use this name for plain values meanwhile.
     let of_sets = with_kind(BucketKind::Set);
-    let refused = c.refused(0, bucket("sets", BucketAction::Create(of_sets)));
-    assert_matches!(refused, Refusal::Unavailable { .. });
+    let rejected = c.rejected(0, bucket("sets", BucketAction::Create(of_sets)));
+    assert_matches!(rejected, Rejection::Unavailable { .. });
     assert_eq!(
         c.nodes[3].inspect().buckets().len(),
         1,
@@ -120,45 +124,45 @@ fn with_each_quorum() -> (Cluster, Request) {
     (c, put(KEY, "v").with(each))
 }
 
-fn us_has(answered: u32) -> Vec<RegionReplicas> {
+fn us_has(responded: u32) -> Vec<RegionReplicas> {
     vec![RegionReplicas {
         region: "us".to_owned(),
         replicas: 3,
-        answered,
+        responded,
     }]
 }
 
 #[test]
-fn a_refusal_names_the_region_whose_replicas_are_missing() {
+fn a_rejection_names_the_region_whose_replicas_are_missing() {
     let (mut c, write) = with_each_quorum();
     for us in 3..6 {
         c.close_links(us);
     }
-    let refused = c.ask(0, write);
-    let refused = c.refusal(refused);
-    let expected = Refusal::Unavailable {
+    let rejected = c.submit(0, write);
+    let rejected = c.rejection(rejected);
+    let expected = Rejection::Unavailable {
         needed: 2,
-        answered: 0,
+        responded: 0,
         regions: us_has(0),
     };
-    assert_eq!(refused, expected);
+    assert_eq!(rejected, expected);
     let words = "2 replicas required, 0 reachable (region us has 0 of 3);";
-    assert!(refused.to_string().starts_with(words), "{refused}");
+    assert!(rejected.to_string().starts_with(words), "{rejected}");
 
     // There is no majority of all replicas, because the region `us` is missing.
-    let refused = c.ask(0, get(KEY).with(r(Quorum::Majority)));
-    let expected = Refusal::Unavailable {
+    let rejected = c.submit(0, get(KEY).with(r(Quorum::Majority)));
+    let expected = Rejection::Unavailable {
         needed: 4,
-        answered: 3,
+        responded: 3,
         regions: us_has(0),
     };
-    assert_eq!(c.refusal(refused), expected);
+    assert_eq!(c.rejection(rejected), expected);
 }
 
 #[test]
-fn an_unknown_outcome_names_the_region_that_did_not_answer() {
+fn an_unknown_outcome_names_the_region_that_did_not_respond() {
     let (mut c, write) = with_each_quorum();
-    let write = c.ask(0, write);
+    let write = c.submit(0, write);
     // The first node in `us` passes the write on to the others.
     c.deliver(0, 3);
     for us in 4..6 {
@@ -168,15 +172,15 @@ fn an_unknown_outcome_names_the_region_that_did_not_answer() {
     c.run_a_while();
     let timeout = c.timeout(write);
     assert!(timeout.timed_out && timeout.may_have_written, "{timeout:?}");
-    assert_eq!((timeout.needed, timeout.answered), (2, 1));
+    assert_eq!((timeout.needed, timeout.responded), (2, 1));
     assert_eq!(timeout.regions, us_has(1));
 }
 
 #[test]
 fn a_write_that_fails_early_does_not_name_a_healthy_region() {
     let (mut c, write) = with_each_quorum();
-    let write = c.ask(0, write);
-    // The replicas in `eu` have not answered when those in `us` are lost.
+    let write = c.submit(0, write);
+    // The replicas in `eu` have not responded when those in `us` are lost.
     for us in 3..6 {
         c.unlink(0, us);
     }

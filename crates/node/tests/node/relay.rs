@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_node::{Caller, Limits};
-use quorate_protocol::{Message, Quorum, Refusal, ReplicaReply, RequestId};
+use quorate_protocol::{Message, Quorum, Rejection, ReplicaReply, RequestId};
 use quorate_ring::NodeId;
 
 use crate::harness::*;
@@ -42,8 +42,8 @@ fn a_local_write_sends_one_message_to_each_other_region() {
     for at in 0..3 {
         // A node measures the latency with one write at a time. All replicas acknowledge that
         // write.
-        let timed = c.ask(at, put("timed", "v"));
-        let stored = c.ask(at, put(KEY, &at.to_string()));
+        let timed = c.submit(at, put("timed", "v"));
+        let stored = c.submit(at, put(KEY, &at.to_string()));
         let far = settle(&mut c);
         for caller in [timed, stored] {
             assert!(c.is_written(caller));
@@ -64,7 +64,7 @@ fn a_local_write_sends_one_message_to_each_other_region() {
 fn every_replica_acknowledges_a_write_to_all_regions() {
     let mut c = Cluster::in_regions(&REGIONS);
     for options in [w(Quorum::Each), w(9)] {
-        let stored = c.ask(0, put(KEY, "v").with(options));
+        let stored = c.submit(0, put(KEY, "v").with(options));
         let far = settle(&mut c);
         assert!(c.is_written(stored));
         let merges = far.iter().filter(|e| is_merge(e));
@@ -78,7 +78,7 @@ fn every_replica_acknowledges_a_write_to_all_regions() {
 /// the other replicas there.
 fn sent() -> (Cluster, Caller, usize, Vec<usize>) {
     let mut c = Cluster::in_regions(&REGIONS);
-    let caller = c.ask(0, put(KEY, "v").with(w(Quorum::Each)));
+    let caller = c.submit(0, put(KEY, "v").with(w(Quorum::Each)));
     let relayed = c.wire.iter().find(|e| REGIONS[e.to] == "us");
     let relay = relayed.expect("the write was sent there").to;
     let others = (3..6).filter(|at| *at != relay).collect();
@@ -129,7 +129,7 @@ fn the_coordinator_sends_the_write_itself_if_the_relay_hangs() {
     let (mut c, caller, relay, others) = sent();
     let is_stuck = |e: &Envelope| e.to == relay;
     c.settle_without(is_stuck);
-    assert!(c.answer_to(caller).is_none());
+    assert!(c.response_to(caller).is_none());
     c.pass(150 * MS);
 
     for other in others {
@@ -140,7 +140,7 @@ fn the_coordinator_sends_the_write_itself_if_the_relay_hangs() {
 }
 
 #[test]
-fn replicas_that_have_answered_are_not_sent_the_write_again() {
+fn replicas_that_have_responded_are_not_sent_the_write_again() {
     let (mut c, _, relay, others) = sent();
     c.deliver(0, relay);
     c.deliver(relay, others[0]);
@@ -162,10 +162,10 @@ fn the_relay_reports_replicas_that_it_cannot_reach() {
     assert!(all_have(&c));
 }
 
-/// A replica checks a relayed merge against the layout version of the coordinator, and answers the
-/// coordinator.
+/// A replica checks a relayed merge against the layout version of the coordinator, and responds to
+/// the coordinator.
 #[test]
-fn a_relayed_merge_is_answered_to_its_coordinator() {
+fn a_relayed_merge_is_served_to_its_coordinator() {
     let mut c = Cluster::in_regions(&REGIONS);
     let record = record_with(&[(foreign(1), "v")], &[]);
     let mut message = c.merge_as(7, KEY, &record, |merge| {
@@ -176,15 +176,15 @@ fn a_relayed_merge_is_answered_to_its_coordinator() {
         header.layout_version = 0;
     }
     c.inject(3, 4, message);
-    let [refused] = &c.wire[..] else {
-        panic!("one answer is expected: {:?}", c.wire);
+    let [rejected] = &c.wire[..] else {
+        panic!("one response is expected: {:?}", c.wire);
     };
-    assert_eq!((refused.from, refused.to), (4, 0));
+    assert_eq!((rejected.from, rejected.to), (4, 0));
     assert_matches!(
-        &refused.message,
+        &rejected.message,
         Message::Reply(
             RequestId(7),
-            ReplicaReply::Refused(Refusal::WrongLayout { .. })
+            ReplicaReply::Rejected(Rejection::WrongLayout { .. })
         )
     );
 }
@@ -197,7 +197,7 @@ fn an_exchange_delivers_a_write_that_a_lost_relay_dropped() {
     c.settle();
     c.pass(SECOND);
     c.settle();
-    let caller = c.ask(0, put(KEY, "v").keeping_all());
+    let caller = c.submit(0, put(KEY, "v").keeping_all());
     let is_copy = |e: &Envelope| is_merge(e) && REGIONS[e.to] == "us";
     let relay = c.wire.iter().find(|e| is_copy(e)).expect("it was sent").to;
     c.wire.retain(|e| !is_copy(e));

@@ -1,7 +1,7 @@
-//! Reservations in buckets of registers. `redis` has those of scripts.
+//! Reservations in multi-value buckets. `redis` has those of scripts.
 
 use quorate_node::{HostStats, PeerLink};
-use quorate_protocol::{Condition, Refusal, Request};
+use quorate_protocol::{Condition, Rejection, Request};
 use quorate_ring::NodeId;
 
 use crate::harness::*;
@@ -30,22 +30,22 @@ fn a_reservation_lasts_for_the_round_trip_to_another_region() {
     };
     c.report(0, host_stats);
     c.call(1, get("k").with(reserving(7)));
-    let near = c.ask(0, create("near"));
+    let near = c.submit(0, create("near"));
     c.run_for(600 * MS);
-    assert_eq!(c.answer_to(near), None);
+    assert_eq!(c.response_to(near), None);
     c.store(1, create("far").with(reserving(7)));
-    assert_matches!(c.refusal(near), Refusal::ConditionFailed(_));
+    assert_matches!(c.rejection(near), Rejection::ConditionFailed(_));
 }
 
 #[test]
 fn a_write_whose_condition_fails_ends_the_reservation() {
     let mut c = in_use(&["here"; 3]);
     c.call(0, get("k").with(reserving(7)));
-    let waiting = c.ask(1, create("v"));
+    let waiting = c.submit(1, create("v"));
     c.settle();
-    assert_eq!(c.answer_to(waiting), None);
+    assert_eq!(c.response_to(waiting), None);
     let never = put("k", "").on_condition(Condition::Dots(vec!["none".to_owned()]));
-    let refusal = c.refused(0, never.with(reserving(7)));
-    assert_matches!(refusal, Refusal::ConditionFailed(_));
+    let rejection = c.rejected(0, never.with(reserving(7)));
+    assert_matches!(rejection, Rejection::ConditionFailed(_));
     assert!(c.is_written(waiting));
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quorate_crdt::SIBLINGS_SHOWN_MAX;
 use quorate_protocol::{
-    Action, BucketKind, Lifetime, NewValue, PUT_VALUES_MAX, Refusal, Request, Value,
+    Action, BucketKind, Lifetime, NewValue, PUT_VALUES_MAX, Rejection, Request, Value,
 };
 
 use crate::harness::*;
@@ -32,10 +32,10 @@ fn a_restore_may_exceed_the_sibling_limit() {
         assert_eq!(c.record(at, KEY), c.record(0, KEY), "on node {at}");
     }
 
-    // A put that would add another sibling is still rejected. The context of the answer covers all
-    // restored values.
-    let refused = c.refused(0, put(KEY, "e").keeping_all());
-    assert_matches!(refused, Refusal::TooManySiblings { .. });
+    // A put that would add another sibling is still rejected. The context of the response covers
+    // all restored values.
+    let rejected = c.rejected(0, put(KEY, "e").keeping_all());
+    assert_matches!(rejected, Rejection::TooManySiblings { .. });
     c.store(2, put(KEY, "one").having_seen(&own).with(w(3)));
     assert_eq!(c.read_all(KEY), ["one"]);
 }
@@ -53,7 +53,7 @@ fn a_write_between_read_and_restore_becomes_a_sibling() {
 #[test]
 fn a_primary_lost_during_a_restore_gets_all_values_later() {
     let (mut c, p, f) = with_roles(Cluster::of(4));
-    c.ask(p[0], restore(&["a", "b"]));
+    c.submit(p[0], restore(&["a", "b"]));
     // The primary goes down before the change arrives. So the coordinator builds the change again
     // for the fallback.
     c.close_links(p[2]);
@@ -67,13 +67,16 @@ fn a_primary_lost_during_a_restore_gets_all_values_later() {
 }
 
 #[test]
-fn invalid_restores_are_refused_and_change_nothing() {
-    assert_eq!(PUT_VALUES_MAX, SIBLINGS_SHOWN_MAX, "what one answer shows");
+fn invalid_restores_are_rejected_and_change_nothing() {
+    assert_eq!(
+        PUT_VALUES_MAX, SIBLINGS_SHOWN_MAX,
+        "what one response shows"
+    );
     let mut c = Cluster::limited(3, |l| l.max_siblings = 64);
     c.set_clock(0, 0);
     c.store(0, put(KEY, "old"));
     let ended = lasting(restore(&["a", "b"]), Lifetime::Until(1));
-    for (request, is_refused) in [
+    for (request, is_rejected) in [
         (restore(&[]), "must be 1 to 1024"),
         (restore(&[""; PUT_VALUES_MAX + 1]), "must be 1 to 1024"),
         (ended, "has already expired"),
@@ -82,22 +85,22 @@ fn invalid_restores_are_refused_and_change_nothing() {
             "malformed",
         ),
     ] {
-        assert_says(&c.refused(0, request), is_refused);
+        assert_says(&c.rejected(0, request), is_rejected);
     }
     let large = "x".repeat(5 << 20);
     let large = large.as_str();
-    let refused = c.refused(0, restore(&[large; 7]));
-    assert_matches!(refused, Refusal::SiblingsTooLarge { .. });
+    let rejected = c.rejected(0, restore(&[large; 7]));
+    assert_matches!(rejected, Rejection::SiblingsTooLarge { .. });
     assert_eq!(c.read_all(KEY), ["old"]);
 }
 
 #[test]
 fn an_lww_key_accepts_only_one_restored_value() {
     let mut c = Cluster::of_kind(3, BucketKind::Lww);
-    let two = c.ask(0, restore(&["a", "b"]));
-    let one = c.ask(0, restore(&["a"]));
+    let two = c.submit(0, restore(&["a", "b"]));
+    let one = c.submit(0, restore(&["a"]));
     c.settle();
-    assert_says(&c.refusal(two), "lww key");
+    assert_says(&c.rejection(two), "lww key");
     assert!(c.is_written(one));
     assert_eq!(c.read_all(KEY), ["a"]);
 }

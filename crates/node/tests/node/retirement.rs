@@ -2,8 +2,8 @@
 //! nothing.
 
 use quorate_protocol::{
-    Answer, ApplyLayout, BucketAction, BucketKind, ChangeBlocker, Lifetime, List, Message,
-    PropertyChanges, Quorum, ReplicaRequest, Request,
+    ApplyLayoutRequest, BucketAction, BucketKind, ChangeBlocker, Lifetime, ListRequest, Message,
+    PropertyChanges, Quorum, ReplicaRequest, Request, Response,
 };
 use quorate_report::{LayoutProgress, LayoutStage, Overview, WarningCode};
 
@@ -16,7 +16,7 @@ const US: [usize; 3] = [3, 4, 5];
 const SPARE: usize = 6;
 
 fn cluster() -> Cluster {
-    let mut c = Cluster::with_spares(&REGIONS, 6, calm()).comparing_tables();
+    let mut c = Cluster::with_spares(&REGIONS, 6, no_maintenance()).comparing_tables();
     c.set_clocks(0);
     c.rested()
 }
@@ -24,7 +24,7 @@ fn cluster() -> Cluster {
 /// A request for a layout with these nodes, each in its region.
 fn members(version: u64, nodes: impl IntoIterator<Item = usize>, dead: &[usize]) -> Request {
     let nodes = nodes.into_iter().map(|i| node_spec(i, REGIONS[i]));
-    Request::Apply(Box::new(ApplyLayout {
+    Request::Apply(Box::new(ApplyLayoutRequest {
         nodes: nodes.collect(),
         ..layout(version, [], dead)
     }))
@@ -66,7 +66,7 @@ fn warnings(c: &mut Cluster) -> String {
 #[track_caller]
 fn assert_stalls(c: &mut Cluster) {
     c.run_for(20 * SECOND);
-    let Answer::Layouts(known) = c.call(0, Request::Layouts) else {
+    let Response::Layouts(known) = c.call(0, Request::Layouts) else {
         panic!("no layouts");
     };
     let status = c.call_and_wait(0, Request::Status).status();
@@ -86,12 +86,12 @@ fn assert_stalls(c: &mut Cluster) {
 /// The retirement passes its check. The bucket is created and written before the vote.
 fn stalled() -> Cluster {
     let mut c = cluster();
-    let retirement = c.ask(0, members(2, EU, &[]));
+    let retirement = c.submit(0, members(2, EU, &[]));
     let vote = c.hold(is_about_layouts);
     c.call_and_wait(1, create_in_us()).bucket();
     c.store(3, put(KEY, "v"));
     c.wire.extend(vote);
-    assert_eq!(c.wait_for(retirement), Answer::Applied(2));
+    assert_eq!(c.wait_for(retirement), Response::Applied(2));
     assert_stalls(&mut c);
     c
 }
@@ -120,7 +120,7 @@ fn a_retirement_stalls_for_a_bucket_that_was_created_during_its_vote() {
     assert_eq!(c.read(0, get(KEY)), ["v"]);
     assert_eq!(c.page(0, list("", 10)).keys, [KEY]);
     for at in [0, 3] {
-        assert_says(&c.refused(at, put(KEY, "w")), "is read-only");
+        assert_says(&c.rejected(at, put(KEY, "w")), "is read-only");
     }
     c.store(3, put(KEY, "v").in_bucket("other"));
 
@@ -131,7 +131,7 @@ fn a_retirement_stalls_for_a_bucket_that_was_created_during_its_vote() {
 #[test]
 fn a_stalled_retirement_ends_with_a_layout_that_keeps_the_region() {
     let mut c = stalled();
-    assert_says(&c.refused(0, members(3, [0, 1], &[])), "'b'");
+    assert_says(&c.rejected(0, members(3, [0, 1], &[])), "'b'");
     let kept = [0, 1, 2, SPARE];
     c.apply(0, members(3, kept, &[]));
     assert_finishes(&mut c, &kept, 3);
@@ -160,22 +160,22 @@ fn the_last_possible_change_stalls_and_is_replaced() {
     for version in 2..5 {
         c.apply(0, members(version, 0..6, &[]));
     }
-    let retirement = c.ask(0, members(5, EU, &[]));
+    let retirement = c.submit(0, members(5, EU, &[]));
     let vote = c.hold(is_about_layouts);
     c.call_and_wait(1, create_in_us()).bucket();
     c.wire.extend(vote);
     c.settle();
-    assert_eq!(c.answer(retirement), &Answer::Applied(5));
+    assert_eq!(c.response(retirement), &Response::Applied(5));
     c.apply(0, members(6, 0..6, &[]));
     assert_finishes(&mut c, &EU, 6);
 }
 
 #[test]
-fn a_creation_after_a_retirement_is_refused() {
+fn a_creation_after_a_retirement_is_rejected() {
     let mut c = cluster();
     c.apply(0, members(2, EU, &[]));
     for at in [1, 3] {
-        assert_says(&c.refused(at, create_in_us()), "unknown region 'us'");
+        assert_says(&c.rejected(at, create_in_us()), "unknown region 'us'");
     }
     assert_finishes(&mut c, &EU, 2);
 }
@@ -184,7 +184,7 @@ fn a_creation_after_a_retirement_is_refused() {
 #[test]
 fn a_creation_that_meets_a_retirement_is_not_acknowledged() {
     let mut c = cluster();
-    let creation = c.ask(1, create_in_us());
+    let creation = c.submit(1, create_in_us());
     c.run_without(100 * MS, is_proposal);
     let proposals = c.hold(is_proposal);
     c.apply(0, members(2, EU, &[]));
@@ -197,7 +197,7 @@ fn a_creation_that_meets_a_retirement_is_not_acknowledged() {
 #[test]
 fn a_retirement_stalls_for_a_creation_that_only_one_leaving_node_knows() {
     let mut c = cluster();
-    c.ask(3, create_in_us());
+    c.submit(3, create_in_us());
     c.run_without(100 * MS, is_proposal);
     assert!(!c.hold(is_proposal).is_empty());
     c.disconnect(3);
@@ -213,7 +213,7 @@ fn a_retirement_stalls_for_a_creation_that_only_one_leaving_node_knows() {
 #[test]
 fn a_creation_that_spreads_after_the_retirement_is_named() {
     let mut c = cluster();
-    c.ask(SPARE, create_in_us());
+    c.submit(SPARE, create_in_us());
     c.run_without(100 * MS, is_proposal);
     assert!(!c.hold(is_proposal).is_empty());
     c.disconnect(SPARE);
@@ -225,9 +225,9 @@ fn a_creation_that_spreads_after_the_retirement_is_named() {
 }
 
 #[test]
-fn all_requests_of_a_bucket_without_replicas_are_refused() {
+fn all_requests_of_a_bucket_without_replicas_are_rejected() {
     let ttl = properties(|p| p.ttl = Some(Lifetime::Ms(60_000)));
-    let of_registers = vec![
+    let multi_value_writes = vec![
         get(KEY),
         get(KEY).with(r(1)),
         get(KEY).with(r(Quorum::Each)),
@@ -235,7 +235,7 @@ fn all_requests_of_a_bucket_without_replicas_are_refused() {
         put(KEY, "v").with(w(1)),
         delete(KEY),
         Request::List(list("", 10)),
-        Request::List(List {
+        Request::List(ListRequest {
             values: true,
             options: r(Quorum::Each),
             ..list("", 10)
@@ -249,7 +249,7 @@ fn all_requests_of_a_bucket_without_replicas_are_refused() {
         bucket(BUCKET, BucketAction::Clear),
     ];
     for (kind, requests) in [
-        (BucketKind::Register, of_registers),
+        (BucketKind::MultiValue, multi_value_writes),
         (BucketKind::Counter, vec![increment(1)]),
         (BucketKind::Redis, of_redis),
     ] {
@@ -257,9 +257,9 @@ fn all_requests_of_a_bucket_without_replicas_are_refused() {
         // While the layout with the dead nodes is live, and afterwards.
         for _ in 0..2 {
             for request in &requests {
-                let refusal = c.refused(1, request.clone());
-                assert_says(&refusal, "bucket 'b' has no replicas");
-                assert!(!refusal.may_succeed_elsewhere());
+                let rejection = c.rejected(1, request.clone());
+                assert_says(&rejection, "bucket 'b' has no replicas");
+                assert!(!rejection.may_succeed_elsewhere());
             }
             assert_says(&warnings(&mut c), "[bucket_without_replicas]: Bucket 'b'");
             assert_finishes(&mut c, &EU, 2);
@@ -269,7 +269,7 @@ fn all_requests_of_a_bucket_without_replicas_are_refused() {
 
 #[test]
 fn a_bucket_without_replicas_blocks_no_change_and_can_be_dropped() {
-    let mut c = without_replicas(BucketKind::Register);
+    let mut c = without_replicas(BucketKind::MultiValue);
     assert_finishes(&mut c, &EU, 2);
     c.apply(0, members(3, [0, 1], &[]));
     assert_finishes(&mut c, &EU, 3);
@@ -282,7 +282,7 @@ fn a_bucket_without_replicas_blocks_no_change_and_can_be_dropped() {
 
 #[test]
 fn a_bucket_without_replicas_begins_empty_when_its_region_returns() {
-    let mut c = without_replicas(BucketKind::Register);
+    let mut c = without_replicas(BucketKind::MultiValue);
     assert_finishes(&mut c, &EU, 2);
     let nodes = [0, 1, 2, SPARE];
     c.apply(0, members(3, nodes, &[]));
@@ -298,11 +298,11 @@ fn only_a_restore_creates_a_bucket_with_a_missing_region() {
     let mut c = cluster();
     let (partly, wholly) = (in_regions(&["ap", "eu"]), in_regions(&["ap"]));
     for action in [BucketAction::Create, BucketAction::Set] {
-        let refusal = c.refused(0, bucket(BUCKET, action(partly.clone())));
-        assert_says(&refusal, "unknown region 'ap'");
+        let rejection = c.rejected(0, bucket(BUCKET, action(partly.clone())));
+        assert_says(&rejection, "unknown region 'ap'");
     }
-    let refusal = c.refused(0, bucket(BUCKET, BucketAction::Restore(wholly)));
-    assert_says(&refusal, "is restricted to ap");
+    let rejection = c.rejected(0, bucket(BUCKET, BucketAction::Restore(wholly)));
+    assert_says(&rejection, "is restricted to ap");
 
     let restored = c.manage(0, BucketAction::Restore(partly.clone()));
     assert_eq!(restored.regions, partly.regions);
@@ -335,7 +335,7 @@ fn a_bucket_keeps_its_regions_while_one_of_them_retires_and_returns() {
     };
     update(&mut c);
     let more = BucketAction::Update(properties(|p| p.w = Some(Quorum::Count(5))));
-    assert_says(&c.refused(0, bucket(BUCKET, more)), "w=5");
+    assert_says(&c.rejected(0, bucket(BUCKET, more)), "w=5");
 
     // The region returns with fewer nodes than copies, one of which had the old value.
     let nodes = [0, 1, 2, 3, SPARE];

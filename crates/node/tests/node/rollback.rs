@@ -1,7 +1,7 @@
 //! Disks that have lost state: rolled back to an old copy, with a missing record, or with a corrupt
 //! one. A replica never reports lost data as absent, and recovers it from the others.
 
-use quorate_protocol::{Answer, DotStatus, Header, Lifetime};
+use quorate_protocol::{DotStatus, Header, Lifetime, Response};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -13,7 +13,7 @@ fn await_commit_reports(c: &mut Cluster) {
 
 #[test]
 fn a_rolled_back_replica_answers_no_reads_until_recovered() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put("early", "v").with(w(3)));
     let copy = c.disks[2].copy();
     // The write reaches n1 and n2. n0 is down.
@@ -28,24 +28,24 @@ fn a_rolled_back_replica_answers_no_reads_until_recovered() {
 
     let early = c.call(2, get("early").with(r(1)));
     assert_eq!(early.values(), ["v"], "a read with r=1 is answered");
-    let strict = c.ask_within(2, 1_000, get("early").with(r(2)));
+    let strict = c.submit_within(2, 1_000, get("early").with(r(2)));
     c.run_for(SECOND);
     assert!(
-        !matches!(c.answer_to(strict), Some(Answer::Keys(_))),
+        !matches!(c.response_to(strict), Some(Response::Keys(_))),
         "no other node has confirmed its state yet"
     );
 
     // n0 reports the lost commits. But n2 cannot recover the value from n0, which never had it.
     c.reconnect(2);
     c.run_for(2 * SECOND);
-    assert_eq!(c.counted(2, "LossFound"), 1);
+    assert_eq!(c.counted(2, "LossDetected"), 1);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 8);
     assert!(c.has_nothing(2, KEY));
     for at in [0, 2] {
-        let read = c.ask_within(at, 1_000, get(KEY).with(r(2)));
+        let read = c.submit_within(at, 1_000, get(KEY).with(r(2)));
         c.run_for(SECOND);
         assert_ne!(
-            c.answer_to(read),
+            c.response_to(read),
             Some(&absent()),
             "n{at} misses an acknowledged value"
         );
@@ -64,7 +64,7 @@ fn a_rolled_back_replica_answers_no_reads_until_recovered() {
     await_commit_reports(&mut c);
     c.reboot(2);
     c.run_for(2 * SECOND);
-    assert_eq!(c.counted(2, "LossFound"), 1);
+    assert_eq!(c.counted(2, "LossDetected"), 1);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
 }
 
@@ -81,7 +81,7 @@ fn a_new_expiry_shows_no_deleted_value_of_a_rolled_back_coordinator() {
     c.roll_back(2, copy);
     c.reconnect(2);
     c.run_without(2 * SECOND, is_exchange);
-    c.pass_on_clocks(SECOND / 100);
+    c.advance_clocks(SECOND / 100);
     c.settle_without(is_exchange);
     assert_eq!(c.live(2, KEY), ["deleted"]);
 
@@ -89,7 +89,7 @@ fn a_new_expiry_shows_no_deleted_value_of_a_rolled_back_coordinator() {
         forwarded: true,
         ..Header::default()
     };
-    let caller = c.ask_as(
+    let caller = c.submit_as(
         2,
         forwarded,
         expire(Lifetime::Ms(ms(HOUR))).with(r(2).return_body()),
@@ -101,7 +101,7 @@ fn a_new_expiry_shows_no_deleted_value_of_a_rolled_back_coordinator() {
 /// n2 was rolled back to before a write, and is not connected to any other node yet. n1 is cut off,
 /// too.
 fn with_a_rolled_back_node() -> Cluster {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let copy = c.disks[2].copy();
     c.store(1, put(KEY, "v").with(w(3)));
     await_commit_reports(&mut c);
@@ -110,26 +110,27 @@ fn with_a_rolled_back_node() -> Cluster {
     c
 }
 
-/// Until n2 has compared itself with n1, it must not answer reads that could miss its lost write.
+/// Until n2 has compared itself with n1, it must not respond to reads that could miss its lost
+/// write.
 #[test]
 fn recovery_continues_after_a_restart() {
     let mut c = with_a_rolled_back_node();
     c.reconnect(2);
     // No exchange has taken place yet.
     c.run_without(2 * SECOND, is_exchange);
-    let is_refused = |c: &mut Cluster| {
-        let read = c.ask(0, get(KEY));
+    let is_rejected = |c: &mut Cluster| {
+        let read = c.submit(0, get(KEY));
         c.run_without(SECOND, is_exchange);
-        c.answer(read).nothing_happened()
+        c.response(read).nothing_happened()
     };
-    assert!(is_refused(&mut c));
+    assert!(is_rejected(&mut c));
     c.reboot(2);
     c.run_for(2 * SECOND);
-    assert!(is_refused(&mut c));
+    assert!(is_rejected(&mut c));
     c.reconnect(1);
     c.run_for(3 * SECOND);
     assert_eq!(c.read(2, get(KEY).with(r(3))), ["v"]);
-    assert_eq!(c.counted(2, "LossFound"), 1);
+    assert_eq!(c.counted(2, "LossDetected"), 1);
 }
 
 /// The disk fails, and then the node finds its loss. A failed disk may keep what the node commits
@@ -141,14 +142,14 @@ fn a_loss_that_is_found_after_a_disk_failure_is_not_forgotten() {
     c.call(2, put("other", "v").with(w(1)));
     c.reconnect(2);
     c.settle();
-    assert_eq!(c.counted(2, "LossFound"), 1);
+    assert_eq!(c.counted(2, "LossDetected"), 1);
     c.restart(2, usize::MAX);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 8);
 }
 
 #[test]
 fn a_rolled_back_node_generates_no_dot_twice() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(2, put(KEY, "a").with(w(3)));
     let copy = c.disks[2].copy();
     c.store(2, put(KEY, "b").keeping_all().with(w(3)));
@@ -178,7 +179,7 @@ fn a_rollback_does_not_restore_deleted_values() {
     assert_eq!(c.live(2, KEY), ["v"]);
     c.reconnect(2);
     c.run_for(3 * SECOND);
-    assert_eq!(c.counted(2, "LossFound"), 1);
+    assert_eq!(c.counted(2, "LossDetected"), 1);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
     assert!((0..3).all(|at| c.live(at, KEY).is_empty()));
     c.assert_live(0..3, "other", &["v"]);
@@ -199,16 +200,16 @@ fn recovery_waits_for_missing_value_checks() {
     c.roll_back(2, copy);
     c.reconnect(2);
     c.run_without(3 * SECOND, has_dot_statuses);
-    assert_eq!(c.counted(2, "LossFound"), 1);
+    assert_eq!(c.counted(2, "LossDetected"), 1);
     assert_eq!(c.live(2, KEY), ["v"]);
     assert_eq!(
         c.nodes[2].inspect().incomplete_vnodes(),
         1,
         "the others have nothing of this kind"
     );
-    let read = c.ask(2, get(KEY).with(r(2)));
+    let read = c.submit(2, get(KEY).with(r(2)));
     c.settle_without(has_dot_statuses);
-    assert_eq!(c.answer_to(read), Some(&absent()));
+    assert_eq!(c.response_to(read), Some(&absent()));
     c.run_for(3 * SECOND);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
     assert!(c.live(2, KEY).is_empty());
@@ -241,7 +242,7 @@ fn a_missing_value_check_is_repeated_if_its_removal_fails() {
 
 #[test]
 fn a_lost_record_is_restored() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put(KEY, "v").with(w(3)));
     let dot = c.first_dot(0, KEY);
     c.disconnect(2);
@@ -253,7 +254,7 @@ fn a_lost_record_is_restored() {
     c.run_for(2 * SECOND);
     assert_eq!(c.live(2, KEY), ["v"]);
     assert_eq!(c.counted(2, "ValueRestored"), 1);
-    assert_eq!(c.counted(2, "LossFound"), 0, "its commits are all there");
+    assert_eq!(c.counted(2, "LossDetected"), 0, "its commits are all there");
 }
 
 /// One replica has lost a value without noticing. Another one still holds it, but was rolled back
@@ -262,7 +263,7 @@ fn a_lost_record_is_restored() {
 /// the last copy was deleted.
 #[test]
 fn a_value_that_one_replica_never_saw_is_not_deleted() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.disconnect(2);
     c.store(0, put(KEY, "v").with(w(2)));
     let copy = c.disks[1].copy();
@@ -275,7 +276,7 @@ fn a_value_that_one_replica_never_saw_is_not_deleted() {
     c.reconnect(2);
     // n2 must not receive the value before the other two have finished.
     c.run_without(2 * SECOND, |e| is_exchange(e) && e.involves(2));
-    assert_eq!(c.counted(1, "LossFound"), 1);
+    assert_eq!(c.counted(1, "LossDetected"), 1);
     assert_eq!(c.live(1, KEY), ["v"]);
     c.run_for(3 * SECOND);
     c.assert_live(0..3, KEY, &["v"]);
@@ -285,7 +286,7 @@ fn a_value_that_one_replica_never_saw_is_not_deleted() {
 /// replica holds it, but it was not deleted.
 #[test]
 fn a_value_that_is_still_being_replicated_is_not_deleted() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let record = record_with(&[(foreign(1), "v")], &[]);
     c.disconnect(1);
     c.disconnect(2);
@@ -320,11 +321,11 @@ fn a_delete_during_a_restore_wins() {
     let dot_statuses = |e: &Envelope| e.to == 2 && has_dot_statuses(e);
     c.run_without(2 * SECOND, dot_statuses);
     assert_eq!(c.in_flight(dot_statuses), 2);
-    // The tombstone is purged before the answers of the check arrive. So n2 must remember that it
+    // The tombstone is purged before the responses of the check arrive. So n2 must remember that it
     // has seen a delete since the check started.
-    let deleted = c.ask(0, delete(KEY).with(w(3)));
+    let deleted = c.submit(0, delete(KEY).with(w(3)));
     c.run_without(2 * SECOND, dot_statuses);
-    assert_eq!(c.answer_to(deleted), Some(&changed()));
+    assert_eq!(c.response_to(deleted), Some(&changed()));
     assert!(c.is_gone(KEY));
     assert_eq!(c.in_flight(dot_statuses), 2);
     c.run_for(SECOND);
@@ -335,21 +336,21 @@ fn a_delete_during_a_restore_wins() {
 /// The checksum of a record is wrong when the record is read.
 #[test]
 fn a_corrupt_record_is_not_returned_and_is_repaired() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put(KEY, "v").with(w(3)));
     c.corrupt(2, Family::Records, KEY);
     c.disconnect(0);
     c.disconnect(1);
-    let alone = c.ask_within(2, 500, get(KEY).with(r(1)));
+    let alone = c.submit_within(2, 500, get(KEY).with(r(1)));
     c.run_for(SECOND);
-    let answer = c.answer_to(alone);
-    assert!(!matches!(answer, Some(Answer::Keys(_))), "{answer:?}");
+    let response = c.response_to(alone);
+    assert!(!matches!(response, Some(Response::Keys(_))), "{response:?}");
     // A restart does not forget the corruption, and neither do later writes to the key.
     c.restart(2, usize::MAX);
-    let alone = c.ask_within(2, 500, get(KEY).with(r(1)));
+    let alone = c.submit_within(2, 500, get(KEY).with(r(1)));
     c.run_for(SECOND);
-    let answer = c.answer_to(alone);
-    assert!(!matches!(answer, Some(Answer::Keys(_))), "{answer:?}");
+    let response = c.response_to(alone);
+    assert!(!matches!(response, Some(Response::Keys(_))), "{response:?}");
     c.reconnect(0);
     c.reconnect(1);
     c.run_for(3 * SECOND);
@@ -364,17 +365,17 @@ fn a_corrupt_record_is_not_returned_and_is_repaired() {
 /// seed 4665496, in which the repaired record was never deleted.
 #[test]
 fn a_repaired_record_of_a_dropped_bucket_is_deleted() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put(KEY, "v").with(w(3)));
     c.corrupt(2, Family::Records, KEY);
-    let read = c.ask(2, get(KEY).with(r(1)));
+    let read = c.submit(2, get(KEY).with(r(1)));
     let is_record = |e: &Envelope| e.to == 2 && has_dot_statuses(e);
     c.run_without(2 * SECOND, is_record);
-    assert!(c.answer_to(read).is_some());
+    assert!(c.response_to(read).is_some());
     assert!(c.wire.iter().any(is_record));
-    let dropped = c.ask(0, drop_bucket());
+    let dropped = c.submit(0, drop_bucket());
     c.run_without(2 * SECOND, is_record);
-    assert_matches!(c.answer(dropped), Answer::Bucket(_));
+    assert_matches!(c.response(dropped), Response::Bucket(_));
     c.run_for(3 * SECOND);
     assert!(c.disks[2].keys(Family::Records).is_empty());
 }
@@ -382,16 +383,16 @@ fn a_repaired_record_of_a_dropped_bucket_is_deleted() {
 /// A record is missing, and only its entry in the Merkle tree shows that.
 #[test]
 fn the_merkle_tree_reveals_a_missing_record() {
-    let mut c = Cluster::at_rest(3, scrubbing(calm()));
+    let mut c = Cluster::at_rest(3, scrubbing(no_maintenance()));
     c.store(0, put(KEY, "v").with(w(3)));
     lose_record(&c.disks[2], KEY, false);
     c.run_for(7 * SECOND);
-    assert_eq!(c.counted(2, "CorruptionFound"), 1);
+    assert_eq!(c.counted(2, "CorruptionDetected"), 1);
     assert_eq!(c.counted(2, "CorruptionRepaired"), 1);
     assert_eq!(c.live(2, KEY), ["v"]);
     assert!(c.counted(2, "VnodeScrubbed") >= 8);
     assert_eq!(
-        c.counted(0, "CorruptionFound") + c.counted(1, "CorruptionFound"),
+        c.counted(0, "CorruptionDetected") + c.counted(1, "CorruptionDetected"),
         0
     );
 }
@@ -399,20 +400,20 @@ fn the_merkle_tree_reveals_a_missing_record() {
 /// The scrub has found a missing record, but no other node is up to repair it.
 #[test]
 fn a_missing_record_is_not_reported_as_absent() {
-    let mut c = Cluster::at_rest(3, scrubbing(calm()));
+    let mut c = Cluster::at_rest(3, scrubbing(no_maintenance()));
     c.store(0, put(KEY, "v").with(w(3)));
     c.disconnect(0);
     c.disconnect(1);
     lose_record(&c.disks[2], KEY, false);
     c.run_for(7 * SECOND);
-    assert_eq!(c.counted(2, "CorruptionFound"), 1);
+    assert_eq!(c.counted(2, "CorruptionDetected"), 1);
     for restarted in [false, true] {
         if restarted {
             c.restart(2, usize::MAX);
         }
-        let alone = c.ask_within(2, 100, get(KEY).with(r(1)));
+        let alone = c.submit_within(2, 100, get(KEY).with(r(1)));
         c.run_for(SECOND / 5);
-        assert_ne!(c.answer_to(alone), Some(&absent()));
+        assert_ne!(c.response_to(alone), Some(&absent()));
     }
 }
 
@@ -421,7 +422,7 @@ fn a_missing_record_is_not_reported_as_absent() {
 /// majority would lack the record, and the last copy would be deleted.
 #[test]
 fn a_recovering_replica_abstains_from_missing_value_checks() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put(KEY, "v").with(w(3)));
     let dot = c.first_dot(0, KEY);
     let copy = c.disks[2].copy();
@@ -443,7 +444,7 @@ fn a_recovering_replica_abstains_from_missing_value_checks() {
         "it has no report from another node yet"
     );
     c.run_for(SECOND);
-    assert_eq!(c.counted(2, "LossFound"), 1);
+    assert_eq!(c.counted(2, "LossDetected"), 1);
     assert_eq!(c.dot_status(0, 2, dot), Some(DotStatus::Missing));
     assert_eq!(c.dot_status(2, 0, dot), Some(DotStatus::Unknown));
 
@@ -466,11 +467,11 @@ fn a_recovering_replica_confirms_no_tombstones() {
     // Complete exchanges with one peer are not enough.
     let from_one = |e: &Envelope| is_exchange(e) && e.involves(1);
     c.run_without(SECOND, from_one);
-    assert_eq!(c.counted(2, "LossFound"), 1);
+    assert_eq!(c.counted(2, "LossDetected"), 1);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 8);
-    let deleted = c.ask(0, delete(KEY).with(w(3)));
+    let deleted = c.submit(0, delete(KEY).with(w(3)));
     c.run_without(4 * SECOND, from_one);
-    assert_eq!(c.answer_to(deleted), Some(&changed()));
+    assert_eq!(c.response_to(deleted), Some(&changed()));
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 8);
     for at in [0, 1] {
         assert!(!c.record(at, KEY).tombstones().is_empty(), "n{at}");
@@ -483,7 +484,7 @@ fn a_recovering_replica_confirms_no_tombstones() {
 /// Writes during the recovery succeed, and are not confused with lost data.
 #[test]
 fn writes_succeed_while_a_node_recovers() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store_record(1, "other", &record_with(&[(foreign(1), "v")], &[]));
     let copy = c.disks[2].copy();
     c.store(0, put(KEY, "old").with(w(3)));
@@ -509,7 +510,7 @@ fn writes_succeed_while_a_node_recovers() {
 /// new value and the removal.
 #[test]
 fn a_removal_is_applied_together_with_the_lost_value() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let old = record_with(&[(foreign(1), "old")], &[]);
     let new = record_with(&[(foreign(2), "new")], &[foreign(1)]);
     c.store_record(2, KEY, &record_with(&[(foreign(2), "new")], &[]));
@@ -542,14 +543,14 @@ fn a_removal_is_applied_together_with_the_lost_value() {
 /// both returned neither.
 #[test]
 fn a_restored_value_comes_with_its_siblings() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put(KEY, "lost").with(w(3)));
     lose_record(&c.disks[2], KEY, true);
     c.reboot(2);
     c.run_without(3 * SECOND / 2, is_exchange);
-    let caller = c.ask(0, put(KEY, "replaced").keeping_all().with(w(3)));
+    let caller = c.submit(0, put(KEY, "replaced").keeping_all().with(w(3)));
     c.settle_without(is_exchange);
-    let seen = c.answer(caller).context();
+    let seen = c.response(caller).context();
     c.disconnect(2);
     c.store(0, put(KEY, "new").having_seen(&seen).with(w(2)));
     c.reconnect(2);
@@ -569,7 +570,7 @@ fn a_restored_value_comes_with_its_siblings() {
 /// the value returned the value beside the one that it had replaced.
 #[test]
 fn a_restored_value_comes_with_its_tombstones() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     let seen = c.call(0, put(KEY, "old").with(w(3))).context();
     c.disconnect(1);
     c.store(0, put(KEY, "new").having_seen(&seen).with(w(2)));
@@ -578,7 +579,7 @@ fn a_restored_value_comes_with_its_tombstones() {
     lose_record(&c.disks[2], KEY, true);
     c.start(2);
     c.reconnect(2);
-    // n1 answers the check, but does not receive the new value yet.
+    // n1 responds to the check, but does not receive the new value yet.
     c.reconnect(1);
     // An exchange with n1 may have started before. It times out after 5 s.
     c.run_without(7 * SECOND, |e| is_exchange(e) && e.involves(1));
@@ -592,7 +593,7 @@ fn a_restored_value_comes_with_its_tombstones() {
 /// generation would never be deleted. Regression test for seed 9161175.
 #[test]
 fn nothing_is_restored_into_an_old_generation() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put(KEY, "v").with(w(3)));
     lose_record(&c.disks[2], KEY, true);
     c.reboot(2);
@@ -601,7 +602,7 @@ fn nothing_is_restored_into_an_old_generation() {
         c.wire.iter().any(has_dot_statuses),
         "a missing-value check is in progress"
     );
-    c.ask(0, drop_bucket());
+    c.submit(0, drop_bucket());
     c.run_without(2 * SECOND, has_dot_statuses);
     c.run_for(2 * SECOND);
     assert_eq!(c.counted(2, "ValueRestored"), 0);

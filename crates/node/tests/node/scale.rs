@@ -14,7 +14,7 @@ const MANY: usize = 16 * FEW;
 /// Runs a scenario at both sizes. No cost may grow by more than a half. Returns the costs at the
 /// larger size.
 #[track_caller]
-fn assert_linear(scenario: impl Fn(usize) -> Cost) -> Cost {
+fn assert_linear(scenario: impl Fn(usize) -> CostCounters) -> CostCounters {
     let (few, many) = (scenario(FEW), scenario(MANY));
     for ((what, small), (_, large)) in few.iter().zip(&many) {
         assert!(2 * large <= 3 * small, "bytes {what}:\n{few:?}\n{many:?}");
@@ -27,7 +27,7 @@ fn with_short_slices() -> Limits {
     Limits {
         slice_units: 32,
         range_delete_rows_min: 32,
-        ..calm()
+        ..no_maintenance()
     }
 }
 
@@ -35,9 +35,9 @@ fn with_short_slices() -> Limits {
 #[ignore = "slow"]
 fn copying_a_partition() {
     assert_linear(|count| {
-        let mut filled = Filled::with_holes(count);
+        let mut filled = PopulatedCluster::with_holes(count);
         filled.lose_disk();
-        filled.measure(count, Filled::recover)
+        filled.measure(count, PopulatedCluster::recover)
     });
 }
 
@@ -45,14 +45,14 @@ fn copying_a_partition() {
 #[ignore = "slow"]
 fn returning_after_an_absence() {
     assert_linear(|count| {
-        let mut filled = Filled::new(count, calm());
+        let mut filled = PopulatedCluster::new(count, no_maintenance());
         filled.c.disconnect(2);
         for i in (0..count).step_by(4) {
             filled.put(i, &[0, 1]);
         }
         filled.measure(count / 4, |filled| {
             filled.c.reconnect(2);
-            filled.run_until(|c| c.counted(2, "Exchanged") >= 16);
+            filled.run_until(|c| c.counted(2, "ExchangeCompleted") >= 16);
             filled.assert_equal();
         })
     });
@@ -62,7 +62,7 @@ fn returning_after_an_absence() {
 #[ignore = "slow"]
 fn puts_after_a_copy() {
     assert_linear(|count| {
-        let mut filled = Filled::with_holes(count);
+        let mut filled = PopulatedCluster::with_holes(count);
         filled.lose_disk();
         filled.recover();
         filled.measure(100, |filled| (0..100).for_each(|i| filled.put(i, &[2])))
@@ -74,12 +74,12 @@ fn puts_after_a_copy() {
 #[ignore = "slow"]
 fn restarting() {
     assert_linear(|count| {
-        let mut filled = Filled::new(count, calm());
+        let mut filled = PopulatedCluster::new(count, no_maintenance());
         filled.measure(1, |filled| {
             filled.c.disconnect(2);
             filled.c.stop_and_start(2);
             filled.c.reconnect(2);
-            filled.run_until(|c| c.counted(2, "Exchanged") >= 16);
+            filled.run_until(|c| c.counted(2, "ExchangeCompleted") >= 16);
         })
     });
 }
@@ -90,12 +90,12 @@ fn scrubbing() {
     assert_linear(|count| {
         let limits = Limits {
             scrub_interval: SECOND / 10,
-            ..calm()
+            ..no_maintenance()
         };
-        let mut filled = Filled::new(count, limits);
+        let mut filled = PopulatedCluster::new(count, limits);
         filled.c.disconnect(0);
         filled.c.disconnect(1);
-        let scrub = |filled: &mut Filled, vnodes: usize| {
+        let scrub = |filled: &mut PopulatedCluster, vnodes: usize| {
             filled.c.log.clear();
             while filled.c.counted(2, "VnodeScrubbed") < vnodes {
                 filled.c.run_for(SECOND / 200);
@@ -114,9 +114,9 @@ fn scrubbing() {
 #[ignore = "slow"]
 fn dropping_the_bucket() {
     assert_linear(|count| {
-        let mut filled = Filled::new(count, with_short_slices());
+        let mut filled = PopulatedCluster::new(count, with_short_slices());
         filled.measure(count, |filled| {
-            filled.c.ask(0, drop_bucket());
+            filled.c.submit(0, drop_bucket());
             filled.run_until(|c| (0..3).all(|at| c.counted(at, "BucketPurged") == 1));
         })
     });
@@ -127,9 +127,9 @@ fn dropping_the_bucket() {
 #[test]
 #[ignore = "slow"]
 fn exchanges_do_not_list_the_keys_that_only_one_replica_has_purged() {
-    let mut filled = Filled::new(MANY, with_short_slices());
+    let mut filled = PopulatedCluster::new(MANY, with_short_slices());
     filled.c.disconnect(2);
-    filled.c.ask(0, drop_bucket());
+    filled.c.submit(0, drop_bucket());
     filled.run_until(|c| (0..2).all(|at| c.counted(at, "BucketPurged") == 1));
     filled.c.compares_tables = true;
     filled.sent_bytes = 0;
@@ -137,7 +137,7 @@ fn exchanges_do_not_list_the_keys_that_only_one_replica_has_purged() {
     filled.run_until(|c| c.counted(2, "BucketPurged") == 1);
     let sent_for_each_key = filled.sent_bytes / MANY as u64;
     assert!(sent_for_each_key < 20, "{sent_for_each_key} bytes");
-    filled.run_until(|c| c.counted(2, "Exchanged") >= 16);
+    filled.run_until(|c| c.counted(2, "ExchangeCompleted") >= 16);
 }
 
 /// With 50 million keys, the purge filled the queue of a disk that was behind with its compactions.
@@ -145,16 +145,16 @@ fn exchanges_do_not_list_the_keys_that_only_one_replica_has_purged() {
 fn a_purge_leaves_room_for_the_writes_of_clients() {
     let limits = Limits {
         disk_backlog_bytes_max: 100_000,
-        ..calm()
+        ..no_maintenance()
     };
-    let mut filled = Filled::new(FEW, limits);
+    let mut filled = PopulatedCluster::new(FEW, limits);
     let c = &mut filled.c;
     c.call(0, drop_bucket());
     // The disks write nothing meanwhile.
     for _ in 0..100 {
         c.pass(SECOND / 200);
     }
-    let caller = c.ask(0, put("new", "v"));
+    let caller = c.submit(0, put("new", "v"));
     c.deliver_all(|_| true);
     c.settle();
     assert!(c.is_written(caller));
@@ -166,11 +166,11 @@ fn a_purge_leaves_room_for_the_writes_of_clients() {
 #[ignore = "slow"]
 fn deleting_a_partition_that_has_moved() {
     assert_linear(|count| {
-        let c = Cluster::with_room(3, 1, calm());
-        let mut filled = Filled::of(c, count);
+        let c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
+        let mut filled = PopulatedCluster::of(c, count);
         filled.c.disks[2].keep_delete_markers();
         filled.measure(count, |filled| {
-            filled.c.ask(0, layout_of(2, [0, 1, 3], &[]));
+            filled.c.submit(0, layout_of(2, [0, 1, 3], &[]));
             filled.run_until(|c| c.disks[2].keys(Family::Trees).is_empty());
         })
     });
@@ -181,12 +181,12 @@ fn deleting_a_partition_that_has_moved() {
 #[ignore = "slow"]
 fn a_purge_deletes_only_the_index_rows_that_exist() {
     let [without, with] = [0, FEW].map(|overwritten| {
-        let mut filled = Filled::new(FEW, calm());
+        let mut filled = PopulatedCluster::new(FEW, no_maintenance());
         (0..overwritten).for_each(|i| filled.put(i, &[0, 1, 2]));
         let c = &mut filled.c;
         assert_eq!(c.disks[0].keys(Family::Tombstones).len(), overwritten);
         let before = c.disks[0].committed_bytes();
-        c.ask(0, drop_bucket());
+        c.submit(0, drop_bucket());
         c.run_for(2 * SECOND);
         assert_eq!(c.counted(0, "BucketPurged"), 1);
         assert!(c.disks[0].keys(Family::Tombstones).is_empty());
@@ -199,7 +199,7 @@ fn a_purge_deletes_only_the_index_rows_that_exist() {
 #[ignore = "slow"]
 fn asking_for_the_status() {
     assert_linear(|count| {
-        let mut filled = Filled::new(count, calm());
+        let mut filled = PopulatedCluster::new(count, no_maintenance());
         filled.measure(1, |filled| {
             let status = filled.c.call(0, Request::Status).status();
             assert_eq!(status.nodes[2].keys, count as u64);
@@ -212,7 +212,7 @@ fn asking_for_the_status() {
 #[ignore = "slow"]
 fn asking_for_the_status_after_tombstones_were_purged() {
     assert_linear(|count| {
-        let mut filled = Filled::new(count, with_gc());
+        let mut filled = PopulatedCluster::new(count, with_gc());
         filled.c.disks[0].keep_delete_markers();
         filled.make_holes();
         filled.c.run_for(30 * SECOND);
@@ -226,10 +226,10 @@ fn asking_for_the_status_after_tombstones_were_purged() {
 #[test]
 #[ignore = "slow"]
 fn replicas_are_compared_while_a_bucket_is_purged() {
-    let mut filled = Filled::new(MANY, with_short_slices());
+    let mut filled = PopulatedCluster::new(MANY, with_short_slices());
     let c = &mut filled.c;
     c.call(0, drop_bucket());
-    c.ask(0, put("first", "v"));
+    c.submit(0, put("first", "v"));
     c.run_for(SECOND / 10);
     c.store_record(0, "key", &record_with(&[(foreign(1 << 40), "new")], &[]));
     c.start_exchanges(1, 0);
@@ -246,9 +246,9 @@ fn replicas_are_compared_while_a_bucket_is_purged() {
 fn one_missed_write_is_found_without_reading_the_leaves_of_its_part() {
     let limits = Limits {
         slice_units: 8,
-        ..calm()
+        ..no_maintenance()
     };
-    let mut filled = Filled::new(2 * MANY, limits);
+    let mut filled = PopulatedCluster::new(2 * MANY, limits);
     filled.c.run_for(30 * SECOND);
     filled.put(0, &[0]);
     let before = filled.c.disks[1].read_bytes();
@@ -261,7 +261,7 @@ fn one_missed_write_is_found_without_reading_the_leaves_of_its_part() {
 
 #[test]
 fn stored_sums_are_not_used_after_a_later_commit() {
-    let mut filled = Filled::new(10, calm());
+    let mut filled = PopulatedCluster::new(10, no_maintenance());
     let c = &mut filled.c;
     c.disconnect(2);
     c.stop_and_start(2);
@@ -274,7 +274,7 @@ fn stored_sums_are_not_used_after_a_later_commit() {
 
 #[test]
 fn background_work_pauses_as_long_as_its_slices_demand() {
-    let mut filled = Filled::new(FEW, calm());
+    let mut filled = PopulatedCluster::new(FEW, no_maintenance());
     let c = &mut filled.c;
     c.call(0, drop_bucket());
     c.input(0, Input::Wake);
@@ -293,7 +293,7 @@ fn background_work_pauses_as_long_as_its_slices_demand() {
 /// No request arrives between the first slice and the second one. The node is not idle, though.
 #[test]
 fn background_work_keeps_its_share_between_two_requests() {
-    let mut filled = Filled::new(FEW, calm());
+    let mut filled = PopulatedCluster::new(FEW, no_maintenance());
     let c = &mut filled.c;
     c.call(0, drop_bucket());
     for _ in 0..2 {

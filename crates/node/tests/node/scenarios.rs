@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record};
 use quorate_node::Input;
-use quorate_protocol::{Answer, Condition, Message, Quorum, Refusal, ReplicaReply, Request};
+use quorate_protocol::{Condition, Message, Quorum, Rejection, ReplicaReply, Request, Response};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -42,13 +42,13 @@ fn a_healthy_read_writes_nothing() {
 fn a_late_record_counts_even_if_its_node_is_down() {
     let mut c = Cluster::of(3);
     c.store_record(1, "k", &record_with(&[(foreign(1), "v")], &[]));
-    let read = c.ask(0, get("k"));
+    let read = c.submit(0, get("k"));
     c.round_trip(0, 1);
     // The digest of n1 differs, so the coordinator asks for its record. The record is in flight
     // when n1 goes down.
     c.deliver(0, 1);
     c.down(0, 1);
-    assert_eq!(c.answer_to(read), None, "n2 is asked now");
+    assert_eq!(c.response_to(read), None, "n2 is asked now");
     c.deliver(1, 0);
     assert_eq!(c.shown(read), ["v"]);
     c.settle();
@@ -58,17 +58,17 @@ fn a_late_record_counts_even_if_its_node_is_down() {
 fn a_lost_replica_counts_only_while_digests_agree() {
     let mut c = Cluster::of(3);
     c.store_record(2, "k", &record_with(&[(foreign(1), "v")], &[]));
-    let read = c.ask(0, get("k").with(r(2)));
+    let read = c.submit(0, get("k").with(r(2)));
     // Like n0, n1 has no value. That is enough for the quorum.
     c.round_trip(0, 1);
-    assert_eq!(c.answer_to(read), Some(&absent()));
+    assert_eq!(c.response_to(read), Some(&absent()));
 
-    let read = c.ask(0, get("k").with(r(3)));
+    let read = c.submit(0, get("k").with(r(3)));
     c.round_trip(0, 1);
     c.down(0, 1);
-    assert_eq!(c.answer_to(read), None);
+    assert_eq!(c.response_to(read), None);
     c.round_trip(0, 2);
-    assert_eq!(c.answer_to(read), None, "n1 may come back");
+    assert_eq!(c.response_to(read), None, "n1 may come back");
     c.pass(700 * MS);
     let timeout = c.timeout(read);
     assert!(!timeout.may_have_written && !timeout.timed_out);
@@ -84,9 +84,9 @@ fn a_corrupt_record_affects_only_its_own_replica() {
         c.corrupt(victim, Family::Records, "k");
         assert_eq!(c.read(0, get("k")), ["v"]);
         // A write at the node with the corrupt record fails as well.
-        assert_matches!(c.refused(victim, put("k", "w")), Refusal::Corrupt(_));
-        let answer = c.call(0, get("k").with(r(3)));
-        assert!(answer.nothing_happened(), "{answer:?}");
+        assert_matches!(c.rejected(victim, put("k", "w")), Rejection::Corrupt(_));
+        let response = c.call(0, get("k").with(r(3)));
+        assert!(response.nothing_happened(), "{response:?}");
     }
 }
 
@@ -95,17 +95,17 @@ fn an_unresponsive_replica_delays_only_the_first_read() {
     let mut c = Cluster::of(3);
     let mut waited = 0;
     for _ in 0..20 {
-        let read = c.ask(0, get("k"));
-        // n1 never answers, and n2 answers at once.
+        let read = c.submit(0, get("k"));
+        // n1 never responds, and n2 answers at once.
         c.lose(0, 1);
         c.settle();
-        if c.answer_to(read).is_none() {
+        if c.response_to(read).is_none() {
             waited += 1;
             c.pass(100 * MS);
             c.lose(0, 1);
             c.settle();
         }
-        assert_eq!(c.answer_to(read), Some(&absent()));
+        assert_eq!(c.response_to(read), Some(&absent()));
     }
     assert_eq!(waited, 1, "the first read finds out");
 }
@@ -123,14 +123,14 @@ fn a_local_quorum_needs_no_other_region() {
     let regions = ["east", "east", "east", "west", "west", "west"];
     let mut c = Cluster::in_regions(&regions);
     let local = w(Quorum::Local).r(Quorum::Local);
-    let read = c.ask(3, get("k").with(local));
+    let read = c.submit(3, get("k").with(local));
     assert!(c.wire.iter().all(|e| e.to >= 3), "{:?}", c.wire);
     c.settle();
-    assert_eq!(c.answer_to(read), Some(&absent()));
+    assert_eq!(c.response_to(read), Some(&absent()));
 
     // A put goes to all six replicas and waits for two in its region. Three acknowledgements from
     // the other region do not replace them.
-    let write = c.ask(0, put("k", "v").with(local));
+    let write = c.submit(0, put("k", "v").with(local));
     let (relay, others) = west(&c);
     c.deliver(0, relay);
     for to in others {
@@ -139,7 +139,7 @@ fn a_local_quorum_needs_no_other_region() {
     }
     c.sync(relay);
     c.sync(0);
-    assert_eq!(c.answer_to(write), None);
+    assert_eq!(c.response_to(write), None);
     c.replicate(0, 2);
     assert!(c.is_written(write));
     c.settle();
@@ -150,13 +150,13 @@ fn an_each_quorum_needs_every_region() {
     let regions = ["east", "east", "east", "west", "west", "west"];
     let mut c = Cluster::in_regions(&regions);
     let each = w(Quorum::Each).r(Quorum::Each);
-    let write = c.ask(0, put("k", "v").with(each));
+    let write = c.submit(0, put("k", "v").with(each));
     let (relay, others) = west(&c);
     for to in [1, 2, relay] {
         c.replicate(0, to);
     }
     c.sync(0);
-    assert_eq!(c.answer_to(write), None, "one of three in the west");
+    assert_eq!(c.response_to(write), None, "one of three in the west");
     c.deliver(relay, others[0]);
     c.sync(others[0]);
     c.deliver(others[0], 0);
@@ -164,8 +164,8 @@ fn an_each_quorum_needs_every_region() {
     c.settle();
     c.down(0, 3);
     c.down(0, 4);
-    let refused = c.refused_at_once(0, get("k").with(each));
-    assert_matches!(refused, Refusal::Unavailable { .. });
+    let rejected = c.rejected_immediately(0, get("k").with(each));
+    assert_matches!(rejected, Rejection::Unavailable { .. });
 }
 
 // ---- Writes ----
@@ -204,40 +204,40 @@ fn a_durable_merge_of_a_written_record_requests_a_sync() {
 #[test]
 fn a_late_acknowledgement_counts_even_if_its_node_is_down() {
     let mut c = Cluster::of(3);
-    let write = c.ask(0, put("k", "v"));
+    let write = c.submit(0, put("k", "v"));
     c.sync(0);
     c.deliver(0, 1);
     c.sync(1);
     c.down(0, 1);
-    assert_eq!(c.answer_to(write), None, "n2 may still take it");
+    assert_eq!(c.response_to(write), None, "n2 may still take it");
     c.deliver(1, 0);
     assert!(c.is_written(write));
     c.settle();
 }
 
 #[test]
-fn a_replica_counts_once_however_often_it_answers() {
+fn a_replica_counts_once_however_often_it_responds() {
     let mut c = Cluster::of(3);
-    let write = c.ask(0, put("k", "v").with(w(3)));
+    let write = c.submit(0, put("k", "v").with(w(3)));
     let id = c.request_id(0, 1);
     c.sync(0);
     for _ in 0..5 {
         c.inject_reply(1, 0, id, SYNCED);
     }
-    assert_eq!(c.answer_to(write), None);
+    assert_eq!(c.response_to(write), None);
     // Nodes that are no replicas of the key do not count either.
     let mut c = Cluster::of(5);
     let key = c.key_not_on(4);
     let replicas = c.replicas(&key);
-    let write = c.ask(replicas[0], put(&key, "v").with(w(3)));
+    let write = c.submit(replicas[0], put(&key, "v").with(w(3)));
     let id = c.request_id(replicas[0], replicas[1]);
     c.sync(replicas[0]);
     for stranger in (0..5).filter(|i| !replicas.contains(i)) {
         c.inject_reply(stranger, replicas[0], id, SYNCED);
     }
-    assert_eq!(c.answer_to(write), None);
+    assert_eq!(c.response_to(write), None);
 
-    let read = c.ask(replicas[0], get(&key).with(r(3)));
+    let read = c.submit(replicas[0], get(&key).with(r(3)));
     let at = c
         .wire
         .iter()
@@ -250,27 +250,27 @@ fn a_replica_counts_once_however_often_it_answers() {
         let nothing = ReplicaReply::Record(Bytes::new());
         c.inject_reply(replicas[1], replicas[0], id, nothing);
     }
-    assert_eq!(c.answer_to(read), None);
+    assert_eq!(c.response_to(read), None);
     c.settle();
 }
 
 #[test]
 fn answers_from_before_a_restart_are_ignored() {
     let mut c = Cluster::of(3);
-    let lost = c.ask(0, put("k", "v").with(w(3)));
+    let lost = c.submit(0, put("k", "v").with(w(3)));
     let former = c.request_id(0, 1);
     c.restart(0, 0);
     c.up(0, 1);
     c.up(0, 2);
     c.wire.clear();
-    let write = c.ask(0, put("k", "w").with(w(3)));
+    let write = c.submit(0, put("k", "w").with(w(3)));
     assert_ne!(c.request_id(0, 1), former);
     c.sync(0);
     for from in [1, 2] {
         c.inject_reply(from, 0, former, SYNCED);
     }
-    assert_eq!(c.answer_to(write), None);
-    assert_eq!(c.answer_to(lost), None);
+    assert_eq!(c.response_to(write), None);
+    assert_eq!(c.response_to(lost), None);
     c.settle();
 }
 
@@ -279,9 +279,9 @@ fn a_restarted_node_generates_no_dot_twice() {
     let mut c = Cluster::of(3);
     let mut seen = DotSet::new();
     for start in 0..5 {
-        let write = c.ask(0, put("k", "v").with(w(1)));
+        let write = c.submit(0, put("k", "v").with(w(1)));
         c.sync(0);
-        let context = c.answer(write).context();
+        let context = c.response(write).context();
         let dots = c.opened("k", &context);
         assert!(seen.intersection(&dots).is_empty(), "{dots:?} twice");
         seen.join(&dots);
@@ -295,8 +295,8 @@ fn a_write_without_a_reachable_quorum_is_not_stored() {
     let mut c = Cluster::of(3);
     c.down(0, 1);
     c.down(0, 2);
-    let refused = c.refused_at_once(0, put("k", "v"));
-    assert_unavailable(&refused, 2, 1);
+    let rejected = c.rejected_immediately(0, put("k", "v"));
+    assert_unavailable(&rejected, 2, 1);
     assert_eq!(c.record(0, "k"), Record::new());
     assert!(c.wire.is_empty());
 }
@@ -304,7 +304,7 @@ fn a_write_without_a_reachable_quorum_is_not_stored() {
 #[test]
 fn a_put_is_stored_even_if_its_value_cannot_be_returned() {
     // A record contains a payload that is no valid value, for example from a faulty peer. The put
-    // has happened, so the answer must not be "rejected". Otherwise a forwarding node would send
+    // has happened, so the response must not be "rejected". Otherwise a forwarding node would send
     // the put to another coordinator, and it would happen twice.
     let mut c = Cluster::of(3);
     let mut broken = record_with(&[(foreign(1), "")], &[]);
@@ -336,10 +336,10 @@ fn a_blind_delete_stores_a_removal_that_only_one_replica_has() {
         c.store_record_on(0..3, "k", &value);
         let removal = c.merge(1, "k", &record_with(&[], &[d]));
         c.inject(2, 1, removal);
-        let blind = c.ask(coordinator, delete("k"));
+        let blind = c.submit(coordinator, delete("k"));
         // Only these two nodes exchange messages, and no repair arrives.
         let other = 1 - coordinator;
-        while c.answer_to(blind).is_none() {
+        while c.response_to(blind).is_none() {
             c.wire.retain(|e| !e.involves(2));
             if c.wire.is_empty() {
                 c.sync(coordinator);
@@ -349,7 +349,7 @@ fn a_blind_delete_stores_a_removal_that_only_one_replica_has() {
                 c.deliver_nth(0);
             }
         }
-        assert_eq!(c.answer_to(blind), Some(&changed()));
+        assert_eq!(c.response_to(blind), Some(&changed()));
         let copies = (0..3).filter(|at| c.on_disk(*at, "k").tombstones().contains(d));
         assert!(copies.count() >= 2, "acknowledged with w=2");
         c.restart(1, 0);
@@ -386,23 +386,32 @@ fn a_blind_delete_finds_removals_behind_equal_digests() {
 fn a_failed_disk_acknowledges_no_writes_and_can_be_read() {
     let mut c = Cluster::of(3);
     c.store(0, put("k", "v").with(w(3)));
-    let write = c.ask(0, put("other", "w").with(w(3)));
+    let write = c.submit(0, put("other", "w").with(w(3)));
     c.deliver(0, 1);
     c.disks[1].fail_next_sync();
     c.sync(1);
     // The coordinator learns that n1 cannot store the write.
     c.sync(0);
     c.deliver(1, 0);
-    let answer = c.answer(write);
-    assert!(!answer.nothing_happened(), "{answer:?}");
+    let response = c.response(write);
+    assert!(!response.nothing_happened(), "{response:?}");
 
     let later = c.merge(9, "k", &record_with(&[(foreign(1), "x")], &[]));
-    let refused = c.replies_to(0, 1, later);
-    assert_matches!(refused[..], [ReplicaReply::Refused(Refusal::DiskFailed(_))]);
+    let rejected = c.replies_to(0, 1, later);
+    assert_matches!(
+        rejected[..],
+        [ReplicaReply::Rejected(Rejection::DiskFailed(_))]
+    );
     assert_eq!(c.replies_after(|c| c.sync(1)), []);
 
-    assert_matches!(c.refused_at_once(1, put("k", "y")), Refusal::DiskFailed(_));
-    assert_matches!(c.refused_at_once(1, delete("k")), Refusal::DiskFailed(_));
+    assert_matches!(
+        c.rejected_immediately(1, put("k", "y")),
+        Rejection::DiskFailed(_)
+    );
+    assert_matches!(
+        c.rejected_immediately(1, delete("k")),
+        Rejection::DiskFailed(_)
+    );
     assert_eq!(c.read(1, get("k")), ["v"]);
     assert!(c.nodes[1].ready().is_err());
     assert!(
@@ -414,11 +423,11 @@ fn a_failed_disk_acknowledges_no_writes_and_can_be_read() {
 #[test]
 fn a_coordinator_whose_disk_fails_does_not_count_itself() {
     let mut c = Cluster::of(3);
-    let write = c.ask(0, put("k", "v"));
+    let write = c.submit(0, put("k", "v"));
     c.replicate(0, 1);
     c.disks[0].fail_next_sync();
     c.sync(0);
-    assert_eq!(c.answer_to(write), None);
+    assert_eq!(c.response_to(write), None);
     c.replicate(0, 2);
     assert!(c.is_written(write));
     assert_eq!(c.on_disk(0, "k"), Record::new());
@@ -432,12 +441,12 @@ fn a_coordinator_whose_disk_fails_does_not_count_itself() {
 #[test]
 fn a_draining_node_finishes_requests_and_remains_a_replica() {
     let mut c = Cluster::of(3);
-    let begun = c.ask(0, put("k", "v"));
+    let begun = c.submit(0, put("k", "v"));
     c.input(0, Input::Drain);
-    assert_eq!(c.refused_at_once(0, get("k")), Refusal::Draining);
+    assert_eq!(c.rejected_immediately(0, get("k")), Rejection::Draining);
     assert!(c.nodes[0].ready().is_err());
-    let described = c.ask(0, Request::Describe);
-    assert_matches!(c.answer(described), Answer::Described(_));
+    let described = c.submit(0, Request::Describe);
+    assert_matches!(c.response(described), Response::Described(_));
     c.settle();
     assert!(c.is_written(begun));
     c.store(1, put("k", "w").with(w(3)));
@@ -446,11 +455,11 @@ fn a_draining_node_finishes_requests_and_remains_a_replica() {
 #[test]
 fn a_read_waits_for_lost_replicas_until_its_timeout() {
     let mut c = Cluster::of(3);
-    let read = c.ask_within(0, 200, get("k"));
+    let read = c.submit_within(0, 200, get("k"));
     c.down(0, 1);
     c.down(0, 2);
     c.pass(199 * MS);
-    assert_eq!(c.answer_to(read), None);
+    assert_eq!(c.response_to(read), None);
     c.pass(MS);
     assert!(c.timeout(read).timed_out);
     assert!(c.nodes[0].inspect().is_idle());
@@ -461,13 +470,13 @@ fn a_conditional_write_survives_lost_replicas_while_it_reads() {
     let mut c = Cluster::of(3);
     let replicas = c.replicas("k");
     let first = replicas[0];
-    let write = c.ask(first, put("k", "v").on_condition(Condition::Absent));
+    let write = c.submit(first, put("k", "v").on_condition(Condition::Absent));
     c.grant_ownership();
     for other in &replicas[1..] {
         c.lose(first, *other);
         c.down(first, *other);
     }
-    assert_eq!(c.answer_to(write), None);
+    assert_eq!(c.response_to(write), None);
     for other in &replicas[1..] {
         c.up(first, *other);
     }
@@ -477,14 +486,14 @@ fn a_conditional_write_survives_lost_replicas_while_it_reads() {
 }
 
 #[test]
-fn a_read_fails_at_once_if_too_many_replicas_refuse() {
+fn a_read_fails_at_once_if_too_many_replicas_reject() {
     let mut c = Cluster::of(3);
-    let read = c.ask(0, get("k").with(r(3)));
+    let read = c.submit(0, get("k").with(r(3)));
     c.down(0, 1);
-    assert_eq!(c.answer_to(read), None);
+    assert_eq!(c.response_to(read), None);
     let id = c.request_id(0, 1);
-    let refused = ReplicaReply::Refused(Refusal::Overloaded);
-    c.inject_reply(2, 0, id, refused);
+    let rejected = ReplicaReply::Rejected(Rejection::Overloaded);
+    c.inject_reply(2, 0, id, rejected);
     assert!(!c.timeout(read).timed_out);
 }
 
@@ -493,8 +502,8 @@ fn clusters_of_one_or_two_nodes_work_with_the_defaults() {
     let mut c = Cluster::of(2);
     c.store(0, put("k", "v"));
     let mut c = Cluster::of(1);
-    let write = c.ask(0, put("k", "v"));
-    assert_eq!(c.answer_to(write), None);
+    let write = c.submit(0, put("k", "v"));
+    assert_eq!(c.response_to(write), None);
     c.settle();
     assert!(c.is_written(write));
 }

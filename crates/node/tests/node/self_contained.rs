@@ -25,7 +25,7 @@ fn without_hints(limits: Limits) -> Limits {
 /// A write at n0 that n2 misses. Returns the record of n0 afterwards.
 fn missed(c: &mut Cluster, request: Request) -> Record {
     let is_lost = |e: &Envelope| e.to == 2 && is_merge(e);
-    let caller = c.ask(0, request);
+    let caller = c.submit(0, request);
     c.settle_without(is_lost);
     assert!(c.is_written(caller) && !c.hold(is_lost).is_empty());
     c.record(0, KEY)
@@ -51,7 +51,7 @@ fn run_on_clocks(c: &mut Cluster, time: Duration) {
     for _ in 0..time.as_secs() {
         c.quietly(|c| {
             c.run_for(SECOND);
-            c.pass_on_clocks(Duration::ZERO);
+            c.advance_clocks(Duration::ZERO);
         });
     }
 }
@@ -71,7 +71,7 @@ fn later_work(kind: BucketKind, ttl: Option<Duration>, limits: Limits) -> Vec<(A
 #[ignore = "slow"]
 fn no_replica_reads_or_writes_a_key_after_its_overwrite() {
     let limits = || Limits {
-        scrub_interval: calm().scrub_interval,
+        scrub_interval: no_maintenance().scrub_interval,
         ..Limits::default()
     };
     for kind in WHOLE_KINDS {
@@ -79,7 +79,7 @@ fn no_replica_reads_or_writes_a_key_after_its_overwrite() {
             assert_eq!(later_work(kind, ttl, limits()), [], "{kind} with {ttl:?}");
         }
     }
-    let work = later_work(BucketKind::Register, None, purging_overwrites(limits()));
+    let work = later_work(BucketKind::MultiValue, None, purging_overwrites(limits()));
     assert!(work.contains(&(Access::Write, Family::Records)));
 }
 
@@ -118,7 +118,7 @@ fn a_large_value_carries_at_most_one_kib_of_tombstones() {
     let value = "v".repeat(1 << 20);
     // Each interval takes two bytes.
     for (intervals, is_carried) in [(400, true), (600, false)] {
-        let mut c = Cluster::at_rest(3, calm());
+        let mut c = Cluster::at_rest(3, no_maintenance());
         let removed: Vec<_> = (1..=intervals).map(|i| foreign(2 * i + 1)).collect();
         c.store_record_on(0..3, KEY, &record_with(&[(foreign(1), "old")], &removed));
         c.quietly(|c| put_all(c, &[&value]));
@@ -140,10 +140,10 @@ fn a_redis_command_without_an_effect_does_not_replicate_the_string() {
     assert_self_contained(&c, &[0, 1, 2], KEY);
     let has_string = |e: &Envelope| is_merge(e) && e.message.encode().len() > 1_000;
     for line in ["PERSIST", "GETEX", "GETEX PERSIST"] {
-        let caller = c.ask(0, run(KEY, line));
+        let caller = c.submit(0, run(KEY, line));
         c.settle_without(has_string);
         assert_eq!(c.in_flight(has_string), 0, "{line}");
-        assert!(c.answer(caller).clone().of_key().is_ok(), "{line}");
+        assert!(c.response(caller).clone().of_key().is_ok(), "{line}");
     }
 }
 
@@ -151,7 +151,7 @@ fn a_redis_command_without_an_effect_does_not_replicate_the_string() {
 
 #[test]
 fn a_late_copy_of_a_missed_value_does_not_return_on_new_replicas() {
-    let mut c = Cluster::with_room(3, 2, without_hints(calm()));
+    let mut c = Cluster::at_rest_with_spares(3, 2, without_hints(no_maintenance()));
     let late = missed(&mut c, put(KEY, "o"));
     missed(&mut c, put(KEY, "p"));
     put_all(&mut c, &["q"]);
@@ -170,10 +170,10 @@ fn a_late_copy_of_a_missed_value_does_not_return_on_new_replicas() {
 fn the_tombstone_of_an_unseen_sibling_spreads() {
     let mut c = Cluster::at_rest(3, without_hints(with_gc()));
     put_all(&mut c, &["p", "q"]);
-    let sibling = c.ask(0, put(KEY, "x").keeping_all());
+    let sibling = c.submit(0, put(KEY, "x").keeping_all());
     c.lose(0, 2);
     c.settle();
-    let (late, seen) = (c.record(0, KEY), c.answer(sibling).context());
+    let (late, seen) = (c.record(0, KEY), c.response(sibling).context());
     let record = missed(&mut c, delete(KEY).having_seen(&seen));
     assert!(record.needs_purge() && record.digest() == c.record(2, KEY).digest());
 
@@ -186,8 +186,8 @@ fn the_tombstone_of_an_unseen_sibling_spreads() {
 fn concurrent_overwrites_leave_siblings_whose_tombstones_are_purged() {
     let mut c = Cluster::at_rest(3, with_gc());
     put_all(&mut c, &["p", "q"]);
-    c.ask(0, put(KEY, "a"));
-    c.ask(1, put(KEY, "b"));
+    c.submit(0, put(KEY, "a"));
+    c.submit(1, put(KEY, "b"));
     c.settle();
     assert!((0..3).all(|at| c.record(at, KEY).needs_purge()));
     c.run_for(10 * SECOND);
@@ -198,7 +198,7 @@ fn concurrent_overwrites_leave_siblings_whose_tombstones_are_purged() {
 /// Otherwise n2 would lose "q" without getting the value that has replaced it.
 #[test]
 fn a_put_with_an_old_context_carries_no_other_tombstones() {
-    let mut c = Cluster::at_rest(3, without_hints(calm()));
+    let mut c = Cluster::at_rest(3, without_hints(no_maintenance()));
     let old = c.store(0, put(KEY, "p")).context();
     put_all(&mut c, &["q"]);
     missed(&mut c, put(KEY, "missed"));
@@ -212,7 +212,7 @@ fn a_put_with_an_old_context_carries_no_other_tombstones() {
 /// Recovery does not find these tombstones in the tombstone index.
 #[test]
 fn recovery_copies_the_whole_record() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     put_all(&mut c, &["o", "p", "q"]);
     c.run_for(2 * SECOND);
     c.disconnect(2);
@@ -223,8 +223,8 @@ fn recovery_copies_the_whole_record() {
 }
 
 #[test]
-fn a_handover_copies_the_whole_record() {
-    let mut c = Cluster::with_room(3, 1, calm());
+fn a_final_sync_copies_the_whole_record() {
+    let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
     put_all(&mut c, &["o", "p", "q"]);
     c.apply(0, layout_of(2, [0, 1, 3], &[]));
     c.run_for(20 * SECOND);
@@ -237,10 +237,10 @@ fn a_repair_is_whole_for_a_replica_that_has_lost_its_record_since() {
     let mut listing = list(KEY, 10);
     (listing.values, listing.options) = (true, r(3));
     for read in [get(KEY).with(r(3)), Request::List(listing)] {
-        let mut c = Cluster::at_rest(3, without_hints(calm()));
+        let mut c = Cluster::at_rest(3, without_hints(no_maintenance()));
         put_all(&mut c, &["o", "p"]);
         missed(&mut c, put(KEY, "q"));
-        c.ask(0, read);
+        c.submit(0, read);
         c.run_without(50 * MS, is_merge);
         assert_eq!(c.recipients(is_merge), [2]);
         lose_record(&c.disks[2], KEY, true);
@@ -252,12 +252,12 @@ fn a_repair_is_whole_for_a_replica_that_has_lost_its_record_since() {
 /// Each repair has the tombstone of "p", which is no removal of the missing value (rule R3).
 #[test]
 fn a_further_read_repair_does_not_cancel_a_restore() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     put_all(&mut c, &["p", "q"]);
     lose_record(&c.disks[2], KEY, true);
     let is_vote = |e: &Envelope| e.to == 2 && has_dot_statuses(e);
     for _ in 0..2 {
-        c.ask(0, get(KEY).with(r(3)));
+        c.submit(0, get(KEY).with(r(3)));
         c.run_without(50 * MS, |e| is_vote(e) || is_merge(e));
         assert_eq!(c.recipients(is_merge), [2]);
         c.run_without(50 * MS, is_vote);
@@ -286,7 +286,7 @@ fn a_purge_that_crosses_an_overwrite_ends() {
         });
         assert!(is_purging);
         c.deliver_all(|e| e.to == early);
-        c.ask(coordinator, put(NAME, "new"));
+        c.submit(coordinator, put(NAME, "new"));
         c.settle_without(is_purge);
         c.run_for(10 * SECOND);
         c.assert_live(0..3, NAME, &["new"]);
@@ -316,7 +316,7 @@ fn overwrite_with(c: &mut Cluster, fault: Fault, write: &Request) {
         Fault::LostRecord => lose_record(&c.disks[first], NAME, true),
         Fault::Rollback => {
             c.roll_back(first, copy);
-            c.pass_on_clocks(10 * MS);
+            c.advance_clocks(10 * MS);
             c.reconnect(first);
             c.run_without(3 * SECOND, is_exchange);
         }
@@ -358,18 +358,18 @@ fn an_expiry_or_a_delete_gives_back_all_space() {
                 assert!(has_rows(&c, fault));
                 let first = c.primaries(NAME)[0];
                 match (ttl, kind) {
-                    (Some(ttl), _) => c.pass_on_clocks(ttl),
+                    (Some(ttl), _) => c.advance_clocks(ttl),
                     (None, BucketKind::Redis) => c.write(first, run(NAME, "DEL")),
                     (None, _) => c.write(first, delete(NAME)),
                 }
                 assert!(ttl.is_some() || c.record(first, NAME).needs_purge());
                 // Last-writer-wins keeps the timestamp of a removed value for a day.
-                if kind != BucketKind::Register {
+                if kind != BucketKind::MultiValue {
                     run_on_clocks(&mut c, 2 * SECOND);
-                    c.pass_on_clocks(25 * HOUR);
+                    c.advance_clocks(25 * HOUR);
                 }
                 let is_gone = (0..20).any(|_| {
-                    c.pass_on_clocks(10 * SECOND);
+                    c.advance_clocks(10 * SECOND);
                     run_on_clocks(&mut c, 2 * SECOND);
                     !has_rows(&c, fault)
                 });

@@ -1,16 +1,16 @@
-//! A session is exact or its read is refused, also if its token cannot hold all that it has seen.
+//! A session is exact or its read is rejected, also if its token cannot hold all that it has seen.
 
 use quorate_crdt::Value;
-use quorate_protocol::{Answer, BucketKind, Lifetime, Options, Refusal, Request};
+use quorate_protocol::{BucketKind, Lifetime, Options, Rejection, Request, Response};
 
 use crate::harness::*;
 
 const ELEMENTS: usize = 400;
 
 fn two_regions(kind: BucketKind) -> Cluster {
-    let mut c = Cluster::at_rest_in(&EU_AND_US, calm());
+    let mut c = Cluster::at_rest_in(&EU_AND_US, no_maintenance());
     c.create_with_kind(kind);
-    c.pass_on_clocks(SECOND);
+    c.advance_clocks(SECOND);
     c.rested()
 }
 
@@ -44,18 +44,18 @@ fn remove_every_second(c: &mut Cluster, session: &mut Session, at: usize) {
 }
 
 #[track_caller]
-fn assert_shows_the_rest(answer: &Answer) {
+fn assert_shows_the_rest(response: &Response) {
     let rest = Vec::from_iter((1..ELEMENTS).step_by(2).map(name));
     let rest: Option<Value> = set(&Vec::from_iter(rest.iter().map(String::as_str)));
-    let shown = Value::decode(&answer.crdt().value).ok();
+    let shown = Value::decode(&response.crdt().value).ok();
     assert!(shown == rest, "the set has other elements");
 }
 
 #[track_caller]
 fn assert_not_satisfied(c: &mut Cluster, session: &Session, at: usize, request: Request) {
-    let read = session.ask(c, at, request);
+    let read = session.submit(c, at, request);
     c.settle();
-    assert_eq!(c.refusal(read), Refusal::SessionNotSatisfied);
+    assert_eq!(c.rejection(read), Rejection::SessionNotSatisfied);
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn a_session_never_reads_what_it_has_removed() {
     // Its own region needs no other one, because the session knows all remaining elements.
     assert_shows_the_rest(&session.call(&mut c, 0, get(KEY)));
     assert_not_satisfied(&mut c, &session, 3, get(KEY));
-    // The answer to a write shows no removed elements either.
+    // The response to a write shows no removed elements either.
     let add = elements(&[&name(1)], &[]).with(with_body());
     assert_eq!(session.clone().call(&mut c, 3, add), changed());
 
@@ -95,7 +95,7 @@ fn an_older_token_does_not_undo_removals() {
 
 #[test]
 fn a_session_keeps_the_expiry_times_that_it_has_set() {
-    let kinds = [BucketKind::Register, BucketKind::Lww, BucketKind::Set];
+    let kinds = [BucketKind::MultiValue, BucketKind::Lww, BucketKind::Set];
     let changes = [
         Lifetime::Ms(ms(HOUR)),
         Lifetime::Unlimited,
@@ -114,7 +114,7 @@ fn a_session_keeps_the_expiry_times_that_it_has_set() {
         assert_not_satisfied(&mut c, &session, 3, get(KEY));
 
         // The shortest time has passed. The value must not return in the other region.
-        c.pass_on_clocks(2 * SECOND);
+        c.advance_clocks(2 * SECOND);
         let in_eu = expiry_in(&session.call(&mut c, 0, get(KEY)));
         assert_not_satisfied(&mut c, &session, 3, get(KEY));
         connect_regions(&mut c, true);
@@ -129,7 +129,7 @@ fn a_session_keeps_a_delete_that_wins_by_its_timestamp() {
     c.store(0, put(KEY, "first"));
     connect_regions(&mut c, false);
     c.store(3, put(KEY, "second"));
-    c.pass_on_clocks(SECOND);
+    c.advance_clocks(SECOND);
     let mut session = Session::default();
     session.call(&mut c, 0, delete(KEY));
     assert_eq!(session.call(&mut c, 0, get(KEY)), absent());

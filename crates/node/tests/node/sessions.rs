@@ -1,11 +1,11 @@
 //! Session guarantees: a client never reads older data than it has already seen in its session.
 
-use quorate_protocol::{BucketKind, Refusal};
+use quorate_protocol::{BucketKind, Rejection};
 
 use crate::harness::*;
 
 /// One replica has all values that the session has seen, but sends only its digest. The records of
-/// the other replicas lack some of these values. So the coordinator cannot answer yet.
+/// the other replicas lack some of these values. So the coordinator cannot respond yet.
 #[test]
 fn a_single_digest_does_not_satisfy_a_session() {
     let mut c = Cluster::of(3);
@@ -14,36 +14,36 @@ fn a_single_digest_does_not_satisfy_a_session() {
     let read = session.call(&mut c, 0, get("k").with(r(1)));
     assert_eq!(read.values(), ["old"]);
     // n0 replaces the value twice, and no other node receives that.
-    session.ask_alone(&mut c, 0, put("k", "new").with(w(1)));
+    session.call_isolated(&mut c, 0, put("k", "new").with(w(1)));
     let before = session.clone();
-    session.ask_alone(&mut c, 0, put("k", "newest").with(w(1)));
+    session.call_isolated(&mut c, 0, put("k", "newest").with(w(1)));
 
-    let read = before.ask(&mut c, 1, get("k").with(r(2)));
+    let read = before.submit(&mut c, 1, get("k").with(r(2)));
     c.round_trip(1, 0);
     // The digest differs, so the coordinator asks n0 for the record. That request is lost.
     c.lose(1, 0);
     c.pass(200 * MS);
     c.deliver_all(|e| !e.involves(0));
     assert_eq!(
-        c.answer_to(read),
+        c.response_to(read),
         None,
         "two of three have only 'old', and the session has seen more"
     );
     c.pass(10 * SECOND);
-    assert_eq!(c.refusal(read), Refusal::SessionNotSatisfied);
+    assert_eq!(c.rejection(read), Rejection::SessionNotSatisfied);
 }
 
 #[test]
 fn a_read_asks_other_replicas_for_values_that_the_session_saw() {
     let mut c = Cluster::of(3);
     let mut session = Session::default();
-    session.ask_alone(&mut c, 0, put("k", "v").with(w(1)));
-    let read = session.ask(&mut c, 1, get("k").with(r(1)));
-    assert_eq!(c.answer_to(read), None);
+    session.call_isolated(&mut c, 0, put("k", "v").with(w(1)));
+    let read = session.submit(&mut c, 1, get("k").with(r(1)));
+    assert_eq!(c.response_to(read), None);
     c.settle();
     assert_eq!(session.receive(&c, read).values(), ["v"]);
-    // A client without a session gets the answer of that one replica.
-    let read = c.ask(2, get("k").with(r(1)));
+    // A client without a session gets the response of that one replica.
+    let read = c.submit(2, get("k").with(r(1)));
     assert_eq!(c.shown(read), [""; 0]);
 }
 
@@ -53,13 +53,13 @@ fn a_read_asks_other_replicas_for_values_that_the_session_saw() {
 #[test]
 fn a_read_returns_a_value_that_another_replica_has_lost() {
     let mut c = Cluster::of(3);
-    c.ask(1, put("k", "old").with(w(2)));
+    c.submit(1, put("k", "old").with(w(2)));
     c.lose(1, 0);
     c.settle();
     lose_record(&c.disks[1], "k", true);
     let mut session = Session::default();
-    session.ask_alone(&mut c, 1, put("k", "later").with(w(1)));
-    let read = session.ask(&mut c, 0, get("k").with(r(1)));
+    session.call_isolated(&mut c, 1, put("k", "later").with(w(1)));
+    let read = session.submit(&mut c, 0, get("k").with(r(1)));
     for node in [2, 1] {
         c.round_trip(0, node);
     }
@@ -73,16 +73,16 @@ fn a_read_returns_a_value_that_another_replica_has_lost() {
 fn a_value_that_one_replica_never_saw_does_not_count_as_deleted() {
     let mut c = Cluster::of(3);
     let mut session = Session::default();
-    let write = session.ask(&mut c, 1, put("k", "v").with(w(2)));
+    let write = session.submit(&mut c, 1, put("k", "v").with(w(2)));
     c.lose(1, 0);
     c.settle();
     session.receive(&c, write);
     lose_record(&c.disks[1], "k", true);
     c.down(0, 2);
-    let read = session.ask(&mut c, 0, get("k").with(r(1)));
+    let read = session.submit(&mut c, 0, get("k").with(r(1)));
     c.settle();
     c.pass(10 * SECOND);
-    assert_eq!(c.refusal(read), Refusal::SessionNotSatisfied);
+    assert_eq!(c.rejection(read), Rejection::SessionNotSatisfied);
     c.up(0, 2);
     let read = session.call(&mut c, 0, get("k").with(r(1)));
     assert_eq!(read.values(), ["v"]);
@@ -94,26 +94,26 @@ fn a_value_seen_as_deleted_is_not_shown_again() {
     let mut session = Session::default();
     c.store(0, put("k", "v").with(w(3)));
     let context = session.call(&mut c, 0, get("k")).context();
-    session.ask_alone(&mut c, 0, delete("k").having_seen(&context).with(w(1)));
+    session.call_isolated(&mut c, 0, delete("k").having_seen(&context).with(w(1)));
     let (read, other) = (
-        session.ask(&mut c, 1, get("k").with(r(1))),
-        c.ask(1, get("k").with(r(1))),
+        session.submit(&mut c, 1, get("k").with(r(1))),
+        c.submit(1, get("k").with(r(1))),
     );
     c.settle();
     assert_eq!(c.shown(other), ["v"]);
     assert_eq!(session.receive(&c, read), absent());
 }
 
-/// The answer to a put must not contain a removed value either, although it shows the record of the
-/// node that accepted the put. Regression test for seed 8865845.
+/// The response to a put must not contain a removed value either, although it shows the record of
+/// the node that accepted the put. Regression test for seed 8865845.
 #[test]
 fn a_put_does_not_return_a_value_seen_as_deleted() {
     let mut c = Cluster::of(3);
     let mut session = Session::default();
     c.store(0, put("k", "old").with(w(3)));
     session.call(&mut c, 0, get("k"));
-    session.ask_alone(&mut c, 0, put("k", "new").with(w(1)));
-    let beside = session.ask_alone(&mut c, 1, put("k", "newest").with(w(1).return_body()));
+    session.call_isolated(&mut c, 0, put("k", "new").with(w(1)));
+    let beside = session.call_isolated(&mut c, 1, put("k", "newest").with(w(1).return_body()));
     assert_eq!(beside.values(), ["newest"]);
 }
 
@@ -141,10 +141,10 @@ fn an_lww_write_is_later_than_all_that_its_session_has_seen() {
     assert!(first.is_written());
     let context = first.context();
     c.set_clock(0, 60_000);
-    session.ask_alone(&mut c, 0, put("k", "second").with(w(1)));
+    session.call_isolated(&mut c, 0, put("k", "second").with(w(1)));
     // n1 knows only the first value, and the client's context covers only that one.
     let third = put("k", "third").having_seen(&context).with(w(1));
-    session.ask_alone(&mut c, 1, third);
+    session.call_isolated(&mut c, 1, third);
     let read = session.call(&mut c, 0, get("k").with(r(3)));
     assert_eq!(read.values(), ["third"]);
 }
@@ -154,8 +154,8 @@ fn a_session_shows_no_values_from_before_a_drop() {
     let mut c = Cluster::of(3);
     c.create_bucket();
     let mut session = Session::default();
-    session.ask_alone(&mut c, 0, put("k", "v").with(w(1)));
-    c.ask(0, drop_bucket());
+    session.call_isolated(&mut c, 0, put("k", "v").with(w(1)));
+    c.submit(0, drop_bucket());
     // n2 does not learn of the drop.
     c.lose(0, 2);
     c.deliver(0, 1);
@@ -175,18 +175,18 @@ fn a_majority_confirms_a_delete_whose_tombstone_was_purged() {
     let mut session = Session::default();
     c.store(0, put("k", "v").with(w(3)));
     let context = session.call(&mut c, 0, get("k")).context();
-    c.ask(0, put("k", "other").having_seen(&context).with(w(3)));
+    c.submit(0, put("k", "other").having_seen(&context).with(w(3)));
     c.run_for(20 * SECOND);
     assert!(c.record(1, "k").tombstones().is_empty(), "it was collected");
 
-    let read = session.ask(&mut c, 1, get("k").with(r(1)));
+    let read = session.submit(&mut c, 1, get("k").with(r(1)));
     c.lose(1, 2);
     c.deliver_all(|e| !e.involves(2));
     assert_eq!(session.receive(&c, read).values(), ["other"]);
 }
 
 /// A node has missed a drop, and the client's session contains a later value. The node rejects the
-/// read, requests the bucket table, and answers the next read.
+/// read, requests the bucket table, and responds to the next read.
 #[test]
 fn a_node_learns_of_a_missed_drop_from_a_session() {
     let mut c = Cluster::of(3);
@@ -195,22 +195,22 @@ fn a_node_learns_of_a_missed_drop_from_a_session() {
     c.down(0, 2);
     c.down(1, 2);
     c.call(0, drop_bucket());
-    session.ask_alone(&mut c, 0, put("k", "new").with(w(1)));
+    session.call_isolated(&mut c, 0, put("k", "new").with(w(1)));
     c.compares_tables = true;
-    let other = c.ask(2, get("k").with(r(1)));
+    let other = c.submit(2, get("k").with(r(1)));
     assert_eq!(c.shown(other), ["v"]);
-    let read = session.ask(&mut c, 2, get("k").with(r(1)));
-    assert_eq!(c.refusal(read), Refusal::SessionNotSatisfied);
+    let read = session.submit(&mut c, 2, get("k").with(r(1)));
+    assert_eq!(c.rejection(read), Rejection::SessionNotSatisfied);
     c.settle();
     let read = session.call(&mut c, 2, get("k").with(r(1)));
     assert_eq!(read.values(), ["new"]);
 }
 
 #[test]
-fn a_session_of_another_key_is_refused() {
+fn a_session_of_another_key_is_rejected() {
     let mut c = Cluster::of(1);
     let mut session = Session::default();
-    session.ask_alone(&mut c, 0, put("k", "v"));
-    let other = session.ask(&mut c, 0, get("other"));
-    assert_matches!(c.refusal(other), Refusal::BadContext(_));
+    session.call_isolated(&mut c, 0, put("k", "v"));
+    let other = session.submit(&mut c, 0, get("other"));
+    assert_matches!(c.rejection(other), Rejection::BadContext(_));
 }

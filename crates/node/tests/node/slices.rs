@@ -3,7 +3,7 @@
 
 use quorate_causal::Record;
 use quorate_protocol::{
-    MaintenanceRequest, Message, Refusal, ReplicaReply, Request, RequestId, RootRequest,
+    MaintenanceRequest, Message, Rejection, ReplicaReply, Request, RequestId, RootRequest,
 };
 use quorate_storage::Family;
 
@@ -43,7 +43,7 @@ fn a_listing_reads_large_records_in_slices() {
 
 #[test]
 fn the_scrub_reads_large_records_in_slices() {
-    let mut c = Cluster::at_rest(1, scrubbing(calm()));
+    let mut c = Cluster::at_rest(1, scrubbing(no_maintenance()));
     for (i, key) in c.keys_of_one_partition(KEYS).iter().enumerate() {
         c.store_record(0, key, &old(i));
     }
@@ -55,7 +55,7 @@ fn the_scrub_reads_large_records_in_slices() {
 /// The records of the other replica are small, so a single message contains all of them.
 #[test]
 fn an_exchange_merges_large_records_in_slices() {
-    let mut c = Cluster::at_rest(3, calm());
+    let mut c = Cluster::at_rest(3, no_maintenance());
     for (i, key) in c.keys_of_one_partition(KEYS).iter().enumerate() {
         let small = record_with(&[(foreign(2 * i as u64 + 2), "small")], &[]);
         c.store_record(0, key, &small);
@@ -89,7 +89,7 @@ fn large_values_that_have_expired_are_deleted_in_slices() {
     for (i, key) in c.keys_of_one_partition(KEYS).iter().enumerate() {
         c.store_record(0, key, &expiring_record(i as u64 + 1, &large(i), ends));
     }
-    c.pass_on_clocks(SECOND + SKEW);
+    c.advance_clocks(SECOND + SKEW);
     c.run_for(20 * SECOND);
     let keys = c.keys_of_one_partition(KEYS);
     assert!(keys.iter().all(|key| c.has_nothing(0, key)));
@@ -99,7 +99,7 @@ fn large_values_that_have_expired_are_deleted_in_slices() {
 /// The node could not begin a job within its deadline. The node that waits for it may have a longer
 /// timeout, so it is told.
 #[test]
-fn an_expired_job_is_refused() {
+fn an_expired_job_is_rejected() {
     let mut c = Cluster::of(3);
     let asked = MaintenanceRequest::Root(RootRequest {
         vnode: c.vnode("key"),
@@ -108,6 +108,6 @@ fn an_expired_job_is_refused() {
     });
     c.inject(1, 0, c.maintenance(7, asked));
     c.pass(6 * SECOND);
-    let refused = Message::Reply(RequestId(7), ReplicaReply::Refused(Refusal::Overloaded));
-    assert!(c.wire.iter().any(|e| e.message == refused));
+    let rejected = Message::Reply(RequestId(7), ReplicaReply::Rejected(Rejection::Overloaded));
+    assert!(c.wire.iter().any(|e| e.message == rejected));
 }

@@ -1,7 +1,7 @@
-//! Nodes with slow disks: they refuse writes while too much data waits for the disk.
+//! Nodes with slow disks: they reject writes while too much data waits for the disk.
 
 use quorate_node::Limits;
-use quorate_protocol::{Condition, Message, Refusal, ReplicaReply};
+use quorate_protocol::{Condition, Message, Rejection, ReplicaReply};
 
 use crate::harness::*;
 
@@ -14,7 +14,7 @@ const SLOW: usize = 2;
 fn with_small_backlog(nodes: usize) -> Cluster {
     let limits = Limits {
         disk_backlog_bytes_max: BACKLOG_MAX,
-        ..calm()
+        ..no_maintenance()
     };
     Cluster::at_rest(nodes, limits)
 }
@@ -36,16 +36,16 @@ fn fill_backlog(c: &mut Cluster) {
 }
 
 #[test]
-fn a_replica_with_a_slow_disk_refuses_writes_and_gets_them_later() {
+fn a_replica_with_a_slow_disk_rejects_writes_and_gets_them_later() {
     let mut c = with_small_backlog(4);
     let keys = keys(&c, 50);
     for key in &keys {
-        let stored = c.ask(0, put(key, &"v".repeat(1_000)).with(w(2)));
+        let stored = c.submit(0, put(key, &"v".repeat(1_000)).with(w(2)));
         c.settle_without_disk(SLOW);
         assert!(c.is_written(stored));
         assert!(c.nodes[SLOW].disk_backlog_bytes() <= BACKLOG_MAX as u64 + COMMIT_MAX);
     }
-    assert!(c.counted(SLOW, "DiskBehind") > 30);
+    assert!(c.counted(SLOW, "DiskBacklogExceeded") > 30);
     // The fallback stores no hints, because they would only move the load.
     assert!((0..4).all(|at| c.hints(at) == 0));
 
@@ -61,7 +61,7 @@ fn a_replica_with_a_slow_disk_refuses_writes_and_gets_them_later() {
 }
 
 #[test]
-fn a_refused_write_leaves_no_trace() {
+fn a_rejected_write_leaves_no_trace() {
     let mut c = with_small_backlog(3);
     c.store(0, put("k", "old").with(w(3)));
     fill_backlog(&mut c);
@@ -74,16 +74,16 @@ fn a_refused_write_leaves_no_trace() {
     let removal = c.merge(99, "k", &record_with(&[], &[foreign(99)]));
     c.inject(0, SLOW, removal);
     let reply = c.wire.pop().expect("a reply").message;
-    let overloaded = ReplicaReply::Refused(Refusal::Overloaded);
+    let overloaded = ReplicaReply::Rejected(Rejection::Overloaded);
     assert_matches!(reply, Message::Reply(_, reply) if reply == overloaded);
 
-    // The node forwards the writes of its clients to other replicas. If it reaches none, it refuses
+    // The node forwards the writes of its clients to other replicas. If it reaches none, it rejects
     // them. Reads go on.
     c.disconnect(SLOW);
-    let refused = c.ask(SLOW, put("k", "new").with(w(1)));
-    let read = c.ask(SLOW, get("k").with(r(1)));
+    let rejected = c.submit(SLOW, put("k", "new").with(w(1)));
+    let read = c.submit(SLOW, get("k").with(r(1)));
     c.settle_without_disk(SLOW);
-    assert_eq!(c.refusal(refused), Refusal::Overloaded);
+    assert_eq!(c.rejection(rejected), Rejection::Overloaded);
     assert_eq!(c.shown(read), ["old"]);
     assert_eq!(state(&c), before);
 
@@ -102,35 +102,35 @@ fn a_slow_first_replica_does_not_pass_on_exclusive_writes() {
     fill_backlog(&mut c);
     let create = || put(&key, "v").on_condition(Condition::Absent);
     for at in [SLOW, 0] {
-        let refused = c.ask(at, create());
+        let rejected = c.submit(at, create());
         c.settle_without_disk(SLOW);
-        assert_eq!(c.refusal(refused), Refusal::Overloaded, "n{at}");
+        assert_eq!(c.rejection(rejected), Rejection::Overloaded, "n{at}");
     }
 
-    // A nearly full disk refuses puts from all nodes, so another replica becomes the owner,
+    // A nearly full disk rejects puts from all nodes, so another replica becomes the owner,
     // also for deletes.
     c.sync(SLOW);
     c.free_bytes(SLOW, 99);
-    let created = c.ask(SLOW, create());
+    let created = c.submit(SLOW, create());
     c.settle_without_disk(SLOW);
     assert!(c.is_written(created));
-    let read = c.ask(0, get(&key).with(r(2)));
+    let read = c.submit(0, get(&key).with(r(2)));
     c.settle_without_disk(SLOW);
-    let created = Condition::Dots(c.answer(read).dots());
-    let deleted = c.ask(SLOW, delete(&key).on_condition(created));
+    let created = Condition::Dots(c.response(read).dots());
+    let deleted = c.submit(SLOW, delete(&key).on_condition(created));
     assert_eq!(c.recipients(is_forwarded), [c.replicas(&key)[1]]);
     c.settle_without_disk(SLOW);
-    assert_eq!(*c.answer(deleted), changed());
+    assert_eq!(*c.response(deleted), changed());
 }
 
-/// The replica lacks the writes that it has refused, until it is compared with the others.
+/// The replica lacks the writes that it has rejected, until it is compared with the others.
 #[test]
-fn a_put_after_a_refused_merge_leaves_no_sibling() {
+fn a_put_after_a_rejected_merge_leaves_no_sibling() {
     let mut c = with_small_backlog(3);
     c.store(0, put("k", "old").with(w(3)));
     c.pass(SECOND / 100);
     fill_backlog(&mut c);
-    c.ask(0, put("k", "missed").with(w(2)));
+    c.submit(0, put("k", "missed").with(w(2)));
     c.settle_without_disk(SLOW);
     assert_eq!(c.live(SLOW, "k"), ["old"]);
 

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use quorate_causal::DotSet;
 use quorate_protocol::{
-    BucketAction, BucketId, MaintenanceReply, MaintenanceRequest, Message, ReplicaReply, RequestId,
-    RootRequest, StreamPage, StreamRequest, Work,
+    BucketAction, BucketId, MaintenanceReply, MaintenanceRequest, MaintenanceTask, Message,
+    ReplicaReply, RequestId, RootRequest, StreamPage, StreamRequest,
 };
 use quorate_storage::Family;
 
@@ -23,8 +23,8 @@ fn page_in(envelope: &Envelope) -> Option<&StreamPage> {
 }
 
 /// Node 2 has lost its disk, and has merged this many pages.
-fn after_pages(pages: usize) -> Filled {
-    let mut filled = Filled::new(KEYS, calm());
+fn after_pages(pages: usize) -> PopulatedCluster {
+    let mut filled = PopulatedCluster::new(KEYS, no_maintenance());
     filled.lose_disk();
     while filled.c.counted(2, "PageStreamed") < pages {
         filled.c.run_for(SECOND / 200);
@@ -46,7 +46,9 @@ fn the_status_counts_all_keys_that_were_copied() {
     let c = &mut with_third_page(|_| {}).c;
     c.run_without(2 * SECOND, |envelope| page_in(envelope).is_some());
     let work = c.nodes[2].maintenance_status().work;
-    let copy = work.iter().find(|progress| progress.work == Work::Copy);
+    let copy = work
+        .iter()
+        .find(|progress| progress.work == MaintenanceTask::Copy);
     // Two of six pages.
     assert_eq!(copy.map(|progress| progress.percent), Some(33));
 }
@@ -77,7 +79,7 @@ fn the_exchanges_find_what_a_stream_has_missed() {
 #[test]
 #[ignore = "slow"]
 fn a_stream_adopts_no_dots() {
-    let mut filled = Filled::with_holes(KEYS);
+    let mut filled = PopulatedCluster::with_holes(KEYS);
     filled.lose_disk();
     while filled.c.counted(2, "PageStreamed") < 6 {
         filled.c.run_for(SECOND / 200);
@@ -97,8 +99,8 @@ fn a_stream_adopts_no_dots() {
 #[test]
 #[ignore = "slow"]
 fn a_complete_vnode_that_lacks_most_keys_gets_a_stream() {
-    let mut filled = Filled::new(0, calm());
-    filled.keys = Filled::new(KEYS, calm()).keys;
+    let mut filled = PopulatedCluster::new(0, no_maintenance());
+    filled.keys = PopulatedCluster::new(KEYS, no_maintenance()).keys;
     (0..KEYS).for_each(|i| filled.put(i, &[0, 1]));
     filled.c.start_exchanges(2, 0);
     filled.c.run_for(5 * SECOND);
@@ -108,7 +110,7 @@ fn a_complete_vnode_that_lacks_most_keys_gets_a_stream() {
 
 #[test]
 fn a_vnode_that_has_lost_a_few_writes_gets_no_stream() {
-    let mut filled = Filled::new(KEYS, calm());
+    let mut filled = PopulatedCluster::new(KEYS, no_maintenance());
     (0..10).for_each(|i| filled.put(i, &[0, 1]));
     filled.c.disconnect(2);
     filled.c.restart_unclean(2);
@@ -118,7 +120,7 @@ fn a_vnode_that_has_lost_a_few_writes_gets_no_stream() {
 }
 
 /// Node 2 has merged two pages. `change` replaces the third one on its way.
-fn with_third_page(change: impl Fn(&mut Option<StreamPage>)) -> Filled {
+fn with_third_page(change: impl Fn(&mut Option<StreamPage>)) -> PopulatedCluster {
     let mut filled = after_pages(2);
     let c = &mut filled.c;
     c.run_without(SECOND / 10, |envelope| page_in(envelope).is_some());
@@ -137,9 +139,9 @@ fn with_third_page(change: impl Fn(&mut Option<StreamPage>)) -> Filled {
 #[ignore = "slow"]
 fn a_page_that_does_not_advance_interrupts_the_stream() {
     let mut filled = with_third_page(|page| page.as_mut().unwrap().next = Some(Bytes::new()));
-    let before = filled.c.counted(2, "ExchangeBroken");
+    let before = filled.c.counted(2, "ExchangeInterrupted");
     filled.c.settle();
-    assert_eq!(filled.c.counted(2, "ExchangeBroken"), before + 1);
+    assert_eq!(filled.c.counted(2, "ExchangeInterrupted"), before + 1);
     filled.recover();
 }
 
@@ -147,7 +149,7 @@ fn a_page_that_does_not_advance_interrupts_the_stream() {
 #[test]
 #[ignore = "slow"]
 fn a_complete_vnode_forgets_the_position_of_an_unfinished_stream() {
-    let has_position = |filled: &Filled| {
+    let has_position = |filled: &PopulatedCluster| {
         let rows = filled.c.disks[2].keys(Family::Meta);
         rows.iter().any(|row| row.starts_with(b"stream"))
     };
@@ -171,17 +173,17 @@ fn a_vnode_does_not_send_its_clock_during_its_stream() {
         seen: true,
         acceptor: None,
     };
-    ask(c, 2, MaintenanceRequest::Root(asked));
-    let is_refusal =
-        |e: &Envelope| matches!(e.message, Message::Reply(ID, ReplicaReply::Refused(_)));
-    assert!(c.wire.iter().any(is_refusal));
+    submit(c, 2, MaintenanceRequest::Root(asked));
+    let is_rejection =
+        |e: &Envelope| matches!(e.message, Message::Reply(ID, ReplicaReply::Rejected(_)));
+    assert!(c.wire.iter().any(is_rejection));
 }
 
 #[test]
-fn a_purge_keeps_the_sums_of_other_replica_sets() {
-    let c = &mut with_other_replica_set(KEYS).c;
+fn a_purge_keeps_the_sums_of_other_keyspaces() {
+    let c = &mut with_other_keyspace(KEYS).c;
     c.log.clear();
-    c.ask(0, bucket("other", BucketAction::Drop));
+    c.submit(0, bucket("other", BucketAction::Drop));
     c.run_for(SECOND);
     for at in 0..3 {
         assert_eq!(c.counted(at, "BucketPurged"), 1);
@@ -190,16 +192,16 @@ fn a_purge_keeps_the_sums_of_other_replica_sets() {
 }
 
 /// Sends a request to a node in the name of another one.
-fn ask(c: &mut Cluster, to: usize, asked: MaintenanceRequest) {
+fn submit(c: &mut Cluster, to: usize, asked: MaintenanceRequest) {
     c.inject((to + 1) % 3, to, c.maintenance(ID.0, asked));
 }
 
 /// The usual bucket has `keys` keys with three copies. The bucket `other` has forty with two.
-fn with_other_replica_set(keys: usize) -> Filled {
-    let mut filled = Filled::new(keys, calm());
+fn with_other_keyspace(keys: usize) -> PopulatedCluster {
+    let mut filled = PopulatedCluster::new(keys, no_maintenance());
     let c = &mut filled.c;
     let changes = properties(|p| p.n = Some(2));
-    c.ask(0, bucket("other", BucketAction::Create(changes)));
+    c.submit(0, bucket("other", BucketAction::Create(changes)));
     c.run_for(SECOND);
     for i in 0..40 {
         c.store(0, put(&format!("key-{i}"), "v").in_bucket("other"));
@@ -209,8 +211,8 @@ fn with_other_replica_set(keys: usize) -> Filled {
 
 /// Rules R6 and R11.
 #[test]
-fn a_stream_has_only_the_present_buckets_of_its_replica_set() {
-    let c = &mut with_other_replica_set(10).c;
+fn a_stream_has_only_the_present_buckets_of_its_keyspace() {
+    let c = &mut with_other_keyspace(10).c;
     c.call(0, drop_bucket());
     c.store(0, put("key", "new"));
     let vnode = c.vnode("key");
@@ -226,7 +228,7 @@ fn a_stream_has_only_the_present_buckets_of_its_replica_set() {
         from: Bytes::new(),
         keys_min: 0,
     });
-    ask(c, sender, asked);
+    submit(c, sender, asked);
     c.run_without(SECOND, |envelope| page_in(envelope).is_some());
     let page = c.wire.iter().find_map(page_in).expect("a page was sent");
     let keys: Vec<_> = page

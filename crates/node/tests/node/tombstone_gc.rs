@@ -111,7 +111,7 @@ fn a_restart_voids_earlier_confirmations() {
     for restarted in [0, 2] {
         let limits = Limits {
             tombstone_gc_interval: 3 * SECOND,
-            ..calm()
+            ..no_maintenance()
         };
         let (mut c, p, _) = with_roles(Cluster::at_rest(4, limits));
         c.store(p[0], put(KEY, "v").with(w(3)));
@@ -132,7 +132,7 @@ fn a_restart_voids_earlier_confirmations() {
 /// them. It rejects the hint once and checks with the other replicas. From then on it knows that
 /// both were removed.
 #[test]
-fn a_hint_is_not_refused_again_after_a_missing_value_check() {
+fn a_hint_is_not_rejected_again_after_a_missing_value_check() {
     let (mut c, p, f) = with_roles(Cluster::at_rest(4, with_gc()));
     c.disconnect(p[2]);
     c.store(p[0], put(KEY, "a").with(w(3)));
@@ -153,13 +153,13 @@ fn a_hint_is_not_refused_again_after_a_missing_value_check() {
     // The hint arrives and is rejected. Its holder goes down before it can send the hint again.
     c.reconnect(f[0]);
     for _ in 0..100 {
-        if c.counted(f[0], "HandoffRefused") > 0 {
+        if c.counted(f[0], "HandoffRejected") > 0 {
             break;
         }
         c.run_for(SECOND / 100);
     }
-    assert_eq!(c.counted(f[0], "HandoffRefused"), 1);
-    let why = "REFUSED: node not ready: checking whether the value was deleted";
+    assert_eq!(c.counted(f[0], "HandoffRejected"), 1);
+    let why = "REJECTED: node not ready: checking whether the value was deleted";
     assert_says(&c.log, why);
     c.disconnect(f[0]);
     c.run_for(LATER);
@@ -169,33 +169,33 @@ fn a_hint_is_not_refused_again_after_a_missing_value_check() {
     assert!(late.iter().all(|dot| own.contains(*dot)), "{own:?}");
     c.reconnect(f[0]);
     c.run_for(SECOND);
-    assert_eq!(c.counted(f[0], "HandoffRefused"), 1);
+    assert_eq!(c.counted(f[0], "HandoffRejected"), 1);
     assert_eq!(c.hints(f[0]), 0);
     c.run_for(LATER);
     assert!(is_purged(&c, &p));
 }
 
-/// A value is deleted between the answers of two replicas to one read. Its tombstone is kept until
-/// no such read can be under way. So the second answer contains the tombstone.
+/// A value is deleted between the responses of two replicas to one read. Its tombstone is kept
+/// until no such read can be under way. So the second response contains the tombstone.
 #[test]
 fn a_tombstone_is_kept_until_earlier_reads_are_over() {
     let limits = Limits {
         timeout: 3 * SECOND,
         tombstone_gc_interval: 3 * SECOND,
-        ..calm()
+        ..no_maintenance()
     };
     let (mut c, p, _) = with_roles(Cluster::at_rest(4, limits));
     c.run_for(3 * SECOND);
     c.store(p[0], put(KEY, "v").with(w(3)));
-    let read = c.ask(p[0], get(KEY).with(r(2)));
+    let read = c.submit(p[0], get(KEY).with(r(2)));
 
     let slow = |e: &Envelope| e.from == p[0] && is_read(e);
-    let deleted = c.ask(p[1], delete(KEY).with(w(3)));
+    let deleted = c.submit(p[1], delete(KEY).with(w(3)));
     c.run_without(SECOND * 29 / 10, slow);
-    assert_eq!(c.answer_to(deleted), Some(&changed()));
-    assert_eq!(c.answer_to(read), None);
+    assert_eq!(c.response_to(deleted), Some(&changed()));
+    assert_eq!(c.response_to(read), None);
     c.settle();
-    assert_eq!(c.answer_to(read), Some(&absent()));
+    assert_eq!(c.response_to(read), Some(&absent()));
     c.run_for(10 * SECOND);
     assert!(is_purged(&c, &p), "read repair restored nothing");
 }
@@ -203,7 +203,7 @@ fn a_tombstone_is_kept_until_earlier_reads_are_over() {
 /// A replica that has missed a put does not hide its value.
 #[test]
 fn a_read_shows_a_value_that_one_replica_never_had() {
-    let (mut c, p, _) = with_roles(Cluster::at_rest(4, calm()));
+    let (mut c, p, _) = with_roles(Cluster::at_rest(4, no_maintenance()));
     c.store_record(p[0], KEY, &record_with(&[(foreign(1), "v")], &[]));
     assert_eq!(c.read(p[0], get(KEY).with(r(3))), ["v"]);
     assert_eq!(c.live(p[2], KEY), ["v"]);
@@ -225,10 +225,10 @@ fn a_hinted_value_that_the_primaries_deleted_is_not_shown() {
     c.disconnect(p[2]);
     c.reconnect(f[0]);
     assert_eq!(hinted(&c, f[0]).len(), 1);
-    let read = c.ask(p[0], get(KEY).with(r(2)));
+    let read = c.submit(p[0], get(KEY).with(r(2)));
     c.run_for(SECOND);
     assert_eq!(c.counted(p[0], "FallbackRead"), 1);
-    assert_eq!(c.answer_to(read), Some(&absent()));
+    assert_eq!(c.response_to(read), Some(&absent()));
 }
 
 /// The same, but no reachable primary has ever had the value. So the fallback's copy is shown.
@@ -240,7 +240,7 @@ fn a_hinted_value_that_no_primary_has_seen_is_shown() {
     c.store(f[0], put(KEY, "v").with(w(2)));
     c.disconnect(p[0]);
     c.reconnect(p[1]);
-    let read = c.ask(p[1], get(KEY).with(r(2)));
+    let read = c.submit(p[1], get(KEY).with(r(2)));
     c.run_for(SECOND);
     assert_eq!(c.shown(read), ["v"]);
 }
@@ -341,7 +341,7 @@ fn tombstone_gc_sends_removals_with_their_replacements() {
 /// A replica whose disk has failed still knows that it has never had a value.
 #[test]
 fn a_replica_with_a_failed_disk_does_not_hide_a_hinted_value() {
-    let (mut c, p, f) = with_roles(Cluster::at_rest(4, calm()));
+    let (mut c, p, f) = with_roles(Cluster::at_rest(4, no_maintenance()));
     for at in p {
         c.disconnect(at);
     }
@@ -349,7 +349,7 @@ fn a_replica_with_a_failed_disk_does_not_hide_a_hinted_value() {
     c.reconnect(p[0]);
     c.reconnect(p[1]);
     c.input(p[1], Input::DiskFailed("the disk failed".to_owned()));
-    let read = c.ask(p[0], get(KEY).with(r(3)));
+    let read = c.submit(p[0], get(KEY).with(r(3)));
     c.settle();
     assert_eq!(c.counted(p[0], "FallbackRead"), 1);
     assert_eq!(c.shown(read), ["v"]);
@@ -380,7 +380,7 @@ fn tombstones_are_collected_as_fast_as_they_arrive() {
     const DELETES_PER_SECOND: u64 = 1_250;
     let limits = Limits {
         tombstone_gc_interval: 2 * SECOND,
-        ..calm()
+        ..no_maintenance()
     };
     let mut c = Cluster::with_partitions(&["europe", "asia", "america"], 64, limits);
     c.quietly(|c| {
@@ -410,7 +410,7 @@ fn tombstones_are_collected_as_fast_as_they_arrive() {
 /// tombstones of a key that is written all the time are purged, too.
 #[test]
 fn a_replica_that_is_behind_confirms_earlier_tombstones() {
-    let (mut c, p, _) = with_roles(Cluster::at_rest(4, calm()));
+    let (mut c, p, _) = with_roles(Cluster::at_rest(4, no_maintenance()));
     let behind = record_with(&[(foreign(2), "b")], &[foreign(1)]);
     c.store_record(p[2], KEY, &behind);
     let asked = MaintenanceRequest::ConfirmTombstones(c.tombstones(&[foreign(1), foreign(2)]));
@@ -429,7 +429,7 @@ fn a_replica_that_is_behind_confirms_earlier_tombstones() {
 fn the_passes_of_the_partitions_are_spread_over_the_interval() {
     let limits = Limits {
         tombstone_gc_interval: 8 * SECOND,
-        ..calm()
+        ..no_maintenance()
     };
     let mut c = Cluster::at_rest(3, limits);
     let tombstone = |i| record_with(&[], &[foreign(i)]);

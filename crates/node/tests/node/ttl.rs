@@ -2,7 +2,7 @@
 //! (rule R16). `expiry` tests changes of an expiry time, and the other kinds of values.
 
 use quorate_node::{BucketDefaults, Limits};
-use quorate_protocol::{BucketAction, Condition, Lifetime, Refusal};
+use quorate_protocol::{BucketAction, Condition, Lifetime, Rejection};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -19,7 +19,7 @@ fn an_expired_value_is_hidden_first_and_deleted_later() {
     let mut c = Cluster::collecting(3);
     let ends = c.now_ms() + 60_000;
     c.store(0, lasting_ttl(put("k", "v")));
-    c.pass_on_clocks(TTL - SECOND);
+    c.advance_clocks(TTL - SECOND);
     assert_eq!(c.call(1, get("k")).siblings()[0].expires_ms, Some(ends));
     assert_eq!(c.page(0, list("", 100)).keys, ["k"]);
 
@@ -32,7 +32,7 @@ fn an_expired_value_is_hidden_first_and_deleted_later() {
         assert_eq!(c.rows(at, Family::Expiries), 1);
     }
 
-    c.pass_on_clocks(SKEW);
+    c.advance_clocks(SKEW);
     c.run_for(2 * SECOND);
     assert_says(&c.log, "counts ExpiredHidden");
     for at in 0..3 {
@@ -51,7 +51,7 @@ fn an_expired_value_is_kept_while_one_primary_is_down() {
     c.store(0, lasting_ttl(put("k", &large)).with(w(3)));
     c.store(0, lasting_ttl(put("k2", "v")).with(w(3)));
     c.disconnect(2);
-    c.pass_on_clocks(TTL + SKEW);
+    c.advance_clocks(TTL + SKEW);
     c.run_for(5 * SECOND);
     for at in 0..3 {
         for (key, has_no_data) in [("k", true), ("k2", false)] {
@@ -77,7 +77,7 @@ fn expired_siblings_are_deleted_even_if_one_replica_lacks_one() {
     c.store(0, lasting_ttl(put("k", "b").keeping_all()));
     assert_eq!(c.record(0, "k").live().len(), 2);
     assert_eq!(c.record(2, "k").live().len(), 1);
-    c.pass_on_clocks(TTL + SKEW);
+    c.advance_clocks(TTL + SKEW);
     c.run_for(2 * SECOND);
     c.reconnect(2);
     c.run_without(3 * SECOND, is_exchange);
@@ -91,7 +91,7 @@ fn an_expired_value_is_kept_while_clocks_differ_and_deleted_later() {
     let mut c = Cluster::collecting(2);
     c.store(0, lasting_ttl(put("k", "v")).with(w(2)));
     c.disconnect(1);
-    c.pass_on_clocks(TTL + SKEW);
+    c.advance_clocks(TTL + SKEW);
     c.run_for(2 * SECOND);
     assert_eq!(c.rows(0, Family::Expiries), 0);
     let a_year_ago = c.now_ms() - 365 * 86_400_000;
@@ -106,10 +106,10 @@ fn an_expired_value_is_kept_while_clocks_differ_and_deleted_later() {
             "the sweep will find it again"
         );
     }
-    c.pass_on_clocks(SECOND);
+    c.advance_clocks(SECOND);
     // The corrected clock counts once the other node has reported its time again.
     c.run_for(2 * SECOND);
-    c.pass_on_clocks(SECOND);
+    c.advance_clocks(SECOND);
     c.run_for(60 * SECOND);
     assert!((0..2).all(|at| c.has_nothing(at, "k")));
 }
@@ -121,7 +121,7 @@ fn an_expired_value_is_deleted_after_the_tombstones_of_its_key() {
     c.store(0, put("k", "first").with(w(3)));
     c.disconnect(2);
     c.store(0, lasting_ttl(put("k", "second")));
-    c.pass_on_clocks(TTL + SKEW);
+    c.advance_clocks(TTL + SKEW);
     c.run_for(2 * SECOND);
     assert!(!c.record(0, "k").tombstones().is_empty());
     c.reconnect(2);
@@ -134,14 +134,14 @@ fn a_late_write_of_an_expired_value_is_hidden_and_deleted() {
     let mut c = Cluster::collecting(3);
     // n2 receives the write after its value has expired everywhere.
     let context = c.call(0, put("k", "old").with(w(3))).context();
-    c.ask(
+    c.submit(
         0,
         lasting_ttl(put("k", "v")).having_seen(&context).with(w(2)),
     );
     c.sync(0);
     c.replicate(0, 1);
     let is_late = |e: &Envelope| e.to == 2 && is_merge(e);
-    c.pass_on_clocks(TTL + SKEW);
+    c.advance_clocks(TTL + SKEW);
     c.run_without(2 * SECOND, is_late);
     assert_eq!(c.record(0, "k").live().len(), 1, "n2 has not confirmed");
     c.run_for(SECOND / 100);
@@ -158,19 +158,19 @@ fn read_repair_neither_extends_nor_restores_expired_values() {
     let mut c = Cluster::collecting(3);
     let ends = c.now_ms() + 60_000;
     c.store_record(0, "k", &expiring_record(1, "v", ends));
-    c.pass_on_clocks(TTL / 2);
+    c.advance_clocks(TTL / 2);
     assert_eq!(c.read(1, get("k").with(r(3))), ["v"]);
     for at in 0..3 {
         let repaired = c.record(at, "k");
         assert_eq!(repaired.live()[0].expiry.at_ms(), Some(ends), "n{at}");
     }
     // n1 deletes the value before the other replicas do. It rejects their copies.
-    c.pass_on_clocks(TTL / 2 + SKEW);
+    c.advance_clocks(TTL / 2 + SKEW);
     let stays = |e: &Envelope| is_purge(e) && e.to != 1;
     c.run_without(2 * SECOND, stays);
     for coordinator in 0..3 {
         assert!(c.has_nothing(1, "k"));
-        let read = c.ask(coordinator, get("k").with(r(3)));
+        let read = c.submit(coordinator, get("k").with(r(3)));
         c.settle_without(stays);
         assert_eq!(c.shown(read), [""; 0]);
     }
@@ -193,8 +193,8 @@ fn a_put_over_an_expired_value_removes_it() {
         let mut c = keeping();
         c.store(0, lasting_ttl(put("k", "first")).with(w(3)));
         let create = || put("k", "second").on_condition(Condition::Absent);
-        assert_matches!(c.refused(1, create()), Refusal::ConditionFailed(_));
-        c.pass_on_clocks(TTL);
+        assert_matches!(c.rejected(1, create()), Rejection::ConditionFailed(_));
+        c.advance_clocks(TTL);
         let second = match condition {
             None => put("k", "second"),
             Some(_) => create(),
@@ -220,13 +220,13 @@ fn a_value_expires_despite_a_restart() {
     c.reboot(0);
     // The node does not know the time after its restart. So no value expires, and puts with a TTL
     // are rejected.
-    let refused = c.refused(0, lasting_ttl(put("k", "w")));
-    assert_eq!(refused, Refusal::Overloaded);
-    c.pass_on_clocks(TTL);
+    let rejected = c.rejected(0, lasting_ttl(put("k", "w")));
+    assert_eq!(rejected, Rejection::Overloaded);
+    c.advance_clocks(TTL);
     c.run_for(SECOND);
     assert_eq!(c.read(0, get("k").with(r(3))), [""; 0]);
     c.reboot(0);
-    c.pass_on_clocks(SKEW);
+    c.advance_clocks(SKEW);
     c.run_for(5 * SECOND);
     for at in 0..3 {
         assert!(c.has_nothing(at, "k"), "n{at}");
@@ -241,7 +241,7 @@ fn the_context_of_an_expired_value_removes_no_other_value() {
     let first = c.call(0, lasting_ttl(put("k", "first")).with(w(3)));
     let context = first.context();
     let late = c.record(2, "k");
-    c.pass_on_clocks(TTL + SKEW);
+    c.advance_clocks(TTL + SKEW);
     c.run_for(2 * SECOND);
     assert!(c.has_nothing(2, "k"));
     c.store(1, put("k", "second").with(w(3)));
@@ -255,14 +255,14 @@ fn the_context_of_an_expired_value_removes_no_other_value() {
 }
 
 #[test]
-fn the_context_of_an_answer_covers_only_visible_values() {
+fn the_context_of_a_response_covers_only_visible_values() {
     let mut c = keeping();
     c.store(0, put("k", "stays").with(w(3)));
     c.store(0, lasting_ttl(put("k", "ends").keeping_all()).with(w(3)));
     assert_eq!(c.read(0, get("k").with(r(3))).len(), 2);
-    c.pass_on_clocks(TTL);
-    let (answer, explanation) = c.call(1, get("k").explained()).explained();
-    let (siblings, context) = (answer.siblings(), answer.context());
+    c.advance_clocks(TTL);
+    let (response, explanation) = c.call(1, get("k").explained()).explained();
+    let (siblings, context) = (response.siblings(), response.context());
     assert_eq!(siblings.len(), 1);
     assert_eq!(explanation.siblings.len(), 1, "{explanation:?}");
     assert!(explanation.siblings[0].contains("is not shown: it expired at 2030-03-17T"));
@@ -302,11 +302,11 @@ fn puts_without_a_ttl_get_that_of_the_bucket() {
         Lifetime::Until(NOON),
         Lifetime::Until(u64::MAX),
     ] {
-        let refused = c.refused(0, lasting(put("k", "v"), impossible));
-        assert_matches!(refused, Refusal::Impossible(_));
+        let rejected = c.rejected(0, lasting(put("k", "v"), impossible));
+        assert_matches!(rejected, Rejection::Impossible(_));
     }
     for impossible in [Lifetime::Ms(999), Lifetime::Until(NOON + 30_000)] {
-        assert_matches!(c.refused(0, set(impossible)), Refusal::Impossible(_));
+        assert_matches!(c.rejected(0, set(impossible)), Rejection::Impossible(_));
     }
     // Existing values keep their expiry times.
     c.call(0, set(Lifetime::Unlimited));
@@ -373,7 +373,7 @@ fn expired_values_do_not_count_for_the_sibling_limit() {
     // There are no reads, and each value expires before the next put.
     for i in 0..20 {
         c.store(i % 3, lasting_ttl(put("k", "v")).with(w(3)));
-        c.pass_on_clocks(TTL);
+        c.advance_clocks(TTL);
     }
     assert_eq!(c.record(0, "k").live().len(), 1);
 }

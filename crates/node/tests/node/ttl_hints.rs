@@ -24,7 +24,7 @@ fn an_expired_hint_is_handed_off_and_its_value_is_deleted() {
     c.store(p[0], ends);
     assert_eq!(c.hints(f[0]), 1);
 
-    c.pass_on_clocks(TTL + SKEW + SECOND);
+    c.advance_clocks(TTL + SKEW + SECOND);
     c.reconnect(p[2]);
     c.run_for(SECOND / 10);
     assert_eq!(c.read(p[2], get(KEY).with(r(3))), [""; 0]);
@@ -43,7 +43,7 @@ fn a_hint_keeps_the_expiry_of_its_value() {
     let given = c.now_ms() + TTL.as_millis() as u64;
     c.store(p[0], lasting_ttl(put(KEY, "v")).with(w(3)));
     assert_eq!(c.hints(f[0]), 1);
-    c.pass_on_clocks(TTL / 2);
+    c.advance_clocks(TTL / 2);
     c.reconnect(p[2]);
     c.run_for(SECOND);
     assert_eq!(c.all_hints(), 0);
@@ -52,7 +52,7 @@ fn a_hint_keeps_the_expiry_of_its_value() {
         assert_eq!(ends, Some(given), "n{at}");
         assert_eq!(c.rows(*at, Family::Expiries), 1, "n{at}");
     }
-    c.pass_on_clocks(TTL / 2 + SKEW);
+    c.advance_clocks(TTL / 2 + SKEW);
     c.run_for(2 * SECOND);
     for at in p {
         assert!(c.has_nothing(at, KEY), "n{at}");
@@ -69,7 +69,7 @@ fn a_coordinating_fallback_removes_expired_values() {
     for i in 0..20 {
         let put = lasting_ttl(put(KEY, "v"));
         assert!(c.call(f[i % 2], put).is_written(), "put {i}");
-        c.pass_on_clocks(TTL);
+        c.advance_clocks(TTL);
         let get = get(KEY).with(r(2).pr(0));
         assert_eq!(c.read(f[i % 2], get), [""; 0], "after put {i}");
     }
@@ -83,7 +83,7 @@ fn a_coordinating_fallback_removes_expired_values() {
     p.iter().for_each(|node| c.reconnect(*node));
     c.run_a_while();
     // The sweep begins when the driver reports the time.
-    c.pass_on_clocks(SKEW);
+    c.advance_clocks(SKEW);
     c.run_for(10 * SECOND);
     assert_eq!(c.all_hints(), 0);
     for at in p {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_notify::Backlogs;
 use quorate_protocol::{
-    Answer, LongPoll, Notification, Notifications, NotifyAction, Position, Refusal, Topic,
+    LongPoll, Notification, Notifications, NotifyAction, NotifyCursor, Rejection, Response, Topic,
 };
 
 const MEMORY: usize = 1 << 20;
@@ -25,13 +25,13 @@ impl Node {
         Node { backlogs, now }
     }
 
-    fn answers(&mut self) -> Vec<(&'static str, Answer)> {
-        self.backlogs.answers(self.now, 1, |_| 0)
+    fn responses(&mut self) -> Vec<(&'static str, Response)> {
+        self.backlogs.responses(self.now, 1, |_| 0)
     }
 
-    fn wait(&mut self, seconds: u64) -> Vec<(&'static str, Answer)> {
+    fn wait(&mut self, seconds: u64) -> Vec<(&'static str, Response)> {
         self.now += Duration::from_secs(seconds);
-        self.answers()
+        self.responses()
     }
 
     fn send(&mut self, bucket: &str, text: &str) {
@@ -41,12 +41,12 @@ impl Node {
             bucket.to_owned(),
             Notification::Message { channel, payload },
         );
-        self.backlogs.ask(self.now, "publisher", append);
+        self.backlogs.submit(self.now, "publisher", append);
     }
 
-    fn publish(&mut self, bucket: &str, text: &str) -> Answer {
+    fn publish(&mut self, bucket: &str, text: &str) -> Response {
         self.send(bucket, text);
-        self.answers().remove(0).1
+        self.responses().remove(0).1
     }
 }
 
@@ -62,13 +62,13 @@ impl Listener {
         })
     }
 
-    fn ask(&self, node: &mut Node) {
+    fn submit(&self, node: &mut Node) {
         let poll = NotifyAction::LongPoll(self.0.clone());
-        node.backlogs.ask(node.now, "listener", poll);
+        node.backlogs.submit(node.now, "listener", poll);
     }
 
-    fn take(&mut self, mut answers: Vec<(&str, Answer)>) -> Notifications {
-        let ("listener", Answer::Notifications(notifications)) = answers.remove(0) else {
+    fn take(&mut self, mut responses: Vec<(&str, Response)>) -> Notifications {
+        let ("listener", Response::Notifications(notifications)) = responses.remove(0) else {
             panic!("notifications are disabled");
         };
         self.0.position = Some(notifications.position);
@@ -77,8 +77,8 @@ impl Listener {
 
     /// Polls notifications that the node has already.
     fn poll(&mut self, node: &mut Node) -> Notifications {
-        self.ask(node);
-        self.take(node.answers())
+        self.submit(node);
+        self.take(node.responses())
     }
 }
 
@@ -99,7 +99,7 @@ fn a_poll_waits_for_at_most_three_seconds_without_a_gap() {
     listener.0.wait_ms = u32::MAX;
     listener.poll(&mut node);
     for _ in 0..2 {
-        listener.ask(&mut node);
+        listener.submit(&mut node);
         assert!(node.wait(2).is_empty());
         assert!(listener.take(node.wait(1)).gaps.is_empty());
     }
@@ -109,16 +109,16 @@ fn a_poll_waits_for_at_most_three_seconds_without_a_gap() {
 fn a_poll_waits_for_notifications_of_its_buckets_or_for_a_second() {
     let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
     assert!(listener.poll(&mut node).gaps.is_empty());
-    listener.ask(&mut node);
-    assert_eq!(node.publish("other", "x"), Answer::Appended(0));
-    assert!(node.answers().is_empty());
+    listener.submit(&mut node);
+    assert_eq!(node.publish("other", "x"), Response::Appended(0));
+    assert!(node.responses().is_empty());
     assert!(texts(&listener.take(node.wait(1))).is_empty());
 
-    listener.ask(&mut node);
+    listener.submit(&mut node);
     node.send("a", "hello");
-    let mut answers = node.answers();
-    assert_eq!(answers.remove(0), ("publisher", Answer::Appended(1)));
-    assert_eq!(texts(&listener.take(answers)), ["a:hello"]);
+    let mut responses = node.responses();
+    assert_eq!(responses.remove(0), ("publisher", Response::Appended(1)));
+    assert_eq!(texts(&listener.take(responses)), ["a:hello"]);
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn messages_of_several_buckets_keep_their_order() {
 }
 
 #[test]
-fn a_large_backlog_comes_in_several_answers_and_each_message_once() {
+fn a_large_backlog_comes_in_several_responses_and_each_message_once() {
     let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
     node.backlogs = Backlogs::new(1, 8 * MEMORY);
     listener.poll(&mut node);
@@ -143,10 +143,10 @@ fn a_large_backlog_comes_in_several_answers_and_each_message_once() {
     for text in &sent {
         node.publish("a", text);
     }
-    let answers = [(); 3].map(|()| texts(&listener.poll(&mut node)));
-    assert_eq!(answers.each_ref().map(Vec::len), [11, 11, 8]);
+    let responses = [(); 3].map(|()| texts(&listener.poll(&mut node)));
+    assert_eq!(responses.each_ref().map(Vec::len), [11, 11, 8]);
     let sent: Vec<String> = sent.iter().map(|text| format!("a:{text}")).collect();
-    assert!(answers.concat() == sent);
+    assert!(responses.concat() == sent);
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn a_busy_bucket_has_a_gap_and_a_quiet_one_has_none() {
     let too_large = node.publish("busy", &"x".repeat(MEMORY / 2));
     assert!(matches!(
         too_large,
-        Answer::Refused(Refusal::TooLarge { .. })
+        Response::Rejected(Rejection::TooLarge { .. })
     ));
 }
 
@@ -207,21 +207,21 @@ fn a_planned_restart_is_no_gap_and_a_crash_is_one() {
     listener.poll(&mut node);
     node.publish("a", "last");
     node.backlogs.set_closed(true);
-    node.send("a", "refused");
+    node.send("a", "rejected");
     assert!(
-        node.answers().is_empty(),
+        node.responses().is_empty(),
         "the publisher could overtake its last message"
     );
     assert!(!node.backlogs.is_drained());
     assert_eq!(texts(&listener.poll(&mut node)), ["a:last"]);
-    assert!(!node.backlogs.is_drained(), "the answer may be lost");
-    listener.ask(&mut node);
-    let mut answers = node.answers();
+    assert!(!node.backlogs.is_drained(), "the response may be lost");
+    listener.submit(&mut node);
+    let mut responses = node.responses();
     assert_eq!(
-        answers.remove(1),
-        ("publisher", Answer::Refused(Refusal::Draining))
+        responses.remove(1),
+        ("publisher", Response::Rejected(Rejection::Draining))
     );
-    assert!(texts(&listener.take(answers)).is_empty() && node.backlogs.is_drained());
+    assert!(texts(&listener.take(responses)).is_empty() && node.backlogs.is_drained());
 
     let mut node = Node::new(2);
     node.publish("a", "first");
@@ -240,7 +240,7 @@ fn a_listener_that_never_confirms_delays_a_stop_by_three_seconds() {
     node.backlogs.set_closed(true);
     for _ in 0..3 {
         assert!(!node.backlogs.is_drained());
-        listener.ask(&mut node);
+        listener.submit(&mut node);
         node.wait(1);
     }
     assert!(node.backlogs.is_drained());
@@ -248,13 +248,13 @@ fn a_listener_that_never_confirms_delays_a_stop_by_three_seconds() {
 }
 
 #[test]
-fn the_answers_of_one_iteration_are_bounded_however_many_polls_wait() {
+fn the_responses_of_one_iteration_are_bounded_however_many_polls_wait() {
     let first_iteration = |polls| {
         let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
         listener.poll(&mut node);
         node.publish("a", &"x".repeat(MEMORY / 4));
-        (0..polls).for_each(|_| listener.ask(&mut node));
-        let iterations: Vec<usize> = (0..100).map(|_| node.answers().len()).collect();
+        (0..polls).for_each(|_| listener.submit(&mut node));
+        let iterations: Vec<usize> = (0..100).map(|_| node.responses().len()).collect();
         assert_eq!(iterations.iter().sum::<usize>(), polls);
         iterations[0]
     };
@@ -288,28 +288,29 @@ fn changes_are_recorded_only_while_there_is_a_listener() {
 }
 
 #[test]
-fn hostile_polls_are_refused_or_harmless() {
+fn hostile_polls_are_rejected_or_harmless() {
     let mut node = Node::new(1);
-    let refusal = |node: &mut Node, listener: Listener| {
-        listener.ask(node);
-        matches!(node.answers()[..], [(_, Answer::Refused(_))])
+    let rejection = |node: &mut Node, listener: Listener| {
+        listener.submit(node);
+        matches!(node.responses()[..], [(_, Response::Rejected(_))])
     };
-    assert!(refusal(
+    assert!(rejection(
         &mut node,
         Listener::new(Topic::Changes, &["a"; 17])
     ));
-    assert!(refusal(
+    assert!(rejection(
         &mut node,
         Listener::new(Topic::Changes, &[&"a".repeat(129)])
     ));
     let names = (0..5_000).map(|number| number.to_string());
-    let refused = names.filter(|name| refusal(&mut node, Listener::new(Topic::Changes, &[name])));
-    assert_eq!(refused.count(), 5_000 - 4_096);
+    let rejected =
+        names.filter(|name| rejection(&mut node, Listener::new(Topic::Changes, &[name])));
+    assert_eq!(rejected.count(), 5_000 - 4_096);
 
     let mut listener = Listener::new(Topic::Messages, &["a"]);
     let (run, next, is_end) = (1, u64::MAX, true);
-    (listener.0.position, listener.0.age_ms) = (Some(Position { run, next, is_end }), u64::MAX);
-    listener.ask(&mut node);
+    (listener.0.position, listener.0.age_ms) = (Some(NotifyCursor { run, next, is_end }), u64::MAX);
+    listener.submit(&mut node);
     assert!(texts(&listener.take(node.wait(1))).is_empty());
 }
 
@@ -327,19 +328,20 @@ fn a_credential_gets_a_share_of_backlogs_polls_and_listeners() {
             let Listener(mut poll) = Listener::new(Topic::Messages, &[&bucket]);
             poll.listener = number % listeners;
             if !waits {
-                node.answers();
+                node.responses();
             }
             let poll = NotifyAction::LongPoll(poll);
-            node.backlogs.ask_as(node.now, Some(credential), "", poll)
+            node.backlogs
+                .submit_as(node.now, Some(credential), "", poll)
         };
         let first = (0..20_000).find(|number| is_rejected(&mut node, "greedy", *number));
         assert_eq!(first, Some(share));
         node.backlogs
-            .ask_as(node.now, Some("shop"), "", append("shop", 1));
+            .submit_as(node.now, Some("shop"), "", append("shop", 1));
         assert_eq!(
-            node.answers()
+            node.responses()
                 .iter()
-                .filter(|(_, a)| *a == Answer::Appended(0))
+                .filter(|(_, a)| *a == Response::Appended(0))
                 .count(),
             1
         );
@@ -361,8 +363,9 @@ fn many_small_backlogs_of_one_credential_do_not_evict_those_of_another() {
     node.publish("shop", &"x".repeat(MEMORY / 8));
     for number in 0..200 {
         let action = append(&number.to_string(), MEMORY / 64);
-        node.backlogs.ask_as(node.now, Some("greedy"), "", action);
+        node.backlogs
+            .submit_as(node.now, Some("greedy"), "", action);
     }
-    node.answers();
+    node.responses();
     assert_eq!(texts(&listener.poll(&mut node)).len(), 1);
 }

@@ -5,9 +5,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_notify::{Budget, Cluster, Event, Target, Throttle, Watch, WatchError, Watches};
+use quorate_notify::{
+    Budget, ClusterClient, Event, Target, Throttle, Watch, WatchError, WatchRegistry,
+};
 use quorate_protocol::{
-    Answer, FoundValue, Header, InSession, KeyAnswer, KeyContent, Refusal, Request, Value,
+    FoundValue, Header, KeyContent, KeyResponse, Rejection, Request, Response, SessionResponse,
+    Value,
 };
 use tokio::time::timeout;
 
@@ -45,25 +48,25 @@ impl Client {
         }
     }
 
-    fn watch(&self, watches: &Arc<Watches>) -> Watch {
+    fn watch(&self, watches: &Arc<WatchRegistry>) -> Watch {
         watches.watch("b", Target::Key("k".to_owned()), || self.clone())
     }
 }
 
-/// The watches of a listener whose cluster answers only gets, always with the same value.
-fn watches() -> Arc<Watches> {
-    Watches::new(Cluster::new(async |header: Header, request| {
+/// The watches of a listener whose cluster responds only gets, always with the same value.
+fn watches() -> Arc<WatchRegistry> {
+    WatchRegistry::new(ClusterClient::new(async |header: Header, request| {
         let value = FoundValue {
             dot: "1".to_owned(),
             value: Value::new(vec![0; VALUE_BYTES]),
             expires_ms: None,
         };
         let (siblings, context) = (vec![value], Bytes::new());
-        let found = KeyAnswer::Found(KeyContent::Values { siblings, context }).into();
+        let found = KeyResponse::Found(KeyContent::Values { siblings, context }).into();
         match (request, header.session) {
             (Request::Get(_), None) => found,
-            (Request::Get(_), _) => Answer::InSession(InSession::new(&found, Bytes::new())),
-            _ => Answer::Refused(Refusal::NO_NODE),
+            (Request::Get(_), _) => Response::InSession(SessionResponse::new(&found, Bytes::new())),
+            _ => Response::Rejected(Rejection::NO_NODE),
         }
     }))
 }

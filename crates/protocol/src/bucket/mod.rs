@@ -1,4 +1,4 @@
-//! The schema: buckets and their properties. A bucket is a namespace of keys. Its replica set
+//! The schema: buckets and their properties. A bucket is a namespace of keys. Its keyspace
 //! has the replication settings, like a Cassandra keyspace.
 //!
 //! Every node has the whole bucket table, with every bucket that was ever created, written to or
@@ -14,7 +14,8 @@ mod superseded;
 
 use bytes::Bytes;
 use quorate_ring::{
-    DEFAULT_REPLICAS, LayoutError, MAX_COPIES, ReplicaSet, ReplicaSetId, is_given_set_name,
+    DEFAULT_REPLICAS, Keyspace, KeyspaceId, LayoutError, MAX_REPLICATION_FACTOR,
+    is_user_keyspace_name,
 };
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +27,7 @@ use crate::lifetime::{Lifetime, TtlError, ttl_text};
 use crate::quorum::Quorum;
 
 pub use consistency::Consistency;
-pub use superseded::Superseded;
+pub use superseded::SupersededGenerations;
 
 /// The maximum number of entries in the bucket table. Every node holds the table in memory and
 /// sends it to nodes that reconnect. Ten thousand entries take about two megabytes.
@@ -41,7 +42,7 @@ pub const RESERVED_PREFIX: &str = "quorate.";
 pub const CLUSTER_BUCKET: &str = "quorate.cluster";
 /// The maximum number of regions in a bucket's properties.
 pub const REGIONS_MAX: usize = 64;
-/// The highest value of `max_siblings`. A context contains a dot for every sibling in an answer,
+/// The highest value of `max_siblings`. A context contains a dot for every sibling in a response,
 /// and must fit into an HTTP header.
 pub const SIBLINGS_SETTING_MAX: u32 = 128;
 
@@ -69,11 +70,11 @@ pub fn is_redis_database(bucket: &str) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub enum BucketKind {
     /// Bytes. Concurrent writes are kept as siblings.
     #[default]
-    Register,
+    MultiValue,
     /// Bytes. The last write wins, by the clocks of the coordinators.
     Lww,
     /// A number that clients add to.
@@ -89,7 +90,7 @@ pub enum BucketKind {
 impl BucketKind {
     /// Every kind.
     pub const ALL: [BucketKind; 6] = [
-        BucketKind::Register,
+        BucketKind::MultiValue,
         BucketKind::Lww,
         BucketKind::Counter,
         BucketKind::Set,
@@ -101,12 +102,22 @@ impl BucketKind {
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            BucketKind::Register => "register",
+            BucketKind::MultiValue => "multi-value",
             BucketKind::Lww => "lww",
             BucketKind::Counter => "counter",
             BucketKind::Set => "set",
             BucketKind::Map => "map",
             BucketKind::Redis => "redis",
+        }
+    }
+
+    /// Its label in the hash that selects a bucket's generation. Bucket ids depend on the labels,
+    /// so they never change.
+    #[must_use]
+    pub fn hash_label(self) -> &'static str {
+        match self {
+            BucketKind::MultiValue => "register",
+            other => other.name(),
         }
     }
 
@@ -145,16 +156,16 @@ impl std::fmt::Display for BucketKind {
 pub struct Properties {
     /// The data type of its values. Fixed at creation.
     pub kind: BucketKind,
-    /// The initial `n` of its [`ReplicaSet`]. Fixed at creation.
+    /// The initial `n` of its [`Keyspace`]. Fixed at creation.
     pub n: Option<u8>,
-    /// The initial regions of its [`ReplicaSet`]. Fixed at creation.
+    /// The initial regions of its [`Keyspace`]. Fixed at creation.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub regions: Option<Vec<String>>,
-    /// The number of replicas that must answer a read.
+    /// The number of replicas that must respond to a read.
     pub r: Option<Quorum>,
     /// The number of replicas that must accept a write.
     pub w: Option<Quorum>,
-    /// The number of primaries that must be among the replicas that answer a read.
+    /// The number of primaries that must be among the replicas that respond to a read.
     pub pr: Option<Quorum>,
     /// The number of primaries that must be among the replicas that accept a write.
     pub pw: Option<Quorum>,
@@ -174,21 +185,21 @@ pub struct Properties {
     pub group_by: Option<String>,
     /// The consistency model. Fixed at creation.
     pub consistency: Consistency,
-    /// The name of its [`ReplicaSet`], if a client has given one. Fixed at creation.
-    pub set_name: Option<String>,
-    /// The salt of its [`ReplicaSet`]. Fixed at creation.
-    pub set_salt: u16,
+    /// The name of its [`Keyspace`], if a client has given one. Fixed at creation.
+    pub keyspace_name: Option<String>,
+    /// The salt of its [`Keyspace`]. Fixed at creation.
+    pub keyspace_salt: u16,
 }
 
 impl Properties {
-    /// The replica set of the bucket. `default_n` applies if the bucket has no `n`.
+    /// The keyspace of the bucket. `default_n` applies if the bucket has no `n`.
     ///
     /// # Errors
-    /// As [`ReplicaSet::new`].
-    pub fn replica_set(&self, default_n: u8) -> Result<ReplicaSet, LayoutError> {
-        let set = ReplicaSet::new(self.n.unwrap_or(default_n), self.regions.clone())?;
-        let mut set = set.named(self.set_name.as_deref())?;
-        (set.is_linearizable, set.salt) = (self.consistency.is_linearizable(), self.set_salt);
+    /// As [`Keyspace::new`].
+    pub fn keyspace(&self, default_n: u8) -> Result<Keyspace, LayoutError> {
+        let set = Keyspace::new(self.n.unwrap_or(default_n), self.regions.clone())?;
+        let mut set = set.named(self.keyspace_name.as_deref())?;
+        (set.is_linearizable, set.salt) = (self.consistency.is_linearizable(), self.keyspace_salt);
         Ok(set)
     }
 
@@ -222,7 +233,7 @@ pub struct BucketEntry {
     /// merging: the greater entry wins.
     pub name: String,
     /// The earlier generations that nodes keep. `None` if all of them are dropped.
-    pub superseded: Option<Superseded>,
+    pub superseded: Option<SupersededGenerations>,
     /// Whether a client has ever created a bucket of this name explicitly. Drops and merges keep
     /// it, and it disables automatic creation. An entry with properties and without this flag is a
     /// Redis database that was created automatically.
@@ -255,15 +266,15 @@ impl BucketEntry {
         self.version > 0 || self.properties.is_some()
     }
 
-    /// The replica set of this generation. `default_n` is the initial `n` of the set `default`.
+    /// The keyspace of this generation. `default_n` is the initial `n` of the set `default`.
     ///
     /// # Errors
-    /// As [`ReplicaSet::new`].
-    pub fn replica_set(&self, default_n: u8) -> Result<ReplicaSet, LayoutError> {
+    /// As [`Keyspace::new`].
+    pub fn keyspace(&self, default_n: u8) -> Result<Keyspace, LayoutError> {
         match &self.properties {
-            _ if self.name == CLUSTER_BUCKET => ReplicaSet::of_cluster(default_n),
-            Some(properties) => properties.replica_set(default_n),
-            None => ReplicaSet::new(default_n, None),
+            _ if self.name == CLUSTER_BUCKET => Keyspace::of_cluster(default_n),
+            Some(properties) => properties.keyspace(default_n),
+            None => Keyspace::new(default_n, None),
         }
     }
 
@@ -323,9 +334,9 @@ pub struct PropertyChanges {
     pub group_by: Option<String>,
     /// The consistency model. For an existing bucket, it must be the current one.
     pub consistency: Option<Consistency>,
-    /// The name of the replica set. The first bucket with a name creates that set. For an existing
+    /// The name of the keyspace. The first bucket with a name creates that set. For an existing
     /// bucket, it must be the current one.
-    pub replica_set: Option<String>,
+    pub keyspace: Option<String>,
 }
 
 /// The names of the properties, as users write them.
@@ -333,7 +344,7 @@ pub const PROPERTIES: [&str; 15] = [
     "kind",
     "consistency",
     "group_by",
-    "replica_set",
+    "keyspace",
     "n",
     "regions",
     "r",
@@ -380,8 +391,8 @@ impl PropertyChanges {
             }
             "group_by" if text == "none" => self.group_by = Some(String::new()),
             "group_by" => self.group_by = Some(text.to_owned()),
-            "replica_set" => self.replica_set = Some(text.to_owned()),
-            "n" => self.n = Some(number(1, u32::from(MAX_COPIES))? as u8),
+            "keyspace" => self.keyspace = Some(text.to_owned()),
+            "n" => self.n = Some(number(1, u32::from(MAX_REPLICATION_FACTOR))? as u8),
             "regions" => {
                 let regions = text.split(',').map(str::trim).map(str::to_owned);
                 self.regions = Some(regions.collect());
@@ -416,7 +427,7 @@ impl BucketDescription {
     /// Whether its keys can have siblings.
     #[must_use]
     pub fn has_siblings(&self) -> bool {
-        self.kind == BucketKind::Register.name() && !self.consistency.is_linearizable()
+        self.kind == BucketKind::MultiValue.name() && !self.consistency.is_linearizable()
     }
 
     /// Whether it was created explicitly, or automatically as a Redis database.
@@ -433,7 +444,7 @@ impl BucketDescription {
     }
 
     /// The properties by name, in the form that [`PropertyChanges::set`] reads. Properties without
-    /// a value are left out. Backups and exports contain them, and earlier versions refuse unknown
+    /// a value are left out. Backups and exports contain them, and earlier versions reject unknown
     /// ones. So add a new property only if it is set.
     #[must_use]
     pub fn properties(&self) -> Vec<(&'static str, String)> {
@@ -444,8 +455,8 @@ impl BucketDescription {
         if let Some(separator) = &self.group_by {
             all.push(("group_by", separator.clone()));
         }
-        if is_given_set_name(&self.replica_set) {
-            all.push(("replica_set", self.replica_set.clone()));
+        if is_user_keyspace_name(&self.keyspace) {
+            all.push(("keyspace", self.keyspace.clone()));
         }
         if let Some(regions) = &self.regions {
             all.push(("regions", regions.join(",")));
@@ -496,8 +507,8 @@ pub struct BucketDocument<'a> {
     /// The separator after the group in each key. Absent if the bucket has no groups.
     #[serde(skip_serializing_if = "Option::is_none")]
     group_by: Option<&'a str>,
-    /// The name of its replica set. All buckets of a set have the same `n`, regions and home.
-    replica_set: &'a str,
+    /// The name of its keyspace. All buckets of a set have the same `n`, regions and home.
+    keyspace: &'a str,
     /// The number of replicas in each region.
     n: u8,
     /// The regions that have replicas. Absent if all have.
@@ -506,26 +517,26 @@ pub struct BucketDocument<'a> {
     /// The home region, which has the write owners. Absent if the bucket has no replicas.
     #[serde(skip_serializing_if = "Option::is_none")]
     home: Option<&'a str>,
-    /// The number of replicas that must answer a read.
+    /// The number of replicas that must respond to a read.
     #[cfg_attr(feature = "openapi", schema(value_type = Quorum))]
-    r: QuorumAsJson<'a>,
+    r: JsonQuorum<'a>,
     /// The number of replicas that must accept a write.
     #[cfg_attr(feature = "openapi", schema(value_type = Quorum))]
-    w: QuorumAsJson<'a>,
-    /// The number of primaries that must be among the replicas that answer a read.
+    w: JsonQuorum<'a>,
+    /// The number of primaries that must be among the replicas that respond to a read.
     #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::OptionalQuorum))]
-    pr: QuorumAsJson<'a>,
+    pr: JsonQuorum<'a>,
     /// The number of primaries that must be among the replicas that accept a write.
     #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::OptionalQuorum))]
-    pw: QuorumAsJson<'a>,
+    pw: JsonQuorum<'a>,
     /// The number of replicas that must have synced a write to disk.
     #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::OptionalQuorum))]
-    dw: QuorumAsJson<'a>,
+    dw: JsonQuorum<'a>,
     /// The time to live of values whose put does not set one. Absent if they never expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl: Option<String>,
     /// The maximum number of siblings that a key may have after a put. Only eventually consistent
-    /// buckets of registers have siblings.
+    /// multi-value buckets have siblings.
     #[serde(skip_serializing_if = "Option::is_none")]
     max_siblings: Option<u32>,
     /// Whether fallbacks may replace unreachable primaries (sloppy quorum).
@@ -535,9 +546,9 @@ pub struct BucketDocument<'a> {
 }
 
 #[derive(Debug)]
-struct QuorumAsJson<'a>(&'a str);
+struct JsonQuorum<'a>(&'a str);
 
-impl Serialize for QuorumAsJson<'_> {
+impl Serialize for JsonQuorum<'_> {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.0.parse::<u8>() {
             Ok(count) => serializer.serialize_u8(count),
@@ -556,15 +567,15 @@ impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
             kind: &bucket.kind,
             consistency: bucket.consistency,
             group_by: bucket.group_by.as_deref(),
-            replica_set: &bucket.replica_set,
+            keyspace: &bucket.keyspace,
             n: bucket.n,
             regions: bucket.regions.as_deref(),
             home: bucket.home.as_deref(),
-            r: QuorumAsJson(&bucket.r),
-            w: QuorumAsJson(&bucket.w),
-            pr: QuorumAsJson(&bucket.pr),
-            pw: QuorumAsJson(&bucket.pw),
-            dw: QuorumAsJson(&bucket.dw),
+            r: JsonQuorum(&bucket.r),
+            w: JsonQuorum(&bucket.w),
+            pr: JsonQuorum(&bucket.pr),
+            pw: JsonQuorum(&bucket.pw),
+            dw: JsonQuorum(&bucket.dw),
             ttl: bucket.ttl_ms.map(ttl_text),
             max_siblings: bucket.has_siblings().then_some(bucket.max_siblings),
             sloppy: bucket.sloppy,
@@ -638,12 +649,12 @@ pub struct BucketDescription {
     /// The regions that have replicas. `None` means all.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub regions: Option<Vec<String>>,
-    /// The number of replicas that must answer a read, in the words of [`Quorum`]. This and the
+    /// The number of replicas that must respond to a read, in the words of [`Quorum`]. This and the
     /// next ones are texts for the same reason as the kind.
     pub r: String,
     /// The number of replicas that must accept a write.
     pub w: String,
-    /// The number of primaries that must be among the replicas that answer a read.
+    /// The number of primaries that must be among the replicas that respond to a read.
     pub pr: String,
     /// The number of primaries that must be among the replicas that accept a write.
     pub pw: String,
@@ -665,12 +676,12 @@ pub struct BucketDescription {
     pub group_by: Option<String>,
     /// The consistency model.
     pub consistency: Consistency,
-    /// The name of its replica set. `n`, `regions` and `home` are those of this set in the latest
+    /// The name of its keyspace. `n`, `regions` and `home` are those of this set in the latest
     /// layout.
-    pub replica_set: String,
+    pub keyspace: String,
     /// The id of that set.
-    #[cfg_attr(test, proptest(strategy = "replica_set()"))]
-    pub replica_set_id: ReplicaSetId,
+    #[cfg_attr(test, proptest(strategy = "keyspace()"))]
+    pub keyspace_id: KeyspaceId,
     /// The home region, which has the write owners. `None` if the bucket has no replicas.
     pub home: Option<String>,
     /// `false` if writes get "bucket not found" until a client creates the bucket explicitly.

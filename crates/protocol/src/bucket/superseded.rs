@@ -18,7 +18,7 @@ const PREFIX: &str = "quorate.superseded.";
 /// The earlier generations of a bucket that were not dropped.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct Superseded {
+pub struct SupersededGenerations {
     /// All generations before this one are dropped.
     pub dropped_before: u32,
     /// The generations that were created or written to, ascending, with their properties.
@@ -26,7 +26,7 @@ pub struct Superseded {
     pub used: Vec<(u32, Option<Properties>)>,
 }
 
-impl Superseded {
+impl SupersededGenerations {
     /// The name under which operators list and drop a superseded generation.
     #[must_use]
     pub fn name(bucket: &str, generation: u32) -> String {
@@ -43,7 +43,7 @@ impl Superseded {
     /// The bucket that a name refers to: the name itself, unless it is of a superseded generation.
     #[must_use]
     pub fn bucket_of(name: &str) -> &str {
-        Superseded::parse_name(name).map_or(name, |(bucket, _)| bucket)
+        SupersededGenerations::parse_name(name).map_or(name, |(bucket, _)| bucket)
     }
 }
 
@@ -86,7 +86,7 @@ impl BucketEntry {
         let mut used = BTreeMap::from_iter(all);
         used.retain(|generation, _| kept.contains(generation));
         BucketEntry {
-            superseded: (!kept.is_empty()).then(|| Superseded {
+            superseded: (!kept.is_empty()).then(|| SupersededGenerations {
                 dropped_before,
                 used: used.into_iter().collect(),
             }),
@@ -105,8 +105,8 @@ impl Properties {
             regions: self.regions.clone(),
             group_by: self.group_by.clone(),
             consistency: self.consistency,
-            set_name: self.set_name.clone(),
-            set_salt: self.set_salt,
+            keyspace_name: self.keyspace_name.clone(),
+            keyspace_salt: self.keyspace_salt,
             ..Properties::default()
         }
     }

@@ -17,7 +17,7 @@ type Names = &'static [Name];
 pub(super) struct Adapter<T>(pub(super) T);
 
 /// Wraps the visitor of a structure, and the accessor of its fields.
-struct Fields<T>(T);
+struct StructVisitor<T>(T);
 
 /// Defines methods that pass their visitor to the wrapped value. `a(x: T) => b(x), W` defines
 /// `a(x, visitor)` as `b(x, W(visitor))`. A name alone passes the visitor on as it is.
@@ -56,9 +56,9 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Adapter<D> {
         deserialize_seq() => deserialize_any(), Adapter;
         deserialize_tuple(_: usize) => deserialize_any(), Adapter;
         deserialize_tuple_struct(_: Name, _: usize) => deserialize_any(), Adapter;
-        deserialize_struct(_: Name, _: Names) => deserialize_any(), Fields;
+        deserialize_struct(_: Name, _: Names) => deserialize_any(), StructVisitor;
         deserialize_map() => deserialize_map(), Adapter;
-        // This method reads nil too, and refuses a text without quoting it.
+        // This method reads nil too, and rejects a text without quoting it.
         deserialize_unit() => deserialize_bool(), std::convert::identity;
         deserialize_option() => deserialize_option(), Adapter;
         deserialize_newtype_struct(name: Name) => deserialize_newtype_struct(name), Adapter;
@@ -151,11 +151,11 @@ impl<'de, A: de::VariantAccess<'de>> de::VariantAccess<'de> for Adapter<A> {
 
     forward! {
         tuple_variant(length: usize) => tuple_variant(length), Adapter;
-        struct_variant(_: Names) => newtype_variant_seed(), Fields;
+        struct_variant(_: Names) => newtype_variant_seed(), StructVisitor;
     }
 }
 
-impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for Fields<V> {
+impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for StructVisitor<V> {
     type Value = V::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<V::Value, D::Error> {
@@ -163,7 +163,7 @@ impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for Fields<V> {
     }
 }
 
-impl<'de, V: Visitor<'de>> Visitor<'de> for Fields<V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for StructVisitor<V> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -175,14 +175,14 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Fields<V> {
     }
 
     fn visit_seq<A: de::SeqAccess<'de>>(self, mut fields: A) -> Result<V::Value, A::Error> {
-        let value = self.0.visit_seq(Fields(&mut fields))?;
+        let value = self.0.visit_seq(StructVisitor(&mut fields))?;
         // Skip the fields of later versions.
         while fields.next_element::<IgnoredAny>()?.is_some() {}
         Ok(value)
     }
 }
 
-impl<'de, A: de::SeqAccess<'de>> de::SeqAccess<'de> for Fields<A> {
+impl<'de, A: de::SeqAccess<'de>> de::SeqAccess<'de> for StructVisitor<A> {
     type Error = A::Error;
 
     fn next_element_seed<S>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error>

@@ -34,8 +34,8 @@ impl<'a> Serializer for &'a mut Encoder {
     type SerializeTupleStruct = Self;
     type SerializeTupleVariant = Self;
     type SerializeMap = Self;
-    type SerializeStruct = Fields<'a>;
-    type SerializeStructVariant = Fields<'a>;
+    type SerializeStruct = StructEncoder<'a>;
+    type SerializeStructVariant = StructEncoder<'a>;
 
     fn is_human_readable(&self) -> bool {
         false
@@ -81,8 +81,8 @@ impl<'a> Serializer for &'a mut Encoder {
         self.collect_map([(name, value)])
     }
 
-    fn serialize_struct(self, _: Name, _: usize) -> Result<Fields<'a>, Error> {
-        Ok(Fields {
+    fn serialize_struct(self, _: Name, _: usize) -> Result<StructEncoder<'a>, Error> {
+        Ok(StructEncoder {
             header_at: self.0.get_ref().len(),
             encoder: self.serialize_tuple(0)?,
             count: 0,
@@ -96,7 +96,7 @@ impl<'a> Serializer for &'a mut Encoder {
         _: u32,
         variant: Name,
         length: usize,
-    ) -> Result<Fields<'a>, Error> {
+    ) -> Result<StructEncoder<'a>, Error> {
         self.serialize_map(Some(1))?.serialize_str(variant)?;
         self.serialize_struct(variant, length)
     }
@@ -132,14 +132,14 @@ elements! {
 }
 
 /// The fields of a structure. The header says that it has none, until `finish` corrects it.
-pub(super) struct Fields<'a> {
+pub(super) struct StructEncoder<'a> {
     encoder: &'a mut Encoder,
     header_at: usize,
     count: u32,
     trailing_nils: u32,
 }
 
-impl Fields<'_> {
+impl StructEncoder<'_> {
     fn finish(self) -> Written {
         let bytes = self.encoder.0.get_mut();
         bytes.truncate(bytes.len() - self.trailing_nils as usize);
@@ -157,7 +157,7 @@ impl Fields<'_> {
 
 macro_rules! fields {
     ($($compound:ident)*) => {
-        $(impl ser::$compound for Fields<'_> {
+        $(impl ser::$compound for StructEncoder<'_> {
             type Ok = ();
             type Error = Error;
 

@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use super::*;
 
 #[derive(Serialize)]
-enum Form {
+enum VariantShape {
     Unit,
     Newtype(Option<i64>),
     Tuple(u8, &'static str),
@@ -11,8 +11,8 @@ enum Form {
 }
 
 #[derive(Serialize)]
-struct Everything {
-    forms: Vec<Form>,
+struct AllTypes {
+    forms: Vec<VariantShape>,
     numbers: (i8, i16, u16, u32, u64, u128, f64),
     map: BTreeMap<String, Bytes>,
     character: char,
@@ -25,14 +25,14 @@ struct Everything {
 #[test]
 fn the_encoding_is_that_of_rmp_serde() {
     let numbers = |exponent: u32| i64::pow(-2, exponent);
-    let value = Everything {
+    let value = AllTypes {
         forms: (0..63)
-            .map(|exponent| Form::Newtype(Some(numbers(exponent))))
+            .map(|exponent| VariantShape::Newtype(Some(numbers(exponent))))
             .chain([
-                Form::Unit,
-                Form::Newtype(None),
-                Form::Tuple(200, "text"),
-                Form::Struct {
+                VariantShape::Unit,
+                VariantShape::Newtype(None),
+                VariantShape::Tuple(200, "text"),
+                VariantShape::Struct {
                     float: 1.5,
                     list: vec![-1, 128, 40_000],
                 },
@@ -49,7 +49,7 @@ fn the_encoding_is_that_of_rmp_serde() {
 }
 
 #[derive(Serialize, Deserialize, PartialEq, Debug)]
-struct Old {
+struct OldSchema {
     a: Option<u8>,
     b: OldVariant,
 }
@@ -62,7 +62,7 @@ enum OldVariant {
 type Added = BTreeMap<String, (i64, f64, Option<bool>)>;
 
 #[derive(Serialize, Deserialize, PartialEq, Debug)]
-struct New {
+struct NewSchema {
     a: Option<u8>,
     b: NewVariant,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -75,15 +75,15 @@ enum NewVariant {
     One { a: u8, b: Option<String> },
 }
 
-fn old() -> Old {
-    Old {
+fn old() -> OldSchema {
+    OldSchema {
         a: None,
         b: OldVariant::One { a: 1 },
     }
 }
 
-fn new(b: Option<String>, c: Option<Vec<String>>, d: Option<Added>) -> New {
-    New {
+fn new(b: Option<String>, c: Option<Vec<String>>, d: Option<Added>) -> NewSchema {
+    NewSchema {
         a: None,
         b: NewVariant::One { a: 1, b },
         c,
@@ -101,10 +101,13 @@ fn fields_of_later_versions_are_skipped() {
         for c in [None, Some(vec![text.clone(); entries])] {
             let new = new(Some(text.clone()), c, Some(map.clone()));
             let bytes = to_bytes(&new);
-            assert_eq!(from_bytes::<New>(&bytes).unwrap(), new);
-            assert_eq!(from_bytes::<Old>(&bytes).unwrap(), old());
+            assert_eq!(from_bytes::<NewSchema>(&bytes).unwrap(), new);
+            assert_eq!(from_bytes::<OldSchema>(&bytes).unwrap(), old());
             for end in 0..bytes.len() {
-                assert!(from_bytes::<Old>(&bytes[..end]).is_err(), "{end} bytes");
+                assert!(
+                    from_bytes::<OldSchema>(&bytes[..end]).is_err(),
+                    "{end} bytes"
+                );
             }
         }
     }
@@ -114,29 +117,32 @@ fn fields_of_later_versions_are_skipped() {
 fn an_unused_new_field_changes_no_byte() {
     let bytes = to_bytes(&old());
     assert_eq!(to_bytes(&new(None, None, None)), bytes);
-    assert_eq!(from_bytes::<New>(&bytes).unwrap(), new(None, None, None));
+    assert_eq!(
+        from_bytes::<NewSchema>(&bytes).unwrap(),
+        new(None, None, None)
+    );
 }
 
 #[test]
 fn a_field_that_is_not_optional_must_be_there() {
     #[derive(Deserialize, Debug)]
     #[expect(dead_code, reason = "it cannot be read")]
-    struct Longer {
+    struct ExtendedSchema {
         a: Option<u8>,
         b: OldVariant,
         c: u8,
     }
-    let error = from_bytes::<Longer>(&to_bytes(&old())).unwrap_err();
+    let error = from_bytes::<ExtendedSchema>(&to_bytes(&old())).unwrap_err();
     assert!(error.contains("invalid length 2"), "{error}");
 }
 
 #[test]
-fn a_deeply_nested_unknown_field_is_refused() {
+fn a_deeply_nested_unknown_field_is_rejected() {
     let mut bytes = to_bytes(&old()).to_vec();
     bytes[0] += 1;
     let nested = |depth| [&bytes[..], &[0x91].repeat(depth), &[0]].concat();
     assert_eq!(from_bytes(&nested(DEPTH_MAX / 2)), Ok(old()));
-    assert!(from_bytes::<Old>(&nested(100_000)).is_err());
+    assert!(from_bytes::<OldSchema>(&nested(100_000)).is_err());
 }
 
 /// Such a list would count as one value, however long it is.
@@ -153,7 +159,7 @@ fn a_byte_string_is_not_a_list() {
 fn an_unexpected_text_is_not_quoted() {
     let text = to_bytes(&"\x7f".repeat(1_000));
     for error in [
-        from_bytes::<Old>(&text).unwrap_err(),
+        from_bytes::<OldSchema>(&text).unwrap_err(),
         from_bytes::<Vec<u64>>(&text).unwrap_err(),
         from_bytes::<(u8, u8)>(&text).unwrap_err(),
         from_bytes::<Added>(&text).unwrap_err(),

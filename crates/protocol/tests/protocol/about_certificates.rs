@@ -5,10 +5,10 @@ use quorate_protocol::*;
 
 /// Every message, with its frame in hexadecimal.
 fn golden() -> Vec<(CertificateMessage, &'static str)> {
-    let ask = |request| CertificateMessage::Ask(RequestId(1), request);
-    let answer = |answer| CertificateMessage::Answer(RequestId(1), answer);
+    let ask = |request| CertificateMessage::Request(RequestId(1), request);
+    let response = |response| CertificateMessage::Response(RequestId(1), response);
     let bytes = Bytes::from_static(&[7, 8]);
-    let times = CertificateTimes {
+    let times = CertificateValidity {
         since_s: 1,
         until_s: 300,
         renew_s: 200,
@@ -21,15 +21,15 @@ fn golden() -> Vec<(CertificateMessage, &'static str)> {
             "0d920181a7496e7374616c6ca370656d",
         ),
         (
-            answer(CertificateAnswer::Shown(times)),
+            response(CertificateResponse::Current(times)),
             "0e920181a553686f776e9301cd012cccc8",
         ),
         (
-            answer(CertificateAnswer::Prepared(bytes.clone())),
+            response(CertificateResponse::Prepared(bytes.clone())),
             "0e920181a85072657061726564c4020708",
         ),
         (
-            answer(CertificateAnswer::Refused("why".into())),
+            response(CertificateResponse::Rejected("why".into())),
             "0e920181a752656675736564a3776879",
         ),
     ]
@@ -51,7 +51,7 @@ fn the_encoding_of_certificate_messages_does_not_change() {
 }
 
 #[test]
-fn malformed_certificate_messages_are_refused() {
+fn malformed_certificate_messages_are_rejected() {
     let other = Message::Request(RequestId(1), Header::default(), Request::Describe);
     assert!(CertificateMessage::decode(&other.encode()).is_none());
     assert!(CertificateMessage::decode(&[]).is_none());
@@ -59,7 +59,7 @@ fn malformed_certificate_messages_are_refused() {
         let frame = message.encode();
         assert!(
             Message::decode(&frame).is_err(),
-            "`Message::decode` must refuse it"
+            "`Message::decode` must reject it"
         );
         for at in 1..frame.len() {
             let cut = CertificateMessage::decode(&frame[..at]);

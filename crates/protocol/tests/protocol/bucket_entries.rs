@@ -1,10 +1,10 @@
 //! The merge of bucket entries is a join, so bucket tables converge in any order.
 
-use quorate_protocol::{BucketEntry, BucketKind, Properties, Superseded};
+use quorate_protocol::{BucketEntry, BucketKind, Properties, SupersededGenerations};
 
 /// Entries of one name after first writes, creations, flushes and drops.
 fn entries() -> Vec<BucketEntry> {
-    let (register, redis) = (Some(BucketKind::Register), Some(BucketKind::Redis));
+    let (register, redis) = (Some(BucketKind::MultiValue), Some(BucketKind::Redis));
     let mut entries = Vec::new();
     for (generation, version, kind, dropped_before) in [
         (0, 0, None, 0),
@@ -26,7 +26,7 @@ fn entries() -> Vec<BucketEntry> {
                 kind,
                 ..Properties::default()
             }),
-            superseded: (dropped_before < generation).then(|| Superseded {
+            superseded: (dropped_before < generation).then(|| SupersededGenerations {
                 dropped_before,
                 used: Vec::new(),
             }),

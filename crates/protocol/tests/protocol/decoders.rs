@@ -16,7 +16,7 @@ use quorate_causal::{Actor, Context, ContextKey, Dot, DotRange, DotSet, Record, 
 use quorate_crdt::{CausalContext, Operation, Value};
 use quorate_gossip::{Gossip, Identity, Input, Output};
 use quorate_protocol::{
-    CertificateMessage, LiveLayouts, Message, PastLayout, Promise, Trace, decode_value,
+    CertificateMessage, LayoutHistoryEntry, LiveLayouts, Message, Promise, Trace, decode_value,
 };
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 
@@ -212,7 +212,7 @@ fn layouts() {
     fuzz(&[known.encode().to_vec(), json], |bytes| {
         same(bytes, LiveLayouts::decode, LiveLayouts::encode);
         let _ = Promise::decode(bytes);
-        let _ = PastLayout::decode(bytes);
+        let _ = LayoutHistoryEntry::decode(bytes);
         if let Ok(read) = serde_json::from_slice::<Layout>(bytes) {
             assert!(!read.nodes().is_empty());
         }

@@ -112,7 +112,7 @@ fn what_nodes_store_may_get_new_fields() {
     let longer = [&bytes[..1], &with_new_field(layout), others].concat();
     assert_eq!(LiveLayouts::decode(&longer).unwrap(), layouts);
 
-    let superseded = Superseded {
+    let superseded = SupersededGenerations {
         dropped_before: 0,
         used: vec![(0, None)],
     };
@@ -189,15 +189,15 @@ macro_rules! variants {
 // A new variant does not compile until it is here. Then `every_variant_has_a_specimen` fails until
 // it has golden bytes.
 variants! {
-    Message: Request Answer Replica Reply Abandon;
+    Message: Request Response Replica Reply Abandon;
     Request: Write Get Describe List Bucket Buckets Status Repair Apply Layouts SetThrottle Notify
         Revocations Revoke;
     Action: Put Delete Change Expire Lock;
     BucketAction: Show Create Update Set Drop Clear Restore AutoCreateDatabase;
-    Answer: Keys Described QuorumTimeout Refused Listed Bucket Buckets Status Explained Repaired
+    Response: Keys Described QuorumTimeout Rejected Listed Bucket Buckets Status Explained Repaired
         Applied Layouts Throttle InSession Notifications Appended FencedKeys Lock Revocations;
-    KeyAnswer: Written Found Absent Replies;
-    Refusal: Malformed BadContext TooLarge Impossible TooManySiblings Unavailable Overloaded
+    KeyResponse: Written Found Absent Replies;
+    Rejection: Malformed BadContext TooLarge Impossible TooManySiblings Unavailable Overloaded
         Draining DiskFailed WrongLayout Corrupt NotAllowed SiblingsTooLarge ConditionFailed Conflict
         NotFound BucketChanged DiskFull HintsFull SessionNotSatisfied ReadFailed ClockOff
         Recovering NoReplicas BucketMismatch ChangeBlocked NodeRemoved;
@@ -205,12 +205,13 @@ variants! {
         Consensus;
     Phase: Prepare Accept;
     Vote: Promised Accepted Rejected LogTooLarge;
-    LayoutRequest: Tell Prepare Accept Name;
+    LayoutRequest: Announce Prepare Accept Summary;
     MaintenanceRequest: CommitReport Root Parts Tombstones Reconcile DotStatuses ConfirmTombstones
         PurgeTombstones Repair Roots Stream Handshake;
-    ReplicaReply: Merged Record Digest Scanned Bucket Buckets Status Incomplete NotPassedOn Refused
+    ReplicaReply: Merged Record Digest Scanned Bucket Buckets Status Incomplete NotForwarded
+        Rejected
         Maintenance Layout Done Vote;
-    LayoutReply: State Promised Accepted Rejected Named;
+    LayoutReply: State Promised Accepted Rejected Summary;
     MaintenanceReply: Known Root Roots Parts Tombstones Records DotStatuses TombstonesConfirmed
         TombstonesPurged Repaired Stream Handshake;
 }
@@ -226,13 +227,13 @@ fn variants(message: &Message) -> Vec<&'static str> {
             Request::Bucket(bucket) => vec![request.variant(), bucket.action.variant()],
             _ => vec![request.variant()],
         },
-        Message::Answer(_, answer) => match answer {
-            Answer::Refused(why) => vec![answer.variant(), why.variant()],
-            Answer::Keys(keys) => {
+        Message::Response(_, response) => match response {
+            Response::Rejected(why) => vec![response.variant(), why.variant()],
+            Response::Keys(keys) => {
                 let keys = keys.iter().map(Variant::variant);
-                [answer.variant()].into_iter().chain(keys).collect()
+                [response.variant()].into_iter().chain(keys).collect()
             }
-            _ => vec![answer.variant()],
+            _ => vec![response.variant()],
         },
         Message::Replica(_, _, request) => match request {
             ReplicaRequest::Maintenance(asked) => vec![request.variant(), asked.variant()],
@@ -241,9 +242,9 @@ fn variants(message: &Message) -> Vec<&'static str> {
             _ => vec![request.variant()],
         },
         Message::Reply(_, reply) => match reply {
-            ReplicaReply::Maintenance(answer) => vec![reply.variant(), answer.variant()],
+            ReplicaReply::Maintenance(response) => vec![reply.variant(), response.variant()],
             ReplicaReply::Vote(vote) => vec![reply.variant(), vote.variant()],
-            ReplicaReply::Layout(answer) => vec![reply.variant(), answer.variant()],
+            ReplicaReply::Layout(response) => vec![reply.variant(), response.variant()],
             _ => vec![reply.variant()],
         },
         Message::Abandon(_) => Vec::new(),

@@ -83,7 +83,7 @@ fn the_largest_writes_are_accepted() {
 fn messages_about_certificates_are_small() {
     let install = |bytes: usize| {
         let request = CertificateRequest::Install("x".repeat(bytes));
-        CertificateMessage::Ask(RequestId(1), request)
+        CertificateMessage::Request(RequestId(1), request)
     };
     let small = install(CERTIFICATE_BYTES_MAX - 100);
     let read = CertificateMessage::decode(&small.encode()).unwrap();

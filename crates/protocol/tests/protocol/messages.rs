@@ -37,7 +37,7 @@ fn is_harmless(frame: &[u8]) {
 }
 
 #[test]
-fn any_single_trailing_byte_is_refused() {
+fn any_single_trailing_byte_is_rejected() {
     // The byte may be a nil, the marker of a missing array, or the reserved c1. Some decoders would
     // take one of these for the end.
     for (name, message) in common::specimens() {
@@ -69,7 +69,7 @@ fn any_single_trailing_byte_is_refused() {
 }
 
 #[test]
-fn every_truncation_of_a_message_is_refused() {
+fn every_truncation_of_a_message_is_rejected() {
     for (name, message) in common::specimens() {
         let frame = message.encode();
         for len in 0..frame.len() {
@@ -88,29 +88,29 @@ const KINDS: [u8; 28] = [
 
 #[test]
 fn answers_cannot_be_nested_too_deeply() {
-    let absent = Answer::from(KeyAnswer::Absent);
-    let inner = Explained::new(&absent, Explanation::default());
+    let absent = Response::from(KeyResponse::Absent);
+    let inner = ExplainResponse::new(&absent, Explanation::default());
     assert_eq!(inner.clone().open().unwrap().0, absent);
-    let nested = Explained::new(&Answer::Explained(inner.clone()), Explanation::default());
+    let nested = ExplainResponse::new(&Response::Explained(inner.clone()), Explanation::default());
     assert!(nested.open().is_err());
-    // An explained answer may contain an answer within a session. Any other nesting is rejected.
+    // An explained response may contain a response within a session. Any other nesting is rejected.
     let seen = || bytes::Bytes::from_static(b"seen");
-    let in_session = InSession::new(&absent, seen());
-    let (answer, told) = in_session.clone().open().unwrap();
-    assert_eq!((answer, told), (absent, seen()));
-    let explained = Explained::new(
-        &Answer::InSession(in_session.clone()),
+    let in_session = SessionResponse::new(&absent, seen());
+    let (response, told) = in_session.clone().open().unwrap();
+    assert_eq!((response, told), (absent, seen()));
+    let explained = ExplainResponse::new(
+        &Response::InSession(in_session.clone()),
         Explanation::default(),
     );
     assert!(explained.open().is_ok());
-    for nested in [Answer::Explained(inner), Answer::InSession(in_session)] {
-        assert!(InSession::new(&nested, seen()).open().is_err());
+    for nested in [Response::Explained(inner), Response::InSession(in_session)] {
+        assert!(SessionResponse::new(&nested, seen()).open().is_err());
     }
 }
 
-/// The refusal of an unreadable request goes back to its sender.
+/// The rejection of an unreadable request goes back to its sender.
 #[test]
-fn a_refusal_does_not_repeat_a_long_text() {
+fn a_rejection_does_not_repeat_a_long_text() {
     let action = "x".repeat(1 << 20);
     let write = rmp_serde::to_vec(&(1, Header::default(), ([("b", "k", action)],))).unwrap();
     let frame = [&[1][..], &write].concat();
@@ -119,35 +119,35 @@ fn a_refusal_does_not_repeat_a_long_text() {
         error.to_string().contains("unknown variant `xxx"),
         "{error}"
     );
-    let refusal = Message::failure(&frame, &error).expect("a refusal");
+    let rejection = Message::failure(&frame, &error).expect("a rejection");
     assert!(matches!(
-        refusal,
-        Message::Answer(RequestId(1), Answer::Refused(_))
+        rejection,
+        Message::Response(RequestId(1), Response::Rejected(_))
     ));
-    assert!(refusal.encode().len() < 500);
+    assert!(rejection.encode().len() < 500);
 }
 
 #[test]
-fn unknown_kinds_are_refused() {
+fn unknown_kinds_are_rejected() {
     assert!(matches!(Message::decode(&[]), Err(DecodeError::Empty)));
     for kind in 0..=u8::MAX {
-        let refused = Message::decode(&[kind, 0xc0]).unwrap_err();
+        let rejected = Message::decode(&[kind, 0xc0]).unwrap_err();
         if KINDS.contains(&kind) {
             assert!(
-                matches!(refused, DecodeError::Body { kind: k, .. } if k == kind),
-                "{refused}"
+                matches!(rejected, DecodeError::Body { kind: k, .. } if k == kind),
+                "{rejected}"
             );
         } else {
             assert!(
-                matches!(refused, DecodeError::Kind(k) if k == kind),
-                "{refused}"
+                matches!(rejected, DecodeError::Kind(k) if k == kind),
+                "{rejected}"
             );
         }
     }
 }
 
 #[test]
-fn deep_nesting_is_refused_with_little_stack() {
+fn deep_nesting_is_rejected_with_little_stack() {
     // Arrays in arrays, maps in maps, and options of enums, a hundred thousand levels deep. None of
     // the message types is recursive.
     for kind in KINDS {
@@ -182,7 +182,7 @@ fn values_of_every_length_class_survive() {
             "{len} bytes became {}",
             payload.len()
         );
-        let found = KeyAnswer::Found(KeyContent::Values {
+        let found = KeyResponse::Found(KeyContent::Values {
             siblings: vec![FoundValue {
                 dot: "d".to_owned(),
                 value,
@@ -190,7 +190,7 @@ fn values_of_every_length_class_survive() {
             }],
             context: Bytes::new(),
         });
-        let message = Message::Answer(RequestId(u64::MAX), found.into());
+        let message = Message::Response(RequestId(u64::MAX), found.into());
         assert_eq!(Message::decode(&message.encode()).unwrap(), message);
     }
 }

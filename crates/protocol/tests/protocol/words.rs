@@ -1,4 +1,4 @@
-//! The text that users write and read: names of quorums, messages of refusals, and names of
+//! The text that users write and read: names of quorums, messages of rejections, and names of
 //! buckets.
 
 use proptest::prelude::*;
@@ -10,7 +10,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn other_words_are_refused(text in ".{0,12}") {
+    fn other_words_are_rejected(text in ".{0,12}") {
         if let Ok(quorum) = text.parse::<Quorum>() {
             let text = text.to_ascii_lowercase();
             prop_assert!(quorum.to_string() == text || text == "one" || text.parse::<u8>().is_ok());
@@ -115,11 +115,13 @@ fn a_write_names_all_its_buckets() {
 }
 
 #[test]
-fn temporary_refusals_are_distinguished_from_permanent_ones() {
+fn temporary_rejections_are_distinguished_from_permanent_ones() {
     let passing: Vec<String> = common::specimens()
         .into_iter()
         .filter_map(|(name, message)| match message {
-            Message::Answer(_, Answer::Refused(refusal)) if refusal.may_succeed_elsewhere() => {
+            Message::Response(_, Response::Rejected(rejection))
+                if rejection.may_succeed_elsewhere() =>
+            {
                 Some(name)
             }
             _ => None,
@@ -142,7 +144,7 @@ fn temporary_refusals_are_distinguished_from_permanent_ones() {
     ];
     assert_eq!(
         passing,
-        expected.map(|name| format!("answer/refused-{name}"))
+        expected.map(|name| format!("response/rejected-{name}"))
     );
 }
 
@@ -151,11 +153,11 @@ fn a_write_without_a_quorum_is_unknown_and_not_failed() {
     let message = |timed_out, may_have_written| {
         QuorumTimeout {
             needed: 2,
-            answered: 1,
+            responded: 1,
             timed_out,
             may_have_written,
             regions: Vec::new(),
-            refused_for: None,
+            rejected_for: None,
         }
         .to_string()
     };

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::random::Sample;
+use super::random::SampleOptions;
 use super::scan::scan;
 use crate::Effect::{Adds, Counts, Reads, ReadsNamed, Removes};
-use crate::Run::OneKey;
+use crate::ExecutionMode::OneKey;
 use crate::table::row;
 use crate::{
-    Arguments, Budget, Command, Decimal, Draft, Error, FieldChange, RedisValue, Reply, number,
+    Arguments, Budget, Command, Decimal, Error, FieldChange, RedisValue, Reply, WorkingValue,
+    number,
 };
 
 #[rustfmt::skip]
@@ -34,7 +35,7 @@ pub(crate) const ROWS: &[Command] = &[
 ];
 
 /// The fields of a key. It has none if it has no value.
-fn fields_of(draft: &Draft) -> Result<&BTreeMap<Bytes, Bytes>, Error> {
+fn fields_of(draft: &WorkingValue) -> Result<&BTreeMap<Bytes, Bytes>, Error> {
     static NONE: BTreeMap<Bytes, Bytes> = BTreeMap::new();
     match &draft.value {
         None => Ok(&NONE),
@@ -44,7 +45,7 @@ fn fields_of(draft: &Draft) -> Result<&BTreeMap<Bytes, Bytes>, Error> {
 }
 
 /// Stores texts in fields, if the hash stays within its limits. Returns how many fields are new.
-fn store(draft: &mut Draft, texts: &BTreeMap<&Bytes, &Bytes>) -> Result<usize, Error> {
+fn store(draft: &mut WorkingValue, texts: &BTreeMap<&Bytes, &Bytes>) -> Result<usize, Error> {
     let present = fields_of(draft)?;
     let (mut added, mut bytes) = (0, draft.bytes);
     for (name, text) in texts {
@@ -65,7 +66,7 @@ fn store(draft: &mut Draft, texts: &BTreeMap<&Bytes, &Bytes>) -> Result<usize, E
 }
 
 /// Sets the fields that the arguments name. Returns how many of them are new.
-fn assign(draft: &mut Draft, arguments: &Arguments<'_>) -> Result<usize, Error> {
+fn assign(draft: &mut WorkingValue, arguments: &Arguments<'_>) -> Result<usize, Error> {
     let (pairs, []) = arguments.rest().as_chunks() else {
         return Err(Error::wrong_number(arguments.name()));
     };
@@ -79,21 +80,25 @@ fn assign(draft: &mut Draft, arguments: &Arguments<'_>) -> Result<usize, Error> 
 }
 
 fn hget(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     Reply::part(fields_of(draft)?.get(arguments.bytes()?), budget)
 }
 
-fn hmget(draft: &mut Draft, arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+fn hmget(
+    draft: &mut WorkingValue,
+    arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
     let (fields, names) = (fields_of(draft)?, arguments.rest().iter());
     let texts = names.map(|name| Reply::part(fields.get(name), budget));
     texts.collect::<Result<_, _>>().map(Reply::Array)
 }
 
 fn hexists(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -102,7 +107,7 @@ fn hexists(
 }
 
 fn hstrlen(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -110,21 +115,25 @@ fn hstrlen(
     Ok(Reply::count(text.map_or(0, Bytes::len)))
 }
 
-fn hgetall(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+fn hgetall(
+    draft: &mut WorkingValue,
+    _: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
     let parts = fields_of(draft)?.iter().flat_map(<[&Bytes; 2]>::from);
     Reply::parts(parts, budget).map(Reply::Map)
 }
 
-fn hkeys(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+fn hkeys(draft: &mut WorkingValue, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
     Reply::parts(fields_of(draft)?.keys(), budget).map(Reply::Array)
 }
 
-fn hvals(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+fn hvals(draft: &mut WorkingValue, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
     Reply::parts(fields_of(draft)?.values(), budget).map(Reply::Array)
 }
 
 fn hscan(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -133,11 +142,11 @@ fn hscan(
 }
 
 fn hrandfield(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let sample = Sample::new(arguments, "withvalues")?;
+    let sample = SampleOptions::new(arguments, "withvalues")?;
     sample.reply(fields_of(draft)?.iter(), text, budget)
 }
 
@@ -145,7 +154,11 @@ fn text(text: &Bytes) -> Reply {
     Reply::Bulk(text.clone())
 }
 
-fn hsetnx(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn hsetnx(
+    draft: &mut WorkingValue,
+    arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
     if fields_of(draft)?.contains_key(arguments.clone().bytes()?) {
         Ok(Reply::Int(0))
     } else {
@@ -154,7 +167,7 @@ fn hsetnx(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result
 }
 
 fn hincrby(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -169,7 +182,7 @@ fn hincrby(
 }
 
 fn hincrbyfloat(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -193,7 +206,11 @@ fn hincrbyfloat(
     Ok(Reply::Bulk(sum))
 }
 
-fn hdel(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn hdel(
+    draft: &mut WorkingValue,
+    arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
     let before = fields_of(draft)?.len();
     if let Some(RedisValue::Hash(fields)) = &mut draft.value {
         for name in arguments.rest() {

@@ -1,17 +1,20 @@
 //! Commands for keys of any type, and for their expiry times.
 
 use crate::Effect::{Reads, ReadsNamed, Removes, Replaces};
-use crate::Run::{EachKey, Frontend, OneKey};
+use crate::ExecutionMode::{EachKey, Frontend, OneKey};
 use crate::draft::check_limit;
 use crate::table::row;
-use crate::{Arguments, Budget, Command, Draft, Error, FrontendCommand, Join, RedisValue, Reply};
+use crate::{
+    Arguments, Budget, Command, Error, FrontendCommand, RedisValue, Reply, ReplyAggregation,
+    WorkingValue,
+};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
-    row("del",         -2, Removes,    EachKey(del, Join::Sum)),
-    row("unlink",      -2, Removes,    EachKey(del, Join::Sum)),
-    row("exists",      -2, ReadsNamed, EachKey(exists, Join::Sum)),
-    row("touch",       -2, ReadsNamed, EachKey(exists, Join::Sum)),
+    row("del",         -2, Removes,    EachKey(del, ReplyAggregation::Sum)),
+    row("unlink",      -2, Removes,    EachKey(del, ReplyAggregation::Sum)),
+    row("exists",      -2, ReadsNamed, EachKey(exists, ReplyAggregation::Sum)),
+    row("touch",       -2, ReadsNamed, EachKey(exists, ReplyAggregation::Sum)),
     row("type",         2, ReadsNamed, OneKey(type_name)),
     row("ttl",          2, ReadsNamed, OneKey(|d, _, _| ttl(d, ExpiryFormat::IN_S))),
     row("pttl",         2, ReadsNamed, OneKey(|d, _, _| ttl(d, ExpiryFormat::IN_MS))),
@@ -62,7 +65,7 @@ impl ExpiryFormat {
         }
     }
 
-    fn start_ms(self, draft: &Draft) -> u64 {
+    fn start_ms(self, draft: &WorkingValue) -> u64 {
         if self.is_relative { draft.now_ms } else { 0 }
     }
 
@@ -70,7 +73,7 @@ impl ExpiryFormat {
     /// since the Unix epoch.
     pub(crate) fn take(
         self,
-        draft: &Draft,
+        draft: &WorkingValue,
         arguments: &mut Arguments<'_>,
         min: i64,
     ) -> Result<u64, Error> {
@@ -85,22 +88,22 @@ impl ExpiryFormat {
     }
 }
 
-fn del(draft: &mut Draft, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn del(draft: &mut WorkingValue, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     let was_there = draft.value.is_some();
     draft.delete();
     Ok(Reply::flag(was_there))
 }
 
-fn exists(draft: &mut Draft, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn exists(draft: &mut WorkingValue, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     Ok(Reply::flag(draft.value.is_some()))
 }
 
-fn type_name(draft: &mut Draft, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn type_name(draft: &mut WorkingValue, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     let name = draft.value.as_ref().map_or("none", RedisValue::type_name);
     Ok(Reply::Simple(name.to_owned()))
 }
 
-fn ttl(draft: &Draft, time: ExpiryFormat) -> Result<Reply, Error> {
+fn ttl(draft: &WorkingValue, time: ExpiryFormat) -> Result<Reply, Error> {
     Ok(Reply::Int(match (&draft.value, draft.expires_ms) {
         (None, _) => -2,
         (_, None) => -1,
@@ -114,7 +117,7 @@ fn ttl(draft: &Draft, time: ExpiryFormat) -> Result<Reply, Error> {
 }
 
 fn expire(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     time: ExpiryFormat,
 ) -> Result<Reply, Error> {
@@ -152,14 +155,14 @@ fn expire(
     Ok(Reply::flag(is_set))
 }
 
-fn persist(draft: &mut Draft, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn persist(draft: &mut WorkingValue, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     let had_end = draft.expires_ms.is_some();
     draft.set_end(None);
     Ok(Reply::flag(had_end))
 }
 
 fn restore(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {

@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use self::End::{Left, Right};
-use super::ranges::Indexes;
+use self::ListEnd::{Left, Right};
+use super::ranges::IndexRange;
 use crate::Effect::{Adds, Reads, Removes};
-use crate::Run::OneKey;
+use crate::ExecutionMode::OneKey;
 use crate::table::row;
-use crate::{Arguments, Budget, Command, Draft, Error, RedisValue, Reply};
+use crate::{Arguments, Budget, Command, Error, RedisValue, Reply, WorkingValue};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
@@ -28,14 +28,14 @@ pub(crate) const ROWS: &[Command] = &[
 ];
 
 #[derive(Clone, Copy)]
-enum End {
+enum ListEnd {
     Left,
     Right,
 }
 
-impl End {
+impl ListEnd {
     /// The end from which a count with this sign counts.
-    fn of(count: i64) -> End {
+    fn of(count: i64) -> ListEnd {
         if count < 0 { Right } else { Left }
     }
 
@@ -63,7 +63,7 @@ impl End {
 }
 
 /// The elements of a key. It has none if it has no value.
-fn elements_of(draft: &Draft) -> Result<&VecDeque<Bytes>, Error> {
+fn elements_of(draft: &WorkingValue) -> Result<&VecDeque<Bytes>, Error> {
     static NONE: VecDeque<Bytes> = VecDeque::new();
     match &draft.value {
         None => Ok(&NONE),
@@ -75,7 +75,7 @@ fn elements_of(draft: &Draft) -> Result<&VecDeque<Bytes>, Error> {
 /// Changes a list. `change` gets the elements, their origins, and the size of the value in bytes,
 /// and must keep all three in step.
 fn edit(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     change: impl FnOnce(&mut VecDeque<Bytes>, &mut VecDeque<Option<usize>>, &mut usize),
 ) {
     if let Some(RedisValue::List(elements)) = &mut draft.value {
@@ -87,7 +87,7 @@ fn edit(
 }
 
 /// Removes so many elements at one end.
-fn shorten(draft: &mut Draft, end: End, count: usize) {
+fn shorten(draft: &mut WorkingValue, end: ListEnd, count: usize) {
     if count == 0 {
         return;
     }
@@ -100,7 +100,7 @@ fn shorten(draft: &mut Draft, end: End, count: usize) {
 }
 
 fn lindex(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -109,21 +109,21 @@ fn lindex(
         return Ok(Reply::Nil);
     }
     let at = arguments.integer()?;
-    let found = Indexes(at, at).within(elements.len()).next();
+    let found = IndexRange(at, at).within(elements.len()).next();
     Reply::part(found.map(|at| &elements[at]), budget)
 }
 
 fn lrange(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let (indexes, elements) = (Indexes::take(&mut arguments)?, elements_of(draft)?);
+    let (indexes, elements) = (IndexRange::take(&mut arguments)?, elements_of(draft)?);
     Reply::parts(elements.range(indexes.within(elements.len())), budget).map(Reply::Array)
 }
 
 fn lpos(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -145,7 +145,7 @@ fn lpos(
     }
     let elements = elements_of(draft)?;
     draft.spend_on_search(budget)?;
-    let compared = End::of(rank).indexes(elements.len());
+    let compared = ListEnd::of(rank).indexes(elements.len());
     let compared = compared.take(all_if_zero(compared_max));
     let found = compared.filter(|at| elements[*at] == wanted);
     let mut found = found
@@ -154,7 +154,9 @@ fn lpos(
     let Some(count) = count else {
         return Ok(found.next().unwrap_or(Reply::Nil));
     };
-    let found = found.take(all_if_zero(count)).map(|at| at.paid(budget));
+    let found = found
+        .take(all_if_zero(count))
+        .map(|at| at.charged_to(budget));
     found.collect::<Result<_, _>>().map(Reply::Array)
 }
 
@@ -162,7 +164,7 @@ fn all_if_zero(count: usize) -> usize {
     if count == 0 { usize::MAX } else { count }
 }
 
-fn push(draft: &mut Draft, new: &[Bytes], end: End) -> Result<Reply, Error> {
+fn push(draft: &mut WorkingValue, new: &[Bytes], end: ListEnd) -> Result<Reply, Error> {
     let len = elements_of(draft)?.len() + new.len();
     let size = draft.bytes + new.iter().map(Bytes::len).sum::<usize>();
     draft.check_list_growth(len, size)?;
@@ -177,7 +179,7 @@ fn push(draft: &mut Draft, new: &[Bytes], end: End) -> Result<Reply, Error> {
     Ok(Reply::count(len))
 }
 
-fn push_if_present(draft: &mut Draft, new: &[Bytes], end: End) -> Result<Reply, Error> {
+fn push_if_present(draft: &mut WorkingValue, new: &[Bytes], end: ListEnd) -> Result<Reply, Error> {
     match draft.value {
         None => Ok(Reply::Int(0)),
         Some(_) => push(draft, new, end),
@@ -185,10 +187,10 @@ fn push_if_present(draft: &mut Draft, new: &[Bytes], end: End) -> Result<Reply, 
 }
 
 fn pop(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
-    end: End,
+    end: ListEnd,
 ) -> Result<Reply, Error> {
     if arguments.rest().len() > 1 {
         return Err(Error::wrong_number(arguments.name()));
@@ -206,8 +208,12 @@ fn pop(
     Ok(reply)
 }
 
-fn ltrim(draft: &mut Draft, mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    let (indexes, len) = (Indexes::take(&mut arguments)?, elements_of(draft)?.len());
+fn ltrim(
+    draft: &mut WorkingValue,
+    mut arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
+    let (indexes, len) = (IndexRange::take(&mut arguments)?, elements_of(draft)?.len());
     let kept = indexes.within(len);
     shorten(draft, Left, kept.start);
     shorten(draft, Right, len - kept.end);
@@ -215,14 +221,14 @@ fn ltrim(draft: &mut Draft, mut arguments: Arguments<'_>, _: &mut Budget) -> Res
 }
 
 fn lrem(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     let (count, unwanted) = (arguments.signed_count()?, arguments.bytes()?);
     let elements = elements_of(draft)?;
     draft.spend_on_search(budget)?;
-    let found = End::of(count).indexes(elements.len());
+    let found = ListEnd::of(count).indexes(elements.len());
     let found = found.filter(|at| elements[*at] == unwanted);
     let (mut stays, mut removed) = (vec![true; elements.len()], 0);
     for at in found.take(all_if_zero(count.unsigned_abs() as usize)) {

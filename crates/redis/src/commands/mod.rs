@@ -4,6 +4,7 @@
 pub(crate) mod hashes;
 pub(crate) mod keys;
 pub(crate) mod lists;
+pub(crate) mod multi_key;
 mod random;
 mod ranges;
 mod scan;
@@ -11,4 +12,3 @@ pub(crate) mod server;
 pub(crate) mod sets;
 pub(crate) mod sorted_sets;
 pub(crate) mod strings;
-pub(crate) mod together;

@@ -36,21 +36,21 @@ pub(super) fn choose<T: Copy>(
 }
 
 /// The arguments of `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER`.
-pub(super) struct Sample {
+pub(super) struct SampleOptions {
     count: Option<i64>,
     has_values: bool,
     seed: u64,
 }
 
-impl Sample {
+impl SampleOptions {
     /// `option` asks for the texts or scores, too.
-    pub(super) fn new(mut arguments: Arguments<'_>, option: &str) -> Result<Sample, Error> {
+    pub(super) fn new(mut arguments: Arguments<'_>, option: &str) -> Result<SampleOptions, Error> {
         let count = arguments.optional(Arguments::signed_count)?;
         let has_values = arguments.last_option(option)?;
         if has_values && count.is_some_and(|count| count.abs() > i64::MAX / 2) {
             return Err(Error::invalid("value is out of range"));
         }
-        Ok(Sample {
+        Ok(SampleOptions {
             count,
             has_values,
             seed: arguments.seed(),

@@ -13,11 +13,11 @@ pub(super) type Member<'a> = (&'a Bytes, Score);
 
 /// The first and the last index of a range. Negative ones count from the end.
 #[derive(Clone, Copy)]
-pub(super) struct Indexes(pub(super) i64, pub(super) i64);
+pub(super) struct IndexRange(pub(super) i64, pub(super) i64);
 
-impl Indexes {
-    pub(super) fn take(arguments: &mut Arguments<'_>) -> Result<Indexes, Error> {
-        Ok(Indexes(arguments.integer()?, arguments.integer()?))
+impl IndexRange {
+    pub(super) fn take(arguments: &mut Arguments<'_>) -> Result<IndexRange, Error> {
+        Ok(IndexRange(arguments.integer()?, arguments.integer()?))
     }
 
     /// The part of the range that exists in a value with so many items.
@@ -32,7 +32,7 @@ impl Indexes {
 
 /// What the bounds of a range mean.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum By {
+pub(super) enum RangeKind {
     Rank,
     Score,
     Name,
@@ -40,7 +40,7 @@ pub(super) enum By {
 
 /// A name as a bound. `-` and `+` stand before and after all names.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Name<'a> {
+pub(super) enum LexBound<'a> {
     First,
     Is(&'a [u8]),
     Last,
@@ -49,9 +49,9 @@ pub(super) enum Name<'a> {
 /// A range of the members of a sorted set.
 #[derive(Clone, Copy)]
 pub(super) enum Range<'a> {
-    Ranks(Indexes),
+    Ranks(IndexRange),
     Scores(Bound<Score>, Bound<Score>),
-    Names(Bound<Name<'a>>, Bound<Name<'a>>),
+    Names(Bound<LexBound<'a>>, Bound<LexBound<'a>>),
 }
 
 fn score_bound(text: &[u8]) -> Result<Bound<Score>, Error> {
@@ -71,25 +71,25 @@ fn score_bound(text: &[u8]) -> Result<Bound<Score>, Error> {
     }
 }
 
-fn name_bound(text: &[u8]) -> Result<Bound<Name<'_>>, Error> {
+fn name_bound(text: &[u8]) -> Result<Bound<LexBound<'_>>, Error> {
     match text {
-        b"-" => Ok(Bound::Excluded(Name::First)),
-        b"+" => Ok(Bound::Excluded(Name::Last)),
-        [b'(', name @ ..] => Ok(Bound::Excluded(Name::Is(name))),
-        [b'[', name @ ..] => Ok(Bound::Included(Name::Is(name))),
+        b"-" => Ok(Bound::Excluded(LexBound::First)),
+        b"+" => Ok(Bound::Excluded(LexBound::Last)),
+        [b'(', name @ ..] => Ok(Bound::Excluded(LexBound::Is(name))),
+        [b'[', name @ ..] => Ok(Bound::Included(LexBound::Is(name))),
         _ => Err(Error::invalid("min or max not valid string range item")),
     }
 }
 
 impl<'a> Range<'a> {
-    pub(super) const ALL: Range<'static> = Range::Ranks(Indexes(0, -1));
+    pub(super) const ALL: Range<'static> = Range::Ranks(IndexRange(0, -1));
 
-    pub(super) fn new(by: By, min: &'a [u8], max: &'a [u8]) -> Result<Self, Error> {
+    pub(super) fn new(by: RangeKind, min: &'a [u8], max: &'a [u8]) -> Result<Self, Error> {
         let index = |text| number(text).ok_or(Error::NOT_INTEGER);
         Ok(match by {
-            By::Rank => Range::Ranks(Indexes(index(min)?, index(max)?)),
-            By::Score => Range::Scores(score_bound(min)?, score_bound(max)?),
-            By::Name => Range::Names(name_bound(min)?, name_bound(max)?),
+            RangeKind::Rank => Range::Ranks(IndexRange(index(min)?, index(max)?)),
+            RangeKind::Score => Range::Scores(score_bound(min)?, score_bound(max)?),
+            RangeKind::Name => Range::Names(name_bound(min)?, name_bound(max)?),
         })
     }
 
@@ -108,7 +108,7 @@ impl<'a> Range<'a> {
         Ok(members.filter(move |(name, score)| match self {
             Range::Ranks(_) => true,
             Range::Scores(min, max) => (min, max).contains(score),
-            Range::Names(min, max) => (min, max).contains(&Name::Is(name)),
+            Range::Names(min, max) => (min, max).contains(&LexBound::Is(name)),
         }))
     }
 

@@ -40,7 +40,7 @@ pub(super) fn scan<'a, V>(
         }
         found.push(Reply::part(Some(name), budget)?);
         if let Some(reply_of) = &reply_of {
-            found.push(reply_of(value).paid(budget)?);
+            found.push(reply_of(value).charged_to(budget)?);
         }
     }
     Ok(Reply::Array(vec![Reply::bulk("0"), Reply::Array(found)]))

@@ -1,7 +1,7 @@
 //! Commands for the connection, for scripts and for the server.
 
+use crate::ExecutionMode::{Frontend, Keyless};
 use crate::FrontendCommand as P;
-use crate::Run::{Alone, Frontend};
 use crate::table::row;
 use crate::{Arguments, Budget, Command, Effect, Error, Pattern, Reply, shown};
 
@@ -33,13 +33,13 @@ pub(crate) const ROWS: &[Command] = &[
     row("ping",        -1, Effect::None,  Frontend(P::Ping)),
     row("time",         1, Effect::None,  Frontend(P::Time)),
     row("info",        -1, Effect::None,  Frontend(P::Info)),
-    row("echo",         2, Effect::None,  Alone(|mut a, b| Reply::part(Some(a.bytes()?), b))),
-    row("command",     -1, Effect::None,  Alone(command)),
-    row("config",      -2, Effect::None,  Alone(config)),
-    row("function",    -2, Effect::None,  Alone(function)),
-    row("cluster",     -2, Effect::None,  Alone(cluster)),
-    row("readonly",     1, Effect::None,  Alone(cluster)),
-    row("readwrite",    1, Effect::None,  Alone(cluster)),
+    row("echo",         2, Effect::None,  Keyless(|mut a, b| Reply::part(Some(a.bytes()?), b))),
+    row("command",     -1, Effect::None,  Keyless(command)),
+    row("config",      -2, Effect::None,  Keyless(config)),
+    row("function",    -2, Effect::None,  Keyless(function)),
+    row("cluster",     -2, Effect::None,  Keyless(cluster)),
+    row("readonly",     1, Effect::None,  Keyless(cluster)),
+    row("readwrite",    1, Effect::None,  Keyless(cluster)),
 ];
 
 /// Clients use what this version of Redis has.
@@ -63,7 +63,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("timeout", "0"),
 ];
 
-/// The beginnings of the names of settings that change no answer, so a client may set them.
+/// The beginnings of the names of settings that change no response, so a client may set them.
 const HARMLESS: &[&str] = &[
     "active-",
     "activedefrag",

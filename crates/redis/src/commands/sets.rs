@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::random::{Sample, choose};
+use super::random::{SampleOptions, choose};
 use super::scan::scan;
 use crate::Effect::{Adds, Reads, ReadsNamed, Removes};
-use crate::Run::OneKey;
+use crate::ExecutionMode::OneKey;
 use crate::table::row;
-use crate::{Arguments, Budget, Command, Draft, Error, RedisValue, Reply};
+use crate::{Arguments, Budget, Command, Error, RedisValue, Reply, WorkingValue};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
@@ -25,7 +25,7 @@ pub(crate) const ROWS: &[Command] = &[
 ];
 
 /// The elements of a key. It has none if it has no value.
-pub(super) fn elements_of(draft: &Draft) -> Result<&BTreeSet<Bytes>, Error> {
+pub(super) fn elements_of(draft: &WorkingValue) -> Result<&BTreeSet<Bytes>, Error> {
     static NONE: BTreeSet<Bytes> = BTreeSet::new();
     match &draft.value {
         None => Ok(&NONE),
@@ -35,7 +35,7 @@ pub(super) fn elements_of(draft: &Draft) -> Result<&BTreeSet<Bytes>, Error> {
 }
 
 fn sismember(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -45,7 +45,7 @@ fn sismember(
 }
 
 fn smismember(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -55,12 +55,16 @@ fn smismember(
     Ok(Reply::Array(flags.collect()))
 }
 
-fn smembers(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+fn smembers(
+    draft: &mut WorkingValue,
+    _: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
     Reply::parts(elements_of(draft)?.iter(), budget).map(Reply::Set)
 }
 
 fn sscan(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -70,19 +74,23 @@ fn sscan(
 }
 
 fn srandmember(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     if arguments.rest().len() > 1 {
         return Err(Error::SYNTAX);
     }
-    let sample = Sample::new(arguments, "")?;
+    let sample = SampleOptions::new(arguments, "")?;
     let elements = elements_of(draft)?.iter().map(|element| (element, ()));
     sample.reply(elements, |()| Reply::Nil, budget)
 }
 
-fn sadd(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn sadd(
+    draft: &mut WorkingValue,
+    arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
     let (present, all) = (elements_of(draft)?, arguments.rest().iter());
     let new: BTreeSet<&Bytes> = all.clone().filter(|e| !present.contains(*e)).collect();
     let bytes = draft.bytes + new.iter().map(|element| element.len()).sum::<usize>();
@@ -98,7 +106,7 @@ fn sadd(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<R
 }
 
 /// Removes elements. The reply says how many of them were there.
-fn remove(draft: &mut Draft, unwanted: &[Bytes]) -> Result<Reply, Error> {
+fn remove(draft: &mut WorkingValue, unwanted: &[Bytes]) -> Result<Reply, Error> {
     let before = elements_of(draft)?.len();
     if let Some(RedisValue::Set(elements)) = &mut draft.value {
         for element in unwanted {
@@ -113,7 +121,7 @@ fn remove(draft: &mut Draft, unwanted: &[Bytes]) -> Result<Reply, Error> {
 }
 
 fn spop(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {

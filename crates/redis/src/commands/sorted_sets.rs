@@ -4,38 +4,41 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::random::Sample;
-use super::ranges::{By, Member, Range};
+use super::random::SampleOptions;
+use super::ranges::RangeKind::{Name as ByName, Rank as ByRank, Score as ByScore};
+use super::ranges::{Member, Range, RangeKind};
 use super::scan::scan;
 use crate::Effect::{Counts, Reads, ReadsNamed, Removes};
-use crate::Run::OneKey;
+use crate::ExecutionMode::OneKey;
 use crate::table::row;
 use crate::value::member_bytes;
-use crate::{Arguments, Budget, Command, Draft, Error, FieldChange, RedisValue, Reply, Score};
+use crate::{
+    Arguments, Budget, Command, Error, FieldChange, RedisValue, Reply, Score, WorkingValue,
+};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
     row("zscore",            3, ReadsNamed, OneKey(zscore)),
     row("zmscore",          -3, ReadsNamed, OneKey(zmscore)),
     row("zcard",             2, Reads,      OneKey(zcard)),
-    row("zcount",            4, Reads,      OneKey(|d, a, b| zcount(d, a, b, By::Score))),
-    row("zlexcount",         4, Reads,      OneKey(|d, a, b| zcount(d, a, b, By::Name))),
+    row("zcount",            4, Reads,      OneKey(|d, a, b| zcount(d, a, b, ByScore))),
+    row("zlexcount",         4, Reads,      OneKey(|d, a, b| zcount(d, a, b, ByName))),
     row("zrank",            -3, Reads,      OneKey(|d, a, b| zrank(d, a, b, UP))),
     row("zrevrank",         -3, Reads,      OneKey(|d, a, b| zrank(d, a, b, DOWN))),
     row("zrange",           -4, Reads,      OneKey(|d, a, b| zrange(d, a, b, None, None))),
-    row("zrevrange",        -4, Reads,      OneKey(|d, a, b| old_zrange(d, a, b, By::Rank, DOWN))),
-    row("zrangebyscore",    -4, Reads,      OneKey(|d, a, b| old_zrange(d, a, b, By::Score, UP))),
-    row("zrevrangebyscore", -4, Reads,      OneKey(|d, a, b| old_zrange(d, a, b, By::Score, DOWN))),
-    row("zrangebylex",      -4, Reads,      OneKey(|d, a, b| old_zrange(d, a, b, By::Name, UP))),
-    row("zrevrangebylex",   -4, Reads,      OneKey(|d, a, b| old_zrange(d, a, b, By::Name, DOWN))),
+    row("zrevrange",        -4, Reads,      OneKey(|d, a, b| old_zrange(d, a, b, ByRank, DOWN))),
+    row("zrangebyscore",    -4, Reads,      OneKey(|d, a, b| old_zrange(d, a, b, ByScore, UP))),
+    row("zrevrangebyscore", -4, Reads,      OneKey(|d, a, b| old_zrange(d, a, b, ByScore, DOWN))),
+    row("zrangebylex",      -4, Reads,      OneKey(|d, a, b| old_zrange(d, a, b, ByName, UP))),
+    row("zrevrangebylex",   -4, Reads,      OneKey(|d, a, b| old_zrange(d, a, b, ByName, DOWN))),
     row("zscan",            -3, Reads,      OneKey(zscan)),
     row("zrandmember",      -2, Reads,      OneKey(zrandmember)).random(),
     row("zadd",             -4, Counts,     OneKey(|d, a, _| zadd(d, a, false))),
     row("zincrby",           4, Counts,     OneKey(|d, a, _| zadd(d, a, true))),
     row("zrem",             -3, Removes,    OneKey(|d, a, _| remove(d, a.rest()))),
-    row("zremrangebyrank",   4, Removes,    OneKey(|d, a, b| zremrange(d, a, b, By::Rank))),
-    row("zremrangebyscore",  4, Removes,    OneKey(|d, a, b| zremrange(d, a, b, By::Score))),
-    row("zremrangebylex",    4, Removes,    OneKey(|d, a, b| zremrange(d, a, b, By::Name))),
+    row("zremrangebyrank",   4, Removes,    OneKey(|d, a, b| zremrange(d, a, b, ByRank))),
+    row("zremrangebyscore",  4, Removes,    OneKey(|d, a, b| zremrange(d, a, b, ByScore))),
+    row("zremrangebylex",    4, Removes,    OneKey(|d, a, b| zremrange(d, a, b, ByName))),
     row("zpopmin",          -2, Removes,    OneKey(|d, a, b| zpop(d, a, b, UP))),
     row("zpopmax",          -2, Removes,    OneKey(|d, a, b| zpop(d, a, b, DOWN))),
 ];
@@ -45,7 +48,7 @@ const UP: bool = false;
 const DOWN: bool = true;
 
 /// The members of a key. It has none if it has no value.
-fn members_of(draft: &Draft) -> Result<&BTreeMap<Bytes, Score>, Error> {
+fn members_of(draft: &WorkingValue) -> Result<&BTreeMap<Bytes, Score>, Error> {
     static NONE: BTreeMap<Bytes, Score> = BTreeMap::new();
     match &draft.value {
         None => Ok(&NONE),
@@ -58,13 +61,17 @@ fn double(score: Score) -> Reply {
     Reply::Double(score.get())
 }
 
-fn zscore(draft: &mut Draft, mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn zscore(
+    draft: &mut WorkingValue,
+    mut arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
     let score = members_of(draft)?.get(arguments.bytes()?);
     Ok(score.copied().map_or(Reply::Nil, double))
 }
 
 fn zmscore(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -74,15 +81,15 @@ fn zmscore(
     Ok(Reply::Array(scores.collect()))
 }
 
-fn zcard(draft: &mut Draft, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn zcard(draft: &mut WorkingValue, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     Ok(Reply::count(members_of(draft)?.len()))
 }
 
 fn zcount(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
-    by: By,
+    by: RangeKind,
 ) -> Result<Reply, Error> {
     let range = Range::new(by, arguments.bytes()?, arguments.bytes()?)?;
     let found = range.candidates(members_of(draft)?, budget)?;
@@ -90,7 +97,7 @@ fn zcount(
 }
 
 fn zrank(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     is_reversed: bool,
@@ -124,20 +131,20 @@ fn zrank(
 
 /// The name of the command says what the options of `ZRANGE` would say.
 fn old_zrange(
-    draft: &Draft,
+    draft: &WorkingValue,
     arguments: Arguments<'_>,
     budget: &mut Budget,
-    by: By,
+    by: RangeKind,
     is_reversed: bool,
 ) -> Result<Reply, Error> {
     zrange(draft, arguments, budget, Some(by), Some(is_reversed))
 }
 
 fn zrange(
-    draft: &Draft,
+    draft: &WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
-    mut by: Option<By>,
+    mut by: Option<RangeKind>,
     mut is_reversed: Option<bool>,
 ) -> Result<Reply, Error> {
     let (from, to) = (arguments.bytes()?, arguments.bytes()?);
@@ -149,23 +156,23 @@ fn zrange(
                 (offset, count) = (arguments.integer()?, arguments.integer()?);
             }
             "rev" if is_reversed.is_none() => is_reversed = Some(true),
-            "byscore" if by.is_none() => by = Some(By::Score),
-            "bylex" if by.is_none() => by = Some(By::Name),
+            "byscore" if by.is_none() => by = Some(RangeKind::Score),
+            "bylex" if by.is_none() => by = Some(RangeKind::Name),
             _ => return Err(Error::SYNTAX),
         }
     }
-    let (by, is_reversed) = (by.unwrap_or(By::Rank), is_reversed.unwrap_or(UP));
-    if by == By::Rank && count != -1 {
+    let (by, is_reversed) = (by.unwrap_or(RangeKind::Rank), is_reversed.unwrap_or(UP));
+    if by == RangeKind::Rank && count != -1 {
         return Err(Error::invalid(
             "syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
         ));
     }
-    if by == By::Name && has_scores {
+    if by == RangeKind::Name && has_scores {
         let why = "syntax error, WITHSCORES not supported in combination with BYLEX";
         return Err(Error::invalid(why));
     }
     let (range, offset) = match by {
-        By::Rank => (Range::new(by, from, to)?, 0),
+        RangeKind::Rank => (Range::new(by, from, to)?, 0),
         _ if is_reversed => (Range::new(by, to, from)?, offset),
         _ => (Range::new(by, from, to)?, offset),
     };
@@ -177,7 +184,7 @@ fn zrange(
 }
 
 fn zscan(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -188,11 +195,11 @@ fn zscan(
 }
 
 fn zrandmember(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let sample = Sample::new(arguments, "withscores")?;
+    let sample = SampleOptions::new(arguments, "withscores")?;
     sample.reply(members_of(draft)?.iter(), |score| double(*score), budget)
 }
 
@@ -283,7 +290,7 @@ impl AddOptions {
 }
 
 /// A score that stays the same is stored again, because the later `ZADD` wins between regions.
-fn zadd(draft: &mut Draft, arguments: Arguments<'_>, incr: bool) -> Result<Reply, Error> {
+fn zadd(draft: &mut WorkingValue, arguments: Arguments<'_>, incr: bool) -> Result<Reply, Error> {
     let (options, given) = AddOptions::read(arguments, incr)?;
     let present = members_of(draft)?;
     let mut scores = BTreeMap::new();
@@ -322,7 +329,7 @@ fn zadd(draft: &mut Draft, arguments: Arguments<'_>, incr: bool) -> Result<Reply
 }
 
 /// Removes members. The reply says how many of them were there.
-fn remove(draft: &mut Draft, names: &[Bytes]) -> Result<Reply, Error> {
+fn remove(draft: &mut WorkingValue, names: &[Bytes]) -> Result<Reply, Error> {
     let before = members_of(draft)?.len();
     if let Some(RedisValue::SortedSet(members)) = &mut draft.value {
         for name in names {
@@ -341,10 +348,10 @@ fn names_of(members: &[Member<'_>]) -> Vec<Bytes> {
 }
 
 fn zremrange(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
-    by: By,
+    by: RangeKind,
 ) -> Result<Reply, Error> {
     let range = Range::new(by, arguments.bytes()?, arguments.bytes()?)?;
     let names = names_of(&range.select(members_of(draft)?, UP, budget)?);
@@ -352,7 +359,7 @@ fn zremrange(
 }
 
 fn zpop(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     is_reversed: bool,

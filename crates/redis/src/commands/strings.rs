@@ -4,21 +4,24 @@ use bytes::{Bytes, BytesMut};
 
 use super::keys::ExpiryFormat;
 use crate::Effect::{Adds, Counts, ReadsNamed, Removes, Replaces};
-use crate::Run::{EachKey, OneKey};
+use crate::ExecutionMode::{EachKey, OneKey};
 use crate::table::row;
-use crate::{Arguments, Budget, Command, Decimal, Draft, Error, Join, RedisValue, Reply, number};
+use crate::{
+    Arguments, Budget, Command, Decimal, Error, RedisValue, Reply, ReplyAggregation, WorkingValue,
+    number,
+};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
     row("get",          2, ReadsNamed,         OneKey(get)),
-    row("mget",        -2, ReadsNamed,         EachKey(get, Join::List)),
+    row("mget",        -2, ReadsNamed,         EachKey(get, ReplyAggregation::List)),
     row("strlen",       2, ReadsNamed,         OneKey(strlen)),
     row("getrange",     4, ReadsNamed,         OneKey(getrange)),
     row("substr",       4, ReadsNamed,         OneKey(getrange)),
     row("getdel",       2, Removes,            OneKey(getdel)),
     row("getex",       -2, Removes,            OneKey(getex)),
     row("set",         -3, Replaces(is_plain), OneKey(set)),
-    row("mset",        -3, Replaces(|_| true), EachKey(set, Join::Pairs)),
+    row("mset",        -3, Replaces(|_| true), EachKey(set, ReplyAggregation::Pairs)),
     row("setex",        4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, IN_S))),
     row("psetex",       4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, IN_MS))),
     row("setnx",        3, Adds,               OneKey(setnx)),
@@ -35,11 +38,11 @@ pub(crate) const ROWS: &[Command] = &[
 const IN_S: ExpiryFormat = ExpiryFormat::IN_S;
 const IN_MS: ExpiryFormat = ExpiryFormat::IN_MS;
 
-/// Beyond this size, Redis refuses a string, too. Clients then get its error.
+/// Beyond this size, Redis rejects a string, too. Clients then get its error.
 const REDIS_STRING_BYTES_MAX: usize = 512 << 20;
 
 /// The string of a key, if it has a value.
-fn text_of(draft: &Draft) -> Result<Option<&Bytes>, Error> {
+fn text_of(draft: &WorkingValue) -> Result<Option<&Bytes>, Error> {
     match &draft.value {
         None => Ok(None),
         Some(RedisValue::String(text)) => Ok(Some(text)),
@@ -48,14 +51,18 @@ fn text_of(draft: &Draft) -> Result<Option<&Bytes>, Error> {
 }
 
 /// Replaces the value by a string.
-fn store(draft: &mut Draft, text: &Bytes, expires_ms: Option<u64>) -> Result<(), Error> {
+fn store(draft: &mut WorkingValue, text: &Bytes, expires_ms: Option<u64>) -> Result<(), Error> {
     draft.check_size(1, text.len())?;
     draft.renew(RedisValue::String(text.clone()), expires_ms);
     Ok(())
 }
 
 /// Takes the expiry time that follows the option `EX`, `PX`, `EXAT` or `PXAT`.
-fn end_after(option: &str, draft: &Draft, arguments: &mut Arguments<'_>) -> Result<u64, Error> {
+fn end_after(
+    option: &str,
+    draft: &WorkingValue,
+    arguments: &mut Arguments<'_>,
+) -> Result<u64, Error> {
     let time = match option {
         "ex" => IN_S,
         "px" => IN_MS,
@@ -66,17 +73,17 @@ fn end_after(option: &str, draft: &Draft, arguments: &mut Arguments<'_>) -> Resu
     time.take(draft, arguments, 1)
 }
 
-fn get(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+fn get(draft: &mut WorkingValue, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
     Reply::part(text_of(draft)?, budget)
 }
 
-fn strlen(draft: &mut Draft, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn strlen(draft: &mut WorkingValue, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     Ok(Reply::count(text_of(draft)?.map_or(0, Bytes::len)))
 }
 
 /// Negative positions count from the end.
 fn getrange(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -94,14 +101,14 @@ fn getrange(
     Reply::part(Some(&part), budget)
 }
 
-fn getdel(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+fn getdel(draft: &mut WorkingValue, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
     let before = Reply::part(text_of(draft)?, budget)?;
     draft.delete();
     Ok(before)
 }
 
 fn getex(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -127,7 +134,7 @@ fn is_plain(arguments: &[Bytes]) -> bool {
 }
 
 fn set(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -164,7 +171,7 @@ fn set(
 }
 
 fn setex(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     time: ExpiryFormat,
 ) -> Result<Reply, Error> {
@@ -173,7 +180,11 @@ fn setex(
     Ok(Reply::ok())
 }
 
-fn setnx(draft: &mut Draft, mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn setnx(
+    draft: &mut WorkingValue,
+    mut arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
     let is_new = draft.value.is_none();
     if is_new {
         store(draft, arguments.bytes()?, draft.default_end())?;
@@ -182,7 +193,7 @@ fn setnx(draft: &mut Draft, mut arguments: Arguments<'_>, _: &mut Budget) -> Res
 }
 
 fn getset(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -192,7 +203,7 @@ fn getset(
 }
 
 fn append(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -211,7 +222,7 @@ fn append(
 }
 
 fn setrange(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -239,12 +250,16 @@ fn setrange(
     Ok(Reply::count(len))
 }
 
-fn decrby(draft: &mut Draft, mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn decrby(
+    draft: &mut WorkingValue,
+    mut arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
     let by = arguments.integer()?.checked_neg();
     add(draft, by.ok_or(Error::invalid("decrement would overflow"))?)
 }
 
-fn add(draft: &mut Draft, by: i64) -> Result<Reply, Error> {
+fn add(draft: &mut WorkingValue, by: i64) -> Result<Reply, Error> {
     let before = text_of(draft)?.map_or(Some(0), |text| number(text));
     let sum = before.ok_or(Error::NOT_INTEGER)?.checked_add(by);
     let sum = sum.ok_or(Error::OVERFLOW)?;
@@ -253,7 +268,7 @@ fn add(draft: &mut Draft, by: i64) -> Result<Reply, Error> {
 }
 
 fn incrbyfloat(
-    draft: &mut Draft,
+    draft: &mut WorkingValue,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -268,7 +283,7 @@ fn incrbyfloat(
     Ok(Reply::Bulk(sum))
 }
 
-fn store_sum(draft: &mut Draft, sum: Bytes, by: Decimal) {
+fn store_sum(draft: &mut WorkingValue, sum: Bytes, by: Decimal) {
     draft.bytes = sum.len();
     *draft.value_or(RedisValue::String(Bytes::new())) = RedisValue::String(sum);
     draft.changes.added = Some(draft.changes.added.unwrap_or_default().plus(by));

@@ -14,9 +14,9 @@ const PIECE_BYTES: usize = 64 << 10;
 pub enum Version {
     /// RESP2.
     #[default]
-    Two,
+    Resp2,
     /// RESP3.
-    Three,
+    Resp3,
 }
 
 /// Writes replies. It is an iterator over pieces of their bytes, and the work for one piece is
@@ -48,7 +48,7 @@ impl ReplyWriter {
     }
 
     fn put(&mut self, reply: Reply) {
-        let is_new = self.version == Version::Three;
+        let is_new = self.version == Version::Resp3;
         match reply {
             Reply::Nil | Reply::NilArray if is_new => self.line('_', ""),
             Reply::Nil => self.line('$', -1),
@@ -142,11 +142,11 @@ mod tests {
         ]);
         for (version, expected) in [
             (
-                Version::Two,
+                Version::Resp2,
                 "*4\r\n$-1\r\n*2\r\n$1\r\na\r\n$4\r\n-1.5\r\n*1\r\n:1\r\n-ERR a b\r\n",
             ),
             (
-                Version::Three,
+                Version::Resp3,
                 "*4\r\n_\r\n%1\r\n$1\r\na\r\n,-1.5\r\n~1\r\n#t\r\n-ERR a b\r\n",
             ),
         ] {
@@ -159,8 +159,8 @@ mod tests {
         let pairs = Reply::Pairs([1, 2, 3, 4].map(Reply::Int).into());
         let reply = Reply::Array(vec![pairs, Reply::NilArray]);
         for (version, expected) in [
-            (Version::Two, "*2 *4 :1 :2 :3 :4 *-1 "),
-            (Version::Three, "*2 *2 *2 :1 :2 *2 :3 :4 _ "),
+            (Version::Resp2, "*2 *4 :1 :2 :3 :4 *-1 "),
+            (Version::Resp3, "*2 *2 *2 :1 :2 *2 :3 :4 _ "),
         ] {
             let expected = expected.replace(' ', "\r\n");
             assert_eq!(pieces(reply.clone(), version), [expected]);
@@ -170,14 +170,14 @@ mod tests {
     #[test]
     fn a_long_text_is_not_copied() {
         let text = Bytes::from(vec![b'x'; 100_000]);
-        let pieces = pieces(Reply::Bulk(text.clone()), Version::Two);
+        let pieces = pieces(Reply::Bulk(text.clone()), Version::Resp2);
         assert_eq!(pieces, ["$100000\r\n".into(), text.clone(), "\r\n".into()]);
         assert_eq!(pieces[1].as_ptr(), text.as_ptr());
     }
 
     #[test]
     fn a_long_list_is_written_in_pieces() {
-        let pieces = pieces(Reply::Array(vec![Reply::Int(1); 100_000]), Version::Two);
+        let pieces = pieces(Reply::Array(vec![Reply::Int(1); 100_000]), Version::Resp2);
         assert!(pieces.iter().all(|piece| piece.len() < PIECE_BYTES + 10));
         assert_eq!(pieces.concat().len(), "*100000\r\n".len() + 400_000);
     }

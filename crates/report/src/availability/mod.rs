@@ -9,14 +9,14 @@ mod permissions;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
-    BucketGroup, BucketQuorums, ClusterStatus, Coverage, KnownLayouts, LiveLayouts, NamedSet,
+    BucketGroup, BucketQuorums, ClusterStatus, Coverage, KnownLayouts, LiveLayouts, NamedKeyspace,
     Quorum,
 };
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
 use partition::PartitionReplicas;
-use permissions::Permissions;
+use permissions::NodeCapabilities;
 
 /// Which requests fail now.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -30,12 +30,12 @@ pub struct Availability {
     pub can_change_layout: bool,
 }
 
-/// Buckets of one replica set whose gets or puts fail with their default quorums.
+/// Buckets of one keyspace whose gets or puts fail with their default quorums.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Outage {
-    /// The name of the replica set.
-    pub replica_set: String,
+    /// The name of the keyspace.
+    pub keyspace: String,
     /// Whether the buckets are linearizable.
     pub linearizable: bool,
     /// The names of the first few buckets.
@@ -71,11 +71,11 @@ impl Availability {
         known: &KnownLayouts,
         cut_off: &BTreeSet<NodeId>,
     ) -> Self {
-        let (live, permissions) = (&known.live, Permissions::new(status, cut_off));
+        let (live, permissions) = (&known.live, NodeCapabilities::new(status, cut_off));
         let mut outages = Vec::new();
         // A set without replicas has a warning of its own.
-        let sets = known.sets.iter();
-        for named in sets.filter(|named| live.coverage(&named.set) != Coverage::NoReplicas) {
+        let sets = known.keyspaces.iter();
+        for named in sets.filter(|named| live.coverage(&named.keyspace) != Coverage::NoReplicas) {
             outages.extend(outages_of(named, &status.bucket_groups, live, &permissions));
         }
         let members = live.newest().nodes();
@@ -89,14 +89,14 @@ impl Availability {
     }
 }
 
-/// The outages of one replica set. Regions with the same failures share one.
+/// The outages of one keyspace. Regions with the same failures share one.
 fn outages_of(
-    named: &NamedSet,
+    named: &NamedKeyspace,
     groups: &[BucketGroup],
     live: &LiveLayouts,
-    permissions: &Permissions<'_>,
+    permissions: &NodeCapabilities<'_>,
 ) -> Vec<Outage> {
-    let (set, id) = (&named.set, named.set.id());
+    let (set, id) = (&named.keyspace, named.keyspace.id());
     let (mut regions, mut fallbacks) = (BTreeSet::new(), BTreeMap::new());
     for layout in live.all() {
         let replication = layout.replication(set);
@@ -114,17 +114,17 @@ fn outages_of(
     let partitions = Vec::from_iter((0..live.current.partitions()).map(replicas));
 
     let mut outages = Vec::new();
-    for group in groups.iter().filter(|group| group.set == id) {
-        let mut by_failures: BTreeMap<Failures, Vec<String>> = BTreeMap::new();
+    for group in groups.iter().filter(|group| group.keyspace == id) {
+        let mut by_failures: BTreeMap<FailureCounts, Vec<String>> = BTreeMap::new();
         for region in &regions {
-            let failures = Failures::count(&partitions, group.quorums, region);
-            if failures != Failures::default() {
+            let failures = FailureCounts::count(&partitions, group.quorums, region);
+            if failures != FailureCounts::default() {
                 let alike = by_failures.entry(failures).or_default();
                 alike.push((*region).to_owned());
             }
         }
         outages.extend(by_failures.into_iter().map(|(failures, regions)| Outage {
-            replica_set: named.name.clone(),
+            keyspace: named.name.clone(),
             linearizable: set.is_linearizable,
             buckets: group.names.clone(),
             bucket_count: group.count,
@@ -139,19 +139,19 @@ fn outages_of(
 
 /// The numbers of partitions in which the requests of one region fail.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-struct Failures {
+struct FailureCounts {
     reads: u16,
     r1_reads: u16,
     writes: u16,
 }
 
-impl Failures {
+impl FailureCounts {
     fn count(partitions: &[PartitionReplicas<'_>], quorums: BucketQuorums, region: &str) -> Self {
         let weakest = BucketQuorums {
             r: Quorum::Count(1),
             ..quorums
         };
-        let mut failures = Failures::default();
+        let mut failures = FailureCounts::default();
         for partition in partitions {
             if !partition.can_read(quorums, region) {
                 failures.reads += 1;

@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{BucketQuorums, LiveLayouts, Quorum, VnodeId};
-use quorate_ring::{Layout, NodeId, NodeSpec, Partition, ReplicaSet};
+use quorate_ring::{Keyspace, Layout, NodeId, NodeSpec, Partition};
 
-use super::permissions::{Permission, Permissions};
+use super::permissions::{Capability, NodeCapabilities};
 
-/// The replicas of one partition of a replica set.
+/// The replicas of one partition of a keyspace.
 pub(super) struct PartitionReplicas<'a> {
     live: &'a LiveLayouts,
-    permissions: &'a Permissions<'a>,
+    permissions: &'a NodeCapabilities<'a>,
     /// The nodes that may store hints of the set.
     fallbacks: &'a [&'a NodeSpec],
     vnode: VnodeId,
@@ -24,9 +24,9 @@ pub(super) struct PartitionReplicas<'a> {
 
 /// One quorum of a request.
 #[derive(Clone, Copy)]
-struct Demand<'a> {
+struct QuorumRequirement<'a> {
     quorum: Quorum,
-    permission: Permission,
+    permission: Capability,
     sloppy: bool,
     /// The region to which `local_quorum` refers.
     region: &'a str,
@@ -35,9 +35,9 @@ struct Demand<'a> {
 impl<'a> PartitionReplicas<'a> {
     pub(super) fn new(
         live: &'a LiveLayouts,
-        permissions: &'a Permissions<'a>,
+        permissions: &'a NodeCapabilities<'a>,
         fallbacks: &'a [&'a NodeSpec],
-        set: &ReplicaSet,
+        set: &Keyspace,
         partition: Partition,
     ) -> Self {
         let primaries = |layout: &Layout| {
@@ -56,7 +56,7 @@ impl<'a> PartitionReplicas<'a> {
             fallbacks,
             vnode: VnodeId {
                 partition,
-                set: set.id(),
+                keyspace: set.id(),
             },
             is_linearizable: set.is_linearizable,
             read_layout: read_layout.unwrap_or(read),
@@ -66,7 +66,7 @@ impl<'a> PartitionReplicas<'a> {
 
     /// Whether a get succeeds that a client sends to a node of `region`.
     pub(super) fn can_read(&self, quorums: BucketQuorums, region: &str) -> bool {
-        if self.is_linearizable && !self.has_consensus(Permission::Vote) {
+        if self.is_linearizable && !self.has_consensus(Capability::Vote) {
             return false;
         }
         let readers = self.readers();
@@ -76,12 +76,12 @@ impl<'a> PartitionReplicas<'a> {
                 groups.map(|group| group.needed).sum()
             };
             let permission = if needed(quorums.r) > 1 || needed(quorums.pr) > 0 {
-                Permission::QuorumRead
+                Capability::QuorumRead
             } else {
-                Permission::WeakRead
+                Capability::WeakRead
             };
             let is_met = |quorum, sloppy| {
-                let demand = Demand {
+                let demand = QuorumRequirement {
                     quorum,
                     permission,
                     sloppy,
@@ -98,14 +98,14 @@ impl<'a> PartitionReplicas<'a> {
 
     /// Whether a put succeeds that a client sends to a node of `region`.
     pub(super) fn can_write(&self, quorums: BucketQuorums, region: &str) -> bool {
-        if self.is_linearizable && !self.has_consensus(Permission::VoteOnWrite) {
+        if self.is_linearizable && !self.has_consensus(Capability::VoteOnWrite) {
             return false;
         }
         self.in_coordinating_region(quorums, region, |region| {
             let is_met = |quorum, sloppy| {
-                let demand = Demand {
+                let demand = QuorumRequirement {
                     quorum,
-                    permission: Permission::Write,
+                    permission: Capability::Write,
                     sloppy,
                     region,
                 };
@@ -133,22 +133,22 @@ impl<'a> PartitionReplicas<'a> {
             candidates.extend(self.fallbacks);
         }
         let mut candidates = candidates.iter();
-        candidates.any(|node| self.allows(node.id, Permission::CoordinateWrite))
+        candidates.any(|node| self.allows(node.id, Capability::CoordinateWrite))
     }
 
     fn readers(&self) -> &[&'a NodeSpec] {
         &self.by_layout[self.read_layout]
     }
 
-    fn allows(&self, node: NodeId, permission: Permission) -> bool {
+    fn allows(&self, node: NodeId, permission: Capability) -> bool {
         !self.live.is_dead(node) && self.permissions.allows(node, self.vnode, permission)
     }
 
     /// Whether there is a proposer, and a majority of voters in each live layout (rule L11).
-    fn has_consensus(&self, permission: Permission) -> bool {
+    fn has_consensus(&self, permission: Capability) -> bool {
         let mut readers = self.readers().iter();
-        readers.any(|node| self.allows(node.id, Permission::Propose))
-            && self.is_met_in_all_layouts(Demand {
+        readers.any(|node| self.allows(node.id, Capability::Propose))
+            && self.is_met_in_all_layouts(QuorumRequirement {
                 quorum: Quorum::Majority,
                 permission,
                 sloppy: false,
@@ -178,12 +178,12 @@ impl<'a> PartitionReplicas<'a> {
         }
     }
 
-    fn is_met_in_all_layouts(&self, demand: Demand<'_>) -> bool {
+    fn is_met_in_all_layouts(&self, demand: QuorumRequirement<'_>) -> bool {
         let mut layouts = self.by_layout.iter().filter(|all| !all.is_empty());
         layouts.all(|primaries| self.is_met(primaries, demand))
     }
 
-    fn is_met(&self, primaries: &[&'a NodeSpec], demand: Demand<'_>) -> bool {
+    fn is_met(&self, primaries: &[&'a NodeSpec], demand: QuorumRequirement<'_>) -> bool {
         let groups = self.groups(primaries, demand.quorum, demand.region);
         groups.iter().all(|group| {
             let members = group.members.iter();
@@ -197,7 +197,7 @@ impl<'a> PartitionReplicas<'a> {
     }
 
     /// Whether this many machines without a replica have a node that can act as a fallback.
-    fn has_fallbacks(&self, count: usize, region: Option<&str>, permission: Permission) -> bool {
+    fn has_fallbacks(&self, count: usize, region: Option<&str>, permission: Capability) -> bool {
         let replicas = self.by_layout.iter().flatten();
         let replicas = replicas.filter(|node| !self.live.is_dead(node.id));
         let mut machines = BTreeSet::from_iter(replicas.map(|node| node.machine_name()));
@@ -210,7 +210,12 @@ impl<'a> PartitionReplicas<'a> {
     }
 
     /// The groups of primaries that a quorum consists of.
-    fn groups(&self, primaries: &[&'a NodeSpec], quorum: Quorum, region: &str) -> Vec<Group<'a>> {
+    fn groups(
+        &self,
+        primaries: &[&'a NodeSpec],
+        quorum: Quorum,
+        region: &str,
+    ) -> Vec<QuorumGroup<'a>> {
         let count = primaries.len();
         let all = |needed: usize| self.group(primaries.to_vec(), needed.min(count), None);
         let majority_in = |region: &'a str| {
@@ -243,11 +248,11 @@ impl<'a> PartitionReplicas<'a> {
         members: Vec<&'a NodeSpec>,
         needed: usize,
         region: Option<&'a str>,
-    ) -> Group<'a> {
+    ) -> QuorumGroup<'a> {
         let alive = members.iter().filter(|node| !self.live.is_dead(node.id));
         let alive = alive.count();
         let has_majority = alive > members.len() / 2;
-        Group {
+        QuorumGroup {
             needed: if has_majority {
                 needed
             } else {
@@ -260,7 +265,7 @@ impl<'a> PartitionReplicas<'a> {
 }
 
 /// Primaries of which a quorum needs some.
-struct Group<'a> {
+struct QuorumGroup<'a> {
     members: Vec<&'a NodeSpec>,
     needed: usize,
     /// The region of all members, if only fallbacks from there can replace them.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ClusterStatus, LifecycleState, NodeStatus, SetStatus, VnodeId};
+use quorate_protocol::{ClusterStatus, KeyspaceStatus, LifecycleState, NodeStatus, VnodeId};
 use quorate_ring::NodeId;
 
 // ---- Nodes ----
@@ -37,20 +37,20 @@ fn may_propose(node: &NodeStatus) -> bool {
 
 /// Whether a node and all its vnodes have every permission.
 pub(super) fn is_unrestricted(node: &NodeStatus) -> bool {
-    let is_intact = |set: &SetStatus| set.recovering.is_empty() && set.non_voting.is_empty();
+    let is_intact = |set: &KeyspaceStatus| set.recovering.is_empty() && set.non_voting.is_empty();
     may_serve_weak_reads(node)
         && may_serve_quorum_reads(node)
         && may_accept_writes(node)
         && may_propose(node)
         && may_vote_on_layouts(node)
-        && node.sets.iter().all(is_intact)
+        && node.keyspaces.iter().all(is_intact)
 }
 
 // ---- Vnodes ----
 
 /// What a request needs of a replica.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Permission {
+pub(super) enum Capability {
     /// To serve a read with `r=1`.
     WeakRead,
     QuorumRead,
@@ -65,16 +65,16 @@ pub(super) enum Permission {
 }
 
 /// The permissions of all nodes.
-pub(super) struct Permissions<'a> {
+pub(super) struct NodeCapabilities<'a> {
     statuses: BTreeMap<NodeId, &'a NodeStatus>,
     /// Nodes without a status that other nodes still reach. They count as healthy.
     cut_off: &'a BTreeSet<NodeId>,
 }
 
-impl<'a> Permissions<'a> {
+impl<'a> NodeCapabilities<'a> {
     pub(super) fn new(status: &'a ClusterStatus, cut_off: &'a BTreeSet<NodeId>) -> Self {
         let statuses = status.nodes.iter().map(|node| (NodeId(node.id), node));
-        Permissions {
+        NodeCapabilities {
             statuses: statuses.collect(),
             cut_off,
         }
@@ -96,20 +96,23 @@ impl<'a> Permissions<'a> {
     }
 
     /// Whether a node has a permission for a vnode, as a primary or as a fallback.
-    pub(super) fn allows(&self, node: NodeId, vnode: VnodeId, permission: Permission) -> bool {
+    pub(super) fn allows(&self, node: NodeId, vnode: VnodeId, permission: Capability) -> bool {
         self.check(node, |node| {
-            let set = node.sets.iter().find(|set| set.set == vnode.set);
+            let set = node
+                .keyspaces
+                .iter()
+                .find(|set| set.keyspace == vnode.keyspace);
             let lists = |partitions: &[u16]| partitions.binary_search(&vnode.partition.0).is_ok();
             let is_complete = !set.is_some_and(|set| lists(&set.recovering));
             let is_voter = may_vote(node) && !set.is_some_and(|set| lists(&set.non_voting));
             match permission {
-                Permission::WeakRead => may_serve_weak_reads(node) && is_complete,
-                Permission::QuorumRead => may_serve_quorum_reads(node) && is_complete,
-                Permission::Write => may_accept_writes(node),
-                Permission::CoordinateWrite => may_coordinate(node) && may_accept_writes(node),
-                Permission::Vote => is_voter,
-                Permission::VoteOnWrite => is_voter && may_accept_writes(node),
-                Permission::Propose => may_propose(node) && is_complete,
+                Capability::WeakRead => may_serve_weak_reads(node) && is_complete,
+                Capability::QuorumRead => may_serve_quorum_reads(node) && is_complete,
+                Capability::Write => may_accept_writes(node),
+                Capability::CoordinateWrite => may_coordinate(node) && may_accept_writes(node),
+                Capability::Vote => is_voter,
+                Capability::VoteOnWrite => is_voter && may_accept_writes(node),
+                Capability::Propose => may_propose(node) && is_complete,
             }
         })
     }

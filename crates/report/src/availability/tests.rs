@@ -1,4 +1,4 @@
-use quorate_protocol::{LayoutChange, LifecycleState, NodeStatus, ProposedLayout, SetStatus};
+use quorate_protocol::{KeyspaceStatus, LayoutChange, LifecycleState, NodeStatus, ProposedLayout};
 
 use super::*;
 use crate::fixtures::{first, known, nodes, status};
@@ -12,7 +12,7 @@ const DEFAULTS: BucketQuorums = BucketQuorums {
     sloppy: true,
 };
 
-/// A cluster with one replica set, and one bucket in it.
+/// A cluster with one keyspace, and one bucket in it.
 struct Cluster {
     known: KnownLayouts,
     status: ClusterStatus,
@@ -33,7 +33,7 @@ impl Cluster {
 
     fn linearizable(regions: &[&str]) -> Cluster {
         let mut cluster = Cluster::eventual(regions);
-        cluster.known.sets[0].set.is_linearizable = true;
+        cluster.known.keyspaces[0].keyspace.is_linearizable = true;
         cluster
     }
 
@@ -49,11 +49,11 @@ impl Cluster {
 
     /// The first partitions of a node recover, and the first few of them do not vote.
     fn recover(&mut self, id: u64, recovering: u16, non_voting: u16) {
-        let set = self.known.sets[0].set.id();
-        self.node(id).sets = vec![SetStatus {
-            set,
+        let set = self.known.keyspaces[0].keyspace.id();
+        self.node(id).keyspaces = vec![KeyspaceStatus {
+            keyspace: set,
             bytes: 0,
-            erasure: None,
+            keyspace_purge: None,
             recovering: (0..recovering).collect(),
             non_voting: (0..non_voting).collect(),
         }];
@@ -73,7 +73,7 @@ impl Cluster {
     fn availability(&self) -> Availability {
         let mut status = self.status.clone();
         status.bucket_groups = vec![BucketGroup {
-            set: self.known.sets[0].set.id(),
+            keyspace: self.known.keyspaces[0].keyspace.id(),
             quorums: self.quorums,
             names: vec!["b".to_owned()],
             count: 1,

@@ -76,10 +76,10 @@ fn describe(outage: &Outage, partitions: u16, has_regions: bool) -> Warning {
     Warning::new(
         WarningCode::QuorumUnavailable,
         format!(
-            "Quorum unavailable for {} (replica set {}): {what} of {partitions} \
+            "Quorum unavailable for {} (keyspace {}): {what} of {partitions} \
              partitions{clients}.{weaker}",
             describe_buckets(outage),
-            outage.replica_set
+            outage.keyspace
         ),
     )
 }
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn an_outage_names_its_requests_buckets_and_regions() {
         let outage = Outage {
-            replica_set: "shop".to_owned(),
+            keyspace: "shop".to_owned(),
             linearizable: false,
             buckets: ["a", "b", "c", "d", "e"].map(str::to_owned).to_vec(),
             bucket_count: 20,
@@ -121,7 +121,7 @@ mod tests {
         };
         assert_eq!(
             describe(&outage, 256, true).message,
-            "Quorum unavailable for buckets 'a', 'b', 'c', 'd' and 16 more (replica set shop): \
+            "Quorum unavailable for buckets 'a', 'b', 'c', 'd' and 16 more (keyspace shop): \
              reads fail in 7 and writes in 9 of 256 partitions for clients in eu. Reads with r=1 \
              still work."
         );

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{ClusterStatus, Superseded, last_region_text};
+use quorate_protocol::{ClusterStatus, SupersededGenerations, last_region_text};
 
 use crate::warning::{Warning, WarningCode};
 
@@ -45,7 +45,7 @@ pub(crate) fn superseded(status: &ClusterStatus) -> impl Iterator<Item = Warning
                 "Bucket '{}' was created while in use: any writes that raced with its creation are \
                  in '{name}'. When all nodes are up, save them with `quorate export --r all`, then \
                  remove that name with `quorate bucket drop`.",
-                Superseded::bucket_of(name)
+                SupersededGenerations::bucket_of(name)
             ),
         )
     })

@@ -1,6 +1,6 @@
 //! Health checks of the disk space that expired Redis values still take.
 
-use quorate_protocol::{ClusterStatus, ExpiredSpace};
+use quorate_protocol::{ClusterStatus, ExpiredDataUsage};
 
 use crate::warning::{Warning, WarningCode};
 
@@ -9,20 +9,20 @@ const BYTES_MIN: u64 = 1 << 20;
 
 /// How much space waits, and for what. Each note names the node on which it is most.
 pub(crate) fn notes(status: &ClusterStatus) -> Vec<Warning> {
-    let most = |bytes: fn(&ExpiredSpace) -> u64| {
+    let most = |bytes: fn(&ExpiredDataUsage) -> u64| {
         let all = status.nodes.iter();
         let all = all.filter_map(|node| Some((&node.name, node.expired_space.as_ref()?)));
         let most = all.max_by_key(|(_, space)| bytes(space));
         most.filter(|(_, space)| bytes(space) >= BYTES_MIN)
     };
-    let lately = most(|space| space.lately_bytes).map(|(name, space)| {
+    let lately = most(|space| space.grace_period_bytes).map(|(name, space)| {
         Warning::for_node(
             WarningCode::ExpiredDataRetained,
             name,
             format!(
                 "Expired Redis values use about {} MiB on {name}. The space is reclaimed about 70 \
                  minutes after expiry.",
-                space.lately_bytes >> 20
+                space.grace_period_bytes >> 20
             ),
         )
     });
@@ -50,10 +50,10 @@ mod tests {
 
     #[test]
     fn the_notes_say_how_much_space_waits_and_for_what() {
-        let node = |name: &str, lately_bytes, blocked_bytes| NodeStatus {
+        let node = |name: &str, grace_period_bytes, blocked_bytes| NodeStatus {
             name: name.to_owned(),
-            expired_space: Some(ExpiredSpace {
-                lately_bytes,
+            expired_space: Some(ExpiredDataUsage {
+                grace_period_bytes,
                 blocked_bytes,
                 waits_for: vec!["node-3".to_owned()],
             }),

@@ -10,11 +10,11 @@ pub(crate) mod redis;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
-    CLOCK_OFF_MAX, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, LifecycleState,
+    CLOCK_SKEW_MAX, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, LifecycleState,
     NonMember, RegionLink, span_text,
 };
 
-use crate::machines::Machines;
+use crate::machines::MachineMap;
 use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
 use crate::regions::{self, RegionOverview, RegionState};
 use crate::warning::{Warning, WarningCode};
@@ -56,7 +56,7 @@ pub(crate) fn warnings(
     status: &ClusterStatus,
     now_s: u64,
 ) -> Vec<Warning> {
-    let machines = Machines::new(nodes.iter().map(|node| (&*node.name, &*node.machine)));
+    let machines = MachineMap::new(nodes.iter().map(|node| (&*node.name, &*node.machine)));
     let mut warnings = Vec::new();
     let is_unreachable = |node: &&NodeOverview| {
         let mut regions = regions.iter().filter(|region| region.name == node.region);
@@ -147,7 +147,7 @@ pub(crate) fn warnings(
     }
     warnings.extend(buckets::uncovered(status));
     warnings.extend(large_partition(nodes));
-    warnings.extend(undated_keys(nodes));
+    warnings.extend(keys_without_ttl(nodes));
     warnings.extend(backups::late(nodes));
     warnings.extend(backups::degraded(nodes));
     warnings.extend(clocks(nodes, now_s));
@@ -155,14 +155,14 @@ pub(crate) fn warnings(
     let copies = status
         .non_members
         .iter()
-        .filter(|non_member| non_member.is_copy);
+        .filter(|non_member| non_member.is_duplicate);
     warnings.extend(copies.map(|NonMember { name, quic, .. }| {
         Warning::for_node(
             WarningCode::DuplicateNode,
             name,
             format!(
                 "Duplicate node: a second process at {quic} uses the identity of {name} and is \
-                 rejected by its peers. Stop it, and use `quorate admit` to add that host."
+                 rejected by its peers. Stop it, and use `quorate enroll` to add that host."
             ),
         )
     }));
@@ -178,12 +178,12 @@ fn unavailable(
 ) -> Option<Warning> {
     let (name, asked) = (&node.name, &status.node);
     let mut neighbours = status.nodes.iter();
-    let failure = neighbours.find_map(|other| other.failed_neighbours.get(&node.name));
+    let failure = neighbours.find_map(|other| other.failed_colocated_nodes.get(&node.name));
     if let (NodeState::Down, Some(reason)) = (node.state, failure) {
         let message = format!("{name} has failed: {reason}. A restart is attempted every minute.");
         return Some(Warning::for_node(WarningCode::NodeFailed, name, message).with_cause(reason));
     }
-    // An unhealthy node may not answer in time, so the other nodes report it too.
+    // An unhealthy node may not respond in time, so the other nodes report it too.
     let mut known = status.nodes.iter().flat_map(|by| &by.unhealthy);
     if let Some((_, symptom)) = known.find(|(id, _)| *id == node.id.0)
         && node.reason.is_none()
@@ -362,10 +362,10 @@ fn large_partition(nodes: &[NodeOverview]) -> Option<Warning> {
 
 /// A bucket of Redis clients that may fill a disk, because its keys never expire. Redis would
 /// delete the oldest ones then, so such applications rely on that.
-fn undated_keys(nodes: &[NodeOverview]) -> Option<Warning> {
+fn keys_without_ttl(nodes: &[NodeOverview]) -> Option<Warning> {
     let growing = nodes.iter().filter_map(|node| {
         let reported = node.reported.as_ref()?;
-        let undated = reported.undated_keys.as_ref()?;
+        let undated = reported.keys_without_ttl.as_ref()?;
         let has_little_room = reported.disk_free_bytes < reported.disk_bytes;
         let is_growing = undated.keys >= UNDATED_KEYS_MAX && has_little_room;
         is_growing.then_some((&*node.name, undated))
@@ -507,9 +507,9 @@ fn tie_of_regions(reported: &[(&NodeOverview, &ReportedStatus)]) -> Option<Warni
     let apart_s = late.first()?.0 - early.last()?.0;
     let [behind, ahead] =
         [early, late].map(|half| BTreeSet::from_iter(half.iter().map(|(_, region)| *region)));
-    let is_tie = early.len() == late.len() && apart_s > CLOCK_OFF_MAX.as_secs();
-    let refuses = reported.iter().all(|(_, one)| one.clock_fault.is_some());
-    (is_tie && refuses && behind.is_disjoint(&ahead)).then(|| {
+    let is_tie = early.len() == late.len() && apart_s > CLOCK_SKEW_MAX.as_secs();
+    let rejects = reported.iter().all(|(_, one)| one.clock_fault.is_some());
+    (is_tie && rejects && behind.is_disjoint(&ahead)).then(|| {
         Warning::new(
             WarningCode::RegionClockConflict,
             format!(

@@ -1,17 +1,17 @@
 //! Health checks of overloaded nodes.
 
-use quorate_protocol::{Offender, Overload};
+use quorate_protocol::{OverloadStatus, ThrottledClient};
 
 use crate::nodes::NodeOverview;
 use crate::warning::{Warning, WarningCode};
 
 /// The warnings about the node with this name.
-pub(super) fn warnings(overload: &Overload, node: &str) -> impl Iterator<Item = Warning> {
+pub(super) fn warnings(overload: &OverloadStatus, node: &str) -> impl Iterator<Item = Warning> {
     let client = match &overload.busiest_credential {
         Some(name) => format!("Credential '{name}'"),
         None => "An anonymous or certificate-authenticated client".to_owned(),
     };
-    let symptom = match overload.refused {
+    let symptom = match overload.rejected {
         0 => overload
             .has_standing_queue
             .then(|| "requests are queueing".to_owned()),
@@ -47,13 +47,16 @@ pub(super) fn warnings(overload: &Overload, node: &str) -> impl Iterator<Item = 
 pub(crate) fn offenders(nodes: &[NodeOverview]) -> Vec<Warning> {
     let mut notes = Vec::new();
     for node in nodes {
-        let all = node.reported.iter().flat_map(|one| &one.traffic.offenders);
+        let all = node
+            .reported
+            .iter()
+            .flat_map(|one| &one.traffic.throttled_clients);
         notes.extend(all.map(|offender| limit_reached(offender, &node.name)));
     }
     notes
 }
 
-fn limit_reached(offender: &Offender, node: &str) -> Warning {
+fn limit_reached(offender: &ThrottledClient, node: &str) -> Warning {
     let times = match offender.count {
         1 => "once".to_owned(),
         count => format!("{count} times"),

@@ -3,26 +3,28 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use quorate_protocol::{RedisRefusal, span_text};
+use quorate_protocol::{RedisRejection, span_text};
 
 use crate::nodes::NodeOverview;
 use crate::warning::{Warning, WarningCode};
 
-/// A note names at most so many kinds of refusals, the most frequent ones.
+/// A note names at most so many kinds of rejections, the most frequent ones.
 const NAMED_MAX: usize = 8;
 
-/// Names the commands that the nodes have refused in the last hour. This is a note and no warning,
+/// Names the commands that the nodes have rejected in the last hour. This is a note and no warning,
 /// because any client can cause it, and an update waits until there are no warnings.
-pub(crate) fn refusals(nodes: &[NodeOverview]) -> Option<Warning> {
+pub(crate) fn rejections(nodes: &[NodeOverview]) -> Option<Warning> {
     let reported = nodes.iter().filter_map(|node| node.reported.as_ref());
     let frontends = reported.filter_map(|reported| reported.traffic.redis.as_ref());
-    let refusals: Vec<&RedisRefusal> = frontends.flat_map(|frontend| &frontend.refusals).collect();
-    let ago_s = refusals.iter().map(|refusal| refusal.ago_s).min()?;
+    let rejections: Vec<&RedisRejection> = frontends
+        .flat_map(|frontend| &frontend.rejections)
+        .collect();
+    let ago_s = rejections.iter().map(|rejection| rejection.ago_s).min()?;
     let mut counts: BTreeMap<(&str, &str), u64> = BTreeMap::new();
-    for refusal in refusals {
-        let kind = (&*refusal.command, &*refusal.outcome);
+    for rejection in rejections {
+        let kind = (&*rejection.command, &*rejection.outcome);
         let count = counts.entry(kind).or_default();
-        *count = count.saturating_add(refusal.count);
+        *count = count.saturating_add(rejection.count);
     }
     let mut counts: Vec<_> = counts.into_iter().collect();
     counts.sort_by_key(|(_, count)| Reverse(*count));

@@ -1,6 +1,6 @@
 use quorate_protocol::{
-    BackupStatus, CertificateTimes, LargestGroup, LargestPartition, NodeStatus, Overload,
-    UndatedKeys,
+    BackupStatus, CertificateValidity, LargestGroup, LargestPartition, NodeStatus,
+    NonExpiringKeyStats, OverloadStatus,
 };
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 
@@ -56,7 +56,7 @@ fn warnings_of(change: impl FnOnce(&mut ClusterStatus)) -> Vec<Warning> {
 fn a_healthy_cluster_has_no_warnings_and_its_shares_add_up() {
     let overview = Overview::new(&well(3), &layout(3), NOW);
     assert_eq!(overview.warnings, []);
-    let shares: f64 = overview.nodes.iter().map(|node| node.share).sum();
+    let shares: f64 = overview.nodes.iter().map(|node| node.ownership).sum();
     assert!((shares - 1.0).abs() < 1e-9, "{shares}");
     assert!(
         overview
@@ -68,7 +68,7 @@ fn a_healthy_cluster_has_no_warnings_and_its_shares_add_up() {
 
 #[test]
 fn a_certificate_that_is_due_for_renewal_is_a_warning() {
-    let times = |renew_s| CertificateTimes {
+    let times = |renew_s| CertificateValidity {
         since_s: NOW - 100,
         until_s: NOW + 100,
         renew_s,
@@ -119,7 +119,7 @@ fn keys_that_never_expire_are_a_warning_once_the_disk_fills_up() {
         warnings_of(|status| {
             status.nodes[0].disk_bytes = 100 << 30;
             status.nodes[0].disk_free_bytes = disk_free_bytes;
-            status.nodes[0].undated_keys = Some(UndatedKeys {
+            status.nodes[0].keys_without_ttl = Some(NonExpiringKeyStats {
                 bucket: "redis-0".into(),
                 keys,
             });
@@ -237,7 +237,7 @@ fn a_neighbour_in_its_process_says_why_a_node_is_down() {
         status.nodes.remove(1);
         status.silent.push("node-2".into());
         let failure = ("node-2".to_owned(), "its files are corrupt".to_owned());
-        status.nodes[1].failed_neighbours.extend([failure]);
+        status.nodes[1].failed_colocated_nodes.extend([failure]);
     });
     assert_warning(
         &warnings,
@@ -261,7 +261,7 @@ fn a_node_that_only_one_other_cannot_reach_is_not_down() {
         &["node-2"],
         &["node-1"],
     );
-    // The node is connected, but does not answer.
+    // The node is connected, but does not respond.
     status.nodes[0].unreachable.clear();
     let overview = Overview::new(&status, &layout(3), NOW);
     assert_eq!(overview.nodes[1].state, NodeState::Down);
@@ -290,7 +290,7 @@ fn a_non_member_is_a_note_and_not_a_warning() {
         quic: "10.0.0.4:7400".into(),
         http: String::new(),
         has_left: false,
-        is_copy: false,
+        is_duplicate: false,
     });
     let overview = Overview::new(&status, &layout(3), NOW);
     assert_eq!(overview.warnings, []);
@@ -306,7 +306,7 @@ fn a_non_member_is_a_note_and_not_a_warning() {
     assert_warning(&notes, Code::NodeRemoved, &["node-4"], &[]);
     assert!(!notes[0].message.contains("cluster join"));
     // A copy of a node is a problem.
-    status.non_members[0].is_copy = true;
+    status.non_members[0].is_duplicate = true;
     let overview = Overview::new(&status, &layout(3), NOW);
     assert_eq!(overview.notes, []);
     assert_warning(
@@ -318,11 +318,11 @@ fn a_non_member_is_a_note_and_not_a_warning() {
 }
 
 #[test]
-fn an_unhealthy_node_is_named_once_whether_it_answers_or_not() {
-    for answering in [2, 3] {
+fn an_unhealthy_node_is_named_once_whether_it_responds_or_not() {
+    for responding in [2, 3] {
         let warnings = warnings_of(|status| {
             let unhealthy = vec![(status.nodes[2].id, "it is slow".to_owned())];
-            status.nodes.truncate(answering);
+            status.nodes.truncate(responding);
             for node in &mut status.nodes {
                 node.unhealthy = unhealthy.clone();
             }
@@ -345,9 +345,9 @@ fn unready_nodes_full_disks_and_old_layouts_are_warnings() {
     assert_warning(&warnings, Code::DiskSpaceLow, &["node-1"], &["5 bytes"]);
     let warnings = warnings_of(|status| status.nodes[0].disk_free_bytes = 0);
     assert_eq!(warnings, [], "0 is unknown");
-    let refuses = |status: &mut ClusterStatus| status.nodes[0].disk_reserve_bytes = 2_000;
+    let rejects = |status: &mut ClusterStatus| status.nodes[0].disk_reserve_bytes = 2_000;
     assert_warning(
-        &warnings_of(refuses),
+        &warnings_of(rejects),
         Code::DiskFull,
         &["node-1"],
         &["2000"],
@@ -473,11 +473,11 @@ fn a_clock_an_hour_off_is_named_with_the_remedy() {
 fn a_node_that_sheds_is_named_with_its_busiest_client() {
     let sheds = |credential: Option<&str>| {
         warnings_of(|status| {
-            status.nodes[1].traffic.overload = Some(Overload {
-                refused: 1_234,
+            status.nodes[1].traffic.overload = Some(OverloadStatus {
+                rejected: 1_234,
                 busiest_percent: 87,
                 busiest_credential: credential.map(str::to_owned),
-                ..Overload::default()
+                ..OverloadStatus::default()
             });
         })
     };
@@ -497,12 +497,12 @@ fn a_node_that_sheds_is_named_with_its_busiest_client() {
 
 #[test]
 fn deferred_work_that_runs_despite_an_overload_is_a_warning_of_its_own() {
-    let runs_deferred_work = |refused| {
+    let runs_deferred_work = |rejected| {
         warnings_of(|status| {
-            status.nodes[2].traffic.overload = Some(Overload {
-                refused,
+            status.nodes[2].traffic.overload = Some(OverloadStatus {
+                rejected,
                 runs_deferred_work: true,
-                ..Overload::default()
+                ..OverloadStatus::default()
             });
         })
     };

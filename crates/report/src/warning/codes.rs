@@ -159,7 +159,7 @@ warning_codes! {
     CleanupPending: Warning,
     /// A node is checking whether missing values were deleted or lost.
     RepairPending: Warning,
-    /// A region is purging a replica set that it has left.
+    /// A region is purging a keyspace that it has left.
     RegionCleanup: Info,
     /// Only some nodes support the latest feature level.
     UpgradeInProgress: Info,
@@ -187,21 +187,21 @@ warning_codes! {
     TooFewMachines: Warning,
     /// A region would have fewer zones than the replication factor.
     TooFewZones: Warning,
-    /// No replica set would store data in a region.
+    /// No keyspace would store data in a region.
     RegionUnused: Warning,
     /// A region would have no nodes.
     RegionRemoved: Warning,
-    /// The data of a replica set would be copied to another region.
+    /// The data of a keyspace would be copied to another region.
     ReplicationRegionAdded: Warning,
-    /// A region would purge its replicas of a replica set.
+    /// A region would purge its replicas of a keyspace.
     ReplicationRegionRemoved: Warning,
-    /// A replica set returns to its old regions, because the new ones are dead.
+    /// A keyspace returns to its old regions, because the new ones are dead.
     ReplicationReverted: Warning,
-    /// The home region of a replica set changes.
+    /// The home region of a keyspace changes.
     HomeRegionChanged: Info,
-    /// A replica set would have only one replica.
+    /// A keyspace would have only one replica.
     SingleReplica: Warning,
-    /// A linearizable replica set would not survive the loss of some region.
+    /// A linearizable keyspace would not survive the loss of some region.
     RegionRequired: Warning,
     /// A numeric quorum of a bucket would exceed its replica count.
     QuorumExceedsReplicas: Critical,

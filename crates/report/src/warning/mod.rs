@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 pub use codes::{Severity, WarningCode};
 
-use crate::machines::{Machines, group_in_order};
+use crate::machines::{MachineMap, group_in_order};
 
 /// A condition that an operator should know about.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -63,7 +63,7 @@ impl Warning {
     /// Merges single-node warnings that have the same code, cause and machine. The result keeps the
     /// position and message of the first one, and lists all nodes.
     #[must_use]
-    pub fn group_by_machine(warnings: &[Warning], machines: &Machines) -> Vec<Warning> {
+    pub fn group_by_machine(warnings: &[Warning], machines: &MachineMap) -> Vec<Warning> {
         let groups = group_in_order(
             warnings.iter().enumerate(),
             |&(index, warning)| match &warning.nodes[..] {
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn grouping_uses_code_cause_and_machine_but_not_the_message() {
-        let machines = Machines::new([("a", "db1"), ("b", "db1"), ("c", "db2")]);
+        let machines = MachineMap::new([("a", "db1"), ("b", "db1"), ("c", "db2")]);
         let on = |node, code| Warning::for_node(code, node, "Text.".to_owned());
         let mut warnings = vec![
             on("a", DiskFull),

@@ -1,21 +1,21 @@
-//! Alterations of replica sets. `docs/design/replication.md` has the rules A1 to A11.
+//! Alterations of keyspaces. `docs/design/replication.md` has the rules A1 to A11.
 
 use crate::clusters::{clusters, first, node, nodes};
-use crate::judge::Judge;
+use crate::oracle::PlacementOracle;
 use crate::placement::band;
 use proptest::prelude::*;
 use quorate_ring::{
-    ALTERED_SETS_MAX, Alteration, Layout, LayoutError, NodeId, NodeSpec, Partition, ReplicaSet,
+    ALTERED_KEYSPACES_MAX, Alteration, Keyspace, Layout, LayoutError, NodeId, NodeSpec, Partition,
     Replication, diff,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-fn default_set() -> ReplicaSet {
-    ReplicaSet::new(3, None).unwrap()
+fn default_set() -> Keyspace {
+    Keyspace::new(3, None).unwrap()
 }
 
-fn named(name: &str) -> ReplicaSet {
+fn named(name: &str) -> Keyspace {
     default_set().named(Some(name)).unwrap()
 }
 
@@ -46,9 +46,9 @@ fn with_home(home: &str, replication: Replication) -> Replication {
 }
 
 /// The next layout, with the same nodes.
-fn alter(layout: &Layout, set: &ReplicaSet, to: Replication) -> Result<Layout, LayoutError> {
+fn alter(layout: &Layout, set: &Keyspace, to: Replication) -> Result<Layout, LayoutError> {
     let set = set.clone();
-    layout.next_altered(layout.nodes().to_vec(), &[Alteration { set, to }])
+    layout.next_altered(layout.nodes().to_vec(), &[Alteration { keyspace: set, to }])
 }
 
 /// Five nodes in each of these regions. Their ids descend in the alphabet: `us`, `eu`, `ap`.
@@ -60,19 +60,19 @@ fn in_regions(regions: &[&str]) -> Vec<NodeSpec> {
     nodes.collect()
 }
 
-fn home(layout: &Layout, set: &ReplicaSet) -> Option<String> {
+fn home(layout: &Layout, set: &Keyspace) -> Option<String> {
     layout.replication(set).home
 }
 
 /// The regions of a set's primaries, in the order of the preference list.
-fn region_order(layout: &Layout, set: &ReplicaSet) -> Vec<String> {
+fn region_order(layout: &Layout, set: &Keyspace) -> Vec<String> {
     let primaries = layout.primaries(Partition(0), set).into_iter();
     let mut regions = Vec::from_iter(primaries.map(|id| layout.node(id).unwrap().region.clone()));
     regions.dedup();
     regions
 }
 
-fn all_primaries(layout: &Layout, set: &ReplicaSet) -> Vec<Vec<NodeId>> {
+fn all_primaries(layout: &Layout, set: &Keyspace) -> Vec<Vec<NodeId>> {
     let partitions = (0..layout.partitions()).map(Partition);
     partitions.map(|p| layout.primaries(p, set)).collect()
 }
@@ -89,7 +89,7 @@ fn a1_an_alteration_changes_one_set_and_outlives_later_layouts() {
     };
     let altered = alter(&before, &named("shop"), to).unwrap();
     let joined = altered.next(in_regions(&["us", "eu", "ap"])).unwrap();
-    let raised = joined.next_at_level(2).unwrap();
+    let raised = joined.next_at_feature_level(2).unwrap();
     let expected = Replication {
         n: 5,
         ..with_home("eu", only_in(&["eu"]))
@@ -108,7 +108,7 @@ fn a1_an_alteration_changes_one_set_and_outlives_later_layouts() {
 
 #[test]
 fn a1_the_name_and_the_salt_are_part_of_the_id() {
-    let salted = |mut set: ReplicaSet| {
+    let salted = |mut set: Keyspace| {
         set.salt = 1;
         set
     };
@@ -118,15 +118,15 @@ fn a1_the_name_and_the_salt_are_part_of_the_id() {
         named("shop"),
         salted(named("shop")),
         named("shops"),
-        ReplicaSet::of_cluster(3).unwrap(),
+        Keyspace::of_cluster(3).unwrap(),
     ];
-    let ids = BTreeSet::from_iter(sets.iter().map(ReplicaSet::id));
+    let ids = BTreeSet::from_iter(sets.iter().map(Keyspace::id));
     assert_eq!(ids.len(), sets.len());
     for set in &sets {
         let json = serde_json::to_string(set).unwrap();
-        assert_eq!(serde_json::from_str::<ReplicaSet>(&json).unwrap(), *set);
+        assert_eq!(serde_json::from_str::<Keyspace>(&json).unwrap(), *set);
         let bytes = rmp_serde::to_vec(set).unwrap();
-        assert_eq!(rmp_serde::from_slice::<ReplicaSet>(&bytes).unwrap(), *set);
+        assert_eq!(rmp_serde::from_slice::<Keyspace>(&bytes).unwrap(), *set);
     }
     let names = sets.map(|set| set.display_name(3));
     assert_eq!([&names[0], &names[2]], ["default", "shop"]);
@@ -146,33 +146,33 @@ fn a2_losses_follow_the_present_replication() {
 }
 
 #[test]
-fn impossible_alterations_are_refused_with_the_reason() {
+fn impossible_alterations_are_rejected_with_the_reason() {
     use LayoutError::*;
     let layout = first(16, 3, in_regions(&["us", "eu"]));
-    let refused = |to| alter(&layout, &default_set(), to).unwrap_err();
-    assert_eq!(refused(copies(0)), Copies(0));
-    assert_eq!(refused(copies(33)), Copies(33));
-    assert_eq!(refused(only_in(&[])), NoRegions);
-    let misspelt = refused(only_in(&["e u"]));
+    let rejected = |to| alter(&layout, &default_set(), to).unwrap_err();
+    assert_eq!(rejected(copies(0)), ReplicationFactor(0));
+    assert_eq!(rejected(copies(33)), ReplicationFactor(33));
+    assert_eq!(rejected(only_in(&[])), NoRegions);
+    let misspelt = rejected(only_in(&["e u"]));
     assert!(matches!(misspelt, Text { what: "region", .. }));
     let unknown = UnknownRegion {
         region: "ap".to_owned(),
         known: owned(&["eu", "us"]),
     };
-    assert_eq!(refused(only_in(&["eu", "ap"])), unknown);
-    assert_eq!(refused(with_home("ap", copies(3))), unknown);
+    assert_eq!(rejected(only_in(&["eu", "ap"])), unknown);
+    assert_eq!(rejected(with_home("ap", copies(3))), unknown);
     let away = with_home("us", only_in(&["eu"]));
-    assert_eq!(refused(away), HomeWithoutCopies("us".to_owned()));
+    assert_eq!(rejected(away), HomeWithoutReplicas("us".to_owned()));
     let too_few = TooFewMachines {
         n: 6,
         region: "eu".to_owned(),
         machines: 5,
     };
-    assert_eq!(refused(copies(6)), too_few);
+    assert_eq!(rejected(copies(6)), too_few);
 
-    let own = ReplicaSet::of_cluster(3).unwrap();
-    assert_eq!(alter(&layout, &own, copies(3)), Err(ClusterSetAltered));
-    let mut linearizable = ReplicaSet::new(3, Some(owned(&["eu"]))).unwrap();
+    let own = Keyspace::of_cluster(3).unwrap();
+    assert_eq!(alter(&layout, &own, copies(3)), Err(ClusterKeyspaceAltered));
+    let mut linearizable = Keyspace::new(3, Some(owned(&["eu"]))).unwrap();
     linearizable.is_linearizable = true;
     let everywhere = alter(&layout, &linearizable, copies(3));
     assert_eq!(everywhere, Err(LinearizableInAllRegions));
@@ -181,20 +181,20 @@ fn impossible_alterations_are_refused_with_the_reason() {
 #[test]
 fn the_number_of_altered_sets_is_limited() {
     let layout = first(16, 3, in_regions(&["eu"]));
-    let alterations = Vec::from_iter((0..ALTERED_SETS_MAX).map(|i| Alteration {
-        set: named(&format!("set-{i}")),
+    let alterations = Vec::from_iter((0..ALTERED_KEYSPACES_MAX).map(|i| Alteration {
+        keyspace: named(&format!("set-{i}")),
         to: copies(2),
     }));
     let full = layout.next_altered(layout.nodes().to_vec(), &alterations);
     let full = full.unwrap();
     assert!(alter(&full, &named("set-0"), copies(1)).is_ok());
-    let refused = alter(&full, &named("another"), copies(1));
-    assert_eq!(refused, Err(LayoutError::TooManyAlteredSets));
+    let rejected = alter(&full, &named("another"), copies(1));
+    assert_eq!(rejected, Err(LayoutError::TooManyAlteredKeyspaces));
 }
 
 #[test]
 fn an_alteration_may_repeat_what_the_remaining_nodes_cannot_meet() {
-    let set = ReplicaSet::new(7, Some(owned(&["ap", "eu"]))).unwrap();
+    let set = Keyspace::new(7, Some(owned(&["ap", "eu"]))).unwrap();
     let layout = first(16, 3, in_regions(&["us", "eu"]));
     let to = Replication {
         n: 7,
@@ -208,7 +208,7 @@ fn an_alteration_may_repeat_what_the_remaining_nodes_cannot_meet() {
 fn an_alteration_may_name_a_region_that_joins_in_the_same_layout() {
     let layout = first(16, 3, in_regions(&["eu"]));
     let alterations = [Alteration {
-        set: named("shop"),
+        keyspace: named("shop"),
         to: only_in(&["us"]),
     }];
     let next = layout.next_altered(in_regions(&["us", "eu"]), &alterations);
@@ -248,7 +248,7 @@ fn a5_equal_nodes_keep_their_three_copies_while_lists_grow_and_shrink() {
 fn a5_nodes_that_join_while_lists_grow_get_their_share_of_the_default_set() {
     let members = |count: usize| nodes(&vec![(1, 0); count]);
     let raise = [Alteration {
-        set: named("shop"),
+        keyspace: named("shop"),
         to: copies(5),
     }];
     for (before, after) in [(1, 5), (3, 5), (4, 5), (3, 6), (5, 8), (6, 12)] {
@@ -291,9 +291,9 @@ fn a5_lists_are_as_long_as_the_greatest_n_in_their_region() {
 
 /// Asserts that lists of this length are spread over the zones, and have the lowest possible peak.
 fn assert_balanced(layout: &Layout, length: u8) {
-    let judge = Judge::new(layout.nodes(), layout.partitions(), length);
-    judge.assert_lists(layout);
-    let (peak, bound) = (judge.peak(layout), judge.peak_bound());
+    let oracle = PlacementOracle::new(layout.nodes(), layout.partitions(), length);
+    oracle.assert_lists(layout);
+    let (peak, bound) = (oracle.peak(layout), oracle.peak_bound());
     assert_eq!(peak.replicas * bound.weight, bound.replicas * peak.weight);
 }
 
@@ -309,9 +309,9 @@ proptest! {
         for p in (0..32).map(Partition) {
             prop_assert!(five.replicas_of(p, "eu").eq(five.primaries(p, &default_set())));
         }
-        let judge = Judge::new(five.nodes(), 32, 5);
+        let oracle = PlacementOracle::new(five.nodes(), 32, 5);
         let band = band(&first(32, 5, nodes(&list)));
-        let needed = judge.least_moves(&three, judge.peak(&five), &band);
+        let needed = oracle.least_moves(&three, oracle.peak(&five), &band);
         prop_assert_eq!(diff(&three, &five).unwrap().replicas_moved() as u64, needed);
 
         assert_balanced(&alter(&five, &default_set(), copies(3)).unwrap(), 3);
@@ -340,7 +340,7 @@ fn a8_regions_are_in_the_order_of_their_joins() {
 
 #[test]
 fn a8_an_alteration_keeps_the_home_unless_it_moves_or_removes_it() {
-    let set = ReplicaSet::new(3, Some(owned(&["ap"]))).unwrap();
+    let set = Keyspace::new(3, Some(owned(&["ap"]))).unwrap();
     let mut layout = first(16, 3, in_regions(&["us", "eu", "ap"]));
     for (to, expected) in [
         (copies(3), &["ap", "us", "eu"][..]),

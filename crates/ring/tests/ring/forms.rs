@@ -4,40 +4,40 @@ use crate::clusters::{CLUSTER, first, node, nodes};
 use quorate_ring::{Layout, LayoutError, LayoutSpec, MAX_NODES, NodeId, NodeSpec, Partition};
 use serde_json::{Value, json};
 
-fn refused(change: impl FnOnce(&mut LayoutSpec)) -> LayoutError {
+fn rejected(change: impl FnOnce(&mut LayoutSpec)) -> LayoutError {
     let mut spec = LayoutSpec::new(1, nodes(&[(1, 0), (1, 0), (1, 1)]));
     change(&mut spec);
     Layout::first(CLUSTER, spec).expect_err("an invalid description")
 }
 
 #[test]
-fn impossible_clusters_are_refused_with_the_reason() {
+fn impossible_clusters_are_rejected_with_the_reason() {
     use LayoutError::*;
     for partitions in [0, 3, 100, 8192] {
         assert_eq!(
-            refused(|s| s.partitions = partitions),
+            rejected(|s| s.partitions = partitions),
             Partitions(partitions)
         );
     }
-    assert_eq!(refused(|s| s.replicas = 0), Copies(0));
-    assert_eq!(refused(|s| s.replicas = 200), Copies(200));
-    assert_eq!(refused(|s| s.nodes.clear()), NoNodes);
+    assert_eq!(rejected(|s| s.replicas = 0), ReplicationFactor(0));
+    assert_eq!(rejected(|s| s.replicas = 200), ReplicationFactor(200));
+    assert_eq!(rejected(|s| s.nodes.clear()), NoNodes);
     let many = (0..=MAX_NODES as u64).map(|id| node(id, 1, "eu", "a"));
-    assert_eq!(refused(|s| s.nodes = many.collect()), TooManyNodes(1025));
+    assert_eq!(rejected(|s| s.nodes = many.collect()), TooManyNodes(1025));
     assert_eq!(
-        refused(|s| s.nodes[2].id = NodeId(1)),
+        rejected(|s| s.nodes[2].id = NodeId(1)),
         DuplicateId(NodeId(1))
     );
     assert_eq!(
-        refused(|s| s.nodes[2].name = "node-1".into()),
+        rejected(|s| s.nodes[2].name = "node-1".into()),
         DuplicateName("node-1".into())
     );
     assert_eq!(
-        refused(|s| s.nodes[1].weight = 0),
+        rejected(|s| s.nodes[1].weight = 0),
         ZeroWeight("node-2".into())
     );
 
-    let text = |change: fn(&mut NodeSpec)| match refused(|s| change(&mut s.nodes[0])) {
+    let text = |change: fn(&mut NodeSpec)| match rejected(|s| change(&mut s.nodes[0])) {
         Text { what, .. } => what,
         other => panic!("{other}"),
     };
@@ -85,15 +85,15 @@ fn a_layout_survives_json_and_messagepack() {
 }
 
 #[test]
-fn a_tampered_layout_is_refused_with_the_reason() {
+fn a_tampered_layout_is_rejected_with_the_reason() {
     let mut all = nodes(&[(1, 0), (1, 0), (1, 1), (1, 1)]);
     all.push(node(64, 1, "us", "a"));
     let form = serde_json::to_value(first(16, 3, all)).unwrap();
     let error = |change: fn(&mut Value)| {
         let mut form = form.clone();
         change(&mut form);
-        let refused = serde_json::from_value::<Layout>(form);
-        refused.expect_err("a tampered layout").to_string()
+        let rejected = serde_json::from_value::<Layout>(form);
+        rejected.expect_err("a tampered layout").to_string()
     };
     let expect = |change: fn(&mut Value), reason: &str| {
         let error = error(change);

@@ -2,7 +2,7 @@
 
 use crate::clusters::{first, node};
 use proptest::prelude::*;
-use quorate_ring::{Layout, LayoutError, NodeId, NodeSpec, Partition, ReplicaSet, diff};
+use quorate_ring::{Keyspace, Layout, LayoutError, NodeId, NodeSpec, Partition, diff};
 use std::collections::BTreeSet;
 
 /// Nodes on machines, given by the weights of the nodes of each machine. Every machine is in a zone
@@ -30,7 +30,7 @@ fn assert_apart(layout: &Layout) {
     let all: BTreeSet<&str> = layout.nodes().iter().map(NodeSpec::machine_name).collect();
     for p in (0..layout.partitions()).map(Partition) {
         for n in 1..=5 {
-            let preference = layout.preference(p, &ReplicaSet::new(n, None).unwrap());
+            let preference = layout.preference(p, &Keyspace::new(n, None).unwrap());
             assert_eq!(preference.primaries.len(), all.len().min(n.into()));
             // The list begins with one node of each machine: the primaries, then the fallbacks.
             let listed = preference.primaries.iter().chain(&preference.fallbacks);

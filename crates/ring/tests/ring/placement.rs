@@ -1,7 +1,7 @@
 //! Balance, movement and order, for random clusters and random sequences of changes.
 
 use crate::clusters::{self, Change, changed, first, histories, node, nodes};
-use crate::judge::Judge;
+use crate::oracle::PlacementOracle;
 use proptest::prelude::*;
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition, diff};
 use std::collections::BTreeMap;
@@ -38,9 +38,9 @@ pub(crate) fn band(layout: &Layout) -> BTreeMap<NodeId, (u64, u64)> {
 
 /// Asserts everything that holds for any layout, no matter how it was made.
 fn assert_sound(layout: &Layout) {
-    let judge = Judge::new(layout.nodes(), layout.partitions(), layout.replicas());
-    judge.assert_lists(layout);
-    let (peak, bound) = (judge.peak(layout), judge.peak_bound());
+    let oracle = PlacementOracle::new(layout.nodes(), layout.partitions(), layout.replicas());
+    oracle.assert_lists(layout);
+    let (peak, bound) = (oracle.peak(layout), oracle.peak_bound());
     assert_eq!(
         peak.replicas * bound.weight,
         bound.replicas * peak.weight,
@@ -85,8 +85,8 @@ proptest! {
         assert_sound(&layout);
         follow(layout, &changes, |old, new| {
             assert_sound(new);
-            let judge = Judge::new(new.nodes(), new.partitions(), new.replicas());
-            let needed = judge.least_moves(old, judge.peak(new), &band(new));
+            let oracle = PlacementOracle::new(new.nodes(), new.partitions(), new.replicas());
+            let needed = oracle.least_moves(old, oracle.peak(new), &band(new));
             let moved = diff(old, new).unwrap().replicas_moved() as u64;
             assert_eq!(moved, needed);
         });
@@ -243,8 +243,8 @@ fn replicas_are_assigned_independently_in_each_region() {
 fn layouts_of_different_clusters_are_not_compared() {
     let layout = first(64, 3, nodes(&[(1, 0); 3]));
     let other = first(32, 3, nodes(&[(1, 0); 3]));
-    let refused = diff(&layout, &other).unwrap_err().to_string();
-    assert!(refused.contains("(64 partitions)"), "{refused}");
+    let rejected = diff(&layout, &other).unwrap_err().to_string();
+    assert!(rejected.contains("(64 partitions)"), "{rejected}");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use crate::clusters::{CLUSTER, clusters, first, node};
 use proptest::prelude::*;
-use quorate_ring::{Layout, LayoutSpec, NodeId, NodeSpec, Partition, ReplicaSet};
+use quorate_ring::{Keyspace, Layout, LayoutSpec, NodeId, NodeSpec, Partition};
 use std::collections::BTreeSet;
 
 fn regional() -> Layout {
@@ -14,7 +14,7 @@ fn regional() -> Layout {
     first(64, 3, nodes.collect())
 }
 
-fn assert_complete(layout: &Layout, partition: Partition, set: &ReplicaSet) {
+fn assert_complete(layout: &Layout, partition: Partition, set: &Keyspace) {
     let (preference, present) = (layout.preference(partition, set), layout.replication(set));
     let expected: usize = layout
         .regions()
@@ -48,7 +48,7 @@ proptest! {
         p in (0_u16..64).prop_map(Partition),
     ) {
         let layout = first(64, 3, crate::clusters::nodes(&list));
-        let set = |n| ReplicaSet::new(n, None).unwrap();
+        let set = |n| Keyspace::new(n, None).unwrap();
         assert_complete(&layout, p, &set(n));
         // A bucket with more copies has all the replicas of one with fewer, in the same order.
         let (small, large) = (layout.preference(p, &set(n)), layout.preference(p, &set(n + 1)));
@@ -60,20 +60,20 @@ proptest! {
 }
 
 #[test]
-fn only_the_regions_of_the_replica_set_have_primaries() {
+fn only_the_regions_of_the_keyspace_have_primaries() {
     let layout = regional();
     let sets = [
-        ReplicaSet::new(3, None),
-        ReplicaSet::new(1, None),
-        ReplicaSet::new(4, Some(vec!["us".into(), "ap".into()])),
-        ReplicaSet::new(2, Some(vec!["eu".into(), "mars".into()])),
+        Keyspace::new(3, None),
+        Keyspace::new(1, None),
+        Keyspace::new(4, Some(vec!["us".into(), "ap".into()])),
+        Keyspace::new(2, Some(vec!["eu".into(), "mars".into()])),
     ];
     for set in sets.map(Result::unwrap) {
         for p in (0..64).map(Partition) {
             assert_complete(&layout, p, &set);
         }
     }
-    let nowhere = ReplicaSet::new(3, Some(vec!["mars".into()])).unwrap();
+    let nowhere = Keyspace::new(3, Some(vec!["mars".into()])).unwrap();
     let preference = layout.preference(Partition(0), &nowhere);
     assert!(preference.primaries.is_empty());
     assert_eq!(preference.fallbacks.len(), layout.nodes().len());
@@ -82,7 +82,7 @@ fn only_the_regions_of_the_replica_set_have_primaries() {
 #[test]
 fn fallbacks_walk_the_ring_clockwise() {
     let layout = regional();
-    let set = ReplicaSet::new(1, Some(vec!["eu".into()])).unwrap();
+    let set = Keyspace::new(1, Some(vec!["eu".into()])).unwrap();
     for p in 0..64 {
         let preference = layout.preference(Partition(p), &set);
         let clockwise = |region: &str| {
@@ -111,8 +111,8 @@ fn a_node_too_light_for_a_replica_is_the_last_fallback() {
     nodes[0].weight = 1;
     let layout = Layout::first(CLUSTER, LayoutSpec::new(1, nodes)).unwrap();
     assert_eq!(layout.load()[&NodeId(1)].replicas, 0);
-    let set = ReplicaSet::new(2, None).unwrap();
-    let all = ReplicaSet::new(4, None).unwrap();
+    let set = Keyspace::new(2, None).unwrap();
+    let all = Keyspace::new(4, None).unwrap();
     for p in (0..256).map(Partition) {
         assert_eq!(
             layout.preference(p, &set).fallbacks.last(),
@@ -135,7 +135,7 @@ fn the_losses_of_dead_nodes_are_counted_by_partition() {
             .map(|(id, region)| node(*id, 1, region, &format!("zone-{id}")));
         let layout = first(16, 3, nodes.collect());
         let dead = dead.iter().copied().map(NodeId).collect();
-        let losses = layout.losses(&ReplicaSet::new(3, None).expect("a sound set"), &dead);
+        let losses = layout.losses(&Keyspace::new(3, None).expect("a sound set"), &dead);
         (losses.gone, losses.uncertain, losses.is_none())
     };
     let three = [(1, "eu"), (2, "eu"), (3, "eu")];

@@ -11,16 +11,16 @@ use tempfile::TempDir;
 
 use crate::model::{Engine, Step, conforms, empty_ranges, step};
 
-struct OnDisk {
+struct RocksEngine {
     dir: TempDir,
     durability: Durability,
     open: Option<(Rocks, Receiver<CommitEvent>)>,
     written: CommitSeq,
 }
 
-impl OnDisk {
+impl RocksEngine {
     fn new(durability: Durability) -> Self {
-        let mut engine = OnDisk {
+        let mut engine = RocksEngine {
             dir: tempfile::tempdir().unwrap(),
             durability,
             open: None,
@@ -37,7 +37,7 @@ impl OnDisk {
     }
 }
 
-impl Engine for OnDisk {
+impl Engine for RocksEngine {
     type Storage = Rocks;
 
     fn storage(&mut self) -> &mut Rocks {
@@ -91,7 +91,7 @@ proptest! {
     #[test]
     fn rocks_conforms(steps in vec(step(), 0..60), fsync in any::<bool>()) {
         let durability = if fsync { Durability::Fsync } else { Durability::Os };
-        conforms(&mut OnDisk::new(durability), steps)?;
+        conforms(&mut RocksEngine::new(durability), steps)?;
     }
 }
 
@@ -112,10 +112,10 @@ fn scans_skip_a_deleted_range_before_and_after_it_is_written() {
         }
         steps.push(next);
     }
-    conforms(&mut OnDisk::new(Durability::Os), steps).unwrap();
+    conforms(&mut RocksEngine::new(Durability::Os), steps).unwrap();
 }
 
 #[test]
 fn rocks_takes_empty_ranges() {
-    empty_ranges(OnDisk::new(Durability::Os).storage()).unwrap();
+    empty_ranges(RocksEngine::new(Durability::Os).storage()).unwrap();
 }

@@ -1,4 +1,4 @@
-//! The RocksDB engine on a real file system: what survives, what is refused, and how it fails.
+//! The RocksDB engine on a real file system: what survives, what is rejected, and how it fails.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -7,19 +7,19 @@ use std::process::Command;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use quorate_rocks::{Durability, OpenError, Readable, Rocks, RocksOptions};
+use quorate_rocks::{Durability, OpenError, Rocks, RocksOptions, SupportedVersions};
 use quorate_storage::{
-    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, Family, Priority, Shortcut, Storage,
-    StorageError, Wanted,
+    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, Family, PrefetchShortcut,
+    PrefetchTarget, Priority, Storage, StorageError,
 };
 use tempfile::tempdir;
 
 /// Longer than any write takes. Only a failing test waits this long.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) const READABLE: Readable = Readable {
+pub(crate) const READABLE: SupportedVersions = SupportedVersions {
     format: 1,
-    newest_level: 1,
+    max_feature_level: 1,
 };
 
 fn try_open(
@@ -214,7 +214,7 @@ fn under_os_only_requested_syncs_happen() {
 }
 
 #[test]
-fn a_directory_in_use_is_refused() {
+fn a_directory_in_use_is_rejected() {
     let dir = tempdir().unwrap();
     let (mut rocks, events) = open(dir.path(), Durability::Fsync);
     let message = try_open(dir.path(), Durability::Fsync)
@@ -248,7 +248,7 @@ fn content(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 #[test]
-fn a_refused_open_changes_nothing() {
+fn a_rejected_open_changes_nothing() {
     // Another level.
     let dir = tempdir().unwrap();
     let (mut rocks, _events) = open(dir.path(), Durability::Fsync);
@@ -263,7 +263,7 @@ fn a_refused_open_changes_nothing() {
     .unwrap();
     let before = content(dir.path());
     let error = try_open(dir.path(), Durability::Fsync).unwrap_err();
-    assert!(matches!(error, OpenError::Level { .. }), "{error}");
+    assert!(matches!(error, OpenError::FeatureLevel { .. }), "{error}");
     assert_eq!(content(dir.path()), before);
     std::fs::write(&format, current).unwrap();
     let (rocks, _events) = open(dir.path(), Durability::Fsync);
@@ -304,7 +304,7 @@ fn one_file(dir: &Path) -> PathBuf {
 #[test]
 fn an_empty_row_needs_a_prefetch_only_while_it_is_cold() {
     let prefetch = |rocks: &Rocks, key: &str| {
-        let row = Wanted::Row((Family::Records, key.into()));
+        let row = PrefetchTarget::Row((Family::Records, key.into()));
         rocks.prefetch(vec![row], Priority::Request)
     };
     let dir = tempdir().unwrap();
@@ -348,17 +348,17 @@ fn a_prefetch_skips_other_rows_only_if_its_shortcut_suffices() {
         rocks.enable_prefetch(Box::new(move || _ = tell.send(())));
         let other = || (Family::Records, b"other".to_vec());
         let either = || {
-            let shortcut = Shortcut {
+            let shortcut = PrefetchShortcut {
                 row: (Family::Records, first.into()),
                 suffices: |value| value == b"yes",
             };
-            let wanted = Wanted::Either(shortcut, vec![other()]);
+            let wanted = PrefetchTarget::Either(shortcut, vec![other()]);
             rocks.prefetch(vec![wanted], Priority::Request)
         };
         let ticket = either().expect("the rows are cold");
         prefetched.recv_timeout(TIMEOUT).unwrap();
         assert!(ticket.is_done() && either().is_none(), "{first}");
-        let ticket = rocks.prefetch(vec![Wanted::Row(other())], Priority::Request);
+        let ticket = rocks.prefetch(vec![PrefetchTarget::Row(other())], Priority::Request);
         assert_eq!(ticket.is_some(), first == "enough", "{first}");
     }
 }

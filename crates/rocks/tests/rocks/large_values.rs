@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorate_rocks::{Durability, Rocks, RocksOptions};
 use quorate_storage::{
-    Batch, DiskSpace, DurabilityLevel, Family, Priority, Storage, StorageError, Wanted,
+    Batch, DiskSpace, DurabilityLevel, Family, PrefetchTarget, Priority, Storage, StorageError,
 };
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::{ColumnFamilyDescriptor, DB, Options};
@@ -344,7 +344,7 @@ fn small_and_large_values_are_cold_until_they_are_prefetched() {
     for key in ["a-small", "b-large"] {
         let prefetch = || {
             rocks.prefetch(
-                vec![Wanted::Row((Family::Records, key.into()))],
+                vec![PrefetchTarget::Row((Family::Records, key.into()))],
                 Priority::Request,
             )
         };

@@ -2,7 +2,7 @@
 
 mod conformance;
 mod engine;
-mod erasure;
 mod large_values;
 #[path = "../../../storage/tests/storage/model.rs"]
 mod model;
+mod physical_purge;

@@ -146,9 +146,9 @@ fn call(
         return Ok(convert::field(lua, "err", why)?);
     };
     send(frame);
-    let mut answer = receive();
-    match answer.byte()? {
-        kind::ANSWER => Ok(convert::value_of(lua, &answer.reply(0)?, is_resp3)?),
+    let mut response = receive();
+    match response.byte()? {
+        kind::RESPONSE => Ok(convert::value_of(lua, &response.reply(0)?, is_resp3)?),
         _ => Err(Failure::Crashed),
     }
 }

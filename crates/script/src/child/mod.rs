@@ -92,7 +92,7 @@ fn serve(limits: Limits) -> Result<std::convert::Infallible, Failure> {
     send(Writer::new(kind::READY));
     loop {
         let mut request = receive();
-        let answer = match request.byte()? {
+        let response = match request.byte()? {
             kind::LOAD => {
                 if request.byte()? != 0 {
                     interpreter.forget()?;
@@ -108,7 +108,7 @@ fn serve(limits: Limits) -> Result<std::convert::Infallible, Failure> {
             }
             _ => return Err(Failure::Crashed),
         };
-        send(answer);
+        send(response);
         interpreter.tidy()?;
     }
 }
@@ -158,5 +158,5 @@ fn receive() -> Reader {
     read(&mut header);
     let mut frame = vec![0; u32::from_le_bytes(header) as usize];
     read(&mut frame);
-    Reader::trusting(Bytes::from(frame))
+    Reader::unbounded(Bytes::from(frame))
 }

@@ -47,7 +47,7 @@ function redis.set_repl() end
 function redis.log() end
 
 -- Lua's own `unpack` overflows when it counts the elements (CVE-2025-46817). Within these bounds,
--- it cannot. The comparisons also refuse NaN.
+-- it cannot. The comparisons also reject NaN.
 local function safe_unpack(list, first, last)
     if type(list) ~= 'table' then
         error("bad argument #1 to 'unpack' (table expected, got " .. type(list) .. ')', 2)
@@ -128,7 +128,7 @@ function on_demand.__index(globals, name)
     return value
 end
 
-local function refuse_global(_, name)
+local function reject_global(_, name)
     error("Attempt to modify a readonly table: declare '" .. tostring(name) .. "' as local", 2)
 end
 
@@ -139,7 +139,7 @@ return function(script, digest, keys, arguments)
     is_resp3, is_out_of_memory = false, false
     local environment = {}
     local globals = setmetatable({KEYS = keys, ARGV = arguments, _G = environment}, on_demand)
-    setmetatable(environment, {__index = globals, __newindex = refuse_global})
+    setmetatable(environment, {__index = globals, __newindex = reject_global})
     local is_done, result = pcall(setfenv(script, environment))
     note_memory(is_done, result)
     -- The compiled script stays, and must not keep the arguments alive.

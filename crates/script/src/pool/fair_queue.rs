@@ -20,9 +20,9 @@ pub(super) struct FairQueue {
 }
 
 /// Counts a request as waiting, until it has its permit or gives up.
-struct Waiting<'a>(&'a AtomicUsize);
+struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Waiting<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -56,7 +56,7 @@ impl FairQueue {
             return permit;
         }
         self.waiting.fetch_add(1, Ordering::Relaxed);
-        let _waiting = Waiting(&self.waiting);
+        let _waiting = WaiterGuard(&self.waiting);
         let gate = self.gate(credential);
         let _first = gate.lock().await;
         self.free.acquire().await.expect("it is never closed")

@@ -67,11 +67,11 @@ pub struct Owner {
 pub struct Pool {
     settings: Settings,
     queue: FairQueue,
-    children: Arc<Children>,
+    children: Arc<PoolState>,
 }
 
 #[derive(Default)]
-struct Children {
+struct PoolState {
     /// The child that has been idle for the longest time is the first.
     idle: Mutex<Vec<IdleChild>>,
     /// Each child holds a clone, from before its start until it is told to end.
@@ -84,7 +84,7 @@ struct IdleChild {
     since: Instant,
 }
 
-impl Children {
+impl PoolState {
     fn idle(&self) -> MutexGuard<'_, Vec<IdleChild>> {
         // Nothing panics under this lock.
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
@@ -151,8 +151,8 @@ impl Pool {
     }
 }
 
-/// Answers each `redis.call` and `redis.pcall` of a script. A function from arguments to a reply is
-/// a host, too.
+/// Responds to each `redis.call` and `redis.pcall` of a script. A function from arguments to a
+/// reply is a host, too.
 pub trait Host: Send {
     /// Gets at least one argument, and must check the arguments as if the client had sent them. The
     /// time of the script goes on meanwhile.
@@ -186,7 +186,7 @@ impl<'a> Runner<'a> {
     /// # Errors
     /// [`Failure::DoesNotCompile`], or a limit.
     pub async fn compile(&mut self, script: &Script) -> Result<(), Failure> {
-        self.ask(script, None).await.map(drop)
+        self.request(script, None).await.map(drop)
     }
 
     /// Runs a script with fresh globals. Dropping the future kills the child.
@@ -209,7 +209,7 @@ impl<'a> Runner<'a> {
             arguments,
             host,
         };
-        self.ask(script, Some(call)).await
+        self.request(script, Some(call)).await
     }
 
     /// The process ID of the child, if the runner holds one.
@@ -218,13 +218,13 @@ impl<'a> Runner<'a> {
         self.held.as_ref().map(|held| held.process.id())
     }
 
-    async fn ask(&mut self, script: &Script, call: Option<Call<'_>>) -> Result<Reply, Failure> {
+    async fn request(&mut self, script: &Script, call: Option<Call<'_>>) -> Result<Reply, Failure> {
         let Pool {
             settings, queue, ..
         } = self.pool;
-        // The child belongs to this future until it has answered.
+        // The child belongs to this future until it has responded.
         let mut held = self.take().await?;
-        let result = held.process.ask(script, call, settings, queue).await;
+        let result = held.process.request(script, call, settings, queue).await;
         if held.process.is_waiting() {
             self.held = Some(held);
         }

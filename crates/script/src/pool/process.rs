@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::fair_queue::FairQueue;
-use crate::wire::{ELEMENTS_MAX, FromChild, HEADER, Writer, kind};
+use crate::wire::{ChildMessage, ELEMENTS_MAX, HEADER, Writer, kind};
 use crate::{Failure, Script, Settings, child, system};
 
 /// How long a child may take to start. It takes milliseconds, unless the machine is overloaded.
@@ -45,7 +45,7 @@ pub(super) struct Call<'a> {
 /// A child. Dropping this kills it.
 pub(super) struct Process {
     id: u32,
-    link: Link,
+    link: ChildConnection,
     /// It runs on between scripts, because setting a timer can cost a system call.
     tick: Pin<Box<Sleep>>,
     _alive: mpsc::Sender<()>,
@@ -53,11 +53,11 @@ pub(super) struct Process {
 }
 
 /// The pipes to a child, and what the parent knows of its state.
-struct Link {
+struct ChildConnection {
     input: pipe::Sender,
     output: pipe::Receiver,
     buffer: Vec<u8>,
-    /// False from a request until the child's last answer to it.
+    /// False from a request until the child's last response to it.
     is_between_requests: bool,
     /// The numbers of the compiled scripts by their digests, and the size of their texts.
     kept: HashMap<String, usize>,
@@ -117,7 +117,7 @@ impl Process {
         thread.spawn(keeper).map_err(cannot)?;
         let started = started.await.map_err(io::Error::other).map_err(cannot)?;
         let (id, input, output) = started.map_err(cannot)?;
-        let link = Link {
+        let link = ChildConnection {
             input: pipe::Sender::from_owned_fd(input.into()).map_err(cannot)?,
             output: pipe::Receiver::from_owned_fd(output.into()).map_err(cannot)?,
             buffer: vec![0; FIRST_READ_BYTES],
@@ -133,7 +133,7 @@ impl Process {
             _counted: counted,
         });
         let why = match timeout(START_MAX, process.link.receive(settings)).await {
-            Ok(Ok(FromChild::Ready)) => return Ok(process),
+            Ok(Ok(ChildMessage::Ready)) => return Ok(process),
             Ok(Err(Failure::CannotConfine(why))) => why,
             Err(_) => format!("it has not started within {} s", START_MAX.as_secs()),
             Ok(_) => {
@@ -148,7 +148,7 @@ impl Process {
         self.id
     }
 
-    /// Whether the child can take a request. It cannot if it has not answered the last one, has
+    /// Whether the child can take a request. It cannot if it has not responded to the last one, has
     /// ended, or has sent an unexpected frame.
     pub(super) fn is_waiting(&self) -> bool {
         let is_silent = |error: io::Error| error.kind() == ErrorKind::WouldBlock;
@@ -156,7 +156,7 @@ impl Process {
     }
 
     /// Compiles a script if the child does not have it, and runs it if there is a `call`.
-    pub(super) async fn ask(
+    pub(super) async fn request(
         &mut self,
         script: &Script,
         call: Option<Call<'_>>,
@@ -164,7 +164,7 @@ impl Process {
         queue: &FairQueue,
     ) -> Result<Reply, Failure> {
         let deadline = Instant::now() + settings.time_max;
-        let mut asked = pin!(self.link.ask(script, call, settings, deadline));
+        let mut asked = pin!(self.link.request(script, call, settings, deadline));
         let (mut cpu_at_first_tick, mut may_be_slow) = (None, None);
         loop {
             tokio::select! {
@@ -174,7 +174,7 @@ impl Process {
             }
             let now = Instant::now();
             if now >= deadline {
-                return Err(Failure::Time(settings.time_max));
+                return Err(Failure::Timeout(settings.time_max));
             }
             self.tick.as_mut().reset(deadline.min(now + TICK));
             if may_be_slow.is_none()
@@ -183,7 +183,7 @@ impl Process {
             {
                 may_be_slow = queue.allow_slow();
                 if may_be_slow.is_none() && queue.is_awaited() {
-                    return Err(Failure::Displaced);
+                    return Err(Failure::Preempted);
                 }
             }
         }
@@ -202,8 +202,8 @@ fn why_ended(status: Option<ExitStatus>) -> String {
     }
 }
 
-impl Link {
-    async fn ask(
+impl ChildConnection {
+    async fn request(
         &mut self,
         script: &Script,
         call: Option<Call<'_>>,
@@ -230,19 +230,19 @@ impl Link {
         loop {
             self.send(frame).await?;
             match self.receive(settings).await? {
-                FromChild::Done(reply) => {
+                ChildMessage::Done(reply) => {
                     self.is_between_requests = true;
                     return Ok(reply);
                 }
                 // A child that always has its next call ready would never let the timer run.
-                FromChild::Call(_) if Instant::now() >= deadline => {
-                    return Err(Failure::Time(settings.time_max));
+                ChildMessage::Call(_) if Instant::now() >= deadline => {
+                    return Err(Failure::Timeout(settings.time_max));
                 }
-                FromChild::Call(argv) => {
-                    frame = Writer::new(kind::ANSWER);
+                ChildMessage::Call(argv) => {
+                    frame = Writer::new(kind::RESPONSE);
                     frame.reply(&call.host.call(argv).await);
                 }
-                FromChild::Ready => return Err(Failure::Crashed),
+                ChildMessage::Ready => return Err(Failure::Crashed),
             }
         }
     }
@@ -263,12 +263,12 @@ impl Link {
         frame.bytes(script.digest().as_bytes());
         frame.bytes(code);
         self.send(frame).await?;
-        let answer = self.receive(settings).await;
+        let response = self.receive(settings).await;
         self.is_between_requests = matches!(
-            answer,
-            Ok(FromChild::Ready) | Err(Failure::DoesNotCompile(_))
+            response,
+            Ok(ChildMessage::Ready) | Err(Failure::DoesNotCompile(_))
         );
-        let FromChild::Ready = answer? else {
+        let ChildMessage::Ready = response? else {
             return Err(Failure::Crashed);
         };
         let number = self.kept.len();
@@ -284,7 +284,7 @@ impl Link {
     }
 
     /// Reads a frame. Its length is checked before its memory is allocated.
-    async fn receive(&mut self, settings: &Settings) -> Result<FromChild, Failure> {
+    async fn receive(&mut self, settings: &Settings) -> Result<ChildMessage, Failure> {
         let has_read = |read: io::Result<usize>| match read {
             Ok(0) | Err(_) => Err(Failure::Crashed),
             Ok(read) => Ok(read),
@@ -311,6 +311,6 @@ impl Link {
             let missing = len - frame.len();
             has_read(self.output.read_buf(&mut (&mut frame).limit(missing)).await)?;
         }
-        FromChild::decode(Bytes::from(frame))
+        ChildMessage::decode(Bytes::from(frame))
     }
 }

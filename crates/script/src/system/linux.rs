@@ -133,8 +133,8 @@ fn filter(architecture: TargetArch) -> Result<BpfProgram, BackendError> {
         libc::SYS_sigaltstack,
     ];
     rules.extend(always.map(|call| (call, Vec::new())));
-    let refuse = SeccompAction::Errno(libc::EPERM.cast_unsigned());
-    SeccompFilter::new(rules, refuse, SeccompAction::Allow, architecture)?.try_into()
+    let reject = SeccompAction::Errno(libc::EPERM.cast_unsigned());
+    SeccompFilter::new(rules, reject, SeccompAction::Allow, architecture)?.try_into()
 }
 
 /// The CPU time that a process has used.

@@ -1,4 +1,4 @@
-//! Systems other than Linux have no sandbox, so they refuse scripts.
+//! Systems other than Linux have no sandbox, so they reject scripts.
 
 use std::time::Duration;
 

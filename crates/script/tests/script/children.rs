@@ -9,7 +9,7 @@ use quorate_redis::Reply;
 use quorate_script::{Failure, Owner, Pool, Settings};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::common::{ENDLESS, PROGRAM, answer, has_ended, owner, run, script, settings, until};
+use crate::common::{ENDLESS, PROGRAM, has_ended, owner, response, run, script, settings, until};
 
 async fn child_of(pool: &Pool, owner: &Owner) -> u32 {
     pool.runner(owner).await.unwrap().process_id().unwrap()
@@ -113,8 +113,8 @@ async fn a_child_ends_if_its_script_is_given_up() {
     let pool = Pool::new(settings());
     let mut runner = pool.runner(&owner("a")).await.unwrap();
     let child = runner.process_id().unwrap();
-    let (endless, mut answer) = (script(ENDLESS), answer);
-    let running = runner.run(&endless, &[], &[], &mut answer);
+    let (endless, mut response) = (script(ENDLESS), response);
+    let running = runner.run(&endless, &[], &[], &mut response);
     assert!(
         tokio::time::timeout(Duration::from_millis(50), running)
             .await
@@ -141,7 +141,7 @@ async fn a_busy_child_ends_with_its_parent() {
 }
 
 #[tokio::test]
-async fn scripts_are_refused_if_no_child_starts() {
+async fn scripts_are_rejected_if_no_child_starts() {
     for (program, expected) in [
         ("/absent", "No such file"),
         ("/bin/false", "ended at its start"),

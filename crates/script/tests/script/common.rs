@@ -34,7 +34,7 @@ pub(crate) fn bulk(text: &str) -> Reply {
 }
 
 /// A frontend with a command for each type of reply.
-pub(crate) fn answer(argv: Vec<Bytes>) -> Reply {
+pub(crate) fn response(argv: Vec<Bytes>) -> Reply {
     let rest = || argv[1..].iter().cloned().map(Reply::Bulk).collect();
     match &argv[0][..] {
         b"list" => Reply::Array(rest()),
@@ -56,7 +56,7 @@ pub(crate) async fn run(pool: &Pool, text: &str) -> Result<Reply, Failure> {
     let (keys, arguments) = (["k".into()], ["2".into(), "60".into()]);
     let mut runner = pool.runner(&owner("a")).await?;
     runner
-        .run(&script(text), &keys, &arguments, &mut answer)
+        .run(&script(text), &keys, &arguments, &mut response)
         .await
 }
 

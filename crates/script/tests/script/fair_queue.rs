@@ -46,7 +46,7 @@ async fn endless_scripts_do_not_starve_the_others() {
         let pool = pool(children_max);
         let attacks = (0..attackers).map(async |_| {
             loop {
-                assert_eq!(run(&pool, ENDLESS).await, Err(Failure::Displaced));
+                assert_eq!(run(&pool, ENDLESS).await, Err(Failure::Preempted));
             }
         });
         let short = async {

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use quorate_redis::Reply;
-use quorate_script::internals::{ELEMENTS_MAX, FromChild};
+use quorate_script::internals::{ChildMessage, ELEMENTS_MAX};
 use quorate_script::{Failure, Pool, Settings};
 
 use crate::common::{run, settings};
@@ -20,7 +20,7 @@ fn count(count: usize) -> [u8; 4] {
     u32::try_from(count).unwrap().to_le_bytes()
 }
 
-/// Runs a script in a shell script that answers the request to compile it with these commands.
+/// Runs a script in a shell script that responds to the request to compile it with these commands.
 async fn run_in(commands: &str, time_max: Duration) -> Result<Reply, Failure> {
     let dir = tempfile::tempdir().unwrap();
     let (text, program) = (dir.path().join("text"), dir.path().join("child"));
@@ -61,7 +61,7 @@ async fn the_length_of_a_frame_is_checked_before_its_body_arrives() {
 async fn half_a_frame_ends_at_the_deadline() {
     let time_max = Duration::from_millis(200);
     let result = run_in(r"printf '\77\0\0\0\6'", time_max).await;
-    assert_eq!(result, Err(Failure::Time(time_max)));
+    assert_eq!(result, Err(Failure::Timeout(time_max)));
 }
 
 #[test]
@@ -83,6 +83,6 @@ fn elements_are_counted_before_they_are_allocated() {
         (done(vec![4, 9, 0, 0, 0]), Failure::Crashed),
         (vec![], Failure::Crashed),
     ] {
-        assert_eq!(FromChild::decode(frame.into()).unwrap_err(), expected);
+        assert_eq!(ChildMessage::decode(frame.into()).unwrap_err(), expected);
     }
 }

@@ -5,16 +5,18 @@ use std::time::Duration;
 use quorate_redis::Reply;
 use quorate_script::{Failure, Pool, Settings};
 
-use crate::common::{ENDLESS, answer, error, owner, run, script, settings};
+use crate::common::{ENDLESS, error, owner, response, run, script, settings};
 
 /// Each script fails so, and the same runner then runs another one.
 async fn check(settings: Settings, expected: Failure, texts: &[&str]) {
     let pool = Pool::new(settings);
     let mut runner = pool.runner(&owner("a")).await.unwrap();
     for text in texts {
-        let result = runner.run(&script(text), &[], &[], &mut answer).await;
+        let result = runner.run(&script(text), &[], &[], &mut response).await;
         assert_eq!(result, Err(expected.clone()), "{text}");
-        let next = runner.run(&script("return 1"), &[], &[], &mut answer).await;
+        let next = runner
+            .run(&script("return 1"), &[], &[], &mut response)
+            .await;
         assert_eq!(next, Ok(Reply::Int(1)), "after {text}");
     }
 }
@@ -61,10 +63,10 @@ async fn a_script_ends_at_its_deadline() {
         "local s = ('x'):rep(4e6) local t = {} for i = 1, 1e5 do t[i] = s end table.sort(t)",
     ];
     let checks = texts.map(|text| async move {
-        check(settings(), Failure::Time(time_max), &[text]).await;
+        check(settings(), Failure::Timeout(time_max), &[text]).await;
     });
     futures_util::future::join_all(checks).await;
-    let text = Failure::Time(time_max).to_string();
+    let text = Failure::Timeout(time_max).to_string();
     assert!(text.starts_with("the script has run for 1 s"), "{text}");
 }
 

@@ -3,7 +3,7 @@
 use quorate_redis::Reply;
 use quorate_script::{Failure, Pool, Script};
 
-use crate::common::{answer, bulk, error, owner, run, script, settings};
+use crate::common::{bulk, error, owner, response, run, script, settings};
 
 async fn check(cases: &[(&str, Reply)]) {
     let pool = Pool::new(settings());
@@ -231,7 +231,7 @@ async fn a_script_leaves_nothing_to_the_next_one() {
     for _ in 0..3 {
         let expected = Reply::Array(vec![Reply::Int(0), bulk("AB[1]"), Reply::Int(1)]);
         assert_eq!(
-            runner.run(&vandal, &[], &[], &mut answer).await,
+            runner.run(&vandal, &[], &[], &mut response).await,
             Ok(expected)
         );
     }
@@ -252,7 +252,7 @@ async fn a_child_runs_more_scripts_than_it_keeps() {
     let mut runner = pool.runner(&owner("a")).await.unwrap();
     for number in (0..600).chain((0..600).rev()) {
         let script = script(&format!("return {number}"));
-        let reply = runner.run(&script, &[], &[], &mut answer).await;
+        let reply = runner.run(&script, &[], &[], &mut response).await;
         assert_eq!(reply, Ok(Reply::Int(number)));
     }
 }

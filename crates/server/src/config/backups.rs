@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_backup::{Error, KeepRule, Key, Repository};
+use quorate_backup::{Error, Key, Repository, RetentionPolicy};
 
 use super::ConfigError;
-use super::sources::Values;
+use super::sources::MergedSettings;
 
 /// How a node makes backups.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -18,7 +18,7 @@ pub struct BackupConfig {
     /// The time from the beginning of one backup to that of the next.
     pub interval: Duration,
     /// Which backups to keep. `None` for all.
-    pub keep: Option<KeepRule>,
+    pub keep: Option<RetentionPolicy>,
     /// The maximum rate at which values are read.
     pub bytes_per_second: usize,
 }
@@ -33,13 +33,13 @@ impl BackupConfig {
     }
 }
 
-impl Values<'_> {
+impl MergedSettings<'_> {
     /// The settings of backups. They are checked even if the node makes none.
     pub(super) fn backups(&self) -> Result<Option<BackupConfig>, ConfigError> {
-        let (key, keep) = (self.backup_key()?, self.backup_keep()?);
+        let (key, keep) = (self.backup_key()?, self.backup_retention()?);
         let interval = self.backup_interval()?;
         let bytes_per_second = self.background_bytes_per_second()?;
-        Ok(self.backup_to()?.map(|to| BackupConfig {
+        Ok(self.backup_location()?.map(|to| BackupConfig {
             to,
             key,
             interval,

@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_causal::ContextKey;
-use quorate_gateway::Tls;
+use quorate_gateway::ServerTls;
 use quorate_protocol::span_text;
 use quorate_ring::{Layout, NodeId, NodeSpec};
-use quorate_transport::{Authority, Credentials, Identity};
+use quorate_transport::{CertificateAuthority, Credentials, Identity};
 
-use super::sizes::{Needs, Sizes};
+use super::sizes::{ResourceSizes, SizingInputs};
 use super::{ConfigError, Durability, Network, NodeConfig};
-use crate::host::machine::{self, Machine};
+use crate::host::machine::{self, HostResources};
 
 /// A checked configuration, with the contents of all files that it names. Its `Display` output
 /// summarises the configuration for people.
 #[derive(Clone)]
-pub struct Checked {
+pub struct ValidatedConfig {
     pub(crate) config: NodeConfig,
     /// The layout for the node's first start.
     pub(crate) layout: Layout,
@@ -28,13 +28,13 @@ pub struct Checked {
     pub(crate) secret: [u8; 32],
     pub(crate) credentials: Credentials,
     /// The certificate for HTTPS. `None` for plain HTTP.
-    pub(crate) tls: Option<Arc<Tls>>,
+    pub(crate) tls: Option<Arc<ServerTls>>,
     /// The number of nodes that the layout has on this machine.
     pub(crate) nodes_on_machine: usize,
-    pub(crate) sizes: Sizes,
+    pub(crate) sizes: ResourceSizes,
 }
 
-pub(super) fn check(config: &NodeConfig) -> Result<Checked, ConfigError> {
+pub(super) fn check(config: &NodeConfig) -> Result<ValidatedConfig, ConfigError> {
     let unusable = |key: &'static str, path: &Path, reason: String| ConfigError::Unusable {
         key,
         config: config.file.clone(),
@@ -72,16 +72,16 @@ pub(super) fn check(config: &NodeConfig) -> Result<Checked, ConfigError> {
         );
         return Err(unusable("certificate", &config.certificate, reason));
     }
-    if let Some(dir) = &config.authority {
-        check_authority(config, dir, name.cluster)?;
+    if let Some(dir) = &config.ca_dir {
+        check_ca_dir(config, dir, name.cluster)?;
     }
     let nodes_on_machine = machine::nodes(&config.data_dir, &own, layout.nodes());
     let disk_bytes = machine::disk_bytes(&config.data_dir);
-    let needs = Needs::of(config, nodes_on_machine, disk_bytes);
-    let sizes = Sizes::choose(Machine::read(), needs);
+    let needs = SizingInputs::of(config, nodes_on_machine, disk_bytes);
+    let sizes = ResourceSizes::choose(HostResources::read(), needs);
     let mut config = config.clone();
     config.frontends.set_default_memory(sizes.http);
-    Ok(Checked {
+    Ok(ValidatedConfig {
         nodes_on_machine,
         sizes,
         tls: config.frontends.load_tls(&config.file)?.map(Arc::new),
@@ -95,14 +95,14 @@ pub(super) fn check(config: &NodeConfig) -> Result<Checked, ConfigError> {
 }
 
 /// Checks the CA's key, for a node that renews the certificates of all nodes.
-fn check_authority(config: &NodeConfig, dir: &Path, cluster: u128) -> Result<(), ConfigError> {
+fn check_ca_dir(config: &NodeConfig, dir: &Path, cluster: u128) -> Result<(), ConfigError> {
     let unusable = |reason: String| ConfigError::Unusable {
-        key: "authority",
+        key: "ca_dir",
         config: config.file.clone(),
         path: dir.to_owned(),
         reason,
     };
-    let authority = Authority::load(dir).map_err(|error| unusable(error.to_string()))?;
+    let authority = CertificateAuthority::load(dir).map_err(|error| unusable(error.to_string()))?;
     if authority.cluster() != cluster {
         return Err(unusable("it is the CA of another cluster".to_owned()));
     }
@@ -125,7 +125,7 @@ fn read_non_member(config: &NodeConfig, layout: &Layout) -> Result<NodeSpec, Con
         let names = names.join(", ");
         let reason = format!(
             "it has no node named '{}' (it has {names}): correct `name`, use the layout of this \
-             node's cluster, or set `node` to the file that `quorate admit` wrote for a joining \
+             node's cluster, or set `node` to the file that `quorate enroll` wrote for a joining \
              node",
             config.name
         );
@@ -149,7 +149,7 @@ fn read_non_member(config: &NodeConfig, layout: &Layout) -> Result<NodeSpec, Con
     if let Some(other) = layout.node(own.id) {
         let reason = format!(
             "it says that '{}' is node {}, but in the layout that id belongs to '{}': create new \
-             files for this node with `quorate admit`",
+             files for this node with `quorate enroll`",
             own.name, own.id.0, other.name
         );
         return Err(unusable("node", path, reason));
@@ -193,9 +193,9 @@ fn parse_secret(text: &str) -> Result<[u8; 32], String> {
     Ok(secret)
 }
 
-impl fmt::Display for Checked {
+impl fmt::Display for ValidatedConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Checked {
+        let ValidatedConfig {
             config,
             layout,
             own: node,
@@ -288,14 +288,14 @@ impl fmt::Display for Checked {
         )?;
         let times = quorate_trust::times(self.credentials.validity());
         let until = times.until_text();
-        let renewed = match &config.authority {
+        let renewed = match &config.ca_dir {
             None => "",
             Some(_) => "; this node has the CA's key and renews those of all nodes",
         };
         writeln!(f, "  certificate  valid until {until}{renewed}")?;
         writeln!(
             f,
-            "  disk         {}: with less, the node refuses new values but still serves reads and \
+            "  disk         {}: with less, the node rejects new values but still serves reads and \
              deletes",
             config.disk_reserve
         )?;
@@ -310,7 +310,7 @@ impl fmt::Display for Checked {
              for anti-entropy, and {} for copies within the region",
             config.background_bytes_per_second,
             config.anti_entropy_bytes_per_second,
-            config.copy_bytes_per_second
+            config.stream_bytes_per_second
         )?;
         if let Some(endpoint) = &config.otlp_endpoint {
             writeln!(
@@ -328,7 +328,7 @@ impl fmt::Display for Checked {
     }
 }
 
-impl fmt::Debug for Checked {
+impl fmt::Debug for ValidatedConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The secret must not appear in a log.
         f.debug_struct("Checked")

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use quorate_gateway::{AccessRules, Limits, Routes, Tls};
+use quorate_gateway::{AccessRules, Limits, RouteScope, ServerTls};
 
-use super::sources::Values;
+use super::sources::MergedSettings;
 use super::{ConfigError, sizes};
-use crate::host::machine::Machine;
+use crate::host::machine::HostResources;
 
 /// The distance between the port for clients and the default port for administrators.
 const ADMIN_PORT_OFFSET: u16 = 1000;
@@ -52,7 +52,7 @@ impl FrontendConfig {
         overrides: BTreeMap<String, String>,
     ) -> Result<Self, ConfigError> {
         let mut config = super::sources::load_http(env, overrides)?;
-        let memory = sizes::saturated(Machine::read().memory_bytes);
+        let memory = sizes::saturated(HostResources::read().memory_bytes);
         config.set_default_memory(sizes::http_bytes(memory / 8));
         Ok(config)
     }
@@ -66,11 +66,11 @@ impl FrontendConfig {
 
     /// Reads the certificate for HTTPS, if there is one. `file` is the configuration file, for the
     /// error.
-    pub(crate) fn load_tls(&self, file: &Path) -> Result<Option<Tls>, ConfigError> {
+    pub(crate) fn load_tls(&self, file: &Path) -> Result<Option<ServerTls>, ConfigError> {
         let (Some(certificate), Some(key)) = (&self.certificate, &self.key) else {
             return Ok(None);
         };
-        let tls = Tls::load(certificate, key).map_err(|reason| ConfigError::Unusable {
+        let tls = ServerTls::load(certificate, key).map_err(|reason| ConfigError::Unusable {
             key: "http_certificate and http_key",
             config: file.to_owned(),
             path: certificate.clone(),
@@ -80,7 +80,7 @@ impl FrontendConfig {
     }
 }
 
-impl Values<'_> {
+impl MergedSettings<'_> {
     /// Parses all settings of HTTP.
     pub(super) fn frontends(&self) -> Result<FrontendConfig, ConfigError> {
         let certificate = self.http_certificate()?;
@@ -93,8 +93,8 @@ impl Values<'_> {
             requires_token: self.http_authentication()?,
             hosts: self.http_hosts()?,
             origins: self.http_origins()?,
-            routes: Routes::All,
-            refuses_scripts: !self.redis_scripts()?,
+            routes: RouteScope::All,
+            rejects_scripts: !self.redis_scripts()?,
         };
         let is_protected = access.requires_token && certificate.is_some();
         let is_accepted = self.http_insecure()?;
@@ -122,7 +122,7 @@ impl Values<'_> {
                 requests_max: self.requests_max()?,
                 client_percent: self.http_client_percent()?,
                 credential_percent: self.credential_percent()?,
-                idle_max: self.http_idle_max()?,
+                idle_max: self.http_idle_timeout()?,
                 bytes_per_second_min: self.http_bytes_per_second_min()?,
                 requests_per_second_max: self.http_requests_per_second_max()?,
                 bytes_per_second_max: self.http_bytes_per_second_max()?,

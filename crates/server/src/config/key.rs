@@ -10,7 +10,7 @@ pub struct Key {
     /// A description of the key for people.
     pub meaning: &'static str,
     pub(super) scope: Scope,
-    pub(super) form: Form,
+    pub(super) form: ValueKind,
 }
 
 /// Which nodes have the same value for a key.
@@ -27,7 +27,7 @@ pub(super) enum Scope {
 
 /// What a file may have for a key, besides a text or a whole number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Form {
+pub(super) enum ValueKind {
     Text,
     Flag,
     List,

@@ -31,7 +31,7 @@ use std::path::Path;
 use quorate_ring::{Layout, NodeSpec};
 
 pub use backups::BackupConfig;
-pub use check::Checked;
+pub use check::ValidatedConfig;
 pub use error::{ConfigError, Origin};
 pub use frontends::FrontendConfig;
 pub use key::Key;
@@ -138,7 +138,7 @@ impl NodeConfig {
     /// # Errors
     ///
     /// Any [`ConfigError`]. This function changes no file.
-    pub fn check(&self) -> Result<Checked, ConfigError> {
+    pub fn check(&self) -> Result<ValidatedConfig, ConfigError> {
         check::check(self)
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use quorate_backup::KeepRule;
+use quorate_backup::RetentionPolicy;
 use quorate_gossip::ADDRESS_BYTES_MAX;
 use quorate_transport::check_reachable;
 
@@ -174,7 +174,7 @@ pub(super) fn disk_reserve(setting: &Setting) -> Result<DiskReserve, String> {
 }
 
 /// `all` gives `None`.
-pub(super) fn keep_rule(setting: &Setting) -> Result<Option<KeepRule>, String> {
+pub(super) fn keep_rule(setting: &Setting) -> Result<Option<RetentionPolicy>, String> {
     let rule = (setting.text != "all").then(|| from_str(setting));
     rule.transpose()
 }

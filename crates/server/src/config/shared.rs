@@ -1,5 +1,5 @@
 //! The settings that a new node takes over from the other nodes. Without them, it could be more
-//! open than the others, for example answer requests without a token.
+//! open than the others, for example respond to requests without a token.
 
 use std::path::PathBuf;
 

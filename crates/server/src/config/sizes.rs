@@ -6,8 +6,8 @@ use std::fmt;
 use quorate_protocol::{DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN};
 
 use super::{DiskReserve, NodeConfig};
-use crate::host::machine::Machine;
-use crate::host::open_files::OpenFiles;
+use crate::host::machine::HostResources;
+use crate::host::open_files::FileDescriptorLimits;
 
 const MIB: usize = 1 << 20;
 
@@ -45,8 +45,8 @@ const QUIC_CONNECTIONS_MIN: usize = 256;
 
 /// What a node has chosen. All sizes are in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Sizes {
-    machine: Machine,
+pub(crate) struct ResourceSizes {
+    machine: HostResources,
     nodes_on_machine: usize,
     /// The node's share of the memory.
     memory: usize,
@@ -78,7 +78,7 @@ pub(crate) struct Sizes {
 
 /// What the sizes follow from, besides the machine.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Needs {
+pub(super) struct SizingInputs {
     nodes_on_machine: usize,
     nodes_in_process: usize,
     disk_bytes: u64,
@@ -87,9 +87,13 @@ pub(super) struct Needs {
     block_cache_max: usize,
 }
 
-impl Needs {
-    pub(super) fn of(config: &NodeConfig, nodes_on_machine: usize, disk_bytes: u64) -> Needs {
-        Needs {
+impl SizingInputs {
+    pub(super) fn of(
+        config: &NodeConfig,
+        nodes_on_machine: usize,
+        disk_bytes: u64,
+    ) -> SizingInputs {
+        SizingInputs {
             nodes_on_machine: nodes_on_machine.max(config.nodes_in_process),
             nodes_in_process: config.nodes_in_process,
             disk_bytes,
@@ -100,8 +104,8 @@ impl Needs {
     }
 }
 
-impl Sizes {
-    pub(super) fn choose(machine: Machine, needs: Needs) -> Sizes {
+impl ResourceSizes {
+    pub(super) fn choose(machine: HostResources, needs: SizingInputs) -> ResourceSizes {
         let nodes = needs.nodes_on_machine;
         let disk_part = |divisor: u64| saturated(needs.disk_bytes / divisor);
         let share = saturated(machine.memory_bytes) / nodes;
@@ -110,7 +114,7 @@ impl Sizes {
         let cache = cache.clamp(BLOCK_CACHE_BYTES_MIN, needs.block_cache_max);
         let write_buffers = (memory / 8).min(disk_part(WRITE_BUFFER_DISK_DIVISOR));
         let write_buffers = write_buffers.clamp(WRITE_BUFFER_BYTES_MIN, WRITE_BUFFER_BYTES_MAX);
-        let allowed = OpenFiles::of(machine.open_files, needs.nodes_in_process).database;
+        let allowed = FileDescriptorLimits::of(machine.open_files, needs.nodes_in_process).database;
         let affordable = u32::try_from(memory / MEMORY_PER_OPEN_FILE).unwrap_or(u32::MAX);
         let open_files = allowed.min(affordable).max(1);
         // A file has the size of a memtable. It is larger if a full disk would otherwise exceed the
@@ -124,7 +128,7 @@ impl Sizes {
             .clamp(COMPACTIONS_MIN, COMPACTIONS_MAX)
             .min(reserve / (nodes * FILES_PER_COMPACTION * file))
             .max(1);
-        Sizes {
+        ResourceSizes {
             machine,
             nodes_on_machine: nodes,
             memory,
@@ -155,7 +159,7 @@ pub(super) fn saturated(bytes: u64) -> usize {
 }
 
 /// The lines of `--check-config`.
-impl fmt::Display for Sizes {
+impl fmt::Display for ResourceSizes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
@@ -187,8 +191,8 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn needs(nodes: usize, disk_bytes: u64) -> Needs {
-        Needs {
+    fn needs(nodes: usize, disk_bytes: u64) -> SizingInputs {
+        SizingInputs {
             nodes_on_machine: nodes,
             nodes_in_process: nodes,
             disk_bytes,
@@ -198,13 +202,13 @@ mod tests {
         }
     }
 
-    fn choose(memory_bytes: u64, cores: usize, needs: Needs) -> Sizes {
-        let machine = Machine {
+    fn choose(memory_bytes: u64, cores: usize, needs: SizingInputs) -> ResourceSizes {
+        let machine = HostResources {
             memory_bytes,
             cores,
             open_files: 1 << 20,
         };
-        Sizes::choose(machine, needs)
+        ResourceSizes::choose(machine, needs)
     }
 
     /// The table in `docs/reference/configuration.md`.

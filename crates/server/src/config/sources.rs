@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use super::key::{Form, Key, Scope};
+use super::key::{Key, Scope, ValueKind};
 use super::{ConfigError, FrontendConfig, KEYS, NodeConfig, Origin};
 
 /// Where a gateway without a node listens by default. The ports of `quorate dev` are different.
@@ -80,7 +80,7 @@ pub(super) fn load(
         Ok(NodeConfig {
             test_interval,
             nodes_in_process,
-            ..Values { path, settings }.node_config()?
+            ..MergedSettings { path, settings }.node_config()?
         })
     });
     nodes.collect()
@@ -123,7 +123,7 @@ pub(super) fn load_http(
     let mut settings = BTreeMap::from([("http_listen", listen)]);
     override_settings(&mut settings, env, overrides)?;
     let path = Path::new("");
-    Values { path, settings }.frontends()
+    MergedSettings { path, settings }.frontends()
 }
 
 /// Adds the settings from the environment, and then those from flags.
@@ -257,8 +257,8 @@ fn text_of(key: &Key, value: &toml::Value) -> Result<String, &'static str> {
     match value {
         toml::Value::String(text) => Ok(text.clone()),
         toml::Value::Integer(number) => Ok(number.to_string()),
-        toml::Value::Boolean(flag) if key.form == Form::Flag => Ok(flag.to_string()),
-        toml::Value::Array(list) if key.form == Form::List => {
+        toml::Value::Boolean(flag) if key.form == ValueKind::Flag => Ok(flag.to_string()),
+        toml::Value::Array(list) if key.form == ValueKind::List => {
             let texts = list.iter().map(toml::Value::as_str);
             let texts: Option<Vec<&str>> = texts.collect();
             match texts.ok_or("a list of texts is expected")?.join(",") {
@@ -271,12 +271,12 @@ fn text_of(key: &Key, value: &toml::Value) -> Result<String, &'static str> {
 }
 
 /// The merged values of all sources. Later sources override earlier ones.
-pub(super) struct Values<'a> {
+pub(super) struct MergedSettings<'a> {
     pub(super) path: &'a Path,
     settings: Settings,
 }
 
-impl Values<'_> {
+impl MergedSettings<'_> {
     /// The text of a key, or its default.
     pub(super) fn setting(&self, name: &'static str) -> Result<Setting, ConfigError> {
         let key = KEYS
@@ -351,8 +351,8 @@ mod tests {
         assert_eq!(rate, limits.anti_entropy_bytes_per_second);
         assert_eq!(rate, limits.bootstrap_bytes_per_second);
         assert_eq!(default("requests_max"), limits.requests_max);
-        let rate = default("copy_bytes_per_second") as u64;
-        assert_eq!(rate, limits.copy_bytes_per_second);
+        let rate = default("stream_bytes_per_second") as u64;
+        assert_eq!(rate, limits.stream_bytes_per_second);
         let http = quorate_gateway::Limits::default();
         assert_eq!(default("http_connections_max"), http.connections_max);
         assert_eq!(default("http_client_percent"), http.client_percent);
@@ -363,7 +363,10 @@ mod tests {
         assert_eq!(rate, http.requests_per_second_max);
         let rate = default("http_bytes_per_second_max");
         assert_eq!(rate, http.bytes_per_second_max);
-        let idle = KEYS.iter().find(|key| key.name == "http_idle_max").unwrap();
+        let idle = KEYS
+            .iter()
+            .find(|key| key.name == "http_idle_timeout")
+            .unwrap();
         let idle = humantime::parse_duration(idle.default.unwrap()).unwrap();
         assert_eq!(idle, http.idle_max);
         for key in KEYS {

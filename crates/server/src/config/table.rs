@@ -4,18 +4,18 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_backup::KeepRule;
+use quorate_backup::RetentionPolicy;
 
-use super::key::{Form, Key, Scope};
+use super::key::{Key, Scope, ValueKind};
 use super::parse::{
     self, address, collector, host_name, network, path, public_address, text, web_origin,
 };
-use super::sources::Values;
+use super::sources::MergedSettings;
 use super::{
     BackupConfig, ConfigError, DiskReserve, Durability, FrontendConfig, LogFormat, Network,
 };
+use crate::host::colocated_nodes::ColocatedNodes;
 use crate::host::experiments::ExperimentClient;
-use crate::host::neighbours::Neighbours;
 
 /// The largest `value_bytes_max` that may be configured. Several such values must fit into a
 /// connection's send queue.
@@ -24,7 +24,7 @@ const VALUE_BYTES_CEILING: usize = 64 << 20;
 /// The lowest `memory_bytes`. The program needs about half of it before it has any data.
 const MEMORY_BYTES_MIN: usize = 128 << 20;
 
-/// Defines [`KEYS`], [`NodeConfig`], and a method of [`Values`] for each key.
+/// Defines [`KEYS`], [`NodeConfig`], and a method of [`MergedSettings`] for each key.
 ///
 /// A row has the key, its type, a function of [`parse`], a [`Scope`], a default unless the key is
 /// required, and the help text. `key: Type` becomes a field of [`NodeConfig`]. `key -> Type` gets
@@ -32,9 +32,9 @@ const MEMORY_BYTES_MIN: usize = 128 << 20;
 ///
 /// In a file, a key is a boolean if its function is `flag`, and may be a list if it is `list`.
 macro_rules! settings {
-    (@form flag) => { Form::Flag };
-    (@form list) => { Form::List };
-    (@form $other:ident) => { Form::Text };
+    (@form flag) => { ValueKind::Flag };
+    (@form list) => { ValueKind::List };
+    (@form $other:ident) => { ValueKind::Text };
     (@default) => { None };
     (@default $default:literal) => { Some($default) };
     ($(
@@ -72,10 +72,10 @@ macro_rules! settings {
             /// The number of nodes in its process, including this one.
             pub(crate) nodes_in_process: usize,
             /// The other nodes of its process. `None` if there are none.
-            pub(crate) neighbours: Option<Neighbours>,
+            pub(crate) colocated_nodes: Option<ColocatedNodes>,
         }
 
-        impl Values<'_> {
+        impl MergedSettings<'_> {
             $(pub(super) fn $key(&self) -> Result<$($field)? $($nested)?, ConfigError> {
                 let setting = self.setting(stringify!($key))?;
                 let parsed = parse::$parse(&setting $($(, $argument)*)?);
@@ -93,7 +93,7 @@ macro_rules! settings {
                     test_interval: None,
                     experiments: None,
                     nodes_in_process: 1,
-                    neighbours: None,
+                    colocated_nodes: None,
                 })
             }
         }
@@ -117,7 +117,7 @@ settings! {
         "the TCP address for Redis clients, such as \"127.0.0.1:6379\"; the settings whose names \
          begin with http_ apply to them, too";
     redis_scripts -> bool = flag, Shared, default "true",
-        "false refuses the Lua scripts of Redis clients";
+        "false rejects the Lua scripts of Redis clients";
     advertise: Option<String> = or_none(public_address), Unique, default "none",
         "the address at which other nodes reach this one over QUIC, such as \
          \"db1.example.org:7401\", if it differs from the address in the layout";
@@ -130,7 +130,7 @@ settings! {
     layout: PathBuf = path, Own,
         "the file with the cluster's layout, as `quorate init` wrote it";
     node: Option<PathBuf> = or_none(path), Own, default "none",
-        "the file that describes this node, as `quorate init` or `quorate admit` wrote it; needed \
+        "the file that describes this node, as `quorate init` or `quorate enroll` wrote it; needed \
          if the layout does not contain the node";
     secret: PathBuf = path, Own,
         "the file with the cluster's context secret, the same on all nodes";
@@ -140,7 +140,7 @@ settings! {
         "the file with this node's certificate";
     key: PathBuf = path, Own,
         "the file with the certificate's private key";
-    authority: Option<PathBuf> = or_none(path), Own, default "none",
+    ca_dir: Option<PathBuf> = or_none(path), Own, default "none",
         "the directory of the cluster's CA with its key, if this node renews the certificates of \
          all nodes";
     durability: Durability = durability, Shared, default "fsync",
@@ -200,7 +200,7 @@ settings! {
     quic_connections_max: Option<usize> = size_or_auto(1), Shared, default "auto",
         "the maximum number of QUIC client connections; auto: one per 2 MiB of memory_bytes, and \
          at least 256";
-    http_idle_max -> Duration = interval, Shared, default "60s",
+    http_idle_timeout -> Duration = interval, Shared, default "60s",
         "an HTTP connection is closed after this time without a complete request";
     http_bytes_per_second_min -> usize = size(0, 1 << 30), Shared, default "4 KiB",
         "the minimum rate at which a client must send a request or read a response; enforced \
@@ -218,23 +218,23 @@ settings! {
     anti_entropy_bytes_per_second: usize = size(1, usize::MAX), Shared, default "20 MiB",
         "the maximum rate of anti-entropy traffic, sent and received, in bytes per second; it also \
          limits copies of partitions from other regions";
-    copy_bytes_per_second: usize = size(1, usize::MAX), Shared, default "100 MiB",
+    stream_bytes_per_second: usize = size(1, usize::MAX), Shared, default "100 MiB",
         "the maximum rate at which this node copies whole partitions from its own region, in bytes \
          per second";
     disk_reserve: DiskReserve = disk_reserve, Shared, default "auto",
         "the disk space that must stay free, such as \"2 GiB\" or \"5%\"; with less, the node \
-         refuses new values; auto: 5%, from 1 to 4 GiB; 0: off";
-    backup_to -> Option<String> = or_none(text), Shared, default "none",
+         rejects new values; auto: 5%, from 1 to 4 GiB; 0: off";
+    backup_location -> Option<String> = or_none(text), Shared, default "none",
         "where the nodes store backups on schedule: a directory that all nodes share, or a URL \
          such as \"s3://bucket/path\"";
     backup_interval -> Duration = interval, Shared, default "1h",
         "the time from one backup to the next";
     backup_key -> PathBuf = path, Own, default "backup.key",
         "the file with the key of the backups, which the first `quorate backup create` writes";
-    backup_keep -> Option<KeepRule> = keep_rule, Shared, default "24h,7d,4w",
+    backup_retention -> Option<RetentionPolicy> = keep_rule, Shared, default "24h,7d,4w",
         "which backups the nodes keep: 24h,7d,4w keeps all of the last 24 hours, and the last one \
          of each of the last 7 days and 4 weeks that have any; \"all\" deletes none";
-    slow_request: Option<Duration> = duration, Shared, default "500ms",
+    slow_request_threshold: Option<Duration> = duration, Shared, default "500ms",
         "requests that take longer than this are logged; 0 logs none";
     log_format: LogFormat = from_str, Shared, default "text",
         "\"text\" for people, or \"json\" for programs, with one document per line";

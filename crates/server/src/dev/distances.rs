@@ -16,7 +16,7 @@ const DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// The one-way delay between two regions.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Distance {
+pub struct RegionLatency {
     /// The names of the two regions.
     pub between: [String; 2],
     /// The delay.
@@ -24,32 +24,35 @@ pub struct Distance {
 }
 
 /// The distances of all pairs of regions: the given distance, or else a typical one.
-pub(crate) fn of_all(regions: &[String], given: &[Distance]) -> Result<Vec<Distance>, DevError> {
+pub(crate) fn of_all(
+    regions: &[String],
+    given: &[RegionLatency],
+) -> Result<Vec<RegionLatency>, DevError> {
     let regions: BTreeSet<&String> = regions.iter().collect();
-    let refuse = |why: String| Err(DevError::Options(why));
+    let reject = |why: String| Err(DevError::Options(why));
     if regions.len() < 2 {
-        return refuse(
+        return reject(
             "latency is simulated between regions, but there is only one region: name several, \
              such as --regions eu,us,ap"
                 .into(),
         );
     }
-    for Distance { between, delay } in given {
+    for RegionLatency { between, delay } in given {
         let [one, other] = between;
         if let Some(unknown) = between.iter().find(|name| !regions.contains(name)) {
             let names: Vec<&str> = regions.iter().map(|name| name.as_str()).collect();
-            return refuse(format!(
+            return reject(format!(
                 "cannot set a latency for the unknown region \"{unknown}\": name two of {}",
                 names.join(", ")
             ));
         }
         if one == other {
-            return refuse(format!(
+            return reject(format!(
                 "\"{one}\" has no latency to itself: name two regions"
             ));
         }
         if *delay > DELAY_MAX {
-            return refuse(format!(
+            return reject(format!(
                 "{delay:?} between {one} and {other} is too long: the maximum is {DELAY_MAX:?} one \
                  way"
             ));
@@ -58,10 +61,10 @@ pub(crate) fn of_all(regions: &[String], given: &[Distance]) -> Result<Vec<Dista
     let mut all = Vec::new();
     for (at, one) in regions.iter().enumerate() {
         for other in regions.iter().skip(at + 1) {
-            let is_this = |d: &&Distance| d.between.contains(one) && d.between.contains(other);
+            let is_this = |d: &&RegionLatency| d.between.contains(one) && d.between.contains(other);
             // The last one wins, as with other options that are given twice.
             let delay = given.iter().rev().find(is_this).map(|d| d.delay);
-            all.push(Distance {
+            all.push(RegionLatency {
                 between: [(*one).clone(), (*other).clone()],
                 delay: delay.unwrap_or_else(|| typical_delay(one, other)),
             });
@@ -72,7 +75,7 @@ pub(crate) fn of_all(regions: &[String], given: &[Distance]) -> Result<Vec<Dista
 
 /// Starts the simulated links of a cluster whose nodes will listen on these ports of 127.0.0.1.
 pub(crate) fn simulate(
-    distances: &[Distance],
+    distances: &[RegionLatency],
     layout: &Layout,
     ports: &[u16],
 ) -> Result<Network, DevError> {
@@ -102,7 +105,7 @@ pub(crate) fn simulate(
     }
     let network = Network::start(&nodes, 0)
         .map_err(|error| DevError::Options(format!("cannot simulate latency: {error}")))?;
-    for Distance { between, delay } in distances {
+    for RegionLatency { between, delay } in distances {
         let link = Link {
             delay: *delay,
             ..Link::default()
@@ -116,8 +119,8 @@ pub(crate) fn simulate(
 mod tests {
     use super::*;
 
-    fn distance(one: &str, other: &str, ms: u64) -> Distance {
-        Distance {
+    fn distance(one: &str, other: &str, ms: u64) -> RegionLatency {
+        RegionLatency {
             between: [one.into(), other.into()],
             delay: Duration::from_millis(ms),
         }
@@ -143,7 +146,7 @@ mod tests {
             (&regions, Some(distance("eu", "eu", 5)), "two regions"),
             (&regions, Some(distance("eu", "us", 900)), "200ms"),
         ] {
-            let given: Vec<Distance> = given.into_iter().collect();
+            let given: Vec<RegionLatency> = given.into_iter().collect();
             let error = of_all(regions, &given).unwrap_err().to_string();
             assert!(error.contains(words), "{error}");
         }

@@ -14,7 +14,7 @@ impl DevCluster {
     pub(super) fn begin(&mut self, wanted: Experiment) -> Result<(), String> {
         let nodes: BTreeSet<&str> = self.nodes.iter().map(|node| &*node.name).collect();
         let regions: BTreeSet<&str> = self.nodes.iter().map(|node| &*node.region).collect();
-        for (given, known) in [(&wanted.stopped, nodes), (&wanted.cut_off, regions)] {
+        for (given, known) in [(&wanted.stopped, nodes), (&wanted.partitioned, regions)] {
             if let Some(unknown) = given.iter().find(|name| !known.contains(name.as_str())) {
                 let known: Vec<&str> = known.into_iter().collect();
                 return Err(format!("there is no '{unknown}': use {}", known.join(", ")));
@@ -25,14 +25,14 @@ impl DevCluster {
                 for distance in &self.distances {
                     let [one, other] = &distance.between;
                     let link = Link {
-                        cut: wanted.cut_off.contains(one) || wanted.cut_off.contains(other),
+                        cut: wanted.partitioned.contains(one) || wanted.partitioned.contains(other),
                         delay: distance.delay,
                         ..Link::default()
                     };
                     network.set_regions(one, other, link);
                 }
             }
-            None if wanted.cut_off.is_empty() => {}
+            None if wanted.partitioned.is_empty() => {}
             None => {
                 return Err(
                     "regions can be cut off only if the links between them are simulated: start \

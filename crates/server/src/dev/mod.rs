@@ -26,7 +26,7 @@ use crate::run::nodes::{NodeStartError, RunningNodes};
 use crate::run::start_error::StartError;
 use crate::setup::files::{InitError, client_toml};
 use crate::setup::init::{init_at, region_of};
-pub use distances::Distance;
+pub use distances::RegionLatency;
 
 /// The port of Redis, which clients use by default.
 pub const REDIS_PORT: u16 = 6379;
@@ -46,7 +46,7 @@ pub struct DevOptions {
     pub regions: Vec<String>,
     /// Simulates latency between regions: the given distances, and typical ones between all other
     /// pairs. `None` simulates nothing.
-    pub latency: Option<Vec<Distance>>,
+    pub latency: Option<Vec<RegionLatency>>,
     /// The directory for the cluster's files. A cluster that an earlier run created there is used
     /// again. `None` uses a temporary directory, which is removed at the end.
     pub data_dir: Option<PathBuf>,
@@ -153,7 +153,7 @@ pub struct DevCluster {
     running: RunningNodes,
     /// The configurations of all nodes, to start them again.
     configs: Vec<NodeConfig>,
-    distances: Vec<Distance>,
+    distances: Vec<RegionLatency>,
     network: Option<Network>,
     /// The experiments that the nodes ask for.
     requests: mpsc::UnboundedReceiver<ExperimentRequest>,
@@ -293,7 +293,7 @@ impl DevCluster {
 
     /// The simulated distances between regions. Empty if latency is not simulated.
     #[must_use]
-    pub fn distances(&self) -> &[Distance] {
+    pub fn distances(&self) -> &[RegionLatency] {
         &self.distances
     }
 

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_gateway::Experiment;
-use quorate_protocol::Refusal;
+use quorate_protocol::Rejection;
 use tokio::sync::{mpsc, oneshot};
 
 /// An experiment that a node was asked for, and the channel for its result.
@@ -39,22 +39,24 @@ impl ExperimentClient {
         }
     }
 
-    pub(crate) async fn ask(&self, wanted: Option<Experiment>) -> Result<Experiment, Refusal> {
+    pub(crate) async fn submit(&self, wanted: Option<Experiment>) -> Result<Experiment, Rejection> {
         let Some(wanted) = wanted else {
             return Ok(lock(&self.current).clone());
         };
-        let impossible = |why: String| Refusal::Impossible(why);
+        let impossible = |why: String| Rejection::Impossible(why);
         // A node cannot stop itself, because its shutdown waits for this request.
         if wanted.stopped.contains(&self.node) {
             return Err(impossible(format!(
-                "{} answers this request: ask another node to stop it",
+                "{} responds to this request: ask another node to stop it",
                 self.node
             )));
         }
         let (done, result) = oneshot::channel();
         let _ = self.cluster.send((wanted.clone(), done));
         let result = result.await;
-        result.map_err(|_| Refusal::Draining)?.map_err(impossible)?;
+        result
+            .map_err(|_| Rejection::Draining)?
+            .map_err(impossible)?;
         Ok(wanted)
     }
 }

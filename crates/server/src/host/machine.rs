@@ -20,7 +20,7 @@ const NODES_FILE: &str = "NODES_ON_MACHINE";
 
 /// The resources that this process may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Machine {
+pub(crate) struct HostResources {
     /// The memory of the machine, or the lowest limit of the control groups of this process.
     pub(crate) memory_bytes: u64,
     /// The number of cores, also within the limits of the control groups.
@@ -29,9 +29,9 @@ pub(crate) struct Machine {
     pub(crate) open_files: u64,
 }
 
-impl Machine {
-    pub(crate) fn read() -> Machine {
-        Machine {
+impl HostResources {
+    pub(crate) fn read() -> HostResources {
+        HostResources {
             memory_bytes: memory_bytes(|path| fs::read_to_string(path).ok()),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             open_files: open_files::highest_limit(),

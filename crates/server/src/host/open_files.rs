@@ -5,26 +5,26 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// With a lower limit a node does not start. A large database has hundreds of files, and every
 /// client needs a socket.
 const LIMIT_MIN: u64 = 1024;
-/// With a lower limit a node logs a warning, because it would refuse many HTTP clients.
+/// With a lower limit a node logs a warning, because it would reject many HTTP clients.
 const LIMIT_RECOMMENDED: u64 = 4096;
 
 /// The limits for one node. The remaining descriptors are for QUIC, logs, and the database's other
 /// files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct OpenFiles {
+pub(crate) struct FileDescriptorLimits {
     /// The maximum number of open database files.
     pub(crate) database: u32,
     /// The maximum number of HTTP connections.
     pub(crate) http: usize,
 }
 
-impl OpenFiles {
+impl FileDescriptorLimits {
     /// Divides the process's limit among its nodes. Each node uses half of its share for the
     /// database and a quarter for HTTP. HTTP connections can therefore never prevent the database
     /// from opening a file.
-    pub(crate) fn of(limit: u64, nodes: usize) -> OpenFiles {
+    pub(crate) fn of(limit: u64, nodes: usize) -> FileDescriptorLimits {
         let own = limit / nodes.max(1) as u64;
-        OpenFiles {
+        FileDescriptorLimits {
             database: u32::try_from(own / 2).unwrap_or(u32::MAX),
             http: usize::try_from(own / 4).unwrap_or(usize::MAX).max(1),
         }
@@ -59,7 +59,7 @@ pub(crate) fn raise() -> Result<u64, u64> {
     if now < LIMIT_RECOMMENDED {
         tracing::warn!(
             limit = now,
-            "the limit of open files is low, so some HTTP clients may be refused: raise it with \
+            "the limit of open files is low, so some HTTP clients may be rejected: raise it with \
              `ulimit -n` or LimitNOFILE="
         );
     }
@@ -78,7 +78,10 @@ mod tests {
             (524_288, 1, 262_144, 131_072),
             (u64::MAX, 1, u32::MAX, usize::MAX / 4),
         ] {
-            assert_eq!(OpenFiles::of(limit, nodes), OpenFiles { database, http });
+            assert_eq!(
+                FileDescriptorLimits::of(limit, nodes),
+                FileDescriptorLimits { database, http }
+            );
         }
     }
 }

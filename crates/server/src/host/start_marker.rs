@@ -30,7 +30,7 @@ pub enum StartOutcome {
 pub enum StartMarker {
     /// `quorate init` has created the directory together with the cluster.
     Init,
-    /// `quorate found`: this node founds a new cluster, and admits the other founders.
+    /// `quorate create-cluster`: this node founds a new cluster, and admits the other founders.
     Found,
     /// `quorate force-start`: no intact peer exists, so this node's layout is the current one.
     ForceStart,

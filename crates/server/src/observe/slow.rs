@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant, SystemTime};
 
 use quorate_node::{SlowRequest, SmallMap};
-use quorate_protocol::SlowReport;
+use quorate_protocol::SlowRequestReport;
 use quorate_ring::NodeId;
 
 /// The maximum number of lines in each [`WINDOW`].
@@ -21,12 +21,12 @@ pub(crate) struct SlowLog {
     began: Option<Instant>,
     written: u32,
     suppressed: u64,
-    latest: VecDeque<SlowReport>,
+    latest: VecDeque<SlowRequestReport>,
 }
 
 impl SlowLog {
     /// The latest slow requests, the newest first.
-    pub(crate) fn latest(&self) -> Vec<SlowReport> {
+    pub(crate) fn latest(&self) -> Vec<SlowRequestReport> {
         self.latest.iter().cloned().collect()
     }
 
@@ -40,12 +40,12 @@ impl SlowLog {
                 format!("{} answered after {} ms", name(last), after.as_millis())
             }
             ([], None) => "no other node was asked".to_owned(),
-            (silent, _) => format!("{} had not answered", silent.join(", ")),
+            (silent, _) => format!("{} had not responded", silent.join(", ")),
         };
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let duration_us = slow.took.as_micros() as u64;
         self.latest.truncate(LATEST - 1);
-        self.latest.push_front(SlowReport {
+        self.latest.push_front(SlowRequestReport {
             ended_s: now.map_or(0, |now| now.as_secs()),
             operation: slow.operation.to_owned(),
             bucket: slow.bucket.clone(),

@@ -14,24 +14,24 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use bytes::Bytes;
-use quorate_access::{ACCESS_KEY, AccessTable, Credential, Denied, has_all_roles};
+use quorate_access::{ACCESS_KEY, AccessTable, AuthError, Credential, has_all_roles};
 use quorate_protocol::{
-    Answer, CLUSTER_BUCKET, Flow, Get, Header, KeyAnswer, KeyContent, Options, Quorum, Refusal,
-    Request, Revocations,
+    CLUSTER_BUCKET, Flow, Get, Header, KeyContent, KeyResponse, Options, Quorum, Rejection,
+    Request, Response, Revocations,
 };
 use quorate_trust::replace_file;
 use tokio::sync::{Notify, watch};
 
 /// How often a node reads the credentials. While the node can reach a quorum, a revocation takes
 /// effect within this time.
-const READ_EVERY: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The pause after a read, even if clients use unknown credentials. So a client that sends wrong
 /// tokens cannot keep the node busy with reads.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 
 /// The pause after a read that no quorum answered.
-const RETRY_EVERY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a node that has started accepts no credentials except those that a quorum returned. It
 /// connects with the other nodes within a second, even if the machine is busy.
@@ -48,7 +48,7 @@ const WAIT_MAX: Duration = Duration::from_secs(3);
 const FILE: &str = "ACCESS";
 
 /// The pause after the credentials could not be saved.
-const SAVE_AGAIN_AFTER: Duration = Duration::from_secs(60);
+const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The credentials that a node knows.
 #[derive(Clone, Debug)]
@@ -58,9 +58,9 @@ struct KnownCredentials {
     current_since: Option<Instant>,
 }
 
-/// The credentials that this node knows. [`AccessReader`] updates them.
+/// The credentials that this node knows. [`CredentialRefresher`] updates them.
 #[derive(Clone, Debug)]
-pub(crate) struct Access {
+pub(crate) struct CredentialCache {
     /// `None` if no credentials were saved or read yet.
     known: watch::Receiver<Option<KnownCredentials>>,
     /// They apply even if the stored table was overwritten.
@@ -70,29 +70,29 @@ pub(crate) struct Access {
 
 /// Reads the credentials regularly.
 #[derive(Clone, Debug)]
-pub(crate) struct AccessReader {
+pub(crate) struct CredentialRefresher {
     known: watch::Sender<Option<KnownCredentials>>,
     read_now: Arc<Notify>,
     /// The credentials that were saved before the start.
     saved: Option<AccessTable>,
     /// From this time on, the node uses the saved credentials, or those of a single replica, if no
-    /// quorum has answered.
+    /// quorum has responded.
     alone_from: Instant,
 }
 
-impl Access {
+impl CredentialCache {
     /// Begins without credentials. `saved` are the credentials of the last start. They are
     /// used if no quorum returns the current ones.
-    pub(crate) fn new(saved: Option<AccessTable>) -> (AccessReader, Access) {
+    pub(crate) fn new(saved: Option<AccessTable>) -> (CredentialRefresher, CredentialCache) {
         let (sender, receiver) = watch::channel(None);
         let read_now = Arc::new(Notify::new());
-        let reader = AccessReader {
+        let reader = CredentialRefresher {
             known: sender,
             read_now: Arc::clone(&read_now),
             saved,
             alone_from: Instant::now() + ALONE_AFTER,
         };
-        let access = Access {
+        let access = CredentialCache {
             known: receiver,
             revocations: watch::Sender::new(Revocations::default()),
             read_now,
@@ -136,7 +136,7 @@ impl Access {
     /// Whether the current credentials reject the client certificate with this name.
     pub(crate) fn rejects_client(&self, name: &str) -> bool {
         let checked = self.check_certificate(name, |_| Ok(()));
-        matches!(checked, Err(Refusal::NotAllowed(_)))
+        matches!(checked, Err(Rejection::NotAllowed(_)))
     }
 
     /// Whether the client certificate with this name has all roles, or a privilege.
@@ -146,7 +146,7 @@ impl Access {
     }
 
     /// The credential that a bearer token belongs to.
-    pub(crate) fn of_token(&self, token: &str) -> Result<Arc<Credential>, Denied> {
+    pub(crate) fn of_token(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
         let revoked = self.revocations.borrow();
         self.find(|table| table.authenticate(token, &revoked, now_s()))
     }
@@ -162,13 +162,13 @@ impl Access {
 
     fn find(
         &self,
-        find: impl FnOnce(&AccessTable) -> Result<&Arc<Credential>, Denied>,
-    ) -> Result<Arc<Credential>, Denied> {
+        find: impl FnOnce(&AccessTable) -> Result<&Arc<Credential>, AuthError>,
+    ) -> Result<Arc<Credential>, AuthError> {
         let known = self.known.borrow();
-        let known = known.as_ref().ok_or(Denied::NotLoaded)?;
+        let known = known.as_ref().ok_or(AuthError::NotLoaded)?;
         match find(&known.table) {
             // The credential may be newer than the node's table.
-            Err(Denied::Unknown) if known.current_since.is_none() => Err(Denied::NotLoaded),
+            Err(AuthError::Unknown) if known.current_since.is_none() => Err(AuthError::NotLoaded),
             found => found.cloned(),
         }
     }
@@ -180,18 +180,18 @@ impl Access {
         name: &str,
         header: &mut Header,
         request: &Request,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.check_certificate(name, |credential| credential.authorize(header, request))
     }
 
-    /// Like [`Access::authorize_client`], and checks the certificate's enrollment.
+    /// Like [`CredentialCache::authorize_client`], and checks the certificate's enrollment.
     pub(crate) fn authorize_enrolled(
         &self,
         name: &str,
         enrollment: u64,
         header: &mut Header,
         request: &Request,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.check_certificate(name, |credential| {
             check_enrollment(credential, enrollment)?;
             credential.authorize(header, request)
@@ -200,13 +200,13 @@ impl Access {
 
     /// Checks whether the client whose certificate has this name may exchange messages about the
     /// node's own certificate.
-    pub(crate) fn check_operator(&self, name: &str, enrollment: u64) -> Result<(), Refusal> {
+    pub(crate) fn check_operator(&self, name: &str, enrollment: u64) -> Result<(), Rejection> {
         self.check_certificate(name, |credential| {
             check_enrollment(credential, enrollment)?;
             if credential.is_operator() {
                 Ok(())
             } else {
-                Err(Refusal::NotAllowed(format!(
+                Err(Rejection::NotAllowed(format!(
                     "the certificate '{name}' does not have the role 'operator'"
                 )))
             }
@@ -216,15 +216,17 @@ impl Access {
     fn check_certificate(
         &self,
         name: &str,
-        check: impl FnOnce(&Credential) -> Result<(), Refusal>,
-    ) -> Result<(), Refusal> {
+        check: impl FnOnce(&Credential) -> Result<(), Rejection>,
+    ) -> Result<(), Rejection> {
         if has_all_roles(name) {
             return Ok(());
         }
         match self.find(|table| table.holder_of_certificate(name, now_s())) {
             Ok(credential) => check(&credential),
-            Err(Denied::NotLoaded) => Err(Refusal::Recovering(Denied::NotLoaded.to_string())),
-            Err(denied) => Err(Refusal::NotAllowed(format!(
+            Err(AuthError::NotLoaded) => {
+                Err(Rejection::Recovering(AuthError::NotLoaded.to_string()))
+            }
+            Err(denied) => Err(Rejection::NotAllowed(format!(
                 "the client certificate '{name}' is not accepted: {denied}"
             ))),
         }
@@ -232,11 +234,11 @@ impl Access {
 }
 
 /// The roles of an entry apply only to its own enrollment.
-fn check_enrollment(credential: &Credential, enrollment: u64) -> Result<(), Refusal> {
+fn check_enrollment(credential: &Credential, enrollment: u64) -> Result<(), Rejection> {
     if credential.enrollment == enrollment {
         return Ok(());
     }
-    Err(Refusal::NotAllowed(format!(
+    Err(Rejection::NotAllowed(format!(
         "the client certificate '{}' is not accepted: it has enrollment {enrollment}, and the \
          access table has {}; create a new one with `quorate certificates issue`",
         credential.name, credential.enrollment
@@ -248,9 +250,10 @@ fn now_s() -> u64 {
     now.map_or(0, |since| since.as_secs())
 }
 
-impl AccessReader {
-    /// Keeps the credentials current, with those of the cluster that answers `ask`. Never returns.
-    pub(crate) async fn run(mut self, ask: impl AsyncFn(Header, Request) -> Answer) {
+impl CredentialRefresher {
+    /// Keeps the credentials current, with those of the cluster that answers `send_request`. Never
+    /// returns.
+    pub(crate) async fn run(mut self, send_request: impl AsyncFn(Header, Request) -> Response) {
         // What a quorum returned last, and the table in it, if that is valid.
         let mut last: Option<Vec<Bytes>> = None;
         let mut table: Option<Arc<AccessTable>> = None;
@@ -259,7 +262,7 @@ impl AccessReader {
         loop {
             let began = Instant::now();
             let stored = {
-                let mut read = pin!(read(&ask, None));
+                let mut read = pin!(read(&send_request, None));
                 match tokio::time::timeout(OVERDUE_AFTER, &mut read).await {
                     Ok(stored) => stored,
                     Err(_) => {
@@ -268,7 +271,7 @@ impl AccessReader {
                     }
                 }
             };
-            let is_denied = matches!(&stored, Err(Answer::Refused(Refusal::NotAllowed(_))));
+            let is_denied = matches!(&stored, Err(Response::Rejected(Rejection::NotAllowed(_))));
             match stored {
                 Ok(versions) => {
                     if last.as_ref() != Some(&versions) {
@@ -285,11 +288,11 @@ impl AccessReader {
                 }
                 // This happens to a gateway whose certificate lacks a role. It must not go on with
                 // old credentials, because it would not notice when one is revoked.
-                Err(answer) if is_denied => {
+                Err(response) if is_denied => {
                     last = None;
                     self.known.send_replace(None);
                     if !was_denied {
-                        tracing::warn!(?answer, "the credentials cannot be read");
+                        tracing::warn!(?response, "the credentials cannot be read");
                     }
                 }
                 Err(_) => {
@@ -298,16 +301,16 @@ impl AccessReader {
                         if let Some(saved) = self.saved.take() {
                             self.add(saved);
                         }
-                        has_copy = has_copy || self.add_copy(&ask).await;
+                        has_copy = has_copy || self.add_copy(&send_request).await;
                     }
-                    tokio::time::sleep(RETRY_EVERY).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                     continue;
                 }
             }
             was_denied = is_denied;
             tokio::time::sleep(PAUSE_MIN).await;
             tokio::select! {
-                () = tokio::time::sleep(READ_EVERY - PAUSE_MIN) => {}
+                () = tokio::time::sleep(REFRESH_INTERVAL - PAUSE_MIN) => {}
                 () = self.read_now.notified() => {}
             }
         }
@@ -324,8 +327,10 @@ impl AccessReader {
     /// For a node that has not reached a quorum since its start: adds the credentials that a single
     /// replica has. They may be older than the saved ones, so both are merged, and a revocation in
     /// either one counts. Returns false if no replica has any.
-    async fn add_copy(&self, ask: &impl AsyncFn(Header, Request) -> Answer) -> bool {
-        let copy = read(ask, Some(Quorum::Count(1))).await.unwrap_or_default();
+    async fn add_copy(&self, send_request: &impl AsyncFn(Header, Request) -> Response) -> bool {
+        let copy = read(send_request, Some(Quorum::Count(1)))
+            .await
+            .unwrap_or_default();
         let table = decode(&copy).filter(|_| !copy.is_empty());
         table.map(|table| self.add(table)).is_some()
     }
@@ -366,7 +371,7 @@ pub(crate) fn load(dir: &Path, is_restored: bool) -> Option<AccessTable> {
 
 /// Saves the credentials in the data directory after each change. Returns when the node stops
 /// reading them.
-pub(crate) fn save_changes(access: Access, dir: PathBuf) -> impl Future<Output = ()> {
+pub(crate) fn save_changes(access: CredentialCache, dir: PathBuf) -> impl Future<Output = ()> {
     let mut known = access.known;
     let table =
         |known: &Option<KnownCredentials>| known.as_ref().map(|known| Arc::clone(&known.table));
@@ -385,7 +390,7 @@ pub(crate) fn save_changes(access: Access, dir: PathBuf) -> impl Future<Output =
                     saved = Some(new);
                 } else {
                     saved = None;
-                    tokio::time::sleep(SAVE_AGAIN_AFTER).await;
+                    tokio::time::sleep(SAVE_RETRY_INTERVAL).await;
                 }
             }
         }
@@ -415,13 +420,13 @@ fn delete(file: &Path) {
 }
 
 /// The stored versions of the access table. There are several after concurrent changes, and none
-/// before the first credential. If the read failed, returns its answer.
+/// before the first credential. If the read failed, returns its response.
 async fn read(
-    ask: &impl AsyncFn(Header, Request) -> Answer,
+    send_request: &impl AsyncFn(Header, Request) -> Response,
     r: Option<Quorum>,
-) -> Result<Vec<Bytes>, Answer> {
+) -> Result<Vec<Bytes>, Response> {
     let header = Header {
-        is_command: true,
+        is_admin: true,
         ..Header::default()
     };
     let request = Request::Get(Get::new(
@@ -434,13 +439,13 @@ async fn read(
             ..Options::default()
         },
     ));
-    match ask(header, request).await.of_key() {
-        Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. })) => {
+    match send_request(header, request).await.of_key() {
+        Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) => {
             Ok(siblings.into_iter().map(|found| found.value.data).collect())
         }
         Ok(_) => Ok(Vec::new()),
         Err(other) => {
-            tracing::debug!(answer = other.name(), "the credentials could not be read");
+            tracing::debug!(response = other.name(), "the credentials could not be read");
             Err(other)
         }
     }
@@ -479,7 +484,7 @@ mod tests {
         (table, token.unwrap())
     }
 
-    fn found(table: &AccessTable) -> Answer {
+    fn found(table: &AccessTable) -> Response {
         let value = quorate_protocol::Value::new(table.encode());
         let content = KeyContent::Values {
             siblings: vec![quorate_protocol::FoundValue {
@@ -489,7 +494,7 @@ mod tests {
             }],
             context: Bytes::new(),
         };
-        KeyAnswer::Found(content).into()
+        KeyResponse::Found(content).into()
     }
 
     #[tokio::test]
@@ -497,8 +502,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (table, token) = table_with(1);
         assert!(load(dir.path(), false).is_none());
-        let (reader, access) = Access::new(None);
-        assert_eq!(access.of_token(&token), Err(Denied::NotLoaded));
+        let (reader, access) = CredentialCache::new(None);
+        assert_eq!(access.of_token(&token), Err(AuthError::NotLoaded));
         let saving = tokio::spawn(save_changes(access, dir.path().to_owned()));
         reader.known.send_replace(Some(KnownCredentials {
             table: Arc::new(table),
@@ -509,10 +514,10 @@ mod tests {
 
         // The token may have been revoked while the node was down. So the node waits for the others
         // first.
-        let (mut reader, mut access) = Access::new(load(dir.path(), false));
-        assert_eq!(access.of_token(&token), Err(Denied::NotLoaded));
+        let (mut reader, mut access) = CredentialCache::new(load(dir.path(), false));
+        assert_eq!(access.of_token(&token), Err(AuthError::NotLoaded));
         reader.alone_from = Instant::now();
-        let no_quorum = async |_: Header, _| Answer::Refused(Refusal::Overloaded);
+        let no_quorum = async |_: Header, _| Response::Rejected(Rejection::Overloaded);
         tokio::select! {
             () = reader.run(no_quorum) => unreachable!("it never returns"),
             changed = access.known.changed() => changed.unwrap(),
@@ -520,7 +525,7 @@ mod tests {
         assert_eq!(access.of_token(&token).unwrap().name, "token-1");
         // This token may have been created since.
         let (_, new) = table_with(2);
-        assert_eq!(access.of_token(&new), Err(Denied::NotLoaded));
+        assert_eq!(access.of_token(&new), Err(AuthError::NotLoaded));
         assert!(load(dir.path(), true).is_none(), "it was restored");
         assert!(load(dir.path(), false).is_none(), "it was deleted");
         fs::write(dir.path().join(FILE), "{").unwrap();
@@ -535,20 +540,20 @@ mod tests {
         let (mut other, revoked) = table_with(2);
         saved.merge(other.clone());
         assert_eq!(other.revoke("token-2", 1), 1);
-        let (mut reader, mut access) = Access::new(Some(saved));
+        let (mut reader, mut access) = CredentialCache::new(Some(saved));
         reader.alone_from = Instant::now();
-        let ask = async |_: Header, request| match request {
+        let send_request = async |_: Header, request| match request {
             Request::Get(get) if get.options.r == Some(Quorum::Count(1)) => found(&other),
-            _ => Answer::Refused(Refusal::Overloaded),
+            _ => Response::Rejected(Rejection::Overloaded),
         };
         let is_revoked = |known: &Option<KnownCredentials>| {
             let found = known
                 .as_ref()
                 .map(|known| known.table.holder_of_token(&revoked, 2));
-            matches!(found, Some(Err(Denied::Revoked(..))))
+            matches!(found, Some(Err(AuthError::Revoked(..))))
         };
         tokio::select! {
-            () = reader.run(ask) => unreachable!("it never returns"),
+            () = reader.run(send_request) => unreachable!("it never returns"),
             known = access.known.wait_for(is_revoked) => drop(known.unwrap()),
         }
         assert!(access.of_token(&token).is_ok());
@@ -559,23 +564,23 @@ mod tests {
     async fn a_node_without_a_quorum_does_not_reject_new_tokens_for_good() {
         let (table, _) = table_with(1);
         let (_, new) = table_with(2);
-        let (reader, mut access) = Access::new(None);
+        let (reader, mut access) = CredentialCache::new(None);
         let reads = std::cell::Cell::new(0);
-        let ask = async |_: Header, _| {
+        let send_request = async |_: Header, _| {
             reads.set(reads.get() + 1);
             match reads.get() {
                 1 => found(&table),
-                _ => Answer::Refused(Refusal::Overloaded),
+                _ => Response::Rejected(Rejection::Overloaded),
             }
         };
         let changes = async {
             access.known.changed().await.unwrap();
-            assert_eq!(access.of_token(&new), Err(Denied::Unknown));
+            assert_eq!(access.of_token(&new), Err(AuthError::Unknown));
             access.known.changed().await.unwrap();
-            assert_eq!(access.of_token(&new), Err(Denied::NotLoaded));
+            assert_eq!(access.of_token(&new), Err(AuthError::NotLoaded));
         };
         tokio::select! {
-            () = reader.run(ask) => unreachable!("it never returns"),
+            () = reader.run(send_request) => unreachable!("it never returns"),
             () = changes => {}
         }
     }
@@ -586,22 +591,22 @@ mod tests {
     async fn a_node_looks_for_an_unknown_token_at_once() {
         let (mut table, old) = table_with(1);
         let (new_table, new) = table_with(2);
-        let (reader, access) = Access::new(None);
+        let (reader, access) = CredentialCache::new(None);
         let stored = std::cell::RefCell::new(table.clone());
-        let ask = async |_: Header, _| found(&stored.borrow());
+        let send_request = async |_: Header, _| found(&stored.borrow());
         let client = async {
             access.known.clone().changed().await.unwrap();
             assert!(access.of_token(&old).is_ok());
-            assert_eq!(access.of_token(&new), Err(Denied::Unknown));
+            assert_eq!(access.of_token(&new), Err(AuthError::Unknown));
             table.merge(new_table);
             stored.replace(table);
             let began = Instant::now();
             access.refresh().await;
             assert!(access.of_token(&new).is_ok());
-            assert!(began.elapsed() < READ_EVERY / 2);
+            assert!(began.elapsed() < REFRESH_INTERVAL / 2);
         };
         tokio::select! {
-            () = reader.run(ask) => unreachable!("it never returns"),
+            () = reader.run(send_request) => unreachable!("it never returns"),
             () = client => {}
         }
     }

@@ -3,14 +3,14 @@
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use quorate_access::{Credential, Denied};
+use quorate_access::{AuthError, Credential};
 use quorate_gateway::{Backend, BoxFuture, Experiment, Origin, no_experiments};
-use quorate_protocol::{Answer, Flow, Header, QuorumTimeout, Refusal, Request};
+use quorate_protocol::{Flow, Header, QuorumTimeout, Rejection, Request, Response};
 use tokio::sync::oneshot;
 
-use super::access::Access;
-use super::event::{Event, Events, FrontendRequest};
-use super::full_flows::FullFlows;
+use super::access::CredentialCache;
+use super::event::{Event, EventSender, FrontendRequest};
+use super::saturated_flows::SaturatedFlows;
 use crate::host::experiments::ExperimentClient;
 use crate::observe::metrics::Metrics;
 
@@ -39,58 +39,63 @@ impl Readiness {
 /// Passes the gateway's requests to the driver.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalNode {
-    pub(crate) events: Events,
+    pub(crate) events: EventSender,
     pub(crate) readiness: Readiness,
-    pub(crate) full_flows: FullFlows,
+    pub(crate) saturated_flows: SaturatedFlows,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) access: Access,
+    pub(crate) access: CredentialCache,
     /// Sends experiments to the [`DevCluster`](crate::DevCluster). `None` in all other clusters.
     pub(crate) experiments: Option<ExperimentClient>,
 }
 
 impl LocalNode {
     /// Asks the node. `origin` is `None` if the node itself asks.
-    pub(crate) async fn ask(
+    pub(crate) async fn submit(
         &self,
         header: Header,
         request: Request,
         origin: Option<Origin>,
-    ) -> Answer {
+    ) -> Response {
         let is_exempt = origin.is_none() || matches!(request, Request::Status);
         let Some(slot) = self.events.reserve_frontend_slot(is_exempt) else {
             self.metrics.shed_early();
-            return Answer::Refused(Refusal::Overloaded);
+            return Response::Rejected(Rejection::Overloaded);
         };
         let read_only = !request.is_write();
-        let (answer_to, answer) = oneshot::channel();
+        let (response_to, response) = oneshot::channel();
         let asked = FrontendRequest {
             since: Instant::now(),
             header,
             request,
-            answer_to,
+            response_to,
             origin,
             _slot: slot,
         };
         if !self.events.push(Event::Frontend(Box::new(asked))) {
-            return Answer::Refused(Refusal::Draining);
+            return Response::Rejected(Rejection::Draining);
         }
-        // If the node shuts down before it answers, the outcome is unknown.
+        // If the node shuts down before it responds, the outcome is unknown.
         let unknown = QuorumTimeout::unanswered(false, !read_only);
-        answer.await.unwrap_or(Answer::QuorumTimeout(unknown))
+        response.await.unwrap_or(Response::QuorumTimeout(unknown))
     }
 }
 
 impl Backend for LocalNode {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
         self.call_for(Origin::default(), header, request)
     }
 
-    fn call_for(&self, origin: Origin, header: Header, request: Request) -> BoxFuture<'_, Answer> {
-        Box::pin(self.ask(header, request, Some(origin)))
+    fn call_for(
+        &self,
+        origin: Origin,
+        header: Header,
+        request: Request,
+    ) -> BoxFuture<'_, Response> {
+        Box::pin(self.submit(header, request, Some(origin)))
     }
 
     fn sheds(&self, flow: Flow) -> bool {
-        self.full_flows.contains(flow)
+        self.saturated_flows.contains(flow)
     }
 
     fn count_shed(&self) {
@@ -101,18 +106,21 @@ impl Backend for LocalNode {
         self.readiness.get()
     }
 
-    fn experiment(&self, wanted: Option<Experiment>) -> BoxFuture<'_, Result<Experiment, Refusal>> {
+    fn experiment(
+        &self,
+        wanted: Option<Experiment>,
+    ) -> BoxFuture<'_, Result<Experiment, Rejection>> {
         match &self.experiments {
-            Some(experiments) => Box::pin(experiments.ask(wanted)),
+            Some(experiments) => Box::pin(experiments.submit(wanted)),
             None => Box::pin(async { Err(no_experiments()) }),
         }
     }
 
-    fn metrics(&self) -> Result<String, Refusal> {
+    fn metrics(&self) -> Result<String, Rejection> {
         Ok(self.metrics.text())
     }
 
-    fn credential(&self, token: &str) -> Result<Arc<Credential>, Denied> {
+    fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
         self.access.of_token(token)
     }
 

@@ -1,17 +1,17 @@
 //! Makes backups on schedule.
 //!
-//! Every node with the setting `backup_to` takes part. [`Schedule`] decides when a node makes a
-//! backup. The first node of the layout begins first, and the next one half a minute later. If two
-//! nodes make a backup at the same time after all, the one that is complete first counts.
+//! Every node with the setting `backup_location` takes part. [`Schedule`] decides when a node makes
+//! a backup. The first node of the layout begins first, and the next one half a minute later. If
+//! two nodes make a backup at the same time after all, the one that is complete first counts.
 
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use quorate_backup::{CreateOptions, Error, Next, Repository, Schedule};
+use quorate_backup::{CreateOptions, Error, Repository, Schedule, ScheduleDecision};
 use quorate_client::Client;
 use quorate_client::internal::InProcess;
-use quorate_protocol::{Answer, BackupStatus, Header, Request};
+use quorate_protocol::{BackupStatus, Header, Request, Response};
 use quorate_ring::{Layout, NodeId};
 use tokio::sync::oneshot;
 
@@ -22,24 +22,24 @@ use crate::config::BackupConfig;
 const STAGGER: Duration = Duration::from_secs(30);
 
 /// How often a node looks for newer backups at most, and how long it waits after a failure.
-const LOOK_EVERY_MAX: Duration = Duration::from_secs(300);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
 /// How long a node waits for the file system when it opens the destination.
-const OPENS_WITHIN: Duration = Duration::from_secs(60);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause before a node asks itself for the layout again, if it is in none yet.
 const START_PAUSE: Duration = Duration::from_secs(1);
 
 impl BackupConfig {
     /// As [`BackupConfig::open`], but ends in time even if the file system hangs.
-    async fn open_in_time(&self) -> Result<Repository, Error> {
+    async fn open_with_timeout(&self) -> Result<Repository, Error> {
         let config = self.clone();
         let opened = tokio::task::spawn_blocking(move || config.open());
-        match tokio::time::timeout(OPENS_WITHIN, opened).await {
+        match tokio::time::timeout(OPEN_TIMEOUT, opened).await {
             Ok(opened) => opened.unwrap_or_else(|error| resume_unwind(error.into_panic())),
-            Err(_) => Err(Error::Hangs {
+            Err(_) => Err(Error::Timeout {
                 doing: format!("open {}", self.to),
-                after: OPENS_WITHIN,
+                after: OPEN_TIMEOUT,
             }),
         }
     }
@@ -47,11 +47,11 @@ impl BackupConfig {
 
 /// What a node reports about its backups. `None` if it makes none.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct BackupReport(Arc<Mutex<Option<AgingStatus>>>);
+pub(crate) struct BackupReport(Arc<Mutex<Option<TimestampedStatus>>>);
 
 /// A status whose age is computed when it is read.
 #[derive(Clone, Debug, Default)]
-struct AgingStatus {
+struct TimestampedStatus {
     status: BackupStatus,
     /// How long ago the latest backup began, at this moment.
     age: Option<(Duration, Instant)>,
@@ -63,7 +63,7 @@ impl BackupReport {
     /// The time of the latest backup follows from its age. So it is right even if the clock of the
     /// node that made the backup was not, or if the clock of this node is changed later.
     pub(crate) fn get(&self) -> Option<BackupStatus> {
-        let AgingStatus { status, age, .. } = self.lock().clone()?;
+        let TimestampedStatus { status, age, .. } = self.lock().clone()?;
         let age = age.map(|(age, at)| age + at.elapsed());
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let began = now
@@ -82,7 +82,7 @@ impl BackupReport {
             .map_or(0, |known| known.missing_buckets)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<AgingStatus>> {
+    fn lock(&self) -> MutexGuard<'_, Option<TimestampedStatus>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -147,7 +147,7 @@ async fn back_up_on_schedule(
             tokio::time::sleep(START_PAUSE).await;
             continue;
         };
-        let own = OwnNode {
+        let own = LocalClient {
             node: node.clone(),
             me,
             layout,
@@ -161,7 +161,7 @@ async fn back_up_on_schedule(
                     status.failures += 1;
                     status.error = Some(error.to_string());
                 });
-                LOOK_EVERY_MAX
+                POLL_INTERVAL_MAX
             }
         };
         tokio::time::sleep(pause.min(config.interval)).await;
@@ -176,21 +176,21 @@ async fn back_up_if_due(
     me: NodeId,
     report: &BackupReport,
 ) -> Result<Duration, Error> {
-    let repository = config.open_in_time().await?;
+    let repository = config.open_with_timeout().await?;
     let layout = client.layout();
     let cluster = layout.cluster().to_string();
     let nodes = layout.nodes().iter();
     let rank = nodes.filter(|node| node.id < me).count() as u32;
-    let next = schedule.look(&repository, &cluster, STAGGER * rank).await?;
+    let next = schedule.poll(&repository, &cluster, STAGGER * rank).await?;
     report.show(schedule, &repository);
     match next {
-        Next::Due(pause) => {
+        ScheduleDecision::Wait(pause) => {
             report.update(|status| status.error = None);
-            return Ok(pause.min(LOOK_EVERY_MAX));
+            return Ok(pause.min(POLL_INTERVAL_MAX));
         }
         // If the last attempt has failed, its error stays until there is a backup.
-        Next::UnderWay(pause) => return Ok(pause),
-        Next::BackUp => {}
+        ScheduleDecision::InProgress(pause) => return Ok(pause),
+        ScheduleDecision::Start => {}
     }
     let options = CreateOptions {
         bytes_per_second: Some(config.bytes_per_second as u64),
@@ -218,26 +218,29 @@ async fn back_up_if_due(
     if let Some(warning) = schedule.warning(&repository) {
         tracing::warn!(to = config.to, warning, "look at the backups");
     }
-    Ok(LOOK_EVERY_MAX)
+    Ok(POLL_INTERVAL_MAX)
 }
 
 async fn own_layout(node: &LocalNode) -> Option<Layout> {
-    match node.ask(Header::default(), Request::Describe, None).await {
-        Answer::Described(description) => serde_json::from_slice(&description.layout).ok(),
+    match node
+        .submit(Header::default(), Request::Describe, None)
+        .await
+    {
+        Response::Described(description) => serde_json::from_slice(&description.layout).ok(),
         _ => None,
     }
 }
 
 /// This node, as a client in its own process sees it. It passes requests on to the other nodes.
 #[derive(Debug)]
-struct OwnNode {
+struct LocalClient {
     node: LocalNode,
     me: NodeId,
     /// The layout at the start.
     layout: Layout,
 }
 
-impl InProcess for OwnNode {
+impl InProcess for LocalClient {
     fn layout(&self) -> Layout {
         self.layout.clone()
     }
@@ -246,12 +249,12 @@ impl InProcess for OwnNode {
         node == self.me
     }
 
-    fn ask(
+    fn submit(
         &self,
         node: NodeId,
         header: Header,
         request: Request,
-        answer: oneshot::Sender<Answer>,
+        response: oneshot::Sender<Response>,
     ) -> Result<(), String> {
         if node != self.me {
             return Err("only this process's own node is used".to_owned());
@@ -259,7 +262,7 @@ impl InProcess for OwnNode {
         let node = self.node.clone();
         tokio::spawn(async move {
             // The client may have stopped waiting.
-            let _ = answer.send(node.ask(header, request, None).await);
+            let _ = response.send(node.submit(header, request, None).await);
         });
         Ok(())
     }

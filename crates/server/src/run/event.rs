@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use quorate_gateway::Origin;
 use quorate_gossip::Member;
-use quorate_protocol::{Answer, Header, Request};
+use quorate_protocol::{Header, Request, Response};
 use quorate_ring::NodeId;
 use quorate_storage::CommitEvent;
 use quorate_transport::{CloseReason, Identity, Sender};
@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// The maximum number of frontend requests in the queue. The driver empties the queue in each
 /// iteration, so the queue is this long only if the driver is far behind. Further requests are
-/// refused at once.
+/// rejected at once.
 const FRONTEND_WAITING_MAX: usize = 4096;
 
 /// Identifies a connection within one run of a node.
@@ -94,14 +94,14 @@ impl Event {
     }
 }
 
-/// A request from a frontend, with the channel for its answer.
+/// A request from a frontend, with the channel for its response.
 #[derive(Debug)]
 pub(crate) struct FrontendRequest {
     /// When the request arrived.
     pub(crate) since: Instant,
     pub(crate) header: Header,
     pub(crate) request: Request,
-    pub(crate) answer_to: oneshot::Sender<Answer>,
+    pub(crate) response_to: oneshot::Sender<Response>,
     /// `None` if the node itself sends the request, to read the credentials. The metrics do not
     /// count such requests. They are accepted even if the queue is full, because an overloaded node
     /// must still learn which credentials were revoked.
@@ -124,7 +124,7 @@ impl Drop for FrontendSlot {
 /// is unbounded, so that the committer never blocks. Sources that could flood it have limits of
 /// their own.
 #[derive(Clone, Debug)]
-pub(crate) struct Events {
+pub(crate) struct EventSender {
     queue: UnboundedSender<Event>,
     /// Limits the bytes of received but unhandled frames of all other nodes. At the limit the node
     /// stops reading, and QUIC slows the senders down.
@@ -134,13 +134,13 @@ pub(crate) struct Events {
     connections: Arc<AtomicU64>,
 }
 
-impl Events {
+impl EventSender {
     /// Creates a queue with room for two of the largest frames. With less, one connection could
     /// block all others.
     pub(crate) fn new(frame_max: usize) -> (Self, UnboundedReceiver<Event>) {
         let (queue, events) = unbounded_channel();
         let room_max = u32::try_from(2 * frame_max).unwrap_or(u32::MAX);
-        let sender = Events {
+        let sender = EventSender {
             queue,
             room: Arc::new(Semaphore::new(room_max as usize)),
             room_max,

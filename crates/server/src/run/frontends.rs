@@ -5,7 +5,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_gateway::{AccessRules, Backend, Limits, Listener, Routes, Tls};
+use quorate_gateway::{AccessRules, Backend, Limits, Listener, RouteScope, ServerTls};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -16,7 +16,7 @@ use crate::host::addresses::bindable;
 use crate::observe::metrics::FrontendStats;
 
 /// How often the node checks whether the files of its HTTPS certificate were replaced.
-const CHECK_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The maximum number of connections to the address for administrators. The limit is separate, so
 /// that clients cannot shut out an administrator.
@@ -90,7 +90,7 @@ fn listen(address: SocketAddr, config: &FrontendConfig) -> Result<Listener, Star
 pub(crate) fn spawn(
     listeners: Listeners,
     config: &FrontendConfig,
-    tls: Option<Arc<Tls>>,
+    tls: Option<Arc<ServerTls>>,
     backend: Arc<dyn Backend>,
     stats: &FrontendStats,
     closes: watch::Receiver<bool>,
@@ -134,8 +134,8 @@ pub(crate) fn spawn(
         quorate_gateway::serve(listener, tls, router, limits.clone(), stats, closed)
     };
     let routes = match admin {
-        Some(_) => Routes::Clients,
-        None => Routes::All,
+        Some(_) => RouteScope::Clients,
+        None => RouteScope::All,
     };
     let clients = serve(clients, tls.clone(), &config.limits, routes);
     let admin = admin.map(|listener| {
@@ -145,7 +145,7 @@ pub(crate) fn spawn(
             ..config.limits.clone()
         };
         let tls = tls_at(config.admin_listen);
-        serve(listener, tls, &limits, Routes::Administrators)
+        serve(listener, tls, &limits, RouteScope::Administrators)
     });
     tokio::spawn(async move {
         let admin = async {
@@ -165,7 +165,7 @@ pub(crate) fn spawn(
 /// Reloads the HTTPS certificate every minute, and when notified. Never returns.
 pub(crate) async fn keep_certificate_current(
     node: String,
-    tls: Option<Arc<Tls>>,
+    tls: Option<Arc<ServerTls>>,
     check: Arc<Notify>,
 ) {
     let Some(tls) = tls else {
@@ -173,7 +173,7 @@ pub(crate) async fn keep_certificate_current(
     };
     let mut last_error = None;
     loop {
-        let _ = tokio::time::timeout(CHECK_EVERY, check.notified()).await;
+        let _ = tokio::time::timeout(CHECK_INTERVAL, check.notified()).await;
         let reloading = Arc::clone(&tls);
         // The disk may be slow, and this thread serves the whole node.
         let reloaded = tokio::task::spawn_blocking(move || reloading.reload()).await;

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::event::{Event, Events, HostSample};
+use super::event::{Event, EventSender, HostSample};
 use crate::config::DiskReserve;
 
 /// The time between two measurements. The disk reserve must be large enough for all writes that the
@@ -47,7 +47,7 @@ pub(crate) fn take(dir: &Path, reserve: DiskReserve, used_bytes: u64) -> HostSam
 }
 
 /// Takes measurements until the task is aborted.
-pub(crate) async fn run(dir: PathBuf, reserve: DiskReserve, mut used: u64, events: Events) {
+pub(crate) async fn run(dir: PathBuf, reserve: DiskReserve, mut used: u64, events: EventSender) {
     let mut interval = tokio::time::interval(SAMPLE_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut was_full = false;

@@ -9,49 +9,50 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use quorate_causal::ContextKey;
-use quorate_gateway::Shares;
+use quorate_gateway::ResourcePool;
 use quorate_gossip::Gossip;
-use quorate_node::{BucketDefaults, Config, Limits, LossCause, Node, newest_level};
-use quorate_protocol::{Answer, Refusal, SIBLINGS_BYTES_FACTOR, request_bytes_max};
+use quorate_node::{BucketDefaults, Config, Limits, LossCause, Node, max_feature_level};
+use quorate_protocol::{Rejection, Response, SIBLINGS_BYTES_FACTOR, request_bytes_max};
 use quorate_rocks::{Counters, OpenError};
 use quorate_transport::{Acceptor, Endpoint, Tuning};
-use quorate_trust::{CertificateManager, Files};
+use quorate_trust::{CertificateManager, CertificatePaths};
 use rand::RngCore;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::access::{self, Access};
+use super::access::{self, CredentialCache};
 use super::backend::{LocalNode, Readiness};
 use super::backups::{self, BackupReport};
 use super::data_dir::opening::{log_loss, open_storage};
 use super::data_dir::reopening::{self, ReopenBackoff};
 use super::data_dir::shutdown_marker::ShutdownMarker;
 use super::driver::{Driver, DriverConfig};
-use super::event::{Event, Events};
+use super::event::{Event, EventSender};
 use super::frontends::{self, Listeners};
-use super::full_flows::FullFlows;
 use super::host_sample;
 use super::peers::clients::{self, ClientLimits, RequestLimits};
 use super::peers::gossip::{self, GossipTransport, LocalInfo};
-use super::peers::links::{self, Redials};
+use super::peers::links::{self, ReconnectPolicy};
+use super::saturated_flows::SaturatedFlows;
 use super::start_error::StartError;
 use super::supervision::{propagate_panics, supervise};
-use crate::config::{Checked, NodeConfig};
+use crate::config::{NodeConfig, ValidatedConfig};
+use crate::feature_levels::feature_levels;
 use crate::host::addresses::bindable;
 use crate::host::machine;
-use crate::host::open_files::{self, OpenFiles};
+use crate::host::open_files::{self, FileDescriptorLimits};
 use crate::host::start_marker::StartMarker;
-use crate::levels::levels;
 use crate::observe::metrics::{FrontendStats, Metrics};
 use crate::observe::telemetry;
 
 /// Tokio polls the driver and the sockets after at most this many tasks. The frontends yield
 /// earlier, at the end of their time slices. With the default of 61, batches are small, and an
-/// overloaded node has too little time for refusals.
+/// overloaded node has too little time for rejections.
 const TASKS_PER_TICK: u32 = 1024;
 
-/// How long this node waits for its peers to receive the last answers, after all requests are done.
+/// How long this node waits for its peers to receive the last responses, after all requests are
+/// done.
 const CLOSE_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// How long this node waits for the gateway to end. This includes the half second in which the
@@ -67,8 +68,8 @@ pub struct NodeFailure(pub String);
 #[derive(Debug)]
 pub struct RunningNode {
     name: String,
-    addresses: Addresses,
-    events: Events,
+    addresses: ListenAddresses,
+    events: EventSender,
     thread: Option<JoinHandle<()>>,
     ended: watch::Receiver<Option<Result<(), NodeFailure>>>,
     /// Why the node did not start, if it tries again because it has neighbours in its process.
@@ -77,7 +78,7 @@ pub struct RunningNode {
 
 /// The addresses on which a node listens.
 #[derive(Clone, Copy, Debug)]
-struct Addresses {
+struct ListenAddresses {
     quic: SocketAddr,
     http: SocketAddr,
     redis: Option<SocketAddr>,
@@ -96,19 +97,19 @@ impl RunningNode {
     pub fn start(mut config: NodeConfig) -> Result<RunningNode, StartError> {
         let limit = open_files::raise().map_err(|limit| StartError::OpenFiles { limit })?;
         // The nodes of a process share its file descriptors.
-        let nodes = config.neighbours.as_ref().map_or(1, |all| all.count);
+        let nodes = config.colocated_nodes.as_ref().map_or(1, |all| all.count);
         config.nodes_in_process = nodes;
-        config.frontends.limits.offenders = quorate_access::Offenders::default();
-        let files = OpenFiles::of(limit, nodes);
+        config.frontends.limits.throttled_clients = quorate_access::ThrottledClients::default();
+        let files = FileDescriptorLimits::of(limit, nodes);
         let connections_max = &mut config.frontends.limits.connections_max;
         *connections_max = files.http.min(*connections_max);
         let (name, has_neighbours) = (config.name.clone(), nodes > 1);
-        let configured = Addresses {
+        let configured = ListenAddresses {
             quic: config.quic_listen,
             http: config.frontends.listen,
             redis: config.frontends.redis_listen,
         };
-        let (events, queue) = Events::new(max_frame(&config));
+        let (events, queue) = EventSender::new(max_frame(&config));
         let (report, started) = sync_channel(1);
         let (end, ended) = watch::channel(None);
         let own_events = events.clone();
@@ -133,7 +134,7 @@ impl RunningNode {
         });
         let (addresses, start_error) = match reported {
             Ok(addresses) => (addresses, None),
-            Err(error) if is_tried_again(&error, true, has_neighbours) => (configured, Some(error)),
+            Err(error) if should_retry(&error, true, has_neighbours) => (configured, Some(error)),
             Err(error) => {
                 // The thread is about to end. Wait for it, because only then its resources are
                 // free.
@@ -226,23 +227,23 @@ impl Drop for RunningNode {
     }
 }
 
-type StartReporter = SyncSender<Result<Addresses, StartError>>;
+type StartReporter = SyncSender<Result<ListenAddresses, StartError>>;
 
 /// The body of the node's thread. Each iteration starts the node, runs it, and closes its database.
 fn run(
     mut config: NodeConfig,
-    events: Events,
+    events: EventSender,
     mut queue: UnboundedReceiver<Event>,
     report: &StartReporter,
 ) -> Result<(), StartError> {
-    let neighbours = config.neighbours.clone();
+    let colocated_nodes = config.colocated_nodes.clone();
     let mut backoff = ReopenBackoff::new();
     let mut started = None;
     let mut checked = None;
     let mut is_first = true;
     loop {
         let ended = check(&config, checked.take()).and_then(|now| {
-            let now: &Checked = checked.insert(now);
+            let now: &ValidatedConfig = checked.insert(now);
             let once = || run_once(now, &events, &mut queue, report, &mut started, backoff);
             catch_unwind(AssertUnwindSafe(once)).unwrap_or_else(|panic| {
                 let error = StartError::Panic(panic_message(&*panic));
@@ -255,11 +256,11 @@ fn run(
         match ended {
             Ok(reopens) if is_stopped || !reopens => return Ok(()),
             Ok(_) => {}
-            Err(error) if is_tried_again(&error, is_first, neighbours.is_some()) => {
+            Err(error) if should_retry(&error, is_first, colocated_nodes.is_some()) => {
                 let (node, wait) = (&config.name, backoff.delay());
                 tracing::error!(node, %error, ?wait, "the node cannot run now, and tries again");
-                if let Some(neighbours) = &neighbours {
-                    neighbours.failed(node, error.to_string());
+                if let Some(colocated_nodes) = &colocated_nodes {
+                    colocated_nodes.failed(node, error.to_string());
                 }
                 // Only the first start has a receiver.
                 let _ = report.try_send(Err(error));
@@ -271,7 +272,7 @@ fn run(
         }
         is_first = false;
         backoff = backoff.next_backoff();
-        if let Some(Addresses { quic, http, redis }) = started {
+        if let Some(ListenAddresses { quic, http, redis }) = started {
             // Keep the ports at which others know this node, even if the system had chosen them.
             config.quic_listen.set_port(quic.port());
             config.frontends.listen.set_port(http.port());
@@ -283,7 +284,10 @@ fn run(
 /// Reads the files that the configuration names. They may have changed since the last start: for
 /// example, the certificate may have been renewed. If they are not usable any more, the node goes
 /// on with what it has read before.
-fn check(config: &NodeConfig, before: Option<Checked>) -> Result<Checked, StartError> {
+fn check(
+    config: &NodeConfig,
+    before: Option<ValidatedConfig>,
+) -> Result<ValidatedConfig, StartError> {
     match (config.check(), before) {
         (Err(error), Some(before)) => {
             tracing::warn!(%error, "the configuration is not usable any more: the node continues \
@@ -291,7 +295,7 @@ fn check(config: &NodeConfig, before: Option<Checked>) -> Result<Checked, StartE
             // It has the ports of the first start.
             let mut config = config.clone();
             config.frontends.set_default_memory(before.sizes.http);
-            Ok(Checked { config, ..before })
+            Ok(ValidatedConfig { config, ..before })
         }
         (checked, _) => Ok(checked?),
     }
@@ -302,7 +306,7 @@ fn check(config: &NodeConfig, before: Option<Checked>) -> Result<Checked, StartE
 /// If the process has other nodes, they go on in any case: a node with a corrupt file must not end
 /// its neighbours. But if the first start shows a mistake in how the process was started, that is
 /// reported to whoever starts it.
-fn is_tried_again(error: &StartError, is_first: bool, has_neighbours: bool) -> bool {
+fn should_retry(error: &StartError, is_first: bool, has_neighbours: bool) -> bool {
     use StartError::{Internal, Open, OpenFiles, Quic, Tcp};
     // For example, a port is occupied.
     let is_of_process = matches!(error, Quic(_) | Tcp { .. } | Internal(_));
@@ -317,11 +321,11 @@ fn is_tried_again(error: &StartError, is_first: bool, has_neighbours: bool) -> b
 /// Starts the node once, and runs it until its database is closed. Returns whether the database
 /// should be reopened. `started` receives the addresses once the node listens.
 fn run_once(
-    checked: &Checked,
-    events: &Events,
+    checked: &ValidatedConfig,
+    events: &EventSender,
     queue: &mut UnboundedReceiver<Event>,
     report: &StartReporter,
-    started: &mut Option<Addresses>,
+    started: &mut Option<ListenAddresses>,
     backoff: ReopenBackoff,
 ) -> Result<bool, StartError> {
     let internal = |error: &dyn std::fmt::Display| StartError::Internal(error.to_string());
@@ -352,7 +356,7 @@ fn run_once(
         let (endpoint, acceptor) = Endpoint::bind(address, &checked.credentials, tuning)?;
         endpoint.on_handshake_failure(quorate_access::audit::handshake_failed);
         let listeners = Listeners::bind(&config.frontends)?;
-        let addresses = Addresses {
+        let addresses = ListenAddresses {
             quic: endpoint.local_addr(),
             http: listeners.local_addr().map_err(|e| internal(&e))?,
             redis: listeners.redis_addr().map_err(|e| internal(&e))?,
@@ -360,8 +364,8 @@ fn run_once(
         announce(checked, addresses);
         let _ = report.try_send(Ok(addresses));
         *started = Some(addresses);
-        if let Some(neighbours) = &config.neighbours {
-            neighbours.started(&config.name);
+        if let Some(colocated_nodes) = &config.colocated_nodes {
+            colocated_nodes.started(&config.name);
         }
         let sockets = Sockets {
             endpoint,
@@ -378,14 +382,14 @@ fn run_once(
     })
 }
 
-fn core_config(checked: &Checked, loss: Option<LossCause>) -> Config {
-    let Checked { config, sizes, .. } = checked;
+fn core_config(checked: &ValidatedConfig, loss: Option<LossCause>) -> Config {
+    let ValidatedConfig { config, sizes, .. } = checked;
     let responses = config.frontends.limits.response_memory_max();
     let usual = Limits::default();
     let interval = |usual| config.test_interval.unwrap_or(usual);
     Config {
         me: checked.id,
-        levels: levels(),
+        feature_levels: feature_levels(),
         secret: ContextKey::new(&checked.secret),
         defaults: BucketDefaults {
             auto_create: config.auto_create_buckets,
@@ -395,10 +399,12 @@ fn core_config(checked: &Checked, loss: Option<LossCause>) -> Config {
             value_bytes_max: config.value_bytes_max,
             max_siblings: config.max_siblings,
             siblings_bytes_max: SIBLINGS_BYTES_FACTOR * config.value_bytes_max,
-            requests_max: Shares::with_reserve(config.requests_max),
+            requests_max: ResourcePool::with_reserve(config.requests_max),
             // The frontends' responses have a limit of their own, so clients that read slowly do
             // not block other requests.
-            requests_bytes_max: Shares::with_reserve(sizes.requests.saturating_add(responses)),
+            requests_bytes_max: ResourcePool::with_reserve(
+                sizes.requests.saturating_add(responses),
+            ),
             response_bytes_max: responses,
             disk_backlog_bytes_max: sizes.disk_backlog,
             dot_cache_bytes: sizes.dot_cache,
@@ -409,7 +415,7 @@ fn core_config(checked: &Checked, loss: Option<LossCause>) -> Config {
             tombstone_gc_interval: interval(usual.tombstone_gc_interval),
             deferral_max: interval(usual.deferral_max),
             anti_entropy_bytes_per_second: config.anti_entropy_bytes_per_second as u64,
-            copy_bytes_per_second: config.copy_bytes_per_second as u64,
+            stream_bytes_per_second: config.stream_bytes_per_second as u64,
             bootstrap_bytes_per_second: config.anti_entropy_bytes_per_second as u64,
             ..usual
         },
@@ -420,8 +426,8 @@ fn core_config(checked: &Checked, loss: Option<LossCause>) -> Config {
 }
 
 /// The gossip state machine, with the description of this node that other nodes get.
-fn new_gossip(checked: &Checked, generation: u64) -> Gossip {
-    let Checked { config, own, .. } = checked;
+fn new_gossip(checked: &ValidatedConfig, generation: u64) -> Gossip {
+    let ValidatedConfig { config, own, .. } = checked;
     let identity = quorate_gossip::Identity {
         node: own.id,
         generation,
@@ -441,12 +447,12 @@ fn max_frame(config: &NodeConfig) -> usize {
 }
 
 /// The tuning of the node's endpoint. The driver sets the timers, because they follow the layouts.
-fn tuning(checked: &Checked) -> Tuning {
-    let Checked { config, sizes, .. } = checked;
+fn tuning(checked: &ValidatedConfig) -> Tuning {
+    let ValidatedConfig { config, sizes, .. } = checked;
     let default = Tuning::default();
     let max_frame = max_frame(config);
     Tuning {
-        level: Some(newest_level(levels())),
+        feature_level: Some(max_feature_level(feature_levels())),
         // This only frees the connections that the driver never probes.
         idle_timeout: Some(Duration::from_secs(3_600)),
         max_frame,
@@ -458,9 +464,9 @@ fn tuning(checked: &Checked) -> Tuning {
     }
 }
 
-fn announce(checked: &Checked, addresses: Addresses) {
-    let Addresses { quic, http, redis } = addresses;
-    let Checked { config, layout, .. } = checked;
+fn announce(checked: &ValidatedConfig, addresses: ListenAddresses) {
+    let ListenAddresses { quic, http, redis } = addresses;
+    let ValidatedConfig { config, layout, .. } = checked;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         node = config.name,
@@ -495,10 +501,10 @@ struct Sockets {
 /// Runs all tasks of a node until it is asked to stop, and shuts them down in order. Returns
 /// whether the node stopped only to reopen its database.
 async fn serve(
-    checked: &Checked,
+    checked: &ValidatedConfig,
     core: Core,
     sockets: Sockets,
-    events: Events,
+    events: EventSender,
     queue: &mut UnboundedReceiver<Event>,
 ) -> Result<bool, StartError> {
     let Sockets {
@@ -519,12 +525,12 @@ async fn serve(
     let traffic = FrontendStats::default();
     let metrics = Arc::new(Metrics::new(own, &counters, &traffic));
     let (tracer, exporter) = telemetry::start(checked, &metrics);
-    let redials = Redials::default();
+    let redials = ReconnectPolicy::default();
     let (roster, roster_receiver) = watch::channel(Vec::new());
     let (layout_members, layout_members_receiver) = watch::channel(Vec::new());
     let (local_info, local_info_updates) = watch::channel(LocalInfo::default());
     let (transport, packets) = GossipTransport::new();
-    let files = Files {
+    let files = CertificatePaths {
         ca: checked.config.ca.clone(),
         certificate: checked.config.certificate.clone(),
         key: checked.config.key.clone(),
@@ -535,11 +541,11 @@ async fn serve(
         files,
         &checked.credentials,
         endpoint.clone(),
-        config.authority.clone(),
+        config.ca_dir.clone(),
     );
 
     let is_restored = marker.loss_cause() == Some(LossCause::Restored);
-    let (access_reader, access) = Access::new(access::load(&config.data_dir, is_restored));
+    let (access_reader, access) = CredentialCache::new(access::load(&config.data_dir, is_restored));
 
     // If one of these tasks panics, the node ends.
     let mut tasks = JoinSet::new();
@@ -555,7 +561,7 @@ async fn serve(
     );
     let accepting = tasks.spawn(accept);
     // The readers have a set of their own, because they must outlive the other tasks. They keep
-    // their connections open until the peers have received the last answers.
+    // their connections open until the peers have received the last responses.
     let mut reading = JoinSet::new();
     let dialling = links::keep_all_dialled(
         endpoint.clone(),
@@ -571,10 +577,10 @@ async fn serve(
     );
     tasks.spawn(dialling);
     tasks.spawn(certificate_manager.run());
-    if let Some(authority) = &config.authority {
+    if let Some(ca_dir) = &config.ca_dir {
         let renewal = quorate_trust::renew_all(
             own.name.clone(),
-            authority.clone(),
+            ca_dir.clone(),
             endpoint.clone(),
             layout_members_receiver.clone(),
         );
@@ -622,9 +628,9 @@ async fn serve(
     ));
     let save_changes = access::save_changes(access.clone(), config.data_dir.clone());
     tasks.spawn(save_changes);
-    let full_flows = FullFlows::default();
+    let saturated_flows = SaturatedFlows::default();
     let backend = LocalNode {
-        full_flows: full_flows.clone(),
+        saturated_flows: saturated_flows.clone(),
         metrics: metrics.clone(),
         events,
         readiness: readiness.clone(),
@@ -640,8 +646,8 @@ async fn serve(
         reported,
     ));
     let own_node = backend.clone();
-    let ask = async move |header, request| own_node.ask(header, request, None).await;
-    tasks.spawn(access_reader.run(ask));
+    let send_request = async move |header, request| own_node.submit(header, request, None).await;
+    tasks.spawn(access_reader.run(send_request));
     let (close_frontends, closes) = watch::channel(false);
     let tls = checked.tls.clone();
     let mut gateway = frontends::spawn(
@@ -666,7 +672,7 @@ async fn serve(
         layout_members,
         local_info,
         frontends: config.frontends.clone(),
-        slow_request: config.slow_request,
+        slow_request_threshold: config.slow_request_threshold,
         notify_backlog_bytes: config.notify_backlog_bytes,
         own: own.clone(),
         network: config.network,
@@ -678,17 +684,17 @@ async fn serve(
         failed: Some(failed),
         certificates,
         check_https,
-        full_flows,
-        offenders: config.frontends.limits.offenders.clone(),
+        saturated_flows,
+        throttled_clients: config.frontends.limits.throttled_clients.clone(),
         request_limits: RequestLimits::new(checked),
         access,
         tracer,
         backups,
-        neighbours: config.neighbours.clone(),
+        colocated_nodes: config.colocated_nodes.clone(),
     };
     let mut driver = Driver::new(node, driver_config, readiness, metrics);
     let run = driver.run(queue, || {
-        // Refuse new connections. Serve the existing ones until the end.
+        // Reject new connections. Serve the existing ones until the end.
         accepting.abort();
         close_frontends.send_replace(true);
     });
@@ -701,7 +707,7 @@ async fn serve(
     let mut reopens = driver.reopens();
     tokio::select! {
         _ = tokio::time::timeout(GATEWAY_CLOSE_TIME_MAX, &mut gateway) => {}
-        () = refuse(queue, &mut reopens) => unreachable!("the links hold the other end"),
+        () = reject(queue, &mut reopens) => unreachable!("the links hold the other end"),
     }
     tasks.abort_all();
     // Announce that this node leaves, so that the others need not detect it.
@@ -711,7 +717,7 @@ async fn serve(
     endpoint.close("the node is closing");
     endpoint.wait_idle(CLOSE_TIME_MAX).await;
     let node = &checked.config.name;
-    let unknown_level = driver.unknown_level();
+    let unsupported_feature_level = driver.unsupported_feature_level();
     let (storage, mut marker) = driver.into_storage();
     let mut recorded = Ok(());
     match storage.close_with(&mut || recorded = marker.on_closed()) {
@@ -729,20 +735,22 @@ async fn serve(
     if let Some(exporter) = exporter {
         exporter.finish(CLOSE_TIME_MAX);
     }
-    match unknown_level {
-        Some(reason) => Err(StartError::Level(reason)),
+    match unsupported_feature_level {
+        Some(reason) => Err(StartError::FeatureLevel(reason)),
         None => Ok(reopens),
     }
 }
 
-/// Refuses the frontend requests that are still queued after the driver has ended. Nothing was
+/// Rejects the frontend requests that are still queued after the driver has ended. Nothing was
 /// done for them. If the node is asked to stop in the meantime, it does not reopen its database.
-async fn refuse(queue: &mut UnboundedReceiver<Event>, reopens: &mut bool) {
+async fn reject(queue: &mut UnboundedReceiver<Event>, reopens: &mut bool) {
     while let Some(event) = queue.recv().await {
         match event {
-            Event::Frontend(asked) => {
-                drop(asked.answer_to.send(Answer::Refused(Refusal::Draining)))
-            }
+            Event::Frontend(asked) => drop(
+                asked
+                    .response_to
+                    .send(Response::Rejected(Rejection::Draining)),
+            ),
             Event::Stop => *reopens = false,
             _ => {}
         }

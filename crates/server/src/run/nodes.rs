@@ -5,13 +5,13 @@ use std::task::Poll;
 use super::node::{NodeFailure, RunningNode};
 use super::start_error::StartError;
 use crate::config::NodeConfig;
-use crate::host::neighbours::Neighbours;
+use crate::host::colocated_nodes::ColocatedNodes;
 
 /// The running nodes of this process. Dropping them stops all of them.
 #[derive(Debug)]
 pub struct RunningNodes {
     nodes: Vec<RunningNode>,
-    neighbours: Option<Neighbours>,
+    colocated_nodes: Option<ColocatedNodes>,
 }
 
 /// Why the nodes of a process did not start: the reason of one of them. No node is running then.
@@ -36,9 +36,9 @@ impl RunningNodes {
     /// [`NodeStartError`] if this is the case for all nodes, or if a node cannot start for another
     /// reason, for example because its port is in use.
     pub fn start(mut configs: Vec<NodeConfig>) -> Result<RunningNodes, NodeStartError> {
-        let neighbours = (configs.len() > 1).then(|| Neighbours::new(configs.len()));
+        let colocated_nodes = (configs.len() > 1).then(|| ColocatedNodes::new(configs.len()));
         for config in &mut configs {
-            config.neighbours = neighbours.clone();
+            config.colocated_nodes = colocated_nodes.clone();
         }
         let start = |config: NodeConfig| {
             let node = config.name.clone();
@@ -63,7 +63,10 @@ impl RunningNodes {
             let node = first.name().to_owned();
             return Err(NodeStartError { node, source });
         }
-        Ok(RunningNodes { nodes, neighbours })
+        Ok(RunningNodes {
+            nodes,
+            colocated_nodes,
+        })
     }
 
     /// The nodes that have not been stopped.
@@ -112,7 +115,7 @@ impl RunningNodes {
     ///
     /// [`StartError`]. The other nodes go on.
     pub(crate) fn start_node(&mut self, mut config: NodeConfig) -> Result<(), StartError> {
-        config.neighbours = self.neighbours.clone();
+        config.colocated_nodes = self.colocated_nodes.clone();
         self.nodes.push(RunningNode::start(config)?);
         Ok(())
     }

@@ -86,7 +86,7 @@ pub(crate) fn within_layout(revoked: &Revocations, version: u64) -> Revocations 
 
 /// Checks that the list has room for an operator's request. Nodes count separately, and `cli`
 /// always fits.
-pub(crate) fn check_room(new: &Revocations, known: &Revocations) -> Result<(), String> {
+pub(crate) fn check_capacity(new: &Revocations, known: &Revocations) -> Result<(), String> {
     let (new_nodes, known_nodes) = (new.nodes().count(), known.nodes().count());
     let others = new.len() - new_nodes - usize::from(new.client(OPERATOR) > 0);
     let exceeds = |known: usize, added: usize| added > 0 && known + added > ENTRIES_MAX;

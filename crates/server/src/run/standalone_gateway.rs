@@ -7,36 +7,36 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quorate_access::{Credential, Denied};
+use quorate_access::{AuthError, Credential};
 use quorate_client::Client;
 use quorate_client::internal::NodeDescription;
 use quorate_gateway::{Backend, BoxFuture};
-use quorate_protocol::{Answer, Header, Refusal, Request};
+use quorate_protocol::{Header, Rejection, Request, Response};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::access::{Access, AccessReader};
+use super::access::{CredentialCache, CredentialRefresher};
 use super::backend::Readiness;
 use super::frontends::{self, Listeners};
 use super::start_error::StartError;
 use crate::config::FrontendConfig;
-use crate::host::open_files::{self, OpenFiles};
+use crate::host::open_files::{self, FileDescriptorLimits};
 use crate::observe::metrics::{FrontendStats, GatewayMetrics};
 
 /// How often the gateway checks whether a node is ready.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The gateway is not ready if the check takes longer. This is enough to give up on a node that
 /// hangs, and to ask another one.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(2_500);
 
-/// A running gateway. It is not ready, and refuses requests, until it gets a client of a cluster.
+/// A running gateway. It is not ready, and rejects requests, until it gets a client of a cluster.
 #[derive(Debug)]
 pub struct StandaloneGateway {
     address: SocketAddr,
     redis: Option<SocketAddr>,
     cluster: RemoteCluster,
-    access_reader: AccessReader,
+    access_reader: CredentialRefresher,
     closes: watch::Sender<bool>,
     check_certificate: Arc<Notify>,
     serving: JoinHandle<()>,
@@ -54,13 +54,15 @@ impl StandaloneGateway {
         let tls = tls.map(Arc::new);
         let limit = open_files::raise().map_err(|limit| StartError::OpenFiles { limit })?;
         let connections_max = &mut config.limits.connections_max;
-        *connections_max = OpenFiles::of(limit, 1).http.min(*connections_max);
+        *connections_max = FileDescriptorLimits::of(limit, 1)
+            .http
+            .min(*connections_max);
         let listeners = Listeners::bind(&config)?;
         let address = listeners.local_addr();
         let address = address.map_err(|error| StartError::Internal(error.to_string()))?;
         let redis = listeners.redis_addr();
         let redis = redis.map_err(|error| StartError::Internal(error.to_string()))?;
-        let (access_reader, access) = Access::new(None);
+        let (access_reader, access) = CredentialCache::new(None);
         let traffic = FrontendStats::default();
         let (closes, closing) = watch::channel(false);
         let client = Arc::default();
@@ -112,7 +114,7 @@ impl StandaloneGateway {
         // The access table is valid only together with the revocation list.
         let ask = async move |header: Header, request: Request| {
             match reader.forward(header.clone(), Request::Revocations).await {
-                Answer::Revocations(revoked) => access.revoke(&revoked),
+                Response::Revocations(revoked) => access.revoke(&revoked),
                 failure => return failure,
             }
             reader.forward(header, request).await
@@ -159,7 +161,7 @@ async fn check_cluster(client: Client, readiness: Readiness) {
         let checked = match tokio::time::timeout(CHECK_TIME_MAX, &mut check).await {
             Ok(checked) => checked,
             Err(_) => {
-                report(&readiness, Err("no node answers".to_owned()));
+                report(&readiness, Err("no node responds".to_owned()));
                 check.await
             }
         };
@@ -173,7 +175,7 @@ async fn check_cluster(client: Client, readiness: Readiness) {
             Err(error) => Err(error.to_string()),
         };
         report(&readiness, ready);
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -194,17 +196,17 @@ struct RemoteCluster {
     readiness: Readiness,
     /// Whether the gateway was asked to stop.
     closing: watch::Receiver<bool>,
-    access: Access,
+    access: CredentialCache,
     requires_token: bool,
     metrics: Arc<GatewayMetrics>,
 }
 
 impl Backend for RemoteCluster {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
         Box::pin(async move {
             match self.client.get() {
                 Some(client) => client.forward(header, request).await,
-                None => Answer::Refused(Refusal::Recovering(
+                None => Response::Rejected(Rejection::Recovering(
                     "gateway has not connected to a node yet".to_owned(),
                 )),
             }
@@ -227,11 +229,11 @@ impl Backend for RemoteCluster {
         }
     }
 
-    fn metrics(&self) -> Result<String, Refusal> {
+    fn metrics(&self) -> Result<String, Rejection> {
         Ok(self.metrics.text())
     }
 
-    fn credential(&self, token: &str) -> Result<Arc<Credential>, Denied> {
+    fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
         self.access.of_token(token)
     }
 

@@ -37,7 +37,7 @@ pub enum StartError {
     },
     /// The cluster has a level that this version does not know.
     #[error("{0}")]
-    Level(String),
+    FeatureLevel(String),
     /// The storage failed.
     #[error(transparent)]
     Storage(#[from] StorageError),

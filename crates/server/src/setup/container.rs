@@ -5,8 +5,8 @@ use std::path::Path;
 
 use quorate_access::OPERATOR;
 use quorate_ring::{Layout, NodeId, NodeSpec};
-use quorate_transport::{Authority, Certificate, Identity};
-use quorate_trust::{Files, replace_file};
+use quorate_transport::{Certificate, CertificateAuthority, Identity};
+use quorate_trust::{CertificatePaths, replace_file};
 
 use super::files::{ClusterFiles, InitError, io_error, write_client};
 use super::init::{addresses, check_name};
@@ -39,7 +39,7 @@ impl Container {
         if files.authority.is_external() {
             return Err(InitError::Options(
                 "no CA key: this cluster's certificates are signed elsewhere; mount the files of \
-                 `quorate init` or `quorate admit` instead"
+                 `quorate init` or `quorate enroll` instead"
                     .to_owned(),
             ));
         }
@@ -56,7 +56,7 @@ impl Container {
 
     /// The cluster's CA.
     #[must_use]
-    pub fn authority(&self) -> &Authority {
+    pub fn authority(&self) -> &CertificateAuthority {
         &self.files.authority
     }
 
@@ -100,7 +100,7 @@ impl Container {
     /// If a file cannot be read or written, or the certificate is untrusted or another node's.
     pub fn renew(&self, dir: &Path) -> Result<bool, InitError> {
         let authority = self.authority();
-        let files = Files::in_dir(&dir.join(&self.node.name), "node");
+        let files = CertificatePaths::in_dir(&dir.join(&self.node.name), "node");
         let old = Certificate::read(&files.certificate);
         let old = old.map_err(|error| InitError::Options(error.to_string()))?;
         let name = &old.name;

@@ -1,10 +1,10 @@
-//! The files of nodes and clients. [`init()`](crate::init()), [`admit()`](crate::admit()) and
+//! The files of nodes and clients. [`init()`](crate::init()), [`enroll()`](crate::enroll()) and
 //! [`Container`](crate::Container) choose the nodes, and this module writes their files.
 //!
 //! ```text
 //!   DIR/layout.json        the first layout; every node has a copy
 //!   DIR/members.json       the latest known membership; created after the first layout change
-//!   DIR/ca/ca.pem, ca.key  the CA; its key admits nodes and renews certificates, and stays here
+//!   DIR/ca/ca.pem, ca.key  the CA; its key enrolls nodes and renews certificates, and stays here
 //!   DIR/ca/ca.conf         the cluster id and the certificate lifetime
 //!   DIR/ca/secret          the cluster's context secret; every node has a copy
 //!   DIR/ca/nodes/          descriptions of all nodes, so that no id is assigned twice
@@ -27,8 +27,8 @@ use std::time::Duration;
 
 use quorate_report::group_in_order;
 use quorate_ring::{Layout, LayoutError, NodeSpec};
-use quorate_transport::{Authority, AuthorityError, Identity, NewKey};
-use quorate_trust::Files;
+use quorate_transport::{CaError, CertificateAuthority, Identity, PendingKey};
+use quorate_trust::CertificatePaths;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
@@ -67,7 +67,7 @@ pub enum InitError {
     Layout(#[from] LayoutError),
     /// A certificate could not be created.
     #[error(transparent)]
-    Authority(#[from] AuthorityError),
+    Ca(#[from] CaError),
     /// An operation on the file system failed.
     #[error("cannot {action} {}: {source}", .path.display())]
     Io {
@@ -123,7 +123,7 @@ impl NodeFiles {
 
 /// What the files of all nodes of a cluster contain.
 pub(crate) struct ClusterFiles {
-    pub(crate) authority: Authority,
+    pub(crate) authority: CertificateAuthority,
     /// The first layout.
     pub(crate) layout: Layout,
     /// The contents of the file with the context secret.
@@ -144,7 +144,7 @@ impl ClusterFiles {
         };
         let secret = ca.join("secret");
         Ok(ClusterFiles {
-            authority: Authority::load(ca)?,
+            authority: CertificateAuthority::load(ca)?,
             layout: read_json(&dir.join("layout.json"))?,
             secret: fs::read_to_string(&secret).map_err(io_error("read", &secret))?,
             settings: FIRST_SETTINGS.to_owned(),
@@ -180,17 +180,17 @@ impl ClusterFiles {
 /// the certificate.
 pub(crate) fn write_identity(
     dir: &Path,
-    authority: &Authority,
+    authority: &CertificateAuthority,
     identity: &Identity,
     enrollment: u64,
     valid: Duration,
 ) -> Result<(), InitError> {
     let files = match identity {
-        Identity::Node(_) => Files::in_dir(dir, "node"),
-        Identity::Client(_) => Files::in_dir(dir, "client"),
+        Identity::Node(_) => CertificatePaths::in_dir(dir, "node"),
+        Identity::Client(_) => CertificatePaths::in_dir(dir, "client"),
     };
     if authority.is_external() {
-        let key = NewKey::generate()?;
+        let key = PendingKey::generate()?;
         let request = authority.external_request(&key, identity, enrollment)?;
         write(&files.key, &key.pem(), 0o600)?;
         return write(&files.request(), &request, 0o644);
@@ -260,7 +260,7 @@ fn quic_listen(address: &str) -> String {
 /// `client`.
 pub(crate) fn write_client(
     dir: &Path,
-    authority: &Authority,
+    authority: &CertificateAuthority,
     name: &str,
     enrollment: u64,
     valid: Duration,

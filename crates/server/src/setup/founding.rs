@@ -1,4 +1,4 @@
-//! Evidence that a cluster exists, which makes `quorate found` fail.
+//! Evidence that a cluster exists, which makes `quorate create-cluster` fail.
 //!
 //! A node writes the cluster id into the file `FOUNDED` beside its layout file. That is outside the
 //! data directory, so it survives a disk replacement. Its absence proves nothing.

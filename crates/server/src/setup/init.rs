@@ -7,19 +7,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_access::OPERATOR;
-use quorate_node::newest_level;
+use quorate_node::max_feature_level;
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
-use quorate_transport::{Authority, check_reachable};
+use quorate_transport::{CertificateAuthority, check_reachable};
 use rand::RngCore;
 use serde::Serialize;
 
-use super::admit::record;
+use super::enroll::record;
 use super::files::{
     ClusterFiles, FIRST_SETTINGS, InitError, NodeFiles, VALIDITY, io_error, move_into, staging_in,
     write, write_client, write_json,
 };
+use crate::feature_levels::feature_levels;
 use crate::host::start_marker::StartMarker;
-use crate::levels::levels;
 
 /// The cluster to create.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -104,8 +104,8 @@ fn create(
     rng.fill_bytes(&mut id);
     let cluster = ClusterId(u128::from_be_bytes(id));
     let authority = match &options.ca {
-        Some(ca) => Authority::import(ca, cluster.0)?,
-        None => Authority::create(cluster.0)?,
+        Some(ca) => CertificateAuthority::import(ca, cluster.0)?,
+        None => CertificateAuthority::create(cluster.0)?,
     };
     let (partitions, valid) = (options.partitions, options.valid);
     let files = ClusterFiles {
@@ -114,7 +114,7 @@ fn create(
             cluster,
             LayoutSpec {
                 partitions: partitions.unwrap_or_else(|| LayoutSpec::partitions_for(&nodes)),
-                ..LayoutSpec::new(newest_level(levels()), nodes)
+                ..LayoutSpec::new(max_feature_level(feature_levels()), nodes)
             },
         )?,
         secret: new_secret(&mut rng),

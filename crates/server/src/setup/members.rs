@@ -157,11 +157,11 @@ impl Membership {
     /// addresses that belong to no node, such as that of a load balancer.
     fn update_client(&self, text: &str) -> Result<String, toml::de::Error> {
         #[derive(Deserialize)]
-        struct Lists {
+        struct EndpointLists {
             endpoints: Spanned<Vec<String>>,
             urls: Option<Spanned<Vec<String>>>,
         }
-        let Lists { endpoints, urls } = toml::from_str(text)?;
+        let EndpointLists { endpoints, urls } = toml::from_str(text)?;
         let mut edits: Vec<(Range<usize>, String)> = Vec::new();
         let new = self.endpoints(endpoints.get_ref());
         if new != *endpoints.get_ref() {
@@ -293,7 +293,7 @@ mod tests {
                 throttle: BootstrapThrottle::default(),
             },
             history: Vec::new(),
-            sets: Vec::new(),
+            keyspaces: Vec::new(),
         }
     }
 

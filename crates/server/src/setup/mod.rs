@@ -1,7 +1,7 @@
 //! Sets up a cluster: writes the files of its nodes and clients. Nothing here runs a node.
 
-pub(crate) mod admit;
 pub(crate) mod container;
+pub(crate) mod enroll;
 pub(crate) mod files;
 pub(crate) mod founding;
 pub(crate) mod init;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorate_server::RunningNode;
 use quorate_tests::free_address;
 
-use crate::common::{Cluster, ask, edit, load, node, run, until};
+use crate::common::{Cluster, edit, load, node, run, send_request, until};
 
 fn listen_elsewhere(config: &Path, key: &str, from: &str) -> String {
     let to = free_address();
@@ -81,7 +81,7 @@ fn a_node_is_found_where_it_connects_from_if_a_stranger_has_its_address() {
 
 #[test]
 #[ignore = "slow"]
-fn a_copy_of_a_node_is_refused_while_the_node_runs() {
+fn a_copy_of_a_node_is_rejected_while_the_node_runs() {
     let mut cluster = Cluster::start(3);
     // Copy the node's data too, as when a virtual machine is cloned.
     cluster.stop_node(2);
@@ -102,7 +102,7 @@ fn a_copy_of_a_node_is_refused_while_the_node_runs() {
     let http = listen_elsewhere(&copy, "http_listen", &node.http);
     let copy = RunningNode::start(load(&copy)).unwrap();
     until("the copy to serve HTTP", || {
-        ask("GET", &format!("http://{http}/healthz"), &[], "").status == 200
+        send_request("GET", &format!("http://{http}/healthz"), &[], "").status == 200
     });
     // Send requests to both nodes at the same time, so that both send requests to the others. If
     // answers went to the wrong process, they would be lost, and the request would fail after five
@@ -112,7 +112,7 @@ fn a_copy_of_a_node_is_refused_while_the_node_runs() {
         let (over, http) = (&is_over, &http);
         scope.spawn(move || {
             while !over.load(Ordering::Relaxed) {
-                ask(
+                send_request(
                     "PUT",
                     &format!("http://{http}/v1/buckets/b/keys/c"),
                     &[],
@@ -127,7 +127,7 @@ fn a_copy_of_a_node_is_refused_while_the_node_runs() {
     });
     let status = format!("http://{}/v1/cluster", cluster.report.nodes[0].http);
     until("the status to name the copy", || {
-        let told = ask("GET", &status, &[], "");
+        let told = send_request("GET", &status, &[], "");
         told.body
             .contains(r#""duplicate_node","severity":"warning","nodes":["node-3"]"#)
     });
@@ -145,8 +145,9 @@ fn administrators_can_have_an_address_of_their_own() {
     cluster.start_node(0);
     cluster.settle();
     let clients = &cluster.report.nodes[0].http;
-    let status =
-        |address: &str, path: &str| ask("GET", &format!("http://{address}{path}"), &[], "").status;
+    let status = |address: &str, path: &str| {
+        send_request("GET", &format!("http://{address}{path}"), &[], "").status
+    };
     assert_eq!(status(clients, "/metrics"), 403);
     assert_eq!(status(clients, "/v1/cluster"), 403);
     assert_eq!(status(clients, "/v1/buckets"), 200);

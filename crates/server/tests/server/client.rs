@@ -108,10 +108,10 @@ fn one_endpoint_that_answers_is_enough() {
         assert!(matches!(error, Error::Unreachable { .. }), "{error}");
         let words = error.to_string();
         assert!(
-            words.contains("not an address") && words.contains("did not answer"),
+            words.contains("not an address") && words.contains("did not respond"),
             "{words}"
         );
-        assert!(!error.may_have_happened());
+        assert!(!error.is_outcome_unknown());
 
         config.endpoints.clear();
         let error = Client::connect(config).await.unwrap_err();
@@ -144,7 +144,7 @@ fn reads_go_on_when_nodes_are_lost_and_waits_are_bounded() {
         let began = Instant::now();
         let short = Duration::from_millis(700);
         let error = bucket.put("k", "y").timeout(short).await.unwrap_err();
-        assert!(!error.may_have_happened(), "{error}");
+        assert!(!error.is_outcome_unknown(), "{error}");
         assert!(
             began.elapsed() < Duration::from_secs(2),
             "{:?}",
@@ -160,12 +160,12 @@ fn reads_go_on_when_nodes_are_lost_and_waits_are_bounded() {
             ),
             "{error}"
         );
-        assert!(!error.may_have_happened());
+        assert!(!error.is_outcome_unknown());
     });
 }
 
 #[test]
-fn a_context_that_was_altered_is_refused() {
+fn a_context_that_was_altered_is_rejected() {
     let cluster = Cluster::start(1);
     run(async {
         let bucket = cluster.client().await.bucket("b");
@@ -178,7 +178,7 @@ fn a_context_that_was_altered_is_refused() {
             .await
             .unwrap_err();
         assert!(
-            error.refusal().is_some() && !error.may_have_happened(),
+            error.rejection().is_some() && !error.is_outcome_unknown(),
             "{error}"
         );
         let error = bucket.put("other", "y").context(context).await.unwrap_err();
@@ -246,7 +246,7 @@ fn an_update_that_cannot_be_finished_stores_nothing() {
         update.await.unwrap_err()
     });
     assert!(matches!(error, Error::Decode { .. }), "{error}");
-    assert!(!error.may_have_happened());
+    assert!(!error.is_outcome_unknown());
     let read = run(async {
         let client = cluster.client().await;
         client

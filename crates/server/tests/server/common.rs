@@ -165,7 +165,7 @@ impl Cluster {
         body: &str,
     ) -> Reply {
         let url = format!("http://{}/v1/buckets/{path}", self.report.nodes[at].http);
-        ask(method, &url, headers, body)
+        send_request(method, &url, headers, body)
     }
 
     pub(crate) fn get(&self, at: usize, path: &str) -> Reply {
@@ -179,7 +179,7 @@ impl Cluster {
     /// Gets a path that is not about a bucket.
     pub(crate) fn page(&self, at: usize, path: &str) -> Reply {
         let url = format!("http://{}{path}", self.report.nodes[at].http);
-        ask("GET", &url, &[], "")
+        send_request("GET", &url, &[], "")
     }
 
     pub(crate) fn ready(&self, at: usize) -> Reply {
@@ -195,7 +195,7 @@ impl Cluster {
     }
 }
 
-pub(crate) fn ask(method: &str, url: &str, headers: &[(&str, &str)], body: &str) -> Reply {
+pub(crate) fn send_request(method: &str, url: &str, headers: &[(&str, &str)], body: &str) -> Reply {
     let agent: ureq::Agent = ureq::Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use quorate_client::{Client, ClientConfig};
 use quorate_server::{DevCluster, DevOptions};
 
-use crate::common::{ask, run, until};
+use crate::common::{run, send_request, until};
 
 fn options() -> DevOptions {
     DevOptions {
@@ -21,13 +21,17 @@ fn a_temporary_cluster_serves_requests_and_leaves_no_files() {
     let began = Instant::now();
     let cluster = DevCluster::start(options()).unwrap();
     let url = format!("{}/v1/buckets/b/keys/k", cluster.nodes()[0].url);
-    until("the first put", || ask("PUT", &url, &[], "x").status == 204);
+    until("the first put", || {
+        send_request("PUT", &url, &[], "x").status == 204
+    });
     eprintln!(
         "from the start to the first answered put: {:?}",
         began.elapsed()
     );
     let last = format!("{}/v1/buckets/b/keys/k", cluster.nodes()[2].url);
-    until("the others", || ask("GET", &last, &[], "").body == "x");
+    until("the others", || {
+        send_request("GET", &last, &[], "").body == "x"
+    });
     run(async {
         let config = ClientConfig::load(cluster.client_config()).unwrap();
         let client = Client::connect(config).await.unwrap();
@@ -49,7 +53,9 @@ fn a_directory_is_used_again() {
     let path = "/v1/buckets/b/keys/k";
     let cluster = DevCluster::start(kept.clone()).unwrap();
     let url = format!("{}{path}", cluster.nodes()[1].url);
-    until("a put", || ask("PUT", &url, &[], "kept").status == 204);
+    until("a put", || {
+        send_request("PUT", &url, &[], "kept").status == 204
+    });
     cluster.stop().unwrap();
 
     let error = DevCluster::start(DevOptions {
@@ -65,35 +71,38 @@ fn a_directory_is_used_again() {
     let mut cluster = DevCluster::start(kept).unwrap();
     let url = format!("{}{path}", cluster.nodes()[2].url);
     until("what was put before", || {
-        ask("GET", &url, &[], "").body == "kept"
+        send_request("GET", &url, &[], "").body == "kept"
     });
     assert!(cluster.stop_node("node-1").unwrap());
     assert!(!cluster.stop_node("node-1").unwrap());
     until("the others to serve", || {
-        ask("PUT", &url, &[], "later").status == 204
+        send_request("PUT", &url, &[], "later").status == 204
     });
 }
 
 #[test]
-fn impossible_experiments_are_refused_with_the_reason() {
+fn impossible_experiments_are_rejected_with_the_reason() {
     let mut cluster = DevCluster::start(options()).unwrap();
     let url = format!("{}/v1/cluster/experiment", cluster.nodes()[0].url);
     let asks = std::thread::spawn(move || {
         let json = [("content-type", "application/json")];
         for (body, words) in [
             (
-                r#"{"stopped": ["node-9"], "cut_off": []}"#,
+                r#"{"stopped": ["node-9"], "partitioned": []}"#,
                 "node-1, node-2",
             ),
-            (r#"{"stopped": ["node-1"], "cut_off": []}"#, "another node"),
-            (r#"{"stopped": [], "cut_off": ["local"]}"#, "--latency"),
+            (
+                r#"{"stopped": ["node-1"], "partitioned": []}"#,
+                "another node",
+            ),
+            (r#"{"stopped": [], "partitioned": ["local"]}"#, "--latency"),
         ] {
-            let refused = ask("PUT", &url, &json, body);
-            assert_eq!(refused.status, 422, "{}", refused.body);
-            assert!(refused.body.contains(words), "{}", refused.body);
+            let rejected = send_request("PUT", &url, &json, body);
+            assert_eq!(rejected.status, 422, "{}", rejected.body);
+            assert!(rejected.body.contains(words), "{}", rejected.body);
         }
-        let unchanged = ask("GET", &url, &[], "");
-        assert_eq!(unchanged.body, r#"{"stopped":[],"cut_off":[]}"#);
+        let unchanged = send_request("GET", &url, &[], "");
+        assert_eq!(unchanged.body, r#"{"stopped":[],"partitioned":[]}"#);
     });
     run(async {
         while !asks.is_finished() {
@@ -139,7 +148,7 @@ fn clients_can_use_loopback_over_ipv4_and_over_ipv6() {
     for node in cluster.nodes() {
         for host in ["[::1]", "127.0.0.1"] {
             let url = format!("{}/healthz", node.url.replace("127.0.0.1", host));
-            assert_eq!(ask("GET", &url, &[], "").status, 200);
+            assert_eq!(send_request("GET", &url, &[], "").status, 200);
             let mut redis = TcpStream::connect(node.redis.replace("127.0.0.1", host)).unwrap();
             redis.write_all(b"QUIT\r\n").unwrap();
             assert_eq!(std::io::read_to_string(redis).unwrap(), "+OK\r\n");

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use quorate_client::ClientConfig;
 use quorate_protocol::{
-    Action, Answer, ApplyLayout, BucketId, CertificateAnswer, CertificateMessage,
-    CertificateRequest, Condition, Get, Header, KeyAnswer, KeyContent, KeyWrite, Message, Options,
-    REQUEST_VALUES_MAX, Read, Refusal, ReplicaRequest, Request, RequestId, Revocations,
-    VALUE_BYTES_MAX, Value, VnodeId, Write, request_bytes_max,
+    Action, ApplyLayoutRequest, BucketId, CertificateMessage, CertificateRequest,
+    CertificateResponse, Condition, Get, Header, KeyContent, KeyResponse, KeyWrite, Message,
+    Options, REQUEST_VALUES_MAX, ReadRequest, Rejection, ReplicaRequest, Request, RequestId,
+    Response, Revocations, VALUE_BYTES_MAX, Value, VnodeId, Write, request_bytes_max,
 };
-use quorate_ring::{NodeId, NodeSpec, Partition, ReplicaSet};
+use quorate_ring::{Keyspace, NodeId, NodeSpec, Partition};
 use quorate_transport::{
-    Authority, Connection, Credentials, Endpoint, Expected, Identity, SendError, Tuning,
+    CertificateAuthority, Connection, Credentials, Endpoint, ExpectedPeer, Identity, SendError,
+    Tuning,
 };
 
 use crate::common::{Cluster, run};
@@ -20,7 +21,7 @@ async fn raw(config: &ClientConfig) -> Connection {
     let credentials = config.credentials().unwrap();
     let endpoint = Endpoint::dialler(&credentials, Tuning::default()).unwrap();
     endpoint
-        .dial(config.endpoints[0].parse().unwrap(), Expected::Node(1))
+        .dial(config.endpoints[0].parse().unwrap(), ExpectedPeer::Node(1))
         .await
         .unwrap()
 }
@@ -33,8 +34,8 @@ fn encoded(id: u64, request: Request) -> bytes::Bytes {
     Message::Request(RequestId(id), Header::default(), request).encode()
 }
 
-async fn answer(connection: &mut Connection) -> Message {
-    let frames = connection.recv().await.expect("an answer");
+async fn response(connection: &mut Connection) -> Message {
+    let frames = connection.recv().await.expect("a response");
     Message::decode(&frames[0]).unwrap()
 }
 
@@ -47,9 +48,9 @@ fn a_violation_of_the_protocol_closes_only_that_connection() {
         let mut bystander = raw(&config).await;
         let vnode = VnodeId {
             partition: Partition(0),
-            set: ReplicaSet::new(3, None).unwrap().id(),
+            keyspace: Keyspace::new(3, None).unwrap().id(),
         };
-        let read = ReplicaRequest::Read(Read {
+        let read = ReplicaRequest::Read(ReadRequest {
             vnode,
             bucket: BucketId::new("b", 0),
             key: "k".into(),
@@ -64,7 +65,7 @@ fn a_violation_of_the_protocol_closes_only_that_connection() {
         };
         let wrong = [
             Message::Replica(RequestId(1), Header::default(), read).encode(),
-            Message::Answer(RequestId(1), KeyAnswer::Absent.into()).encode(),
+            Message::Response(RequestId(1), KeyResponse::Absent.into()).encode(),
             Message::Request(RequestId(1), forwarded, get("k")).encode(),
             bytes::Bytes::from_static(b"\xffgarbage"),
             bytes::Bytes::from_static(b"\x02\xc1\xc1\xc1"),
@@ -79,9 +80,9 @@ fn a_violation_of_the_protocol_closes_only_that_connection() {
 
             let good = encoded(7, get("k"));
             bystander.send(good).unwrap();
-            let answered = answer(&mut bystander).await;
-            let absent = KeyAnswer::Absent.into();
-            assert_eq!(answered, Message::Answer(RequestId(7), absent));
+            let responded = response(&mut bystander).await;
+            let absent = KeyResponse::Absent.into();
+            assert_eq!(responded, Message::Response(RequestId(7), absent));
         }
     });
 }
@@ -102,28 +103,28 @@ fn answers_go_only_to_the_connection_that_asked() {
         }
         drop(gone);
         for (connection, key) in [(&mut one, "one"), (&mut other, "other")] {
-            let Message::Answer(RequestId(1), written) = answer(connection).await else {
+            let Message::Response(RequestId(1), written) = response(connection).await else {
                 panic!("{key} was not written");
             };
             assert_eq!(written.name(), "Written");
             connection.send(encoded(2, get(key))).unwrap();
-            let Message::Answer(RequestId(2), found) = answer(connection).await else {
+            let Message::Response(RequestId(2), found) = response(connection).await else {
                 panic!("the read of {key} was not answered");
             };
-            let Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. })) = found.of_key() else {
+            let Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) = found.of_key() else {
                 panic!("{key} was written but not found");
             };
             assert_eq!(siblings[0].value.data, key.as_bytes());
         }
-        // No further answers arrive.
+        // No further responses arrive.
         let more = tokio::time::timeout(Duration::from_millis(50), one.recv()).await;
         assert!(more.is_err(), "{more:?}");
     });
 }
 
-/// The value is refused before it is decoded.
+/// The value is rejected before it is decoded.
 #[test]
-fn requests_that_are_costly_to_decode_are_refused() {
+fn requests_that_are_costly_to_decode_are_rejected() {
     let cluster = Cluster::start(1);
     let config = cluster.client_config();
     run(async {
@@ -134,22 +135,22 @@ fn requests_that_are_costly_to_decode_are_refused() {
         }));
         let dots = Message::Request(RequestId(1), Header::default(), dots);
         connection.send(dots.encode()).unwrap();
-        is_refused(&answer(&mut connection).await, 1, "more than");
+        is_rejected(&response(&mut connection).await, 1, "more than");
 
         let certificate = CertificateRequest::Install("x".repeat(VALUE_BYTES_MAX));
-        let certificate = CertificateMessage::Ask(RequestId(1), certificate);
+        let certificate = CertificateMessage::Request(RequestId(1), certificate);
         connection.send(certificate.encode()).unwrap();
         assert_eq!(connection.recv().await, None);
     });
 }
 
 #[track_caller]
-fn is_refused(answered: &Message, id: u64, why: &str) {
-    let Message::Answer(RequestId(of), Answer::Refused(refusal)) = answered else {
-        panic!("{answered:?}");
+fn is_rejected(responded: &Message, id: u64, why: &str) {
+    let Message::Response(RequestId(of), Response::Rejected(rejection)) = responded else {
+        panic!("{responded:?}");
     };
     assert_eq!(*of, id);
-    assert!(refusal.to_string().contains(why), "{refusal}");
+    assert!(rejection.to_string().contains(why), "{rejection}");
 }
 
 /// A later version may have sent them: a request of a kind that does not exist yet, and a write
@@ -169,15 +170,15 @@ fn an_unknown_message_fails_alone() {
         connection.send(unknown_action).unwrap();
         let good = Message::Request(RequestId(3), Header::default(), get("k"));
         connection.send(good.encode()).unwrap();
-        let mut answers = Vec::new();
-        while answers.len() < 3 {
-            let frames = connection.recv().await.expect("an answer");
-            answers.extend(frames.iter().map(|frame| Message::decode(frame).unwrap()));
+        let mut responses = Vec::new();
+        while responses.len() < 3 {
+            let frames = connection.recv().await.expect("a response");
+            responses.extend(frames.iter().map(|frame| Message::decode(frame).unwrap()));
         }
-        is_refused(&answers[0], 1, "message kind 60");
-        is_refused(&answers[1], 2, "Xelete");
-        let absent = KeyAnswer::Absent.into();
-        assert_eq!(answers[2], Message::Answer(RequestId(3), absent));
+        is_rejected(&responses[0], 1, "message kind 60");
+        is_rejected(&responses[1], 2, "Xelete");
+        let absent = KeyResponse::Absent.into();
+        assert_eq!(responses[2], Message::Response(RequestId(3), absent));
     });
 }
 
@@ -187,19 +188,19 @@ fn a_node_takes_smaller_frames_from_clients_than_from_nodes() {
     run(async {
         let connection = raw(&cluster.client_config()).await;
         let too_large = vec![0; request_bytes_max(VALUE_BYTES_MAX) + 1];
-        let refused = connection.send(too_large.clone()).unwrap_err();
-        assert!(matches!(refused, SendError::TooLarge { .. }), "{refused}");
+        let rejected = connection.send(too_large.clone()).unwrap_err();
+        assert!(matches!(rejected, SendError::TooLarge { .. }), "{rejected}");
         // The client crate reports the limit of a value.
         let client = cluster.client().await;
         let put = client.bucket("b").put("k", too_large).await;
-        let refused = put.unwrap_err().to_string();
-        assert!(refused.contains("(limit 8388608)"), "{refused}");
+        let rejected = put.unwrap_err().to_string();
+        assert!(rejected.contains("(limit 8388608)"), "{rejected}");
     });
 }
 
-/// A node refuses such a layout before it dials any of its nodes.
+/// A node rejects such a layout before it dials any of its nodes.
 #[test]
-fn nodes_of_a_refused_layout_are_not_dialled() {
+fn nodes_of_a_rejected_layout_are_not_dialled() {
     let cluster = Cluster::start(3);
     let invented = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     invented.set_nonblocking(true).unwrap();
@@ -216,20 +217,20 @@ fn nodes_of_a_refused_layout_are_not_dialled() {
             http: address.clone(),
             machine: None,
         });
-        let apply = Request::Apply(Box::new(ApplyLayout {
+        let apply = Request::Apply(Box::new(ApplyLayoutRequest {
             version: 9,
             nodes: nodes.collect(),
             dead: Default::default(),
             accept_loss: false,
             override_buckets: false,
-            level: None,
+            feature_level: None,
             alterations: Vec::new(),
         }));
         let frame = encoded(1, apply);
         connection.send(frame).unwrap();
-        let answered = answer(&mut connection).await;
-        let Message::Answer(_, Answer::Refused(why)) = answered else {
-            panic!("{answered:?}");
+        let responded = response(&mut connection).await;
+        let Message::Response(_, Response::Rejected(why)) = responded else {
+            panic!("{responded:?}");
         };
         assert!(why.to_string().contains("expected 2, got 9"), "{why}");
     });
@@ -243,7 +244,7 @@ fn a_client_certificate_without_an_entry_allows_nothing() {
     let cluster = Cluster::start(1);
     let config = cluster.client_config();
     let ca = cluster.report.client.with_file_name("ca");
-    let authority = Authority::load(&ca).unwrap();
+    let authority = CertificateAuthority::load(&ca).unwrap();
     let stranger = Identity::Client("stranger".to_owned());
     let issued = authority.issue(&stranger, Duration::from_secs(3_600));
     let issued = issued.unwrap();
@@ -252,29 +253,29 @@ fn a_client_certificate_without_an_entry_allows_nothing() {
     run(async {
         let endpoint = Endpoint::dialler(&credentials, Tuning::default()).unwrap();
         let address = config.endpoints[0].parse().unwrap();
-        let mut client = endpoint.dial(address, Expected::Node(1)).await.unwrap();
-        let is_refused = |answer: &Message| match answer {
-            Message::Answer(_, Answer::Refused(Refusal::NotAllowed(why))) => {
+        let mut client = endpoint.dial(address, ExpectedPeer::Node(1)).await.unwrap();
+        let is_rejected = |response: &Message| match response {
+            Message::Response(_, Response::Rejected(Rejection::NotAllowed(why))) => {
                 why.contains("'stranger' is not accepted")
             }
             // The node has just started, and has not read the table yet.
-            Message::Answer(_, Answer::Refused(Refusal::Recovering(_))) => false,
+            Message::Response(_, Response::Rejected(Rejection::Recovering(_))) => false,
             other => panic!("{other:?}"),
         };
         loop {
             let request = Message::Request(RequestId(1), Header::default(), get("k"));
             client.send(request.encode()).unwrap();
-            if is_refused(&answer(&mut client).await) {
+            if is_rejected(&response(&mut client).await) {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let prepare = CertificateMessage::Ask(RequestId(2), CertificateRequest::Prepare);
+        let prepare = CertificateMessage::Request(RequestId(2), CertificateRequest::Prepare);
         client.send(prepare.encode()).unwrap();
-        let frames = client.recv().await.expect("an answer");
-        let answered = CertificateMessage::decode(&frames[0]).unwrap().unwrap();
-        let CertificateMessage::Answer(_, CertificateAnswer::Refused(why)) = answered else {
-            panic!("{answered:?}");
+        let frames = client.recv().await.expect("a response");
+        let responded = CertificateMessage::decode(&frames[0]).unwrap().unwrap();
+        let CertificateMessage::Response(_, CertificateResponse::Rejected(why)) = responded else {
+            panic!("{responded:?}");
         };
         assert!(why.contains("not accepted"), "{why}");
     });
@@ -283,7 +284,8 @@ fn a_client_certificate_without_an_entry_allows_nothing() {
 #[test]
 fn only_members_announce_revocations_and_only_within_known_layouts() {
     let cluster = Cluster::start(2);
-    let authority = Authority::load(&cluster.report.client.with_file_name("ca")).unwrap();
+    let authority =
+        CertificateAuthority::load(&cluster.report.client.with_file_name("ca")).unwrap();
     let address = cluster.client_config().endpoints[0].parse().unwrap();
     run(async {
         let mut expected = Revocations::default();
@@ -295,11 +297,11 @@ fn only_members_announce_revocations_and_only_within_known_layouts() {
             let (pem, key) = (&issued.certificate_pem, &issued.key_pem);
             let credentials = Credentials::from_pem(authority.certificate_pem(), pem, key).unwrap();
             let endpoint = Endpoint::dialler(&credentials, Tuning::default()).unwrap();
-            let mut peer = endpoint.dial(address, Expected::Node(1)).await.unwrap();
+            let mut peer = endpoint.dial(address, ExpectedPeer::Node(1)).await.unwrap();
             let mut revoked = Revocations::default();
             revoked.revoke_node(NodeId(1), below);
             revoked.revoke_client(&format!("from-{from}"), 1);
-            let revoked = Message::Answer(RequestId(0), Answer::Revocations(Box::new(revoked)));
+            let revoked = Message::Response(RequestId(0), Response::Revocations(Box::new(revoked)));
             peer.send(revoked.encode()).unwrap();
             // This violation closes the connection after the announcement was handled.
             peer.send(encoded(1, get("k"))).unwrap();

@@ -4,32 +4,32 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_ring::NodeId;
-use quorate_server::{AdmitOptions, Container, admit, issue};
+use quorate_server::{Container, EnrollOptions, enroll, issue};
 
-use crate::common::{Cluster, ask, edit, load, made, until};
+use crate::common::{Cluster, edit, load, made, send_request, until};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
 #[test]
-fn admit_assigns_each_id_and_name_once() {
+fn enroll_assigns_each_id_and_name_once() {
     let (dir, _) = made(2);
     let cluster = dir.path().join("cluster");
-    let named = |name: &str| AdmitOptions {
+    let named = |name: &str| EnrollOptions {
         name: Some(name.to_owned()),
-        ..AdmitOptions::default()
+        ..EnrollOptions::default()
     };
-    let refused = |options: &AdmitOptions| admit(&cluster, options).unwrap_err().to_string();
-    let admitted = admit(&cluster, &AdmitOptions::default()).unwrap();
-    assert_eq!(admitted.name, "node-3");
-    load(&admitted.config).check().unwrap();
+    let rejected = |options: &EnrollOptions| enroll(&cluster, options).unwrap_err().to_string();
+    let enrolled = enroll(&cluster, &EnrollOptions::default()).unwrap();
+    assert_eq!(enrolled.name, "node-3");
+    load(&enrolled.config).check().unwrap();
     // The files of a node may be moved to its host.
     std::fs::remove_dir_all(cluster.join("node-3")).unwrap();
-    std::fs::remove_file(&admitted.config).unwrap();
-    let attic = admit(&cluster, &named("attic")).unwrap();
+    std::fs::remove_file(&enrolled.config).unwrap();
+    let attic = enroll(&cluster, &named("attic")).unwrap();
     let checked = load(&attic.config).check().unwrap().to_string();
     assert!(checked.contains("(id 4)"), "{checked}");
     assert_eq!(
-        admit(&cluster, &AdmitOptions::default()).unwrap().name,
+        enroll(&cluster, &EnrollOptions::default()).unwrap().name,
         "node-5"
     );
     for (wrong, says) in [
@@ -37,16 +37,16 @@ fn admit_assigns_each_id_and_name_once() {
         ("node-3", "is taken"),
         ("../up", "is no name for a node"),
     ] {
-        let why = refused(&named(wrong));
+        let why = rejected(&named(wrong));
         assert!(why.contains(says), "{why}");
     }
     for (host, says) in [
         ("db1:7401", "without a port"),
         ("0.0.0.0", "every address of a machine"),
     ] {
-        let why = refused(&AdmitOptions {
+        let why = rejected(&EnrollOptions {
             host: Some(host.to_owned()),
-            ..AdmitOptions::default()
+            ..EnrollOptions::default()
         });
         assert!(why.contains(says), "{why}");
     }
@@ -56,7 +56,7 @@ fn admit_assigns_each_id_and_name_once() {
     let why = issue(&ca, "cellar", 0, HOUR, &new).unwrap_err().to_string();
     assert!(why.contains("node-1, node-2, node-3, attic"), "{why}");
     std::fs::remove_dir_all(ca.join("nodes")).unwrap();
-    let why = refused(&AdmitOptions::default());
+    let why = rejected(&EnrollOptions::default());
     assert!(why.contains("records the assigned ids"), "{why}");
 }
 
@@ -101,31 +101,31 @@ fn a_new_node_is_not_more_open_than_the_others() {
         "http_authentication = \"none\"\nhttp_insecure = true\nhttp_hosts = [\"a.lan\", \"b\"]",
     );
     add(1, "http_authentication = \"token\"\nmax_siblings = 8");
-    let admitted = admit(&cluster, &AdmitOptions::default()).unwrap();
-    let config = load(&admitted.config);
+    let enrolled = enroll(&cluster, &EnrollOptions::default()).unwrap();
+    let config = load(&enrolled.config);
     assert!(
         config.frontends.access.requires_token,
         "one node needs tokens"
     );
     assert_eq!(config.frontends.access.hosts, ["a.lan", "b"]);
     assert_eq!(config.max_siblings, 8);
-    let text = std::fs::read_to_string(&admitted.config).unwrap();
+    let text = std::fs::read_to_string(&enrolled.config).unwrap();
     assert!(!text.contains("http_insecure"), "{text}");
 
     for node in ["node-1", "node-2", "node-3"] {
         std::fs::remove_file(cluster.join(format!("{node}.toml"))).unwrap();
     }
-    let refused = admit(&cluster, &AdmitOptions::default()).unwrap_err();
-    assert!(refused.to_string().contains("settings"), "{refused}");
+    let rejected = enroll(&cluster, &EnrollOptions::default()).unwrap_err();
+    assert!(rejected.to_string().contains("settings"), "{rejected}");
 }
 
 #[test]
-fn an_invalid_authority_is_refused_before_the_start() {
+fn an_invalid_ca_is_rejected_before_the_start() {
     let (dir, report) = made(1);
     let (other, _) = self::made(1);
     let file = &report.nodes[0].config;
-    let says = |authority: &Path, words: &str| {
-        let key = format!("authority = {authority:?}\nlayout = ");
+    let says = |ca_dir: &Path, words: &str| {
+        let key = format!("ca_dir = {ca_dir:?}\nlayout = ");
         edit(file, "layout = ", &key);
         let checked = load(file).check().map(|checked| checked.to_string());
         let said = checked.unwrap_or_else(|error| error.to_string());
@@ -147,8 +147,8 @@ fn a_running_node_uses_a_certificate_that_replaces_its_own() {
     let ca = own.with_file_name("ca");
     let ends = |cluster: &Cluster| {
         let url = format!("http://{}/metrics", cluster.report.nodes[0].http);
-        let metrics = ask("GET", &url, &[], "").body;
-        let name = "quorate_certificate_end_timestamp_seconds ";
+        let metrics = send_request("GET", &url, &[], "").body;
+        let name = "quorate_certificate_expiration_timestamp_seconds ";
         let line = metrics.lines().find_map(|line| line.strip_prefix(name));
         line.expect("it tells").parse::<u64>().unwrap()
     };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_server::{DiskReserve, RunningNode};
 
-use crate::common::{Cluster, Reply, ask, load, made, plans, run, until};
+use crate::common::{Cluster, Reply, load, made, plans, run, send_request, until};
 
 fn json(reply: &Reply) -> serde_json::Value {
     assert_eq!(reply.status, 200, "{reply:?}");
@@ -31,7 +31,7 @@ fn every_node_reports_the_status_of_all_nodes() {
             told(&json(&cluster.page(at, "/v1/cluster"))) == 3
         });
         let overview = json(&cluster.page(at, "/v1/cluster"));
-        assert_eq!(overview["answered_by"], cluster.report.nodes[at].name);
+        assert_eq!(overview["served_by"], cluster.report.nodes[at].name);
         assert_eq!(overview["cluster"], cluster.report.cluster);
         let nodes = overview["nodes"].as_array().unwrap();
         for (number, node) in (1u64..).zip(nodes) {
@@ -51,7 +51,7 @@ fn every_node_reports_the_status_of_all_nodes() {
             );
             assert_eq!(node["version"], env!("CARGO_PKG_VERSION"));
             assert!(
-                (node["share"].as_f64().unwrap() - 1.0 / 3.0).abs() < 1e-9,
+                (node["ownership"].as_f64().unwrap() - 1.0 / 3.0).abs() < 1e-9,
                 "{node}"
             );
             assert!(node["disk_free_bytes"].as_u64() > Some(0), "{node}");
@@ -93,44 +93,44 @@ fn every_node_reports_the_status_of_all_nodes() {
 // ---- Full disks ----
 
 #[test]
-fn a_node_with_a_nearly_full_disk_refuses_only_new_values() {
+fn a_node_with_a_nearly_full_disk_rejects_only_new_values() {
     let (_dir, report) = made(1);
     let mut config = load(&report.nodes[0].config);
     config.disk_reserve = DiskReserve::Bytes(0);
     let node = RunningNode::start(config.clone()).unwrap();
     let url = |key: &str| format!("http://{}/v1/buckets/b/keys/{key}", report.nodes[0].http);
-    let stored = ask("PUT", &url("k"), &[], "x");
+    let stored = send_request("PUT", &url("k"), &[], "x");
     assert_eq!(stored.status, 204);
     node.stop().unwrap();
 
     // No disk is 100 % free, so the node always considers this disk full.
     config.disk_reserve = DiskReserve::Percent(100);
     let node = RunningNode::start(config.clone()).unwrap();
-    let refused = ask("PUT", &url("k"), &[], "y");
-    assert_eq!(refused.status, 507, "{refused:?}");
+    let rejected = send_request("PUT", &url("k"), &[], "y");
+    assert_eq!(rejected.status, 507, "{rejected:?}");
     assert!(
-        refused.body.contains("urn:quorate:problem:disk-full"),
-        "{refused:?}"
+        rejected.body.contains("urn:quorate:problem:disk-full"),
+        "{rejected:?}"
     );
-    assert!(refused.body.contains("free disk space"), "{refused:?}");
-    let read = ask("GET", &url("k"), &[], "");
+    assert!(rejected.body.contains("free disk space"), "{rejected:?}");
+    let read = send_request("GET", &url("k"), &[], "");
     assert_eq!((read.status, read.body.as_str()), (200, "x"));
     let context = read.context.unwrap();
-    let removed = ask("DELETE", &url("k"), &[("Quorate-Context", &context)], "");
+    let removed = send_request("DELETE", &url("k"), &[("Quorate-Context", &context)], "");
     assert_eq!(removed.status, 204, "{removed:?}");
-    assert_eq!(ask("GET", &url("k"), &[], "").status, 404);
+    assert_eq!(send_request("GET", &url("k"), &[], "").status, 404);
     let http = &report.nodes[0].http;
     assert_eq!(
-        ask("GET", &format!("http://{http}/readyz"), &[], "").status,
+        send_request("GET", &format!("http://{http}/readyz"), &[], "").status,
         200
     );
-    let overview = ask("GET", &format!("http://{http}/v1/cluster"), &[], "");
+    let overview = send_request("GET", &format!("http://{http}/v1/cluster"), &[], "");
     assert!(
         overview.body.contains(r#""code":"disk_full""#),
         "{overview:?}"
     );
     assert_eq!(
-        scrape_at(http).value("quorate_disk_full_refusals_total"),
+        scrape_at(http).value("quorate_disk_full_rejections_total"),
         Some(1.0)
     );
     node.stop().unwrap();
@@ -138,23 +138,23 @@ fn a_node_with_a_nearly_full_disk_refuses_only_new_values() {
     // With enough free space the node accepts values again.
     config.disk_reserve = DiskReserve::Auto;
     let node = RunningNode::start(config).unwrap();
-    assert_eq!(ask("PUT", &url("k"), &[], "y").status, 204);
+    assert_eq!(send_request("PUT", &url("k"), &[], "y").status, 204);
     node.stop().unwrap();
 }
 
 // ---- Metrics ----
 
 /// A parsed scrape.
-struct Exported {
+struct MetricsScrape {
     /// By name without suffix: type and help.
     families: BTreeMap<String, (String, String)>,
     /// By name and labels, as they appear in the text.
     samples: BTreeMap<String, f64>,
 }
 
-impl Exported {
+impl MetricsScrape {
     /// Parses the text format, and fails on anything invalid.
-    fn parse(text: &str) -> Exported {
+    fn parse(text: &str) -> MetricsScrape {
         let mut families: BTreeMap<String, (String, String)> = BTreeMap::new();
         let mut samples = BTreeMap::new();
         assert!(text.ends_with("# EOF\n"), "the text ends with an EOF line");
@@ -180,7 +180,7 @@ impl Exported {
                 );
             }
         }
-        Exported { families, samples }
+        MetricsScrape { families, samples }
     }
 
     fn value(&self, name: &str) -> Option<f64> {
@@ -201,15 +201,15 @@ impl Exported {
     }
 }
 
-fn scrape(cluster: &Cluster, at: usize) -> Exported {
+fn scrape(cluster: &Cluster, at: usize) -> MetricsScrape {
     scrape_at(&cluster.report.nodes[at].http)
 }
 
-fn scrape_at(http: &str) -> Exported {
+fn scrape_at(http: &str) -> MetricsScrape {
     let open_metrics = [("accept", "application/openmetrics-text")];
-    let reply = ask("GET", &format!("http://{http}/metrics"), &open_metrics, "");
+    let reply = send_request("GET", &format!("http://{http}/metrics"), &open_metrics, "");
     assert_eq!(reply.status, 200);
-    Exported::parse(&reply.body)
+    MetricsScrape::parse(&reply.body)
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn requests_are_counted() {
     });
     let after = scrape(&cluster, 0);
     let grew = |name: &str| {
-        let of = |exported: &Exported| {
+        let of = |exported: &MetricsScrape| {
             exported
                 .value(name)
                 .unwrap_or_else(|| panic!("{name} is not exported"))
@@ -266,12 +266,15 @@ fn requests_are_counted() {
         2.0
     );
     assert_eq!(
-        grew("quorate_requests_total{operation=\"put\",outcome=\"refused\"}"),
+        grew("quorate_requests_total{operation=\"put\",outcome=\"rejected\"}"),
         1.0
     );
-    assert_eq!(grew("quorate_refused_total{reason=\"impossible\"}"), 1.0);
     assert_eq!(
-        grew("quorate_requests_total{operation=\"get\",outcome=\"absent\"}"),
+        grew("quorate_rejected_total{reason=\"invalid_argument\"}"),
+        1.0
+    );
+    assert_eq!(
+        grew("quorate_requests_total{operation=\"get\",outcome=\"not_found\"}"),
         1.0
     );
     assert_eq!(grew("quorate_sibling_puts_total"), 1.0);

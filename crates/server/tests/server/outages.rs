@@ -6,11 +6,11 @@ use std::future::IntoFuture as _;
 
 use quorate_client::{Client, Quorum};
 
-use crate::common::{Cluster, ask, run, until};
+use crate::common::{Cluster, run, send_request, until};
 
 #[test]
 #[ignore = "asserts latency"]
-fn requests_succeed_without_one_node_and_are_refused_without_two() {
+fn requests_succeed_without_one_node_and_are_rejected_without_two() {
     let mut cluster = Cluster::start(3);
     run(async {
         let client = cluster.client().await;
@@ -47,7 +47,7 @@ fn requests_succeed_without_one_node_and_are_refused_without_two() {
         let began = Instant::now();
         let client = cluster.client().await;
         let error = client.bucket("b").put("k", "x").await.unwrap_err();
-        assert!(!error.may_have_happened(), "{error}");
+        assert!(!error.is_outcome_unknown(), "{error}");
         assert!(error.to_string().contains("was not applied"), "{error}");
         assert!(
             began.elapsed() < Duration::from_secs(8),
@@ -123,7 +123,7 @@ fn a_client_survives_the_restart_of_each_node() {
 
 #[test]
 #[ignore = "asserts latency"]
-fn pending_requests_are_answered_when_a_node_is_stopped() {
+fn pending_requests_are_served_when_a_node_is_stopped() {
     let mut cluster = Cluster::start(3);
     let url = format!("http://{}/v1/buckets/b/keys/", cluster.report.nodes[0].http);
     let stop = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
@@ -135,11 +135,11 @@ fn pending_requests_are_answered_when_a_node_is_stopped() {
                 if stop.load(std::sync::atomic::Ordering::Relaxed) {
                     break;
                 }
-                let answer = ureq::put(format!("{url}{key}")).send("x");
-                match answer {
-                    Ok(answer) => statuses.push(answer.status().as_u16()),
+                let response = ureq::put(format!("{url}{key}")).send("x");
+                match response {
+                    Ok(response) => statuses.push(response.status().as_u16()),
                     Err(ureq::Error::StatusCode(status)) => statuses.push(status),
-                    // The node refused the request before it did anything.
+                    // The node rejected the request before it did anything.
                     Err(_) => break,
                 }
             }
@@ -169,7 +169,7 @@ fn hints_are_handed_off_when_their_target_returns() {
     let pending = |cluster: &Cluster, telling: usize| -> Option<u64> {
         let url = format!("http://{}/v1/cluster", cluster.report.nodes[0].http);
         let overview: serde_json::Value =
-            serde_json::from_str(&ask("GET", &url, &[], "").body).unwrap();
+            serde_json::from_str(&send_request("GET", &url, &[], "").body).unwrap();
         let nodes = overview["nodes"].as_array().unwrap().iter();
         let hints: Vec<u64> = nodes
             .filter_map(|node| node["hints"].as_array())
@@ -201,13 +201,13 @@ fn hints_are_handed_off_when_their_target_returns() {
         pending(&cluster, 4) == Some(0)
     });
     for key in 0..20 {
-        until("the returned node to answer", || {
+        until("the returned node to respond", || {
             let path = format!("b/keys/{key}?r=1");
             cluster.get(3, &path).status < 400
         });
     }
     let url = format!("http://{}/metrics", cluster.report.nodes[3].http);
-    let told = ask("GET", &url, &[], "").body;
+    let told = send_request("GET", &url, &[], "").body;
     let peers = told.matches("quorate_hints_pending{").count();
     assert_eq!(peers, 3, "{told}");
 }

@@ -11,7 +11,7 @@ fn start() -> Cluster {
     let cluster = Cluster::start_with(&plans(3), "redis_listen = \"127.0.0.1:0\"");
     for node in 0..3 {
         until("a node to reach the replicas", || {
-            ask(&cluster, node, "GET a") == "$-1"
+            send_request(&cluster, node, "GET a") == "$-1"
         });
     }
     cluster
@@ -19,7 +19,7 @@ fn start() -> Cluster {
 
 /// Sends all commands, a line each, before it reads a reply. Returns the replies as a client gets
 /// them.
-fn ask(cluster: &Cluster, node: usize, commands: &str) -> String {
+fn send_request(cluster: &Cluster, node: usize, commands: &str) -> String {
     let address = cluster.node(node).redis_addr().unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
     let timeout = Some(Duration::from_secs(60));
@@ -28,7 +28,7 @@ fn ask(cluster: &Cluster, node: usize, commands: &str) -> String {
     stream.write_all(commands.as_bytes()).unwrap();
     let mut replies = String::new();
     let _ = stream.read_to_string(&mut replies).unwrap();
-    let replies = replies.strip_suffix("+OK\r\n").expect("an answer to QUIT");
+    let replies = replies.strip_suffix("+OK\r\n").expect("a response to QUIT");
     replies.replace("\r\n", " ").trim_end().to_owned()
 }
 
@@ -36,19 +36,19 @@ fn ask(cluster: &Cluster, node: usize, commands: &str) -> String {
 #[ignore = "slow"]
 fn the_commands_of_a_client_take_effect_in_order_on_every_node() {
     let cluster = start();
-    let first = ask(
+    let first = send_request(
         &cluster,
         0,
         "SET a 1\nINCR a\nHSET h x 1 y 2\nEXPIRE h 100\nGET a\nBLPOP l 0",
     );
     assert!(first.starts_with("+OK :2 :2 :1 $1 2 -ERR "), "{first}");
     assert_eq!(
-        ask(&cluster, 1, "HLEN h\nTTL a\nTYPE h\nTYPE b"),
+        send_request(&cluster, 1, "HLEN h\nTTL a\nTYPE h\nTYPE b"),
         ":2 :-1 +hash +none"
     );
     let transaction = "MULTI\nINCR a\nDEL h\nINCR h\nEXEC";
     assert_eq!(
-        ask(&cluster, 2, transaction),
+        send_request(&cluster, 2, transaction),
         "+OK +QUEUED +QUEUED +QUEUED *3 :3 :1 :1"
     );
     cluster.stop();
@@ -60,7 +60,10 @@ fn a_thousand_commands_may_be_sent_before_a_reply_is_read() {
     let cluster = start();
     let commands: Vec<String> = (0..1000).map(|at| format!("INCR {}", at % 10)).collect();
     let replies: Vec<String> = (0..1000).map(|at| format!(":{}", at / 10 + 1)).collect();
-    assert_eq!(ask(&cluster, 0, &commands.join("\n")), replies.join(" "));
+    assert_eq!(
+        send_request(&cluster, 0, &commands.join("\n")),
+        replies.join(" ")
+    );
     cluster.stop();
 }
 
@@ -73,7 +76,7 @@ fn clients_of_all_nodes_may_use_a_new_database_at_the_same_time() {
         let (cluster, commands) = (&cluster, &commands);
         let replies: Vec<String> = std::thread::scope(|scope| {
             let clients: Vec<_> = (0..9)
-                .map(|client| scope.spawn(move || ask(cluster, client % 3, commands)))
+                .map(|client| scope.spawn(move || send_request(cluster, client % 3, commands)))
                 .collect();
             clients
                 .into_iter()
@@ -98,7 +101,7 @@ fn a_delete_with_a_context_leaves_a_later_value() {
     let cluster = start();
     let path = "redis-0/crdt/k";
     let write = |command: &str| {
-        assert_eq!(ask(&cluster, 0, command), ":1");
+        assert_eq!(send_request(&cluster, 0, command), ":1");
         let shown: serde_json::Value = serde_json::from_str(&cluster.get(1, path).body).unwrap();
         shown["context"].as_str().unwrap().to_owned()
     };
@@ -108,7 +111,7 @@ fn a_delete_with_a_context_leaves_a_later_value() {
     };
     let (first, second) = (write("SADD k a"), write("SADD k b"));
     assert_eq!(delete(&first), 412);
-    assert_eq!(ask(&cluster, 0, "SCARD k"), ":2");
+    assert_eq!(send_request(&cluster, 0, "SCARD k"), ":2");
     assert_eq!(delete(&second), 204);
-    assert_eq!(ask(&cluster, 0, "SCARD k"), ":0");
+    assert_eq!(send_request(&cluster, 0, "SCARD k"), ":0");
 }

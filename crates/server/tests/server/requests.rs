@@ -168,21 +168,21 @@ fn large_and_empty_values_come_back_whole() {
             .await
             .unwrap_err();
         assert!(
-            !error.may_have_happened() && error.to_string().contains("limit"),
+            !error.is_outcome_unknown() && error.to_string().contains("limit"),
             "{error}"
         );
     });
 }
 
 #[test]
-fn impossible_requests_are_refused_with_the_reason() {
+fn impossible_requests_are_rejected_with_the_reason() {
     let cluster = Cluster::start(3);
     assert_eq!(cluster.put(0, "b/keys/k?w=4", "x").status, 422);
     assert_eq!(cluster.put(0, "b/keys/k?w=many", "x").status, 400);
     run(async {
         let client: Client = cluster.client().await;
         let error = client.bucket("b").put("k", "x").w(4).await.unwrap_err();
-        assert!(!error.may_have_happened(), "{error}");
+        assert!(!error.is_outcome_unknown(), "{error}");
         let error = client
             .bucket("b")
             .put("k", "x")
@@ -195,7 +195,7 @@ fn impossible_requests_are_refused_with_the_reason() {
 }
 
 #[test]
-fn altered_and_foreign_contexts_are_refused() {
+fn altered_and_foreign_contexts_are_rejected() {
     let ours = Cluster::start(1);
     let theirs = Cluster::start(1);
     let context = |cluster: &Cluster, path: &str| {
@@ -219,13 +219,16 @@ fn altered_and_foreign_contexts_are_refused() {
     ];
     for (what, context) in &bad {
         for method in ["PUT", "DELETE"] {
-            let refused = ours.http(0, method, "b/keys/k", &[("Quorate-Context", context)], "");
-            assert_eq!(refused.status, 400, "{method} with one {what}: {refused:?}");
-            assert!(
-                refused.body.contains("urn:quorate:problem:bad-context"),
-                "{refused:?}"
+            let rejected = ours.http(0, method, "b/keys/k", &[("Quorate-Context", context)], "");
+            assert_eq!(
+                rejected.status, 400,
+                "{method} with one {what}: {rejected:?}"
             );
-            assert!(refused.body.contains("invalid context"), "{refused:?}");
+            assert!(
+                rejected.body.contains("urn:quorate:problem:bad-context"),
+                "{rejected:?}"
+            );
+            assert!(rejected.body.contains("invalid context"), "{rejected:?}");
         }
         let read = ours.get(0, "b/keys/k");
         assert_eq!(

@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 use quorate_client::{Client, ClientConfig};
 use quorate_server::{RunningNode, StartError};
 
-use crate::common::{Cluster, ask, edit, load, made, run, until};
+use crate::common::{Cluster, edit, load, made, run, send_request, until};
 
-fn refusal(file: &std::path::Path) -> String {
+fn rejection(file: &std::path::Path) -> String {
     RunningNode::start(load(file))
         .expect_err("the node must not start")
         .to_string()
 }
 
 #[test]
-fn a_directory_in_use_is_refused() {
+fn a_directory_in_use_is_rejected() {
     let (_dir, report) = made(1);
     let node = RunningNode::start(load(&report.nodes[0].config)).unwrap();
-    let words = refusal(&report.nodes[0].config);
+    let words = rejection(&report.nodes[0].config);
     assert!(words.contains("is in use by process"), "{words}");
     node.stop().unwrap();
     RunningNode::start(load(&report.nodes[0].config))
@@ -28,7 +28,7 @@ fn a_directory_in_use_is_refused() {
 }
 
 #[test]
-fn the_data_of_another_node_or_cluster_is_refused() {
+fn the_data_of_another_node_or_cluster_is_rejected() {
     let (_one, ours) = made(2);
     let (_two, theirs) = made(1);
     RunningNode::start(load(&ours.nodes[0].config))
@@ -59,13 +59,13 @@ fn the_data_of_another_node_or_cluster_is_refused() {
 }
 
 #[test]
-fn a_layout_that_was_edited_is_refused() {
+fn a_layout_that_was_edited_is_rejected() {
     let (_dir, report) = made(2);
     let config = load(&report.nodes[0].config);
     let layout = config.layout.clone();
     RunningNode::start(config.clone()).unwrap().stop().unwrap();
     edit(&layout, "\"weight\":1", "\"weight\":2");
-    let words = refusal(&report.nodes[0].config);
+    let words = rejection(&report.nodes[0].config);
     assert!(words.contains("edited"), "{words}");
     edit(&layout, "\"weight\":2", "\"weight\":1");
     // A file with another layout version does not change the cluster's layout either, because the
@@ -73,20 +73,20 @@ fn a_layout_that_was_edited_is_refused() {
     edit(&layout, "\"version\":1", "\"version\":2");
     let node = RunningNode::start(load(&report.nodes[0].config)).unwrap();
     let url = format!("http://{}/v1/cluster/layout", report.nodes[0].http);
-    let mut answer = ureq::get(&url).call().unwrap();
-    let text = answer.body_mut().read_to_string().unwrap();
+    let mut response = ureq::get(&url).call().unwrap();
+    let text = response.body_mut().read_to_string().unwrap();
     assert!(text.contains("\"version\":1"), "{text}");
     node.stop().unwrap();
 }
 
 /// Previews of 0.2.0 wrote such files.
 #[test]
-fn a_layout_file_of_an_unknown_level_is_refused_and_not_stored() {
+fn a_layout_file_of_an_unknown_level_is_rejected_and_not_stored() {
     let (_dir, report) = made(1);
     let file = &report.nodes[0].config;
     let layout = load(file).layout;
     edit(&layout, "\"level\":1", "\"level\":2");
-    let words = refusal(file);
+    let words = rejection(file);
     for advice in ["install the version of the other nodes", "quorate init"] {
         assert!(words.contains(advice), "{words}");
     }
@@ -98,14 +98,14 @@ fn a_layout_file_of_an_unknown_level_is_refused_and_not_stored() {
 fn a_port_in_use_is_named() {
     let (_dir, report) = made(1);
     let taken = TcpListener::bind(&report.nodes[0].http).unwrap();
-    let words = refusal(&report.nodes[0].config);
+    let words = rejection(&report.nodes[0].config);
     assert!(
         words.contains(&format!("TCP {} is in use", report.nodes[0].http)),
         "{words}"
     );
     drop(taken);
     let taken = std::net::UdpSocket::bind(&report.nodes[0].quic).unwrap();
-    let words = refusal(&report.nodes[0].config);
+    let words = rejection(&report.nodes[0].config);
     assert!(
         words.contains(&format!("UDP {} is in use", report.nodes[0].quic)),
         "{words}"
@@ -118,7 +118,7 @@ fn a_port_in_use_is_named() {
 }
 
 #[test]
-fn a_client_of_another_cluster_is_refused() {
+fn a_client_of_another_cluster_is_rejected() {
     let cluster = Cluster::start(3);
     let (_dir, other) = made(1);
     run(async {
@@ -126,7 +126,7 @@ fn a_client_of_another_cluster_is_refused() {
         let theirs = ClientConfig::load(&other.client).unwrap();
         let stranger = theirs.with(ours.endpoints.clone(), None);
         let error = Client::connect(stranger).await.unwrap_err();
-        assert!(!error.may_have_happened());
+        assert!(!error.is_outcome_unknown());
         assert!(error.to_string().contains("another CA"), "{error}");
 
         let client = Client::connect(ours).await.unwrap();
@@ -151,7 +151,7 @@ fn a_starting_node_waits_for_all_others_before_it_is_ready() {
     let node = RunningNode::start(load(&report.nodes[0].config)).unwrap();
     let url = format!("http://{}/readyz", report.nodes[0].http);
     until("node-1 to be ready without node-3", || {
-        ask("GET", &url, &[], "").status == 200
+        send_request("GET", &url, &[], "").status == 200
     });
     assert!(began.elapsed() >= Duration::from_secs(1));
     node.stop().unwrap();

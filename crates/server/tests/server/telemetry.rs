@@ -7,7 +7,7 @@ use axum::http::Uri;
 use axum::{Json, Router};
 use serde_json::{Value, json};
 
-use crate::common::{Cluster, ask, plans, until};
+use crate::common::{Cluster, plans, send_request, until};
 
 const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const CLIENT_SPAN: &str = "00f067aa0ba902b7";
@@ -137,7 +137,7 @@ fn a_put_is_one_trace_with_a_span_for_each_replica() {
         assert_eq!(node, "node-1");
         match attribute(span, "quorate.peer") {
             None => {
-                assert_eq!(span["name"], "own replica");
+                assert_eq!(span["name"], "local replica");
                 replicas.push(node.clone());
             }
             Some(peer) => {
@@ -176,7 +176,7 @@ fn without_its_collector_a_node_drops_and_counts_spans() {
     assert_eq!(cluster.put(0, "b/keys/k", "x").status, 204);
     let url = format!("http://{}/metrics", cluster.report.nodes[0].http);
     until("dropped spans", || {
-        let metrics = ask("GET", &url, &[], "").body;
+        let metrics = send_request("GET", &url, &[], "").body;
         let mut lines = metrics.lines();
         let dropped = lines.find_map(|line| line.strip_prefix("quorate_spans_dropped_total "));
         dropped.expect("the metric is exported") != "0"

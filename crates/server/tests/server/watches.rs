@@ -19,7 +19,7 @@ impl Stream {
         until("the node to be ready", || cluster.ready(at).status == 200);
         let mut socket = TcpStream::connect(&cluster.report.nodes[at].http).unwrap();
         socket.set_read_timeout(Some(SOON)).unwrap();
-        // The answer to a request of HTTP/1.0 has no chunks.
+        // The response to a request of HTTP/1.0 has no chunks.
         let request = format!(
             "GET /v1/buckets/{path} HTTP/1.0\r\nhost: localhost\r\naccept: text/event-stream\r\n\
              {headers}\r\n"
@@ -64,7 +64,7 @@ fn a_stream_resumes_at_another_node_with_any_well_formed_id() {
 }
 
 #[test]
-fn a_watch_refuses_the_parameters_of_other_requests() {
+fn a_watch_rejects_the_parameters_of_other_requests() {
     let cluster = Cluster::start(1);
     let long = format!("b/keys?prefix={}", "k".repeat(1_025));
     for path in ["b/keys/k?r=1", "b/keys/k?prefix=k", "b/keys?limit=1", &long] {

@@ -137,7 +137,7 @@ pub(crate) fn check_corruption_was_injected(world: &mut World) {
     let found = world
         .stats
         .events
-        .get(&NodeEvent::CorruptionFound)
+        .get(&NodeEvent::CorruptionDetected)
         .copied()
         .unwrap_or(0);
     if found > 0 && !world.scope.may_corrupt() {
@@ -232,7 +232,7 @@ pub(crate) fn differences(
                 range.dot
             ));
         }
-        if quorate_crdt::lacks_data(&record) {
+        if quorate_crdt::is_missing_data(&record) {
             lacking = Some(replica);
         } else {
             complete = Some(replica);

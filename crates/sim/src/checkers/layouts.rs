@@ -48,11 +48,18 @@ impl LayoutChecker {
                 }
             }
         }
-        if world.stats.events.contains_key(&NodeEvent::LayoutsUnsound) {
+        if world
+            .stats
+            .events
+            .contains_key(&NodeEvent::LayoutConflictDetected)
+        {
             world
                 .violations
                 .push("a node was sent layouts that cannot be valid".to_owned());
-            world.stats.events.remove(&NodeEvent::LayoutsUnsound);
+            world
+                .stats
+                .events
+                .remove(&NodeEvent::LayoutConflictDetected);
         }
         for version in split {
             world

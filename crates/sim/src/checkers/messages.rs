@@ -3,7 +3,7 @@
 use quorate_causal::Record;
 use quorate_crdt::{lww, redis};
 use quorate_protocol::{
-    BucketId, BucketKind, CLOCK_OFF_MAX, KeyRecord, MaintenanceReply, MaintenanceRequest, Message,
+    BucketId, BucketKind, CLOCK_SKEW_MAX, KeyRecord, MaintenanceReply, MaintenanceRequest, Message,
     ReplicaReply, ReplicaRequest,
 };
 
@@ -36,7 +36,7 @@ fn check_timestamps(world: &mut World, from: usize, message: &Message) {
     if world.fault_log.clocks_jumped.len() != 1 {
         return;
     }
-    let limit_ms = EPOCH_MS + world.now / 1_000 + CLOCK_OFF_MAX.as_millis() as u64;
+    let limit_ms = EPOCH_MS + world.now / 1_000 + CLOCK_SKEW_MAX.as_millis() as u64;
     for change in &merge.changes {
         let record = Record::decode(&change.record).unwrap_or_default();
         let timestamp_ms = match lww::latest(&record) {
@@ -74,7 +74,7 @@ fn check_residency(world: &mut World, to: usize, message: &Message) {
         _ => return,
     };
     let kinds = KINDS.into_iter();
-    let kinds = kinds.filter(|kind| *kind != BucketKind::Register);
+    let kinds = kinds.filter(|kind| *kind != BucketKind::MultiValue);
     let restricted: Vec<BucketId> = kinds
         .map(|kind| BucketId::new(&crdt::bucket_of(kind), 0))
         .collect();

@@ -1,7 +1,7 @@
 //! Invariants that hold under all workloads and faults. Each workload has further checks.
 
 pub(crate) mod convergence;
-pub(crate) mod erasure;
+pub(crate) mod keyspace_purge;
 mod layouts;
 mod messages;
 mod overwrites;
@@ -10,7 +10,7 @@ mod responses;
 mod status;
 mod storage;
 
-use self::erasure::ErasureChecker;
+use self::keyspace_purge::KeyspacePurgeChecker;
 use self::layouts::LayoutChecker;
 use self::messages::MessageChecker;
 use self::overwrites::OverwriteChecker;
@@ -22,7 +22,7 @@ use crate::world::actors::Actors;
 
 /// Adds all checkers to a run. `keys` are the keys of the register workload.
 pub(crate) fn add_checkers(actors: &mut Actors, keys: &[String]) {
-    actors.add_checker(ErasureChecker::new(keys));
+    actors.add_checker(KeyspacePurgeChecker::new(keys));
     actors.add_checker(LayoutChecker::default());
     actors.add_checker(MessageChecker);
     actors.add_checker(OverwriteChecker);

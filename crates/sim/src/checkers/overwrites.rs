@@ -8,7 +8,7 @@ use quorate_storage::{Family, Storage};
 
 use super::convergence::keys_with_replicas;
 use crate::formats::{DIGEST_BYTES, PARTITION_BYTES, record_row_of};
-use crate::losses::Loss;
+use crate::losses::DataLossEvent;
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
 
@@ -118,7 +118,7 @@ fn check_self_contained_records(world: &mut World) {
     let nodes: Vec<Option<Node>> = nodes.collect();
     for (bucket, key, replicas) in keys_with_replicas(world) {
         // The tombstones of a lost record are lost with it.
-        let is_lost = |loss: &Loss| loss.key.as_ref() == Some(&key);
+        let is_lost = |loss: &DataLossEvent| loss.key.as_ref() == Some(&key);
         if world.fault_log.losses.iter().any(is_lost) {
             continue;
         }

@@ -1,20 +1,20 @@
 //! Rules for the responses to all clients:
 //!
-//! - A request gets one answer, unless its node stops or its client leaves.
-//! - The answer is one that such a request can have.
-//! - An answer shows only content of the bucket's kind.
+//! - A request gets one response, unless its node stops or its client leaves.
+//! - The response is one that such a request can have.
+//! - A response shows only content of the bucket's kind.
 //! - If an operation adds something to a counter, set or map, and its client asks for the value,
-//!   the answer shows a value, unless the value may have expired.
+//!   the response shows a value, unless the value may have expired.
 
 use quorate_crdt::Operation;
 use quorate_protocol::{
-    Action, Answer, BucketKind, Change, KeyAnswer, KeyContent, KeyWrite, Request,
+    Action, BucketKind, Change, KeyContent, KeyResponse, KeyWrite, Request, Response,
 };
 
 use crate::formats::plain;
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
-use crate::world::rpc::{NodeAnswer, OpenRequest};
+use crate::world::rpc::{NodeResponse, OpenRequest};
 
 /// The shortest lifetime of a value, in microseconds. It counts from the time when a node gets the
 /// request, although the write may have to wait for a read in all regions.
@@ -52,61 +52,63 @@ fn has_right_kind(bucket: &str, content: &KeyContent) -> bool {
     }
 }
 
-/// Whether a successful write can have this answer about one of its keys. If the coordinator could
-/// not store its own copy, the answer lacks the values although the client asked for them.
-fn can_answer(
+/// Whether a successful write can have this response about one of its keys. If the coordinator
+/// could not store its own copy, the response lacks the values although the client asked for them.
+fn can_respond(
     action: &Action,
     return_body: bool,
     may_have_expired: bool,
-    answer: &KeyAnswer,
+    response: &KeyResponse,
 ) -> bool {
-    match (action, answer) {
-        (Action::Change(_), KeyAnswer::Replies(_)) => true,
-        (_, KeyAnswer::Replies(_)) => false,
-        (Action::Put(_), KeyAnswer::Written { context }) => !context.is_empty(),
-        (_, KeyAnswer::Written { context }) => context.is_empty(),
+    match (action, response) {
+        (Action::Change(_), KeyResponse::Replies(_)) => true,
+        (_, KeyResponse::Replies(_)) => false,
+        (Action::Put(_), KeyResponse::Written { context }) => !context.is_empty(),
+        (_, KeyResponse::Written { context }) => context.is_empty(),
         (Action::Delete | Action::Lock(_), _) => false,
-        (Action::Expire(_), KeyAnswer::Absent) => true,
-        (Action::Change(change), KeyAnswer::Absent) => {
+        (Action::Expire(_), KeyResponse::Absent) => true,
+        (Action::Change(change), KeyResponse::Absent) => {
             return_body && (may_have_expired || !leaves_a_value(change))
         }
-        (_, KeyAnswer::Found(_) | KeyAnswer::Absent) => return_body,
+        (_, KeyResponse::Found(_) | KeyResponse::Absent) => return_body,
     }
 }
 
-/// Whether a request can have this answer. `may_have_expired` says whether a value may have expired
-/// since the node got the request.
-fn is_possible(request: &Request, may_have_expired: bool, answer: &Answer) -> bool {
-    match (request, answer) {
+/// Whether a request can have this response. `may_have_expired` says whether a value may have
+/// expired since the node got the request.
+fn is_possible(request: &Request, may_have_expired: bool, response: &Response) -> bool {
+    match (request, response) {
         // Every running node knows its status.
-        (Request::Status, _) => matches!(answer, Answer::Status(_)),
-        (_, Answer::Refused(_) | Answer::QuorumTimeout(_)) => true,
-        (Request::Get(get), Answer::Keys(keys)) => match &keys[..] {
-            [KeyAnswer::Found(content)] => has_right_kind(&get.bucket, content),
-            [KeyAnswer::Absent] => true,
-            [KeyAnswer::Replies(_)] => get.commands.is_some(),
+        (Request::Status, _) => matches!(response, Response::Status(_)),
+        (_, Response::Rejected(_) | Response::QuorumTimeout(_)) => true,
+        (Request::Get(get), Response::Keys(keys)) => match &keys[..] {
+            [KeyResponse::Found(content)] => has_right_kind(&get.bucket, content),
+            [KeyResponse::Absent] => true,
+            [KeyResponse::Replies(_)] => get.commands.is_some(),
             _ => false,
         },
-        (Request::Write(write), Answer::Keys(keys) | Answer::FencedKeys { keys, .. }) => {
-            let is_possible = |(key, answer): (&KeyWrite, &KeyAnswer)| {
-                can_answer(
+        (Request::Write(write), Response::Keys(keys) | Response::FencedKeys { keys, .. }) => {
+            let is_possible = |(key, response): (&KeyWrite, &KeyResponse)| {
+                can_respond(
                     &key.action,
                     write.options.return_body,
                     may_have_expired,
-                    answer,
-                ) && !matches!(answer, KeyAnswer::Found(c) if !has_right_kind(&key.bucket, c))
+                    response,
+                ) && !matches!(response, KeyResponse::Found(c) if !has_right_kind(&key.bucket, c))
             };
             write.keys.len() == keys.len() && write.keys.iter().zip(keys).all(is_possible)
         }
-        (Request::Write(write), Answer::Lock(_)) => matches!(write.keys[0].action, Action::Lock(_)),
-        (Request::Describe, Answer::Described(_))
-        | (Request::List(_), Answer::Listed(_))
-        | (Request::Bucket(_), Answer::Bucket(_))
-        | (Request::Buckets, Answer::Buckets(_))
-        | (Request::Repair(_), Answer::Repaired(_))
-        | (Request::Layouts, Answer::Layouts(_))
-        | (Request::SetThrottle(_), Answer::Throttle(_))
-        | (Request::Apply(_), Answer::Applied(_)) => true,
+        (Request::Write(write), Response::Lock(_)) => {
+            matches!(write.keys[0].action, Action::Lock(_))
+        }
+        (Request::Describe, Response::Described(_))
+        | (Request::List(_), Response::Listed(_))
+        | (Request::Bucket(_), Response::Bucket(_))
+        | (Request::Buckets, Response::Buckets(_))
+        | (Request::Repair(_), Response::Repaired(_))
+        | (Request::Layouts, Response::Layouts(_))
+        | (Request::SetThrottle(_), Response::Throttle(_))
+        | (Request::Apply(_), Response::Applied(_)) => true,
         _ => false,
     }
 }
@@ -116,37 +118,37 @@ pub(crate) struct ResponseChecker;
 impl Checker for ResponseChecker {
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
         match observation {
-            Observation::Responded(answered, request) => check_answer(world, answered, request),
-            Observation::Drained(node) => check_all_answered(world, Some(node)),
-            Observation::Quiescent => check_all_answered(world, None),
+            Observation::Responded(responded, request) => check_response(world, responded, request),
+            Observation::Drained(node) => check_all_responded(world, Some(node)),
+            Observation::Quiescent => check_all_responded(world, None),
             _ => {}
         }
     }
 }
 
 /// Checks that a response is the first one for its request, and matches it.
-fn check_answer(world: &mut World, answered: &NodeAnswer, request: Option<&OpenRequest>) {
-    let (i, caller, answer) = (answered.node, answered.caller, &answered.answer);
+fn check_response(world: &mut World, responded: &NodeResponse, request: Option<&OpenRequest>) {
+    let (i, caller, response) = (responded.node, responded.caller, &responded.response);
     let Some(asked) = request else {
         world.violations.push(format!(
-            "node {i} answered request {caller}, which has its answer already: {answer:?}"
+            "node {i} answered request {caller}, which has its response already: {response:?}"
         ));
         return;
     };
-    let inner = plain(answer);
-    let answer = inner.as_ref().unwrap_or(answer);
+    let inner = plain(response);
+    let response = inner.as_ref().unwrap_or(response);
     let may_have_expired =
         world.now - asked.at >= LIFETIME_US_MIN || !world.fault_log.clocks_jumped.is_empty();
-    if !is_possible(&asked.request, may_have_expired, answer) {
+    if !is_possible(&asked.request, may_have_expired, response) {
         world.violations.push(format!(
-            "node {i} answered {:?} from {} with {answer:?} at {}",
+            "node {i} answered {:?} from {} with {response:?} at {}",
             asked.request, asked.at, world.now
         ));
     }
 }
 
-/// Checks that nodes have answered all requests. `of` selects one node.
-fn check_all_answered(world: &mut World, of: Option<usize>) {
+/// Checks that nodes have responded to all requests. `of` selects one node.
+fn check_all_responded(world: &mut World, of: Option<usize>) {
     for ((i, _), asked) in &world.requests.open {
         let is_running = world.cluster.running_epoch(*i) == Some(asked.epoch);
         if is_running && !asked.is_left && of.is_none_or(|of| of == *i) {

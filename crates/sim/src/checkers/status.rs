@@ -1,7 +1,7 @@
-//! An operator who often asks for the cluster status. Every running node must answer, regardless of
-//! other failures. The operator also asks for the layouts and buckets, and for repairs.
+//! An operator who often asks for the cluster status. Every running node must respond, regardless
+//! of other failures. The operator also asks for the layouts and buckets, and for repairs.
 
-use quorate_protocol::{Answer, ClusterStatus, Repair, Request};
+use quorate_protocol::{ClusterStatus, RepairRequest, Request, Response};
 use rand::Rng;
 
 use crate::world::World;
@@ -16,10 +16,10 @@ pub(crate) struct StatusChecker;
 impl Checker for StatusChecker {
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
         match observation {
-            Observation::Poll => ask_status(world),
-            Observation::Responded(answered, _) => {
-                if let Answer::Status(status) = &answered.answer {
-                    check_status(world, answered.node, status);
+            Observation::Poll => request_status(world),
+            Observation::Responded(responded, _) => {
+                if let Response::Status(status) = &responded.response {
+                    check_status(world, responded.node, status);
                 }
             }
             _ => {}
@@ -28,12 +28,12 @@ impl Checker for StatusChecker {
 }
 
 /// Asks a random node for the cluster status, or sometimes for something else.
-fn ask_status(world: &mut World) {
+fn request_status(world: &mut World) {
     let node = world.rng.random_range(0..world.cluster.hosts.len());
     let partition = (world.queue.sequence() / REPAIR_ONE_IN
         % u64::from(world.cluster.settled_layout.partitions())) as u16;
     let request = match world.queue.sequence() % REPAIR_ONE_IN {
-        1 => Request::Repair(Repair { partition }),
+        1 => Request::Repair(RepairRequest { partition }),
         2 => Request::Describe,
         3 => Request::Buckets,
         4 => Request::Layouts,
@@ -45,8 +45,8 @@ fn ask_status(world: &mut World) {
 /// Checks that the status lists every node once, either with its status or as silent. The asked
 /// node must be listed with its status.
 fn check_status(world: &mut World, asked: usize, status: &ClusterStatus) {
-    let answered = status.nodes.iter().map(|node| node.name.clone());
-    let mut all: Vec<String> = answered.chain(status.silent.iter().cloned()).collect();
+    let responded = status.nodes.iter().map(|node| node.name.clone());
+    let mut all: Vec<String> = responded.chain(status.silent.iter().cloned()).collect();
     all.sort();
     let layout = world.cluster.settled_layout.nodes().iter();
     let mut expected: Vec<String> = layout.map(|node| node.name.clone()).collect();

@@ -10,7 +10,7 @@ pub(crate) struct StorageChecker;
 impl Checker for StorageChecker {
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
         match observation {
-            Observation::Started(i, node) => check_stored_sums(world, i, node),
+            Observation::Started(i, node) => check_stored_hashes(world, i, node),
             Observation::Finished => check_work(world),
             _ => {}
         }
@@ -18,7 +18,7 @@ impl Checker for StorageChecker {
 }
 
 /// Checks a node that has just started. If it uses stored sums, they must count its keys.
-fn check_stored_sums(world: &mut World, i: usize, node: &Node) {
+fn check_stored_hashes(world: &mut World, i: usize, node: &Node) {
     let counted = node.inspect().keys_held();
     if counted.is_some() && !world.scope.may_corrupt() && counted != node.inspect().keys_stored() {
         world.violations.push(format!(

@@ -11,7 +11,7 @@ use crate::profile::Profile;
 
 /// The mix of operations of a seed's clients.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Mix {
+pub(crate) struct OperationMix {
     pub(crate) clients: usize,
     pub(crate) keys: Vec<String>,
     pub(crate) operations: u32,
@@ -30,7 +30,7 @@ pub(crate) struct Mix {
     pub(crate) stale_contexts: f64,
     /// Chance that an operation is a listing of the whole bucket.
     pub(crate) lists: f64,
-    /// Chance that the answer to a put is to show the values of the key.
+    /// Chance that the response to a put is to show the values of the key.
     pub(crate) bodies: f64,
     /// Chance that a write has a condition.
     pub(crate) conditions: f64,
@@ -43,7 +43,7 @@ pub(crate) struct Mix {
     pub(crate) lopsided: bool,
     /// Whether all operations use `local_quorum`. The fields about other quorums do not apply then.
     pub(crate) is_local: bool,
-    /// Whether the number of replicas changes. See [`Mix::quorum`].
+    /// Whether the number of replicas changes. See [`OperationMix::quorum`].
     pub(crate) has_named_quorums: bool,
     /// Chance that an operation needs answers from some primaries (`pw` and `pr`).
     pub(crate) primaries: f64,
@@ -60,7 +60,7 @@ pub(crate) struct Mix {
     pub(crate) sessions: f64,
     /// Chance that a put without a condition stores several values at once.
     pub(crate) restores: f64,
-    /// Chance that a put has the condition `Unchanged`. Its coordinator then refuses it if it knows
+    /// Chance that a put has the condition `Unchanged`. Its coordinator then rejects it if it knows
     /// of a value that the client has not seen.
     pub(crate) exclusive: f64,
     /// Chance that a put without a context asks to keep all values, by an empty context.
@@ -71,7 +71,7 @@ pub(crate) struct Mix {
     pub(crate) batches: f64,
 }
 
-impl Mix {
+impl OperationMix {
     pub(crate) fn draw(
         profile: &Profile,
         seed: u64,
@@ -87,7 +87,7 @@ impl Mix {
         let keeps = [0.0, 0.2, 0.8][separate.random_range(0..3)];
         let expires = [0.0, 0.1, 0.5][separate.random_range(0..3)];
         let keys = rng.random_range(1..=4);
-        let mut mix = Mix {
+        let mut mix = OperationMix {
             clients: rng.random_range(2..=6),
             keys: (0..keys).map(|i| format!("key-{i}")).collect(),
             operations: rng.random_range(profile.operations.0..=profile.operations.1),

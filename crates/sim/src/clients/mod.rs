@@ -1,5 +1,5 @@
 //! The clients of a seed. Each does one operation at a time, remembers what it read, and records
-//! its operations and their answers.
+//! its operations and their responses.
 
 mod mix;
 
@@ -7,18 +7,18 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::{
-    self as protocol, Action, Answer, BucketAction, BucketRequest, FoundValue, Get, Header,
-    KeyAnswer, KeyContent, KeyWrite, Lifetime, List, NewValue, Options, PropertyChanges, Refusal,
-    Request, Value, Write,
+    self as protocol, Action, BucketAction, BucketRequest, FoundValue, Get, Header, KeyContent,
+    KeyResponse, KeyWrite, Lifetime, ListRequest, NewValue, Options, PropertyChanges, Rejection,
+    Request, Response, Value, Write,
 };
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand_chacha::ChaCha12Rng;
 
-use crate::history::{Condition, Expire, Kind, Operation, Outcome};
+use crate::history::{Condition, ExpiryUpdate, Kind, Operation, Outcome};
 use crate::sessions::Session;
 
-pub(crate) use mix::Mix;
+pub(crate) use mix::OperationMix;
 
 /// The bucket of all simulated keys.
 pub(crate) const BUCKET: &str = "sim";
@@ -40,18 +40,18 @@ const GROUP_BY: &str = "-";
 /// Chance that an operation sets `group_by`. Nodes accept this only if it creates an empty bucket.
 const REGROUPS: f64 = 0.03;
 
-/// The context and the values of an answer.
+/// The context and the values of a response.
 #[derive(Clone, Debug)]
 struct ReadContext {
     context: Bytes,
-    /// The values that the answer showed, or that the client wrote. The context covers them.
+    /// The values that the response showed, or that the client wrote. The context covers them.
     values: Vec<u64>,
-    /// The dots of these values, in the same order. The answer to a put has no dots.
+    /// The dots of these values, in the same order. The response to a put has no dots.
     dots: Vec<String>,
 }
 
 impl ReadContext {
-    /// What an answer with these siblings shows.
+    /// What a response with these siblings shows.
     fn of(siblings: &[FoundValue], context: Bytes) -> Self {
         let number = |s: &FoundValue| std::str::from_utf8(&s.value.data).ok()?.parse().ok();
         ReadContext {
@@ -61,16 +61,16 @@ impl ReadContext {
         }
     }
 
-    /// What the client knows of a key after this answer, if it names any value. `own` are the
+    /// What the client knows of a key after this response, if it names any value. `own` are the
     /// values that the client wrote.
-    fn after(answer: &KeyAnswer, own: Vec<u64>) -> Option<Self> {
-        match answer {
-            KeyAnswer::Written { context } if !context.is_empty() => Some(ReadContext {
+    fn after(response: &KeyResponse, own: Vec<u64>) -> Option<Self> {
+        match response {
+            KeyResponse::Written { context } if !context.is_empty() => Some(ReadContext {
                 context: context.clone(),
                 values: own,
                 dots: Vec::new(),
             }),
-            KeyAnswer::Found(KeyContent::Values { siblings, context }) => {
+            KeyResponse::Found(KeyContent::Values { siblings, context }) => {
                 Some(ReadContext::of(siblings, context.clone()))
             }
             _ => None,
@@ -88,7 +88,7 @@ impl ReadContext {
 }
 
 /// The number of replicas of each key, and the number of other nodes.
-pub(crate) struct Replicas {
+pub(crate) struct ReplicaCounts {
     pub(crate) n: usize,
     pub(crate) fallbacks: usize,
 }
@@ -98,19 +98,19 @@ pub(crate) struct Replicas {
 pub(crate) struct Client {
     /// The client's number.
     process: usize,
-    /// The latest answers that the client got for each key, oldest first.
+    /// The latest responses that the client got for each key, oldest first.
     contexts: BTreeMap<String, Vec<ReadContext>>,
     /// The operation under way. Its outcome is not known yet.
     pub(crate) busy: Option<Operation>,
     /// Whether that operation asks for an explanation.
     pub(crate) explains: bool,
     /// If that operation is a listing, the page that the client waits for.
-    page: Option<List>,
+    page: Option<ListRequest>,
     /// The keys of that listing with their values, if the client asked for the values.
     listed: Vec<(String, ReadContext)>,
     /// Whether that listing had more than one page.
     has_turned: bool,
-    /// Whether the last answer was "bucket not found". The client then creates the bucket again.
+    /// Whether the last response was "bucket not found". The client then creates the bucket again.
     lacks_bucket: bool,
     /// The number of values that the operation writes in addition to the first. Each of them counts
     /// as a put, and gets the next operation number.
@@ -120,11 +120,11 @@ pub(crate) struct Client {
     session: Option<Session<Bytes>>,
 }
 
-/// How many answers a client remembers for each key.
+/// How many responses a client remembers for each key.
 const CONTEXTS_KEPT: usize = 4;
 
 impl Client {
-    pub(crate) fn new(process: usize, mix: &Mix) -> Self {
+    pub(crate) fn new(process: usize, mix: &OperationMix) -> Self {
         let many = mix.clients as f64 * mix.sessions;
         Client {
             session: ((process as f64) < many).then(|| Session::new(0)),
@@ -147,11 +147,11 @@ impl Client {
         id: u64,
         now: u64,
         node: usize,
-        replicas: Replicas,
-        mix: &Mix,
+        replicas: ReplicaCounts,
+        mix: &OperationMix,
         rng: &mut ChaCha12Rng,
     ) -> (Header, Request) {
-        let Replicas { n, fallbacks } = replicas;
+        let ReplicaCounts { n, fallbacks } = replicas;
         let mut key = mix.keys.choose(rng).expect("a seed has keys").clone();
         let majority = n / 2 + 1;
         let quorum = if mix.is_local {
@@ -225,7 +225,7 @@ impl Client {
             } else {
                 (None, middle)
             };
-            let page = List {
+            let page = ListRequest {
                 bucket: BUCKET.to_owned(),
                 prefix,
                 start,
@@ -235,7 +235,7 @@ impl Client {
                 bytes_max: [0, 0, 1, 300][rng.random_range(0..4)],
                 options,
                 values: id.is_multiple_of(2),
-                ..List::default()
+                ..ListRequest::default()
             };
             self.page = Some(page.clone());
             self.has_turned = false;
@@ -247,14 +247,14 @@ impl Client {
                     0 => YEARS_MS,
                     _ => rng.random_range(1_000..=TTL_MS_MAX),
                 };
-                let only_later = rng.random_bool(0.8);
-                expire = Some(Expire {
+                let extend_only = rng.random_bool(0.8);
+                expire = Some(ExpiryUpdate {
                     ttl_us: Some(ttl_ms * 1_000).filter(|_| ttl_ms < YEARS_MS),
-                    only_later,
+                    extend_only,
                 });
                 let lifetime = if rng.random_bool(0.2) && ttl_ms == YEARS_MS {
                     Lifetime::Unlimited
-                } else if only_later {
+                } else if extend_only {
                     Lifetime::MsAtLeast(ttl_ms)
                 } else {
                     Lifetime::Ms(ttl_ms)
@@ -414,7 +414,12 @@ impl Client {
     }
 
     /// Replaces the put that was begun by a batch. Returns its request.
-    fn make_batch(&mut self, options: Options, mix: &Mix, rng: &mut ChaCha12Rng) -> Request {
+    fn make_batch(
+        &mut self,
+        options: Options,
+        mix: &OperationMix,
+        rng: &mut ChaCha12Rng,
+    ) -> Request {
         let first = self.busy.take().expect("a put was begun");
         let count = rng.random_range(2..=mix.keys.len());
         let mut keys = mix.keys.clone();
@@ -466,7 +471,7 @@ impl Client {
     fn condition(
         &self,
         key: &str,
-        mix: &Mix,
+        mix: &OperationMix,
         rng: &mut ChaCha12Rng,
     ) -> Option<(Condition, protocol::Condition)> {
         if !rng.random_bool(mix.conditions) {
@@ -494,8 +499,8 @@ impl Client {
 
     /// Adds a page of a listing to the operation under way. Returns the request for the next page,
     /// if there is one.
-    pub(crate) fn turn_page(&mut self, answer: Option<&Answer>) -> Option<Request> {
-        let Some(Answer::Listed(listing)) = answer else {
+    pub(crate) fn turn_page(&mut self, response: Option<&Response>) -> Option<Request> {
+        let Some(Response::Listed(listing)) = response else {
             return None;
         };
         let (Some(page), Some(op)) = (&mut self.page, &mut self.busy) else {
@@ -560,8 +565,8 @@ impl Client {
         last.filter(|_| session.replaces(key).is_none()).cloned()
     }
 
-    /// One of the latest answers for a key. It is mostly the last one.
-    fn recall(&self, key: &str, mix: &Mix, rng: &mut ChaCha12Rng) -> Option<ReadContext> {
+    /// One of the latest responses for a key. It is mostly the last one.
+    fn recall(&self, key: &str, mix: &OperationMix, rng: &mut ChaCha12Rng) -> Option<ReadContext> {
         let known = self.contexts.get(key)?;
         if rng.random_bool(mix.stale_contexts) {
             known.choose(rng).cloned()
@@ -570,10 +575,10 @@ impl Client {
         }
     }
 
-    /// Ends the operation under way with this answer, or without one if it is `None`. Returns the
+    /// Ends the operation under way with this response, or without one if it is `None`. Returns the
     /// finished operations. A restore of several values counts as several puts. Either all of them
     /// happened, or none.
-    pub(crate) fn end(&mut self, now: u64, answer: Option<Answer>) -> Vec<Operation> {
+    pub(crate) fn end(&mut self, now: u64, response: Option<Response>) -> Vec<Operation> {
         let Some(mut op) = self.busy.take() else {
             return Vec::new();
         };
@@ -581,24 +586,24 @@ impl Client {
         let batch = std::mem::take(&mut self.batch);
         op.end = now;
         let is_get = !op.kind.is_write();
-        let (answer, told) = match answer {
-            Some(Answer::InSession(told)) => {
-                let (answer, told) = told.open().expect("the simulator opened it before");
-                (Some(answer), Some(told))
+        let (response, told) = match response {
+            Some(Response::InSession(told)) => {
+                let (response, told) = told.open().expect("the simulator opened it before");
+                (Some(response), Some(told))
             }
-            answer => (answer, None),
+            response => (response, None),
         };
         let mut found = None;
-        op.outcome = match answer {
-            Some(Answer::Keys(answers)) => {
-                for (write, answer) in [&op].into_iter().chain(&batch).zip(&answers) {
+        op.outcome = match response {
+            Some(Response::Keys(responses)) => {
+                for (write, response) in [&op].into_iter().chain(&batch).zip(&responses) {
                     let values = if batch.is_empty() {
                         own.clone().collect()
                     } else {
                         vec![write.id]
                     };
-                    if let Some(seen) = ReadContext::after(answer, values) {
-                        let is_shown = matches!(answer, KeyAnswer::Found(_));
+                    if let Some(seen) = ReadContext::after(response, values) {
+                        let is_shown = matches!(response, KeyResponse::Found(_));
                         found = is_shown.then(|| seen.values.clone());
                         self.remember(&write.key, seen);
                     }
@@ -606,40 +611,40 @@ impl Client {
                 if let Kind::Get(shown) = &mut op.kind {
                     *shown = found.take().unwrap_or_default();
                 }
-                match &answers[..] {
+                match &responses[..] {
                     // The get has changed the expiry time. Then the coordinator's own copy failed,
                     // so it could not show the values.
-                    [KeyAnswer::Written { .. }] if is_get => Outcome::Fail,
+                    [KeyResponse::Written { .. }] if is_get => Outcome::Fail,
                     _ => Outcome::Ok,
                 }
             }
             // The bucket has changed, but no new generation has begun.
-            Some(Answer::Bucket(bucket)) if bucket.version > 0 => Outcome::Fail,
-            Some(Answer::Bucket(_) | Answer::Listed(_)) => Outcome::Ok,
-            Some(Answer::Refused(refusal)) => {
+            Some(Response::Bucket(bucket)) if bucket.version > 0 => Outcome::Fail,
+            Some(Response::Bucket(_) | Response::Listed(_)) => Outcome::Ok,
+            Some(Response::Rejected(rejection)) => {
                 self.lacks_bucket =
-                    op.kind != Kind::Drop && matches!(refusal, Refusal::NotFound(_));
+                    op.kind != Kind::Drop && matches!(rejection, Rejection::NotFound(_));
                 // Of several conditions, the client does not know which one did not hold.
                 let conditions = batch.iter().filter(|op| op.condition.is_some()).count();
-                op.condition_failed = matches!(refusal, Refusal::ConditionFailed(_))
+                op.condition_failed = matches!(rejection, Rejection::ConditionFailed(_))
                     && conditions == 0
                     && (batch.is_empty() || op.condition.is_some());
                 // The context may belong to an earlier generation of the bucket, for example.
                 // Forget it, so that the client reads the key again.
-                if matches!(refusal, Refusal::BadContext(_)) {
+                if matches!(rejection, Rejection::BadContext(_)) {
                     self.contexts.remove(&op.key);
                     if let Some(session) = &mut self.session {
                         session.forgot(&op.key);
                     }
                 }
                 if let Some(session) = &mut self.session
-                    && refusal == Refusal::SessionNotSatisfied
+                    && rejection == Rejection::SessionNotSatisfied
                 {
-                    session.was_refused();
+                    session.was_rejected();
                 }
                 Outcome::Fail
             }
-            Some(Answer::QuorumTimeout(timeout)) if !timeout.may_have_written => Outcome::Fail,
+            Some(Response::QuorumTimeout(timeout)) if !timeout.may_have_written => Outcome::Fail,
             // A failed read has no effect, and proves nothing about any value.
             _ if is_get => Outcome::Fail,
             _ => Outcome::Unknown,

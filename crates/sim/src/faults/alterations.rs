@@ -1,4 +1,4 @@
-//! Alterations of replica sets: operators raise and lower `n`, add and remove regions, and move the
+//! Alterations of keyspaces: operators raise and lower `n`, add and remove regions, and move the
 //! home region, as a part of their layout changes.
 //!
 //! The clients of registers then use only the quorums `1`, `quorum` and `all`. These overlap for
@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_ring::{Alteration, Layout, NodeSpec, Partition, ReplicaSet, Replication};
+use quorate_ring::{Alteration, Keyspace, Layout, NodeSpec, Partition, Replication};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -22,7 +22,7 @@ const N_MAX: u8 = 5;
 const DRAWS_MAX: usize = 20;
 
 /// Counts how an alteration changes its set, so that tests can require each kind.
-fn count_kinds(counts: &mut BTreeMap<&str, u64>, old: &Layout, new: &Layout, set: &ReplicaSet) {
+fn count_kinds(counts: &mut BTreeMap<&str, u64>, old: &Layout, new: &Layout, set: &Keyspace) {
     let (from, to) = (old.replication(set), new.replication(set));
     let has_more = |one: &Replication, other: &Replication| {
         let mut regions = new.regions();
@@ -51,7 +51,7 @@ pub(crate) fn draw_alterations(
     if !world.profile.alterations {
         return Some(Vec::new());
     }
-    let mut sets = world.cluster.replica_sets();
+    let mut sets = world.cluster.keyspaces();
     sets.retain(|set| set.is_linearizable == world.profile.linearizable);
     // The first set has most of the keys.
     let set = if world.rng.random_bool(0.6) {
@@ -63,7 +63,7 @@ pub(crate) fn draw_alterations(
         let mut alterations = Vec::new();
         if nodes == current.nodes() || world.rng.random_bool(0.7) {
             let (set, to) = (set.clone(), draw_replication(world, nodes));
-            alterations.push(Alteration { set, to });
+            alterations.push(Alteration { keyspace: set, to });
         }
         if let Ok(next) = current.next_altered(nodes.to_vec(), &alterations)
             && has_enough_replicas(world, &next, &sets)
@@ -93,9 +93,8 @@ fn draw_replication(world: &mut World, nodes: &[NodeSpec]) -> Replication {
 }
 
 /// Whether the faults of this seed cannot destroy all copies of a key in a layout.
-fn has_enough_replicas(world: &World, layout: &Layout, sets: &[ReplicaSet]) -> bool {
-    let has_enough =
-        |set: &ReplicaSet| layout.primaries(Partition(0), set).len() >= world.cluster.n;
+fn has_enough_replicas(world: &World, layout: &Layout, sets: &[Keyspace]) -> bool {
+    let has_enough = |set: &Keyspace| layout.primaries(Partition(0), set).len() >= world.cluster.n;
     // A client may be creating a bucket in any region. Its last region could not retire.
     let may_lose_regions = world.cluster.n == NOMINAL_N;
     sets.iter().all(has_enough)

@@ -7,7 +7,7 @@ use super::random::RandomFaults;
 use crate::fault_model::FaultModel;
 use crate::random::SharedRng;
 use crate::world::World;
-use crate::world::actors::{Cue, Fault, Need, Observation};
+use crate::world::actors::{ActorRequirement, Fault, Observation, SyncPoint};
 
 /// A time that no run reaches, in microseconds.
 const NEVER_US: u64 = 1 << 40;
@@ -29,7 +29,7 @@ impl BurstFaults {
 
 impl Fault for BurstFaults {
     fn prepare(&mut self, world: &mut World) {
-        if !world.actors.needs(Need::TimeToCreate) {
+        if !world.actors.needs(ActorRequirement::TimeToCreate) {
             return;
         }
         let healthy = FaultModel {
@@ -43,7 +43,7 @@ impl Fault for BurstFaults {
     }
 
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
-        let Observation::Cue(Cue::Ready {
+        let Observation::SyncPoint(SyncPoint::Ready {
             delay_us,
             gap_us,
             bursts,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ApplyLayout, Request};
+use quorate_protocol::{ApplyLayoutRequest, Request};
 use quorate_ring::NodeId;
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -11,7 +11,7 @@ use super::alterations::draw_alterations;
 use super::disaster::{FORCE_EVERY_US, force_layout, lose_nodes};
 use super::{declare_dead, is_operator_free, set_throttle};
 use crate::topology::node_spec;
-use crate::world::actors::{Cue, Fault, Need, Observation};
+use crate::world::actors::{ActorRequirement, Fault, Observation, SyncPoint};
 use crate::world::{CONNECTION_CHECK_US, World};
 
 pub(crate) struct LayoutChanges {
@@ -21,7 +21,7 @@ pub(crate) struct LayoutChanges {
 
 impl Fault for LayoutChanges {
     fn start(&mut self, world: &mut World) {
-        if !world.actors.needs(Need::TimeToCreate) {
+        if !world.actors.needs(ActorRequirement::TimeToCreate) {
             self.schedule_next(world);
         }
     }
@@ -33,7 +33,7 @@ impl Fault for LayoutChanges {
     }
 
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
-        if let Observation::Cue(Cue::Ready { .. }) = observation {
+        if let Observation::SyncPoint(SyncPoint::Ready { .. }) = observation {
             self.schedule_next(world);
         }
     }
@@ -52,7 +52,7 @@ impl LayoutChanges {
     /// An operator asks a random node to change the layout. The change adds a node, removes one,
     /// replaces one, changes a weight, or changes many nodes at once. Sometimes two operators do
     /// this at the same time, or while another change is under way. With
-    /// [alterations](super::alterations), a change may also alter a replica set, or only do that.
+    /// [alterations](super::alterations), a change may also alter a keyspace, or only do that.
     fn change(&self, world: &mut World) {
         if (world.profile.restarts || world.profile.home_moves) && !is_operator_free(world) {
             return world.set_timer::<Self>(CONNECTION_CHECK_US);
@@ -62,7 +62,7 @@ impl LayoutChanges {
             force_layout(world);
             return world.set_timer::<Self>(FORCE_EVERY_US);
         }
-        // With several regions, a replica set could lose all its regions.
+        // With several regions, a keyspace could lose all its regions.
         let may_lose_nodes = world.scope.may_declare_dead
             && !world.faults.has_zombies
             && !world.profile.linearizable
@@ -155,13 +155,13 @@ impl LayoutChanges {
                 let throttle = [Some(0), Some(2_000), None].choose(&mut world.rng).copied();
                 set_throttle(world, asked, throttle.flatten());
             }
-            let apply = ApplyLayout {
+            let apply = ApplyLayoutRequest {
                 version: current.version() + 1,
                 nodes,
                 dead,
                 accept_loss: false,
                 override_buckets: false,
-                level: None,
+                feature_level: None,
                 alterations,
             };
             world.count(what);

@@ -21,7 +21,7 @@ const COLD_READS_MAX: u64 = 8;
 const RECENT_US: u64 = 10_000_000;
 
 /// The slow disks of a seed.
-pub(crate) struct ColdReads {
+pub(crate) struct ColdReadFault {
     /// They have their own random numbers, so that seeds without slow disks do not change.
     rng: ChaCha12Rng,
     /// The longest time that prefetch takes, in microseconds, unless the disk hangs.
@@ -41,12 +41,12 @@ pub(crate) struct ColdReads {
     most: (u64, usize, u64),
 }
 
-impl ColdReads {
+impl ColdReadFault {
     /// Three seeds in ten have slow disks. If there are no other faults, only one disk may hang.
     pub(crate) fn draw(seed: u64, profile: &Profile, has_no_faults: bool) -> Option<Self> {
         let mut rng = ChaCha12Rng::seed_from_u64(seed);
         rng.set_stream(9);
-        rng.random_bool(0.3).then(|| ColdReads {
+        rng.random_bool(0.3).then(|| ColdReadFault {
             read_us_max: [200, 2_000, 20_000][rng.random_range(0..3)],
             eviction: [0.02, 0.2][rng.random_range(0..2)],
             hang: if profile.faults {
@@ -146,7 +146,7 @@ impl ColdReads {
     }
 }
 
-impl Fault for ColdReads {
+impl Fault for ColdReadFault {
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
         match observation {
             Observation::BeforeInput(node, input) => self.begin_cold_reads(world, node, input),

@@ -64,8 +64,13 @@ pub(crate) fn finish_change(world: &mut World, has_full_disks: bool) {
                 );
                 let known = node.layouts();
                 let changes = known.changes.iter();
-                let changes =
-                    changes.map(|c| (c.chosen.layout.version(), &c.bootstrapped, &c.handed_over));
+                let changes = changes.map(|c| {
+                    (
+                        c.chosen.layout.version(),
+                        &c.bootstrapped,
+                        &c.final_sync_done,
+                    )
+                });
                 format!(
                     "{} and {:?}; full: {is_full}; verified: {is_verified}; {left}",
                     known.current.version(),
@@ -91,8 +96,8 @@ pub(crate) fn finish_change(world: &mut World, has_full_disks: bool) {
 fn fill_disks_of_sources(world: &mut World) {
     let layouts = world.cluster.layouts();
     let (latest, older) = layouts.split_last().expect("there is a layout");
-    let sets = world.cluster.replica_sets();
-    // A recovery waits for full replicas (`docs/operating/failures.md`), and a handover waits
+    let sets = world.cluster.keyspaces();
+    // A recovery waits for full replicas (`docs/operating/failures.md`), and a final sync waits
     // for the recovery. The other profiles keep the disks full because of their pinned seeds.
     let mut damaged = world
         .fault_log

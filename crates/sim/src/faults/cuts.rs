@@ -5,7 +5,7 @@ use rand::Rng;
 use super::{SCRIPT_START_US, is_operator_free};
 use crate::random::SharedRng;
 use crate::world::World;
-use crate::world::actors::{Cue, Fault, Need, Observation};
+use crate::world::actors::{ActorRequirement, Fault, Observation, SyncPoint};
 use crate::world::events::Event;
 
 /// The duration of each outage, in microseconds.
@@ -13,15 +13,15 @@ const CUT_US: u64 = 4_500_000;
 /// The minimum time between two outages, in microseconds.
 const GAP_US: u64 = 250_000;
 
-pub(crate) struct MinorityCuts {
+pub(crate) struct MinorityPartitionFault {
     rng: SharedRng,
     is_cut: bool,
     ends_at: u64,
 }
 
-impl MinorityCuts {
+impl MinorityPartitionFault {
     pub(crate) fn new(rng: SharedRng) -> Self {
-        MinorityCuts {
+        MinorityPartitionFault {
             rng,
             is_cut: false,
             ends_at: u64::MAX,
@@ -58,23 +58,23 @@ impl MinorityCuts {
     }
 }
 
-impl Fault for MinorityCuts {
+impl Fault for MinorityPartitionFault {
     fn start(&mut self, world: &mut World) {
-        if !world.actors.needs(Need::FaultCues) {
+        if !world.actors.needs(ActorRequirement::FaultCues) {
             world.set_timer::<Self>(SCRIPT_START_US);
         }
     }
 
     fn on_timer(&mut self, world: &mut World) {
         if world.now >= self.ends_at {
-            world.publish(Observation::Cue(Cue::Deadline));
+            world.publish(Observation::SyncPoint(SyncPoint::Deadline));
         } else if !world.healing {
             self.toggle_cut(world);
         }
     }
 
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
-        if let Observation::Cue(Cue::Inject { ends_at }) = observation {
+        if let Observation::SyncPoint(SyncPoint::Inject { ends_at }) = observation {
             self.ends_at = ends_at;
             self.toggle_cut(world);
         }

@@ -10,7 +10,7 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use crate::fault_model::{FAULT_US_MAX, FaultKind};
-use crate::losses::Loss;
+use crate::losses::DataLossEvent;
 use crate::world::World;
 use crate::world::events::Event;
 
@@ -180,7 +180,10 @@ impl Corruptor {
             }
         }
         let at = world.now;
-        world.fault_log.losses.push(Loss { at, key: Some(key) });
+        world
+            .fault_log
+            .losses
+            .push(DataLossEvent { at, key: Some(key) });
         true
     }
 }

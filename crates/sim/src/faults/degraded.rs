@@ -8,7 +8,7 @@ use rand_chacha::ChaCha12Rng;
 
 use super::SCRIPT_START_US;
 use crate::world::World;
-use crate::world::actors::{Cue, Fault, Need, Observation};
+use crate::world::actors::{ActorRequirement, Fault, Observation, SyncPoint};
 
 /// Nodes tolerate a clock that is this far ahead.
 const CLOCK_ERROR_MS: i64 = 1_200_000;
@@ -74,7 +74,7 @@ impl Fault for DegradedNode {
     }
 
     fn start(&mut self, world: &mut World) {
-        if !world.actors.needs(Need::FaultCues) {
+        if !world.actors.needs(ActorRequirement::FaultCues) {
             world.set_timer::<Self>(SCRIPT_START_US);
         }
     }
@@ -87,8 +87,8 @@ impl Fault for DegradedNode {
 
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
         match observation {
-            Observation::Cue(Cue::Inject { .. }) => self.inject(world),
-            Observation::Cue(Cue::Revert) => world.set_jump(self.victim, 0),
+            Observation::SyncPoint(SyncPoint::Inject { .. }) => self.inject(world),
+            Observation::SyncPoint(SyncPoint::Revert) => world.set_jump(self.victim, 0),
             _ => {}
         }
     }

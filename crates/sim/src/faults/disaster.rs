@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{ApplyLayout, Request};
+use quorate_protocol::{ApplyLayoutRequest, Request};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use crate::clients::BUCKET;
-use crate::losses::Loss;
+use crate::losses::DataLossEvent;
 use crate::topology::node_spec;
 use crate::world::World;
 use crate::world::actors::Observation;
@@ -84,7 +84,7 @@ pub(crate) fn destroy_nodes(world: &mut World, gone: BTreeSet<usize>, without_da
     });
     let (at, keys) = (world.now, keys.collect());
     world.fault_log.disaster = Some(Disaster::new(at, keys));
-    world.fault_log.losses.push(Loss { at, key: None });
+    world.fault_log.losses.push(DataLossEvent { at, key: None });
     for node in &gone {
         world.crash(*node, !world.faults.os_durability);
     }
@@ -114,13 +114,13 @@ pub(crate) fn force_layout(world: &mut World) {
         .into_iter()
         .filter(|i| !known.is_dead(NodeId(*i as u64)));
     let (regions, machines) = (world.profile.regions, world.cluster.machines);
-    let apply = ApplyLayout {
+    let apply = ApplyLayoutRequest {
         version: known.newest().version() + 1,
         nodes: left.map(|i| node_spec(i, 1, regions, machines)).collect(),
         dead,
         accept_loss: true,
         override_buckets: false,
-        level: None,
+        feature_level: None,
         alterations: Vec::new(),
     };
     world.count("forced");

@@ -20,7 +20,7 @@ pub(crate) mod wrong_region;
 use quorate_protocol::Request;
 use rand::Rng;
 
-use crate::losses::Loss;
+use crate::losses::DataLossEvent;
 use crate::world::World;
 use crate::world::host::Host;
 
@@ -53,7 +53,7 @@ pub(crate) fn one_region(world: &mut World) -> Vec<bool> {
 /// Notes that an operator declares a node dead.
 pub(crate) fn declare_dead(world: &mut World, i: usize) {
     let at = world.now;
-    world.fault_log.losses.push(Loss { at, key: None });
+    world.fault_log.losses.push(DataLossEvent { at, key: None });
     world.fault_log.unaware_dead.insert(i);
     world.count("declared dead");
 }

@@ -6,14 +6,14 @@
 //! 2. The owner is declared dead, and does not hear of it. The network then splits, and each side
 //!    has a majority of one layout. The replica beside the old owner must not vote for it.
 
-use quorate_protocol::{ApplyLayout, Request};
+use quorate_protocol::{ApplyLayoutRequest, Request};
 use quorate_ring::{NodeId, Partition};
 
 use super::{SCRIPT_START_US, declare_dead};
 use crate::clients::SKEW_US;
 use crate::topology::node_spec;
 use crate::world::World;
-use crate::world::actors::{Cue, Fault, Need, Observation};
+use crate::world::actors::{ActorRequirement, Fault, Observation, SyncPoint};
 
 /// How long the clients work before each change, in microseconds.
 const WORK_BEFORE_CHANGE_US: u64 = 1_500_000;
@@ -85,13 +85,13 @@ impl Change {
             declare_dead(world, zombie);
         }
         let spec = |node: &usize| node_spec(*node, 1, 1, world.cluster.machines);
-        let apply = ApplyLayout {
+        let apply = ApplyLayoutRequest {
             version: self.version,
             nodes: self.members.iter().map(spec).collect(),
             dead: self.zombie.iter().map(|i| NodeId(*i as u64)).collect(),
             accept_loss: false,
             override_buckets: false,
-            level: None,
+            feature_level: None,
             alterations: Vec::new(),
         };
         let asked = self.zombie.map_or(FIRST[0], |_| self.members[0]);
@@ -109,7 +109,7 @@ impl Change {
 impl ReplicaMoves {
     /// Takes the next step, and schedules the following one.
     fn step(&mut self, world: &mut World) {
-        let is_idle = !world.actors.needs(Need::TimeToDrain);
+        let is_idle = !world.actors.needs(ActorRequirement::TimeToDrain);
         if let Some(change) = self.change.take_if(|change| change.is_complete(world)) {
             (self.pauses_clients, self.pause_at, self.has_moved) = (false, None, true);
             if let Some(zombie) = change.zombie {
@@ -140,27 +140,27 @@ impl Fault for ReplicaMoves {
     }
 
     fn start(&mut self, world: &mut World) {
-        if !world.actors.needs(Need::FaultCues) {
+        if !world.actors.needs(ActorRequirement::FaultCues) {
             world.set_timer::<Self>(SCRIPT_START_US);
         }
     }
 
     fn on_timer(&mut self, world: &mut World) {
         if self.ends_at.is_some_and(|at| at <= world.now) {
-            world.publish(Observation::Cue(Cue::Deadline));
+            world.publish(Observation::SyncPoint(SyncPoint::Deadline));
         } else if !world.healing {
             self.step(world);
         }
     }
 
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
-        if let Observation::Cue(Cue::Inject { ends_at }) = observation {
+        if let Observation::SyncPoint(SyncPoint::Inject { ends_at }) = observation {
             self.ends_at = Some(ends_at);
             self.step(world);
         }
     }
 
-    fn needs(&self, need: Need) -> bool {
-        need == Need::IdleClients && self.pauses_clients
+    fn needs(&self, need: ActorRequirement) -> bool {
+        need == ActorRequirement::IdleClients && self.pauses_clients
     }
 }

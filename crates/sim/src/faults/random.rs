@@ -11,7 +11,7 @@ use super::data_loss::{
 };
 use super::{JUMPS_MS, one_region};
 use crate::fault_model::{FAULT_US_MAX, FaultKind, REGION_PAUSE_US_MAX};
-use crate::world::actors::{Fault, Need};
+use crate::world::actors::{ActorRequirement, Fault};
 use crate::world::events::Event;
 use crate::world::{CONNECTION_CHECK_US, World};
 
@@ -63,7 +63,7 @@ impl RandomFaults {
                 "crash"
             }
             FaultKind::Stop => {
-                world.ask_to_stop(victim, while_us);
+                world.request_shutdown(victim, while_us);
                 "stop"
             }
             FaultKind::PowerLoss => {
@@ -116,7 +116,7 @@ impl RandomFaults {
                     world.fill_disk(victim, true);
                     world.schedule(
                         while_us,
-                        Event::DiskHasRoom {
+                        Event::DiskSpaceFreed {
                             node: victim,
                             epoch,
                         },
@@ -133,7 +133,7 @@ impl RandomFaults {
             FaultKind::ClockJump => {
                 let jumped = world.fault_log.clocks_jumped.first().copied();
                 let victim = jumped
-                    .filter(|_| world.actors.needs(Need::OneWrongClock))
+                    .filter(|_| world.actors.needs(ActorRequirement::OneWrongClock))
                     .unwrap_or(victim);
                 let jump_ms = JUMPS_MS[world.rng.random_range(0..JUMPS_MS.len())];
                 // If most clocks show the same wrong time, the nodes cannot notice it. They would

@@ -31,7 +31,7 @@ impl Fault for RollingRestarts {
             let restart_us = world.rng.random_range(0..RESTART_US_MAX);
             world.fault_log.restarted = Some(node);
             world.count("restart");
-            world.ask_to_stop(node, restart_us);
+            world.request_shutdown(node, restart_us);
         }
     }
 }

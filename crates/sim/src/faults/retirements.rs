@@ -3,9 +3,9 @@
 use crate::world::actors::Fault;
 use crate::world::{SETTLE_US, World};
 
-pub(crate) struct RegionReturn;
+pub(crate) struct RegionRejoinFault;
 
-impl Fault for RegionReturn {
+impl Fault for RegionRejoinFault {
     /// Applies a layout with all regions to the healed cluster, because the checks at rest expect
     /// the replicas of the first layout.
     fn heal(&mut self, world: &mut World) {

@@ -1,39 +1,40 @@
 //! Rolling upgrades from this version to a next one, and downgrades, under load and faults. At the
 //! end, all nodes run the new version, and the cluster's feature level rises.
 //!
-//! The new version has [`TEST_LEVELS`], so it allows buckets of kind `redis` only at its new level.
-//! An operator tries again and again to create one. A node of the old version must never have such
-//! a bucket in its table, because a real old version cannot read what a later level adds. The old
-//! version here would create it, so the operator asks only new nodes, and no workload has one.
-//! In `mixed`, workloads do create Redis buckets, so the rule covers only the operator's bucket.
+//! The new version has [`TEST_FEATURE_LEVELS`], so it allows buckets of kind `redis` only at its
+//! new level. An operator tries again and again to create one. A node of the old version must never
+//! have such a bucket in its table, because a real old version cannot read what a later level adds.
+//! The old version here would create it, so the operator asks only new nodes, and no workload has
+//! one. In `mixed`, workloads do create Redis buckets, so the rule covers only the operator's
+//! bucket.
 
 use std::collections::BTreeSet;
 
-use quorate_node::{LEVELS, LevelContent, Levels, TEST_LEVELS};
-use quorate_protocol::{Answer, ApplyLayout, BucketEntry, BucketKind, Refusal, Request};
+use quorate_node::{FEATURE_LEVELS, FeatureLevelSpec, FeatureLevels, TEST_FEATURE_LEVELS};
+use quorate_protocol::{ApplyLayoutRequest, BucketEntry, BucketKind, Rejection, Request, Response};
 use quorate_ring::NodeId;
 use rand::Rng;
 
 use super::completion::finish_change;
 use crate::profile::Mutant;
 use crate::requests::{of_kind, set_bucket};
-use crate::world::actors::{Fault, Need, Observation};
+use crate::world::actors::{ActorRequirement, Fault, Observation};
 use crate::world::{SETTLE_US, World};
 
-/// The new version with the defect [`Mutant::ForgetLevel`]: it does not know that something needs
-/// the new level.
-const FORGETFUL_LEVELS: Levels = &[
-    TEST_LEVELS[0],
-    LevelContent {
+/// The new version with the defect [`Mutant::ForgetFeatureLevel`]: it does not know that something
+/// needs the new level.
+const FORGETFUL_LEVELS: FeatureLevels = &[
+    TEST_FEATURE_LEVELS[0],
+    FeatureLevelSpec {
         kinds: &[],
-        ..TEST_LEVELS[1]
+        ..TEST_FEATURE_LEVELS[1]
     },
 ];
 /// The mean time between two steps of the operators, in microseconds.
 const STEP_US: u64 = 1_000_000;
 /// How long nodes take to connect after a start.
 const CONNECT_US: u64 = 2_000_000;
-/// Maximum time from the healing until the level of the cluster has risen.
+/// Maximum time from the healing until the feature level of the cluster has risen.
 const UPGRADE_US: u64 = 90_000_000;
 /// The bucket that needs the new level.
 const NEW_BUCKET: &str = "sessions";
@@ -81,7 +82,7 @@ impl Fault for RollingUpgrades {
             finish_change(world, false);
         }
         if !has_new_level(world) {
-            let why = "the level of the cluster does not rise, although all nodes know it";
+            let why = "the feature level of the cluster does not rise, although all nodes know it";
             return world.violations.push(why.to_owned());
         }
         // The nodes may have just started, if the level has risen before.
@@ -91,20 +92,23 @@ impl Fault for RollingUpgrades {
             .hosts
             .iter()
             .position(|host| host.node.is_some());
-        let mut answer = None;
-        // The asked node may have missed that the bucket was created before. It then refuses the
+        let mut response = None;
+        // The asked node may have missed that the bucket was created before. It then rejects the
         // request once, and the client repeats it.
         for _ in 0..2 {
             let caller = create_new_bucket(world, asked.unwrap_or_default());
             world.run_for(SETTLE_US);
-            answer = world.requests.own_answers.remove(&caller);
-            if !matches!(answer, Some(Answer::Refused(Refusal::BucketChanged(_)))) {
+            response = world.requests.own_responses.remove(&caller);
+            if !matches!(
+                response,
+                Some(Response::Rejected(Rejection::BucketChanged(_)))
+            ) {
                 break;
             }
         }
-        if !matches!(answer, Some(Answer::Bucket(_))) {
+        if !matches!(response, Some(Response::Bucket(_))) {
             world.violations.push(format!(
-                "the new level does not allow what it adds: {answer:?}"
+                "the new level does not allow what it adds: {response:?}"
             ));
         }
     }
@@ -115,20 +119,20 @@ fn schedule_step(world: &mut World) {
     world.set_timer::<RollingUpgrades>(gap_us);
 }
 
-fn new_version(world: &World) -> Levels {
+fn new_version(world: &World) -> FeatureLevels {
     match world.profile.mutant {
-        Some(Mutant::ForgetLevel) => FORGETFUL_LEVELS,
-        _ => TEST_LEVELS,
+        Some(Mutant::ForgetFeatureLevel) => FORGETFUL_LEVELS,
+        _ => TEST_FEATURE_LEVELS,
     }
 }
 
 fn is_new(world: &World, i: usize) -> bool {
-    world.cluster.hosts[i].levels.len() > LEVELS.len()
+    world.cluster.hosts[i].feature_levels.len() > FEATURE_LEVELS.len()
 }
 
 /// Whether the old version can read the data of this node, and an operator may install it.
 fn may_be_old(world: &World, i: usize) -> bool {
-    !world.healing && world.cluster.hosts[i].disk.level() <= 1
+    !world.healing && world.cluster.hosts[i].disk.feature_level() <= 1
 }
 
 /// An operator takes the next step: installs another version on a node, tries to raise the
@@ -136,7 +140,7 @@ fn may_be_old(world: &World, i: usize) -> bool {
 fn update(world: &mut World) {
     let i = world.rng.random_range(0..world.cluster.hosts.len());
     match world.rng.random_range(0..4) {
-        _ if world.actors.needs(Need::TimeToCreate) => {}
+        _ if world.actors.needs(ActorRequirement::TimeToCreate) => {}
         0 | 1 if world.cluster.hosts[i].node.is_some() && !world.cluster.hosts[i].paused => {
             install(world, i)
         }
@@ -178,7 +182,11 @@ fn install(world: &mut World, i: usize) {
     disk.sync_up_to(disk.pending().last);
     world.crash(i, false);
     let is_new = !is_new(world, i) || !may_be_old(world, i);
-    world.cluster.hosts[i].levels = if is_new { new_version(world) } else { LEVELS };
+    world.cluster.hosts[i].feature_levels = if is_new {
+        new_version(world)
+    } else {
+        FEATURE_LEVELS
+    };
     if !world.healing {
         world.count("other version");
     }
@@ -196,14 +204,14 @@ fn choose_version(world: &mut World, i: usize) {
         .hosts
         .iter()
         .filter_map(|host| host.node.as_ref());
-    let has_new_level = nodes.any(|node| node.layouts().current.level() > 1);
+    let has_new_level = nodes.any(|node| node.layouts().current.feature_level() > 1);
     if may_be_old(world, i) {
         if has_new_level && world.rng.random_bool(0.5) {
             world.count("old version after the upgrade");
-            world.cluster.hosts[i].levels = LEVELS;
+            world.cluster.hosts[i].feature_levels = FEATURE_LEVELS;
         }
     } else if !is_new(world, i) {
-        world.cluster.hosts[i].levels = new_version(world);
+        world.cluster.hosts[i].feature_levels = new_version(world);
     }
 }
 
@@ -212,13 +220,13 @@ fn raise_level(world: &mut World, delay: u64, asked: usize) {
         return;
     };
     let newest = node.layouts().newest();
-    let apply = ApplyLayout {
+    let apply = ApplyLayoutRequest {
         version: newest.version() + 1,
         nodes: newest.nodes().to_vec(),
         dead: BTreeSet::new(),
         accept_loss: false,
         override_buckets: false,
-        level: Some(2),
+        feature_level: Some(2),
         alterations: Vec::new(),
     };
     world.count("upgrade");
@@ -240,7 +248,7 @@ fn check_versions(world: &mut World) {
         else {
             continue;
         };
-        let is_too_old = node.unknown_level().is_some();
+        let is_too_old = node.unsupported_feature_level().is_some();
         let is_unreadable = |entry: BucketEntry| {
             let properties = entry.properties.as_ref();
             properties.is_some_and(|properties| properties.kind == BucketKind::Redis)
@@ -264,5 +272,5 @@ fn has_new_level(world: &World) -> bool {
         .hosts
         .iter()
         .filter_map(|host| host.node.as_ref());
-    nodes.all(|node| node.layouts().current.level() == 2)
+    nodes.all(|node| node.layouts().current.feature_level() == 2)
 }

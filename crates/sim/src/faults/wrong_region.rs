@@ -22,7 +22,7 @@ impl Fault for RegionClockJumps {
 
 /// One round of the script. The clocks of a region jump together. The region is cut
 /// off, and some of its nodes crash. Then only an outvoted minority may refuse to store times,
-/// and it must. After the correction, no node may refuse.
+/// and it must. After the correction, no node may reject.
 fn run_wrong_region(world: &mut World) {
     world.run_for(NOTICE_US);
     check_clock_faults(world, "all clocks are right", |_| Some(false));
@@ -59,14 +59,14 @@ fn run_wrong_region(world: &mut World) {
     world.network.heal();
 }
 
-/// Checks which nodes refuse to store times. `must_refuse` returns `None` if both are right.
-fn check_clock_faults(world: &mut World, when: &str, must_refuse: impl Fn(usize) -> Option<bool>) {
+/// Checks which nodes refuse to store times. `must_reject` returns `None` if both are right.
+fn check_clock_faults(world: &mut World, when: &str, must_reject: impl Fn(usize) -> Option<bool>) {
     for (i, host) in world.cluster.hosts.iter().enumerate() {
         let fault = host
             .node
             .as_ref()
             .and_then(|node| node.inspect().clock_fault());
-        if must_refuse(i).is_some_and(|must| must != fault.is_some()) {
+        if must_reject(i).is_some_and(|must| must != fault.is_some()) {
             world.violations.push(format!(
                 "{when}, but node {i} has the clock fault {fault:?}"
             ));

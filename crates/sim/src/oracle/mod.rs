@@ -1,4 +1,4 @@
-//! The history checker, in the style of Jepsen: verifies the requests and answers of all clients
+//! The history checker, in the style of Jepsen: verifies the requests and responses of all clients
 //! against the consistency model.
 //!
 //! The oracle knows nothing about the inside of the nodes. Its rules follow. *At rest* means after
@@ -38,8 +38,8 @@
 //! - The condition must have been true. This is checked with all acknowledged puts that the write's
 //!   read must have found. Each of them must lead to a delete, or to the named value if the
 //!   condition names one. To lead to something means to be superseded by it, directly or in several
-//!   steps. If a write is refused because the key has no value, it is checked like a get that shows
-//!   nothing.
+//!   steps. If a write is rejected because the key has no value, it is checked like a get that
+//!   shows nothing.
 //!
 //! **Gets**
 //!
@@ -308,7 +308,7 @@ impl<'a> KeyChecker<'a> {
             };
             if put.outcome == Outcome::Fail {
                 found.push(format!(
-                    "key {}: put {value} was refused, but its value is there at rest",
+                    "key {}: put {value} was rejected, but its value is there at rest",
                     self.key
                 ));
             }
@@ -394,7 +394,7 @@ impl<'a> KeyChecker<'a> {
                 Condition::Absent | Condition::Present => &[],
             };
             let happened = op.acknowledged() || self.shown.contains(&op.id);
-            // The answer implies that these were all the values of the key.
+            // The response implies that these were all the values of the key.
             let all_values = match (condition, happened, op.condition_failed) {
                 (Condition::Absent | Condition::One(_), true, _) => Some(named),
                 (Condition::Present, _, true) => Some(&[][..]),

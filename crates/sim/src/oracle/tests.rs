@@ -33,7 +33,7 @@ fn on(condition: Condition, mut op: Operation) -> Operation {
     op
 }
 
-fn refused(mut op: Operation) -> Operation {
+fn rejected(mut op: Operation) -> Operation {
     op.condition_failed = true;
     op.outcome = Outcome::Fail;
     op
@@ -288,7 +288,7 @@ fn an_if_present_put_removes_all_that_it_found() {
 
 #[test]
 fn a_failed_condition_must_really_be_false() {
-    let put = |id, condition| refused(on(condition, op(id, Kind::Put, None, 2..3)));
+    let put = |id, condition| rejected(on(condition, op(id, Kind::Put, None, 2..3)));
     let first = || op(0, Kind::Put, None, 0..1);
     let absent = found(&[first(), put(1, Condition::Present)], &[0]);
     assert!(absent[0].contains("[] is all there is"), "{absent:?}");

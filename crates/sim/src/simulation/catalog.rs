@@ -3,77 +3,77 @@
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
-use crate::clients::Mix;
+use crate::clients::OperationMix;
 use crate::fault_model::FaultKind;
 use crate::faults::bursts::BurstFaults;
 use crate::faults::changes::LayoutChanges;
 use crate::faults::completion::LayoutCompletion;
-use crate::faults::cuts::MinorityCuts;
+use crate::faults::cuts::MinorityPartitionFault;
 use crate::faults::degraded::DegradedNode;
 use crate::faults::lifecycle::LifecycleOperator;
 use crate::faults::moves::ReplicaMoves;
 use crate::faults::random::RandomFaults;
 use crate::faults::restarts::RollingRestarts;
-use crate::faults::retirements::RegionReturn;
+use crate::faults::retirements::RegionRejoinFault;
 use crate::faults::updates::RollingUpgrades;
 use crate::faults::wrong_region::RegionClockJumps;
-use crate::focus::Focus;
+use crate::focus::TargetScenario;
 use crate::profile::Profile;
 use crate::random::{SharedRng, stream};
-use crate::workloads::collections::Collections;
+use crate::workloads::collections::CollectionWorkload;
 use crate::workloads::combinations::Fuzzer;
-use crate::workloads::contenders::Contenders;
-use crate::workloads::crdt::CrdtClients;
-use crate::workloads::creations::Creations;
-use crate::workloads::degraded::RecoveryClients;
-use crate::workloads::expiring::ExpiryClient;
-use crate::workloads::flood::Flood;
-use crate::workloads::ledger::Ledger;
-use crate::workloads::linearizable::{LinearizableClients, Locks};
-use crate::workloads::redis::RedisClients;
-use crate::workloads::registers::Registers;
-use crate::workloads::replica_sets::ReplicaSets;
-use crate::workloads::retirements::Retirements;
-use crate::workloads::sequences::Sequences;
-use crate::workloads::transfers::Transfers;
-use crate::workloads::watchers::Watchers;
+use crate::workloads::contenders::ContentionWorkload;
+use crate::workloads::crdt::CrdtWorkload;
+use crate::workloads::creations::BucketCreationWorkload;
+use crate::workloads::degraded::RecoveryWorkload;
+use crate::workloads::expiring::ExpiryWorkload;
+use crate::workloads::flood::OverloadWorkload;
+use crate::workloads::keyspaces::KeyspaceWorkload;
+use crate::workloads::ledger::LedgerWorkload;
+use crate::workloads::linearizable::{LinearizableWorkload, LockWorkload};
+use crate::workloads::redis::RedisWorkload;
+use crate::workloads::registers::RegisterWorkload;
+use crate::workloads::retirements::RetirementWorkload;
+use crate::workloads::sequences::SequenceWorkload;
+use crate::workloads::transfers::TransferWorkload;
+use crate::workloads::watchers::WatchWorkload;
 use crate::world::World;
 use crate::world::actors::{Actors, Workload};
 
-pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &Mix) {
+pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     let (profile, actors) = (&world.profile, &mut world.actors);
     let (layout, is_calm) = (&world.cluster.first_layout, world.scope.is_calm);
     let linearizable_rng = SharedRng::new(stream(seed, 52));
     if let Some(focus) = profile.focus {
-        actors.add_workload(Registers::new(mix));
-        if focus == Focus::WrongRegion {
-            add_drawn(actors, RedisClients::draw(seed, is_calm, false));
+        actors.add_workload(RegisterWorkload::new(mix));
+        if focus == TargetScenario::WrongRegion {
+            add_drawn(actors, RedisWorkload::draw(seed, is_calm, false));
         }
     } else if profile.lifecycle {
-        actors.add_workload(Registers::new(mix));
-        actors.add_workload(Ledger::new(seed));
-        actors.add_workload(LinearizableClients::new(linearizable_rng));
+        actors.add_workload(RegisterWorkload::new(mix));
+        actors.add_workload(LedgerWorkload::new(seed));
+        actors.add_workload(LinearizableWorkload::new(linearizable_rng));
         actors.add_fault(LifecycleOperator::new(seed, layout));
     } else if profile.degraded {
         let mut rng = stream(seed, 55);
         let fault = DegradedNode::draw(seed, layout, &mut rng);
-        actors.add_workload(RecoveryClients::new(rng, fault.victim()));
+        actors.add_workload(RecoveryWorkload::new(rng, fault.victim()));
         actors.add_fault(fault);
     } else if profile.linearizable {
         add_linearizable(actors, seed, profile, linearizable_rng);
     } else if profile.home_moves {
-        actors.add_workload(Contenders::new(seed));
+        actors.add_workload(ContentionWorkload::new(seed));
     } else if profile.is_about_alterations() {
-        actors.add_workload(Registers::new(mix));
-        actors.add_workload(ReplicaSets::new(seed));
+        actors.add_workload(RegisterWorkload::new(mix));
+        actors.add_workload(KeyspaceWorkload::new(seed));
     } else if profile.retirements {
-        actors.add_workload(Retirements::new(seed));
-        actors.add_fault(RegionReturn);
+        actors.add_workload(RetirementWorkload::new(seed));
+        actors.add_fault(RegionRejoinFault);
     } else if profile.overload {
-        actors.add_workload(Registers::new(mix));
-        actors.add_workload(Flood::default());
+        actors.add_workload(RegisterWorkload::new(mix));
+        actors.add_workload(OverloadWorkload::default());
     } else {
-        actors.add_workload(Registers::new(mix));
+        actors.add_workload(RegisterWorkload::new(mix));
         add_random_workloads(actors, seed, profile, is_calm);
     }
     add_common_faults(world);
@@ -86,14 +86,14 @@ fn add_drawn(actors: &mut Actors, workload: Option<impl Workload + 'static>) {
 }
 
 fn add_linearizable(actors: &mut Actors, seed: u64, profile: &Profile, rng: SharedRng) {
-    let mut clients = LinearizableClients::new(rng.clone());
+    let mut clients = LinearizableWorkload::new(rng.clone());
     let has_locks = !profile.moves && !seed.is_multiple_of(2);
-    let locks = has_locks.then(|| Locks::beside(seed, &mut clients));
+    let locks = has_locks.then(|| LockWorkload::beside(seed, &mut clients));
     actors.add_workload(clients);
     add_drawn(actors, locks);
     actors.add_fault(BurstFaults::new(rng.clone()));
     if profile.cuts {
-        actors.add_fault(MinorityCuts::new(rng));
+        actors.add_fault(MinorityPartitionFault::new(rng));
     }
     if profile.moves {
         actors.add_fault(ReplicaMoves::default());
@@ -103,21 +103,21 @@ fn add_linearizable(actors: &mut Actors, seed: u64, profile: &Profile, rng: Shar
 fn add_random_workloads(actors: &mut Actors, seed: u64, profile: &Profile, is_calm: bool) {
     // In `updates`, the kind `redis` stands for what the next level adds.
     let has_redis = !profile.updates || profile.mixed;
-    add_drawn(actors, CrdtClients::draw(seed));
-    add_drawn(actors, ExpiryClient::draw(seed));
+    add_drawn(actors, CrdtWorkload::draw(seed));
+    add_drawn(actors, ExpiryWorkload::draw(seed));
     if has_redis {
-        add_drawn(actors, RedisClients::draw(seed, is_calm, profile.restarts));
-        add_drawn(actors, Transfers::draw(seed, is_calm));
+        add_drawn(actors, RedisWorkload::draw(seed, is_calm, profile.restarts));
+        add_drawn(actors, TransferWorkload::draw(seed, is_calm));
     }
     add_drawn(actors, Fuzzer::draw(seed, profile.copies));
     if has_redis {
-        add_drawn(actors, Collections::draw(seed, is_calm));
+        add_drawn(actors, CollectionWorkload::draw(seed, is_calm));
     }
-    add_drawn(actors, Creations::draw(seed, profile.copies));
+    add_drawn(actors, BucketCreationWorkload::draw(seed, profile.copies));
     if has_redis {
-        add_drawn(actors, Sequences::draw(seed, profile.mutant));
+        add_drawn(actors, SequenceWorkload::draw(seed, profile.mutant));
     }
-    add_drawn(actors, Watchers::draw(seed, profile.mutant));
+    add_drawn(actors, WatchWorkload::draw(seed, profile.mutant));
 }
 
 fn add_common_faults(world: &mut World) {
@@ -139,7 +139,7 @@ fn add_common_faults(world: &mut World) {
     if profile.restarts {
         actors.add_fault(RollingRestarts);
     }
-    if profile.focus == Some(Focus::WrongRegion) {
+    if profile.focus == Some(TargetScenario::WrongRegion) {
         actors.add_fault(RegionClockJumps);
     }
 }

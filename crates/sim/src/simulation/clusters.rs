@@ -7,7 +7,7 @@ use crate::faults::lifecycle;
 use crate::profile::Profile;
 use crate::random::stream;
 
-/// Draws the cluster of a seed, and whether its operators alter replica sets.
+/// Draws the cluster of a seed, and whether its operators alter keyspaces.
 pub(crate) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
     if profile.lifecycle {
         return lifecycle::draw_cluster(seed, profile);

@@ -1,7 +1,9 @@
 //! The end of a run: the replicas must converge. Then they are compared, and each key is read from
 //! all replicas.
 
-use quorate_protocol::{Answer, BucketEntry, Get, KeyAnswer, KeyContent, List, Quorum, Request};
+use quorate_protocol::{
+    BucketEntry, Get, KeyContent, KeyResponse, ListRequest, Quorum, Request, Response,
+};
 
 use super::sales::check_sales;
 use crate::checkers::convergence::{
@@ -9,11 +11,11 @@ use crate::checkers::convergence::{
     check_counts, check_dropped_rows_are_gone, check_hints_are_gone, check_no_maintenance_is_left,
     converge, converge_with_empty_logs, differences,
 };
-use crate::checkers::erasure::check_erasure;
+use crate::checkers::keyspace_purge::check_keyspace_purge;
 use crate::clients::BUCKET;
 use crate::faults::completion::finish_change;
 use crate::requests::reading;
-use crate::world::actors::{Actors, Need, Observation};
+use crate::world::actors::{ActorRequirement, Actors, Observation};
 use crate::world::{HOST_STATS_US, SETTLE_US, World};
 
 /// How long the cluster runs after convergence, to check that the replicas stay equal. Covers two
@@ -85,7 +87,7 @@ impl<'a> FinalChecks<'a> {
             all_differences(world).is_empty()
         });
         world.violations.extend(all_differences(world));
-        if world.actors.needs(Need::TimeToWatch) {
+        if world.actors.needs(ActorRequirement::TimeToWatch) {
             world.run_for(WATCH_US);
         }
         Actors::each_workload(world, |workload, world| workload.check(world));
@@ -132,7 +134,7 @@ impl<'a> FinalChecks<'a> {
             ));
         }
         if world.profile.mixed && world.profile.alters_regions() {
-            check_erasure(world);
+            check_keyspace_purge(world);
         }
         check_sales(world);
         shown
@@ -154,7 +156,7 @@ impl<'a> FinalChecks<'a> {
         check_hints_are_gone(world);
         check_no_maintenance_is_left(world);
         check_corruption_was_injected(world);
-        check_erasure(world);
+        check_keyspace_purge(world);
         let shown = self.values_at_rest(world);
         Actors::each_workload(world, |workload, world| workload.check(world));
         world.publish(Observation::Quiescent);
@@ -168,7 +170,7 @@ impl<'a> FinalChecks<'a> {
             match values {
                 Some(values) => shown.push((key.clone(), values)),
                 None => world.violations.push(format!(
-                    "key {key}: the healed cluster does not answer a read of all replicas"
+                    "key {key}: the healed cluster does not respond to a read of all replicas"
                 )),
             }
         }
@@ -176,7 +178,7 @@ impl<'a> FinalChecks<'a> {
     }
 
     /// Reads all keys at the same time, each from all its replicas through a random node. Returns
-    /// the values of each key, or `None` if there was no valid answer.
+    /// the values of each key, or `None` if there was no valid response.
     fn read_all(&self, world: &mut World) -> Vec<(String, Option<Vec<u64>>)> {
         let mut asked = Vec::new();
         for key in self.keys {
@@ -186,17 +188,17 @@ impl<'a> FinalChecks<'a> {
             asked.push((key.clone(), caller));
         }
         world.run_for(SETTLE_US);
-        let take_answer = |(key, caller): (String, u64)| {
-            let answer = world.requests.own_answers.remove(&caller);
-            let values = match answer.map(Answer::of_key) {
+        let take_response = |(key, caller): (String, u64)| {
+            let response = world.requests.own_responses.remove(&caller);
+            let values = match response.map(Response::of_key) {
                 None => None,
-                Some(Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. }))) => {
+                Some(Ok(KeyResponse::Found(KeyContent::Values { siblings, .. }))) => {
                     let values = siblings.iter().filter_map(|sibling| {
                         std::str::from_utf8(&sibling.value.data).ok()?.parse().ok()
                     });
                     Some(values.collect())
                 }
-                Some(Ok(KeyAnswer::Absent)) => Some(Vec::new()),
+                Some(Ok(KeyResponse::Absent)) => Some(Vec::new()),
                 Some(other) => {
                     world.violations.push(format!(
                         "key {key}: at rest, a read of all replicas gave {other:?}"
@@ -206,7 +208,7 @@ impl<'a> FinalChecks<'a> {
             };
             (key, values)
         };
-        asked.into_iter().map(take_answer).collect()
+        asked.into_iter().map(take_response).collect()
     }
 
     /// Reports the differences between the replicas of each key in [`BUCKET`].
@@ -227,7 +229,7 @@ fn check_linearizable_at_rest(world: &mut World) {
     check_no_maintenance_is_left(world);
     check_corruption_was_injected(world);
     if world.profile.alterations {
-        check_erasure(world);
+        check_keyspace_purge(world);
     }
     Actors::each_workload(world, |workload, world| workload.check(world));
     check_all_become_idle(world);
@@ -235,19 +237,19 @@ fn check_linearizable_at_rest(world: &mut World) {
 }
 
 /// Lists the whole bucket in pages of two keys, each from a random node. Returns `None` if a
-/// page was refused or got no answer.
+/// page was rejected or got no response.
 fn list_all(world: &mut World, r: Quorum) -> Option<Vec<String>> {
     let mut keys = Vec::new();
     let mut after = None;
     loop {
-        let request = Request::List(List {
+        let request = Request::List(ListRequest {
             bucket: BUCKET.to_owned(),
             after,
             limit: 2,
             options: reading(r),
-            ..List::default()
+            ..ListRequest::default()
         });
-        let Answer::Listed(listing) = world.ask_and_wait(request)? else {
+        let Response::Listed(listing) = world.submit_and_wait(request)? else {
             return None;
         };
         keys.extend(listing.keys);

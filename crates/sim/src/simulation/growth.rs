@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_node::Limits;
-use quorate_protocol::{Action, Answer, ApplyLayout, KeyWrite, Options, Request, Value};
+use quorate_protocol::{Action, ApplyLayoutRequest, KeyWrite, Options, Request, Response, Value};
 use quorate_ring::Layout;
 use rand::Rng;
 
@@ -38,7 +38,7 @@ pub struct Stage {
 
 /// What the average node does in a second.
 #[derive(Clone, Copy, Debug)]
-pub struct Costs {
+pub struct NodeLoad {
     /// The messages that it sends.
     pub messages: f64,
     /// The syncs of its disk.
@@ -46,12 +46,12 @@ pub struct Costs {
 }
 
 /// See [`steady_costs`](crate::steady_costs).
-pub(crate) fn steady_costs(mut simulation: Simulation) -> [Costs; 2] {
-    use Event::{Ask, Begin, Poll, Return};
+pub(crate) fn steady_costs(mut simulation: Simulation) -> [NodeLoad; 2] {
+    use Event::{Begin, ClientRequest, Poll, Return};
     let world = &mut simulation.world;
     world
         .queue
-        .cancel(|event| matches!(event, Ask { .. } | Poll | Begin(..) | Return(..)));
+        .cancel(|event| matches!(event, ClientRequest { .. } | Poll | Begin(..) | Return(..)));
     // The nodes connect, and the first put creates the bucket.
     world.run_for(SETTLE_US);
     put_new_key(world, 0, 0);
@@ -65,14 +65,14 @@ pub(crate) fn steady_costs(mut simulation: Simulation) -> [Costs; 2] {
             put_new_key(world, delay, put % world.cluster.hosts.len());
         }
         world.run_for(duration_us);
-        Costs {
+        NodeLoad {
             messages: (world.stats.messages - messages) as f64 / node_seconds as f64,
             syncs: (world.stats.syncs - syncs) as f64 / node_seconds as f64,
         }
     });
-    let mut answers = world.requests.own_answers.values();
+    let mut responses = world.requests.own_responses.values();
     assert_eq!(
-        answers.find(|answer| !matches!(answer, Answer::Keys(_))),
+        responses.find(|response| !matches!(response, Response::Keys(_))),
         None
     );
     costs
@@ -110,13 +110,13 @@ pub(crate) fn grow(mut simulation: Simulation) -> (Vec<Stage>, Vec<String>) {
     let nodes = (0..world.cluster.hosts.len())
         .map(|i| node_spec(i, 1, regions, world.cluster.machines))
         .collect();
-    let apply = ApplyLayout {
+    let apply = ApplyLayoutRequest {
         version,
         nodes,
         dead: BTreeSet::new(),
         accept_loss: false,
         override_buckets: false,
-        level: None,
+        feature_level: None,
         alterations: Vec::new(),
     };
     world.send_own_request(0, 0, Request::Apply(Box::new(apply)));

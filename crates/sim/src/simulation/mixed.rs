@@ -10,7 +10,7 @@ use crate::fault_model::{FaultKind, FaultModel, SLOW_RECORDS_US};
 use crate::profile::Profile;
 use crate::random::stream;
 use crate::world::World;
-use crate::world::actors::Need;
+use crate::world::actors::ActorRequirement;
 
 /// Draws the cluster and the operators of a seed.
 pub(super) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
@@ -57,7 +57,7 @@ pub(crate) fn combinations(world: &World) -> Vec<String> {
     }
     let has = |name: &str| world.stats.counts.get(name).is_some_and(|count| *count > 0);
     let has_regions = world.profile.regions > 1;
-    let is_altered = world.cluster.replica_sets().iter().any(|set| {
+    let is_altered = world.cluster.keyspaces().iter().any(|set| {
         world.cluster.settled_layout.replication(set) != world.cluster.first_layout.replication(set)
     });
     let features = [
@@ -66,8 +66,8 @@ pub(crate) fn combinations(world: &World) -> Vec<String> {
         ("slow link", has("slow records")),
         ("altered regions", is_altered && has_regions),
         ("linearizable", world.profile.linearizable),
-        ("watches", world.actors.needs(Need::TimeToWatch)),
-        ("expiry", world.actors.needs(Need::TimeToExpire)),
+        ("watches", world.actors.needs(ActorRequirement::TimeToWatch)),
+        ("expiry", world.actors.needs(ActorRequirement::TimeToExpire)),
         ("CRDTs", has("CRDT: added")),
         ("Redis", has("redis: done")),
     ];

@@ -19,14 +19,14 @@ use self::mixed::combinations;
 use self::setup::Setup;
 use crate::checkers::add_checkers;
 use crate::checkers::convergence::SWEEP_US;
-use crate::clients::{Mix, TTL_MS_MAX};
+use crate::clients::{OperationMix, TTL_MS_MAX};
 use crate::fault_model::LATE_MERGE_US_MAX;
 use crate::history::Outcome;
 use crate::oracle::{check_key, check_listings};
 use crate::profile::Profile;
 use crate::workloads::registers::quorum_replicas;
 use crate::workloads::{flood, retirements};
-use crate::world::actors::{Actors, Need, Observation};
+use crate::world::actors::{ActorRequirement, Actors, Observation};
 use crate::world::{SETTLE_US, STATUS_US, World};
 use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED, Report};
 
@@ -42,7 +42,7 @@ const APPLY_POLL_US: u64 = 100_000;
 pub(crate) struct Simulation {
     seed: u64,
     world: World,
-    mix: Mix,
+    mix: OperationMix,
 }
 
 impl Simulation {
@@ -112,13 +112,13 @@ pub(crate) fn run_faults(world: &mut World) {
         return world.run_for(flood::faults_us(&world.profile));
     }
     if world.profile.linearizable || world.profile.home_moves || world.profile.lifecycle {
-        let has_ended = |world: &mut World| !world.actors.needs(Need::TimeToWork);
+        let has_ended = |world: &mut World| !world.actors.needs(ActorRequirement::TimeToWork);
         return world.run_until(RUN_US_MAX, STATUS_US, has_ended);
     }
     if world.profile.retirements {
         return world.run_for(retirements::DURATION_US);
     }
-    while world.actors.needs(Need::MoreOperations) && world.step() {}
+    while world.actors.needs(ActorRequirement::MoreOperations) && world.step() {}
 }
 
 /// The second phase: all faults end, and the cluster gets the time that the actors need.
@@ -126,7 +126,7 @@ fn run_healing(world: &mut World) {
     let has_late_merges = world.faults.late_merges > 0.0;
     world.heal();
     world.run_until(APPLY_US_MAX, APPLY_POLL_US, |world| {
-        !world.actors.needs(Need::TimeToApply)
+        !world.actors.needs(ActorRequirement::TimeToApply)
     });
     Actors::each_fault(world, |fault, world| fault.heal(world));
     if has_late_merges {
@@ -134,10 +134,10 @@ fn run_healing(world: &mut World) {
         world.run_for(6 * LATE_MERGE_US_MAX);
     }
     world.run_for(SETTLE_US);
-    if world.actors.needs(Need::TimeToExpire) {
+    if world.actors.needs(ActorRequirement::TimeToExpire) {
         world.run_for(TTL_MS_MAX * 1_000 + 2 * world.cluster.ttl_skew_us() + SWEEP_US);
     }
-    if world.actors.has_drops() || world.actors.needs(Need::TimeToCompareTables) {
+    if world.actors.has_drops() || world.actors.needs(ActorRequirement::TimeToCompareTables) {
         // A node that has missed a drop learns of it by comparing bucket tables, with one peer at a
         // time.
         world.run_for(COMPARE_ALL_TABLES_US);

@@ -4,8 +4,8 @@
 
 use quorate_crdt::{Bound, Operation};
 use quorate_protocol::{
-    Action, Answer, BucketAction, BucketKind, BucketRequest, Condition, KeyAnswer, KeyContent,
-    KeyWrite, Options, PropertyChanges, Refusal, Request, Value, Write,
+    Action, BucketAction, BucketKind, BucketRequest, Condition, KeyContent, KeyResponse, KeyWrite,
+    Options, PropertyChanges, Rejection, Request, Response, Value, Write,
 };
 
 use super::COMPARE_ALL_TABLES_US;
@@ -34,8 +34,8 @@ fn change(bucket: &str, operation: &Operation) -> Request {
     Request::Write(Write::one(KeyWrite::new(bucket, KEY, action)))
 }
 
-fn is_written(answer: &Answer) -> bool {
-    matches!(answer, Answer::Keys(_))
+fn is_written(response: &Response) -> bool {
+    matches!(response, Response::Keys(_))
 }
 
 pub(crate) fn check_sales(world: &mut World) {
@@ -51,12 +51,12 @@ pub(crate) fn check_sales(world: &mut World) {
     let mut entries = nodes.flat_map(|node| node.inspect().buckets());
     if entries.any(|entry| entry.name == BUCKET && entry.is_explicit && !entry.is_created()) {
         // A client has dropped the bucket, so it rejects writes.
-        world.ask_and_wait(set_bucket(BUCKET, PropertyChanges::default()));
+        world.submit_and_wait(set_bucket(BUCKET, PropertyChanges::default()));
     }
     let buckets = [
         (STOCK, BucketKind::Counter),
         (CARTS, BucketKind::Set),
-        (ORDERS, BucketKind::Register),
+        (ORDERS, BucketKind::MultiValue),
     ];
     let are_created = buckets.map(|(bucket, kind)| create(world, bucket, kind));
     // A node that does not know the groups of a bucket may choose another coordinator.
@@ -74,7 +74,7 @@ pub(crate) fn check_sales(world: &mut World) {
     if are_created.contains(&false) {
         return;
     }
-    let stocked = world.ask_and_wait(change(STOCK, &Operation::Increment(2)));
+    let stocked = world.submit_and_wait(change(STOCK, &Operation::Increment(2)));
     if stocked.as_ref().is_some_and(is_written) {
         let take = Operation::BoundedIncrement {
             by: -1,
@@ -96,13 +96,13 @@ fn create(world: &mut World, bucket: &str, kind: BucketKind) -> bool {
             ..PropertyChanges::default()
         }),
     });
-    matches!(world.ask_and_wait(create), Some(Answer::Bucket(_)))
+    matches!(world.submit_and_wait(create), Some(Response::Bucket(_)))
 }
 
 /// Reads a key from all replicas. `None` if that fails, or if there is no value.
 fn content(world: &mut World, bucket: &str) -> Option<KeyContent> {
     match world.read_at_rest(bucket, KEY)?.of_key() {
-        Ok(KeyAnswer::Found(content)) => Some(content),
+        Ok(KeyResponse::Found(content)) => Some(content),
         _ => None,
     }
 }
@@ -120,7 +120,7 @@ fn item(world: &mut World) -> Option<Condition> {
 /// creates the order. `None` if a request fails.
 fn order(world: &mut World) -> Option<Request> {
     let (add, remove) = (vec!["tea".to_owned()], Vec::new());
-    world.ask_and_wait(change(CARTS, &Operation::Change { add, remove }));
+    world.submit_and_wait(change(CARTS, &Operation::Change { add, remove }));
     let cart = content(world, CARTS)?;
     let take = KeyWrite {
         context: Some(cart.context().clone()),
@@ -143,16 +143,17 @@ fn sell(world: &mut World, what: &str, stock: usize, request: &Request) {
         callers.push(world.send_own_request(delay, node, request.clone()));
     }
     world.run_for(SETTLE_US);
-    let answers = callers
+    let responses = callers
         .iter()
-        .map(|caller| world.requests.own_answers.remove(caller));
-    let answers: Vec<Option<Answer>> = answers.collect();
-    let count = |is: fn(&Answer) -> bool| answers.iter().flatten().filter(|a| is(a)).count();
+        .map(|caller| world.requests.own_responses.remove(caller));
+    let responses: Vec<Option<Response>> = responses.collect();
+    let count = |is: fn(&Response) -> bool| responses.iter().flatten().filter(|a| is(a)).count();
     let sold = count(is_written);
-    let refused = count(|answer| matches!(answer, Answer::Refused(Refusal::ConditionFailed(_))));
-    if sold > stock || (sold < stock && sold + refused == BUYERS) {
+    let rejected =
+        count(|response| matches!(response, Response::Rejected(Rejection::ConditionFailed(_))));
+    if sold > stock || (sold < stock && sold + rejected == BUYERS) {
         world.violations.push(format!(
-            "{sold} of {BUYERS} {what} succeeded at the same time, and not {stock}: {answers:?}"
+            "{sold} of {BUYERS} {what} succeeded at the same time, and not {stock}: {responses:?}"
         ));
     }
     *world.stats.counts.entry("sold").or_default() += sold as u64;

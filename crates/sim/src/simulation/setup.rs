@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use quorate_node::{LEVELS, Limits, newest_level};
+use quorate_node::{FEATURE_LEVELS, Limits, max_feature_level};
 use quorate_ring::{ClusterId, Layout, LayoutSpec};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
 use super::{clusters, mixed};
-use crate::clients::{Mix, NOMINAL_N, SKEW_US, TIMEOUT_MS_MAX};
+use crate::clients::{NOMINAL_N, OperationMix, SKEW_US, TIMEOUT_MS_MAX};
 use crate::fault_model::FaultModel;
-use crate::faults::cold_reads::ColdReads;
+use crate::faults::cold_reads::ColdReadFault;
 use crate::faults::lifecycle;
 use crate::faults::lifecycle::prepare_lifecycle;
-use crate::focus::Focus;
+use crate::focus::TargetScenario;
 use crate::profile::{Mutant, Profile};
 use crate::topology::{draw_machines, node_spec};
 use crate::workloads::expiring;
@@ -23,8 +23,8 @@ use crate::world::cluster::Cluster;
 /// A world without actors, and the drawn inputs of the actors that its configuration depends on.
 pub(crate) struct Setup {
     pub(super) world: World,
-    pub(super) mix: Mix,
-    pub(super) cold_reads: Option<ColdReads>,
+    pub(super) mix: OperationMix,
+    pub(super) cold_reads: Option<ColdReadFault>,
 }
 
 impl Setup {
@@ -38,7 +38,10 @@ impl Setup {
         let spec = LayoutSpec {
             partitions: profile.partitions,
             replicas: profile.copies,
-            ..LayoutSpec::new(newest_level(LEVELS), (0..nodes).map(spec).collect())
+            ..LayoutSpec::new(
+                max_feature_level(FEATURE_LEVELS),
+                (0..nodes).map(spec).collect(),
+            )
         };
         let layout = Layout::first(ClusterId(1), spec).expect("a valid layout");
         let mut faults = FaultModel::draw(profile, &mut rng);
@@ -46,8 +49,8 @@ impl Setup {
             mixed::add_faults(seed, profile, &mut faults);
         }
         faults.gray_node = (seed % 5 == 4 && profile.focus.is_none()).then_some(nodes - 1);
-        let cold_reads = ColdReads::draw(seed, profile, faults.is_none());
-        // A slow disk is a fault: its replica refuses reads, and fallbacks take its place.
+        let cold_reads = ColdReadFault::draw(seed, profile, faults.is_none());
+        // A slow disk is a fault: its replica rejects reads, and fallbacks take its place.
         let has_fixed_faults =
             profile.focus.is_some() || profile.overload || profile.pauses || profile.home_moves;
         let cold_reads = cold_reads.filter(|_| !has_fixed_faults && !profile.degraded);
@@ -75,12 +78,12 @@ impl Setup {
     }
 }
 
-fn draw_mix(world: &mut World, seed: u64) -> Mix {
+fn draw_mix(world: &mut World, seed: u64) -> OperationMix {
     let profile = &world.profile;
     let mut mix = match profile.focus {
         Some(focus) => focus.mix(),
-        None if profile.linearizable || profile.home_moves => Mix::default(),
-        None => Mix::draw(profile, seed, &world.cluster.first_layout, &mut world.rng),
+        None if profile.linearizable || profile.home_moves => OperationMix::default(),
+        None => OperationMix::draw(profile, seed, &world.cluster.first_layout, &mut world.rng),
     };
     if profile.pauses {
         mix.use_local_quorums();
@@ -168,7 +171,7 @@ fn prepare_alterations(world: &mut World, seed: u64) {
 }
 
 /// Sets the intervals and rates of background work, which depend on the other limits.
-fn tune_maintenance(limits: &mut Limits, profile: &Profile, cold_reads: Option<&ColdReads>) {
+fn tune_maintenance(limits: &mut Limits, profile: &Profile, cold_reads: Option<&ColdReadFault>) {
     // In a long seed, frequent maintenance would take most of the time.
     let is_long = limits.ttl_skew_max > Duration::from_micros(SKEW_US);
     limits.anti_entropy_interval = Duration::from_secs(match profile.focus {
@@ -179,7 +182,7 @@ fn tune_maintenance(limits: &mut Limits, profile: &Profile, cold_reads: Option<&
     limits.tombstone_gc_interval = match profile.mutant {
         Some(Mutant::PurgeEarly) => Duration::from_millis(10),
         // Garbage collection would spread the tombstones before the late values arrive.
-        _ if profile.focus == Some(Focus::LateMerges) => Duration::from_secs(25),
+        _ if profile.focus == Some(TargetScenario::LateMerges) => Duration::from_secs(25),
         _ => limits.timeout_max,
     };
     // If disks lose data in every seed, nodes must find the loss while clients still write.
@@ -187,7 +190,7 @@ fn tune_maintenance(limits: &mut Limits, profile: &Profile, cold_reads: Option<&
         300
     } else if !profile.losses {
         10
-    } else if cold_reads.is_some_and(ColdReads::slows_down_scrubs) {
+    } else if cold_reads.is_some_and(ColdReadFault::slows_down_scrubs) {
         // With a shorter interval, the node would never be idle.
         5
     } else {
@@ -196,5 +199,5 @@ fn tune_maintenance(limits: &mut Limits, profile: &Profile, cold_reads: Option<&
     if profile.mutant == Some(Mutant::DeferNothing) {
         limits.deferral_max = Duration::ZERO;
     }
-    limits.copy_bytes_per_second = limits.bootstrap_bytes_per_second;
+    limits.stream_bytes_per_second = limits.bootstrap_bytes_per_second;
 }

@@ -5,14 +5,14 @@ use super::setup::Setup;
 use crate::REQUESTS_SUCCEEDED;
 use crate::checkers::add_checkers;
 use crate::fault_model::FaultModel;
-use crate::faults::cuts::MinorityCuts;
+use crate::faults::cuts::MinorityPartitionFault;
 use crate::faults::restarts::RollingRestarts;
 use crate::history::Operation;
 use crate::profile::Profile;
 use crate::random::{SharedRng, stream};
-use crate::workloads::linearizable::LinearizableClients;
-use crate::workloads::registers::Registers;
-use crate::workloads::transfers::Transfers;
+use crate::workloads::linearizable::LinearizableWorkload;
+use crate::workloads::registers::RegisterWorkload;
+use crate::workloads::transfers::TransferWorkload;
 use crate::world::actors::Fault;
 
 const SEED: u64 = 0;
@@ -31,14 +31,14 @@ fn assert_composes(fault: impl Fault, injected: &str, has_linearizable: bool) {
     world.scope.is_calm = false;
     let actors = &mut world.actors;
     add_checkers(actors, &mix.keys);
-    actors.add_workload(Registers::new(&mix));
+    actors.add_workload(RegisterWorkload::new(&mix));
     actors.add_workload(
         (0..100)
-            .find_map(|seed| Transfers::draw(seed, false))
+            .find_map(|seed| TransferWorkload::draw(seed, false))
             .unwrap(),
     );
     if has_linearizable {
-        actors.add_workload(LinearizableClients::new(SharedRng::new(stream(SEED, 1))));
+        actors.add_workload(LinearizableWorkload::new(SharedRng::new(stream(SEED, 1))));
     }
     actors.add_fault(fault);
     world.boot();
@@ -61,8 +61,8 @@ fn assert_composes(fault: impl Fault, injected: &str, has_linearizable: bool) {
     assert!(report.history.iter().any(Operation::acknowledged));
 }
 
-fn cuts() -> MinorityCuts {
-    MinorityCuts::new(SharedRng::new(stream(SEED, 2)))
+fn cuts() -> MinorityPartitionFault {
+    MinorityPartitionFault::new(SharedRng::new(stream(SEED, 2)))
 }
 
 #[test]

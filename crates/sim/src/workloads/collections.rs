@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_crdt::redis::Reply;
-use quorate_protocol::{Answer, BucketKind, Get, KeyAnswer, Options, Quorum, Request};
+use quorate_protocol::{BucketKind, Get, KeyResponse, Options, Quorum, Request, Response};
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
@@ -26,7 +26,7 @@ use crate::topology::region_of;
 use crate::world::World;
 use crate::world::actors::Workload;
 use crate::world::events::Event;
-use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
 /// The lowest caller id of these requests.
 const CALLERS: u64 = 7 << CALLER_BITS;
@@ -62,7 +62,7 @@ struct Op {
 }
 
 /// The clients of lists, sorted sets and fractions.
-pub(crate) struct Collections {
+pub(crate) struct CollectionWorkload {
     rng: ChaCha12Rng,
     /// Whether there are no faults.
     is_calm: bool,
@@ -92,12 +92,12 @@ fn read(key: &str, r: Quorum) -> Request {
     })
 }
 
-/// The elements or the number in an answer. `None` if it has no reply, or an error.
-fn shown_in(answer: Answer) -> Option<Vec<String>> {
-    let replies = match answer.of_key().ok()? {
-        KeyAnswer::Replies(replies) => replies,
+/// The elements or the number in a response. `None` if it has no reply, or an error.
+fn shown_in(response: Response) -> Option<Vec<String>> {
+    let replies = match response.of_key().ok()? {
+        KeyResponse::Replies(replies) => replies,
         // The node has not heard of the bucket yet.
-        KeyAnswer::Absent => return Some(Vec::new()),
+        KeyResponse::Absent => return Some(Vec::new()),
         _ => return None,
     };
     let text = |reply: &Reply| match reply {
@@ -112,11 +112,11 @@ fn shown_in(answer: Answer) -> Option<Vec<String>> {
     }
 }
 
-impl Collections {
+impl CollectionWorkload {
     /// Creates the clients, if the seed has this workload.
     pub(crate) fn draw(seed: u64, is_calm: bool) -> Option<Self> {
         let mut rng = stream(seed, 12);
-        rng.random_bool(0.25).then(|| Collections {
+        rng.random_bool(0.25).then(|| CollectionWorkload {
             rng,
             is_calm,
             log: Log::new(CALLERS),
@@ -271,7 +271,7 @@ fn pairs_in(all: &[String]) -> impl Iterator<Item = (&String, &String)> {
     lefts.flat_map(|(at, left)| all[at + 1..].iter().map(move |right| (left, right)))
 }
 
-impl Workload for Collections {
+impl Workload for CollectionWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -303,12 +303,18 @@ impl Workload for Collections {
         self.log.send(world, node, timeout_ms, key, op, request);
     }
 
-    fn on_answer(&mut self, world: &mut World, NodeAnswer { caller, answer, .. }: NodeAnswer) {
-        let sent = self.log.answered(world.now, caller, &answer);
+    fn on_response(
+        &mut self,
+        world: &mut World,
+        NodeResponse {
+            caller, response, ..
+        }: NodeResponse,
+    ) {
+        let sent = self.log.responded(world.now, caller, &response);
         if sent.is_done() && sent.op.effect != Effect::CreateBucket {
-            match shown_in(answer.clone()) {
+            match shown_in(response.clone()) {
                 Some(shown) => sent.op.shown = shown,
-                None => world.violations.push(format!("{sent:?} got {answer:?}")),
+                None => world.violations.push(format!("{sent:?} got {response:?}")),
             }
         }
     }
@@ -329,7 +335,7 @@ impl Workload for Collections {
         }
         for (_, key) in self.keys() {
             let rest = world
-                .ask_and_wait(read(&key, Quorum::All))
+                .submit_and_wait(read(&key, Quorum::All))
                 .and_then(shown_in);
             let checked = match &rest {
                 Some(rest) => self.check_key(world, &key, rest),

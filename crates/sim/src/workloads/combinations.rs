@@ -1,12 +1,12 @@
 //! A fuzzing client, which combines the options of requests and of buckets at random.
 //!
-//! A quarter of the seeds have this client. It sends requests without waiting for the answers. It
-//! does not know which values the answers must show. So only general rules are checked: the rules
+//! A quarter of the seeds have this client. It sends requests without waiting for the responses. It
+//! does not know which values the responses must show. So only general rules are checked: the rules
 //! in `checkers/responses.rs`, and that replicas converge.
 
 use quorate_crdt::{Bound, Operation};
 use quorate_protocol::{
-    Action, BucketKind, Change, Condition, Get, KeyWrite, Lifetime, List, NewValue, Options,
+    Action, BucketKind, Change, Condition, Get, KeyWrite, Lifetime, ListRequest, NewValue, Options,
     PropertyChanges, Quorum, Request, Value, Write,
 };
 use rand::Rng;
@@ -159,13 +159,13 @@ impl Fuzzer {
                 Action::Change(Change {
                     operations: (0..many).map(|_| self.operation(kind).encode()).collect(),
                     op_id: None,
-                    again: false,
+                    retry: false,
                     lifetime,
                 })
             }
             _ => {
                 let value = Value::new(vec![b'v'; self.rng.random_range(1..1_000)]);
-                let has_two = kind == BucketKind::Register && self.rng.random_bool(0.1);
+                let has_two = kind == BucketKind::MultiValue && self.rng.random_bool(0.1);
                 Action::Put(vec![
                     NewValue { value, lifetime };
                     if has_two { 2 } else { 1 }
@@ -198,7 +198,7 @@ impl Fuzzer {
                 let properties = self.buckets[at].clone();
                 set_bucket(bucket_of(properties.kind.expect("a kind")), properties)
             }
-            1 => Request::List(List {
+            1 => Request::List(ListRequest {
                 bucket,
                 start: Some(name).filter(|_| self.rng.random_bool(0.5)),
                 end: Some(other).filter(|_| self.rng.random_bool(0.5)),
@@ -207,7 +207,7 @@ impl Fuzzer {
                 bytes_max: [0, 500][self.rng.random_range(0..2)],
                 values: self.rng.random_bool(0.5),
                 options,
-                ..List::default()
+                ..ListRequest::default()
             }),
             2..5 => Request::Get(Get::new(bucket, name, options)),
             action => {
@@ -246,7 +246,7 @@ impl Workload for Fuzzer {
         let header = within(draw_timeout_ms(&mut self.rng));
         let gap = self.rng.random_range(0..2 * self.gap_us);
         world.schedule(gap, Event::Begin(CALLERS, client));
-        world.ask(node, CALLERS + self.sent, header, request);
+        world.submit(node, CALLERS + self.sent, header, request);
     }
 
     fn keys(&self) -> Vec<(String, String)> {

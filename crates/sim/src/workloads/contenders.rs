@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{Action, Answer, Condition, KeyWrite, Options, Refusal, Value};
+use quorate_protocol::{Action, Condition, KeyWrite, Options, Rejection, Response, Value};
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
@@ -15,9 +15,9 @@ use crate::clients::TIMEOUT_MS_MAX;
 use crate::random::stream;
 use crate::requests::write_one;
 use crate::world::World;
-use crate::world::actors::{Need, Workload};
+use crate::world::actors::{ActorRequirement, Workload};
 use crate::world::events::Event;
-use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+use crate::world::rpc::{CALLER_BITS, NodeResponse};
 use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED};
 
 /// The lowest caller id of these requests.
@@ -34,16 +34,16 @@ const CONTENDERS: usize = 4;
 const KEYS_AT_ONCE: usize = 3;
 
 /// The clients.
-pub(crate) struct Contenders {
+pub(crate) struct ContentionWorkload {
     rng: ChaCha12Rng,
     log: Log<()>,
     /// The keys for which a put has succeeded.
     won: BTreeSet<String>,
 }
 
-impl Contenders {
+impl ContentionWorkload {
     pub(crate) fn new(seed: u64) -> Self {
-        Contenders {
+        ContentionWorkload {
             rng: stream(seed, 62),
             log: Log::new(CALLERS),
             won: BTreeSet::new(),
@@ -51,7 +51,7 @@ impl Contenders {
     }
 }
 
-impl Workload for Contenders {
+impl Workload for ContentionWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -79,15 +79,17 @@ impl Workload for Contenders {
         world.schedule(gap_us, Event::Begin(CALLERS, client));
     }
 
-    fn on_answer(&mut self, world: &mut World, told: NodeAnswer) {
-        let sent = self.log.answered(world.now, told.caller, &told.answer);
-        let why = match told.answer {
-            Answer::Keys(_) if self.won.insert(sent.key.clone()) => {
+    fn on_response(&mut self, world: &mut World, told: NodeResponse) {
+        let sent = self.log.responded(world.now, told.caller, &told.response);
+        let why = match told.response {
+            Response::Keys(_) if self.won.insert(sent.key.clone()) => {
                 world.count(REQUESTS_SUCCEEDED);
                 return;
             }
-            Answer::Keys(_) => "is a second winner".to_owned(),
-            Answer::Refused(Refusal::ConditionFailed(_) | Refusal::BucketChanged(_)) => return,
+            Response::Keys(_) => "is a second winner".to_owned(),
+            Response::Rejected(Rejection::ConditionFailed(_) | Rejection::BucketChanged(_)) => {
+                return;
+            }
             other => format!("has failed: {other:?}"),
         };
         world.violations.push(format!(
@@ -96,8 +98,8 @@ impl Workload for Contenders {
         ));
     }
 
-    fn needs(&self, need: Need) -> bool {
-        need == Need::TimeToWork && self.log.sent.len() < REQUESTS
+    fn needs(&self, need: ActorRequirement) -> bool {
+        need == ActorRequirement::TimeToWork && self.log.sent.len() < REQUESTS
     }
 
     fn keys(&self) -> Vec<(String, String)> {

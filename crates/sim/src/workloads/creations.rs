@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    Action, Answer, BucketAction, BucketKind, BucketRequest, KeyWrite, List, NewValue, Options,
-    PropertyChanges, Quorum, Request, Superseded, Value, is_redis_database,
+    Action, BucketAction, BucketKind, BucketRequest, KeyWrite, ListRequest, NewValue, Options,
+    PropertyChanges, Quorum, Request, Response, SupersededGenerations, Value, is_redis_database,
 };
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -19,9 +19,9 @@ use super::log::Log;
 use crate::random::stream;
 use crate::requests::{draw_timeout_ms, reading, set_bucket, write_one};
 use crate::world::World;
-use crate::world::actors::{Need, Workload};
+use crate::world::actors::{ActorRequirement, Workload};
 use crate::world::events::Event;
-use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
 /// The lowest caller id of these requests.
 const CALLERS: u64 = 13 << CALLER_BITS;
@@ -30,7 +30,7 @@ const BUCKETS: usize = 3;
 const REQUESTS: usize = 12;
 
 /// The client. Its log has the bucket of each request.
-pub(crate) struct Creations {
+pub(crate) struct BucketCreationWorkload {
     rng: ChaCha12Rng,
     copies: u8,
     log: Log<String>,
@@ -40,11 +40,11 @@ pub(crate) struct Creations {
     explicit: Vec<usize>,
 }
 
-impl Creations {
+impl BucketCreationWorkload {
     /// Creates the client, if the seed has it.
     pub(crate) fn draw(seed: u64, copies: u8) -> Option<Self> {
         let (mut rng, log) = (stream(seed, 23), Log::new(CALLERS));
-        rng.random_bool(0.2).then_some(Creations {
+        rng.random_bool(0.2).then_some(BucketCreationWorkload {
             rng,
             copies,
             log,
@@ -117,18 +117,18 @@ impl Creations {
 pub(crate) fn export(world: &mut World, name: &str) -> Vec<String> {
     let (mut keys, mut after) = (Vec::new(), None);
     loop {
-        let answer = world.ask_and_wait(Request::List(List {
+        let response = world.submit_and_wait(Request::List(ListRequest {
             bucket: name.to_owned(),
             after,
             limit: 100,
             values: true,
             options: reading(Quorum::Majority),
-            ..List::default()
+            ..ListRequest::default()
         }));
-        let Some(Answer::Listed(page)) = answer else {
+        let Some(Response::Listed(page)) = response else {
             world
                 .violations
-                .push(format!("at rest, a listing of {name} gave {answer:?}"));
+                .push(format!("at rest, a listing of {name} gave {response:?}"));
             return keys;
         };
         keys.extend(page.keys);
@@ -139,7 +139,7 @@ pub(crate) fn export(world: &mut World, name: &str) -> Vec<String> {
     }
 }
 
-impl Workload for Creations {
+impl Workload for BucketCreationWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -178,12 +178,12 @@ impl Workload for Creations {
         world.schedule(gap_us, Event::Begin(CALLERS, client));
     }
 
-    fn on_answer(&mut self, world: &mut World, told: NodeAnswer) {
-        self.log.answered(world.now, told.caller, &told.answer);
+    fn on_response(&mut self, world: &mut World, told: NodeResponse) {
+        self.log.responded(world.now, told.caller, &told.response);
     }
 
-    fn needs(&self, need: Need) -> bool {
-        need == Need::TimeToCompareTables
+    fn needs(&self, need: ActorRequirement) -> bool {
+        need == ActorRequirement::TimeToCompareTables
     }
 
     fn keys(&self) -> Vec<(String, String)> {
@@ -199,7 +199,7 @@ impl Workload for Creations {
             return;
         }
         self.check_databases(world);
-        let Some(Answer::Status(status)) = world.ask_and_wait(Request::Status) else {
+        let Some(Response::Status(status)) = world.submit_and_wait(Request::Status) else {
             return world
                 .violations
                 .push("at rest, there is no status".to_owned());
@@ -207,7 +207,7 @@ impl Workload for Creations {
         let named = status.nodes.iter().flat_map(|node| &node.superseded);
         let mut buckets = BTreeSet::from_iter(self.log.sent.iter().map(|sent| sent.op.as_str()));
         buckets.retain(|bucket| !is_redis_database(bucket));
-        let named = named.filter(|name| buckets.contains(Superseded::bucket_of(name)));
+        let named = named.filter(|name| buckets.contains(SupersededGenerations::bucket_of(name)));
         let named = BTreeSet::from_iter(named);
         let superseded = Vec::from_iter(named.iter().flat_map(|name| export(world, name)));
         let current = Vec::from_iter(buckets.iter().flat_map(|name| export(world, name)));

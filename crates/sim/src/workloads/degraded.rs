@@ -5,7 +5,7 @@
 //! fault, each of these puts must succeed, and its value must not count as expired.
 
 use quorate_protocol::{
-    Action, Condition, Consistency, KeyAnswer, KeyWrite, Lifetime, NewValue, Options,
+    Action, Condition, Consistency, KeyResponse, KeyWrite, Lifetime, NewValue, Options,
     PropertyChanges, Value,
 };
 use rand::Rng;
@@ -15,9 +15,9 @@ use super::log::Log;
 use crate::clients::TIMEOUT_MS_MAX;
 use crate::requests::{set_bucket, write_one};
 use crate::world::World;
-use crate::world::actors::{Cue, Need, Observation, Workload};
+use crate::world::actors::{ActorRequirement, Observation, SyncPoint, Workload};
 use crate::world::events::Event;
-use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+use crate::world::rpc::{CALLER_BITS, NodeResponse};
 use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED};
 
 /// The lowest caller id of these requests.
@@ -36,7 +36,7 @@ const END: usize = RECOVERED + 40;
 /// The lifetime of the values. It is half of the error of a fast clock.
 const TTL_MS: u64 = 600_000;
 
-pub(crate) struct RecoveryClients {
+pub(crate) struct RecoveryWorkload {
     rng: ChaCha12Rng,
     /// Whether each request must succeed.
     log: Log<bool>,
@@ -45,9 +45,9 @@ pub(crate) struct RecoveryClients {
     has_ended: bool,
 }
 
-impl RecoveryClients {
+impl RecoveryWorkload {
     pub(crate) fn new(rng: ChaCha12Rng, victim: usize) -> Self {
-        RecoveryClients {
+        RecoveryWorkload {
             victim,
             log: Log::new(CALLERS),
             has_ended: false,
@@ -94,7 +94,7 @@ impl RecoveryClients {
     }
 }
 
-impl Workload for RecoveryClients {
+impl Workload for RecoveryWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -106,8 +106,10 @@ impl Workload for RecoveryClients {
     fn begin(&mut self, world: &mut World, step: usize) {
         match step {
             CREATE => self.create_bucket(world),
-            FAULT => world.publish(Observation::Cue(Cue::Inject { ends_at: u64::MAX })),
-            CORRECTION => world.publish(Observation::Cue(Cue::Revert)),
+            FAULT => world.publish(Observation::SyncPoint(SyncPoint::Inject {
+                ends_at: u64::MAX,
+            })),
+            CORRECTION => world.publish(Observation::SyncPoint(SyncPoint::Revert)),
             BEGIN..END => self.put(world, step),
             _ => {}
         }
@@ -117,19 +119,19 @@ impl Workload for RecoveryClients {
         }
     }
 
-    fn on_answer(
+    fn on_response(
         &mut self,
         world: &mut World,
-        NodeAnswer {
+        NodeResponse {
             node,
             caller,
-            answer,
+            response,
             ..
-        }: NodeAnswer,
+        }: NodeResponse,
     ) {
-        let sent = self.log.answered(world.now, caller, &answer);
-        match answer.of_key() {
-            Ok(KeyAnswer::Found(_)) => world.count(REQUESTS_SUCCEEDED),
+        let sent = self.log.responded(world.now, caller, &response);
+        match response.of_key() {
+            Ok(KeyResponse::Found(_)) => world.count(REQUESTS_SUCCEEDED),
             other if sent.op => world.violations.push(format!(
                 "key {}: 10 s after the fault at node {}, a put at node {node} gives {other:?}",
                 sent.key, self.victim
@@ -138,8 +140,9 @@ impl Workload for RecoveryClients {
         }
     }
 
-    fn needs(&self, need: Need) -> bool {
-        need == Need::FaultCues || (need == Need::TimeToWork && !self.has_ended)
+    fn needs(&self, need: ActorRequirement) -> bool {
+        need == ActorRequirement::FaultCues
+            || (need == ActorRequirement::TimeToWork && !self.has_ended)
     }
 
     fn keys(&self) -> Vec<(String, String)> {

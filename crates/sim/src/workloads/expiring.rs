@@ -1,7 +1,7 @@
 //! Values that expire in buckets of the kinds `counter`, `set` and `lww`.
 //!
 //! A third of the seeds have this workload. A single client sends requests without waiting for the
-//! answers:
+//! responses:
 //!
 //! - It increments counters that live for a second, like rate limiters. A counter must never show
 //!   an increment that is older than that.
@@ -15,8 +15,8 @@ use bytes::Bytes;
 use quorate_causal::{Dot, Record};
 use quorate_crdt::{Operation, Timestamp, Value, lww};
 use quorate_protocol::{
-    Action, Answer, BucketId, BucketKind, Change, KeyAnswer, KeyContent, KeyWrite, Lifetime,
-    Message, NewValue, Options, Quorum, ReplicaRequest, Request, decode_value,
+    Action, BucketId, BucketKind, Change, KeyContent, KeyResponse, KeyWrite, Lifetime, Message,
+    NewValue, Options, Quorum, ReplicaRequest, Request, Response, decode_value,
 };
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
@@ -28,9 +28,9 @@ use crate::history::Outcome;
 use crate::random::stream;
 use crate::requests::{draw_timeout_ms, of_kind, set_bucket, write_one};
 use crate::world::World;
-use crate::world::actors::{Need, Observation, Workload};
+use crate::world::actors::{ActorRequirement, Observation, Workload};
 use crate::world::events::Event;
-use crate::world::rpc::NodeAnswer;
+use crate::world::rpc::NodeResponse;
 
 /// The lowest caller id of these requests.
 const CALLERS: u64 = 1 << 46;
@@ -52,7 +52,7 @@ pub(crate) fn is_long(seed: u64) -> bool {
     seed % 200 == 17
 }
 
-/// What a request does, and what its answer showed.
+/// What a request does, and what its response showed.
 #[derive(Debug, Default)]
 struct Op {
     kind: BucketKind,
@@ -67,7 +67,7 @@ struct Op {
 }
 
 /// The client of values that expire.
-pub(crate) struct ExpiryClient {
+pub(crate) struct ExpiryWorkload {
     rng: ChaCha12Rng,
     sloppy: bool,
     /// The mean time between two requests, in microseconds.
@@ -87,9 +87,9 @@ fn bucket_of(kind: BucketKind) -> String {
     format!("expiring-{kind}")
 }
 
-/// The value in an answer, and when it expires. `None` if there is no value.
-fn shown(answer: &Answer) -> Option<(Value, Option<u64>)> {
-    let Ok(KeyAnswer::Found(content)) = answer.clone().of_key() else {
+/// The value in a response, and when it expires. `None` if there is no value.
+fn shown(response: &Response) -> Option<(Value, Option<u64>)> {
+    let Ok(KeyResponse::Found(content)) = response.clone().of_key() else {
         return None;
     };
     match content {
@@ -102,12 +102,12 @@ fn shown(answer: &Answer) -> Option<(Value, Option<u64>)> {
     }
 }
 
-impl ExpiryClient {
+impl ExpiryWorkload {
     /// Creates the client, if the seed has this workload.
     pub(crate) fn draw(seed: u64) -> Option<Self> {
         let mut rng = stream(seed, 2);
         let is_long = is_long(seed);
-        (rng.random_bool(1.0 / 3.0) || is_long).then(|| ExpiryClient {
+        (rng.random_bool(1.0 / 3.0) || is_long).then(|| ExpiryWorkload {
             sloppy: rng.random_bool(0.3),
             gap_us: if is_long {
                 400_000
@@ -195,7 +195,7 @@ impl ExpiryClient {
         write(key, op, action, options)
     }
 
-    /// Checks the answers to the increments of a limiter. When the first increment sets the
+    /// Checks the responses to the increments of a limiter. When the first increment sets the
     /// expiry time, and when a node compares it with its own clock, the clock may be wrong.
     fn check_limiter(&self, key: &str, found: &mut Vec<String>) {
         for sent in self.log.on(key) {
@@ -306,7 +306,7 @@ fn add(op: &Op, lifetime: Lifetime) -> Action {
     Action::Change(Change {
         operations: vec![operation.encode()],
         op_id: op.adds.clone(),
-        again: false,
+        retry: false,
         lifetime,
     })
 }
@@ -316,7 +316,7 @@ fn write(key: String, op: Op, action: Action, options: Options) -> (String, Op, 
     (key, op, request)
 }
 
-impl Workload for ExpiryClient {
+impl Workload for ExpiryWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -338,19 +338,19 @@ impl Workload for ExpiryClient {
         self.log.send(world, node, timeout_ms, key, op, request);
     }
 
-    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
-        let found = shown(&answered.answer);
+    fn on_response(&mut self, world: &mut World, responded: NodeResponse) {
+        let found = shown(&responded.response);
         let expires_ms = found.as_ref().and_then(|(_, expires_ms)| *expires_ms);
-        let late_ms = world.scope.late_us / 1_000 + age_ms(world, answered.written_at);
+        let late_ms = world.scope.late_us / 1_000 + age_ms(world, responded.written_at);
         if is_long_over(world, expires_ms, late_ms) {
             world.violations.push(format!(
                 "node {} showed {found:?} at {}, when it had expired",
-                answered.node, world.now
+                responded.node, world.now
             ));
         }
         let sent = self
             .log
-            .answered(world.now, answered.caller, &answered.answer);
+            .responded(world.now, responded.caller, &responded.response);
         sent.op.shown = found.map(|(value, _)| value);
     }
 
@@ -379,8 +379,8 @@ impl Workload for ExpiryClient {
         }
     }
 
-    fn needs(&self, need: Need) -> bool {
-        need == Need::TimeToExpire
+    fn needs(&self, need: ActorRequirement) -> bool {
+        need == ActorRequirement::TimeToExpire
     }
 
     fn keys(&self) -> Vec<(String, String)> {
@@ -393,11 +393,11 @@ impl Workload for ExpiryClient {
             return;
         }
         for (bucket, key) in self.keys() {
-            let answer = world.read_at_rest(&bucket, &key);
-            let value = answer.as_ref().and_then(shown).map(|(value, _)| value);
+            let response = world.read_at_rest(&bucket, &key);
+            let value = response.as_ref().and_then(shown).map(|(value, _)| value);
             let (is_kept, found) = (world.keeps_all_data(), &mut world.violations);
-            if value.is_none() && answer != Some(KeyAnswer::Absent.into()) {
-                found.push(format!("key {key}: at rest, a read gave {answer:?}"));
+            if value.is_none() && response != Some(KeyResponse::Absent.into()) {
+                found.push(format!("key {key}: at rest, a read gave {response:?}"));
             }
             found.extend(self.check_value(&key, value.as_ref(), is_kept));
             if key.starts_with(LIMITER) {

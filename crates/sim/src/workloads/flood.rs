@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use quorate_node::{Caller, WorkClass};
-use quorate_protocol::{Action, Answer, Header, KeyWrite, Options, Value};
+use quorate_protocol::{Action, Header, KeyWrite, Options, Response, Value};
 use rand::Rng;
 
 use crate::profile::Profile;
@@ -20,7 +20,7 @@ use crate::requests::write_one;
 use crate::world::World;
 use crate::world::actors::Workload;
 use crate::world::events::Event;
-use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
 const CALLERS: u64 = 9 << CALLER_BITS;
 const BUCKET: &str = "flood";
@@ -39,7 +39,7 @@ const LATENCY_US_MAX: u64 = 200_000;
 const DEFERRED_PERMILLE: Range<u64> = 5..15;
 
 #[derive(Default)]
-pub(crate) struct Flood {
+pub(crate) struct OverloadWorkload {
     sent_at: Vec<u64>,
     /// For each second: the puts that were sent, and how many of them were goodput.
     puts: [(u64, u64); SECONDS],
@@ -61,7 +61,7 @@ fn second_of(time_us: u64) -> usize {
     (time_us / 1_000_000) as usize
 }
 
-impl Workload for Flood {
+impl Workload for OverloadWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -111,9 +111,10 @@ impl Workload for Flood {
         world.schedule(gap_us, Event::Begin(CALLERS, 0));
     }
 
-    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
-        let sent_at = self.sent_at[(answered.caller - CALLERS) as usize];
-        if matches!(answered.answer, Answer::Keys(_)) && world.now - sent_at <= LATENCY_US_MAX {
+    fn on_response(&mut self, world: &mut World, responded: NodeResponse) {
+        let sent_at = self.sent_at[(responded.caller - CALLERS) as usize];
+        if matches!(responded.response, Response::Keys(_)) && world.now - sent_at <= LATENCY_US_MAX
+        {
             self.puts[second_of(sent_at)].1 += 1;
         }
     }

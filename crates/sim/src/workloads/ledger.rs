@@ -11,8 +11,8 @@
 
 use quorate_node::Node;
 use quorate_protocol::{
-    Action, Answer, BucketAction, BucketEntry, BucketKind, BucketRequest, Consistency, Get,
-    KeyAnswer, KeyWrite, Options, PropertyChanges, Quorum, Request, Value,
+    Action, BucketAction, BucketEntry, BucketKind, BucketRequest, Consistency, Get, KeyResponse,
+    KeyWrite, Options, PropertyChanges, Quorum, Request, Response, Value,
 };
 use quorate_ring::Layout;
 use rand::Rng;
@@ -22,13 +22,13 @@ use rand_chacha::ChaCha12Rng;
 use super::creations::export;
 use super::log::{Log, LoggedRequest};
 use crate::clients::TIMEOUT_MS_MAX;
-use crate::losses::Loss;
+use crate::losses::DataLossEvent;
 use crate::random::stream;
 use crate::requests::{draw_timeout_ms, of_kind, write_one};
 use crate::world::World;
 use crate::world::actors::Workload;
 use crate::world::events::Event;
-use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
 /// The lowest caller id of these requests.
 const CALLERS: u64 = 10 << CALLER_BITS;
@@ -61,7 +61,7 @@ struct Incarnation {
     ends_at: u64,
 }
 
-pub(crate) struct Ledger {
+pub(crate) struct LedgerWorkload {
     rng: ChaCha12Rng,
     log: Log<Op>,
     state: State,
@@ -90,9 +90,9 @@ fn all_have(world: &World, entry: Option<&BucketEntry>) -> bool {
             || hosts().all(|(i, s)| has(&world.cluster.peek(i, &s.disk))))
 }
 
-impl Ledger {
+impl LedgerWorkload {
     pub(crate) fn new(seed: u64) -> Self {
-        Ledger {
+        LedgerWorkload {
             rng: stream(seed, 75),
             log: Log::new(CALLERS),
             state: State::Resetting,
@@ -108,7 +108,7 @@ impl Ledger {
         let properties = incarnation.entry.properties.as_ref();
         let is_linearizable = properties.is_some_and(|p| p.consistency.is_linearizable());
         let is_safe = |put: &&LoggedRequest<Op>| {
-            let is_during_put = |loss: &Loss| (put.start..=put.end).contains(&loss.at);
+            let is_during_put = |loss: &DataLossEvent| (put.start..=put.end).contains(&loss.at);
             let disaster = world.fault_log.disaster.as_ref();
             disaster.is_none_or(|disaster| disaster.is_before(put.start))
                 && (is_linearizable || !world.fault_log.losses.iter().any(is_during_put))
@@ -200,7 +200,7 @@ impl Ledger {
     }
 }
 
-impl Workload for Ledger {
+impl Workload for LedgerWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -217,16 +217,16 @@ impl Workload for Ledger {
         }
     }
 
-    fn on_answer(&mut self, world: &mut World, told: NodeAnswer) {
+    fn on_response(&mut self, world: &mut World, told: NodeResponse) {
         let is_last = told.caller + 1 == CALLERS + self.log.sent.len() as u64;
-        let sent = self.log.answered(world.now, told.caller, &told.answer);
-        match (sent.op, told.answer) {
-            (Op::Create, Answer::Bucket(_)) if is_last => self.state = State::Created,
-            (Op::Drop, Answer::Bucket(_)) => world.count("bucket dropped"),
-            (Op::Get, answer) => {
+        let sent = self.log.responded(world.now, told.caller, &told.response);
+        match (sent.op, told.response) {
+            (Op::Create, Response::Bucket(_)) if is_last => self.state = State::Created,
+            (Op::Drop, Response::Bucket(_)) => world.count("bucket dropped"),
+            (Op::Get, response) => {
                 let disaster = world.fault_log.disaster.as_ref();
                 let must_exist = disaster.is_none_or(|disaster| disaster.is_before(sent.start));
-                if must_exist && matches!(answer.of_key(), Ok(KeyAnswer::Absent)) {
+                if must_exist && matches!(response.of_key(), Ok(KeyResponse::Absent)) {
                     world.violations.push(format!(
                         "key {LEDGER}/{}: its put was acknowledged, but node {} finds no value at \
                          {}",

@@ -1,12 +1,12 @@
 //! The request log of an open-loop client.
 
-use quorate_protocol::{Answer, Header, Request};
+use quorate_protocol::{Header, Request, Response};
 
 use crate::history::Outcome;
-use crate::requests::{patience_us, within};
+use crate::requests::{client_timeout_us, within};
 use crate::world::World;
 
-/// A request of a client that does not wait for answers. `op` says what it does.
+/// A request of a client that does not wait for responses. `op` says what it does.
 #[derive(Debug)]
 pub(crate) struct LoggedRequest<T> {
     /// Empty if the request creates a bucket.
@@ -54,7 +54,7 @@ impl<T> Log<T> {
         request: Request,
     ) -> u64 {
         let caller = self.callers + self.sent.len() as u64;
-        let end = world.now + patience_us(header.timeout_ms) + 2 * world.scope.late_us;
+        let end = world.now + client_timeout_us(header.timeout_ms) + 2 * world.scope.late_us;
         self.sent.push(LoggedRequest {
             key,
             op,
@@ -65,19 +65,19 @@ impl<T> Log<T> {
                 None => Outcome::Fail,
             },
         });
-        world.ask(node, caller, header, request);
+        world.submit(node, caller, header, request);
         end
     }
 
     /// Records the outcome of a request, and returns the request.
-    pub(super) fn answered(
+    pub(super) fn responded(
         &mut self,
         now: u64,
         caller: u64,
-        answer: &Answer,
+        response: &Response,
     ) -> &mut LoggedRequest<T> {
         let sent = &mut self.sent[(caller - self.callers) as usize];
-        sent.outcome = answer.into();
+        sent.outcome = response.into();
         if sent.outcome != Outcome::Unknown {
             sent.end = now;
         }

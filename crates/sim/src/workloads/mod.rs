@@ -12,18 +12,18 @@ pub(crate) mod creations;
 pub(crate) mod degraded;
 pub(crate) mod expiring;
 pub(crate) mod flood;
+pub(crate) mod keyspaces;
 pub(crate) mod ledger;
 pub(crate) mod linearizable;
 mod log;
 pub(crate) mod redis;
 pub(crate) mod registers;
-pub(crate) mod replica_sets;
 pub(crate) mod retirements;
 pub(crate) mod sequences;
 pub(crate) mod transfers;
 pub(crate) mod watchers;
 
-use quorate_protocol::{Answer, Refusal};
+use quorate_protocol::{Rejection, Response};
 
 use crate::clients::SKEW_US;
 use crate::world::World;
@@ -47,17 +47,17 @@ pub(crate) fn is_long_over(world: &World, expires_ms: Option<u64>, late_ms: u64)
     expires_ms.is_some_and(|e| e + SKEW_US / 1_000 + late_ms < now_ms) && !jumped
 }
 
-/// The maximum age of what an answer shows, if it answers a write from this time: it shows what
-/// the key had when the write was made, although the write may wait for other replicas.
+/// The maximum age of what a response shows, if it responds to a write from this time: it shows
+/// what the key had when the write was made, although the write may wait for other replicas.
 pub(crate) fn age_ms(world: &World, written_at: Option<u64>) -> u64 {
     written_at.map_or(0, |at| (world.now - at) / 1_000 + 1)
 }
 
 /// Whether a request has failed because nodes stop or start, and not because its bucket is new.
-pub(crate) fn is_failure_of_restart(answer: &Answer) -> bool {
-    match answer {
-        Answer::QuorumTimeout(_) => true,
-        Answer::Refused(Refusal::BucketChanged(_)) => false,
-        answer => answer.may_succeed_elsewhere(),
+pub(crate) fn is_failure_of_restart(response: &Response) -> bool {
+    match response {
+        Response::QuorumTimeout(_) => true,
+        Response::Rejected(Rejection::BucketChanged(_)) => false,
+        response => response.may_succeed_elsewhere(),
     }
 }

@@ -26,8 +26,8 @@ use bytes::Bytes;
 use quorate_crdt::redis::{KeyCommand, RedisValue, Reply};
 use quorate_crdt::{Operation, Value};
 use quorate_protocol::{
-    Action, Answer, BucketKind, Change, Condition, Get, KeyAnswer, KeyContent, KeyWrite, Message,
-    Options, Quorum, Refusal, ReplicaRequest, Request,
+    Action, BucketKind, Change, Condition, Get, KeyContent, KeyResponse, KeyWrite, Message,
+    Options, Quorum, Rejection, ReplicaRequest, Request, Response,
 };
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
@@ -43,7 +43,7 @@ use crate::topology::region_of;
 use crate::world::World;
 use crate::world::actors::{Observation, Workload};
 use crate::world::events::Event;
-use crate::world::rpc::NodeAnswer;
+use crate::world::rpc::NodeResponse;
 
 /// The lowest caller id of these requests.
 const CALLERS: u64 = 1 << 44;
@@ -74,7 +74,7 @@ enum Effect {
     Delete,
 }
 
-/// What a request does, where it went, and what its answer showed.
+/// What a request does, where it went, and what its response showed.
 #[derive(Debug)]
 struct Op {
     /// The number of the request.
@@ -102,7 +102,7 @@ struct Script {
 }
 
 /// The clients of kind `redis`.
-pub(crate) struct RedisClients {
+pub(crate) struct RedisWorkload {
     rng: ChaCha12Rng,
     /// Whether there are no faults.
     is_calm: bool,
@@ -150,11 +150,11 @@ impl LoggedRequest<Op> {
     }
 }
 
-impl RedisClients {
+impl RedisWorkload {
     /// Creates the clients, if the seed has this workload. Every seed has it if `counts_fast`.
     pub(crate) fn draw(seed: u64, is_calm: bool, counts_fast: bool) -> Option<Self> {
         let mut rng = stream(seed, 7);
-        (rng.random_bool(1.0 / 3.0) || counts_fast).then(|| RedisClients {
+        (rng.random_bool(1.0 / 3.0) || counts_fast).then(|| RedisWorkload {
             gap_us: if counts_fast {
                 10_000
             } else {
@@ -414,10 +414,10 @@ impl RedisClients {
 
     /// A script has read its value, and now writes on condition that it is unchanged. `read` is the
     /// number of its read.
-    fn go_on_with_script(&mut self, world: &mut World, read: usize, found: KeyAnswer) {
+    fn continue_script(&mut self, world: &mut World, read: usize, found: KeyResponse) {
         let LoggedRequest { key, op, start, .. } = &self.log.sent[read];
         let (value_end, context) = match found {
-            KeyAnswer::Found(KeyContent::Crdt(crdt)) => {
+            KeyResponse::Found(KeyContent::Crdt(crdt)) => {
                 let left = crdt.expires_ms.zip(crdt.read_ms);
                 let left = left.map(|(end, read)| end.saturating_sub(read) * 1_000);
                 (left.map(|left| start + left), crdt.context)
@@ -451,11 +451,11 @@ pub(crate) fn is_healthy(world: &World) -> bool {
     !world.profile.faults && world.fault_log.losses.is_empty() && world.cluster.gone.is_empty()
 }
 
-/// Reads a value at rest. Fails with a sentence if the answer is not a value of kind `redis`.
+/// Reads a value at rest. Fails with a sentence if the response is not a value of kind `redis`.
 fn value_at_rest(world: &mut World, key: &str) -> Result<Option<RedisValue>, String> {
-    match world.read_at_rest(BUCKET_NAME, key).map(Answer::of_key) {
-        Some(Ok(KeyAnswer::Absent)) => Ok(None),
-        Some(Ok(KeyAnswer::Found(KeyContent::Crdt(crdt)))) => match Value::decode(&crdt.value) {
+    match world.read_at_rest(BUCKET_NAME, key).map(Response::of_key) {
+        Some(Ok(KeyResponse::Absent)) => Ok(None),
+        Some(Ok(KeyResponse::Found(KeyContent::Crdt(crdt)))) => match Value::decode(&crdt.value) {
             Ok(Value::Redis(value)) => Ok(Some(value)),
             other => Err(format!("key {key}: at rest it has {other:?}")),
         },
@@ -466,18 +466,18 @@ fn value_at_rest(world: &mut World, key: &str) -> Result<Option<RedisValue>, Str
 /// Checks that a command sees the same type as a read of the whole value.
 fn check_type(world: &mut World, key: &str, value: Option<&RedisValue>) {
     let name = value.map_or("none", RedisValue::type_name);
-    let expected = KeyAnswer::Replies(Reply::encode(&[Reply::Simple(name.to_owned())]));
-    let answer = world.ask_and_wait(Request::Get(Get {
+    let expected = KeyResponse::Replies(Reply::encode(&[Reply::Simple(name.to_owned())]));
+    let response = world.submit_and_wait(Request::Get(Get {
         commands: Some(vec![command("TYPE").encode()]),
         ..Get::new(BUCKET_NAME, key, reading(Quorum::All))
     }));
-    if answer != Some(expected.into()) {
-        let why = format!("key {key}: at rest {value:?}, but TYPE gave {answer:?}");
+    if response != Some(expected.into()) {
+        let why = format!("key {key}: at rest {value:?}, but TYPE gave {response:?}");
         world.violations.push(why);
     }
 }
 
-impl Workload for RedisClients {
+impl Workload for RedisWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -507,20 +507,26 @@ impl Workload for RedisClients {
         self.send(world, node, key, effect, request);
     }
 
-    fn on_answer(&mut self, world: &mut World, NodeAnswer { caller, answer, .. }: NodeAnswer) {
+    fn on_response(
+        &mut self,
+        world: &mut World,
+        NodeResponse {
+            caller, response, ..
+        }: NodeResponse,
+    ) {
         let (now, found) = (world.now, &mut world.violations);
-        let sent = self.log.answered(now, caller, &answer);
+        let sent = self.log.responded(now, caller, &response);
         let is_elsewhere = sent.op.must_succeed && world.fault_log.restarted != Some(sent.op.node);
-        if is_elsewhere && is_failure_of_restart(&answer) {
+        if is_elsewhere && is_failure_of_restart(&response) {
             found.push(format!(
-                "{sent:?} failed during a restart, at {now}: {answer:?}"
+                "{sent:?} failed during a restart, at {now}: {response:?}"
             ));
         }
-        let has_changed = matches!(answer, Answer::Refused(Refusal::ConditionFailed(_)));
-        match (sent.op.effect, sent.op.id, answer.of_key()) {
-            (Effect::Read, id, Ok(value)) => self.go_on_with_script(world, id, value),
+        let has_changed = matches!(response, Response::Rejected(Rejection::ConditionFailed(_)));
+        match (sent.op.effect, sent.op.id, response.of_key()) {
+            (Effect::Read, id, Ok(value)) => self.continue_script(world, id, value),
             (Effect::Read, ..) => {}
-            (_, _, Ok(KeyAnswer::Replies(replies))) => {
+            (_, _, Ok(KeyResponse::Replies(replies))) => {
                 match Reply::decode(&replies).unwrap_or_default().first() {
                     Some(Reply::Int(number)) => sent.op.number = Some(*number),
                     Some(Reply::Simple(_)) => {}

@@ -10,8 +10,8 @@
 
 use quorate_node::Node;
 use quorate_protocol::{
-    Action, Answer, BucketAction, BucketRequest, KeyWrite, List, Options, PropertyChanges, Quorum,
-    Request, Value,
+    Action, BucketAction, BucketRequest, KeyWrite, ListRequest, Options, PropertyChanges, Quorum,
+    Request, Response, Value,
 };
 use quorate_ring::Layout;
 use rand::Rng;
@@ -24,9 +24,9 @@ use crate::random::stream;
 use crate::requests::{reading, set_bucket, write_one};
 use crate::topology::region_of;
 use crate::world::World;
-use crate::world::actors::{Need, START_US, Workload};
+use crate::world::actors::{ActorRequirement, START_US, Workload};
 use crate::world::events::Event;
-use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
 /// The lowest caller id of these requests.
 const CALLERS: u64 = 11 << CALLER_BITS;
@@ -67,7 +67,7 @@ enum Op {
 }
 
 /// The operator and the client.
-pub(crate) struct Retirements {
+pub(crate) struct RetirementWorkload {
     rng: ChaCha12Rng,
     steps: u64,
     /// The steps in which the operator and the client begin the current race.
@@ -80,9 +80,9 @@ fn bucket_of(race: usize) -> String {
     format!("retiring-{race}")
 }
 
-impl Retirements {
+impl RetirementWorkload {
     pub(crate) fn new(seed: u64) -> Self {
-        Retirements {
+        RetirementWorkload {
             rng: stream(seed, 41),
             steps: 0,
             starts: [0; 2],
@@ -124,11 +124,11 @@ impl Retirements {
                 (Op::Put { race, generation }, write_one(put, options))
             } else {
                 let keys = self.races[race].acknowledged.len();
-                let list = List {
+                let list = ListRequest {
                     bucket: bucket.clone(),
                     limit: 1_000,
                     options: reading(Quorum::All),
-                    ..List::default()
+                    ..ListRequest::default()
                 };
                 (Op::List { race, keys }, Request::List(list))
             };
@@ -190,7 +190,7 @@ impl Retirements {
     }
 }
 
-impl Workload for Retirements {
+impl Workload for RetirementWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -237,10 +237,10 @@ impl Workload for Retirements {
         }
     }
 
-    fn on_answer(&mut self, world: &mut World, told: NodeAnswer) {
-        let sent = self.log.answered(world.now, told.caller, &told.answer);
-        match (sent.op, &told.answer) {
-            (Op::Put { race, generation }, Answer::Keys(_)) => {
+    fn on_response(&mut self, world: &mut World, told: NodeResponse) {
+        let sent = self.log.responded(world.now, told.caller, &told.response);
+        match (sent.op, &told.response) {
+            (Op::Put { race, generation }, Response::Keys(_)) => {
                 // After a crash, the node may have forgotten the bucket, and used the defaults.
                 let mut nodes = world
                     .cluster
@@ -256,7 +256,7 @@ impl Workload for Retirements {
                     self.races[race].acknowledged.push(sent.key.clone());
                 }
             }
-            (Op::List { race, keys }, Answer::Listed(page))
+            (Op::List { race, keys }, Response::Listed(page))
                 if page.next.is_none()
                     && !self.races[race].is_dropped
                     && !world.fault_log.has_lost_data() =>
@@ -271,8 +271,8 @@ impl Workload for Retirements {
         }
     }
 
-    fn needs(&self, need: Need) -> bool {
-        need == Need::TimeToCompareTables
+    fn needs(&self, need: ActorRequirement) -> bool {
+        need == ActorRequirement::TimeToCompareTables
     }
 
     fn keys(&self) -> Vec<(String, String)> {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use quorate_crdt::Operation;
 use quorate_crdt::redis::Reply;
 use quorate_node::Caller;
-use quorate_protocol::{Answer, BucketKind, Get, KeyAnswer, Options, Quorum, Request, Write};
+use quorate_protocol::{BucketKind, Get, KeyResponse, Options, Quorum, Request, Response, Write};
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
@@ -18,11 +18,11 @@ use crate::clients::SKEW_US;
 use crate::history::Outcome;
 use crate::profile::{Mutant, Profile};
 use crate::random::stream;
-use crate::requests::{of_kind, patience_us, reading, set_bucket, within};
+use crate::requests::{client_timeout_us, of_kind, reading, set_bucket, within};
 use crate::world::World;
 use crate::world::actors::Workload;
 use crate::world::events::Event;
-use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
 const CALLERS: u64 = 6 << CALLER_BITS;
 const BUCKET_NAME: &str = "sequences-redis";
@@ -49,7 +49,7 @@ struct Client {
     requests: u64,
 }
 
-pub(crate) struct Sequences {
+pub(crate) struct SequenceWorkload {
     rng: ChaCha12Rng,
     has_bucket: bool,
     /// The clients by number. Each creation of the bucket takes a number, too.
@@ -60,22 +60,24 @@ fn key_of(number: usize) -> String {
     format!("sequence-{number}")
 }
 
-fn number_reply(number: i64) -> Answer {
-    KeyAnswer::Replies(Reply::encode(&[Reply::Int(number)])).into()
+fn number_reply(number: i64) -> Response {
+    KeyResponse::Replies(Reply::encode(&[Reply::Int(number)])).into()
 }
 
 fn caller_of(number: usize, request: u64) -> u64 {
     CALLERS + number as u64 * REQUESTS_MAX + request
 }
 
-impl Sequences {
+impl SequenceWorkload {
     /// Creates the workload, if the seed has it.
     pub(crate) fn draw(seed: u64, mutant: Option<Mutant>) -> Option<Self> {
         let mut rng = stream(seed, 21);
-        (rng.random_bool(0.25) || mutant == Some(Mutant::ResendAnyWrite)).then(|| Sequences {
-            rng,
-            has_bucket: false,
-            clients: BTreeMap::new(),
+        (rng.random_bool(0.25) || mutant == Some(Mutant::ResendAnyWrite)).then(|| {
+            SequenceWorkload {
+                rng,
+                has_bucket: false,
+                clients: BTreeMap::new(),
+            }
         })
     }
 
@@ -95,7 +97,7 @@ impl Sequences {
 
     fn send(&mut self, world: &mut World, caller: u64, request: Request) {
         let node = self.rng.random_range(0..world.cluster.hosts.len());
-        let patience_us = patience_us(TIMEOUT_MS);
+        let client_timeout_us = client_timeout_us(TIMEOUT_MS);
         // Other faults rarely delay a request until after the next write. The calm profile does,
         // because no other fault excuses a wrong value there.
         let may_delay = self.has_bucket && world.profile.name == Profile::CALM.name;
@@ -104,11 +106,11 @@ impl Sequences {
             let header = within(TIMEOUT_MS);
             return world.send_request(2 * SKEW_US, node, Caller(caller), header, request);
         }
-        world.call(node, patience_us, caller, within(TIMEOUT_MS), request);
+        world.call(node, client_timeout_us, caller, within(TIMEOUT_MS), request);
     }
 }
 
-impl Workload for Sequences {
+impl Workload for SequenceWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -137,13 +139,13 @@ impl Workload for Sequences {
         }
     }
 
-    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
-        world.return_answer(answered.caller, answered.answer);
+    fn on_response(&mut self, world: &mut World, responded: NodeResponse) {
+        world.return_response(responded.caller, responded.response);
     }
 
-    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+    fn on_return(&mut self, world: &mut World, caller: u64, response: Option<Response>) {
         let number = ((caller - CALLERS) / REQUESTS_MAX) as usize;
-        let outcome = answer.as_ref().map_or(Outcome::Unknown, Outcome::from);
+        let outcome = response.as_ref().map_or(Outcome::Unknown, Outcome::from);
         let Some(client) = self.clients.get_mut(&number) else {
             self.has_bucket |= outcome == Outcome::Ok;
             return;
@@ -154,7 +156,7 @@ impl Workload for Sequences {
         client.requests += 1;
         let pause_us = match outcome {
             // During faults, the first replica may lack the value. The removal then reports 0.
-            Outcome::Ok if answer == Some(number_reply(0)) => return,
+            Outcome::Ok if response == Some(number_reply(0)) => return,
             Outcome::Ok => {
                 client.acknowledged += 1;
                 // The next write is later by every clock.
@@ -184,12 +186,12 @@ impl Workload for Sequences {
         }
         for (number, client) in self.clients.iter().filter(|(_, c)| c.acknowledged == 2) {
             let ((writes, read, reply), key) = (client.script, key_of(*number));
-            let answer = world.ask_and_wait(Request::Get(Get {
+            let response = world.submit_and_wait(Request::Get(Get {
                 commands: Some(vec![command(read).encode()]),
                 ..Get::new(BUCKET_NAME, &key, reading(Quorum::All))
             }));
-            if answer != Some(number_reply(reply)) {
-                let why = format!("key {key}: after {writes:?}, {read} gave {answer:?}");
+            if response != Some(number_reply(reply)) {
+                let why = format!("key {key}: after {writes:?}, {read} gave {response:?}");
                 world.violations.push(why);
             }
             world.count("sequence checked");

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use quorate_crdt::redis::{KeyCommand, RedisValue, Reply};
 use quorate_crdt::{Operation, Value};
 use quorate_protocol::{
-    Action, Answer, BucketKind, Change, Condition, Get, KeyAnswer, KeyContent, KeyWrite, Options,
-    Request, Write,
+    Action, BucketKind, Change, Condition, Get, KeyContent, KeyResponse, KeyWrite, Options,
+    Request, Response, Write,
 };
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
@@ -30,7 +30,7 @@ use crate::topology::region_of;
 use crate::world::World;
 use crate::world::actors::Workload;
 use crate::world::events::Event;
-use crate::world::rpc::NodeAnswer;
+use crate::world::rpc::NodeResponse;
 
 /// The lowest caller id of these requests.
 const CALLERS: u64 = 5 << 44;
@@ -80,7 +80,7 @@ impl Op {
 }
 
 /// The clients that make transfers.
-pub(crate) struct Transfers {
+pub(crate) struct TransferWorkload {
     rng: ChaCha12Rng,
     /// Whether there are no faults.
     is_calm: bool,
@@ -97,11 +97,11 @@ fn number_in(text: &[u8]) -> Option<i64> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The number and the context in the answer to a get. An absent key has the number 0.
-fn number_of(answer: KeyAnswer) -> Option<(i64, Bytes)> {
-    match answer {
-        KeyAnswer::Absent => Some((0, Bytes::new())),
-        KeyAnswer::Found(KeyContent::Crdt(crdt)) => match Value::decode(&crdt.value) {
+/// The number and the context in the response to a get. An absent key has the number 0.
+fn number_of(response: KeyResponse) -> Option<(i64, Bytes)> {
+    match response {
+        KeyResponse::Absent => Some((0, Bytes::new())),
+        KeyResponse::Found(KeyContent::Crdt(crdt)) => match Value::decode(&crdt.value) {
             Ok(Value::Redis(RedisValue::String(text))) => Some((number_in(&text)?, crdt.context)),
             _ => None,
         },
@@ -110,8 +110,8 @@ fn number_of(answer: KeyAnswer) -> Option<(i64, Bytes)> {
 }
 
 /// The number in the reply to a `GET`.
-fn number_in_reply(answer: &KeyAnswer) -> Option<i64> {
-    let KeyAnswer::Replies(replies) = answer else {
+fn number_in_reply(response: &KeyResponse) -> Option<i64> {
+    let KeyResponse::Replies(replies) = response else {
         return None;
     };
     match &Reply::decode(replies).ok()?[..] {
@@ -121,11 +121,11 @@ fn number_in_reply(answer: &KeyAnswer) -> Option<i64> {
     }
 }
 
-impl Transfers {
+impl TransferWorkload {
     /// Creates the clients, if the seed has this workload.
     pub(crate) fn draw(seed: u64, is_calm: bool) -> Option<Self> {
         let mut rng = stream(seed, 11);
-        rng.random_bool(1.0 / 3.0).then(|| Transfers {
+        rng.random_bool(1.0 / 3.0).then(|| TransferWorkload {
             rng,
             is_calm,
             log: Log::new(CALLERS),
@@ -215,7 +215,7 @@ impl Transfers {
     }
 }
 
-impl Workload for Transfers {
+impl Workload for TransferWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -252,21 +252,27 @@ impl Workload for Transfers {
         self.send(world, tag, op);
     }
 
-    fn on_answer(&mut self, world: &mut World, NodeAnswer { caller, answer, .. }: NodeAnswer) {
-        let sent = self.log.answered(world.now, caller, &answer);
+    fn on_response(
+        &mut self,
+        world: &mut World,
+        NodeResponse {
+            caller, response, ..
+        }: NodeResponse,
+    ) {
+        let sent = self.log.responded(world.now, caller, &response);
         let (tag, mut op) = (sent.key.clone(), sent.op.clone());
-        let Answer::Keys(mut answers) = answer else {
+        let Response::Keys(mut responses) = response else {
             return;
         };
         let numbers: Option<Vec<i64>> = match op.task {
-            _ if op.reads_key() => match answers.pop().and_then(number_of) {
+            _ if op.reads_key() => match responses.pop().and_then(number_of) {
                 Some(read) => {
                     op.read.push(read);
                     return self.send(world, tag, op);
                 }
                 None => None,
             },
-            Task::Mget => answers.iter().map(number_in_reply).collect(),
+            Task::Mget => responses.iter().map(number_in_reply).collect(),
             Task::ReadingScript => Some(op.read.iter().map(|(number, _)| *number).collect()),
             _ => return,
         };
@@ -300,8 +306,8 @@ impl Workload for Transfers {
         }
         for tag in self.tags() {
             let amounts = ["from", "to"].map(|name| {
-                let answer = world.read_at_rest(BUCKET_NAME, &key_of(&tag, name))?;
-                Some(number_of(answer.of_key().ok()?)?.0)
+                let response = world.read_at_rest(BUCKET_NAME, &key_of(&tag, name))?;
+                Some(number_of(response.of_key().ok()?)?.0)
             });
             if !matches!(amounts, [Some(from), Some(to)] if from + to == 0) {
                 let why = format!("hash tag {tag}: at rest, the amounts are {amounts:?}");

@@ -1,7 +1,7 @@
 //! The traits of workloads, faults and checkers, and the registry that runs them.
 //!
 //! Each actor owns its state. Actors interact only through the [`World`], [`Observation`]s and
-//! [`Need`]s, so any workload can run with any fault.
+//! [`ActorRequirement`]s, so any workload can run with any fault.
 //!
 //! An actor leaves the registry while it runs. Meanwhile it misses its timers, responses and
 //! observations, so it may advance the time only if it expects none.
@@ -9,11 +9,11 @@
 use std::any::{Any, TypeId};
 
 use quorate_node::{Input, Node, Overwrite};
-use quorate_protocol::{Answer, Message};
+use quorate_protocol::{Message, Response};
 
 use super::World;
 use super::events::Event;
-use super::rpc::{CALLER_BITS, NodeAnswer, OpenRequest};
+use super::rpc::{CALLER_BITS, NodeResponse, OpenRequest};
 use crate::history::{Kind, Operation};
 
 /// A group of clients, with its own buckets and checks.
@@ -29,11 +29,11 @@ pub(crate) trait Workload {
     /// A client begins its next operation.
     fn begin(&mut self, world: &mut World, client: usize);
 
-    /// A node has answered a request.
-    fn on_answer(&mut self, _: &mut World, _: NodeAnswer) {}
+    /// A node has responded to a request.
+    fn on_response(&mut self, _: &mut World, _: NodeResponse) {}
 
-    /// A client that [waits](World::call) gets its answer, or gives up if there is none.
-    fn on_return(&mut self, _: &mut World, _caller: u64, _: Option<Answer>) {}
+    /// A client that [waits](World::call) gets its response, or gives up if there is none.
+    fn on_return(&mut self, _: &mut World, _caller: u64, _: Option<Response>) {}
 
     /// Reacts to an event in the world.
     fn observe(&mut self, _: &mut World, _: Observation<'_>) {}
@@ -42,7 +42,7 @@ pub(crate) trait Workload {
     fn on_delivery(&mut self, _: &mut World, _from: usize, _to: usize, _: &mut Message) {}
 
     /// Whether the run must allow for this.
-    fn needs(&self, _: Need) -> bool {
+    fn needs(&self, _: ActorRequirement) -> bool {
         false
     }
 
@@ -73,7 +73,7 @@ pub(crate) trait Fault: Any {
     fn observe(&mut self, _: &mut World, _: Observation<'_>) {}
 
     /// Whether the run must allow for this.
-    fn needs(&self, _: Need) -> bool {
+    fn needs(&self, _: ActorRequirement) -> bool {
         false
     }
 
@@ -109,14 +109,14 @@ pub(crate) enum Observation<'a> {
     BeforeDelivery(usize),
     AfterDelivery(usize),
     /// A node has responded to a client. The request is `None` for a duplicate response.
-    Responded(&'a NodeAnswer, Option<&'a OpenRequest>),
+    Responded(&'a NodeResponse, Option<&'a OpenRequest>),
     /// A coordinator reports which values a put has replaced.
     Overwritten(&'a Overwrite),
     /// Published before each connection check, during the whole run.
     Tick,
     /// Published less often than a tick, and only during the fault phase.
     Poll,
-    Cue(Cue),
+    SyncPoint(SyncPoint),
     /// The cluster has healed, and the final checks begin.
     Healed,
     /// All replicas have converged.
@@ -129,7 +129,7 @@ pub(crate) enum Observation<'a> {
 
 /// Synchronizes faults with a workload, so that they strike while its requests are in flight.
 #[derive(Clone, Copy)]
-pub(crate) enum Cue {
+pub(crate) enum SyncPoint {
     /// The buckets exist. Clients will send `bursts` bursts, the first one after `delay_us`.
     Ready {
         delay_us: u64,
@@ -146,14 +146,14 @@ pub(crate) enum Cue {
 
 /// What an actor needs from the run, or from other actors.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum ActorRequirement {
     /// The clock of only one node jumps.
     OneWrongClock,
     /// The faults go on, because the clients have not ended.
     TimeToWork,
     /// The faults continue, because the history is too short.
     MoreOperations,
-    /// Scripted faults wait for [`Cue::Inject`] instead of starting by themselves.
+    /// Scripted faults wait for [`SyncPoint::Inject`] instead of starting by themselves.
     FaultCues,
     /// Clients that can pause begin no new requests.
     IdleClients,
@@ -213,7 +213,7 @@ impl Actors {
         self.workloads.iter().flatten().map(|one| &**one as _)
     }
 
-    pub(crate) fn needs(&self, need: Need) -> bool {
+    pub(crate) fn needs(&self, need: ActorRequirement) -> bool {
         self.workloads().any(|workload| workload.needs(need))
             || self.faults.iter().flatten().any(|fault| fault.needs(need))
     }

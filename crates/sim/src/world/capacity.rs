@@ -9,13 +9,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate_node::{Admission, Caller, Input, Permit, Time};
-use quorate_protocol::{Answer, Header, Message, Request};
+use quorate_node::{AdmissionController, Caller, Input, Permit, Time};
+use quorate_protocol::{Header, Message, Request, Response};
 use quorate_storage::memory::MemoryDisk;
 
 use super::events::Event;
 
-/// The CPU time for any event, including the refusal of a request.
+/// The CPU time for any event, including the rejection of a request.
 pub(crate) const EVENT_US: u64 = 20;
 /// The further CPU time for a request of a client or of a node, or for a step of background work.
 pub(crate) const WORK_US: u64 = 300;
@@ -26,7 +26,7 @@ const LINK_BYTES_PER_US: u64 = 10;
 
 /// The queues of one node.
 #[derive(Default)]
-pub(crate) struct Capacity {
+pub(crate) struct NodeQueues {
     /// The events that wait for the CPU, each with its arrival.
     pub(super) events: VecDeque<(u64, Event)>,
     pub(super) is_running: bool,
@@ -36,17 +36,17 @@ pub(crate) struct Capacity {
     link_free_at: u64,
     /// The committed bytes that the disk has begun to write.
     disk_bytes: u64,
-    pub(super) admission: Admission<(Caller, Header, Request)>,
+    pub(super) admission: AdmissionController<(Caller, Header, Request)>,
     /// The open requests under admission control. Queued ones have no permit.
     pub(super) permits: BTreeMap<Caller, Option<Permit>>,
 }
 
-impl Capacity {
+impl NodeQueues {
     /// Discards the queues of a crashed process. `missed` has the events of its pause, if any.
     pub(super) fn crash(&mut self, missed: &[Event]) {
         self.is_running &= !missed.iter().any(|one| matches!(one, Event::CpuFree(_)));
         self.events.clear();
-        self.admission = Admission::default();
+        self.admission = AdmissionController::default();
         self.permits.clear();
     }
 
@@ -69,10 +69,10 @@ impl Capacity {
         self.disk_bytes.saturating_sub(before) / DISK_BYTES_PER_US
     }
 
-    /// Ends a request. `answer` is `None` if its client has left.
-    pub(super) fn finish(&mut self, now: u64, caller: Caller, answer: Option<&Answer>) {
-        match (self.permits.remove(&caller).flatten(), answer) {
-            (Some(permit), Some(answer)) => self.admission.finish(Time(now), permit, answer),
+    /// Ends a request. `response` is `None` if its client has left.
+    pub(super) fn finish(&mut self, now: u64, caller: Caller, response: Option<&Response>) {
+        match (self.permits.remove(&caller).flatten(), response) {
+            (Some(permit), Some(response)) => self.admission.finish(Time(now), permit, response),
             (Some(permit), None) => self.admission.cancel(permit),
             (None, _) => {}
         }
@@ -82,7 +82,7 @@ impl Capacity {
 /// The CPU time of an input.
 pub(crate) fn cost_of(input: &Input) -> Duration {
     Duration::from_micros(match input {
-        Input::Message(_, Message::Reply(..) | Message::Answer(..)) => 0,
+        Input::Message(_, Message::Reply(..) | Message::Response(..)) => 0,
         Input::Request(..) | Input::Message(..) | Input::Wake => WORK_US,
         _ => 0,
     })

@@ -6,15 +6,15 @@ use std::time::Duration;
 use quorate_causal::{ContextKey, DotCache};
 use quorate_crdt::Grouping;
 use quorate_node::{BucketDefaults, Config, Limits, Node};
-use quorate_protocol::{ApplyLayout, BucketEntry, Message, Properties, Request};
-use quorate_ring::{Layout, NodeId, NodeSpec, Partition, ReplicaSet};
+use quorate_protocol::{ApplyLayoutRequest, BucketEntry, Message, Properties, Request};
+use quorate_ring::{Keyspace, Layout, NodeId, NodeSpec, Partition};
 use quorate_storage::Family;
 use quorate_storage::memory::MemoryDisk;
 
-use super::capacity::Capacity;
+use super::capacity::NodeQueues;
 use super::host::Host;
 use crate::clients::BUCKET;
-use crate::focus::Focus;
+use crate::focus::TargetScenario;
 use crate::profile::{Mutant, Profile};
 use crate::topology::{HOME, first_on_machine, node_spec, region_of};
 
@@ -25,8 +25,8 @@ pub(crate) struct Cluster {
     profile: Profile,
     pub(crate) hosts: Vec<Host>,
     /// One for each node, if work has a cost.
-    pub(super) capacities: Vec<Capacity>,
-    /// The nodes that do not start: they are permanently lost, removed, or not admitted yet.
+    pub(super) capacities: Vec<NodeQueues>,
+    /// The nodes that do not start: they are permanently lost, removed, or not enrolled yet.
     pub(crate) gone: BTreeSet<usize>,
     /// The layout with which the cluster was founded.
     pub(crate) first_layout: Layout,
@@ -50,7 +50,7 @@ impl Cluster {
         Cluster {
             profile: profile.clone(),
             hosts: Vec::new(),
-            capacities: limited.map(|_| Capacity::default()).collect(),
+            capacities: limited.map(|_| NodeQueues::default()).collect(),
             gone: BTreeSet::new(),
             first_layout: layout.clone(),
             settled_layout: layout,
@@ -112,7 +112,7 @@ impl Cluster {
         let variant = usize::from(self.hosts[i].seed[0]);
         let mut config = Config {
             me: NodeId(i as u64),
-            levels: self.hosts[i].levels,
+            feature_levels: self.hosts[i].feature_levels,
             secret: ContextKey::new(&SECRET),
             defaults: BucketDefaults {
                 n: self.profile.copies,
@@ -146,7 +146,7 @@ impl Cluster {
     /// purges the tombstones of all replaced values. In some seeds, all nodes have this limit.
     fn carried_tombstone_bytes_max(&self, variant: usize) -> usize {
         // Late merges are dangerous mostly for tombstones that do not travel with their values.
-        let has_late_merges = self.profile.focus == Some(Focus::LateMerges);
+        let has_late_merges = self.profile.focus == Some(TargetScenario::LateMerges);
         let seeds_in_eight = if has_late_merges { 6 } else { 1 };
         if self.hosts[0].seed[2] % 8 < seeds_in_eight {
             return 0;
@@ -172,7 +172,7 @@ impl Cluster {
     /// Whether the driver sends this message. A real one knows the levels of the other process from
     /// the handshake.
     pub(crate) fn may_send(&self, from: usize, to: usize, message: &Message) -> bool {
-        let level = quorate_node::newest_level(self.hosts[to].levels);
+        let level = quorate_node::max_feature_level(self.hosts[to].feature_levels);
         let sender = self.hosts[from].node.as_ref();
         sender.is_none_or(|node| node.may_send(message, level))
     }
@@ -237,13 +237,13 @@ impl Cluster {
         !self.gone.is_empty() && self.layouts().iter().any(|l| l.nodes().iter().any(is_gone))
     }
 
-    /// The replica set of [`BUCKET`].
-    pub(crate) fn default_set(&self) -> ReplicaSet {
-        ReplicaSet::new(self.profile.copies, None).expect("a valid replica set")
+    /// The keyspace of [`BUCKET`].
+    pub(crate) fn default_set(&self) -> Keyspace {
+        Keyspace::new(self.profile.copies, None).expect("a valid keyspace")
     }
 
-    /// The default replica set, and those of all generations of buckets that any node knows.
-    pub(crate) fn replica_sets(&self) -> Vec<ReplicaSet> {
+    /// The default keyspace, and those of all generations of buckets that any node knows.
+    pub(crate) fn keyspaces(&self) -> Vec<Keyspace> {
         let mut all = vec![Properties::default()];
         let nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
         for entry in nodes.flat_map(|node| node.inspect().buckets()) {
@@ -253,7 +253,7 @@ impl Cluster {
         }
         let mut sets = Vec::new();
         for properties in all {
-            let set = properties.replica_set(self.profile.copies);
+            let set = properties.keyspace(self.profile.copies);
             let set = set.expect("nodes have checked it");
             if !sets.contains(&set) {
                 sets.push(set);
@@ -282,12 +282,12 @@ impl Cluster {
         let entry = buckets.iter().rfind(|entry| entry.name == bucket);
         let properties = entry.and_then(|entry| entry.properties.clone());
         let properties = properties.unwrap_or_default();
-        let set = properties.replica_set(self.profile.copies);
+        let set = properties.keyspace(self.profile.copies);
         let set = set.expect("nodes have checked it");
         let grouping = Grouping::new(properties.kind.name(), properties.group_by.as_deref());
         let (bucket, key) = grouping.placed_by(bucket, key);
         let partition = self.settled_layout.partition_of(bucket, &key);
-        self.replicas_of_set(partition, &set)
+        self.replicas_of_keyspace(partition, &set)
     }
 
     /// The primaries of a key in all layouts that any node uses.
@@ -297,11 +297,11 @@ impl Cluster {
 
     /// The primaries of a partition in all layouts that any node uses, those of the latest first.
     pub(crate) fn replicas_of_partition(&self, partition: Partition) -> Vec<usize> {
-        self.replicas_of_set(partition, &self.default_set())
+        self.replicas_of_keyspace(partition, &self.default_set())
     }
 
-    /// The same for a bucket with this replica set.
-    fn replicas_of_set(&self, partition: Partition, set: &ReplicaSet) -> Vec<usize> {
+    /// The same for a bucket with this keyspace.
+    fn replicas_of_keyspace(&self, partition: Partition, set: &Keyspace) -> Vec<usize> {
         // Nodes may use several layouts. Include the replicas of each.
         let mut replicas = Vec::new();
         for layout in self.layouts().iter().rev() {
@@ -331,13 +331,13 @@ impl Cluster {
         let mut nodes = Vec::from_iter((0..self.hosts.len()).map(spec));
         nodes.retain(|node| has_all_regions || node.region == HOME);
         (nodes.len() != newest.nodes().len()).then(|| {
-            Request::Apply(Box::new(ApplyLayout {
+            Request::Apply(Box::new(ApplyLayoutRequest {
                 version: newest.version() + 1,
                 nodes,
                 dead: BTreeSet::new(),
                 accept_loss: false,
                 override_buckets: false,
-                level: None,
+                feature_level: None,
                 alterations: Vec::new(),
             }))
         })

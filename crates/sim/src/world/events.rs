@@ -4,7 +4,7 @@ use std::any::TypeId;
 use std::collections::BTreeMap;
 
 use quorate_node::Caller;
-use quorate_protocol::{Answer, Header, Message, Request};
+use quorate_protocol::{Header, Message, Request, Response};
 use quorate_storage::CommitSeq;
 
 /// An event of the simulation. Events with an epoch concern only that run of the node. They are
@@ -19,7 +19,7 @@ pub(crate) enum Event {
         message: Message,
     },
     /// A client's request arrives at a node.
-    Ask {
+    ClientRequest {
         node: usize,
         epoch: u64,
         caller: Caller,
@@ -30,8 +30,8 @@ pub(crate) enum Event {
     Leave(usize, u64, Caller),
     /// A client begins its next operation. The first number identifies its workload.
     Begin(u64, usize),
-    /// The client with this caller id gets its answer, or gives up waiting if there is none.
-    Return(u64, Option<Answer>),
+    /// The client with this caller id gets its response, or gives up waiting if there is none.
+    Return(u64, Option<Response>),
     /// A node's disk has finished writing or syncing all commits up to `seq`.
     DiskDone {
         node: usize,
@@ -65,7 +65,7 @@ pub(crate) enum Event {
     Resume(usize),
     /// All links work again.
     Heal,
-    DiskHasRoom {
+    DiskSpaceFreed {
         node: usize,
         epoch: u64,
     },
@@ -76,12 +76,12 @@ pub(crate) enum Event {
     HostStats,
     /// A node's clock is corrected.
     SetClock(usize),
-    /// A node was asked to stop. It does so if it has answered all requests.
-    Drained(Stop),
+    /// A node was asked to stop. It does so if it has responded to all requests.
+    Drained(PendingShutdown),
 }
 
 /// A node that was asked to stop.
-pub(crate) struct Stop {
+pub(crate) struct PendingShutdown {
     pub(super) node: usize,
     pub(super) epoch: u64,
     pub(super) since: u64,

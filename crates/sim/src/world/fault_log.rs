@@ -7,7 +7,7 @@ use FaultKind::{Corruption, LoseUnsyncedData, RecordLoss, Rollback};
 
 use crate::fault_model::{FaultKind, FaultModel};
 use crate::history::{Kind, Operation};
-use crate::losses::Loss;
+use crate::losses::DataLossEvent;
 use crate::profile::Profile;
 
 /// The time after a node's start with another disk at which clients and faults aim, in
@@ -56,7 +56,7 @@ impl FaultScope {
 /// The effects of faults that clients, checkers and other faults must allow for.
 #[derive(Default)]
 pub(crate) struct FaultLog {
-    pub(crate) losses: Vec<Loss>,
+    pub(crate) losses: Vec<DataLossEvent>,
     /// The nodes that have ever lost data from their disks.
     pub(crate) lost_disks: BTreeSet<usize>,
     /// The node whose disk was replaced last.
@@ -71,7 +71,7 @@ pub(crate) struct FaultLog {
     /// expiry times of values are checked only after healing. The values of `lww` buckets are still
     /// checked if there is only one such node, because that node notices that its clock is wrong.
     pub(crate) clocks_jumped: BTreeSet<usize>,
-    /// From this time on, no answer of a node with a wrong clock is under way any more.
+    /// From this time on, no response of a node with a wrong clock is under way any more.
     pub(crate) clocks_right_from: u64,
     /// The node that the operator has restarted last, in the profile `restarts`.
     pub(crate) restarted: Option<usize>,
@@ -96,7 +96,7 @@ impl FaultLog {
     /// Records that a node may have lost data of any key.
     pub(crate) fn record_loss(&mut self, at: u64, victim: usize) {
         self.lost_disks.insert(victim);
-        self.losses.push(Loss { at, key: None });
+        self.losses.push(DataLossEvent { at, key: None });
     }
 
     /// Whether disks have lost data, which may include bucket tables and acknowledged puts.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_node::{LEVELS, Levels, LossCause, Node};
+use quorate_node::{FEATURE_LEVELS, FeatureLevels, LossCause, Node};
 use quorate_notify::{BACKLOG_BYTES_DEFAULT, Backlogs};
 use quorate_ring::NodeId;
 use quorate_storage::memory::MemoryDisk;
@@ -33,7 +33,7 @@ pub(crate) struct Host {
     pub(super) backlogs: Backlogs<u64>,
     pub(crate) disk: MemoryDisk,
     /// The levels that its version of Quorate knows.
-    pub(crate) levels: Levels,
+    pub(crate) feature_levels: FeatureLevels,
     /// How often the node has started.
     pub(crate) epoch: u64,
     pub(crate) paused: bool,
@@ -73,7 +73,7 @@ impl Host {
             node: None,
             backlogs: new_backlogs(node, 0),
             disk: MemoryDisk::new(),
-            levels: LEVELS,
+            feature_levels: FEATURE_LEVELS,
             epoch: 0,
             paused: false,
             missed: Vec::new(),

@@ -27,12 +27,12 @@ use rand_chacha::ChaCha12Rng;
 use self::actors::{Actors, Fault, Observation};
 use self::capacity::{EVENT_US, deduct_queue_time};
 use self::cluster::Cluster;
-use self::events::{Event, EventQueue, Stop};
+use self::events::{Event, EventQueue, PendingShutdown};
 use self::fault_log::{FaultLog, FaultScope};
 use self::host::Host;
 use self::mutants::Mutator;
 use self::rpc::RequestTable;
-use self::sent_values::SentValues;
+use self::sent_values::SentValueTracker;
 use self::stats::Stats;
 use crate::fault_model::FaultModel;
 use crate::network::Network;
@@ -63,7 +63,7 @@ pub(crate) struct World {
     pub(crate) cluster: Cluster,
     pub(crate) network: Network,
     pub(crate) requests: RequestTable,
-    pub(crate) sent_values: SentValues,
+    pub(crate) sent_values: SentValueTracker,
     /// The fault rates that apply now.
     pub(crate) faults: FaultModel,
     pub(crate) scope: FaultScope,
@@ -92,7 +92,7 @@ impl World {
             network: Network::new(cluster.size()),
             cluster,
             requests: RequestTable::default(),
-            sent_values: SentValues::default(),
+            sent_values: SentValueTracker::default(),
             scope: FaultScope::new(profile, &faults),
             faults,
             fault_log: FaultLog::new(),
@@ -245,12 +245,14 @@ impl World {
         // Events for a paused node wait until it continues.
         let concerns = match &event {
             Event::Deliver { to, .. } => Some(*to),
-            Event::Ask { node, .. } | Event::Leave(node, ..) | Event::CpuFree(node) => Some(*node),
+            Event::ClientRequest { node, .. } | Event::Leave(node, ..) | Event::CpuFree(node) => {
+                Some(*node)
+            }
             Event::DiskDone { node, .. }
             | Event::Prefetched { node, .. }
             | Event::Wake { node, .. }
-            | Event::Drained(Stop { node, .. })
-            | Event::DiskHasRoom { node, .. } => Some(*node),
+            | Event::Drained(PendingShutdown { node, .. })
+            | Event::DiskSpaceFreed { node, .. } => Some(*node),
             _ => None,
         };
         match concerns {
@@ -318,7 +320,7 @@ impl World {
                 epoch,
                 message,
             } => self.deliver(from, to, epoch, message),
-            Event::Ask {
+            Event::ClientRequest {
                 node,
                 epoch,
                 caller,
@@ -334,7 +336,7 @@ impl World {
                     }
                     let request = self.mutator.mutate_request(self, *request);
                     self.note(b"ask", node, caller.0);
-                    self.ask_node(node, caller, header, request);
+                    self.deliver_request(node, caller, header, request);
                 }
             }
             Event::Leave(node, epoch, caller) => self.leave(node, epoch, caller),
@@ -343,9 +345,9 @@ impl World {
                     workload.begin(world, client)
                 });
             }
-            Event::Return(caller, answer) => {
+            Event::Return(caller, response) => {
                 Actors::with_workload(self, caller, |of, world| {
-                    of.on_return(world, caller, answer)
+                    of.on_return(world, caller, response)
                 });
             }
             Event::DiskDone { node, epoch, seq } => self.disk_done(node, epoch, seq),
@@ -383,7 +385,7 @@ impl World {
             }
             Event::Resume(node) => self.resume(node),
             Event::Heal => self.network.heal(),
-            Event::DiskHasRoom { node, epoch } => {
+            Event::DiskSpaceFreed { node, epoch } => {
                 if self.cluster.running_epoch(node) == Some(epoch) {
                     self.fill_disk(node, false);
                 }

@@ -9,10 +9,10 @@ use quorate_crdt::{header_of, sole_value};
 use quorate_node::{Input, Node, Overwrite};
 use quorate_protocol::{
     Action, BucketAction, BucketKind, DotStatus, Header, KeyWrite, LayoutReply, LayoutRequest,
-    LiveLayouts, MaintenanceReply, MaintenanceRequest, Merge, Message, PropertyChanges, Quorum,
-    Refusal, ReplicaReply, ReplicaRequest, Request, Voter,
+    LiveLayouts, MaintenanceReply, MaintenanceRequest, MergeRequest, Message, PropertyChanges,
+    Quorum, Rejection, ReplicaReply, ReplicaRequest, Request, VoterState,
 };
-use quorate_ring::{Layout, NodeId, ReplicaSet};
+use quorate_ring::{Keyspace, Layout, NodeId};
 use quorate_storage::{Batch, DurabilityLevel, Family, Op as RowOp, OpKind, Storage as _};
 
 use super::World;
@@ -34,7 +34,7 @@ fn is_put(key: &KeyWrite) -> bool {
 
 /// Changes the live values and the tombstones of each record in a merge. A record stays
 /// self-contained if its tombstones stay the same.
-fn edit_records(merge: &mut Merge, edit: impl Fn(&mut Vec<Sibling>, &mut DotSet)) {
+fn edit_records(merge: &mut MergeRequest, edit: impl Fn(&mut Vec<Sibling>, &mut DotSet)) {
     for change in &mut merge.changes {
         if let Ok(record) = Record::decode(&change.record) {
             let (mut live, mut tombstones) = (record.live().to_vec(), record.tombstones().clone());
@@ -49,28 +49,28 @@ fn edit_records(merge: &mut Merge, edit: impl Fn(&mut Vec<Sibling>, &mut DotSet)
 }
 
 /// Reports that all nodes are bootstrapped and have handed over their data. If only the bootstrap
-/// was left out, the handover would bring the data. `known` are the layouts of the receiver.
+/// was left out, the final sync would bring the data. `known` are the layouts of the receiver.
 fn skip_bootstrap(asked: &mut LayoutRequest, known: &LiveLayouts) {
     let nodes_of = |known: &LiveLayouts| -> Vec<NodeId> {
         let nodes = known.all().flat_map(|layout| layout.nodes());
         nodes.map(|node| node.id).collect()
     };
     match asked {
-        LayoutRequest::Tell(told) => {
+        LayoutRequest::Announce(told) => {
             let all = nodes_of(told);
             if let Some(change) = told.changes.last_mut() {
                 for node in all {
                     change.bootstrapped.insert(node);
-                    change.handed_over.insert(node);
+                    change.final_sync_done.insert(node);
                 }
             }
         }
-        LayoutRequest::Name(told) => {
+        LayoutRequest::Summary(told) => {
             let last = told.changes.last_mut();
             if let Some(change) = last.filter(|c| c.to.version == known.newest().version()) {
                 for node in nodes_of(known) {
                     change.bootstrapped.insert(node);
-                    change.handed_over.insert(node);
+                    change.final_sync_done.insert(node);
                 }
             }
         }
@@ -108,7 +108,7 @@ fn keep_dropped_leaves(batch: &mut Batch) {
     }
 }
 
-fn keep_erased_records(batch: &mut Batch) {
+fn keep_purged_records(batch: &mut Batch) {
     if range_in(batch, Family::Records).is_some() {
         *batch = Batch::new();
     }
@@ -161,7 +161,7 @@ fn keep_stale_header(batch: &mut Batch) {
 pub(crate) struct Mutator {
     /// The first Merkle sums that each node has stored, for [`Mutant::TrustOldSums`].
     first_sums: BTreeMap<usize, Vec<(Bytes, Bytes)>>,
-    /// The payload of each put to a register, also if it was never sent.
+    /// The payload of each put to a multi-value bucket, also if it was never sent.
     payloads: BTreeMap<Dot, Bytes>,
     /// The puts that have replaced values without a context.
     overwriting: BTreeSet<u64>,
@@ -189,7 +189,7 @@ impl Mutator {
             Some(Mutant::DeleteWholePartition) => host.disk.mutate_commits(delete_whole_partition),
             Some(Mutant::LoseOtherLeaves) => host.disk.mutate_commits(lose_other_leaves),
             Some(Mutant::KeepDroppedLeaves) => host.disk.mutate_commits(keep_dropped_leaves),
-            Some(Mutant::KeepErasedRecords) => host.disk.mutate_commits(keep_erased_records),
+            Some(Mutant::KeepPurgedRecords) => host.disk.mutate_commits(keep_purged_records),
             Some(Mutant::MarkAllSelfContained) => host.disk.mutate_commits(mark_all_self_contained),
             Some(Mutant::KeepStaleHeader) => host.disk.mutate_commits(keep_stale_header),
             Some(Mutant::TrustOldSums) => {
@@ -268,10 +268,13 @@ impl Mutator {
 
     /// Applies the defects that concern a merge or a status, at the moment when a node sends it.
     pub(super) fn mutate_sent(&self, world: &World, from: usize, message: &mut Message) {
-        if world.profile.mutant == Some(Mutant::ReportErasedEarly)
+        if world.profile.mutant == Some(Mutant::ReportKeyspacePurgedEarly)
             && let Message::Reply(_, ReplicaReply::Status(status)) = message
         {
-            status.sets.iter_mut().for_each(|set| set.erasure = None);
+            status
+                .keyspaces
+                .iter_mut()
+                .for_each(|set| set.keyspace_purge = None);
         }
         let (Some(mutant), Message::Replica(_, _, ReplicaRequest::Merge(merge))) =
             (world.profile.mutant, message)
@@ -373,7 +376,7 @@ impl Mutator {
         }
     }
 
-    fn mutate_merge(&self, world: &World, mutant: Mutant, to: usize, merge: &mut Merge) {
+    fn mutate_merge(&self, world: &World, mutant: Mutant, to: usize, merge: &mut MergeRequest) {
         match mutant {
             Mutant::SplitBatches => merge.changes.truncate(1),
             Mutant::LoseTombstones => edit_records(merge, |_, removed| *removed = DotSet::new()),
@@ -423,21 +426,21 @@ impl Mutator {
     }
 }
 
-/// Applies the defects that concern the replica set of a new bucket.
+/// Applies the defects that concern the keyspace of a new bucket.
 fn mutate_creation(world: &World, mutant: Mutant, changes: &mut PropertyChanges) {
     if mutant == Mutant::AllowImpossibleQuorum {
         changes.w = None;
     }
     if mutant == Mutant::ReuseAlteredSet
-        && changes.replica_set.is_none()
+        && changes.keyspace.is_none()
         && let Some(n) = changes.n
-        && let Ok(set) = ReplicaSet::new(n, changes.regions.clone())
+        && let Ok(set) = Keyspace::new(n, changes.regions.clone())
         && world.cluster.layouts()[0]
             .altered_sets()
             .contains_key(&set.id())
     {
         (changes.n, changes.regions) = (None, None);
-        changes.replica_set = Some(set.display_name(world.profile.copies));
+        changes.keyspace = Some(set.display_name(world.profile.copies));
     }
 }
 
@@ -481,7 +484,7 @@ fn false_reply(
             let known = world.cluster.hosts[to].node.as_ref()?.layouts();
             let home = |layout: &Layout| layout.replication(&world.cluster.default_set()).home;
             // A relay would also keep the write from replicas that the owner waits for.
-            let is_awaited = !merge.route.quiet && merge.route.pass_on.is_empty();
+            let is_awaited = !merge.route.quiet && merge.route.forward_to.is_empty();
             let is_moving = home(&known.current) != home(known.newest());
             (is_awaited && is_moving && world.cluster.is_far(from, to)).then_some(MERGED)
         }
@@ -489,7 +492,7 @@ fn false_reply(
             let LayoutRequest::Accept(ballot, _) = **asked else {
                 return None;
             };
-            let accepted = LayoutReply::Accepted(ballot, Voter::Recovered);
+            let accepted = LayoutReply::Accepted(ballot, VoterState::Recovered);
             Some(ReplicaReply::Layout(Box::new(accepted)))
         }
         (_, ReplicaRequest::Maintenance(asked)) => {
@@ -528,7 +531,7 @@ fn mutate_reply(world: &World, mutant: Mutant, to: usize, reply: &mut ReplicaRep
         (Mutant::IgnoreBucketDrops, ReplicaReply::Buckets(table)) if !world.healing => {
             *table = None
         }
-        (Mutant::ServeTheDropped, ReplicaReply::Refused(Refusal::BucketChanged(_))) => {
+        (Mutant::ServeTheDropped, ReplicaReply::Rejected(Rejection::BucketChanged(_))) => {
             *reply = MERGED
         }
         (Mutant::HideRemovals, ReplicaReply::Incomplete { record, .. }) => {
@@ -537,7 +540,7 @@ fn mutate_reply(world: &World, mutant: Mutant, to: usize, reply: &mut ReplicaRep
         (Mutant::CountUnrecoveredVotes, ReplicaReply::Layout(reply)) => {
             if let LayoutReply::Promised(.., voter) | LayoutReply::Accepted(_, voter) = &mut **reply
             {
-                *voter = Voter::Recovered;
+                *voter = VoterState::Recovered;
             }
         }
         (_, ReplicaReply::Maintenance(reply)) => mutate_maintenance(world, mutant, to, reply),

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use quorate_node::{HostStats, Input, Node, Output, RequestLogConfig, Time};
 use quorate_ring::NodeId;
-use quorate_storage::{CommitEvent, CommitSeq, DurableUpTo};
+use quorate_storage::{CommitEvent, CommitSeq, DurableWatermark};
 use rand::{Rng, RngCore};
 
 use super::actors::Observation;
 use super::capacity::cost_of;
-use super::events::{Event, Stop};
+use super::events::{Event, PendingShutdown};
 use super::host::{EPOCH_MS, new_backlogs};
 use super::{CONNECTION_CHECK_US, HOST_STATS_US, World};
 use crate::profile::Mutant;
@@ -112,13 +112,13 @@ impl World {
     }
 
     /// Asks a node to stop, if it runs. It starts again after this time, or when it has stopped.
-    pub(crate) fn ask_to_stop(&mut self, node: usize, restart_us: u64) {
+    pub(crate) fn request_shutdown(&mut self, node: usize, restart_us: u64) {
         if let Some(epoch) = self.cluster.running_epoch(node)
             && !self.cluster.hosts[node].paused
         {
             self.cluster.hosts[node].backlogs.set_closed(true);
             self.input(node, Input::Drain);
-            let stop = Stop {
+            let stop = PendingShutdown {
                 node,
                 epoch,
                 since: self.now,
@@ -130,7 +130,7 @@ impl World {
 
     /// Ends the process of a node that was asked to stop, once no request depends on it. Before, it
     /// writes and syncs everything, and closes its connections.
-    pub(super) fn stop_if_drained(&mut self, stop: Stop) {
+    pub(super) fn stop_if_drained(&mut self, stop: PendingShutdown) {
         let i = stop.node;
         let host = &self.cluster.hosts[i];
         let Some(node) = host.node.as_ref().filter(|_| host.epoch == stop.epoch) else {
@@ -196,7 +196,7 @@ impl World {
         for output in out {
             self.output(i, output);
         }
-        self.answer_notify_requests(i);
+        self.respond_to_notify_requests(i);
         self.after_input(i);
     }
 
@@ -234,7 +234,7 @@ impl World {
                 self.mutator.mutate_sent(self, i, &mut message);
                 self.send(i, to.0 as usize, message);
             }
-            Output::Answer(caller, answer) => self.respond(i, caller, answer),
+            Output::Response(caller, response) => self.respond(i, caller, response),
             Output::Event(event) => *self.stats.events.entry(event).or_default() += 1,
             Output::Overwrite(overwrite) => {
                 self.mutator.on_overwrite(&overwrite);
@@ -246,7 +246,7 @@ impl World {
             }
             Output::LimitReached(..) => {}
             // The simulator does not ask for these.
-            Output::OwnReplica(_) | Output::SlowRequest(_) => {}
+            Output::LocalReplica(_) | Output::SlowRequest(_) => {}
         }
     }
 
@@ -268,7 +268,7 @@ impl World {
             return;
         }
         if self.profile.mutant == Some(Mutant::AckBeforeSync) {
-            let lie = DurableUpTo {
+            let lie = DurableWatermark {
                 written: committed,
                 synced: committed,
             };

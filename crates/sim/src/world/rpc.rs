@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_node::{Caller, Demand, Input, Output, Time, Verdict};
-use quorate_protocol::{Answer, Flow, Get, Header, Quorum, Refusal, Request};
+use quorate_node::{AdmissionDecision, Caller, Input, Output, RequestCost, Time};
+use quorate_protocol::{Flow, Get, Header, Quorum, Rejection, Request, Response};
 use rand::Rng;
 
 use super::actors::{Actors, Observation};
@@ -19,21 +19,21 @@ pub(crate) const CALLER_BITS: u32 = 44;
 /// The lowest caller id of the simulator's own requests.
 pub(crate) const OWN_CALLERS: u64 = 1 << 48;
 
-/// A request that a node has not answered yet.
+/// A request that a node has not responded yet.
 pub(crate) struct OpenRequest {
     /// The node's epoch when it got the request.
     pub(crate) epoch: u64,
     pub(crate) at: u64,
     pub(crate) request: Request,
-    /// Whether the client is gone, so that the node need not answer.
+    /// Whether the client is gone, so that the node need not respond.
     pub(crate) is_left: bool,
 }
 
-/// An answer at the moment when it leaves its node.
-pub(crate) struct NodeAnswer {
+/// A response at the moment when it leaves its node.
+pub(crate) struct NodeResponse {
     pub(crate) node: usize,
     pub(crate) caller: u64,
-    pub(crate) answer: Answer,
+    pub(crate) response: Response,
     /// When the node got the request, if that was a write.
     pub(crate) written_at: Option<u64>,
 }
@@ -41,10 +41,10 @@ pub(crate) struct NodeAnswer {
 /// The requests in flight, and the responses that no workload receives.
 #[derive(Default)]
 pub(crate) struct RequestTable {
-    /// The requests that nodes have not answered yet, by node and caller.
+    /// The requests that nodes have not responded yet, by node and caller.
     pub(crate) open: BTreeMap<(usize, u64), OpenRequest>,
-    /// The answers to requests that the simulator itself makes.
-    pub(crate) own_answers: BTreeMap<u64, Answer>,
+    /// The responses to requests that the simulator itself makes.
+    pub(crate) own_responses: BTreeMap<u64, Response>,
 }
 
 impl World {
@@ -81,7 +81,7 @@ impl World {
         header: Header,
         request: Request,
     ) {
-        let ask = Event::Ask {
+        let ask = Event::ClientRequest {
             node,
             epoch: self.cluster.hosts[node].epoch,
             caller,
@@ -91,7 +91,8 @@ impl World {
         self.schedule(delay, ask);
     }
 
-    /// Sends a request of the simulator itself. Returns the number under which its answer is kept.
+    /// Sends a request of the simulator itself. Returns the number under which its response is
+    /// kept.
     pub(crate) fn send_own_request(&mut self, delay: u64, node: usize, request: Request) -> u64 {
         let caller = OWN_CALLERS + self.queue.sequence();
         self.send_request(delay, node, Caller(caller), Header::default(), request);
@@ -99,57 +100,63 @@ impl World {
     }
 
     /// Sends a client's request to a node.
-    pub(crate) fn ask(&mut self, node: usize, caller: u64, header: Header, request: Request) {
+    pub(crate) fn submit(&mut self, node: usize, caller: u64, header: Header, request: Request) {
         let delay = self.delay();
         self.send_request(delay, node, Caller(caller), header, request);
     }
 
-    /// Sends a request whose client waits for `patience_us`. See `Workload::on_return`.
+    /// Sends a request whose client waits for `client_timeout_us`. See `Workload::on_return`.
     pub(crate) fn call(
         &mut self,
         node: usize,
-        patience_us: u64,
+        client_timeout_us: u64,
         caller: u64,
         header: Header,
         request: Request,
     ) {
         if self.cluster.running_epoch(node).is_none() {
             // The node is down. The client learns at once that its request failed.
-            let refused = Some(Answer::Refused(Refusal::Draining));
-            return self.schedule(100, Event::Return(caller, refused));
+            let rejected = Some(Response::Rejected(Rejection::Draining));
+            return self.schedule(100, Event::Return(caller, rejected));
         }
-        self.schedule(patience_us, Event::Return(caller, None));
-        self.ask(node, caller, header, request);
+        self.schedule(client_timeout_us, Event::Return(caller, None));
+        self.submit(node, caller, header, request);
     }
 
-    /// Sends an answer to the client that waits for it.
-    pub(crate) fn return_answer(&mut self, caller: u64, answer: Answer) {
+    /// Sends a response to the client that waits for it.
+    pub(crate) fn return_response(&mut self, caller: u64, response: Response) {
         let delay = self.delay();
-        self.schedule(delay, Event::Return(caller, Some(answer)));
+        self.schedule(delay, Event::Return(caller, Some(response)));
     }
 
-    /// Sends a request to a random node, and runs until the node answers.
-    pub(crate) fn ask_and_wait(&mut self, request: Request) -> Option<Answer> {
+    /// Sends a request to a random node, and runs until the node responds.
+    pub(crate) fn submit_and_wait(&mut self, request: Request) -> Option<Response> {
         let node = self.some_node();
         let caller = self.send_own_request(0, node, request);
-        let is_answered = |world: &mut World| world.requests.own_answers.contains_key(&caller);
-        self.run_until(SETTLE_US, CONNECTION_CHECK_US, is_answered);
-        self.requests.own_answers.remove(&caller)
+        let is_responded = |world: &mut World| world.requests.own_responses.contains_key(&caller);
+        self.run_until(SETTLE_US, CONNECTION_CHECK_US, is_responded);
+        self.requests.own_responses.remove(&caller)
     }
 
-    /// Reads a key from all replicas, and waits for the answer.
-    pub(crate) fn read_at_rest(&mut self, bucket: &str, key: &str) -> Option<Answer> {
-        self.ask_and_wait(Request::Get(Get::new(bucket, key, reading(Quorum::All))))
+    /// Reads a key from all replicas, and waits for the response.
+    pub(crate) fn read_at_rest(&mut self, bucket: &str, key: &str) -> Option<Response> {
+        self.submit_and_wait(Request::Get(Get::new(bucket, key, reading(Quorum::All))))
     }
 
     /// Gives a request to a node.
-    pub(super) fn ask_node(&mut self, i: usize, caller: Caller, header: Header, request: Request) {
+    pub(super) fn deliver_request(
+        &mut self,
+        i: usize,
+        caller: Caller,
+        header: Header,
+        request: Request,
+    ) {
         if let Request::Notify(notify) = request {
             let now = self.elapsed();
             self.cluster.hosts[i]
                 .backlogs
-                .ask(now, caller.0, notify.action);
-            return self.answer_notify_requests(i);
+                .submit(now, caller.0, notify.action);
+            return self.respond_to_notify_requests(i);
         }
         let asked = OpenRequest {
             epoch: self.cluster.hosts[i].epoch,
@@ -166,7 +173,7 @@ impl World {
         let flow = Flow::of(&(caller.0 >> CALLER_BITS), false);
         let is_limited = caller.0 < OWN_CALLERS && self.profile.mutant != Some(Mutant::AdmitAll);
         if let Some(capacity) = self.cluster.capacities.get_mut(i).filter(|_| is_limited)
-            && let Some(demand) = Demand::of(flow, &header, &request)
+            && let Some(demand) = RequestCost::of(flow, &header, &request)
         {
             capacity.permits.insert(caller, None);
             capacity
@@ -198,7 +205,7 @@ impl World {
                 return;
             };
             match verdict {
-                Verdict::Admitted((caller, header, request), permit) => {
+                AdmissionDecision::Admitted((caller, header, request), permit) => {
                     let Some(open) = capacity.permits.get_mut(&caller) else {
                         capacity.admission.cancel(permit);
                         continue;
@@ -210,11 +217,11 @@ impl World {
                     capacity.admitted_at = self.now;
                     self.input(i, Input::Request(caller, header, request));
                 }
-                Verdict::Shed((caller, ..)) => {
+                AdmissionDecision::Shed((caller, ..)) => {
                     self.count("request shed");
                     self.output(
                         i,
-                        Output::Answer(caller, Answer::Refused(Refusal::Overloaded)),
+                        Output::Response(caller, Response::Rejected(Rejection::Overloaded)),
                     );
                 }
             }
@@ -236,49 +243,51 @@ impl World {
     }
 
     /// Closes a request, and routes its response to the caller.
-    pub(super) fn respond(&mut self, node: usize, caller: Caller, answer: Answer) {
+    pub(super) fn respond(&mut self, node: usize, caller: Caller, response: Response) {
         if let Some(capacity) = self.cluster.capacities.get_mut(node) {
-            capacity.finish(self.now, caller, Some(&answer));
+            capacity.finish(self.now, caller, Some(&response));
         }
         let Caller(caller) = caller;
         let request = self.requests.open.remove(&(node, caller));
         let write = request.as_ref().filter(|open| open.request.is_write());
-        let answered = NodeAnswer {
+        let responded = NodeResponse {
             node,
             caller,
-            answer,
+            response,
             written_at: write.map(|open| open.at),
         };
-        self.publish(Observation::Responded(&answered, request.as_ref()));
+        self.publish(Observation::Responded(&responded, request.as_ref()));
         if caller >= OWN_CALLERS {
-            self.requests.own_answers.insert(caller, answered.answer);
+            self.requests
+                .own_responses
+                .insert(caller, responded.response);
         } else {
-            Actors::with_workload(self, caller, |of, world| of.on_answer(world, answered));
+            Actors::with_workload(self, caller, |of, world| of.on_response(world, responded));
         }
     }
 
-    /// Sends the answers that a node's backlogs have, and tells the node which buckets have
+    /// Sends the responses that a node's backlogs have, and tells the node which buckets have
     /// listeners.
-    pub(super) fn answer_notify_requests(&mut self, i: usize) {
+    pub(super) fn respond_to_notify_requests(&mut self, i: usize) {
         let (now, host) = (self.elapsed(), &mut self.cluster.hosts[i]);
         let Some(node) = host.node.as_mut().filter(|_| !host.paused) else {
             return;
         };
         let version = node.described_layout().version();
-        let answers = host
+        let responses = host
             .backlogs
-            .answers(now, version, |b| node.generation_of(b));
+            .responses(now, version, |b| node.generation_of(b));
         if let Some(buckets) = host.backlogs.take_listened() {
             node.listen_to(buckets);
         }
-        for (caller, answer) in answers {
-            let answered = NodeAnswer {
+        for (caller, response) in responses {
+            let responded = NodeResponse {
                 node: i,
                 caller,
-                answer,
+                response,
                 written_at: None,
             };
-            Actors::with_workload(self, caller, |of, world| of.on_answer(world, answered));
+            Actors::with_workload(self, caller, |of, world| of.on_response(world, responded));
         }
     }
 }

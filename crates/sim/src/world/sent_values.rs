@@ -7,12 +7,12 @@ use quorate_causal::{Dot, Record};
 use quorate_protocol::{KeyChange, Message, ReplicaRequest};
 
 #[derive(Default)]
-pub(crate) struct SentValues {
+pub(crate) struct SentValueTracker {
     /// The key, the payload and the expiry time with which each dot was first sent.
     dots: BTreeMap<Dot, (Bytes, Bytes, Option<u64>)>,
 }
 
-impl SentValues {
+impl SentValueTracker {
     /// Each dot with its key, payload and expiry time.
     pub(crate) fn dots(&self) -> &BTreeMap<Dot, (Bytes, Bytes, Option<u64>)> {
         &self.dots

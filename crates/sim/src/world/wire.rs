@@ -164,8 +164,8 @@ impl World {
         if self.cluster.running_epoch(to) != Some(epoch) || !self.network.carries(from, to) {
             return;
         }
-        if let Message::Answer(id, _) | Message::Reply(id, _) = &message {
-            self.network.on_answer(to, from, *id);
+        if let Message::Response(id, _) | Message::Reply(id, _) = &message {
+            self.network.on_response(to, from, *id);
         }
         // Encode and decode the message, as real connections do.
         let bytes = message.encode();
@@ -195,7 +195,7 @@ impl World {
     pub(super) fn check_connections(&mut self) {
         self.schedule(CONNECTION_CHECK_US, Event::CheckConnections);
         self.publish(Observation::Tick);
-        (0..self.cluster.hosts.len()).for_each(|i| self.answer_notify_requests(i));
+        (0..self.cluster.hosts.len()).for_each(|i| self.respond_to_notify_requests(i));
         let epochs: Vec<Option<u64>> = (0..self.cluster.hosts.len())
             .map(|i| {
                 self.cluster

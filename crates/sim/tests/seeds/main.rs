@@ -47,16 +47,16 @@ fn seeds_without_faults_hold() {
             "seed {seed}: {:#?}",
             report.violations
         );
-        // Requests may be refused after a bucket drop, because their contexts are from before the
+        // Requests may be rejected after a bucket drop, because their contexts are from before the
         // drop. A condition that does not hold is not a fault of the cluster, and neither is a
-        // client that leaves before its answer.
+        // client that leaves before its response.
         let drops = report.history.iter().any(|op| op.kind == Kind::Drop);
         let conditions = report.history.iter().filter(|op| op.condition_failed);
         let left = report.counts.get("client left").copied().unwrap_or(0);
-        let answered = report.succeeded + conditions.count() as u64 + left;
+        let responded = report.succeeded + conditions.count() as u64 + left;
         assert!(
-            drops || answered * 10 > report.operations * 9,
-            "seed {seed}: {answered} of {}",
+            drops || responded * 10 > report.operations * 9,
+            "seed {seed}: {responded} of {}",
             report.operations
         );
     }
@@ -92,15 +92,15 @@ fn seeds_with_faults_hold() {
         "MissingValueDeleted",
         "TombstonesConfirmed",
         "CorruptionRepaired",
-        "DiskBehind",
+        "DiskBacklogExceeded",
         "ExpiredDataDeleted",
         "ExpiredDropped",
         "FallbackCoordinated",
         "HandedOff",
         "HedgeWon",
-        "LossFound",
+        "LossDetected",
         "empty disk",
-        "ReadForSession",
+        "SessionReadEscalated",
         "Recovered",
         "PageStreamed",
         "ValueRestored",
@@ -116,7 +116,7 @@ fn seeds_with_faults_hold() {
         Symptom::SyncsHang.text(),
         Symptom::ReadsHang.text(),
         "put in a superseded generation",
-        "ParkedRefused",
+        "ParkedRejected",
         "watch: with notifications",
         "watch: by the timer",
         "watch: reconnect",
@@ -137,7 +137,7 @@ fn seeds_with_changes_of_the_layout_hold() {
     let changes = seeds.map(|seed| (seed, Profile::CHANGES.without_alterations()));
     // Some layout changes were overtaken by others, and some nodes were permanently lost.
     let sometimes = [
-        "LayoutOvertaken",
+        "LayoutSuperseded",
         "permanently lost",
         "forced",
         "change with full disks",
@@ -164,7 +164,7 @@ const ALTERATIONS: [&str; 6] = [
 #[test]
 #[ignore = "slow"]
 fn seeds_with_alterations_hold() {
-    let others = ["LayoutOvertaken", "join", "leave", "set chosen"];
+    let others = ["LayoutSuperseded", "join", "leave", "set chosen"];
     let sometimes = [&ALTERATIONS[..], &others[..]].concat();
     let repair_outlasts_a_lower_n = 179_868_332_100_000;
     let leaf_turns_corrupt_during_a_cleanup = 940_000_906;
@@ -188,7 +188,7 @@ fn conditional_writes_have_one_winner_while_the_home_moves() {
 #[ignore = "slow"]
 fn seeds_with_restarts_hold() {
     let sometimes = ["restart", "LayoutComplete", "OwnershipAcquired"];
-    // In seeds 42 and 95, a replica that is being bootstrapped refuses a write at first. In seed
+    // In seeds 42 and 95, a replica that is being bootstrapped rejects a write at first. In seed
     // 142, a node stops being a replica while it tries other coordinators. In seed 1256, the
     // only coordinator that is left in the old layout is about to stop.
     let seeds = (0..12).chain([42, 95, 142, 1256]);
@@ -269,7 +269,7 @@ fn seeds_with_idle_peers_hold() {
     };
     hold(
         (0..5).map(|seed| (seed, rollbacks.clone())),
-        &["rollback", "LossFound"],
+        &["rollback", "LossDetected"],
     );
 }
 
@@ -329,12 +329,12 @@ fn seeds_with_linearizable_buckets_hold() {
         "BallotRejected",
         "StalledLogResumed",
         "LayoutComplete",
-        "LossFound",
+        "LossDetected",
         "CorruptionRepaired",
         "corrupt acceptor row",
         "request succeeded",
         "linearizable: condition failed",
-        "linearizable: refused",
+        "linearizable: rejected",
         "linearizable: unknown",
         "linearizable: retry",
         "lock acquired",

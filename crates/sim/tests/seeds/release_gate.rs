@@ -56,7 +56,7 @@ test_mutants! {
     IgnoreOwnership
     StopSilently
     OverwriteEverywhere
-    ForgetLevel
+    ForgetFeatureLevel
     LoseEnds
     LoseMarks
     ReorderLists
@@ -94,9 +94,9 @@ test_mutants! {
     ReuseAlteredSet
     AllowImpossibleQuorum
     SkipOtherHome
-    KeepErasedRecords
-    ReportErasedEarly
-    // These need several faults in a row, so each runs with a `Focus`.
+    KeepPurgedRecords
+    ReportKeyspacePurgedEarly
+    // These need several faults in a row, so each runs with a `TargetScenario`.
     ForgetCommits
     ConfirmExpiry
     TakeOldWrites
@@ -173,7 +173,7 @@ fn a_campaign_holds() {
     println!("{range}: {operations} operations, {bad} bad seeds, {counts:#?}");
     assert_eq!(bad, 0, "some seeds of {range} failed");
     for rare in [
-        "ConditionHeld",
+        "ConditionMet",
         "ConditionFailed",
         "ExpiredDropped",
         "ExpiredHidden",
@@ -185,18 +185,18 @@ fn a_campaign_holds() {
         "client left",
         "HintRequested",
         "HintStored",
-        "HintRefused",
+        "HintRejected",
         "HintDropped",
         "HandedOff",
-        "HandoffAgain",
-        "HandoffRefused",
+        "HandoffRetried",
+        "HandoffRejected",
         "FallbackCoordinated",
         "FallbackRead",
         "HedgeSent",
         "HedgeWon",
-        "HedgeRefused",
+        "HedgeRejected",
         "Probed",
-        "ReadForSession",
+        "SessionReadEscalated",
         "ReadEscalated",
         "RepairDropped",
     ] {

@@ -6,7 +6,7 @@ use std::ops::{Bound, ControlFlow};
 
 use super::{Cell, Image, MemoryDisk};
 use crate::prefetch::TicketHandle;
-use crate::{Family, Row, RowRange, Shortcut, Ticket, Wanted};
+use crate::{Family, PrefetchShortcut, PrefetchTarget, PrefetchTicket, Row, RowRange};
 
 /// A scan reads the disk once for this many bytes.
 const BLOCK_BYTES: usize = 4096;
@@ -23,7 +23,7 @@ pub(super) struct Cache {
     /// be prefetched again.
     evicted: [BTreeSet<Row>; 2],
     /// The tickets that are not done, by their numbers.
-    pending: BTreeMap<u64, (TicketHandle, Vec<Wanted>)>,
+    pending: BTreeMap<u64, (TicketHandle, Vec<PrefetchTarget>)>,
     last_ticket: u64,
     /// Whether reads of the rows in `evicted` do not count as cold.
     allows_rereads: bool,
@@ -35,8 +35,8 @@ fn start<'a>(range: &RowRange<'a>) -> &'a [u8] {
     range.to.filter(|_| range.reverse).unwrap_or(range.from)
 }
 
-fn suffices(image: &Image, Shortcut { row, suffices }: &Shortcut) -> bool {
-    matches!(image.family(row.0).get(&row.1[..]), Some(Cell::Sound(value)) if suffices(value))
+fn suffices(image: &Image, PrefetchShortcut { row, suffices }: &PrefetchShortcut) -> bool {
+    matches!(image.family(row.0).get(&row.1[..]), Some(Cell::Valid(value)) if suffices(value))
 }
 
 impl Cache {
@@ -72,19 +72,23 @@ impl Cache {
         }
     }
 
-    pub(super) fn prefetch(&mut self, image: &Image, wanted: Vec<Wanted>) -> Option<Ticket> {
+    pub(super) fn prefetch(
+        &mut self,
+        image: &Image,
+        wanted: Vec<PrefetchTarget>,
+    ) -> Option<PrefetchTicket> {
         let is_cached = |row: &Row| self.cached.contains(row) || self.announced.contains(row);
-        let is_in_memory = |one: &Wanted| match one {
-            Wanted::Row(row) => is_cached(row),
-            Wanted::Range(_) => false,
-            Wanted::Either(first, others) => {
+        let is_in_memory = |one: &PrefetchTarget| match one {
+            PrefetchTarget::Row(row) => is_cached(row),
+            PrefetchTarget::Range(_) => false,
+            PrefetchTarget::Either(first, others) => {
                 is_cached(&first.row) && (suffices(image, first) || others.iter().all(is_cached))
             }
         };
         if wanted.iter().all(is_in_memory) {
             return None;
         }
-        let (ticket, handle) = Ticket::new();
+        let (ticket, handle) = PrefetchTicket::new();
         self.last_ticket += 1;
         self.pending.insert(self.last_ticket, (handle, wanted));
         Some(ticket)
@@ -99,16 +103,16 @@ impl Cache {
         };
     }
 
-    fn load(&mut self, image: &Image, wanted: Wanted) {
+    fn load(&mut self, image: &Image, wanted: PrefetchTarget) {
         let mut wanted = match wanted {
-            Wanted::Row(row) => return self.announced.extend([row]),
-            Wanted::Either(first, others) => {
+            PrefetchTarget::Row(row) => return self.announced.extend([row]),
+            PrefetchTarget::Either(first, others) => {
                 if !suffices(image, &first) {
                     self.announced.extend(others);
                 }
                 return self.announced.extend([first.row]);
             }
-            Wanted::Range(range) => range,
+            PrefetchTarget::Range(range) => range,
         };
         let family = wanted.family;
         let (range, guide) = wanted.split();
@@ -127,7 +131,7 @@ impl Cache {
                 entries.next()
             }
         };
-        while let Some((key, Cell::Sound(value))) = next() {
+        while let Some((key, Cell::Valid(value))) = next() {
             self.announced.insert((family, key.to_vec()));
             if guide(key, value, &mut more) == ControlFlow::Break(()) {
                 break;

@@ -25,22 +25,22 @@ use bytes::Bytes;
 
 use crate::batch::remove_range;
 use crate::{
-    Batch, CommitEvent, CommitSeq, DurabilityLevel, DurableUpTo, Family, Level, OpKind, Priority,
-    Row, RowRange, Storage, StorageError, Ticket, Visitor, Wanted,
+    Batch, CommitEvent, CommitSeq, DurabilityLevel, DurableWatermark, Family, FeatureLevel, OpKind,
+    PrefetchTarget, PrefetchTicket, Priority, Row, RowRange, Storage, StorageError, Visitor,
 };
 use cache::Cache;
 
 /// The content of one entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Cell {
-    Sound(Bytes),
+    Valid(Bytes),
     /// The entry cannot be read. It keeps its value for [`MemoryDisk::heal`].
     Corrupt(Bytes),
 }
 
 impl Cell {
     fn corrupt(&mut self) {
-        if let Cell::Sound(value) = self {
+        if let Cell::Valid(value) = self {
             *self = Cell::Corrupt(std::mem::take(value));
         }
     }
@@ -64,7 +64,7 @@ impl Image {
             let entries = self.family_mut(op.family);
             match &op.kind {
                 OpKind::Put(value) => {
-                    _ = entries.insert(op.key.clone(), Cell::Sound(value.clone()))
+                    _ = entries.insert(op.key.clone(), Cell::Valid(value.clone()))
                 }
                 OpKind::Delete => _ = entries.remove(&op.key),
                 OpKind::DeleteRange(to) => remove_range(entries, &op.key, to),
@@ -83,7 +83,7 @@ struct State {
     tail: VecDeque<Batch>,
     /// Invariant: `durable_up_to.synced <= durable_up_to.written <= last`, and `tail.len() == last
     /// - durable_up_to.synced`.
-    durable_up_to: DurableUpTo,
+    durable_up_to: DurableWatermark,
     last: CommitSeq,
     /// The last commit that requested a sync.
     sync_requested: CommitSeq,
@@ -92,7 +92,7 @@ struct State {
     /// to a process that has ended.
     incarnation: u64,
     open: bool,
-    /// The level of the data, see [`Storage::mark_level`].
+    /// The level of the data, see [`Storage::mark_feature_level`].
     level: u32,
     full: bool,
     fail_next_sync: bool,
@@ -104,7 +104,7 @@ struct State {
     committed_bytes: u64,
     /// The keys of the deleted entries of each family. See [`MemoryDisk::keep_delete_markers`].
     markers: Option<[BTreeSet<Bytes>; Family::ALL.len()]>,
-    failing: std::cell::Cell<FailingReads>,
+    failing: std::cell::Cell<ReadFaults>,
     /// See [`MemoryDisk::make_slow`].
     cache: Option<RefCell<Cache>>,
     /// See [`MemoryDisk::mutate_commits`].
@@ -124,7 +124,7 @@ pub enum Access {
 
 /// Injected read failures. Each entry that is read counts as one read.
 #[derive(Clone, Copy, Debug, Default)]
-struct FailingReads {
+struct ReadFaults {
     /// How many reads succeed before the first failure.
     after: u32,
     /// How many reads fail after that.
@@ -144,17 +144,17 @@ impl State {
 
     /// Counts a read, and fails if a failure was injected for it.
     fn count_read(&self, family: Family) -> Result<(), StorageError> {
-        let FailingReads { after, count } = self.failing.get();
+        let ReadFaults { after, count } = self.failing.get();
         if count == 0 {
             return Ok(());
         }
         if after > 0 {
             let after = after - 1;
-            self.failing.set(FailingReads { after, count });
+            self.failing.set(ReadFaults { after, count });
             return Ok(());
         }
         let count = count - 1;
-        self.failing.set(FailingReads { after, count });
+        self.failing.set(ReadFaults { after, count });
         Err(StorageError::Io {
             family,
             reason: "too many open files".to_owned(),
@@ -223,14 +223,14 @@ impl State {
 
 /// The progress of a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Pending {
+pub struct CommitProgress {
     /// The last commit.
     pub last: CommitSeq,
     /// The last commit with [`DurabilityLevel::Synced`]. A driver that leaves syncing to the
     /// operating system syncs up to this one.
     pub sync_requested: CommitSeq,
     /// The last written and the last synced commit. The driver may not have received them yet.
-    pub durable_up_to: DurableUpTo,
+    pub durable_up_to: DurableWatermark,
 }
 
 /// A disk that survives the processes that open it. Clones are handles to the same disk.
@@ -279,11 +279,11 @@ impl MemoryDisk {
         let mut state = self.state.borrow_mut();
         assert!(!state.open, "the disk is open: close, kill or crash first");
         // RocksDB does the same: before the open returns, recovery writes everything from the log
-        // to synced files. Without this, a replica could answer from data that a power loss still
+        // to synced files. Without this, a replica could respond from data that a power loss still
         // destroys.
         let found = state.tail.len();
         state.sync_first(found);
-        state.durable_up_to = DurableUpTo::default();
+        state.durable_up_to = DurableWatermark::default();
         state.last = CommitSeq(0);
         state.sync_requested = CommitSeq(0);
         state.open = true;
@@ -296,17 +296,17 @@ impl MemoryDisk {
     }
 
     /// The last commit of this disk, and how many commits are written and synced.
-    pub fn pending(&self) -> Pending {
+    pub fn pending(&self) -> CommitProgress {
         let state = self.state.borrow();
-        Pending {
+        CommitProgress {
             last: state.last,
             sync_requested: state.sync_requested,
             durable_up_to: state.durable_up_to,
         }
     }
 
-    /// The level that [`Storage::mark_level`] has set. At first, it is 0.
-    pub fn level(&self) -> u32 {
+    /// The level that [`Storage::mark_feature_level`] has set. At first, it is 0.
+    pub fn feature_level(&self) -> u32 {
         self.state.borrow().level
     }
 
@@ -418,7 +418,7 @@ impl MemoryDisk {
     ///
     /// Returns how many failures of the previous call are left.
     pub fn fail_reads(&self, after: u32, count: u32) -> u32 {
-        let failing = FailingReads { after, count };
+        let failing = ReadFaults { after, count };
         self.state.borrow().failing.replace(failing).count
     }
 
@@ -453,7 +453,7 @@ impl MemoryDisk {
         for image in [&mut state.synced, &mut state.visible] {
             for cell in image.family_mut(family).values_mut() {
                 if let Cell::Corrupt(value) = cell {
-                    *cell = Cell::Sound(std::mem::take(value));
+                    *cell = Cell::Valid(std::mem::take(value));
                 }
             }
         }
@@ -535,7 +535,7 @@ impl MemoryStorage {
 
 fn read(family: Family, key: &Bytes, cell: &Cell) -> Result<Bytes, StorageError> {
     match cell {
-        Cell::Sound(value) => Ok(value.clone()),
+        Cell::Valid(value) => Ok(value.clone()),
         Cell::Corrupt(_) => Err(StorageError::Corrupt {
             family,
             key: key.clone(),
@@ -627,12 +627,12 @@ impl Storage for MemoryStorage {
         self.state().cache.is_some()
     }
 
-    fn prefetch(&self, wanted: Vec<Wanted>, _: Priority) -> Option<Ticket> {
+    fn prefetch(&self, wanted: Vec<PrefetchTarget>, _: Priority) -> Option<PrefetchTicket> {
         let state = self.state();
         state.cache()?.prefetch(&state.visible, wanted)
     }
 
-    fn mark_level(&mut self, level: Level) -> Result<(), StorageError> {
+    fn mark_feature_level(&mut self, level: FeatureLevel) -> Result<(), StorageError> {
         let mut state = self.state();
         if state.full {
             return Err(StorageError::DiskFailed {
@@ -671,7 +671,7 @@ impl Storage for MemoryStorage {
         state.last
     }
 
-    fn advance(&mut self, durable_up_to: DurableUpTo) {
+    fn advance(&mut self, durable_up_to: DurableWatermark) {
         // Other engines drop their copies of written batches here. This one keeps none. If the
         // driver reports more than the disk has written, that is a bug in the driver.
         let state = self.state();
@@ -682,7 +682,7 @@ impl Storage for MemoryStorage {
         );
     }
 
-    fn erase_deleted(&self, seq: CommitSeq) -> bool {
+    fn purge_deleted_data(&self, seq: CommitSeq) -> bool {
         seq <= self.state().durable_up_to.synced
     }
 

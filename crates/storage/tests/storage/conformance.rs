@@ -10,12 +10,12 @@ use quorate_storage::{Batch, CommitEvent, CommitSeq, DurabilityLevel, Family, St
 
 use crate::model::{Engine, Model, conforms, empty_ranges, expected, family, key, step};
 
-struct Memory {
+struct MemoryEngine {
     disk: MemoryDisk,
     storage: Option<MemoryStorage>,
 }
 
-impl Engine for Memory {
+impl Engine for MemoryEngine {
     type Storage = MemoryStorage;
 
     fn storage(&mut self) -> &mut MemoryStorage {
@@ -48,7 +48,7 @@ proptest! {
     fn memory_conforms(steps in vec(step(), 0..60)) {
         let disk = MemoryDisk::new();
         let storage = Some(disk.open());
-        conforms(&mut Memory { disk, storage }, steps)?;
+        conforms(&mut MemoryEngine { disk, storage }, steps)?;
     }
 
     /// Commits, writes and syncs random numbers of batches. A kill keeps the written batches. A

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use quorate_storage::memory::{MemoryDisk, MemoryStorage};
 use quorate_storage::{
-    Batch, CommitEvent, CommitSeq, DurabilityLevel, DurableUpTo, Family, Storage, StorageError,
+    Batch, CommitEvent, CommitSeq, DurabilityLevel, DurableWatermark, Family, Storage, StorageError,
 };
 
 fn put(storage: &mut MemoryStorage, key: &'static str, value: &'static str) -> CommitSeq {
@@ -19,7 +19,7 @@ fn get(storage: &MemoryStorage, key: &str) -> Option<String> {
 }
 
 fn durable_up_to(written: u64, synced: u64) -> CommitEvent {
-    CommitEvent::Durable(DurableUpTo {
+    CommitEvent::Durable(DurableWatermark {
         written: CommitSeq(written),
         synced: CommitSeq(synced),
     })
@@ -71,7 +71,7 @@ fn commit_numbers_restart_with_each_open() {
     storage.close().unwrap();
     let mut storage = disk.open();
     assert_eq!(put(&mut storage, "c", "1"), CommitSeq(1));
-    assert_eq!(disk.pending().durable_up_to, DurableUpTo::default());
+    assert_eq!(disk.pending().durable_up_to, DurableWatermark::default());
     assert_eq!(disk.sync_up_to(CommitSeq(1)), durable_up_to(1, 1));
     assert!(get(&storage, "a").is_some());
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use quorate_storage::{
-    Batch, CommitEvent, CommitSeq, DurabilityLevel, DurableUpTo, Family, RowRange, Storage,
+    Batch, CommitEvent, CommitSeq, DurabilityLevel, DurableWatermark, Family, RowRange, Storage,
     StorageError,
 };
 
@@ -115,7 +115,7 @@ pub(crate) fn expected(
 fn deliver(
     storage: &mut impl Storage,
     events: Vec<CommitEvent>,
-    seen: &mut DurableUpTo,
+    seen: &mut DurableWatermark,
     last: CommitSeq,
 ) {
     for event in events {
@@ -132,7 +132,7 @@ fn deliver(
 pub(crate) fn conforms(engine: &mut impl Engine, steps: Vec<Step>) -> Result<(), TestCaseError> {
     let mut model = Model::new();
     let mut last = CommitSeq(0);
-    let mut seen = DurableUpTo::default();
+    let mut seen = DurableWatermark::default();
     for step in steps {
         match step {
             Step::Commit(ops, level) => {
@@ -212,7 +212,7 @@ pub(crate) fn conforms(engine: &mut impl Engine, steps: Vec<Step>) -> Result<(),
             Step::Reopen => {
                 engine.reopen();
                 last = CommitSeq(0);
-                seen = DurableUpTo::default();
+                seen = DurableWatermark::default();
             }
         }
     }

@@ -58,7 +58,7 @@ pub enum CredentialsError {
     /// Another CA issued the certificate, or it is not valid for this purpose.
     #[error(
         "the certificate {certificate} was not issued by the CA in {ca} ({reason}): use the CA \
-         certificate of the cluster that admitted this party"
+         certificate of the cluster that enrolled this party"
     )]
     NotIssued {
         /// The certificate's file.
@@ -97,7 +97,7 @@ pub enum CredentialsError {
     },
 }
 
-/// How far certificates are backdated. Otherwise a node whose clock is behind would refuse a new
+/// How far certificates are backdated. Otherwise a node whose clock is behind would reject a new
 /// certificate. The most common mistake is a clock with the time of another time zone, which is off
 /// by less than a day.
 pub(crate) const BACKDATE: Duration = Duration::from_secs(86_400);
@@ -131,7 +131,7 @@ impl Validity {
     }
 
     fn of(from: SystemTime, until: SystemTime) -> Self {
-        // Certificates of this crate's authority are backdated. If this one is not, only its own
+        // Certificates of this crate's CA are backdated. If this one is not, only its own
         // dates are known.
         let since = Some(from + BACKDATE).filter(|since| *since < until);
         Validity {

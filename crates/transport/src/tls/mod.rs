@@ -15,7 +15,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{cipher_suite, kx_group};
 use rustls::sign::SingleCertAndKey;
 
-#[cfg(feature = "authority")]
+#[cfg(feature = "ca")]
 pub(crate) use credentials::BACKDATE;
 pub use credentials::{Certificate, Credentials, CredentialsError, PemText, Validity};
 pub(crate) use verify::is_trusted;
@@ -32,8 +32,8 @@ const LEVEL: &str = "+level";
 
 /// The protocols of an endpoint that knows the levels up to this one, the preferred one first. An
 /// acceptor chooses the first of its protocols that the dialler offers too.
-fn protocols(newest_level: Option<u32>) -> Vec<Vec<u8>> {
-    let levels = newest_level
+fn protocols(max_feature_level: Option<u32>) -> Vec<Vec<u8>> {
+    let levels = max_feature_level
         .into_iter()
         .flat_map(|newest| (1..=newest).rev());
     let names = levels.map(|level| format!("{}{LEVEL}{level}", protocol()));
@@ -41,7 +41,7 @@ fn protocols(newest_level: Option<u32>) -> Vec<Vec<u8>> {
 }
 
 /// The highest level that both sides of an established connection know, if both have named levels.
-pub(crate) fn shared_level(quic: &quinn::Connection) -> Option<u32> {
+pub(crate) fn shared_feature_level(quic: &quinn::Connection) -> Option<u32> {
     let handshake = quic.handshake_data()?.downcast::<HandshakeData>().ok()?;
     let protocol = String::from_utf8(handshake.protocol?).ok()?;
     protocol.split_once(LEVEL)?.1.parse().ok()
@@ -49,34 +49,34 @@ pub(crate) fn shared_level(quic: &quinn::Connection) -> Option<u32> {
 
 /// The node that a dialler wants to reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Expected {
+pub enum ExpectedPeer {
     /// Only this node.
     Node(u64),
     /// Any node of the dialler's own cluster. For seed addresses, whose node id is not known yet.
     AnyNode,
 }
 
-impl Expected {
+impl ExpectedPeer {
     /// The server name for the handshake. TLS requires one, so `AnyNode` uses a special name that
     /// no certificate contains.
     fn server_name(self, cluster: u128) -> String {
         match self {
-            Expected::Node(id) => PeerName {
+            ExpectedPeer::Node(id) => PeerName {
                 cluster,
                 identity: Identity::Node(id),
                 enrollment: 0,
             }
             .to_dns()
             .expect("every node id has a name"),
-            Expected::AnyNode => format!("any.{cluster:032x}.quorate"),
+            ExpectedPeer::AnyNode => format!("any.{cluster:032x}.quorate"),
         }
     }
 
     /// Whether this party of the cluster is an expected one.
     pub(crate) fn admits(self, identity: &Identity) -> bool {
         match (self, identity) {
-            (Expected::Node(id), Identity::Node(found)) => id == *found,
-            (Expected::AnyNode, Identity::Node(_)) => true,
+            (ExpectedPeer::Node(id), Identity::Node(found)) => id == *found,
+            (ExpectedPeer::AnyNode, Identity::Node(_)) => true,
             (_, Identity::Client(_)) => false,
         }
     }
@@ -129,7 +129,7 @@ pub(crate) fn node_config(credentials: &Credentials, level: Option<u32>) -> quin
 /// The configuration for one dial.
 pub(crate) fn dial_config(
     credentials: &Credentials,
-    expected: Expected,
+    expected: ExpectedPeer,
     level: Option<u32>,
 ) -> DialTls {
     let verifier = verify::DialVerifier::new(credentials, expected);

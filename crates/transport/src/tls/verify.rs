@@ -16,30 +16,30 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
-use super::{Credentials, Expected, provider};
+use super::{Credentials, ExpectedPeer, provider};
 use crate::identity::PeerName;
 
-/// A reason of this module to refuse a certificate. The peer receives this text as the reason of
+/// A reason of this module to reject a certificate. The peer receives this text as the reason of
 /// the close, so both logs say the same.
 #[derive(Debug)]
-struct Refusal(String);
+struct VerificationError(String);
 
-impl fmt::Display for Refusal {
+impl fmt::Display for VerificationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for VerificationError {}
 
-fn refuse(reason: String) -> Error {
-    Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(Refusal(
-        reason,
-    )))))
+fn reject(reason: String) -> Error {
+    Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(
+        VerificationError(reason),
+    ))))
 }
 
 fn name_of(certificate: &CertificateDer<'_>) -> Result<PeerName, Error> {
-    PeerName::from_certificate(certificate).map_err(|error| refuse(error.to_string()))
+    PeerName::from_certificate(certificate).map_err(|error| reject(error.to_string()))
 }
 
 /// Whether a certificate chain leads to one of these CAs, and was valid for `usage` at that time.
@@ -63,12 +63,12 @@ pub(crate) fn is_trusted(
 pub(super) struct DialVerifier {
     chain: Arc<WebPkiServerVerifier>,
     cluster: u128,
-    expected: Expected,
+    expected: ExpectedPeer,
     presented: Arc<OnceLock<PeerName>>,
 }
 
 impl DialVerifier {
-    pub(super) fn new(credentials: &Credentials, expected: Expected) -> Self {
+    pub(super) fn new(credentials: &Credentials, expected: ExpectedPeer) -> Self {
         let chain = WebPkiServerVerifier::builder_with_provider(credentials.roots(), provider())
             .build()
             .expect("credentials hold at least one CA");
@@ -97,8 +97,8 @@ impl ServerCertVerifier for DialVerifier {
         // webpki checks the certificate against the name that the certificate itself contains. The
         // comparison with the expected node follows below, because "any node" is not a name.
         let name = name_of(end_entity)?;
-        let dns = name.to_dns().map_err(|error| refuse(error.to_string()))?;
-        let own_name = ServerName::try_from(dns).map_err(|error| refuse(error.to_string()))?;
+        let dns = name.to_dns().map_err(|error| reject(error.to_string()))?;
+        let own_name = ServerName::try_from(dns).map_err(|error| reject(error.to_string()))?;
         let verified = self.chain.verify_server_cert(
             end_entity,
             intermediates,
@@ -113,10 +113,10 @@ impl ServerCertVerifier for DialVerifier {
             return Ok(verified);
         }
         let wanted = match self.expected {
-            Expected::Node(id) => format!("node {id}"),
-            Expected::AnyNode => "any node".into(),
+            ExpectedPeer::Node(id) => format!("node {id}"),
+            ExpectedPeer::AnyNode => "any node".into(),
         };
-        Err(refuse(format!(
+        Err(reject(format!(
             "the certificate names {found}, where {wanted} of cluster {:032x} was expected",
             self.cluster
         )))
@@ -185,7 +185,7 @@ impl ClientCertVerifier for AcceptVerifier {
         let name = name_of(end_entity)?;
         if name.cluster != self.cluster {
             let ours = self.cluster;
-            return Err(refuse(format!(
+            return Err(reject(format!(
                 "the certificate names {name}, and this is cluster {ours:032x}"
             )));
         }

@@ -26,16 +26,16 @@ fn datagrams_and_frames_share_a_connection() {
 }
 
 #[test]
-fn a_too_large_datagram_is_refused_without_effect() {
+fn a_too_large_datagram_is_rejected_without_effect() {
     run(async {
         let mut pair = pair(calm());
         let (near, far) = pair.connect().await;
         let ((near, near_in), (_far, far_in)) = (near.split(), far.split());
-        let refused = near.send_datagram(vec![0; 100_000]).unwrap_err();
-        let DatagramError::TooLarge { length, max } = refused else {
-            panic!("{refused}");
+        let rejected = near.send_datagram(vec![0; 100_000]).unwrap_err();
+        let DatagramError::TooLarge { length, max } = rejected else {
+            panic!("{rejected}");
         };
-        assert!(length == 100_000 && max >= FITS, "{refused}");
+        assert!(length == 100_000 && max >= FITS, "{rejected}");
         near.send_datagram("small").unwrap();
         assert_eq!(far_in.datagrams().recv().await.unwrap(), "small");
         drop(far_in);

@@ -4,16 +4,16 @@ use std::fs;
 use std::path::Path;
 
 use quorate_transport::{
-    Authority, AuthorityError, Credentials, CredentialsError, Identity, NewKey, PeerName,
+    CaError, CertificateAuthority, Credentials, CredentialsError, Identity, PeerName, PendingKey,
 };
 
 use crate::common::{CLUSTER, DAY, client, forge, hours, node_name};
 
 #[test]
-fn an_authority_is_saved_loaded_and_never_overwritten() {
+fn a_ca_is_saved_loaded_and_never_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("ca");
-    let authority = Authority::create(CLUSTER).unwrap();
+    let authority = CertificateAuthority::create(CLUSTER).unwrap();
     authority.save(&home).unwrap();
     #[cfg(unix)]
     {
@@ -22,8 +22,11 @@ fn an_authority_is_saved_loaded_and_never_overwritten() {
         assert_eq!(mode(&home.join("ca.key")), 0o600);
         assert_eq!(mode(&home), 0o700);
     }
-    let error = Authority::create(2).unwrap().save(&home).unwrap_err();
-    assert!(matches!(error, AuthorityError::Exists(_)), "{error}");
+    let error = CertificateAuthority::create(2)
+        .unwrap()
+        .save(&home)
+        .unwrap_err();
+    assert!(matches!(error, CaError::Exists(_)), "{error}");
     assert!(
         error
             .to_string()
@@ -31,8 +34,8 @@ fn an_authority_is_saved_loaded_and_never_overwritten() {
         "{error}"
     );
 
-    // Certificates of the loaded authority work together with those of the original one.
-    let loaded = Authority::load(&home).unwrap();
+    // Certificates of the loaded CA work together with those of the original one.
+    let loaded = CertificateAuthority::load(&home).unwrap();
     assert_eq!(loaded.cluster(), CLUSTER);
     assert_eq!(loaded.certificate_pem(), authority.certificate_pem());
     let issued = loaded.issue(&Identity::Node(7), DAY).unwrap();
@@ -40,7 +43,7 @@ fn an_authority_is_saved_loaded_and_never_overwritten() {
     issued.save(&certificate, &key).unwrap();
     assert!(matches!(
         issued.save(&certificate, &key),
-        Err(AuthorityError::Exists(_))
+        Err(CaError::Exists(_))
     ));
     let credentials = Credentials::load(&home.join("ca.pem"), &certificate, &key).unwrap();
     assert_eq!(
@@ -60,19 +63,21 @@ fn an_authority_is_saved_loaded_and_never_overwritten() {
 }
 
 #[test]
-fn errors_name_the_broken_authority_file() {
+fn errors_name_the_broken_ca_file() {
     let dir = tempfile::tempdir().unwrap();
     let says = |text: &str| {
-        let error = Authority::load(dir.path()).unwrap_err().to_string();
+        let error = CertificateAuthority::load(dir.path())
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(text), "{error}");
     };
     says("ca.pem does not exist");
-    Authority::create(CLUSTER)
+    CertificateAuthority::create(CLUSTER)
         .unwrap()
         .save(dir.path())
         .unwrap();
     let other = tempfile::tempdir().unwrap();
-    Authority::create(CLUSTER)
+    CertificateAuthority::create(CLUSTER)
         .unwrap()
         .save(other.path())
         .unwrap();
@@ -82,7 +87,7 @@ fn errors_name_the_broken_authority_file() {
     says("ca.key is not usable: no PEM private key in it");
     fs::remove_file(dir.path().join("ca.key")).unwrap();
     says("ca.key does not exist");
-    let node = Authority::create(CLUSTER)
+    let node = CertificateAuthority::create(CLUSTER)
         .unwrap()
         .issue(&Identity::Node(1), DAY)
         .unwrap();
@@ -92,8 +97,8 @@ fn errors_name_the_broken_authority_file() {
 }
 
 #[test]
-fn a_certificate_does_not_outlive_its_authority_and_names_are_checked() {
-    let authority = Authority::create(CLUSTER).unwrap();
+fn a_certificate_does_not_outlive_its_ca_and_names_are_checked() {
+    let authority = CertificateAuthority::create(CLUSTER).unwrap();
     let issued = authority
         .issue(&client(), std::time::Duration::MAX)
         .unwrap();
@@ -116,17 +121,17 @@ fn a_certificate_does_not_outlive_its_authority_and_names_are_checked() {
 }
 
 /// A directory with valid files. Each test makes one of them invalid.
-struct Home {
+struct CertificateDir {
     dir: tempfile::TempDir,
-    authority: Authority,
+    authority: CertificateAuthority,
 }
 
-impl Home {
+impl CertificateDir {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create(CLUSTER).unwrap();
+        let authority = CertificateAuthority::create(CLUSTER).unwrap();
         let issued = authority.issue(&Identity::Node(1), DAY).unwrap();
-        let home = Home { dir, authority };
+        let home = CertificateDir { dir, authority };
         home.write("ca.pem", home.authority.certificate_pem());
         home.write("node.pem", &issued.certificate_pem);
         home.write("node.key", &issued.key_pem);
@@ -152,7 +157,7 @@ impl Home {
 
 #[test]
 fn missing_and_empty_files_are_named() {
-    let home = Home::new();
+    let home = CertificateDir::new();
     home.load().unwrap();
     fs::remove_file(home.dir.path().join("node.key")).unwrap();
     home.says(&[
@@ -178,7 +183,7 @@ fn missing_and_empty_files_are_named() {
 
 #[test]
 fn files_that_do_not_belong_together_are_named() {
-    let home = Home::new();
+    let home = CertificateDir::new();
     let second = home.authority.issue(&Identity::Node(2), DAY).unwrap();
     home.write("node.key", &second.key_pem);
     home.says(&[
@@ -188,15 +193,19 @@ fn files_that_do_not_belong_together_are_named() {
         "issued together",
     ]);
 
-    let home = Home::new();
+    let home = CertificateDir::new();
     home.write(
         "ca.pem",
-        Authority::create(CLUSTER).unwrap().certificate_pem(),
+        CertificateAuthority::create(CLUSTER)
+            .unwrap()
+            .certificate_pem(),
     );
     home.says(&["node.pem was not issued by the CA in", "ca.pem"]);
     home.write(
         "ca.pem",
-        Authority::create(CLUSTER + 1).unwrap().certificate_pem(),
+        CertificateAuthority::create(CLUSTER + 1)
+            .unwrap()
+            .certificate_pem(),
     );
     home.says(&[
         "node.pem was not issued by the CA in",
@@ -206,7 +215,7 @@ fn files_that_do_not_belong_together_are_named() {
 
 #[test]
 fn dates_and_names_are_checked_at_load() {
-    let home = Home::new();
+    let home = CertificateDir::new();
     let spoil = |names: &[String], from, until| {
         let forged = forge(&home.authority, names, from, until);
         home.write("node.pem", &forged.certificate_pem);
@@ -233,7 +242,7 @@ fn dates_and_names_are_checked_at_load() {
 
 #[test]
 fn a_new_certificate_is_valid_for_a_clock_that_is_hours_behind() {
-    let authority = Authority::create(CLUSTER).unwrap();
+    let authority = CertificateAuthority::create(CLUSTER).unwrap();
     let issued = authority.issue(&Identity::Node(1), DAY).unwrap();
     for pem in [&issued.certificate_pem, authority.certificate_pem()] {
         let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
@@ -245,7 +254,7 @@ fn a_new_certificate_is_valid_for_a_clock_that_is_hours_behind() {
 
 #[test]
 fn the_matching_key_is_found_among_several_in_a_file() {
-    let authority = Authority::create(CLUSTER).unwrap();
+    let authority = CertificateAuthority::create(CLUSTER).unwrap();
     let issue = || authority.issue(&Identity::Node(1), DAY).unwrap();
     let (old, new, other) = (issue(), issue(), issue());
     let both = format!("{}{}", old.key_pem, new.key_pem);
@@ -262,8 +271,11 @@ fn the_matching_key_is_found_among_several_in_a_file() {
 
 #[test]
 fn only_the_key_of_a_signing_request_is_used() {
-    let authority = Authority::create(CLUSTER).unwrap();
-    let (key, other) = (NewKey::generate().unwrap(), NewKey::generate().unwrap());
+    let authority = CertificateAuthority::create(CLUSTER).unwrap();
+    let (key, other) = (
+        PendingKey::generate().unwrap(),
+        PendingKey::generate().unwrap(),
+    );
     let signed = authority
         .sign(key.request(), &Identity::Node(3), 0, DAY)
         .unwrap();
@@ -277,14 +289,14 @@ fn only_the_key_of_a_signing_request_is_used() {
     let middle = forged.len() / 2;
     forged[middle] ^= 1;
     for wrong in [&forged[..], b"", b"nonsense"] {
-        let refused = authority.sign(wrong, &Identity::Node(3), 0, DAY);
-        assert!(matches!(refused, Err(AuthorityError::Request(_))));
+        let rejected = authority.sign(wrong, &Identity::Node(3), 0, DAY);
+        assert!(matches!(rejected, Err(CaError::Request(_))));
     }
 }
 
 #[test]
 fn a_certificate_is_renewed_in_its_last_third_and_at_most_a_month_before_its_end() {
-    let authority = Authority::create(CLUSTER).unwrap();
+    let authority = CertificateAuthority::create(CLUSTER).unwrap();
     for (valid, before) in [(3 * DAY, DAY), (3600 * DAY, 30 * DAY)] {
         let issued = authority.issue(&client(), valid).unwrap();
         let credentials = Credentials::from_pem(

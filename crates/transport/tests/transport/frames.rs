@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_transport::{
-    CloseReason, Connection, Endpoint, Expected, Identity, Priority, SendError, Tuning, resolve,
+    CloseReason, Connection, Endpoint, ExpectedPeer, Identity, Priority, SendError, Tuning, resolve,
 };
 
-use crate::common::{self, Pair, calm, pair, run};
+use crate::common::{self, EndpointPair, calm, pair, run};
 
 const MIB: usize = 1024 * 1024;
 
@@ -182,7 +182,7 @@ fn the_backlog_for_a_peer_that_does_not_read_is_bounded() {
 }
 
 #[test]
-fn frames_above_the_peers_limit_are_refused_locally() {
+fn frames_above_the_peers_limit_are_rejected_locally() {
     run(async {
         let mut pair = pair(Tuning {
             max_frame: 100_000,
@@ -200,7 +200,7 @@ fn frames_above_the_peers_limit_are_refused_locally() {
         assert_eq!(near.send(Bytes::new()), Err(SendError::Empty));
         near.send(vec![0; 100_000]).unwrap();
         assert_eq!(far.recv().await.unwrap()[0].len(), 100_000);
-        Pair::works(&mut near, &mut far).await;
+        EndpointPair::works(&mut near, &mut far).await;
     });
 }
 
@@ -280,7 +280,7 @@ fn no_task_outlives_its_connection_and_endpoint() {
         }
         assert!(tasks() > before);
         drop(open);
-        // QUIC keeps a closed connection for three timeouts, to answer late packets.
+        // QUIC keeps a closed connection for three timeouts, to respond late packets.
         while tasks() > before {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -306,7 +306,7 @@ fn closing_an_endpoint_notifies_all_peers() {
         assert!(pair.acceptor.accept().await.is_none());
         assert!(
             pair.node
-                .dial(pair.node.local_addr(), Expected::AnyNode)
+                .dial(pair.node.local_addr(), ExpectedPeer::AnyNode)
                 .await
                 .is_err()
         );
@@ -317,18 +317,18 @@ fn closing_an_endpoint_notifies_all_peers() {
 #[ignore = "needs IPv6"]
 fn nodes_dial_each_other_over_ipv6() {
     run(async {
-        let authority = quorate_transport::Authority::create(common::CLUSTER).unwrap();
+        let authority = quorate_transport::CertificateAuthority::create(common::CLUSTER).unwrap();
         let one = common::credentials(&authority, Identity::Node(1));
         let two = common::credentials(&authority, Identity::Node(2));
         let (one, mut acceptor) = Endpoint::bind("[::1]:0".parse().unwrap(), &one, calm()).unwrap();
         let (two, _other) = Endpoint::bind("[::]:0".parse().unwrap(), &two, calm()).unwrap();
         let (dialled, accepted) = tokio::join!(
-            two.dial(one.local_addr(), Expected::Node(1)),
+            two.dial(one.local_addr(), ExpectedPeer::Node(1)),
             acceptor.accept()
         );
         let (mut near, mut far) = (dialled.unwrap(), accepted.unwrap());
         assert_eq!(far.peer(), &Identity::Node(2));
-        Pair::works(&mut near, &mut far).await;
+        EndpointPair::works(&mut near, &mut far).await;
     });
 }
 
@@ -383,12 +383,18 @@ fn both_sides_learn_the_highest_level_that_they_share() {
         let of_nodes = of_nodes.into_iter().map(|levels| levels.map(Some));
         let of_client = [Some(2), None, None];
         for [accepting, dialling, shared] in of_nodes.chain([of_client]) {
-            let knowing = |level| Tuning { level, ..calm() };
+            let knowing = |feature_level| Tuning {
+                feature_level,
+                ..calm()
+            };
             let mut pair = pair(knowing(accepting));
             let own = common::credentials(&pair.authority, Identity::Node(2));
             pair.dialler = Endpoint::dialler(&own, knowing(dialling)).unwrap();
             let (near, far) = pair.connect().await;
-            assert_eq!([near.sender().level(), far.sender().level()], [shared; 2]);
+            assert_eq!(
+                [near.sender().feature_level(), far.sender().feature_level()],
+                [shared; 2]
+            );
         }
     });
 }

@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use quinn::ConnectionError;
 use quorate_transport::{
-    Authority, CloseReason, DialError, Endpoint, Expected, Identity, Tuning, Violation,
+    CertificateAuthority, CloseReason, DialError, Endpoint, ExpectedPeer, FramingError, Identity,
+    Tuning,
 };
 
 use crate::common::{
-    self, CLUSTER, Pair, alpn, any, calm, client, pair, raw_client, raw_peer, run,
+    self, CLUSTER, EndpointPair, alpn, any, calm, client, pair, raw_client, raw_peer, run,
 };
 
 /// The code and the reason with which the node closed a raw connection.
@@ -34,23 +35,23 @@ fn a_bad_length_on_the_shared_stream_closes_that_connection_only() {
         for (bytes, violation) in [
             (
                 u32::MAX.to_be_bytes(),
-                Violation::Oversize {
+                FramingError::Oversize {
                     announced: u32::MAX,
                     max,
                 },
             ),
             (
                 (max + 1).to_be_bytes(),
-                Violation::Oversize {
+                FramingError::Oversize {
                     announced: max + 1,
                     max,
                 },
             ),
-            (0u32.to_be_bytes(), Violation::Empty),
+            (0u32.to_be_bytes(), FramingError::Empty),
             // An HTTP client.
             (
                 *b"GET ",
-                Violation::Oversize {
+                FramingError::Oversize {
                     announced: u32::from_be_bytes(*b"GET "),
                     max,
                 },
@@ -68,7 +69,7 @@ fn a_bad_length_on_the_shared_stream_closes_that_connection_only() {
                 CloseReason::Violation(violation.clone())
             );
             assert_eq!(closed_with(raw.closed().await), (1, violation.to_string()));
-            Pair::works(&mut near, &mut far).await;
+            EndpointPair::works(&mut near, &mut far).await;
         }
     });
 }
@@ -82,29 +83,29 @@ fn a_bad_large_frame_closes_that_connection_only() {
         for (bytes, violation) in [
             (
                 &(max + 1).to_be_bytes()[..],
-                Violation::Oversize {
+                FramingError::Oversize {
                     announced: max + 1,
                     max,
                 },
             ),
-            (b"\0\x01", Violation::Truncated),
+            (b"\0\x01", FramingError::Truncated),
             // Batches: without lengths, empty, too large, and with bytes that do not unpack.
-            (b"\0\0\0\0", Violation::Truncated),
-            (b"\0\0\0\0\0\0\0\0\0\0\0\0", Violation::Empty),
+            (b"\0\0\0\0", FramingError::Truncated),
+            (b"\0\0\0\0\0\0\0\0\0\0\0\0", FramingError::Empty),
             (
                 b"\0\0\0\0\0\0\0\x01\xff\0\0\0",
-                Violation::Oversize {
+                FramingError::Oversize {
                     announced: 0xff00_0000,
                     max: 256 * 1024,
                 },
             ),
-            (b"\0\0\0\0\0\0\0\x03\0\0\0\x09abc", Violation::Packed),
+            (b"\0\0\0\0\0\0\0\x03\0\0\0\x09abc", FramingError::Packed),
             (
                 b"\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x02a",
-                Violation::Truncated,
+                FramingError::Truncated,
             ),
-            (b"\0\0\0\x05four", Violation::Truncated),
-            (b"\0\0\0\x05more than five", Violation::Trailing),
+            (b"\0\0\0\x05four", FramingError::Truncated),
+            (b"\0\0\0\x05more than five", FramingError::Trailing),
         ] {
             let (raw, _send, _recv, mut accepted) = raw_peer(&mut pair).await;
             let mut own = raw.open_uni().await.unwrap();
@@ -116,7 +117,7 @@ fn a_bad_large_frame_closes_that_connection_only() {
                 CloseReason::Violation(violation.clone())
             );
             assert_eq!(closed_with(raw.closed().await), (1, violation.to_string()));
-            Pair::works(&mut near, &mut far).await;
+            EndpointPair::works(&mut near, &mut far).await;
         }
 
         let (_raw, _send, _recv, accepted) = raw_peer(&mut pair).await;
@@ -126,7 +127,7 @@ fn a_bad_large_frame_closes_that_connection_only() {
         // The reset may overtake the bytes. In both cases the stream ended within a frame.
         assert_eq!(
             accepted.closed().await,
-            CloseReason::Violation(Violation::Truncated)
+            CloseReason::Violation(FramingError::Truncated)
         );
     });
 }
@@ -141,7 +142,7 @@ fn a_stream_that_ends_within_a_frame_is_a_violation() {
         assert_eq!(accepted.recv().await, None);
         assert_eq!(
             accepted.closed().await,
-            CloseReason::Violation(Violation::Truncated)
+            CloseReason::Violation(FramingError::Truncated)
         );
     });
 }
@@ -163,7 +164,7 @@ fn announced_frames_without_bytes_delay_no_other_peer() {
         send.write_all(b"\0\0\0\x02ok").await.unwrap();
         assert_eq!(accepted.recv().await.unwrap(), ["ok"]);
         let (mut near, mut far) = pair.connect().await;
-        Pair::works(&mut near, &mut far).await;
+        EndpointPair::works(&mut near, &mut far).await;
     });
 }
 
@@ -185,12 +186,12 @@ fn garbage_datagrams_affect_no_connection() {
                 .collect();
             socket.send_to(&datagram, pair.node.local_addr()).unwrap();
             if n % 50 == 0 {
-                Pair::works(&mut near, &mut far).await;
+                EndpointPair::works(&mut near, &mut far).await;
             }
         }
-        Pair::works(&mut near, &mut far).await;
+        EndpointPair::works(&mut near, &mut far).await;
         let (mut near, mut far) = pair.connect().await;
-        Pair::works(&mut near, &mut far).await;
+        EndpointPair::works(&mut near, &mut far).await;
     });
 }
 
@@ -212,14 +213,14 @@ fn a_silent_dialler_is_disconnected_and_delays_no_other() {
             .await
             .unwrap();
         let (mut near, mut far) = pair.connect().await;
-        Pair::works(&mut near, &mut far).await;
+        EndpointPair::works(&mut near, &mut far).await;
         let (code, words) = closed_with(mute.closed().await);
         assert_eq!((code, words.as_str()), (2, "no preamble came in time"));
     });
 }
 
 #[test]
-fn a_stream_without_the_preamble_is_refused() {
+fn a_stream_without_the_preamble_is_rejected() {
     run(async {
         let pair = pair(calm());
         let issued = pair.authority.issue(&client(), common::DAY).unwrap();
@@ -270,13 +271,13 @@ fn stalled_handshakes_do_not_block_new_peers() {
             }
             // From the same host as all the others.
             let near = loop {
-                match pair.dialler.dial(address, Expected::Node(1)).await {
+                match pair.dialler.dial(address, ExpectedPeer::Node(1)).await {
                     Ok(connection) => break connection,
                     Err(error) => assert_eq!(error, DialError::Busy { address }),
                 }
             };
             let far = pair.acceptor.accept().await.unwrap();
-            Pair::works(&mut { near }, &mut { far }).await;
+            EndpointPair::works(&mut { near }, &mut { far }).await;
         }
     });
 }
@@ -284,7 +285,7 @@ fn stalled_handshakes_do_not_block_new_peers() {
 #[test]
 fn a_dialled_node_connects_while_strangers_occupy_all_places() {
     run(async {
-        let authority = Authority::create(CLUSTER).unwrap();
+        let authority = CertificateAuthority::create(CLUSTER).unwrap();
         let node = |id| {
             let credentials = common::credentials(&authority, Identity::Node(id));
             Endpoint::bind(any(), &credentials, without_timeout(1)).unwrap()
@@ -294,12 +295,15 @@ fn a_dialled_node_connects_while_strangers_occupy_all_places() {
         let shown = Some((&issued.certificate_pem[..], &issued.key_pem[..]));
         let raw = raw_client(shown, &alpn());
 
-        let dialled = one.dial(two.local_addr(), Expected::Node(2)).await;
+        let dialled = one.dial(two.local_addr(), ExpectedPeer::Node(2)).await;
         let _dialled = dialled.unwrap();
         let _stalled = stall(&raw, one.local_addr()).await.unwrap();
         // The node gets a place at once, although the stranger's handshake is too young to be ended
         // for any other peer.
-        let connection = two.dial(one.local_addr(), Expected::Node(1)).await.unwrap();
+        let connection = two
+            .dial(one.local_addr(), ExpectedPeer::Node(1))
+            .await
+            .unwrap();
         let accepted = at_one.accept().await.unwrap();
         assert_eq!(
             (connection.peer(), accepted.peer()),
@@ -311,7 +315,7 @@ fn a_dialled_node_connects_while_strangers_occupy_all_places() {
 #[test]
 #[ignore = "asserts latency"]
 fn a_silent_peer_is_detected_within_about_a_second() {
-    let authority = Authority::create(CLUSTER).unwrap();
+    let authority = CertificateAuthority::create(CLUSTER).unwrap();
     let node = common::credentials(&authority, Identity::Node(1));
     let (address_tx, address_rx) = mpsc::channel();
     let (over_tx, over_rx) = mpsc::channel::<()>();
@@ -328,7 +332,7 @@ fn a_silent_peer_is_detected_within_about_a_second() {
             let mut connection = acceptor.accept().await.unwrap();
             let frames = connection.recv().await.unwrap();
             connection.send(frames[0].clone()).unwrap();
-            // Until the client has received the answer.
+            // Until the client has received the response.
             let _ = connection.recv().await;
             (endpoint, acceptor, connection)
         });
@@ -342,7 +346,7 @@ fn a_silent_peer_is_detected_within_about_a_second() {
             Tuning::default(),
         )
         .unwrap();
-        let mut connection = dialler.dial(address, Expected::Node(1)).await.unwrap();
+        let mut connection = dialler.dial(address, ExpectedPeer::Node(1)).await.unwrap();
         connection.send("are you there?").unwrap();
         assert_eq!(connection.recv().await.unwrap(), ["are you there?"]);
         let stopped = Instant::now();
@@ -368,6 +372,6 @@ fn a_quiet_connection_stays_open() {
         // No frames are sent for twice the idle timeout. Only the pings keep the connection alive.
         let idle = Tuning::default().max_idle * 2;
         assert!(tokio::time::timeout(idle, near.recv()).await.is_err());
-        Pair::works(&mut near, &mut far).await;
+        EndpointPair::works(&mut near, &mut far).await;
     });
 }

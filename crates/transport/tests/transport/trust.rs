@@ -1,27 +1,27 @@
-//! Which peers are accepted, which are refused, and what each side reports.
+//! Which peers are accepted, which are rejected, and what each side reports.
 
 use std::time::Duration;
 
 use quorate_transport::{
-    Authority, BindError, Credentials, DialError, Endpoint, Expected, Identity, NewKey, PeerName,
-    Timers, Tuning,
+    BindError, CertificateAuthority, Credentials, DialError, Endpoint, ExpectedPeer, Identity,
+    PeerName, PendingKey, Timers, Tuning,
 };
 use rustls_pki_types::CertificateDer;
 
 use crate::common::{
-    CLUSTER, DAY, Pair, alpn, any, calm, client, credentials, forge, hours, node_name, pair,
-    raw_client, raw_server, refused, run, serve,
+    CLUSTER, DAY, EndpointPair, alpn, any, calm, client, credentials, forge, hours, node_name,
+    pair, raw_client, raw_server, rejected, run, serve,
 };
 
 #[test]
-fn another_ca_is_refused_by_both_sides() {
+fn another_ca_is_rejected_by_both_sides() {
     run(async {
         let pair = pair(calm());
-        let stranger = Authority::create(CLUSTER).unwrap();
+        let stranger = CertificateAuthority::create(CLUSTER).unwrap();
 
         let dialler = Endpoint::dialler(&credentials(&stranger, client()), calm()).unwrap();
         let error = dialler
-            .dial(pair.node.local_addr(), Expected::Node(1))
+            .dial(pair.node.local_addr(), ExpectedPeer::Node(1))
             .await
             .unwrap_err();
         assert!(
@@ -31,7 +31,7 @@ fn another_ca_is_refused_by_both_sides() {
         assert!(error.to_string().contains("another CA"), "{error}");
 
         let issued = stranger.issue(&client(), DAY).unwrap();
-        let words = refused(
+        let words = rejected(
             &pair,
             Some((&issued.certificate_pem, &issued.key_pem)),
             &alpn(),
@@ -42,11 +42,11 @@ fn another_ca_is_refused_by_both_sides() {
 }
 
 #[test]
-fn a_dialler_learns_that_its_own_certificate_was_refused() {
+fn a_dialler_learns_that_its_own_certificate_was_rejected() {
     run(async {
         // The dialler trusts both CAs, as during a change of the CA that the node has not made yet.
         let pair = pair(calm());
-        let newer = Authority::create(CLUSTER).unwrap();
+        let newer = CertificateAuthority::create(CLUSTER).unwrap();
         let issued = newer.issue(&client(), DAY).unwrap();
         let both = format!(
             "{}{}",
@@ -56,7 +56,7 @@ fn a_dialler_learns_that_its_own_certificate_was_refused() {
         let ahead = Credentials::from_pem(both, &issued.certificate_pem, &issued.key_pem).unwrap();
         let dialler = Endpoint::dialler(&ahead, calm()).unwrap();
         let error = dialler
-            .dial(pair.node.local_addr(), Expected::AnyNode)
+            .dial(pair.node.local_addr(), ExpectedPeer::AnyNode)
             .await
             .unwrap_err();
         assert!(
@@ -64,28 +64,28 @@ fn a_dialler_learns_that_its_own_certificate_was_refused() {
             "{error:?}"
         );
         assert!(
-            error.to_string().contains("refused our certificate"),
+            error.to_string().contains("rejected our certificate"),
             "{error}"
         );
     });
 }
 
 #[test]
-fn a_client_without_a_certificate_is_refused() {
+fn a_client_without_a_certificate_is_rejected() {
     run(async {
         let pair = pair(calm());
-        let words = refused(&pair, None, &alpn()).await;
+        let words = rejected(&pair, None, &alpn()).await;
         assert!(words.contains("no certificates"), "{words}");
     });
 }
 
 /// The previews have the name `quorate/1`.
 #[test]
-fn another_format_is_refused_by_both_sides() {
+fn another_format_is_rejected_by_both_sides() {
     run(async {
         let pair = pair(calm());
         let issued = pair.authority.issue(&client(), DAY).unwrap();
-        let words = refused(
+        let words = rejected(
             &pair,
             Some((&issued.certificate_pem, &issued.key_pem)),
             b"quorate/1",
@@ -101,7 +101,7 @@ fn another_format_is_refused_by_both_sides() {
         ));
         let error = pair
             .dialler
-            .dial(address, Expected::Node(2))
+            .dial(address, ExpectedPeer::Node(2))
             .await
             .unwrap_err();
         assert_eq!(
@@ -115,13 +115,13 @@ fn another_format_is_refused_by_both_sides() {
 }
 
 #[test]
-fn an_unexpected_node_is_refused() {
+fn an_unexpected_node_is_rejected() {
     run(async {
         let mut pair = pair(calm());
         let address = pair.node.local_addr();
         let error = pair
             .dialler
-            .dial(address, Expected::Node(2))
+            .dial(address, ExpectedPeer::Node(2))
             .await
             .unwrap_err();
         let found = PeerName {
@@ -133,7 +133,7 @@ fn an_unexpected_node_is_refused() {
 
         // A client that knows only an address accepts any node, and learns which one it is.
         let (dialled, _accepted) = tokio::join!(
-            pair.dialler.dial(address, Expected::AnyNode),
+            pair.dialler.dial(address, ExpectedPeer::AnyNode),
             pair.acceptor.accept()
         );
         assert_eq!(dialled.unwrap().peer(), &Identity::Node(1));
@@ -141,7 +141,7 @@ fn an_unexpected_node_is_refused() {
 }
 
 #[test]
-fn a_client_certificate_is_refused_for_a_node() {
+fn a_client_certificate_is_rejected_for_a_node() {
     run(async {
         let pair = pair(calm());
         let error =
@@ -157,7 +157,7 @@ fn a_client_certificate_is_refused_for_a_node() {
         ));
         let error = pair
             .dialler
-            .dial(address, Expected::AnyNode)
+            .dial(address, ExpectedPeer::AnyNode)
             .await
             .unwrap_err();
         assert!(
@@ -175,7 +175,7 @@ fn a_client_certificate_is_refused_for_a_node() {
         ));
         let error = pair
             .dialler
-            .dial(address, Expected::AnyNode)
+            .dial(address, ExpectedPeer::AnyNode)
             .await
             .unwrap_err();
         assert!(
@@ -186,7 +186,7 @@ fn a_client_certificate_is_refused_for_a_node() {
 }
 
 #[test]
-fn another_cluster_under_the_same_ca_is_refused_by_both_sides() {
+fn another_cluster_under_the_same_ca_is_rejected_by_both_sides() {
     run(async {
         let pair = pair(calm());
         let other = CLUSTER + 1;
@@ -201,7 +201,7 @@ fn another_cluster_under_the_same_ca_is_refused_by_both_sides() {
             identity: Identity::Node(1),
             enrollment: 0,
         };
-        for expected in [Expected::AnyNode, Expected::Node(1)] {
+        for expected in [ExpectedPeer::AnyNode, ExpectedPeer::Node(1)] {
             let error = pair.dialler.dial(address, expected).await.unwrap_err();
             assert_eq!(
                 error,
@@ -212,7 +212,7 @@ fn another_cluster_under_the_same_ca_is_refused_by_both_sides() {
             );
         }
 
-        let words = refused(
+        let words = rejected(
             &pair,
             Some((&forged.certificate_pem, &forged.key_pem)),
             &alpn(),
@@ -223,7 +223,7 @@ fn another_cluster_under_the_same_ca_is_refused_by_both_sides() {
 }
 
 #[test]
-fn certificates_with_no_name_or_several_are_refused() {
+fn certificates_with_no_name_or_several_are_rejected() {
     run(async {
         let pair = pair(calm());
         let several = [node_name(1, CLUSTER), node_name(2, CLUSTER)];
@@ -232,7 +232,7 @@ fn certificates_with_no_name_or_several_are_refused() {
             (&[], "carries no Quorate name"),
         ] {
             let forged = forge(&pair.authority, names, hours(-1), hours(1));
-            let said = refused(
+            let said = rejected(
                 &pair,
                 Some((&forged.certificate_pem, &forged.key_pem)),
                 &alpn(),
@@ -247,7 +247,7 @@ fn certificates_with_no_name_or_several_are_refused() {
             ));
             let error = pair
                 .dialler
-                .dial(address, Expected::Node(1))
+                .dial(address, ExpectedPeer::Node(1))
                 .await
                 .unwrap_err();
             assert!(
@@ -260,7 +260,7 @@ fn certificates_with_no_name_or_several_are_refused() {
 }
 
 #[test]
-fn expired_certificates_are_refused_in_the_handshake() {
+fn expired_certificates_are_rejected_in_the_handshake() {
     run(async {
         let pair = pair(calm());
         let forged = forge(
@@ -269,7 +269,7 @@ fn expired_certificates_are_refused_in_the_handshake() {
             hours(-48),
             hours(-24),
         );
-        let said = refused(
+        let said = rejected(
             &pair,
             Some((&forged.certificate_pem, &forged.key_pem)),
             &alpn(),
@@ -284,7 +284,7 @@ fn expired_certificates_are_refused_in_the_handshake() {
         ));
         let error = pair
             .dialler
-            .dial(address, Expected::Node(2))
+            .dial(address, ExpectedPeer::Node(2))
             .await
             .unwrap_err();
         assert!(
@@ -296,7 +296,7 @@ fn expired_certificates_are_refused_in_the_handshake() {
 }
 
 #[test]
-fn a_certificate_that_is_not_valid_yet_is_refused_in_the_handshake() {
+fn a_certificate_that_is_not_valid_yet_is_rejected_in_the_handshake() {
     run(async {
         let pair = pair(calm());
         let forged = forge(
@@ -306,7 +306,7 @@ fn a_certificate_that_is_not_valid_yet_is_refused_in_the_handshake() {
             hours(48),
         );
         let own = Some((forged.certificate_pem.as_str(), forged.key_pem.as_str()));
-        let said = refused(&pair, own, &alpn()).await;
+        let said = rejected(&pair, own, &alpn()).await;
         assert!(
             said.contains("not valid yet") || said.contains("not valid before"),
             "{said}"
@@ -319,7 +319,7 @@ fn a_certificate_that_is_not_valid_yet_is_refused_in_the_handshake() {
         ));
         let error = pair
             .dialler
-            .dial(address, Expected::Node(2))
+            .dial(address, ExpectedPeer::Node(2))
             .await
             .unwrap_err();
         assert!(
@@ -330,25 +330,25 @@ fn a_certificate_that_is_not_valid_yet_is_refused_in_the_handshake() {
 }
 
 #[test]
-fn a_dial_without_an_answer_fails_early() {
+fn a_dial_without_a_response_fails_early() {
     run(async {
         let pair = pair(Tuning {
             handshake_timeout: DAY,
             ..Tuning::default()
         });
-        // A socket that is bound and never answers.
+        // A socket that is bound and never responds.
         let deaf = std::net::UdpSocket::bind(any()).unwrap();
         let address = deaf.local_addr().unwrap();
         let error = pair
             .dialler
-            .dial(address, Expected::AnyNode)
+            .dial(address, ExpectedPeer::AnyNode)
             .await
             .unwrap_err();
         assert!(matches!(error, DialError::Unreachable { .. }), "{error:?}");
 
         let error = pair
             .dialler
-            .dial("127.0.0.1:0".parse().unwrap(), Expected::AnyNode)
+            .dial("127.0.0.1:0".parse().unwrap(), ExpectedPeer::AnyNode)
             .await
             .unwrap_err();
         assert!(matches!(error, DialError::Local { .. }), "{error:?}");
@@ -363,11 +363,11 @@ fn new_timers_apply_to_new_dials_and_leave_connections_open() {
         pair.node.set_timers(Timers::WAN);
         let deaf = std::net::UdpSocket::bind(any()).unwrap();
         let address = deaf.local_addr().unwrap();
-        let dialled = pair.node.dial(address, Expected::AnyNode).await;
+        let dialled = pair.node.dial(address, ExpectedPeer::AnyNode).await;
         let within = Timers::WAN.max_idle;
         let expected = DialError::Unreachable { address, within };
         assert_eq!(dialled.unwrap_err(), expected);
-        Pair::works(&mut near, &mut far).await;
+        EndpointPair::works(&mut near, &mut far).await;
     });
 }
 
@@ -392,11 +392,11 @@ fn an_address_in_use_is_named() {
 }
 
 #[test]
-fn a_dropped_acceptor_refuses_new_connections_and_keeps_the_old() {
+fn a_dropped_acceptor_rejects_new_connections_and_keeps_the_old() {
     run(async {
         let mut pair = pair(calm());
         let (mut near, mut far) = pair.connect().await;
-        let Pair {
+        let EndpointPair {
             acceptor,
             dialler,
             node,
@@ -405,23 +405,30 @@ fn a_dropped_acceptor_refuses_new_connections_and_keeps_the_old() {
         drop(acceptor);
         let address = node.local_addr();
         assert_eq!(
-            dialler.dial(address, Expected::Node(1)).await.unwrap_err(),
+            dialler
+                .dial(address, ExpectedPeer::Node(1))
+                .await
+                .unwrap_err(),
             DialError::Busy { address }
         );
-        Pair::works(&mut near, &mut far).await;
+        EndpointPair::works(&mut near, &mut far).await;
     });
 }
 
 /// A certificate as a renewal creates it: the key stays with its owner.
-fn renewed(authority: &Authority, identity: Identity, validity: Duration) -> Credentials {
-    let key = NewKey::generate().unwrap();
+fn renewed(
+    authority: &CertificateAuthority,
+    identity: Identity,
+    validity: Duration,
+) -> Credentials {
+    let key = PendingKey::generate().unwrap();
     let signed = authority.sign(key.request(), &identity, 0, validity);
     let ca = authority.certificate_pem();
     Credentials::from_pem(ca, signed.unwrap(), key.pem()).unwrap()
 }
 
 /// The certificate that an acceptor shows to new connections.
-async fn shown_by(pair: &Pair) -> Vec<u8> {
+async fn shown_by(pair: &EndpointPair) -> Vec<u8> {
     let issued = pair.authority.issue(&client(), DAY).unwrap();
     let own = (&*issued.certificate_pem, &*issued.key_pem);
     let raw = raw_client(Some(own), &alpn());
@@ -442,24 +449,24 @@ fn a_renewed_endpoint_uses_the_new_certificate_for_new_connections() {
         pair.node
             .renew(&renewed(&pair.authority, Identity::Node(1), DAY))
             .unwrap();
-        Pair::works(&mut near, &mut far).await;
+        EndpointPair::works(&mut near, &mut far).await;
         let after = shown_by(&pair).await;
         assert_ne!(before, after);
 
         // Credentials of another node, of a client, or of another cluster change nothing.
-        let stranger = Authority::create(CLUSTER + 1).unwrap();
+        let stranger = CertificateAuthority::create(CLUSTER + 1).unwrap();
         for other in [
             renewed(&pair.authority, Identity::Node(2), DAY),
             renewed(&pair.authority, client(), DAY),
             credentials(&stranger, Identity::Node(1)),
         ] {
-            let refused = pair.node.renew(&other).unwrap_err();
-            assert_eq!(&refused.found, other.name());
+            let rejected = pair.node.renew(&other).unwrap_err();
+            assert_eq!(&rejected.found, other.name());
         }
         assert_eq!(after, shown_by(&pair).await);
-        Pair::works(&mut near, &mut far).await;
+        EndpointPair::works(&mut near, &mut far).await;
         let (mut near, mut far) = pair.connect().await;
-        Pair::works(&mut near, &mut far).await;
+        EndpointPair::works(&mut near, &mut far).await;
     });
 }
 
@@ -472,21 +479,24 @@ fn a_renewed_dialler_connects_after_its_old_certificate_has_expired() {
         pair.dialler = Endpoint::dialler(&brief, calm()).unwrap();
         let (mut near, mut far) = pair.connect().await;
         let address = pair.node.local_addr();
-        let Pair { mut acceptor, .. } = pair;
+        let EndpointPair { mut acceptor, .. } = pair;
         tokio::spawn(async move { while acceptor.accept().await.is_some() {} });
         // The timeout of the whole test limits this loop too.
-        let refused = loop {
-            if let Err(error) = pair.dialler.dial(address, Expected::Node(1)).await {
+        let rejected = loop {
+            if let Err(error) = pair.dialler.dial(address, ExpectedPeer::Node(1)).await {
                 break error;
             }
         };
-        assert!(refused.to_string().contains("expired"), "{refused}");
-        Pair::works(&mut near, &mut far).await;
+        assert!(rejected.to_string().contains("expired"), "{rejected}");
+        EndpointPair::works(&mut near, &mut far).await;
 
         let longer = renewed(&pair.authority, client(), DAY);
         pair.dialler.renew(&longer).unwrap();
-        pair.dialler.dial(address, Expected::Node(1)).await.unwrap();
-        Pair::works(&mut near, &mut far).await;
+        pair.dialler
+            .dial(address, ExpectedPeer::Node(1))
+            .await
+            .unwrap();
+        EndpointPair::works(&mut near, &mut far).await;
     });
 }
 
@@ -501,14 +511,14 @@ fn removing_a_ca_closes_its_connections_in_both_directions() {
             } else {
                 &pair.dialler
             };
-            let new = Authority::create(CLUSTER).unwrap();
+            let new = CertificateAuthority::create(CLUSTER).unwrap();
             let issued = new.issue(endpoint.identity(), DAY).unwrap();
             let trust = |ca: &str| {
                 let own = Credentials::from_pem(ca, &issued.certificate_pem, &issued.key_pem);
                 endpoint.renew(&own.unwrap()).unwrap();
             };
             trust(&[new.certificate_pem(), pair.authority.certificate_pem()].concat());
-            Pair::works(&mut near, &mut far).await;
+            EndpointPair::works(&mut near, &mut far).await;
             trust(new.certificate_pem());
             let reason = near.closed().await.to_string();
             assert!(reason.contains("no longer trusted"), "{reason}");

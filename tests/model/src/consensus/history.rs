@@ -7,10 +7,10 @@ const WRITES_MAX: usize = 4;
 
 /// A violation of linearizability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Breach {
-    /// The chosen deltas, the merged deltas and the answers do not form one chain.
+pub enum Violation {
+    /// The chosen deltas, the merged deltas and the responses do not form one chain.
     Fork,
-    /// A result lacks a write that was in an answer before its request began.
+    /// A result lacks a write that was in a response before its request began.
     Stale,
     /// The fencing token of a write is not above the tokens of the writes before it.
     TokenFalls,
@@ -30,17 +30,17 @@ pub(super) struct History {
     computed: u8,
     /// The values that have taken effect, one bit for each.
     published: u16,
-    /// The union of all answers.
-    answered: Deltas,
-    pub(super) breach: Option<Breach>,
+    /// The union of all responses.
+    responded: Deltas,
+    pub(super) breach: Option<Violation>,
 }
 
 impl History {
-    /// Computes a get. The request begins now, because a later begin demands more of its answer.
+    /// Computes a get. The request begins now, because a later begin demands more of its response.
     pub(super) fn read(&self, view: Deltas) -> Outcome {
         Outcome {
             value: view,
-            is_stale: !is_subset(self.answered, view),
+            is_stale: !is_subset(self.responded, view),
         }
     }
 
@@ -57,35 +57,35 @@ impl History {
     pub(super) fn publish(&mut self, deltas: Deltas) {
         for id in each(deltas) {
             let write = self.writes[id];
-            self.judge(write);
+            self.check_invariants(write);
             if each(write.value).any(|other| other != id && self.tokens[other] >= self.tokens[id]) {
-                self.breach.get_or_insert(Breach::TokenFalls);
+                self.breach.get_or_insert(Violation::TokenFalls);
             }
         }
     }
 
     pub(super) fn acknowledge(&mut self, deltas: Deltas) {
         for id in each(deltas) {
-            self.answer(self.writes[id]);
+            self.respond(self.writes[id]);
         }
     }
 
-    pub(super) fn answer(&mut self, outcome: Outcome) {
-        self.judge(outcome);
-        self.answered |= outcome.value;
+    pub(super) fn respond(&mut self, outcome: Outcome) {
+        self.check_invariants(outcome);
+        self.responded |= outcome.value;
     }
 
-    fn judge(&mut self, outcome: Outcome) {
+    fn check_invariants(&mut self, outcome: Outcome) {
         let value = outcome.value;
         let is_closed = each(value).all(|id| is_subset(self.writes[id].value, value));
         let is_ordered = (0..1 << WRITES_MAX)
             .filter(|other| self.published & 1 << other != 0)
             .all(|other| is_subset(other, value) || is_subset(value, other));
         if !is_closed || !is_ordered {
-            self.breach.get_or_insert(Breach::Fork);
+            self.breach.get_or_insert(Violation::Fork);
         }
         if outcome.is_stale {
-            self.breach.get_or_insert(Breach::Stale);
+            self.breach.get_or_insert(Violation::Stale);
         }
         // The empty value is a part of every chain.
         self.published |= 1 << value & !1;

@@ -5,14 +5,14 @@ use super::{Bounds, Defect, Nodes, Stage, is_subset};
 
 /// What the peers have recorded about the joining node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Directories {
+pub(super) struct PeerRecords {
     /// The peers that have responded to its current data directory.
     pub(super) current: Nodes,
     /// The peers that have responded to an earlier one.
     earlier: Nodes,
 }
 
-impl Directories {
+impl PeerRecords {
     pub(super) fn replace(&mut self) {
         self.earlier |= std::mem::take(&mut self.current);
     }

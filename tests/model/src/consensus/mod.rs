@@ -15,9 +15,9 @@ mod joiner;
 mod proposer;
 mod world;
 
-pub use history::Breach;
+pub use history::Violation;
 pub use proposer::Batch;
-pub use world::{ANSWERS, LINEARIZABLE, Step, World};
+pub use world::{LINEARIZABLE, RESPONSES, Step, World};
 
 /// The maximum number of nodes.
 const NODES_MAX: usize = 5;

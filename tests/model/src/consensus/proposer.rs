@@ -118,7 +118,7 @@ impl Proposer {
             self.read = Some(history.read(view));
         }
         match bounds.without {
-            Some(Defect::UnconfirmedRead) => self.answer_read(history),
+            Some(Defect::UnconfirmedRead) => self.respond_to_read(history),
             Some(Defect::MergeBeforeChosen) => *record = view,
             Some(Defect::TrimsEarly) => self.proposal.log &= !std::mem::take(&mut self.chosen),
             _ => {}
@@ -153,7 +153,7 @@ impl Proposer {
         self.round = None;
     }
 
-    /// Ends an `Accept` round that has its quorum. Returns whether a client got an answer.
+    /// Ends an `Accept` round that has its quorum. Returns whether a client got a response.
     pub(super) fn commit(&mut self, history: &mut History) -> bool {
         let (merged, had_read) = (self.chosen, self.read.is_some());
         let acknowledged = merged & self.waiting;
@@ -163,15 +163,15 @@ impl Proposer {
         self.round = None;
         history.publish(self.chosen);
         history.acknowledge(acknowledged);
-        self.answer_read(history);
+        self.respond_to_read(history);
         acknowledged != 0 || had_read && self.read.is_none()
     }
 
-    /// Answers the get, unless it shows an entry that is still in the log.
-    fn answer_read(&mut self, history: &mut History) {
+    /// Responds to the get, unless it shows an entry that is still in the log.
+    fn respond_to_read(&mut self, history: &mut History) {
         let log = self.proposal.log;
         if let Some(read) = self.read.take_if(|read| read.value & log == 0) {
-            history.answer(read);
+            history.respond(read);
         }
     }
 }

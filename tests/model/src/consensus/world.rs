@@ -3,17 +3,17 @@
 use stateright::{Model, Property};
 
 use super::acceptor::{Acceptor, Ballot, Proposal, Request};
-use super::history::{Breach, History};
-use super::joiner::Directories;
+use super::history::{History, Violation};
+use super::joiner::PeerRecords;
 use super::proposer::{Batch, Proposer, Round};
 use super::{Bounds, Budget, Defect, NODES_MAX, Nodes, Stage, contains, is_subset};
 
-/// The name of the invariant: there is no [`Breach`].
+/// The name of the invariant: there is no [`Violation`].
 pub const LINEARIZABLE: &str = "linearizable";
 
-/// The name of the property that the second proposer answers a client in some run. It shows that
-/// the bounds leave room for a takeover.
-pub const ANSWERS: &str = "the second proposer answers";
+/// The name of the property that the second proposer responds to a client in some run. It shows
+/// that the bounds leave room for a takeover.
+pub const RESPONSES: &str = "the second proposer answers";
 
 /// A step. Its numbers are nodes, and the first one is the node that acts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,15 +67,15 @@ pub struct World {
     proposers: [Proposer; 2],
     /// The delayed request, and its layout version.
     late: Option<(Request, u8)>,
-    directories: Directories,
+    directories: PeerRecords,
     budget: Budget,
     history: History,
-    has_second_answered: bool,
+    has_second_responded: bool,
 }
 
 impl World {
     /// The first violation on the way to this state.
-    pub fn breach(&self) -> Option<Breach> {
+    pub fn breach(&self) -> Option<Violation> {
         self.history.breach
     }
 
@@ -90,10 +90,10 @@ impl World {
             nodes,
             proposers: Default::default(),
             late: None,
-            directories: Directories::default(),
+            directories: PeerRecords::default(),
             budget: bounds.budget,
             history: History::default(),
-            has_second_answered: false,
+            has_second_responded: false,
         }
     }
 
@@ -151,7 +151,7 @@ impl World {
             {
                 steps.push(Step::Vote(other, me));
             }
-            // A replica that knows that the change is complete refuses reads by the old layout.
+            // A replica that knows that the change is complete rejects reads by the old layout.
             if has_term
                 && !proposer.is_caught_up
                 && contains(bounds.readers(node.stage) & !proposer.sources, other)
@@ -204,7 +204,7 @@ impl World {
         }
     }
 
-    /// After the stage `New`, a mere acceptor only refuses more. So it learns as late as possible.
+    /// After the stage `New`, a mere acceptor only rejects more. So it learns as late as possible.
     fn may_learn(&self, bounds: &Bounds, me: usize) -> bool {
         let node = &self.nodes[me];
         let is_affected = bounds.proposers.contains(&me) || node.recovery.is_some();
@@ -353,7 +353,7 @@ impl World {
         if let Request::Prepare(ballot) = round.request {
             proposer.adopt(bounds, ballot, round.greatest);
         } else {
-            self.has_second_answered |= proposer.commit(&mut self.history) && index == 1;
+            self.has_second_responded |= proposer.commit(&mut self.history) && index == 1;
         }
     }
 
@@ -497,7 +497,7 @@ impl Model for Bounds {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always(LINEARIZABLE, |_, world: &World| world.breach().is_none()),
-            Property::sometimes(ANSWERS, |_, world: &World| world.has_second_answered),
+            Property::sometimes(RESPONSES, |_, world: &World| world.has_second_responded),
         ]
     }
 }

@@ -91,7 +91,7 @@ pub enum Step {
         node: usize,
     },
     /// The operator has enough promises, and asks the nodes to accept a value.
-    Ask {
+    Propose {
         /// The ballot.
         round: u8,
     },
@@ -176,7 +176,7 @@ impl Model for Bounds {
                 }
             }
             if round.asks.is_none() && self.are_enough(at, round.promises) {
-                steps.push(Step::Ask { round: number });
+                steps.push(Step::Propose { round: number });
             }
         }
     }
@@ -206,7 +206,7 @@ impl Model for Bounds {
                     at.highest = known;
                 }
             }
-            Step::Ask { round } => {
+            Step::Propose { round } => {
                 let own = self.rounds[usize::from(round) - 1];
                 let at = &mut world.rounds[usize::from(round) - 1];
                 at.asks = Some(match at.highest {

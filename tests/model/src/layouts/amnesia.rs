@@ -54,7 +54,7 @@ pub enum Defect {
 
 /// The property that must hold in every state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Claim {
+pub enum CheckedProperty {
     /// All chosen layouts are equal. A forced change may replace a layout, unless one remaining
     /// node remembers it throughout.
     Agreement,
@@ -82,7 +82,7 @@ pub struct Bounds {
     /// The ballots in which a layout is forced after that moment, as a bit set.
     pub forced: u8,
     /// The property to check.
-    pub claim: Claim,
+    pub claim: CheckedProperty,
     /// The rule that is left out.
     pub without: Option<Defect>,
 }
@@ -95,7 +95,7 @@ pub enum Step {
     /// An acceptor promises.
     Promise(u8, usize),
     /// The proposer has received enough promises, and sends `Accept`.
-    Ask(u8),
+    Propose(u8),
     /// An acceptor accepts, possibly after the proposal has ended.
     Accept(u8, usize),
     /// The proposer has received enough votes, and announces the layout.
@@ -208,7 +208,9 @@ impl Bounds {
         let may_ask = may_vote(me) || !self.stores_own(Defect::NoOwnAccept);
         match round.phase {
             Phase::Idle if may_begin && may_vote(me) => steps.push(Step::Begin(ballot)),
-            Phase::Prepare if may_ask && self.has_quorum(round) => steps.push(Step::Ask(ballot)),
+            Phase::Prepare if may_ask && self.has_quorum(round) => {
+                steps.push(Step::Propose(ballot))
+            }
             Phase::Accept if self.has_quorum(round) => steps.push(Step::Choose(ballot)),
             _ => {}
         }
@@ -263,7 +265,7 @@ impl Bounds {
                 }
             }
             Step::Promise(ballot, node) => self.promise(world, ballot, node),
-            Step::Ask(ballot) => {
+            Step::Propose(ballot) => {
                 let value = match world.rounds[index(ballot)].highest {
                     0 => Some(ballot),
                     highest => world.rounds[index(highest)].value,
@@ -409,22 +411,22 @@ impl Bounds {
 
     fn holds(&self, world: &World) -> bool {
         match self.claim {
-            Claim::Agreement => {
+            CheckedProperty::Agreement => {
                 let mut chosen = world.rounds.iter().filter(|round| round.keepers != 0);
                 let first = chosen.next().and_then(|round| round.value);
                 chosen.all(|round| round.value == first)
             }
-            Claim::Recovery => {
+            CheckedProperty::Recovery => {
                 let end = self.run(world, |step| matches!(step, Step::Recover(..)));
                 end.nodes.iter().all(|node| node.recovery.is_none())
             }
-            Claim::ForcedChange => {
+            CheckedProperty::ForcedChange => {
                 let last = self.proposers.len() as Ballot;
                 if world.lost == 0 || world.rounds[index(last)].phase != Phase::Idle {
                     return true;
                 }
                 let end = self.run(world, |step| match step {
-                    Step::Begin(ballot) | Step::Ask(ballot) | Step::Choose(ballot) => {
+                    Step::Begin(ballot) | Step::Propose(ballot) | Step::Choose(ballot) => {
                         ballot == last
                     }
                     Step::Promise(ballot, _) | Step::Accept(ballot, _) => ballot == last,

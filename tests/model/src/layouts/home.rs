@@ -7,8 +7,8 @@
 //! Assumptions:
 //!
 //! - Owners exclude each other (R19), so the ownership moves only while no write runs.
-//! - The first replica of each region may become the owner whenever it answers reads. This covers
-//!   a forwarded write that reaches the old owner after the old layout has retired.
+//! - The first replica of each region may become the owner whenever it responds to reads. This
+//!   covers a forwarded write that reaches the old owner after the old layout has retired.
 //! - A bootstrap copies only what its sources had when they were fenced, which is the worst case.
 
 use stateright::{Model, Property};
@@ -163,7 +163,7 @@ impl Bounds {
         live.fold(0, |all, nodes| all | nodes)
     }
 
-    /// Only replicas that answer reads coordinate.
+    /// Only replicas that respond to reads coordinate.
     fn may_own(&self, world: &World, region: Region) -> bool {
         self.layouts[world.stages[region.first()].reading()].contains(&region)
     }
@@ -194,7 +194,7 @@ impl Bounds {
         })
     }
 
-    /// Whether the owner finds the write, whichever replicas answer its read.
+    /// Whether the owner finds the write, whichever replicas respond to its read.
     fn finds_write(&self, world: &World, owner: Region) -> bool {
         let stage = world.stages[owner.first()];
         let layout = if self.has(Defect::ReadsNewHomeAtOnce) {
@@ -211,12 +211,12 @@ impl Bounds {
             || reads && asked.any(|region| is_majority(world.holders, region.nodes()))
     }
 
-    fn judge(&self, world: &World) -> bool {
+    fn check_invariants(&self, world: &World) -> bool {
         let owner = world.owner.filter(|owner| self.may_own(world, *owner));
         world.write != Write::Acknowledged || owner.is_none_or(|o| self.finds_write(world, o))
     }
 
-    /// After the stage `New`, a replica that does not coordinate only refuses more. So it learns as
+    /// After the stage `New`, a replica that does not coordinate only rejects more. So it learns as
     /// late as possible.
     fn may_learn(world: &World, node: usize) -> bool {
         let coordinators = Region::ALL.map(Region::first);
@@ -309,6 +309,6 @@ impl Model for Bounds {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always("judged", Bounds::judge)]
+        vec![Property::always("judged", Bounds::check_invariants)]
     }
 }

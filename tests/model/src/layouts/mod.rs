@@ -21,7 +21,7 @@ use stateright::{Checker, Model};
 
 /// The result of an exploration.
 #[derive(Clone, Debug)]
-pub struct Explored {
+pub struct ExplorationResult {
     /// The number of different states.
     pub states: usize,
     /// The duration in seconds.
@@ -31,7 +31,7 @@ pub struct Explored {
 }
 
 /// Visits every state in breadth-first order, so that counter-examples are as short as possible.
-pub fn explore<M>(model: M) -> Explored
+pub fn explore<M>(model: M) -> ExplorationResult
 where
     M: Model + Send + Sync + 'static,
     M::State: std::fmt::Debug + std::hash::Hash + Clone + PartialEq + Send + Sync,
@@ -44,7 +44,7 @@ where
         let steps = path.into_actions().into_iter();
         (steps.map(|step| format!("{step:?}")).collect(), end)
     });
-    Explored {
+    ExplorationResult {
         states: checker.unique_state_count(),
         seconds: began.elapsed().as_secs_f64(),
         found,

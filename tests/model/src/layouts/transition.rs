@@ -1,5 +1,5 @@
-//! The change from one layout to the next: which replicas take writes, which answer reads, and when
-//! the old layout is retired. Another change may start before that.
+//! The change from one layout to the next: which replicas take writes, which respond to reads, and
+//! when the old layout is retired. Another change may start before that.
 //!
 //! There are at most five nodes, and each layout assigns the key to some of them. Quorums are
 //! majorities. The sequence of layouts is given. The model checker tries every time at which a
@@ -55,13 +55,13 @@ pub enum Defect {
     RetiredWhenBootstrapped,
     /// The old layout is retired once all nodes of the new layout know that they are bootstrapped.
     RetiredWhenNewKnow,
-    /// A node that knows that all are bootstrapped still answers reads of the old layout until it
-    /// knows that the old layout is retired.
+    /// A node that knows that all are bootstrapped still responds to reads of the old layout until
+    /// it knows that the old layout is retired.
     OldReadsUntilRetired,
     /// If no majority is left, one replica is enough.
     OneLeftIsEnough,
     /// If no majority is left, nodes that were declared dead count as well.
-    DeadAnswer,
+    DeadResponse,
     /// Reads use the old layout even if none of its nodes is left.
     NobodyIsRead,
     /// A write needs no quorum in a layout that was superseded before it was complete.
@@ -92,7 +92,7 @@ pub struct Bounds {
 
 /// The layouts that a node knows, by their numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Knows {
+pub struct LayoutView {
     /// The oldest live layout: all earlier ones are retired.
     current: u8,
     /// The latest layout whose nodes are all bootstrapped.
@@ -113,7 +113,7 @@ pub struct Write {
 /// The state of all nodes and writes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct World {
-    knows: [Knows; NODES],
+    knows: [LayoutView; NODES],
     /// The nodes with which each node has exchanged completely for the latest layout that it knows.
     sources: [Nodes; NODES],
     /// For each layout, the nodes that have reported that they are bootstrapped, and the nodes that
@@ -179,7 +179,7 @@ pub enum Step {
     },
 }
 
-impl Knows {
+impl LayoutView {
     /// The layout that reads use.
     fn reading(self) -> usize {
         usize::from(self.complete.max(self.current))
@@ -200,7 +200,7 @@ impl Bounds {
     }
 
     /// The nodes that were declared dead, as far as a node with this knowledge knows.
-    fn dead(&self, knows: Knows) -> Nodes {
+    fn dead(&self, knows: LayoutView) -> Nodes {
         let all = (usize::from(knows.current) + 1..=usize::from(knows.newest)).map(|at| {
             let gone = if at == self.last() { self.gone } else { 0 };
             self.dead[at] | gone
@@ -208,13 +208,13 @@ impl Bounds {
         all.fold(0, |dead, more| dead | more)
     }
 
-    fn members(&self, knows: Knows) -> Nodes {
+    fn members(&self, knows: LayoutView) -> Nodes {
         knows.live().fold(0, |all, at| all | self.layouts[at])
     }
 
     /// The sources from which a node has to bootstrap for the latest layout that it knows. The node
     /// itself is no source.
-    fn bootstrap_sources(&self, knows: Knows, node: usize) -> Nodes {
+    fn bootstrap_sources(&self, knows: LayoutView, node: usize) -> Nodes {
         let older = usize::from(knows.current)..usize::from(knows.newest);
         let source = knows.reading().min(usize::from(knows.newest) - 1);
         let left = |at: usize| self.layouts[at] & !self.dead(knows);
@@ -231,7 +231,7 @@ impl Bounds {
         }
         // The node has compared bucket tables with each node of those layouts. It has also learnt
         // what each had reported before it was fenced.
-        let older = Knows {
+        let older = LayoutView {
             newest: knows.newest - 1,
             ..knows
         };
@@ -255,7 +255,7 @@ impl Bounds {
     fn is_retired(&self, world: &World, node: usize, layout: usize) -> bool {
         let knows = world.knows[node];
         let is_known = world.knows.iter().any(|k| usize::from(k.current) >= layout);
-        let until = Knows {
+        let until = LayoutView {
             newest: layout as u8,
             ..knows
         };
@@ -270,7 +270,7 @@ impl Bounds {
     }
 
     /// The range of layouts that a write names if its coordinator has this knowledge.
-    fn writes_by(&self, knows: Knows) -> (u8, u8) {
+    fn writes_by(&self, knows: LayoutView) -> (u8, u8) {
         match self.without {
             Some(Defect::WritesNewAtOnce) => (knows.newest, knows.newest),
             _ => (knows.current, knows.newest),
@@ -308,7 +308,7 @@ impl Bounds {
                 _ => left.count_ones(),
             };
             let whose = match self.without {
-                Some(Defect::DeadAnswer) => layout,
+                Some(Defect::DeadResponse) => layout,
                 _ => left,
             };
             ways.push((whose, needed));
@@ -317,7 +317,7 @@ impl Bounds {
     }
 
     fn is_acknowledged(&self, write: &Write) -> bool {
-        let dead = self.dead(Knows {
+        let dead = self.dead(LayoutView {
             current: write.current,
             complete: 0,
             newest: write.newest,
@@ -328,9 +328,9 @@ impl Bounds {
         })
     }
 
-    /// The replicas that may answer a strict read, and how many are needed, if its coordinator has
-    /// this knowledge. There may be several such quorums.
-    fn read_by(&self, world: &World, knows: Knows) -> Vec<(Nodes, u32)> {
+    /// The replicas that may respond to a strict read, and how many are needed, if its coordinator
+    /// has this knowledge. There may be several such quorums.
+    fn read_by(&self, world: &World, knows: LayoutView) -> Vec<(Nodes, u32)> {
         let dead = self.dead(knows);
         let left = |at: &usize| self.layouts[*at] & !dead != 0 || self.has(Defect::NobodyIsRead);
         let reading = if self.has(Defect::ReadsNewAtOnce) {
@@ -341,36 +341,36 @@ impl Bounds {
         let others = || knows.live().rfind(|at| left(at));
         let reading = Some(reading).filter(left).or_else(others);
         let reading = reading.unwrap_or(knows.reading());
-        let answers = |node: &usize| {
+        let responses = |node: &usize| {
             let theirs = world.knows[*node];
-            let refuses_before = if self.has(Defect::OldReadsUntilRetired) {
+            let rejects_before = if self.has(Defect::OldReadsUntilRetired) {
                 usize::from(theirs.current)
             } else {
                 theirs.reading()
             };
-            reading >= refuses_before && reading <= usize::from(theirs.newest)
+            reading >= rejects_before && reading <= usize::from(theirs.newest)
         };
-        let answer = each(self.layouts[reading] & !world.gone).filter(answers);
-        let answer = answer.fold(0, |nodes, node| nodes | 1 << node);
+        let response = each(self.layouts[reading] & !world.gone).filter(responses);
+        let response = response.fold(0, |nodes, node| nodes | 1 << node);
         let ways = self.needed(dead, self.layouts[reading]).into_iter();
-        ways.map(|(whose, needed)| (answer & whose, needed))
+        ways.map(|(whose, needed)| (response & whose, needed))
             .collect()
     }
 
     /// Whether every strict read from now on finds every acknowledged write.
-    fn judge(&self, world: &World) -> bool {
+    fn check_invariants(&self, world: &World) -> bool {
         let acknowledged = world.writes.iter().zip(&world.holders);
         let mut guaranteed = acknowledged.filter(|(write, _)| self.is_acknowledged(write));
         guaranteed.all(|(_, holders)| {
             let coordinators = each(
-                self.members(Knows {
+                self.members(LayoutView {
                     newest: self.last() as u8,
-                    ..Knows::default()
+                    ..LayoutView::default()
                 }) & !world.gone,
             );
             let mut reads = coordinators.flat_map(|at| self.read_by(world, world.knows[at]));
             // A read misses the write if enough replicas answer that do not hold it.
-            reads.all(|(answer, needed)| (answer & !holders).count_ones() < needed)
+            reads.all(|(response, needed)| (response & !holders).count_ones() < needed)
         })
     }
 }
@@ -528,6 +528,6 @@ impl Model for Bounds {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always("judged", Bounds::judge)]
+        vec![Property::always("judged", Bounds::check_invariants)]
     }
 }

@@ -4,7 +4,8 @@
 //! - `world`: the replicas, their connections, the faults and the layout changes.
 //!
 //! One replica owns at a time, unless an [`Exception`] occurs. Each [`Defect`] removes one part of
-//! the algorithm, and then breaks a [`Claim`]. `docs/design/models.md` lists the simplifications.
+//! the algorithm, and then breaks a [`CheckedProperty`]. `docs/design/models.md` lists the
+//! simplifications.
 
 mod node;
 mod world;
@@ -19,7 +20,7 @@ const NODES_MAX: usize = 3;
 /// A write *conflicts* if it begins while another node runs one. It also conflicts if its node
 /// decides from a copy that lacks the writes of another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Claim {
+pub enum CheckedProperty {
     /// No write conflicts.
     OneOwner,
     /// Each conflict has one of three causes:
@@ -77,8 +78,8 @@ pub enum Defect {
     GrantKeepsRequest,
     /// The reply to an earlier request counts for the current one.
     AnyReplyCounts,
-    /// A refusal counts as a permission, such as "cannot read the message".
-    RefusalGrants,
+    /// A rejection counts as a permission, such as "cannot read the message".
+    RejectionGrants,
     /// A new owner does not read from a quorum first.
     NoCatchUp,
     /// A node that has just started does not wait for its connections.
@@ -123,14 +124,14 @@ pub enum Defect {
 #[derive(Clone, Debug)]
 pub struct Bounds {
     /// The property to check.
-    pub claim: Claim,
+    pub claim: CheckedProperty,
     /// The replicas in each successive layout, as bit sets of at most three nodes.
     pub layouts: Vec<u8>,
-    /// The number of exclusive writes. Each may arrive at any replica that answers reads.
+    /// The number of exclusive writes. Each may arrive at any replica that responds to reads.
     pub writes: u8,
     /// The number of planned stops. A stopped node may start again.
     pub stops: u8,
-    /// The number of harmless faults: a lost, repeated or refused message, a write that stops
+    /// The number of harmless faults: a lost, repeated or rejected message, a write that stops
     /// waiting, or the loss of a monitored peer that is no replica.
     pub glitches: u8,
     /// The exceptions that may occur.
@@ -149,7 +150,7 @@ pub struct Bounds {
 
 impl Bounds {
     /// Three writes at this many replicas, without any other event.
-    pub fn new(claim: Claim, replicas: usize) -> Self {
+    pub fn new(claim: CheckedProperty, replicas: usize) -> Self {
         Bounds {
             claim,
             layouts: vec![(1 << replicas) - 1],

@@ -1,9 +1,9 @@
 //! The algorithm of one replica. The methods follow those of `Ownerships` in `crates/node`.
 
-use super::{Bounds, Claim, Defect, Exception, NODES_MAX, World};
+use super::{Bounds, CheckedProperty, Defect, Exception, NODES_MAX, World};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) enum Life {
+pub(super) enum LifecycleState {
     #[default]
     Running,
     /// The node has announced its stop, and accepts no more writes.
@@ -23,7 +23,7 @@ pub(super) enum Link {
 
 /// The state of a node's request for a permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Asked {
+pub(super) enum RequestState {
     Recently,
     /// `PERMISSION_TIME_MAX` has passed.
     Overdue,
@@ -31,7 +31,7 @@ pub(super) enum Asked {
 
 /// A peer that waits for a node's permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Asker {
+pub(super) struct Requester {
     /// Whether the peer still waits for a reply with this request id.
     pub(super) is_current: bool,
     has_waited_one_round: bool,
@@ -40,7 +40,7 @@ pub(super) struct Asker {
 /// The messages on a connection. They arrive in any order. A *stale* message has the id of a
 /// request for which its node no longer waits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct InFlight {
+pub(super) struct InFlightMessages {
     pub(super) request: bool,
     pub(super) stale_request: bool,
     pub(super) grant: bool,
@@ -51,10 +51,10 @@ pub(super) struct InFlight {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Peer {
     pub(super) link: Link,
-    pub(super) in_flight: InFlight,
+    pub(super) in_flight: InFlightMessages,
     pub(super) has_permission: bool,
-    pub(super) asked: Option<Asked>,
-    pub(super) asker: Option<Asker>,
+    pub(super) asked: Option<RequestState>,
+    pub(super) requester: Option<Requester>,
     /// Whether the node has just started, and has not been connected to the peer yet.
     pub(super) may_connect_soon: bool,
     /// Whether the peer has just asked, although the node is not connected to it.
@@ -70,7 +70,7 @@ pub(super) struct Peer {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Node {
-    pub(super) life: Life,
+    pub(super) life: LifecycleState,
     /// See [`Bounds::is_reader`].
     pub(super) stage: u8,
     /// Whether the node has had all permissions, without a break, since it last began a write.
@@ -84,7 +84,7 @@ impl World {
     /// An exclusive write arrives.
     pub(super) fn on_write(&mut self, bounds: &Bounds, me: usize) {
         let node = &mut self.nodes[me];
-        let is_asked = node.peers.iter().any(|peer| peer.asker.is_some());
+        let is_asked = node.peers.iter().any(|peer| peer.requester.is_some());
         let must_queue = node.has_waiting || (is_asked && !bounds.has(Defect::IgnoresAskers));
         if node.is_held && !must_queue {
             self.begin(bounds, me);
@@ -93,12 +93,14 @@ impl World {
         }
     }
 
-    pub(super) fn on_asked(&mut self, me: usize, from: usize, is_current: bool) {
+    pub(super) fn on_request(&mut self, me: usize, from: usize, is_current: bool) {
         let peer = &mut self.nodes[me].peers[from];
         peer.has_asked_unconnected |= peer.link == Link::Down;
-        peer.asker = Some(Asker {
+        peer.requester = Some(Requester {
             is_current,
-            has_waited_one_round: peer.asker.is_some_and(|asker| asker.has_waited_one_round),
+            has_waited_one_round: peer
+                .requester
+                .is_some_and(|requester| requester.has_waited_one_round),
         });
     }
 
@@ -156,8 +158,8 @@ impl World {
         // Without the defect, a stale grant has no effect. Dropping it saves states.
         in_flight.stale_grant |=
             std::mem::take(&mut in_flight.grant) && bounds.has(Defect::AnyReplyCounts);
-        if let Some(asker) = &mut self.nodes[other].peers[me].asker {
-            asker.is_current = false;
+        if let Some(requester) = &mut self.nodes[other].peers[me].requester {
+            requester.is_current = false;
         }
     }
 
@@ -165,7 +167,7 @@ impl World {
     /// writes if it may. A node does this after each of its steps.
     pub(super) fn advance(&mut self, bounds: &Bounds, me: usize) {
         self.grant_due(bounds, me);
-        if !self.nodes[me].has_waiting || !self.ask_for_missing(bounds, me) {
+        if !self.nodes[me].has_waiting || !self.request_missing(bounds, me) {
             return;
         }
         let node = &mut self.nodes[me];
@@ -194,10 +196,11 @@ impl World {
         for other in bounds.others(me) {
             let node = &mut self.nodes[me];
             let wins_tie = other < me && !bounds.has(Defect::NoTieBreak);
-            let goes_first =
-                |asker: &mut Asker| !node.has_waiting || wins_tie || asker.has_waited_one_round;
+            let goes_first = |requester: &mut Requester| {
+                !node.has_waiting || wins_tie || requester.has_waited_one_round
+            };
             let peer = &mut node.peers[other];
-            let Some(asker) = peer.asker.take_if(goes_first) else {
+            let Some(requester) = peer.requester.take_if(goes_first) else {
                 continue;
             };
             peer.is_bypassed = false;
@@ -210,22 +213,24 @@ impl World {
             }
             let theirs = &mut self.nodes[other].peers[me];
             if theirs.link == Link::Up {
-                theirs.in_flight.grant |= asker.is_current;
+                theirs.in_flight.grant |= requester.is_current;
                 theirs.in_flight.stale_grant |=
-                    !asker.is_current && bounds.has(Defect::AnyReplyCounts);
+                    !requester.is_current && bounds.has(Defect::AnyReplyCounts);
             }
         }
     }
 
     /// Asks for the missing permissions. Returns whether the waiting writes may begin.
-    fn ask_for_missing(&mut self, bounds: &Bounds, me: usize) -> bool {
+    fn request_missing(&mut self, bounds: &Bounds, me: usize) -> bool {
         let node = self.nodes[me];
         let mut may_begin = !node.is_overtaking() || bounds.has(Defect::NoGroupLimit);
         let has_one = node.peers.iter().any(|peer| peer.has_permission);
         for other in bounds.others(me) {
             let is_skipped = match bounds.without {
                 Some(Defect::OnePermissionIsEnough) => has_one,
-                Some(Defect::SkipsStoppingPeers) => self.nodes[other].life == Life::Draining,
+                Some(Defect::SkipsStoppingPeers) => {
+                    self.nodes[other].life == LifecycleState::Draining
+                }
                 Some(Defect::SkipsAvoidedPeers) => bounds.avoided == Some(other),
                 _ => false,
             };
@@ -239,10 +244,10 @@ impl World {
                     || bounds.has(Defect::WaitsForDownPeers)
             } else {
                 if peer.asked.is_none() {
-                    peer.asked = Some(Asked::Recently);
+                    peer.asked = Some(RequestState::Recently);
                     peer.in_flight.request = peer.link == Link::Up;
                 }
-                peer.asked == Some(Asked::Recently)
+                peer.asked == Some(RequestState::Recently)
             };
             may_begin &= !must_wait;
         }
@@ -253,30 +258,35 @@ impl World {
     fn begin(&mut self, bounds: &Bounds, me: usize) {
         let node = self.nodes[me];
         self.is_violated |= match bounds.claim {
-            Claim::OneOwner => self.unknown_write_at.is_some_and(|at| at != me),
-            Claim::Progress => node.is_overtaking(),
-            Claim::KnownCauses | Claim::Recovery => false,
+            CheckedProperty::OneOwner => self.unknown_write_at.is_some_and(|at| at != me),
+            CheckedProperty::Progress => node.is_overtaking(),
+            CheckedProperty::KnownCauses | CheckedProperty::Recovery => false,
         };
         for other in bounds.others(me) {
             let (ours, rival) = (node.peers[other], &mut self.nodes[other]);
             let conflicts = rival.has_running || ours.has_missed_write;
             let has_cause = ours.link == Link::Down
-                || ours.asked == Some(Asked::Overdue)
+                || ours.asked == Some(RequestState::Overdue)
                 || !bounds.is_rival(node.stage, me, other)
                 || ours.is_bypassed;
             self.is_violated |= match bounds.claim {
-                Claim::OneOwner => conflicts,
-                Claim::KnownCauses => conflicts && !has_cause,
-                Claim::Recovery | Claim::Progress => false,
+                CheckedProperty::OneOwner => conflicts,
+                CheckedProperty::KnownCauses => conflicts && !has_cause,
+                CheckedProperty::Recovery | CheckedProperty::Progress => false,
             };
             let theirs = &mut rival.peers[me];
             theirs.has_missed_write = true;
-            theirs.is_bypassed |= !ours.has_permission && bounds.claim == Claim::KnownCauses;
+            theirs.is_bypassed |=
+                !ours.has_permission && bounds.claim == CheckedProperty::KnownCauses;
         }
         let node = &mut self.nodes[me];
         node.has_running = true;
-        for asker in node.peers.iter_mut().filter_map(|peer| peer.asker.as_mut()) {
-            asker.has_waited_one_round = true;
+        for requester in node
+            .peers
+            .iter_mut()
+            .filter_map(|peer| peer.requester.as_mut())
+        {
+            requester.has_waited_one_round = true;
         }
     }
 }
@@ -284,8 +294,8 @@ impl World {
 impl Node {
     /// Whether further writes would be the second group for which an asker waits.
     fn is_overtaking(&self) -> bool {
-        let mut askers = self.peers.iter().filter_map(|peer| peer.asker);
-        askers.any(|asker| asker.has_waited_one_round)
+        let mut askers = self.peers.iter().filter_map(|peer| peer.requester);
+        askers.any(|requester| requester.has_waited_one_round)
     }
 
     /// Whether the node would decide from its own copy, although the copy may lack a write.

@@ -2,8 +2,8 @@
 
 use stateright::{Model, Property};
 
-use super::node::{Asked, InFlight, Life, Link, Node, Peer};
-use super::{Bounds, Claim, Defect, Exception, NODES_MAX};
+use super::node::{InFlightMessages, LifecycleState, Link, Node, Peer, RequestState};
+use super::{Bounds, CheckedProperty, Defect, Exception, NODES_MAX};
 
 /// A run without new writes and faults that is longer than this counts as a livelock.
 const SETTLING_STEPS_MAX: usize = 200;
@@ -43,8 +43,8 @@ pub enum Step {
     GetGrant(usize, usize),
     /// The reply to an earlier request arrives.
     GetStaleGrant(usize, usize),
-    /// The peer refuses the node's request, and the refusal arrives.
-    GetRefusal(usize, usize),
+    /// The peer rejects the node's request, and the rejection arrives.
+    GetRejection(usize, usize),
     /// The node's request, or the reply to it, is lost.
     LoseMessage(usize, usize),
     /// The node repeats a request that was lost.
@@ -84,7 +84,7 @@ impl Bounds {
     fn fair_steps(&self, world: &World, steps: &mut Vec<Step>) {
         for me in self.active_nodes(world) {
             let node = &world.nodes[me];
-            let is_stopped = |other: usize| world.nodes[other].life == Life::Stopped;
+            let is_stopped = |other: usize| world.nodes[other].life == LifecycleState::Stopped;
             let mut add = |is_enabled: bool, step| steps.extend(is_enabled.then_some(step));
             add(node.has_running, Step::EndWrites(me));
             for other in self.others(me) {
@@ -103,7 +103,7 @@ impl Bounds {
                 add(has_report, Step::GetReport(me, other));
                 let is_hung = self.hung == Some(other) && !self.has(Defect::NoTimeout);
                 let step = Step::TimeOutPermission(me, other);
-                add(is_hung && ours.asked == Some(Asked::Recently), step);
+                add(is_hung && ours.asked == Some(RequestState::Recently), step);
                 let step = Step::TimeOutAsker(me, other);
                 add(ours.has_asked_unconnected && is_stopped(other), step);
             }
@@ -112,7 +112,10 @@ impl Bounds {
             add(are_stopped, Step::TimeOutStart(me));
             let is_drained = !node.has_waiting && !node.has_running;
             let may_exit = is_drained || self.has(Defect::ExitsUndrained);
-            add(node.life == Life::Draining && may_exit, Step::Exit(me));
+            add(
+                node.life == LifecycleState::Draining && may_exit,
+                Step::Exit(me),
+            );
             add(self.may_learn(world, me), Step::LearnLayouts(me));
         }
     }
@@ -127,12 +130,12 @@ impl Bounds {
             let is_noticed = |other: usize| world.nodes[other].peers[me].link == Link::Down;
             let may_start =
                 self.others(me).all(is_noticed) || self.allows(Exception::UnnoticedRestart);
-            let is_stopped = world.nodes[me].life == Life::Stopped;
+            let is_stopped = world.nodes[me].life == LifecycleState::Stopped;
             add(is_stopped && may_start, Step::Start(me));
         }
         for me in self.active_nodes(world) {
             let node = &world.nodes[me];
-            let is_running = node.life == Life::Running;
+            let is_running = node.life == LifecycleState::Running;
             let may_coordinate = is_running && self.is_reader(node.stage, me);
             let has_write = world.writes < self.writes;
             add(may_coordinate && has_write, Step::Write(me));
@@ -146,18 +149,21 @@ impl Bounds {
             add(is_slow && is_starting, Step::TimeOutStart(me));
             for other in self.others(me) {
                 let peer = &node.peers[other];
-                let (is_up, InFlight { request, grant, .. }) =
+                let (is_up, InFlightMessages { request, grant, .. }) =
                     (peer.link == Link::Up, peer.in_flight);
                 if may_glitch {
                     add(request || grant, Step::LoseMessage(me, other));
-                    add(request, Step::GetRefusal(me, other));
+                    add(request, Step::GetRejection(me, other));
                     let may_repeat = is_up && peer.asked.is_some() && !request;
                     let is_lost = world.is_request_lost(me, other);
                     add(may_repeat && !is_lost, Step::Duplicate(me, other));
                 }
                 let may_time_out = self.allows(Exception::PermissionTimeout);
                 let step = Step::TimeOutPermission(me, other);
-                add(may_time_out && peer.asked == Some(Asked::Recently), step);
+                add(
+                    may_time_out && peer.asked == Some(RequestState::Recently),
+                    step,
+                );
                 let step = Step::TimeOutAsker(me, other);
                 add(is_slow && peer.has_asked_unconnected, step);
                 let may_break = is_up && may_fail(Exception::LostConnection);
@@ -167,7 +173,7 @@ impl Bounds {
     }
 
     fn active_nodes(&self, world: &World) -> impl Iterator<Item = usize> {
-        let is_active = |me: &usize| world.nodes[*me].life != Life::Stopped;
+        let is_active = |me: &usize| world.nodes[*me].life != LifecycleState::Stopped;
         let nodes = self.nodes().filter(is_active);
         nodes.filter(|me| self.hung != Some(*me))
     }
@@ -221,12 +227,12 @@ impl Bounds {
             }
             Step::GetRequest(me, other) => {
                 world.peer(other, me).in_flight.request = false;
-                world.on_asked(me, other, true);
+                world.on_request(me, other, true);
                 me
             }
             Step::GetStaleRequest(me, other) => {
                 world.peer(other, me).in_flight.stale_request = false;
-                world.on_asked(me, other, false);
+                world.on_request(me, other, false);
                 me
             }
             Step::GetGrant(me, other) => {
@@ -239,10 +245,10 @@ impl Bounds {
                 world.on_reply(self, me, other);
                 me
             }
-            Step::GetRefusal(me, other) => {
+            Step::GetRejection(me, other) => {
                 world.glitches += 1;
                 world.peer(me, other).in_flight.request = false;
-                if self.has(Defect::RefusalGrants) {
+                if self.has(Defect::RejectionGrants) {
                     world.on_reply(self, me, other);
                 }
                 me
@@ -263,7 +269,7 @@ impl Bounds {
                 me
             }
             Step::TimeOutPermission(me, other) => {
-                world.peer(me, other).asked = Some(Asked::Overdue);
+                world.peer(me, other).asked = Some(RequestState::Overdue);
                 me
             }
             Step::TimeOutAsker(me, other) => {
@@ -313,7 +319,7 @@ impl Bounds {
             }
             Step::Drain(me) => {
                 world.stops += 1;
-                world.nodes[me].life = Life::Draining;
+                world.nodes[me].life = LifecycleState::Draining;
                 me
             }
             Step::Exit(me) => {
@@ -326,7 +332,7 @@ impl Bounds {
                 me
             }
             Step::Start(me) => {
-                world.nodes[me].life = Life::Running;
+                world.nodes[me].life = LifecycleState::Running;
                 for other in self.others(me) {
                     let peer = world.peer(me, other);
                     (peer.may_connect_soon, peer.is_report_due) = (true, self.are_idle);
@@ -362,13 +368,14 @@ impl Bounds {
 
     fn holds(&self, world: &World) -> bool {
         match self.claim {
-            Claim::OneOwner | Claim::KnownCauses => !world.is_violated,
-            Claim::Progress => !world.is_violated && self.can_settle(world),
-            Claim::Recovery => {
+            CheckedProperty::OneOwner | CheckedProperty::KnownCauses => !world.is_violated,
+            CheckedProperty::Progress => !world.is_violated && self.can_settle(world),
+            CheckedProperty::Recovery => {
                 let mut steps = Vec::new();
                 self.fair_steps(world, &mut steps);
                 let mut nodes = world.nodes.iter();
-                let is_settled = steps.is_empty() && nodes.all(|node| node.life == Life::Running);
+                let is_settled =
+                    steps.is_empty() && nodes.all(|node| node.life == LifecycleState::Running);
                 !is_settled || !world.nodes.iter().any(Node::is_stale_owner)
             }
         }
@@ -383,10 +390,10 @@ impl World {
     /// Whether a node waits for a reply that will not come, although its connection works.
     fn is_request_lost(&self, me: usize, other: usize) -> bool {
         let ours = &self.nodes[me].peers[other];
-        let asker = self.nodes[other].peers[me].asker;
+        let requester = self.nodes[other].peers[me].requester;
         let is_pending = ours.in_flight.request
             || ours.in_flight.grant
-            || asker.is_some_and(|asker| asker.is_current);
+            || requester.is_some_and(|requester| requester.is_current);
         ours.asked.is_some() && ours.link == Link::Up && !is_pending
     }
 
@@ -399,7 +406,7 @@ impl World {
     fn break_link(&mut self, me: usize, other: usize) {
         let peer = self.peer(me, other);
         if peer.link == Link::Up {
-            (peer.link, peer.in_flight) = (Link::Broken, InFlight::default());
+            (peer.link, peer.in_flight) = (Link::Broken, InFlightMessages::default());
         }
     }
 
@@ -415,7 +422,7 @@ impl World {
             };
         }
         let node = &mut self.nodes[me];
-        (node.life, node.is_held, node.has_waiting) = (Life::Stopped, false, false);
+        (node.life, node.is_held, node.has_waiting) = (LifecycleState::Stopped, false, false);
     }
 }
 

@@ -25,13 +25,13 @@ use super::workloads::create_bucket;
 
 pub(super) const FORK: &str = "two writes have the same position";
 const STALE: &str = "an operation has missed an earlier one";
-const INVENTED: &str = "a write has taken effect that was refused, or not yet sent";
+const INVENTED: &str = "a write has taken effect that was rejected, or not yet sent";
 const TOKEN: &str = "a fencing token is missing, or has not risen";
 
-/// The replica set of the buckets.
+/// The keyspace of the buckets.
 pub(super) const SET: &str = "ledger";
 
-const KINDS: [Kind; 2] = [Kind::Register, Kind::Redis];
+const KINDS: [Kind; 2] = [Kind::MultiValue, Kind::Redis];
 /// The keys of each kind in one round. They have different owners, so most faults hit one.
 const KEYS: usize = 3;
 /// The value of a register is its position times this number, plus its id.
@@ -46,8 +46,7 @@ pub(super) fn bucket(kind: Kind) -> String {
 
 pub(super) fn create_buckets(endpoints: &Endpoints, consistency: &str) {
     for kind in KINDS {
-        let properties =
-            json!({"kind": kind.name(), "consistency": consistency, "replica_set": SET});
+        let properties = json!({"kind": kind.name(), "consistency": consistency, "keyspace": SET});
         create_bucket(endpoints, &bucket(kind), &properties);
     }
 }
@@ -93,21 +92,21 @@ pub(super) fn violations(client: &mut Client<'_>) -> Vec<(Key, Violation)> {
 }
 
 /// Reports the [`violations`]. The histories are too long to print, so only the files have them.
-pub(super) fn judge(client: &mut Client<'_>, report: &mut Report) {
+pub(super) fn check_consistency(client: &mut Client<'_>, report: &mut Report) {
     for (key, violation) in violations(client) {
         report.add(&key, &violation, &[], client.history);
     }
 }
 
 /// An operation whose position is known.
-struct Point<'a> {
+struct OrderedOp<'a> {
     event: &'a Event,
     /// The position that it has read or written. For a failed condition, the lowest possible one.
     position: i64,
     end: Time,
 }
 
-impl Point<'_> {
+impl OrderedOp<'_> {
     fn is_write(&self) -> bool {
         self.event.op != Op::Get && self.event.outcome != Outcome::No
     }
@@ -143,7 +142,7 @@ fn values_read(event: &Event) -> &[i64] {
 }
 
 /// The answered operations, and the pending compare-and-sets whose values were read.
-fn points(kind: Kind, events: &[Event]) -> Vec<Point<'_>> {
+fn points(kind: Kind, events: &[Event]) -> Vec<OrderedOp<'_>> {
     let unit = if kind == Kind::Redis { 1 } else { IDS };
     let mut read: Vec<i64> = events.iter().flat_map(values_read).copied().collect();
     read.sort_unstable();
@@ -157,7 +156,7 @@ fn points(kind: Kind, events: &[Event]) -> Vec<Point<'_>> {
             (_, Outcome::Ok(values)) => (values.iter().copied().max().unwrap_or(0), event.end),
             _ => continue,
         };
-        points.push(Point {
+        points.push(OrderedOp {
             event,
             position: value / unit,
             end,
@@ -166,12 +165,12 @@ fn points(kind: Kind, events: &[Event]) -> Vec<Point<'_>> {
     points
 }
 
-fn both(one: &Point<'_>, other: &Point<'_>) -> String {
+fn both(one: &OrderedOp<'_>, other: &OrderedOp<'_>) -> String {
     format!("{}, and {}", one.event, other.event)
 }
 
 /// Finds two writes with the same position, or siblings.
-fn fork(points: &[Point<'_>]) -> Option<String> {
+fn fork(points: &[OrderedOp<'_>]) -> Option<String> {
     let writes = Vec::from_iter(points.iter().filter(|point| point.is_write()));
     let mut pairs = writes.windows(2);
     let twins = pairs.find(|pair| pair[0].position == pair[1].position);
@@ -183,12 +182,12 @@ fn fork(points: &[Point<'_>]) -> Option<String> {
 }
 
 /// Finds an operation that began after the end of one that follows it in the chain.
-fn stale(points: &[Point<'_>]) -> Option<String> {
+fn stale(points: &[OrderedOp<'_>]) -> Option<String> {
     // Each write precedes the reads of its position.
     let mut chain = Vec::from_iter(points);
     chain.sort_by_key(|point| (point.position, !point.is_write()));
-    let mut latest: Option<&Point<'_>> = None;
-    let is_equal = |one: &&Point<'_>, other: &&Point<'_>| {
+    let mut latest: Option<&OrderedOp<'_>> = None;
+    let is_equal = |one: &&OrderedOp<'_>, other: &&OrderedOp<'_>| {
         one.position == other.position && one.is_write() == other.is_write()
     };
     for equals in chain.chunk_by(is_equal) {
@@ -208,7 +207,7 @@ fn stale(points: &[Point<'_>]) -> Option<String> {
 }
 
 /// Finds a number that the acknowledged and the pending increments cannot have reached.
-fn invented_number(events: &[Event], points: &[Point<'_>]) -> Option<String> {
+fn invented_number(events: &[Event], points: &[OrderedOp<'_>]) -> Option<String> {
     let is_pending = |event: &&Event| event.op != Op::Get && event.is_unknown();
     let mut pending = Vec::from_iter(events.iter().filter(is_pending).map(|event| event.start));
     pending.sort_unstable();
@@ -248,7 +247,7 @@ fn invented_value(events: &[Event]) -> Option<String> {
 }
 
 /// Finds an acknowledged compare-and-set whose token is not above that of the one before it.
-fn wrong_token(points: &[Point<'_>]) -> Option<String> {
+fn wrong_token(points: &[OrderedOp<'_>]) -> Option<String> {
     let mut before = None;
     for point in points {
         if let (Op::Swap { .. }, Outcome::Ok(token)) = (point.event.op, &point.event.outcome) {
@@ -281,8 +280,8 @@ mod tests {
         Outcome::Unknown(String::new())
     }
 
-    fn refused() -> Outcome {
-        Outcome::Refused(String::new())
+    fn rejected() -> Outcome {
+        Outcome::Rejected(String::new())
     }
 
     fn get(values: &[i64]) -> (Op, Outcome) {
@@ -296,7 +295,7 @@ mod tests {
     #[test]
     fn wrong_histories_of_registers_are_reported() {
         let expect = |ops: &[(Op, Outcome)], rules: &[&str]| {
-            let found = broken_rules(Kind::Register, &sequential(ops));
+            let found = broken_rules(Kind::MultiValue, &sequential(ops));
             assert_eq!(found, rules, "{ops:?}");
         };
         let [a, b, c] = [[0, A], [0, B], [A, C]].map(|[from, to]| Op::Swap { from, to });
@@ -311,7 +310,7 @@ mod tests {
         expect(&[(a, unknown()), get(&[A]), get(&[])], &[STALE]);
         expect(&[(a, unknown()), (b, Outcome::No), get(&[])], &[STALE]);
         expect(&[get(&[A]), (a, unknown())], &[STALE, INVENTED]);
-        expect(&[(a, refused()), get(&[A])], &[INVENTED]);
+        expect(&[(a, rejected()), get(&[A])], &[INVENTED]);
         expect(&[(a, ok(1)), (b, Outcome::No), get(&[B])], &[INVENTED]);
         expect(&[(a, Outcome::No)], &[INVENTED]);
         expect(&[(a, ok(2)), (c, ok(2))], &[TOKEN]);
@@ -330,7 +329,7 @@ mod tests {
         expect(&[(incr, ok(1)), (incr, ok(1))], &[FORK]);
         expect(&[(incr, ok(2)), (incr, ok(1))], &[STALE]);
         expect(&[(incr, unknown()), get(&[1]), get(&[])], &[STALE]);
-        expect(&[(incr, refused()), (incr, ok(2))], &[INVENTED]);
+        expect(&[(incr, rejected()), (incr, ok(2))], &[INVENTED]);
         expect(&[(incr, unknown()), get(&[2])], &[INVENTED]);
         expect(&[get(&[1]), (incr, unknown())], &[INVENTED]);
     }

@@ -1,12 +1,12 @@
 //! Runs operations over HTTP, the Rust client and the Redis protocol, and records their outcomes.
 //!
-//! All requests have the default options. If an answer says that nothing was written, the client
+//! All requests have the default options. If a response says that nothing was written, the client
 //! records that, and the rules check it.
 
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use quorate_client::{Error, Refusal};
+use quorate_client::{Error, RejectionKind};
 use quorate_tests::{RedisClient, wait_until};
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
@@ -53,7 +53,7 @@ impl<'a> Client<'a> {
             .http_status_as_error(false)
             .max_redirects(0)
             .max_redirects_will_error(false)
-            // Each request has its own connection. If that is refused, the request was never sent.
+            // Each request has its own connection. If that is rejected, the request was never sent.
             .max_idle_connections(0)
             .timeout_global(Some(TIMEOUT));
         let agent = config.build().into();
@@ -145,9 +145,9 @@ impl<'a> Client<'a> {
             _ => return,
         };
         let to = next(from);
-        let (op, answer) = (Op::Swap { from, to }, put.send(padded(to)));
-        let token = header(&answer, "quorate-fencing-token");
-        let outcome = match outcome_of_http(op, answer) {
+        let (op, response) = (Op::Swap { from, to }, put.send(padded(to)));
+        let token = header(&response, "quorate-fencing-token");
+        let outcome = match outcome_of_http(op, response) {
             Outcome::Ok(_) => Outcome::Ok(Vec::from_iter(token.as_deref().map(number))),
             other => other,
         };
@@ -187,7 +187,7 @@ impl<'a> Client<'a> {
         let request = self.agent.put(url).content_type("application/json");
         let status = request
             .send(properties.to_string())
-            .map(|answer| answer.status());
+            .map(|response| response.status());
         self.history.note(
             start,
             &format!("bucket {bucket} {properties} -> {status:?}"),
@@ -203,7 +203,7 @@ impl<'a> Client<'a> {
 
     pub(super) fn url(&self, key: &Key) -> String {
         let route = match key.kind {
-            Kind::Register | Kind::Lww => "keys",
+            Kind::MultiValue | Kind::Lww => "keys",
             _ => "crdt",
         };
         let name = key.name.replace('{', "%7B").replace('}', "%7D");
@@ -234,7 +234,7 @@ impl<'a> Client<'a> {
                 .content_type("application/json")
                 .send(body.to_string())
         };
-        let answer = match op {
+        let response = match op {
             Op::Get => agent.get(url).call(),
             Op::Explain => agent.get(format!("{url}?explain=true")).call(),
             Op::ReadAtRest => agent.get(format!("{url}?r=all&sloppy=false")).call(),
@@ -271,9 +271,9 @@ impl<'a> Client<'a> {
                 }
             }
             Op::Balances | Op::Push(_) | Op::Pop => unreachable!("only for Redis clients"),
-            Op::Swap { .. } => unreachable!("it needs the answer to a get"),
+            Op::Swap { .. } => unreachable!("it needs the response to a get"),
         };
-        outcome_of_http(op, answer)
+        outcome_of_http(op, response)
     }
 
     fn over_rust(&self, key: &Key, op: Op) -> Outcome {
@@ -328,9 +328,9 @@ impl<'a> Client<'a> {
         };
         match self.endpoints.runtime.block_on(request) {
             Ok(outcome) => outcome,
-            Err(error) if error.may_have_happened() => Outcome::Unknown(error.to_string()),
-            Err(error) if error.refusal() == Some(Refusal::ConditionFailed) => Outcome::No,
-            Err(error) => Outcome::Refused(error.to_string()),
+            Err(error) if error.is_outcome_unknown() => Outcome::Unknown(error.to_string()),
+            Err(error) if error.rejection() == Some(RejectionKind::ConditionFailed) => Outcome::No,
+            Err(error) => Outcome::Rejected(error.to_string()),
         }
     }
 
@@ -359,13 +359,15 @@ impl<'a> Client<'a> {
         let address = &self.endpoints.redis[self.endpoint];
         let mut connection = match RedisClient::try_connect(address, TIMEOUT) {
             Ok(connection) => connection,
-            Err(error) => return Outcome::Refused(error.to_string()),
+            Err(error) => return Outcome::Rejected(error.to_string()),
         };
         let mut reply = String::new();
         for command in format!("{select}{commands}").split(';') {
-            reply = match connection.try_ask(&Vec::from_iter(command.split('|'))) {
+            reply = match connection.try_call(&Vec::from_iter(command.split('|'))) {
                 Ok(reply) if reply.contains("outcome unknown") => return Outcome::Unknown(reply),
-                Ok(reply) if reply.split(' ').any(is_error_code) => return Outcome::Refused(reply),
+                Ok(reply) if reply.split(' ').any(is_error_code) => {
+                    return Outcome::Rejected(reply);
+                }
                 Ok(reply) => reply,
                 Err(error) => return Outcome::Unknown(error.to_string()),
             };
@@ -384,8 +386,8 @@ impl<'a> Client<'a> {
     }
 }
 
-fn header(answer: &Result<Response<Body>, ureq::Error>, name: &str) -> Option<String> {
-    let value = answer.as_ref().ok()?.headers().get(name)?;
+fn header(response: &Result<Response<Body>, ureq::Error>, name: &str) -> Option<String> {
+    let value = response.as_ref().ok()?.headers().get(name)?;
     Some(value.to_str().ok()?.to_owned())
 }
 
@@ -409,7 +411,7 @@ fn node_number(name: &str) -> Outcome {
     Outcome::Ok(vec![number(name.trim_start_matches("node-"))])
 }
 
-/// The numbers in the answer to a get of any kind.
+/// The numbers in the response to a get of any kind.
 fn numbers(value: &Json) -> Vec<i64> {
     match value {
         Json::String(text) => vec![number(text)],
@@ -427,24 +429,24 @@ fn numbers(value: &Json) -> Vec<i64> {
     }
 }
 
-fn outcome_of_http(op: Op, answer: Result<Response<Body>, ureq::Error>) -> Outcome {
-    if let (Op::Explain, Ok(answer)) = (op, &answer)
-        && answer.status() == 404
+fn outcome_of_http(op: Op, response: Result<Response<Body>, ureq::Error>) -> Outcome {
+    if let (Op::Explain, Ok(response)) = (op, &response)
+        && response.status() == 404
     {
-        let explanation = answer.headers()["quorate-explain"].as_bytes();
+        let explanation = response.headers()["quorate-explain"].as_bytes();
         let explanation: Json = serde_json::from_slice(explanation).unwrap();
         return node_number(explanation["coordinator"].as_str().unwrap());
     }
-    let read = |mut answer: Response<Body>| {
+    let read = |mut response: Response<Body>| {
         Ok((
-            answer.status().as_u16(),
-            answer.body_mut().read_to_string()?,
+            response.status().as_u16(),
+            response.body_mut().read_to_string()?,
         ))
     };
-    let (status, body) = match answer.and_then(read) {
-        Ok(answer) => answer,
+    let (status, body) = match response.and_then(read) {
+        Ok(response) => response,
         Err(ureq::Error::Io(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            return Outcome::Refused(error.to_string());
+            return Outcome::Rejected(error.to_string());
         }
         Err(error) => return Outcome::Unknown(error.to_string()),
     };
@@ -456,8 +458,8 @@ fn outcome_of_http(op: Op, answer: Result<Response<Body>, ureq::Error>) -> Outco
         404 if is_read => Outcome::Ok(Vec::new()),
         200 | 204 => Outcome::Ok(Vec::new()),
         412 => Outcome::No,
-        400..500 | 503 | 507 => Outcome::Refused(why),
-        504 if body["may_have_written"] == false => Outcome::Refused(why),
+        400..500 | 503 | 507 => Outcome::Rejected(why),
+        504 if body["may_have_written"] == false => Outcome::Rejected(why),
         _ => Outcome::Unknown(why),
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use quorate_tests::changes::{complete, stage, stage_joins};
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 use quorate_tests::network::{self, Link, Network};
 use quorate_tests::{Cluster, run, wait_until};
 use rand::seq::SliceRandom as _;
@@ -75,7 +75,7 @@ pub(super) const CYCLE: [Fault; 11] = [
 #[ignore = "slow"]
 fn the_guarantees_hold_in_linearizable_buckets() {
     let seconds = from_environment("QUORATE_FAULTS_SECONDS", SECONDS);
-    let (mut faults, endpoints) = Faults::start(NODES, CYCLE.to_vec());
+    let (mut faults, endpoints) = FaultInjector::start(NODES, CYCLE.to_vec());
     let name = format!("linearizable-{}", faults.seed);
     let mut report = Report::new(&name, faults.cluster.dir());
     chains::create_buckets(&endpoints, "linearizable");
@@ -84,7 +84,7 @@ fn the_guarantees_hold_in_linearizable_buckets() {
     for number in 1.. {
         let history = History::default();
         let mut client = faults.run_round(number, &endpoints, &history);
-        chains::judge(&mut client, &mut report);
+        chains::check_consistency(&mut client, &mut report);
         report.end_round(number, &history);
         let now = Instant::now();
         if now > until && (report.is_conclusive() || now > until + BOUND) {
@@ -96,7 +96,7 @@ fn the_guarantees_hold_in_linearizable_buckets() {
 }
 
 /// A cluster, and the schedule of its faults.
-pub(super) struct Faults {
+pub(super) struct FaultInjector {
     pub(super) cluster: Cluster,
     /// How often each fault has happened.
     pub(super) counts: BTreeMap<Fault, u32>,
@@ -115,20 +115,25 @@ pub(super) struct Faults {
     n: u16,
 }
 
-impl Faults {
+impl FaultInjector {
     /// Starts a cluster that will get these faults.
-    pub(super) fn start(nodes: u16, cycle: Vec<Fault>) -> (Faults, Endpoints) {
-        Faults::start_grown(nodes, nodes, cycle)
+    pub(super) fn start(nodes: u16, cycle: Vec<Fault>) -> (FaultInjector, Endpoints) {
+        FaultInjector::start_grown(nodes, nodes, cycle)
     }
 
-    /// Like [`Faults::start`], but only `founders` nodes found the cluster. The others join singly.
-    pub(super) fn start_grown(founders: u16, nodes: u16, cycle: Vec<Fault>) -> (Faults, Endpoints) {
+    /// Like [`FaultInjector::start`], but only `founders` nodes found the cluster. The others join
+    /// singly.
+    pub(super) fn start_grown(
+        founders: u16,
+        nodes: u16,
+        cycle: Vec<Fault>,
+    ) -> (FaultInjector, Endpoints) {
         let seed = from_environment("QUORATE_FAULTS_SEED", SEED);
         eprintln!("QUORATE_FAULTS_SEED={seed}: {nodes} nodes with {cycle:?}");
         // With few partitions, recoveries and layout changes are short, and keys share logs.
         let mut cluster = Cluster::init_as(founders, nodes - founders, &["--partitions", "32"]);
         for number in founders + 1..=nodes {
-            let _ = cluster.admit_as(number, &[]);
+            let _ = cluster.enroll_as(number, &[]);
         }
         let network = network::between_regions(&cluster, &vec!["local"; nodes.into()], seed);
         let redis = listen_for_redis(&cluster, nodes);
@@ -145,7 +150,7 @@ impl Faults {
             rust,
             runtime,
         };
-        let faults = Faults {
+        let faults = FaultInjector {
             cluster,
             counts: BTreeMap::new(),
             network,
@@ -301,7 +306,7 @@ impl Faults {
                 let weight = if node == self.heavy_node { "3" } else { "1" };
                 cluster.cli(&["cluster", "weight", &format!("node-{node}"), weight]);
             }
-            let alter = ["replica-set", "alter", chains::SET, "--n", &n];
+            let alter = ["keyspace", "alter", chains::SET, "--n", &n];
             if alters && cluster.cli(&alter).code != Some(0) {
                 return false;
             }

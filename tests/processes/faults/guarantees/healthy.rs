@@ -1,13 +1,13 @@
 //! A load on all interfaces for planned changes, during which no request may fail.
 //!
-//! The ordinary buckets are in the replica set `shop`, and the linearizable ones in `ledger`. No
+//! The ordinary buckets are in the keyspace `shop`, and the linearizable ones in `ledger`. No
 //! client deletes a key.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 use quorate_tests::{Cluster, wait_until};
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
@@ -49,8 +49,8 @@ impl Load {
             steps: AtomicU32::new(0),
         };
         load.use_nodes(cluster, redis);
-        for kind in [Kind::Register, Kind::Lww, Kind::Counter, Kind::Redis] {
-            let properties = json!({"kind": kind.name(), "replica_set": "shop"});
+        for kind in [Kind::MultiValue, Kind::Lww, Kind::Counter, Kind::Redis] {
+            let properties = json!({"kind": kind.name(), "keyspace": "shop"});
             create_bucket(&load.endpoints, &kind.bucket(false), &properties);
         }
         chains::create_buckets(&load.endpoints, "linearizable");
@@ -86,7 +86,7 @@ impl Load {
         });
         let events = self.history.keys().into_iter().flat_map(|key| {
             let events = self.history.events(&key).into_iter();
-            let failed = events.filter(|event| event.is_refused() || event.is_unknown());
+            let failed = events.filter(|event| event.is_rejected() || event.is_unknown());
             failed.map(move |event| format!("{}/{}: {event}", key.bucket, key.name))
         });
         let failed = Vec::from_iter(events);
@@ -147,7 +147,7 @@ fn step(client: &mut Client<'_>, number: u32) {
     // Neighbouring steps are of the same kind, so that clients race for conditions.
     match number / 4 % 6 {
         0 => {
-            let kinds = [Kind::Register, Kind::Lww, Kind::Redis];
+            let kinds = [Kind::MultiValue, Kind::Lww, Kind::Redis];
             let key = key(Workload::SingleWriter, &kinds, number);
             client.run(&key, Op::Put(number.into()));
         }
@@ -157,7 +157,7 @@ fn step(client: &mut Client<'_>, number: u32) {
         }
         2 => {
             // Redis locks are left out, because they have a winner in each region.
-            let key = key(Workload::Linearizable, &[Kind::Register, Kind::Lww], era);
+            let key = key(Workload::Linearizable, &[Kind::MultiValue, Kind::Lww], era);
             client.run(&key, Op::Acquire(number.into()));
             // A lock from an earlier layout must still be held.
             let earlier = client.rng.random_range(0..=era).to_string();
@@ -165,7 +165,7 @@ fn step(client: &mut Client<'_>, number: u32) {
             client.run(&key, Op::Acquire(-i64::from(number)));
         }
         3 => {
-            let key = key(Workload::Chain, &[Kind::Register], era % 3);
+            let key = key(Workload::Chain, &[Kind::MultiValue], era % 3);
             chains::swap(&key, client);
         }
         _ => chains::step(0, client),

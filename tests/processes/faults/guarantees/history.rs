@@ -31,7 +31,7 @@ pub(super) enum Workload {
 /// The kind of a bucket.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Kind {
-    Register,
+    MultiValue,
     Lww,
     Set,
     Counter,
@@ -40,7 +40,10 @@ pub(super) enum Kind {
 
 impl Kind {
     pub(super) fn name(self) -> String {
-        format!("{self:?}").to_lowercase()
+        match self {
+            Self::MultiValue => "multi-value".to_owned(),
+            _ => format!("{self:?}").to_lowercase(),
+        }
     }
 
     /// Each kind has a bucket with sloppy quorums, such as `set-0`, and a strict one, `set-1`.
@@ -85,7 +88,7 @@ pub(super) enum Op {
     /// A delete without a context, or `DEL`.
     Delete,
     Get,
-    /// A get whose answer is the number of its coordinator.
+    /// A get whose response is the number of its coordinator.
     Explain,
     /// A read of all primaries, after all faults have ended and all hints are delivered.
     ReadAtRest,
@@ -99,7 +102,7 @@ pub(super) enum Op {
     Acquire(i64),
     /// Deletes the key if it has this owner.
     Release(i64),
-    /// A compare-and-set, in which 0 stands for no value. The answer has the fencing token.
+    /// A compare-and-set, in which 0 stands for no value. The response has the fencing token.
     Swap {
         from: i64,
         to: i64,
@@ -110,12 +113,12 @@ pub(super) enum Op {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Outcome {
-    /// Acknowledged, with the values or numbers of the answer.
+    /// Acknowledged, with the values or numbers of the response.
     Ok(Vec<i64>),
     /// The condition was false, or there was nothing to remove.
     No,
-    /// The answer says that the operation has no effect.
-    Refused(String),
+    /// The response says that the operation has no effect.
+    Rejected(String),
     /// The operation may take effect at any time, or never.
     Unknown(String),
 }
@@ -147,13 +150,13 @@ impl Event {
         matches!(self.outcome, Outcome::Unknown(_))
     }
 
-    pub(super) fn is_refused(&self) -> bool {
-        matches!(self.outcome, Outcome::Refused(_))
+    pub(super) fn is_rejected(&self) -> bool {
+        matches!(self.outcome, Outcome::Rejected(_))
     }
 
     /// Whether the operation has not failed, and has taken less than this time.
     pub(super) fn is_prompt(&self, latency_max: Duration) -> bool {
-        !self.is_refused() && !self.is_unknown() && self.end.0 - self.start.0 < latency_max
+        !self.is_rejected() && !self.is_unknown() && self.end.0 - self.start.0 < latency_max
     }
 }
 

@@ -27,14 +27,14 @@ const FAILOVERS: [&str; 5] = [
     "quorate_hints_skipped_total",
     "quorate_fallback_reads_total",
     "quorate_fallback_coordinated_total",
-    "quorate_forwarded_again_total",
+    "quorate_forward_retries_total",
 ];
 
 /// Chooses an operation from a unique number and a random bit.
 type Generator = fn(i64, bool) -> Op;
 
 const OBJECTS: [(Kind, Generator); 6] = [
-    (Kind::Register, |owner, _| Op::Acquire(owner)),
+    (Kind::MultiValue, |owner, _| Op::Acquire(owner)),
     (Kind::Lww, |owner, _| Op::Acquire(owner)),
     (Kind::Redis, |owner, _| Op::Acquire(owner)),
     (Kind::Redis, |by, _| Op::Increment(by)),
@@ -64,7 +64,7 @@ impl SequentialSpec for Model {
     type Ret = Outcome;
 
     fn invoke(&mut self, op: &Op) -> Outcome {
-        let answer = match *op {
+        let response = match *op {
             Op::Acquire(owner) => (*self.owner.get_or_insert(owner) == owner).then(Vec::new),
             Op::Release(owner) => self
                 .owner
@@ -83,20 +83,20 @@ impl SequentialSpec for Model {
             Op::Pop => self.queue.pop_front().map(|element| vec![element]),
             _ => unreachable!("{op:?} is not linearizable"),
         };
-        answer.map_or(Outcome::No, Outcome::Ok)
+        response.map_or(Outcome::No, Outcome::Ok)
     }
 }
 
 /// The history of a few clients that have competed for one key.
-pub(super) struct Contest {
+pub(super) struct KeyHistory {
     key: Key,
     /// The events of each client.
     clients: Vec<Vec<Event>>,
 }
 
-impl Contest {
+impl KeyHistory {
     /// Runs the clients on a new key. `index` selects the kind of object in turn.
-    pub(super) fn run(client: &mut Client<'_>, round: u32, index: usize) -> Contest {
+    pub(super) fn run(client: &mut Client<'_>, round: u32, index: usize) -> KeyHistory {
         let (kind, generator) = OBJECTS[index % OBJECTS.len()];
         let name = format!("{round}-{index}");
         let key = Key::new(Workload::Linearizable, kind, false, &name);
@@ -112,7 +112,7 @@ impl Contest {
             }
             events
         });
-        Contest { key, clients }
+        KeyHistory { key, clients }
     }
 
     pub(super) fn events(&self) -> impl Iterator<Item = &Event> {
@@ -120,7 +120,12 @@ impl Contest {
     }
 
     /// Counts the history. Reports it if the cluster was healthy and it is not linearizable.
-    pub(super) fn judge(&self, was_healthy: bool, history: &History, report: &mut Report) {
+    pub(super) fn check_consistency(
+        &self,
+        was_healthy: bool,
+        history: &History,
+        report: &mut Report,
+    ) {
         report.count_history(was_healthy);
         if was_healthy && !is_linearizable(&self.clients) {
             let violation = Violation {
@@ -136,23 +141,23 @@ impl Contest {
 pub(super) fn check(cluster: &Cluster, client: &mut Client<'_>, round: u32, report: &mut Report) {
     let mut before = failovers(cluster);
     for index in 0..OBJECTS.len() {
-        let contest = Contest::run(client, round, index);
+        let contest = KeyHistory::run(client, round, index);
         let after = failovers(cluster);
         let is_prompt = contest.events().all(|event| event.is_prompt(LATENCY_MAX));
         let was_healthy = before.is_some() && before == after && is_prompt;
         before = after;
-        contest.judge(was_healthy, client.history, report);
+        contest.check_consistency(was_healthy, client.history, report);
     }
 }
 
 /// The sum of [`FAILOVERS`] on all nodes. `None` unless all nodes are connected.
 fn failovers(cluster: &Cluster) -> Option<u64> {
     let of_node = |number| {
-        let mut answer = http()
+        let mut response = http()
             .get(format!("{}/metrics", cluster.origin(number)))
             .call()
             .ok()?;
-        let text = answer.body_mut().read_to_string().ok()?;
+        let text = response.body_mut().read_to_string().ok()?;
         let metric = |name: &str| -> Option<u64> {
             text.lines()
                 .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())

@@ -34,7 +34,7 @@ use std::sync::atomic::AtomicBool;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 use quorate_tests::nemesis::Nemesis;
 use quorate_tests::{Cluster, free_address, network, wait_until};
 use rand::{Rng as _, SeedableRng as _};
@@ -123,7 +123,7 @@ fn the_guarantees_hold() {
             "nodes stay disconnected, or keep their hints"
         );
         check_at_rest(&mut client, history.keys(), rules::check, &mut report);
-        chains::judge(&mut client, &mut report);
+        chains::check_consistency(&mut client, &mut report);
         report.end_round(number, &history);
         // On a busy machine, a workload may need more rounds to succeed at all.
         let now = Instant::now();

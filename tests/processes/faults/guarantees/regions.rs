@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 use quorate_tests::network::{self, Link};
 use quorate_tests::{Cluster, free_address, http, wait_until};
 use rand::seq::IndexedRandom as _;
@@ -24,10 +24,10 @@ use rustix::process::Signal;
 
 use super::clients::{Client, Endpoints};
 use super::history::{Event, History, Key, Kind, Op, Outcome, Protocol, Time, Workload};
-use super::linearizable::{Contest, LATENCY_MAX};
+use super::linearizable::{KeyHistory, LATENCY_MAX};
 use super::report::Report;
 use super::rules::Violation;
-use super::workloads::{self, Round, during_hiccups};
+use super::workloads::{self, Round, during_pauses};
 use super::{BOUND, check_at_rest, rules};
 use crate::common::start_gateway;
 use crate::faults::{SEED, from_environment, hints, listen_for_redis};
@@ -41,8 +41,8 @@ const DELAY: Duration = Duration::from_millis(50);
 /// The same for node 1 and the clients beside it. So a request that they send to `us` overtakes the
 /// replication of earlier writes.
 const SHORT_DELAY: Duration = Duration::from_millis(10);
-const HICCUP: Duration = Duration::from_millis(100);
-const HICCUPS_PER_ROUND: usize = 8;
+const SHORT_PAUSE: Duration = Duration::from_millis(100);
+const PAUSES_PER_ROUND: usize = 8;
 /// The indexes of the endpoints that are asked for coordinators. `None` is the Rust client.
 const NODE_1: Option<usize> = Some(0);
 const GATEWAY: Option<usize> = Some(EU.len());
@@ -51,7 +51,7 @@ const RUST: Option<usize> = None;
 /// makes answers overdue.
 const WARM_UP_GETS: usize = 60;
 /// The gets that begin during a hiccup.
-const HICCUP_GETS: u32 = 8;
+const GETS_PER_PAUSE: u32 = 8;
 /// The bounds of the number of clients that write and read. A stall halves it.
 const CLIENTS_MIN: usize = 2;
 const CLIENTS_MAX: usize = 24;
@@ -60,7 +60,7 @@ const SECONDS: u64 = 10;
 /// A node is slow if it stalls for half a second. A heartbeat may miss the start of that time.
 const STALL_MIN: Duration = Duration::from_millis(400);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// A client may leave a region that has not answered for this long.
+/// A client may leave a region that has not responded for this long.
 const OUTAGE_MIN: Duration = Duration::from_secs(1);
 
 #[test]
@@ -115,22 +115,22 @@ fn the_guarantees_hold_in_two_regions() {
         let mut client = Client::new(&endpoints, &history, ChaCha8Rng::from_rng(&mut rng));
         let (round, ended) = (Round::new(number), AtomicBool::new(false));
         let origins = Vec::from_iter((1..=NODES).map(|node| cluster.origin(node)));
-        let (contests, stalls): (Vec<Contest>, Vec<Time>) = thread::scope(|scope| {
+        let (contests, stalls): (Vec<KeyHistory>, Vec<Time>) = thread::scope(|scope| {
             let stop = StopOnDrop(&ended);
             let (mut rival, ended) = (client.fork(), &ended);
             let watch = |origin| scope.spawn(move || first_stall(origin, ended));
             let watchers = Vec::from_iter(origins.iter().map(String::as_str).map(watch));
-            round.start(scope, &during_hiccups(clients), &mut client, ended);
+            round.start(scope, &during_pauses(clients), &mut client, ended);
             let contests = scope.spawn(move || {
                 let indexes = (number as usize..).take_while(|_| !ended.load(Ordering::Relaxed));
                 let run = |index| {
                     thread::sleep(Duration::from_secs(1) / clients as u32);
-                    Contest::run(&mut rival, number, index)
+                    KeyHistory::run(&mut rival, number, index)
                 };
                 indexes.map(run).collect()
             });
-            for _ in 0..HICCUPS_PER_ROUND {
-                hiccup(&mut cluster, &mut client, &forwarded);
+            for _ in 0..PAUSES_PER_ROUND {
+                short_pause(&mut cluster, &mut client, &forwarded);
             }
             drop(stop);
             let stalls = watchers.into_iter().filter_map(|one| one.join().unwrap());
@@ -147,7 +147,7 @@ fn the_guarantees_hold_in_two_regions() {
         };
         check_coordinators(&history, is_healthy, &mut report);
         for contest in contests {
-            contest.judge(contest.events().all(is_healthy), &history, &mut report);
+            contest.check_consistency(contest.events().all(is_healthy), &history, &mut report);
         }
         keys.retain(rules::apply_to);
         let all = keys.len();
@@ -171,16 +171,16 @@ fn the_guarantees_hold_in_two_regions() {
 
 /// Lets the clients work for a moment. Then pauses the nodes of `eu`, or all but node 1. One
 /// endpoint is asked for the coordinators of these keys all the time.
-fn hiccup(cluster: &mut Cluster, client: &mut Client<'_>, keys: &[Key]) {
+fn short_pause(cluster: &mut Cluster, client: &mut Client<'_>, keys: &[Key]) {
     let endpoint = *[NODE_1, GATEWAY, RUST].choose(&mut client.rng).unwrap();
-    let ask = |client: &mut Client<'_>| {
+    let call = |client: &mut Client<'_>| {
         let key = keys.choose(&mut client.rng).unwrap();
         client.route_to(endpoint);
         client.run(key, Op::Explain);
     };
     let until = Instant::now() + Duration::from_millis(client.rng.random_range(300..600));
     for _ in (0..WARM_UP_GETS).take_while(|_| Instant::now() < until) {
-        ask(client);
+        call(client);
     }
     thread::sleep(until.saturating_duration_since(Instant::now()));
 
@@ -193,24 +193,24 @@ fn hiccup(cluster: &mut Cluster, client: &mut Client<'_>, keys: &[Key]) {
     };
     let start = Time::now();
     thread::scope(|scope| {
-        for index in 0..HICCUP_GETS {
+        for index in 0..GETS_PER_PAUSE {
             let mut client = client.fork();
             scope.spawn(move || {
-                thread::sleep(HICCUP * index / HICCUP_GETS);
-                ask(&mut client);
+                thread::sleep(SHORT_PAUSE * index / GETS_PER_PAUSE);
+                call(&mut client);
             });
         }
         signal(Signal::STOP);
-        thread::sleep(HICCUP);
+        thread::sleep(SHORT_PAUSE);
         signal(Signal::CONT);
         client.history.note(start, &format!("hiccup of {nodes:?}"));
     });
 }
 
 /// Gets a new key at an endpoint. The outcome has the number of the coordinator.
-fn ask_for_coordinator(client: &mut Client<'_>, endpoint: Option<usize>) -> (Key, Event) {
+fn query_coordinator(client: &mut Client<'_>, endpoint: Option<usize>) -> (Key, Event) {
     let (is_strict, name) = (client.rng.random(), client.rng.random::<u64>().to_string());
-    let key = Key::new(Workload::Coordinator, Kind::Register, is_strict, &name);
+    let key = Key::new(Workload::Coordinator, Kind::MultiValue, is_strict, &name);
     client.route_to(endpoint);
     let event = client.run(&key, Op::Explain);
     (key, event)
@@ -220,7 +220,7 @@ fn ask_for_coordinator(client: &mut Client<'_>, endpoint: Option<usize>) -> (Key
 fn forwarded_keys(endpoints: &Endpoints, rng: &mut ChaCha8Rng) -> Vec<Key> {
     let history = History::default();
     let mut client = Client::new(endpoints, &history, ChaCha8Rng::from_rng(rng));
-    let asked = (0..200).map(|_| ask_for_coordinator(&mut client, NODE_1));
+    let asked = (0..200).map(|_| query_coordinator(&mut client, NODE_1));
     let forwarded = asked.filter(|(_, event)| event.outcome != Outcome::Ok(vec![EU[0].into()]));
     forwarded.map(|(key, _)| key).take(16).collect()
 }
@@ -253,16 +253,16 @@ fn check_coordinators(history: &History, is_healthy: impl Fn(&Event) -> bool, re
 
 /// Sends heartbeats to a node until `ended` is set. Returns the start of its first stall.
 fn first_stall(origin: &str, ended: &AtomicBool) -> Option<Time> {
-    let (agent, mut answered) = (http(), Time::now());
+    let (agent, mut responded) = (http(), Time::now());
     while !ended.load(Ordering::Relaxed) {
         thread::sleep(HEARTBEAT_INTERVAL);
         let sent = Instant::now();
-        let answer = agent.get(format!("{origin}/healthz")).call();
-        let body = answer.and_then(|mut answer| answer.body_mut().read_to_string());
+        let response = agent.get(format!("{origin}/healthz")).call();
+        let body = response.and_then(|mut response| response.body_mut().read_to_string());
         if body.is_err() || sent.elapsed() >= STALL_MIN {
-            return Some(answered);
+            return Some(responded);
         }
-        answered = Time::now();
+        responded = Time::now();
     }
     None
 }
@@ -271,8 +271,7 @@ fn first_stall(origin: &str, ended: &AtomicBool) -> Option<Time> {
 fn await_health(cluster: &Cluster, endpoints: &Endpoints, rng: &mut ChaCha8Rng) {
     let history = History::default();
     let mut client = Client::new(endpoints, &history, ChaCha8Rng::from_rng(rng));
-    let mut uses_eu =
-        |endpoint| is_coordinated_in_eu(&ask_for_coordinator(&mut client, endpoint).1);
+    let mut uses_eu = |endpoint| is_coordinated_in_eu(&query_coordinator(&mut client, endpoint).1);
     let is_healthy = || {
         cluster.is_connected()
             && hints(cluster, NODES) == Some(0)

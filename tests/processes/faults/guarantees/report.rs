@@ -14,10 +14,10 @@ const EXAMPLES_MAX: usize = 3;
 const CHAIN_WRITES_MIN: usize = 30;
 
 #[derive(Default, Debug)]
-struct Outcomes {
+struct OutcomeCounts {
     ok: usize,
     no: usize,
-    refused: usize,
+    rejected: usize,
     unknown: usize,
 }
 
@@ -31,7 +31,7 @@ pub(super) struct Report {
     violations: BTreeMap<String, (u64, usize)>,
     /// The examples that this round has printed.
     examples: Vec<String>,
-    outcomes: BTreeMap<(Workload, Protocol), Outcomes>,
+    outcomes: BTreeMap<(Workload, Protocol), OutcomeCounts>,
     /// The acknowledged writes in each linearizable bucket.
     chain_writes: BTreeMap<Kind, usize>,
     histories: usize,
@@ -96,7 +96,7 @@ impl Report {
                 match event.outcome {
                     Outcome::Ok(_) => counts.ok += 1,
                     Outcome::No => counts.no += 1,
-                    Outcome::Refused(_) => counts.refused += 1,
+                    Outcome::Rejected(_) => counts.rejected += 1,
                     Outcome::Unknown(_) => counts.unknown += 1,
                 }
                 if key.workload == Workload::Chain {

@@ -1,7 +1,7 @@
 //! The promises that hold under any fault, as functions of the history of one key.
 //!
-//! A refused write has no effect. A write with an unknown outcome may take effect once, at any time
-//! after its start. An acknowledged write has taken effect once, before its end.
+//! A rejected write has no effect. A write with an unknown outcome may take effect once, at any
+//! time after its start. An acknowledged write has taken effect once, before its end.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::history::{Event, Key, Kind, Op, Outcome, Workload};
 
 const LOST: &str = "an acknowledged write is lost";
 const BACK: &str = "a removed value is back";
-const INVENTED: &str = "a value was refused, or never written";
+const INVENTED: &str = "a value was rejected, or never written";
 const TWICE: &str = "an increment has counted twice";
 const TORN: &str = "a transfer is half done";
 const ABSENT: &str = "a replicated value is reported as absent";
@@ -102,7 +102,7 @@ fn single_writer(key: &Key, before: &[Event], read: &Event) -> Option<&'static s
     let writes = || {
         before
             .iter()
-            .filter(|event| event.op != Op::Get && !event.is_refused())
+            .filter(|event| event.op != Op::Get && !event.is_rejected())
     };
     let is_unknown = |op| writes().any(|write| write.op == op && write.is_unknown());
     if !values
@@ -131,7 +131,7 @@ fn set(key: &Key, events: &[Event], element: i64, is_present: bool) -> Option<&'
     let writes = || {
         events
             .iter()
-            .filter(|event| [add, remove].contains(&event.op) && !event.is_refused())
+            .filter(|event| [add, remove].contains(&event.op) && !event.is_rejected())
     };
     let is_unknown = |op| writes().any(|write| write.op == op && write.is_unknown());
     if is_present && !writes().any(|write| write.op == add) {
@@ -151,7 +151,7 @@ fn counter(events: &[Event], amount: i64, times: i64) -> Option<&'static str> {
     let ops = [Op::Increment(amount), Op::Transfer(amount)];
     let write = events
         .iter()
-        .find(|event| ops.contains(&event.op) && !event.is_refused());
+        .find(|event| ops.contains(&event.op) && !event.is_rejected());
     match (write, times) {
         (Some(write), 0) => write.is_ok().then_some(LOST),
         (None, 0) | (Some(_), 1) => None,
@@ -160,7 +160,7 @@ fn counter(events: &[Event], amount: i64, times: i64) -> Option<&'static str> {
     }
 }
 
-/// Checks an answer about a key that all primaries had. It may be an error, but not "no value".
+/// Checks a response about a key that all primaries had. It may be an error, but not "no value".
 fn replicated(events: &[Event], event: &Event) -> Option<&'static str> {
     let stored = events
         .iter()
@@ -196,7 +196,7 @@ fn the_rules_report_violations_and_allow_late_writes() {
 
     let ok = |op| (op, Outcome::Ok(Vec::new()));
     let unknown = |op| (op, Outcome::Unknown(String::new()));
-    let refused = |op| (op, Outcome::Refused(String::new()));
+    let rejected = |op| (op, Outcome::Rejected(String::new()));
     let expect = |workload, ops: &[(Op, Outcome)], at_rest: &[i64], rules: &[&str]| {
         let events =
             sequential(&[ops, &[(Op::ReadAtRest, Outcome::Ok(at_rest.to_vec()))]].concat());
@@ -213,7 +213,7 @@ fn the_rules_report_violations_and_allow_late_writes() {
     expect(SingleWriter, &[unknown(Delete), ok(Put(1))], &[], &[]);
     expect(SingleWriter, &[ok(Put(1)), ok(Get)], &[1], &[LOST]);
     expect(SingleWriter, &[ok(Put(1)), ok(Delete)], &[1], &[BACK]);
-    expect(SingleWriter, &[refused(Put(1))], &[1], &[INVENTED]);
+    expect(SingleWriter, &[rejected(Put(1))], &[1], &[INVENTED]);
     expect(Set, &[ok(Add(1))], &[2], &[LOST, INVENTED]);
     expect(Set, &[ok(Add(1)), ok(Remove(1))], &[1], &[BACK]);
     expect(Set, &[unknown(Add(1)), ok(Remove(1))], &[1], &[]);

@@ -30,7 +30,7 @@ type Step = fn(&Round, &mut Client<'_>);
 type Clients = (Step, usize, u64);
 
 /// In a healthy region, reads and deletes must find the write that was acknowledged just before.
-pub(super) fn during_hiccups(clients: usize) -> [Clients; 3] {
+pub(super) fn during_pauses(clients: usize) -> [Clients; 3] {
     let count: Step = |round, client| round.count(client, Workload::Counter, Op::Increment);
     [
         (Round::write_and_read, clients, 300),
@@ -50,7 +50,7 @@ pub(super) const DURING_FAULTS: [Clients; 8] = [
         400,
     ),
     (
-        |round, client| round.write_alone(client, &[Kind::Register, Kind::Lww]),
+        |round, client| round.write_alone(client, &[Kind::MultiValue, Kind::Lww]),
         8,
         400,
     ),
@@ -73,7 +73,7 @@ pub(super) const DURING_FAULTS: [Clients; 8] = [
 /// Creates the buckets that all rounds use.
 pub(super) fn create_buckets(endpoints: &Endpoints) {
     for kind in [
-        Kind::Register,
+        Kind::MultiValue,
         Kind::Lww,
         Kind::Set,
         Kind::Counter,
@@ -81,7 +81,7 @@ pub(super) fn create_buckets(endpoints: &Endpoints) {
     ] {
         for is_strict in [false, true] {
             let mut properties = json!({"kind": kind.name(), "sloppy": !is_strict});
-            if matches!(kind, Kind::Register | Kind::Counter) {
+            if matches!(kind, Kind::MultiValue | Kind::Counter) {
                 properties["group_by"] = json!("/");
             }
             create_bucket(endpoints, &kind.bucket(is_strict), &properties);
@@ -98,16 +98,16 @@ pub(super) fn create_bucket(endpoints: &Endpoints, bucket: &str, properties: &Js
             .content_type("application/json");
         request
             .send(properties.to_string())
-            .is_ok_and(|answer| answer.status().is_success())
+            .is_ok_and(|response| response.status().is_success())
     };
     assert!(wait_until(BOUND, create), "cannot create {bucket}");
     let read = |address| {
-        let answer = http()
+        let response = http()
             .get(url(address))
             .call()
             .ok()
-            .filter(|answer| answer.status() == 200);
-        answer?.body_mut().read_to_string().ok()
+            .filter(|response| response.status() == 200);
+        response?.body_mut().read_to_string().ok()
     };
     let is_known = || {
         let all = Vec::from_iter(endpoints.http.iter().map(read));
@@ -147,7 +147,7 @@ impl Round {
             } else {
                 Op::Delete
             };
-            keys.extend([(Kind::Register, write), (Kind::Redis, write)]);
+            keys.extend([(Kind::MultiValue, write), (Kind::Redis, write)]);
         }
         keys.push((Kind::Redis, Op::Pop));
         let written = client.in_parallel(keys.len(), |index, client| {
@@ -251,7 +251,7 @@ impl Round {
 
     /// Puts a new key, and at once reads or deletes it.
     fn write_and_read(&self, client: &mut Client<'_>) {
-        let kinds = [Kind::Register, Kind::Register, Kind::Lww, Kind::Redis];
+        let kinds = [Kind::MultiValue, Kind::MultiValue, Kind::Lww, Kind::Redis];
         let (key, _) = self.next(client, Workload::SingleWriter, &kinds, 1);
         client.run(&key, Op::Put(1));
         if client.rng.random() {
@@ -323,7 +323,7 @@ impl Round {
             }
             let mut key = Key::new(
                 Workload::BucketChange,
-                Kind::Register,
+                Kind::MultiValue,
                 false,
                 &index.to_string(),
             );

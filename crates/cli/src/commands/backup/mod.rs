@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use nix::unistd::{Gid, Uid, geteuid};
 use quorate_backup::{
-    Backups, CreateOptions, Created, Damage, Error, KeepRule, Key, Manifest, Progress,
-    PruneOptions, Repository, directory_of,
+    BackupCatalog, CorruptFile, CreateOptions, CreateSummary, Error, Key, Manifest, Progress,
+    PruneOptions, Repository, RetentionPolicy, directory_of,
 };
 use quorate_protocol::{span_text, timestamp_text};
 use serde_json::json;
 
-use self::restore::Restore;
-use self::verify::Verify;
+use self::restore::RestoreArgs;
+use self::verify::VerifyArgs;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format, human_bytes, remark};
@@ -44,18 +44,18 @@ const SHOW_EVERY: Duration = Duration::from_millis(100);
 /// All data is encrypted. The key is in the file backup.key beside client.toml, and the first
 /// backup creates it. Keep a copy of this file elsewhere: without it, no backup can be restored.
 #[derive(Args)]
-pub(crate) struct Backup {
+pub(crate) struct BackupArgs {
     #[command(subcommand)]
-    action: Action,
+    action: BackupCommand,
 }
 
 #[derive(Subcommand)]
-enum Action {
-    Create(Create),
-    Restore(Restore),
-    List(List),
-    Verify(Verify),
-    Prune(Prune),
+enum BackupCommand {
+    Create(CreateArgs),
+    Restore(RestoreArgs),
+    List(ListArgs),
+    Verify(VerifyArgs),
+    Prune(PruneArgs),
 }
 
 #[derive(Args)]
@@ -74,9 +74,9 @@ struct KeyArgs {
 /// If the last backup was interrupted, this one continues it. A bucket that cannot be read is left
 /// out: the backup is then partial, and the exit code is 1.
 #[derive(Args)]
-struct Create {
+struct CreateArgs {
     /// Where to store the backup: a directory that exists, or a URL
-    #[arg(long, value_name = "PLACE")]
+    #[arg(long, value_name = "LOCATION")]
     to: String,
 
     /// Upload everything, and share no files with earlier backups
@@ -93,9 +93,9 @@ struct Create {
 
 /// List the backups
 #[derive(Args)]
-struct List {
+struct ListArgs {
     /// The place of the backups
-    #[arg(long, value_name = "PLACE")]
+    #[arg(long, value_name = "LOCATION")]
     from: String,
 
     #[command(flatten)]
@@ -108,15 +108,15 @@ struct List {
 ///
 /// Do not delete a backup while somebody restores it. The nodes leave its files for another day.
 #[derive(Args)]
-struct Prune {
+struct PruneArgs {
     /// The place of the backups
-    #[arg(long, value_name = "PLACE")]
+    #[arg(long, value_name = "LOCATION")]
     from: String,
 
     /// Which backups to keep: 24h,7d,4w keeps all of the last 24 hours that have any, and the last
     /// one of each of the last 7 days and 4 weeks that have any; the latest backup always stays
-    #[arg(long, value_name = "RULE")]
-    keep: KeepRule,
+    #[arg(long, value_name = "POLICY")]
+    keep: RetentionPolicy,
 
     /// Only show what would be deleted
     #[arg(long)]
@@ -254,19 +254,19 @@ fn limit(bytes_per_second: u64) -> Option<u64> {
     Some(bytes_per_second).filter(|rate| *rate > 0)
 }
 
-impl Backup {
+impl BackupArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         match self.action {
-            Action::Create(create) => create.run(format),
-            Action::Restore(restore) => restore.run(format),
-            Action::List(list) => list.run(format),
-            Action::Verify(verify) => verify.run(format),
-            Action::Prune(prune) => prune.run(format),
+            BackupCommand::Create(create) => create.run(format),
+            BackupCommand::Restore(restore) => restore.run(format),
+            BackupCommand::List(list) => list.run(format),
+            BackupCommand::Verify(verify) => verify.run(format),
+            BackupCommand::Prune(prune) => prune.run(format),
         }
     }
 }
 
-impl Create {
+impl CreateArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         let began = Instant::now();
         let created = runtime::block_on(async {
@@ -292,7 +292,7 @@ impl Create {
             )
             .await
         })?;
-        let Created {
+        let CreateSummary {
             manifest,
             is_continued,
             is_first,
@@ -356,7 +356,7 @@ fn describe(manifest: &Manifest) -> serde_json::Value {
         "keys": manifest.keys(),
         "bytes": manifest.bytes(),
         "uploaded": manifest.uploaded,
-        "lacks_region": manifest.lacks_region,
+        "missing_region": manifest.lacks_region,
         "partial": manifest.is_partial(),
         "missing": manifest.missing,
         "buckets": buckets.collect::<Vec<_>>(),
@@ -364,8 +364,8 @@ fn describe(manifest: &Manifest) -> serde_json::Value {
 }
 
 /// Reads all manifests, and names the damaged ones. If there are none, says what is there instead.
-async fn load(repository: &Repository, place: &str) -> Result<Backups, Failure> {
-    let backups = Backups::load(repository).await.map_err(failure)?;
+async fn load(repository: &Repository, place: &str) -> Result<BackupCatalog, Failure> {
+    let backups = BackupCatalog::load(repository).await.map_err(failure)?;
     for path in &backups.damaged {
         remark(&format!(
             "{path} is no backup: it is damaged, or somebody else has written it"
@@ -385,7 +385,7 @@ async fn load(repository: &Repository, place: &str) -> Result<Backups, Failure> 
 /// `cluster` must say which one is meant. After the loss of a cluster, the new one may have made a
 /// backup of nothing already.
 fn choose(
-    backups: &Backups,
+    backups: &BackupCatalog,
     cluster: Option<&str>,
     at: Option<u64>,
     place: &str,
@@ -421,8 +421,8 @@ fn short(manifest: &Manifest) -> &str {
     manifest.cluster.get(..8).unwrap_or(&manifest.cluster)
 }
 
-fn print_damage(damage: &[Damage]) {
-    for Damage { file, buckets } in damage {
+fn print_damage(damage: &[CorruptFile]) {
+    for CorruptFile { file, buckets } in damage {
         remark(&format!(
             "{file} is damaged or missing: it has keys of {}",
             buckets.join(", ")
@@ -430,14 +430,14 @@ fn print_damage(damage: &[Damage]) {
     }
 }
 
-fn damage_as_json(damage: &[Damage]) -> Vec<serde_json::Value> {
+fn damage_as_json(damage: &[CorruptFile]) -> Vec<serde_json::Value> {
     let damage = damage.iter();
     damage
         .map(|d| json!({ "file": d.file, "buckets": d.buckets }))
         .collect()
 }
 
-impl List {
+impl ListArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         let backups = runtime::block_on(async {
             let repository = self.key.open(&self.from)?;
@@ -471,7 +471,7 @@ impl List {
     }
 }
 
-impl Prune {
+impl PruneArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         let pruned = runtime::block_on(async {
             let repository = self.key.open(&self.from)?;
@@ -482,7 +482,9 @@ impl Prune {
             };
             let pruned = quorate_backup::prune(&repository, &self.keep, options).await;
             pruned.map_err(|error| match error {
-                Error::LaterVersion { .. } => Failure::new(format!("nothing was deleted: {error}")),
+                Error::UnsupportedVersion { .. } => {
+                    Failure::new(format!("nothing was deleted: {error}"))
+                }
                 error => failure(error),
             })
         })?;

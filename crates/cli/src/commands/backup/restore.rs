@@ -20,9 +20,9 @@ use crate::runtime;
 /// with another consistency, if this cluster cannot create or write it, or if the backup is partial
 /// and lacks it. All other buckets are restored, and the exit code is then 1.
 #[derive(Args)]
-pub(super) struct Restore {
+pub(super) struct RestoreArgs {
     /// The place of the backups
-    #[arg(long, value_name = "PLACE")]
+    #[arg(long, value_name = "LOCATION")]
     from: String,
 
     /// Restore the latest backup that began at this time or earlier, such as 2030-01-31T12:00:00Z
@@ -59,7 +59,7 @@ pub(super) struct Restore {
     key: KeyArgs,
 }
 
-impl Restore {
+impl RestoreArgs {
     pub(super) fn run(self, format: Format) -> Result<(), Failure> {
         let began = Instant::now();
         let mut buckets: BTreeMap<String, String> = BTreeMap::new();
@@ -132,8 +132,8 @@ impl Restore {
             ));
             missing.push(json!({ "bucket": bucket, "latest_backup": time }));
         }
-        for refused in &restored.refused {
-            remark(&format!("not restored: {refused}"));
+        for rejected in &restored.rejected {
+            remark(&format!("not restored: {rejected}"));
         }
         let seconds = began.elapsed().as_secs_f64();
         match format {
@@ -143,19 +143,19 @@ impl Restore {
                 "present": restored.present,
                 "expired": restored.expired,
                 "lost": restored.lost,
-                "refused": restored.refused_count,
-                "left_out": Vec::from_iter(restored.left_out.keys()),
+                "rejected": restored.rejected_count,
+                "skipped": Vec::from_iter(restored.left_out.keys()),
                 "missing": missing,
-                "damage": damage_as_json(&restored.damage),
+                "corruption": damage_as_json(&restored.damage),
                 "seconds": seconds,
             }))?,
             Format::Table => output::line(&format!(
                 "{} restored in {seconds:.1} s, {} were there already, {} have expired, {} \
-                 refused, {} lost",
+                 rejected, {} lost",
                 count(restored.keys, "key"),
                 restored.present,
                 restored.expired,
-                restored.refused_count,
+                restored.rejected_count,
                 restored.lost,
             ))?,
         }

@@ -17,9 +17,9 @@ use crate::runtime;
 /// The exit code is 1 if the latest backup of a cluster is damaged or partial, or a backup cannot
 /// be read.
 #[derive(Args)]
-pub(super) struct Verify {
+pub(super) struct VerifyArgs {
     /// The place of the backups
-    #[arg(long, value_name = "PLACE")]
+    #[arg(long, value_name = "LOCATION")]
     from: String,
 
     /// Only the latest backup that began at this time or earlier [default: all backups]
@@ -34,7 +34,7 @@ pub(super) struct Verify {
     key: KeyArgs,
 }
 
-impl Verify {
+impl VerifyArgs {
     pub(super) fn run(self, format: Format) -> Result<(), Failure> {
         let (backups, unreadable, verified) = runtime::block_on(async {
             let repository = self.key.open(&self.from)?;
@@ -76,7 +76,7 @@ impl Verify {
                     "unreadable": unreadable,
                     "files": verified.files,
                     "bytes": verified.bytes,
-                    "damage": damage_as_json(&verified.damage),
+                    "corruption": damage_as_json(&verified.damage),
                 }))?;
             }
             Format::Table => {

@@ -28,7 +28,7 @@ use crate::options::{self, ClusterArgs, ReadArgs, TimeoutArgs, WriteArgs};
 /// Latencies include only requests that succeeded. The exit code is 1 if no request succeeded, or
 /// if more failed than --max-errors allows.
 #[derive(clap::Args)]
-pub(crate) struct Bench {
+pub(crate) struct BenchArgs {
     /// Closed loop: the number of requests in flight; each of several numbers makes a separate run
     /// [default: 64]
     #[arg(
@@ -77,7 +77,7 @@ pub(crate) struct Bench {
         default_value = "1:1",
         help_heading = "Data"
     )]
-    pub(super) mix: Mix,
+    pub(super) mix: OperationMix,
 
     /// A core workload of YCSB, with Zipfian keys, instead of --mix
     #[arg(
@@ -86,7 +86,7 @@ pub(crate) struct Bench {
         conflicts_with_all = ["mix", "overwrite"],
         help_heading = "Data"
     )]
-    pub(super) workload: Option<Ycsb>,
+    pub(super) workload: Option<YcsbWorkload>,
 
     /// Size of a value in bytes
     #[arg(
@@ -158,7 +158,7 @@ pub(crate) struct Bench {
     pub(super) cluster: ClusterArgs,
 }
 
-impl Bench {
+impl BenchArgs {
     /// The options of every get.
     pub(super) fn read_options(&self) -> Options {
         self.read.into_options(Options::default())
@@ -172,7 +172,7 @@ impl Bench {
 
 /// The core workloads of YCSB (Cooper et al., 2010) that need no inserts and no scans.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-pub(crate) enum Ycsb {
+pub(crate) enum YcsbWorkload {
     /// 50 % gets, 50 % overwrites
     A,
     /// 95 % gets, 5 % overwrites
@@ -185,18 +185,18 @@ pub(crate) enum Ycsb {
 
 /// The ratio of puts to gets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Mix {
+pub(crate) struct OperationMix {
     pub(super) put: u32,
     pub(super) get: u32,
 }
 
-impl Mix {
+impl OperationMix {
     pub(crate) fn is_put_only(&self) -> bool {
         self.get == 0
     }
 }
 
-impl FromStr for Mix {
+impl FromStr for OperationMix {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -210,7 +210,7 @@ impl FromStr for Mix {
         match parts {
             // The sum must fit into 32 bits.
             Some((put, get)) if (1..=1_000_000).contains(&u32::max(put, get)) => {
-                Ok(Mix { put, get })
+                Ok(OperationMix { put, get })
             }
             _ => Err("write PUT:GET, as in 1:9, or put or get alone"),
         }
@@ -250,11 +250,11 @@ mod tests {
 
     #[test]
     fn mixes_and_rates_are_checked() {
-        assert_eq!("1:9".parse(), Ok(Mix { put: 1, get: 9 }));
-        assert_eq!("put".parse(), Ok(Mix { put: 1, get: 0 }));
-        assert_eq!("get".parse(), Ok(Mix { put: 0, get: 1 }));
+        assert_eq!("1:9".parse(), Ok(OperationMix { put: 1, get: 9 }));
+        assert_eq!("put".parse(), Ok(OperationMix { put: 1, get: 0 }));
+        assert_eq!("get".parse(), Ok(OperationMix { put: 0, get: 1 }));
         for wrong in ["", "1", "0:0", "1:2:3", "-1:2", "a:b", "1:9999999999"] {
-            assert!(wrong.parse::<Mix>().is_err(), "{wrong}");
+            assert!(wrong.parse::<OperationMix>().is_err(), "{wrong}");
         }
         assert_eq!(rate("0.5"), Ok(0.5));
         for wrong in ["0", "-1", "1e-9", "nan", "inf", "2000000", "x"] {

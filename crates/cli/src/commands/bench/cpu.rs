@@ -6,27 +6,27 @@ use nix::time::ClockId;
 
 /// The CPU time that processes have used.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Cpu {
+pub(super) struct CpuUsage {
     /// This process.
     pub(super) client: Duration,
     /// The processes of `--pids` together. `None` if there are none, or if one has ended.
     pub(super) servers: Option<Duration>,
 }
 
-impl Cpu {
-    pub(super) fn read(pids: &[i32]) -> Cpu {
+impl CpuUsage {
+    pub(super) fn read(pids: &[i32]) -> CpuUsage {
         let client = ClockId::CLOCK_PROCESS_CPUTIME_ID.now();
         let servers = pids.iter().map(|pid| used(*pid));
-        Cpu {
+        CpuUsage {
             client: client.map_or(Duration::ZERO, Duration::from),
             servers: servers.reduce(|one, other| Some(one? + other?)).flatten(),
         }
     }
 
     /// The difference from an earlier reading of the same processes.
-    pub(super) fn since(self, earlier: Cpu) -> Cpu {
+    pub(super) fn since(self, earlier: CpuUsage) -> CpuUsage {
         let servers = self.servers.zip(earlier.servers);
-        Cpu {
+        CpuUsage {
             client: self.client.saturating_sub(earlier.client),
             servers: servers.map(|(now, before)| now.saturating_sub(before)),
         }
@@ -64,10 +64,10 @@ mod tests {
     #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
     fn cpu_time_grows_until_a_process_has_ended() {
         let own = [std::process::id() as i32];
-        let before = Cpu::read(&own);
-        while Cpu::read(&own).since(before).client < Duration::from_millis(5) {}
+        let before = CpuUsage::read(&own);
+        while CpuUsage::read(&own).since(before).client < Duration::from_millis(5) {}
         // The two clocks are read one after the other.
-        let servers = Cpu::read(&own).since(before).servers;
+        let servers = CpuUsage::read(&own).since(before).servers;
         assert!(servers > Some(Duration::from_millis(3)), "{servers:?}");
 
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();

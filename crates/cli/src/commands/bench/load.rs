@@ -18,7 +18,7 @@ const IN_FLIGHT_OPEN: usize = 1024;
 
 /// The load of one run.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(super) enum Load {
+pub(super) enum LoadMode {
     /// A closed loop with this number of requests in flight.
     #[serde(rename = "in_flight")]
     Closed(usize),
@@ -27,21 +27,21 @@ pub(super) enum Load {
     Open(f64),
 }
 
-impl fmt::Display for Load {
+impl fmt::Display for LoadMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Load::Closed(in_flight) => write!(f, "{in_flight} in flight"),
-            Load::Open(rate) => write!(f, "{rate} a second"),
+            LoadMode::Closed(in_flight) => write!(f, "{in_flight} in flight"),
+            LoadMode::Open(rate) => write!(f, "{rate} a second"),
         }
     }
 }
 
 /// Starts requests until `end`, and waits until all are answered. `request` gets the time from
 /// which its latency counts: in an open loop, the time when it was due.
-pub(super) async fn run(load: Load, end: Instant, request: impl AsyncFn(Instant)) {
+pub(super) async fn run(load: LoadMode, end: Instant, request: impl AsyncFn(Instant)) {
     let (in_flight, schedule) = match load {
-        Load::Closed(in_flight) => (in_flight, None),
-        Load::Open(rate) => (IN_FLIGHT_OPEN, Some(Mutex::new(schedule(rate, end)))),
+        LoadMode::Closed(in_flight) => (in_flight, None),
+        LoadMode::Open(rate) => (IN_FLIGHT_OPEN, Some(Mutex::new(schedule(rate, end)))),
     };
     let next = async || match &schedule {
         Some(schedule) => schedule.lock().await.recv().await,
@@ -79,9 +79,9 @@ mod tests {
 
     use super::*;
 
-    /// Runs a load for a second on a server that does not answer from 200 ms to 600 ms. Returns the
-    /// latencies in milliseconds, in order.
-    async fn with_stall(load: Load) -> Vec<u128> {
+    /// Runs a load for a second on a server that does not respond from 200 ms to 600 ms. Returns
+    /// the latencies in milliseconds, in order.
+    async fn with_stall(load: LoadMode) -> Vec<u128> {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let latencies = RefCell::new(Vec::new());
@@ -103,11 +103,11 @@ mod tests {
     #[tokio::test]
     #[ignore = "asserts latency"]
     async fn an_open_loop_counts_a_stall_for_every_request_that_was_due() {
-        let closed = with_stall(Load::Closed(1)).await;
+        let closed = with_stall(LoadMode::Closed(1)).await;
         assert!(closed[closed.len() * 9 / 10] < 100, "{closed:?}");
         assert!(closed.last() >= Some(&380), "{closed:?}");
 
-        let open = with_stall(Load::Open(1000.0)).await;
+        let open = with_stall(LoadMode::Open(1000.0)).await;
         assert!((800..1200).contains(&open.len()), "{}", open.len());
         assert!(open[open.len() * 7 / 10] >= 50, "{open:?}");
         assert!(open[open.len() * 9 / 10] >= 200, "{open:?}");

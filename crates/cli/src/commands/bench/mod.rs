@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 use quorate_protocol::TIMEOUT_DEFAULT;
 use tokio::time::{sleep, sleep_until};
 
-pub(crate) use args::{Bench, Mix};
+pub(crate) use args::{BenchArgs, OperationMix};
 
-use self::cpu::Cpu;
-use self::load::Load;
-use self::results::{Recorder, Report, Run};
+use self::cpu::CpuUsage;
+use self::load::LoadMode;
+use self::results::{Recorder, Report, RunResult};
 use self::workload::Workload;
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -32,7 +32,7 @@ const IN_FLIGHT: usize = 64;
 /// how fast this machine can report the error.
 const FAILURE_PAUSE: Duration = Duration::from_millis(10);
 
-impl Bench {
+impl BenchArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let report = runtime::block_on(self.measure())?;
         match format {
@@ -63,11 +63,11 @@ impl Bench {
                 Failure::new(format!("cannot write the keys before the run: {error}"))
             })?;
         }
-        let closed = self.in_flight.iter().copied().map(Load::Closed);
-        let open = self.rate.iter().copied().map(Load::Open);
-        let mut loads: Vec<Load> = closed.chain(open).collect();
+        let closed = self.in_flight.iter().copied().map(LoadMode::Closed);
+        let open = self.rate.iter().copied().map(LoadMode::Open);
+        let mut loads: Vec<LoadMode> = closed.chain(open).collect();
         if loads.is_empty() {
-            loads.push(Load::Closed(IN_FLIGHT));
+            loads.push(LoadMode::Closed(IN_FLIGHT));
         }
         let mut runs = Vec::new();
         for load in loads {
@@ -76,15 +76,19 @@ impl Bench {
         Ok(Report { runs })
     }
 
-    async fn measure_load(&self, workload: &Workload<'_>, load: Load) -> Result<Run, Failure> {
+    async fn measure_load(
+        &self,
+        workload: &Workload<'_>,
+        load: LoadMode,
+    ) -> Result<RunResult, Failure> {
         let begin = Instant::now() + self.warmup;
         let end = begin + self.seconds;
         let pids = self.pids.clone();
         let cpu = tokio::spawn(async move {
             sleep_until(begin.into()).await;
-            let before = Cpu::read(&pids);
+            let before = CpuUsage::read(&pids);
             sleep_until(end.into()).await;
-            Cpu::read(&pids).since(before)
+            CpuUsage::read(&pids).since(before)
         });
         let recorder = RefCell::new(Recorder::new(begin..end));
         let timeout = self.timeout.timeout.unwrap_or(TIMEOUT_DEFAULT);

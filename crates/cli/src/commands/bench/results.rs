@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::cpu::Cpu;
-use super::load::Load;
+use super::cpu::CpuUsage;
+use super::load::LoadMode;
 use super::workload::RequestKind;
 use crate::output;
 
@@ -36,31 +36,31 @@ pub(super) struct Recorder {
 struct Stats {
     /// The latencies of requests that succeeded, in nanoseconds.
     latency: Histogram<u64>,
-    /// Successful answers within the measured time.
-    answered: u64,
+    /// Successful responses within the measured time.
+    responded: u64,
     failures: BTreeMap<String, u64>,
 }
 
 /// The results of a benchmark.
 #[derive(Serialize)]
 pub(super) struct Report {
-    pub(super) runs: Vec<Run>,
+    pub(super) runs: Vec<RunResult>,
 }
 
 /// The results of one run.
 #[derive(Serialize)]
-pub(super) struct Run {
+pub(super) struct RunResult {
     #[serde(flatten)]
-    load: Load,
+    load: LoadMode,
     /// All kinds of requests together.
-    total: Results,
-    operations: BTreeMap<&'static str, Results>,
+    total: RequestSummary,
+    operations: BTreeMap<&'static str, RequestSummary>,
     cpu: CpuPerRequest,
 }
 
 /// The results of some requests.
 #[derive(Serialize)]
-struct Results {
+struct RequestSummary {
     /// The number of requests that succeeded.
     count: u64,
     per_second: f64,
@@ -92,16 +92,16 @@ impl Stats {
         Stats {
             latency: Histogram::new_with_max(LATENCY_NS_MAX, 3)
                 .expect("three digits are allowed, and the maximum is at least 2"),
-            answered: 0,
+            responded: 0,
             failures: BTreeMap::new(),
         }
     }
 
-    fn into_results(self, seconds: f64) -> Results {
+    fn into_results(self, seconds: f64) -> RequestSummary {
         let ms = |quantile| self.latency.value_at_quantile(quantile) as f64 / 1e6;
-        Results {
+        RequestSummary {
             count: self.latency.len(),
-            per_second: self.answered as f64 / seconds,
+            per_second: self.responded as f64 / seconds,
             latency_ms: (!self.latency.is_empty()).then(|| Latency {
                 p50: ms(0.5),
                 p90: ms(0.9),
@@ -131,7 +131,7 @@ impl Recorder {
         let now = Instant::now();
         let of_kind = self.kinds.entry(kind.name()).or_insert_with(Stats::new);
         for stats in [&mut self.total, &mut self.interval, of_kind] {
-            stats.answered += u64::from(result.is_ok() && self.measured.contains(&now));
+            stats.responded += u64::from(result.is_ok() && self.measured.contains(&now));
             if !self.measured.contains(&due) {
                 continue;
             }
@@ -169,13 +169,13 @@ impl Recorder {
         line
     }
 
-    pub(super) fn into_run(self, load: Load, cpu: Cpu) -> Run {
+    pub(super) fn into_run(self, load: LoadMode, cpu: CpuUsage) -> RunResult {
         let seconds = (self.measured.end - self.measured.start).as_secs_f64();
-        let answered = self.total.answered as f64;
-        let each = |used: Duration| used.as_secs_f64() * 1e6 / answered;
+        let responded = self.total.responded as f64;
+        let each = |used: Duration| used.as_secs_f64() * 1e6 / responded;
         let kinds = self.kinds.into_iter();
         let operations = kinds.map(|(name, stats)| (name, stats.into_results(seconds)));
-        Run {
+        RunResult {
             load,
             operations: operations.collect(),
             total: self.total.into_results(seconds),
@@ -190,7 +190,8 @@ impl Recorder {
 impl Report {
     /// How many requests succeeded, and how many failed.
     pub(super) fn counts(&self) -> (u64, u64) {
-        let total = |of: fn(&Results) -> u64| self.runs.iter().map(|run| of(&run.total)).sum();
+        let total =
+            |of: fn(&RequestSummary) -> u64| self.runs.iter().map(|run| of(&run.total)).sum();
         (
             total(|results| results.count),
             total(|results| results.failed),
@@ -199,7 +200,7 @@ impl Report {
 
     /// The failures of all runs, one line for each message.
     pub(super) fn failures(&self) -> Vec<String> {
-        let of_run = |run: &Run| {
+        let of_run = |run: &RunResult| {
             let load = run.load.to_string();
             let failures = run.total.failures.clone().into_iter();
             failures.map(move |(why, count)| format!("{load}: {count} failed: {why}"))
@@ -282,12 +283,12 @@ mod tests {
         let line = recorder.end_interval(at(2));
         assert!(line.starts_with("2.0 s: 3 per s, p50 "), "{line}");
         assert!(line.ends_with(", 0 failed"), "{line}");
-        for why in ["late", "refused", "late"] {
+        for why in ["late", "rejected", "late"] {
             recorder.record(RequestKind::Put, start, Err(why.to_owned()));
         }
         assert_eq!(
             recorder.end_interval(at(4)),
-            "4.0 s: 0 per s, p50 - ms, p99 -, p99.9 -, 3 failed [2: late] [1: refused]"
+            "4.0 s: 0 per s, p50 - ms, p99 -, p99.9 -, 3 failed [2: late] [1: rejected]"
         );
     }
 
@@ -302,11 +303,11 @@ mod tests {
         for failure in 0..30 {
             recorder.record(RequestKind::Put, ago(5), Err(format!("failure {failure}")));
         }
-        let cpu = Cpu {
+        let cpu = CpuUsage {
             client: Duration::from_micros(25),
             servers: None,
         };
-        let run = recorder.into_run(Load::Closed(64), cpu);
+        let run = recorder.into_run(LoadMode::Closed(64), cpu);
         let json = serde_json::to_value(&run).unwrap();
         assert_eq!(
             (&json["in_flight"], &json["total"]["count"]),

@@ -7,7 +7,7 @@ use quorate_client::{Bucket, Context, Error};
 use rand::distr::weighted::WeightedIndex;
 use rand::{Rng, RngCore};
 
-use super::args::{Bench, Mix, Ycsb};
+use super::args::{BenchArgs, OperationMix, YcsbWorkload};
 
 /// The number of keys that are written at a time before the first run.
 const PREPARED_AT_ONCE: usize = 64;
@@ -39,7 +39,7 @@ impl RequestKind {
 
 /// Sends the requests of a benchmark.
 pub(super) struct Workload<'a> {
-    args: &'a Bench,
+    args: &'a BenchArgs,
     bucket: Bucket,
     /// With `--overwrite`, the keys without a write in flight, by number, and the contexts of their
     /// values. Two writes to a key at the same time would leave siblings.
@@ -49,7 +49,7 @@ pub(super) struct Workload<'a> {
 }
 
 impl<'a> Workload<'a> {
-    pub(super) fn new(args: &'a Bench, bucket: Bucket) -> Workload<'a> {
+    pub(super) fn new(args: &'a BenchArgs, bucket: Bucket) -> Workload<'a> {
         let idle = RefCell::default();
         let zipfian = args.workload.map(|_| zipfian(args.keys));
         Workload {
@@ -150,7 +150,7 @@ impl<'a> Workload<'a> {
         let (context, result) = match put {
             Ok(context) => (context, Ok(())),
             // The write may still arrive, so the key is not used again.
-            Err(error) if error.may_have_happened() => return Err(error.message(None)),
+            Err(error) if error.is_outcome_unknown() => return Err(error.message(None)),
             Err(error) => (context, Err(error.message(None))),
         };
         self.idle.borrow_mut().push((number, context));
@@ -176,13 +176,13 @@ fn name(number: u64) -> String {
     format!("key-{:016x}", number.wrapping_mul(SCATTER))
 }
 
-fn choose(workload: Option<Ycsb>, mix: Mix, rng: &mut impl Rng) -> RequestKind {
+fn choose(workload: Option<YcsbWorkload>, mix: OperationMix, rng: &mut impl Rng) -> RequestKind {
     let (write, writes, gets) = match workload {
         None => (RequestKind::Put, mix.put, mix.get),
-        Some(Ycsb::A) => (RequestKind::Put, 50, 50),
-        Some(Ycsb::B) => (RequestKind::Put, 5, 95),
-        Some(Ycsb::C) => return RequestKind::Get,
-        Some(Ycsb::F) => (RequestKind::ReadModifyWrite, 50, 50),
+        Some(YcsbWorkload::A) => (RequestKind::Put, 50, 50),
+        Some(YcsbWorkload::B) => (RequestKind::Put, 5, 95),
+        Some(YcsbWorkload::C) => return RequestKind::Get,
+        Some(YcsbWorkload::F) => (RequestKind::ReadModifyWrite, 50, 50),
     };
     if rng.random_ratio(writes, writes + gets) {
         write
@@ -212,13 +212,13 @@ mod tests {
 
     #[test]
     fn workloads_have_the_shares_of_ycsb() {
-        let mix = Mix { put: 1, get: 9 };
+        let mix = OperationMix { put: 1, get: 9 };
         for (workload, kind, expected) in [
             (None, "put", 10),
-            (Some(Ycsb::A), "put", 50),
-            (Some(Ycsb::B), "put", 5),
-            (Some(Ycsb::C), "get", 100),
-            (Some(Ycsb::F), "read-modify-write", 50),
+            (Some(YcsbWorkload::A), "put", 50),
+            (Some(YcsbWorkload::B), "put", 5),
+            (Some(YcsbWorkload::C), "get", 100),
+            (Some(YcsbWorkload::F), "read-modify-write", 50),
         ] {
             let share = percent(|rng| choose(workload, mix, rng).name() == kind);
             assert_eq!(share, expected, "{workload:?}");

@@ -16,7 +16,7 @@ use crate::options::ClusterArgs;
 ///
 /// # Errors
 ///
-/// Nothing changes if a node does not answer, or if another change is in progress. If another
+/// Nothing changes if a node does not respond, or if another change is in progress. If another
 /// layout is applied at the same time, only one of the two is accepted. So the caller can repeat
 /// this until it succeeds.
 pub(crate) async fn add(cluster: &ClusterArgs, node: &NodeSpec) -> Result<(), Failure> {

@@ -8,7 +8,7 @@ use super::outage::apply_layout;
 use super::plan::planned;
 use super::progress;
 use super::refresh::record_change;
-use super::staged::DirectChanges;
+use super::staged::DirectChangeArgs;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -18,10 +18,10 @@ use crate::runtime;
 ///
 /// A majority of the nodes of the previous layout must accept the new layout. If too many of them
 /// are dead for a majority, all nodes that are not declared dead must accept it. If another layout
-/// was applied since the plan was made, this one is refused and nothing changes.
+/// was applied since the plan was made, this one is rejected and nothing changes.
 #[derive(clap::Args)]
 #[command(disable_version_flag = true)]
-pub(crate) struct Apply {
+pub(crate) struct ApplyArgs {
     /// The layout version that the plan showed
     #[arg(long, value_name = "V")]
     version: u64,
@@ -46,7 +46,7 @@ pub(crate) struct Apply {
     override_buckets: bool,
 
     #[command(flatten)]
-    direct: DirectChanges,
+    direct: DirectChangeArgs,
 
     /// Wait until the change is done, as `progress --follow` does
     #[arg(long)]
@@ -56,7 +56,7 @@ pub(crate) struct Apply {
     cluster: ClusterArgs,
 }
 
-impl Apply {
+impl ApplyArgs {
     pub(crate) fn run(mut self, format: Format) -> Result<(), Failure> {
         self.direct.resolve_names(&self.cluster)?;
         runtime::block_on(async {
@@ -81,33 +81,33 @@ impl Apply {
                     "the staged changes differ from the plan: look at the plan again",
                 ));
             }
-            if !self.force && !planned.obstacles.is_empty() {
-                let obstacles = Vec::from_iter(planned.obstacles.iter().map(ToString::to_string));
+            if !self.force && !planned.blockers.is_empty() {
+                let blockers = Vec::from_iter(planned.blockers.iter().map(ToString::to_string));
                 return Err(Failure::new(format!(
                     "the layout change would stall:\n{}\nResolve these warnings, or use --force",
-                    obstacles.join("\n")
+                    blockers.join("\n")
                 )));
             }
-            let mut to_drop: &[String] = &[];
+            let mut pending_cleanup: &[String] = &[];
             if self.override_buckets && self.accept_loss {
-                to_drop = &planned.leaving_buckets;
+                pending_cleanup = &planned.leaving_buckets;
             }
-            if !to_drop.is_empty() && self.plan.is_none() {
+            if !pending_cleanup.is_empty() && self.plan.is_none() {
                 return Err(Failure::new(format!(
                     "this change would drop the buckets '{}' with their data. Review `quorate \
                      cluster plan`, and pass its id with --plan",
-                    to_drop.join("', '")
+                    pending_cleanup.join("', '")
                 )));
             }
             let version = apply_layout(&client, apply).await?;
             // The layout is applied, so no failure may skip the remaining steps.
-            let dropped = drop_buckets(&client, to_drop).await;
+            let dropped = drop_buckets(&client, pending_cleanup).await;
             record_change(&self.cluster, &client, version).await;
             let shown = match format {
                 Format::Json => Ok(()),
                 Format::Table => planned
                     .show_changes()
-                    .and_then(|()| output::warnings(&planned.set_warnings))
+                    .and_then(|()| output::warnings(&planned.keyspace_warnings))
                     .and_then(|()| output::line(&format!("Layout version {version} is chosen."))),
             };
             if let Err(failure) = staged.remove_applied(&client).await {

@@ -25,7 +25,7 @@ pub(super) fn unfinished_cleanups(
     let waiting = status.nodes.iter().filter(|told| {
         let id = NodeId(told.id);
         let joins = current.node(id).is_none() && next.node(id).is_some();
-        (told.maintenance.to_drop > 0 || about_to_delete.contains(&id))
+        (told.maintenance.pending_cleanup > 0 || about_to_delete.contains(&id))
             && (joins || (alters && gaining.contains(&id)))
     });
     let warnings = waiting.map(|told| {
@@ -45,10 +45,10 @@ pub(super) fn unfinished_cleanups(
 /// The nodes that hold some vnode in `to`, but not in `from`.
 fn gaining_nodes(known: &KnownLayouts, from: &Layout, to: &Layout) -> BTreeSet<NodeId> {
     let mut gaining = BTreeSet::new();
-    for named in &known.sets {
+    for named in &known.keyspaces {
         for partition in (0..to.partitions()).map(Partition) {
-            let before = from.primaries(partition, &named.set);
-            let after = to.primaries(partition, &named.set).into_iter();
+            let before = from.primaries(partition, &named.keyspace);
+            let after = to.primaries(partition, &named.keyspace).into_iter();
             gaining.extend(after.filter(|node| !before.contains(node)));
         }
     }
@@ -57,25 +57,27 @@ fn gaining_nodes(known: &KnownLayouts, from: &Layout, to: &Layout) -> BTreeSet<N
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::{BootstrapThrottle, LiveLayouts, NamedSet, NodeStatus, ProposedLayout};
-    use quorate_ring::{Alteration, ClusterId, LayoutSpec, ReplicaSet};
+    use quorate_protocol::{
+        BootstrapThrottle, LiveLayouts, NamedKeyspace, NodeStatus, ProposedLayout,
+    };
+    use quorate_ring::{Alteration, ClusterId, Keyspace, LayoutSpec};
 
     use super::*;
-    use crate::commands::cluster::set_plan::tests::{nodes, to};
+    use crate::commands::cluster::keyspace_plan::tests::{nodes, to};
 
     #[test]
-    fn a_region_gets_a_set_back_only_before_the_handover_or_after_the_cleanup() {
-        let (nodes, set) = (nodes(&["eu", "us"]), ReplicaSet::new(3, None).unwrap());
+    fn a_region_gets_a_set_back_only_before_the_final_sync_or_after_the_cleanup() {
+        let (nodes, set) = (nodes(&["eu", "us"]), Keyspace::new(3, None).unwrap());
         let altered = |layout: &Layout, regions: &[&str]| {
             let (set, to) = (set.clone(), to(3, regions, "eu"));
-            let next = layout.next_altered(nodes.clone(), &[Alteration { set, to }]);
+            let next = layout.next_altered(nodes.clone(), &[Alteration { keyspace: set, to }]);
             next.unwrap()
         };
         let first = Layout::first(ClusterId(1), LayoutSpec::new(1, nodes.clone())).unwrap();
         let in_eu = altered(&first, &["eu"]);
         let back = altered(&in_eu, &["eu", "us"]);
         let in_us = nodes.iter().find(|node| node.region == "us").unwrap();
-        let waits = |current: &Layout, changes: Vec<LayoutChange>, to_drop| {
+        let waits = |current: &Layout, changes: Vec<LayoutChange>, pending_cleanup| {
             let known = KnownLayouts {
                 node: in_us.name.clone(),
                 live: LiveLayouts {
@@ -84,16 +86,16 @@ mod tests {
                     throttle: BootstrapThrottle::default(),
                 },
                 history: Vec::new(),
-                sets: vec![NamedSet {
+                keyspaces: vec![NamedKeyspace {
                     name: "default".to_owned(),
-                    set: set.clone(),
+                    keyspace: set.clone(),
                 }],
             };
             let mut told = NodeStatus {
                 id: in_us.id.0,
                 ..NodeStatus::default()
             };
-            told.maintenance.to_drop = to_drop;
+            told.maintenance.pending_cleanup = pending_cleanup;
             let status = ClusterStatus {
                 nodes: vec![told],
                 ..ClusterStatus::default()

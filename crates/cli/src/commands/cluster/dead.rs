@@ -1,9 +1,9 @@
-//! `quorate cluster dead`: replaces the rebalance in progress by one without the permanently failed
-//! nodes.
+//! `quorate cluster declare-dead`: replaces the rebalance in progress by one without the
+//! permanently failed nodes.
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{ApplyLayout, last_region_text};
+use quorate_protocol::{ApplyLayoutRequest, last_region_text};
 use quorate_ring::NodeId;
 use serde_json::json;
 
@@ -12,7 +12,7 @@ use super::machines::{live_nodes, named_now};
 use super::outage::apply_layout;
 use super::plan::next_layout;
 use super::refresh::record_change;
-use super::stranded::revert_stranded_sets;
+use super::stranded::revert_stranded_keyspaces;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -25,7 +25,7 @@ use crate::runtime;
 /// to the same layout without these nodes. If no change is in progress, stage the removal instead:
 /// `leave NODE --dead`, or `replace OLD NEW --dead`.
 #[derive(clap::Args)]
-pub(crate) struct Dead {
+pub(crate) struct DeclareDeadArgs {
     /// The names of the dead nodes or machines
     #[arg(required = true)]
     nodes: Vec<String>,
@@ -43,7 +43,7 @@ pub(crate) struct Dead {
     cluster: ClusterArgs,
 }
 
-impl Dead {
+impl DeclareDeadArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
@@ -80,16 +80,16 @@ impl Dead {
                 .nodes()
                 .iter()
                 .filter(|spec| !dead.contains(&spec.id));
-            let mut apply = ApplyLayout {
+            let mut apply = ApplyLayoutRequest {
                 version: newest.version() + 1,
                 nodes: left.cloned().collect(),
                 dead,
                 accept_loss: self.accept_loss,
                 override_buckets: self.override_buckets,
-                level: None,
+                feature_level: None,
                 alterations: Vec::new(),
             };
-            let reverted = revert_stranded_sets(&known, &mut apply);
+            let reverted = revert_stranded_keyspaces(&known, &mut apply);
             // With both flags, the node skips this check and expects the buckets to be dropped.
             if self.override_buckets && self.accept_loss {
                 let next = next_layout(newest, &apply).await.map_err(Failure::new)?;

@@ -6,7 +6,7 @@ use quorate_report::{PlannedNode, Warning, WarningCode};
 use crate::output::human_bytes;
 
 /// Warns if the data that a node has to copy does not fit above its disk reserve.
-pub(super) fn too_little_space(node: &PlannedNode, status: &ClusterStatus) -> Option<Warning> {
+pub(super) fn insufficient_space(node: &PlannedNode, status: &ClusterStatus) -> Option<Warning> {
     let reported = status.nodes.iter().find(|one| one.name == node.name)?;
     let reserve = reported.disk_reserve_bytes;
     let room = reported.disk_free_bytes.saturating_sub(reserve);
@@ -48,7 +48,7 @@ mod tests {
                 nodes: vec![reported],
                 ..ClusterStatus::default()
             };
-            too_little_space(&node, &status).is_some()
+            insufficient_space(&node, &status).is_some()
         };
         assert!(!warns(20, 50, 30));
         assert!(warns(21, 50, 30));

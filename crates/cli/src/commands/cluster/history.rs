@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
-use quorate_protocol::{NamedSet, PastLayout};
-use quorate_report::Machines;
+use quorate_protocol::{LayoutHistoryEntry, NamedKeyspace};
+use quorate_report::MachineMap;
 use quorate_ring::{NodeId, NodeSpec};
 use serde_json::json;
 
-use crate::commands::replica_set::description::replication_text;
+use crate::commands::keyspace::description::replication_text;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -19,18 +19,18 @@ use crate::runtime;
 /// The answering node remembers up to a hundred layouts. A node that joined later does not know the
 /// earlier ones.
 #[derive(clap::Args)]
-pub(crate) struct History {
+pub(crate) struct HistoryArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
 }
 
-impl History {
+impl HistoryArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let known = runtime::block_on(async {
             let client = self.cluster.connect().await?;
             client.layouts().await.map_err(Failure::new)
         })?;
-        let mut before: Option<&PastLayout> = None;
+        let mut before: Option<&LayoutHistoryEntry> = None;
         let mut rows = Vec::new();
         for past in &known.history {
             let earlier = known
@@ -40,7 +40,7 @@ impl History {
             let earlier = earlier.flat_map(|old| &old.nodes);
             let mut what = describe_changes(before, past, earlier);
             if let Some(before) = before {
-                what.extend(describe_alterations(before, past, &known.sets));
+                what.extend(describe_alterations(before, past, &known.keyspaces));
             }
             rows.push((past, what));
             before = Some(past);
@@ -53,13 +53,13 @@ impl History {
                         "since_s": past.since_s,
                         "nodes": past.nodes,
                         "dead": past.dead,
-                        "level": past.level,
+                        "feature_level": past.feature_level,
                         "altered_sets": past.altered_sets,
                         "changes": what,
                     })
                 });
                 output::json(&json!({
-                    "answered_by": known.node,
+                    "served_by": known.node,
                     "layouts": rows.collect::<Vec<_>>(),
                 }))
             }
@@ -89,16 +89,20 @@ fn since(seconds: u64) -> String {
     }
 }
 
-/// Describes the replica sets whose replication differs between two layouts. A set that has no
+/// Describes the keyspaces whose replication differs between two layouts. A set that has no
 /// buckets any more is shown by its id.
-fn describe_alterations(before: &PastLayout, after: &PastLayout, sets: &[NamedSet]) -> Vec<String> {
+fn describe_alterations(
+    before: &LayoutHistoryEntry,
+    after: &LayoutHistoryEntry,
+    sets: &[NamedKeyspace],
+) -> Vec<String> {
     let mut words = Vec::new();
     for (id, replication) in &after.altered_sets {
         if before.altered_sets.get(id) != Some(replication) {
-            let named = sets.iter().find(|named| named.set.id() == *id);
+            let named = sets.iter().find(|named| named.keyspace.id() == *id);
             let name = named.map_or_else(|| id.to_string(), |named| named.name.clone());
             let text = replication_text(replication);
-            words.push(format!("replica set {name}: {text}"));
+            words.push(format!("keyspace {name}: {text}"));
         }
     }
     words
@@ -106,14 +110,14 @@ fn describe_alterations(before: &PastLayout, after: &PastLayout, sets: &[NamedSe
 
 /// Describes the changes between two layouts. `earlier` has the nodes of all previous layouts.
 fn describe_changes<'a>(
-    before: Option<&PastLayout>,
-    after: &PastLayout,
+    before: Option<&LayoutHistoryEntry>,
+    after: &LayoutHistoryEntry,
     earlier: impl Iterator<Item = &'a NodeSpec>,
 ) -> Vec<String> {
     let Some(before) = before else {
         return Vec::new();
     };
-    let machines = Machines::of(before.nodes.iter().chain(&after.nodes));
+    let machines = MachineMap::of(before.nodes.iter().chain(&after.nodes));
     let say = |nodes: Vec<&str>, what: &'static str| {
         let names = machines.names(&nodes).into_iter();
         names.map(move |name| format!("{name} {what}"))
@@ -154,8 +158,8 @@ fn describe_changes<'a>(
     words.extend(say(joined, "joined"));
     words.extend(say(left, "left"));
     words.extend(say(dead.into_values().collect(), "was declared dead"));
-    if after.level > before.level {
-        words.push(format!("level {}", after.level));
+    if after.feature_level > before.feature_level {
+        words.push(format!("feature level {}", after.feature_level));
     }
     words
 }

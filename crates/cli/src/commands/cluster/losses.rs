@@ -4,26 +4,29 @@ use std::collections::BTreeSet;
 
 use quorate_client::Client;
 use quorate_protocol::{
-    ApplyLayout, ClusterStatus, Coverage, KnownLayouts, LayoutChange, LifecycleState,
+    ApplyLayoutRequest, ClusterStatus, Coverage, KnownLayouts, LayoutChange, LifecycleState,
     ProposedLayout, last_region_text,
 };
-use quorate_report::{Machines, Warning, WarningCode};
-use quorate_ring::{Layout, Losses, NodeId};
+use quorate_report::{MachineMap, Warning, WarningCode};
+use quorate_ring::{Layout, NodeId, PartitionLosses};
 
 use crate::commands::bucket::all_buckets;
 use crate::failure::Failure;
 
-/// The losses caused by all dead nodes, in the worst case over all replica sets and live layouts.
+/// The losses caused by all dead nodes, in the worst case over all keyspaces and live layouts.
 /// The two numbers may come from different sets.
-pub(super) fn losses(known: &KnownLayouts, apply: &ApplyLayout) -> Losses {
-    let (live, mut most) = (&known.live, Losses::default());
+pub(super) fn losses(known: &KnownLayouts, apply: &ApplyLayoutRequest) -> PartitionLosses {
+    let (live, mut most) = (&known.live, PartitionLosses::default());
     if apply.dead.is_empty() {
         return most;
     }
     let earlier = live.changes.iter().flat_map(|change| &change.chosen.dead);
     let dead: BTreeSet<NodeId> = earlier.chain(&apply.dead).copied().collect();
-    for named in &known.sets {
-        for losses in live.all().map(|layout| layout.losses(&named.set, &dead)) {
+    for named in &known.keyspaces {
+        for losses in live
+            .all()
+            .map(|layout| layout.losses(&named.keyspace, &dead))
+        {
             most.gone = most.gone.max(losses.gone);
             most.uncertain = most.uncertain.max(losses.uncertain);
         }
@@ -33,7 +36,7 @@ pub(super) fn losses(known: &KnownLayouts, apply: &ApplyLayout) -> Losses {
 
 /// The buckets that lose their last region with the next layout.
 #[derive(Default)]
-pub(super) struct BucketsLosingLastRegion {
+pub(super) struct DataLossReport {
     pub(super) warnings: Vec<Warning>,
     /// The buckets that block the change, because their nodes are not dead.
     pub(super) leaving: Vec<String>,
@@ -43,12 +46,12 @@ pub(super) async fn last_regions(
     client: &Client,
     known: &KnownLayouts,
     next: &Layout,
-    apply: &ApplyLayout,
-) -> Result<BucketsLosingLastRegion, Failure> {
+    apply: &ApplyLayoutRequest,
+) -> Result<DataLossReport, Failure> {
     let live = &known.live;
     let keeps = |region: &str| next.regions().any(|kept| kept == region);
     if live.all().flat_map(Layout::regions).all(keeps) {
-        return Ok(BucketsLosingLastRegion::default());
+        return Ok(DataLossReport::default());
     }
     let mut then = live.clone();
     then.changes.push(LayoutChange::new(ProposedLayout {
@@ -57,8 +60,8 @@ pub(super) async fn last_regions(
     }));
     let (mut warnings, mut leaving) = (Vec::new(), Vec::new());
     for bucket in all_buckets(client).await? {
-        let mut sets = known.sets.iter().map(|named| &named.set);
-        let Some(set) = sets.find(|set| set.id() == bucket.replica_set_id) else {
+        let mut sets = known.keyspaces.iter().map(|named| &named.keyspace);
+        let Some(set) = sets.find(|set| set.id() == bucket.keyspace_id) else {
             continue;
         };
         let name = bucket.name;
@@ -81,19 +84,19 @@ pub(super) async fn last_regions(
             WarningCode::LastRegionLeaving,
             format!(
                 "The change will be rejected: {}. --override-buckets --accept-loss drops them, \
-                 except in replica set default.",
+                 except in keyspace default.",
                 last_region_text(&leaving)
             ),
         ));
     }
-    Ok(BucketsLosingLastRegion { warnings, leaving })
+    Ok(DataLossReport { warnings, leaving })
 }
 
 /// Returns a warning if the removal of dead nodes has a majority only with unrecovered votes, which
 /// count only in a forced change.
 pub(super) fn unrecovered_voters(
     current: &Layout,
-    apply: &ApplyLayout,
+    apply: &ApplyLayoutRequest,
     status: &ClusterStatus,
 ) -> Option<Warning> {
     let is_unrecovered = |id: NodeId| {
@@ -115,7 +118,7 @@ pub(super) fn unrecovered_voters(
                 "Too few nodes can vote on the layout: {} may have lost state. The change requires \
                  --accept-loss, which may discard an earlier layout change. Never restart the dead \
                  nodes.",
-                Machines::of(members).names(&names).join(", ")
+                MachineMap::of(members).names(&names).join(", ")
             ),
         )
         .with_nodes(&names),
@@ -125,12 +128,12 @@ pub(super) fn unrecovered_voters(
 /// Returns warnings about lost data, for the operator who is about to apply the layout.
 pub(super) fn describe_losses(
     current: &Layout,
-    apply: &ApplyLayout,
-    losses: Losses,
+    apply: &ApplyLayoutRequest,
+    losses: PartitionLosses,
 ) -> Vec<Warning> {
     let dead = apply.dead.iter().filter_map(|id| current.node(*id));
     let dead: Vec<&str> = dead.map(|spec| spec.name.as_str()).collect();
-    let names = Machines::of(current.nodes()).names(&dead).join(", ");
+    let names = MachineMap::of(current.nodes()).names(&dead).join(", ");
     let (partitions, mut warnings) = (current.partitions(), Vec::new());
     if losses.gone > 0 {
         warnings.push(Warning::new(

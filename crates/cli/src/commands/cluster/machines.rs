@@ -5,10 +5,10 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use quorate_client::Client;
 use quorate_protocol::{KnownLayouts, LiveLayouts};
-use quorate_report::{Machines, StagedChange, Warning, WarningCode, group_in_order};
+use quorate_report::{MachineMap, StagedChange, Warning, WarningCode, group_in_order};
 use quorate_ring::NodeSpec;
 
-/// How long a node that is to join may take to answer.
+/// How long a node that is to join may take to respond.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of concurrent probes. Each one costs a handshake and a copy of the layout.
@@ -72,7 +72,7 @@ pub(super) fn describe<'a>(
         StagedChange::Join { node } => Some(node),
         _ => None,
     });
-    let machines = Machines::of(members.iter().chain(joining));
+    let machines = MachineMap::of(members.iter().chain(joining));
     let machine_summary = |change: &StagedChange| match change {
         StagedChange::Join { node } => format!(
             "joins in region {}, zone {}, weight {} for each node",

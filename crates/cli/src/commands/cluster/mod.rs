@@ -7,13 +7,13 @@ mod cleanups;
 mod dead;
 mod disk_space;
 mod history;
+mod keyspace_plan;
 mod losses;
 mod machines;
 mod outage;
 mod plan;
 mod progress;
 mod refresh;
-mod set_plan;
 mod stage;
 mod staged;
 mod stranded;
@@ -31,52 +31,52 @@ use crate::output::Format;
 
 /// Change the nodes of the cluster, and follow the change
 ///
-/// Stage one or more changes (join, leave, replace, weight, place, or `quorate replica-set alter`),
+/// Stage one or more changes (join, leave, replace, weight, place, or `quorate keyspace alter`),
 /// look at the plan (plan), and apply them (apply). Nothing moves before that, and staged changes
 /// can be removed (revert). While data moves, the cluster keeps serving requests.
 #[derive(clap::Args)]
-pub(crate) struct Cluster {
+pub(crate) struct ClusterAdminArgs {
     #[command(subcommand)]
-    command: Command,
+    command: ClusterCommand,
 }
 
 #[derive(Subcommand)]
-enum Command {
-    Join(stage::Join),
-    Leave(stage::Leave),
-    Replace(stage::Replace),
-    Weight(stage::Weight),
-    Place(stage::Place),
-    Plan(plan::Plan),
-    Apply(apply::Apply),
-    Revert(stage::Revert),
-    History(history::History),
-    Progress(progress::Progress),
-    Refresh(refresh::Refresh),
-    Dead(dead::Dead),
-    Pause(throttle::Pause),
-    Resume(throttle::Resume),
-    Upgrade(upgrade::Upgrade),
+enum ClusterCommand {
+    Join(stage::JoinArgs),
+    Leave(stage::LeaveArgs),
+    Replace(stage::ReplaceArgs),
+    Weight(stage::WeightArgs),
+    Relocate(stage::PlacementArgs),
+    Plan(plan::PlanArgs),
+    Apply(apply::ApplyArgs),
+    Revert(stage::RevertArgs),
+    History(history::HistoryArgs),
+    Progress(progress::ProgressArgs),
+    Refresh(refresh::RefreshArgs),
+    DeclareDead(dead::DeclareDeadArgs),
+    Pause(throttle::PauseArgs),
+    Resume(throttle::ResumeArgs),
+    Upgrade(upgrade::UpgradeArgs),
 }
 
-impl Cluster {
+impl ClusterAdminArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         match self.command {
-            Command::Join(join) => join.run(format),
-            Command::Leave(leave) => leave.run(format),
-            Command::Replace(replace) => replace.run(format),
-            Command::Weight(weight) => weight.run(format),
-            Command::Place(place) => place.run(format),
-            Command::Plan(plan) => plan.run(format),
-            Command::Apply(apply) => apply.run(format),
-            Command::Revert(revert) => revert.run(format),
-            Command::History(history) => history.run(format),
-            Command::Progress(progress) => progress.run(format),
-            Command::Refresh(refresh) => refresh.run(format),
-            Command::Dead(dead) => dead.run(format),
-            Command::Pause(pause) => pause.run(format),
-            Command::Resume(resume) => resume.run(format),
-            Command::Upgrade(upgrade) => upgrade.run(format),
+            ClusterCommand::Join(join) => join.run(format),
+            ClusterCommand::Leave(leave) => leave.run(format),
+            ClusterCommand::Replace(replace) => replace.run(format),
+            ClusterCommand::Weight(weight) => weight.run(format),
+            ClusterCommand::Relocate(relocate) => relocate.run(format),
+            ClusterCommand::Plan(plan) => plan.run(format),
+            ClusterCommand::Apply(apply) => apply.run(format),
+            ClusterCommand::Revert(revert) => revert.run(format),
+            ClusterCommand::History(history) => history.run(format),
+            ClusterCommand::Progress(progress) => progress.run(format),
+            ClusterCommand::Refresh(refresh) => refresh.run(format),
+            ClusterCommand::DeclareDead(dead) => dead.run(format),
+            ClusterCommand::Pause(pause) => pause.run(format),
+            ClusterCommand::Resume(resume) => resume.run(format),
+            ClusterCommand::Upgrade(upgrade) => upgrade.run(format),
         }
     }
 }
@@ -85,7 +85,7 @@ impl Cluster {
 pub(crate) async fn all_nodes(client: &Client) -> Result<Vec<NodeSpec>, Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
     let mut nodes = machines::live_nodes(&known.live);
-    let staged = staged::Staged::read(client).await?;
+    let staged = staged::StagedChanges::read(client).await?;
     for spec in staged.joining() {
         if !nodes.iter().any(|known| known.id == spec.id) {
             nodes.push(spec);

@@ -1,7 +1,7 @@
 //! The errors of topology commands while too few nodes are available.
 
 use quorate_client::{Client, Error};
-use quorate_protocol::{ApplyLayout, Refusal};
+use quorate_protocol::{ApplyLayoutRequest, Rejection};
 use quorate_report::down_nodes_hint;
 
 use crate::failure::Failure;
@@ -11,12 +11,12 @@ use crate::hints::STATUS_HINT;
 /// does not need them.
 pub(super) async fn staging_failure(client: &Client, error: Error) -> Failure {
     let facts = match &error {
-        Error::Refused {
-            refusal: Refusal::Unavailable {
-                needed, answered, ..
+        Error::Rejected {
+            rejection: Rejection::Unavailable {
+                needed, responded, ..
             },
             ..
-        } => format!("{needed} replicas required, {answered} reachable"),
+        } => format!("{needed} replicas required, {responded} reachable"),
         Error::QuorumTimeout { timeout, .. } => timeout.to_string(),
         _ => return Failure::of_request(&error),
     };
@@ -31,7 +31,10 @@ pub(super) async fn staging_failure(client: &Client, error: Error) -> Failure {
 }
 
 /// Proposes the next layout, and returns its version.
-pub(super) async fn apply_layout(client: &Client, apply: ApplyLayout) -> Result<u64, Failure> {
+pub(super) async fn apply_layout(
+    client: &Client,
+    apply: ApplyLayoutRequest,
+) -> Result<u64, Failure> {
     let applied = client.apply_layout(apply).await;
     applied.map_err(|error| Failure::of_request(&error))
 }

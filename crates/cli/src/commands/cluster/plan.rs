@@ -5,21 +5,21 @@ use std::panic::resume_unwind;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_protocol::{ApplyLayout, ClusterStatus, LiveLayouts, NamedSet};
+use quorate_protocol::{ApplyLayoutRequest, ClusterStatus, LiveLayouts, NamedKeyspace};
 use quorate_report::{
-    LayoutPlan, Machines, PlannedNode, Warning, WarningCode, apply_staged, group_in_order,
+    LayoutPlan, MachineMap, PlannedNode, Warning, WarningCode, apply_staged, group_in_order,
 };
 use quorate_ring::{Layout, LayoutError, NodeId, NodeSpec};
 use quorate_server::{host_of, is_loopback};
 use serde::Serialize;
 
 use super::cleanups::unfinished_cleanups;
-use super::disk_space::too_little_space;
+use super::disk_space::insufficient_space;
+use super::keyspace_plan::{KeyspacePlan, LayoutTransition, keyspace_warnings, keyspaces_text};
 use super::losses::{describe_losses, last_regions, losses, unrecovered_voters};
 use super::machines::{describe, probe_joining};
-use super::set_plan::{SetPlan, Transition, set_warnings, sets_text};
-use super::staged::{DirectChanges, Staged};
-use super::stranded::revert_stranded_sets;
+use super::staged::{DirectChangeArgs, StagedChanges};
+use super::stranded::revert_stranded_keyspaces;
 use crate::commands::bucket::all_buckets;
 use crate::commands::enrollment;
 use crate::failure::Failure;
@@ -29,23 +29,23 @@ use crate::runtime;
 
 /// Show the staged changes, and how much data they would move
 ///
-/// The plan lists each replica set whose n, regions or home region change, with all its buckets.
+/// The plan lists each keyspace whose n, regions or home region change, with all its buckets.
 /// Warnings are printed as `severity[code]: message`. If machines have several nodes, the warnings
 /// come first, and the table has one line per machine. This command changes nothing.
 #[derive(clap::Args)]
-pub(crate) struct Plan {
+pub(crate) struct PlanArgs {
     /// Show a line for each node, even if machines have several nodes
     #[arg(long)]
     nodes: bool,
 
     #[command(flatten)]
-    direct: DirectChanges,
+    direct: DirectChangeArgs,
 
     #[command(flatten)]
     cluster: ClusterArgs,
 }
 
-impl Plan {
+impl PlanArgs {
     pub(crate) fn run(mut self, format: Format) -> Result<(), Failure> {
         self.direct.resolve_names(&self.cluster)?;
         let planned = runtime::block_on(async {
@@ -65,24 +65,24 @@ impl Plan {
 pub(super) struct StagedPlan {
     #[serde(flatten)]
     pub(super) effect: LayoutPlan,
-    /// The replica sets that are altered, or that gain or lose a region.
-    pub(super) replica_sets: Vec<SetPlan>,
+    /// The keyspaces that are altered, or that gain or lose a region.
+    pub(super) keyspaces: Vec<KeyspacePlan>,
     /// A hash of the staged changes and of `leaving_buckets`. `apply` uses it to reject changes
     /// that the user has not seen.
     pub(super) plan: String,
     /// The number of partitions that lose all replicas with the dead nodes, and the number of those
     /// that lose a majority of their replicas.
-    partitions_gone: u32,
-    partitions_uncertain: u32,
+    partitions_lost: u32,
+    partitions_at_risk: u32,
     /// All warnings about the change.
     warnings: Vec<Warning>,
-    /// The warnings about replica sets. They are the first of all warnings, and `apply` repeats
+    /// The warnings about keyspaces. They are the first of all warnings, and `apply` repeats
     /// them.
     #[serde(skip)]
-    pub(super) set_warnings: Vec<Warning>,
+    pub(super) keyspace_warnings: Vec<Warning>,
     /// The warnings about problems that would keep the change from finishing. If there are any,
     /// `apply` needs `--force`.
-    pub(super) obstacles: Vec<Warning>,
+    pub(super) blockers: Vec<Warning>,
     /// The buckets that block the change, because they lose their last region.
     #[serde(skip)]
     pub(super) leaving_buckets: Vec<String>,
@@ -101,7 +101,7 @@ pub(super) struct StagedPlan {
 /// need this thread meanwhile.
 pub(super) async fn next_layout(
     current: &Layout,
-    apply: &ApplyLayout,
+    apply: &ApplyLayoutRequest,
 ) -> Result<Layout, LayoutError> {
     let (current, apply) = (current.clone(), apply.clone());
     tokio::task::spawn_blocking(move || current.next_altered(apply.nodes, &apply.alterations))
@@ -112,15 +112,15 @@ pub(super) async fn next_layout(
 /// Reads the staged changes and calculates their effect.
 pub(super) async fn planned(
     client: &Client,
-    direct: &DirectChanges,
-) -> Result<(StagedPlan, Staged, ApplyLayout), Failure> {
+    direct: &DirectChangeArgs,
+) -> Result<(StagedPlan, StagedChanges, ApplyLayoutRequest), Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
     let staged = match direct.changes(&known)? {
         Some(staged) => staged,
-        None => Staged::read(client).await?,
+        None => StagedChanges::read(client).await?,
     };
     let status = client.status().await.map_err(Failure::new)?;
-    let (mut warnings, mut obstacles) = (Vec::new(), Vec::new());
+    let (mut warnings, mut blockers) = (Vec::new(), Vec::new());
     let current = known.live.newest().clone();
     if !known.live.changes.is_empty() {
         warnings.push(Warning::new(
@@ -138,9 +138,9 @@ pub(super) async fn planned(
             "Bootstrap is paused, so the change will wait. Run `quorate cluster resume`.",
         ));
     }
-    staged.check_sets_exist(&known.sets)?;
+    staged.check_keyspaces_exist(&known.keyspaces)?;
     let mut apply = apply_staged(&staged.changes, &current).map_err(Failure::new)?;
-    let reverted = revert_stranded_sets(&known, &mut apply);
+    let reverted = revert_stranded_keyspaces(&known, &mut apply);
     let next = next_layout(&current, &apply).await;
     let next = next.map_err(|error| {
         Failure::new(format!(
@@ -149,41 +149,41 @@ pub(super) async fn planned(
         ))
     })?;
     warnings.extend(node_warnings(&current, &next, &apply));
-    warnings.extend(region_warnings(&current, &next, &known.sets));
+    warnings.extend(region_warnings(&current, &next, &known.keyspaces));
     let effect = LayoutPlan::new(&known, &next, &staged.changes, &status);
     warnings.extend(too_few_partitions(&effect.nodes, next.partitions()));
     for node in &effect.nodes {
-        warnings.extend(too_little_space(node, &status));
+        warnings.extend(insufficient_space(node, &status));
     }
     let last_regions = last_regions(client, &known, &next, &apply).await?;
     warnings.extend(last_regions.warnings);
-    let transition = Transition {
+    let transition = LayoutTransition {
         known: &known,
         next: &next,
         alterations: &apply.alterations,
         status: &status,
     };
-    let replica_sets = set_plans(client, &transition).await?;
-    let set_warnings = [
+    let keyspaces = keyspace_plans(client, &transition).await?;
+    let keyspace_warnings = [
         reverted,
-        set_warnings(&replica_sets),
-        too_few_machines(&next, &known.sets),
+        keyspace_warnings(&keyspaces),
+        too_few_machines(&next, &known.keyspaces),
     ]
     .concat();
-    let mut warnings = [set_warnings.clone(), warnings].concat();
-    obstacles.extend(missing_nodes(&known.live, &apply, &status));
+    let mut warnings = [keyspace_warnings.clone(), warnings].concat();
+    blockers.extend(missing_nodes(&known.live, &apply, &status));
     let joining = next.nodes().iter().filter(|n| current.node(n.id).is_none());
     for node in joining.clone() {
         enrollment::check_can_join(client, &known, node).await?;
     }
-    obstacles.extend(probe_joining(client, joining).await);
+    blockers.extend(probe_joining(client, joining).await);
     for spec in next.nodes() {
         let others = next.nodes().iter().filter(|n| n.id != spec.id);
         if current.node(spec.id).is_none()
             && is_loopback(&spec.quic)
             && others.clone().any(|n| !is_loopback(&n.quic))
         {
-            obstacles.push(Warning::for_node(
+            blockers.push(Warning::for_node(
                 WarningCode::LoopbackAddress,
                 &spec.name,
                 format!(
@@ -194,8 +194,8 @@ pub(super) async fn planned(
             ));
         }
     }
-    obstacles.extend(unfinished_cleanups(&known, &next, &status));
-    warnings.extend(obstacles.iter().cloned());
+    blockers.extend(unfinished_cleanups(&known, &next, &status));
+    warnings.extend(blockers.iter().cloned());
     let losses = losses(&known, &apply);
     let left = current.nodes().len() - apply.dead.len();
     let mut is_forced = !losses.is_none() || left <= current.nodes().len() / 2;
@@ -210,7 +210,7 @@ pub(super) async fn planned(
         hash_input.extend(serde_json::to_vec(name).map_err(Failure::new)?);
     }
     let plan = blake3::hash(&hash_input).to_hex()[..8].to_owned();
-    let machines = Machines::of(current.nodes().iter().chain(next.nodes()));
+    let machines = MachineMap::of(current.nodes().iter().chain(next.nodes()));
     let mut summary = describe(current.nodes(), staged.changes.iter());
     summary.sort_unstable();
     let planned = StagedPlan {
@@ -224,19 +224,22 @@ pub(super) async fn planned(
         ),
         is_direct: !direct.describe().is_empty(),
         plan,
-        obstacles: Warning::group_by_machine(&obstacles, &machines),
-        partitions_gone: losses.gone,
-        partitions_uncertain: losses.uncertain,
+        blockers: Warning::group_by_machine(&blockers, &machines),
+        partitions_lost: losses.gone,
+        partitions_at_risk: losses.uncertain,
         warnings: Warning::group_by_machine(&warnings, &machines),
-        set_warnings,
+        keyspace_warnings,
         effect,
-        replica_sets,
+        keyspaces,
     };
     Ok((planned, staged, apply))
 }
 
-async fn set_plans(client: &Client, transition: &Transition<'_>) -> Result<Vec<SetPlan>, Failure> {
-    let sets = transition.changed_sets();
+async fn keyspace_plans(
+    client: &Client,
+    transition: &LayoutTransition<'_>,
+) -> Result<Vec<KeyspacePlan>, Failure> {
+    let sets = transition.changed_keyspaces();
     // An operator who is limited to some buckets can change the nodes, but not list the buckets.
     if sets.is_empty() {
         return Ok(Vec::new());
@@ -246,7 +249,7 @@ async fn set_plans(client: &Client, transition: &Transition<'_>) -> Result<Vec<S
     Ok(plans.collect())
 }
 
-fn as_bytes(apply: &ApplyLayout) -> Result<Vec<u8>, Failure> {
+fn as_bytes(apply: &ApplyLayoutRequest) -> Result<Vec<u8>, Failure> {
     let parts = (apply.version, &apply.nodes, &apply.dead, &apply.alterations);
     serde_json::to_vec(&parts).map_err(Failure::new)
 }
@@ -254,15 +257,15 @@ fn as_bytes(apply: &ApplyLayout) -> Result<Vec<u8>, Failure> {
 /// Lists the nodes that the change would wait for, and nodes that are declared dead but answer.
 pub(super) fn missing_nodes(
     live: &LiveLayouts,
-    apply: &ApplyLayout,
+    apply: &ApplyLayoutRequest,
     status: &ClusterStatus,
 ) -> Vec<Warning> {
     let mut warnings = Vec::new();
-    let answers = |id: NodeId| status.nodes.iter().any(|node| node.id == id.0);
+    let responses = |id: NodeId| status.nodes.iter().any(|node| node.id == id.0);
     let all = live.all().flat_map(Layout::nodes).map(|spec| spec.id);
     let all: BTreeSet<NodeId> = all.filter(|id| !live.is_dead(*id)).collect();
     for spec in all.into_iter().filter_map(|id| live.node(id)) {
-        if !answers(spec.id) && !apply.dead.contains(&spec.id) {
+        if !responses(spec.id) && !apply.dead.contains(&spec.id) {
             warnings.push(Warning::for_node(
                 WarningCode::NodeDown,
                 &spec.name,
@@ -273,7 +276,7 @@ pub(super) fn missing_nodes(
                 ),
             ));
         }
-        if answers(spec.id) && apply.dead.contains(&spec.id) {
+        if responses(spec.id) && apply.dead.contains(&spec.id) {
             warnings.push(Warning::for_node(
                 WarningCode::DeadNodeReachable,
                 &spec.name,
@@ -290,26 +293,26 @@ pub(super) fn missing_nodes(
 
 /// Warns if one partition is more than a tenth of the data of some node.
 fn too_few_partitions(nodes: &[PlannedNode], partitions: u16) -> Option<Warning> {
-    let holding = nodes.iter().filter(|node| node.partitions_then > 0);
+    let holding = nodes.iter().filter(|node| node.partitions_after > 0);
     let regions: BTreeSet<&String> = holding.map(|node| &node.region).collect();
     let node = nodes
         .iter()
         .filter(|node| node.weight > 0 && regions.contains(&node.region))
-        .min_by_key(|node| node.partitions_then)?;
-    (node.partitions_then < u32::from(partitions).min(10)).then(|| {
+        .min_by_key(|node| node.partitions_after)?;
+    (node.partitions_after < u32::from(partitions).min(10)).then(|| {
         Warning::for_node(
             WarningCode::TooFewPartitions,
             &node.name,
             format!(
                 "Too few partitions: {} will own {} of {partitions}, so the imbalance may exceed \
                  10%. Restore a backup into a new cluster with more (`quorate init --partitions`).",
-                node.name, node.partitions_then
+                node.name, node.partitions_after
             ),
         )
     })
 }
 
-fn node_warnings(current: &Layout, next: &Layout, apply: &ApplyLayout) -> Vec<Warning> {
+fn node_warnings(current: &Layout, next: &Layout, apply: &ApplyLayoutRequest) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for spec in &apply.nodes {
         if let Some(old) = current.node(spec.id)
@@ -348,11 +351,15 @@ fn node_warnings(current: &Layout, next: &Layout, apply: &ApplyLayout) -> Vec<Wa
     warnings
 }
 
-/// The name and `n` of each replica set that has copies in a region.
-fn sets_in<'a>(region: &str, layout: &Layout, sets: &'a [NamedSet]) -> Vec<(&'a str, usize)> {
+/// The name and `n` of each keyspace that has copies in a region.
+fn keyspaces_in<'a>(
+    region: &str,
+    layout: &Layout,
+    sets: &'a [NamedKeyspace],
+) -> Vec<(&'a str, usize)> {
     let mut found = Vec::new();
-    for named in sets.iter().filter(|named| !named.set.is_of_cluster()) {
-        let replication = layout.replication(&named.set);
+    for named in sets.iter().filter(|named| !named.keyspace.is_of_cluster()) {
+        let replication = layout.replication(&named.keyspace);
         if replication.covers(region) {
             found.push((named.name.as_str(), usize::from(replication.n)));
         }
@@ -360,12 +367,12 @@ fn sets_in<'a>(region: &str, layout: &Layout, sets: &'a [NamedSet]) -> Vec<(&'a 
     found
 }
 
-/// Warns about regions that have fewer machines than the `n` of a replica set.
-fn too_few_machines(next: &Layout, sets: &[NamedSet]) -> Vec<Warning> {
+/// Warns about regions that have fewer machines than the `n` of a keyspace.
+fn too_few_machines(next: &Layout, sets: &[NamedKeyspace]) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for region in next.regions() {
         let count = next.machines(region);
-        let here = sets_in(region, next, sets);
+        let here = keyspaces_in(region, next, sets);
         let short = here.iter().filter(|(_, n)| *n > count);
         let short = Vec::from_iter(short.map(|(name, n)| format!("{name} (n={n})")));
         if !short.is_empty() {
@@ -379,7 +386,7 @@ fn too_few_machines(next: &Layout, sets: &[NamedSet]) -> Vec<Warning> {
                 format!(
                     "Region {region} will have {count} {machines}, and therefore only {count} \
                      {copies} of {}.",
-                    sets_text(&short)
+                    keyspaces_text(&short)
                 ),
             ));
         }
@@ -388,16 +395,16 @@ fn too_few_machines(next: &Layout, sets: &[NamedSet]) -> Vec<Warning> {
 }
 
 /// Warns about regions that have too few zones for their copies, or no data, or no nodes.
-fn region_warnings(current: &Layout, next: &Layout, sets: &[NamedSet]) -> Vec<Warning> {
+fn region_warnings(current: &Layout, next: &Layout, sets: &[NamedKeyspace]) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for region in next.regions() {
         let nodes = next.nodes().iter().filter(|n| n.region == region);
         let zones: BTreeSet<&str> = nodes.map(|n| n.zone.as_str()).collect();
-        let here = sets_in(region, next, sets);
+        let here = keyspaces_in(region, next, sets);
         let Some((name, copies)) = here.into_iter().max_by_key(|(_, n)| *n) else {
             warnings.push(Warning::new(
                 WarningCode::RegionUnused,
-                format!("Region {region} will store no data: no replica set replicates to it."),
+                format!("Region {region} will store no data: no keyspace replicates to it."),
             ));
             continue;
         };
@@ -405,7 +412,7 @@ fn region_warnings(current: &Layout, next: &Layout, sets: &[NamedSet]) -> Vec<Wa
             warnings.push(Warning::new(
                 WarningCode::TooFewZones,
                 format!(
-                    "Too few zones in region {region}: {} for replica set {name} with n={copies}. \
+                    "Too few zones in region {region}: {} for keyspace {name} with n={copies}. \
                      Some replicas will share a zone.",
                     zones.len()
                 ),
@@ -458,11 +465,11 @@ fn table(nodes: &[PlannedNode], by_machine: bool) -> String {
                 weight => weight.to_string(),
             },
             sum(|node| node.partitions).to_string(),
-            sum(|node| node.partitions_then).to_string(),
-            sum(|node| node.gains).to_string(),
-            sum(|node| node.loses).to_string(),
-            // A node may copy another replica set for partitions that it already holds.
-            match (sum(|node| node.gains), bytes) {
+            sum(|node| node.partitions_after).to_string(),
+            sum(|node| node.partitions_added).to_string(),
+            sum(|node| node.partitions_removed).to_string(),
+            // A node may copy another keyspace for partitions that it already holds.
+            match (sum(|node| node.partitions_added), bytes) {
                 (0, 0) => "-".to_owned(),
                 _ => human_bytes(bytes),
             },
@@ -477,12 +484,12 @@ impl StagedPlan {
         self.effect.changes.is_empty()
     }
 
-    /// Prints the changes, and their effect on replica sets.
+    /// Prints the changes, and their effect on keyspaces.
     pub(super) fn show_changes(&self) -> Result<(), Failure> {
         for line in &self.summary {
             output::line(line)?;
         }
-        for set in &self.replica_sets {
+        for set in &self.keyspaces {
             output::line("")?;
             set.lines().iter().try_for_each(|line| output::line(line))?;
         }
@@ -494,12 +501,13 @@ impl StagedPlan {
             output::line("Nothing is staged.")?;
             output::remark(
                 "Stage something with: quorate cluster join|leave|replace|weight|place, or quorate \
-                 replica-set alter",
+                 keyspace alter",
             );
             return Ok(());
         }
         let nodes = &self.effect.nodes;
-        let is_grouped = Machines::new(nodes.iter().map(|n| (&*n.name, &*n.machine))).are_shared();
+        let is_grouped =
+            MachineMap::new(nodes.iter().map(|n| (&*n.name, &*n.machine))).are_shared();
         if is_grouped && !self.warnings.is_empty() {
             output::warnings(&self.warnings)?;
             output::line("")?;
@@ -507,8 +515,8 @@ impl StagedPlan {
         self.show_changes()?;
         output::line("")?;
         output::lines(&table(nodes, is_grouped && !each_node))?;
-        if !self.replica_sets.is_empty() {
-            output::line("A partition counts once on a node, for all replica sets together.")?;
+        if !self.keyspaces.is_empty() {
+            output::line("A partition counts once on a node, for all keyspaces together.")?;
         }
         output::lines(&format!(
             "\n{} copies of partitions move, about {}: {} or more at the rate limits of the nodes.",

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_client::Client;
-use quorate_report::{LayoutProgress, LayoutStage, Machines, NodeProgress, group_in_order};
+use quorate_report::{LayoutProgress, LayoutStage, MachineMap, NodeProgress, group_in_order};
 use tokio::time::Instant;
 
 use super::refresh::record_change;
@@ -21,11 +21,11 @@ const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Show the progress of a layout change
 ///
-/// After the change, a line for each region that has left a replica set says whether the database
+/// After the change, a line for each region that has left a keyspace says whether the database
 /// files and hints of its nodes still have records of it.
 #[derive(clap::Args)]
-pub(crate) struct Progress {
-    /// Wait until the change is done, and regions have erased the replica sets that they have left
+pub(crate) struct ProgressArgs {
+    /// Wait until the change is done, and regions have purged the keyspaces that they have left
     #[arg(long)]
     follow: bool,
 
@@ -33,7 +33,7 @@ pub(crate) struct Progress {
     cluster: ClusterArgs,
 }
 
-impl Progress {
+impl ProgressArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
@@ -76,18 +76,18 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
     }
     output::lines(&table.trim_fmt())?;
     output::warnings(&progress.stalls())?;
-    show_erasures(progress)?;
+    show_keyspace_purges(progress)?;
     let silent = progress.waits_for();
     if silent.len() > 1 {
         remark(&format!(
             "Restart these nodes, or repair the network. Declare the nodes dead only if they are \
-             permanently lost: quorate cluster dead {}",
+             permanently lost: quorate cluster declare-dead {}",
             silent.join(" ")
         ));
     } else if !silent.is_empty() {
         remark(&format!(
             "Start it again, with an empty data directory if its disk is gone. If it is \
-             permanently lost, let the change go on without it: quorate cluster dead {}",
+             permanently lost, let the change go on without it: quorate cluster declare-dead {}",
             silent.join(" ")
         ));
     } else if let Some(unfinished) = progress.describe_unfinished() {
@@ -96,15 +96,18 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
     Ok(())
 }
 
-fn show_erasures(progress: &LayoutProgress) -> Result<(), Failure> {
-    let lines = progress.describe_erasures();
+fn show_keyspace_purges(progress: &LayoutProgress) -> Result<(), Failure> {
+    let lines = progress.describe_keyspace_purges();
     lines.iter().try_for_each(|line| output::line(line))
 }
 
 /// What `follow` waits for, in one line.
 fn describe_wait(progress: &LayoutProgress) -> String {
-    let mut erasures = progress.erasures.iter().zip(progress.describe_erasures());
-    let unfinished = erasures.find(|(erasure, _)| !erasure.free);
+    let mut keyspace_purges = progress
+        .keyspace_purges
+        .iter()
+        .zip(progress.describe_keyspace_purges());
+    let unfinished = keyspace_purges.find(|(keyspace_purge, _)| !keyspace_purge.free);
     match (unfinished, progress.stalls().first()) {
         (Some((_, line)), _) => line,
         (None, Some(stall)) => format!("{}. {}", progress.describe(), stall.message),
@@ -115,7 +118,7 @@ fn describe_wait(progress: &LayoutProgress) -> String {
 /// The rows of the table. A machine has one row, unless its nodes have different parts in the
 /// change, or only some of them answer.
 fn rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
-    let machines = Machines::new(nodes.iter().map(|node| (&*node.name, &*node.machine)));
+    let machines = MachineMap::new(nodes.iter().map(|node| (&*node.name, &*node.machine)));
     let row = |group: &[&NodeProgress]| {
         let names = Vec::from_iter(group.iter().map(|node| &*node.name));
         let sum = |of: fn(&NodeProgress) -> Option<u64>| {
@@ -125,15 +128,15 @@ fn rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
         let is_bootstrapped = group.iter().all(|node| node.bootstrapped);
         [
             machines.names(&names).concat(),
-            group[0].part.word().to_owned(),
+            group[0].role.word().to_owned(),
             sum(|node| node.bootstrap_partitions_done),
             sum(|node| node.bootstrap_partitions),
             if is_bootstrapped { "yes" } else { "no" }.to_owned(),
-            sum(|node| node.to_drop),
+            sum(|node| node.pending_cleanup),
             sum(|node| node.hints),
         ]
     };
-    let state = |node: &NodeProgress| (node.part, node.bootstrap_partitions.is_some());
+    let state = |node: &NodeProgress| (node.role, node.bootstrap_partitions.is_some());
     let mut rows = Vec::new();
     for machine in group_in_order(nodes, |node| &node.machine) {
         if machine.iter().all(|node| state(node) == state(machine[0])) {
@@ -146,7 +149,7 @@ fn rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
 }
 
 /// Shows the progress until this layout version, or a later one, is in force, and all regions have
-/// erased the replica sets that they have left.
+/// purged the keyspaces that they have left.
 pub(super) async fn follow(
     cluster: &ClusterArgs,
     client: &Client,
@@ -168,7 +171,13 @@ pub(super) async fn follow(
                 // The node that answers may not know the new version yet.
                 let is_known = progress.version >= version;
                 let is_over = matches!(progress.stage, LayoutStage::Done | LayoutStage::Dropping);
-                if is_known && is_over && progress.erasures.iter().all(|erasure| erasure.free) {
+                if is_known
+                    && is_over
+                    && progress
+                        .keyspace_purges
+                        .iter()
+                        .all(|keyspace_purge| keyspace_purge.free)
+                {
                     if let Some(bar) = &bar {
                         bar.finish_and_clear();
                     }
@@ -181,7 +190,7 @@ pub(super) async fn follow(
                         progress.version,
                         began.elapsed().as_secs_f64()
                     ))?;
-                    return show_erasures(&progress);
+                    return show_keyspace_purges(&progress);
                 }
                 match &bar {
                     Some(bar) => {

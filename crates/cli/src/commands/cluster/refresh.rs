@@ -30,13 +30,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// --config must name the client.toml in the directory that `quorate init` created. The command
 /// asks all nodes for their layouts, and records the latest membership in members.json. If no node
-/// responds, it lists the recorded one. `apply`, `dead` and `progress --follow` update these files
-/// too, so run it after a change that was made with another client.toml.
+/// responds, it lists the recorded one. `apply`, `declare-dead` and `progress --follow` update
+/// these files too, so run it after a change that was made with another client.toml.
 ///
-/// STATE is member, admitted (in no layout yet), removed, or draining (removed, but it still stores
+/// STATE is member, enrolled (in no layout yet), removed, or draining (removed, but it still stores
 /// hints). Removed nodes are contacted only if you name them with --endpoint.
 #[derive(clap::Args)]
-pub(crate) struct Refresh {
+pub(crate) struct RefreshArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
 }
@@ -47,7 +47,7 @@ struct Row {
     node: NodeSpec,
     state: &'static str,
     /// `None` if the node was not contacted.
-    responds: Option<bool>,
+    reachable: Option<bool>,
     /// The name of the node's configuration, if the directory has it.
     config: Option<String>,
 }
@@ -58,7 +58,7 @@ struct Response {
     layouts: Option<KnownLayouts>,
 }
 
-impl Refresh {
+impl RefreshArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let file = self.cluster.file()?;
         let dir = cluster_dir(&file).ok_or_else(|| {
@@ -74,13 +74,20 @@ impl Refresh {
             return output::json(&json!({ "version": version, "nodes": rows }));
         }
         let mut table = output::table(&[
-            "NAME", "STATE", "RESPONDS", "ADDRESS", "REGION", "ZONE", "WEIGHT", "CONFIG",
+            "NAME",
+            "STATE",
+            "REACHABLE",
+            "ADDRESS",
+            "REGION",
+            "ZONE",
+            "WEIGHT",
+            "CONFIG",
         ]);
         for row in &rows {
             table.add_row([
                 row.node.name.as_str(),
                 row.state,
-                row.responds
+                row.reachable
                     .map_or("-", |is_up| if is_up { "yes" } else { "no" }),
                 &row.node.quic,
                 &row.node.region,
@@ -108,13 +115,13 @@ fn config_of(dir: &Path, node: &NodeSpec) -> Option<String> {
 
 /// Returns the latest layout version, and all nodes that the directory or the cluster knows.
 async fn refresh(dir: &Path, config: &ClientConfig) -> Result<(u64, Vec<Row>), Failure> {
-    let admitted = quorate_server::admitted(dir).map_err(Failure::new)?;
+    let enrolled = quorate_server::enrolled(dir).map_err(Failure::new)?;
     let mut membership = Membership::update(dir, &[]).map_err(Failure::new)?;
     let mut asked = BTreeSet::new();
     let mut responses = Vec::new();
     // A response may name further members.
     loop {
-        let candidates = admitted.iter().filter(|n| !membership.is_removed(n.id));
+        let candidates = enrolled.iter().filter(|n| !membership.is_removed(n.id));
         let candidates = candidates.filter(|node| config_of(dir, node).is_some());
         let addresses = candidates.chain(&membership.members).map(|node| &node.quic);
         let mut addresses = Vec::from_iter(addresses.chain(&config.endpoints).cloned());
@@ -122,7 +129,7 @@ async fn refresh(dir: &Path, config: &ClientConfig) -> Result<(u64, Vec<Row>), F
         if addresses.is_empty() {
             break;
         }
-        let requests = stream::iter(addresses).map(|address| ask(config, address));
+        let requests = stream::iter(addresses).map(|address| query(config, address));
         let results: Vec<_> = requests.buffer_unordered(CONNECTIONS_MAX).collect().await;
         let mut layouts = Vec::new();
         for result in results {
@@ -134,7 +141,7 @@ async fn refresh(dir: &Path, config: &ClientConfig) -> Result<(u64, Vec<Row>), F
         membership = Membership::update(dir, &layouts).map_err(Failure::new)?;
     }
 
-    let mut nodes = [&membership.members[..], &membership.removed, &admitted].concat();
+    let mut nodes = [&membership.members[..], &membership.removed, &enrolled].concat();
     nodes.sort_by_key(|node| node.id);
     nodes.dedup_by_key(|node| node.id);
     let mut rows = Vec::new();
@@ -142,13 +149,13 @@ async fn refresh(dir: &Path, config: &ClientConfig) -> Result<(u64, Vec<Row>), F
         let response = responses.iter().find(|other| other.id() == node.id);
         let state = match response {
             _ if membership.is_member(node.id) => "member",
-            _ if !membership.is_removed(node.id) => "admitted",
+            _ if !membership.is_removed(node.id) => "enrolled",
             Some(removed) if is_draining(removed).await => "draining",
             _ => "removed",
         };
         rows.push(Row {
             config: config_of(dir, &node),
-            responds: (response.is_some() || asked.contains(&node.quic))
+            reachable: (response.is_some() || asked.contains(&node.quic))
                 .then_some(response.is_some()),
             state,
             node,
@@ -158,7 +165,7 @@ async fn refresh(dir: &Path, config: &ClientConfig) -> Result<(u64, Vec<Row>), F
 }
 
 /// `None` if the node is unreachable.
-async fn ask(config: &ClientConfig, address: String) -> Result<Option<Response>, Failure> {
+async fn query(config: &ClientConfig, address: String) -> Result<Option<Response>, Failure> {
     let node = match timeout(RESPONSE_TIMEOUT, SingleNode::connect(config, &address)).await {
         Ok(Ok(node)) => node,
         Ok(Err(Error::Unreachable { .. })) | Err(_) => return Ok(None),

@@ -1,16 +1,16 @@
-//! `quorate cluster join`, `leave`, `replace`, `weight`, `place` and `revert`: they edit the staged
-//! changes.
+//! `quorate cluster join`, `leave`, `replace`, `weight`, `relocate` and `revert`: they edit the
+//! staged changes.
 
 use std::path::PathBuf;
 
 use quorate_client::Client;
 use quorate_protocol::KnownLayouts;
-use quorate_report::{Machines, STAGED_SET_PREFIX, StagedChange, Warning};
+use quorate_report::{MachineMap, STAGED_KEYSPACE_PREFIX, StagedChange, Warning};
 use quorate_ring::NodeSpec;
 use serde_json::json;
 
 use super::machines::{describe, live_nodes, named, named_now, probe_joining};
-use super::staged::{Staged, description_file, join, read_nodes};
+use super::staged::{StagedChanges, description_file, join, read_nodes};
 use crate::commands::enrollment;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -21,11 +21,11 @@ const NEXT: &str = "Nothing has moved yet. See what it means with: quorate clust
 
 /// Stage that nodes or machines join
 ///
-/// `quorate admit` wrote FILE: NAME/node.json for a node, or NAME.json for all nodes of a machine.
+/// `quorate enroll` wrote FILE: NAME/node.json for a node, or NAME.json for all nodes of a machine.
 /// NAME is enough if that file is next to client.toml. The nodes should run already, so that they
 /// can receive data as soon as the change is applied.
 #[derive(clap::Args)]
-pub(crate) struct Join {
+pub(crate) struct JoinArgs {
     /// The names or description files of the nodes or machines
     #[arg(value_name = "NAME|FILE", required = true)]
     files: Vec<PathBuf>,
@@ -38,7 +38,7 @@ pub(crate) struct Join {
     cluster: ClusterArgs,
 }
 
-impl Join {
+impl JoinArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let mut nodes = Vec::new();
         for file in &self.files {
@@ -57,7 +57,7 @@ impl Join {
 
 /// Stage that nodes or machines leave
 #[derive(clap::Args)]
-pub(crate) struct Leave {
+pub(crate) struct LeaveArgs {
     /// The names of the nodes or machines
     #[arg(value_name = "NODE", required = true)]
     names: Vec<String>,
@@ -72,7 +72,7 @@ pub(crate) struct Leave {
     cluster: ClusterArgs,
 }
 
-impl Leave {
+impl LeaveArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
@@ -88,7 +88,7 @@ impl Leave {
 
 /// Stage that a new node or machine replaces another
 #[derive(clap::Args)]
-pub(crate) struct Replace {
+pub(crate) struct ReplaceArgs {
     /// The name of the node or machine that leaves
     old: String,
 
@@ -104,7 +104,7 @@ pub(crate) struct Replace {
     cluster: ClusterArgs,
 }
 
-impl Replace {
+impl ReplaceArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let mut nodes = read_nodes(&description_file(&self.new, &self.cluster)?)?;
         runtime::block_on(async {
@@ -124,7 +124,7 @@ impl Replace {
                 node.weight = old.weight;
                 if node.name == old.name {
                     return Err(Failure::new(format!(
-                        "{} cannot replace itself: admit the new node under another name",
+                        "{} cannot replace itself: enroll the new node under another name",
                         old.name
                     )));
                 }
@@ -141,7 +141,7 @@ impl Replace {
 
 /// Stage another weight for a node, or for each node of a machine
 #[derive(clap::Args)]
-pub(crate) struct Weight {
+pub(crate) struct WeightArgs {
     /// The name of the node or machine
     node: String,
 
@@ -153,7 +153,7 @@ pub(crate) struct Weight {
     cluster: ClusterArgs,
 }
 
-impl Weight {
+impl WeightArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
@@ -175,7 +175,7 @@ impl Weight {
 /// nodes on the node's machine.
 #[derive(clap::Args)]
 #[group(required = true, multiple = true, id = "where", args = ["region", "zone", "machine"])]
-pub(crate) struct Place {
+pub(crate) struct PlacementArgs {
     /// The name of the node or machine
     node: String,
 
@@ -196,7 +196,7 @@ pub(crate) struct Place {
     cluster: ClusterArgs,
 }
 
-impl Place {
+impl PlacementArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
@@ -219,30 +219,30 @@ impl Place {
     }
 }
 
-/// Remove staged changes, all of them or those of some nodes or replica sets
+/// Remove staged changes, all of them or those of some nodes or keyspaces
 #[derive(clap::Args)]
-pub(crate) struct Revert {
-    /// The names of the nodes, machines or replica sets [default: all]
+pub(crate) struct RevertArgs {
+    /// The names of the nodes, machines or keyspaces [default: all]
     names: Vec<String>,
 
     #[command(flatten)]
     cluster: ClusterArgs,
 }
 
-impl Revert {
+impl RevertArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let reverted = runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let is_all = self.names.is_empty();
             let names = if is_all {
-                Staged::names(&client).await?
+                StagedChanges::names(&client).await?
             } else {
                 staged_names(&client, self.names).await?
             };
             let mut reverted = Vec::new();
             for name in names {
                 // With `is_all`, another operator may have removed or applied the change meanwhile.
-                if Staged::revert(&client, &name).await? {
+                if StagedChanges::revert(&client, &name).await? {
                     reverted.push(name);
                 } else if !is_all {
                     return Err(Failure::NotFound(format!("nothing is staged for {name}")));
@@ -258,11 +258,11 @@ impl Revert {
     }
 }
 
-/// Replaces the names of machines and replica sets by the names under which changes are staged.
+/// Replaces the names of machines and keyspaces by the names under which changes are staged.
 async fn staged_names(client: &Client, mut names: Vec<String>) -> Result<Vec<String>, Failure> {
-    let staged = Staged::names(client).await?;
+    let staged = StagedChanges::names(client).await?;
     for name in &mut names {
-        let of_set = format!("{STAGED_SET_PREFIX}{name}");
+        let of_set = format!("{STAGED_KEYSPACE_PREFIX}{name}");
         if !staged.contains(name) && staged.contains(&of_set) {
             *name = of_set;
         }
@@ -285,7 +285,7 @@ fn for_each(nodes: Vec<NodeSpec>, change: &StagedChange) -> Vec<(String, StagedC
     names.map(|name| (name, change.clone())).collect()
 }
 
-/// Checks that nodes can join. Prints a remark if they do not answer yet.
+/// Checks that nodes can join. Prints a remark if they do not respond yet.
 async fn check_can_join(client: &Client, nodes: &[NodeSpec]) -> Result<(), Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
     for node in nodes {
@@ -293,7 +293,7 @@ async fn check_can_join(client: &Client, nodes: &[NodeSpec]) -> Result<(), Failu
         enrollment::check_can_join(client, &known, node).await?;
     }
     let warnings = probe_joining(client, nodes).await;
-    for warning in Warning::group_by_machine(&warnings, &Machines::of(nodes)) {
+    for warning in Warning::group_by_machine(&warnings, &MachineMap::of(nodes)) {
         output::remark(&warning.to_string());
     }
     Ok(())
@@ -310,14 +310,14 @@ pub(super) fn check_is_new(known: &KnownLayouts, node: &NodeSpec) -> Result<(), 
     }
     if newest.node_by_name(&node.name).is_some() {
         return Err(Failure::new(format!(
-            "a node named {} is in the layout already: admit this one under another name",
+            "a node named {} is in the layout already: enroll this one under another name",
             node.name
         )));
     }
     let mut past = known.history.iter().flat_map(|past| &past.nodes);
     if let Some(other) = past.find(|old| old.id == node.id && old.name != node.name) {
         return Err(Failure::new(format!(
-            "{} was node {} of this cluster, and ids are never reused: admit this node again to \
+            "{} was node {} of this cluster, and ids are never reused: enroll this node again to \
              get a new id",
             other.name, node.id.0
         )));
@@ -335,7 +335,7 @@ async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Fail
         let names: Vec<&str> = newest.nodes().iter().map(|n| n.name.as_str()).collect();
         return Err(Failure::NotFound(format!(
             "there is no node or machine named {name} in the layout: it has {}",
-            Machines::of(newest.nodes()).names(&names).join(", ")
+            MachineMap::of(newest.nodes()).names(&names).join(", ")
         )));
     }
     let members = found.iter().filter_map(|node| newest.node(node.id));
@@ -343,7 +343,7 @@ async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Fail
     if members.is_empty() {
         return Err(Failure::new(format!(
             "{name} is leaving already. If it is permanently lost, let the change continue without \
-             it: quorate cluster dead {name}"
+             it: quorate cluster declare-dead {name}"
         )));
     }
     Ok(members)
@@ -367,7 +367,8 @@ pub(crate) async fn stage_with(
 ) -> Result<(), Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
     let current = known.live.newest();
-    let (changes, replaced) = Staged::stage(client, current, changes, override_buckets).await?;
+    let (changes, replaced) =
+        StagedChanges::stage(client, current, changes, override_buckets).await?;
     match format {
         Format::Json => {
             let staged = changes.iter().map(|(name, change)| {

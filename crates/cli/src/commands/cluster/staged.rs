@@ -1,7 +1,7 @@
 //! Staged topology changes. They are stored in the cluster itself, in its reserved bucket, so that
 //! every operator sees the same ones.
 //!
-//! There is one key for each node and each replica set, so operators who stage changes of different
+//! There is one key for each node and each keyspace, so operators who stage changes of different
 //! ones do not conflict. A later change with the same key replaces the earlier one, or adds to it
 //! if both change settings. Staged changes have no effect until they are applied.
 
@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use quorate_client::{Client, Context, Object};
-use quorate_protocol::{CLUSTER_BUCKET as BUCKET, KnownLayouts, NamedSet, Quorum};
-use quorate_report::{STAGED_PREFIX, STAGED_SET_PREFIX, StagedChange, apply_staged};
+use quorate_protocol::{CLUSTER_BUCKET as BUCKET, KnownLayouts, NamedKeyspace, Quorum};
+use quorate_report::{STAGED_KEYSPACE_PREFIX, STAGED_PREFIX, StagedChange, apply_staged};
 use quorate_ring::{Layout, NodeSpec};
 use quorate_server::check_reachable;
 
+use super::keyspace_plan::impossible_quorum;
 use super::machines::named_now;
 use super::outage::staging_failure;
 use super::plan::next_layout;
-use super::set_plan::impossible_quorum;
 use crate::commands::bucket::all_buckets;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -25,7 +25,7 @@ use crate::options::ClusterArgs;
 /// Changes that are given as arguments instead of being staged. They are needed if too many nodes
 /// are lost: staged changes are stored in the cluster, and could then be neither read nor written.
 #[derive(Default, clap::Args)]
-pub(super) struct DirectChanges {
+pub(super) struct DirectChangeArgs {
     /// Remove a node or a machine that is permanently lost (repeatable). Staged changes are ignored
     #[arg(long, value_name = "NODE")]
     dead: Vec<String>,
@@ -39,7 +39,7 @@ pub(super) struct DirectChanges {
     join: Vec<PathBuf>,
 }
 
-impl DirectChanges {
+impl DirectChangeArgs {
     /// Replaces the names of joining nodes with their description files.
     pub(super) fn resolve_names(&mut self, cluster: &ClusterArgs) -> Result<(), Failure> {
         for node in &mut self.join {
@@ -49,8 +49,8 @@ impl DirectChanges {
     }
 
     /// The changes that were given, if any.
-    pub(super) fn changes(&self, known: &KnownLayouts) -> Result<Option<Staged>, Failure> {
-        let mut staged = Staged::default();
+    pub(super) fn changes(&self, known: &KnownLayouts) -> Result<Option<StagedChanges>, Failure> {
+        let mut staged = StagedChanges::default();
         let leaving = self.leave.iter().map(|name| (name, false));
         for (name, dead) in leaving.chain(self.dead.iter().map(|name| (name, true))) {
             let nodes = named_now(known, known.live.newest().nodes(), name);
@@ -99,7 +99,7 @@ pub(super) fn description_file(node: &Path, cluster: &ClusterArgs) -> Result<Pat
     let mut candidates = files.iter().map(|file| config.with_file_name(file));
     candidates.find(|file| file.is_file()).ok_or_else(|| {
         Failure::NotFound(format!(
-            "node or machine not found: no {} next to {}; run `quorate admit`, and pass the JSON \
+            "node or machine not found: no {} next to {}; run `quorate enroll`, and pass the JSON \
              file that it writes",
             files.join(" or "),
             config.display()
@@ -118,7 +118,7 @@ pub(super) fn read_nodes(path: &Path) -> Result<Vec<NodeSpec>, Failure> {
     let nodes = nodes.map_err(|error| {
         Failure::new(format!(
             "{} does not describe a node ({error}): pass the path of the node.json or MACHINE.json \
-             that `quorate admit` wrote",
+             that `quorate enroll` wrote",
             path.display()
         ))
     })?;
@@ -129,20 +129,20 @@ pub(super) fn read_nodes(path: &Path) -> Result<Vec<NodeSpec>, Failure> {
     Ok(nodes)
 }
 
-/// All staged changes, by the names of the nodes and replica sets.
+/// All staged changes, by the names of the nodes and keyspaces.
 #[derive(Debug, Default)]
-pub(super) struct Staged {
+pub(super) struct StagedChanges {
     pub(super) changes: BTreeMap<String, StagedChange>,
     /// The causal context of each staged change, which is needed to replace or delete it.
     contexts: BTreeMap<String, Context>,
 }
 
-impl Staged {
+impl StagedChanges {
     /// Reads all staged changes.
-    pub(super) async fn read(client: &Client) -> Result<Staged, Failure> {
+    pub(super) async fn read(client: &Client) -> Result<StagedChanges, Failure> {
         let client = &client.for_commands();
-        let mut staged = Staged::default();
-        for name in Staged::names(client).await? {
+        let mut staged = StagedChanges::default();
+        for name in StagedChanges::names(client).await? {
             let key = format!("{STAGED_PREFIX}{name}");
             match client.bucket(BUCKET).get(&key).r(Quorum::Majority).await {
                 Ok(None) => {}
@@ -154,14 +154,14 @@ impl Staged {
     }
 
     /// Fails if an alteration is staged for a set that no longer has buckets.
-    pub(super) fn check_sets_exist(&self, sets: &[NamedSet]) -> Result<(), Failure> {
+    pub(super) fn check_keyspaces_exist(&self, sets: &[NamedKeyspace]) -> Result<(), Failure> {
         for (name, change) in &self.changes {
             if let StagedChange::Alter(alteration) = change
-                && !sets.iter().any(|named| named.set == alteration.set)
+                && !sets.iter().any(|named| named.keyspace == alteration.set)
             {
-                let name = name.strip_prefix(STAGED_SET_PREFIX).unwrap_or(name);
+                let name = name.strip_prefix(STAGED_KEYSPACE_PREFIX).unwrap_or(name);
                 return Err(Failure::new(format!(
-                    "cannot apply the staged change of replica set {name}: the set no longer has \
+                    "cannot apply the staged change of keyspace {name}: the set no longer has \
                      buckets. Remove the change with `quorate cluster revert {name}`"
                 )));
             }
@@ -182,7 +182,7 @@ impl Staged {
     /// Adds the change that was found for a node. Fails if it is not valid, or if there are
     /// several.
     fn insert(&mut self, name: String, found: Object) -> Result<(), Failure> {
-        let argument = name.strip_prefix(STAGED_SET_PREFIX).unwrap_or(&name);
+        let argument = name.strip_prefix(STAGED_KEYSPACE_PREFIX).unwrap_or(&name);
         let mut changes = Vec::new();
         for sibling in &found.siblings {
             let change: StagedChange = serde_json::from_slice(&sibling.value.data).map_err(|error| {
@@ -217,7 +217,7 @@ impl Staged {
         override_buckets: bool,
     ) -> Result<(Vec<(String, StagedChange)>, Vec<String>), Failure> {
         let client = &client.for_commands();
-        let mut staged = Staged::read(client).await?;
+        let mut staged = StagedChanges::read(client).await?;
         let mut replaced = Vec::new();
         let mut merged = Vec::new();
         for (name, change) in changes {
@@ -326,21 +326,21 @@ mod tests {
     use quorate_report::StagedAlteration;
 
     use super::*;
-    use crate::commands::replica_set::tests::shop;
+    use crate::commands::keyspace::tests::shop;
 
     #[test]
     fn an_alteration_of_a_set_without_buckets_must_be_reverted() {
         let change = StagedChange::Alter(StagedAlteration {
-            set: shop(3).set,
+            set: shop(3).keyspace,
             n: Some(2),
             regions: None,
             all_regions: false,
             home: None,
         });
-        let mut staged = Staged::default();
-        staged.changes.insert("replica set shop".to_owned(), change);
-        assert!(staged.check_sets_exist(&[shop(3)]).is_ok());
-        let error = staged.check_sets_exist(&[]).unwrap_err().to_string();
+        let mut staged = StagedChanges::default();
+        staged.changes.insert("keyspace shop".to_owned(), change);
+        assert!(staged.check_keyspaces_exist(&[shop(3)]).is_ok());
+        let error = staged.check_keyspaces_exist(&[]).unwrap_err().to_string();
         assert!(error.contains("`quorate cluster revert shop`"), "{error}");
     }
 }

@@ -1,46 +1,57 @@
-//! Reverts the move of a replica set whose new regions have died.
+//! Reverts the move of a keyspace whose new regions have died.
 //!
 //! The operator often cannot stage that alteration, because staging needs a majority of the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ApplyLayout, KnownLayouts};
+use quorate_protocol::{ApplyLayoutRequest, KnownLayouts};
 use quorate_report::{Warning, WarningCode};
 use quorate_ring::{Alteration, NodeSpec, Replication};
 
-use crate::commands::replica_set::description::regions_text;
+use crate::commands::keyspace::description::regions_text;
 
 /// If `apply` declares nodes dead and leaves a set without nodes, adds an alteration back to the
 /// latest live replication that has nodes. Returns a warning for each such set. Sets that `apply`
 /// already alters are left as they are.
-pub(super) fn revert_stranded_sets(known: &KnownLayouts, apply: &mut ApplyLayout) -> Vec<Warning> {
+pub(super) fn revert_stranded_keyspaces(
+    known: &KnownLayouts,
+    apply: &mut ApplyLayoutRequest,
+) -> Vec<Warning> {
     let mut warnings = Vec::new();
     if apply.dead.is_empty() {
         return warnings;
     }
-    for named in &known.sets {
+    for named in &known.keyspaces {
         let has_nodes = |one: &Replication| apply.nodes.iter().any(|n| one.covers(&n.region));
-        let present = known.live.newest().replication(&named.set);
-        if has_nodes(&present) || apply.alterations.iter().any(|one| one.set == named.set) {
+        let present = known.live.newest().replication(&named.keyspace);
+        if has_nodes(&present)
+            || apply
+                .alterations
+                .iter()
+                .any(|one| one.keyspace == named.keyspace)
+        {
             continue;
         }
         let layouts = known.live.all().rev();
-        let Some(earlier) = layouts.map(|l| l.replication(&named.set)).find(has_nodes) else {
+        let Some(earlier) = layouts
+            .map(|l| l.replication(&named.keyspace))
+            .find(has_nodes)
+        else {
             continue;
         };
         let to = fit_to_nodes(earlier, present.n, &apply.nodes);
         warnings.push(Warning::new(
             WarningCode::ReplicationReverted,
             format!(
-                "Replica set {} reverts to n={} and regions {}: its new regions have no nodes \
+                "Keyspace {} reverts to n={} and regions {}: its new regions have no nodes \
                  left.",
                 named.name,
                 to.n,
                 regions_text(to.regions.as_deref())
             ),
         ));
-        let set = named.set.clone();
-        apply.alterations.push(Alteration { set, to });
+        let set = named.keyspace.clone();
+        apply.alterations.push(Alteration { keyspace: set, to });
     }
     warnings
 }
@@ -69,7 +80,7 @@ fn fit_to_nodes(earlier: Replication, present_n: u8, nodes: &[NodeSpec]) -> Repl
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::cluster::set_plan::tests::{nodes, to};
+    use crate::commands::cluster::keyspace_plan::tests::{nodes, to};
 
     #[test]
     fn a_reverted_replication_fits_the_remaining_nodes() {

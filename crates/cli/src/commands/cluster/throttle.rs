@@ -20,16 +20,16 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Both layouts stay live, so no data is lost. The change only takes longer. The pause also applies
 /// to later changes.
 #[derive(clap::Args)]
-pub(crate) struct Pause {
+pub(crate) struct PauseArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
 }
 
 /// Continue to move data, or change the rate
 #[derive(clap::Args)]
-pub(crate) struct Resume {
+pub(crate) struct ResumeArgs {
     /// Maximum rate at which each node receives data, in bytes per second, such as 5000000
-    /// [default: copy_bytes_per_second or anti_entropy_bytes_per_second of each node]
+    /// [default: stream_bytes_per_second or anti_entropy_bytes_per_second of each node]
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
     bytes_per_second: Option<u64>,
 
@@ -37,13 +37,13 @@ pub(crate) struct Resume {
     cluster: ClusterArgs,
 }
 
-impl Pause {
+impl PauseArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         set(&self.cluster, Some(0), format)
     }
 }
 
-impl Resume {
+impl ResumeArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         set(&self.cluster, self.bytes_per_second, format)
     }

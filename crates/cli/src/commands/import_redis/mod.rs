@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use quorate_backup::{Retries, StoredCrdt, change_crdt, create_bucket};
-use quorate_client::{Client, Refusal};
+use quorate_backup::{RetryState, StoredCrdt, change_crdt, create_bucket};
+use quorate_client::{Client, RejectionKind};
 use quorate_crdt::redis::from_text;
 use quorate_protocol::{BucketAction, BucketKind, Options, Quorum};
 use quorate_redis::DATABASES;
@@ -32,12 +32,12 @@ use source::{Database, Source, TlsArgs};
 
 /// The arguments of other imports. Each option must name them, because the parser does not require
 /// `--from` beside them.
-const FOR_FILES: [&str; 4] = ["from", "dirs", "bucket", "skip_bad"];
+const FOR_FILES: [&str; 4] = ["from", "dirs", "bucket", "skip_invalid"];
 
 /// The options of an import from Redis.
 #[derive(clap::Args)]
 #[command(next_help_heading = "From Redis or Valkey")]
-pub(crate) struct FromRedis {
+pub(crate) struct RedisImportArgs {
     /// The server: redis://[USER@]HOST[:PORT][/DATABASE], or rediss:// for TLS. Without a database,
     /// all are copied. The variable REDISCLI_AUTH has the password, unless the URL has one
     #[allow(rustdoc::broken_intra_doc_links, reason = "a help text")]
@@ -50,7 +50,7 @@ pub(crate) struct FromRedis {
     pub(crate) url: Option<String>,
 
     /// Write nothing. List the keys that do not fit, and the commands of the server's clients that
-    /// Quorate would refuse. This needs no cluster
+    /// Quorate would reject. This needs no cluster
     #[arg(long, requires = "url", conflicts_with_all = FOR_FILES, conflicts_with = "overwrite")]
     check: bool,
 
@@ -67,16 +67,16 @@ pub(crate) struct FromRedis {
 }
 
 /// The name of a key in its bucket, and what to do about it.
-type Job = (String, Work);
+type Job = (String, ImportAction);
 
-enum Work {
+enum ImportAction {
     /// Store this value, which has so many bytes.
     Store(StoredCrdt, usize),
     Delete,
     /// The key has expired or was deleted since the scan found it.
     Gone,
     /// The key does not fit, for this reason.
-    LeaveOut(String),
+    Skip(String),
 }
 
 /// The cluster, and how to write to it.
@@ -91,7 +91,7 @@ fn bucket_of(database: u32) -> String {
     format!("redis-{database}")
 }
 
-impl FromRedis {
+impl RedisImportArgs {
     pub(crate) fn run(
         self,
         value_bytes_max: usize,
@@ -132,7 +132,7 @@ impl FromRedis {
             let to_prune = target.clone().filter(|_| self.delete);
             let reader = tokio::task::spawn_blocking(move || {
                 for &number in databases.keys() {
-                    source.ask::<()>(cmd("SELECT").arg(number))?;
+                    source.query::<()>(cmd("SELECT").arg(number))?;
                     let take = |jobs| send((number, jobs));
                     Reader::read_all(&mut source, number, value_bytes_max, take)?;
                 }
@@ -192,13 +192,13 @@ async fn carry_out(
         let bucket = &bucket_of(database);
         let outcomes = stream::iter(jobs).map(async |(key, work)| {
             let outcome = match (work, target) {
-                (Work::LeaveOut(why), _) => Ok(Outcome::LeftOut(why)),
-                (Work::Store(stored, bytes), Some(target)) => {
+                (ImportAction::Skip(why), _) => Ok(Outcome::LeftOut(why)),
+                (ImportAction::Store(stored, bytes), Some(target)) => {
                     target.write(bucket, &key, Some(&stored), bytes).await
                 }
-                (Work::Delete, Some(target)) => target.write(bucket, &key, None, 0).await,
-                (Work::Store(_, bytes), None) => Ok(Outcome::Unchanged(bytes)),
-                (Work::Gone | Work::Delete, _) => Ok(Outcome::Gone),
+                (ImportAction::Delete, Some(target)) => target.write(bucket, &key, None, 0).await,
+                (ImportAction::Store(_, bytes), None) => Ok(Outcome::Unchanged(bytes)),
+                (ImportAction::Gone | ImportAction::Delete, _) => Ok(Outcome::Gone),
             };
             (key, outcome)
         });
@@ -220,7 +220,7 @@ impl Target {
         bytes: usize,
     ) -> Result<Outcome, Failure> {
         let (client, options, timeout) = (&self.client, self.options, self.timeout);
-        let mut retries = Retries::default();
+        let mut retries = RetryState::default();
         loop {
             let error = match stored {
                 Some(stored) => {
@@ -239,7 +239,7 @@ impl Target {
                     }
                 }
             };
-            if error.refusal() == Some(Refusal::TooLarge) {
+            if error.rejection() == Some(RejectionKind::TooLarge) {
                 return Ok(Outcome::LeftOut(error.to_string()));
             }
             if !retries.wait_to_write(&error, client, bucket).await {
@@ -276,13 +276,14 @@ impl Target {
                 if !keys.is_page_end() {
                     continue;
                 }
-                let mut jobs = Vec::from_iter(page.drain(..).map(|key| (key, Work::Delete)));
+                let mut jobs =
+                    Vec::from_iter(page.drain(..).map(|key| (key, ImportAction::Delete)));
                 if has_database {
                     let asked = jobs
                         .iter()
                         .map(|(key, _)| on_key("EXISTS", &from_text(key)));
-                    let answers = source.ask_all(asked)?.into_iter();
-                    let exists = answers.map(|answer| source.parse::<bool>(answer));
+                    let responses = source.query_all(asked)?.into_iter();
+                    let exists = responses.map(|response| source.parse::<bool>(response));
                     let mut exists = exists.collect::<Result<Vec<_>, _>>()?.into_iter();
                     jobs.retain(|_| exists.next() == Some(false));
                 }

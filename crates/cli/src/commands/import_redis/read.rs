@@ -9,10 +9,10 @@ use quorate_crdt::redis::to_text;
 use quorate_crdt::{Limits, Value as TypedValue};
 use quorate_protocol::KEY_BYTES_MAX;
 use quorate_redis::{RedisValue, Score};
-use redis::{Cmd, Value as Answer, cmd};
+use redis::{Cmd, Value as Response, cmd};
 
 use super::source::Source;
-use super::{Job, Work};
+use super::{ImportAction, Job};
 use crate::commands::import_lines::now_ms;
 use crate::failure::Failure;
 
@@ -29,8 +29,8 @@ const UNKNOWN_BYTES: usize = 64 << 10;
 const ITEM_OVERHEAD_BYTES_MAX: usize = 256;
 
 /// How to read a type of value.
-struct Type {
-    /// The answer of `TYPE`.
+struct TypeReader {
+    /// The response of `TYPE`.
     name: &'static str,
     /// The command that returns the number of items, or the bytes of a string.
     length: &'static str,
@@ -40,32 +40,32 @@ struct Type {
     build: fn(Vec<Bytes>) -> Option<RedisValue>,
 }
 
-const TYPES: &[Type] = &[
-    Type {
+const TYPES: &[TypeReader] = &[
+    TypeReader {
         name: "string",
         length: "STRLEN",
         read: ("GET", &[]),
         build: |mut elements| elements.pop().map(RedisValue::String),
     },
-    Type {
+    TypeReader {
         name: "hash",
         length: "HLEN",
         read: ("HGETALL", &[]),
         build: |elements| Some(RedisValue::Hash(pairs(elements).collect())),
     },
-    Type {
+    TypeReader {
         name: "set",
         length: "SCARD",
         read: ("SMEMBERS", &[]),
         build: |elements| Some(RedisValue::Set(elements.into_iter().collect())),
     },
-    Type {
+    TypeReader {
         name: "list",
         length: "LLEN",
         read: ("LRANGE", &["0", "-1"]),
         build: |elements| Some(RedisValue::List(elements.into())),
     },
-    Type {
+    TypeReader {
         name: "zset",
         length: "ZCARD",
         read: ("ZRANGE", &["0", "-1", "WITHSCORES"]),
@@ -80,7 +80,7 @@ const TYPES: &[Type] = &[
 /// A key that fits, as far as is known.
 struct Key {
     name: Vec<u8>,
-    of_type: &'static Type,
+    of_type: &'static TypeReader,
     /// The approximate size of its value.
     bytes: usize,
 }
@@ -93,7 +93,7 @@ pub(super) struct Reader<'a> {
     value_bytes_max: usize,
     /// Redis 6 has no `PEXPIRETIME`, and tells only how much time is left.
     has_absolute_times: bool,
-    /// Some hosted servers refuse `MEMORY USAGE`.
+    /// Some hosted servers reject `MEMORY USAGE`.
     tells_memory: bool,
     /// The jobs that were not yet handed over.
     jobs: Vec<Job>,
@@ -108,22 +108,24 @@ impl Reader<'_> {
         mut take: impl FnMut(Vec<Job>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         // Try with an empty key. An error would repeat the key, and must be UTF-8 for the library.
-        let tried = source.ask_all([on_key("PEXPIRETIME", b""), memory_usage(b"")])?;
+        let tried = source.query_all([on_key("PEXPIRETIME", b""), memory_usage(b"")])?;
         let mut reader = Reader {
             source,
             database,
             value_bytes_max,
-            has_absolute_times: matches!(tried[..], [Answer::Int(_), _]),
-            tells_memory: matches!(tried[..], [_, Answer::Int(_) | Answer::Nil]),
+            has_absolute_times: matches!(tried[..], [Response::Int(_), _]),
+            tells_memory: matches!(tried[..], [_, Response::Int(_) | Response::Nil]),
             jobs: Vec::new(),
         };
         let mut cursor = 0_u64;
         loop {
             let mut scan = cmd("SCAN");
             let names;
-            (cursor, names) = reader.source.ask(scan.arg((cursor, "COUNT", PAGE_KEYS)))?;
-            let keys = reader.ask_types(names)?;
-            let keys = reader.ask_sizes(keys)?;
+            (cursor, names) = reader
+                .source
+                .query(scan.arg((cursor, "COUNT", PAGE_KEYS)))?;
+            let keys = reader.fetch_types(names)?;
+            let keys = reader.fetch_sizes(keys)?;
             let mut rest = &keys[..];
             while !(rest.is_empty() && reader.jobs.is_empty()) {
                 let mut bytes = 0;
@@ -133,7 +135,7 @@ impl Reader<'_> {
                 });
                 let batch;
                 (batch, rest) = rest.split_at(fitting.count());
-                reader.ask_values(batch)?;
+                reader.fetch_values(batch)?;
                 take(std::mem::take(&mut reader.jobs))?;
             }
             if cursor == 0 {
@@ -142,29 +144,29 @@ impl Reader<'_> {
         }
     }
 
-    fn add(&mut self, name: &[u8], work: Work) {
+    fn add(&mut self, name: &[u8], work: ImportAction) {
         self.jobs.push((to_text(name), work));
     }
 
-    fn ask_types(&mut self, names: Vec<Vec<u8>>) -> Result<Vec<Key>, Failure> {
+    fn fetch_types(&mut self, names: Vec<Vec<u8>>) -> Result<Vec<Key>, Failure> {
         let commands = names.iter().map(|name| on_key("TYPE", name));
-        let answers = self.source.ask_all(commands)?;
+        let responses = self.source.query_all(commands)?;
         let mut keys = Vec::new();
-        for (name, answer) in names.into_iter().zip(answers) {
-            let named: String = self.source.parse(answer)?;
+        for (name, response) in names.into_iter().zip(responses) {
+            let named: String = self.source.parse(response)?;
             match TYPES.iter().find(|known| known.name == named) {
-                _ if named == "none" => self.add(&name, Work::Gone),
+                _ if named == "none" => self.add(&name, ImportAction::Gone),
                 _ if to_text(&name).len() > KEY_BYTES_MAX => {
                     let (size, half) = (name.len(), KEY_BYTES_MAX / 2 - 1);
                     let why = format!(
                         "the key has {size} bytes, and the limit is {KEY_BYTES_MAX}, or {half} if \
                          it is not UTF-8 or begins with \\x"
                     );
-                    self.add(&name, Work::LeaveOut(why));
+                    self.add(&name, ImportAction::Skip(why));
                 }
                 None => self.add(
                     &name,
-                    Work::LeaveOut(format!("Quorate has no type {named}")),
+                    ImportAction::Skip(format!("Quorate has no type {named}")),
                 ),
                 Some(of_type) => keys.push(Key {
                     name,
@@ -177,19 +179,19 @@ impl Reader<'_> {
     }
 
     /// Counts items before it asks for bytes, because the server visits each item for that.
-    fn ask_sizes(&mut self, keys: Vec<Key>) -> Result<Vec<Key>, Failure> {
+    fn fetch_sizes(&mut self, keys: Vec<Key>) -> Result<Vec<Key>, Failure> {
         let commands = keys.iter().map(|key| on_key(key.of_type.length, &key.name));
-        let answers = self.source.ask_all(commands)?;
+        let responses = self.source.query_all(commands)?;
         let (mut fitting, mut counted) = (Vec::new(), Vec::new());
-        for (mut key, answer) in keys.into_iter().zip(answers) {
+        for (mut key, response) in keys.into_iter().zip(responses) {
             // If the type has changed, reading the value will fail, too.
-            let length = number(&answer).unwrap_or(0);
+            let length = number(&response).unwrap_or(0);
             let checked = match key.of_type.name {
                 "string" => check("bytes", length, self.value_bytes_max),
                 _ => check("items", length, Limits::default().items_max),
             };
             match checked {
-                Err(why) => self.add(&key.name, Work::LeaveOut(why)),
+                Err(why) => self.add(&key.name, ImportAction::Skip(why)),
                 Ok(()) if key.of_type.name == "string" => {
                     key.bytes = length;
                     fitting.push(key);
@@ -199,15 +201,15 @@ impl Reader<'_> {
         }
         let asked = counted.iter().filter(|_| self.tells_memory);
         let asked = asked.map(|(key, _)| memory_usage(&key.name));
-        let answers = self.source.ask_all(asked)?;
+        let responses = self.source.query_all(asked)?;
         for (at, (mut key, items)) in counted.into_iter().enumerate() {
-            key.bytes = answers.get(at).and_then(number).unwrap_or(UNKNOWN_BYTES);
+            key.bytes = responses.get(at).and_then(number).unwrap_or(UNKNOWN_BYTES);
             let (used, max) = (key.bytes, self.value_bytes_max);
             let overhead = items * ITEM_OVERHEAD_BYTES_MAX + UNKNOWN_BYTES;
             let bytes_min = used.saturating_sub(overhead) / 2;
             if bytes_min > max {
                 let why = format!("the value takes {used} bytes of memory, and the limit is {max}");
-                self.add(&key.name, Work::LeaveOut(why));
+                self.add(&key.name, ImportAction::Skip(why));
             } else {
                 fitting.push(key);
             }
@@ -216,13 +218,13 @@ impl Reader<'_> {
     }
 
     /// Reads each value in one transaction with its expiry time.
-    fn ask_values(&mut self, keys: &[Key]) -> Result<(), Failure> {
+    fn fetch_values(&mut self, keys: &[Key]) -> Result<(), Failure> {
         let (expiry, since_ms) = if self.has_absolute_times {
             ("PEXPIRETIME", 0)
         } else {
             ("PTTL", now_ms())
         };
-        let mut answers = self.source.ask_all(keys.iter().flat_map(|key| {
+        let mut responses = self.source.query_all(keys.iter().flat_map(|key| {
             let (name, arguments) = key.of_type.read;
             let mut read = on_key(name, &key.name);
             read.arg(arguments);
@@ -231,21 +233,22 @@ impl Reader<'_> {
         // Clients may have given the first field an expiry time since the import began.
         let database = self.source.databases()?.remove(&self.database);
         let checks_fields = database.is_some_and(|database| database.has_fields_with_expiries);
-        for (key, answers) in keys.iter().zip(answers.chunks_mut(4)) {
-            for queued in &mut answers[..3] {
+        for (key, responses) in keys.iter().zip(responses.chunks_mut(4)) {
+            for queued in &mut responses[..3] {
                 self.source.parse::<()>(std::mem::take(queued))?;
             }
-            let results = answers[3].as_sequence().unwrap_or_default();
+            let results = responses[3].as_sequence().unwrap_or_default();
             let work = match results {
-                [_, Answer::Int(-2)] => Work::Gone,
-                [content, Answer::Int(ms)] => match elements(content).and_then(key.of_type.build) {
+                [_, Response::Int(-2)] => ImportAction::Gone,
+                [content, Response::Int(ms)] => match elements(content).and_then(key.of_type.build)
+                {
                     Some(value) => {
                         let expires_ms = u64::try_from(*ms).ok().map(|ms| since_ms + ms);
                         self.work_for(key, value, expires_ms, checks_fields)?
                     }
-                    None => Work::LeaveOut("its type changed while it was read".to_owned()),
+                    None => ImportAction::Skip("its type changed while it was read".to_owned()),
                 },
-                _ => Work::LeaveOut("the server has not returned its value".to_owned()),
+                _ => ImportAction::Skip("the server has not returned its value".to_owned()),
             };
             self.add(&key.name, work);
         }
@@ -259,7 +262,7 @@ impl Reader<'_> {
         value: RedisValue,
         expires_ms: Option<u64>,
         checks_fields: bool,
-    ) -> Result<Work, Failure> {
+    ) -> Result<ImportAction, Failure> {
         let bytes = value.bytes();
         let checked = check("items", value.items(), Limits::default().items_max)
             .and_then(|()| match value {
@@ -268,21 +271,21 @@ impl Reader<'_> {
             })
             .and_then(|()| check("bytes", bytes, self.value_bytes_max));
         if let Err(why) = checked {
-            return Ok(Work::LeaveOut(why));
+            return Ok(ImportAction::Skip(why));
         }
         if let (RedisValue::Hash(fields), true) = (&value, checks_fields) {
             let mut ask = on_key("HPTTL", &key.name);
             ask.arg(("FIELDS", fields.len()));
             ask.arg(Vec::from_iter(fields.keys().map(|field| &field[..])));
             // -1 stands for a field without an expiry time, and -2 for one that was just deleted.
-            let left_ms: Vec<i64> = self.source.ask(&ask)?;
+            let left_ms: Vec<i64> = self.source.query(&ask)?;
             if left_ms.iter().any(|ms| *ms >= 0) {
                 let why = "its fields have expiry times, and in Quorate only a whole key has one";
-                return Ok(Work::LeaveOut(why.to_owned()));
+                return Ok(ImportAction::Skip(why.to_owned()));
             }
         }
         let value = TypedValue::Redis(value);
-        Ok(Work::Store(StoredCrdt { value, expires_ms }, bytes))
+        Ok(ImportAction::Store(StoredCrdt { value, expires_ms }, bytes))
     }
 }
 
@@ -308,21 +311,21 @@ fn check(unit: &str, size: usize, max: usize) -> Result<(), String> {
     }
 }
 
-fn number(answer: &Answer) -> Option<usize> {
-    match answer {
-        Answer::Int(number) => usize::try_from(*number).ok(),
+fn number(response: &Response) -> Option<usize> {
+    match response {
+        Response::Int(number) => usize::try_from(*number).ok(),
         _ => None,
     }
 }
 
 /// The text, or the texts of a list. `None` for an error.
-fn elements(answer: &Answer) -> Option<Vec<Bytes>> {
-    let element = |answer: &Answer| match answer {
-        Answer::BulkString(element) => Some(Bytes::copy_from_slice(element)),
+fn elements(response: &Response) -> Option<Vec<Bytes>> {
+    let element = |response: &Response| match response {
+        Response::BulkString(element) => Some(Bytes::copy_from_slice(element)),
         _ => None,
     };
-    match answer {
-        Answer::Array(all) => all.iter().map(element).collect(),
+    match response {
+        Response::Array(all) => all.iter().map(element).collect(),
         one => Some(vec![element(one)?]),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Instant;
 
-use quorate_redis::{DATABASES, refusal_of};
+use quorate_redis::{DATABASES, rejection_of};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
@@ -43,17 +43,17 @@ pub(super) enum Outcome {
 
 /// The members of the JSON document.
 #[derive(Default, Serialize)]
-struct Counts {
+struct ImportStats {
     /// The keys that fit.
     keys: u64,
     bytes: u64,
     stored: u64,
     deleted: u64,
-    left_out: u64,
-    left_out_keys: Vec<Json>,
+    skipped: u64,
+    skipped_keys: Vec<Json>,
     /// Only for a check.
     #[serde(skip_serializing_if = "Option::is_none")]
-    refused_commands: Option<Vec<Json>>,
+    rejected_commands: Option<Vec<Json>>,
     seconds: f64,
 }
 
@@ -61,7 +61,7 @@ pub(super) struct Report {
     format: Format,
     began: Instant,
     progress: RunProgress,
-    counts: Counts,
+    counts: ImportStats,
     /// How many keys were deleted from each database.
     deleted: BTreeMap<u32, u64>,
 }
@@ -77,7 +77,7 @@ impl Report {
             format,
             began: Instant::now(),
             progress: RunProgress::start("keys", Some(keys), None),
-            counts: Counts::default(),
+            counts: ImportStats::default(),
             deleted: BTreeMap::new(),
         };
         let Some(mut commands) = commands else {
@@ -94,16 +94,16 @@ impl Report {
                  call need the same hash tag in braces"
             ))?;
         }
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         for (name, calls) in commands {
             let words = Vec::from_iter(name.split('|'));
-            if let Some(why) = refusal_of(words[0], words.get(1).copied()) {
+            if let Some(why) = rejection_of(words[0], words.get(1).copied()) {
                 let command = words.join(" ").to_uppercase();
                 report.print(&format!("command {command} (calls: {calls}): {why}"))?;
-                refused.push(json!({ "command": command, "calls": calls, "why": why }));
+                rejected.push(json!({ "command": command, "calls": calls, "reason": why }));
             }
         }
-        report.counts.refused_commands = Some(refused);
+        report.counts.rejected_commands = Some(rejected);
         Ok(report)
     }
 
@@ -147,7 +147,10 @@ impl Report {
                     None => key.to_owned(),
                 };
                 self.print(&format!("key '{shown}' in database {database}: {why}"))?;
-                self.leave_out(1, json!({ "database": database, "key": key, "why": why }));
+                self.leave_out(
+                    1,
+                    json!({ "database": database, "key": key, "reason": why }),
+                );
             }
         }
         Ok(())
@@ -156,14 +159,14 @@ impl Report {
     pub(super) fn leave_out_database(&mut self, database: u32, keys: u64) -> Result<(), Failure> {
         let why = format!("Quorate has only the databases 0 to {}", DATABASES - 1);
         self.print(&format!("database {database} (keys: {keys}): {why}"))?;
-        self.leave_out(keys, json!({ "database": database, "why": why }));
+        self.leave_out(keys, json!({ "database": database, "reason": why }));
         Ok(())
     }
 
     fn leave_out(&mut self, keys: u64, entry: Json) {
-        self.counts.left_out += keys;
-        if self.counts.left_out_keys.len() < LISTED_MAX {
-            self.counts.left_out_keys.push(entry);
+        self.counts.skipped += keys;
+        if self.counts.skipped_keys.len() < LISTED_MAX {
+            self.counts.skipped_keys.push(entry);
         }
     }
 
@@ -174,34 +177,36 @@ impl Report {
         }
         self.progress.finish();
         let seconds = self.began.elapsed().as_secs_f64();
-        let counts = Counts {
+        let counts = ImportStats {
             seconds,
             deleted: self.deleted.values().sum(),
             ..self.counts
         };
-        let refused = counts.refused_commands.as_ref().map(Vec::len);
-        ended.map_err(|why| match refused {
+        let rejected = counts.rejected_commands.as_ref().map(Vec::len);
+        ended.map_err(|why| match rejected {
             Some(_) => why,
             None => Failure::new(format!(
                 "{why}\nThe import is incomplete. Run it again with --overwrite."
             )),
         })?;
-        let (keys, stored, left_out) = (counts.keys, counts.stored, counts.left_out);
-        let result = match refused {
-            Some(refused) => format!("{keys} fit, {left_out} do not; {refused} refused commands"),
+        let (keys, stored, skipped) = (counts.keys, counts.stored, counts.skipped);
+        let result = match rejected {
+            Some(rejected) => {
+                format!("{keys} fit, {skipped} do not; {rejected} rejected commands")
+            }
             None => format!(
-                "{stored} stored, {} unchanged, {} deleted, {left_out} left out",
+                "{stored} stored, {} unchanged, {} deleted, {skipped} left out",
                 keys - stored,
                 counts.deleted
             ),
         };
-        let (all, bytes) = (keys + left_out, human_bytes(counts.bytes));
+        let (all, bytes) = (keys + skipped, human_bytes(counts.bytes));
         match self.format {
             Format::Json => output::json(&counts)?,
             Format::Table => {
                 output::line(&format!("{all} keys, {bytes} in {seconds:.1} s: {result}"))?;
             }
         }
-        Failure::reported_unless(left_out == 0 && refused.unwrap_or(0) == 0)
+        Failure::reported_unless(skipped == 0 && rejected.unwrap_or(0) == 0)
     }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use redis::{ClientTlsConfig, Cmd, Connection, IntoConnectionInfo as _, RedisError};
-use redis::{ErrorKind, TlsCertificates, Value as Answer, cmd};
+use redis::{ErrorKind, TlsCertificates, Value as Response, cmd};
 
 use crate::failure::Failure;
 
@@ -113,33 +113,33 @@ impl Source {
         self.only_database.is_none_or(|only| only == number)
     }
 
-    /// Sends commands as a pipeline. An error of a command is among the answers.
+    /// Sends commands as a pipeline. An error of a command is among the responses.
     ///
     /// The library's own pipelines wait for the timeout once for each command.
-    pub(super) fn ask_all(
+    pub(super) fn query_all(
         &mut self,
         commands: impl IntoIterator<Item = Cmd>,
-    ) -> Result<Vec<Answer>, Failure> {
+    ) -> Result<Vec<Response>, Failure> {
         let packed = Vec::from_iter(commands.into_iter().map(|one| one.get_packed_command()));
         if packed.is_empty() {
             return Ok(Vec::new());
         }
         let sent = self.connection.send_packed_command(&packed.concat());
         let receive = |_| self.connection.recv_response();
-        let answers = sent.and_then(|()| packed.iter().map(receive).collect());
-        answers.map_err(|error| failure(&self.address, &error))
+        let responses = sent.and_then(|()| packed.iter().map(receive).collect());
+        responses.map_err(|error| failure(&self.address, &error))
     }
 
     /// Sends one command, which must succeed.
-    pub(super) fn ask<T: redis::FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Failure> {
-        let answer = command.query(&mut self.connection);
-        answer.map_err(|error| failure(&self.address, &error))
+    pub(super) fn query<T: redis::FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Failure> {
+        let response = command.query(&mut self.connection);
+        response.map_err(|error| failure(&self.address, &error))
     }
 
-    /// Converts the answer to a command that must succeed.
-    pub(super) fn parse<T: redis::FromRedisValue>(&self, answer: Answer) -> Result<T, Failure> {
-        let parsed = answer.extract_error();
-        let parsed = parsed.and_then(|answer| Ok(redis::from_redis_value(answer)?));
+    /// Converts the response to a command that must succeed.
+    pub(super) fn parse<T: redis::FromRedisValue>(&self, response: Response) -> Result<T, Failure> {
+        let parsed = response.extract_error();
+        let parsed = parsed.and_then(|response| Ok(redis::from_redis_value(response)?));
         parsed.map_err(|error| failure(&self.address, &error))
     }
 
@@ -154,7 +154,7 @@ impl Source {
 
     /// The included databases with keys. Fails if the server may have only a part of the data.
     pub(super) fn databases(&mut self) -> Result<BTreeMap<u32, Database>, Failure> {
-        let info: String = self.ask(&cmd("INFO"))?;
+        let info: String = self.query(&cmd("INFO"))?;
         let mut databases = BTreeMap::new();
         for (name, text) in info.lines().filter_map(|line| line.split_once(':')) {
             if let Some(number) = name.strip_prefix("db").and_then(|n| n.parse().ok()) {
@@ -184,7 +184,7 @@ impl Source {
 
     /// The commands that the server has run, each with the number of its calls.
     pub(super) fn commands(&mut self) -> Result<BTreeMap<String, u64>, Failure> {
-        let info: String = self.ask(cmd("INFO").arg("commandstats"))?;
+        let info: String = self.query(cmd("INFO").arg("commandstats"))?;
         let rows = info.lines().filter_map(|line| {
             let (name, text) = line.strip_prefix("cmdstat_")?.split_once(':')?;
             Some((name.to_owned(), count(text, "calls")))
@@ -207,7 +207,7 @@ fn failure(address: &str, error: &RedisError) -> Failure {
     } else if error.code() == Some("NOAUTH") {
         format!("it needs a password: put it into {PASSWORD_VARIABLE}")
     } else if error.is_timeout() {
-        format!("no answer within {TIMEOUT:?}")
+        format!("no response within {TIMEOUT:?}")
     } else if text.contains("UnknownIssuer") {
         format!("{text}: name its CA with --from-ca")
     } else if error.is_connection_dropped() && !error.is_connection_refusal() {

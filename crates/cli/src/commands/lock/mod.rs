@@ -43,7 +43,7 @@ const LEAVE_TIME: Duration = Duration::from_millis(250);
 /// The exit code is that of the command, or 128 plus the signal that ended it. It is 4 if another
 /// client holds the lock until the timeout, and 5 if the lease was lost.
 #[derive(clap::Args)]
-pub(crate) struct Lock {
+pub(crate) struct LockArgs {
     /// The bucket
     bucket: String,
 
@@ -70,7 +70,7 @@ pub(crate) struct Lock {
     cluster: ClusterArgs,
 }
 
-impl Lock {
+impl LockArgs {
     pub(crate) fn run(self) -> Result<(), Failure> {
         let lease = self.lease.unwrap_or(quorate_client::Lock::LEASE_DEFAULT);
         runtime::block_on(async {

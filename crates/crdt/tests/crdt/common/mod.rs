@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 use quorate_causal::{Actor, Dot, DotCache, DotRange, DotSet, Record};
 use quorate_crdt::datatypes::{self, value_of};
 use quorate_crdt::{
-    Action, CausalContext, Change, Kind, Limits, OpId, Operation, Operations, Refusal, Value,
-    ValueKind, WriteInputs,
+    Action, CausalContext, Change, Kind, Limits, OpId, Operation, OperationBatch, Value, ValueKind,
+    WriteError, WriteInputs,
 };
 
 pub const START_MS: u64 = 1_800_000_000_000;
@@ -59,7 +59,7 @@ impl Replica {
         write: &Write,
         read: &Record,
         now_ms: u64,
-    ) -> Result<Record, Refusal> {
+    ) -> Result<Record, WriteError> {
         let change = self.change(bucket_of(kind), &write.write(), read, now_ms)?;
         Ok(change.record)
     }
@@ -71,7 +71,7 @@ impl Replica {
         write: &quorate_crdt::Write,
         read: &Record,
         now_ms: u64,
-    ) -> Result<Change, Refusal> {
+    ) -> Result<Change, WriteError> {
         let (actor, last_counter) = (self.actor, &mut self.last_counter);
         let mut next_dot = || {
             // Other keys of the vnode use some counters in between.
@@ -124,7 +124,7 @@ fn bucket_of(kind: Kind) -> ValueKind {
 pub struct Write {
     pub operation: Operation,
     pub id: Option<OpId>,
-    pub again: bool,
+    pub retry: bool,
     pub context: Option<CausalContext>,
 }
 
@@ -135,7 +135,7 @@ impl Write {
         kind: Kind,
         inputs: WriteInputs<'_>,
         mut next_dot: impl FnMut() -> DotRange,
-    ) -> Result<Record, Refusal> {
+    ) -> Result<Record, WriteError> {
         let change = bucket_of(kind)
             .rules()
             .change(&self.write(), inputs, &mut next_dot)?;
@@ -144,10 +144,10 @@ impl Write {
 
     fn write(&self) -> quorate_crdt::Write {
         quorate_crdt::Write {
-            action: Action::Change(Operations {
+            action: Action::Change(OperationBatch {
                 operations: vec![self.operation.clone()],
                 id: self.id,
-                again: self.again,
+                retry: self.retry,
                 expiry: None,
             }),
             context: self.context.clone(),
@@ -177,7 +177,7 @@ pub fn plain(operation: Operation) -> Write {
     Write {
         operation,
         id: None,
-        again: false,
+        retry: false,
         context: None,
     }
 }

@@ -7,39 +7,39 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody};
 use axum::http::HeaderMap;
 use bytes::{Bytes, BytesMut};
-use quorate_protocol::Refusal;
+use quorate_protocol::Rejection;
 use tokio::time::{Instant, timeout_at};
 
 use super::decompression::BodyReader;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::shared::limits::Limits;
 use crate::shared::min_rate;
-use crate::shared::shares::Share;
+use crate::shared::shares::ResourcePermit;
 
-/// How many bytes of a refused body are read and discarded before the connection is closed. If the
+/// How many bytes of a rejected body are read and discarded before the connection is closed. If the
 /// gateway closed a socket with unread bytes, the connection would be reset. Many clients would
-/// then report the reset instead of the refusal.
+/// then report the reset instead of the rejection.
 const LINGER_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The maximum time for which a refused body is read and discarded.
+/// The maximum time for which a rejected body is read and discarded.
 const LINGER_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Reads a body to its end, and decompresses it if its headers say so. The caller must keep the
 /// returned share for as long as it keeps the bytes.
 ///
-/// If the announced length is too large, the body is refused before it is read. Bytes count towards
-/// the memory limit only when they arrive. Otherwise a client could use up the limit by announcing
-/// large bodies that it never sends. All limits apply to the decompressed bytes.
+/// If the announced length is too large, the body is rejected before it is read. Bytes count
+/// towards the memory limit only when they arrive. Otherwise a client could use up the limit by
+/// announcing large bodies that it never sends. All limits apply to the decompressed bytes.
 pub(crate) async fn read(
     headers: &HeaderMap,
     body: &mut Body,
     limits: &Limits,
-    mut share: Share,
-) -> Result<(Bytes, Share), Problem> {
+    mut share: ResourcePermit,
+) -> Result<(Bytes, ResourcePermit), Problem> {
     let limit = limits.value_bytes_max;
     let mut content = BodyReader::of(headers, body)?;
     let announced = content.announced();
     if let Some(size) = announced.filter(|size| *size > limit as u64) {
-        return Err(Refusal::TooLarge {
+        return Err(Rejection::TooLarge {
             size,
             limit: limit as u64,
         }
@@ -47,7 +47,7 @@ pub(crate) async fn read(
     }
     let decoder_bytes = content.decoder_bytes();
     if decoder_bytes > 0 && !share.grow(decoder_bytes) {
-        return Err(Refusal::Overloaded.into());
+        return Err(Rejection::Overloaded.into());
     }
 
     let bytes_min = min_rate::bytes_in(limits.rate_window, limits.bytes_per_second_min);
@@ -74,7 +74,7 @@ pub(crate) async fn read(
             .with("limit", limit));
         }
         if !share.grow(data.len()) {
-            return Err(Refusal::Overloaded.into());
+            return Err(Rejection::Overloaded.into());
         }
         buffer.push(data);
     }
@@ -106,7 +106,7 @@ pub(crate) async fn is_empty(body: &mut Body, patience: Duration) -> bool {
     tokio::time::timeout(patience, ends).await.unwrap_or(false)
 }
 
-/// Reads and discards the rest of a body in the background, so that the answer is not delayed.
+/// Reads and discards the rest of a body in the background, so that the response is not delayed.
 pub(crate) fn linger(mut body: Body) {
     if body.is_end_stream() {
         return;
@@ -212,7 +212,10 @@ mod tests {
         Body::from_stream(stream::iter(pieces))
     }
 
-    async fn read(mut body: Body, share: Share) -> Result<(Bytes, Share), Problem> {
+    async fn read(
+        mut body: Body,
+        share: ResourcePermit,
+    ) -> Result<(Bytes, ResourcePermit), Problem> {
         super::read(&HeaderMap::new(), &mut body, &limits(), share).await
     }
 
@@ -242,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bodies_over_the_limit_are_refused() {
+    async fn bodies_over_the_limit_are_rejected() {
         assert_eq!(kind(Body::from("123456789")).await, ProblemKind::TooLarge);
         assert_eq!(
             kind(pieces(&["1234", "56789"])).await,
@@ -252,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn broken_and_stalled_bodies_are_refused() {
+    async fn broken_and_stalled_bodies_are_rejected() {
         let broken = stream::iter([
             Ok(Bytes::from_static(b"12")),
             Err(std::io::Error::other("gone")),
@@ -266,7 +269,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stalled_body_is_refused_even_if_much_arrived_before() {
+    async fn a_stalled_body_is_rejected_even_if_much_arrived_before() {
         let most = stream::iter([Ok::<_, std::io::Error>(Bytes::from_static(b"123456"))]);
         let body = Body::from_stream(most.chain(stream::pending()));
         let share = limits().bodies().share(None);
@@ -286,8 +289,8 @@ mod tests {
         let first = read(pieces(&["1234567"]), in_flight.share(None)).await;
         let (_, share) = first.unwrap();
         let six = || pieces(&["1234", "56"]);
-        let refused = read(six(), in_flight.share(None)).await;
-        assert_eq!(refused.unwrap_err().kind(), ProblemKind::Overloaded);
+        let rejected = read(six(), in_flight.share(None)).await;
+        assert_eq!(rejected.unwrap_err().kind(), ProblemKind::Overloaded);
         drop(share);
         let taken = read(six(), in_flight.share(None)).await;
         assert!(taken.is_ok());

@@ -18,15 +18,15 @@ use crate::http::tags::uncompressed;
 /// A weak tag never matches, because the standard requires the strong comparison here.
 pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
     combine(
-        Tags::read(headers, &IF_MATCH)?,
-        Tags::read(headers, &IF_NONE_MATCH)?,
+        EntityTagMatch::read(headers, &IF_MATCH)?,
+        EntityTagMatch::read(headers, &IF_NONE_MATCH)?,
     )
 }
 
 /// Checks the syntax of the conditions of a get. `selection` evaluates them.
 pub(crate) fn check_syntax(headers: &HeaderMap) -> Result<(), Problem> {
-    Tags::read(headers, &IF_MATCH)?;
-    Tags::read(headers, &IF_NONE_MATCH).map(drop)
+    EntityTagMatch::read(headers, &IF_MATCH)?;
+    EntityTagMatch::read(headers, &IF_NONE_MATCH).map(drop)
 }
 
 /// Reads the condition of a write in a batch. Each text is `*`, an entity tag, a dot or a context.
@@ -37,8 +37,8 @@ pub(crate) fn of_members(
     context: Option<Bytes>,
 ) -> Result<(Option<Condition>, Option<Bytes>), Problem> {
     let tags = |given: &str| match given {
-        "*" => Tags::Any,
-        given => Tags::These(vec![Tag {
+        "*" => EntityTagMatch::Any,
+        given => EntityTagMatch::List(vec![EntityTag {
             weak: false,
             text: given.trim_matches('"').to_owned(),
         }]),
@@ -75,7 +75,10 @@ pub(crate) fn of_context(
     }
 }
 
-fn combine(matching: Option<Tags>, none: Option<Tags>) -> Result<Option<Condition>, Problem> {
+fn combine(
+    matching: Option<EntityTagMatch>,
+    none: Option<EntityTagMatch>,
+) -> Result<Option<Condition>, Problem> {
     match (matching, none) {
         (None, None) => Ok(None),
         (Some(_), Some(_)) => Err(Problem::new(
@@ -83,15 +86,15 @@ fn combine(matching: Option<Tags>, none: Option<Tags>) -> Result<Option<Conditio
             "'if-match' requires a value and 'if-none-match' requires none, so both never hold. \
              Send one of them.",
         )),
-        (Some(Tags::Any), None) => Ok(Some(Condition::Present)),
-        (Some(Tags::These(tags)), None) => {
+        (Some(EntityTagMatch::Any), None) => Ok(Some(Condition::Present)),
+        (Some(EntityTagMatch::List(tags)), None) => {
             let strong = tags.into_iter().filter(|tag| !tag.weak);
             Ok(Some(Condition::Dots(
                 strong.map(|tag| dot(&tag.text)).collect(),
             )))
         }
-        (None, Some(Tags::Any)) => Ok(Some(Condition::Absent)),
-        (None, Some(Tags::These(_))) => Err(Problem::new(
+        (None, Some(EntityTagMatch::Any)) => Ok(Some(Condition::Absent)),
+        (None, Some(EntityTagMatch::List(_))) => Err(Problem::new(
             ProblemKind::NotYet,
             "'if-none-match' with entity tags is supported only for GET and HEAD. With a write, \
              send 'if-none-match: *' if the key must be absent, or 'if-match' with the ETag of the \
@@ -112,28 +115,28 @@ fn dot(tag: &str) -> String {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Tags {
+enum EntityTagMatch {
     Any,
-    These(Vec<Tag>),
+    List(Vec<EntityTag>),
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Tag {
+struct EntityTag {
     weak: bool,
     /// The text between the quotation marks.
     text: String,
 }
 
-impl Tags {
+impl EntityTagMatch {
     /// Reads the tags from all lines of the header.
-    fn read(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, Problem> {
+    fn read(headers: &HeaderMap, name: &HeaderName) -> Result<Option<EntityTagMatch>, Problem> {
         let mut lines = headers.get_all(name).iter().peekable();
         if lines.peek().is_none() {
             return Ok(None);
         }
         let malformed = |why: &str| {
             Problem::malformed(format!(
-                "The header '{name}' cannot be read: {why}. Send '*', or the ETag of an answer \
+                "The header '{name}' cannot be read: {why}. Send '*', or the ETag of a response \
                  unchanged, with its quotation marks; separate several ETags with commas."
             ))
         };
@@ -152,7 +155,7 @@ impl Tags {
                     any = true;
                     rest = after;
                 } else {
-                    let (tag, after) = Tag::read(rest)
+                    let (tag, after) = EntityTag::read(rest)
                         .ok_or_else(|| malformed("an entity tag must be in quotation marks"))?;
                     tags.push(tag);
                     rest = after;
@@ -163,18 +166,18 @@ impl Tags {
             }
         }
         match (any, tags.is_empty()) {
-            (true, true) => Ok(Some(Tags::Any)),
+            (true, true) => Ok(Some(EntityTagMatch::Any)),
             (true, false) => Err(malformed("'*' cannot be combined with entity tags")),
             (false, true) => Err(malformed("it is empty")),
-            (false, false) => Ok(Some(Tags::These(tags))),
+            (false, false) => Ok(Some(EntityTagMatch::List(tags))),
         }
     }
 }
 
-impl Tag {
+impl EntityTag {
     /// Reads the tag at the start of `text`. Returns it with the remaining text. A tag cannot
     /// contain a quotation mark.
-    fn read(text: &str) -> Option<(Tag, &str)> {
+    fn read(text: &str) -> Option<(EntityTag, &str)> {
         let (weak, quoted) = match text.strip_prefix("W/") {
             Some(quoted) => (true, quoted),
             None => (false, text),
@@ -183,7 +186,7 @@ impl Tag {
         let allowed = inside.bytes().all(|byte| (0x21..=0x7e).contains(&byte));
         allowed.then(|| {
             let text = inside.to_owned();
-            (Tag { weak, text }, after)
+            (EntityTag { weak, text }, after)
         })
     }
 }
@@ -193,7 +196,7 @@ mod tests {
     use axum::http::HeaderValue;
 
     use super::*;
-    use crate::http::response::answers::entity_tag;
+    use crate::http::response::render::entity_tag;
 
     fn headers(pairs: &[(&'static str, &'static [u8])]) -> HeaderMap {
         let mut headers = HeaderMap::new();
@@ -237,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_conditions_are_refused() {
+    fn malformed_conditions_are_rejected() {
         for (pairs, kind) in [
             (&[("if-match", &b""[..])][..], ProblemKind::Malformed),
             (&[("if-match", b",")], ProblemKind::Malformed),

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn damaged_bodies_are_refused() {
+    async fn damaged_bodies_are_rejected() {
         for (coding, whole) in [
             ("gzip", gzip(b"value").await),
             ("zstd", zstd(b"value").await),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unknown_and_repeated_encodings_are_refused() {
+    async fn unknown_and_repeated_encodings_are_rejected() {
         for coding in ["br", "gzip, gzip", "gzip, zstd"] {
             let error = read(coding, Vec::new()).await.unwrap_err();
             assert!(error.contains(coding), "{error}");
@@ -206,7 +206,7 @@ mod tests {
 
     /// A decoder would otherwise allocate a window of up to 2 GiB for a few bytes.
     #[tokio::test]
-    async fn a_zstd_frame_with_a_huge_window_is_refused() {
+    async fn a_zstd_frame_with_a_huge_window_is_rejected() {
         // The magic number, a descriptor without content size, and a window of 2^31 bytes.
         let frame = [0x28, 0xb5, 0x2f, 0xfd, 0x00, 21 << 3, 0x01, 0x00, 0x00];
         let error = read("zstd", frame.to_vec()).await.unwrap_err();

@@ -5,7 +5,7 @@ use axum::http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use quorate_protocol::{META_BYTES_MAX, Refusal};
+use quorate_protocol::{META_BYTES_MAX, Rejection};
 
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::tags::{CONTEXT, NO_VALUE};
@@ -49,13 +49,13 @@ pub(crate) fn metadata(headers: &HeaderMap) -> Result<ValueMetadata, Problem> {
         metadata.meta.push((meta.to_owned(), text.to_owned()));
     }
     if size > META_BYTES_MAX {
-        let refusal = Refusal::TooLarge {
+        let rejection = Rejection::TooLarge {
             size: size as u64,
             limit: META_BYTES_MAX as u64,
         };
         return Err(Problem::new(
             ProblemKind::TooLarge,
-            format!("Content type and metadata together: {refusal}."),
+            format!("Content type and metadata together: {rejection}."),
         )
         .with("size", size)
         .with("limit", META_BYTES_MAX));
@@ -103,7 +103,7 @@ pub(crate) fn decode(what: &str, text: &[u8]) -> Result<Bytes, Problem> {
                 ProblemKind::BadContext,
                 format!(
                     "The {what} is not base64url without padding: {error}. Send the text of an \
-                     earlier answer unchanged."
+                     earlier response unchanged."
                 ),
             )
         })
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_metadata_is_refused() {
+    fn invalid_metadata_is_rejected() {
         for (pairs, kind) in [
             (&[("quorate-meta-", &b"x"[..])][..], ProblemKind::Malformed),
             (&[("quorate-meta-a", b"\xff")], ProblemKind::Malformed),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_contexts_are_refused() {
+    fn malformed_contexts_are_rejected() {
         for bad in [&b""[..], b"AA==", b"a+b/", b"A", b"not base64!", b"\xff"] {
             let problem = context(&headers(&[("quorate-context", bad)])).unwrap_err();
             assert_eq!(problem.kind(), ProblemKind::BadContext, "{bad:?}");

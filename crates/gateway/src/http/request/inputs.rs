@@ -1,8 +1,8 @@
-//! Input validation by an allowlist: an input has its effect, or the request is refused.
+//! Input validation by an allowlist: an input has its effect, or the request is rejected.
 //!
-//! Each route declares its [`Inputs`]. Every other header that has a meaning in the API is refused
-//! before the handler runs, and so are a query and a body that the route does not read. `params`
-//! checks the names in a query, and `json_body` refuses `null` and repeated members.
+//! Each route declares its [`InputSpec`]. Every other header that has a meaning in the API is
+//! rejected before the handler runs, and so are a query and a body that the route does not read.
+//! `params` checks the names in a query, and `json_body` rejects `null` and repeated members.
 //!
 //! Headers without a meaning in the API pass, because browsers and proxies add their own.
 
@@ -73,7 +73,7 @@ impl Header {
     }
 
     /// The problem for a route that does not take it.
-    fn refusal(self, name: &HeaderName) -> Problem {
+    fn rejection(self, name: &HeaderName) -> Problem {
         use ProblemKind::{Malformed, NotYet};
         let (kind, remedy) = match self {
             Header::IfMatch | Header::IfNoneMatch => (
@@ -114,7 +114,7 @@ impl Header {
 
 /// Which query parameters a route takes.
 #[derive(Clone, Copy, Debug, Default)]
-enum Query {
+enum QueryPolicy {
     #[default]
     None,
     /// Only the inputs that have no meaning in the API.
@@ -125,26 +125,26 @@ enum Query {
 
 /// What a route takes. The default is nothing.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Inputs {
+pub(crate) struct InputSpec {
     headers: &'static [Header],
-    query: Query,
+    query: QueryPolicy,
     has_body: bool,
 }
 
-impl Inputs {
+impl InputSpec {
     pub(crate) fn headers(self, headers: &'static [Header]) -> Self {
-        Inputs { headers, ..self }
+        InputSpec { headers, ..self }
     }
 
     /// The handler reads the query with `params`.
     pub(crate) fn query(mut self) -> Self {
-        self.query = Query::Parsed;
+        self.query = QueryPolicy::Parsed;
         self
     }
 
     /// Parameters without a meaning in the API pass, because monitors add cache busters.
     pub(crate) fn unknown_parameters(mut self) -> Self {
-        self.query = Query::Unknown;
+        self.query = QueryPolicy::Unknown;
         self
     }
 
@@ -154,7 +154,7 @@ impl Inputs {
         self
     }
 
-    /// Refuses a request with any other input, or with a repeated header. `patience` is how long to
+    /// Rejects a request with any other input, or with a repeated header. `patience` is how long to
     /// wait for the end of a body that must be empty.
     pub(crate) async fn check(
         self,
@@ -167,7 +167,7 @@ impl Inputs {
                 continue;
             };
             if !self.takes(header, &parts.method) {
-                return Err(header.refusal(name));
+                return Err(header.rejection(name));
             }
             if !header.is_list() && parts.headers.get_all(name).iter().nth(1).is_some() {
                 return Err(Problem::malformed(format!(
@@ -177,9 +177,9 @@ impl Inputs {
         }
         request_id::check(&parts.headers)?;
         match self.query {
-            Query::None => _ = params::at_most_one(parts.uri.query(), &[])?,
-            Query::Unknown => params::refuse_known(parts.uri.query())?,
-            Query::Parsed => {}
+            QueryPolicy::None => _ = params::at_most_one(parts.uri.query(), &[])?,
+            QueryPolicy::Unknown => params::reject_known(parts.uri.query())?,
+            QueryPolicy::Parsed => {}
         }
         if !self.has_body && !body::is_empty(body, patience).await {
             return Err(Problem::malformed(
@@ -193,7 +193,7 @@ impl Inputs {
         match header {
             Header::Common => true,
             Header::ContentEncoding => self.has_body,
-            // Caches send it by themselves. Without a date, every answer counts as modified.
+            // Caches send it by themselves. Without a date, every response counts as modified.
             Header::IfModifiedSince => method.is_safe(),
             // Reads are always safe to retry.
             Header::IdempotencyKey => method.is_safe(),
@@ -209,7 +209,7 @@ pub(crate) fn begins_with_read(write: &KeyWrite) -> bool {
     })
 }
 
-/// Refuses `r` and `pr`, unless the request `reads`.
+/// Rejects `r` and `pr`, unless the request `reads`.
 pub(crate) fn check_read_quorums(
     options: &Options,
     reads: impl FnOnce() -> bool,
@@ -223,7 +223,7 @@ pub(crate) fn check_read_quorums(
     }
 }
 
-/// Refuses a write whose condition would override its context.
+/// Rejects a write whose condition would override its context.
 pub(crate) fn check_context(write: &KeyWrite) -> Result<(), Problem> {
     if write.overrides_context() {
         return Err(Problem::new(

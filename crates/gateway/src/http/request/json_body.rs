@@ -7,7 +7,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use quorate_crdt::NAMED_MAX;
-use quorate_crdt::json::names_too_many;
+use quorate_crdt::json::exceeds_item_limit;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value as Json};
 use serde_path_to_error::Segment;
@@ -27,7 +27,7 @@ pub(crate) async fn parse<T: Send + 'static>(
 ) -> Result<T, Problem> {
     let is_small = document.len() <= INLINE_PARSE_BYTES_MAX;
     let parse = move || {
-        if names_too_many(&document) {
+        if exceeds_item_limit(&document) {
             Err(too_many())
         } else {
             parse(&document)
@@ -59,7 +59,7 @@ pub(crate) fn object(document: &[u8], example: &str) -> Result<Json, Problem> {
     };
     let mut parser = serde_json::Deserializer::from_slice(document);
     let json = match serde_path_to_error::deserialize(&mut parser) {
-        Ok(Strict(json)) => json,
+        Ok(StrictJson(json)) => json,
         Err(error) if error.inner().is_data() => {
             let at = match error.path().to_string() {
                 path if path == "." => "body".to_owned(),
@@ -83,11 +83,11 @@ pub(crate) fn object(document: &[u8], example: &str) -> Result<Json, Problem> {
 }
 
 /// JSON without `null` and without repeated members.
-struct Strict(Json);
+struct StrictJson(Json);
 
-impl<'de> Deserialize<'de> for Strict {
+impl<'de> Deserialize<'de> for StrictJson {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(StrictVisitor).map(Strict)
+        deserializer.deserialize_any(StrictVisitor).map(StrictJson)
     }
 }
 
@@ -118,7 +118,7 @@ impl<'de> Visitor<'de> for StrictVisitor {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut given: A) -> Result<Json, A::Error> {
         let mut items = Vec::new();
-        while let Some(Strict(item)) = given.next_element()? {
+        while let Some(StrictJson(item)) = given.next_element()? {
             items.push(item);
         }
         Ok(Json::Array(items))
@@ -131,7 +131,7 @@ impl<'de> Visitor<'de> for StrictVisitor {
                 let why = format!("the member '{}' is given more than once", shorten(&name));
                 return Err(de::Error::custom(why));
             }
-            members.insert(name, given.next_value::<Strict>()?.0);
+            members.insert(name, given.next_value::<StrictJson>()?.0);
         }
         Ok(Json::Object(members))
     }

@@ -154,11 +154,11 @@ mod tests {
         let long = format!("/v1/buckets/b/keys/{}", "%C3%BC".repeat(512));
         assert_eq!(target(&long).1.len(), 1024);
         let longer = format!("{long}x");
-        let refused = KeyPath::split(&longer).unwrap().decode().unwrap_err();
-        assert_eq!(refused.kind(), ProblemKind::Impossible);
+        let rejected = KeyPath::split(&longer).unwrap().decode().unwrap_err();
+        assert_eq!(rejected.kind(), ProblemKind::Impossible);
         for path in ["/v1/buckets//keys/x", "/v1/buckets/b/keys/"] {
-            let refused = KeyPath::split(path).unwrap().decode().unwrap_err();
-            assert_eq!(refused.kind(), ProblemKind::Impossible, "{path}");
+            let rejected = KeyPath::split(path).unwrap().decode().unwrap_err();
+            assert_eq!(rejected.kind(), ProblemKind::Impossible, "{path}");
         }
     }
 }

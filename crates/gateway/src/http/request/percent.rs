@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_escapes_are_refused() {
+    fn incomplete_escapes_are_rejected() {
         for (text, at) in [
             ("%", 0),
             ("a%", 1),
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_utf8_is_refused() {
+    fn invalid_utf8_is_rejected() {
         assert_eq!(decode("ab%FF"), Err(PercentError::NotUtf8(2)));
         // An overlong slash and half of a surrogate pair are not UTF-8 either.
         assert_eq!(decode("%C0%AF"), Err(PercentError::NotUtf8(0)));

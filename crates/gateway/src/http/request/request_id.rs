@@ -40,7 +40,7 @@ pub(crate) fn of(headers: &HeaderMap) -> (HeaderValue, Trace) {
     (id, trace)
 }
 
-/// Refuses an invalid id. The refusal has an id of the gateway.
+/// Rejects an invalid id. The rejection has an id of the gateway.
 pub(crate) fn check(headers: &HeaderMap) -> Result<(), Problem> {
     match headers.get(REQUEST_ID) {
         Some(id) if !is_valid(id.as_bytes()) => Err(Problem::malformed(format!(

@@ -12,7 +12,7 @@ use crate::http::tags::uncompressed;
 
 /// What a get returns of a value.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Selection<'a> {
+pub(crate) enum ContentSelection<'a> {
     /// Nothing: the client has the value already, under this entity tag.
     NotModified(&'a str),
     /// All bytes.
@@ -23,12 +23,12 @@ pub(crate) enum Selection<'a> {
     Unsatisfiable,
 }
 
-impl<'a> Selection<'a> {
+impl<'a> ContentSelection<'a> {
     /// The selection of a request, for a value with this entity tag and this size in bytes.
     pub(crate) fn new(parts: &'a Parts, tag: &'a str, size: usize) -> Result<Self, Problem> {
         Ok(match known(&parts.headers, tag)? {
-            Some(known) => Selection::NotModified(known),
-            None => range(parts, tag, size).unwrap_or(Selection::Whole),
+            Some(known) => ContentSelection::NotModified(known),
+            None => range(parts, tag, size).unwrap_or(ContentSelection::Whole),
         })
     }
 }
@@ -45,8 +45,8 @@ pub(crate) fn check(headers: &HeaderMap) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Whether a `Range` header has another unit than bytes, or several ranges. The answer is then the
-/// whole value with status 200 (RFC 9110, section 14.2).
+/// Whether a `Range` header has another unit than bytes, or several ranges. The response is then
+/// the whole value with status 200 (RFC 9110, section 14.2).
 fn is_unsupported(range: &str) -> bool {
     let parts = range.split_once('=');
     parts.is_some_and(|(unit, ranges)| !unit.eq_ignore_ascii_case("bytes") || ranges.contains(','))
@@ -118,8 +118,8 @@ impl ByteRange {
     }
 }
 
-/// The selection of the `Range` header. `None` if the answer is the whole value.
-fn range<'a>(parts: &Parts, tag: &str, size: usize) -> Option<Selection<'a>> {
+/// The selection of the `Range` header. `None` if the response is the whole value.
+fn range<'a>(parts: &Parts, tag: &str, size: usize) -> Option<ContentSelection<'a>> {
     let range = ByteRange::of(&parts.headers)?;
     // A range is a part of the original bytes. It cannot complete a compressed value. So only the
     // tag of the original bytes matches.
@@ -130,14 +130,16 @@ fn range<'a>(parts: &Parts, tag: &str, size: usize) -> Option<Selection<'a>> {
         has_original && condition.is_none_or(|condition| condition.as_bytes() == tag.as_bytes());
     match range {
         _ if !applies => None,
-        ByteRange::From { first, .. } if first >= size => Some(Selection::Unsatisfiable),
+        ByteRange::From { first, .. } if first >= size => Some(ContentSelection::Unsatisfiable),
         ByteRange::From { first, last } => {
             let end = last.map_or(size, |last| last.saturating_add(1).min(size));
-            Some(Selection::Partial(first..end))
+            Some(ContentSelection::Partial(first..end))
         }
-        ByteRange::Suffix { length: 0 } => Some(Selection::Unsatisfiable),
+        ByteRange::Suffix { length: 0 } => Some(ContentSelection::Unsatisfiable),
         ByteRange::Suffix { .. } if size == 0 => None,
-        ByteRange::Suffix { length } => Some(Selection::Partial(size.saturating_sub(length)..size)),
+        ByteRange::Suffix { length } => {
+            Some(ContentSelection::Partial(size.saturating_sub(length)..size))
+        }
     }
 }
 
@@ -165,7 +167,7 @@ mod tests {
 
     #[test]
     fn ranges() {
-        use Selection::{Partial, Unsatisfiable, Whole};
+        use ContentSelection::{Partial, Unsatisfiable, Whole};
         for (range, size, expected) in [
             ("bytes=0-4", 10, Partial(0..5)),
             ("bytes=0-0", 10, Partial(0..1)),
@@ -180,7 +182,7 @@ mod tests {
             ("bytes=-1", 0, Whole),
         ] {
             let get = parts(Method::GET, &[(RANGE, range)]);
-            let selected = Selection::new(&get, "\"a:1\"", size);
+            let selected = ContentSelection::new(&get, "\"a:1\"", size);
             assert_eq!(selected, Ok(expected), "{range}");
         }
         for range in [
@@ -198,7 +200,7 @@ mod tests {
 
     #[test]
     fn conditions() {
-        use Selection::{NotModified, Partial, Whole};
+        use ContentSelection::{NotModified, Partial, Whole};
         let tag = "\"a:1\"";
         let date = "Thu, 01 Jan 1970 00:00:00 GMT";
         for (name, value, expected) in [
@@ -223,7 +225,7 @@ mod tests {
             (IF_RANGE, date, Some(Whole)),
         ] {
             let get = parts(Method::GET, &[(name.clone(), value), (RANGE, "bytes=2-2")]);
-            let selected = Selection::new(&get, tag, 10);
+            let selected = ContentSelection::new(&get, tag, 10);
             assert_eq!(selected.ok(), expected, "{name}: {value}");
         }
     }

@@ -2,7 +2,7 @@
 
 use axum::http::HeaderMap;
 use axum::http::header::{HeaderName, HeaderValue};
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Response as HttpResponse};
 use bytes::Bytes;
 
 use super::headers::{decode, encode_context};
@@ -52,9 +52,9 @@ pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Vec<Bytes>>, Problem> {
 
 /// Adds the session's new token to the response, even if the key has no value.
 pub(crate) fn attach(
-    response: Result<Response, Problem>,
+    response: Result<HttpResponse, Problem>,
     seen: Option<&Bytes>,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let Some(seen) = seen.map(|seen| encode_context(seen)) else {
         return response;
     };

@@ -12,14 +12,14 @@ use axum::http::header::{
     HeaderValue, VARY,
 };
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 use bytes::Bytes;
 use flate2::write::GzEncoder;
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::sync::Semaphore;
 
-use super::answers::EVENT_STREAM;
 use super::memory::{self, ResponseMemory, SharedBody};
+use super::render::EVENT_STREAM;
 use crate::http::slices::slices;
 use crate::http::tags::TAG_END;
 
@@ -42,9 +42,9 @@ static PERMIT: Semaphore = Semaphore::const_new(1);
 /// the request.
 pub(crate) fn compress(
     asked: &HeaderMap,
-    mut response: Response,
+    mut response: HttpResponse,
     memory: &ResponseMemory,
-) -> Response {
+) -> HttpResponse {
     if !is_worthwhile(&response) {
         return response;
     }
@@ -141,7 +141,7 @@ fn compressed(
     })
 }
 
-fn is_worthwhile(response: &Response) -> bool {
+fn is_worthwhile(response: &HttpResponse) -> bool {
     response.extensions().get::<SharedBody>().is_none()
         && matches!(
             response.status(),

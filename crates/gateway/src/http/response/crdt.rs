@@ -4,14 +4,14 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, ETAG, HeaderValue, VARY};
 use axum::http::request::Parts;
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 use bytes::Bytes;
 use quorate_crdt::Value;
 use quorate_crdt::json::Request as Document;
 use quorate_protocol::{Change, Explanation, Lifetime, TypedValue, timestamp_text};
 use serde_json::{Value as Json, json};
 
-use super::{answers, explain};
+use super::{explain, render};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::Operation;
 use crate::http::request::{headers, json_body, selection};
@@ -43,7 +43,7 @@ pub(crate) fn change(
     let change = Change {
         operations: vec![asked.operation.encode()],
         op_id: asked.op_id,
-        again: asked.again,
+        retry: asked.retry,
         lifetime,
     };
     Ok((change, context.transpose()?))
@@ -56,13 +56,13 @@ pub(crate) fn respond(
     parts: &Parts,
     crdt: &TypedValue,
     explanation: Option<&Explanation>,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let tag = format!("\"{}\"", headers::encode_context(&crdt.context));
     let known = match operation {
         Operation::Get => selection::known(&parts.headers, &tag)?,
         _ => None,
     };
-    let mut response = Response::default();
+    let mut response = HttpResponse::default();
     let out = response.headers_mut();
     // Base64url is always a valid header value.
     if tag.len() <= TAG_BYTES_MAX
@@ -70,7 +70,7 @@ pub(crate) fn respond(
     {
         out.insert(ETAG, tag);
     }
-    answers::put_expires(out, crdt.expires_ms);
+    render::put_expires(out, crdt.expires_ms);
     if known.is_some() {
         // The document may be sent compressed.
         out.insert(VARY, HeaderValue::from_static("accept-encoding"));

@@ -2,8 +2,8 @@
 //! gateway sends it again, and one replica is then enough.
 
 use axum::http::header::{HeaderName, HeaderValue};
-use axum::response::{IntoResponse, Response};
-use quorate_protocol::{Answer, Options, Quorum, Refusal, Request};
+use axum::response::{IntoResponse, Response as HttpResponse};
+use quorate_protocol::{Options, Quorum, Rejection, Request, Response};
 
 use crate::http::problem::Problem;
 
@@ -31,16 +31,16 @@ pub(crate) fn for_one_replica(request: &Request) -> Option<Request> {
 }
 
 /// Whether the request failed because of its quorum, and has changed nothing.
-pub(crate) fn lacks_quorum(answer: &Answer) -> bool {
-    match answer {
-        Answer::Refused(Refusal::Unavailable { .. }) => true,
-        Answer::QuorumTimeout(timeout) => !timeout.may_have_written,
+pub(crate) fn is_quorum_failure(response: &Response) -> bool {
+    match response {
+        Response::Rejected(Rejection::Unavailable { .. }) => true,
+        Response::QuorumTimeout(timeout) => !timeout.may_have_written,
         _ => false,
     }
 }
 
 /// Marks the response to a request that was sent again for a single replica.
-pub(crate) fn mark(response: Result<Response, Problem>) -> Result<Response, Problem> {
+pub(crate) fn mark(response: Result<HttpResponse, Problem>) -> Result<HttpResponse, Problem> {
     let mut response = response.unwrap_or_else(IntoResponse::into_response);
     let value = HeaderValue::from_static("one");
     response.headers_mut().insert(DEGRADED, value);

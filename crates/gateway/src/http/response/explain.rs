@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::io;
 
 use axum::http::header::{HeaderName, HeaderValue};
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Response as HttpResponse};
 use quorate_protocol::Explanation;
 use serde::Serialize;
 use serde_json::ser::Formatter;
@@ -16,7 +16,7 @@ use crate::http::problem::Problem;
 pub(crate) const EXPLAIN: HeaderName = HeaderName::from_static("quorate-explain");
 
 /// The maximum length of the header. By default, nginx accepts 4 KiB for all headers of a response
-/// together. It answers with 502 if there is more, although the request was carried out.
+/// together. It responds with 502 if there is more, although the request was carried out.
 const HEADER_BYTES_MAX: usize = 2 * 1024;
 
 /// How many entries the lists of an explanation may keep. These limits are tried in turn until the
@@ -25,7 +25,7 @@ const LIST_LENGTHS: [usize; 4] = [16, 4, 1, 0];
 
 /// A shortened explanation, and a sentence that says how it was shortened.
 #[derive(Serialize)]
-struct Truncated<'a> {
+struct TruncatedExplanation<'a> {
     #[serde(flatten)]
     explanation: Option<&'a Explanation>,
     truncated: String,
@@ -33,9 +33,9 @@ struct Truncated<'a> {
 
 /// Adds the explanation to the response, if there is one. Errors are explained, too.
 pub(crate) fn attach(
-    response: Result<Response, Problem>,
+    response: Result<HttpResponse, Problem>,
     explanation: Option<&Explanation>,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let Some(explanation) = explanation else {
         return response;
     };
@@ -55,7 +55,7 @@ pub(crate) fn header(explanation: &Explanation) -> HeaderValue {
         if text.len() <= HEADER_BYTES_MAX {
             break;
         }
-        text = ascii(&Truncated {
+        text = ascii(&TruncatedExplanation {
             explanation: Some(&shorten(explanation, list_length)),
             truncated: format!(
                 "Lists are cut to {list_length} entries and texts to {TEXT_CHARS_MAX} characters: \
@@ -65,7 +65,7 @@ pub(crate) fn header(explanation: &Explanation) -> HeaderValue {
         });
     }
     if text.len() > HEADER_BYTES_MAX {
-        text = ascii(&Truncated {
+        text = ascii(&TruncatedExplanation {
             explanation: None,
             truncated: format!(
                 "The explanation has {} bytes, and a header carries {HEADER_BYTES_MAX}.",
@@ -94,7 +94,7 @@ fn shorten(explanation: &Explanation, list_length: usize) -> Explanation {
         replica.steps.truncate(list_length * 4);
         for step in &mut replica.steps {
             step.dots.truncate(list_length);
-            cut(&mut step.what);
+            cut(&mut step.description);
         }
     }
     explanation
@@ -109,7 +109,7 @@ pub(crate) fn member(explanation: &Explanation) -> serde_json::Value {
 /// JSON in printable ASCII: everything else as `\uXXXX`.
 fn ascii(value: &impl Serialize) -> String {
     let mut out = Vec::new();
-    let mut serializer = serde_json::Serializer::with_formatter(&mut out, Ascii);
+    let mut serializer = serde_json::Serializer::with_formatter(&mut out, AsciiFormatter);
     let written = value.serialize(&mut serializer);
     match written.map(|()| String::from_utf8(out)) {
         Ok(Ok(text)) => text,
@@ -117,9 +117,9 @@ fn ascii(value: &impl Serialize) -> String {
     }
 }
 
-struct Ascii;
+struct AsciiFormatter;
 
-impl Formatter for Ascii {
+impl Formatter for AsciiFormatter {
     fn write_string_fragment<W>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()>
     where
         W: ?Sized + io::Write,
@@ -140,20 +140,20 @@ impl Formatter for Ascii {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::{ExplainedReplica, ExplainedStep, StepKind};
+    use quorate_protocol::{ReplicaTrace, StepKind, TraceStep};
 
     use super::*;
 
     fn explanation(replicas: usize, dots: usize, text: &str) -> Explanation {
         let dots: Vec<String> = (0..dots).map(|i| format!("0a1b2c3d:{i}")).collect();
-        let step = |what: &str| ExplainedStep {
+        let step = |what: &str| TraceStep {
             at_us: 12,
             kind: StepKind::Record,
-            what: what.to_owned(),
+            description: what.to_owned(),
             dots: dots.clone(),
             tombstone_intervals: 3,
         };
-        let replica = |i: usize| ExplainedReplica {
+        let replica = |i: usize| ReplicaTrace {
             node: format!("node-{i}"),
             region: "\u{d6}sterreich".to_owned(),
             fallback_for: None,
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_short_explanation_is_complete_and_ascii() {
-        let explanation = explanation(3, 4, "refused: \u{1f98a}\u{7f}\n\"");
+        let explanation = explanation(3, 4, "rejected: \u{1f98a}\u{7f}\n\"");
         assert_eq!(parsed(&explanation), member(&explanation));
         assert!(member(&explanation).get("truncated").is_none());
     }
@@ -187,7 +187,7 @@ mod tests {
         for (replicas, dots, text) in [
             (3, 256, "record".to_owned()),
             (3, 256, "\u{1f98a}".repeat(500)),
-            (200, 256, "refused: ".repeat(1000)),
+            (200, 256, "rejected: ".repeat(1000)),
         ] {
             let explanation = explanation(replicas, dots, &text);
             let cut = parsed(&explanation);
@@ -199,7 +199,7 @@ mod tests {
             let shown = cut["replicas"].as_array().expect("a list");
             assert!(shown.len() >= 3, "{cut}");
         }
-        // No real name is this long, but if there were one, the answer must still be sent.
+        // No real name is this long, but if there were one, the response must still be sent.
         let mut explanation = explanation(1, 1, "");
         explanation.coordinator = "x".repeat(20_000);
         assert!(parsed(&explanation)["truncated"].is_string());

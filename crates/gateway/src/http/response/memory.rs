@@ -9,15 +9,15 @@ use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_LENGTH;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 
-use super::answers::empty;
+use super::render::empty;
 use super::{degraded, explain};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::shared::connections::{ConnectionStats, OpenConnection};
-use crate::shared::shares::{Client, Share, Shares};
+use crate::shared::shares::{ClientAddress, ResourcePermit, ResourcePool};
 
 /// Responses up to this size are not counted. So errors and health checks reach a client even if
 /// its other responses use its whole share.
@@ -30,8 +30,8 @@ pub(crate) struct SharedBody;
 /// The memory for the responses to one client.
 #[derive(Clone, Debug)]
 pub(crate) struct ResponseMemory {
-    shares: Arc<Shares>,
-    client: Option<Client>,
+    shares: Arc<ResourcePool>,
+    client: Option<ClientAddress>,
     credential: Option<Arc<str>>,
     /// `None` for requests that did not come over a socket, as in tests.
     stats: Option<Arc<ConnectionStats>>,
@@ -39,11 +39,11 @@ pub(crate) struct ResponseMemory {
 
 /// Memory that is released when all clones are dropped. `None` for a small response.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Reserved(Option<Arc<Reservation>>);
+pub(crate) struct MemoryGuard(Option<Arc<Reservation>>);
 
 #[derive(Debug)]
 struct Reservation {
-    _share: Share,
+    _share: ResourcePermit,
     size: usize,
     stats: Option<Arc<ConnectionStats>>,
 }
@@ -57,23 +57,23 @@ impl Drop for Reservation {
 }
 
 /// Bytes of a response, with the memory that is reserved for it.
-struct HeldBytes {
+struct GuardedBytes {
     data: Bytes,
     _memory: Arc<Reservation>,
 }
 
-impl AsRef<[u8]> for HeldBytes {
+impl AsRef<[u8]> for GuardedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
 }
 
-impl Reserved {
+impl MemoryGuard {
     /// The same bytes. The memory stays reserved until they are dropped.
     pub(crate) fn keep(&self, data: Bytes) -> Bytes {
         match &self.0 {
             None => data,
-            Some(memory) => Bytes::from_owner(HeldBytes {
+            Some(memory) => Bytes::from_owner(GuardedBytes {
                 data,
                 _memory: Arc::clone(memory),
             }),
@@ -83,7 +83,11 @@ impl Reserved {
 
 impl ResponseMemory {
     /// The part of `shares` for the client that sent this request.
-    pub(crate) fn new(shares: &Arc<Shares>, credential: Option<Arc<str>>, parts: &Parts) -> Self {
+    pub(crate) fn new(
+        shares: &Arc<ResourcePool>,
+        credential: Option<Arc<str>>,
+        parts: &Parts,
+    ) -> Self {
         let connection = parts.extensions.get::<Arc<OpenConnection>>();
         ResponseMemory {
             shares: Arc::clone(shares),
@@ -94,9 +98,9 @@ impl ResponseMemory {
     }
 
     /// Reserves memory for a response, or for a part of one.
-    pub(crate) fn reserve(&self, size: usize) -> Result<Reserved, Problem> {
+    pub(crate) fn reserve(&self, size: usize) -> Result<MemoryGuard, Problem> {
         if size <= SMALL_BYTES_MAX {
-            return Ok(Reserved::default());
+            return Ok(MemoryGuard::default());
         }
         let mut share = self.shares.share_at(self.client, self.credential.as_ref());
         if !share.grow(size) {
@@ -110,23 +114,23 @@ impl ResponseMemory {
     }
 
     /// The memory that the client may use for results that it will read later, in bytes. See
-    /// [`Shares::headroom`].
+    /// [`ResourcePool::headroom`].
     pub(crate) fn headroom_bytes(&self) -> usize {
         self.shares.headroom(self.client, self.credential.as_ref())
     }
 
     /// Reserves [headroom](Self::headroom_bytes), also for a small result. `None` if there is too
     /// little.
-    pub(crate) fn reserve_headroom(&self, size: usize) -> Option<Reserved> {
+    pub(crate) fn reserve_headroom(&self, size: usize) -> Option<MemoryGuard> {
         let mut share = self.shares.share_at(self.client, self.credential.as_ref());
         (size <= self.headroom_bytes() && share.grow(size)).then(|| self.reserved(share, size))
     }
 
-    fn reserved(&self, share: Share, size: usize) -> Reserved {
+    fn reserved(&self, share: ResourcePermit, size: usize) -> MemoryGuard {
         if let Some(stats) = &self.stats {
             stats.add_response_bytes(size);
         }
-        Reserved(Some(Arc::new(Reservation {
+        MemoryGuard(Some(Arc::new(Reservation {
             _share: share,
             size,
             stats: self.stats.clone(),
@@ -138,8 +142,8 @@ impl ResponseMemory {
     pub(crate) fn hold(
         &self,
         method: &Method,
-        mut response: Response,
-    ) -> Result<Response, Problem> {
+        mut response: HttpResponse,
+    ) -> Result<HttpResponse, Problem> {
         let is_shared = response.extensions().get::<SharedBody>().is_some();
         let size = length(&response).filter(|size| *size > SMALL_BYTES_MAX && !is_shared);
         let Some(size) = size else {
@@ -176,7 +180,7 @@ pub(crate) fn status_without_body(status: StatusCode) -> StatusCode {
 }
 
 /// The length of a response in bytes, if it is known.
-pub(crate) fn length(response: &Response) -> Option<usize> {
+pub(crate) fn length(response: &HttpResponse) -> Option<usize> {
     let announced = || {
         let length = response.headers().get(CONTENT_LENGTH)?;
         length.to_str().ok()?.parse().ok()

@@ -1,7 +1,6 @@
-//! Builds responses from the answers of the store. `crdt` also reads the operations to which
+//! Builds responses from the responses of the store. `crdt` also reads the operations to which
 //! its responses belong.
 
-pub(crate) mod answers;
 pub(crate) mod compression;
 pub(crate) mod crdt;
 pub(crate) mod degraded;
@@ -9,4 +8,5 @@ pub(crate) mod explain;
 pub(crate) mod exposition;
 pub(crate) mod fencing;
 pub(crate) mod memory;
+pub(crate) mod render;
 pub(crate) mod siblings;

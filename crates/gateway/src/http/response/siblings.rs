@@ -1,7 +1,7 @@
 //! Streams the siblings (concurrent versions) of a key as one document.
 //!
 //! By default, the siblings of a key may take 32 MiB, and a third more in base64. So a document is
-//! a list of pieces, which refer to the bytes of the answer instead of copying them. A piece is
+//! a list of pieces, which refer to the bytes of the response instead of copying them. A piece is
 //! encoded for JSON only when it is sent. The total length is known in advance, so `HEAD` can
 //! return it and `GET` needs no chunks.
 
@@ -16,7 +16,7 @@ use futures_util::stream;
 use quorate_protocol::{Explanation, FoundValue, Value, timestamp_text};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
-use super::answers::{describe_value, put_expires};
+use super::render::{describe_value, put_expires};
 use crate::http::request::accept::Format;
 use crate::http::request::headers::encode_context;
 use crate::http::request::request_id::random;
@@ -30,33 +30,33 @@ const ENCODED_PIECE: usize = 48 * 1024;
 pub(crate) struct Document {
     /// Its media type.
     pub(crate) media_type: HeaderValue,
-    pieces: Vec<Piece>,
+    pieces: Vec<BodyChunk>,
 }
 
 #[derive(Clone, Debug)]
-enum Piece {
-    AsIs(Bytes),
+enum BodyChunk {
+    Raw(Bytes),
     /// A part of a text, in a JSON string.
     Text(Bytes),
-    InBase64(Bytes),
+    Base64(Bytes),
 }
 
-impl Piece {
+impl BodyChunk {
     fn length(&self) -> u64 {
         match self {
-            Piece::AsIs(bytes) => bytes.len() as u64,
-            Piece::Text(bytes) => {
+            BodyChunk::Raw(bytes) => bytes.len() as u64,
+            BodyChunk::Text(bytes) => {
                 let escaped = bytes.iter().filter(|byte| escape(**byte).is_some());
                 (bytes.len() + escaped.count()) as u64
             }
-            Piece::InBase64(bytes) => bytes.len().div_ceil(3) as u64 * 4,
+            BodyChunk::Base64(bytes) => bytes.len().div_ceil(3) as u64 * 4,
         }
     }
 
     fn bytes(self) -> Bytes {
         match self {
-            Piece::AsIs(bytes) => bytes,
-            Piece::Text(bytes) => {
+            BodyChunk::Raw(bytes) => bytes,
+            BodyChunk::Text(bytes) => {
                 let mut text = Vec::with_capacity(bytes.len() + bytes.len() / 8);
                 for byte in bytes {
                     match escape(byte) {
@@ -66,7 +66,7 @@ impl Piece {
                 }
                 text.into()
             }
-            Piece::InBase64(bytes) => STANDARD.encode(bytes).into(),
+            BodyChunk::Base64(bytes) => STANDARD.encode(bytes).into(),
         }
     }
 }
@@ -102,12 +102,12 @@ impl Document {
 
     /// Its length in bytes.
     pub(crate) fn length(&self) -> u64 {
-        self.pieces.iter().map(Piece::length).sum()
+        self.pieces.iter().map(BodyChunk::length).sum()
     }
 
     /// Its bytes, each piece when it is needed.
     pub(crate) fn into_bytes(self) -> impl Iterator<Item = Bytes> {
-        self.pieces.into_iter().map(Piece::bytes)
+        self.pieces.into_iter().map(BodyChunk::bytes)
     }
 
     pub(crate) fn into_body(self) -> Body {
@@ -118,7 +118,7 @@ impl Document {
     pub(crate) fn of_json(text: String) -> Self {
         Document {
             media_type: HeaderValue::from_static("application/json"),
-            pieces: vec![Piece::AsIs(text.into())],
+            pieces: vec![BodyChunk::Raw(text.into())],
         }
     }
 }
@@ -150,12 +150,12 @@ pub(crate) fn json(
         if at > 0 {
             text.push(',');
         }
-        let (name, piece): (_, fn(Bytes) -> Piece) = match value.text() {
-            Some(_) => ("value", Piece::Text),
-            None => ("value_base64", Piece::InBase64),
+        let (name, piece): (_, fn(Bytes) -> BodyChunk) = match value.text() {
+            Some(_) => ("value", BodyChunk::Text),
+            None => ("value_base64", BodyChunk::Base64),
         };
         text.push_str(&format!(r#"{{"{name}":""#));
-        pieces.push(Piece::AsIs(std::mem::take(&mut text).into()));
+        pieces.push(BodyChunk::Raw(std::mem::take(&mut text).into()));
         let mut rest = value.data.clone();
         while !rest.is_empty() {
             pieces.push(piece(rest.split_to(rest.len().min(ENCODED_PIECE))));
@@ -178,7 +178,7 @@ pub(crate) fn json(
         text.push_str(&to_json(explanation));
     }
     text.push('}');
-    pieces.push(Piece::AsIs(text.into()));
+    pieces.push(BodyChunk::Raw(text.into()));
     Document {
         media_type: HeaderValue::from_static("application/json"),
         pieces,
@@ -225,14 +225,14 @@ fn multipart(siblings: Vec<FoundValue>, boundary: &str) -> Document {
             }
         }
         before.push_str("\r\n");
-        pieces.push(Piece::AsIs(std::mem::take(&mut before).into()));
-        pieces.push(Piece::AsIs(shown.value.data));
+        pieces.push(BodyChunk::Raw(std::mem::take(&mut before).into()));
+        pieces.push(BodyChunk::Raw(shown.value.data));
         before = format!("\r\n--{boundary}\r\n");
     }
     // The last boundary ends the document instead of starting a part.
     before.truncate(before.len() - 2);
     before.push_str("--\r\n");
-    pieces.push(Piece::AsIs(before.into()));
+    pieces.push(BodyChunk::Raw(before.into()));
     Document {
         media_type: HeaderValue::from_str(&format!("multipart/mixed; boundary={boundary}"))
             .unwrap_or(HeaderValue::from_static("multipart/mixed")),
@@ -371,7 +371,7 @@ mod tests {
         let document = text(multipart(vec![evil], "xyz"));
         assert!(!document.contains("forged"), "{document}");
         assert!(
-            document.contains("quorate-unshown-meta: 2\r\n"),
+            document.contains("quorate-missing-meta: 2\r\n"),
             "{document}"
         );
     }

@@ -3,10 +3,10 @@
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 use quorate_protocol::{
-    Answer, BUCKET_BYTES_MAX, BucketAction, BucketDocument, BucketRequest, Condition, Header,
-    PROPERTIES, PropertyChanges, Request,
+    BUCKET_BYTES_MAX, BucketAction, BucketDocument, BucketRequest, Condition, Header, PROPERTIES,
+    PropertyChanges, Request, Response,
 };
 use serde::Serialize;
 use serde_json::{Value as Json, json};
@@ -15,7 +15,7 @@ use crate::http::gateway::Gateway;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::bounded;
 use crate::http::request::{body, conditions, headers, json_body, params, trace};
-use crate::http::response::answers::{JSON, empty, ok};
+use crate::http::response::render::{JSON, empty, ok};
 use crate::shared::access::RestrictedBackend;
 use crate::shared::limits::Limits;
 
@@ -46,8 +46,11 @@ impl<'a> BucketPath<'a> {
 }
 
 /// Lists the buckets.
-pub(crate) async fn list(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
-    ask(backend, parts, Request::Buckets).await
+pub(crate) async fn list(
+    backend: &RestrictedBackend,
+    parts: &Parts,
+) -> Result<HttpResponse, Problem> {
+    send_request(backend, parts, Request::Buckets).await
 }
 
 /// Returns the properties of the bucket in the path.
@@ -55,9 +58,9 @@ pub(crate) async fn get(
     backend: &RestrictedBackend,
     parts: &Parts,
     name: &str,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let (bucket, action) = (decode(name)?, BucketAction::Show);
-    ask(
+    send_request(
         backend,
         parts,
         Request::Bucket(BucketRequest { bucket, action }),
@@ -71,7 +74,7 @@ pub(crate) async fn put(
     parts: &Parts,
     name: &str,
     mut body: Body,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let (bucket, condition) = (decode(name)?, condition(&parts.headers)?);
     let limits = Limits {
         value_bytes_max: DOCUMENT_BYTES_MAX,
@@ -83,7 +86,7 @@ pub(crate) async fn put(
     }
     let action = condition(changes(&document)?);
     let request = Request::Bucket(BucketRequest { bucket, action });
-    ask(&gateway.backend, parts, request).await
+    send_request(&gateway.backend, parts, request).await
 }
 
 /// Drops the bucket in the path.
@@ -91,7 +94,7 @@ pub(crate) async fn delete(
     backend: &RestrictedBackend,
     parts: &Parts,
     name: &str,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let (bucket, action) = (decode(name)?, BucketAction::Drop);
     let given = params::at_most_one(parts.uri.query(), &["confirm"])?;
     if given.as_ref() != Some(&bucket) {
@@ -102,7 +105,7 @@ pub(crate) async fn delete(
         )
         .with("parameter", "confirm"));
     }
-    ask(
+    send_request(
         backend,
         parts,
         Request::Bucket(BucketRequest { bucket, action }),
@@ -115,27 +118,27 @@ fn decode(name: &str) -> Result<String, Problem> {
     bounded("bucket name", name, BUCKET_BYTES_MAX)
 }
 
-async fn ask(
+async fn send_request(
     backend: &RestrictedBackend,
     parts: &Parts,
     request: Request,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let header = Header {
         trace: trace::of(parts),
         ..Header::default()
     };
     match backend.call(header, request).await {
-        Answer::Bucket(bucket) => Ok(document_of(&BucketDocument::from(&*bucket))),
-        Answer::Buckets(buckets) => {
+        Response::Bucket(bucket) => Ok(document_of(&BucketDocument::from(&*bucket))),
+        Response::Buckets(buckets) => {
             let all: Vec<BucketDocument<'_>> = buckets.iter().map(BucketDocument::from).collect();
             Ok(document_of(&json!({ "buckets": all })))
         }
-        Answer::Refused(refusal) => Err(refusal.into()),
-        Answer::QuorumTimeout(timeout) => Err(timeout.into()),
+        Response::Rejected(rejection) => Err(rejection.into()),
+        Response::QuorumTimeout(timeout) => Err(timeout.into()),
         other => Err(Problem::new(
             ProblemKind::Internal,
             format!(
-                "The answer ({}) does not fit the request. This is a defect.",
+                "The response ({}) does not fit the request. This is a defect.",
                 other.name()
             ),
         )),
@@ -184,7 +187,7 @@ fn changes(document: &[u8]) -> Result<PropertyChanges, Problem> {
     Ok(changes)
 }
 
-fn document_of(document: &impl Serialize) -> Response {
+fn document_of(document: &impl Serialize) -> HttpResponse {
     // Strings and numbers always serialise.
     let mut bytes = serde_json::to_vec(document).unwrap_or_default();
     bytes.push(b'\n');
@@ -225,8 +228,8 @@ mod tests {
         );
         assert_eq!(read.sloppy, Some(false));
         assert_eq!(read.regions, Some(vec!["eu".to_owned(), "us".to_owned()]));
-        let named = changes(br#"{"replica_set": "shop"}"#).unwrap();
-        assert_eq!(named.replica_set.as_deref(), Some("shop"));
+        let named = changes(br#"{"keyspace": "shop"}"#).unwrap();
+        assert_eq!(named.keyspace.as_deref(), Some("shop"));
         let ttl = |document: &[u8]| changes(document).unwrap().ttl;
         assert_eq!(ttl(br#"{"ttl": "1h"}"#), Some(Lifetime::Ms(3_600_000)));
         assert_eq!(ttl(br#"{"ttl": 60}"#), Some(Lifetime::Ms(60_000)));
@@ -244,8 +247,8 @@ mod tests {
             (br#"{"ttl": "999ms"}"#, ProblemKind::BadProperties),
             (br#"{"ttl": 0.5}"#, ProblemKind::BadProperties),
         ] {
-            let refused = changes(bad).unwrap_err();
-            assert_eq!(refused.kind(), kind, "{}", String::from_utf8_lossy(bad));
+            let rejected = changes(bad).unwrap_err();
+            assert_eq!(rejected.kind(), kind, "{}", String::from_utf8_lossy(bad));
         }
     }
 }

@@ -5,10 +5,10 @@ use std::panic::resume_unwind;
 
 use axum::http::header::{HeaderValue, VARY};
 use axum::http::request::Parts;
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 use quorate_protocol::{
-    Answer, CLUSTER_BUCKET, ClusterStatus, Get, Header, KeyAnswer, KeyContent, KnownLayouts,
-    LIST_KEYS_MAX, List, Options, Request,
+    CLUSTER_BUCKET, ClusterStatus, Get, Header, KeyContent, KeyResponse, KnownLayouts,
+    LIST_KEYS_MAX, ListRequest, Options, Request, Response,
 };
 use quorate_report::{
     LayoutPlan, LayoutProgress, Overview, STAGED_PREFIX, StagedChange, Warning, WarningCode,
@@ -18,8 +18,8 @@ use quorate_ring::Layout;
 
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::{accept, trace};
-use crate::http::response::answers::{ok, ok_json};
 use crate::http::response::exposition;
+use crate::http::response::render::{ok, ok_json};
 use crate::shared::access::RestrictedBackend;
 use crate::shared::backend::parse_layout;
 
@@ -30,7 +30,7 @@ const OPEN_METRICS: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 
 /// The metrics of the node, in the format that the client accepts.
-pub(crate) fn metrics(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
+pub(crate) fn metrics(backend: &RestrictedBackend, parts: &Parts) -> Result<HttpResponse, Problem> {
     let text = backend.metrics()?;
     let mut response = if accept::wants_open_metrics(&parts.headers) {
         ok(OPEN_METRICS, text)
@@ -46,7 +46,7 @@ pub(crate) fn metrics(backend: &RestrictedBackend, parts: &Parts) -> Result<Resp
 pub(crate) async fn overview(
     backend: &RestrictedBackend,
     parts: &Parts,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let json = layout(backend, parts).await?;
     let status = status(backend, parts).await?;
     let mut overview = Overview::new(&status, &parse(&json)?, 0);
@@ -67,15 +67,15 @@ async fn known_layouts(
     parts: &Parts,
 ) -> Result<Box<KnownLayouts>, Problem> {
     match backend.call(header(parts), Request::Layouts).await {
-        Answer::Layouts(known) => Ok(known),
-        other => Err(unexpected_answer(other)),
+        Response::Layouts(known) => Ok(known),
+        other => Err(unexpected_response(other)),
     }
 }
 
 async fn status(backend: &RestrictedBackend, parts: &Parts) -> Result<ClusterStatus, Problem> {
     match backend.call(header(parts), Request::Status).await {
-        Answer::Status(status) => Ok(status),
-        other => Err(unexpected_answer(other)),
+        Response::Status(status) => Ok(status),
+        other => Err(unexpected_response(other)),
     }
 }
 
@@ -83,14 +83,17 @@ async fn status(backend: &RestrictedBackend, parts: &Parts) -> Result<ClusterSta
 pub(crate) async fn progress(
     backend: &RestrictedBackend,
     parts: &Parts,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let known = known_layouts(backend, parts).await?;
     let status = status(backend, parts).await?;
     Ok(ok_json(&LayoutProgress::new(&known, &status)))
 }
 
 /// The staged changes, and what they would do.
-pub(crate) async fn plan(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
+pub(crate) async fn plan(
+    backend: &RestrictedBackend,
+    parts: &Parts,
+) -> Result<HttpResponse, Problem> {
     let staged = staged_changes(backend, parts).await?;
     let plan = if staged.is_empty() {
         // The console asks for this again and again.
@@ -129,31 +132,31 @@ async fn staged_changes(
     parts: &Parts,
 ) -> Result<BTreeMap<String, StagedChange>, Problem> {
     let header = Header {
-        is_command: true,
+        is_admin: true,
         ..header(parts)
     };
     let mut staged = BTreeMap::new();
     let mut after = None;
     loop {
-        let list = Request::List(List {
+        let list = Request::List(ListRequest {
             bucket: CLUSTER_BUCKET.to_owned(),
             prefix: STAGED_PREFIX.to_owned(),
             after,
             limit: LIST_KEYS_MAX,
             options: Options::default(),
-            ..List::default()
+            ..ListRequest::default()
         });
         let listing = match backend.call(header.clone(), list).await {
-            Answer::Listed(listing) => listing,
-            other => return Err(unexpected_answer(other)),
+            Response::Listed(listing) => listing,
+            other => return Err(unexpected_response(other)),
         };
         for key in listing.keys {
             let get = Request::Get(Get::new(CLUSTER_BUCKET, key.clone(), Options::default()));
             let siblings = match backend.call(header.clone(), get).await.of_key() {
-                Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. })) => siblings,
-                Ok(KeyAnswer::Absent) => continue,
-                Ok(other) => return Err(unexpected_answer(other.into())),
-                Err(other) => return Err(unexpected_answer(other)),
+                Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) => siblings,
+                Ok(KeyResponse::Absent) => continue,
+                Ok(other) => return Err(unexpected_response(other.into())),
+                Err(other) => return Err(unexpected_response(other)),
             };
             let name = &key[STAGED_PREFIX.len()..];
             let changes = siblings
@@ -197,8 +200,8 @@ pub(crate) async fn layout(
     parts: &Parts,
 ) -> Result<bytes::Bytes, Problem> {
     match backend.call(header(parts), Request::Describe).await {
-        Answer::Described(description) => Ok(description.layout),
-        other => Err(unexpected_answer(other)),
+        Response::Described(description) => Ok(description.layout),
+        other => Err(unexpected_response(other)),
     }
 }
 
@@ -209,19 +212,19 @@ fn header(parts: &Parts) -> Header {
     }
 }
 
-/// The problem to return if the answer is a refusal or does not fit the request.
-pub(crate) fn unexpected_answer(answer: Answer) -> Problem {
-    match answer {
-        Answer::Refused(refusal) => refusal.into(),
-        Answer::QuorumTimeout(timeout) => timeout.into(),
+/// The problem to return if the response is a rejection or does not fit the request.
+pub(crate) fn unexpected_response(response: Response) -> Problem {
+    match response {
+        Response::Rejected(rejection) => rejection.into(),
+        Response::QuorumTimeout(timeout) => timeout.into(),
         other => {
             tracing::error!(
-                answer = other.name(),
-                "the answer of the backend does not fit the request"
+                response = other.name(),
+                "the response of the backend does not fit the request"
             );
             Problem::new(
                 ProblemKind::Internal,
-                "The answer does not fit the request. This is a defect in Quorate.",
+                "The response does not fit the request. This is a defect in Quorate.",
             )
         }
     }

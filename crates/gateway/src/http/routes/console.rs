@@ -6,7 +6,7 @@
 use axum::body::Body;
 use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY};
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 
 use crate::http::request::request_id::random;
 
@@ -24,15 +24,15 @@ fn policy(nonce: &str) -> String {
 
 /// A file of the console.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct File {
+pub(crate) struct StaticAsset {
     media_type: &'static str,
     text: &'static str,
     is_page: bool,
 }
 
-impl File {
+impl StaticAsset {
     /// The file at this path, if there is one.
-    pub(crate) fn at(path: &str) -> Option<File> {
+    pub(crate) fn at(path: &str) -> Option<StaticAsset> {
         let (media_type, text) = match path {
             PAGE => (
                 "text/html; charset=utf-8",
@@ -52,15 +52,15 @@ impl File {
             ),
             _ => return None,
         };
-        Some(File {
+        Some(StaticAsset {
             media_type,
             text,
             is_page: path == PAGE,
         })
     }
 
-    /// Answers a request for the file.
-    pub(crate) fn respond(self) -> Response {
+    /// Responds to a request for the file.
+    pub(crate) fn respond(self) -> HttpResponse {
         let no_referrer = HeaderValue::from_static("no-referrer");
         let mut headers = HeaderMap::from_iter([
             (CONTENT_TYPE, HeaderValue::from_static(self.media_type)),
@@ -76,7 +76,7 @@ impl File {
         } else {
             Body::from(self.text)
         };
-        let mut response = Response::new(body);
+        let mut response = HttpResponse::new(body);
         *response.headers_mut() = headers;
         response
     }

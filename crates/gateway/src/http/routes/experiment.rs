@@ -2,15 +2,19 @@
 
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 
 use crate::http::gateway::Gateway;
 use crate::http::problem::Problem;
 use crate::http::request::{headers, json_body};
-use crate::http::response::answers::ok_json;
+use crate::http::response::render::ok_json;
 
 /// Begins an experiment.
-pub(crate) async fn put(gateway: &Gateway, parts: &Parts, body: Body) -> Result<Response, Problem> {
+pub(crate) async fn put(
+    gateway: &Gateway,
+    parts: &Parts,
+    body: Body,
+) -> Result<HttpResponse, Problem> {
     let (document, _share) = gateway.read(parts, body).await?;
     headers::require_json(&parts.headers)?;
     let parsed = json_body::parse(document, |document| {

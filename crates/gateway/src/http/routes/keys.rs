@@ -3,11 +3,11 @@
 use axum::body::Body;
 use axum::http::header::{IF_MATCH, RANGE};
 use axum::http::request::Parts;
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 use bytes::Bytes;
 use quorate_protocol::{
-    Action, Answer, BucketAction, BucketKind, BucketMismatch, BucketRequest, BucketRequirement,
-    Condition, Get, Header, KeyAnswer, KeyContent, KeyWrite, NewValue, Refusal, Request, Value,
+    Action, BucketAction, BucketKind, BucketMismatch, BucketRequest, BucketRequirement, Condition,
+    Get, Header, KeyContent, KeyResponse, KeyWrite, NewValue, Rejection, Request, Response, Value,
     Write,
 };
 
@@ -16,7 +16,7 @@ use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::{KeyPath, KeyRoute, Target};
 use crate::http::request::params::{self, Operation, ParamError, Params};
 use crate::http::request::{conditions, headers, inputs, json_body, selection, trace};
-use crate::http::response::{answers, crdt};
+use crate::http::response::{crdt, render};
 
 /// Serves the routes for keys.
 pub(crate) async fn on_key(
@@ -25,7 +25,7 @@ pub(crate) async fn on_key(
     operation: Operation,
     path: KeyPath<'_>,
     body: Body,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let KeyRequest {
         target: Target { bucket, key },
         params,
@@ -40,7 +40,7 @@ pub(crate) async fn on_key(
         }
     };
 
-    // Held until the answer arrives, because the body is in memory until then.
+    // Held until the response arrives, because the body is in memory until then.
     let mut _share = None;
     let lifetime = params.lifetime;
     let action = match operation {
@@ -91,9 +91,9 @@ pub(crate) async fn on_key(
             Request::Write(Write { keys, options })
         }
     };
-    let (answer, extras) = gateway.ask(parts, &params, request).await?;
-    let response = answers::of_key(operation, answer).and_then(|answer| {
-        if let (Operation::Get, KeyAnswer::Found(content)) = (operation, &answer) {
+    let (response, extras) = gateway.send_request(parts, &params, request).await?;
+    let response = render::of_key(operation, response).and_then(|response| {
+        if let (Operation::Get, KeyResponse::Found(content)) = (operation, &response) {
             let crdt = match content {
                 KeyContent::Crdt(crdt) => Some(crdt.kind),
                 KeyContent::Values { .. } => None,
@@ -104,12 +104,12 @@ pub(crate) async fn on_key(
                 None => problem,
             })?;
         }
-        answers::respond(operation, parts, answer, extras.explanation.as_ref())
+        render::respond(operation, parts, response, extras.explanation.as_ref())
     });
     extras.attach(response)
 }
 
-/// Refuses a touch on the route for values of another kind, before it changes the time to live.
+/// Rejects a touch on the route for values of another kind, before it changes the time to live.
 async fn check_touch(
     gateway: &Gateway,
     parts: &Parts,
@@ -121,16 +121,16 @@ async fn check_touch(
         trace: trace::of(parts),
         ..Header::default()
     };
-    // A node answers this from its own bucket table.
+    // A node responds to this from its own bucket table.
     let (bucket, action) = (path.decode()?.bucket, BucketAction::Show);
     let show = Request::Bucket(BucketRequest { bucket, action });
     match gateway.backend.call(header, show).await {
         // A bucket that was never used has no values, and no kind yet.
-        Answer::Bucket(shown) if shown.has_fixed_kind() || shown.version > 0 => {
+        Response::Bucket(shown) if shown.has_fixed_kind() || shown.version > 0 => {
             let kind = shown.kind.parse().ok();
             check_route(path, kind.filter(|kind: &BucketKind| kind.is_crdt()))
         }
-        Answer::Refused(refusal) => Err(refusal.into()),
+        Response::Rejected(rejection) => Err(rejection.into()),
         _ => Ok(()),
     }
 }
@@ -142,18 +142,18 @@ fn check_route(path: KeyPath<'_>, crdt: Option<BucketKind>) -> Result<(), Proble
         return Ok(());
     }
     let bucket = path.decode()?.bucket;
-    let refusal = match crdt {
-        Some(_) => Refusal::BucketMismatch(Box::new(BucketMismatch {
+    let rejection = match crdt {
+        Some(_) => Rejection::BucketMismatch(Box::new(BucketMismatch {
             bucket,
             actual: crdt,
-            required: BucketRequirement::Kind(BucketKind::Register),
+            required: BucketRequirement::Kind(BucketKind::MultiValue),
         })),
-        None => Refusal::Impossible(format!(
-            "wrong bucket kind: '{bucket}' has kind register or lww; use \
+        None => Rejection::Impossible(format!(
+            "wrong bucket kind: '{bucket}' has kind multi-value or lww; use \
              /v1/buckets/{bucket}/keys/KEY"
         )),
     };
-    Err(refusal.into())
+    Err(rejection.into())
 }
 
 /// Everything in a request on a key except its body.

@@ -8,9 +8,10 @@
 //! previous one, so a slow reader costs one page of memory. That page is reserved before the stream
 //! begins.
 //!
-//! With `values=true`, the answer has what each key holds, in the form of the results of a batch. A
-//! page is then `{"items": [{"key": "...", "context": "...", "siblings": [...]}], "next": "..."}`,
-//! and the lines of a stream are such items.
+//! With `values=true`, the response has what each key holds, in the form of the results of a batch.
+//! A page is then
+//! `{"items": [{"key": "...", "context": "...", "siblings": [...]}], "next": "..."}`, and the lines
+//! of a stream are such items.
 //!
 //! After the start of the stream, an error can no longer change the HTTP status. The last line is
 //! then `{"error":{...}}` with the problem document. The gateway also aborts the connection instead
@@ -22,12 +23,12 @@ use std::io;
 use axum::body::Body;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, VARY};
 use axum::http::request::Parts;
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_protocol::{
-    Answer, BUCKET_BYTES_MAX, Backoff, Header, KEY_BYTES_MAX, KeyContent, LIST_KEYS_DEFAULT,
-    LIST_KEYS_MAX, List, Listing, Request,
+    BUCKET_BYTES_MAX, Backoff, Header, KEY_BYTES_MAX, KeyContent, LIST_KEYS_DEFAULT, LIST_KEYS_MAX,
+    ListRequest, Listing, Request, Response,
 };
 use serde::Serialize;
 
@@ -36,9 +37,9 @@ use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::bounded;
 use crate::http::request::params::{self, Operation, ParamError, Params};
 use crate::http::request::{accept, cursor, trace};
-use crate::http::response::answers::{JSON, NDJSON};
 use crate::http::response::crdt;
-use crate::http::response::memory::{Reserved, ResponseMemory};
+use crate::http::response::memory::{MemoryGuard, ResponseMemory};
+use crate::http::response::render::{JSON, NDJSON};
 use crate::http::response::siblings::{self, Document};
 use crate::shared::access::RestrictedBackend;
 
@@ -57,17 +58,17 @@ const VALUE_BYTES_DEFAULT: u32 = 1024 * 1024;
 /// The parameters of a listing.
 struct ListingRequest {
     header: Header,
-    list: List,
+    list: ListRequest,
     /// How many keys are still to be returned. For a stream, this may be more than one page.
     left: u64,
 }
 
-/// Answers a listing of the bucket in the path.
+/// Responds to a listing of the bucket in the path.
 pub(crate) async fn on_keys(
     gateway: &Gateway,
     parts: &Parts,
     bucket: &str,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let bucket = bounded("bucket name", bucket, BUCKET_BYTES_MAX)?;
     let params = params::parse(Operation::List, parts.uri.query())?;
     let is_stream = accept::wants_lines(&parts.headers);
@@ -120,7 +121,7 @@ impl ListingRequest {
                 trace: trace::of(parts),
                 ..Header::default()
             },
-            list: List {
+            list: ListRequest {
                 bucket,
                 prefix: params.prefix,
                 start: params.start,
@@ -145,7 +146,7 @@ impl ListingRequest {
         self.list.limit = u32::try_from(self.left).unwrap_or(u32::MAX).min(most);
         let request = Request::List(self.list.clone());
         match backend.call(self.header.clone(), request).await {
-            Answer::Listed(listing) => {
+            Response::Listed(listing) => {
                 self.left = self.left.saturating_sub(listing.keys.len() as u64);
                 self.list.after = listing.next.clone().or(self.list.after.take());
                 if listing.next.is_none() {
@@ -153,16 +154,16 @@ impl ListingRequest {
                 }
                 Ok(listing)
             }
-            Answer::Refused(refusal) => Err(refusal.into()),
-            Answer::QuorumTimeout(timeout) => Err(timeout.into()),
-            answer => {
+            Response::Rejected(rejection) => Err(rejection.into()),
+            Response::QuorumTimeout(timeout) => Err(timeout.into()),
+            response => {
                 tracing::error!(
-                    answer = answer.name(),
-                    "the answer of the backend does not fit a listing"
+                    response = response.name(),
+                    "the response of the backend does not fit a listing"
                 );
                 Err(Problem::new(
                     ProblemKind::Internal,
-                    "The answer does not fit the request. This is a defect; nothing was changed.",
+                    "The response does not fit the request. This is a defect; nothing was changed.",
                 ))
             }
         }
@@ -183,7 +184,10 @@ impl ListingRequest {
 }
 
 /// One page.
-async fn page(backend: &RestrictedBackend, mut asked: ListingRequest) -> Result<Response, Problem> {
+async fn page(
+    backend: &RestrictedBackend,
+    mut asked: ListingRequest,
+) -> Result<HttpResponse, Problem> {
     let listing = asked.next(backend, LIST_KEYS_MAX).await?;
     let next = to_json(&listing.next.as_deref().map(cursor::encode));
     let mut body = if asked.list.values {
@@ -200,7 +204,7 @@ async fn page(backend: &RestrictedBackend, mut asked: ListingRequest) -> Result<
         format!("{{\"keys\":{}", to_json(&listing.keys)).into_bytes()
     };
     body.extend(format!(",\"next\":{next}}}").into_bytes());
-    let mut response = Response::new(Body::empty());
+    let mut response = HttpResponse::new(Body::empty());
     let out = response.headers_mut();
     out.insert(CONTENT_TYPE, JSON);
     out.insert(VARY, HeaderValue::from_static("accept"));
@@ -236,7 +240,7 @@ fn to_json(value: &impl Serialize) -> String {
 }
 
 /// The state of a stream.
-enum Stream {
+enum StreamState {
     /// A page has arrived, and its lines can be sent.
     Lines(RestrictedBackend, ListingRequest, Listing),
     /// The lines were sent, and there may be more pages.
@@ -244,41 +248,46 @@ enum Stream {
 }
 
 /// Returns all pages, one after the other. The first page is requested before the response begins,
-/// so that a refusal gets an HTTP status.
+/// so that a rejection gets an HTTP status.
 async fn lines(
     backend: RestrictedBackend,
     mut asked: ListingRequest,
     memory: ResponseMemory,
-    page: Reserved,
-) -> Result<Response, Problem> {
+    page: MemoryGuard,
+) -> Result<HttpResponse, Problem> {
     let first = asked.next(&backend, LIST_KEYS_DEFAULT).await?;
-    let pages = stream::unfold(Some(Stream::Lines(backend, asked, first)), async |state| {
-        let (backend, mut asked, listing) = match state? {
-            Stream::Lines(backend, asked, listing) => (backend, asked, listing),
-            Stream::More(_, ListingRequest { left: 0, .. }) => return None,
-            Stream::More(backend, mut asked) => match asked.next_with_retries(&backend).await {
-                Ok(listing) => (backend, asked, listing),
-                Err(problem) => return Some((Err(problem), None)),
-            },
-        };
-        // A page may be empty without being the last one, but a chunk must not be empty.
-        let mut listing = listing;
-        while listing.keys.is_empty() && asked.left > 0 {
-            match asked.next_with_retries(&backend).await {
-                Ok(next) => listing = next,
-                Err(problem) => return Some((Err(problem), None)),
+    let pages = stream::unfold(
+        Some(StreamState::Lines(backend, asked, first)),
+        async |state| {
+            let (backend, mut asked, listing) = match state? {
+                StreamState::Lines(backend, asked, listing) => (backend, asked, listing),
+                StreamState::More(_, ListingRequest { left: 0, .. }) => return None,
+                StreamState::More(backend, mut asked) => {
+                    match asked.next_with_retries(&backend).await {
+                        Ok(listing) => (backend, asked, listing),
+                        Err(problem) => return Some((Err(problem), None)),
+                    }
+                }
+            };
+            // A page may be empty without being the last one, but a chunk must not be empty.
+            let mut listing = listing;
+            while listing.keys.is_empty() && asked.left > 0 {
+                match asked.next_with_retries(&backend).await {
+                    Ok(next) => listing = next,
+                    Err(problem) => return Some((Err(problem), None)),
+                }
             }
-        }
-        if listing.keys.is_empty() {
-            return None;
-        }
-        let lines = if asked.list.values {
-            items(listing).map(item_lines)
-        } else {
-            Ok(key_lines(&listing.keys))
-        };
-        Some((lines, Some(Stream::More(backend, asked))))
-    });
+            if listing.keys.is_empty() {
+                return None;
+            }
+            let lines = if asked.list.values {
+                items(listing).map(item_lines)
+            } else {
+                Ok(key_lines(&listing.keys))
+            };
+            Some((lines, Some(StreamState::More(backend, asked))))
+        },
+    );
     let pages = pages.flat_map(move |lines| {
         let held = lines.and_then(|lines| match lines.len() {
             length if length <= PAGE_BYTES_MAX => Ok(page.keep(lines)),
@@ -289,7 +298,7 @@ async fn lines(
             Err(problem) => abort(&problem).right_stream(),
         }
     });
-    let mut response = Response::new(Body::from_stream(pages));
+    let mut response = HttpResponse::new(Body::from_stream(pages));
     let out = response.headers_mut();
     out.insert(CONTENT_TYPE, NDJSON);
     out.insert(VARY, HeaderValue::from_static("accept"));
@@ -310,13 +319,13 @@ fn abort(problem: &Problem) -> impl futures_util::Stream<Item = io::Result<Bytes
 
 fn key_lines(keys: &[String]) -> Bytes {
     #[derive(Serialize)]
-    struct Line<'a> {
+    struct JsonLine<'a> {
         key: &'a str,
     }
     let size = keys.iter().map(|key| key.len() + 12).sum();
     let mut lines = Vec::with_capacity(size);
     for key in keys {
-        line(&mut lines, &Line { key });
+        line(&mut lines, &JsonLine { key });
     }
     lines.into()
 }
@@ -332,11 +341,11 @@ fn item_lines(items: Vec<Document>) -> Bytes {
 
 fn error_line(problem: &Problem) -> Bytes {
     #[derive(Serialize)]
-    struct Line<'a> {
+    struct JsonLine<'a> {
         error: &'a Problem,
     }
     let mut lines = Vec::new();
-    line(&mut lines, &Line { error: problem });
+    line(&mut lines, &JsonLine { error: problem });
     lines.into()
 }
 

@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Response as HttpResponse};
 use quorate_notify::Target as WatchTarget;
 use quorate_protocol::{
-    Action, Answer, KeyWrite, LOCK_LEASE_MS_DEFAULT, LockClient, LockOperation, LockOutcome,
-    Refusal, Request, Write,
+    Action, KeyWrite, LOCK_LEASE_MS_DEFAULT, LockClient, LockOperation, LockOutcome, Rejection,
+    Request, Response, Write,
 };
 use tokio::time::timeout;
 
-use crate::http::gateway::{Closing, Gateway};
+use crate::http::gateway::{Gateway, ShutdownSignal};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::{KeyPath, Target};
 use crate::http::request::params::{self, Operation, Params};
-use crate::http::response::{answers, fencing};
+use crate::http::response::{fencing, render};
 
 /// Acquires, renews or releases the lock in the path.
 pub(crate) async fn on_lock(
@@ -24,7 +24,7 @@ pub(crate) async fn on_lock(
     parts: &Parts,
     operation: Operation,
     path: KeyPath<'_>,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let Target { bucket, key } = path.decode()?;
     let params = params::parse(operation, parts.uri.query())?;
     let Some(id) = &params.lock_id else {
@@ -33,10 +33,12 @@ pub(crate) async fn on_lock(
     };
     let action = Action::Lock(lock_operation(operation, id, &params)?);
     let request = Request::Write(Write::one(KeyWrite::new(&bucket, &key, action)));
-    let (mut answer, _) = gateway.ask(parts, &params, request.clone()).await?;
+    let (mut response, _) = gateway
+        .send_request(parts, &params, request.clone())
+        .await?;
     // The client counts its lease from before this request, so the gateway waits only once: for at
     // most a third of the lease.
-    if let Answer::Lock(LockOutcome::Busy(busy)) = &answer
+    if let Response::Lock(LockOutcome::Busy(busy)) = &response
         && params.wait_ms > 0
     {
         gateway.backend.check_reads(&bucket)?;
@@ -44,15 +46,15 @@ pub(crate) async fn on_lock(
         let wait = Duration::from_millis(params.wait_ms.into());
         let has_advanced = tokio::select! {
             result = timeout(wait, watch.wait_for_lock(id, busy)) => result == Ok(true),
-            Some(()) = Closing::wait(parts.extensions.get().cloned()) => false,
+            Some(()) = ShutdownSignal::wait(parts.extensions.get().cloned()) => false,
         };
         // A client that waits for exactly its heartbeat interval is in a loop, and makes the next
         // attempt itself. Omitting this one halves the attempts of an idle waiter.
         if has_advanced || busy.retry_after_ms != params.wait_ms {
-            answer = gateway.ask(parts, &params, request).await?.0;
+            response = gateway.send_request(parts, &params, request).await?.0;
         }
     }
-    respond(operation, &key, answer)
+    respond(operation, &key, response)
 }
 
 fn lock_operation(
@@ -75,27 +77,27 @@ fn lock_operation(
             waits: params.wait_ms > 0,
         },
     };
-    operation.validate().map_err(Refusal::Malformed)?;
+    operation.validate().map_err(Rejection::Malformed)?;
     Ok(operation)
 }
 
-fn respond(operation: Operation, key: &str, answer: Answer) -> Result<Response, Problem> {
-    let token = match answer {
-        Answer::Lock(LockOutcome::Acquired { token }) => Some(token),
-        Answer::Lock(LockOutcome::Done) => None,
-        Answer::Lock(LockOutcome::Busy(busy)) => {
+fn respond(operation: Operation, key: &str, response: Response) -> Result<HttpResponse, Problem> {
+    let token = match response {
+        Response::Lock(LockOutcome::Acquired { token }) => Some(token),
+        Response::Lock(LockOutcome::Done) => None,
+        Response::Lock(LockOutcome::Busy(busy)) => {
             let why = format!("The lock '{key}' is held by {}.", busy.holder);
             return Err(Problem::new(ProblemKind::Locked, why).with("holder", busy.holder));
         }
-        Answer::Lock(LockOutcome::NotHeld) => {
+        Response::Lock(LockOutcome::NotHeld) => {
             let why = format!("The lock '{key}' is not held by this id.");
             return Err(Problem::new(ProblemKind::LockNotHeld, why));
         }
-        Answer::QuorumTimeout(missed) => {
+        Response::QuorumTimeout(missed) => {
             let advice = "retry with the same id";
             return Err(Problem::quorum_timeout(missed, advice));
         }
-        other => return Err(answers::failure(operation, other)),
+        other => return Err(render::failure(operation, other)),
     };
     let mut response = StatusCode::NO_CONTENT.into_response();
     fencing::attach(&mut response, token);

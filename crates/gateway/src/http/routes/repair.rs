@@ -10,16 +10,16 @@ use std::convert::Infallible;
 
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 use bytes::Bytes;
 use futures_util::stream;
-use quorate_protocol::{Answer, Header, Repair, Repaired, Request, TIMEOUT_MAX};
+use quorate_protocol::{Header, RepairRequest, RepairSummary, Request, Response, TIMEOUT_MAX};
 use serde::Serialize;
 
 use super::cluster;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::trace;
-use crate::http::response::answers::{NDJSON, ok, ok_json};
+use crate::http::response::render::{NDJSON, ok, ok_json};
 use crate::shared::access::RestrictedBackend;
 
 /// The result of a partition's exchanges.
@@ -29,14 +29,14 @@ pub(crate) struct RepairedPartition {
     /// The partition's number.
     partition: u16,
     #[serde(flatten)]
-    result: Repaired,
+    result: RepairSummary,
 }
 
 /// The response to a request for repairs.
 pub(crate) async fn on_repair(
     backend: &RestrictedBackend,
     parts: &Parts,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let header = Header {
         timeout_ms: TIMEOUT_MAX.as_millis() as u32,
         trace: trace::of(parts),
@@ -48,7 +48,7 @@ pub(crate) async fn on_repair(
         return Ok(ok_json(&line));
     }
     let layout = cluster::layout_of(backend, parts).await?;
-    // The first partition is repaired before the response begins, so that a refusal gets an HTTP
+    // The first partition is repaired before the response begins, so that a rejection gets an HTTP
     // status.
     let first = repair(backend, header.clone(), 0).await?;
     let state = (backend.clone(), 0, Some(first));
@@ -63,9 +63,9 @@ pub(crate) async fn on_repair(
                 Some(result) => result,
                 None => match repair(&backend, header, partition).await {
                     Ok(result) => result,
-                    Err(problem) => Repaired {
+                    Err(problem) => RepairSummary {
                         unfinished: vec![problem.detail().to_owned()],
-                        ..Repaired::default()
+                        ..RepairSummary::default()
                     },
                 },
             };
@@ -97,11 +97,11 @@ async fn repair(
     backend: &RestrictedBackend,
     header: Header,
     partition: u16,
-) -> Result<Repaired, Problem> {
-    let request = Request::Repair(Repair { partition });
+) -> Result<RepairSummary, Problem> {
+    let request = Request::Repair(RepairRequest { partition });
     match backend.call(header, request).await {
-        Answer::Repaired(result) => Ok(result),
-        other => Err(cluster::unexpected_answer(other)),
+        Response::Repaired(result) => Ok(result),
+        other => Err(cluster::unexpected_response(other)),
     }
 }
 

@@ -7,7 +7,7 @@ use super::buckets::BucketPath;
 use super::{console, openapi};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::accept;
-use crate::http::request::inputs::{Header, Inputs};
+use crate::http::request::inputs::{Header, InputSpec};
 use crate::http::request::key_path::{self, KeyPath, KeyRoute};
 use crate::http::request::params::Operation;
 
@@ -35,7 +35,7 @@ pub(crate) enum Route<'a> {
     Health,
     Readiness,
     OpenApi,
-    Console(console::File),
+    Console(console::StaticAsset),
 }
 
 impl<'a> Route<'a> {
@@ -87,7 +87,7 @@ impl<'a> Route<'a> {
                 (BucketPath::One(_), _) => allow("GET, HEAD, PUT, DELETE"),
             };
         }
-        if let Some(file) = console::File::at(path) {
+        if let Some(file) = console::StaticAsset::at(path) {
             return only_get(Route::Console(file));
         }
         match (path, method) {
@@ -115,14 +115,14 @@ impl<'a> Route<'a> {
     }
 
     /// What the route takes. `None` for the console, which is not a part of the API.
-    pub(crate) fn inputs(self) -> Option<Inputs> {
+    pub(crate) fn inputs(self) -> Option<InputSpec> {
         use Header::{Context, IfMatch, IfNoneMatch, IfRange, LastEventId, Meta, Range, Session};
 
         const GET: &[Header] = &[IfMatch, IfNoneMatch, Session];
         const GET_BYTES: &[Header] = &[IfMatch, IfNoneMatch, Session, Range, IfRange];
         const PUT: &[Header] = &[IfMatch, IfNoneMatch, Session, Context, Meta];
         const DELETE: &[Header] = &[IfMatch, IfNoneMatch, Session, Context];
-        let none = Inputs::default();
+        let none = InputSpec::default();
         Some(match self {
             Route::Key(Operation::Get, path) if path.route == KeyRoute::Keys => {
                 none.query().headers(GET_BYTES)

@@ -17,27 +17,27 @@ use axum::body::Body;
 use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_TYPE, HeaderValue, VARY};
 use axum::http::request::Parts;
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_notify::{Event, Snapshot, Target, Watch, WatchError, Watcher};
-use quorate_protocol::{BUCKET_BYTES_MAX, KEY_BYTES_MAX, Refusal};
+use quorate_protocol::{BUCKET_BYTES_MAX, KEY_BYTES_MAX, Rejection};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::listing::item;
-use crate::http::gateway::{Closing, Gateway};
+use crate::http::gateway::{Gateway, ShutdownSignal};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::{KeyPath, bounded};
 use crate::http::request::params;
-use crate::http::response::answers::EVENT_STREAM;
 use crate::http::response::memory::ResponseMemory;
-use crate::shared::connections::OpenWatch;
-use crate::shared::notify::{Account, ReadinessCheck, TOKEN_CHECK_INTERVAL};
-use crate::shared::shares::Share;
+use crate::http::response::render::EVENT_STREAM;
+use crate::shared::connections::WatchGuard;
+use crate::shared::notify::{ReadinessCheck, TOKEN_CHECK_INTERVAL, WatchAccount};
+use crate::shared::shares::ResourcePermit;
 
 /// How long the response waits for the first event. A problem within this time gets an HTTP status.
 const FIRST_EVENT_TIME: Duration = Duration::from_secs(2);
@@ -65,7 +65,7 @@ pub(crate) async fn on_key(
     gateway: &Gateway,
     parts: &Parts,
     path: KeyPath<'_>,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let target = path.decode()?;
     prefix_in(parts, &[])?;
     respond(gateway, parts, target.bucket, Target::Key(target.key)).await
@@ -76,7 +76,7 @@ pub(crate) async fn on_keys(
     gateway: &Gateway,
     parts: &Parts,
     bucket: &str,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let bucket = bounded("bucket name", bucket, BUCKET_BYTES_MAX)?;
     let prefix = prefix_in(parts, &["prefix"])?;
     if prefix.len() > KEY_BYTES_MAX {
@@ -98,7 +98,7 @@ async fn respond(
     parts: &Parts,
     bucket: String,
     target: Target,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let sessions = sessions_of(&parts.headers)?;
     gateway.backend.check_reads(&bucket)?;
     gateway.backend.ready().map_err(not_ready)?;
@@ -107,9 +107,9 @@ async fn respond(
         gateway.charge_requests(sessions.len())?;
         watch.resume(sessions).await;
     }
-    let open = OpenWatch::new(parts.extensions.get());
+    let open = WatchGuard::new(parts.extensions.get());
     let first = timeout(FIRST_EVENT_TIME, watch.next()).await.ok();
-    let events = Events {
+    let events = EventStream {
         next: first.transpose().inspect_err(|_| open.count_failure())?,
         open,
         watch,
@@ -146,7 +146,7 @@ async fn respond(
     });
     let chunks = chunks.flat_map(stream::iter);
     let chunks = stream::iter([Bytes::from_static(b"retry: 1000\n\n")]).chain(chunks);
-    let mut response = Response::new(Body::from_stream(chunks.map(Ok::<_, Infallible>)));
+    let mut response = HttpResponse::new(Body::from_stream(chunks.map(Ok::<_, Infallible>)));
     let out = response.headers_mut();
     out.insert(CONTENT_TYPE, EVENT_STREAM);
     out.insert(VARY, HeaderValue::from_static("accept"));
@@ -197,7 +197,7 @@ fn sessions_of(headers: &HeaderMap) -> Result<Option<Vec<(String, Bytes)>>, Prob
 impl From<WatchError> for Problem {
     fn from(error: WatchError) -> Problem {
         let is_transient = error == WatchError::NoMemory;
-        let problem = Problem::from(Refusal::from(error));
+        let problem = Problem::from(Rejection::from(error));
         if is_transient {
             Problem::new(ProblemKind::Overloaded, problem.detail())
         } else {
@@ -207,35 +207,35 @@ impl From<WatchError> for Problem {
 }
 
 /// An encoded value that all streams of a watcher send, with its memory.
-struct SharedText {
+struct CachedPayload {
     text: Bytes,
-    _memory: Share,
+    _memory: ResourcePermit,
 }
 
-impl AsRef<[u8]> for SharedText {
+impl AsRef<[u8]> for CachedPayload {
     fn as_ref(&self) -> &[u8] {
         &self.text
     }
 }
 
 /// The stream of one client.
-struct Events {
+struct EventStream {
     watch: Watch,
-    account: Account,
+    account: WatchAccount,
     readiness: ReadinessCheck,
-    open: OpenWatch,
+    open: WatchGuard,
     /// An event that was taken from the watch, and not sent yet.
     next: Option<Event>,
     bucket: String,
     gateway: Gateway,
     memory: ResponseMemory,
-    closing: Option<Closing>,
+    closing: Option<ShutdownSignal>,
 }
 
-impl Events {
+impl EventStream {
     /// Waits for the next part of the response. `None` if the frontend closes.
     async fn next_chunk(&mut self) -> Option<Result<Vec<Bytes>, Problem>> {
-        let closes = Closing::wait(self.closing.clone());
+        let closes = ShutdownSignal::wait(self.closing.clone());
         tokio::select! {
             biased;
             Some(()) = closes => None,
@@ -316,8 +316,8 @@ impl Events {
         let keep = || async move {
             let text = self.encode(key, snapshot).await.map_err(Err)?;
             let mut _memory = self.account.cache_share();
-            if self.watch.is_shared() && _memory.grow(size_of::<SharedText>() + text.len()) {
-                Ok(Bytes::from_owner(SharedText { text, _memory }))
+            if self.watch.is_shared() && _memory.grow(size_of::<CachedPayload>() + text.len()) {
+                Ok(Bytes::from_owner(CachedPayload { text, _memory }))
             } else {
                 Err(Ok(text))
             }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use quorate_redis::{
-    Arguments, Budget, Command, Error, FrontendCommand, Reply, ReplyWriter, Run, shown,
+    Arguments, Budget, Command, Error, ExecutionMode, FrontendCommand, Reply, ReplyWriter, shown,
 };
 use quorate_ring::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use super::frontend::Frontend;
-use super::inbox::Inbox;
+use super::inbox::ReceiveBuffer;
 use super::info::info;
 use super::multi::{MultiQueue, needs_earlier_commands};
 use super::session::Session;
@@ -30,7 +30,7 @@ use crate::redis::store::caller::Caller;
 use crate::redis::store::watched::Watch;
 use crate::shared::connections::OpenConnection;
 use crate::shared::notify::TOKEN_CHECK_INTERVAL;
-use crate::shared::shares::Client;
+use crate::shared::shares::ClientAddress;
 
 /// The first words of the lines of an HTTP request.
 const BROWSER: [&[u8]; 2] = [b"post", b"host:"];
@@ -43,7 +43,7 @@ const HALF_CLOSED_TIME: Duration = Duration::from_millis(500);
 pub(super) struct Connection {
     frontend: Arc<Frontend>,
     session: Session,
-    client: Client,
+    client: ClientAddress,
     address: SocketAddr,
     place: Arc<OpenConnection>,
     /// The commands after `MULTI`.
@@ -56,23 +56,32 @@ pub(super) struct Connection {
 /// Whether a client without a token may send a command, although it needs one.
 fn is_open(command: &Command) -> bool {
     use FrontendCommand::{Auth, Hello, Quit, Reset};
-    matches!(command.run, Run::Frontend(Auth | Hello | Quit | Reset))
+    matches!(
+        command.run,
+        ExecutionMode::Frontend(Auth | Hello | Quit | Reset)
+    )
 }
 
 /// Whether a client that [only listens](Session::only_listens) may send a command.
 fn is_for_listeners(command: &Command) -> bool {
     use FrontendCommand::{Ping, Quit, Reset, Subscribe};
-    matches!(command.run, Run::Frontend(Ping | Quit | Reset | Subscribe))
+    matches!(
+        command.run,
+        ExecutionMode::Frontend(Ping | Quit | Reset | Subscribe)
+    )
 }
 
 /// Whether the reply to a command is sent alone. It may have another version than those before.
 fn ends_pipeline(command: &Command) -> bool {
     use FrontendCommand::{Hello, Reset, Subscribe};
-    matches!(command.run, Run::Frontend(Hello | Reset | Subscribe))
+    matches!(
+        command.run,
+        ExecutionMode::Frontend(Hello | Reset | Subscribe)
+    )
 }
 
 /// Waits until a client has left, or has lost its token.
-async fn gone(caller: Arc<Caller>, inbox: &mut Inbox<impl AsyncRead + Unpin>) {
+async fn gone(caller: Arc<Caller>, inbox: &mut ReceiveBuffer<impl AsyncRead + Unpin>) {
     tokio::time::sleep(HALF_CLOSED_TIME).await;
     while caller.backend.denied().is_none()
         && timeout(TOKEN_CHECK_INTERVAL, inbox.closed()).await.is_err()
@@ -82,7 +91,7 @@ async fn gone(caller: Arc<Caller>, inbox: &mut Inbox<impl AsyncRead + Unpin>) {
 impl Connection {
     pub(super) fn new(
         frontend: Arc<Frontend>,
-        client: Client,
+        client: ClientAddress,
         address: SocketAddr,
         place: Arc<OpenConnection>,
     ) -> Connection {
@@ -106,7 +115,7 @@ impl Connection {
     ) -> io::Result<()> {
         let frontend = Arc::clone(&self.frontend);
         let (from, mut to) = tokio::io::split(stream);
-        let mut inbox = Inbox::new(from, Arc::clone(&frontend), self.client);
+        let mut inbox = ReceiveBuffer::new(from, Arc::clone(&frontend), self.client);
         while !self.is_over {
             self.session.check_subscriptions();
             if let Some(subscriber) = self.session.subscriber() {
@@ -130,7 +139,7 @@ impl Connection {
                         &mut self.publishes_at,
                     )
                     .await;
-                prevent_repetition(&mut replies, !is_large && inbox.has_nothing_more());
+                prevent_repetition(&mut replies, !is_large && inbox.is_drained());
                 let pieces = ReplyWriter::new(replies, self.session.version, false);
                 let sent = inbox.send(&mut to, pieces).await?;
                 // Until now, the memory of the commands has covered their small replies.
@@ -167,7 +176,7 @@ impl Connection {
     async fn push(
         &self,
         subscriber: &Subscriber,
-        inbox: &mut Inbox<impl AsyncRead + Unpin>,
+        inbox: &mut ReceiveBuffer<impl AsyncRead + Unpin>,
         to: &mut (impl AsyncWrite + Unpin),
     ) -> io::Result<()> {
         let (session, mut queue) = (&self.session, std::mem::take(&mut *subscriber.queue()));
@@ -197,16 +206,16 @@ impl Connection {
     /// Takes the commands that have arrived.
     async fn take_commands<R: AsyncRead + Unpin>(
         &mut self,
-        inbox: &mut Inbox<R>,
+        inbox: &mut ReceiveBuffer<R>,
         pipeline: &mut Pipeline,
     ) {
-        while pipeline.has_room(inbox.needs_token) && !self.is_over {
+        while pipeline.has_capacity(inbox.needs_token) && !self.is_over {
             let next = match inbox.next().await {
                 Ok(Some(argv)) if pipeline.is_empty() => self.session.check_token().map(|()| argv),
                 Ok(Some(argv)) => Ok(argv),
                 Ok(None) => return,
                 // The pipeline releases its memory when it has run.
-                Err(Error::NoRoom(_)) if !pipeline.is_empty() => return,
+                Err(Error::OutOfMemory(_)) if !pipeline.is_empty() => return,
                 Err(error) => Err(error),
             };
             let argv = match next {
@@ -228,7 +237,7 @@ impl Connection {
                 self.frontend
                     .context
                     .stats
-                    .log_first_refusal("http", Outcome::Denied, &why);
+                    .log_first_rejection("http", Outcome::Denied, &why);
                 self.is_over = true;
                 return;
             }
@@ -255,7 +264,7 @@ impl Connection {
             pipeline.is_full |= ends_pipeline;
             inbox.taken_bytes += bytes;
             let (limits, run) = (inbox.limits(), command.as_ref().map(|command| &command.run));
-            if matches!(run, Ok(Run::Frontend(FrontendCommand::Subscribe))) {
+            if matches!(run, Ok(ExecutionMode::Frontend(FrontendCommand::Subscribe))) {
                 // A subscription may read many keys. This work ends with its client.
                 let gone = Box::pin(gone(Arc::clone(caller), inbox));
                 tokio::select! {
@@ -314,7 +323,7 @@ impl Connection {
             self.frontend
                 .context
                 .stats
-                .log_first_refusal(name, Outcome::Unsupported, &why);
+                .log_first_rejection(name, Outcome::Unsupported, &why);
         }
         if self.session.only_listens() && command.as_ref().is_ok_and(|c| !is_for_listeners(c)) {
             let why = format!(
@@ -339,7 +348,9 @@ impl Connection {
             };
         }
         match command {
-            Ok(command) if matches!(command.run, Run::Frontend(FrontendCommand::Exec)) => {
+            Ok(command)
+                if matches!(command.run, ExecutionMode::Frontend(FrontendCommand::Exec)) =>
+            {
                 if let Err(error) = self.execute(pipeline).await {
                     pipeline.reply(Some(name), Reply::Error(error)).await;
                 }
@@ -392,8 +403,10 @@ impl Connection {
         let (caller, arguments) = (&self.session.caller, Arguments::new(command.name, args));
         pipeline.spend(size_of(args)).await;
         let reply = match command.run {
-            Run::OneKey(_) | Run::EachKey(..) => return pipeline.add(caller, command, args).await,
-            Run::Alone(function) => {
+            ExecutionMode::OneKey(_) | ExecutionMode::EachKey(..) => {
+                return pipeline.add(caller, command, args).await;
+            }
+            ExecutionMode::Keyless(function) => {
                 let mut budget = Budget::for_values(self.frontend.context.limits.value_bytes_max);
                 let steps = budget.steps();
                 let reply = function(arguments, &mut budget);
@@ -401,42 +414,45 @@ impl Connection {
                 pipeline.spend(steps - budget.steps()).await;
                 reply
             }
-            Run::Together(..) => match Box::pin(pipeline.add_together(caller, command, args)).await
-            {
-                Ok(()) => return,
-                Err(error) => Err(error),
-            },
-            Run::Frontend(FrontendCommand::Eval | FrontendCommand::EvalSha) => {
-                match self
-                    .frontend
-                    .executor
-                    .scripts
-                    .script_call(caller, command, arguments)
-                {
-                    Ok(call) => return Box::pin(pipeline.add_script(caller, command, call)).await,
-                    Err(error) if error.is_limit() => {
-                        let keys = Vec::from_iter(script_keys(args).unwrap_or_default());
-                        Box::pin(pipeline.refuse_hash_tags(caller, &keys, &error)).await;
-                        Err(error)
-                    }
+            ExecutionMode::MultiKey(..) => {
+                match Box::pin(pipeline.add_together(caller, command, args)).await {
+                    Ok(()) => return,
                     Err(error) => Err(error),
                 }
             }
-            Run::Frontend(FrontendCommand::Publish) => return pipeline.add_message(caller, args),
-            Run::Frontend(FrontendCommand::Subscribe) => {
+            ExecutionMode::Frontend(FrontendCommand::Eval | FrontendCommand::EvalSha) => match self
+                .frontend
+                .executor
+                .scripts
+                .script_call(caller, command, arguments)
+            {
+                Ok(call) => return Box::pin(pipeline.add_script(caller, command, call)).await,
+                Err(error) if error.is_limit() => {
+                    let keys = Vec::from_iter(script_keys(args).unwrap_or_default());
+                    Box::pin(pipeline.reject_hash_tags(caller, &keys, &error)).await;
+                    Err(error)
+                }
+                Err(error) => Err(error),
+            },
+            ExecutionMode::Frontend(FrontendCommand::Publish) => {
+                return pipeline.add_message(caller, args);
+            }
+            ExecutionMode::Frontend(FrontendCommand::Subscribe) => {
                 match Box::pin(self.session.subscribe(command.name, args)).await {
                     // The confirmations wait in the queue of the subscriber.
                     Ok(()) => return self.frontend.context.stats.count(command.name, Outcome::Ok),
                     Err(error) => Err(error),
                 }
             }
-            Run::Frontend(other) => Box::pin(self.run_here(other, arguments, pipeline)).await,
+            ExecutionMode::Frontend(other) => {
+                Box::pin(self.run_locally(other, arguments, pipeline)).await
+            }
         };
         pipeline.reply(Some(command.name), reply.into()).await;
     }
 
     /// Carries out a command on the connection, on the server, or on a whole database.
-    async fn run_here(
+    async fn run_locally(
         &mut self,
         command: FrontendCommand,
         mut arguments: Arguments<'_>,
@@ -462,7 +478,7 @@ impl Connection {
             }
             P::Wait => {
                 arguments.integer()?;
-                caller.enter().await?.other_copies().await
+                caller.enter().await?.replication_mismatch().await
             }
             P::Script => frontend.executor.scripts.script(&caller, arguments).await,
             P::Info => {

@@ -5,37 +5,37 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use super::info::KeyCounts;
 use crate::redis::execution::batch::Executor;
-use crate::redis::execution::scan::Scans;
-use crate::redis::execution::scripts::Scripts;
-use crate::redis::pubsub::channels::Channels;
+use crate::redis::execution::scan::ScanCache;
+use crate::redis::execution::scripts::ScriptEngine;
+use crate::redis::pubsub::channels::ChannelRegistry;
 use crate::redis::store::context::StoreContext;
 use crate::shared::backend::Backend;
 use crate::shared::notify::cluster_of;
-use crate::shared::shares::Shares;
+use crate::shared::shares::ResourcePool;
 
 /// What all connections of a frontend share.
 pub(super) struct Frontend {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) context: Arc<StoreContext>,
-    pub(super) channels: Arc<Channels>,
+    pub(super) channels: Arc<ChannelRegistry>,
     pub(super) executor: Arc<Executor>,
-    pub(super) scans: Scans,
+    pub(super) scans: ScanCache,
     pub(super) key_counts: KeyCounts,
     /// The memory for unfinished commands.
-    pub(super) received: Arc<Shares>,
+    pub(super) received: Arc<ResourcePool>,
     /// The memory for replies.
-    pub(super) replies: Arc<Shares>,
+    pub(super) replies: Arc<ResourcePool>,
     pub(super) tcp_port: u16,
     next_id: AtomicI64,
 }
 
 impl Frontend {
     pub(super) fn new(backend: Arc<dyn Backend>, context: StoreContext, tcp_port: u16) -> Frontend {
-        let scripts = Scripts::new(quorate_script::Settings::default());
+        let scripts = ScriptEngine::new(quorate_script::Settings::default());
         Frontend {
-            channels: Arc::new(Channels::new(cluster_of(&backend), &context.limits)),
+            channels: Arc::new(ChannelRegistry::new(cluster_of(&backend), &context.limits)),
             executor: Arc::new(Executor::new(scripts)),
-            scans: Scans::default(),
+            scans: ScanCache::default(),
             key_counts: KeyCounts::default(),
             received: context.limits.bodies(),
             replies: context.limits.responses(),

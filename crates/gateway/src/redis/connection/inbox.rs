@@ -12,9 +12,9 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
 use super::frontend::Frontend;
-use crate::redis::budget::{Memory, Pace, size_of};
+use crate::redis::budget::{MemoryBudget, YieldBudget, size_of};
 use crate::shared::min_rate::bytes_in;
-use crate::shared::shares::Client;
+use crate::shared::shares::ClientAddress;
 
 /// The memory for received bytes that every connection has.
 const OWN_BYTES: usize = 32 << 10;
@@ -32,7 +32,7 @@ const BEFORE_AUTH: quorate_redis::Limits = quorate_redis::Limits {
 const LINGER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The received bytes, and the commands in them.
-pub(super) struct Inbox<R> {
+pub(super) struct ReceiveBuffer<R> {
     frontend: Arc<Frontend>,
     from: R,
     /// Where the next bytes arrive.
@@ -43,8 +43,8 @@ pub(super) struct Inbox<R> {
     reader: CommandReader,
     /// A command that waits for the replies before it.
     next: Option<Vec<Bytes>>,
-    memory: Memory,
-    pace: Pace,
+    memory: MemoryBudget,
+    yield_budget: YieldBudget,
     /// Until when an unfinished command must make progress, and how much it has made.
     progress: Option<(Instant, usize)>,
     /// The memory of the commands that were taken, and are not answered yet.
@@ -53,10 +53,10 @@ pub(super) struct Inbox<R> {
     pub(super) needs_token: bool,
 }
 
-impl<R: AsyncRead + Unpin> Inbox<R> {
-    pub(super) fn new(from: R, frontend: Arc<Frontend>, client: Client) -> Self {
-        Inbox {
-            memory: Memory::new(frontend.received.share(Some(client)), OWN_BYTES),
+impl<R: AsyncRead + Unpin> ReceiveBuffer<R> {
+    pub(super) fn new(from: R, frontend: Arc<Frontend>, client: ClientAddress) -> Self {
+        ReceiveBuffer {
+            memory: MemoryBudget::new(frontend.received.share(Some(client)), OWN_BYTES),
             needs_token: frontend.context.rules.requires_token,
             frontend,
             from,
@@ -65,7 +65,7 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
             received_bytes: 0,
             reader: CommandReader::default(),
             next: None,
-            pace: Pace::default(),
+            yield_budget: YieldBudget::default(),
             progress: None,
             taken_bytes: 0,
         }
@@ -91,8 +91,8 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     /// Takes the next command, if it has arrived. It has at least one argument.
     ///
     /// # Errors
-    /// After [`Error::NoRoom`], the caller may release memory, and call again. Any other error is
-    /// the last reply of the connection.
+    /// After [`Error::OutOfMemory`], the caller may release memory, and call again. Any other error
+    /// is the last reply of the connection.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Bytes>>, Error> {
         if let Some(argv) = self.next.take() {
             return Ok(Some(argv));
@@ -100,14 +100,14 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         loop {
             if !self.reserve_memory() {
                 let why = "too many bytes of unfinished commands are in memory";
-                return Err(Error::NoRoom(why.into()));
+                return Err(Error::OutOfMemory(why.into()));
             }
             // If the connection has ended or failed, `wait` reports that later.
             if self.received.is_empty() && !matches!(self.read().now_or_never(), Some(Ok(1..))) {
                 return Ok(None);
             }
             let (argv, count) = self.parse()?;
-            self.pace
+            self.yield_budget
                 .spend(count + argv.as_deref().map_or(0, size_of))
                 .await;
             if let Some(argv) = argv {
@@ -136,7 +136,7 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         Ok((argv, count))
     }
 
-    /// The next call of [`Inbox::next`] returns this command.
+    /// The next call of [`ReceiveBuffer::next`] returns this command.
     pub(super) fn put_back(&mut self, argv: Vec<Bytes>) {
         self.next = Some(argv);
     }
@@ -154,7 +154,7 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     }
 
     /// Whether the client has sent no further command.
-    pub(super) fn has_nothing_more(&mut self) -> bool {
+    pub(super) fn is_drained(&mut self) -> bool {
         self.is_empty() && !matches!(self.read().now_or_never(), Some(Ok(1..)))
     }
 
@@ -212,23 +212,23 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         pieces: impl Iterator<Item = Bytes>,
     ) -> io::Result<usize> {
         let sending = async {
-            let (mut pace, mut count) = (Pace::default(), 0);
+            let (mut yield_budget, mut count) = (YieldBudget::default(), 0);
             for piece in pieces {
                 to.write_all(&piece).await?;
                 count += piece.len();
-                pace.spend(piece.len()).await;
+                yield_budget.spend(piece.len()).await;
             }
             to.flush().await.map(|()| count)
         };
         let mut sending = std::pin::pin!(sending);
         let mut is_open = !self.needs_token;
         loop {
-            let has_room = self.reserve_memory() && self.received_bytes < AHEAD_BYTES_MAX;
+            let has_capacity = self.reserve_memory() && self.received_bytes < AHEAD_BYTES_MAX;
             tokio::select! {
                 biased;
                 sent = &mut sending => return sent,
                 // A client that has closed its side may still read.
-                count = self.read(), if is_open && has_room => is_open = count? > 0,
+                count = self.read(), if is_open && has_capacity => is_open = count? > 0,
             }
         }
     }

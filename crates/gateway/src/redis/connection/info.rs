@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_protocol::{Answer, Header, List, Listing, Request};
+use quorate_protocol::{Header, ListRequest, Listing, Request, Response};
 
 use crate::redis::stats::{Outcome, RedisStats};
 use crate::shared::access::RestrictedBackend;
@@ -137,7 +137,7 @@ fn totals(stats: &RedisStats) -> String {
         ("total_commands_processed", all),
         ("total_net_input_bytes", stats.received_bytes()),
         ("total_net_output_bytes", stats.sent_bytes()),
-        ("rejected_connections", stats.connections().refused()),
+        ("rejected_connections", stats.connections().rejected()),
         ("evicted_keys", 0),
         ("keyspace_hits", stats.hits()),
         ("keyspace_misses", stats.misses()),
@@ -179,11 +179,11 @@ async fn keyspace(
     database: u16,
 ) -> Option<String> {
     let page_after = |after| {
-        Request::List(List {
+        Request::List(ListRequest {
             bucket: format!("redis-{database}"),
             after,
             limit: PAGE_KEYS,
-            ..List::default()
+            ..ListRequest::default()
         })
     };
     if !backend.allows(&page_after(None)) {
@@ -197,7 +197,7 @@ async fn keyspace(
             ..Header::default()
         };
         let page = match backend.call(header, page_after(pass.after.clone())).await {
-            Answer::Listed(page) => Some(page),
+            Response::Listed(page) => Some(page),
             _ => None,
         };
         let now = Instant::now();
@@ -232,22 +232,22 @@ impl KeyCounts {
 #[derive(Debug, Default)]
 struct KeyCount {
     /// The last pass that has reached the end.
-    complete: Option<CountingPass>,
-    unfinished: Option<CountingPass>,
+    complete: Option<KeyCountScan>,
+    unfinished: Option<KeyCountScan>,
     /// No page is listed before this time.
     paused_until: Option<Instant>,
 }
 
 /// A pass over all keys of a database.
 #[derive(Clone, Debug)]
-struct CountingPass {
+struct KeyCountScan {
     began: Instant,
     keys: u64,
     /// Where the next page begins.
     after: Option<String>,
 }
 
-impl CountingPass {
+impl KeyCountScan {
     fn is_recent(&self, now: Instant) -> bool {
         now.duration_since(self.began) < COUNT_AGE_MAX
     }
@@ -255,14 +255,14 @@ impl CountingPass {
 
 impl KeyCount {
     /// Returns the pass that the caller continues, or `None` during a pause.
-    fn begin_page(&mut self, now: Instant) -> Option<CountingPass> {
+    fn begin_page(&mut self, now: Instant) -> Option<KeyCountScan> {
         if self.paused_until.is_some_and(|until| now < until) {
             return None;
         }
         // This keeps other clients out. It also ends if this client leaves before its page.
         self.paused_until = Some(now + PAGE_TIME_MAX * PAUSE_FACTOR);
         let unfinished = self.unfinished.clone().filter(|pass| pass.is_recent(now));
-        Some(unfinished.unwrap_or(CountingPass {
+        Some(unfinished.unwrap_or(KeyCountScan {
             began: now,
             keys: 0,
             after: None,
@@ -272,7 +272,7 @@ impl KeyCount {
     /// Takes the page that was requested at `began`, or `None` if the request has failed.
     fn end_page(
         &mut self,
-        mut pass: CountingPass,
+        mut pass: KeyCountScan,
         page: Option<Listing>,
         began: Instant,
         now: Instant,
@@ -303,7 +303,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     /// Lists a page of a database with so many keys, if one is due. That takes 10 ms.
-    fn ask(count: &mut KeyCount, keys: u64, now: Instant) -> bool {
+    fn send_request(count: &mut KeyCount, keys: u64, now: Instant) -> bool {
         let Some(pass) = count.begin_page(now) else {
             return false;
         };
@@ -325,7 +325,7 @@ mod tests {
         let sizes = [7, 12_000, 12_000, 12_000, 11_000, 11_000, 11_000];
         let shown = (0..).zip(sizes).map(|(second, keys)| {
             let now = start + 1_000 * second * MS;
-            assert!(ask(&mut count, keys, now));
+            assert!(send_request(&mut count, keys, now));
             count.keys(now)
         });
         let (old, new) = (Some(12_000), Some(11_000));
@@ -337,7 +337,7 @@ mod tests {
     #[test]
     fn many_clients_cause_few_pages() {
         let (mut count, start) = (KeyCount::default(), Instant::now());
-        let pages = (0..10_000).filter(|ms| ask(&mut count, 1 << 30, start + *ms * MS));
+        let pages = (0..10_000).filter(|ms| send_request(&mut count, 1 << 30, start + *ms * MS));
         // That is 500 ms of 10 s.
         assert_eq!(pages.count(), 50);
     }

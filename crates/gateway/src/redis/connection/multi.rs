@@ -1,7 +1,7 @@
 //! The queue of commands between `MULTI` and `EXEC`.
 
 use bytes::Bytes;
-use quorate_redis::{Command, Error, FrontendCommand, Limits, Run};
+use quorate_redis::{Command, Error, ExecutionMode, FrontendCommand, Limits};
 
 use crate::redis::budget::size_of;
 use crate::redis::execution::pipeline::common_hash_tag;
@@ -32,13 +32,13 @@ pub(super) fn needs_earlier_commands(command: FrontendCommand) -> bool {
 fn can_wait(command: &Command, arguments: &[Bytes]) -> bool {
     use FrontendCommand::{Eval, EvalSha, Info, Ping, Publish, Time, Unwatch};
     match command.run {
-        Run::OneKey(_) | Run::EachKey(..) | Run::Alone(_) => true,
-        Run::Together(..) => common_hash_tag(command.keys(arguments)).is_some(),
+        ExecutionMode::OneKey(_) | ExecutionMode::EachKey(..) | ExecutionMode::Keyless(_) => true,
+        ExecutionMode::MultiKey(..) => common_hash_tag(command.keys(arguments)).is_some(),
         // A wrong number of keys gets its own error later.
-        Run::Frontend(Eval | EvalSha) => {
+        ExecutionMode::Frontend(Eval | EvalSha) => {
             script_keys(arguments).is_none_or(|k| common_hash_tag(k).is_some())
         }
-        Run::Frontend(other) => matches!(other, Ping | Time | Info | Unwatch | Publish),
+        ExecutionMode::Frontend(other) => matches!(other, Ping | Time | Info | Unwatch | Publish),
     }
 }
 
@@ -53,7 +53,10 @@ impl MultiQueue {
     /// Whether a command waits for `EXEC`. The others end the transaction.
     pub(super) fn takes(command: &Command) -> bool {
         use FrontendCommand::{Discard, Exec, Quit, Reset};
-        !matches!(command.run, Run::Frontend(Exec | Discard | Quit | Reset))
+        !matches!(
+            command.run,
+            ExecutionMode::Frontend(Exec | Discard | Quit | Reset)
+        )
     }
 
     /// The memory of the commands, in bytes.
@@ -64,7 +67,7 @@ impl MultiQueue {
     /// Adds a command.
     ///
     /// # Errors
-    /// If the command is refused. Then `EXEC` fails, too.
+    /// If the command is rejected. Then `EXEC` fails, too.
     pub(super) fn add(
         &mut self,
         command: Result<&'static Command, Error>,
@@ -74,8 +77,8 @@ impl MultiQueue {
         use FrontendCommand::{Auth, Hello, Multi, Subscribe, Watch};
         let (count, bytes) = (self.arguments + argv.len(), self.bytes + size_of(&argv));
         let checked = command.and_then(|command| match command.run {
-            Run::Frontend(Multi) => Err(Error::invalid("MULTI calls can not be nested")),
-            Run::Frontend(Auth | Hello | Subscribe | Watch) => {
+            ExecutionMode::Frontend(Multi) => Err(Error::invalid("MULTI calls can not be nested")),
+            ExecutionMode::Frontend(Auth | Hello | Subscribe | Watch) => {
                 let why = format!(
                     "{} is not allowed in transactions",
                     command.name.to_uppercase()
@@ -104,7 +107,7 @@ impl MultiQueue {
         Ok(())
     }
 
-    /// The commands with their arguments. `None` if one of them was refused.
+    /// The commands with their arguments. `None` if one of them was rejected.
     pub(super) fn finish(self) -> Option<Vec<(&'static Command, Vec<Bytes>)>> {
         (!self.has_failed).then_some(self.commands)
     }

@@ -17,8 +17,8 @@ use crate::shared::connections::{DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, 
 use crate::shared::limits::Limits;
 use crate::shared::listener::Listener;
 use crate::shared::min_rate::MinRateStream;
-use crate::shared::shares::Client;
-use crate::shared::tls::Tls;
+use crate::shared::shares::ClientAddress;
+use crate::shared::tls::ServerTls;
 
 /// How long a connection may be silent before the system checks whether the client still exists.
 /// Clients keep idle connections open, so they are not closed.
@@ -33,7 +33,7 @@ const TOO_MANY: &str = "-ERR max number of clients reached\r\n";
 /// needs a tokio runtime with I/O and timer enabled.
 pub async fn serve_redis<F>(
     listener: impl Into<Listener>,
-    tls: Option<Arc<Tls>>,
+    tls: Option<Arc<ServerTls>>,
     backend: Arc<dyn Backend>,
     limits: Limits,
     rules: AccessRules,
@@ -77,8 +77,8 @@ pub async fn serve_redis<F>(
 async fn serve_one(
     frontend: Arc<Frontend>,
     stream: TcpStream,
-    tls: Option<Arc<Tls>>,
-    client: Client,
+    tls: Option<Arc<ServerTls>>,
+    client: ClientAddress,
     place: Arc<OpenConnection>,
     closing: tokio::sync::watch::Receiver<bool>,
 ) {

@@ -4,15 +4,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_access::{Denied, TOKEN_PREFIX};
+use quorate_access::{AuthError, TOKEN_PREFIX};
 use quorate_redis::{Arguments, DATABASES, Error, REDIS_VERSION, Reply, Version};
 
 use super::frontend::Frontend;
 use crate::redis::pubsub::subscriber::Subscriber;
 use crate::redis::pubsub::subscriptions::Subscriptions;
 use crate::redis::store::caller::Caller;
-use crate::shared::access::Sender;
-use crate::shared::shares::Client;
+use crate::shared::access::RequestCredential;
+use crate::shared::shares::ClientAddress;
 
 /// The longest name of a client, and the longest token, in bytes.
 const TEXT_BYTES_MAX: usize = 1 << 10;
@@ -24,14 +24,14 @@ pub(super) struct Session {
     pub(super) caller: Arc<Caller>,
     pub(super) version: Version,
     id: i64,
-    client: Client,
+    client: ClientAddress,
     name: Bytes,
     /// `None` before the first command about subscriptions.
     subscriptions: Option<Subscriptions>,
 }
 
 impl Session {
-    pub(super) fn new(frontend: &Arc<Frontend>, client: Client) -> Session {
+    pub(super) fn new(frontend: &Arc<Frontend>, client: ClientAddress) -> Session {
         Session {
             frontend: Arc::clone(frontend),
             caller: Arc::new(Caller::new(&frontend.context, client)),
@@ -57,7 +57,7 @@ impl Session {
     /// Checks that the client's token, if it has sent one, was not revoked and has not expired.
     pub(super) fn check_token(&self) -> Result<(), Error> {
         match self.caller.backend.denied() {
-            None | Some(Denied::NotLoaded) => Ok(()),
+            None | Some(AuthError::NotLoaded) => Ok(()),
             Some(why) => Err(Error::NoAuth(
                 format!("the token is not accepted: {why}").into(),
             )),
@@ -88,11 +88,11 @@ impl Session {
     pub(super) fn reset(&mut self) -> Reply {
         self.set_sender(None);
         Arc::make_mut(&mut self.caller).database = 0;
-        (self.version, self.name, self.subscriptions) = (Version::Two, Bytes::new(), None);
+        (self.version, self.name, self.subscriptions) = (Version::Resp2, Bytes::new(), None);
         Reply::Simple("RESET".to_owned())
     }
 
-    fn set_sender(&mut self, sender: Option<Sender>) {
+    fn set_sender(&mut self, sender: Option<RequestCredential>) {
         let caller = Arc::make_mut(&mut self.caller);
         caller.credential = sender.as_ref().map(|sender| Arc::clone(&sender.name));
         caller.backend = caller.backend.with_sender(sender);
@@ -123,15 +123,15 @@ impl Session {
         let token = String::from_utf8_lossy(&token[..token.len().min(TEXT_BYTES_MAX)]);
         // For an unknown token, the node reads the credentials again, which takes time.
         let sender = if token.starts_with(TOKEN_PREFIX) {
-            Sender::of(&*frontend.backend, &token).await
+            RequestCredential::of(&*frontend.backend, &token).await
         } else {
-            Err(Denied::Unknown)
+            Err(AuthError::Unknown)
         };
         match sender {
             Ok(sender) => self.set_sender(Some(sender)),
             // As in Redis without a password, the user `default` can send anything.
             Err(_) if user == b"default" && !frontend.context.rules.requires_token => {}
-            Err(why @ Denied::NotLoaded) => return Err(Error::Loading(why.to_string().into())),
+            Err(why @ AuthError::NotLoaded) => return Err(Error::Loading(why.to_string().into())),
             Err(why) => {
                 self.caller.backend.actor().credential_denied(&why);
                 let why = format!(
@@ -148,8 +148,8 @@ impl Session {
     pub(super) async fn hello(&mut self, mut arguments: Arguments<'_>) -> Result<Reply, Error> {
         let version = match (!arguments.rest().is_empty()).then(|| arguments.integer()) {
             None => self.version,
-            Some(Ok(2)) => Version::Two,
-            Some(Ok(3)) => Version::Three,
+            Some(Ok(2)) => Version::Resp2,
+            Some(Ok(3)) => Version::Resp3,
             Some(Ok(_)) => return Err(Error::Other("NOPROTO unsupported protocol version".into())),
             Some(Err(_)) => {
                 return Err(Error::invalid(
@@ -187,7 +187,7 @@ impl Session {
             ("version", Reply::bulk(REDIS_VERSION)),
             (
                 "proto",
-                Reply::Int(if version == Version::Two { 2 } else { 3 }),
+                Reply::Int(if version == Version::Resp2 { 2 } else { 3 }),
             ),
             ("id", Reply::Int(self.id)),
             ("mode", Reply::bulk("standalone")),
@@ -228,7 +228,7 @@ impl Session {
             // These only describe the client, or save memory.
             ("setinfo", [_, _]) | ("no-evict" | "no-touch", [_]) => Ok(Reply::ok()),
             // Clients probe for this when they connect. Redis has the same error, so it does not
-            // count as a refusal.
+            // count as a rejection.
             ("maint_notifications", _) => Err(Error::invalid(
                 "unknown subcommand 'maint_notifications' of CLIENT",
             )),
@@ -256,7 +256,7 @@ impl Session {
 
     /// Whether the client has subscriptions, and could not tell other replies from messages.
     pub(super) fn only_listens(&self) -> bool {
-        self.version == Version::Two && self.subscriptions.as_ref().is_some_and(|s| !s.is_empty())
+        self.version == Version::Resp2 && self.subscriptions.as_ref().is_some_and(|s| !s.is_empty())
     }
 
     /// `SUBSCRIBE`, `UNSUBSCRIBE`, and their forms for patterns.

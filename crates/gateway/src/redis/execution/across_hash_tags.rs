@@ -1,22 +1,22 @@
-//! Multi-key commands across hash tags, which Redis Cluster refuses with `CROSSSLOT`. They are not
+//! Multi-key commands across hash tags, which Redis Cluster rejects with `CROSSSLOT`. They are not
 //! atomic: each key is read and written alone.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_redis::{Budget, Command, Draft, Error, Reply, Run, Span};
+use quorate_redis::{Budget, Command, Error, ExecutionMode, KeyScope, Reply, WorkingValue};
 use tokio::time::Instant;
 
-use super::read_set::{Commit, ReadSet, Stop, USE_ONE_HASH_TAG};
+use super::read_set::{AbortError, CommitOutcome, ReadSet, USE_ONE_HASH_TAG};
 use super::watch::notice_changes;
-use crate::redis::budget::Memory;
+use crate::redis::budget::MemoryBudget;
 use crate::redis::store::caller::Caller;
 use crate::redis::store::client::TIMEOUT;
-use crate::redis::store::commands::Part;
+use crate::redis::store::commands::KeyOperation;
 
 /// Checks that a command may have keys of several hash tags.
 pub(super) fn check(command: &Command) -> Result<(), Error> {
-    if let Run::Together(_, Span::AnyHashTags) = command.run {
+    if let ExecutionMode::MultiKey(_, KeyScope::AnyHashTags) = command.run {
         return Ok(());
     }
     let name = command.name.to_uppercase();
@@ -31,7 +31,7 @@ pub(super) async fn run(
     caller: &Arc<Caller>,
     command: &'static Command,
     arguments: &[Bytes],
-    memory: &Memory,
+    memory: &MemoryBudget,
 ) -> Result<Reply, Error> {
     // No other command of several hash tags writes.
     if command.writes() {
@@ -43,7 +43,7 @@ pub(super) async fn run(
         read_set.read_all(&keys).await?;
         read_set.combine(command, arguments, &keys).await
     };
-    let (reply, _) = combining.await.map_err(|Stop(error)| error)?;
+    let (reply, _) = combining.await.map_err(|AbortError(error)| error)?;
     if let Some(watch) = &caller.watch {
         notice_changes(watch, &read_set);
     }
@@ -56,7 +56,7 @@ async fn rename(
     caller: &Arc<Caller>,
     command: &'static Command,
     keys: &[Bytes],
-    memory: &Memory,
+    memory: &MemoryBudget,
 ) -> Result<Reply, Error> {
     let (until, mut is_copied) = (Instant::now() + TIMEOUT / 2, false);
     let error = loop {
@@ -65,14 +65,14 @@ async fn rename(
             source.use_keys(&[&keys[0]]).await?;
             let drafts = [
                 &source.snapshot(&keys[0])?.draft,
-                &Draft::new(None, None, 0),
+                &WorkingValue::new(None, None, 0),
             ];
             let (reply, writes) = command.run_together(&drafts, keys, &mut Budget::new(0));
             first_error(&[reply])?;
             let (deletes, copy): (Vec<_>, _) = writes.into_iter().partition(|(at, _)| *at == 0);
-            let part = |(_, command)| Part::alone(&keys[1], command);
-            let copy: Vec<Part> = copy.into_iter().map(part).collect();
-            let store = caller.enter().await.map_err(Stop)?;
+            let part = |(_, command)| KeyOperation::alone(&keys[1], command);
+            let copy: Vec<KeyOperation> = copy.into_iter().map(part).collect();
+            let store = caller.enter().await.map_err(AbortError)?;
             first_error(&store.run(&copy, memory).await)?;
             is_copied = true;
             for (_, delete) in deletes {
@@ -82,8 +82,10 @@ async fn rename(
         };
         // The commit ends the reservation, also after an error.
         match (moving.await, source.commit().await) {
-            (Err(Stop(error)), _) | (_, Err(error) | Ok(Commit::TooLarge(error))) => break error,
-            (_, Ok(Commit::Done)) => return Ok(Reply::ok()),
+            (Err(AbortError(error)), _) | (_, Err(error) | Ok(CommitOutcome::TooLarge(error))) => {
+                break error;
+            }
+            (_, Ok(CommitOutcome::Done)) => return Ok(Reply::ok()),
             _ if Instant::now() < until => {}
             _ => break Error::Unavailable("other clients keep changing the key".into()),
         }
@@ -96,7 +98,7 @@ async fn rename(
     }
 }
 
-fn first_error(replies: &[Reply]) -> Result<(), Stop> {
+fn first_error(replies: &[Reply]) -> Result<(), AbortError> {
     let error = replies.iter().find_map(Reply::error);
-    error.map_or(Ok(()), |error| Err(Stop(error.clone())))
+    error.map_or(Ok(()), |error| Err(AbortError(error.clone())))
 }

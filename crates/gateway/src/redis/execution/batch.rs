@@ -17,8 +17,8 @@ use quorate_script::{Owner, Pool};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::read_set::{AHEAD_MAX, Commit, ReadSet};
-use super::scripts::{Scripts, owner_of, too_late};
+use super::read_set::{AHEAD_MAX, CommitOutcome, ReadSet};
+use super::scripts::{ScriptEngine, deadline_exceeded, owner_of};
 use super::transaction::{OptimisticTransaction, Replies, SLICE_MAX, TransactionError};
 use super::watch::check_versions;
 use crate::shared::run_queue;
@@ -27,14 +27,14 @@ use crate::shared::run_queue;
 const TRANSACTIONS_MAX: usize = 1_000;
 
 /// The pause before a batch is repeated.
-const REPEAT_PAUSE: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// What has become of a transaction.
-pub(super) type Ended = Result<Replies, Error>;
+pub(super) type TransactionResult = Result<Replies, Error>;
 
-struct WaitingTransaction {
+struct QueuedTransaction {
     transaction: OptimisticTransaction,
-    reply_to: oneshot::Sender<Ended>,
+    reply_to: oneshot::Sender<TransactionResult>,
 }
 
 /// The owner of a queue of transactions, and their hash tag.
@@ -43,17 +43,17 @@ type QueueId = (Owner, Bytes);
 /// The transactions that wait for the next batch of each hash tag. A hash tag is here as long as
 /// its task runs.
 #[derive(Default)]
-struct Queues(Mutex<HashMap<QueueId, VecDeque<WaitingTransaction>>>);
+struct TransactionQueues(Mutex<HashMap<QueueId, VecDeque<QueuedTransaction>>>);
 
-impl Queues {
-    fn lock(&self) -> MutexGuard<'_, HashMap<QueueId, VecDeque<WaitingTransaction>>> {
+impl TransactionQueues {
+    fn lock(&self) -> MutexGuard<'_, HashMap<QueueId, VecDeque<QueuedTransaction>>> {
         // Nothing panics under this lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Moves the transactions that have arrived for a hash tag behind the transactions that are
     /// left from the last batch. Returns false and forgets the hash tag if there are none at all.
-    fn refill(&self, id: &QueueId, transactions: &mut VecDeque<WaitingTransaction>) -> bool {
+    fn refill(&self, id: &QueueId, transactions: &mut VecDeque<QueuedTransaction>) -> bool {
         let mut queues = self.lock();
         if let Some(queue) = queues.get_mut(id) {
             transactions
@@ -68,15 +68,15 @@ impl Queues {
 
 /// Runs the optimistic transactions of all connections.
 pub(crate) struct Executor {
-    pub(crate) scripts: Scripts,
-    queues: Queues,
+    pub(crate) scripts: ScriptEngine,
+    queues: TransactionQueues,
 }
 
 impl Executor {
-    pub(crate) fn new(scripts: Scripts) -> Executor {
+    pub(crate) fn new(scripts: ScriptEngine) -> Executor {
         Executor {
             scripts,
-            queues: Queues::default(),
+            queues: TransactionQueues::default(),
         }
     }
 
@@ -86,17 +86,17 @@ impl Executor {
         self: &Arc<Self>,
         hash_tag: Option<Bytes>,
         transactions: Vec<OptimisticTransaction>,
-    ) -> Vec<Ended> {
+    ) -> Vec<TransactionResult> {
         let caller = Arc::clone(&transactions[0].caller);
         let waiting = transactions.into_iter().map(|transaction| {
             let (reply_to, ended) = oneshot::channel();
-            let waiting = WaitingTransaction {
+            let waiting = QueuedTransaction {
                 transaction,
                 reply_to,
             };
             (waiting, ended)
         });
-        let (mut transactions, answers): (VecDeque<_>, Vec<_>) = waiting.unzip();
+        let (mut transactions, responses): (VecDeque<_>, Vec<_>) = waiting.unzip();
         if let Some(hash_tag) = hash_tag {
             let mut queues = self.queues.lock();
             match queues.entry((owner_of(&caller), hash_tag)) {
@@ -113,8 +113,8 @@ impl Executor {
                 batcher.next(&self.scripts.pool).await;
             }
         }
-        let mut all = Vec::with_capacity(answers.len());
-        for ended in answers {
+        let mut all = Vec::with_capacity(responses.len());
+        for ended in responses {
             let why = "outcome unknown: server is shutting down";
             all.push(ended.await.unwrap_or(Err(Error::Unconfirmed(why.into()))));
         }
@@ -133,14 +133,14 @@ impl Executor {
 /// Runs the batches of one hash tag.
 struct Batcher {
     hash_tag: Option<Bytes>,
-    transactions: VecDeque<WaitingTransaction>,
+    transactions: VecDeque<QueuedTransaction>,
     takes_reservation: bool,
     /// The next batch runs at most so many transactions.
     transactions_max: usize,
 }
 
 impl Batcher {
-    fn new(hash_tag: Option<Bytes>, transactions: VecDeque<WaitingTransaction>) -> Batcher {
+    fn new(hash_tag: Option<Bytes>, transactions: VecDeque<QueuedTransaction>) -> Batcher {
         Batcher {
             hash_tag,
             transactions,
@@ -149,14 +149,14 @@ impl Batcher {
         }
     }
 
-    /// Runs one batch, and answers the transactions that have ended.
+    /// Runs one batch, and responds to the transactions that have ended.
     async fn next(&mut self, pool: &Pool) {
         let (now, transactions) = (Instant::now(), self.transactions.iter());
         let late = transactions
             .take_while(|one| one.transaction.deadline <= now)
             .count();
-        self.answer(vec![Err(too_late()); late]);
-        let Some(WaitingTransaction {
+        self.respond(vec![Err(deadline_exceeded()); late]);
+        let Some(QueuedTransaction {
             transaction: first, ..
         }) = self.transactions.front()
         else {
@@ -174,31 +174,33 @@ impl Batcher {
         let ended = self.run_transactions(&mut read_set, pool).await;
         let (count, reads, has_writes) = (ended.len(), read_set.reads(), read_set.has_writes());
         let commit = read_set.commit().await;
-        if !matches!(commit, Ok(Commit::Done)) {
+        if !matches!(commit, Ok(CommitOutcome::Done)) {
             for (one, ended) in self.transactions.iter().zip(&ended) {
                 let replies = ended.as_ref().ok().and_then(Option::as_ref);
                 one.transaction.release(replies.map_or(&[], Vec::as_slice));
                 // The next batch would not see in its read set that a value came and went.
                 if let Some(watch) = &one.transaction.watch
                     && replies.is_some()
-                    && matches!(commit, Ok(Commit::KeyChanged))
+                    && matches!(commit, Ok(CommitOutcome::KeyChanged))
                 {
                     check_versions(watch, &caller, &one.transaction.memory).await;
                 }
             }
         }
         match commit {
-            Ok(Commit::Done) => {
+            Ok(CommitOutcome::Done) => {
                 self.takes_reservation &= has_writes;
                 self.transactions_max = TRANSACTIONS_MAX.min(2 * self.transactions_max);
-                self.answer(ended);
+                self.respond(ended);
             }
-            Ok(Commit::KeyChanged) if self.takes_reservation => {
-                tokio::time::sleep(REPEAT_PAUSE).await
+            Ok(CommitOutcome::KeyChanged) if self.takes_reservation => {
+                tokio::time::sleep(RETRY_DELAY).await
             }
-            Ok(Commit::KeyChanged) => self.takes_reservation = true,
-            Ok(Commit::TooLarge(_)) if count > 1 => self.transactions_max = count / 2,
-            Ok(Commit::TooLarge(error)) | Err(error) => self.answer(vec![Err(error); count]),
+            Ok(CommitOutcome::KeyChanged) => self.takes_reservation = true,
+            Ok(CommitOutcome::TooLarge(_)) if count > 1 => self.transactions_max = count / 2,
+            Ok(CommitOutcome::TooLarge(error)) | Err(error) => {
+                self.respond(vec![Err(error); count])
+            }
         }
         // Each key counts for the rate of the credential. Each transaction has paid for one.
         for _ in count..reads {
@@ -207,7 +209,11 @@ impl Batcher {
     }
 
     /// Runs the first transactions, at least one.
-    async fn run_transactions(&self, read_set: &mut ReadSet<'_>, pool: &Pool) -> Vec<Ended> {
+    async fn run_transactions(
+        &self,
+        read_set: &mut ReadSet<'_>,
+        pool: &Pool,
+    ) -> Vec<TransactionResult> {
         let transactions = self
             .transactions
             .iter()
@@ -235,8 +241,8 @@ impl Batcher {
                     continue;
                 }
                 // The transactions before it may have left no room. It runs again, first.
-                Err(TransactionError::Stopped(_)) if !ended.is_empty() => None,
-                Err(TransactionError::Stopped(error) | TransactionError::Failed(error)) => {
+                Err(TransactionError::Aborted(_)) if !ended.is_empty() => None,
+                Err(TransactionError::Aborted(error) | TransactionError::Failed(error)) => {
                     Some(error)
                 }
             };
@@ -249,8 +255,8 @@ impl Batcher {
         ended
     }
 
-    /// Answers the first transactions.
-    fn answer(&mut self, ended: Vec<Ended>) {
+    /// Responds to the first transactions.
+    fn respond(&mut self, ended: Vec<TransactionResult>) {
         for (one, ended) in self.transactions.drain(..ended.len()).zip(ended) {
             // The pipeline waits for it, unless the process ends.
             let _ = one.reply_to.send(ended);

@@ -6,10 +6,10 @@
 //!
 //! | type | meaning |
 //! |---|---|
-//! | `Step` | What one command does to one key, or to the keys of a hash tag. It has one reply. |
+//! | `TransactionStep` | What one command does to one key, or to the keys of a hash tag. It has one reply. |
 //! | `Task` | A step, with the position of its reply in the pipeline. |
-//! | `Unit` | The steps of one command or `MULTI` on one hash tag. They commit atomically. |
-//! | `Part` | A step of a unit without conditions, which the first replica runs. |
+//! | `TaskGroup` | The steps of one command or `MULTI` on one hash tag. They commit atomically. |
+//! | `KeyOperation` | A step of a unit without conditions, which the first replica runs. |
 
 mod across_hash_tags;
 pub(super) mod batch;

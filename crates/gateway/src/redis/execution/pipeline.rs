@@ -11,23 +11,23 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use quorate_redis::{Command, Error, FrontendCommand, Reply, Run, hash_tag_of};
+use quorate_redis::{Command, Error, ExecutionMode, FrontendCommand, Reply, hash_tag_of};
 use quorate_ring::NodeId;
 use tokio::time::Instant;
 
 use super::across_hash_tags;
 use super::batch::Executor;
-use super::scripts::{Call, script_keys};
-use super::transaction::{OptimisticTransaction, Step};
-use crate::redis::budget::{Memory, Pace, SMALL_REPLY_BYTES};
-use crate::redis::pubsub::channels::Channels;
+use super::scripts::{ScriptCall, script_keys};
+use super::transaction::{OptimisticTransaction, TransactionStep};
+use crate::redis::budget::{MemoryBudget, SMALL_REPLY_BYTES, YieldBudget};
+use crate::redis::pubsub::channels::ChannelRegistry;
 use crate::redis::stats::{RedisStats, outcome_of};
 use crate::redis::store::caller::Caller;
 use crate::redis::store::client::{Store, TIMEOUT, random};
-use crate::redis::store::commands::Part;
+use crate::redis::store::commands::KeyOperation;
 use crate::redis::store::encoding::check_key;
 use crate::redis::store::watched::Watch;
-use crate::shared::shares::Share;
+use crate::shared::shares::ResourcePermit;
 
 /// A pipeline takes no further command if it has so many, or if they have so many bytes.
 const COMMANDS_MAX: usize = 1_000;
@@ -46,9 +46,9 @@ const SCRIPT_BYTES: usize = 4 << 10;
 /// Commands whose replies the client awaits in this order.
 pub(crate) struct Pipeline {
     executor: Arc<Executor>,
-    slots: Vec<Slot>,
+    slots: Vec<ReplySlot>,
     /// What has not run yet.
-    waiting: Option<WaitingTasks>,
+    waiting: Option<PendingTasks>,
     /// The `MULTI` whose commands are being added.
     multi: Option<OpenMulti>,
     /// The size of the commands, in bytes.
@@ -56,8 +56,8 @@ pub(crate) struct Pipeline {
     /// Whether the replies are sent before the next command.
     pub(crate) is_full: bool,
     /// The memory for the replies.
-    pub(crate) memory: Memory,
-    pace: Pace,
+    pub(crate) memory: MemoryBudget,
+    yield_budget: YieldBudget,
 }
 
 struct OpenMulti {
@@ -66,7 +66,7 @@ struct OpenMulti {
     watch: Option<Arc<Watch>>,
 }
 
-enum Slot {
+enum ReplySlot {
     /// The reply, with the name under which its command is counted, if it is.
     Ready(Option<&'static str>, Reply),
     /// The replies that have arrived, one for each key of the command.
@@ -77,17 +77,18 @@ enum Slot {
     Last(usize),
 }
 
-impl Slot {
+impl ReplySlot {
     /// Whether Quorate has not done what a correct command asked for.
-    fn is_refused(&self) -> bool {
-        let is_refused = |reply: &Reply| reply.error().is_some_and(|e| outcome_of(e).is_refusal());
-        matches!(self, Slot::Ready(_, reply) if is_refused(reply))
-            || matches!(self, Slot::OnKeys(_, replies) if replies.iter().any(is_refused))
+    fn is_rejected(&self) -> bool {
+        let is_rejected =
+            |reply: &Reply| reply.error().is_some_and(|e| outcome_of(e).is_rejection());
+        matches!(self, ReplySlot::Ready(_, reply) if is_rejected(reply))
+            || matches!(self, ReplySlot::OnKeys(_, replies) if replies.iter().any(is_rejected))
     }
 }
 
 /// Tasks of one caller. So after `AUTH` or `SELECT`, no task runs together with an earlier one.
-struct WaitingTasks {
+struct PendingTasks {
     caller: Arc<Caller>,
     /// The hash tags in the order of their first tasks.
     hash_tags: Vec<(Bytes, Vec<Task>)>,
@@ -101,11 +102,11 @@ struct Task {
     position: Position,
     /// The first slot of its command, or of its `MULTI`.
     unit: usize,
-    step: Step,
+    step: TransactionStep,
 }
 
 /// The neighbouring tasks of a hash tag that belong to one command or `MULTI`.
-struct Unit {
+struct TaskGroup {
     /// How many they are.
     tasks: usize,
     /// Whether they run on a read set, and not in the store.
@@ -118,9 +119,9 @@ type Position = (usize, usize);
 /// The memory of a command that waits, in bytes.
 fn bytes_of(command: &'static Command, arguments: &[Bytes]) -> usize {
     match command.run {
-        // If the command is refused, each of its keys may become a task.
-        Run::Together(..) => SCRIPT_BYTES + command.keys(arguments).len() * COMMAND_BYTES,
-        Run::Frontend(FrontendCommand::Eval | FrontendCommand::EvalSha) => {
+        // If the command is rejected, each of its keys may become a task.
+        ExecutionMode::MultiKey(..) => SCRIPT_BYTES + command.keys(arguments).len() * COMMAND_BYTES,
+        ExecutionMode::Frontend(FrontendCommand::Eval | FrontendCommand::EvalSha) => {
             SCRIPT_BYTES + script_keys(arguments).unwrap_or_default().len() * COMMAND_BYTES
         }
         _ => command.on_keys(arguments).len() * COMMAND_BYTES,
@@ -138,7 +139,7 @@ pub(crate) fn common_hash_tag<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> 
 
 impl Pipeline {
     /// `replies` is the client's share of the memory for replies.
-    pub(crate) fn new(executor: &Arc<Executor>, replies: Share) -> Pipeline {
+    pub(crate) fn new(executor: &Arc<Executor>, replies: ResourcePermit) -> Pipeline {
         Pipeline {
             executor: Arc::clone(executor),
             slots: Vec::new(),
@@ -146,8 +147,8 @@ impl Pipeline {
             multi: None,
             bytes: 0,
             is_full: false,
-            memory: Memory::new(replies, OWN_BYTES),
-            pace: Pace::default(),
+            memory: MemoryBudget::new(replies, OWN_BYTES),
+            yield_budget: YieldBudget::default(),
         }
     }
 
@@ -155,7 +156,7 @@ impl Pipeline {
         self.slots.is_empty()
     }
 
-    pub(crate) fn has_room(&self, needs_token: bool) -> bool {
+    pub(crate) fn has_capacity(&self, needs_token: bool) -> bool {
         let is_enough = needs_token && self.slots.len() >= COMMANDS_BEFORE_AUTH_MAX;
         !self.is_full && !self.is_large() && !is_enough
     }
@@ -177,13 +178,13 @@ impl Pipeline {
                 (Err(error), _) => Reply::Error(error),
             }
         };
-        self.slots.push(Slot::Ready(name, reply));
-        self.pace.spend(bytes).await;
+        self.slots.push(ReplySlot::Ready(name, reply));
+        self.yield_budget.spend(bytes).await;
     }
 
-    /// Counts the work for so many bytes. See [`Pace::spend`].
+    /// Counts the work for so many bytes. See [`YieldBudget::spend`].
     pub(crate) async fn spend(&mut self, bytes: usize) {
-        self.pace.spend(bytes).await;
+        self.yield_budget.spend(bytes).await;
     }
 
     /// These commands follow, as a `MULTI`.
@@ -220,26 +221,27 @@ impl Pipeline {
             self.slots.truncate(first_slot);
             return self.reply(Some("exec"), reply).await;
         }
-        let is_message = |slot: &Slot| matches!(slot, Slot::Message(..));
+        let is_message = |slot: &ReplySlot| matches!(slot, ReplySlot::Message(..));
         if self.slots[first_slot..].iter().any(is_message) {
             // A message may announce the writes of its `MULTI`.
             Box::pin(self.run()).await;
             let slots = &mut self.slots[first_slot..];
-            if slots.iter().any(Slot::is_refused) {
+            if slots.iter().any(ReplySlot::is_rejected) {
                 let why = "the message was not published, because its transaction has failed";
                 let error = || Reply::Error(Error::Unavailable(why.into()));
                 let messages = slots.iter_mut().filter(|slot| is_message(slot));
-                messages.for_each(|slot| *slot = Slot::Ready(Some("publish"), error()));
+                messages.for_each(|slot| *slot = ReplySlot::Ready(Some("publish"), error()));
             }
         }
-        self.slots.push(Slot::Last(self.slots.len() - first_slot));
+        self.slots
+            .push(ReplySlot::Last(self.slots.len() - first_slot));
     }
 
     /// Adds a `PUBLISH`.
     pub(crate) fn add_message(&mut self, caller: &Arc<Caller>, arguments: &[Bytes]) {
         let arguments = [arguments[0].clone(), arguments[1].clone()];
         self.slots
-            .push(Slot::Message(Arc::clone(caller), arguments));
+            .push(ReplySlot::Message(Arc::clone(caller), arguments));
     }
 
     /// Runs the tasks of the watched hash tag. Fails with the reply for `EXEC`.
@@ -294,7 +296,7 @@ impl Pipeline {
             }
             self.bytes += part.padding_bytes(caller.bytes_max());
             let part = part.in_transaction(self.multi.is_some());
-            let step = Step::OnKey(key.clone(), part.with_seed(random()));
+            let step = TransactionStep::SingleKey(key.clone(), part.with_seed(random()));
             let hash_tag = key.slice_ref(hash_tag_of(key));
             self.add_task(caller, hash_tag, (slot, at), step).await;
         }
@@ -310,7 +312,7 @@ impl Pipeline {
         let keys = command.keys(arguments);
         let Some(hash_tag) = common_hash_tag(keys.iter().copied()) else {
             if let Err(error) = across_hash_tags::check(command) {
-                self.refuse_hash_tags(caller, &keys, &error).await;
+                self.reject_hash_tags(caller, &keys, &error).await;
                 return Err(error);
             }
             self.run().await;
@@ -323,7 +325,7 @@ impl Pipeline {
             return Ok(());
         };
         if let Some(slot) = self.add_slot(caller, command, arguments).await {
-            let step = Step::Together(command, arguments.to_vec());
+            let step = TransactionStep::MultiKey(command, arguments.to_vec());
             self.add_task(caller, hash_tag, (slot, 0), step).await;
         }
         Ok(())
@@ -334,12 +336,15 @@ impl Pipeline {
         &mut self,
         caller: &Arc<Caller>,
         command: &'static Command,
-        call: Call,
+        call: ScriptCall,
     ) {
         let Some(slot) = self.add_slot(caller, command, &[]).await else {
             return;
         };
-        let (hash_tag, step) = (common_hash_tag(&call.keys), Step::Script(Box::new(call)));
+        let (hash_tag, step) = (
+            common_hash_tag(&call.keys),
+            TransactionStep::Script(Box::new(call)),
+        );
         if let Some(hash_tag) = hash_tag {
             return self.add_task(caller, hash_tag, (slot, 0), step).await;
         }
@@ -347,7 +352,7 @@ impl Pipeline {
         self.is_full = true;
         let transaction = OptimisticTransaction::new(caller, &self.memory, vec![step]);
         let replies = run_transactions(&self.executor, None, vec![transaction]).await;
-        self.slots[slot] = Slot::OnKeys(command, replies);
+        self.slots[slot] = ReplySlot::OnKeys(command, replies);
     }
 
     /// Adds the slot for a command. `None` if a key is too long, or if there is no room. The slot
@@ -368,18 +373,18 @@ impl Pipeline {
             checked = checked.and_then(|()| self.memory.take(bytes_of(command, arguments)));
         }
         if let Err(error) = checked {
-            self.refuse_hash_tags(caller, &keys, &error).await;
+            self.reject_hash_tags(caller, &keys, &error).await;
             self.reply(Some(command.name), Reply::Error(error)).await;
             return None;
         }
         let replies = vec![Reply::Nil; command.on_keys(arguments).len().max(1)];
-        self.slots.push(Slot::OnKeys(command, replies));
+        self.slots.push(ReplySlot::OnKeys(command, replies));
         Some(self.slots.len() - 1)
     }
 
-    /// Refuses all that the open `MULTI` does to the hash tags of these keys, because Quorate
+    /// Rejects all that the open `MULTI` does to the hash tags of these keys, because Quorate
     /// cannot run the next command. The caller must add the error as the reply to that command.
-    pub(crate) async fn refuse_hash_tags(
+    pub(crate) async fn reject_hash_tags(
         &mut self,
         caller: &Arc<Caller>,
         keys: &[&Bytes],
@@ -392,7 +397,7 @@ impl Pipeline {
         for key in keys {
             let (hash_tag, step) = (
                 key.slice_ref(hash_tag_of(key)),
-                Step::Refused(Arc::clone(&error)),
+                TransactionStep::Rejected(Arc::clone(&error)),
             );
             self.add_task(caller, hash_tag, position, step).await;
         }
@@ -407,12 +412,12 @@ impl Pipeline {
         caller: &Arc<Caller>,
         hash_tag: Bytes,
         position: Position,
-        step: Step,
+        step: TransactionStep,
     ) {
         let multi = self.multi.as_ref();
         let unit = multi.map_or(position.0, |open| open.first_slot);
         let has_watch = multi.is_some_and(|open| open.watch.is_some());
-        let must_run = |all: &WaitingTasks| {
+        let must_run = |all: &PendingTasks| {
             let is_full = multi.is_none() && all.tasks >= 2 * TASKS_MAX;
             is_full || !Arc::ptr_eq(&all.caller, caller)
         };
@@ -420,7 +425,7 @@ impl Pipeline {
             self.run().await;
         }
         let bytes = COMMAND_BYTES + hash_tag.len();
-        let waiting = self.waiting.get_or_insert_with(|| WaitingTasks {
+        let waiting = self.waiting.get_or_insert_with(|| PendingTasks {
             caller: Arc::clone(caller),
             hash_tags: Vec::new(),
             index: HashMap::new(),
@@ -436,12 +441,12 @@ impl Pipeline {
             step,
         });
         waiting.tasks += 1;
-        self.pace.spend(bytes).await;
+        self.yield_budget.spend(bytes).await;
     }
 
     /// Runs all commands. Afterwards, all replies are known.
     pub(crate) async fn run(&mut self) {
-        let Some(WaitingTasks {
+        let Some(PendingTasks {
             caller, hash_tags, ..
         }) = self.waiting.take()
         else {
@@ -462,7 +467,7 @@ impl Pipeline {
                 (padding_bytes, deadline) = (0, Instant::now() + TIMEOUT);
             }
             for task in &tasks {
-                if let Step::OnKey(_, command) = &task.step {
+                if let TransactionStep::SingleKey(_, command) = &task.step {
                     padding_bytes += command.padding_bytes(caller.bytes_max());
                 }
             }
@@ -487,11 +492,11 @@ impl Pipeline {
                     &self.memory,
                 )),
                 Err(error) => {
-                    let refuse = |task: Task| (task.position, Reply::Error(error.clone()));
-                    keep(&mut self.slots, tasks.into_iter().map(refuse).collect());
+                    let reject = |task: Task| (task.position, Reply::Error(error.clone()));
+                    keep(&mut self.slots, tasks.into_iter().map(reject).collect());
                 }
             }
-            self.pace.spend(COMMAND_BYTES).await;
+            self.yield_budget.spend(COMMAND_BYTES).await;
         }
         while let Some(replies) = running.next().await {
             keep(&mut self.slots, replies);
@@ -502,22 +507,26 @@ impl Pipeline {
     /// the last message of the connection went.
     pub(crate) async fn finish(
         mut self,
-        channels: &Channels,
+        channels: &ChannelRegistry,
         stats: &RedisStats,
         node: &mut Option<NodeId>,
-    ) -> (Vec<Reply>, Memory) {
+    ) -> (Vec<Reply>, MemoryBudget) {
         self.run().await;
         let mut replies = Vec::with_capacity(self.slots.len());
         for slot in self.slots {
             let (name, reply) = match slot {
-                Slot::Ready(name, reply) => (name, reply),
-                Slot::OnKeys(command, replies) => (Some(command.name), command.join(replies)),
-                Slot::Message(caller, arguments) => {
-                    let publishing =
-                        Box::pin(channels.publish(&caller, node, &arguments, &mut self.pace));
+                ReplySlot::Ready(name, reply) => (name, reply),
+                ReplySlot::OnKeys(command, replies) => (Some(command.name), command.join(replies)),
+                ReplySlot::Message(caller, arguments) => {
+                    let publishing = Box::pin(channels.publish(
+                        &caller,
+                        node,
+                        &arguments,
+                        &mut self.yield_budget,
+                    ));
                     (Some("publish"), publishing.await.into())
                 }
-                Slot::Last(count) => {
+                ReplySlot::Last(count) => {
                     let last = replies.split_off(replies.len() - count);
                     (Some("exec"), Reply::Array(last))
                 }
@@ -526,16 +535,16 @@ impl Pipeline {
                 stats.count_reply(name, &reply);
             }
             replies.push(reply);
-            self.pace.spend(Reply::BYTES).await;
+            self.yield_budget.spend(Reply::BYTES).await;
         }
         (replies, self.memory)
     }
 }
 
 /// Puts replies into their slots.
-fn keep(slots: &mut [Slot], replies: Vec<(Position, Reply)>) {
+fn keep(slots: &mut [ReplySlot], replies: Vec<(Position, Reply)>) {
     for ((slot, at), reply) in replies {
-        if let Slot::OnKeys(_, replies) = &mut slots[slot] {
+        if let ReplySlot::OnKeys(_, replies) = &mut slots[slot] {
             replies[at] = reply;
         }
     }
@@ -548,16 +557,21 @@ async fn run_hash_tag(
     store: Store,
     hash_tag: Bytes,
     tasks: Vec<Task>,
-    memory: &Memory,
+    memory: &MemoryBudget,
 ) -> Vec<(Position, Reply)> {
     let positions: Vec<Position> = tasks.iter().map(|task| task.position).collect();
     let is_watched =
         (caller.watch.as_ref()).is_some_and(|watch| watch.covers(caller.database, &hash_tag));
-    let units = tasks.chunk_by(|a, b| a.unit == b.unit).map(|tasks| Unit {
-        tasks: tasks.len(),
-        is_optimistic: is_watched || !tasks.iter().all(|t| matches!(t.step, Step::OnKey(..))),
-    });
-    let units: Vec<Unit> = units.collect();
+    let units = tasks
+        .chunk_by(|a, b| a.unit == b.unit)
+        .map(|tasks| TaskGroup {
+            tasks: tasks.len(),
+            is_optimistic: is_watched
+                || !tasks
+                    .iter()
+                    .all(|t| matches!(t.step, TransactionStep::SingleKey(..))),
+        });
+    let units: Vec<TaskGroup> = units.collect();
     let (mut tasks, mut first) = (tasks.into_iter(), Some(store));
     let mut replies = Vec::with_capacity(positions.len());
     for neighbours in units.chunk_by(|a, b| a.is_optimistic == b.is_optimistic) {
@@ -574,14 +588,16 @@ async fn run_hash_tag(
         }
         let parts = tasks.by_ref().take(counts.sum());
         let parts = parts.filter_map(|task| match task.step {
-            Step::OnKey(key, command) => Some(Part {
+            TransactionStep::SingleKey(key, command) => Some(KeyOperation {
                 key,
                 command,
                 unit: task.unit,
             }),
-            Step::Together(..) | Step::Script(_) | Step::Refused(_) => None,
+            TransactionStep::MultiKey(..)
+            | TransactionStep::Script(_)
+            | TransactionStep::Rejected(_) => None,
         });
-        let parts: Vec<Part> = parts.collect();
+        let parts: Vec<KeyOperation> = parts.collect();
         let store = match store {
             Some(store) => Ok(store),
             None => caller.enter().await,
@@ -601,9 +617,9 @@ async fn run_transactions(
     transactions: Vec<OptimisticTransaction>,
 ) -> Vec<Reply> {
     if let [transaction] = &transactions[..]
-        && let Some(error) = transaction.refusal()
+        && let Some(error) = transaction.rejection()
     {
-        // One command may refuse very many hash tags. They must not all wait for a batch.
+        // One command may reject very many hash tags. They must not all wait for a batch.
         return vec![Reply::Error(error); transaction.steps.len()];
     }
     let counts: Vec<usize> = transactions

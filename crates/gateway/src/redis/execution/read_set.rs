@@ -10,10 +10,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_crdt::redis;
-use quorate_protocol::{Answer, Condition, KeyWrite, Refusal, WRITE_KEYS_MAX};
-use quorate_redis::{Budget, Command, Draft, Error, KeyCommand, Reply, hash_tag_of, shown};
+use quorate_protocol::{Condition, KeyWrite, Rejection, Response, WRITE_KEYS_MAX};
+use quorate_redis::{Budget, Command, Error, KeyCommand, Reply, WorkingValue, hash_tag_of, shown};
 
-use crate::redis::budget::{Memory, Pace, Padding};
+use crate::redis::budget::{MemoryBudget, PaddingBudget, YieldBudget};
 use crate::redis::store::caller::Caller;
 use crate::redis::store::client::random;
 use crate::redis::store::encoding::{EXISTS, RequestSize};
@@ -36,7 +36,7 @@ pub(super) const USE_ONE_HASH_TAG: &str = "Give the keys a common part in braces
 pub(super) struct ReadSet<'a> {
     caller: &'a Arc<Caller>,
     /// The memory for the snapshots.
-    memory: &'a Memory,
+    memory: &'a MemoryBudget,
     /// What the snapshots have grown by, in bytes.
     grown_bytes: usize,
     /// `None` until the first key decides it.
@@ -54,17 +54,17 @@ pub(super) struct ReadSet<'a> {
     /// The commands that have changed a snapshot, and the conditions of watches.
     writes: Vec<(Bytes, KeyCommand)>,
     size: RequestSize,
-    padding: Padding,
+    padding: PaddingBudget,
     /// The budget of the writes. It is that of their request.
     budget: Budget,
-    pace: Pace,
+    yield_budget: YieldBudget,
 }
 
 /// Commands cannot go on, and their writes must be discarded. A script cannot catch this.
-pub(super) struct Stop(pub(super) Error);
+pub(super) struct AbortError(pub(super) Error);
 
 /// What has become of the changes.
-pub(super) enum Commit {
+pub(super) enum CommitOutcome {
     Done,
     /// Nothing was stored, because another client has changed a key.
     KeyChanged,
@@ -77,7 +77,7 @@ impl<'a> ReadSet<'a> {
     /// commit.
     pub(super) fn new(
         caller: &'a Arc<Caller>,
-        memory: &'a Memory,
+        memory: &'a MemoryBudget,
         hash_tag: Option<Bytes>,
         takes_reservation: bool,
     ) -> Self {
@@ -93,9 +93,9 @@ impl<'a> ReadSet<'a> {
             has_combined: false,
             writes: Vec::new(),
             size: RequestSize::default(),
-            padding: Padding::default(),
+            padding: PaddingBudget::default(),
             budget: Budget::for_values(caller.bytes_max()),
-            pace: Pace::default(),
+            yield_budget: YieldBudget::default(),
         }
     }
 
@@ -134,18 +134,18 @@ impl<'a> ReadSet<'a> {
     }
 
     /// Adds a condition on a used key to the commit.
-    pub(super) fn require(&mut self, key: &Bytes, condition: KeyCommand) -> Result<(), Stop> {
+    pub(super) fn require(&mut self, key: &Bytes, condition: KeyCommand) -> Result<(), AbortError> {
         let added = self.size.add(&condition, self.caller.bytes_max());
-        added.map_err(|_| Stop(too_much()))?;
+        added.map_err(|_| AbortError(too_much()))?;
         self.writes.push((key.clone(), condition));
         Ok(())
     }
 
     /// Checks the sizes of the values that were changed after so many writes.
-    pub(super) fn check_sizes_after(&self, count: usize) -> Result<(), Stop> {
+    pub(super) fn check_sizes_after(&self, count: usize) -> Result<(), AbortError> {
         for (key, _) in &self.writes[count..] {
             let draft = &self.snapshot(key)?.draft;
-            draft.check_deferred_limits().map_err(Stop)?;
+            draft.check_deferred_limits().map_err(AbortError)?;
         }
         Ok(())
     }
@@ -174,14 +174,14 @@ impl<'a> ReadSet<'a> {
     }
 
     /// Reads keys of any hash tags.
-    pub(super) async fn read_all(&mut self, keys: &[&Bytes]) -> Result<(), Stop> {
+    pub(super) async fn read_all(&mut self, keys: &[&Bytes]) -> Result<(), AbortError> {
         for some in keys.chunks(AHEAD_MAX) {
             self.read_ahead(some).await;
             for key in some {
                 self.snapshot(key)?;
                 if self.used.len() == WRITE_KEYS_MAX && !self.used.contains(*key) {
                     let why = format!("at most {WRITE_KEYS_MAX} keys can be used together");
-                    return Err(Stop(Error::TooLarge(why.into())));
+                    return Err(AbortError(Error::TooLarge(why.into())));
                 }
                 self.used.insert((*key).clone());
                 self.has_combined |= self
@@ -189,7 +189,7 @@ impl<'a> ReadSet<'a> {
                     .get_or_insert_with(|| (*key).clone())
                     != *key;
             }
-            self.pace.spend(some.len() * Reply::BYTES).await;
+            self.yield_budget.spend(some.len() * Reply::BYTES).await;
         }
         Ok(())
     }
@@ -215,15 +215,15 @@ impl<'a> ReadSet<'a> {
     }
 
     /// Reads keys of the hash tag. The commit will check them.
-    pub(super) async fn use_keys(&mut self, keys: &[&Bytes]) -> Result<(), Stop> {
-        self.check_hash_tag(keys).map_err(Stop)?;
+    pub(super) async fn use_keys(&mut self, keys: &[&Bytes]) -> Result<(), AbortError> {
+        self.check_hash_tag(keys).map_err(AbortError)?;
         self.read_all(keys).await
     }
 
     /// The snapshot of a key that was read.
-    pub(super) fn snapshot(&self, key: &Bytes) -> Result<&Snapshot, Stop> {
+    pub(super) fn snapshot(&self, key: &Bytes) -> Result<&Snapshot, AbortError> {
         let read = self.read[key].as_ref();
-        read.map_err(|error| Stop(error.clone()))
+        read.map_err(|error| AbortError(error.clone()))
     }
 
     /// Runs a command on the snapshots of its keys, one after the other. Its reads share one
@@ -232,23 +232,27 @@ impl<'a> ReadSet<'a> {
         &mut self,
         command: &'static Command,
         arguments: &[Bytes],
-    ) -> Result<Reply, Stop> {
+    ) -> Result<Reply, AbortError> {
         self.use_keys(&command.keys(arguments)).await?;
         let mut budget = Budget::for_values(self.caller.bytes_max());
         let parts = command.on_keys(arguments);
         let replies =
             parts.map(|(key, part)| self.apply(key, part.with_seed(random()), &mut budget));
         let replies = replies.collect::<Result<_, _>>()?;
-        self.pace.spend(budget.steps_spent()).await;
+        self.yield_budget.spend(budget.steps_spent()).await;
         Ok(command.join(replies))
     }
 
     /// Runs a command on the snapshot of its key.
-    pub(super) async fn run(&mut self, key: &Bytes, command: KeyCommand) -> Result<Reply, Stop> {
+    pub(super) async fn run(
+        &mut self,
+        key: &Bytes,
+        command: KeyCommand,
+    ) -> Result<Reply, AbortError> {
         self.use_keys(&[key]).await?;
         let mut budget = Budget::for_values(self.caller.bytes_max());
         let reply = self.apply(key, command, &mut budget);
-        self.pace.spend(budget.steps_spent()).await;
+        self.yield_budget.spend(budget.steps_spent()).await;
         reply
     }
 
@@ -258,27 +262,30 @@ impl<'a> ReadSet<'a> {
         key: &Bytes,
         command: KeyCommand,
         reads: &mut Budget,
-    ) -> Result<Reply, Stop> {
+    ) -> Result<Reply, AbortError> {
         let bytes_max = self.caller.bytes_max();
         let Some(Ok(Snapshot { draft, .. })) = self.read.get_mut(key) else {
             unreachable!("the key was read");
         };
         if command.only_reads() {
-            return draft.run(&command, reads).within_limits().map_err(Stop);
+            return draft
+                .run(&command, reads)
+                .within_limits()
+                .map_err(AbortError);
         }
         let (mut size, bytes_before) = (self.size, draft.bytes());
         self.padding.add(key, &command, bytes_max);
         if size.add(&command, bytes_max).is_err() || self.padding.bytes() > bytes_max {
-            return Err(Stop(too_much()));
+            return Err(AbortError(too_much()));
         }
         draft.defer_limits();
         let reply = match draft.run_with_short_lived_reply(&command, &mut self.budget) {
-            Reply::Error(Error::OverBudget) => return Err(Stop(too_much())),
-            reply @ Reply::Error(_) => return reply.within_limits().map_err(Stop),
+            Reply::Error(Error::OverBudget) => return Err(AbortError(too_much())),
+            reply @ Reply::Error(_) => return reply.within_limits().map_err(AbortError),
             reply => reply,
         };
         let grown = draft.bytes().saturating_sub(bytes_before);
-        self.memory.take(grown).map_err(Stop)?;
+        self.memory.take(grown).map_err(AbortError)?;
         (self.size, self.grown_bytes) = (size, self.grown_bytes + grown);
         // If an expiry time in the past has deleted the value, the replica must do that at once.
         let is_deleted = draft.value().is_none() && draft.changes().is_renewed;
@@ -292,16 +299,16 @@ impl<'a> ReadSet<'a> {
         &mut self,
         command: &'static Command,
         arguments: &[Bytes],
-    ) -> Result<Reply, Stop> {
+    ) -> Result<Reply, AbortError> {
         let keys = command.keys(arguments);
         self.use_keys(&keys).await?;
         let (reply, writes) = self.combine(command, arguments, &keys).await?;
         for (at, write) in writes {
             if let Reply::Error(error) = self.run(keys[at], write).await? {
-                return Err(Stop(error));
+                return Err(AbortError(error));
             }
         }
-        reply.within_limits().map_err(Stop)
+        reply.within_limits().map_err(AbortError)
     }
 
     /// The reply and the writes of a command that needs its keys together. They were read.
@@ -310,12 +317,12 @@ impl<'a> ReadSet<'a> {
         command: &'static Command,
         arguments: &[Bytes],
         keys: &[&Bytes],
-    ) -> Result<quorate_redis::Outcome, Stop> {
+    ) -> Result<quorate_redis::Outcome, AbortError> {
         let drafts = keys.iter().map(|key| Ok(&self.snapshot(key)?.draft));
-        let drafts: Vec<&Draft> = drafts.collect::<Result<_, Stop>>()?;
+        let drafts: Vec<&WorkingValue> = drafts.collect::<Result<_, AbortError>>()?;
         let mut budget = Budget::for_values(self.caller.bytes_max());
         let outcome = command.run_together(&drafts, arguments, &mut budget);
-        self.pace.spend(budget.steps_spent()).await;
+        self.yield_budget.spend(budget.steps_spent()).await;
         Ok(outcome)
     }
 
@@ -325,11 +332,11 @@ impl<'a> ReadSet<'a> {
     ///
     /// # Errors
     /// If the request has failed. The error says whether it may have stored the changes.
-    pub(super) async fn commit(self) -> Result<Commit, Error> {
+    pub(super) async fn commit(self) -> Result<CommitOutcome, Error> {
         let has_writes = self.has_writes();
         if self.writes.is_empty() && !self.has_combined {
             self.end_reservation().await;
-            return Ok(Commit::Done);
+            return Ok(CommitOutcome::Done);
         }
         let _gate = match self.padding.bytes() {
             ..=PADDING_FREE_BYTES => None,
@@ -354,21 +361,23 @@ impl<'a> ReadSet<'a> {
             })
         });
         let (keys, memory) = (keys.collect::<Result<_, Error>>()?, self.memory);
-        let answer = if has_writes {
+        let response = if has_writes {
             store.write(keys, self.reservation, memory).await
         } else {
             store.read_together(keys, self.reservation, memory).await
         };
-        match answer? {
-            Answer::Keys(_) => Ok(Commit::Done),
+        match response? {
+            Response::Keys(_) => Ok(CommitOutcome::Done),
             // The bucket is created with the first write.
-            Answer::Refused(Refusal::NotFound(_)) if were_absent && !has_writes => Ok(Commit::Done),
-            // A context is not accepted if its bucket was emptied in the meantime.
-            Answer::Refused(Refusal::ConditionFailed(_) | Refusal::BadContext(_)) => {
-                Ok(Commit::KeyChanged)
+            Response::Rejected(Rejection::NotFound(_)) if were_absent && !has_writes => {
+                Ok(CommitOutcome::Done)
             }
-            Answer::Refused(refusal) if is_too_large(&refusal) => {
-                Ok(Commit::TooLarge(too_large_together(&refusal)))
+            // A context is not accepted if its bucket was emptied in the meantime.
+            Response::Rejected(Rejection::ConditionFailed(_) | Rejection::BadContext(_)) => {
+                Ok(CommitOutcome::KeyChanged)
+            }
+            Response::Rejected(rejection) if is_too_large(&rejection) => {
+                Ok(CommitOutcome::TooLarge(too_large_together(&rejection)))
             }
             other => Err(error_of(other, has_writes)),
         }

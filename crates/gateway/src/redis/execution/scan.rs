@@ -11,14 +11,14 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_crdt::redis::from_text;
-use quorate_protocol::{Answer, List, Listing, Request};
+use quorate_protocol::{ListRequest, Listing, Request, Response};
 use quorate_redis::{Arguments, Budget, Error, KeyCommand, Pattern, Reply};
 use quorate_ring::Partition;
 use tokio::sync::OnceCell;
 
-use crate::redis::budget::Memory;
+use crate::redis::budget::MemoryBudget;
 use crate::redis::store::caller::Caller;
-use crate::redis::store::commands::Part;
+use crate::redis::store::commands::KeyOperation;
 use crate::redis::store::errors::error_of;
 use crate::shared::backend::parse_layout;
 
@@ -33,14 +33,14 @@ const CURSORS_MAX: usize = 256;
 
 /// What a frontend knows for scans.
 #[derive(Default)]
-pub(crate) struct Scans {
+pub(crate) struct ScanCache {
     /// The number of partitions, which never changes.
     partitions: OnceCell<u16>,
     /// The latest cursors within partitions, each with its database and its key.
     cursors: Mutex<VecDeque<((u16, u64), String)>>,
 }
 
-impl Scans {
+impl ScanCache {
     pub(crate) fn of<'a>(&'a self, caller: &'a Arc<Caller>) -> Scanner<'a> {
         Scanner {
             scans: self,
@@ -67,7 +67,7 @@ fn matching(keys: &[String], pattern: Option<&Pattern>) -> Result<Vec<Reply>, Er
 
 /// Lists the database of one caller.
 pub(crate) struct Scanner<'a> {
-    scans: &'a Scans,
+    scans: &'a ScanCache,
     caller: &'a Arc<Caller>,
 }
 
@@ -76,7 +76,7 @@ impl Scanner<'_> {
     pub(crate) async fn scan(
         &self,
         mut arguments: Arguments<'_>,
-        memory: &Memory,
+        memory: &MemoryBudget,
     ) -> Result<Reply, Error> {
         let cursor = arguments.cursor()?;
         let (mut pattern, mut count, mut type_name) = (None, 10, None);
@@ -106,14 +106,14 @@ impl Scanner<'_> {
         &self,
         keys: Vec<Reply>,
         wanted: Reply,
-        memory: &Memory,
+        memory: &MemoryBudget,
     ) -> Result<Vec<Reply>, Error> {
         let command = KeyCommand::parse("TYPE").expect("the table has this command");
         let mut found = Vec::new();
         for key in keys {
             let Reply::Bulk(name) = &key else { continue };
             self.caller.wait_for_quota().await;
-            let part = Part::alone(name, command.clone());
+            let part = KeyOperation::alone(name, command.clone());
             match self.caller.enter().await?.run(&[part], memory).await.pop() {
                 Some(Reply::Error(error)) => return Err(error),
                 reply => found.extend((reply.as_ref() == Some(&wanted)).then_some(key)),
@@ -192,13 +192,14 @@ impl Scanner<'_> {
     }
 
     /// `KEYS`.
-    pub(crate) async fn keys(&self, pattern: &[u8], memory: &Memory) -> Result<Reply, Error> {
+    pub(crate) async fn keys(&self, pattern: &[u8], memory: &MemoryBudget) -> Result<Reply, Error> {
         let pattern = Pattern::new(pattern, &mut Budget::new(0))?;
         let (mut found, mut taken) = (Vec::new(), 0);
         let visited = self.visit_keys(|keys| {
             let keys = matching(keys, Some(&pattern))?;
             let bytes = keys.iter().map(Reply::size).sum();
-            let too_many = |_| Error::NoRoom("too many keys match for one reply: use SCAN".into());
+            let too_many =
+                |_| Error::OutOfMemory("too many keys match for one reply: use SCAN".into());
             memory.take(bytes).map_err(too_many)?;
             taken += bytes;
             found.extend(keys);
@@ -250,28 +251,28 @@ impl Scanner<'_> {
         partition: Option<Partition>,
         after: Option<String>,
     ) -> Result<Listing, Error> {
-        let list = List {
+        let list = ListRequest {
             bucket: self.caller.bucket(),
             partition,
             after,
             limit: PAGE_KEYS,
-            ..List::default()
+            ..ListRequest::default()
         };
         self.caller.wait_for_quota().await;
         match self.caller.enter().await?.call(Request::List(list)).await {
-            Answer::Listed(listing) => Ok(listing),
-            answer => Err(error_of(answer, false)),
+            Response::Listed(listing) => Ok(listing),
+            response => Err(error_of(response, false)),
         }
     }
 
     /// The number of partitions of the cluster.
     async fn partitions(&self) -> Result<u16, Error> {
         let ask = async || match self.caller.enter().await?.call(Request::Describe).await {
-            Answer::Described(node) => match parse_layout(&node.layout) {
+            Response::Described(node) => match parse_layout(&node.layout) {
                 Ok(layout) => Ok(layout.partitions()),
                 Err(why) => Err(Error::Unavailable(why.into())),
             },
-            answer => Err(error_of(answer, false)),
+            response => Err(error_of(response, false)),
         };
         self.scans.partitions.get_or_try_init(ask).await.copied()
     }

@@ -4,7 +4,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use quorate_redis::{Arguments, Command, Error, FrontendCommand, Reply, Run, number, shown};
+use quorate_redis::{
+    Arguments, Command, Error, ExecutionMode, FrontendCommand, Reply, number, shown,
+};
 use quorate_script::{Failure, Owner, Pool, Script, Settings};
 
 use crate::redis::store::caller::Caller;
@@ -19,21 +21,21 @@ const KNOWN_MAX: usize = 10_000;
 const KNOWN_BYTES_MAX: usize = 8 << 20;
 
 /// The scripts of a frontend.
-pub(crate) struct Scripts {
+pub(crate) struct ScriptEngine {
     /// By the names of the credentials. Only valid ones get here, so their number is limited.
-    known: Mutex<HashMap<Option<Arc<str>>, KnownScripts>>,
+    known: Mutex<HashMap<Option<Arc<str>>, ScriptCache>>,
     /// The child processes in which scripts run.
     pub(super) pool: Pool,
 }
 
 #[derive(Default)]
-struct KnownScripts {
+struct ScriptCache {
     by_digest: HashMap<String, Script>,
     bytes: usize,
 }
 
 /// A script with what its client passes.
-pub(crate) struct Call {
+pub(crate) struct ScriptCall {
     pub(crate) script: Script,
     pub(super) may_write: bool,
     pub(crate) keys: Vec<Bytes>,
@@ -41,7 +43,7 @@ pub(crate) struct Call {
 }
 
 /// The error for a transaction that has waited too long.
-pub(super) fn too_late() -> Error {
+pub(super) fn deadline_exceeded() -> Error {
     let why = format!(
         "the script or the transaction has waited {} s for a process or for its keys, and has \
          changed nothing",
@@ -66,7 +68,7 @@ pub(super) fn owner_of(caller: &Caller) -> Owner {
 
 /// Checks that the caller may use scripts.
 fn check_scripts(caller: &Caller) -> Result<(), Error> {
-    if caller.context.rules.refuses_scripts {
+    if caller.context.rules.rejects_scripts {
         let why = "scripts are turned off on this node: see the setting redis_scripts";
         return Err(Error::Unsupported(why.into()));
     }
@@ -78,8 +80,8 @@ pub(super) fn error_of_failure(failure: &Failure) -> Error {
     let kind = match failure {
         Failure::Shebang(_) | Failure::DoesNotCompile(_) => Error::Invalid,
         Failure::Crashed | Failure::CannotConfine(_) => Error::Unavailable,
-        Failure::Time(_)
-        | Failure::Displaced
+        Failure::Timeout(_)
+        | Failure::Preempted
         | Failure::Memory
         | Failure::CallTooLarge
         | Failure::ReplyTooLarge => Error::TooLarge,
@@ -98,15 +100,15 @@ fn script_of(text: &Bytes) -> Result<Script, Error> {
     Script::new(text.clone()).map_err(|failure| error_of_failure(&failure))
 }
 
-impl Scripts {
-    pub(crate) fn new(settings: Settings) -> Scripts {
-        Scripts {
+impl ScriptEngine {
+    pub(crate) fn new(settings: Settings) -> ScriptEngine {
+        ScriptEngine {
             known: Mutex::default(),
             pool: Pool::new(settings),
         }
     }
 
-    fn known<T>(&self, caller: &Caller, look: impl FnOnce(&mut KnownScripts) -> T) -> T {
+    fn known<T>(&self, caller: &Caller, look: impl FnOnce(&mut ScriptCache) -> T) -> T {
         // Nothing panics under this lock.
         let all = self.known.lock();
         let mut all: MutexGuard<'_, _> = all.unwrap_or_else(PoisonError::into_inner);
@@ -120,7 +122,7 @@ impl Scripts {
             }
             let bytes = script.text().len();
             if known.by_digest.len() >= KNOWN_MAX || known.bytes + bytes > KNOWN_BYTES_MAX {
-                *known = KnownScripts::default();
+                *known = ScriptCache::default();
             }
             known.bytes += bytes;
             known
@@ -140,7 +142,7 @@ impl Scripts {
         caller: &Caller,
         command: &Command,
         mut arguments: Arguments<'_>,
-    ) -> Result<Call, Error> {
+    ) -> Result<ScriptCall, Error> {
         check_scripts(caller)?;
         let (text, keys) = (arguments.bytes()?, arguments.integer()?);
         let negative = |_| Error::invalid("Number of keys can't be negative");
@@ -149,7 +151,10 @@ impl Scripts {
             .split_at_checked(usize::try_from(keys).map_err(negative)?);
         let too_many = Error::invalid("Number of keys can't be greater than number of args");
         let (keys, arguments) = parts.ok_or(too_many)?;
-        let script = if matches!(command.run, Run::Frontend(FrontendCommand::EvalSha)) {
+        let script = if matches!(
+            command.run,
+            ExecutionMode::Frontend(FrontendCommand::EvalSha)
+        ) {
             self.find(caller, text).ok_or(Error::Other(
                 "NOSCRIPT No matching script. Please use EVAL.".into(),
             ))?
@@ -157,7 +162,7 @@ impl Scripts {
             script_of(text).inspect(|script| self.remember(caller, script))?
         };
         keys.iter().try_for_each(|key| check_key(key))?;
-        Ok(Call {
+        Ok(ScriptCall {
             may_write: script.may_write() && command.writes(),
             script,
             keys: keys.to_vec(),
@@ -178,7 +183,7 @@ impl Scripts {
                 let (script, owner) = (script_of(text)?, owner_of(caller));
                 let compiling = async { self.pool.runner(&owner).await?.compile(&script).await };
                 let compiled = tokio::time::timeout(TIMEOUT, compiling).await;
-                let compiled = compiled.map_err(|_| too_late())?;
+                let compiled = compiled.map_err(|_| deadline_exceeded())?;
                 compiled.map_err(|failure| error_of_failure(&failure))?;
                 self.remember(caller, &script);
                 Ok(Reply::bulk(script.digest().to_owned()))

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use quorate_redis::{Command, Error, FrontendCommand, KeyCommand, Reply, Run};
+use quorate_redis::{Command, Error, ExecutionMode, FrontendCommand, KeyCommand, Reply};
 use quorate_script::{Failure, Host, Pool, Runner};
 use tokio::time::{Instant, timeout_at};
 
-use super::read_set::{ReadSet, SECOND_HASH_TAG, Stop};
-use super::scripts::{Call, error_of_failure, owner_of, too_late};
+use super::read_set::{AbortError, ReadSet, SECOND_HASH_TAG};
+use super::scripts::{ScriptCall, deadline_exceeded, error_of_failure, owner_of};
 use super::watch::notice_changes;
-use crate::redis::budget::Memory;
+use crate::redis::budget::MemoryBudget;
 use crate::redis::store::caller::Caller;
 use crate::redis::store::client::TIMEOUT;
 use crate::redis::store::watched::Watch;
@@ -27,24 +27,24 @@ use crate::redis::store::watched::Watch;
 pub(super) const SLICE_MAX: Duration = Duration::from_millis(50);
 
 /// What a command does to the keys of one hash tag. It has one reply.
-pub(super) enum Step {
-    OnKey(Bytes, KeyCommand),
+pub(super) enum TransactionStep {
+    SingleKey(Bytes, KeyCommand),
     /// A command with its arguments.
-    Together(&'static Command, Vec<Bytes>),
-    Script(Box<Call>),
-    /// A command that Quorate cannot run. It refuses its whole transaction.
-    Refused(Arc<Error>),
+    MultiKey(&'static Command, Vec<Bytes>),
+    Script(Box<ScriptCall>),
+    /// A command that Quorate cannot run. It rejects its whole transaction.
+    Rejected(Arc<Error>),
 }
 
 pub(super) struct OptimisticTransaction {
     pub(super) caller: Arc<Caller>,
     /// The memory of the pipeline that gets the replies.
-    pub(super) memory: Memory,
+    pub(super) memory: MemoryBudget,
     /// No step begins after this time.
     pub(super) deadline: Instant,
     /// The transaction runs only if these keys are unchanged.
     pub(super) watch: Option<Arc<Watch>>,
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<TransactionStep>,
 }
 
 /// The replies of a transaction, one for each step. `None` if a watched key has changed.
@@ -53,14 +53,14 @@ pub(super) type Replies = Option<Vec<Reply>>;
 /// Why a transaction has no replies.
 pub(super) enum TransactionError {
     /// It may succeed if it runs first on a fresh read set.
-    Stopped(Error),
+    Aborted(Error),
     /// A script has exceeded its own limits, or the transaction is late.
     Failed(Error),
 }
 
-impl From<Stop> for TransactionError {
-    fn from(Stop(error): Stop) -> Self {
-        TransactionError::Stopped(error)
+impl From<AbortError> for TransactionError {
+    fn from(AbortError(error): AbortError) -> Self {
+        TransactionError::Aborted(error)
     }
 }
 
@@ -72,8 +72,8 @@ fn bytes_of(reply: &Reply) -> usize {
 impl OptimisticTransaction {
     pub(super) fn new(
         caller: &Arc<Caller>,
-        memory: &Memory,
-        steps: Vec<Step>,
+        memory: &MemoryBudget,
+        steps: Vec<TransactionStep>,
     ) -> OptimisticTransaction {
         OptimisticTransaction {
             caller: Arc::clone(caller),
@@ -87,9 +87,9 @@ impl OptimisticTransaction {
     /// The keys that the transaction names, as far as they are at hand. A script may use others.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let of_steps = self.steps.iter().flat_map(|step| match step {
-            Step::OnKey(key, _) => std::slice::from_ref(key),
-            Step::Together(..) | Step::Refused(_) => &[],
-            Step::Script(call) => &call.keys,
+            TransactionStep::SingleKey(key, _) => std::slice::from_ref(key),
+            TransactionStep::MultiKey(..) | TransactionStep::Rejected(_) => &[],
+            TransactionStep::Script(call) => &call.keys,
         });
         self.watch
             .iter()
@@ -97,10 +97,10 @@ impl OptimisticTransaction {
             .chain(of_steps)
     }
 
-    /// The error of the first [`Step::Refused`].
-    pub(super) fn refusal(&self) -> Option<Error> {
+    /// The error of the first [`TransactionStep::Rejected`].
+    pub(super) fn rejection(&self) -> Option<Error> {
         self.steps.iter().find_map(|step| match step {
-            Step::Refused(error) => Some(Error::clone(error)),
+            TransactionStep::Rejected(error) => Some(Error::clone(error)),
             _ => None,
         })
     }
@@ -142,7 +142,7 @@ impl OptimisticTransaction {
                 .await
                 .and_then(|reply| {
                     let taken = self.memory.take(bytes_of(&reply));
-                    taken.map(|()| reply).map_err(TransactionError::Stopped)
+                    taken.map(|()| reply).map_err(TransactionError::Aborted)
                 });
             replies.push(reply.inspect_err(|_| self.release(&replies))?);
         }
@@ -156,35 +156,37 @@ impl OptimisticTransaction {
 
     async fn run_step<'a>(
         &self,
-        step: &Step,
+        step: &TransactionStep,
         read_set: &mut ReadSet<'_>,
         pool: &'a Pool,
         runner: &mut Option<Runner<'a>>,
     ) -> Result<Reply, TransactionError> {
         if Instant::now() > self.deadline {
-            return Err(TransactionError::Failed(too_late()));
+            return Err(TransactionError::Failed(deadline_exceeded()));
         }
         let writes = match step {
-            Step::OnKey(_, command) => !command.only_reads(),
-            Step::Together(command, _) => command.writes(),
-            Step::Script(_) | Step::Refused(_) => false,
+            TransactionStep::SingleKey(_, command) => !command.only_reads(),
+            TransactionStep::MultiKey(command, _) => command.writes(),
+            TransactionStep::Script(_) | TransactionStep::Rejected(_) => false,
         };
         if writes && let Err(error) = self.caller.check_writes() {
             return Ok(Reply::Error(error));
         }
         match step {
-            Step::OnKey(key, command) => Ok(read_set.run(key, command.clone()).await?),
-            Step::Together(command, arguments) => {
+            TransactionStep::SingleKey(key, command) => {
+                Ok(read_set.run(key, command.clone()).await?)
+            }
+            TransactionStep::MultiKey(command, arguments) => {
                 Ok(read_set.run_together(command, arguments).await?)
             }
-            Step::Script(call) => self.run_script(call, read_set, pool, runner).await,
-            Step::Refused(error) => Err(TransactionError::Failed(Error::clone(error))),
+            TransactionStep::Script(call) => self.run_script(call, read_set, pool, runner).await,
+            TransactionStep::Rejected(error) => Err(TransactionError::Failed(Error::clone(error))),
         }
     }
 
     async fn run_script<'a>(
         &self,
-        call: &Call,
+        call: &ScriptCall,
         read_set: &mut ReadSet<'_>,
         pool: &'a Pool,
         runner: &mut Option<Runner<'a>>,
@@ -195,7 +197,7 @@ impl OptimisticTransaction {
             None => {
                 let owner = owner_of(&self.caller);
                 let new = timeout_at(self.deadline, pool.runner(&owner)).await;
-                let new = new.map_err(|_| TransactionError::Failed(too_late()))?;
+                let new = new.map_err(|_| TransactionError::Failed(deadline_exceeded()))?;
                 runner.insert(new.map_err(failed)?)
             }
         };
@@ -209,7 +211,7 @@ impl OptimisticTransaction {
         };
         let running = runner.run(&call.script, &call.keys, &call.arguments, &mut host);
         match (running.await, host.stop) {
-            (_, Some(error)) => Err(TransactionError::Stopped(error)),
+            (_, Some(error)) => Err(TransactionError::Aborted(error)),
             (Ok(reply), _) => match host.unsupported.filter(|error| is_uncaught(error, &reply)) {
                 Some(error) => Err(TransactionError::Failed(error)),
                 None => Ok(reply),
@@ -246,7 +248,7 @@ struct ScriptHost<'a, 'c> {
     caller: &'a Caller,
     may_write: bool,
     read_set: &'a mut ReadSet<'c>,
-    /// The error of a [`Stop`]. All further commands get it, too.
+    /// The error of a [`AbortError`]. All further commands get it, too.
     stop: Option<Error>,
     /// The error of the last command that Redis would have run, such as one on a second hash tag.
     /// The script may catch it, as in Redis Cluster. Otherwise, its writes are discarded.
@@ -259,14 +261,14 @@ impl Host for ScriptHost<'_, '_> {
             match self.check(&argv) {
                 Ok(command) => match self.run(command, &argv[1..]).await {
                     Ok(reply) => reply,
-                    Err(Stop(error)) => Reply::Error(self.stop.insert(error).clone()),
+                    Err(AbortError(error)) => Reply::Error(self.stop.insert(error).clone()),
                 },
                 Err(error) => {
                     // Commands that work are counted with their script.
                     let name = argv.first().map_or("unknown", |name| Command::label(name));
-                    let is_refused = matches!(error, Error::Unsupported(_)) && self.stop.is_none();
+                    let is_rejected = matches!(error, Error::Unsupported(_)) && self.stop.is_none();
                     let reply = Reply::Error(error);
-                    if is_refused && name != "unknown" {
+                    if is_rejected && name != "unknown" {
                         self.unsupported = reply.error().cloned();
                         self.caller.context.stats.count_reply(name, &reply);
                     }
@@ -282,8 +284,8 @@ impl ScriptHost<'_, '_> {
     fn check(&self, argv: &[Bytes]) -> Result<&'static Command, Error> {
         self.stop.clone().map_or(Ok(()), Err)?;
         let command = Command::of(argv)?;
-        if matches!(command.run, Run::Frontend(how) if how != FrontendCommand::Time)
-            || matches!(command.run, Run::Alone(_))
+        if matches!(command.run, ExecutionMode::Frontend(how) if how != FrontendCommand::Time)
+            || matches!(command.run, ExecutionMode::Keyless(_))
         {
             let why = format!(
                 "a script cannot call '{}': it can call the commands on keys, and TIME",
@@ -300,14 +302,20 @@ impl ScriptHost<'_, '_> {
         }
     }
 
-    async fn run(&mut self, command: &'static Command, arguments: &[Bytes]) -> Result<Reply, Stop> {
+    async fn run(
+        &mut self,
+        command: &'static Command,
+        arguments: &[Bytes],
+    ) -> Result<Reply, AbortError> {
         if let Err(error) = self.read_set.check_hash_tag(&command.keys(arguments)) {
             return Ok(Reply::Error(self.unsupported.insert(error).clone()));
         }
         match command.run {
-            Run::OneKey(_) | Run::EachKey(..) => self.read_set.run_each(command, arguments).await,
-            Run::Together(..) => self.read_set.run_together(command, arguments).await,
-            Run::Frontend(_) | Run::Alone(_) => Ok(time()),
+            ExecutionMode::OneKey(_) | ExecutionMode::EachKey(..) => {
+                self.read_set.run_each(command, arguments).await
+            }
+            ExecutionMode::MultiKey(..) => self.read_set.run_together(command, arguments).await,
+            ExecutionMode::Frontend(_) | ExecutionMode::Keyless(_) => Ok(time()),
         }
     }
 }

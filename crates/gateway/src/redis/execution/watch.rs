@@ -14,11 +14,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::{Answer, KeyAnswer, Refusal, WRITE_KEYS_MAX};
-use quorate_redis::{Changes, Error, KeyCommand, Reply, hash_tag_of, shown};
+use quorate_protocol::{KeyResponse, Rejection, Response, WRITE_KEYS_MAX};
+use quorate_redis::{ChangeSet, Error, KeyCommand, Reply, hash_tag_of, shown};
 
-use super::read_set::{AHEAD_MAX, ReadSet, Stop, USE_ONE_HASH_TAG};
-use crate::redis::budget::Memory;
+use super::read_set::{AHEAD_MAX, AbortError, ReadSet, USE_ONE_HASH_TAG};
+use crate::redis::budget::MemoryBudget;
 use crate::redis::store::caller::Caller;
 use crate::redis::store::encoding::decoded;
 use crate::redis::store::errors::error_of;
@@ -26,11 +26,11 @@ use crate::redis::store::keys::Snapshot;
 use crate::redis::store::watched::Watch;
 
 /// Sends one command for each key to the first replica. The commands only read.
-async fn ask(
+async fn send_request(
     caller: &Arc<Caller>,
     commands: Vec<(&Bytes, KeyCommand)>,
-    memory: &Memory,
-) -> Result<Answer, Error> {
+    memory: &MemoryBudget,
+) -> Result<Response, Error> {
     let store = caller.enter().await?;
     let keys = commands
         .iter()
@@ -43,34 +43,37 @@ async fn ask(
 async fn read_vectors(
     caller: &Arc<Caller>,
     keys: &BTreeSet<&Bytes>,
-    memory: &Memory,
+    memory: &MemoryBudget,
 ) -> Result<Vec<Bytes>, Error> {
     let commands = keys
         .iter()
         .map(|key| (*key, KeyCommand::version()))
         .collect();
-    let vector_in = |answer: KeyAnswer| {
-        if let KeyAnswer::Replies(replies) = &answer
+    let vector_in = |response: KeyResponse| {
+        if let KeyResponse::Replies(replies) = &response
             && let [Reply::Bulk(vector)] = &decoded(replies)?[..]
         {
             return Ok(Bytes::copy_from_slice(vector));
         }
-        Err(error_of(answer.into(), false))
+        Err(error_of(response.into(), false))
     };
-    match ask(caller, commands, memory).await? {
-        Answer::Keys(answers) => answers.into_iter().map(vector_in).collect(),
+    match send_request(caller, commands, memory).await? {
+        Response::Keys(responses) => responses.into_iter().map(vector_in).collect(),
         // The bucket is created with the first write.
-        Answer::Refused(Refusal::NotFound(_)) => Ok(vec![Bytes::new(); keys.len()]),
+        Response::Rejected(Rejection::NotFound(_)) => Ok(vec![Bytes::new(); keys.len()]),
         // The certificate of this gateway may only read. The contexts protect what it reads.
-        Answer::Refused(Refusal::NotAllowed(_)) => Ok(Vec::new()),
+        Response::Rejected(Rejection::NotAllowed(_)) => Ok(Vec::new()),
         other => Err(error_of(other, false)),
     }
 }
 
 /// Asks the first replica whether the [conditions](Watch::conditions) hold, and notes a change.
-pub(super) async fn check_versions(watch: &Watch, caller: &Arc<Caller>, memory: &Memory) {
-    let answer = ask(caller, watch.conditions(), memory).await;
-    let differs = matches!(answer, Ok(Answer::Refused(Refusal::ConditionFailed(_))));
+pub(super) async fn check_versions(watch: &Watch, caller: &Arc<Caller>, memory: &MemoryBudget) {
+    let response = send_request(caller, watch.conditions(), memory).await;
+    let differs = matches!(
+        response,
+        Ok(Response::Rejected(Rejection::ConditionFailed(_)))
+    );
     watch.note_change(differs);
 }
 
@@ -81,7 +84,7 @@ pub(super) fn notice_changes(watch: &Watch, read_set: &ReadSet<'_>) -> bool {
     let differs = |(key, snapshot): (&Bytes, &Snapshot)| {
         watch
             .has_context(key, &snapshot.context)
-            .is_some_and(|is_same| !is_same || *snapshot.draft.changes() != Changes::default())
+            .is_some_and(|is_same| !is_same || *snapshot.draft.changes() != ChangeSet::default())
     };
     let differs = read_set.database() == watch.database && read_set.all().any(differs);
     watch.note_change(differs)
@@ -95,7 +98,7 @@ pub(crate) async fn watch_keys(
     watch: &mut Watch,
     caller: &Arc<Caller>,
     keys: &[Bytes],
-    memory: &Memory,
+    memory: &MemoryBudget,
 ) -> Result<(), Error> {
     if watch.keys().len() + keys.len() > WRITE_KEYS_MAX {
         let why = format!("a connection can watch at most {WRITE_KEYS_MAX} keys");
@@ -127,7 +130,7 @@ pub(crate) async fn watch_keys(
     for some in keys.chunks(AHEAD_MAX) {
         let mut read_set = ReadSet::new(caller, memory, None, false);
         let read = read_set.read_all(&Vec::from_iter(some)).await;
-        read.map_err(|Stop(error)| error)?;
+        read.map_err(|AbortError(error)| error)?;
         for (key, snapshot) in read_set.all() {
             watch.add_context(key, &snapshot.context);
         }

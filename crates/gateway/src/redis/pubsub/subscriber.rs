@@ -12,12 +12,12 @@ use quorate_redis::{Budget, DATABASES, Error, Pattern, Reply};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use crate::redis::budget::Memory;
+use crate::redis::budget::MemoryBudget;
 use crate::redis::stats::RedisStats;
 use crate::redis::store::caller::Caller;
 use crate::redis::store::databases::bucket_of;
-use crate::shared::notify::Account;
-use crate::shared::shares::{Client, Share};
+use crate::shared::notify::WatchAccount;
+use crate::shared::shares::{ClientAddress, ResourcePermit};
 
 /// A subscriber is too slow if so many bytes wait behind the ones that are being sent.
 const WAITING_BYTES_MAX: usize = 16 << 20;
@@ -27,18 +27,18 @@ const OWN_BYTES: usize = 64 << 10;
 const SMALL_PAYLOAD_BYTES: usize = 1 << 10;
 
 /// What a tenant has paid for one payload. `None` if it has no room.
-pub(super) type Paid = OnceCell<Option<Arc<Share>>>;
+pub(super) type Paid = OnceCell<Option<Arc<ResourcePermit>>>;
 
 /// A connection, as the senders of messages see it.
 pub(crate) struct Subscriber {
     stats: Arc<RedisStats>,
-    client: Client,
+    client: ClientAddress,
     /// The account of the token with which the connection has begun to subscribe.
-    pub(super) account: Account,
+    pub(super) account: WatchAccount,
     /// A bit for each database that the token may read. A closed subscriber has none.
     readable: AtomicU16,
     queue: Mutex<Queue>,
-    pub(crate) memory: Memory,
+    pub(crate) memory: MemoryBudget,
     /// Wakes the connection after a push, and when it must close.
     pub(crate) wakeup: Notify,
     pub(crate) must_close: Notify,
@@ -51,7 +51,7 @@ pub(crate) struct Queue {
     /// Their part of [`Subscriber::memory`].
     pub(crate) taken_bytes: usize,
     message_bytes: usize,
-    payloads: Vec<Arc<Share>>,
+    payloads: Vec<Arc<ResourcePermit>>,
 }
 
 /// One channel or pattern of one subscriber.
@@ -63,17 +63,17 @@ pub(super) struct Subscription {
     pub(crate) pattern: Option<Pattern>,
     /// The tasks that report changes of keys.
     pub(super) reporters: JoinSet<()>,
-    pub(crate) _memory: Share,
+    pub(crate) _memory: ResourcePermit,
 }
 
 impl Subscriber {
-    pub(crate) fn new(caller: &Caller, client: Client, account: Account) -> Subscriber {
+    pub(crate) fn new(caller: &Caller, client: ClientAddress, account: WatchAccount) -> Subscriber {
         Subscriber {
             stats: Arc::clone(&caller.context.stats),
             client,
             readable: AtomicU16::new(0),
             queue: Mutex::default(),
-            memory: Memory::new(account.share(), OWN_BYTES),
+            memory: MemoryBudget::new(account.share(), OWN_BYTES),
             account,
             wakeup: Notify::new(),
             must_close: Notify::new(),
@@ -110,14 +110,14 @@ impl Subscriber {
         let (push, mut queue) = (Reply::Array(elements), self.queue());
         let bytes = push.size() - paid_bytes;
         if self.memory.take(bytes).is_err() {
-            return self.close(Error::NoRoom, "its client has no memory left");
+            return self.close(Error::OutOfMemory, "its client has no memory left");
         }
         queue.taken_bytes += bytes;
         queue.pushes.push(push);
         self.wakeup.notify_one();
     }
 
-    /// Closes the connection. Operators see this as a refused `SUBSCRIBE` of this kind.
+    /// Closes the connection. Operators see this as a rejected `SUBSCRIBE` of this kind.
     pub(crate) fn close(&self, kind: fn(Cow<'static, str>) -> Error, why: &str) {
         if self.mute() {
             let why = format!("a subscriber at {} was closed: {why}", self.client);
@@ -151,7 +151,7 @@ impl Subscription {
         let (subscriber, mut paid_bytes) = (&self.subscriber, 0);
         let mut queue = subscriber.queue();
         if queue.message_bytes > WAITING_BYTES_MAX {
-            return subscriber.close(Error::NoRoom, "it reads its messages too slowly");
+            return subscriber.close(Error::OutOfMemory, "it reads its messages too slowly");
         }
         queue.message_bytes += 4 * Reply::BYTES + channel.len() + payload.len();
         let pay = || {

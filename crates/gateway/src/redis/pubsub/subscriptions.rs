@@ -9,22 +9,22 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_crdt::redis::from_text;
 use quorate_notify::{Event, Target, Watch};
-use quorate_protocol::Refusal;
+use quorate_protocol::Rejection;
 use quorate_redis::{Budget, DATABASES, Error, Pattern, Reply};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::channels::{Channels, PATIENCE, channel_of};
+use super::channels::{ChannelRegistry, WAIT_TIMEOUT, channel_of};
 use super::keyspace::{keys_of, keyspace_of};
 use super::subscriber::{Paid, Subscriber, Subscription};
 use super::tenants::{FIRST_PATTERN, Key, TENANT_STEPS};
 use crate::redis::store::caller::Caller;
 use crate::redis::store::databases::bucket_of;
-use crate::redis::store::errors::error_of_refusal;
+use crate::redis::store::errors::error_of_rejection;
 use crate::shared::access::RestrictedBackend;
 use crate::shared::notify::ReadinessCheck;
-use crate::shared::shares::{Client, Payer};
+use crate::shared::shares::{ClientAddress, QuotaKey};
 
 /// The maximum number of subscriptions of a connection.
 const NAMES_MAX: usize = 1 << 16;
@@ -37,7 +37,7 @@ const WATCH_STEPS: usize = 8 << 10;
 
 /// The subscriptions of a connection. Dropping it ends them.
 pub(crate) struct Subscriptions {
-    channels: Arc<Channels>,
+    channels: Arc<ChannelRegistry>,
     pub(crate) subscriber: Arc<Subscriber>,
     /// It differs from the connection's id, because subscriptions outlast `RESET` for a moment.
     id: i64,
@@ -49,7 +49,7 @@ pub(crate) struct Subscriptions {
     pending: BTreeMap<Bytes, Pending>,
     readiness: ReadinessCheck,
     /// The tokens that pay for the reads of its watches. `AUTH` does not change them.
-    watch_tokens: BTreeMap<Payer, RestrictedBackend>,
+    watch_tokens: BTreeMap<QuotaKey, RestrictedBackend>,
 }
 
 /// A subscription that is not confirmed yet, and its watches with their databases.
@@ -71,10 +71,10 @@ async fn discard(pending: &mut BTreeMap<Bytes, Pending>) {
 /// Waits until a new watch has reported the present values.
 async fn skip_present(subscriber: &Subscriber, watch: &mut Watch) -> Result<(), Error> {
     let late = |_| Error::Loading("the keys could not be read in time".into());
-    let ended = |error| error_of_refusal(&Refusal::from(error), false);
+    let ended = |error| error_of_rejection(&Rejection::from(error), false);
     loop {
         admit(subscriber, 0).await;
-        let event = timeout(PATIENCE, watch.next()).await.map_err(late)?;
+        let event = timeout(WAIT_TIMEOUT, watch.next()).await.map_err(late)?;
         if event.map_err(ended)? == Event::Ready {
             return Ok(());
         }
@@ -83,7 +83,7 @@ async fn skip_present(subscriber: &Subscriber, watch: &mut Watch) -> Result<(), 
 
 /// Turns the changes of a watch into messages for a subscription.
 async fn report(
-    channels: Arc<Channels>,
+    channels: Arc<ChannelRegistry>,
     subscriber: Arc<Subscriber>,
     key: Key,
     database: u16,
@@ -100,7 +100,7 @@ async fn report(
         let channel = Bytes::from([keyspace_of(database), from_text(&changed).into()].concat());
         let mut budget = Budget::of_steps(TENANT_STEPS);
         let table = channels.table();
-        if let Some(subscription) = table.tenants.get(&account.payer, &key)
+        if let Some(subscription) = table.tenants.get(&account.quota_key, &key)
             && subscription.wants(database, &channel, &mut budget)
         {
             subscription.send(&channel, &event.into(), &Paid::new());
@@ -111,9 +111,9 @@ async fn report(
 
 impl Subscriptions {
     pub(crate) fn new(
-        channels: &Arc<Channels>,
+        channels: &Arc<ChannelRegistry>,
         caller: &Caller,
-        client: Client,
+        client: ClientAddress,
         id: i64,
     ) -> Subscriptions {
         let account = channels.accounts.of(&caller.backend);
@@ -195,8 +195,8 @@ impl Subscriptions {
                 }
                 self.watches += count;
                 self.keys.insert(key.clone(), count);
-                let payer = &self.subscriber.account.payer;
-                let spawn = |has_messages| self.channels.spawn_delivery(payer, has_messages);
+                let quota_key = &self.subscriber.account.quota_key;
+                let spawn = |has_messages| self.channels.spawn_delivery(quota_key, has_messages);
                 table.tenants.insert(key, subscription, spawn);
             }
             self.confirm(command, Reply::Bulk(name.clone()));
@@ -225,7 +225,7 @@ impl Subscriptions {
             let mut memory = account.share();
             if !memory.grow(bytes) {
                 let why = "the subscriptions of this client need too much memory";
-                return Err(Error::NoRoom(why.into()));
+                return Err(Error::OutOfMemory(why.into()));
             }
             let (databases, target) = keys_of(&name, is_pattern)?.unzip();
             let mut databases = databases.unwrap_or_else(|| (0..DATABASES).collect());
@@ -267,7 +267,7 @@ impl Subscriptions {
         let ready = caller.backend.ready();
         ready.map_err(|why| Error::Loading(why.into()))?;
         self.watch_tokens
-            .insert(caller.backend.payer(), caller.backend.clone());
+            .insert(caller.backend.quota_key(), caller.backend.clone());
         let (subscriber, quotas) = (&self.subscriber, &caller.context.quotas);
         let budget = || subscriber.account.budget(&caller.backend, quotas);
         for (name, databases) in names {
@@ -277,7 +277,7 @@ impl Subscriptions {
                 let (all, bucket) = (&self.channels.watches, bucket_of(*database));
                 let mut watch = all.watch(&bucket, target.clone(), budget);
                 let reserved = watch.reserve();
-                reserved.map_err(|error| Error::NoRoom(error.to_string().into()))?;
+                reserved.map_err(|error| Error::OutOfMemory(error.to_string().into()))?;
                 watches.push((*database, watch));
             }
         }
@@ -316,20 +316,20 @@ impl Subscriptions {
     }
 }
 
-fn unsubscribe(channels: &Channels, subscriber: &Subscriber, key: &Key) {
+fn unsubscribe(channels: &ChannelRegistry, subscriber: &Subscriber, key: &Key) {
     let mut table = channels.table();
-    table.tenants.remove(&subscriber.account.payer, key);
+    table.tenants.remove(&subscriber.account.quota_key, key);
 }
 
 /// Subscriptions whose connection has ended. A task removes them in time slices. If the runtime
 /// drops this task, the rest is removed at once.
-struct Ended {
-    channels: Arc<Channels>,
+struct ClosedSubscriptions {
+    channels: Arc<ChannelRegistry>,
     subscriber: Arc<Subscriber>,
     keys: BTreeMap<Key, usize>,
 }
 
-impl Drop for Ended {
+impl Drop for ClosedSubscriptions {
     fn drop(&mut self) {
         for key in self.keys.keys() {
             unsubscribe(&self.channels, &self.subscriber, key);
@@ -341,7 +341,7 @@ impl Drop for Subscriptions {
     fn drop(&mut self) {
         self.subscriber.mute();
         let mut pending = std::mem::take(&mut self.pending);
-        let mut ended = Ended {
+        let mut ended = ClosedSubscriptions {
             channels: Arc::clone(&self.channels),
             subscriber: Arc::clone(&self.subscriber),
             keys: std::mem::take(&mut self.keys),

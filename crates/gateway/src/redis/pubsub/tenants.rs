@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::Subscriptions;
+use quorate_protocol::SubscriptionFilter;
 use quorate_redis::{Budget, Error, Pattern, Reply};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::keyspace::database_in;
 use super::subscriber::{Paid, Subscriber, Subscription};
-use crate::shared::shares::{Payer, Share, Shares};
+use crate::shared::shares::{QuotaKey, ResourcePermit, ResourcePool};
 
 /// The steps for the patterns of one tenant and one message. They take about a millisecond.
 pub(super) const TENANT_STEPS: usize = 1 << 19;
@@ -36,12 +36,12 @@ pub(super) const FIRST_PATTERN: Key = (true, Bytes::new(), 0);
 pub(super) type Counts = Vec<(Bytes, u32)>;
 
 /// All subscriptions of a frontend.
-pub(super) struct Tenants {
-    all: HashMap<Payer, Tenant>,
+pub(super) struct TenantRegistry {
+    all: HashMap<QuotaKey, Tenant>,
     /// The tenants that subscribe to each channel. `None` stands for any pattern.
-    index: BTreeSet<(Option<Bytes>, Payer)>,
+    index: BTreeSet<(Option<Bytes>, QuotaKey)>,
     /// The memory for all queues. A message counts once, because they share it.
-    memory: Arc<Shares>,
+    memory: Arc<ResourcePool>,
 }
 
 struct Tenant {
@@ -59,10 +59,10 @@ struct Message {
     channel: Bytes,
     payload: Bytes,
     bytes: usize,
-    _memory: Share,
+    _memory: ResourcePermit,
 }
 
-/// The channel of a subscription in [`Tenants::index`].
+/// The channel of a subscription in [`TenantRegistry::index`].
 fn indexed(key: &Key) -> Option<Bytes> {
     let (is_pattern, name, _) = key;
     (!is_pattern).then(|| name.clone())
@@ -126,17 +126,17 @@ impl Tenant {
         (self.queue, self.queue_bytes, self.readable) = (VecDeque::new(), 0, 0);
         for one in self.subscriptions.values() {
             let why = "the subscriptions of its client need too much work for so many messages";
-            one.subscriber.close(Error::NoRoom, why);
+            one.subscriber.close(Error::OutOfMemory, why);
         }
     }
 }
 
-impl Tenants {
-    pub(super) fn new(queue_bytes_max: usize) -> Tenants {
-        Tenants {
+impl TenantRegistry {
+    pub(super) fn new(queue_bytes_max: usize) -> TenantRegistry {
+        TenantRegistry {
             all: HashMap::new(),
             index: BTreeSet::new(),
-            memory: Shares::new(queue_bytes_max, 0, 0, None),
+            memory: ResourcePool::new(queue_bytes_max, 0, 0, None),
         }
     }
 
@@ -144,8 +144,8 @@ impl Tenants {
         self.all.is_empty()
     }
 
-    pub(super) fn get(&self, payer: &Payer, key: &Key) -> Option<&Subscription> {
-        self.all.get(payer)?.subscriptions.get(key)
+    pub(super) fn get(&self, quota_key: &QuotaKey, key: &Key) -> Option<&Subscription> {
+        self.all.get(quota_key)?.subscriptions.get(key)
     }
 
     /// The subscriber of each subscription.
@@ -155,12 +155,12 @@ impl Tenants {
     }
 
     /// Delivers the oldest message of a tenant, and returns the steps for that.
-    pub(super) fn deliver_next(&mut self, payer: &Payer) -> Option<usize> {
-        self.all.get_mut(payer)?.deliver_next()
+    pub(super) fn deliver_next(&mut self, quota_key: &QuotaKey) -> Option<usize> {
+        self.all.get_mut(quota_key)?.deliver_next()
     }
 
     /// Adds a subscription. For a new tenant, `spawn` starts the delivery task, which must call
-    /// [`Tenants::deliver_next`] when it is notified.
+    /// [`TenantRegistry::deliver_next`] when it is notified.
     pub(super) fn insert(
         &mut self,
         key: Key,
@@ -168,9 +168,9 @@ impl Tenants {
         spawn: impl FnOnce(Arc<Notify>) -> JoinHandle<()>,
     ) {
         let subscriber = &subscription.subscriber;
-        let payer = subscriber.account.payer.clone();
-        self.index.insert((indexed(&key), payer.clone()));
-        let tenant = self.all.entry(payer);
+        let quota_key = subscriber.account.quota_key.clone();
+        self.index.insert((indexed(&key), quota_key.clone()));
+        let tenant = self.all.entry(quota_key);
         let tenant = tenant.or_insert_with(|| Tenant::start(spawn));
         tenant.readable |= subscriber.readable();
         tenant.subscriptions.insert(key, subscription);
@@ -178,40 +178,48 @@ impl Tenants {
 
     /// A subscriber has got another token.
     pub(super) fn on_authorized(&mut self, subscriber: &Subscriber) {
-        if let Some(tenant) = self.all.get_mut(&subscriber.account.payer) {
+        if let Some(tenant) = self.all.get_mut(&subscriber.account.quota_key) {
             tenant.readable |= subscriber.readable();
         }
     }
 
-    pub(super) fn remove(&mut self, payer: &Payer, key: &Key) {
-        let Some(tenant) = self.all.get_mut(payer) else {
+    pub(super) fn remove(&mut self, quota_key: &QuotaKey, key: &Key) {
+        let Some(tenant) = self.all.get_mut(quota_key) else {
             return;
         };
         tenant.subscriptions.remove(key);
         if tenant.of(indexed(key).as_ref()).next().is_none() {
-            self.index.remove(&(indexed(key), payer.clone()));
+            self.index.remove(&(indexed(key), quota_key.clone()));
         }
         if tenant.subscriptions.is_empty() {
-            self.all.remove(payer);
+            self.all.remove(quota_key);
         }
     }
 
     /// The tenants that subscribe to a channel. `None` stands for any pattern.
-    fn of(&self, channel: Option<Bytes>) -> impl Iterator<Item = &Payer> {
-        let rest = self.index.range((channel.clone(), Payer::Local)..);
-        rest.map_while(move |(name, payer)| (*name == channel).then_some(payer))
+    fn of(&self, channel: Option<Bytes>) -> impl Iterator<Item = &QuotaKey> {
+        let rest = self.index.range((channel.clone(), QuotaKey::Local)..);
+        rest.map_while(move |(name, quota_key)| (*name == channel).then_some(quota_key))
     }
 
     /// The tenants that may want a message.
-    pub(super) fn candidates(&self, database: u16, channel: &Bytes) -> BTreeSet<Payer> {
+    pub(super) fn candidates(&self, database: u16, channel: &Bytes) -> BTreeSet<QuotaKey> {
         let all = self.of(Some(channel.clone())).chain(self.of(None));
-        let all = all.filter(|payer| self.all[*payer].reads(database));
+        let all = all.filter(|quota_key| self.all[*quota_key].reads(database));
         all.cloned().collect()
     }
 
     /// How many subscriptions of a tenant get a message, and the steps for the search.
-    pub(super) fn receivers(&self, payer: &Payer, db: u16, channel: &Bytes) -> (usize, usize) {
-        let found = self.all.get(payer).map(|one| one.receivers(db, channel));
+    pub(super) fn receivers(
+        &self,
+        quota_key: &QuotaKey,
+        db: u16,
+        channel: &Bytes,
+    ) -> (usize, usize) {
+        let found = self
+            .all
+            .get(quota_key)
+            .map(|one| one.receivers(db, channel));
         found.map_or((0, 0), |(receivers, steps)| (receivers.len(), steps))
     }
 
@@ -238,8 +246,8 @@ impl Tenants {
             bytes,
             _memory: memory,
         });
-        for payer in &payers {
-            if let Some(tenant) = self.all.get_mut(payer) {
+        for quota_key in &payers {
+            if let Some(tenant) = self.all.get_mut(quota_key) {
                 tenant.queue.push_back(Arc::clone(&message));
                 tenant.queue_bytes += bytes;
                 tenant.has_messages.notify_one();
@@ -248,32 +256,32 @@ impl Tenants {
         payers.len() * SEND_STEPS
     }
 
-    /// Answers a question of `PUBSUB`. All readers of the database can see the answer, so it
+    /// Responds to a question of `PUBSUB`. All readers of the database can see the response, so it
     /// reveals only names that belong to this database.
     pub(super) fn count(
         &self,
         database: u16,
-        about: &Subscriptions,
+        about: &SubscriptionFilter,
         budget: &mut Budget,
     ) -> Result<Counts, Error> {
         let tenants = self.all.values().filter(|one| one.reads(database));
         let (mut ranges, mut pattern) = (Vec::new(), &b"*"[..]);
         match about {
-            Subscriptions::Named(names) => {
+            SubscriptionFilter::Named(names) => {
                 for name in names {
-                    for payer in self.of(Some(name.clone())) {
+                    for quota_key in self.of(Some(name.clone())) {
                         budget.spend_steps(Budget::STEPS_PER_ITEM)?;
-                        ranges.push(self.all[payer].of(Some(name)));
+                        ranges.push(self.all[quota_key].of(Some(name)));
                     }
                 }
             }
-            Subscriptions::Matching(wanted) => {
+            SubscriptionFilter::Matching(wanted) => {
                 ranges.extend(tenants.map(|one| one.subscriptions.range(..FIRST_PATTERN)));
                 pattern = wanted;
             }
-            Subscriptions::Patterns => ranges.extend(tenants.map(|one| one.of(None))),
+            SubscriptionFilter::Patterns => ranges.extend(tenants.map(|one| one.of(None))),
         }
-        let is_named = matches!(about, Subscriptions::Named(_));
+        let is_named = matches!(about, SubscriptionFilter::Named(_));
         let (pattern, mut counts) = (Pattern::new(pattern, budget)?, BTreeMap::new());
         for (_, one) in ranges.into_iter().flatten() {
             budget.spend_steps(Budget::STEPS_PER_NAME)?;

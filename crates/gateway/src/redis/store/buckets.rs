@@ -3,7 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_protocol::{Answer, BucketAction, BucketKind, BucketRequest, Quorum, Refusal, Request};
+use quorate_protocol::{
+    BucketAction, BucketKind, BucketRequest, Quorum, Rejection, Request, Response,
+};
 use quorate_redis::{Arguments, DATABASES, Error, Reply};
 
 use super::client::Store;
@@ -28,15 +30,15 @@ impl Store {
         self.is_created().store(false, Ordering::Relaxed);
     }
 
-    async fn ask(&self, action: BucketAction) -> Answer {
+    async fn send_request(&self, action: BucketAction) -> Response {
         self.call(request(self.caller.database, action)).await
     }
 
     /// The generation of the bucket, also if it was not created yet.
     pub(crate) async fn generation(&self) -> Result<u32, Error> {
-        match self.ask(BucketAction::Show).await {
-            Answer::Bucket(bucket) => Ok(bucket.generation),
-            answer => Err(error_of(answer, false)),
+        match self.send_request(BucketAction::Show).await {
+            Response::Bucket(bucket) => Ok(bucket.generation),
+            response => Err(error_of(response, false)),
         }
     }
 
@@ -50,17 +52,17 @@ impl Store {
         {
             return Ok(ttl_ms);
         }
-        match self.ask(BucketAction::Show).await {
-            Answer::Bucket(bucket) => {
+        match self.send_request(BucketAction::Show).await {
+            Response::Bucket(bucket) => {
                 *known.lock().await = Some((bucket.ttl_ms, Instant::now()));
                 Ok(bucket.ttl_ms)
             }
-            answer => Err(error_of(answer, false)),
+            response => Err(error_of(response, false)),
         }
     }
 
     /// The error for a database whose bucket is not for Redis clients.
-    pub(super) fn other_kind(&self) -> Error {
+    pub(super) fn kind_mismatch(&self) -> Error {
         let why = format!(
             "bucket '{}' has another kind, and Redis clients need kind redis: SELECT another \
              number, or drop the bucket",
@@ -80,15 +82,15 @@ impl Store {
 
     async fn find_or_create_bucket(&self) -> Result<(), Error> {
         let (bucket, kind) = (self.caller.bucket(), BucketKind::Redis);
-        match self.ask(BucketAction::Show).await {
-            Answer::Bucket(shown) if !shown.accepts_writes => {
+        match self.send_request(BucketAction::Show).await {
+            Response::Bucket(shown) if !shown.accepts_writes => {
                 let why = format!(
                     "bucket not found: '{bucket}' was dropped, or auto_create_buckets is false; \
                      run `quorate bucket create {bucket} --kind redis`"
                 );
                 return Err(Error::Unavailable(why.into()));
             }
-            Answer::Bucket(shown) if shown.kind == kind.name() => return Ok(()),
+            Response::Bucket(shown) if shown.kind == kind.name() => return Ok(()),
             _ => {}
         }
         let not_yet = || Error::Loading(format!("bucket '{bucket}' is being created").into());
@@ -103,43 +105,43 @@ impl Store {
             return Ok(());
         }
         let until = Instant::now() + BUCKET_MAX;
-        let answer = loop {
-            let mut answer = self.ask(BucketAction::Show).await;
-            if matches!(&answer, Answer::Bucket(shown) if !shown.has_fixed_kind()) {
+        let response = loop {
+            let mut response = self.send_request(BucketAction::Show).await;
+            if matches!(&response, Response::Bucket(shown) if !shown.has_fixed_kind()) {
                 // This node may have missed an explicit creation, which must take precedence.
-                answer = self.ask(BucketAction::AutoCreateDatabase).await;
+                response = self.send_request(BucketAction::AutoCreateDatabase).await;
             }
-            match answer {
+            match response {
                 // If another node creates the bucket at the same time, neither of them knows
                 // whether it has succeeded. A moment later, the bucket exists. Also, the nodes may
                 // have just started, and not be connected yet.
-                Answer::QuorumTimeout(_)
-                | Answer::Refused(Refusal::ConditionFailed(_) | Refusal::Unavailable { .. })
-                    if Instant::now() < until =>
-                {
+                Response::QuorumTimeout(_)
+                | Response::Rejected(
+                    Rejection::ConditionFailed(_) | Rejection::Unavailable { .. },
+                ) if Instant::now() < until => {
                     tokio::time::sleep(BUCKET_PAUSE).await;
                 }
-                answer => break answer,
+                response => break response,
             }
         };
-        Err(match answer {
-            Answer::Bucket(shown) if shown.kind == kind.name() => return Ok(()),
-            Answer::Bucket(_) => self.other_kind(),
-            Answer::QuorumTimeout(_) => not_yet(),
-            Answer::Refused(Refusal::Unavailable { .. }) => {
+        Err(match response {
+            Response::Bucket(shown) if shown.kind == kind.name() => return Ok(()),
+            Response::Bucket(_) => self.kind_mismatch(),
+            Response::QuorumTimeout(_) => not_yet(),
+            Response::Rejected(Rejection::Unavailable { .. }) => {
                 let why = format!(
                     "cannot create bucket '{bucket}': all regions must be reachable; retry later"
                 );
                 Error::NoReplicas(why.into())
             }
-            Answer::Refused(Refusal::NotAllowed(why)) => {
+            Response::Rejected(Rejection::NotAllowed(why)) => {
                 let why = format!(
                     "bucket '{bucket}' does not exist, and the client may not create it (`quorate \
                      bucket create {bucket} --kind redis` does): {why}"
                 );
                 Error::NoPermission(why.into())
             }
-            answer => error_of(answer, true),
+            response => error_of(response, true),
         })
     }
 
@@ -163,22 +165,22 @@ impl Store {
         let mut emptied = 0;
         for clear in clears {
             let error = match self.call(clear).await {
-                Answer::Bucket(_) => {
+                Response::Bucket(_) => {
                     emptied += 1;
                     continue;
                 }
                 // The bucket is created with the first write.
-                Answer::Refused(Refusal::NotFound(_)) => continue,
-                Answer::Refused(Refusal::Unavailable {
-                    needed, answered, ..
+                Response::Rejected(Rejection::NotFound(_)) => continue,
+                Response::Rejected(Rejection::Unavailable {
+                    needed, responded, ..
                 }) => {
                     let why = format!(
-                        "cannot flush the database: {needed} nodes required, {answered} reachable; \
-                         check `quorate status`"
+                        "cannot flush the database: {needed} nodes required, {responded} \
+                         reachable; check `quorate status`"
                     );
                     Error::NoReplicas(why.into())
                 }
-                answer => error_of(answer, true),
+                response => error_of(response, true),
             };
             let why = format!("{emptied} databases were emptied. The next one got: {error}");
             return Err(if emptied > 0 {
@@ -192,9 +194,9 @@ impl Store {
 
     /// `WAIT`: how many other replicas have confirmed the writes of this client. Each write has
     /// already waited for the bucket's `w`.
-    pub(crate) async fn other_copies(&self) -> Result<Reply, Error> {
-        match self.ask(BucketAction::Show).await {
-            Answer::Bucket(bucket) => {
+    pub(crate) async fn replication_mismatch(&self) -> Result<Reply, Error> {
+        match self.send_request(BucketAction::Show).await {
+            Response::Bucket(bucket) => {
                 let copies = match bucket.w.parse() {
                     Ok(Quorum::Count(count)) => count,
                     Ok(Quorum::All) => bucket.n,
@@ -202,7 +204,7 @@ impl Store {
                 };
                 Ok(Reply::Int(i64::from(copies.min(bucket.n)) - 1))
             }
-            answer => Err(error_of(answer, false)),
+            response => Err(error_of(response, false)),
         }
     }
 }

@@ -8,10 +8,10 @@ use tokio::sync::Mutex;
 
 use super::context::StoreContext;
 use super::databases::bucket_of;
-use super::errors::error_of_refusal;
+use super::errors::error_of_rejection;
 use super::watched::Watch;
 use crate::shared::access::RestrictedBackend;
-use crate::shared::shares::Client;
+use crate::shared::shares::ClientAddress;
 
 /// A client of the frontend, with its token and its database.
 #[derive(Clone)]
@@ -26,13 +26,13 @@ pub(crate) struct Caller {
     pub(crate) watch: Option<Arc<Watch>>,
     /// Only one request of a connection waits for a permit. So connections get permits in turn.
     pub(super) gate: Arc<Mutex<()>>,
-    /// The optimistic transactions of a connection store [padding](crate::redis::budget::Padding)
-    /// one after the other.
+    /// The optimistic transactions of a connection store
+    /// [padding](crate::redis::budget::PaddingBudget) one after the other.
     pub(crate) padding_gate: Arc<Mutex<()>>,
 }
 
 impl Caller {
-    pub(crate) fn new(context: &Arc<StoreContext>, client: Client) -> Caller {
+    pub(crate) fn new(context: &Arc<StoreContext>, client: ClientAddress) -> Caller {
         Caller {
             context: Arc::clone(context),
             backend: context.restricted.of(None, Some(client)),
@@ -56,7 +56,7 @@ impl Caller {
     /// Checks that the token allows reading the database.
     pub(crate) fn check_reads(&self) -> Result<(), Error> {
         let checked = self.backend.check_reads(&self.bucket());
-        checked.map_err(|refusal| error_of_refusal(&refusal, false))
+        checked.map_err(|rejection| error_of_rejection(&rejection, false))
     }
 
     /// Checks that the token allows changing the database.
@@ -76,7 +76,7 @@ impl Caller {
     /// Checks that the token allows a request.
     pub(crate) fn check(&self, request: &Request) -> Result<(), Error> {
         let checked = self.backend.check_request(request);
-        checked.map_err(|refusal| error_of_refusal(&refusal, false))
+        checked.map_err(|rejection| error_of_rejection(&rejection, false))
     }
 
     /// Charges one request to the rate of the credential. Returns false if it must wait.

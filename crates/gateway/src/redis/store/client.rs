@@ -1,27 +1,27 @@
 //! Sends store requests with backpressure: a semaphore bounds the requests in flight, and a large
-//! answer needs its memory in advance.
+//! response needs its memory in advance.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_protocol::{Answer, Header, Options, Refusal, Request};
+use quorate_protocol::{Header, Options, Rejection, Request, Response};
 use quorate_redis::Error;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::caller::Caller;
 use super::databases::{BUCKET_MAX, BUCKET_PAUSE};
-use super::errors::error_of_refusal;
-use crate::redis::budget::Memory;
+use super::errors::error_of_rejection;
+use crate::redis::budget::MemoryBudget;
 use crate::shared::access::RestrictedBackend;
 
 /// The time for one request of the store. Some clients send a command again if they have no reply
 /// after 5 s. So a command that has waited this long must not run later.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(4);
-/// The memory for an answer that belongs to each permit, in bytes. For a larger answer, the
+/// The memory for a response that belongs to each permit, in bytes. For a larger response, the
 /// frontend takes memory first, and asks again.
-const ANSWER_BYTES: u32 = 256 << 10;
+const RESPONSE_BYTES: u32 = 256 << 10;
 
 /// The store, for a caller that has a permit. The permit is for one request at a time.
 pub(crate) struct Store {
@@ -62,53 +62,55 @@ impl Caller {
         };
         Ok(Store {
             caller: Arc::clone(self),
-            _permit: permit.ok_or_else(|| error_of_refusal(&Refusal::Overloaded, false))?,
+            _permit: permit.ok_or_else(|| error_of_rejection(&Rejection::Overloaded, false))?,
         })
     }
 }
 
 impl Store {
-    pub(crate) async fn call(&self, request: Request) -> Answer {
+    pub(crate) async fn call(&self, request: Request) -> Response {
         Store::call_through(&self.caller.backend, request).await
     }
 
-    async fn call_through(backend: &RestrictedBackend, request: Request) -> Answer {
+    async fn call_through(backend: &RestrictedBackend, request: Request) -> Response {
         let header = Header {
             timeout_ms: TIMEOUT.as_millis() as u32,
             ..Header::default()
         };
         let until = Instant::now() + BUCKET_MAX;
         loop {
-            let answer = backend.call(header.clone(), request.clone()).await;
+            let response = backend.call(header.clone(), request.clone()).await;
             // Another client has just created the bucket, and a node does not know it yet.
-            let is_early = matches!(answer, Answer::Refused(Refusal::BucketChanged(_)));
+            let is_early = matches!(response, Response::Rejected(Rejection::BucketChanged(_)));
             if !is_early || Instant::now() > until {
                 // Redis replies have no place for a fencing token.
-                return answer.split_token().0;
+                return response.split_token().0;
             }
             tokio::time::sleep(BUCKET_PAUSE).await;
         }
     }
 
-    /// Sends a request whose answer may be large. The store refuses it if the answer needs more
+    /// Sends a request whose response may be large. The store rejects it if the response needs more
     /// memory than the frontend has taken. `request` builds it with these options.
-    pub(super) async fn call_with_room(
+    pub(super) async fn call_with_reservation(
         backend: &RestrictedBackend,
         mut options: Options,
-        memory: &Memory,
+        memory: &MemoryBudget,
         request: impl Fn(Options) -> Request,
-    ) -> Result<Answer, Error> {
-        let (mut room, mut taken) = (ANSWER_BYTES, 0);
+    ) -> Result<Response, Error> {
+        let (mut room, mut taken) = (RESPONSE_BYTES, 0);
         loop {
-            options.answer_bytes_max = Some(room);
-            let answer = Store::call_through(backend, request(options)).await;
+            options.response_bytes_max = Some(room);
+            let response = Store::call_through(backend, request(options)).await;
             memory.release(taken);
-            room = match answer {
-                Answer::Refused(Refusal::TooLarge { size, limit }) if limit == u64::from(room) => {
+            room = match response {
+                Response::Rejected(Rejection::TooLarge { size, limit })
+                    if limit == u64::from(room) =>
+                {
                     // The value may grow in the meantime.
                     u32::try_from(size + size / 8).unwrap_or(u32::MAX)
                 }
-                answer => return Ok(answer),
+                response => return Ok(response),
             };
             taken = room as usize;
             memory.take(taken)?;

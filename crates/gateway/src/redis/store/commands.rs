@@ -4,32 +4,32 @@
 //! one step, also if they only read. Commands that are too much for one request are divided,
 //! between [units](Part::unit) if that is possible.
 //!
-//! *Invariant:* this module never divides a transaction. A limit refuses all its parts.
+//! *Invariant:* this module never divides a transaction. A limit rejects all its parts.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_protocol::{Answer, Get, KeyAnswer, Options, Refusal, Request, WRITE_KEYS_MAX};
-use quorate_redis::{Budget, Draft, Error, KeyCommand, Reply};
+use quorate_protocol::{Get, KeyResponse, Options, Rejection, Request, Response, WRITE_KEYS_MAX};
+use quorate_redis::{Budget, Error, KeyCommand, Reply, WorkingValue};
 
 use super::client::{Store, now_ms};
 use super::encoding::{EXISTS, RequestSize, decoded, encoded, name_of};
 use super::errors::{error_of, is_too_large, too_large_together, too_much};
-use crate::redis::budget::{Memory, Padding, SMALL_REPLY_BYTES};
+use crate::redis::budget::{MemoryBudget, PaddingBudget, SMALL_REPLY_BYTES};
 
 /// What a command does to one key.
 #[derive(Clone)]
-pub(crate) struct Part {
+pub(crate) struct KeyOperation {
     pub(crate) key: Bytes,
     pub(crate) command: KeyCommand,
     /// The parts of one command, or of one transaction, have the same number.
     pub(crate) unit: usize,
 }
 
-impl Part {
+impl KeyOperation {
     /// A part of the only unit of its request.
-    pub(crate) fn alone(key: &Bytes, command: KeyCommand) -> Part {
-        Part {
+    pub(crate) fn alone(key: &Bytes, command: KeyCommand) -> KeyOperation {
+        KeyOperation {
             key: key.clone(),
             command,
             unit: 0,
@@ -38,23 +38,23 @@ impl Part {
 }
 
 /// What has become of a request.
-enum Sent {
+enum SendOutcome {
     /// The replies to the first parts, at least one.
-    Answered(Vec<Reply>),
+    Responded(Vec<Reply>),
     /// Nothing was done, and smaller requests may succeed.
-    MustDivide,
-    /// The parts only read, and the first replica has not answered them. They are sent again in
+    MustSplit,
+    /// The parts only read, and the first replica has not responded to them. They are sent again in
     /// pieces. This function says whether two neighbours stay in one piece.
-    MustReadApart(fn(&Part, &Part) -> bool),
+    MustSplitReads(fn(&KeyOperation, &KeyOperation) -> bool),
 }
 
 /// Whether these neighbouring parts belong to one transaction.
-fn is_one_transaction(parts: &[Part]) -> bool {
+fn is_one_transaction(parts: &[KeyOperation]) -> bool {
     parts[0].command.is_in_transaction() && parts[0].unit == parts[parts.len() - 1].unit
 }
 
 /// Divides several parts near the middle, between two units if there are several.
-fn divide(parts: &[Part]) -> (&[Part], &[Part]) {
+fn divide(parts: &[KeyOperation]) -> (&[KeyOperation], &[KeyOperation]) {
     let middle = parts.len() / 2;
     let between_units = (1..parts.len()).filter(|at| parts[at - 1].unit != parts[*at].unit);
     let nearest = between_units.min_by_key(|at| at.abs_diff(middle));
@@ -63,7 +63,7 @@ fn divide(parts: &[Part]) -> (&[Part], &[Part]) {
 
 impl Store {
     /// Runs commands on the keys of one hash tag, in order. Usually, this takes one request.
-    pub(crate) async fn run(&self, parts: &[Part], memory: &Memory) -> Vec<Reply> {
+    pub(crate) async fn run(&self, parts: &[KeyOperation], memory: &MemoryBudget) -> Vec<Reply> {
         // The last of the pieces is sent next.
         let (mut replies, mut pieces) = (Vec::with_capacity(parts.len()), vec![parts]);
         while let Some(next) = pieces.pop() {
@@ -72,19 +72,19 @@ impl Store {
             }
             let has_writes = !next.iter().all(|part| part.command.only_reads());
             match self.send_with_padding(next, has_writes, memory).await {
-                Ok(Sent::Answered(answered)) => {
-                    pieces.push(&next[answered.len()..]);
-                    replies.extend(kept(answered, next, memory));
+                Ok(SendOutcome::Responded(responded)) => {
+                    pieces.push(&next[responded.len()..]);
+                    replies.extend(kept(responded, next, memory));
                 }
-                Ok(Sent::MustDivide) if is_one_transaction(next) => {
+                Ok(SendOutcome::MustSplit) if is_one_transaction(next) => {
                     replies.extend(vec![Reply::Error(too_much()); next.len()]);
                 }
-                Ok(Sent::MustDivide) => {
+                Ok(SendOutcome::MustSplit) => {
                     let (first, second) = divide(next);
                     pieces.extend([second, first]);
                 }
-                Ok(Sent::MustReadApart(stay)) => pieces.extend(next.chunk_by(stay).rev()),
-                Err(error @ (Error::NoPermission(_) | Error::NoRoom(_))) if has_writes => {
+                Ok(SendOutcome::MustSplitReads(stay)) => pieces.extend(next.chunk_by(stay).rev()),
+                Err(error @ (Error::NoPermission(_) | Error::OutOfMemory(_))) if has_writes => {
                     replies.extend(Box::pin(self.run_only_reads(next, error, memory)).await);
                 }
                 Err(error) => replies.extend(vec![Reply::Error(error); next.len()]),
@@ -93,20 +93,20 @@ impl Store {
         replies
     }
 
-    /// Charges the [`Padding`] of the parts, and sends them.
+    /// Charges the [`PaddingBudget`] of the parts, and sends them.
     async fn send_with_padding(
         &self,
-        parts: &[Part],
+        parts: &[KeyOperation],
         has_writes: bool,
-        memory: &Memory,
-    ) -> Result<Sent, Error> {
-        let (mut padding, bytes_max) = (Padding::default(), self.caller.bytes_max());
+        memory: &MemoryBudget,
+    ) -> Result<SendOutcome, Error> {
+        let (mut padding, bytes_max) = (PaddingBudget::default(), self.caller.bytes_max());
         for part in parts {
             padding.add(&part.key, &part.command, bytes_max);
         }
         let bytes = padding.bytes();
         if bytes > bytes_max {
-            return Ok(Sent::MustDivide);
+            return Ok(SendOutcome::MustSplit);
         } else if bytes > 0 {
             memory.take(bytes)?;
             self.caller.charge_bytes(bytes);
@@ -116,13 +116,18 @@ impl Store {
         sent
     }
 
-    async fn send(&self, parts: &[Part], has_writes: bool, memory: &Memory) -> Result<Sent, Error> {
+    async fn send(
+        &self,
+        parts: &[KeyOperation],
+        has_writes: bool,
+        memory: &MemoryBudget,
+    ) -> Result<SendOutcome, Error> {
         let (mut size, bytes_max) = (RequestSize::default(), self.caller.bytes_max());
         match parts
             .iter()
             .try_for_each(|p| size.add(&p.command, bytes_max))
         {
-            Err(_) if parts.len() > 1 => return Ok(Sent::MustDivide),
+            Err(_) if parts.len() > 1 => return Ok(SendOutcome::MustSplit),
             fits => fits?,
         }
         if !has_writes && parts.iter().all(|part| part.key == parts[0].key) {
@@ -130,9 +135,9 @@ impl Store {
             // A second request would show the rest of a transaction another value.
             let at_cut = parts.get(replies.len().saturating_sub(1)..=replies.len());
             return Ok(if at_cut.is_some_and(is_one_transaction) {
-                Sent::MustDivide
+                SendOutcome::MustSplit
             } else {
-                Sent::Answered(replies)
+                SendOutcome::Responded(replies)
             });
         }
         // The positions of the parts of each key.
@@ -141,7 +146,7 @@ impl Store {
             by_key.entry(&part.key).or_default().push(at);
         }
         if by_key.len() > WRITE_KEYS_MAX {
-            return Ok(Sent::MustDivide);
+            return Ok(SendOutcome::MustSplit);
         }
         // One more command shows whether a key has a value, for the statistics.
         let exists = (!has_writes).then_some(&*EXISTS);
@@ -150,16 +155,16 @@ impl Store {
             self.key_write(key, commands.chain(exists))
         });
         let keys = keys.collect::<Result<_, _>>()?;
-        let answer = if has_writes {
+        let response = if has_writes {
             self.write(keys, None, memory).await?
         } else {
             self.read_together(keys, None, memory).await?
         };
-        let answers = match answer {
-            Answer::Keys(answers) if answers.len() == by_key.len() => answers,
+        let responses = match response {
+            Response::Keys(responses) if responses.len() == by_key.len() => responses,
             // Fallbacks alone still accept the units that do not need the value.
-            Answer::Refused(Refusal::Unavailable { answered: 0, .. }) if has_units(parts) => {
-                return Ok(Sent::MustDivide);
+            Response::Rejected(Rejection::Unavailable { responded: 0, .. }) if has_units(parts) => {
+                return Ok(SendOutcome::MustSplit);
             }
             other if by_key.len() > 1 || parts.iter().any(|p| p.command.is_in_transaction()) => {
                 return after_failure(parts, other, has_writes);
@@ -168,16 +173,16 @@ impl Store {
         };
         // Only a request with one key and no transaction can have fewer replies than commands.
         let mut replies = vec![None; parts.len()];
-        for (positions, answer) in by_key.values().zip(answers) {
-            let KeyAnswer::Replies(of_key) = answer else {
-                return Err(error_of(answer.into(), has_writes));
+        for (positions, response) in by_key.values().zip(responses) {
+            let KeyResponse::Replies(of_key) = response else {
+                return Err(error_of(response.into(), has_writes));
             };
             let of_key = self.count_hits(decoded(&of_key)?, positions.len());
             for (at, reply) in positions.iter().zip(of_key) {
                 replies[*at] = Some(reply);
             }
         }
-        Ok(Sent::Answered(
+        Ok(SendOutcome::Responded(
             replies.into_iter().map_while(|r| r).collect(),
         ))
     }
@@ -185,9 +190,9 @@ impl Store {
     /// Reads one key. Returns the replies to the first parts, at least one.
     async fn get(
         &self,
-        parts: &[Part],
+        parts: &[KeyOperation],
         mut size: RequestSize,
-        memory: &Memory,
+        memory: &MemoryBudget,
     ) -> Result<Vec<Reply>, Error> {
         let (caller, name) = (&self.caller, name_of(&parts[0].key)?);
         // One more command shows whether the key has a value, for the statistics.
@@ -200,15 +205,16 @@ impl Store {
                 ..Get::new(caller.bucket(), &name, options)
             })
         };
-        let answer = Store::call_with_room(&caller.backend, Options::default(), memory, get);
-        let replies = match answer.await?.of_key() {
-            Ok(KeyAnswer::Replies(replies)) => decoded(&replies)?,
+        let response =
+            Store::call_with_reservation(&caller.backend, Options::default(), memory, get);
+        let replies = match response.await?.of_key() {
+            Ok(KeyResponse::Replies(replies)) => decoded(&replies)?,
             // The bucket was not created yet.
-            Ok(KeyAnswer::Absent) => {
-                Draft::new(None, None, now_ms()).run_some(all(), &mut Budget::for_values(0))
+            Ok(KeyResponse::Absent) => {
+                WorkingValue::new(None, None, now_ms()).run_some(all(), &mut Budget::for_values(0))
             }
-            Ok(_) => return Err(self.other_kind()),
-            Err(answer) => return Err(error_of(answer, false)),
+            Ok(_) => return Err(self.kind_mismatch()),
+            Err(response) => return Err(error_of(response, false)),
         };
         Ok(self.count_hits(replies, parts.len()))
     }
@@ -223,55 +229,64 @@ impl Store {
         replies
     }
 
-    /// The store has refused the writes among these parts with an error. The reads still run,
-    /// unless a limit has refused their transaction.
-    async fn run_only_reads(&self, parts: &[Part], error: Error, memory: &Memory) -> Vec<Reply> {
-        let runs = |part: &Part| {
+    /// The store has rejected the writes among these parts with an error. The reads still run,
+    /// unless a limit has rejected their transaction.
+    async fn run_only_reads(
+        &self,
+        parts: &[KeyOperation],
+        error: Error,
+        memory: &MemoryBudget,
+    ) -> Vec<Reply> {
+        let runs = |part: &KeyOperation| {
             part.command.only_reads() && !(error.is_limit() && part.command.is_in_transaction())
         };
         let reads = parts.iter().filter(|part| runs(part));
-        let reads: Vec<Part> = reads.cloned().collect();
-        let mut answers = self.run(&reads, memory).await.into_iter();
+        let reads: Vec<KeyOperation> = reads.cloned().collect();
+        let mut responses = self.run(&reads, memory).await.into_iter();
         let replies = parts.iter().map(|part| {
-            let answer = runs(part).then(|| answers.next()).flatten();
-            answer.unwrap_or_else(|| Reply::Error(error.clone()))
+            let response = runs(part).then(|| responses.next()).flatten();
+            response.unwrap_or_else(|| Reply::Error(error.clone()))
         });
         replies.collect()
     }
 }
 
 /// Whether the parts belong to several commands or transactions.
-fn has_units(parts: &[Part]) -> bool {
+fn has_units(parts: &[KeyOperation]) -> bool {
     parts.iter().any(|part| part.unit != parts[0].unit)
 }
 
 /// Decides what follows if a request with several keys, or with a transaction, has failed.
-fn after_failure(parts: &[Part], answer: Answer, has_writes: bool) -> Result<Sent, Error> {
-    use Refusal::{DiskFull, NotAllowed, NotFound};
+fn after_failure(
+    parts: &[KeyOperation],
+    response: Response,
+    has_writes: bool,
+) -> Result<SendOutcome, Error> {
+    use Rejection::{DiskFull, NotAllowed, NotFound};
     let has_units = has_units(parts);
-    match answer {
-        Answer::Refused(why) if is_too_large(&why) => {
+    match response {
+        Response::Rejected(why) if is_too_large(&why) => {
             if is_one_transaction(parts) {
                 Err(too_large_together(&why))
             } else {
-                Ok(Sent::MustDivide)
+                Ok(SendOutcome::MustSplit)
             }
         }
         // A full disk still accepts the units that only remove.
-        Answer::Refused(DiskFull { .. }) if has_units => Ok(Sent::MustDivide),
-        // Any replica can answer a unit with one key.
-        _ if has_units && !has_writes => Ok(Sent::MustReadApart(|a, b| a.unit == b.unit)),
+        Response::Rejected(DiskFull { .. }) if has_units => Ok(SendOutcome::MustSplit),
+        // Any replica can respond to a unit with one key.
+        _ if has_units && !has_writes => Ok(SendOutcome::MustSplitReads(|a, b| a.unit == b.unit)),
         // The bucket does not exist yet, or the certificate of this gateway may only read.
-        Answer::Refused(NotFound(_) | NotAllowed(_)) if !has_writes => {
-            Ok(Sent::MustReadApart(|a, b| a.key == b.key))
+        Response::Rejected(NotFound(_) | NotAllowed(_)) if !has_writes => {
+            Ok(SendOutcome::MustSplitReads(|a, b| a.key == b.key))
         }
         other => Err(error_of(other, has_writes)),
     }
 }
 
-/// Takes the memory for the replies of one answer. They share it, so they are kept or dropped
+/// Takes the memory for the replies of one response. They share it, so they are kept or dropped
 /// together.
-fn kept(mut replies: Vec<Reply>, parts: &[Part], memory: &Memory) -> Vec<Reply> {
+fn kept(mut replies: Vec<Reply>, parts: &[KeyOperation], memory: &MemoryBudget) -> Vec<Reply> {
     let sizes = replies.iter().map(Reply::size);
     let Err(error) = memory.take(sizes.filter(|bytes| *bytes > SMALL_REPLY_BYTES).sum()) else {
         return replies;

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use super::databases::Databases;
+use super::databases::DatabaseCache;
 use crate::redis::stats::RedisStats;
 use crate::shared::access::{AccessRules, RestrictedBackend};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
 use crate::shared::quotas::Quotas;
 
-/// How many requests of a frontend the store handles at the same time. With more, it would refuse
+/// How many requests of a frontend the store handles at the same time. With more, it would reject
 /// some.
 const REQUESTS_MAX: usize = 1_024;
 
@@ -23,7 +23,7 @@ pub(crate) struct StoreContext {
     pub(crate) quotas: Arc<Quotas>,
     /// A permit for each request that the store handles. Clients wait if none is free.
     pub(super) permits: Arc<Semaphore>,
-    pub(super) databases: Databases,
+    pub(super) databases: DatabaseCache,
     pub(crate) stats: Arc<RedisStats>,
 }
 
@@ -41,7 +41,7 @@ impl StoreContext {
             quotas: Quotas::new(&limits),
             permits: Arc::new(Semaphore::new(permits)),
             limits,
-            databases: Databases::default(),
+            databases: DatabaseCache::default(),
             stats,
         }
     }

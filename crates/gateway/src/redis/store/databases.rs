@@ -13,7 +13,7 @@ pub(super) const BUCKET_PAUSE: Duration = Duration::from_millis(100);
 
 /// What a frontend knows about the buckets.
 #[derive(Default)]
-pub(super) struct Databases {
+pub(super) struct DatabaseCache {
     /// For each database, whether its bucket exists and has the kind `redis`.
     pub(super) is_created: [AtomicBool; DATABASES as usize],
     /// For each database, the `ttl` of its bucket.

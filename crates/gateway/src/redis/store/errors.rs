@@ -1,24 +1,26 @@
-//! Maps refusals and missed quorums to Redis error replies.
+//! Maps rejections and missed quorums to Redis error replies.
 
-use quorate_protocol::{Answer, MissingResource, QuorumCause, QuorumTimeout, Refusal, with_hint};
+use quorate_protocol::{
+    MissingResource, QuorumCause, QuorumTimeout, Rejection, Response, with_hint,
+};
 use quorate_redis::Error;
 
 /// Whether a write may have been made, and the node that would confirm it was lost.
-pub(super) fn is_lost(answer: &Answer) -> bool {
+pub(super) fn is_lost(response: &Response) -> bool {
     let is_lost =
         |missed: &QuorumTimeout| missed.may_have_written && missed.cause() == QuorumCause::NodeLost;
-    matches!(answer, Answer::QuorumTimeout(missed) if is_lost(missed))
+    matches!(response, Response::QuorumTimeout(missed) if is_lost(missed))
 }
 
 /// Whether a request with fewer keys or commands may be accepted.
-pub(crate) fn is_too_large(refusal: &Refusal) -> bool {
-    use Refusal::{Conflict, Impossible, TooLarge};
-    matches!(refusal, Impossible(_) | TooLarge { .. } | Conflict(_))
+pub(crate) fn is_too_large(rejection: &Rejection) -> bool {
+    use Rejection::{Conflict, Impossible, TooLarge};
+    matches!(rejection, Impossible(_) | TooLarge { .. } | Conflict(_))
 }
 
 /// The error for a transaction or a script whose request [is too large](is_too_large).
-pub(crate) fn too_large_together(refusal: &Refusal) -> Error {
-    let why = format!("transaction not applied: {refusal}");
+pub(crate) fn too_large_together(rejection: &Rejection) -> Error {
+    let why = format!("transaction not applied: {rejection}");
     Error::TooLarge(why.into())
 }
 
@@ -29,11 +31,11 @@ pub(crate) fn too_much() -> Error {
     Error::TooLarge(why.into())
 }
 
-/// The error for an answer without a result.
-pub(crate) fn error_of(answer: Answer, is_write: bool) -> Error {
-    match answer {
-        Answer::Refused(refusal) => error_of_refusal(&refusal, is_write),
-        Answer::QuorumTimeout(missed) => error_of_quorum(&missed, is_write),
+/// The error for a response without a result.
+pub(crate) fn error_of(response: Response, is_write: bool) -> Error {
+    match response {
+        Response::Rejected(rejection) => error_of_rejection(&rejection, is_write),
+        Response::QuorumTimeout(missed) => error_of_quorum(&missed, is_write),
         other => {
             let why = format!("unexpected response: {}", other.name());
             Error::Unconfirmed(why.into())
@@ -56,25 +58,25 @@ fn error_of_quorum(missed: &QuorumTimeout, is_write: bool) -> Error {
 }
 
 /// The error for a request that has changed nothing.
-pub(crate) fn error_of_refusal(refusal: &Refusal, is_write: bool) -> Error {
-    let hint = match refusal {
+pub(crate) fn error_of_rejection(rejection: &Rejection, is_write: bool) -> Error {
+    let hint = match rejection {
         // No Redis command creates a database.
-        Refusal::NotFound(MissingResource::Bucket(name, _)) => Some(format!(
+        Rejection::NotFound(MissingResource::Bucket(name, _)) => Some(format!(
             "create it with `quorate bucket create {name} --kind redis`"
         )),
-        Refusal::DiskFull { .. } => Some("free space with DEL or add nodes".to_owned()),
+        Rejection::DiskFull { .. } => Some("free space with DEL or add nodes".to_owned()),
         other => other.default_hint().map(str::to_owned),
     };
-    let why = with_hint(refusal, hint);
-    let kind = match refusal {
-        Refusal::Unavailable { .. } if is_write => Error::NoReplicas,
-        Refusal::NoReplicas(_) => Error::NoReplicas,
-        Refusal::DiskFull { .. } => Error::NoRoom,
-        Refusal::NotAllowed(_) => Error::NoPermission,
-        refusal if is_too_large(refusal) => Error::TooLarge,
-        Refusal::Malformed(_) => Error::Invalid,
+    let why = with_hint(rejection, hint);
+    let kind = match rejection {
+        Rejection::Unavailable { .. } if is_write => Error::NoReplicas,
+        Rejection::NoReplicas(_) => Error::NoReplicas,
+        Rejection::DiskFull { .. } => Error::OutOfMemory,
+        Rejection::NotAllowed(_) => Error::NoPermission,
+        rejection if is_too_large(rejection) => Error::TooLarge,
+        Rejection::Malformed(_) => Error::Invalid,
         // A client may repeat the command. Some do so after this code.
-        refusal if refusal.may_succeed_elsewhere() => Error::Loading,
+        rejection if rejection.may_succeed_elsewhere() => Error::Loading,
         _ => Error::Unavailable,
     };
     kind(why.into())

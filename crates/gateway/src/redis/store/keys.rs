@@ -3,24 +3,24 @@
 use bytes::Bytes;
 use quorate_crdt::{Operation, Value};
 use quorate_protocol::{
-    Action, Answer, BucketKind, Change, Get, KeyAnswer, KeyContent, KeyWrite, Options, Refusal,
-    Request, TypedValue, Write,
+    Action, BucketKind, Change, Get, KeyContent, KeyResponse, KeyWrite, Options, Rejection,
+    Request, Response, TypedValue, Write,
 };
-use quorate_redis::{Draft, Error, KeyCommand, Reply, ValueLimits};
+use quorate_redis::{Error, KeyCommand, Reply, ValueLimits, WorkingValue};
 use tokio::time::Instant;
 
 use super::client::{Store, now_ms};
 use super::databases::{BUCKET_MAX, BUCKET_PAUSE};
 use super::encoding::{encoded, name_of};
 use super::errors::{error_of, is_lost};
-use crate::redis::budget::Memory;
+use crate::redis::budget::MemoryBudget;
 use crate::shared::access::RestrictedBackend;
 
 /// A value that was read before a write.
 pub(crate) struct Snapshot {
     /// The value, with the limits that the store has for it. Its time of day is that of the clock
     /// which decides whether it has expired.
-    pub(crate) draft: Draft,
+    pub(crate) draft: WorkingValue,
     /// Empty if the key has no value.
     pub(crate) context: Bytes,
     /// The memory that was taken for it, in bytes.
@@ -31,7 +31,7 @@ impl Snapshot {
     fn of(found: Option<TypedValue>, limits: ValueLimits) -> Result<Snapshot, Error> {
         let Some(crdt) = found else {
             return Ok(Snapshot {
-                draft: Draft::new(None, None, now_ms()).with_limits(limits),
+                draft: WorkingValue::new(None, None, now_ms()).with_limits(limits),
                 context: Bytes::new(),
                 bytes: 0,
             });
@@ -42,7 +42,7 @@ impl Snapshot {
         let bytes = crdt.value.len() + crdt.context.len() + value.items() * Reply::BYTES;
         let read_ms = crdt.read_ms.unwrap_or_else(now_ms);
         Ok(Snapshot {
-            draft: Draft::new(Some(value), crdt.expires_ms, read_ms).with_limits(limits),
+            draft: WorkingValue::new(Some(value), crdt.expires_ms, read_ms).with_limits(limits),
             context: crdt.context,
             bytes,
         })
@@ -70,7 +70,7 @@ impl Store {
         &self,
         key: &[u8],
         reservation: Option<u32>,
-        memory: &Memory,
+        memory: &MemoryBudget,
     ) -> Result<Snapshot, Error> {
         let (caller, name) = (&self.caller, name_of(key)?);
         let limits = ValueLimits {
@@ -84,14 +84,14 @@ impl Store {
             ..Options::default()
         };
         let get = |options| Request::Get(Get::new(caller.bucket(), &name, options));
-        let answer = Store::call_with_room(&caller.backend, options, memory, get);
-        let found = match answer.await?.of_key() {
-            Ok(KeyAnswer::Found(KeyContent::Crdt(crdt))) if crdt.kind == BucketKind::Redis => {
+        let response = Store::call_with_reservation(&caller.backend, options, memory, get);
+        let found = match response.await?.of_key() {
+            Ok(KeyResponse::Found(KeyContent::Crdt(crdt))) if crdt.kind == BucketKind::Redis => {
                 Some(crdt)
             }
-            Ok(KeyAnswer::Absent) => None,
-            Ok(_) => return Err(self.other_kind()),
-            Err(answer) => return Err(error_of(answer, false)),
+            Ok(KeyResponse::Absent) => None,
+            Ok(_) => return Err(self.kind_mismatch()),
+            Err(response) => return Err(error_of(response, false)),
         };
         let read = Snapshot::of(found, limits)?;
         memory.take(read.bytes).map(|()| read)
@@ -103,8 +103,8 @@ impl Store {
         &self,
         keys: Vec<KeyWrite>,
         reservation: Option<u32>,
-        memory: &Memory,
-    ) -> Result<Answer, Error> {
+        memory: &MemoryBudget,
+    ) -> Result<Response, Error> {
         self.caller.check_reads()?;
         let backend = self.caller.backend.with_sender(None);
         Store::send_write(&backend, &write_of(keys, reservation), memory).await
@@ -115,16 +115,16 @@ impl Store {
         &self,
         keys: Vec<KeyWrite>,
         reservation: Option<u32>,
-        memory: &Memory,
-    ) -> Result<Answer, Error> {
+        memory: &MemoryBudget,
+    ) -> Result<Response, Error> {
         let (write, until) = (write_of(keys, reservation), Instant::now() + BUCKET_MAX);
         loop {
             self.create_bucket().await?;
-            let answer = Store::send_write(&self.caller.backend, &write, memory).await?;
+            let response = Store::send_write(&self.caller.backend, &write, memory).await?;
             // The coordinator does not know a new bucket yet, or the bucket was dropped.
-            let lacks_bucket = matches!(answer, Answer::Refused(Refusal::NotFound(_)));
+            let lacks_bucket = matches!(response, Response::Rejected(Rejection::NotFound(_)));
             if !lacks_bucket || Instant::now() > until {
-                return Ok(answer);
+                return Ok(response);
             }
             self.forget_bucket();
             tokio::time::sleep(BUCKET_PAUSE).await;
@@ -136,21 +136,21 @@ impl Store {
     async fn send_write(
         backend: &RestrictedBackend,
         write: &Write,
-        memory: &Memory,
-    ) -> Result<Answer, Error> {
+        memory: &MemoryBudget,
+    ) -> Result<Response, Error> {
         let request = |write: &Write, options| {
             let keys = write.keys.clone();
             Request::Write(Write { keys, options })
         };
         let first = |options| request(write, options);
-        let answer = Store::call_with_room(backend, write.options, memory, first).await?;
-        if is_lost(&answer)
+        let response = Store::call_with_reservation(backend, write.options, memory, first).await?;
+        if is_lost(&response)
             && let Some(retry) = write.retry(Operation::tolerates_duplicate)
         {
             let second = |options| request(&retry, options);
-            return Store::call_with_room(backend, retry.options, memory, second).await;
+            return Store::call_with_reservation(backend, retry.options, memory, second).await;
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 

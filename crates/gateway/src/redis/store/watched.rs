@@ -66,7 +66,7 @@ impl Watch {
                 .sum::<usize>()
     }
 
-    /// For each key, the command that refuses a write if the version vector has grown, or if the
+    /// For each key, the command that rejects a write if the version vector has grown, or if the
     /// database was emptied.
     pub(crate) fn conditions(&self) -> Vec<(&Bytes, KeyCommand)> {
         let age_ms = self.since.elapsed().as_millis() as u64;

@@ -1,4 +1,4 @@
-//! Compares answers with the OpenAPI document of the gateway.
+//! Compares responds with the OpenAPI document of the gateway.
 
 use axum::body::Body;
 use axum::http::{Method, Request};
@@ -6,7 +6,7 @@ use serde_json::Value as Json;
 use tokio::sync::OnceCell;
 use tower::ServiceExt as _;
 
-use super::{Http, Reply};
+use super::{Reply, TestGateway};
 
 /// The document, as any gateway returns it.
 pub(crate) struct Document(Json);
@@ -16,15 +16,15 @@ impl Document {
         static DOCUMENT: OnceCell<Document> = OnceCell::const_new();
         let fetch = || async {
             let request = Request::get("/openapi.json").body(Body::empty()).unwrap();
-            let response = Http::new().router.oneshot(request).await.unwrap();
+            let response = TestGateway::new().router.oneshot(request).await.unwrap();
             let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
             Document(serde_json::from_slice(&body.unwrap()).unwrap())
         };
         DOCUMENT.get_or_init(fetch).await
     }
 
-    /// Checks that the document has the operation, and the answer's status, media type, headers and
-    /// kind of problem.
+    /// Checks that the document has the operation, and the response's status, media type, headers
+    /// and kind of problem.
     pub(crate) fn check(&self, method: &Method, path: &str, reply: &Reply) {
         // These requests used no operation: browsers send OPTIONS to ask for permission. Status 500
         // reports a defect, which some tests provoke.
@@ -36,7 +36,7 @@ impl Document {
         }
         let asked = format!("{method} {path} was answered with {}, but", reply.status);
         let Some(template) = self.template(path) else {
-            // All paths have the first answer without a valid token, and the second one at an
+            // All paths have the first response without a valid token, and the second one at an
             // address that serves only the routes of administrators.
             assert!(
                 matches!(reply.status.as_u16(), 401 | 403),
@@ -45,11 +45,11 @@ impl Document {
             return;
         };
         let operation = &self.0["paths"][template][method.as_str().to_lowercase()];
-        let answer = self.resolve(&operation["responses"][reply.status.as_str()]);
+        let response = self.resolve(&operation["responses"][reply.status.as_str()]);
         let lacks = format!("{asked} the OpenAPI document lacks, for {method} {template},");
-        assert!(answer.is_object(), "{lacks} this status");
+        assert!(response.is_object(), "{lacks} this status");
 
-        let described: Vec<String> = match answer["headers"].as_object() {
+        let described: Vec<String> = match response["headers"].as_object() {
             Some(headers) => headers.keys().map(|name| name.to_lowercase()).collect(),
             None => Vec::new(),
         };
@@ -66,12 +66,12 @@ impl Document {
             return;
         }
         let media_type = reply.header("content-type").split(';').next().unwrap();
-        // The document describes this stream in a sentence. If it were another type of the answer,
-        // generated clients could not tell what a listing returns.
+        // The document describes this stream in a sentence. If it were another type of the
+        // response, generated clients could not tell what a listing returns.
         if media_type == "application/x-ndjson" {
             return;
         }
-        let content = &answer["content"];
+        let content = &response["content"];
         let is_described = content.get(media_type).or(content.get("*/*")).is_some();
         assert!(is_described, "{lacks} the media type {media_type}");
         if media_type == "application/problem+json" {

@@ -11,13 +11,13 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderMap, Request as HttpRequest, StatusCode};
 use bytes::Bytes;
-use quorate_access::{AccessTable, Credential, Denied, Grant};
+use quorate_access::{AccessTable, AuthError, Credential, Grant};
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
 use quorate_protocol::{
-    Action, Answer, BucketAction, BucketDescription, BucketKind, BucketRequest, Condition,
-    Consistency, Description, Explained, ExplainedReplica, Explanation, FoundValue, Header,
-    KeyAnswer, KeyContent, KeyWrite, Listing, LockOutcome, Options, Quorum, QuorumTimeout, Refusal,
-    Repair, Repaired, Request, TypedValue, Value,
+    Action, BucketAction, BucketDescription, BucketKind, BucketRequest, Condition, Consistency,
+    DescribeResponse, ExplainResponse, Explanation, FoundValue, Header, KeyContent, KeyResponse,
+    KeyWrite, Listing, LockOutcome, Options, Quorum, QuorumTimeout, Rejection, RepairRequest,
+    RepairSummary, ReplicaTrace, Request, Response, TypedValue, Value,
 };
 use serde_json::Value as Json;
 use tower::ServiceExt as _;
@@ -37,9 +37,9 @@ struct State {
     keys: BTreeMap<(String, String), Vec<(u64, Value)>>,
     last_dot: u64,
     calls: Vec<(Header, Request)>,
-    scripted: Option<Answer>,
-    /// Once this many requests have arrived, every answer is this one.
-    scripted_after: Option<(usize, Answer)>,
+    scripted: Option<Response>,
+    /// Once this many requests have arrived, every response is this one.
+    scripted_after: Option<(usize, Response)>,
     unready: Option<String>,
     /// The layout that it returns, as JSON.
     layout: Option<Bytes>,
@@ -89,14 +89,14 @@ impl Store {
         values.map(|(_, value)| value.clone()).collect()
     }
 
-    /// From now on, answers every request with this answer.
-    pub(crate) fn script(&self, answer: Answer) {
-        self.state().scripted = Some(answer);
+    /// From now on, responds to every request with this response.
+    pub(crate) fn script(&self, response: Response) {
+        self.state().scripted = Some(response);
     }
 
-    /// After this many requests in total, answers every request with this answer.
-    pub(crate) fn script_after(&self, calls: usize, answer: Answer) {
-        self.state().scripted_after = Some((calls, answer));
+    /// After this many requests in total, responds to every request with this response.
+    pub(crate) fn script_after(&self, calls: usize, response: Response) {
+        self.state().scripted_after = Some((calls, response));
     }
 
     /// From now on, returns this layout.
@@ -133,11 +133,11 @@ fn context_of(bucket: &str, key: &str, dots: &[u64]) -> Bytes {
     serde_json::to_vec(&(bucket, key, dots)).unwrap().into()
 }
 
-fn dots_of(bucket: &str, key: &str, context: Option<&Bytes>) -> Result<Vec<u64>, Refusal> {
+fn dots_of(bucket: &str, key: &str, context: Option<&Bytes>) -> Result<Vec<u64>, Rejection> {
     let Some(context) = context else {
         return Ok(Vec::new());
     };
-    let bad = |why: &str| Refusal::BadContext(why.to_owned());
+    let bad = |why: &str| Rejection::BadContext(why.to_owned());
     let (b, k, dots): (String, String, Vec<u64>) =
         serde_json::from_slice(context).map_err(|_| bad("the context was altered"))?;
     if (b.as_str(), k.as_str()) != (bucket, key) {
@@ -146,12 +146,12 @@ fn dots_of(bucket: &str, key: &str, context: Option<&Bytes>) -> Result<Vec<u64>,
     Ok(dots)
 }
 
-fn show(bucket: &str, key: &str, values: &[(u64, Value)]) -> KeyAnswer {
+fn show(bucket: &str, key: &str, values: &[(u64, Value)]) -> KeyResponse {
     if values.is_empty() {
-        return KeyAnswer::Absent;
+        return KeyResponse::Absent;
     }
     let dots: Vec<u64> = values.iter().map(|(dot, _)| *dot).collect();
-    KeyAnswer::Found(KeyContent::Values {
+    KeyResponse::Found(KeyContent::Values {
         siblings: values
             .iter()
             .map(|(dot, value)| FoundValue {
@@ -170,7 +170,7 @@ fn check(
     condition: Option<&Condition>,
     seen: &[u64],
     values: &[(u64, Value)],
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let live: Vec<String> = values
         .iter()
         .map(|(dot, _)| format!("00000001:{dot}"))
@@ -186,19 +186,21 @@ fn check(
     if holds {
         Ok(())
     } else {
-        Err(Refusal::ConditionFailed(format!("the key holds {live:?}")))
+        Err(Rejection::ConditionFailed(format!(
+            "the key holds {live:?}"
+        )))
     }
 }
 
-/// One of the two needed replicas has answered in time.
+/// One of the two needed replicas has responded in time.
 pub(crate) fn quorum_timeout(may_have_written: bool) -> QuorumTimeout {
     QuorumTimeout {
         needed: 2,
-        answered: 1,
+        responded: 1,
         timed_out: true,
         may_have_written,
         regions: Vec::new(),
-        refused_for: None,
+        rejected_for: None,
     }
 }
 
@@ -214,9 +216,9 @@ pub(crate) fn counter(total: i128) -> TypedValue {
     }
 }
 
-/// The answer to a get of this value.
-pub(crate) fn found(value: TypedValue) -> Answer {
-    KeyAnswer::Found(KeyContent::Crdt(value)).into()
+/// The response to a get of this value.
+pub(crate) fn found(value: TypedValue) -> Response {
+    KeyResponse::Found(KeyContent::Crdt(value)).into()
 }
 
 /// The partition that cannot be repaired.
@@ -227,23 +229,23 @@ pub(crate) fn explanation() -> Explanation {
     Explanation {
         coordinator: "node-1".to_owned(),
         needed: vec!["r=2 of 3".to_owned()],
-        replicas: vec![ExplainedReplica {
+        replicas: vec![ReplicaTrace {
             node: "node-1".to_owned(),
             region: "\u{e9}t\u{e9}".to_owned(),
             up: true,
-            ..ExplainedReplica::default()
+            ..ReplicaTrace::default()
         }],
-        replica_set: "default".to_owned(),
+        keyspace: "default".to_owned(),
         home: Some("eu".to_owned()),
         ..Explanation::default()
     }
 }
 
 impl State {
-    fn write(&mut self, write: KeyWrite, options: Options) -> Result<KeyAnswer, Refusal> {
+    fn write(&mut self, write: KeyWrite, options: Options) -> Result<KeyResponse, Rejection> {
         let (bucket, key) = (write.bucket, write.key);
-        // Tests of counters, sets and maps check only the request, or set the answer themselves.
-        let done = |context| Ok(KeyAnswer::Written { context });
+        // Tests of counters, sets and maps check only the request, or set the response themselves.
+        let done = |context| Ok(KeyResponse::Written { context });
         if let Action::Change(_) = write.action {
             return done(Bytes::new());
         }
@@ -262,7 +264,7 @@ impl State {
             Action::Delete => {
                 values.retain(|(dot, _)| write.context.is_some() && !seen.contains(dot));
             }
-            Action::Expire(_) if values.is_empty() => return Ok(KeyAnswer::Absent),
+            Action::Expire(_) if values.is_empty() => return Ok(KeyResponse::Absent),
             Action::Expire(_) | Action::Change(_) | Action::Lock(_) => {}
         }
         if options.return_body {
@@ -272,7 +274,7 @@ impl State {
         }
     }
 
-    fn answer(&mut self, request: Request) -> Result<Answer, Refusal> {
+    fn respond(&mut self, request: Request) -> Result<Response, Rejection> {
         match request {
             Request::Write(write)
                 if write
@@ -280,15 +282,15 @@ impl State {
                     .iter()
                     .any(|key| matches!(key.action, Action::Lock(_))) =>
             {
-                Ok(Answer::Lock(LockOutcome::Done))
+                Ok(Response::Lock(LockOutcome::Done))
             }
             Request::Write(write) => {
                 let before = self.keys.clone();
                 let options = write.options;
-                let answers = write.keys.into_iter().map(|key| self.write(key, options));
-                let answers = answers.collect::<Result<_, _>>();
-                answers
-                    .map(Answer::Keys)
+                let responses = write.keys.into_iter().map(|key| self.write(key, options));
+                let responses = responses.collect::<Result<_, _>>();
+                responses
+                    .map(Response::Keys)
                     .inspect_err(|_| self.keys = before)
             }
             Request::Get(get) => {
@@ -301,7 +303,7 @@ impl State {
                 let content = |key: &String| {
                     let values = &self.keys[&(list.bucket.clone(), key.clone())];
                     match show(&list.bucket, key, values) {
-                        KeyAnswer::Found(content) => content,
+                        KeyResponse::Found(content) => content,
                         other => panic!("{other:?}"),
                     }
                 };
@@ -319,7 +321,7 @@ impl State {
                     .collect();
                 let next = keys.next().and_then(|_| found.last().cloned());
                 let contents = found.iter().filter(|_| list.values).map(content);
-                Ok(Answer::Listed(Listing {
+                Ok(Response::Listed(Listing {
                     contents: contents.collect(),
                     keys: found,
                     next,
@@ -327,27 +329,29 @@ impl State {
                 }))
             }
             // In partition P, P keys differ. For one partition, the backend is overloaded.
-            Request::Repair(Repair { partition: BUSY }) => Err(Refusal::Overloaded),
-            Request::Repair(repair) => Ok(Answer::Repaired(Repaired {
+            Request::Repair(RepairRequest { partition: BUSY }) => Err(Rejection::Overloaded),
+            Request::Repair(repair) => Ok(Response::Repaired(RepairSummary {
                 exchanges: 2,
                 keys: repair.partition.into(),
-                ..Repaired::default()
+                ..RepairSummary::default()
             })),
-            Request::Describe if self.layout.is_some() => Ok(Answer::Described(Description {
-                node: "node-1".to_owned(),
-                not_ready: None,
-                layout: self.layout.clone().unwrap_or_default(),
-            })),
+            Request::Describe if self.layout.is_some() => {
+                Ok(Response::Described(DescribeResponse {
+                    node: "node-1".to_owned(),
+                    not_ready: None,
+                    layout: self.layout.clone().unwrap_or_default(),
+                }))
+            }
             Request::Bucket(BucketRequest {
                 bucket,
                 action: BucketAction::Show,
-            }) => Ok(Answer::Bucket(Box::new(BucketDescription {
+            }) => Ok(Response::Bucket(Box::new(BucketDescription {
                 name: bucket,
                 generation: 0,
                 version: 1,
                 created: true,
                 accepts_writes: true,
-                kind: BucketKind::Register.to_string(),
+                kind: BucketKind::MultiValue.to_string(),
                 n: 3,
                 regions: None,
                 r: Quorum::Majority.to_string(),
@@ -361,8 +365,8 @@ impl State {
                 local_conditions: false,
                 group_by: None,
                 consistency: Consistency::Eventual,
-                replica_set: "default".to_owned(),
-                replica_set_id: quorate_ring::ReplicaSetId(1),
+                keyspace: "default".to_owned(),
+                keyspace_id: quorate_ring::KeyspaceId(1),
                 home: Some("eu".to_owned()),
             }))),
             Request::Bucket(_)
@@ -374,36 +378,39 @@ impl State {
             | Request::Revocations
             | Request::Revoke(_)
             | Request::Notify(_)
-            | Request::Apply(_) => Err(Refusal::Malformed("not over HTTP".to_owned())),
+            | Request::Apply(_) => Err(Rejection::Malformed("not over HTTP".to_owned())),
         }
     }
 }
 
 impl Backend for Store {
-    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
         Box::pin(async move {
-            // A real backend answers later, so the handler must not rely on an immediate answer.
+            // A real backend answers later, so the handler must not rely on an immediate response.
             tokio::task::yield_now().await;
             let mut state = self.state();
             state.calls.push((header, request.clone()));
             let late = state.scripted_after.clone();
             let late = late.filter(|(calls, _)| state.calls.len() > *calls);
-            match late.map(|(_, answer)| answer).or(state.scripted.clone()) {
-                Some(answer) => answer,
+            match late
+                .map(|(_, response)| response)
+                .or(state.scripted.clone())
+            {
+                Some(response) => response,
                 None => {
                     let explains = request.explains();
-                    let answer = state.answer(request).unwrap_or_else(Answer::Refused);
+                    let response = state.respond(request).unwrap_or_else(Response::Rejected);
                     if explains {
-                        Answer::Explained(Explained::new(&answer, explanation()))
+                        Response::Explained(ExplainResponse::new(&response, explanation()))
                     } else {
-                        answer
+                        response
                     }
                 }
             }
         })
     }
 
-    fn credential(&self, token: &str) -> Result<Arc<Credential>, Denied> {
+    fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
         let state = self.state();
         let found = state.access.holder_of_token(token, NOW_S)?;
         Ok(Arc::new(found.clone()))
@@ -419,32 +426,32 @@ impl Backend for Store {
 
 /// A gateway with small limits in front of a store.
 #[derive(Clone)]
-pub(crate) struct Http {
+pub(crate) struct TestGateway {
     pub(crate) store: Store,
     pub(crate) router: Router,
 }
 
 pub(crate) const VALUE_BYTES_MAX: usize = 1000;
 
-impl Http {
+impl TestGateway {
     pub(crate) fn new() -> Self {
-        Http::with(Limits {
+        TestGateway::with(Limits {
             value_bytes_max: VALUE_BYTES_MAX,
             ..Limits::default()
         })
     }
 
     pub(crate) fn with(limits: Limits) -> Self {
-        Http::with_rules(limits, AccessRules::default())
+        TestGateway::with_rules(limits, AccessRules::default())
     }
 
     pub(crate) fn with_rules(limits: Limits, rules: AccessRules) -> Self {
         let store = Store::default();
         let router = router(Arc::new(store.clone()), limits, rules);
-        Http { store, router }
+        TestGateway { store, router }
     }
 
-    /// Sends a request, and compares the answer with the OpenAPI document.
+    /// Sends a request, and compares the response with the OpenAPI document.
     pub(crate) async fn send(&self, request: HttpRequest<Body>) -> Reply {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         let response = self.router.clone().oneshot(request).await.unwrap();
@@ -461,7 +468,7 @@ impl Http {
         reply
     }
 
-    pub(crate) async fn ask(
+    pub(crate) async fn send_request(
         &self,
         method: &str,
         path: &str,
@@ -482,19 +489,19 @@ impl Http {
     }
 
     pub(crate) async fn get(&self, path: &str) -> Reply {
-        self.ask("GET", path, &[], "").await
+        self.send_request("GET", path, &[], "").await
     }
 
     pub(crate) async fn get_with(&self, path: &str, header: (&str, &str)) -> Reply {
-        self.ask("GET", path, &[header], "").await
+        self.send_request("GET", path, &[header], "").await
     }
 
     pub(crate) async fn post(&self, path: &str, body: &str) -> Reply {
-        self.ask("POST", path, &[], body).await
+        self.send_request("POST", path, &[], body).await
     }
 
     pub(crate) async fn put(&self, path: &str, body: &str) -> Reply {
-        self.ask("PUT", path, &[], body).await
+        self.send_request("PUT", path, &[], body).await
     }
 }
 

@@ -5,7 +5,7 @@ mod parameters;
 mod paths;
 mod properties;
 mod ranges;
-mod refusals;
+mod rejections;
 mod ttl;
 mod values;
 

@@ -4,15 +4,15 @@ use axum::body::Body;
 use axum::http::{HeaderValue, Request as HttpRequest};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_protocol::{Action, Answer, Lifetime, Options, Quorum, Refusal, Request, Trace};
+use quorate_protocol::{Action, Lifetime, Options, Quorum, Rejection, Request, Response, Trace};
 use serde_json::json;
 
 use super::KEY;
-use crate::common::{Http, Reply, quorum_timeout};
+use crate::common::{Reply, TestGateway, quorum_timeout};
 
 #[tokio::test]
 async fn the_ttl_of_a_put_reaches_the_backend() {
-    let http = Http::new();
+    let http = TestGateway::new();
     for (query, lifetime) in [
         ("", None),
         ("?ttl=1h30m", Some(Lifetime::Ms(5_400_000))),
@@ -29,7 +29,7 @@ async fn the_ttl_of_a_put_reaches_the_backend() {
 
 #[tokio::test]
 async fn explain_adds_an_explanation_to_the_response() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let path = format!("{KEY}?explain=true");
     let told = |reply: &Reply| {
         let header = reply.header("quorate-explain");
@@ -42,18 +42,20 @@ async fn explain_adds_an_explanation_to_the_response() {
     };
     // The explanation is also present if the key has no value, and in the problem document.
     let absent = http.get(&path).await;
-    let problem = absent.problem(404, "absent");
+    let problem = absent.problem(404, "key-not-found");
     assert_eq!(problem["explain"], told(&absent));
-    let refused = http.ask("PUT", &path, &[("if-match", "*")], "x").await;
-    let problem = refused.problem(412, "condition-failed");
-    assert_eq!(problem["explain"], told(&refused));
+    let rejected = http
+        .send_request("PUT", &path, &[("if-match", "*")], "x")
+        .await;
+    let problem = rejected.problem(412, "condition-failed");
+    assert_eq!(problem["explain"], told(&rejected));
 
     let put = http.put(&path, "one").await;
     told(put.is(204));
     let get = http.get(&path).await;
     told(get.is(200));
     assert_eq!(get.body, "one");
-    let head = http.ask("HEAD", &path, &[], "").await;
+    let head = http.send_request("HEAD", &path, &[], "").await;
     told(head.is(200));
     let tag = get.header("etag");
     let known = http.get_with(&path, ("if-none-match", tag)).await;
@@ -68,9 +70,9 @@ async fn explain_adds_an_explanation_to_the_response() {
         siblings.body.len().to_string()
     );
     let accept = [("accept", "multipart/mixed")];
-    let parts = http.ask("GET", &path, &accept, "").await;
+    let parts = http.send_request("GET", &path, &accept, "").await;
     told(parts.is(300));
-    let gone = http.ask("DELETE", &path, &[], "").await;
+    let gone = http.send_request("DELETE", &path, &[], "").await;
     told(gone.is(204));
 
     // Without `explain`, there is no explanation.
@@ -81,13 +83,13 @@ async fn explain_adds_an_explanation_to_the_response() {
 
 #[tokio::test]
 async fn options_timeout_and_trace_reach_the_backend() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let trace = [(
         "traceparent",
         "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
     )];
     let path = format!("{KEY}?w=all&pw=1&dw=one&timeout=250ms&sloppy=false");
-    http.ask("PUT", &path, &trace, "x").await.is(204);
+    http.send_request("PUT", &path, &trace, "x").await.is(204);
     let (header, _) = http.store.last_call();
     assert_eq!(header.timeout_ms, 250);
     assert_eq!(header.layout_version, 0);
@@ -129,7 +131,7 @@ async fn options_timeout_and_trace_reach_the_backend() {
         (Some(Quorum::Count(1)), Some(Quorum::Majority))
     );
 
-    http.ask("DELETE", &format!("{KEY}?r=1&w=2"), &[], "")
+    http.send_request("DELETE", &format!("{KEY}?r=1&w=2"), &[], "")
         .await
         .is(204);
     let (delete, options) = http.store.last_write();
@@ -142,7 +144,7 @@ async fn options_timeout_and_trace_reach_the_backend() {
 
 #[tokio::test]
 async fn errors_name_the_wrong_parameter() {
-    let http = Http::new();
+    let http = TestGateway::new();
     for (method, query, status, slug, parameter) in [
         ("GET", "bogus=1", 400, "bad-parameter", "bogus"),
         ("GET", "timout=1s", 400, "bad-parameter", "timout"),
@@ -173,18 +175,20 @@ async fn errors_name_the_wrong_parameter() {
         ),
         ("PUT", "ttl_if_new=none", 400, "bad-parameter", "ttl_if_new"),
         ("GET", "touch=none", 400, "bad-parameter", "touch"),
-        ("GET", "touch=0s", 422, "impossible", "touch"),
-        ("GET", "r=0", 422, "impossible", "r"),
-        ("GET", "r=201", 422, "impossible", "r"),
-        ("PUT", "w=0", 422, "impossible", "w"),
-        ("PUT", "timeout=0s", 422, "impossible", "timeout"),
-        ("PUT", "timeout=1h30m", 422, "impossible", "timeout"),
-        ("PUT", "ttl=0", 422, "impossible", "ttl"),
-        ("PUT", "ttl=11years", 422, "impossible", "ttl"),
+        ("GET", "touch=0s", 422, "invalid-argument", "touch"),
+        ("GET", "r=0", 422, "invalid-argument", "r"),
+        ("GET", "r=201", 422, "invalid-argument", "r"),
+        ("PUT", "w=0", 422, "invalid-argument", "w"),
+        ("PUT", "timeout=0s", 422, "invalid-argument", "timeout"),
+        ("PUT", "timeout=1h30m", 422, "invalid-argument", "timeout"),
+        ("PUT", "ttl=0", 422, "invalid-argument", "ttl"),
+        ("PUT", "ttl=11years", 422, "invalid-argument", "ttl"),
         ("GET", "explain=yes", 400, "bad-parameter", "explain"),
         ("PUT", "pr=0", 400, "bad-parameter", "pr"),
     ] {
-        let reply = http.ask(method, &format!("{KEY}?{query}"), &[], "").await;
+        let reply = http
+            .send_request(method, &format!("{KEY}?{query}"), &[], "")
+            .await;
         let problem = reply.problem(status, slug);
         assert_eq!(problem["parameter"], parameter, "{query}");
         assert!(
@@ -217,8 +221,8 @@ async fn errors_name_the_wrong_parameter() {
 }
 
 #[tokio::test]
-async fn invalid_headers_are_refused() {
-    let http = Http::new();
+async fn invalid_headers_are_rejected() {
+    let http = TestGateway::new();
     for (name, value, status, slug) in [
         ("content-encoding", &b"br"[..], 415, "unsupported-encoding"),
         ("content-range", b"bytes 0-0/1", 400, "malformed"),
@@ -238,23 +242,23 @@ async fn invalid_headers_are_refused() {
             .unwrap();
         http.send(request).await.problem(status, slug);
     }
-    // Only a context that can be decoded reaches the backend, which refuses it.
+    // Only a context that can be decoded reaches the backend, which rejects it.
     assert_eq!(http.store.calls().len(), 1);
     assert_eq!(http.store.len(), 0);
-    http.ask("PUT", KEY, &[("content-encoding", "identity")], "x")
+    http.send_request("PUT", KEY, &[("content-encoding", "identity")], "x")
         .await
         .is(204);
 
     let context = URL_SAFE_NO_PAD.encode(br#"["b","other",[1]]"#);
     let foreign = http
-        .ask("PUT", KEY, &[("quorate-context", &context)], "x")
+        .send_request("PUT", KEY, &[("quorate-context", &context)], "x")
         .await;
     foreign.says("another key").problem(400, "bad-context");
 }
 
 #[tokio::test]
 async fn request_ids() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let given = http.get_with(KEY, ("quorate-request-id", "mine-1")).await;
     assert_eq!(given.header("quorate-request-id"), "mine-1");
     let (first, second) = (http.get(KEY).await, http.get("/nowhere").await);
@@ -266,7 +270,7 @@ async fn request_ids() {
 
 #[tokio::test]
 async fn the_request_id_is_the_id_of_the_forwarded_trace() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let reply = http.get(KEY).await;
     let trace = http.store.last_call().0.trace.expect("a trace");
     let id = format!("{:032x}", trace.trace_id);
@@ -274,18 +278,18 @@ async fn the_request_id_is_the_id_of_the_forwarded_trace() {
 }
 
 #[tokio::test]
-async fn fallback_one_accepts_a_single_replica_and_marks_the_answer() {
-    let http = Http::new();
-    let unavailable = Refusal::Unavailable {
+async fn fallback_one_accepts_a_single_replica_and_marks_the_response() {
+    let http = TestGateway::new();
+    let unavailable = Rejection::Unavailable {
         needed: 2,
-        answered: 1,
+        responded: 1,
         regions: Vec::new(),
     };
-    http.store.script(Answer::Refused(unavailable));
-    let refused = http.put("/v1/buckets/b/keys/k", "v").await;
-    let problem = refused.problem(503, "unavailable");
+    http.store.script(Response::Rejected(unavailable));
+    let rejected = http.put("/v1/buckets/b/keys/k", "v").await;
+    let problem = rejected.problem(503, "unavailable");
     assert_eq!(
-        (&problem["needed"], &problem["answered"]),
+        (&problem["needed"], &problem["responded"]),
         (&json!(2), &json!(1))
     );
     assert_eq!(http.store.calls().len(), 1);
@@ -302,7 +306,7 @@ async fn fallback_one_accepts_a_single_replica_and_marks_the_answer() {
     assert_eq!(http.store.calls().len(), 3);
 
     // The outcome of a write is unknown after a timeout. So it is not sent again.
-    let timeout = |may_have_written| Answer::QuorumTimeout(quorum_timeout(may_have_written));
+    let timeout = |may_have_written| Response::QuorumTimeout(quorum_timeout(may_have_written));
     http.store.script(timeout(true));
     let unknown = http.put("/v1/buckets/b/keys/k?degraded=one", "v").await;
     unknown.problem(504, "quorum-timeout");

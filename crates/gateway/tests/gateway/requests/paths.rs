@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::Request as HttpRequest;
 
 use super::KEY;
-use crate::common::{Http, Reply};
+use crate::common::{Reply, TestGateway};
 
 #[tokio::test]
 async fn keys_are_taken_from_the_raw_path() {
@@ -31,14 +31,14 @@ async fn keys_are_taken_from_the_raw_path() {
         (":id", ":id"),
         ("keys/keys/", "keys/keys/"),
     ] {
-        let http = Http::new();
+        let http = TestGateway::new();
         let path = format!("/v1/buckets/b/keys/{path}");
         http.put(&path, key).await.is(204);
         assert_eq!(http.store.values("b", key).len(), 1, "{path}");
         assert_eq!(&http.get(&path).await.is(200).body[..], key.as_bytes());
     }
     // The two spellings refer to the same key.
-    let http = Http::new();
+    let http = TestGateway::new();
     http.put("/v1/buckets/b/keys/a%2fb", "x").await.is(204);
     http.get("/v1/buckets/b/keys/a/b").await.is(200);
     http.put("/v1/buckets/%C3%BC%2F/keys/k", "x").await.is(204);
@@ -46,34 +46,36 @@ async fn keys_are_taken_from_the_raw_path() {
 }
 
 #[tokio::test]
-async fn invalid_keys_and_bucket_names_are_refused() {
-    let http = Http::new();
+async fn invalid_keys_and_bucket_names_are_rejected() {
+    let http = TestGateway::new();
     for (path, status, slug) in [
         ("/v1/buckets/b/keys/%FF".to_owned(), 400, "malformed"),
         ("/v1/buckets/b/keys/%".to_owned(), 400, "malformed"),
         ("/v1/buckets/b/keys/a%2".to_owned(), 400, "malformed"),
         ("/v1/buckets/b/keys/%zz".to_owned(), 400, "malformed"),
         ("/v1/buckets/%FF/keys/k".to_owned(), 400, "malformed"),
-        ("/v1/buckets/b/keys/".to_owned(), 422, "impossible"),
-        ("/v1/buckets//keys/k".to_owned(), 422, "impossible"),
+        ("/v1/buckets/b/keys/".to_owned(), 422, "invalid-argument"),
+        ("/v1/buckets//keys/k".to_owned(), 422, "invalid-argument"),
         (
             format!("/v1/buckets/b/keys/{}", "x".repeat(1025)),
             422,
-            "impossible",
+            "invalid-argument",
         ),
         (
             format!("/v1/buckets/b/keys/{}x", "%C3%BC".repeat(512)),
             422,
-            "impossible",
+            "invalid-argument",
         ),
         (
             format!("/v1/buckets/{}/keys/k", "x".repeat(129)),
             422,
-            "impossible",
+            "invalid-argument",
         ),
     ] {
         for method in ["PUT", "GET", "DELETE"] {
-            http.ask(method, &path, &[], "").await.problem(status, slug);
+            http.send_request(method, &path, &[], "")
+                .await
+                .problem(status, slug);
         }
     }
     assert!(http.store.calls().is_empty());
@@ -90,7 +92,7 @@ async fn invalid_keys_and_bucket_names_are_refused() {
 
 #[tokio::test]
 async fn unknown_routes_and_methods() {
-    let http = Http::new();
+    let http = TestGateway::new();
     for path in [
         "/v1",
         "/console",
@@ -103,7 +105,7 @@ async fn unknown_routes_and_methods() {
         http.get(path).await.problem(404, "no-such-route");
     }
     for method in ["POST", "PATCH", "OPTIONS", "TRACE", "BREW"] {
-        let reply = http.ask(method, KEY, &[], "x").await;
+        let reply = http.send_request(method, KEY, &[], "x").await;
         reply.problem(405, "method-not-allowed");
         assert_eq!(reply.header("allow"), "GET, HEAD, PUT, DELETE");
     }
@@ -114,7 +116,7 @@ async fn unknown_routes_and_methods() {
 
 #[tokio::test]
 async fn the_console_runs_only_its_own_scripts() {
-    let http = Http::new();
+    let http = TestGateway::new();
     for (path, media_type) in [
         ("/", "text/html; charset=utf-8"),
         ("/console/console.js", "text/javascript; charset=utf-8"),
@@ -140,8 +142,8 @@ async fn the_console_runs_only_its_own_scripts() {
 
 /// Values have the same origin as the console.
 #[tokio::test]
-async fn a_browser_runs_no_script_of_any_other_answer() {
-    let http = Http::new();
+async fn a_browser_runs_no_script_of_any_other_response() {
+    let http = TestGateway::new();
     http.put(KEY, "<script>steal()</script>").await.is(204);
     for path in [KEY, "/v1/buckets/b/keys/none", "/metrics", "/healthz"] {
         let reply = http.get(path).await;
@@ -154,7 +156,7 @@ async fn a_browser_runs_no_script_of_any_other_answer() {
 
 #[tokio::test]
 async fn probes() {
-    let http = Http::new();
+    let http = TestGateway::new();
     http.get("/healthz").await.is(200);
     http.get("/readyz").await.is(200);
     // Monitors add cache busters.
@@ -163,7 +165,7 @@ async fn probes() {
     }
     http.get("/readyz?t=1&r=all").await.is(400);
     assert!(
-        http.ask("HEAD", "/readyz", &[], "")
+        http.send_request("HEAD", "/readyz", &[], "")
             .await
             .is(200)
             .body
@@ -179,12 +181,12 @@ async fn probes() {
 
 #[tokio::test]
 async fn other_routes_can_be_added() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let router = http
         .router
         .clone()
         .route("/metrics", axum::routing::get(|| async { "m" }));
-    let http = Http { router, ..http };
+    let http = TestGateway { router, ..http };
     http.put(KEY, "x").await.is(204);
     http.get("/healthz").await.is(200);
     let request = HttpRequest::get("/metrics").body(Body::empty()).unwrap();

@@ -5,7 +5,7 @@ use axum::http::{HeaderValue, Request as HttpRequest};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use proptest::prelude::*;
 
-use crate::common::Http;
+use crate::common::TestGateway;
 
 fn block_on<F: Future>(future: F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -32,14 +32,14 @@ proptest! {
             utf8_percent_encode(&key, NON_ALPHANUMERIC).to_string(),
         );
         block_on(async {
-            let http = Http::new();
+            let http = TestGateway::new();
             for k in [
                 k.clone(),
                 k.replace("%2F", "/"),
                 k.replace("%2E", ".").to_lowercase_escapes(),
             ] {
                 let path = format!("/v1/buckets/{b}/keys/{k}");
-                http.ask("DELETE", &path, &[], "").await.is(204);
+                http.send_request("DELETE", &path, &[], "").await.is(204);
                 http.put(&path, &key).await.is(204);
                 assert_eq!(&http.get(&path).await.is(200).body[..], key.as_bytes());
                 assert_eq!(http.store.values(&bucket, &key).len(), 1);
@@ -69,7 +69,7 @@ proptest! {
             return Ok(());
         };
         block_on(async {
-            let http = Http::new();
+            let http = TestGateway::new();
             let reply = http.send(request).await;
             assert_ne!(reply.status, 500);
             if reply.status.is_client_error() && method != "HEAD" {

@@ -1,13 +1,15 @@
 //! Range requests.
 
 use super::KEY;
-use crate::common::Http;
+use crate::common::TestGateway;
 
 #[tokio::test]
 async fn a_range_returns_a_part_of_a_value() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let described = [("content-type", "text/plain"), ("quorate-meta-by", "ada")];
-    http.ask("PUT", KEY, &described, "0123456789").await.is(204);
+    http.send_request("PUT", KEY, &described, "0123456789")
+        .await
+        .is(204);
     let whole = http.get(KEY).await;
     assert_eq!(whole.header("accept-ranges"), "bytes");
 
@@ -24,7 +26,9 @@ async fn a_range_returns_a_part_of_a_value() {
     assert_eq!(problem["size"], 10);
     assert_eq!(beyond.header("content-range"), "bytes */10");
 
-    let head = http.ask("HEAD", KEY, &[("range", "bytes=2-4")], "").await;
+    let head = http
+        .send_request("HEAD", KEY, &[("range", "bytes=2-4")], "")
+        .await;
     assert_eq!(head.is(206).header("content-length"), "3");
     for ignored in [
         ("range", "bytes=0-1,4-5"),
@@ -39,22 +43,22 @@ async fn a_range_returns_a_part_of_a_value() {
 
 #[tokio::test]
 async fn a_download_continues_only_if_the_value_is_the_same() {
-    let http = Http::new();
+    let http = TestGateway::new();
     http.put(KEY, "0123456789").await.is(204);
     let get = http.get(KEY).await;
     let rest = [("range", "bytes=8-"), ("if-range", get.header("etag"))];
     assert_eq!(
-        &http.ask("GET", KEY, &rest, "").await.is(206).body[..],
+        &http.send_request("GET", KEY, &rest, "").await.is(206).body[..],
         b"89"
     );
 
     let seen = [("quorate-context", get.header("quorate-context"))];
-    http.ask("PUT", KEY, &seen, "other").await.is(204);
+    http.send_request("PUT", KEY, &seen, "other").await.is(204);
     assert_eq!(
-        &http.ask("GET", KEY, &rest, "").await.is(200).body[..],
+        &http.send_request("GET", KEY, &rest, "").await.is(200).body[..],
         b"other"
     );
     // Siblings have no ranges.
     http.put(KEY, "another").await.is(204);
-    http.ask("GET", KEY, &rest[..1], "").await.is(300);
+    http.send_request("GET", KEY, &rest[..1], "").await.is(300);
 }

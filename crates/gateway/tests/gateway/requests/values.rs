@@ -3,23 +3,23 @@
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use bytes::Bytes;
-use quorate_protocol::{FoundValue, KeyAnswer, KeyContent, Value};
+use quorate_protocol::{FoundValue, KeyContent, KeyResponse, Value};
 use serde_json::json;
 
 use super::KEY;
-use crate::common::{Http, Reply, VALUE_BYTES_MAX};
+use crate::common::{Reply, TestGateway, VALUE_BYTES_MAX};
 
 const DESCRIBED: [(&str, &str); 2] = [("content-type", "text/plain"), ("quorate-meta-by", "a")];
 
 #[tokio::test]
 async fn a_value_is_returned_as_it_was_stored() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let given = [
         ("content-type", "text/plain; charset=utf-8"),
         ("Quorate-Meta-Author", "Zoë"),
         ("quorate-meta-empty", ""),
     ];
-    let put = http.ask("PUT", KEY, &given, "hello").await;
+    let put = http.send_request("PUT", KEY, &given, "hello").await;
     put.is(204);
     assert!(put.body.is_empty());
 
@@ -37,7 +37,7 @@ async fn a_value_is_returned_as_it_was_stored() {
 
 #[tokio::test]
 async fn empty_and_binary_values() {
-    let http = Http::new();
+    let http = TestGateway::new();
     http.put(KEY, "").await.is(204);
     let get = http.get(KEY).await;
     get.is(200);
@@ -53,8 +53,10 @@ async fn empty_and_binary_values() {
 
 #[tokio::test]
 async fn a_put_with_the_context_resolves_siblings() {
-    let http = Http::new();
-    http.ask("PUT", KEY, &DESCRIBED, "one").await.is(204);
+    let http = TestGateway::new();
+    http.send_request("PUT", KEY, &DESCRIBED, "one")
+        .await
+        .is(204);
     http.put(KEY, "two").await.is(204);
 
     let get = http.get(KEY).await;
@@ -82,7 +84,7 @@ async fn a_put_with_the_context_resolves_siblings() {
         ]})
     );
 
-    http.ask("PUT", KEY, &[("quorate-context", context)], "both")
+    http.send_request("PUT", KEY, &[("quorate-context", context)], "both")
         .await
         .is(204);
     assert_eq!(http.get(KEY).await.is(200).body, "both");
@@ -90,8 +92,10 @@ async fn a_put_with_the_context_resolves_siblings() {
 
 #[tokio::test]
 async fn siblings_as_multipart() {
-    let http = Http::new();
-    http.ask("PUT", KEY, &DESCRIBED, "one").await.is(204);
+    let http = TestGateway::new();
+    http.send_request("PUT", KEY, &DESCRIBED, "one")
+        .await
+        .is(204);
     http.put(KEY, "--\r\ntwo").await.is(204);
     let get = http.get_with(KEY, ("accept", "multipart/mixed")).await;
     get.is(300);
@@ -113,15 +117,18 @@ async fn siblings_as_multipart() {
 
 #[tokio::test]
 async fn head_is_get_without_the_body() {
-    let http = Http::new();
-    let absent = http.ask("HEAD", KEY, &[], "").await;
+    let http = TestGateway::new();
+    let absent = http.send_request("HEAD", KEY, &[], "").await;
     absent.is(404);
     assert!(absent.body.is_empty());
     assert_ne!(absent.header("content-length"), "0");
 
     for (status, value) in [(200, "one"), (300, "two")] {
         http.put(KEY, value).await.is(204);
-        let (head, get) = (http.ask("HEAD", KEY, &[], "").await, http.get(KEY).await);
+        let (head, get) = (
+            http.send_request("HEAD", KEY, &[], "").await,
+            http.get(KEY).await,
+        );
         head.is(status);
         get.is(status);
         assert!(head.body.is_empty());
@@ -137,10 +144,10 @@ async fn head_is_get_without_the_body() {
 
 #[tokio::test]
 async fn return_body_returns_the_values_after_the_put() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let path = format!("{KEY}?return_body=true");
     let put = http
-        .ask("PUT", &path, &[("content-type", "text/plain")], "one")
+        .send_request("PUT", &path, &[("content-type", "text/plain")], "one")
         .await;
     put.is(200);
     assert_eq!(put.body, "one");
@@ -161,33 +168,33 @@ async fn return_body_returns_the_values_after_the_put() {
 
 #[tokio::test]
 async fn deletes() {
-    let http = Http::new();
-    http.ask("DELETE", KEY, &[], "").await.is(204);
+    let http = TestGateway::new();
+    http.send_request("DELETE", KEY, &[], "").await.is(204);
     let first = http.put(KEY, "one").await;
     http.put(KEY, "two").await;
     let seen = [("quorate-context", first.header("quorate-context"))];
-    let delete = http.ask("DELETE", KEY, &seen, "").await;
+    let delete = http.send_request("DELETE", KEY, &seen, "").await;
     delete.is(204);
     assert!(delete.body.is_empty());
     assert_eq!(http.get(KEY).await.is(200).body, "two");
-    http.ask("DELETE", KEY, &[], "").await.is(204);
-    http.get(KEY).await.problem(404, "absent");
-    http.store.script(KeyAnswer::Absent.into());
-    http.ask("DELETE", KEY, &[], "").await.is(204);
+    http.send_request("DELETE", KEY, &[], "").await.is(204);
+    http.get(KEY).await.problem(404, "key-not-found");
+    http.store.script(KeyResponse::Absent.into());
+    http.send_request("DELETE", KEY, &[], "").await.is(204);
 }
 
 #[tokio::test]
 async fn a_put_succeeds_even_if_its_value_is_gone_before_it_can_be_returned() {
-    let http = Http::new();
+    let http = TestGateway::new();
     // The value has expired, or a later delete has won.
-    http.store.script(KeyAnswer::Absent.into());
+    http.store.script(KeyResponse::Absent.into());
     let path = format!("{KEY}?return_body=true&ttl=1s");
     http.put(&path, "x").await.is(204);
 }
 
 #[tokio::test]
 async fn values_beyond_the_limit() {
-    let http = Http::new();
+    let http = TestGateway::new();
     http.put(KEY, &"x".repeat(VALUE_BYTES_MAX)).await.is(204);
     let problem = http
         .put(KEY, &"x".repeat(VALUE_BYTES_MAX + 1))
@@ -202,7 +209,7 @@ async fn values_beyond_the_limit() {
 
 #[tokio::test]
 async fn metadata_that_no_header_can_hold_is_left_out() {
-    let http = Http::new();
+    let http = TestGateway::new();
     let content = KeyContent::Values {
         siblings: vec![FoundValue {
             dot: "odd dot \"\r\n".to_owned(),
@@ -219,11 +226,11 @@ async fn metadata_that_no_header_can_hold_is_left_out() {
         }],
         context: Bytes::from_static(b"c"),
     };
-    http.store.script(KeyAnswer::Found(content).into());
+    http.store.script(KeyResponse::Found(content).into());
     let get = http.get(KEY).await;
     get.is(200);
     assert_eq!(get.header("content-type"), "application/octet-stream");
-    assert_eq!(get.header("quorate-unshown-meta"), "2");
+    assert_eq!(get.header("quorate-missing-meta"), "2");
     assert_eq!(get.header("quorate-meta-fine"), "yes");
     assert_eq!(get.header("quorate-expires"), "9999-12-31T23:59:59.999Z");
     let tag = get.header("etag").to_owned();

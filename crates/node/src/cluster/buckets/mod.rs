@@ -1,6 +1,6 @@
 //! The schema, or *bucket table*: which buckets exist, and with which properties. A *generation* is
-//! one incarnation of a bucket, and each drop begins a new one. A *replica set* is a group of
-//! buckets that have the same replicas (see [`replica_sets`]).
+//! one incarnation of a bucket, and each drop begins a new one. A *keyspace* is a group of
+//! buckets that have the same replicas (see [`keyspaces`]).
 //!
 //! Every node has the whole table. Nodes merge entries into it, and the greater entry wins (see
 //! [`BucketEntry`]). Entries come from changes that this node or another one makes, and from
@@ -10,12 +10,12 @@
 //! properties, and the first write adds its entry. Records contain only a hash of the bucket's
 //! name, so no listing of the buckets, and no backup, could find them without this entry.
 //!
-//! *Invariant:* one generation of a bucket has one replica set, one kind and one separator for
+//! *Invariant:* one generation of a bucket has one keyspace, one kind and one separator for
 //! partition keys. If a bucket is created with others than the defaults, it begins a new
-//! generation. So no bucket id ever stands for records on two replica sets (rule R6), of two kinds,
+//! generation. So no bucket id ever stands for records on two keyspaces (rule R6), of two kinds,
 //! or in partitions that were chosen by two rules.
 //!
-//! *Invariant (R11):* a replica that knows a later generation of a bucket refuses requests for an
+//! *Invariant (R11):* a replica that knows a later generation of a bucket rejects requests for an
 //! earlier one, and returns the bucket's entry. A drop is acknowledged only when so many replicas
 //! of each partition know it that every quorum includes one of them. So no coordinator can reach a
 //! quorum for the dropped generation any more, however long it was away. The same holds for every
@@ -32,35 +32,35 @@
 //! generation numbers in [`superseded`] and [`BucketEntry::is_explicit`] ensure this in any merge.
 
 mod groups;
+mod keyspaces;
 mod proposals;
 mod quotas;
-mod replica_sets;
 mod superseded;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_crdt::{Action, Grouping, KindProperties, Rules};
+use quorate_crdt::{Action, Grouping, KindProperties, ValueSemantics};
 use quorate_protocol::{
     BucketDescription, BucketEntry, BucketId, BucketKind, BucketMismatch, BucketRequirement,
     CLUSTER_BUCKET, Coverage, MissingBucketCause, MissingResource, Properties, Quorum,
-    RESERVED_PREFIX, Refusal, Superseded,
+    RESERVED_PREFIX, Rejection, SupersededGenerations,
 };
-use quorate_ring::{DEFAULT_SET_NAME, NodeId, ReplicaSetId};
+use quorate_ring::{DEFAULT_KEYSPACE_NAME, KeyspaceId, NodeId};
 
-use crate::cluster::layouts::Layouts;
+use crate::cluster::layouts::LayoutView;
 use crate::cluster::placement::Placement;
 use crate::config::{BucketDefaults, Config};
 use crate::kinds::rules_of;
 use crate::small_map::SmallMap;
 
-/// The maximum number of buckets that a status or a refusal names for one reason.
+/// The maximum number of buckets that a status or a rejection names for one reason.
 const NAMED_MAX: usize = 16;
 
 /// The properties of a bucket, as they apply to a request.
 #[derive(Clone, Debug)]
-pub(crate) struct Policy {
+pub(crate) struct BucketPolicy {
     /// The kind of its values.
     pub(crate) kind: BucketKind,
     /// What this kind needs of a node.
@@ -83,9 +83,9 @@ pub(crate) struct Policy {
     pub(crate) local_conditions: bool,
 }
 
-impl Policy {
+impl BucketPolicy {
     /// How its values behave.
-    pub(crate) fn rules(&self) -> &'static dyn Rules {
+    pub(crate) fn rules(&self) -> &'static dyn ValueSemantics {
         rules_of(self.kind)
     }
 
@@ -94,24 +94,24 @@ impl Policy {
     }
 
     /// Checks that the bucket's kind supports an action.
-    pub(crate) fn check_action(&self, bucket: &str, action: &Action) -> Result<(), Refusal> {
+    pub(crate) fn check_action(&self, bucket: &str, action: &Action) -> Result<(), Rejection> {
         if self.rules().supports(action) {
             return Ok(());
         }
         let mut kinds = BucketKind::ALL.into_iter();
         Err(match kinds.find(|kind| rules_of(*kind).supports(action)) {
             Some(kind) => self.mismatch(bucket, BucketRequirement::Kind(kind)),
-            None => Refusal::Impossible("no bucket kind supports these operations".to_owned()),
+            None => Rejection::Impossible("no bucket kind supports these operations".to_owned()),
         })
     }
 
     /// The error for a lock operation in a bucket that cannot store locks.
-    pub(crate) fn locks_unsupported(&self, bucket: &str) -> Refusal {
+    pub(crate) fn locks_unsupported(&self, bucket: &str) -> Rejection {
         self.mismatch(bucket, BucketRequirement::Locks)
     }
 
-    fn mismatch(&self, bucket: &str, required: BucketRequirement) -> Refusal {
-        Refusal::BucketMismatch(Box::new(BucketMismatch {
+    fn mismatch(&self, bucket: &str, required: BucketRequirement) -> Rejection {
+        Rejection::BucketMismatch(Box::new(BucketMismatch {
             bucket: bucket.to_owned(),
             actual: self.is_in_use.then_some(self.kind),
             required,
@@ -135,20 +135,20 @@ fn accepts_writes(entry: &BucketEntry, defaults: &BucketDefaults) -> bool {
 }
 
 /// The error for a write to a bucket that does not accept writes.
-pub(crate) fn not_found(entry: &BucketEntry) -> Refusal {
+pub(crate) fn not_found(entry: &BucketEntry) -> Rejection {
     let cause = if entry.is_explicit {
         MissingBucketCause::Dropped
     } else {
         MissingBucketCause::AutoCreateDisabled
     };
-    Refusal::NotFound(MissingResource::Bucket(entry.name.clone(), cause))
+    Rejection::NotFound(MissingResource::Bucket(entry.name.clone(), cause))
 }
 
 #[derive(Debug)]
-struct KnownBucket {
+struct CatalogEntry {
     entry: BucketEntry,
     id: BucketId,
-    policy: Arc<Policy>,
+    policy: Arc<BucketPolicy>,
 }
 
 /// The latest known generation of a bucket.
@@ -158,55 +158,55 @@ struct LatestGeneration {
     id: BucketId,
     /// The bucket's name.
     name: String,
-    /// The replica set of its keys.
-    set: ReplicaSetId,
+    /// The keyspace of its keys.
+    keyspace: KeyspaceId,
     is_in_use: bool,
     /// All generations before this one are dropped.
     dropped_before: u32,
 }
 
 /// The bucket table. See the [module](self).
-pub(crate) struct Buckets {
+pub(crate) struct BucketCatalog {
     me: NodeId,
     defaults: BucketDefaults,
     max_siblings: usize,
     /// The properties of buckets that are not in the table.
-    implicit: Arc<Policy>,
-    /// The same for the cluster's own bucket. It has its own replica set, because `default` may
+    implicit: Arc<BucketPolicy>,
+    /// The same for the cluster's own bucket. It has its own keyspace, because `default` may
     /// leave a region.
-    own: Arc<Policy>,
-    known: BTreeMap<String, KnownBucket>,
+    own: Arc<BucketPolicy>,
+    known: BTreeMap<String, CatalogEntry>,
     /// The latest known generation of each bucket in the table. The key is the id of the bucket's
     /// first generation.
     latest: BTreeMap<BucketId, LatestGeneration>,
     /// The superseded generations. Their entries have the names that operators use for them.
-    superseded: BTreeMap<BucketId, KnownBucket>,
-    /// The replicas of every partition, for `default` and for each replica set in the table.
-    placements: SmallMap<ReplicaSetId, Arc<Placement>>,
-    /// For each replica set that clients have added to `placements`, the first bucket with which
+    superseded: BTreeMap<BucketId, CatalogEntry>,
+    /// The replicas of every partition, for `default` and for each keyspace in the table.
+    placements: SmallMap<KeyspaceId, Arc<Placement>>,
+    /// For each keyspace that clients have added to `placements`, the first bucket with which
     /// this node has seen it. That bucket pays for the set, also after its drop.
-    set_creators: Vec<String>,
+    keyspace_creators: Vec<String>,
     digest: u128,
 }
 
-impl Buckets {
+impl BucketCatalog {
     /// Creates the table with the `stored` entries.
     ///
     /// # Errors
-    /// A message, if the default replica set or an entry is invalid.
+    /// A message, if the default keyspace or an entry is invalid.
     pub(crate) fn load(
         config: &Config,
-        layouts: &Layouts,
+        layouts: &LayoutView,
         stored: Vec<BucketEntry>,
     ) -> Result<Self, String> {
-        let policy_of = |bucket: &str| -> Result<Arc<Policy>, String> {
+        let policy_of = |bucket: &str| -> Result<Arc<BucketPolicy>, String> {
             let entry = BucketEntry::implicit(bucket);
-            let set = entry.replica_set(config.defaults.n);
-            let set = set.map_err(|e| e.to_string())?;
-            Ok(Arc::new(Policy {
+            let keyspace = entry.keyspace(config.defaults.n);
+            let keyspace = keyspace.map_err(|e| e.to_string())?;
+            Ok(Arc::new(BucketPolicy {
                 kind: BucketKind::default(),
                 values: rules_of(BucketKind::default()).properties(),
-                placement: Arc::new(Placement::new(layouts, &set, config.me)),
+                placement: Arc::new(Placement::new(layouts, &keyspace, config.me)),
                 defaults: config.defaults.clone(),
                 max_siblings: config.limits.max_siblings,
                 ttl_ms: None,
@@ -218,7 +218,7 @@ impl Buckets {
         };
         let implicit = policy_of("")?;
         let placement = implicit.placement.clone();
-        let mut buckets = Buckets {
+        let mut buckets = BucketCatalog {
             me: config.me,
             defaults: config.defaults.clone(),
             max_siblings: config.limits.max_siblings,
@@ -227,8 +227,8 @@ impl Buckets {
             known: BTreeMap::new(),
             latest: BTreeMap::new(),
             superseded: BTreeMap::new(),
-            placements: SmallMap::from_iter([(placement.set(), placement)]),
-            set_creators: Vec::new(),
+            placements: SmallMap::from_iter([(placement.keyspace_id(), placement)]),
+            keyspace_creators: Vec::new(),
             digest: 0,
         };
         for entry in stored {
@@ -240,7 +240,7 @@ impl Buckets {
     }
 
     /// The current id of a bucket, and the properties that apply to a request.
-    pub(crate) fn resolve(&self, name: &str) -> (BucketId, Arc<Policy>) {
+    pub(crate) fn resolve(&self, name: &str) -> (BucketId, Arc<BucketPolicy>) {
         match self.by_name(name) {
             Some(known) => (known.id, known.policy.clone()),
             None if name == CLUSTER_BUCKET => (BucketId::new(name, 0), self.own.clone()),
@@ -257,28 +257,28 @@ impl Buckets {
         }
     }
 
-    /// Returns a refusal if a request for this generation and replica set is outdated: the bucket
-    /// has a later generation, or another replica set.
-    pub(crate) fn reject_stale(&self, id: BucketId, set: ReplicaSetId) -> Option<Refusal> {
+    /// Returns a rejection if a request for this generation and keyspace is outdated: the bucket
+    /// has a later generation, or another keyspace.
+    pub(crate) fn reject_stale(&self, id: BucketId, keyspace: KeyspaceId) -> Option<Rejection> {
         let latest = self.latest.get(&id.with_generation(0))?;
         match latest.id.cmp(&id) {
             Ordering::Less => None,
-            Ordering::Equal if latest.set == set => None,
-            _ => Some(Refusal::BucketChanged(Box::new(self.entry(&latest.name)))),
+            Ordering::Equal if latest.keyspace == keyspace => None,
+            _ => Some(Rejection::BucketChanged(Box::new(self.entry(&latest.name)))),
         }
     }
 
-    /// Like [`Buckets::reject_stale`], but accepts superseded generations.
-    pub(crate) fn reject_dropped(&self, id: BucketId, set: ReplicaSetId) -> Option<Refusal> {
+    /// Like [`BucketCatalog::reject_stale`], but accepts superseded generations.
+    pub(crate) fn reject_dropped(&self, id: BucketId, keyspace: KeyspaceId) -> Option<Rejection> {
         match self.superseded.get(&id) {
-            Some(kept) if kept.policy.placement.set() == set => None,
-            _ => self.reject_stale(id, set),
+            Some(kept) if kept.policy.placement.keyspace_id() == keyspace => None,
+            _ => self.reject_stale(id, keyspace),
         }
     }
 
     /// Whether this generation of a bucket is over, so that its data may be deleted.
-    pub(crate) fn is_over(&self, id: BucketId, set: ReplicaSetId) -> bool {
-        self.reject_dropped(id, set).is_some()
+    pub(crate) fn is_over(&self, id: BucketId, keyspace: KeyspaceId) -> bool {
+        self.reject_dropped(id, keyspace).is_some()
     }
 
     /// Whether this node has not heard of this generation, nor of its drop.
@@ -330,42 +330,46 @@ impl Buckets {
         (proposed.version == 0 && proposed.generation <= now.generation).then_some(now)
     }
 
-    /// The replicas for a replica set, if the table has it. The set of the cluster's own bucket is
+    /// The replicas for a keyspace, if the table has it. The set of the cluster's own bucket is
     /// always known, because nodes read that bucket before its first write.
-    pub(crate) fn placement(&self, set: ReplicaSetId) -> Option<&Arc<Placement>> {
+    pub(crate) fn placement(&self, keyspace: KeyspaceId) -> Option<&Arc<Placement>> {
         let own = &self.own.placement;
-        let known = self.placements.get(&set);
-        known.or_else(|| (own.set() == set).then_some(own))
+        let known = self.placements.get(&keyspace);
+        known.or_else(|| (own.keyspace_id() == keyspace).then_some(own))
     }
 
-    /// The replicas for each replica set in the table.
+    /// The replicas for each keyspace in the table.
     pub(crate) fn placements(&self) -> impl Iterator<Item = &Arc<Placement>> {
         self.placements.values()
     }
 
-    /// The replicas for each replica set that keys can have: the default one, and those of the
-    /// buckets that exist. Unlike [`Buckets::placements`], this leaves out the replica sets of
+    /// The replicas for each keyspace that keys can have: the default one, and those of the
+    /// buckets that exist. Unlike [`BucketCatalog::placements`], this leaves out the keyspaces of
     /// dropped buckets.
     pub(crate) fn placements_in_use(&self) -> impl Iterator<Item = &Arc<Placement>> {
         let policies = self.kept().map(|known| &known.policy);
-        let sets = policies.chain([&self.implicit]).map(|p| p.placement.set());
-        let sets: BTreeSet<ReplicaSetId> = sets.collect();
-        sets.into_iter().filter_map(|set| self.placements.get(&set))
+        let keyspaces = policies
+            .chain([&self.implicit])
+            .map(|p| p.placement.keyspace_id());
+        let keyspaces: BTreeSet<KeyspaceId> = keyspaces.collect();
+        keyspaces
+            .into_iter()
+            .filter_map(|keyspace| self.placements.get(&keyspace))
     }
 
     /// The names of the first few buckets whose placement is wanted. The set `default` stands for
     /// its future buckets, because each creation of a bucket reads that set.
     pub(crate) fn names_where(&self, is_wanted: impl Fn(&Placement) -> bool) -> Vec<String> {
-        let sets = self.placements().filter(|placement| is_wanted(placement));
-        let sets = BTreeSet::from_iter(sets.map(|placement| placement.set()));
-        if sets.is_empty() {
+        let keyspaces = self.placements().filter(|placement| is_wanted(placement));
+        let keyspaces = BTreeSet::from_iter(keyspaces.map(|placement| placement.keyspace_id()));
+        if keyspaces.is_empty() {
             return Vec::new();
         }
         let known = self.kept().filter(|known| known.entry.is_in_use());
-        let known = known.filter(|known| sets.contains(&known.policy.placement.set()));
+        let known = known.filter(|known| keyspaces.contains(&known.policy.placement.keyspace_id()));
         let mut names = Vec::from_iter(known.take(NAMED_MAX).map(|known| known.entry.name.clone()));
-        if names.is_empty() && sets.contains(&self.implicit.placement.set()) {
-            names.push(DEFAULT_SET_NAME.to_owned());
+        if names.is_empty() && keyspaces.contains(&self.implicit.placement.keyspace_id()) {
+            names.push(DEFAULT_KEYSPACE_NAME.to_owned());
         }
         names
     }
@@ -376,23 +380,23 @@ impl Buckets {
     }
 
     /// Computes the replicas of all buckets again, because the layouts have changed.
-    pub(crate) fn update_placements(&mut self, layouts: &Layouts) {
+    pub(crate) fn update_placements(&mut self, layouts: &LayoutView) {
         let me = self.me;
         for (_, placement) in &mut self.placements {
             *placement = Arc::new(placement.under(layouts, me));
         }
         let placements = &self.placements;
-        let move_policy = |policy: &mut Arc<Policy>| {
-            let placement = placements[&policy.placement.set()].clone();
-            let moved = Policy {
+        let move_policy = |policy: &mut Arc<BucketPolicy>| {
+            let placement = placements[&policy.placement.keyspace_id()].clone();
+            let moved = BucketPolicy {
                 placement,
-                ..Policy::clone(policy)
+                ..BucketPolicy::clone(policy)
             };
             *policy = Arc::new(moved);
         };
         move_policy(&mut self.implicit);
         let own = Arc::make_mut(&mut self.own);
-        own.placement = match placements.get(&own.placement.set()) {
+        own.placement = match placements.get(&own.placement.keyspace_id()) {
             Some(in_use) => in_use.clone(),
             None => Arc::new(own.placement.under(layouts, me)),
         };
@@ -401,19 +405,19 @@ impl Buckets {
         }
     }
 
-    /// The replica set of a generation's records. `None` if the generation is dropped or
-    /// unknown. Buckets that are not in the table have the default replica set.
-    pub(crate) fn set_of(&self, id: BucketId) -> Option<ReplicaSetId> {
+    /// The keyspace of a generation's records. `None` if the generation is dropped or
+    /// unknown. Buckets that are not in the table have the default keyspace.
+    pub(crate) fn keyspace_of(&self, id: BucketId) -> Option<KeyspaceId> {
         match self.latest.get(&id.with_generation(0)) {
-            None => Some(self.implicit.placement.set()),
-            Some(latest) if latest.id == id => Some(latest.set),
-            Some(_) => Some(self.superseded.get(&id)?.policy.placement.set()),
+            None => Some(self.implicit.placement.keyspace_id()),
+            Some(latest) if latest.id == id => Some(latest.keyspace),
+            Some(_) => Some(self.superseded.get(&id)?.policy.placement.keyspace_id()),
         }
     }
 
     /// The rules of a generation's values. If the table does not have this generation, they are
     /// those of buckets that no client has created.
-    pub(crate) fn rules_of(&self, id: BucketId) -> &'static dyn Rules {
+    pub(crate) fn rules_of(&self, id: BucketId) -> &'static dyn ValueSemantics {
         let known = self.by_id(id);
         known.map_or(&self.implicit, |known| &known.policy).rules()
     }
@@ -448,19 +452,19 @@ impl Buckets {
     }
 
     /// The buckets that clients have created or written to, by name.
-    pub(crate) fn in_use(&self, layouts: &Layouts) -> Vec<BucketDescription> {
+    pub(crate) fn in_use(&self, layouts: &LayoutView) -> Vec<BucketDescription> {
         let entries = self.known.values().map(|known| &known.entry);
         let in_use = entries.filter(|e| e.is_in_use() && !e.name.starts_with(RESERVED_PREFIX));
         in_use.map(|entry| self.describe(entry, layouts)).collect()
     }
 
     /// Describes a bucket for clients.
-    pub(crate) fn describe(&self, entry: &BucketEntry, layouts: &Layouts) -> BucketDescription {
+    pub(crate) fn describe(&self, entry: &BucketEntry, layouts: &LayoutView) -> BucketDescription {
         let given = entry.properties.clone().unwrap_or_default();
         let defaults = quorums(&given, &self.defaults);
-        let set = entry.replica_set(self.defaults.n);
-        let set = set.expect("the set of an entry was checked");
-        let present = layouts.newest().replication(&set);
+        let keyspace = entry.keyspace(self.defaults.n);
+        let keyspace = keyspace.expect("the set of an entry was checked");
+        let present = layouts.newest().replication(&keyspace);
         BucketDescription {
             name: entry.name.clone(),
             generation: entry.generation,
@@ -468,8 +472,8 @@ impl Buckets {
             created: entry.is_created(),
             accepts_writes: accepts_writes(entry, &self.defaults),
             kind: given.kind.name().to_owned(),
-            replica_set: self.set_name(&set),
-            replica_set_id: set.id(),
+            keyspace: self.keyspace_name(&keyspace),
+            keyspace_id: keyspace.id(),
             n: present.n,
             regions: present.regions,
             home: present.home,
@@ -496,8 +500,8 @@ impl Buckets {
     pub(crate) fn merge(
         &mut self,
         entry: BucketEntry,
-        layouts: &Layouts,
-    ) -> Result<Option<Merged>, String> {
+        layouts: &LayoutView,
+    ) -> Result<Option<BucketMergeResult>, String> {
         let before = self.entry(&entry.name);
         let entry = before.join(&entry);
         if entry == before {
@@ -510,20 +514,20 @@ impl Buckets {
         let is = part(&entry);
         self.set(entry.clone(), layouts)?;
         self.digest ^= was ^ is;
-        Ok(Some(Merged {
+        Ok(Some(BucketMergeResult {
             entry,
             began,
             dropped_before,
         }))
     }
 
-    fn set(&mut self, entry: BucketEntry, layouts: &Layouts) -> Result<(), String> {
+    fn set(&mut self, entry: BucketEntry, layouts: &LayoutView) -> Result<(), String> {
         let known = self.with_policy(entry, layouts)?;
         self.set_superseded(&known.entry, layouts)?;
         let latest = LatestGeneration {
             id: known.id,
             name: known.entry.name.clone(),
-            set: known.policy.placement.set(),
+            keyspace: known.policy.placement.keyspace_id(),
             is_in_use: known.entry.is_in_use(),
             dropped_before: known.entry.dropped_before(),
         };
@@ -532,27 +536,27 @@ impl Buckets {
         Ok(())
     }
 
-    /// Computes the policy of an entry, and adds its replica set to the table.
+    /// Computes the policy of an entry, and adds its keyspace to the table.
     fn with_policy(
         &mut self,
         entry: BucketEntry,
-        layouts: &Layouts,
-    ) -> Result<KnownBucket, String> {
+        layouts: &LayoutView,
+    ) -> Result<CatalogEntry, String> {
         let given = entry.properties.clone().unwrap_or_default();
         let defaults = quorums(&given, &self.defaults);
-        let set = entry.replica_set(self.defaults.n);
-        let set = set.map_err(|e| e.to_string())?;
-        if self.placement(set.id()).is_none() {
-            let bucket = Superseded::bucket_of(&entry.name);
-            self.set_creators.push(bucket.to_owned());
+        let keyspace = entry.keyspace(self.defaults.n);
+        let keyspace = keyspace.map_err(|e| e.to_string())?;
+        if self.placement(keyspace.id()).is_none() {
+            let bucket = SupersededGenerations::bucket_of(&entry.name);
+            self.keyspace_creators.push(bucket.to_owned());
         }
         let me = self.me;
         let placement = self
             .placements
-            .entry(set.id())
-            .or_insert_with(|| Arc::new(Placement::new(layouts, &set, me)))
+            .entry(keyspace.id())
+            .or_insert_with(|| Arc::new(Placement::new(layouts, &keyspace, me)))
             .clone();
-        let policy = Policy {
+        let policy = BucketPolicy {
             kind: given.kind,
             values: rules_of(given.kind).properties(),
             placement,
@@ -566,7 +570,7 @@ impl Buckets {
             grouping: Grouping::new(given.kind.name(), given.group_by.as_deref()),
             local_conditions: has_local_conditions(&given),
         };
-        Ok(KnownBucket {
+        Ok(CatalogEntry {
             id: entry.id(),
             policy: Arc::new(policy),
             entry,
@@ -584,7 +588,7 @@ fn part(entry: &BucketEntry) -> u128 {
 
 /// What a new entry has changed.
 #[derive(Debug)]
-pub(crate) struct Merged {
+pub(crate) struct BucketMergeResult {
     /// The entry of the table afterwards. The caller stores it.
     pub(crate) entry: BucketEntry,
     /// The generation that it begins.
@@ -598,8 +602,9 @@ pub(crate) struct Merged {
 pub(crate) struct Proposal {
     /// The bucket's entry after the change.
     pub(crate) entry: BucketEntry,
-    /// Whether the bucket must have no keys before the change. The change gives it another replica
-    /// set or kind, and so begins a new generation. Clients would no longer see the old records.
+    /// Whether the bucket must have no keys before the change. The change gives it another
+    /// keyspace or kind, and so begins a new generation. Clients would no longer see the old
+    /// records.
     pub(crate) must_be_empty: bool,
 }
 

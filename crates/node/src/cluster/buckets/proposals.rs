@@ -5,30 +5,30 @@ use std::collections::BTreeSet;
 use quorate_crdt::Grouping;
 use quorate_protocol::{
     BucketAction, BucketEntry, GROUP_BY_BYTES_MAX, Lifetime, MissingBucketCause, MissingResource,
-    Properties, PropertyChanges, Quorum, REGIONS_MAX, Refusal, SIBLINGS_SETTING_MAX,
+    Properties, PropertyChanges, Quorum, REGIONS_MAX, Rejection, SIBLINGS_SETTING_MAX,
 };
-use quorate_ring::{NodeId, ReplicaSet};
+use quorate_ring::{Keyspace, NodeId};
 
-use super::{Buckets, Proposal, accepts_writes, not_found, superseded};
-use crate::cluster::layouts::Layouts;
+use super::{BucketCatalog, Proposal, accepts_writes, not_found, superseded};
+use crate::cluster::layouts::LayoutView;
 use crate::cluster::placement::Placement;
 use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
 use crate::cluster::ttl;
 use crate::kinds::rules_of;
 use crate::kinds::{DATABASE_KIND, is_database_name};
 
-impl Buckets {
+impl BucketCatalog {
     /// Applies a change to the entry `now`, and returns the result as a proposal.
     ///
     /// # Errors
-    /// A refusal, if the change contradicts the state of the bucket, or can never work under this
+    /// A rejection, if the change contradicts the state of the bucket, or can never work under this
     /// layout.
     pub(crate) fn propose(
         &self,
         now: BucketEntry,
         action: &BucketAction,
-        layouts: &Layouts,
-    ) -> Result<Proposal, Refusal> {
+        layouts: &LayoutView,
+    ) -> Result<Proposal, Rejection> {
         let name = now.name.clone();
         let name = name.as_str();
         let is_known = now != BucketEntry::implicit(name);
@@ -61,14 +61,14 @@ impl Buckets {
             }
             BucketAction::Drop if !is_known => {
                 let message = format!("bucket not found: '{name}' was never created or written to");
-                return Err(Refusal::NotFound(MissingResource::Other(message)));
+                return Err(Rejection::NotFound(MissingResource::Other(message)));
             }
             BucketAction::Update(_) | BucketAction::Clear if !is_created => {
                 let bucket = MissingResource::Bucket(now.name, MissingBucketCause::NotCreated);
-                return Err(Refusal::NotFound(bucket));
+                return Err(Rejection::NotFound(bucket));
             }
             BucketAction::Clear if !accepts_writes(&now, &self.defaults) => {
-                return Err(Refusal::Impossible(format!(
+                return Err(Rejection::Impossible(format!(
                     "bucket '{name}' is read-only: it was created automatically and \
                      auto_create_buckets is false; create it explicitly"
                 )));
@@ -78,7 +78,7 @@ impl Buckets {
                 let is_database = now.properties.as_ref().map(|p| p.kind) == Some(DATABASE_KIND);
                 let step = 1 + u32::from(is_database && *action == BucketAction::Drop);
                 let Some(generation) = now.generation.checked_add(step) else {
-                    return Err(Refusal::Impossible(format!(
+                    return Err(Rejection::Impossible(format!(
                         "generation limit reached: bucket '{name}' cannot be dropped again; use \
                          another name"
                     )));
@@ -97,7 +97,7 @@ impl Buckets {
                 });
             }
             BucketAction::AutoCreateDatabase if !is_database_name(name) => {
-                return Err(Refusal::Impossible(format!(
+                return Err(Rejection::Impossible(format!(
                     "invalid Redis database name '{name}'; create the bucket explicitly"
                 )));
             }
@@ -109,7 +109,7 @@ impl Buckets {
             | BucketAction::AutoCreateDatabase
                 if is_created =>
             {
-                return Err(Refusal::ConditionFailed(format!(
+                return Err(Rejection::ConditionFailed(format!(
                     "bucket '{name}' already exists; update it instead"
                 )));
             }
@@ -121,21 +121,22 @@ impl Buckets {
         };
         if let Some(kind) = changes.kind.filter(|kind| *kind != next.kind) {
             next.kind = kind;
-            // Only registers have siblings. If the change sets their number together with another
-            // kind, `check` refuses it.
+            // Only multi-value buckets have siblings. If the change sets their number together with
+            // another kind, `check` rejects it.
             next.max_siblings = None;
         }
         if let Some(separator) = &changes.group_by {
             next.group_by = Some(separator.clone()).filter(|separator| !separator.is_empty());
         }
         if is_created {
-            self.check_same_set(name, &next, changes, layouts)?;
+            self.check_same_keyspace(name, &next, changes, layouts)?;
         } else {
             check_regions(name, changes, action, layouts)?;
-            let set = self.choose_set(action, changes, layouts)?;
-            check_machines(&set, changes, layouts)?;
-            next.n = (set != *self.default_set()).then_some(set.n);
-            (next.regions, next.set_name, next.set_salt) = (set.regions, set.name, set.salt);
+            let keyspace = self.choose_keyspace(action, changes, layouts)?;
+            check_machines(&keyspace, changes, layouts)?;
+            next.n = (keyspace != *self.default_keyspace()).then_some(keyspace.n);
+            (next.regions, next.keyspace_name, next.keyspace_salt) =
+                (keyspace.regions, keyspace.name, keyspace.salt);
         }
         next.consistency = changes.consistency.unwrap_or(next.consistency);
         let set = |to: &mut Option<Quorum>, from: Option<Quorum>| *to = from.or(*to);
@@ -150,7 +151,7 @@ impl Buckets {
             Some(Lifetime::Unlimited) => next.ttl_ms = None,
             Some(Lifetime::Ms(ms)) => next.ttl_ms = Some(ms),
             Some(Lifetime::MsIfNew(_) | Lifetime::MsAtLeast(_) | Lifetime::Until(_)) => {
-                return Err(Refusal::Impossible(
+                return Err(Rejection::Impossible(
                     "invalid bucket ttl: expected a duration, got a timestamp".to_owned(),
                 ));
             }
@@ -159,10 +160,10 @@ impl Buckets {
         next.local_conditions = changes.local_conditions.unwrap_or(next.local_conditions);
         let before = now.properties.clone().unwrap_or_default();
         let placement = self.check(&before, &next, layouts)?;
-        let set_before = before.replica_set(self.defaults.n);
+        let set_before = before.keyspace(self.defaults.n);
         // In the current generation, this creation would lose to that of a Redis client.
         let needs_generation = is_database_name(name) && now.properties.is_none();
-        let is_same = set_before.is_ok_and(|set| set.id() == placement.set())
+        let is_same = set_before.is_ok_and(|keyspace| keyspace.id() == placement.keyspace_id())
             && next.kind == before.kind
             && next.group_by == before.group_by
             && !needs_generation;
@@ -180,12 +181,12 @@ impl Buckets {
                 ..now
             }
         } else if is_created {
-            return Err(Refusal::Conflict(format!(
+            return Err(Rejection::Conflict(format!(
                 "immutable bucket property: kind, consistency and group_by of '{name}' are fixed \
                  at creation; create a new bucket"
             )));
         } else {
-            superseded::create(&now, next, placement.set(), is_explicit)?
+            superseded::create(&now, next, placement.keyspace_id(), is_explicit)?
         };
         Ok(Proposal {
             entry,
@@ -203,13 +204,13 @@ impl Buckets {
         &self,
         before: &Properties,
         given: &Properties,
-        layouts: &Layouts,
-    ) -> Result<Placement, Refusal> {
-        let impossible = |why: String| Err(Refusal::Impossible(why));
-        let set = given.replica_set(self.defaults.n);
-        let set = set.map_err(|e| Refusal::Impossible(e.to_string()))?;
+        layouts: &LayoutView,
+    ) -> Result<Placement, Rejection> {
+        let impossible = |why: String| Err(Rejection::Impossible(why));
+        let keyspace = given.keyspace(self.defaults.n);
+        let keyspace = keyspace.map_err(|e| Rejection::Impossible(e.to_string()))?;
         if given.consistency.is_linearizable() {
-            check_linearizable(given).map_err(Refusal::Impossible)?;
+            check_linearizable(given).map_err(Rejection::Impossible)?;
         }
         let (kind, properties) = (given.kind, rules_of(given.kind).properties());
         if !properties.has_siblings && given.max_siblings.is_some() {
@@ -252,7 +253,7 @@ impl Buckets {
         }
         // Check only the quorums that were given. The defaults never ask for more replicas than
         // there are.
-        let placement = Placement::new(layouts, &set, self.me);
+        let placement = Placement::new(layouts, &keyspace, self.me);
         for replicas in placement.replica_groups() {
             for (name, quorum, old, may_be_zero) in [
                 ("r", given.r, before.r, false),
@@ -271,7 +272,7 @@ impl Buckets {
 
     /// The quorums of nodes that must know a change before it is acknowledged. In each region, they
     /// contain so many replicas of each partition that every later quorum includes one of them.
-    /// This applies to the replica set before the change and to the one after it.
+    /// This applies to the keyspace before the change and to the one after it.
     ///
     /// A change in the first generation of a bucket deletes no data. So it need not wait for
     /// regions that are away, and buckets can be created during a network partition. A region is
@@ -287,16 +288,16 @@ impl Buckets {
         name: &str,
         action: &BucketAction,
         after: &BucketEntry,
-        layouts: &Layouts,
+        layouts: &LayoutView,
         up: &BTreeSet<NodeId>,
     ) -> Vec<QuorumSpec> {
         let mut kinds = BTreeSet::new();
         let before = self.resolve(name).1.placement.clone();
         let generation = after.generation;
-        let set = after.replica_set(self.defaults.n);
-        let set = set.expect("the set was checked or is the default");
-        let after = Placement::new(layouts, &set, self.me);
-        let is_restricted = after.names_regions() && set != *self.default_set();
+        let keyspace = after.keyspace(self.defaults.n);
+        let keyspace = keyspace.expect("the set was checked or is the default");
+        let after = Placement::new(layouts, &keyspace, self.me);
+        let is_restricted = after.names_regions() && keyspace != *self.default_keyspace();
         for placement in [&*before, &after] {
             kinds.extend(
                 placement
@@ -341,7 +342,7 @@ impl Buckets {
     }
 }
 
-/// Refuses the properties that would weaken a linearizable bucket (rule L2).
+/// Rejects the properties that would weaken a linearizable bucket (rule L2).
 fn check_linearizable(given: &Properties) -> Result<(), String> {
     for (name, quorum) in given.quorums() {
         if let Some(quorum @ (Quorum::Count(_) | Quorum::Local)) = quorum {
@@ -367,18 +368,18 @@ fn check_linearizable(given: &Properties) -> Result<(), String> {
 
 /// Checks that each region of a new bucket has as many machines as the client asks copies.
 fn check_machines(
-    set: &ReplicaSet,
+    keyspace: &Keyspace,
     given: &PropertyChanges,
-    layouts: &Layouts,
-) -> Result<(), Refusal> {
-    let (newest, present) = (layouts.newest(), layouts.newest().replication(set));
+    layouts: &LayoutView,
+) -> Result<(), Rejection> {
+    let (newest, present) = (layouts.newest(), layouts.newest().replication(keyspace));
     for region in newest.regions().filter(|region| present.covers(region)) {
         let count = newest.machines(region);
         if let Some(n) = given
             .n
             .filter(|n| *n == present.n && usize::from(*n) > count)
         {
-            return Err(Refusal::Impossible(format!(
+            return Err(Rejection::Impossible(format!(
                 "replication factor too high: n={n} exceeds the number of machines in region \
                  '{region}' ({count})"
             )));
@@ -393,14 +394,14 @@ fn check_regions(
     bucket: &str,
     given: &PropertyChanges,
     action: &BucketAction,
-    layouts: &Layouts,
-) -> Result<(), Refusal> {
+    layouts: &LayoutView,
+) -> Result<(), Rejection> {
     let Some(regions) = &given.regions else {
         return Ok(());
     };
     if regions.len() > REGIONS_MAX {
         let why = format!("too many regions: a bucket can have at most {REGIONS_MAX}");
-        return Err(Refusal::Impossible(why));
+        return Err(Rejection::Impossible(why));
     }
     let have: Vec<&str> = layouts.newest().regions().collect();
     let exists = |region: &String| have.contains(&region.as_str());
@@ -410,10 +411,10 @@ fn check_regions(
     let present = have.join(", ");
     if !matches!(action, BucketAction::Restore(_)) {
         let why = format!("unknown region '{missing}' (available: {present})");
-        return Err(Refusal::Impossible(why));
+        return Err(Rejection::Impossible(why));
     }
     if !regions.iter().any(exists) {
-        return Err(Refusal::NoReplicas(format!(
+        return Err(Rejection::NoReplicas(format!(
             "no replicas available: bucket '{bucket}' is restricted to {}, but the cluster has \
              only {present}",
             regions.join(", ")

@@ -1,4 +1,4 @@
-//! Quotas for bucket names and replica sets: a total limit, and a share per credential.
+//! Quotas for bucket names and keyspaces: a total limit, and a share per credential.
 //!
 //! The table records no owners. A credential that is limited to some buckets is charged for the
 //! buckets that match its patterns. Credentials for all buckets are charged for the whole table,
@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use quorate_protocol::{
-    BUCKETS_MAX, BucketEntry, LIMITED_BUCKETS_MAX, LIMITED_SETS_MAX, Principal, REPLICA_SETS_MAX,
+    BUCKETS_MAX, BucketEntry, KEYSPACES_MAX, LIMITED_BUCKETS_MAX, LIMITED_KEYSPACES_MAX, Principal,
     RESERVED_PREFIX, matches_bucket_pattern,
 };
 
-use super::Buckets;
+use super::BucketCatalog;
 
 struct Quota {
     resource: &'static str,
@@ -29,10 +29,10 @@ const NAMES: Quota = Quota {
     share: LIMITED_BUCKETS_MAX,
 };
 
-const SETS: Quota = Quota {
-    resource: "replica sets",
-    total: REPLICA_SETS_MAX,
-    share: LIMITED_SETS_MAX,
+const KEYSPACES: Quota = Quota {
+    resource: "keyspaces",
+    total: KEYSPACES_MAX,
+    share: LIMITED_KEYSPACES_MAX,
 };
 
 /// A quota that has no room for a new entry.
@@ -87,8 +87,8 @@ fn may_use(principal: &Principal, bucket: &str) -> bool {
     !principal.is_limited() || patterns.any(|pattern| matches_bucket_pattern(pattern, bucket))
 }
 
-impl Buckets {
-    /// Checks that a client may add the name and the replica set of this entry, if they are new.
+impl BucketCatalog {
+    /// Checks that a client may add the name and the keyspace of this entry, if they are new.
     pub(crate) fn check_quotas(
         &self,
         entry: &BucketEntry,
@@ -102,13 +102,13 @@ impl Buckets {
             let hint = || self.names_hint(principals);
             NAMES.check(principals, self.known.len(), used_by, hint)?;
         }
-        let set = entry.replica_set(self.defaults.n);
-        if set.is_ok_and(|set| self.placement(set.id()).is_none()) {
-            let creators = &self.set_creators;
+        let keyspace = entry.keyspace(self.defaults.n);
+        if keyspace.is_ok_and(|keyspace| self.placement(keyspace.id()).is_none()) {
+            let creators = &self.keyspace_creators;
             let used_by = |one: &Principal| creators.iter().filter(|b| may_use(one, b)).count();
-            SETS.check(principals, creators.len(), used_by, || {
+            KEYSPACES.check(principals, creators.len(), used_by, || {
                 "including those of buckets dropped since the last restart; use the n, regions and \
-                 consistency of an existing replica set"
+                 consistency of an existing keyspace"
                     .to_owned()
             })?;
         }

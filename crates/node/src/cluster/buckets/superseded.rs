@@ -1,16 +1,18 @@
 //! Superseded generations: schema versions of a bucket that lost a race. A first put creates a
 //! bucket implicitly, and a concurrent creation with other properties replaces it (decision 9).
 //!
-//! Replicas refuse clients' reads and writes in such a generation. But it may contain acknowledged
+//! Replicas reject clients' reads and writes in such a generation. But it may contain acknowledged
 //! writes, so handoff, anti-entropy, repair and rebalancing treat it like any other bucket.
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{BucketEntry, BucketId, MissingResource, Properties, Refusal, Superseded};
-use quorate_ring::ReplicaSetId;
+use quorate_protocol::{
+    BucketEntry, BucketId, MissingResource, Properties, Rejection, SupersededGenerations,
+};
+use quorate_ring::KeyspaceId;
 
-use super::{Buckets, KnownBucket, NAMED_MAX};
-use crate::cluster::layouts::Layouts;
+use super::{BucketCatalog, CatalogEntry, NAMED_MAX};
+use crate::cluster::layouts::LayoutView;
 
 /// A creation chooses one of this number of generations. With fewer, two different creations would
 /// share one more often. With more, a name could be created less than 460,000 times.
@@ -29,11 +31,12 @@ const EXPLICIT_STEP_MIN: u32 = 1_024;
 pub(super) fn create(
     now: &BucketEntry,
     properties: Properties,
-    set: ReplicaSetId,
+    keyspace: KeyspaceId,
     is_explicit: bool,
-) -> Result<BucketEntry, Refusal> {
+) -> Result<BucketEntry, Rejection> {
     let separator = properties.group_by.as_deref().unwrap_or_default();
-    let hash = blake3::hash(format!("{} {} {separator}", set.0, properties.kind).as_bytes());
+    let kind = properties.kind.hash_label();
+    let hash = blake3::hash(format!("{} {kind} {separator}", keyspace.0).as_bytes());
     let [high, low, ..] = *hash.as_bytes();
     let step = if is_explicit {
         EXPLICIT_STEP_MIN + u32::from(u16::from_be_bytes([high, low])) % CHOICES
@@ -41,7 +44,7 @@ pub(super) fn create(
         AUTOMATIC_STEP
     };
     let Some(generation) = now.generation.checked_add(step) else {
-        return Err(Refusal::Impossible(format!(
+        return Err(Rejection::Impossible(format!(
             "generation limit reached: bucket '{}' cannot be created again; use another name",
             now.name
         )));
@@ -51,7 +54,7 @@ pub(super) fn create(
         version: 0,
         properties: Some(properties),
         name: now.name.clone(),
-        superseded: Some(Superseded {
+        superseded: Some(SupersededGenerations {
             dropped_before: now.dropped_before(),
             used: Vec::new(),
         }),
@@ -59,7 +62,7 @@ pub(super) fn create(
     }))
 }
 
-impl Buckets {
+impl BucketCatalog {
     /// Whether a proposal creates the bucket exactly as this node has it. Many instances of a
     /// program do that at the same time, and all of them succeed.
     pub(crate) fn repeats_creation(&self, proposed: &BucketEntry) -> bool {
@@ -71,20 +74,20 @@ impl Buckets {
     }
 
     /// All generations whose data nodes keep.
-    pub(super) fn kept(&self) -> impl Iterator<Item = &KnownBucket> {
+    pub(super) fn kept(&self) -> impl Iterator<Item = &CatalogEntry> {
         self.known.values().chain(self.superseded.values())
     }
 
     /// The latest generation of a bucket, or the superseded generation with this name.
-    pub(super) fn by_name(&self, name: &str) -> Option<&KnownBucket> {
-        match Superseded::parse_name(name) {
+    pub(super) fn by_name(&self, name: &str) -> Option<&CatalogEntry> {
+        match SupersededGenerations::parse_name(name) {
             None => self.known.get(name),
             Some((bucket, generation)) => self.superseded.get(&BucketId::new(bucket, generation)),
         }
     }
 
     /// A generation whose data nodes keep.
-    pub(super) fn by_id(&self, id: BucketId) -> Option<&KnownBucket> {
+    pub(super) fn by_id(&self, id: BucketId) -> Option<&CatalogEntry> {
         match self.name_of(id) {
             Some(name) => self.known.get(name),
             None => self.superseded.get(&id),
@@ -95,7 +98,7 @@ impl Buckets {
     pub(super) fn set_superseded(
         &mut self,
         entry: &BucketEntry,
-        layouts: &Layouts,
+        layouts: &LayoutView,
     ) -> Result<(), String> {
         // The generation after the last drop needs no creation. So a client may have written to it
         // at a node from which this one has not heard yet.
@@ -115,7 +118,7 @@ impl Buckets {
                 ..BucketEntry::implicit(&entry.name)
             };
             let mut known = self.with_policy(earlier, layouts)?;
-            known.entry.name = Superseded::name(&entry.name, generation);
+            known.entry.name = SupersededGenerations::name(&entry.name, generation);
             kept.push((known.id, known));
         }
         let earlier = entry.id().with_generation(0)..entry.id();
@@ -133,10 +136,10 @@ impl Buckets {
         used.map(|entry| entry.name.clone()).collect()
     }
 
-    /// Refuses the name of a superseded generation that this node does not have.
-    pub(crate) fn check_superseded(&self, name: &str) -> Result<(), Refusal> {
-        if Superseded::parse_name(name).is_some() && self.by_name(name).is_none() {
-            return Err(Refusal::NotFound(MissingResource::Generation(
+    /// Rejects the name of a superseded generation that this node does not have.
+    pub(crate) fn check_superseded(&self, name: &str) -> Result<(), Rejection> {
+        if SupersededGenerations::parse_name(name).is_some() && self.by_name(name).is_none() {
+            return Err(Rejection::NotFound(MissingResource::Generation(
                 name.to_owned(),
             )));
         }
@@ -146,18 +149,18 @@ impl Buckets {
     /// The entry that drops a superseded generation, and leaves the bucket as it is.
     ///
     /// # Errors
-    /// A refusal, if an earlier generation was in use, because the entry would drop that one too.
+    /// A rejection, if an earlier generation was in use, because the entry would drop that one too.
     pub(crate) fn without_superseded(
         &self,
         bucket: &str,
         generation: u32,
-    ) -> Result<BucketEntry, Refusal> {
+    ) -> Result<BucketEntry, Rejection> {
         let now = self.entry(bucket);
         if let Some((first, _)) = now.superseded_in_use().first()
             && *first < generation
         {
-            let first = Superseded::name(bucket, *first);
-            return Err(Refusal::Conflict(format!(
+            let first = SupersededGenerations::name(bucket, *first);
+            return Err(Rejection::Conflict(format!(
                 "an older superseded generation exists; drop '{first}' first"
             )));
         }

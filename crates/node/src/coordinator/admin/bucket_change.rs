@@ -13,22 +13,22 @@
 use std::sync::Arc;
 
 use quorate_protocol::{
-    Answer, BucketAction, BucketEntry, BucketKind, BucketRequest, ChangeBlocker, Coverage, List,
-    Listing, Message, Options, PropertyChanges, Quorum, Refusal, ReplicaReply, ReplicaRequest,
-    RequestId, Superseded,
+    BucketAction, BucketEntry, BucketKind, BucketRequest, ChangeBlocker, Coverage, ListRequest,
+    Listing, Message, Options, PropertyChanges, Quorum, Rejection, ReplicaReply, ReplicaRequest,
+    RequestId, Response, SupersededGenerations,
 };
 use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
-use crate::cluster::target::Target;
-use crate::context::{Local, NodeContext};
+use crate::cluster::target::KeyTarget;
+use crate::context::{LocalMessage, NodeContext};
 use crate::coordinator::admin::bucket_proposal::BucketChangeState;
 use crate::coordinator::{
     ATTEMPTS_MAX, BucketCheck, Coordinator, RequestContext, RequestKind, validation,
 };
+use crate::feature_levels::level_of;
 use crate::kinds::DATABASE_KIND;
-use crate::levels::level_of;
 
 impl Coordinator {
     /// Handles a client's request about a bucket.
@@ -37,16 +37,16 @@ impl Coordinator {
         cx: &mut NodeContext,
         request_cx: RequestContext,
         request: BucketRequest,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         validation::bucket_name(&request.bucket)?;
         cx.buckets.check_superseded(&request.bucket)?;
         if request.action == BucketAction::Show {
             let entry = cx.buckets.entry(&request.bucket);
             let shown = cx.buckets.describe(&entry, &cx.layouts);
-            cx.answer(request_cx.reply_to, Answer::Bucket(Box::new(shown)));
+            cx.respond(request_cx.reply_to, Response::Bucket(Box::new(shown)));
             return Ok(());
         }
-        if let Some((bucket, generation)) = Superseded::parse_name(&request.bucket) {
+        if let Some((bucket, generation)) = SupersededGenerations::parse_name(&request.bucket) {
             // This is a drop (`validation::reserved`). It changes no property of the bucket.
             let proposed = cx.buckets.without_superseded(bucket, generation)?;
             let request = BucketRequest {
@@ -61,14 +61,15 @@ impl Coordinator {
         | BucketAction::Set(changes) = &request.action
         {
             if let Some(kind) = changes.kind {
-                check_level(cx, kind)?;
+                check_feature_level(cx, kind)?;
             }
-            if let Some(set) = &changes.replica_set {
-                cx.buckets.check_may_name(set, &request_cx.principals)?;
+            if let Some(keyspace) = &changes.keyspace {
+                cx.buckets
+                    .check_may_name(keyspace, &request_cx.principals)?;
             }
         }
         if request.action == BucketAction::AutoCreateDatabase {
-            check_level(cx, DATABASE_KIND)?;
+            check_feature_level(cx, DATABASE_KIND)?;
         }
         let now = cx.buckets.entry(&request.bucket);
         let generation = now.generation;
@@ -88,7 +89,7 @@ impl Coordinator {
         request_cx: RequestContext,
         request: BucketRequest,
         proposed: BucketEntry,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         cx.check_quotas(&proposed, &request_cx.principals)?;
         let up = cx.nodes_up();
         let needed = cx.buckets.quorums_to_inform(
@@ -115,8 +116,8 @@ impl Coordinator {
         request: BucketRequest,
         generation: u32,
         after: Option<String>,
-    ) -> Result<(), Refusal> {
-        let list = List {
+    ) -> Result<(), Rejection> {
+        let list = ListRequest {
             bucket: request.bucket.clone(),
             after,
             limit: 1,
@@ -126,7 +127,7 @@ impl Coordinator {
                 r: Some(Quorum::Each),
                 ..Options::default()
             },
-            ..List::default()
+            ..ListRequest::default()
         };
         self.begin_list(cx, request_cx, list, Some((request, generation)))
     }
@@ -144,34 +145,34 @@ impl Coordinator {
         if current.generation != generation {
             // The bucket was dropped or changed during the listing, so the listing says nothing
             // about its new generation. Nothing was done.
-            let changed = Refusal::BucketChanged(Box::new(current));
-            return cx.answer(reply_to, Answer::Refused(changed));
+            let changed = Rejection::BucketChanged(Box::new(current));
+            return cx.respond(reply_to, Response::Rejected(changed));
         }
         let proposal = cx.buckets.propose(current, &request.action, &cx.layouts);
         let proposal = match proposal {
             Ok(proposal) => proposal,
-            Err(refusal) => return cx.answer(reply_to, Answer::Refused(refusal)),
+            Err(rejection) => return cx.respond(reply_to, Response::Rejected(rejection)),
         };
         let next_step = match found {
-            Answer::Listed(page) if !page.keys.is_empty() && proposal.must_be_empty => {
-                Err(Answer::Refused(cx.buckets.not_empty(&proposal.entry)))
+            Response::Listed(page) if !page.keys.is_empty() && proposal.must_be_empty => {
+                Err(Response::Rejected(cx.buckets.not_empty(&proposal.entry)))
             }
-            Answer::Listed(Listing {
+            Response::Listed(Listing {
                 next: next @ Some(_),
                 keys,
                 ..
             }) if keys.is_empty() => {
                 request_cx.began = cx.now;
                 self.check_for_keys(cx, request_cx, request, generation, next)
-                    .map_err(Answer::Refused)
+                    .map_err(Response::Rejected)
             }
-            Answer::Listed(_) => self
+            Response::Listed(_) => self
                 .change(cx, request_cx, request, proposal.entry)
-                .map_err(Answer::Refused),
+                .map_err(Response::Rejected),
             other => Err(other),
         };
-        if let Err(refused) = next_step {
-            cx.answer(reply_to, refused);
+        if let Err(rejected) = next_step {
+            cx.respond(reply_to, rejected);
         }
     }
 
@@ -187,7 +188,7 @@ impl Coordinator {
             }
         }
         // The table must have the entry before the next creation checks its quotas.
-        cx.enqueue_first(Local::Ask(
+        cx.enqueue_first(LocalMessage::Request(
             id,
             ReplicaRequest::Bucket(Box::new(entry.clone())),
         ));
@@ -199,7 +200,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends a proposal again to a node that refused it because the two nodes knew different
+    /// Sends a proposal again to a node that rejected it because the two nodes knew different
     /// layouts.
     pub(crate) fn propose_to(&mut self, cx: &mut NodeContext, id: RequestId, node: NodeId) {
         let Some(change) = self.change_state(id) else {
@@ -221,8 +222,8 @@ impl Coordinator {
         };
         let placement = cx.buckets.resolve(&change.bucket).1.placement.clone();
         if change.proposed.version == 0 && placement.coverage() != Coverage::Covered {
-            let answer = change.quorum_failure(QuorumFailure::Unreachable);
-            return self.finish(cx, id, answer);
+            let response = change.quorum_failure(QuorumFailure::Unreachable);
+            return self.finish(cx, id, response);
         }
         let up = cx.nodes_up();
         let needed = cx.buckets.quorums_to_inform(
@@ -256,7 +257,7 @@ impl Coordinator {
         };
         match reply {
             ReplicaReply::Merged { synced: true } => change.mark_stored(from),
-            ReplicaReply::Refused(Refusal::WrongLayout { .. }) => {
+            ReplicaReply::Rejected(Rejection::WrongLayout { .. }) => {
                 change.on_wrong_layout(from, ATTEMPTS_MAX);
                 cx.on_wrong_layout(from);
             }
@@ -272,15 +273,15 @@ impl Coordinator {
         let Some(change) = self.change_state(id) else {
             return;
         };
-        let answer = change.quorum_failure(QuorumFailure::Unreachable);
+        let response = change.quorum_failure(QuorumFailure::Unreachable);
         let begins_generation = change.proposed.version == 0;
         // There are two reasons not to propose again. Either this was the last attempt. Or this
-        // change wanted to begin a generation with another replica set or kind, and another change
+        // change wanted to begin a generation with another keyspace or kind, and another change
         // has begun one in the meantime. That generation may contain data, which this change must
         // not end. In both cases, the outcome is unknown, because some nodes may have accepted the
         // last proposal.
         if change.is_last() || (begins_generation && !change.action.drops_data()) {
-            return self.finish(cx, id, answer);
+            return self.finish(cx, id, response);
         }
         let request = BucketRequest {
             bucket: change.bucket.clone(),
@@ -300,19 +301,23 @@ impl Coordinator {
         let proposed = match cx.buckets.propose(base, &request.action, &cx.layouts) {
             // The change would now end a generation that was not checked for keys.
             Ok(proposal) if proposal.must_be_empty => {
-                return self.finish(cx, id, answer);
+                return self.finish(cx, id, response);
             }
             Ok(proposal) if begins_generation || proposal.entry > change.proposed => proposal.entry,
             // The other node is only outdated. It gets the newer entries when bucket tables are
             // compared.
             Ok(_) => return,
             // The outcome is unknown. Some nodes have accepted the last proposal, and it may still
-            // win when bucket tables are merged. A refusal would tell the client that nothing
+            // win when bucket tables are merged. A rejection would tell the client that nothing
             // happened.
-            Err(Refusal::Conflict(_) | Refusal::ChangeBlocked(_) | Refusal::ConditionFailed(_)) => {
-                return self.finish(cx, id, answer);
+            Err(
+                Rejection::Conflict(_)
+                | Rejection::ChangeBlocked(_)
+                | Rejection::ConditionFailed(_),
+            ) => {
+                return self.finish(cx, id, response);
             }
-            Err(refusal) => return self.finish(cx, id, Answer::Refused(refusal)),
+            Err(rejection) => return self.finish(cx, id, Response::Rejected(rejection)),
         };
         let up = cx.nodes_up();
         let needed = cx.buckets.quorums_to_inform(
@@ -330,13 +335,13 @@ impl Coordinator {
         let RequestKind::Change(change) = state.kind else {
             return;
         };
-        cx.emit(Event::ChangeAgain);
-        let change = change.again(proposed, needed);
+        cx.emit(Event::BucketChangeRetried);
+        let change = change.retry(proposed, needed);
         let id = self.start(cx, state.request_cx, RequestKind::Change(change));
         self.send_change(cx, id);
     }
 
-    /// Answers the client if enough nodes know the change, or if that has become impossible.
+    /// Responds to the client if enough nodes know the change, or if that has become impossible.
     pub(crate) fn advance_change(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(change) = self.change_state(id) else {
             return;
@@ -345,7 +350,7 @@ impl Coordinator {
             QuorumState::Pending => return,
             QuorumState::Reached => {
                 let described = cx.buckets.describe(&change.proposed, &cx.layouts);
-                Answer::Bucket(Box::new(described))
+                Response::Bucket(Box::new(described))
             }
             QuorumState::Unreachable => change.quorum_failure(QuorumFailure::Unreachable),
         };
@@ -354,7 +359,7 @@ impl Coordinator {
 
     // ---- Requests that meet a later generation of their bucket ----
 
-    /// A replica refused a request, because it knows a later generation of the bucket.
+    /// A replica rejected a request, because it knows a later generation of the bucket.
     pub(crate) fn on_bucket_changed(
         &mut self,
         cx: &mut NodeContext,
@@ -372,7 +377,7 @@ impl Coordinator {
         cx.emit(Event::BucketChanged);
     }
 
-    /// Restarts or refuses a read that has met a later generation of its bucket. Returns false if
+    /// Restarts or rejects a read that has met a later generation of its bucket. Returns false if
     /// this node knows no later generation.
     pub(crate) fn retry_read(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
         let Some(read) = self.read_state(id) else {
@@ -382,17 +387,17 @@ impl Coordinator {
             return false;
         };
         let old = &read.target;
-        let target = Target {
+        let target = KeyTarget {
             origin: old.origin,
             ..cx.target(name, &old.key)
         };
         // A write may depend on what its client has seen in the old generation. A get was checked
-        // for the old kind and replica set. The client can repeat both.
+        // for the old kind and keyspace. The client can repeat both.
         let is_different =
-            target.policy.kind != old.policy.kind || target.vnode.set != old.vnode.set;
+            target.policy.kind != old.policy.kind || target.vnode.keyspace != old.vnode.keyspace;
         if read.purpose.parent_write().is_some() || is_different {
-            let changed = Refusal::BucketChanged(Box::new(cx.buckets.entry(name)));
-            self.finish(cx, id, Answer::Refused(changed));
+            let changed = Rejection::BucketChanged(Box::new(cx.buckets.entry(name)));
+            self.finish(cx, id, Response::Rejected(changed));
             return true;
         }
         if target.id == old.id {
@@ -410,34 +415,37 @@ impl Coordinator {
         }
         let mut request_cx = state.request_cx;
         request_cx.began = cx.now;
-        if let Err(refusal) = self.read(
+        if let Err(rejection) = self.read(
             cx,
             request_cx.clone(),
             target,
             read.requirements,
             read.purpose,
         ) {
-            self.send_answer(cx, request_cx, Answer::Refused(refusal));
+            self.send_response(cx, request_cx, Response::Rejected(rejection));
         }
         true
     }
 }
 
 /// Checks whether the cluster has the level for buckets of this kind.
-fn check_level(cx: &NodeContext, kind: BucketKind) -> Result<(), Refusal> {
-    let (needed, now) = (level_of(cx.config.levels, kind), cx.layouts.usable_level());
+fn check_feature_level(cx: &NodeContext, kind: BucketKind) -> Result<(), Rejection> {
+    let (needed, now) = (
+        level_of(cx.config.feature_levels, kind),
+        cx.layouts.usable_feature_level(),
+    );
     if needed.number <= now {
         return Ok(());
     }
-    let blocker = if cx.layouts.newest().level() >= needed.number {
+    let blocker = if cx.layouts.newest().feature_level() >= needed.number {
         ChangeBlocker::ChangeInProgress
     } else {
         ChangeBlocker::FeatureLevel
     };
     let message = format!(
         "feature level too low: bucket kind {kind} requires level {} (version {} or later), \
-         cluster has level {now}",
+         cluster has feature level {now}",
         needed.number, needed.since
     );
-    Err(Refusal::blocked(blocker, message))
+    Err(Rejection::blocked(blocker, message))
 }

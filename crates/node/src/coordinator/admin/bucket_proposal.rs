@@ -1,7 +1,7 @@
 //! The state of one bucket change. The change is proposed to every node, and acknowledged once
 //! enough nodes have it on disk.
 
-use quorate_protocol::{Answer, BucketAction, BucketEntry, BucketRequest, QuorumTimeout};
+use quorate_protocol::{BucketAction, BucketEntry, BucketRequest, QuorumTimeout, Response};
 use quorate_ring::NodeId;
 
 use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState};
@@ -23,7 +23,7 @@ pub(crate) struct BucketChangeState {
     /// `true` for each node that has the change on disk, and `false` for each that will never
     /// confirm it.
     replies: SmallMap<NodeId, bool>,
-    /// The nodes that refused because they know other layouts, and how often each of them did.
+    /// The nodes that rejected because they know other layouts, and how often each of them did.
     wrong_layout: SmallMap<NodeId, u32>,
     attempts: u32,
 }
@@ -51,7 +51,7 @@ impl BucketChangeState {
     }
 
     /// The same change with another proposal, because a node had a greater entry than the last one.
-    pub(crate) fn again(self, proposed: BucketEntry, needed: Vec<QuorumSpec>) -> BucketChangeState {
+    pub(crate) fn retry(self, proposed: BucketEntry, needed: Vec<QuorumSpec>) -> BucketChangeState {
         BucketChangeState {
             proposed,
             needed,
@@ -66,8 +66,8 @@ impl BucketChangeState {
         self.needed = needed;
     }
 
-    /// A node refused because it knows other layouts. It may accept the change once both nodes know
-    /// the same layouts. After more than `most` refusals, the node counts as lost.
+    /// A node rejected because it knows other layouts. It may accept the change once both nodes
+    /// know the same layouts. After more than `most` rejections, the node counts as lost.
     pub(crate) fn on_wrong_layout(&mut self, node: NodeId, most: u32) {
         let times = self.wrong_layout.entry(node).or_default();
         *times += 1;
@@ -76,7 +76,7 @@ impl BucketChangeState {
         }
     }
 
-    /// Whether to ask the node again, because it refused only because of its layouts.
+    /// Whether to ask the node again, because it rejected only because of its layouts.
     pub(crate) fn had_wrong_layout(&self, node: NodeId) -> bool {
         self.wrong_layout.contains_key(&node) && !self.replies.contains_key(&node)
     }
@@ -86,7 +86,7 @@ impl BucketChangeState {
         self.replies.insert(node, true);
     }
 
-    /// A node refused, or was lost before it answered.
+    /// A node rejected, or was lost before it responded.
     pub(crate) fn lost(&mut self, node: NodeId) {
         self.replies.entry(node).or_insert(false);
     }
@@ -99,21 +99,21 @@ impl BucketChangeState {
         )
     }
 
-    /// The answer if too few nodes have the change. The outcome is unknown, because the change
+    /// The response if too few nodes have the change. The outcome is unknown, because the change
     /// spreads from the nodes that have it.
-    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Answer {
-        Answer::QuorumTimeout(QuorumTimeout {
+    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
+        Response::QuorumTimeout(QuorumTimeout {
             needed: self
                 .needed
                 .iter()
                 .map(QuorumSpec::needed)
                 .max()
                 .unwrap_or(0),
-            answered: self.replies.values().filter(|h| **h).count() as u32,
+            responded: self.replies.values().filter(|h| **h).count() as u32,
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: true,
             regions: Vec::new(),
-            refused_for: None,
+            rejected_for: None,
         })
     }
 }

@@ -1,17 +1,18 @@
 //! Coordinates a manual repair: the replicas of one partition run anti-entropy exchanges. The
-//! answer says what differed, and what the exchanges cost.
+//! response says what differed, and what the exchanges cost.
 //!
 //! For each vnode of the partition, the coordinator chooses one replica, which makes the exchanges
 //! (`anti_entropy::demand`). It chooses itself if it is a replica. Read repair is something else,
 //! see `steps` and `read::read_repair`.
 
 use quorate_protocol::{
-    Answer, MaintenanceReply, MaintenanceRequest, Refusal, Repair, Repaired, RequestId, VnodeId,
+    MaintenanceReply, MaintenanceRequest, Rejection, RepairRequest, RepairSummary, RequestId,
+    Response, VnodeId,
 };
 use quorate_ring::{NodeId, Partition};
 
 use crate::context::NodeContext;
-use crate::context::pending_requests::Purpose;
+use crate::context::pending_requests::RequestPurpose;
 use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 use crate::small_map::SmallMap;
 
@@ -21,16 +22,16 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         request_cx: RequestContext,
-        repair: Repair,
-    ) -> Result<(), Refusal> {
+        repair: RepairRequest,
+    ) -> Result<(), Rejection> {
         if !cx.config.maintenance {
-            return Err(Refusal::Impossible(
+            return Err(Rejection::Impossible(
                 "anti-entropy is disabled on this node".to_owned(),
             ));
         }
         let partitions = cx.layouts.partitions();
         if repair.partition >= partitions {
-            return Err(Refusal::Impossible(format!(
+            return Err(Rejection::Impossible(format!(
                 "invalid partition {}: must be from 0 to {}",
                 repair.partition,
                 partitions - 1
@@ -39,7 +40,7 @@ impl Coordinator {
         let partition = Partition(repair.partition);
         let mut state = RepairState {
             awaited: SmallMap::new(),
-            result: Repaired::default(),
+            result: RepairSummary::default(),
         };
         for placement in cx.buckets.placements() {
             let replicas = placement.readers(partition);
@@ -63,7 +64,7 @@ impl Coordinator {
         let awaited = state.awaited.clone();
         let id = self.start(cx, request_cx, RequestKind::Repair(state));
         for (vnode, node) in awaited {
-            let purpose = Purpose::Repair(id, vnode);
+            let purpose = RequestPurpose::Repair(id, vnode);
             cx.request_maintenance(node, MaintenanceRequest::Repair(vnode), purpose);
         }
         self.advance_repair(cx, id);
@@ -108,7 +109,7 @@ impl Coordinator {
         }
     }
 
-    /// Answers the client with the results so far.
+    /// Responds to the client with the results so far.
     pub(crate) fn finish_repair(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(state) = self.remove_request(cx, id) else {
             return;
@@ -124,7 +125,7 @@ impl Coordinator {
                 vnode.partition.0
             ));
         }
-        cx.answer(state.request_cx.reply_to, Answer::Repaired(repair.result));
+        cx.respond(state.request_cx.reply_to, Response::Repaired(repair.result));
     }
 }
 
@@ -134,5 +135,5 @@ pub(crate) struct RepairState {
     /// The vnodes whose exchanges are not finished, and the replicas that make them.
     awaited: SmallMap<VnodeId, NodeId>,
     /// The sum of all results so far.
-    result: Repaired,
+    result: RepairSummary,
 }

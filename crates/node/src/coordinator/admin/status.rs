@@ -1,5 +1,5 @@
 //! Coordinates a status request. The node asks every reachable node for its status, and lists the
-//! nodes that do not answer.
+//! nodes that do not respond.
 //!
 //! Operators need the status when something is wrong, so the request needs no quorum. A node also
 //! answers while it shuts down, while nodes disagree about the ring, and while only a minority is
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, ClusterStatus, Header, Message, NodeStatus, Refusal, ReplicaRequest, RequestId,
+    ClusterStatus, Header, Message, NodeStatus, Rejection, ReplicaRequest, RequestId, Response,
 };
 use quorate_ring::NodeId;
 
@@ -18,22 +18,22 @@ use crate::coordinator::validation::RESERVED_REQUESTS;
 use crate::coordinator::{Coordinator, RequestContext, RequestKind, validation};
 use crate::small_map::SmallMap;
 
-/// How long the other nodes have to answer. This is much longer than a healthy node needs, and
+/// How long the other nodes have to respond. This is much longer than a healthy node needs, and
 /// short enough for a person who waits.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of one status request. It owns no timer and sends nothing.
 #[derive(Debug)]
-pub(crate) struct StatusState {
+pub(crate) struct StatusRequestState {
     statuses: SmallMap<NodeId, NodeStatus>,
     awaited: BTreeSet<NodeId>,
 }
 
-impl StatusState {
+impl StatusRequestState {
     /// The state of a request that has asked the nodes in `asked`. `own` is the status of this
     /// node.
     fn new(me: NodeId, own: NodeStatus, asked: impl IntoIterator<Item = NodeId>) -> Self {
-        StatusState {
+        StatusRequestState {
             statuses: SmallMap::from_iter([(me, own)]),
             awaited: asked.into_iter().collect(),
         }
@@ -48,12 +48,12 @@ impl StatusState {
         }
     }
 
-    /// A node refused to answer, or became unreachable.
+    /// A node refused to respond, or became unreachable.
     pub(crate) fn lost(&mut self, node: NodeId) {
         self.awaited.remove(&node);
     }
 
-    /// Whether no more answers are expected.
+    /// Whether no more responses are expected.
     pub(crate) fn is_done(&self) -> bool {
         self.awaited.is_empty()
     }
@@ -67,11 +67,11 @@ impl Coordinator {
         reply_to: ReplyTo,
         header: &Header,
         own: NodeStatus,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let now = cx.now;
         let limits = &cx.config.limits;
         if self.requests.len() >= limits.requests_max + RESERVED_REQUESTS {
-            return Err(Refusal::Overloaded);
+            return Err(Rejection::Overloaded);
         }
         let asked: Vec<NodeId> = cx
             .peers
@@ -92,7 +92,7 @@ impl Coordinator {
             principals: Vec::new(),
         };
         let (deadline, trace) = (request_cx.deadline, request_cx.trace);
-        let state = StatusState::new(cx.config.me, own, asked.iter().copied());
+        let state = StatusRequestState::new(cx.config.me, own, asked.iter().copied());
         let id = self.start(cx, request_cx, RequestKind::Status(state));
         for node in asked {
             let header = Header {
@@ -106,7 +106,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Ends a status request if no more answers are expected.
+    /// Ends a status request if no more responses are expected.
     pub(crate) fn advance_status(&mut self, cx: &mut NodeContext, id: RequestId) {
         if let Some(state) = self.requests.get(&id)
             && let RequestKind::Status(status) = &state.kind
@@ -116,7 +116,7 @@ impl Coordinator {
         }
     }
 
-    /// Answers with the statuses that have arrived so far.
+    /// Responds with the statuses that have arrived so far.
     pub(crate) fn finish_status(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(state) = self.remove_request(cx, id) else {
             return;
@@ -135,6 +135,6 @@ impl Coordinator {
             non_members: Vec::new(),
             bucket_groups: cx.buckets.groups(),
         };
-        cx.answer(state.request_cx.reply_to, Answer::Status(told));
+        cx.respond(state.request_cx.reply_to, Response::Status(told));
     }
 }

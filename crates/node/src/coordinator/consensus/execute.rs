@@ -7,18 +7,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_protocol::{
-    Action, Answer, BucketId, Get, KeyChange, LockOperation, Refusal, Request, RequestId, Write,
+    Action, BucketId, Get, KeyChange, LockOperation, Rejection, Request, RequestId, Response, Write,
 };
 
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
-use crate::coordinator::consensus::leases::{LeaseId, Leases};
+use crate::coordinator::consensus::leases::{LeaseId, LeaseTable};
 use crate::coordinator::consensus::lock::{Lock, decode_lock};
 use crate::coordinator::consensus::request::{ConsensusState, ExecutionResult};
 use crate::coordinator::consensus::term::Term;
 use crate::coordinator::operations::{decode_operations, purpose_of};
-use crate::coordinator::write::checks::{check_room_and_clock, check_writable};
+use crate::coordinator::write::checks::{check_space_and_clock, check_writable};
 use crate::coordinator::write::plan::WritePlan;
 use crate::coordinator::write::state::WriteState;
 use crate::permissions::Permission;
@@ -30,13 +30,13 @@ use crate::replica::units::{BatchSize, value_bytes};
 const REQUESTS_MAX: usize = 128;
 
 /// A round takes no further requests once they have read so many bytes. This bounds the memory of
-/// the views, and of the answers that wait for the round.
+/// the views, and of the responses that wait for the round.
 const READ_BYTES_MAX: usize = 4 << 20;
 
 /// The requests of one round.
 pub(super) struct Batch<'a> {
     term: &'a mut Term,
-    leases: Leases,
+    leases: LeaseTable,
     /// The views of the keys that the round changes.
     changed: BTreeMap<(BucketId, Bytes), Record>,
     read_bytes: usize,
@@ -63,7 +63,7 @@ impl Batch<'_> {
         let mut count = 0;
         while (count == 0 || batch.read_bytes < READ_BYTES_MAX)
             && count < REQUESTS_MAX
-            && batch.term.has_room()
+            && batch.term.has_capacity()
             && let Some(id) = ready.pop_front()
         {
             count += usize::from(batch.execute_one(cx, requests, id));
@@ -71,7 +71,7 @@ impl Batch<'_> {
         requests.proposers.leases = batch.leases;
     }
 
-    /// Executes a request. Returns whether its answer waits for the round.
+    /// Executes a request. Returns whether its response waits for the round.
     fn execute_one(
         &mut self,
         cx: &mut NodeContext,
@@ -84,12 +84,12 @@ impl Batch<'_> {
         self.has_changed_key = false;
         let outcome = match self.outcome_of(cx, requests, state) {
             Ok(outcome) => outcome,
-            // Such a refusal says nothing about the value.
-            Err(refusal) if refusal.may_succeed_elsewhere() => {
-                requests.finish(cx, id, Answer::Refused(refusal));
+            // Such a rejection says nothing about the value.
+            Err(rejection) if rejection.may_succeed_elsewhere() => {
+                requests.finish(cx, id, Response::Rejected(rejection));
                 return false;
             }
-            Err(refusal) => ExecutionResult::Answer(Answer::Refused(refusal)),
+            Err(rejection) => ExecutionResult::Response(Response::Rejected(rejection)),
         };
         self.term.hold_back(id, self.has_changed_key);
         if let Some(state) = requests.consensus_state_mut(id) {
@@ -103,7 +103,7 @@ impl Batch<'_> {
         cx: &mut NodeContext,
         requests: &Coordinator,
         state: &ConsensusState,
-    ) -> Result<ExecutionResult, Refusal> {
+    ) -> Result<ExecutionResult, Rejection> {
         let mut size = BatchSize::default();
         let mut views = Vec::with_capacity(state.targets.len());
         for target in &state.targets {
@@ -115,8 +115,8 @@ impl Batch<'_> {
         let target = cx.updated_target(first).unwrap_or_else(|| first.clone());
         let session = state.is_in_session.then(Arc::<Session>::default);
         match &state.request {
-            Request::Get(get) => answer_get(cx, requests, &target, session, get, &views[0])
-                .map(ExecutionResult::Answer),
+            Request::Get(get) => respond_to_get(cx, requests, &target, session, get, &views[0])
+                .map(ExecutionResult::Response),
             Request::Write(write) => match &write.keys[0].action {
                 Action::Lock(operation) => self.lock(cx, requests, target, operation, write, views),
                 _ => self.write(cx, requests, target, session, write, views),
@@ -126,10 +126,14 @@ impl Batch<'_> {
     }
 
     /// Loads the view of a key, and logs the removal of its expired values.
-    fn prepare_view(&mut self, cx: &mut NodeContext, target: &Target) -> Result<Record, Refusal> {
+    fn prepare_view(
+        &mut self,
+        cx: &mut NodeContext,
+        target: &KeyTarget,
+    ) -> Result<Record, Rejection> {
         let (vnode, bucket, key) = (target.vnode, target.id, target.key_bytes());
-        if let Some(refusal) = cx.buckets.reject_stale(bucket, vnode.set) {
-            return Err(refusal);
+        if let Some(rejection) = cx.buckets.reject_stale(bucket, vnode.keyspace) {
+            return Err(rejection);
         }
         self.term.use_bucket(bucket);
         let mut view = if let Some(changed) = self.changed.get(&(bucket, key.clone())) {
@@ -166,11 +170,11 @@ impl Batch<'_> {
         &mut self,
         cx: &mut NodeContext,
         requests: &Coordinator,
-        target: Target,
+        target: KeyTarget,
         operation: &LockOperation,
         write: &Write,
         views: Vec<Record>,
-    ) -> Result<ExecutionResult, Refusal> {
+    ) -> Result<ExecutionResult, Rejection> {
         let lock = Lock {
             target: &target,
             record: decode_lock(&target, &views[0])?,
@@ -181,7 +185,7 @@ impl Batch<'_> {
         let token = self.term.next_sequence(cx.replica.wall_clock().now_ms);
         let (result, action) = lock.execute(operation, token)?;
         let Some(action) = action else {
-            return Ok(ExecutionResult::Answer(Answer::Lock(result)));
+            return Ok(ExecutionResult::Response(Response::Lock(result)));
         };
         let mut write = write.clone();
         write.keys[0].action = action;
@@ -201,17 +205,17 @@ impl Batch<'_> {
         &mut self,
         cx: &mut NodeContext,
         requests: &Coordinator,
-        target: Target,
+        target: KeyTarget,
         session: Option<Arc<Session>>,
         write: &Write,
         views: Vec<Record>,
-    ) -> Result<ExecutionResult, Refusal> {
+    ) -> Result<ExecutionResult, Rejection> {
         let operations = decode_operations(write)?;
         let mut write_plan = WritePlan::new(cx, target, None, write.clone(), operations)?;
         write_plan.session = session;
         let (requirements, only_reads) = (write_plan.requirements()?, write_plan.only_reads());
         check_writable(cx, write_plan.target(), &requirements)?;
-        check_room_and_clock(cx, &write_plan, &requirements)?;
+        check_space_and_clock(cx, &write_plan, &requirements)?;
         let mut state = WriteState::new(&write_plan, requirements);
         let write = write_plan.into_vnode_write(cx, &state.requirements);
         let written = cx.replica.compute_write(write, views)?;
@@ -233,8 +237,8 @@ impl Batch<'_> {
         let (now_ms, is_logged) = (cx.replica.wall_clock().now_ms, !changes.is_empty());
         state.mark_written(written, now_ms);
         if only_reads && !is_logged {
-            let answer = requests.answer_to_write(cx, &state, state.requirements.return_body);
-            return Ok(ExecutionResult::Answer(answer));
+            let response = requests.response_to_write(cx, &state, state.requirements.return_body);
+            return Ok(ExecutionResult::Response(response));
         }
         state.fencing_token = Some(self.term.append(changes, now_ms));
         self.has_changed_key |= is_logged;
@@ -245,10 +249,10 @@ impl Batch<'_> {
 
 /// The delta that removes the expired values of a view. `None` if it has none.
 fn removal_of_expired(
-    target: &Target,
+    target: &KeyTarget,
     view: &Record,
     now_ms: u64,
-) -> Result<Option<Record>, Refusal> {
+) -> Result<Option<Record>, Rejection> {
     let mut ranges = Vec::from_iter(view.expired(now_ms));
     if ranges.is_empty() {
         return Ok(None);
@@ -270,20 +274,20 @@ fn removal_of_expired(
     Ok(Some(Record::from_parts(Vec::new(), removed)))
 }
 
-fn answer_get(
+fn respond_to_get(
     cx: &NodeContext,
     requests: &Coordinator,
-    target: &Target,
+    target: &KeyTarget,
     session: Option<Arc<Session>>,
     get: &Get,
     view: &Record,
-) -> Result<Answer, Refusal> {
+) -> Result<Response, Rejection> {
     let (purpose, now_ms) = (purpose_of(get, target)?, cx.replica.wall_clock().now_ms);
-    let shown = requests.answer_to_get(cx, target, &purpose, &get.options, view, now_ms)?;
-    let answer = Answer::from(shown);
+    let shown = requests.response_to_get(cx, target, &purpose, &get.options, view, now_ms)?;
+    let response = Response::from(shown);
     let Some(session) = session else {
-        return Ok(answer);
+        return Ok(response);
     };
     let session = session.read(target.policy.rules(), view, now_ms);
-    Ok(requests.wrap_in_session(cx, target, &get.options, &session, &answer))
+    Ok(requests.wrap_in_session(cx, target, &get.options, &session, &response))
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::time::Time;
 
 /// The maximum number of holders and waiters that a node tracks. Each takes about 100 bytes.
@@ -16,7 +16,7 @@ const LEASES_MAX: usize = 65_536;
 pub(super) struct LeaseId([u8; 16]);
 
 impl LeaseId {
-    pub(super) fn new(target: &Target, client_id: &str) -> Self {
+    pub(super) fn new(target: &KeyTarget, client_id: &str) -> Self {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&target.id.0);
         hasher.update(&target.key.len().to_be_bytes());
@@ -34,14 +34,14 @@ impl LeaseId {
 
 /// When this node last renewed each lease.
 #[derive(Debug, Default)]
-pub(super) struct Leases {
+pub(super) struct LeaseTable {
     renewed_at: BTreeMap<LeaseId, Time>,
     by_age: BTreeSet<(Time, LeaseId)>,
     /// The last renewal of the lease that was evicted last.
     evicted_up_to: Time,
 }
 
-impl Leases {
+impl LeaseTable {
     pub(super) fn renew(&mut self, id: LeaseId, now: Time) {
         self.remove(id);
         self.renewed_at.insert(id, now);
@@ -74,7 +74,7 @@ mod tests {
     #[test]
     fn memory_is_bounded_and_an_eviction_shortens_no_lease() {
         let id = |number: u64| LeaseId(u128::from(number).to_be_bytes());
-        let (mut leases, count) = (Leases::default(), LEASES_MAX as u64 + 10);
+        let (mut leases, count) = (LeaseTable::default(), LEASES_MAX as u64 + 10);
         (0..count).for_each(|number| leases.renew(id(number), Time(number)));
         assert_eq!(
             [leases.renewed_at.len(), leases.by_age.len()],

@@ -5,14 +5,14 @@
 use std::time::Duration;
 
 use quorate_causal::Record;
-use quorate_crdt::ShownValue;
+use quorate_crdt::VisibleValue;
 use quorate_protocol::{
-    Action, LOCK_WAITERS_MAX, Lifetime, LockBusy, LockClient, LockOperation, LockOutcome,
-    LockRecord, NewValue, Refusal, Value, decode_value,
+    Action, LOCK_WAITERS_MAX, Lifetime, LockClient, LockContention, LockOperation, LockOutcome,
+    LockRecord, NewValue, Rejection, Value, decode_value,
 };
 
-use crate::cluster::target::Target;
-use crate::coordinator::consensus::leases::{LeaseId, Leases};
+use crate::cluster::target::KeyTarget;
+use crate::coordinator::consensus::leases::{LeaseId, LeaseTable};
 use crate::replica::rows::corrupt;
 use crate::time::Time;
 
@@ -23,9 +23,9 @@ const HEARTBEATS_PER_LEASE: u32 = 3;
 
 /// One lock, while the owner executes an operation on it.
 pub(super) struct Lock<'a> {
-    pub(super) target: &'a Target,
+    pub(super) target: &'a KeyTarget,
     pub(super) record: LockRecord,
-    pub(super) leases: &'a mut Leases,
+    pub(super) leases: &'a mut LeaseTable,
     /// When the owner's term began. Another owner may have renewed any lease until then.
     pub(super) term_began: Time,
     pub(super) now: Time,
@@ -40,19 +40,19 @@ fn waiter_lease(client: &LockClient) -> Duration {
 }
 
 /// Decodes the lock in the view of a key, which has no expired values.
-pub(super) fn decode_lock(target: &Target, view: &Record) -> Result<LockRecord, Refusal> {
+pub(super) fn decode_lock(target: &KeyTarget, view: &Record) -> Result<LockRecord, Rejection> {
     if target.policy.values.has_items {
         return Err(target.policy.locks_unsupported(&target.bucket));
     }
     let shown = target.policy.rules().show(view, 0).map_err(corrupt)?;
-    let Some(ShownValue::Whole(values)) = shown.map(|shown| shown.content) else {
+    let Some(VisibleValue::Whole(values)) = shown.map(|shown| shown.content) else {
         return Ok(LockRecord::default());
     };
     let value = decode_value(&values[0].payload).ok();
     let value = value.filter(|value| value.data.len() <= LockRecord::BYTES_MAX);
     let record = value.and_then(|value| serde_json::from_slice(&value.data).ok());
     record.ok_or_else(|| {
-        Refusal::Conflict(format!(
+        Rejection::Conflict(format!(
             "key '{}' is not a lock; use another key",
             target.key
         ))
@@ -66,7 +66,7 @@ impl Lock<'_> {
         mut self,
         operation: &LockOperation,
         token: u64,
-    ) -> Result<(LockOutcome, Option<Action>), Refusal> {
+    ) -> Result<(LockOutcome, Option<Action>), Rejection> {
         let before = self.record.clone();
         let outcome = match operation {
             LockOperation::Acquire { client, waits } => self.acquire(client, *waits, token)?,
@@ -82,14 +82,14 @@ impl Lock<'_> {
         client: &LockClient,
         waits: bool,
         token: u64,
-    ) -> Result<LockOutcome, Refusal> {
+    ) -> Result<LockOutcome, Rejection> {
         if self
             .record
             .clients()
             .any(|other| other.id == client.id && other != client)
         {
             let why = "lock client id already in use with a different name or lease; use a new id";
-            return Err(Refusal::Conflict(why.to_owned()));
+            return Err(Rejection::Conflict(why.to_owned()));
         }
         self.restart_lease(&client.id);
         self.remove_expired_waiters();
@@ -114,7 +114,7 @@ impl Lock<'_> {
     }
 
     /// Describes the live clients ahead of this one. `None` if it may hold the lock.
-    fn blockers_of(&self, client: &LockClient) -> Option<LockBusy> {
+    fn blockers_of(&self, client: &LockClient) -> Option<LockContention> {
         let holder = self.record.holder.iter().map(|it| (it, holder_lease(it)));
         let holder = holder.filter(|(it, lease)| !self.remaining(it, *lease).is_zero());
         let waiters = self.record.waiters.iter().map(|it| (it, waiter_lease(it)));
@@ -123,7 +123,7 @@ impl Lock<'_> {
         let (predecessor, lease) = ahead.last().unwrap_or(first);
         let heartbeat = waiter_lease(client) / HEARTBEATS_PER_LEASE;
         let retry_after = self.remaining(predecessor, lease).min(heartbeat);
-        Some(LockBusy {
+        Some(LockContention {
             holder: first.0.name.clone(),
             predecessor: Some(predecessor.id.clone()),
             retry_after_ms: retry_after.as_micros().div_ceil(1_000) as u32,

@@ -1,10 +1,10 @@
 //! Linearizable buckets: the write owner of each vnode is a Multi-Paxos proposer (Lamport, 2001).
 //! `docs/design/linearizable.md` has the rules L1 to L14, and `replica::acceptor` the acceptor.
 //!
-//! - `request` has the state of a client's request, its quorum reads, and its answer.
+//! - `request` has the state of a client's request, its quorum reads, and its response.
 //! - `proposer` decides when a vnode runs which round, and what a failure does to its requests.
 //! - `term` has the log, and `round` counts the votes of one round.
-//! - `execute` computes the answers and deltas of requests.
+//! - `execute` computes the responses and deltas of requests.
 //! - `lock` executes operations on locks, and `leases` has the ages of their leases.
 //!
 //! This file passes events to the proposers of all vnodes, and has their timers.
@@ -24,24 +24,24 @@ use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
-use crate::coordinator::consensus::leases::Leases;
+use crate::coordinator::consensus::leases::LeaseTable;
 use crate::coordinator::consensus::proposer::Proposer;
 use crate::coordinator::consensus::request::ConsensusState;
 use crate::time::Time;
 
 /// The proposers of this node.
 #[derive(Default)]
-pub(crate) struct Proposers {
+pub(crate) struct ProposerTable {
     all: BTreeMap<VnodeId, Box<Proposer>>,
     /// The proposers in which something has happened since they were last advanced.
     due: BTreeSet<VnodeId>,
     /// The vnode of each round in flight.
     rounds: BTreeMap<RequestId, VnodeId>,
     timers: BTreeSet<(Time, VnodeId)>,
-    leases: Leases,
+    leases: LeaseTable,
 }
 
-impl Proposers {
+impl ProposerTable {
     /// When [`Coordinator::advance_proposers`] has something to do, unless an input comes before.
     pub(crate) fn wake_at(&self) -> Option<Time> {
         self.timers.first().map(|(at, _)| *at)

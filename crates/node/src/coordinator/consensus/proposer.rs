@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, Ballot, ConsensusRequest, Phase, Refusal, ReplicaReply, RequestId, VnodeId,
+    Ballot, ConsensusRequest, Phase, Rejection, ReplicaReply, RequestId, Response, VnodeId,
 };
 use quorate_ring::NodeId;
 use rand::Rng as _;
@@ -136,9 +136,9 @@ impl Proposer {
     pub(super) fn advance(&mut self, cx: &mut NodeContext, requests: &mut Coordinator) {
         match self.try_advance(cx, requests) {
             Ok(()) => {}
-            Err(RoundFailure::Rejected(promised)) => self.on_rejected(cx, requests, promised),
-            Err(RoundFailure::Refused(refusal)) => self.resign(cx, requests, &refusal),
-            Err(RoundFailure::LargeLogRefused) => {
+            Err(RoundFailure::Preempted(promised)) => self.on_rejected(cx, requests, promised),
+            Err(RoundFailure::Rejected(rejection)) => self.resign(cx, requests, &rejection),
+            Err(RoundFailure::LargeLogRejected) => {
                 self.discard_round();
                 self.prepare_at = cx.now.after(PAUSE_MAX);
             }
@@ -194,7 +194,7 @@ impl Proposer {
                     requests.explain_round(id, &round);
                 }
                 for id in term.on_accepted(cx.now) {
-                    requests.answer_confirmed(cx, id, &round);
+                    requests.respond_to_confirmed(cx, id, &round);
                 }
             }
             (Phase::Accept { .. }, None) => unreachable!("only a term proposes"),
@@ -208,7 +208,7 @@ impl Proposer {
         let Some(round) = &self.round else { return };
         for id in self.requests() {
             if let Some(state) = requests.consensus_state_mut(id) {
-                state.refused_for = round.refused_for();
+                state.rejected_for = round.rejected_for();
             }
         }
         // The next term would transfer a large log again, and so might never finish it.
@@ -286,10 +286,10 @@ impl Proposer {
         if self.awaits_prefetch || (self.ready.is_empty() && !term.needs_round(cx.now)) {
             return Ok(());
         }
-        // All checks come first, because a write in the log cannot be refused (rule L10).
+        // All checks come first, because a write in the log cannot be rejected (rule L10).
         let promised = cx.replica.promised(vnode);
         if promised > term.ballot() {
-            return Err(RoundFailure::Rejected(promised));
+            return Err(RoundFailure::Preempted(promised));
         }
         cx.check_may_propose(vnode)?;
         let quorum = cx.consensus_quorum(vnode)?;
@@ -323,21 +323,21 @@ impl Proposer {
         if !was_preparing
             && self.requests().next().is_some()
             && cx.back_off_from_duel(self.vnode)
-            && let Err(refusal) = cx.check_may_propose(self.vnode)
+            && let Err(rejection) = cx.check_may_propose(self.vnode)
         {
-            self.resign(cx, requests, &refusal);
+            self.resign(cx, requests, &rejection);
         }
     }
 
-    /// Ends the term, and refuses the requests that are not in the log.
-    fn resign(&mut self, cx: &mut NodeContext, requests: &mut Coordinator, refusal: &Refusal) {
+    /// Ends the term, and rejects the requests that are not in the log.
+    fn resign(&mut self, cx: &mut NodeContext, requests: &mut Coordinator, rejection: &Rejection) {
         self.discard_round();
         self.end_term(cx, requests);
         for id in self.arrived.drain(..) {
-            if matches!(refusal, Refusal::Unavailable { .. }) {
+            if matches!(rejection, Rejection::Unavailable { .. }) {
                 cx.emit(Event::Unavailable);
             }
-            requests.finish(cx, id, Answer::Refused(refusal.clone()));
+            requests.finish(cx, id, Response::Rejected(rejection.clone()));
         }
     }
 

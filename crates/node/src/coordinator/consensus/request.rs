@@ -1,14 +1,15 @@
 //! A client's request in a linearizable bucket, at the owner of its key: its state, the quorum
-//! reads before its execution, and its answer.
+//! reads before its execution, and its response.
 
 use quorate_causal::Record;
 use quorate_protocol::{
-    Answer, Ballot, Merge, Phase, QuorumCause, QuorumTimeout, Refusal, Request, RequestId, VnodeId,
+    Ballot, MergeRequest, Phase, QuorumCause, QuorumTimeout, Rejection, Request, RequestId,
+    Response, VnodeId,
 };
 
 use crate::api::Event;
 use crate::cluster::quorum::QuorumFailure;
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::consensus::round::Round;
 use crate::coordinator::key_request::KeyRequest;
@@ -25,8 +26,8 @@ use crate::small_map::SmallMap;
 pub(crate) struct ConsensusState {
     pub(crate) request: Request,
     /// One for each key, as of the arrival of the request.
-    pub(super) targets: Vec<Target>,
-    /// Whether the answer needs a session token. The guarantees of a session hold anyway.
+    pub(super) targets: Vec<KeyTarget>,
+    /// Whether the response needs a session token. The guarantees of a session hold anyway.
     pub(super) is_in_session: bool,
     /// The term in which the latest quorum reads began.
     read_in: Option<Ballot>,
@@ -35,15 +36,15 @@ pub(crate) struct ConsensusState {
     /// The index of the next key to read.
     next_read: usize,
     /// Why acceptors have left a round without a majority while the request waited.
-    pub(super) refused_for: Option<QuorumCause>,
+    pub(super) rejected_for: Option<QuorumCause>,
     /// `None` until the request is executed.
     pub(super) outcome: Option<ExecutionResult>,
 }
 
 /// The result of a request. No client sees it before a round has confirmed it (rule L7).
 pub(super) enum ExecutionResult {
-    /// The request changes nothing, and this is its answer.
-    Answer(Answer),
+    /// The request changes nothing, and this is its response.
+    Response(Response),
     Write {
         state: Box<WriteState>,
         /// Whether the write has an entry in the log. A write without an effect has none.
@@ -64,13 +65,13 @@ impl ConsensusState {
         }
     }
 
-    /// The answer if the request ends without a majority (rule L10).
-    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Answer {
+    /// The response if the request ends without a majority (rule L10).
+    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
         let target = &self.targets[0];
         let replicas = target.policy.placement.readers(target.vnode.partition);
-        Answer::QuorumTimeout(QuorumTimeout {
+        Response::QuorumTimeout(QuorumTimeout {
             needed: replicas.len() as u32 / 2 + 1,
-            refused_for: self.refused_for,
+            rejected_for: self.rejected_for,
             ..QuorumTimeout::unanswered(failure == QuorumFailure::TimedOut, self.is_logged())
         })
     }
@@ -90,7 +91,7 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         req: KeyRequest,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let (target, request, is_in_session) = (req.target, req.request, req.session.is_some());
         let vnode = target.vnode;
         let targets = match &request {
@@ -105,7 +106,7 @@ impl Coordinator {
             read_in: None,
             reads: SmallMap::new(),
             next_read: 0,
-            refused_for: None,
+            rejected_for: None,
             outcome: None,
         };
         let id = self.start(cx, req.request_cx, RequestKind::Consensus(Box::new(state)));
@@ -156,7 +157,7 @@ impl Coordinator {
                         state.reads.insert(read, at);
                     }
                 }
-                Err(refusal) => self.finish(cx, id, Answer::Refused(refusal)),
+                Err(rejection) => self.finish(cx, id, Response::Rejected(rejection)),
             }
         }
     }
@@ -175,11 +176,12 @@ impl Coordinator {
             return;
         };
         let (vnode, target) = (state.vnode(), &state.targets[at]);
-        let merge =
-            |found: KeyReadResult| merge_read(cx, target, &found.record).map_err(Answer::Refused);
+        let merge = |found: KeyReadResult| {
+            merge_read(cx, target, &found.record).map_err(Response::Rejected)
+        };
         let merged = read.found.and_then(merge);
         match merged {
-            Err(answer) => self.finish(cx, id, answer),
+            Err(response) => self.finish(cx, id, response),
             Ok(()) if state.next_read < state.targets.len() => self.read_next_keys(cx, id),
             Ok(()) if state.reads.is_empty() => self.proposers.enqueue(vnode, id),
             Ok(()) => {}
@@ -203,13 +205,13 @@ impl Coordinator {
 
     /// Ends a request that was executed on a bucket generation that is over.
     pub(super) fn end_if_stale(&mut self, cx: &mut NodeContext, id: RequestId) {
-        let stale = |target: &Target| cx.buckets.reject_stale(target.id, target.vnode.set);
+        let stale = |target: &KeyTarget| cx.buckets.reject_stale(target.id, target.vnode.keyspace);
         if let Some(state) = self.consensus_state_mut(id)
-            && let Some(refusal) = state.targets.iter().find_map(stale)
+            && let Some(rejection) = state.targets.iter().find_map(stale)
         {
-            state.refused_for = Some(QuorumCause::BucketDropped);
+            state.rejected_for = Some(QuorumCause::BucketDropped);
             if self.restart(cx, id) {
-                self.finish(cx, id, Answer::Refused(refusal));
+                self.finish(cx, id, Response::Rejected(rejection));
             }
         }
     }
@@ -238,21 +240,26 @@ impl Coordinator {
         }
     }
 
-    /// Answers a request whose last round has succeeded. A write that asks for more than a majority
-    /// goes on as an ordinary write, because its deltas are chosen.
-    pub(super) fn answer_confirmed(&mut self, cx: &mut NodeContext, id: RequestId, round: &Round) {
+    /// Responds to a request whose last round has succeeded. A write that asks for more than a
+    /// majority goes on as an ordinary write, because its deltas are chosen.
+    pub(super) fn respond_to_confirmed(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+        round: &Round,
+    ) {
         let state = self.consensus_state_mut(id);
         match state.and_then(|state| state.outcome.take()) {
             None => {}
-            Some(ExecutionResult::Answer(answer)) => {
-                if let Answer::Refused(Refusal::ConditionFailed(_)) = answer {
+            Some(ExecutionResult::Response(response)) => {
+                if let Response::Rejected(Rejection::ConditionFailed(_)) = response {
                     cx.emit(Event::ConditionFailed);
                 }
-                self.finish(cx, id, answer);
+                self.finish(cx, id, response);
             }
             Some(ExecutionResult::Write { mut state, .. }) => {
                 if state.is_conditional {
-                    cx.emit(Event::ConditionHeld);
+                    cx.emit(Event::ConditionMet);
                 }
                 for (node, _) in round.votes() {
                     state.mark_sent(node);
@@ -270,19 +277,19 @@ impl Coordinator {
 /// Merges the result of a quorum read into this node's record.
 ///
 /// # Errors
-/// A refusal, if the replica rejects a value because it has had it before. A missing-value check
+/// A rejection, if the replica rejects a value because it has had it before. A missing-value check
 /// then decides whether the value was deleted or lost.
-fn merge_read(cx: &mut NodeContext, target: &Target, read: &Record) -> Result<(), Refusal> {
+fn merge_read(cx: &mut NodeContext, target: &KeyTarget, read: &Record) -> Result<(), Rejection> {
     let (vnode, bucket, key) = (target.vnode, target.id, target.key_bytes());
-    // The execution refuses a request whose vnode has moved, or whose bucket was dropped.
-    if read.is_empty() || !cx.is_replica(vnode) || !cx.may_touch(bucket, vnode.set) {
+    // The execution rejects a request whose vnode has moved, or whose bucket was dropped.
+    if read.is_empty() || !cx.is_replica(vnode) || !cx.may_touch(bucket, vnode.keyspace) {
         return Ok(());
     }
     let own = cx.replica.load_record(vnode, bucket, &key)?;
     if read.missing_in(&own).is_empty() {
         return Ok(());
     }
-    let merge = Merge::new(vnode, bucket, key.clone(), read.encode());
+    let merge = MergeRequest::new(vnode, bucket, key.clone(), read.encode());
     cx.replica.merge_chosen(&merge)?;
     let own = cx.replica.load_record(vnode, bucket, &key)?;
     let now_ms = cx.replica.wall_clock().now_ms;
@@ -290,7 +297,7 @@ fn merge_read(cx: &mut NodeContext, target: &Target, read: &Record) -> Result<()
     let is_missing = |dot| own.find(dot).is_none() && !own.tombstones().contains(dot);
     if unexpired.map(|value| value.range.dot).any(is_missing) {
         let why = "checking whether a missing value was deleted";
-        return Err(Refusal::Recovering(why.to_owned()));
+        return Err(Rejection::Recovering(why.to_owned()));
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_protocol::{
-    Backoff, Ballot, ConsensusRequest, Header, Message, Phase, Proposal, QuorumCause, Refusal,
+    Backoff, Ballot, ConsensusRequest, Header, Message, Phase, Proposal, QuorumCause, Rejection,
     ReplicaReply, ReplicaRequest, RequestId, VnodeId, Vote,
 };
 use quorate_ring::NodeId;
@@ -26,23 +26,23 @@ const SILENCE_PER_BYTE: Duration = Duration::from_micros(10);
 const SILENCE_FACTOR: u32 = 10;
 const SILENCES_MAX: u32 = 2;
 
-/// When a round is sent again to acceptors that have refused, if no majority is left without them.
-const AFTER_REFUSAL: Backoff = Backoff::from_millis(10, 400);
+/// When a round is sent again to acceptors that have rejected, if no majority is left without them.
+const AFTER_REJECTION: Backoff = Backoff::from_millis(10, 400);
 
 /// Why a round has failed.
 #[derive(Debug)]
 pub(super) enum RoundFailure {
     /// An acceptor has promised this higher ballot.
-    Rejected(Ballot),
+    Preempted(Ballot),
     /// This node cannot be the proposer.
-    Refused(Refusal),
-    /// Acceptors have refused a large log twice. A `Prepare` finds out cheaply when they can vote.
-    LargeLogRefused,
+    Rejected(Rejection),
+    /// Acceptors have rejected a large log twice. A `Prepare` finds out cheaply when they can vote.
+    LargeLogRejected,
 }
 
-impl From<Refusal> for RoundFailure {
-    fn from(refusal: Refusal) -> Self {
-        RoundFailure::Refused(refusal)
+impl From<Rejection> for RoundFailure {
+    fn from(rejection: Rejection) -> Self {
+        RoundFailure::Rejected(rejection)
     }
 }
 
@@ -64,8 +64,8 @@ pub(super) struct Round {
     /// When the replies count as lost, and how often that has happened to a large log.
     silent_at: Time,
     silences: u32,
-    /// Why acceptors have refused, if any has.
-    refused_for: Option<QuorumCause>,
+    /// Why acceptors have rejected, if any has.
+    rejected_for: Option<QuorumCause>,
     /// Whether an acceptor has reported that a bucket of the round was dropped or flushed.
     has_stale_bucket: bool,
     /// The greatest proposal in the promises.
@@ -104,10 +104,10 @@ impl Round {
     ) -> Result<Round, RoundFailure> {
         let vote = cx.replica.vote(request.vnode, &request.phase)?;
         if let Vote::Rejected(promised) = vote {
-            return Err(RoundFailure::Rejected(promised));
+            return Err(RoundFailure::Preempted(promised));
         }
         let id = cx.fresh_id();
-        cx.send_vote(request.vnode, vote, Waiter::Own(id));
+        cx.send_vote(request.vnode, vote, Waiter::Local(id));
         let mut round = Round {
             id,
             log_bytes: request.bytes() as u32,
@@ -119,7 +119,7 @@ impl Round {
             sent_at: cx.now,
             silences: 0,
             silent_at: cx.now,
-            refused_for: None,
+            rejected_for: None,
             has_stale_bucket: false,
             greatest: Proposal::default(),
             failure: None,
@@ -225,7 +225,7 @@ impl Round {
     pub(super) fn on_reply(&mut self, cx: &mut NodeContext, from: NodeId, reply: ReplicaReply) {
         match reply {
             ReplicaReply::Vote(Vote::Rejected(promised)) => {
-                self.failure = Some(RoundFailure::Rejected(promised));
+                self.failure = Some(RoundFailure::Preempted(promised));
             }
             ReplicaReply::Vote(Vote::LogTooLarge(bytes)) => self.request_large_log(cx, from, bytes),
             ReplicaReply::Vote(vote) => {
@@ -236,19 +236,19 @@ impl Round {
                 }
                 self.votes.insert(from, cx.now);
             }
-            ReplicaReply::Refused(refusal) if from == cx.config.me => {
-                self.failure = Some(RoundFailure::Refused(refusal));
+            ReplicaReply::Rejected(rejection) if from == cx.config.me => {
+                self.failure = Some(RoundFailure::Rejected(rejection));
             }
-            ReplicaReply::Refused(refusal) => {
-                if let Refusal::WrongLayout { .. } = refusal {
+            ReplicaReply::Rejected(rejection) => {
+                if let Rejection::WrongLayout { .. } = rejection {
                     cx.on_wrong_layout(from);
                 }
-                if let Refusal::BucketChanged(entry) = &refusal {
-                    // If the entry cannot be merged, the acceptor keeps refusing.
+                if let Rejection::BucketChanged(entry) = &rejection {
+                    // If the entry cannot be merged, the acceptor keeps rejecting.
                     let _ = cx.merge_entry((**entry).clone());
                     self.has_stale_bucket = true;
                 } else {
-                    self.refused_for = self.refused_for.max(Some(QuorumCause::of(&refusal)));
+                    self.rejected_for = self.rejected_for.max(Some(QuorumCause::of(&rejection)));
                 }
                 self.asked.remove(&from);
             }
@@ -256,9 +256,9 @@ impl Round {
         }
     }
 
-    /// Why acceptors have refused, if any has.
-    pub(super) fn refused_for(&self) -> Option<QuorumCause> {
-        self.refused_for
+    /// Why acceptors have rejected, if any has.
+    pub(super) fn rejected_for(&self) -> Option<QuorumCause> {
+        self.rejected_for
     }
 
     /// Continues without the buckets that an acceptor has reported as stale. Returns whether there
@@ -269,7 +269,7 @@ impl Round {
         {
             buckets.retain(|id| {
                 cx.buckets
-                    .reject_stale(*id, self.request.vnode.set)
+                    .reject_stale(*id, self.request.vnode.keyspace)
                     .is_none()
             });
         }
@@ -298,14 +298,14 @@ impl Round {
             cx.check_reachable(&self.quorum)?;
             let sends_log = matches!(self.request.phase, Phase::Accept { .. });
             if sends_log && self.has_large_log() && self.resends > 0 {
-                return Err(RoundFailure::LargeLogRefused);
+                return Err(RoundFailure::LargeLogRejected);
             }
-            let soon = cx.now.after(AFTER_REFUSAL.delay(self.resends));
+            let soon = cx.now.after(AFTER_REJECTION.delay(self.resends));
             self.resend_at = self.resend_at.min(soon);
         }
         if self.resend_at <= cx.now {
             if let Phase::Accept { uses_reserve, .. } = &mut self.request.phase {
-                *uses_reserve = self.refused_for == Some(QuorumCause::DisksFull);
+                *uses_reserve = self.rejected_for == Some(QuorumCause::DisksFull);
             }
             self.resends = self.resends.saturating_add(1);
             self.send(cx);

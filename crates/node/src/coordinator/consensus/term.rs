@@ -29,7 +29,7 @@ pub(super) struct Term {
     log_bytes: usize,
     /// The number of entries at the start of the log that are chosen.
     chosen: usize,
-    /// The requests whose answers wait for the next successful round, and for the one after it.
+    /// The requests whose responses wait for the next successful round, and for the one after it.
     waiting: [Vec<RequestId>; 2],
     /// The bucket generations that requests have used since the last successful round.
     used_buckets: BTreeSet<BucketId>,
@@ -91,7 +91,7 @@ impl Term {
         self.chosen < self.proposal.log.len()
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.log_bytes < LOG_BYTES_MAX
     }
 
@@ -106,8 +106,8 @@ impl Term {
         self.proposal.sequence
     }
 
-    /// Holds back the answer of a request until the next round succeeds (rule L7). An answer that
-    /// depends on entries that are not chosen yet also waits for the round that merges them.
+    /// Holds back the response of a request until the next round succeeds (rule L7). A response
+    /// that depends on entries that are not chosen yet also waits for the round that merges them.
     pub(super) fn hold_back(&mut self, request: RequestId, depends_on_unchosen: bool) {
         self.waiting[usize::from(depends_on_unchosen)].push(request);
     }
@@ -117,7 +117,7 @@ impl Term {
         self.used_buckets.insert(bucket);
     }
 
-    /// The requests whose answers wait for a round.
+    /// The requests whose responses wait for a round.
     pub(super) fn waiting(&self) -> impl Iterator<Item = RequestId> {
         self.waiting.iter().flatten().copied()
     }

@@ -1,10 +1,10 @@
 //! The calls through which routing and the write path feed an [`ExplainLog`].
 
 use quorate_causal::Record;
-use quorate_protocol::{Answer, Refusal};
+use quorate_protocol::{Rejection, Response};
 
 use crate::api::Event;
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::key_request::KeyRequest;
@@ -12,7 +12,7 @@ use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::write::plan::WritePlan;
 use crate::coordinator::write::state::WriteState;
 use crate::coordinator::{Coordinator, RequestContext};
-use crate::replica::Written;
+use crate::replica::WriteResult;
 
 impl RequestContext {
     /// Calls `record` if the client requested an explanation.
@@ -30,8 +30,8 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         mut req: KeyRequest,
-        begin: impl FnOnce(&mut Self, &mut NodeContext, KeyRequest) -> Result<(), Refusal>,
-    ) -> Result<(), Refusal> {
+        begin: impl FnOnce(&mut Self, &mut NodeContext, KeyRequest) -> Result<(), Rejection>,
+    ) -> Result<(), Rejection> {
         if !req.request.explains() {
             return begin(self, cx, req);
         }
@@ -41,11 +41,11 @@ impl Coordinator {
         }
         req.request_cx.explain_log = Some(Box::new(log));
         let request_cx = req.request_cx.clone();
-        if let Err(refusal) = begin(self, cx, req) {
-            if matches!(refusal, Refusal::Unavailable { .. }) {
+        if let Err(rejection) = begin(self, cx, req) {
+            if matches!(rejection, Rejection::Unavailable { .. }) {
                 cx.emit(Event::Unavailable);
             }
-            self.send_answer(cx, request_cx, Answer::Refused(refusal));
+            self.send_response(cx, request_cx, Response::Rejected(rejection));
         }
         Ok(())
     }
@@ -59,7 +59,12 @@ impl ExplainLog {
     }
 
     /// Records the local replica's result for the first key of a write.
-    pub(crate) fn applied_locally(&mut self, cx: &NodeContext, target: &Target, result: &Written) {
+    pub(crate) fn applied_locally(
+        &mut self,
+        cx: &NodeContext,
+        target: &KeyTarget,
+        result: &WriteResult,
+    ) {
         if let Ok(delta) = Record::decode(&result.delta) {
             self.sent(cx.now, cx.config.me, &delta);
             if target.policy.values.has_siblings {

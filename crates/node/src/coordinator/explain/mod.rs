@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use quorate_causal::{Digest, Dot, DotSet, Record};
 use quorate_protocol::{
-    ExplainedReplica, ExplainedStep, Explanation, ReplicaReply, Request, StepKind, timestamp_text,
+    Explanation, ReplicaReply, ReplicaTrace, Request, StepKind, TraceStep, timestamp_text,
 };
 use quorate_ring::NodeId;
 
-use crate::cluster::layouts::Layouts;
-use crate::cluster::target::Target;
+use crate::cluster::layouts::LayoutView;
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::read::state::ReplicaQuery;
 use crate::coordinator::requirements::QuorumRequirements;
@@ -31,11 +31,11 @@ pub(crate) struct ExplainLog {
     began: Time,
     explanation: Explanation,
     /// For each replica of `explanation`, in the same order: its node, and what it has returned.
-    observations: Vec<Observation>,
+    observations: Vec<ReplicaObservation>,
 }
 
 #[derive(Clone, Debug)]
-struct Observation {
+struct ReplicaObservation {
     node: NodeId,
     record: Option<Record>,
     digest: Option<Digest>,
@@ -46,7 +46,7 @@ impl ExplainLog {
     pub(crate) fn of_request(
         cx: &NodeContext,
         began: Time,
-        target: &Target,
+        target: &KeyTarget,
         request: &Request,
     ) -> ExplainLog {
         let partition = target.vnode.partition;
@@ -57,8 +57,8 @@ impl ExplainLog {
         let requirements = QuorumRequirements::new(target, &options, None);
         let nodes: Vec<NodeId> = replicas.iter().map(|s| s.node).collect();
         let has_several_regions = replicas.iter().any(|r| r.region != replicas[0].region);
-        let set = target.policy.placement.replica_set();
-        let home = cx.layouts.reading().replication(set).home;
+        let keyspace = target.policy.placement.keyspace();
+        let home = cx.layouts.reading().replication(keyspace).home;
         let replicas = nodes.iter();
         let explanation = Explanation {
             coordinator: name(cx.config.me).to_owned(),
@@ -71,7 +71,7 @@ impl ExplainLog {
             replicas: replicas
                 .map(|&node| replica(name(node), region(node)))
                 .collect(),
-            replica_set: cx.buckets.set_name(set),
+            keyspace: cx.buckets.keyspace_name(keyspace),
             home: home.filter(|_| has_several_regions),
             ..Explanation::default()
         };
@@ -82,7 +82,7 @@ impl ExplainLog {
     /// known beforehand. Its replicas are those of `nodes`, in the same order.
     pub(crate) fn new(began: Time, explanation: Explanation, nodes: &[NodeId]) -> Self {
         assert_eq!(explanation.replicas.len(), nodes.len());
-        let observations = nodes.iter().map(|&node| Observation {
+        let observations = nodes.iter().map(|&node| ReplicaObservation {
             node,
             record: None,
             digest: None,
@@ -107,7 +107,7 @@ impl ExplainLog {
         }
     }
 
-    /// A replica has answered.
+    /// A replica has responded.
     pub(crate) fn replied(&mut self, now: Time, from: NodeId, reply: &ReplicaReply) {
         match reply {
             ReplicaReply::Merged { synced: true } => {
@@ -133,7 +133,7 @@ impl ExplainLog {
                         now,
                         from,
                         StepKind::Rejected,
-                        "refused: its record cannot be decoded",
+                        "rejected: its record cannot be decoded",
                     );
                 };
                 self.note_record(now, from, StepKind::Record, "record", &record);
@@ -141,12 +141,12 @@ impl ExplainLog {
                     observed.record = Some(record);
                 }
             }
-            ReplicaReply::Refused(refusal) => {
+            ReplicaReply::Rejected(rejection) => {
                 self.note(
                     now,
                     from,
                     StepKind::Rejected,
-                    &format!("refused: {refusal}"),
+                    &format!("rejected: {rejection}"),
                 );
             }
             _ => {}
@@ -165,15 +165,15 @@ impl ExplainLog {
     }
 
     /// From now on, `node` is a fallback for a primary.
-    pub(crate) fn add_fallback(&mut self, layouts: &Layouts, node: NodeId, primary: NodeId) {
+    pub(crate) fn add_fallback(&mut self, layouts: &LayoutView, node: NodeId, primary: NodeId) {
         let name = |node: NodeId| layouts.node(node).map_or("", |n| n.name.as_str());
         let region = layouts.node(node).map_or("", |n| n.region.as_str());
         if self.observation(node).is_none() {
-            self.explanation.replicas.push(ExplainedReplica {
+            self.explanation.replicas.push(ReplicaTrace {
                 fallback_for: Some(name(primary).to_owned()),
                 ..replica(name(node), region)
             });
-            self.observations.push(Observation {
+            self.observations.push(ReplicaObservation {
                 node,
                 record: None,
                 digest: None,
@@ -204,7 +204,7 @@ impl ExplainLog {
         self.note(now, to, StepKind::Forwarded, "passed on");
     }
 
-    /// A node became unreachable. The log mentions this only if the node still owes an answer.
+    /// A node became unreachable. The log mentions this only if the node still owes a response.
     pub(crate) fn lost(&mut self, now: Time, node: NodeId) {
         let at = self.observations.iter().position(|s| s.node == node);
         let replica = at.map(|at| &self.explanation.replicas[at]);
@@ -288,7 +288,7 @@ impl ExplainLog {
         now.since(self.began).as_micros() as u64
     }
 
-    fn observation(&mut self, node: NodeId) -> Option<&mut Observation> {
+    fn observation(&mut self, node: NodeId) -> Option<&mut ReplicaObservation> {
         self.observations.iter_mut().find(|s| s.node == node)
     }
 
@@ -331,10 +331,10 @@ impl ExplainLog {
     ) {
         let at_us = self.micros(now);
         if let Some(at) = self.observations.iter().position(|s| s.node == node) {
-            let step = ExplainedStep {
+            let step = TraceStep {
                 at_us,
                 kind,
-                what: what.to_owned(),
+                description: what.to_owned(),
                 dots,
                 tombstone_intervals,
             };
@@ -344,11 +344,11 @@ impl ExplainLog {
 }
 
 /// A replica that was not asked for anything yet.
-pub(crate) fn replica(node: &str, region: &str) -> ExplainedReplica {
-    ExplainedReplica {
+pub(crate) fn replica(node: &str, region: &str) -> ReplicaTrace {
+    ReplicaTrace {
         node: node.to_owned(),
         region: region.to_owned(),
-        ..ExplainedReplica::default()
+        ..ReplicaTrace::default()
     }
 }
 

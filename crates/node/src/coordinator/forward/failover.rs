@@ -1,11 +1,11 @@
 //! Request forwarding with failover: tries one candidate for the coordinator after the other.
 
-use quorate_protocol::{Answer, Header, Message, Refusal, RequestId};
+use quorate_protocol::{Header, Message, Rejection, RequestId, Response};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::cluster::quorum::QuorumFailure;
-use crate::context::{Local, NodeContext, remaining_ms};
+use crate::context::{LocalMessage, NodeContext, remaining_ms};
 use crate::coordinator::destination::RoutingConstraints;
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::state::{ForwardAction, ForwardState};
@@ -22,13 +22,13 @@ impl Coordinator {
         req: KeyRequest,
         routing: RoutingConstraints,
         candidates: Vec<NodeId>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let mut request_cx = req.request_cx;
         let mut state = ForwardState::new(req.header, req.request, routing, candidates);
         let request = &state.request;
         if let Some((bucket, key)) = request.target().filter(|_| request.explains()) {
-            // This explanation is needed only if no other node answers. An answer from another node
-            // contains its own explanation.
+            // This explanation is needed only if no other node responds. A response from another
+            // node contains its own explanation.
             let target = cx.target(bucket, key);
             request_cx.explain_log = Some(Box::new(ExplainLog::of_request(
                 cx,
@@ -66,7 +66,7 @@ impl Coordinator {
             let peer = cx.peers.get_mut(&node);
             if let Some(peer) = peer.filter(|peer| peer.up && peer.stopping_until <= now) {
                 forward.sent_at = now;
-                peer.stats.asked(now, id, forward.rpc_kind());
+                peer.stats.on_request(now, id, forward.rpc_kind());
                 let header = Header {
                     timeout_ms: remaining_ms(now, state.request_cx.deadline),
                     ..forward.header.clone()
@@ -91,22 +91,25 @@ impl Coordinator {
         let Some(forward) = self.forward_state_mut(id) else {
             return;
         };
-        let refusal = forward.refusal.take().map(|answer| *answer);
-        let is_wrong_layout = matches!(refusal, Some(Answer::Refused(Refusal::WrongLayout { .. })));
-        // In the other layout, there may be candidates that are in reach.
+        let rejection = forward.rejection.take().map(|response| *response);
+        let is_wrong_layout = matches!(
+            rejection,
+            Some(Response::Rejected(Rejection::WrongLayout { .. }))
+        );
+        // In the other layout, there may be candidates that are reachable.
         if let Some(node) = forward.has_other_layout
             && (is_wrong_layout || cx.is_up(node))
         {
             forward.wrong_layout = true;
             return cx.on_wrong_layout(node);
         }
-        if let Some(answer) = refusal {
-            return self.finish(cx, id, answer);
+        if let Some(response) = rejection {
+            return self.finish(cx, id, response);
         }
         if forward.may_wait_for_reconnect() {
-            let answer = forward.quorum_failure(QuorumFailure::Unreachable);
+            let response = forward.quorum_failure(QuorumFailure::Unreachable);
             if !self.awaits_reconnect(cx, id) {
-                self.finish(cx, id, answer);
+                self.finish(cx, id, response);
             }
             return;
         }
@@ -117,12 +120,12 @@ impl Coordinator {
         let replicas = target
             .iter()
             .flat_map(|target| forward.routing.locality.nodes(cx, target));
-        let refusal = cx.no_replica_in_reach(replicas);
-        self.finish(cx, id, Answer::Refused(refusal));
+        let rejection = cx.no_replica_reachable(replicas);
+        self.finish(cx, id, Response::Rejected(rejection));
     }
 
-    /// The better candidates have refused a request or were lost, and this node is the next one. So
-    /// it coordinates the request itself.
+    /// The better candidates have rejected a request or were lost, and this node is the next one.
+    /// So it coordinates the request itself.
     fn coordinate_forwarded(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(state) = self.remove_request(cx, id) else {
             return;
@@ -132,39 +135,39 @@ impl Coordinator {
         };
         let (header, request) = (forward.header, forward.request);
         let id = self.wait(cx, state.request_cx, header, request, Stage::Forwarding);
-        cx.enqueue(Local::Resume(id));
+        cx.enqueue(LocalMessage::Resume(id));
     }
 
-    /// Another node has answered a request that this one had forwarded to it.
-    pub(crate) fn on_answer(
+    /// Another node has responded to a request that this one had forwarded to it.
+    pub(crate) fn on_response(
         &mut self,
         cx: &mut NodeContext,
         from: NodeId,
         id: RequestId,
-        given: Answer,
+        given: Response,
     ) {
         let now = cx.now;
         if let Some(peer) = cx.peers.get_mut(&from) {
             let inner = match &given {
-                Answer::Explained(explained) => explained.answer().ok(),
+                Response::Explained(explained) => explained.response().ok(),
                 _ => None,
             };
-            let refusal = match inner.as_ref().unwrap_or(&given) {
-                Answer::Refused(refusal) => Some(refusal),
+            let rejection = match inner.as_ref().unwrap_or(&given) {
+                Response::Rejected(rejection) => Some(rejection),
                 _ => None,
             };
-            peer.stats.answered(now, id, refusal);
+            peer.stats.responded(now, id, rejection);
         }
         let Some(forward) = self.forward_state_mut(id) else {
             return;
         };
         if forward.is_at(from) {
             let won = forward.is_won_by(from);
-            let step = forward.answered(from, given);
-            if won && matches!(step, ForwardAction::Answer(_)) {
+            let step = forward.responded(from, given);
+            if won && matches!(step, ForwardAction::Respond(_)) {
                 cx.emit(Event::HedgeWon);
             }
-            self.log_reply(cx, id, from, "answer");
+            self.log_reply(cx, id, from, "response");
             self.advance_forward(cx, id, step);
         }
     }
@@ -177,11 +180,11 @@ impl Coordinator {
         step: ForwardAction,
     ) {
         match step {
-            ForwardAction::Answer(answer) => self.finish(cx, id, answer),
+            ForwardAction::Respond(response) => self.finish(cx, id, response),
             ForwardAction::KeepWaiting => {}
             ForwardAction::TryNext => {
                 if self.send_to_next_coordinator(cx, id) {
-                    cx.emit(Event::ForwardedAgain);
+                    cx.emit(Event::ForwardRetried);
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! Forwards requests that another node should coordinate.
 //!
 //! - `state` has the state of one forwarded request, and `failover` sends it.
-//! - `shutdown` lets a node stop without losing the answers to forwarded writes.
+//! - `shutdown` lets a node stop without losing the responses to forwarded writes.
 
 pub(crate) mod failover;
 pub(crate) mod shutdown;

@@ -1,6 +1,6 @@
 //! Graceful shutdown: drains forwarded requests. If a node stopped while a write is forwarded to
 //! it, the outcome of the write would be unknown. So the node first tells all others, and they
-//! forward no more requests to it. Each of them confirms this when it has the answers to its
+//! forward no more requests to it. Each of them confirms this when it has the responses to its
 //! earlier requests.
 
 use std::collections::BTreeSet;
@@ -66,8 +66,8 @@ impl Coordinator {
 
     /// Whether the node shuts down, and no request depends on it any more.
     pub(crate) fn is_drained(&self) -> bool {
-        let has_answered = self.requests.is_empty() && self.reservations.is_empty();
-        self.is_draining() && self.shutdown.unconfirmed.is_empty() && has_answered
+        let has_responded = self.requests.is_empty() && self.reservations.is_empty();
+        self.is_draining() && self.shutdown.unconfirmed.is_empty() && has_responded
     }
 
     /// Another node is about to stop.
@@ -81,7 +81,7 @@ impl Coordinator {
         self.shutdown.stopping.push((from, id, forwarded));
     }
 
-    /// Confirms the stops of the nodes that have answered all forwarded requests.
+    /// Confirms the stops of the nodes that have responded to all forwarded requests.
     pub(crate) fn confirm_shutdowns(&mut self, cx: &mut NodeContext) {
         for (node, id, mut forwarded) in std::mem::take(&mut self.shutdown.stopping) {
             while let Some(first) = forwarded.first()

@@ -1,6 +1,6 @@
 //! The state of a request that this node forwards, because another node should coordinate it.
 
-use quorate_protocol::{Answer, Header, QuorumTimeout, Refusal, Request};
+use quorate_protocol::{Header, QuorumTimeout, Rejection, Request, Response};
 use quorate_ring::NodeId;
 
 use crate::cluster::latency::RpcKind;
@@ -17,10 +17,10 @@ pub(crate) struct ForwardState {
     pub(crate) routing: RoutingConstraints,
     /// The nodes that can coordinate the request and were not asked yet, the best first.
     candidates: Vec<NodeId>,
-    /// The nodes that have refused the request, and have not reconnected since.
-    refused: Vec<NodeId>,
-    /// The refusal of the latest candidate. The client gets it if no other candidate is left.
-    pub(crate) refusal: Option<Box<Answer>>,
+    /// The nodes that have rejected the request, and have not reconnected since.
+    rejected: Vec<NodeId>,
+    /// The rejection of the latest candidate. The client gets it if no other candidate is left.
+    pub(crate) rejection: Option<Box<Response>>,
     /// The node that coordinates the request now.
     at: Option<NodeId>,
     /// The second coordinator of a read. It was asked because the first one was overdue.
@@ -36,9 +36,9 @@ pub(crate) struct ForwardState {
     /// Until when a read waits for one of them to reconnect. Set once no other candidate is left.
     pub(crate) reconnect_deadline: Option<Time>,
     /// Whether the request waits for newer layouts. No candidate is left then, and one of them has
-    /// refused with [`Refusal::WrongLayout`].
+    /// rejected with [`Rejection::WrongLayout`].
     pub(crate) wrong_layout: bool,
-    /// The latest candidate that has refused the request because of the layout.
+    /// The latest candidate that has rejected the request because of the layout.
     pub(crate) has_other_layout: Option<NodeId>,
     /// How often the request was forwarded again because of layouts.
     attempts: u32,
@@ -49,8 +49,8 @@ pub(crate) struct ForwardState {
 pub(crate) enum ForwardAction {
     /// Send the request to the next candidate, if there is one.
     TryNext,
-    /// Give this answer.
-    Answer(Answer),
+    /// Give this response.
+    Respond(Response),
     /// Do nothing for now, because another node still has the request.
     KeepWaiting,
 }
@@ -73,8 +73,8 @@ impl ForwardState {
             request,
             routing,
             candidates,
-            refused: Vec::new(),
-            refusal: None,
+            rejected: Vec::new(),
+            rejection: None,
             at: None,
             hedge: None,
             hedged: false,
@@ -95,7 +95,7 @@ impl ForwardState {
         (self.wrong_layout, self.has_other_layout) = (false, None);
         self.hedged = true;
         self.candidates = candidates;
-        self.refused.clear();
+        self.rejected.clear();
         !self.candidates.is_empty() && self.attempts <= attempts_max
     }
 
@@ -105,12 +105,12 @@ impl ForwardState {
         self.wrong_layout = false;
         if self.candidates.is_empty() {
             let mut nodes = current(self);
-            nodes.retain(|node| !self.refused.contains(node) && !self.disconnected.contains(node));
+            nodes.retain(|node| !self.rejected.contains(node) && !self.disconnected.contains(node));
             self.candidates = nodes;
         }
         self.at = (!self.candidates.is_empty()).then(|| self.candidates.remove(0));
         if self.at.is_some() {
-            self.refusal = None;
+            self.rejection = None;
         }
         self.at
     }
@@ -158,7 +158,7 @@ impl ForwardState {
         self.candidates.retain(|candidate| Some(*candidate) != node);
     }
 
-    /// Whether `node` is the second coordinator, and the first one has not answered yet.
+    /// Whether `node` is the second coordinator, and the first one has not responded yet.
     pub(crate) fn is_won_by(&self, node: NodeId) -> bool {
         self.hedge == Some(node) && self.at.is_some()
     }
@@ -172,27 +172,27 @@ impl ForwardState {
         self.at.is_some()
     }
 
-    /// A coordinator has answered. If it refused before it did anything, the next candidate is
+    /// A coordinator has responded. If it rejected before it did anything, the next candidate is
     /// tried. If two nodes coordinate a read and one of them has lost its replicas, the read goes
-    /// on, because the other one may still answer.
-    pub(crate) fn answered(&mut self, node: NodeId, answer: Answer) -> ForwardAction {
+    /// on, because the other one may still respond.
+    pub(crate) fn responded(&mut self, node: NodeId, response: Response) -> ForwardAction {
         let is_double = self.at.is_some() && self.hedge.is_some();
-        // If a node is overloaded, it refuses only some of the exclusive writes. So another node
+        // If a node is overloaded, it rejects only some of the exclusive writes. So another node
         // must not coordinate the others, because both could succeed.
-        let is_final = is_overloaded(&answer) && self.routing.needs_owner;
+        let is_final = is_overloaded(&response) && self.routing.needs_owner;
         let may_continue =
-            !is_final && (answer.may_succeed_elsewhere() || (is_double && is_cut_off(&answer)));
+            !is_final && (response.may_succeed_elsewhere() || (is_double && is_cut_off(&response)));
         if !may_continue {
-            return ForwardAction::Answer(answer);
+            return ForwardAction::Respond(response);
         }
-        if matches!(answer, Answer::Refused(Refusal::WrongLayout { .. })) {
+        if matches!(response, Response::Rejected(Rejection::WrongLayout { .. })) {
             self.has_other_layout = Some(node);
         }
-        self.refused.push(node);
+        self.rejected.push(node);
         if self.leave(node) {
             return ForwardAction::KeepWaiting;
         }
-        self.refusal = Some(Box::new(answer));
+        self.rejection = Some(Box::new(response));
         ForwardAction::TryNext
     }
 
@@ -204,7 +204,7 @@ impl ForwardState {
         if is_elsewhere {
             ForwardAction::KeepWaiting
         } else if self.request.is_write() {
-            ForwardAction::Answer(self.quorum_failure(QuorumFailure::Unreachable))
+            ForwardAction::Respond(self.quorum_failure(QuorumFailure::Unreachable))
         } else {
             ForwardAction::TryNext
         }
@@ -224,39 +224,43 @@ impl ForwardState {
     /// A node is reachable again, so it may be a candidate again. Returns whether the request is
     /// waiting for one.
     pub(crate) fn on_reconnect(&mut self, node: NodeId) -> bool {
-        self.refused.retain(|n| *n != node);
+        self.rejected.retain(|n| *n != node);
         self.disconnected.retain(|n| *n != node);
         self.at.is_none()
     }
 
-    /// The answer if no coordinator has answered.
-    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Answer {
-        Answer::QuorumTimeout(QuorumTimeout {
+    /// The response if no coordinator has responded.
+    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
+        Response::QuorumTimeout(QuorumTimeout {
             needed: 1,
-            answered: 0,
+            responded: 0,
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: self.request.is_write() && !self.wrong_layout,
             regions: Vec::new(),
-            refused_for: None,
+            rejected_for: None,
         })
     }
 }
 
-/// Whether a coordinator has refused because it has too many requests.
-fn is_overloaded(answer: &Answer) -> bool {
-    match answer {
-        Answer::Refused(refusal) => *refusal == Refusal::Overloaded,
-        Answer::Explained(explained) => explained.answer().is_ok_and(|inner| is_overloaded(&inner)),
+/// Whether a coordinator has rejected because it has too many requests.
+fn is_overloaded(response: &Response) -> bool {
+    match response {
+        Response::Rejected(rejection) => *rejection == Rejection::Overloaded,
+        Response::Explained(explained) => explained
+            .response()
+            .is_ok_and(|inner| is_overloaded(&inner)),
         _ => false,
     }
 }
 
 /// Whether a coordinator reports that it has lost the replicas that it needed. A timeout does not
 /// count, because another coordinator would have no time left either.
-fn is_cut_off(answer: &Answer) -> bool {
-    match answer {
-        Answer::QuorumTimeout(timeout) => !timeout.timed_out,
-        Answer::Explained(explained) => explained.answer().is_ok_and(|inner| is_cut_off(&inner)),
+fn is_cut_off(response: &Response) -> bool {
+    match response {
+        Response::QuorumTimeout(timeout) => !timeout.timed_out,
+        Response::Explained(explained) => {
+            explained.response().is_ok_and(|inner| is_cut_off(&inner))
+        }
         _ => false,
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_protocol::{BucketId, KeyChange, Refusal, ScanEntry, Scanned};
+use quorate_protocol::{BucketId, KeyChange, Rejection, ScanEntry, ScanPage};
 use quorate_ring::NodeId;
 
 use crate::coordinator::list::state::ListQuery;
@@ -20,7 +20,7 @@ use crate::replica::{corrupt, decode};
 #[derive(Debug)]
 pub(crate) struct ReplicaPage {
     pub(crate) node: NodeId,
-    pub(crate) scanned: Scanned,
+    pub(crate) scanned: ScanPage,
 }
 
 /// The merged pages of several partitions.
@@ -51,13 +51,13 @@ impl MergedPages {
     /// Merges the pages of one partition. Returns what each replica lacks.
     ///
     /// # Errors
-    /// A refusal, if a record cannot be decoded.
+    /// A rejection, if a record cannot be decoded.
     pub(crate) fn add(
         &mut self,
         query: &ListQuery,
         pages: &[ReplicaPage],
         now_ms: u64,
-    ) -> Result<Vec<Vec<KeyChange>>, Refusal> {
+    ) -> Result<Vec<Vec<KeyChange>>, Rejection> {
         let range = &query.range;
         let horizons = pages.iter().filter_map(|page| page.scanned.upto.clone());
         let horizons = horizons.chain(self.upto.take());
@@ -112,10 +112,10 @@ impl MergedPages {
     }
 
     /// All merged pages as one, in the order of the listing.
-    pub(crate) fn finish(mut self, range: &KeyRange) -> Scanned {
+    pub(crate) fn finish(mut self, range: &KeyRange) -> ScanPage {
         self.entries
             .sort_unstable_by(|a, b| range.order(&a.key, &b.key));
-        Scanned {
+        ScanPage {
             entries: self.entries,
             upto: self.upto,
         }
@@ -130,12 +130,12 @@ fn merge(
     key: &Bytes,
     copies: &[Option<&ScanEntry>],
     missing: &mut [Vec<KeyChange>],
-) -> Result<Record, Refusal> {
+) -> Result<Record, Rejection> {
     let records = copies.iter().map(|copy| match copy {
         Some(entry) => decode(&entry.record),
         None => Ok(Record::new()),
     });
-    let records = records.collect::<Result<Vec<Record>, Refusal>>()?;
+    let records = records.collect::<Result<Vec<Record>, Rejection>>()?;
     let mut merged = Record::new();
     for record in &records {
         merged.merge(record);

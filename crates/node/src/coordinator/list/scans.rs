@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_crdt::Grouping;
 use quorate_protocol::{
-    Answer, BucketRequest, Header, KeyAnswer, LIST_KEYS_DEFAULT, LIST_VALUE_BYTES_MAX, List,
-    Listing, Merge, Message, Refusal, ReplicaReply, ReplicaRequest, RequestId, Scan, Superseded,
-    VnodeId,
+    BucketRequest, Header, KeyResponse, LIST_KEYS_DEFAULT, LIST_VALUE_BYTES_MAX, ListRequest,
+    Listing, MergeRequest, Message, Rejection, ReplicaReply, ReplicaRequest, RequestId, Response,
+    ScanRequest, SupersededGenerations, VnodeId,
 };
 use quorate_ring::Partition;
 
@@ -15,7 +15,7 @@ use crate::api::Event;
 use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::context::jobs::Job;
-use crate::context::{Local, NodeContext, Waiter};
+use crate::context::{LocalMessage, NodeContext, Waiter};
 use crate::coordinator::list::state::{
     ListQuery, ListState, ListedKey, NodeScan, Page, PageRepair,
 };
@@ -26,7 +26,7 @@ use crate::replica::decode;
 use crate::replica::read::scan;
 use crate::replica::read::scan::{KeyRange, ScanJob};
 use crate::replica::rows::end_of;
-use crate::replica::units::refused;
+use crate::replica::units::rejected;
 use crate::time::Time;
 
 /// While other requests arrive, a large page ends after this many bytes of values. The nodes merge
@@ -43,9 +43,9 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         request_cx: RequestContext,
-        list: List,
+        list: ListRequest,
         change: Option<(BucketRequest, u32)>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         validation::list(&list)?;
         cx.buckets.check_superseded(&list.bucket)?;
         let now = request_cx.began;
@@ -53,7 +53,7 @@ impl Coordinator {
         policy.placement.check_readable(&list.bucket)?;
         let range = range_of(&list);
         if range.is_empty() {
-            self.send_answer(cx, request_cx, Answer::Listed(Listing::default()));
+            self.send_response(cx, request_cx, Response::Listed(Listing::default()));
             return Ok(());
         }
         let all = cx.layouts.partitions();
@@ -63,7 +63,7 @@ impl Coordinator {
             None => 0..all,
             Some(Partition(one)) if one < all => one..one + 1,
             Some(Partition(one)) => {
-                return Err(Refusal::Impossible(format!(
+                return Err(Rejection::Impossible(format!(
                     "invalid partition {one}: must be from 0 to {}",
                     all - 1
                 )));
@@ -104,7 +104,7 @@ impl Coordinator {
         let asked = ListQuery {
             id: bucket,
             kind: policy.kind,
-            set: policy.placement.set(),
+            keyspace: policy.placement.keyspace_id(),
             grouping: policy.grouping.clone(),
             bytes_max: match list.bytes_max {
                 0 => page_bytes_max,
@@ -127,7 +127,7 @@ impl Coordinator {
     }
 
     /// Sends the scans that a listing needs now. Builds the page once enough replicas have
-    /// answered.
+    /// responded.
     pub(crate) fn advance_list(&mut self, cx: &mut NodeContext, id: RequestId) {
         loop {
             let Some(list) = self.list_state_mut(id) else {
@@ -145,15 +145,15 @@ impl Coordinator {
         match list.quorum_state() {
             QuorumState::Pending => {}
             QuorumState::Unreachable => {
-                let answer = list.quorum_failure(QuorumFailure::Unreachable);
-                self.finish(cx, id, answer);
+                let response = list.quorum_failure(QuorumFailure::Unreachable);
+                self.finish(cx, id, response);
             }
             QuorumState::Reached => self.build_page(cx, id),
         }
     }
 
-    /// Enough replicas have answered. Repairs stale replicas, and answers the client. If replicas
-    /// disagree, this scans the partitions in question again instead.
+    /// Enough replicas have responded. Repairs stale replicas, and responds to the client. If
+    /// replicas disagree, this scans the partitions in question again instead.
     fn build_page(&mut self, cx: &mut NodeContext, id: RequestId) {
         let now_ms = cx.replica.wall_clock().now_ms;
         let Some(state) = self.requests.get_mut(&id) else {
@@ -167,24 +167,24 @@ impl Coordinator {
         let merged = list.merge_pages(now_ms);
         let (bucket, grouping) = (list.query.list.bucket.clone(), list.query.grouping.clone());
         let page = list.page(|key| {
-            let (name, group) = grouping.placed_by(Superseded::bucket_of(&bucket), key);
+            let (name, group) = grouping.placed_by(SupersededGenerations::bucket_of(&bucket), key);
             cx.layouts.partition_of(name, &group)
         });
-        let (of, set) = (list.query.id, list.query.set);
+        let (of, keyspace) = (list.query.id, list.query.keyspace);
         let values = list.query.list.values;
         self.forget_scans(cx, scans);
         let repairs = match merged {
             Ok(repairs) => repairs,
-            Err(refusal) => return self.finish(cx, id, Answer::Refused(refusal)),
+            Err(rejection) => return self.finish(cx, id, Response::Rejected(rejection)),
         };
-        // After a drop, the answer would contain values of the old generation with contexts for the
-        // new one.
-        let stale = match Superseded::parse_name(&bucket) {
-            Some(_) => cx.buckets.reject_dropped(of, set),
-            None => cx.buckets.reject_stale(of, set),
+        // After a drop, the response would contain values of the old generation with contexts for
+        // the new one.
+        let stale = match SupersededGenerations::parse_name(&bucket) {
+            Some(_) => cx.buckets.reject_dropped(of, keyspace),
+            None => cx.buckets.reject_stale(of, keyspace),
         };
-        if let Some(refusal) = stale {
-            return self.finish(cx, id, Answer::Refused(refusal));
+        if let Some(rejection) = stale {
+            return self.finish(cx, id, Response::Rejected(rejection));
         }
         let is_grouped = grouping != Grouping::None;
         for PageRepair {
@@ -193,17 +193,20 @@ impl Coordinator {
             changes,
         } in repairs
         {
-            let vnode = VnodeId { partition, set };
-            let merge = Merge {
+            let vnode = VnodeId {
+                partition,
+                keyspace,
+            };
+            let merge = MergeRequest {
                 changes,
-                ..Merge::new(vnode, of, Bytes::new(), Bytes::new())
+                ..MergeRequest::new(vnode, of, Bytes::new(), Bytes::new())
             };
             self.send_read_repair(cx, node, merge, is_grouped, trace);
         }
         match page {
             Page::Complete(keys, next) => {
-                let answer = self.listing(cx, &bucket, keys, next, values);
-                self.finish(cx, id, answer);
+                let response = self.listing(cx, &bucket, keys, next, values);
+                self.finish(cx, id, response);
             }
             Page::Disputed(keys) => {
                 for _ in 0..keys {
@@ -255,8 +258,8 @@ impl Coordinator {
         for ask in asks {
             let node = ask.node;
             let range = list.range_of(&ask);
-            let request = ReplicaRequest::Scan(Scan {
-                set: list.query.set,
+            let request = ReplicaRequest::Scan(ScanRequest {
+                keyspace: list.query.keyspace,
                 bucket: list.query.id,
                 kind: list.query.kind,
                 partitions: scan::bits(list.partitions(&ask.parts), all),
@@ -267,7 +270,7 @@ impl Coordinator {
                 bytes_max: list.query.bytes_max as u32,
                 records: ask.records,
                 listed: ask.listed.clone(),
-                superseded: Superseded::parse_name(&list.query.list.bucket).is_some(),
+                superseded: SupersededGenerations::parse_name(&list.query.list.bucket).is_some(),
                 strict: list.query.is_strict,
             });
             let scan_id = cx.fresh_id();
@@ -278,7 +281,7 @@ impl Coordinator {
             }
             self.scans.insert(scan_id, id);
             if node == me {
-                cx.enqueue(Local::Ask(scan_id, request));
+                cx.enqueue(LocalMessage::Request(scan_id, request));
             } else {
                 let header = Header {
                     layout_version: cx.layouts.reading().version(),
@@ -310,7 +313,7 @@ impl Coordinator {
         }
     }
 
-    /// Builds the answer of a listing. With `values`, it shows what each record holds.
+    /// Builds the response of a listing. With `values`, it shows what each record holds.
     fn listing(
         &self,
         cx: &NodeContext,
@@ -318,7 +321,7 @@ impl Coordinator {
         found: Vec<ListedKey>,
         next: Option<String>,
         values: bool,
-    ) -> Answer {
+    ) -> Response {
         let now_ms = cx.replica.wall_clock().now_ms;
         let mut listing = Listing {
             next,
@@ -328,20 +331,20 @@ impl Coordinator {
             if values {
                 let record = match decode(&listed.record) {
                     Ok(record) => record,
-                    Err(refusal) => return Answer::Refused(refusal),
+                    Err(rejection) => return Response::Rejected(rejection),
                 };
                 let target = cx.target(bucket, &listed.key);
                 match self.show(cx, &target, &record, now_ms) {
-                    Ok(KeyAnswer::Found(content)) => listing.contents.push(content),
+                    Ok(KeyResponse::Found(content)) => listing.contents.push(content),
                     // The values have expired since they were read.
                     Ok(_) => continue,
-                    Err(refusal) => return Answer::Refused(refusal),
+                    Err(rejection) => return Response::Rejected(rejection),
                 }
             }
             listing.keys.push(listed.key);
             listing.versions.push(listed.version);
         }
-        Answer::Listed(listing)
+        Response::Listed(listing)
     }
 
     // ---- The replica ----
@@ -352,13 +355,13 @@ impl Coordinator {
         cx: &mut NodeContext,
         waiter: Waiter,
         deadline: Time,
-        scan: &Scan,
+        scan: &ScanRequest,
     ) {
         let begun = self.scan_job(cx, scan).and_then(|mut job| {
             // A page of one group is little work, so begin at once, unless its rows must be
             // prefetched. Other scans are queued.
             let units = cx.config.limits.slice_units;
-            if job.may_begin_at_once()
+            if job.may_begin_immediately()
                 && !cx.replica.has_slow_reads()
                 && let Some(reply) = job.slice(&mut cx.replica, units)
             {
@@ -367,43 +370,43 @@ impl Coordinator {
             }
             cx.add_job(Some(waiter), deadline, Job::Scan(Box::new(job)))
         });
-        if let Err(refusal) = begun {
-            if let (Waiter::Peer(from, _), Refusal::Malformed(_)) = (waiter, &refusal) {
+        if let Err(rejection) = begun {
+            if let (Waiter::Peer(from, _), Rejection::Malformed(_)) = (waiter, &rejection) {
                 // The sender may know a bucket that this node does not know yet.
                 cx.request_bucket_table(from);
             }
-            cx.reply(waiter, refused(refusal));
+            cx.reply(waiter, rejected(rejection));
         }
     }
 
     /// Checks a scan, and returns the job for it.
-    fn scan_job(&mut self, cx: &mut NodeContext, scan: &Scan) -> Result<ScanJob, Refusal> {
+    fn scan_job(&mut self, cx: &mut NodeContext, scan: &ScanRequest) -> Result<ScanJob, Rejection> {
         let stale = if scan.superseded {
-            cx.buckets.reject_dropped(scan.bucket, scan.set)
+            cx.buckets.reject_dropped(scan.bucket, scan.keyspace)
         } else {
-            cx.buckets.reject_stale(scan.bucket, scan.set)
+            cx.buckets.reject_stale(scan.bucket, scan.keyspace)
         };
-        if let Some(refusal) = stale {
-            return Err(refusal);
+        if let Some(rejection) = stale {
+            return Err(rejection);
         }
         if scan.partitions.len() != usize::from(cx.layouts.partitions()).div_ceil(8) {
-            return Err(Refusal::Malformed(
+            return Err(Rejection::Malformed(
                 "invalid scan: partition count does not match the layout".to_owned(),
             ));
         }
         for partition in scan::partitions(&scan.partitions) {
             let vnode = VnodeId {
                 partition,
-                set: scan.set,
+                keyspace: scan.keyspace,
             };
             if !cx.is_replica(vnode) {
-                return Err(Refusal::Malformed(format!(
-                    "node is not a replica of partition {} in this replica set",
+                return Err(Rejection::Malformed(format!(
+                    "node is not a replica of partition {} in this keyspace",
                     partition.0
                 )));
             }
             // Keys that are marked as corrupt do not matter in the first scan. If `r` is above 1,
-            // other replicas are asked too. If they disagree, the second scan refuses such keys.
+            // other replicas are asked too. If they disagree, the second scan rejects such keys.
             // With `r=1`, a listing may miss keys anyway.
             cx.replica.check(Permission::to_read(scan.strict), vnode)?;
             if !scan.listed.is_empty() {
@@ -420,7 +423,7 @@ impl Coordinator {
 }
 
 /// The keys that a listing may contain.
-fn range_of(list: &List) -> KeyRange {
+fn range_of(list: &ListRequest) -> KeyRange {
     let prefix = list.prefix.as_bytes();
     let start = list.start.as_deref().unwrap_or_default().as_bytes();
     let end = list.end.as_ref().map(|end| end.as_bytes().to_vec());
@@ -442,7 +445,7 @@ fn range_of(list: &List) -> KeyRange {
 /// The start of a range whose keys all belong to one group. `None` if they may belong to several.
 fn first_key_in_one_group<'a>(range: &'a KeyRange, grouping: &Grouping) -> Option<&'a str> {
     let from = str::from_utf8(&range.from).ok()?;
-    let end = end_of(grouping.deciding_start(from)?.as_bytes())?;
+    let end = end_of(grouping.group_prefix(from)?.as_bytes())?;
     let is_within = range.to.as_ref().is_some_and(|to| **to <= *end);
     is_within.then_some(from)
 }

@@ -23,10 +23,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_crdt::Grouping;
 use quorate_protocol::{
-    Answer, BucketEntry, BucketId, BucketKind, BucketRequest, KeyChange, List, QuorumTimeout,
-    Refusal, ReplicaReply, RequestId, ScanEntry, Scanned,
+    BucketEntry, BucketId, BucketKind, BucketRequest, KeyChange, ListRequest, QuorumTimeout,
+    Rejection, ReplicaReply, RequestId, Response, ScanEntry, ScanPage,
 };
-use quorate_ring::{NodeId, Partition, ReplicaSetId};
+use quorate_ring::{KeyspaceId, NodeId, Partition};
 
 use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState};
 use crate::coordinator::list::merged_pages::{MergedPages, ReplicaPage};
@@ -40,7 +40,7 @@ const RESCANS_MAX: u32 = 4;
 
 /// One partition of a listing.
 #[derive(Debug)]
-struct ListPart {
+struct PartitionScan {
     partition: Partition,
     needed: QuorumSpec,
     /// The replicas that count, the best one first.
@@ -60,14 +60,14 @@ struct ListPart {
 /// How far the scan of a partition at one replica has come.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ScanProgress {
-    /// It was asked, and has not answered.
-    Awaited,
+    /// It was asked, and has not responded.
+    Pending,
     Scanned,
-    /// The replica refused, or the connection to it was lost.
+    /// The replica rejected, or the connection to it was lost.
     Lost,
 }
 
-impl ListPart {
+impl PartitionScan {
     fn has_progress(&self, node: NodeId, what: ScanProgress) -> bool {
         self.progress.get(&node) == Some(&what)
     }
@@ -79,7 +79,7 @@ impl ListPart {
         );
         match met {
             QuorumState::Pending
-                if self.state_if_all_answer() != QuorumState::Reached
+                if self.state_if_all_respond() != QuorumState::Reached
                     && self.candidates.is_empty() =>
             {
                 QuorumState::Unreachable
@@ -88,8 +88,8 @@ impl ListPart {
         }
     }
 
-    /// The quorum state if every replica that was asked and has not failed answers.
-    fn state_if_all_answer(&self) -> QuorumState {
+    /// The quorum state if every replica that was asked and has not failed responses.
+    fn state_if_all_respond(&self) -> QuorumState {
         self.needed.quorum_state(
             |n| {
                 let progress = self.progress.get(&n);
@@ -113,9 +113,9 @@ impl ListPart {
     }
 }
 
-/// The answer to one scan.
+/// The response to one scan.
 #[derive(Debug)]
-struct ScanAnswer {
+struct ScanResponse {
     parts: BTreeSet<usize>,
     entries: Vec<ScanEntry>,
     upto: Option<Bytes>,
@@ -167,15 +167,15 @@ pub(crate) struct ListState {
     /// The bucket change that needs to know whether the bucket has keys, and the generation that is
     /// checked. `None` for a client's listing.
     pub(crate) change: Option<(BucketRequest, u32)>,
-    parts: Vec<ListPart>,
-    answers: Vec<ScanAnswer>,
-    /// The answers to the scans of disputed parts, each with the index of its part.
+    parts: Vec<PartitionScan>,
+    responses: Vec<ScanResponse>,
+    /// The responses to the scans of disputed parts, each with the index of its part.
     pages: Vec<(usize, ReplicaPage)>,
     /// The scans under way, by the ids of their messages.
     scans: BTreeMap<RequestId, NodeScan>,
-    /// Whether a node refused because it was overloaded.
+    /// Whether a node rejected because it was overloaded.
     overloaded: bool,
-    /// The bucket's current entry, if a node refused because the listed generation is over.
+    /// The bucket's current entry, if a node rejected because the listed generation is over.
     newer_entry: Option<Box<BucketEntry>>,
     /// The last key of the page, if it was found before disputed partitions were scanned again.
     ends_at: Option<Bytes>,
@@ -184,7 +184,7 @@ pub(crate) struct ListState {
 /// What to list.
 #[derive(Debug)]
 pub(crate) struct ListQuery {
-    pub(crate) list: List,
+    pub(crate) list: ListRequest,
     /// The keys that the page may contain.
     pub(crate) range: KeyRange,
     /// The size of the values at which the page ends, in bytes.
@@ -192,7 +192,7 @@ pub(crate) struct ListQuery {
     /// The generation of the bucket that is listed.
     pub(crate) id: BucketId,
     pub(crate) kind: BucketKind,
-    pub(crate) set: ReplicaSetId,
+    pub(crate) keyspace: KeyspaceId,
     /// The grouping of the bucket when the listing began.
     pub(crate) grouping: Grouping,
     /// Whether replicas that may have lost acknowledged writes must reject the scans.
@@ -208,7 +208,7 @@ impl ListState {
     ) -> Self {
         let parts = parts.map(|(partition, needed, mut candidates)| {
             candidates.retain(|node| needed.counts(*node));
-            ListPart {
+            PartitionScan {
                 partition,
                 needed,
                 replicas: candidates.clone(),
@@ -223,7 +223,7 @@ impl ListState {
             query,
             change: None,
             parts: parts.collect(),
-            answers: Vec::new(),
+            responses: Vec::new(),
             pages: Vec::new(),
             scans: BTreeMap::new(),
             overloaded: false,
@@ -234,24 +234,24 @@ impl ListState {
 
     /// The scans to request now. Call this after every change, before [`ListState::quorum_state`].
     pub(crate) fn next(&mut self) -> Vec<NodeScan> {
-        self.asks(|part| part.state_if_all_answer() != QuorumState::Reached)
+        self.plan_scans(|part| part.state_if_all_respond() != QuorumState::Reached)
     }
 
     /// Scans to request from all other replicas of the partitions that lack answers, because some
     /// of the replicas that were asked are slow.
     pub(crate) fn escalate(&mut self) -> Vec<NodeScan> {
-        self.asks(|part| part.quorum_state() != QuorumState::Reached)
+        self.plan_scans(|part| part.quorum_state() != QuorumState::Reached)
     }
 
     /// Asks further replicas of each partition while `needs_more` says so. Combines all partitions
     /// for which one node is asked into one scan, except for disputed ones.
-    fn asks(&mut self, needs_more: impl Fn(&ListPart) -> bool) -> Vec<NodeScan> {
+    fn plan_scans(&mut self, needs_more: impl Fn(&PartitionScan) -> bool) -> Vec<NodeScan> {
         let values = self.query.list.values;
         let mut asks: SmallMap<(NodeId, bool, Option<usize>), Vec<usize>> = SmallMap::new();
         for (at, part) in self.parts.iter_mut().enumerate() {
             while !part.candidates.is_empty() && needs_more(part) {
                 let node = part.candidates.remove(0);
-                part.progress.insert(node, ScanProgress::Awaited);
+                part.progress.insert(node, ScanProgress::Pending);
                 let is_disputed = part.disputed.is_some();
                 let records = is_disputed || (values && part.sends_records.is_none());
                 if records {
@@ -308,11 +308,11 @@ impl ListState {
         } = scan;
         let scanned = match reply {
             Some(ReplicaReply::Scanned(scanned)) if self.is_valid(&scanned) => Some(scanned),
-            Some(ReplicaReply::Refused(Refusal::Overloaded)) => {
+            Some(ReplicaReply::Rejected(Rejection::Overloaded)) => {
                 self.overloaded = true;
                 None
             }
-            Some(ReplicaReply::Refused(Refusal::BucketChanged(entry))) => {
+            Some(ReplicaReply::Rejected(Rejection::BucketChanged(entry))) => {
                 self.newer_entry = Some(entry);
                 None
             }
@@ -332,7 +332,7 @@ impl ListState {
         if let Some(scanned) = scanned {
             match parts[..] {
                 [at] if !listed.is_empty() => self.pages.push((at, ReplicaPage { node, scanned })),
-                _ => self.answers.push(ScanAnswer {
+                _ => self.responses.push(ScanResponse {
                     parts: parts.into_iter().collect(),
                     entries: scanned.entries,
                     upto: scanned.upto,
@@ -342,9 +342,9 @@ impl ListState {
         true
     }
 
-    /// Whether a scan's answer is valid: its keys are in order, are valid UTF-8, and lie in the
+    /// Whether a scan's response is valid: its keys are in order, are valid UTF-8, and lie in the
     /// requested range.
-    fn is_valid(&self, scanned: &Scanned) -> bool {
+    fn is_valid(&self, scanned: &ScanPage) -> bool {
         let range = &self.query.range;
         let mut keys = scanned.entries.iter().map(|e| &e.key).chain(&scanned.upto);
         let is_key = |key: &Bytes| !key.is_empty() && std::str::from_utf8(key).is_ok();
@@ -357,7 +357,7 @@ impl ListState {
         is_sorted && covers_all && keys.all(is_within)
     }
 
-    /// Whether enough replicas of every partition have answered.
+    /// Whether enough replicas of every partition have responded.
     pub(crate) fn quorum_state(&self) -> QuorumState {
         let mut state = QuorumState::Reached;
         for part in &self.parts {
@@ -370,11 +370,11 @@ impl ListState {
         state
     }
 
-    /// Builds the page from the answers. Call this once the quorum is reached. If replicas
+    /// Builds the page from the responses. Call this once the quorum is reached. If replicas
     /// disagree, the state then expects further scans.
     pub(crate) fn page(&mut self, partition_of: impl Fn(&str) -> Partition) -> Page {
         let range = self.query.range.clone();
-        let horizons = self.answers.iter().filter_map(|t| t.upto.as_ref());
+        let horizons = self.responses.iter().filter_map(|t| t.upto.as_ref());
         let horizons = horizons.chain(&self.ends_at);
         let horizon = horizons.min_by(|a, b| range.order(a, b)).cloned();
         let part_at: SmallMap<Partition, usize> = {
@@ -383,7 +383,7 @@ impl ListState {
         };
         let part_of = |key: &str| part_at.get(&partition_of(key)).copied();
         let mut rests: Vec<std::slice::Iter<'_, ScanEntry>> =
-            self.answers.iter().map(|t| t.entries.iter()).collect();
+            self.responses.iter().map(|t| t.entries.iter()).collect();
         let (mut keys, mut bytes) = (Vec::<ListedKey>::new(), 0);
         let (mut disputed, mut mismatches) = (BTreeSet::new(), 0);
         let next = loop {
@@ -414,10 +414,10 @@ impl ListState {
             // `is_valid` has checked that the key is valid UTF-8.
             let text = String::from_utf8_lossy(&key).into_owned();
             let first = digests.iter().flatten().next().copied();
-            // Usually all answers agree, and the partition of the key need not be computed.
+            // Usually all responses agree, and the partition of the key need not be computed.
             let agreed = digests.iter().all(|d| *d == first) || {
                 let at = part_of(&text);
-                let asked = self.answers.iter().zip(&digests);
+                let asked = self.responses.iter().zip(&digests);
                 let mut asked = asked.filter(|(t, _)| at.is_some_and(|at| t.parts.contains(&at)));
                 asked.all(|(_, digest)| *digest == first)
             };
@@ -442,13 +442,13 @@ impl ListState {
             let all = all.filter_map(|listed| Some((part_of(&listed.key)?, listed.key.into())));
             all.filter(|(at, _)| disputed.contains(at)).collect()
         };
-        self.scan_again(&disputed, all, part_of);
+        self.rescan(&disputed, all, part_of);
         Page::Disputed(mismatches)
     }
 
     /// Forgets what was heard about these parts, and prepares to scan them again. `listed` has the
     /// keys of the page there.
-    fn scan_again(
+    fn rescan(
         &mut self,
         disputed: &BTreeSet<usize>,
         listed: Vec<(usize, Bytes)>,
@@ -457,9 +457,9 @@ impl ListState {
         for at in disputed {
             let part = &mut self.parts[*at];
             // The replicas that have just answered come first.
-            let has_answered = |node: &NodeId| part.has_progress(*node, ScanProgress::Scanned);
+            let has_responded = |node: &NodeId| part.has_progress(*node, ScanProgress::Scanned);
             let (mut first, others): (Vec<_>, Vec<_>) =
-                part.replicas.iter().copied().partition(has_answered);
+                part.replicas.iter().copied().partition(has_responded);
             first.extend(others);
             part.candidates = first;
             part.progress = SmallMap::new();
@@ -470,26 +470,26 @@ impl ListState {
         for (at, key) in listed {
             self.parts[at].disputed.get_or_insert_default().push(key);
         }
-        for answer in &mut self.answers {
-            answer.parts.retain(|at| !disputed.contains(at));
+        for response in &mut self.responses {
+            response.parts.retain(|at| !disputed.contains(at));
             let is_settled = |entry: &ScanEntry| {
                 let at = part_of(&String::from_utf8_lossy(&entry.key));
                 at.is_some_and(|at| !disputed.contains(&at))
             };
-            if !answer.parts.is_empty() {
-                answer.entries.retain(is_settled);
+            if !response.parts.is_empty() {
+                response.entries.retain(is_settled);
             }
         }
-        self.answers.retain(|answer| !answer.parts.is_empty());
+        self.responses.retain(|response| !response.parts.is_empty());
     }
 
-    /// Merges the pages of each disputed part, and notes the results as answers. Call this once the
-    /// quorum is reached. Returns what replicas lack. If the pages of a part differ in new keys,
-    /// they become answers without a merge, so that [`ListState::page`] finds the difference.
+    /// Merges the pages of each disputed part, and notes the results as responses. Call this once
+    /// the quorum is reached. Returns what replicas lack. If the pages of a part differ in new
+    /// keys, they become answers without a merge, so that [`ListState::page`] finds the difference.
     ///
     /// # Errors
-    /// A refusal, if a record cannot be decoded.
-    pub(crate) fn merge_pages(&mut self, now_ms: u64) -> Result<Vec<PageRepair>, Refusal> {
+    /// A rejection, if a record cannot be decoded.
+    pub(crate) fn merge_pages(&mut self, now_ms: u64) -> Result<Vec<PageRepair>, Rejection> {
         let mut parts: BTreeMap<usize, Vec<ReplicaPage>> = BTreeMap::new();
         for (at, page) in std::mem::take(&mut self.pages) {
             parts.entry(at).or_default().push(page);
@@ -503,8 +503,8 @@ impl ListState {
                 for ReplicaPage { scanned, .. } in &mut pages {
                     scanned.entries.retain(|entry| entry.digest != NO_VALUE);
                 }
-                self.answers
-                    .extend(pages.into_iter().map(|page| ScanAnswer {
+                self.responses
+                    .extend(pages.into_iter().map(|page| ScanResponse {
                         parts: [at].into(),
                         entries: page.scanned.entries,
                         upto: page.scanned.upto,
@@ -523,8 +523,8 @@ impl ListState {
             }));
         }
         if !settled.is_empty() {
-            let Scanned { entries, upto } = merged.finish(&self.query.range);
-            self.answers.push(ScanAnswer {
+            let ScanPage { entries, upto } = merged.finish(&self.query.range);
+            self.responses.push(ScanResponse {
                 parts: settled,
                 entries,
                 upto,
@@ -544,13 +544,13 @@ impl ListState {
         scans.map(|(id, _)| *id).collect()
     }
 
-    /// The answer if too few replicas have answered.
-    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Answer {
+    /// The response if too few replicas have responded.
+    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
         if let Some(entry) = &self.newer_entry {
-            return Answer::Refused(Refusal::BucketChanged(entry.clone()));
+            return Response::Rejected(Rejection::BucketChanged(entry.clone()));
         }
         if self.overloaded && failure != QuorumFailure::TimedOut {
-            return Answer::Refused(Refusal::Overloaded);
+            return Response::Rejected(Rejection::Overloaded);
         }
         let worst = self.parts.iter().map(|part| {
             let scanned = part
@@ -560,14 +560,14 @@ impl ListState {
             let met = part.quorum_state() == QuorumState::Reached;
             (met, scanned.count() as u32, part.needed.needed())
         });
-        let (_, answered, needed) = worst.min().unwrap_or_default();
-        Answer::QuorumTimeout(QuorumTimeout {
+        let (_, responded, needed) = worst.min().unwrap_or_default();
+        Response::QuorumTimeout(QuorumTimeout {
             needed,
-            answered,
+            responded,
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: false,
             regions: Vec::new(),
-            refused_for: None,
+            rejected_for: None,
         })
     }
 }

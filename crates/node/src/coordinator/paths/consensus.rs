@@ -4,10 +4,10 @@
 //! (`coordinator::consensus`). Ownership only avoids duelling proposers; safety comes from Paxos.
 //! Fallbacks never take part.
 
-use quorate_protocol::{Refusal, Request};
+use quorate_protocol::{Rejection, Request};
 use quorate_ring::NodeId;
 
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
 use crate::coordinator::destination::{Destination, RoutingConstraints, destination};
@@ -25,7 +25,7 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         mut req: KeyRequest,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         req.target.origin = owner::origin(&req);
         let locality = owner::locality(cx, &req);
         let ranked = || candidates(cx, &req.target, locality);
@@ -34,7 +34,7 @@ impl Coordinator {
             Destination::Forward(nodes) => {
                 self.forward(cx, req, RoutingConstraints::owner(locality), nodes)
             }
-            Destination::NoReplica => Err(cx.no_replica_in_reach(locality.nodes(cx, &req.target))),
+            Destination::NoReplica => Err(cx.no_replica_reachable(locality.nodes(cx, &req.target))),
         }
     }
 
@@ -42,11 +42,11 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         req: KeyRequest,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         cx.check_may_propose(req.target.vnode)?;
         // For its own clients, this node has already tried the better replicas.
         if req.forwarded_by().is_some() {
-            cx.check_room_to_own(req.target.vnode)?;
+            cx.check_owner_space(req.target.vnode)?;
         }
         if let Some(wait) = wait_for_records(cx, &req) {
             return self.park(cx, req, wait);
@@ -60,13 +60,13 @@ impl Coordinator {
 
 /// The read-before-write rule, which also applies to gets: read from a quorum until the proposer's
 /// replica has caught up in its term (rule L5), or if the client requires more than a majority.
-pub(crate) fn needs_quorum_read(request: &Request, target: &Target, is_caught_up: bool) -> bool {
+pub(crate) fn needs_quorum_read(request: &Request, target: &KeyTarget, is_caught_up: bool) -> bool {
     let options = request.options().copied().unwrap_or_default();
     !is_caught_up || QuorumRequirements::new(target, &options, None).exceeds_read_majority()
 }
 
 /// The reachable replicas that can be the proposer, best first.
-pub(super) fn candidates(cx: &NodeContext, target: &Target, locality: Locality) -> Vec<NodeId> {
+pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Locality) -> Vec<NodeId> {
     let may_propose = cx.check_may_propose(target.vnode).is_ok();
     let criteria = OwnerCriteria {
         is_self_eligible: may_propose && owner::is_eligible(cx, target),

@@ -17,7 +17,7 @@ use quorate_crdt::Operation;
 use quorate_protocol::{Condition, Request, Write};
 use quorate_ring::NodeId;
 
-use crate::cluster::buckets::Policy;
+use crate::cluster::buckets::BucketPolicy;
 use crate::context::NodeContext;
 use crate::coordinator::destination::RoutingConstraints;
 use crate::coordinator::operations::{DecodedOperations, operations_of};
@@ -40,7 +40,7 @@ pub(crate) enum RequestClass {
 pub(crate) fn classify(
     request: &Request,
     operations: &DecodedOperations,
-    policy: &Policy,
+    policy: &BucketPolicy,
 ) -> RequestClass {
     match request {
         _ if policy.is_linearizable() => RequestClass::Consensus,
@@ -55,7 +55,7 @@ pub(crate) fn classify(
 
 /// Whether a write must exclude concurrent ones: a conditional write (except `If-Match: *`), a
 /// bounded increment, or any write to a Redis bucket.
-fn is_exclusive(write: &Write, operations: &DecodedOperations, policy: &Policy) -> bool {
+fn is_exclusive(write: &Write, operations: &DecodedOperations, policy: &BucketPolicy) -> bool {
     let mut conditions = write.keys.iter().filter_map(|key| key.condition.as_ref());
     policy.values.is_exclusive
         || conditions.any(|condition| *condition != Condition::Present)

@@ -6,11 +6,11 @@
 //! can both succeed only if their coordinators cannot reach each other.
 
 use quorate_crdt::Operation;
-use quorate_protocol::{Action, Condition, KeyWrite, OwnershipId, Refusal, Request};
+use quorate_protocol::{Action, Condition, KeyWrite, OwnershipId, Rejection, Request};
 use quorate_ring::NodeId;
 
 use crate::cluster::clocks::ClockState;
-use crate::cluster::target::{Origin, Target};
+use crate::cluster::target::{KeyTarget, RemoteOrigin};
 use crate::context::NodeContext;
 use crate::context::lifecycle::permission_to_coordinate;
 use crate::coordinator::Coordinator;
@@ -32,7 +32,7 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         mut req: KeyRequest,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         req.target.origin = origin(&req);
         let locality = locality(cx, &req);
         let ranked = || candidates(cx, &req.target, locality);
@@ -45,7 +45,7 @@ impl Coordinator {
                 // Right after a start, the owner may be up but not connected yet.
                 let replicas = || locality.nodes(cx, &req.target);
                 if replicas().any(|node| cx.may_connect_soon(node)) {
-                    return Err(cx.no_replica_in_reach(replicas()));
+                    return Err(cx.no_replica_reachable(replicas()));
                 }
                 self.coordinate_as_fallback(cx, req, locality, read_before_write)
             }
@@ -56,7 +56,7 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         mut req: KeyRequest,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if let Some(wait) = wait_for_write(cx, &req) {
             return self.park(cx, req, wait);
         }
@@ -77,8 +77,8 @@ impl Coordinator {
         cx: &mut NodeContext,
         mut req: KeyRequest,
         ownership: Option<OwnershipId>,
-        begin: impl FnOnce(&mut Self, &mut NodeContext, KeyRequest) -> Result<(), Refusal>,
-    ) -> Result<(), Refusal> {
+        begin: impl FnOnce(&mut Self, &mut NodeContext, KeyRequest) -> Result<(), Rejection>,
+    ) -> Result<(), Rejection> {
         if let Some(ownership) = ownership
             && req.passed != Stage::Ownership(ownership)
             && !self.ownerships.is_held_uncontended(ownership)
@@ -104,7 +104,7 @@ impl Coordinator {
 
 /// The read-before-write rule: that of the quorum path, except in two cases in which the owner can
 /// rely on its own copy.
-fn read_before_write(cx: &NodeContext, target: &Target, key: &KeyPlan) -> ReadBeforeWrite {
+fn read_before_write(cx: &NodeContext, target: &KeyTarget, key: &KeyPlan) -> ReadBeforeWrite {
     let kind = target.policy.values;
     match key.condition {
         _ if key.write.needs_read() => ReadBeforeWrite::Required,
@@ -117,9 +117,9 @@ fn read_before_write(cx: &NodeContext, target: &Target, key: &KeyPlan) -> ReadBe
 }
 
 /// Redis commands run on the owner's copy, unless it is missing or may be stale.
-fn read_before_commands(cx: &NodeContext, target: &Target, key: &KeyPlan) -> ReadBeforeWrite {
+fn read_before_commands(cx: &NodeContext, target: &KeyTarget, key: &KeyPlan) -> ReadBeforeWrite {
     // Read-only commands are not replicated, so nothing else would notice a second owner.
-    let may_be_stale = cx.may_lack_exclusive_writes(target)
+    let may_be_stale = cx.may_miss_exclusive_writes(target)
         || (key.write.only_reads() && has_unreachable_replica_in_region(cx, target));
     if !is_blind(key) && (may_be_stale || !has_complete_copy(cx, target)) {
         ReadBeforeWrite::Required
@@ -133,10 +133,10 @@ fn read_before_commands(cx: &NodeContext, target: &Target, key: &KeyPlan) -> Rea
 
 /// In a bucket with siblings, a stale comparison loses no data: a value that the owner has missed
 /// survives as a sibling.
-fn read_before_compare_and_set(cx: &NodeContext, target: &Target) -> ReadBeforeWrite {
+fn read_before_compare_and_set(cx: &NodeContext, target: &KeyTarget) -> ReadBeforeWrite {
     if target.is_away_from_home() || !has_complete_copy(cx, target) {
         ReadBeforeWrite::Required
-    } else if cx.may_lack_exclusive_writes(target) {
+    } else if cx.may_miss_exclusive_writes(target) {
         ReadBeforeWrite::BestEffort
     } else {
         ReadBeforeWrite::Skip
@@ -151,11 +151,11 @@ fn is_blind(key: &KeyPlan) -> bool {
     key.condition.is_none() && change.operations.iter().all(Operation::is_blind)
 }
 
-fn has_complete_copy(cx: &NodeContext, target: &Target) -> bool {
+fn has_complete_copy(cx: &NodeContext, target: &KeyTarget) -> bool {
     cx.is_replica(target.vnode) && cx.replica.may(Permission::ServeQuorumReads, target.vnode)
 }
 
-fn has_unreachable_replica_in_region(cx: &NodeContext, target: &Target) -> bool {
+fn has_unreachable_replica_in_region(cx: &NodeContext, target: &KeyTarget) -> bool {
     let placement = &target.policy.placement;
     let mut replicas = placement.readers(target.vnode.partition).iter();
     replicas.any(|replica| {
@@ -175,16 +175,16 @@ pub(super) fn locality(cx: &NodeContext, req: &KeyRequest) -> Locality {
 
 /// A conditional write uses the local quorum of its owner. A Redis write also needs that of its
 /// origin, because its client expects to read it afterwards.
-pub(super) fn origin(req: &KeyRequest) -> Option<Origin> {
+pub(super) fn origin(req: &KeyRequest) -> Option<RemoteOrigin> {
     let origin = remote_origin(req).filter(|_| req.target.policy.values.is_exclusive)?;
-    Some(Origin {
+    Some(RemoteOrigin {
         needs_owner_quorum: true,
         ..origin
     })
 }
 
 /// The reachable replicas that can be the owner, best first.
-pub(super) fn candidates(cx: &NodeContext, target: &Target, locality: Locality) -> Vec<NodeId> {
+pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Locality) -> Vec<NodeId> {
     let criteria = OwnerCriteria {
         is_self_eligible: is_eligible(cx, target),
         needs_regional_quorum: true,
@@ -194,10 +194,11 @@ pub(super) fn candidates(cx: &NodeContext, target: &Target, locality: Locality) 
 
 /// Whether this node can serve as the owner. A slow disk does not disqualify it: that rejects only
 /// some writes, so the ownership would flap.
-pub(super) fn is_eligible(cx: &NodeContext, target: &Target) -> bool {
+pub(super) fn is_eligible(cx: &NodeContext, target: &KeyTarget) -> bool {
     cx.may(permission_to_coordinate(target.id))
         && cx.replica.is_complete(target.vnode)
-        && (!target.policy.values.needs_clock_to_own() || cx.clock_state() == ClockState::Right)
+        && (!target.policy.values.needs_clock_to_own()
+            || cx.clock_state() == ClockState::Synchronized)
 }
 
 /// The path-specific inputs to the choice of an owner.
@@ -214,7 +215,7 @@ impl OwnerCriteria {
     pub(super) fn rank(
         &self,
         cx: &NodeContext,
-        target: &Target,
+        target: &KeyTarget,
         locality: Locality,
     ) -> Vec<NodeId> {
         let me = cx.config.me;
@@ -241,9 +242,9 @@ impl OwnerCriteria {
 }
 
 /// Rejects a request that this node would reject as the owner, before it moves the ownership.
-fn check_may_own(cx: &NodeContext, req: &KeyRequest) -> Result<(), Refusal> {
+fn check_may_own(cx: &NodeContext, req: &KeyRequest) -> Result<(), Rejection> {
     if cx.replica.is_full() && may_add_data(req) {
-        cx.replica.check_room_in(req.target.id)?;
+        cx.replica.check_space_in(req.target.id)?;
     }
     if req.target.policy.values.needs_clock_to_own() {
         cx.check_clock()?;

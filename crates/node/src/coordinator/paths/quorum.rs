@@ -1,12 +1,12 @@
 //! The quorum path, as in Dynamo: any replica coordinates, or a fallback if none is reachable.
 
 use quorate_crdt::Operation;
-use quorate_protocol::{Action, KeyWrite, Refusal, Request};
+use quorate_protocol::{Action, KeyWrite, Rejection, Request};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::cluster::latency::RpcKind;
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::context::lifecycle::permission_to_coordinate;
 use crate::coordinator::Coordinator;
@@ -26,7 +26,7 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         mut req: KeyRequest,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         req.target.origin = remote_origin(&req);
         let locality = Locality::of(cx, &req, may_need_read_quorum);
         let ranked = || candidates(cx, &req.request, &req.target, locality);
@@ -50,7 +50,7 @@ impl Coordinator {
         cx: &mut NodeContext,
         req: KeyRequest,
         read_rule: ReadRule,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.with_explain(cx, req, |this, cx, req| match req.request {
             Request::Get(get) => {
                 let quorums =
@@ -75,12 +75,12 @@ impl Coordinator {
         req: KeyRequest,
         locality: Locality,
         read_rule: ReadRule,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let may_coordinate = allows_fallback_coordinator(&req)
             && req.target.policy.placement.may_store()
             && cx.may(Permission::CoordinateAsFallback);
         if !may_coordinate {
-            return Err(cx.no_replica_in_reach(locality.nodes(cx, &req.target)));
+            return Err(cx.no_replica_reachable(locality.nodes(cx, &req.target)));
         }
         cx.check(permission_to_coordinate(req.target.id))?;
         if let Some(wait) = wait_for_write(cx, &req) {
@@ -97,7 +97,7 @@ impl Coordinator {
 /// coordinator tries to catch up first.
 pub(super) fn read_before_write(
     cx: &NodeContext,
-    target: &Target,
+    target: &KeyTarget,
     key: &KeyPlan,
 ) -> ReadBeforeWrite {
     if key.condition.is_some() || key.write.needs_read() {
@@ -109,7 +109,7 @@ pub(super) fn read_before_write(
     }
 }
 
-fn overwrites_siblings(target: &Target, key: &KeyPlan) -> bool {
+fn overwrites_siblings(target: &KeyTarget, key: &KeyPlan) -> bool {
     matches!(key.write.action, quorate_crdt::Action::Put(_))
         && key.write.context.is_none()
         && target.policy.values.has_siblings
@@ -140,7 +140,7 @@ fn allows_fallback_coordinator(req: &KeyRequest) -> bool {
 pub(super) fn candidates(
     cx: &NodeContext,
     request: &Request,
-    target: &Target,
+    target: &KeyTarget,
     locality: Locality,
 ) -> Vec<NodeId> {
     let me = cx.config.me;
@@ -165,10 +165,10 @@ pub(super) fn candidates(
 
 /// Whether this node has a synchronized bucket table, disk capacity for a write, and a complete
 /// vnode if the response includes the stored value.
-fn can_serve_locally(cx: &NodeContext, request: &Request, target: &Target) -> bool {
+fn can_serve_locally(cx: &NodeContext, request: &Request, target: &KeyTarget) -> bool {
     let returns_body = request.options().is_some_and(|options| options.return_body);
     cx.may(permission_to_coordinate(target.id))
-        && (!request.is_write() || cx.replica.check_room_in(target.id).is_ok())
+        && (!request.is_write() || cx.replica.check_space_in(target.id).is_ok())
         && (!returns_body || cx.replica.may(Permission::ServeQuorumReads, target.vnode))
 }
 

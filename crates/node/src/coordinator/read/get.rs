@@ -6,15 +6,15 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Digest, DotSet, Record};
 use quorate_protocol::{
-    Answer, Header, Message, Read, Refusal, ReplicaReply, ReplicaRequest, RequestId,
+    Header, Message, ReadRequest, Rejection, ReplicaReply, ReplicaRequest, RequestId, Response,
 };
 use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState};
-use crate::cluster::target::Target;
-use crate::context::{Local, NodeContext};
+use crate::cluster::target::KeyTarget;
+use crate::context::{LocalMessage, NodeContext};
 use crate::coordinator::read::state::{ReadPurpose, ReadState, ReplicaQuery};
 use crate::coordinator::requirements::ReadRequirements;
 use crate::coordinator::{
@@ -28,10 +28,10 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         request_cx: RequestContext,
-        target: Target,
+        target: KeyTarget,
         requirements: ReadRequirements,
         purpose: ReadPurpose,
-    ) -> Result<RequestId, Refusal> {
+    ) -> Result<RequestId, Rejection> {
         let placement = target.policy.placement.clone();
         let partition = target.vnode.partition;
         let replicas = placement.readers(partition);
@@ -87,9 +87,9 @@ impl Coordinator {
                 self.advance_read(cx, id);
             }
             QuorumState::Unreachable => {
-                let answer = read.quorum_failure(QuorumFailure::Unreachable);
+                let response = read.quorum_failure(QuorumFailure::Unreachable);
                 if !self.retry_read(cx, id) && !self.awaits_reconnect(cx, id) {
-                    self.finish(cx, id, answer);
+                    self.finish(cx, id, response);
                 }
             }
             QuorumState::Reached => self.on_read_quorum(cx, id),
@@ -97,12 +97,12 @@ impl Coordinator {
     }
 
     /// Whether a fallback may replace a recovering primary in the read before a write. A recovery
-    /// can take hours, and increments and additions must go on. Conditions and pops are refused
-    /// instead. A coordinator that has just started refuses too, because it will soon reach more
+    /// can take hours, and increments and additions must go on. Conditions and pops are rejected
+    /// instead. A coordinator that has just started rejects too, because it will soon reach more
     /// primaries.
     fn replaces_recovering(&self, cx: &NodeContext, id: RequestId) -> bool {
-        let refused = self.read_state(id).filter(|read| read.refusal.is_some());
-        let write = refused.and_then(|read| self.pre_read_state(read.purpose.parent_write()?));
+        let rejected = self.read_state(id).filter(|read| read.rejection.is_some());
+        let write = rejected.and_then(|read| self.pre_read_state(read.purpose.parent_write()?));
         let keys = write.map(|write| &write.write_plan.keys);
         keys.is_some_and(|keys| keys.iter().all(|key| !key.plan.needs_primary)) && !cx.is_starting()
     }
@@ -113,7 +113,7 @@ impl Coordinator {
         cx: &mut NodeContext,
         id: RequestId,
         deadline: Time,
-        target: &Target,
+        target: &KeyTarget,
         queries: Vec<ReplicaQuery>,
     ) {
         let now = cx.now;
@@ -125,7 +125,7 @@ impl Coordinator {
         for query in queries {
             let mut known_dots = query.hinted_dots;
             known_dots.join(&seen);
-            let request = ReplicaRequest::Read(Read {
+            let request = ReplicaRequest::Read(ReadRequest {
                 vnode: target.vnode,
                 bucket: target.id,
                 key: target.key_bytes(),
@@ -141,16 +141,16 @@ impl Coordinator {
             let message_id = match query.repeats {
                 0 => id,
                 repeats => {
-                    cx.emit(Event::AskedAgain);
+                    cx.emit(Event::StaleHintChecked);
                     let message_id = cx.fresh_id();
                     self.follow_ups.insert(message_id, (id, repeats));
                     message_id
                 }
             };
             if query.node == cx.config.me {
-                cx.enqueue(Local::Ask(message_id, request));
+                cx.enqueue(LocalMessage::Request(message_id, request));
             } else if cx.is_up(query.node) {
-                cx.note_asked(query.node, message_id, RpcKind::Read);
+                cx.record_request(query.node, message_id, RpcKind::Read);
                 let header = Header {
                     layout_version: cx.layouts.reading().version(),
                     trace,
@@ -193,12 +193,12 @@ impl Coordinator {
                 }
             }
             // The read starts again once this node knows the layouts of the other node.
-            ReplicaReply::Refused(Refusal::WrongLayout { .. }) => {
+            ReplicaReply::Rejected(Rejection::WrongLayout { .. }) => {
                 read.on_disconnect(from);
                 cx.on_wrong_layout(from);
             }
-            ReplicaReply::Refused(refusal) => {
-                read.refusal = Some(refusal);
+            ReplicaReply::Rejected(rejection) => {
+                read.rejection = Some(rejection);
                 read.lost(from);
             }
             _ => read.lost(from),
@@ -224,8 +224,8 @@ impl Coordinator {
         self.advance_read(cx, id);
     }
 
-    /// Enough replicas have replied to a read. Repairs stale replicas. Then it answers the client,
-    /// or continues with the write that waited for the read.
+    /// Enough replicas have replied to a read. Repairs stale replicas. Then it responds to the
+    /// client, or continues with the write that waited for the read.
     fn on_read_quorum(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(state) = self.remove_request(cx, id) else {
             return;
@@ -239,7 +239,7 @@ impl Coordinator {
             cx.emit(Event::HedgeWon);
         }
         if read.escalated_for_session() {
-            cx.emit(Event::ReadForSession);
+            cx.emit(Event::SessionReadEscalated);
         }
         let mut outcome = read.outcome();
         let now_ms = cx.replica.wall_clock().now_ms;
@@ -273,19 +273,19 @@ impl Coordinator {
         if let Some(session) = session {
             outcome.record = Cow::Owned(session.without_removed(&outcome.record));
         }
-        let shown = self.answer_to_read(cx, &read, &outcome.record, now_ms);
-        let mut answer = shown.map_or_else(Answer::Refused, Answer::from);
-        slow_log_entry.report(&answer, cx);
-        if let Some(session) = session.filter(|_| !matches!(answer, Answer::Refused(_))) {
+        let shown = self.response_to_read(cx, &read, &outcome.record, now_ms);
+        let mut response = shown.map_or_else(Response::Rejected, Response::from);
+        slow_log_entry.report(&response, cx);
+        if let Some(session) = session.filter(|_| !matches!(response, Response::Rejected(_))) {
             let session = read.session_after(session, &outcome.record, now_ms);
             let options = &read.requirements.options;
-            answer = self.wrap_in_session(cx, &read.target, options, &session, &answer);
+            response = self.wrap_in_session(cx, &read.target, options, &session, &response);
         }
-        self.send_answer(cx, request_cx, answer);
+        self.send_response(cx, request_cx, response);
     }
 }
 
-/// Lets the reachable fallbacks take the place of primaries that do not answer a read.
+/// Lets the reachable fallbacks take the place of primaries that do not respond to a read.
 fn allow_fallbacks(cx: &NodeContext, read: &mut ReadState) {
     let (placement, partition) = (
         read.target.policy.placement.clone(),
@@ -298,12 +298,12 @@ fn allow_fallbacks(cx: &NodeContext, read: &mut ReadState) {
     read.set_fallbacks(placement.readers(partition), fallbacks);
 }
 
-/// Refuses a read whose quorums the reachable nodes cannot meet.
+/// Rejects a read whose quorums the reachable nodes cannot meet.
 fn check_readable(
     cx: &NodeContext,
-    target: &Target,
+    target: &KeyTarget,
     requirements: &ReadRequirements,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let up = |n: NodeId| cx.is_up(n) || n == cx.config.me;
     let met = |quorum: &QuorumSpec| quorum.quorum_state(up, |_| false) == QuorumState::Reached;
     if !met(&requirements.pr) {

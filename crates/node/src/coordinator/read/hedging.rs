@@ -1,8 +1,8 @@
 //! Hedged reads (speculative retries): if a replica is overdue, the read asks one more replica.
 //!
-//! A replica is *overdue* if it takes longer than nearly all its earlier answers (`latency`). The
-//! read then asks the best of the replicas that can take its place, and uses the first answer. See
-//! Dean and Barroso, "The tail at scale" (2013). A read is hedged only once.
+//! A replica is *overdue* if it takes longer than nearly all its earlier responses (`latency`). The
+//! read then asks the best of the replicas that can take its place, and uses the first response.
+//! See Dean and Barroso, "The tail at scale" (2013). A read is hedged only once.
 //!
 //! If the cluster is slow because it is overloaded, hedges would make it even slower. So hedges are
 //! paid from a budget, a token bucket that holds enough for a small burst. Every read adds a share
@@ -12,17 +12,18 @@
 //!
 //! A replica that was slow gets no more reads, so no node would notice when it is fast again. So a
 //! small share of reads also *probes* such a replica: this node asks it for the digest of the same
-//! key, and measures its answer. The read itself does not use the answer, and does not wait for it.
+//! key, and measures its response. The read itself does not use the response, and does not wait for
+//! it.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::{Header, Message, Read, ReplicaRequest, RequestId};
+use quorate_protocol::{Header, Message, ReadRequest, ReplicaRequest, RequestId};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::cluster::latency::{Responsiveness, RpcKind};
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::config::Limits;
 use crate::context::{NodeContext, remaining_ms};
 use crate::coordinator::{Coordinator, RequestKind, Timer};
@@ -181,7 +182,7 @@ impl Coordinator {
         let Some((_, node)) = other.filter(|_| is_affordable) else {
             read.give_up_hedging();
             if !is_affordable {
-                cx.emit(Event::HedgeRefused);
+                cx.emit(Event::HedgeRejected);
             }
             return;
         };
@@ -236,7 +237,7 @@ impl Coordinator {
         forward.hedge(best.filter(|_| affordable));
         let Some(node) = best.filter(|_| affordable) else {
             if !affordable {
-                cx.emit(Event::HedgeRefused);
+                cx.emit(Event::HedgeRejected);
             }
             return;
         };
@@ -248,7 +249,7 @@ impl Coordinator {
         if let Some(log) = &mut state.request_cx.explain_log {
             log.forwarded(now, node);
         }
-        cx.note_asked(node, id, kind);
+        cx.record_request(node, id, kind);
         cx.send(node, message);
         cx.emit(Event::HedgeSent);
     }
@@ -264,11 +265,11 @@ impl Coordinator {
         others.iter().find(is_due).copied()
     }
 
-    fn probe(&mut self, cx: &mut NodeContext, node: NodeId, target: &Target) {
+    fn probe(&mut self, cx: &mut NodeContext, node: NodeId, target: &KeyTarget) {
         let now = cx.now;
         self.hedging.unprobed = 0;
         let id = cx.fresh_id();
-        let read = Read {
+        let read = ReadRequest {
             vnode: target.vnode,
             bucket: target.id,
             key: target.key_bytes(),
@@ -277,7 +278,7 @@ impl Coordinator {
             hinted: false,
             known_dots: Bytes::new(),
         };
-        cx.note_asked(node, id, RpcKind::Read);
+        cx.record_request(node, id, RpcKind::Read);
         let header = cx.header(now.after(cx.config.limits.timeout));
         let message = Message::Replica(id, header, ReplicaRequest::Read(read));
         cx.send(node, message);

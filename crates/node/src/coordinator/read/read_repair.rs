@@ -21,20 +21,20 @@ use std::time::Duration;
 
 use quorate_causal::Record;
 use quorate_crdt::Grouping;
-use quorate_protocol::{Header, Merge, Message, ReplicaRequest, RequestId, Trace};
+use quorate_protocol::{Header, MergeRequest, Message, ReplicaRequest, RequestId, Trace};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::config::Limits;
-use crate::context::{Local, NodeContext};
+use crate::context::{LocalMessage, NodeContext};
 use crate::coordinator::{Coordinator, RequestContext, Timer};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
 /// A repair without a reply no longer counts after this time. The reply was lost, or the replica is
 /// overloaded.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How far repairs may be ahead of the configured rate. So a burst may have about as many bytes as
 /// the rate allows in this time.
 const BURST: Duration = Duration::from_secs(1);
@@ -46,12 +46,12 @@ const GROUP_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 struct PendingRepair {
     to: NodeId,
-    merge: Merge,
+    merge: MergeRequest,
     trace: Option<Trace>,
 }
 
 impl PendingRepair {
-    fn is_for_keys_of(&self, other: &Merge) -> bool {
+    fn is_for_keys_of(&self, other: &MergeRequest) -> bool {
         let keys = self.merge.changes.iter().map(|c| (c.bucket, &c.key));
         self.merge.vnode == other.vnode && keys.eq(other.changes.iter().map(|c| (c.bucket, &c.key)))
     }
@@ -59,7 +59,7 @@ impl PendingRepair {
 
 /// The repairs that are on their way.
 #[derive(Debug, Default)]
-pub(crate) struct ReadRepairs {
+pub(crate) struct ReadRepairQueue {
     /// The repairs to each replica, in the order in which they were sent, and until when each
     /// counts.
     sent: SmallMap<NodeId, BTreeMap<RequestId, Time>>,
@@ -75,7 +75,7 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         request_cx: &mut RequestContext,
-        target: &Target,
+        target: &KeyTarget,
         repairs: Vec<(NodeId, Record)>,
     ) {
         if !repairs.is_empty() {
@@ -84,7 +84,7 @@ impl Coordinator {
         let is_grouped = target.policy.grouping != Grouping::None;
         for (node, missing) in repairs {
             let key = target.key_bytes();
-            let merge = Merge::new(target.vnode, target.id, key, missing.encode());
+            let merge = MergeRequest::new(target.vnode, target.id, key, missing.encode());
             if self.send_read_repair(cx, node, merge, is_grouped, request_cx.trace) {
                 request_cx.explain(|log| log.repaired(cx.now, node, &missing));
             }
@@ -99,7 +99,7 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         to: NodeId,
-        merge: Merge,
+        merge: MergeRequest,
         is_grouped: bool,
         trace: Option<Trace>,
     ) -> bool {
@@ -135,7 +135,7 @@ impl Coordinator {
         };
         let merge = ReplicaRequest::Merge(merge);
         if to == cx.config.me {
-            cx.enqueue(Local::Ask(id, merge));
+            cx.enqueue(LocalMessage::Request(id, merge));
         } else if cx.is_up(to) {
             let header = Header {
                 layout_version: cx.layouts.version(),
@@ -147,7 +147,7 @@ impl Coordinator {
     }
 }
 
-impl ReadRepairs {
+impl ReadRepairQueue {
     /// Returns whether a repair of this size may be sent now. If so, it counts as being on its way.
     pub(crate) fn begin(
         &mut self,
@@ -164,7 +164,7 @@ impl ReadRepairs {
         if sent.len() >= limits.repairs_max || self.paid_at > now.after(BURST) {
             return false;
         }
-        sent.insert(id, now.after(ANSWER_WITHIN));
+        sent.insert(id, now.after(RESPONSE_TIMEOUT));
         let rate = limits.background_bytes_per_second.max(1);
         let takes = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
         self.paid_at = self.paid_at.max(now).after(takes);
@@ -172,7 +172,7 @@ impl ReadRepairs {
     }
 
     /// A replica has replied. Returns whether this was the reply to a repair.
-    pub(crate) fn answered(&mut self, id: RequestId, from: NodeId) -> bool {
+    pub(crate) fn responded(&mut self, id: RequestId, from: NodeId) -> bool {
         let sent = self.sent.get_mut(&from);
         sent.is_some_and(|sent| sent.remove(&id).is_some())
     }
@@ -197,22 +197,22 @@ mod tests {
 
     #[test]
     fn repairs_in_flight_are_limited_for_each_replica() {
-        let (mut repairs, limits, now) = (ReadRepairs::default(), limits(2, 1 << 30), Time(0));
-        let begin = |repairs: &mut ReadRepairs, now, id, to| {
+        let (mut repairs, limits, now) = (ReadRepairQueue::default(), limits(2, 1 << 30), Time(0));
+        let begin = |repairs: &mut ReadRepairQueue, now, id, to| {
             repairs.begin(now, RequestId(id), NodeId(to), 1, &limits)
         };
         assert!(begin(&mut repairs, now, 1, 1));
         assert!(begin(&mut repairs, now, 2, 1));
         assert!(!begin(&mut repairs, now, 3, 1));
         assert!(begin(&mut repairs, now, 4, 2), "another replica");
-        assert!(!repairs.answered(RequestId(1), NodeId(2)), "not its own");
-        assert!(repairs.answered(RequestId(1), NodeId(1)));
-        assert!(!repairs.answered(RequestId(1), NodeId(1)));
+        assert!(!repairs.responded(RequestId(1), NodeId(2)), "not its own");
+        assert!(repairs.responded(RequestId(1), NodeId(1)));
+        assert!(!repairs.responded(RequestId(1), NodeId(1)));
         assert!(begin(&mut repairs, now, 5, 1));
         assert!(!begin(&mut repairs, now, 6, 1));
-        // Repairs without an answer stop counting after a while. Repairs to a lost node stop at
+        // Repairs without a response stop counting after a while. Repairs to a lost node stop at
         // once.
-        let later = now.after(ANSWER_WITHIN);
+        let later = now.after(RESPONSE_TIMEOUT);
         assert!(begin(&mut repairs, later, 7, 1));
         assert!(begin(&mut repairs, later, 8, 1));
         assert!(!begin(&mut repairs, later, 9, 1));
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn all_repairs_share_a_limit_of_bytes_per_second() {
-        let (mut repairs, limits) = (ReadRepairs::default(), limits(usize::MAX, 1_000));
+        let (mut repairs, limits) = (ReadRepairQueue::default(), limits(usize::MAX, 1_000));
         let mut sent = 0;
         for ms in 0..10_000 {
             let id = RequestId(ms);

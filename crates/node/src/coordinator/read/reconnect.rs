@@ -58,7 +58,7 @@ impl Coordinator {
 
     /// Fails a request that still cannot make progress at the end of its grace period.
     pub(crate) fn on_reconnect_timeout(&mut self, cx: &mut NodeContext, id: RequestId) {
-        let answer = match self.requests.get(&id).map(|state| &state.kind) {
+        let response = match self.requests.get(&id).map(|state| &state.kind) {
             Some(RequestKind::Read(read)) if read.quorum_state() == QuorumState::Unreachable => {
                 read.quorum_failure(QuorumFailure::Unreachable)
             }
@@ -67,7 +67,7 @@ impl Coordinator {
             }
             _ => return,
         };
-        self.finish(cx, id, answer);
+        self.finish(cx, id, response);
     }
 
     /// A node is reachable again. Reads that still need replies ask it. Forwarded requests that
@@ -83,14 +83,14 @@ impl Coordinator {
                     let waited = read.quorum_state() == QuorumState::Unreachable;
                     read.on_reconnect(node);
                     if waited {
-                        cx.emit(Event::AskedAfterReturn);
+                        cx.emit(Event::ReadResumedAfterReconnect);
                     }
                     self.advance_read(cx, id);
                 }
                 Some(RequestKind::Forward(forward)) => {
                     let waited = forward.on_reconnect(node);
                     if waited && self.send_to_next_coordinator(cx, id) {
-                        cx.emit(Event::AskedAfterReturn);
+                        cx.emit(Event::ReadResumedAfterReconnect);
                     }
                 }
                 _ => {}

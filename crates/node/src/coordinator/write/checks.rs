@@ -1,26 +1,27 @@
 //! Pre-flight checks. They run before anything is stored or sent, so a write that fails them is
 //! known not to be applied.
 
-use quorate_protocol::Refusal;
+use quorate_protocol::Rejection;
 
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::requirements::WriteRequirements;
 use crate::coordinator::write::plan::{PlannedKey, WritePlan};
 
 /// Rejects a write whose bucket was dropped or recreated after it was planned.
-pub(crate) fn check_generation(cx: &NodeContext, plan: &WritePlan) -> Result<(), Refusal> {
+pub(crate) fn check_generation(cx: &NodeContext, plan: &WritePlan) -> Result<(), Rejection> {
     let mut targets = plan.keys.iter().map(|key| &key.target);
-    let stale = targets.find_map(|target| cx.buckets.reject_stale(target.id, target.vnode.set));
+    let stale =
+        targets.find_map(|target| cx.buckets.reject_stale(target.id, target.vnode.keyspace));
     stale.map_or(Ok(()), Err)
 }
 
 /// Rejects a write whose quorums the reachable nodes cannot meet.
 pub(crate) fn check_writable(
     cx: &NodeContext,
-    target: &Target,
+    target: &KeyTarget,
     requirements: &WriteRequirements,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     cx.check_reachable(&requirements.pw)?;
     for needed in [&requirements.w, &requirements.dw] {
         if requirements.sloppy {
@@ -33,17 +34,17 @@ pub(crate) fn check_writable(
 }
 
 /// Rejects a write if replicas lack disk space, or if it stores a time and the clock is skewed.
-pub(crate) fn check_room_and_clock(
+pub(crate) fn check_space_and_clock(
     cx: &NodeContext,
     write_plan: &WritePlan,
     requirements: &WriteRequirements,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     for PlannedKey { target, plan, .. } in &write_plan.keys {
         if plan.write.adds() {
-            cx.replica.check_room_in(target.id)?;
-            cx.check_room_of_others(target, &requirements.pw, false)?;
-            cx.check_room_of_others(target, &requirements.w, requirements.sloppy)?;
-            cx.check_room_of_others(target, &requirements.dw, requirements.sloppy)?;
+            cx.replica.check_space_in(target.id)?;
+            cx.check_peer_space(target, &requirements.pw, false)?;
+            cx.check_peer_space(target, &requirements.w, requirements.sloppy)?;
+            cx.check_peer_space(target, &requirements.dw, requirements.sloppy)?;
         }
         // Check the wall clock here too, because it may have jumped while a quorum was read.
         if plan.rules.properties().stores_time(&plan.write) {

@@ -5,17 +5,17 @@ use quorate_causal::Record;
 use crate::api::{Event, Output, Overwrite, RequestLogConfig};
 use crate::context::NodeContext;
 use crate::coordinator::write::state::WriteState;
-use crate::replica::Written;
+use crate::replica::WriteResult;
 
 /// Reports a write that the local replica has applied, with one result per key.
 pub(super) fn report_local_write(
     cx: &mut NodeContext,
     config: RequestLogConfig,
     write: &WriteState,
-    results: &[Written],
+    results: &[WriteResult],
 ) {
     if write.is_conditional {
-        cx.emit(Event::ConditionHeld);
+        cx.emit(Event::ConditionMet);
     }
     for (key, result) in write.keys.iter().zip(results) {
         if result.stored.is_empty() || !key.target.policy.values.has_siblings {

@@ -1,10 +1,10 @@
-//! The `Merge` messages that carry a write to its primaries and fallbacks.
+//! The `MergeRequest` messages that carry a write to its primaries and fallbacks.
 
-use quorate_protocol::{Header, Merge, Message, ReplicaRequest, RequestId, Route};
+use quorate_protocol::{Header, MergeRequest, Message, ReplicaRequest, RequestId, Route};
 use quorate_ring::NodeId;
 
 use crate::cluster::latency::RpcKind;
-use crate::context::{Local, NodeContext};
+use crate::context::{LocalMessage, NodeContext};
 use crate::coordinator::RequestContext;
 use crate::coordinator::write::sloppy::HintPlacement;
 use crate::coordinator::write::state::WriteState;
@@ -15,7 +15,7 @@ pub(super) fn send_to_primary(
     id: RequestId,
     request_cx: &RequestContext,
     node: NodeId,
-    merge: Merge,
+    merge: MergeRequest,
 ) {
     let mut header = request_cx.replica_header(cx);
     if merge.route.may_wait {
@@ -23,7 +23,7 @@ pub(super) fn send_to_primary(
         header.timeout_ms = 0;
         header.trace = header.trace.filter(|trace| trace.is_sampled());
     } else {
-        cx.note_asked(node, id, RpcKind::Write);
+        cx.record_request(node, id, RpcKind::Write);
     }
     send(cx, id, node, header, merge);
 }
@@ -52,10 +52,10 @@ pub(super) fn send_hint(
     send(cx, id, fallback, header, merge);
 }
 
-fn send(cx: &mut NodeContext, id: RequestId, node: NodeId, header: Header, merge: Merge) {
+fn send(cx: &mut NodeContext, id: RequestId, node: NodeId, header: Header, merge: MergeRequest) {
     let request = ReplicaRequest::Merge(merge);
     if node == cx.config.me {
-        cx.enqueue(Local::Ask(id, request));
+        cx.enqueue(LocalMessage::Request(id, request));
     } else {
         cx.send(node, Message::Replica(id, header, request));
     }

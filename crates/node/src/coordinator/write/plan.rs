@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_crdt::{CausalContext, Grouping, NewValue, OpId, Operation, Operations};
+use quorate_crdt::{CausalContext, Grouping, NewValue, OpId, Operation, OperationBatch};
 use quorate_protocol::{
-    Action, Condition, KeyWrite, Lifetime, MissingResource, Options, Refusal, Write, encode_value,
+    Action, Condition, KeyWrite, Lifetime, MissingResource, Options, Rejection, Write, encode_value,
 };
 
 use crate::cluster::buckets::not_found;
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::operations::{DecodedOperations, tries_header};
 use crate::coordinator::requirements::{WriteRequirements, write_requirements};
@@ -17,12 +17,12 @@ use crate::kinds::only_reads;
 use crate::replica::VnodeWrite;
 use crate::replica::session::Session;
 use crate::replica::write::change::KeyPlan;
-use crate::replica::write::extensions::ExpiryRead;
+use crate::replica::write::extensions::ExpiryReadState;
 
 /// What a write does to one of its keys.
 #[derive(Debug)]
 pub(crate) struct PlannedKey {
-    pub(crate) target: Target,
+    pub(crate) target: KeyTarget,
     /// The write to apply to the local replica.
     pub(crate) plan: KeyPlan,
     pub(crate) read_before_write: ReadBeforeWrite,
@@ -41,18 +41,18 @@ pub(crate) enum ReadBeforeWrite {
 }
 
 /// The read-before-write rule of a request path (`paths`).
-pub(crate) type ReadRule = fn(&NodeContext, &Target, &KeyPlan) -> ReadBeforeWrite;
+pub(crate) type ReadRule = fn(&NodeContext, &KeyTarget, &KeyPlan) -> ReadBeforeWrite;
 
 impl PlannedKey {
     /// Validates and decodes the write to one key. It schedules no read.
     fn new(
         cx: &NodeContext,
-        target: Target,
+        target: KeyTarget,
         options: &Options,
         session: Option<&Session>,
         key_write: KeyWrite,
         operations: Vec<Operation>,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, Rejection> {
         let (rules, kind) = (target.policy.rules(), target.policy.values);
         let tries_header = tries_header(cx, &key_write, &operations);
         let KeyWrite {
@@ -73,7 +73,7 @@ impl PlannedKey {
         let write = quorate_crdt::Write { action, context };
         if kind.needs_time() && cx.replica.wall_clock().now_ms == 0 {
             // This happens only right after the start.
-            return Err(Refusal::Overloaded);
+            return Err(Rejection::Overloaded);
         }
         let condition = condition.or_else(|| implied_condition(&target, &write));
         let needs_value = condition.is_some() || write.needs_value(false);
@@ -87,7 +87,7 @@ impl PlannedKey {
                 rules,
                 write,
                 read: None,
-                expiry_read: ExpiryRead::NotTried,
+                expiry_read: ExpiryReadState::NotTried,
                 needs_primary: needs_value && options.needs_primary(),
                 condition,
                 max_siblings: target.policy.max_siblings,
@@ -102,7 +102,7 @@ impl PlannedKey {
 }
 
 /// A Redis value cannot be deleted in part, so the context of a delete must cover all of it.
-fn implied_condition(target: &Target, write: &quorate_crdt::Write) -> Option<Condition> {
+fn implied_condition(target: &KeyTarget, write: &quorate_crdt::Write) -> Option<Condition> {
     let deletes_context = write.action == quorate_crdt::Action::Delete && write.context.is_some();
     (deletes_context && target.policy.values.has_commands).then_some(Condition::Unchanged)
 }
@@ -125,11 +125,11 @@ impl WritePlan {
     /// operations.
     pub(crate) fn new(
         cx: &NodeContext,
-        target: Target,
+        target: KeyTarget,
         session: Option<Arc<Session>>,
         write: Write,
         operations: DecodedOperations,
-    ) -> Result<WritePlan, Refusal> {
+    ) -> Result<WritePlan, Rejection> {
         let is_one = write.keys.len() == 1;
         let (operation, bytes) = (write.name(), write.bytes());
         let targets = targets_of(cx, target, session.is_some(), &write)?;
@@ -139,9 +139,9 @@ impl WritePlan {
             let name = (!is_one).then(|| (target.bucket.clone(), key_write.key.clone()));
             let (options, session) = (&write.options, session.as_deref());
             let planned = PlannedKey::new(cx, target, options, session, key_write, operations);
-            keys.push(planned.map_err(|refusal| match &name {
-                Some((bucket, key)) => refusal.of_key(bucket, key),
-                None => refusal,
+            keys.push(planned.map_err(|rejection| match &name {
+                Some((bucket, key)) => rejection.of_key(bucket, key),
+                None => rejection,
             })?);
         }
         check_group(keys.iter().map(|key| &key.target))?;
@@ -155,7 +155,7 @@ impl WritePlan {
     }
 
     /// The first key. All keys have the same replicas.
-    pub(crate) fn target(&self) -> &Target {
+    pub(crate) fn target(&self) -> &KeyTarget {
         &self.keys[0].target
     }
 
@@ -165,7 +165,7 @@ impl WritePlan {
     }
 
     /// What the write requires of its replicas.
-    pub(crate) fn requirements(&self) -> Result<WriteRequirements, Refusal> {
+    pub(crate) fn requirements(&self) -> Result<WriteRequirements, Rejection> {
         let targets = self.keys.iter().map(|key| &key.target);
         write_requirements(targets, &self.options, self.session.as_ref())
     }
@@ -176,7 +176,7 @@ impl WritePlan {
         for key in &mut self.keys {
             key.read_before_write = rule(cx, &key.target, &key.plan);
             if key.read_before_write != ReadBeforeWrite::Skip {
-                key.plan.expiry_read = ExpiryRead::AlreadyPlanned;
+                key.plan.expiry_read = ExpiryReadState::AlreadyPlanned;
                 has_reads = true;
             }
         }
@@ -199,7 +199,7 @@ impl WritePlan {
                 session.not_before_ms(cx.replica.wall_clock().now_ms)
             }),
             siblings_bytes_max: cx.config.limits.siblings_bytes_max,
-            answer_bytes_max: requirements.options.answer_bytes_max,
+            response_bytes_max: requirements.options.response_bytes_max,
             tombstones_kept_ms: cx.config.limits.tombstone_gc_interval.as_millis() as u64,
         }
     }
@@ -208,20 +208,20 @@ impl WritePlan {
 /// The targets of all keys of a write. `first` is that of its first key.
 ///
 /// # Errors
-/// A refusal, if a write to several keys is part of a session.
+/// A rejection, if a write to several keys is part of a session.
 pub(crate) fn targets_of(
     cx: &NodeContext,
-    first: Target,
+    first: KeyTarget,
     is_in_session: bool,
     write: &Write,
-) -> Result<Vec<Target>, Refusal> {
+) -> Result<Vec<KeyTarget>, Rejection> {
     if is_in_session && write.keys.len() > 1 {
-        return Err(Refusal::Impossible(
+        return Err(Rejection::Impossible(
             "multi-key writes are not supported in a session".to_owned(),
         ));
     }
     let (origin, homes) = (first.origin, first.homes.clone());
-    let others = write.keys[1..].iter().map(|key_write| Target {
+    let others = write.keys[1..].iter().map(|key_write| KeyTarget {
         origin,
         homes: homes.clone(),
         ..cx.target(&key_write.bucket, &key_write.key)
@@ -232,17 +232,17 @@ pub(crate) fn targets_of(
 /// Converts an action for `quorate_crdt`.
 fn action_of(
     cx: &NodeContext,
-    target: &Target,
+    target: &KeyTarget,
     action: Action,
     operations: Vec<Operation>,
-) -> Result<quorate_crdt::Action, Refusal> {
+) -> Result<quorate_crdt::Action, Rejection> {
     use quorate_crdt::Action as To;
     let watched = operations.iter().filter_map(Operation::watched_generation);
     if let Some(generation) = watched.min()
         && generation < cx.buckets.entry(&target.bucket).dropped_before()
     {
         let why = format!("bucket '{}' was flushed since WATCH", target.bucket);
-        return Err(Refusal::ConditionFailed(why));
+        return Err(Rejection::ConditionFailed(why));
     }
     if !target.policy.accepts_writes
         && (operations.is_empty() || !operations.iter().all(only_reads))
@@ -254,7 +254,7 @@ fn action_of(
     {
         // The bucket may be new, and not be known here yet.
         let why = format!("bucket not found: '{}' of kind {kind}", target.bucket);
-        return Err(Refusal::NotFound(MissingResource::Other(why)));
+        return Err(Rejection::NotFound(MissingResource::Other(why)));
     }
     let action = match action {
         // In a linearizable bucket, the owner has turned the operation into a put or a delete.
@@ -267,19 +267,19 @@ fn action_of(
                     expiry: cx.new_expiry(target, new.lifetime)?.unwrap_or_default(),
                 })
             });
-            To::Put(new.collect::<Result<_, Refusal>>()?)
+            To::Put(new.collect::<Result<_, Rejection>>()?)
         }
         Action::Change(change) => {
             let id = change.op_id.as_deref().map(OpId::of).transpose();
-            To::Change(Operations {
+            To::Change(OperationBatch {
                 operations,
-                id: id.map_err(|e| Refusal::Malformed(e.to_string()))?,
-                again: change.again,
+                id: id.map_err(|e| Rejection::Malformed(e.to_string()))?,
+                retry: change.retry,
                 expiry: cx.new_expiry(target, change.lifetime)?,
             })
         }
         Action::Expire(Lifetime::MsIfNew(_)) => {
-            return Err(Refusal::Malformed(
+            return Err(Rejection::Malformed(
                 "invalid ttl: a ttl for new values requires a write".to_owned(),
             ));
         }
@@ -296,9 +296,9 @@ fn action_of(
 /// client has seen no value.
 fn open_context(
     cx: &NodeContext,
-    target: &Target,
+    target: &KeyTarget,
     sealed: Option<&[u8]>,
-) -> Result<Option<CausalContext>, Refusal> {
+) -> Result<Option<CausalContext>, Rejection> {
     let sealed = match sealed {
         None => return Ok(None),
         Some([]) => return Ok(Some(CausalContext::default())),
@@ -306,15 +306,15 @@ fn open_context(
     };
     let secret = &cx.config.secret;
     let body = secret.open(target.id.0, target.key.as_bytes(), sealed);
-    let body = body.map_err(|e| Refusal::BadContext(e.to_string()))?;
+    let body = body.map_err(|e| Rejection::BadContext(e.to_string()))?;
     let context = CausalContext::decode(body).map(Some);
-    context.map_err(|e| Refusal::BadContext(format!("cannot decode the context: {e}")))
+    context.map_err(|e| Rejection::BadContext(format!("cannot decode the context: {e}")))
 }
 
-/// Refuses a write to several keys unless they are different and belong to one group.
+/// Rejects a write to several keys unless they are different and belong to one group.
 pub(crate) fn check_group<'a>(
-    mut targets: impl ExactSizeIterator<Item = &'a Target>,
-) -> Result<(), Refusal> {
+    mut targets: impl ExactSizeIterator<Item = &'a KeyTarget>,
+) -> Result<(), Rejection> {
     let Some(first) = targets.next().filter(|_| targets.len() > 0) else {
         return Ok(());
     };
@@ -323,29 +323,34 @@ pub(crate) fn check_group<'a>(
     let mut seen = BTreeSet::from([(&first.bucket, &first.key)]);
     for target in targets {
         if !seen.insert((&target.bucket, &target.key)) {
-            return Err(Refusal::Malformed(format!(
+            return Err(Rejection::Malformed(format!(
                 "duplicate key '{}' in atomic batch",
                 target.key
             )));
         }
         for target in [first, target] {
             if target.policy.grouping == Grouping::None {
-                return Err(Refusal::Impossible(format!(
+                return Err(Rejection::Impossible(format!(
                     "atomic batch requires key groups: bucket '{}' has no group_by; use a bucket \
                      with group_by",
                     target.bucket
                 )));
             }
         }
-        let what_decides = |target: &Target| {
+        let what_decides = |target: &KeyTarget| {
             let policy = &target.policy;
             // The name of the bucket is a part of the place of a hash tag.
             let bucket = policy.grouping.placed_by(&target.bucket, "").0.to_owned();
             let grouping = policy.grouping.clone();
-            (target.vnode.set, grouping, bucket, policy.local_conditions)
+            (
+                target.vnode.keyspace,
+                grouping,
+                bucket,
+                policy.local_conditions,
+            )
         };
         if what_decides(target) != what_decides(first) {
-            return Err(Refusal::Impossible(format!(
+            return Err(Rejection::Impossible(format!(
                 "incompatible buckets in atomic batch: '{}' and '{}' must have the same group_by, \
                  consistency, n, regions and local_conditions",
                 first.bucket, target.bucket
@@ -356,7 +361,7 @@ pub(crate) fn check_group<'a>(
                 Some(separator) => format!("the prefix before the first '{separator}'"),
                 None => "the hash tag".to_owned(),
             };
-            return Err(Refusal::Impossible(format!(
+            return Err(Rejection::Impossible(format!(
                 "atomic batch spans different groups: '{}' and '{}' differ in {part}; write them \
                  separately",
                 first.key, target.key,

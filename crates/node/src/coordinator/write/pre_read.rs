@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_protocol::{Answer, KeyAnswer, Refusal, RequestId};
+use quorate_protocol::{KeyResponse, Rejection, RequestId, Response};
 
 use crate::context::NodeContext;
 use crate::coordinator::read::state::ReadPurpose;
@@ -21,7 +21,7 @@ use crate::coordinator::write::checks::check_writable;
 use crate::coordinator::write::plan::{PlannedKey, ReadBeforeWrite, WritePlan};
 use crate::coordinator::{Coordinator, KeyRead, KeyReadResult, RequestContext, RequestKind};
 use crate::replica::units::BatchSize;
-use crate::replica::write::extensions::ExpiryRead;
+use crate::replica::write::extensions::ExpiryReadState;
 use crate::replica::{VnodeWrite, corrupt};
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -81,8 +81,8 @@ impl Coordinator {
         cx: &mut NodeContext,
         request_cx: RequestContext,
         write_plan: WritePlan,
-    ) -> Result<(), Refusal> {
-        // If the write cannot meet its quorums, refuse it before the reads.
+    ) -> Result<(), Rejection> {
+        // If the write cannot meet its quorums, reject it before the reads.
         QuorumRequirements::new(
             write_plan.target(),
             &write_plan.options,
@@ -129,7 +129,7 @@ impl Coordinator {
         }));
         for at in expired {
             keys[*at].read_before_write = ReadBeforeWrite::BestEffort;
-            keys[*at].plan.expiry_read = ExpiryRead::Tried;
+            keys[*at].plan.expiry_read = ExpiryReadState::Tried;
         }
         let write_plan = WritePlan {
             keys,
@@ -138,8 +138,8 @@ impl Coordinator {
             operation: begun.operation,
             bytes: begun.bytes,
         };
-        if let Err(refusal) = self.begin_pre_read(cx, request_cx.clone(), write_plan) {
-            self.send_answer(cx, request_cx, Answer::Refused(refusal));
+        if let Err(rejection) = self.begin_pre_read(cx, request_cx.clone(), write_plan) {
+            self.send_response(cx, request_cx, Response::Rejected(rejection));
         }
     }
 
@@ -186,17 +186,17 @@ impl Coordinator {
                     }
                 }
                 Err(_) if !must_read => {}
-                Err(refusal) => return self.finish(cx, id, Answer::Refused(refusal)),
+                Err(rejection) => return self.finish(cx, id, Response::Rejected(rejection)),
             }
         }
         let is_done = |state: &&PreReadState| state.reads.is_empty();
         let Some(state) = self.pre_read_state(id).filter(is_done) else {
             return;
         };
-        match self.answer_without_write(cx, &state.write_plan) {
+        match self.response_without_write(cx, &state.write_plan) {
             Ok(None) => {}
-            Ok(Some(answer)) => return self.finish(cx, id, answer),
-            Err(refusal) => return self.finish(cx, id, Answer::Refused(refusal)),
+            Ok(Some(response)) => return self.finish(cx, id, response),
+            Err(rejection) => return self.finish(cx, id, Response::Rejected(rejection)),
         }
         let Some(state) = self.remove_request(cx, id) else {
             return;
@@ -213,8 +213,8 @@ impl Coordinator {
                 key.target = target;
             }
         }
-        if let Err(refusal) = self.write_locally(cx, request_cx.clone(), write_plan) {
-            self.send_answer(cx, request_cx, Answer::Refused(refusal));
+        if let Err(rejection) = self.write_locally(cx, request_cx.clone(), write_plan) {
+            self.send_response(cx, request_cx, Response::Rejected(rejection));
         }
     }
 
@@ -241,8 +241,8 @@ impl Coordinator {
         );
         match found {
             Ok(found) if !found.has_primary && !key.plan.accepts_hints(&found.record, now_ms) => {
-                let refusal = cx.no_primary(&key.target);
-                return self.finish(cx, id, Answer::Refused(refusal));
+                let rejection = cx.no_primary(&key.target);
+                return self.finish(cx, id, Response::Rejected(rejection));
             }
             Ok(KeyReadResult {
                 record,
@@ -251,32 +251,32 @@ impl Coordinator {
                 ..
             }) => {
                 let limit = cx.config.limits.siblings_bytes_max;
-                if let Err(refusal) = state.found.add(&record, limit) {
-                    return self.finish(cx, id, Answer::Refused(refusal));
+                if let Err(rejection) = state.found.add(&record, limit) {
+                    return self.finish(cx, id, Response::Rejected(rejection));
                 }
                 (key.plan.read, key.replicas_agree) = (Some(record), replicas_agree);
                 if let Some(session) = &mut state.write_plan.session {
                     Arc::make_mut(session).note_hints_on(hint_holders);
                 }
             }
-            Err(answer) if key.read_before_write == ReadBeforeWrite::Required => {
-                return self.finish(cx, id, answer);
+            Err(response) if key.read_before_write == ReadBeforeWrite::Required => {
+                return self.finish(cx, id, response);
             }
             Err(_) => {}
         }
         self.read_keys(cx, id);
     }
 
-    /// The answer to a write that has nothing to do, as its reads have shown. `None` if it has to
+    /// The response to a write that has nothing to do, as its reads have shown. `None` if it has to
     /// write something.
     ///
     /// # Errors
-    /// If a condition is false already. A write creates its bucket, and a refused one must not.
-    fn answer_without_write(
+    /// If a condition is false already. A write creates its bucket, and a rejected one must not.
+    fn response_without_write(
         &self,
         cx: &NodeContext,
         write_plan: &WritePlan,
-    ) -> Result<Option<Answer>, Refusal> {
+    ) -> Result<Option<Response>, Rejection> {
         let now_ms = cx.replica.wall_clock().now_ms;
         let session = write_plan.session.as_deref();
         let mut is_done = true;
@@ -292,9 +292,9 @@ impl Coordinator {
                 continue;
             };
             let held = plan.check_condition(&Record::new(), session, now_ms);
-            held.map_err(|refusal| match write_plan.keys.len() {
-                1 => refusal,
-                _ => refusal.of_key(&target.bucket, &target.key),
+            held.map_err(|rejection| match write_plan.keys.len() {
+                1 => rejection,
+                _ => rejection.of_key(&target.bucket, &target.key),
             })?;
             is_done &= plan
                 .rules
@@ -304,11 +304,11 @@ impl Coordinator {
         if !is_done {
             return Ok(None);
         }
-        let answers = write_plan.keys.iter();
-        let answers = answers.map(|key| self.unwritten_answer(cx, write_plan, key));
-        let answer = Answer::Keys(answers.collect::<Result<_, Refusal>>()?);
+        let responses = write_plan.keys.iter();
+        let responses = responses.map(|key| self.unwritten_response(cx, write_plan, key));
+        let response = Response::Keys(responses.collect::<Result<_, Rejection>>()?);
         let Some(session) = &write_plan.session else {
-            return Ok(Some(answer));
+            return Ok(Some(response));
         };
         let PlannedKey { target, plan, .. } = &write_plan.keys[0];
         let read = plan.read.as_ref().expect("the key was read");
@@ -318,24 +318,24 @@ impl Coordinator {
             target,
             &write_plan.options,
             &session,
-            &answer,
+            &response,
         )))
     }
 
-    /// The answer to a write that has nothing to do for this key.
-    fn unwritten_answer(
+    /// The response to a write that has nothing to do for this key.
+    fn unwritten_response(
         &self,
         cx: &NodeContext,
         write_plan: &WritePlan,
         key: &PlannedKey,
-    ) -> Result<KeyAnswer, Refusal> {
+    ) -> Result<KeyResponse, Rejection> {
         let is_delete = key.plan.write.action == quorate_crdt::Action::Delete;
         let read = key.plan.read.as_ref().expect("the key was read");
         let read = match &write_plan.session {
             Some(session) => &session.without_removed(read),
             None => read,
         };
-        let written = KeyAnswer::Written {
+        let written = KeyResponse::Written {
             context: Bytes::new(),
         };
         if is_delete {
@@ -343,7 +343,7 @@ impl Coordinator {
         }
         let shown = self.show(cx, &key.target, read, cx.replica.wall_clock().now_ms)?;
         Ok(match shown {
-            KeyAnswer::Found(_) if !write_plan.options.return_body => written,
+            KeyResponse::Found(_) if !write_plan.options.return_body => written,
             shown => shown,
         })
     }

@@ -9,21 +9,21 @@
 //! Deletes, CRDT updates, batches and owner-serialized writes take the same steps. A consensus
 //! write joins at step 4 once it is chosen.
 
-use quorate_protocol::{Refusal, ReplicaReply, RequestId};
+use quorate_protocol::{Rejection, ReplicaReply, RequestId};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
-use crate::context::{Local, NodeContext};
-use crate::coordinator::write::checks::{check_generation, check_room_and_clock, check_writable};
+use crate::context::{LocalMessage, NodeContext};
+use crate::coordinator::write::checks::{check_generation, check_space_and_clock, check_writable};
 use crate::coordinator::write::events::report_local_write;
 use crate::coordinator::write::messages::{send_hint, send_to_primary};
 use crate::coordinator::write::plan::{ReadRule, WritePlan};
-use crate::coordinator::write::relay::Relays;
+use crate::coordinator::write::relay::RelayAssignments;
 use crate::coordinator::write::sloppy::next_fallback;
 use crate::coordinator::write::state::WriteState;
 use crate::coordinator::{Coordinator, RequestContext, RequestKind};
-use crate::replica::Written;
+use crate::replica::WriteResult;
 
 impl Coordinator {
     /// Starts a write, after the quorum reads that `read_rule` calls for. Most puts need none.
@@ -33,7 +33,7 @@ impl Coordinator {
         mut request_cx: RequestContext,
         mut plan: WritePlan,
         read_rule: ReadRule,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let has_reads = plan.schedule_reads(cx, read_rule);
         request_cx.explain(|log| log.planned(&plan, has_reads));
         if has_reads {
@@ -49,7 +49,7 @@ impl Coordinator {
         cx: &mut NodeContext,
         mut request_cx: RequestContext,
         plan: WritePlan,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let mut write = WriteState::new(&plan, plan.requirements()?);
         let is_primary = write.primaries().iter().any(|it| it.node == cx.config.me);
         write.is_local_read = is_primary && plan.only_reads();
@@ -59,7 +59,7 @@ impl Coordinator {
         if !write.is_local_read {
             check_writable(cx, &write.target, &write.requirements)?;
         }
-        check_room_and_clock(cx, &plan, &write.requirements)?;
+        check_space_and_clock(cx, &plan, &write.requirements)?;
         // This follows the checks, because a rejected write must not create its bucket.
         for key in plan.keys.iter().filter(|key| key.plan.write.adds()) {
             cx.use_bucket(&key.target, &request_cx.principals)?;
@@ -70,12 +70,17 @@ impl Coordinator {
             local.hint_for = Some(self.act_as_fallback(cx, &mut request_cx, &mut write));
         }
         let id = self.start(cx, request_cx, RequestKind::Write(write));
-        cx.enqueue(Local::Write(id, local));
+        cx.enqueue(LocalMessage::Write(id, local));
         Ok(())
     }
 
     /// Step 3. The local replica has applied the write, with one result per key.
-    pub(crate) fn replicate(&mut self, cx: &mut NodeContext, id: RequestId, results: Vec<Written>) {
+    pub(crate) fn replicate(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+        results: Vec<WriteResult>,
+    ) {
         let log_config = self.request_log;
         let Some((request_cx, write)) = self.write_request_mut(id) else {
             return;
@@ -106,7 +111,7 @@ impl Coordinator {
         let placement = write.target.policy.placement.clone();
         let primaries = placement.primaries(vnode.partition).iter();
         let is_lag_probe = cx.begin_lag_probe(id, vnode);
-        write.relays = Relays::for_target(cx, &write.target);
+        write.relays = RelayAssignments::for_target(cx, &write.target);
 
         let mut unreachable = Vec::new();
         for node in primaries.map(|it| it.node).filter(|node| *node != me) {
@@ -137,7 +142,7 @@ impl Coordinator {
             ReplicaReply::Merged { synced } => {
                 self.update_acks(id, |write| write.mark_acknowledged(from, synced));
             }
-            ReplicaReply::Refused(refusal) => self.on_write_refused(cx, id, from, &refusal),
+            ReplicaReply::Rejected(rejection) => self.on_write_rejected(cx, id, from, &rejection),
             _ => self.mark_write_failed(id, from),
         }
         self.advance_write(cx, id);
@@ -149,15 +154,15 @@ impl Coordinator {
         let Some(write) = self.write_state(id) else {
             return;
         };
-        let answer = match write.quorum_state(me) {
-            QuorumState::Reached if write.is_stale(&cx.buckets) => write.dropped_bucket_answer(),
+        let response = match write.quorum_state(me) {
+            QuorumState::Reached if write.is_stale(&cx.buckets) => write.dropped_bucket_response(),
             QuorumState::Reached if write.awaits_local_copy(me) => return,
-            QuorumState::Reached => self.answer_to_write(cx, write, write.returns_values(me)),
+            QuorumState::Reached => self.response_to_write(cx, write, write.returns_values(me)),
             QuorumState::Unreachable => write.quorum_failure(QuorumFailure::Unreachable),
             QuorumState::Pending if write.defers_fallbacks() => return self.set_fallback_timer(id),
             QuorumState::Pending => return,
         };
-        self.finish(cx, id, answer);
+        self.finish(cx, id, response);
     }
 
     /// Step 5. Sends a hint to the next fallback, because the primary or fallback `failed` will not

@@ -11,7 +11,7 @@
 //! because merges are idempotent. Copies because of overdue relays are paid from the budget for
 //! hedges, so that a slow link does not get twice the traffic.
 //!
-//! Once the client has its answer, the coordinator no longer watches the relay. If the relay is
+//! Once the client has its response, the coordinator no longer watches the relay. If the relay is
 //! lost later, anti-entropy exchanges bring the region what it lacks. They begin about a second
 //! after a node outside the region has noticed the loss.
 //!
@@ -27,7 +27,7 @@ use quorate_ring::NodeId;
 use crate::api::Event;
 use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::ReplicaNode;
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::{Coordinator, Timer};
 use crate::small_map::SmallMap;
@@ -35,21 +35,21 @@ use crate::time::Time;
 
 /// The relays of one write.
 #[derive(Debug, Default)]
-pub(crate) struct Relays {
+pub(crate) struct RelayAssignments {
     /// The relay of each replica that does not receive the write directly.
     by_replica: SmallMap<NodeId, NodeId>,
     overdue_at: Option<Time>,
 }
 
-impl Relays {
+impl RelayAssignments {
     /// Chooses the relays for a write to `target`.
-    pub(super) fn for_target(cx: &NodeContext, target: &Target) -> Self {
+    pub(super) fn for_target(cx: &NodeContext, target: &KeyTarget) -> Self {
         let placement = &target.policy.placement;
         let is_unresponsive = |node: NodeId| {
             let stats = &cx.peers[&node].stats;
             cx.health.avoids(node) || stats.is_unresponsive(cx.now, &cx.config.limits)
         };
-        Relays::choose(
+        RelayAssignments::choose(
             placement.primaries(target.vnode.partition),
             cx.config.me,
             placement.region(),
@@ -78,7 +78,7 @@ impl Relays {
                 regions.entry(it.region).or_default().push(it.node);
             }
         }
-        let mut relays = Relays::default();
+        let mut relays = RelayAssignments::default();
         for mut nodes in regions.into_values().filter(|nodes| nodes.len() > 1) {
             nodes.sort_unstable();
             let responsive = nodes.iter().copied().filter(|node| !is_unresponsive(*node));
@@ -138,7 +138,7 @@ impl Coordinator {
         }
     }
 
-    /// After which time a relay that has not answered is overdue.
+    /// After which time a relay that has not responded is overdue.
     fn relay_timeout(&self, cx: &NodeContext, relay: NodeId) -> Duration {
         let link = cx.host_stats.links.get(&relay);
         let round_trip = link.map_or(Duration::ZERO, |link| link.round_trip);
@@ -161,7 +161,7 @@ impl Coordinator {
         if self.hedging.try_spend() {
             self.send_directly(cx, id, nodes);
         } else {
-            cx.emit(Event::HedgeRefused);
+            cx.emit(Event::HedgeRejected);
         }
     }
 
@@ -208,7 +208,7 @@ mod tests {
             replicas.rotate_left(1);
             let mut seen = BTreeSet::new();
             for me in (0..3).map(NodeId) {
-                let relays = Relays::choose(&replicas, me, 0, |_| true, |_| false);
+                let relays = RelayAssignments::choose(&replicas, me, 0, |_| true, |_| false);
                 let chosen = BTreeSet::from_iter(relays.serving(|_| true));
                 assert_eq!(chosen.len(), 2);
                 for relay in chosen {
@@ -228,16 +228,16 @@ mod tests {
     fn a_relay_is_reachable_and_responsive() {
         let replicas = replicas(&[0, 1, 1, 1, 2]);
         let me = NodeId(0);
-        let relays = Relays::choose(&replicas, me, 0, |n| n.0 != 1, |n| n.0 == 2);
+        let relays = RelayAssignments::choose(&replicas, me, 0, |n| n.0 != 1, |n| n.0 == 2);
         assert_eq!(
             relays.by_replica,
             SmallMap::from_iter([(NodeId(2), NodeId(3))])
         );
         // If all are unresponsive, one of them is chosen anyway.
-        let relays = Relays::choose(&replicas, me, 0, |n| n.0 != 1, |_| true);
+        let relays = RelayAssignments::choose(&replicas, me, 0, |n| n.0 != 1, |_| true);
         assert_eq!(relays.by_replica.len(), 1);
         // A single replica gets its copy from the coordinator.
-        let relays = Relays::choose(&replicas, me, 0, |n| n.0 > 2, |_| false);
+        let relays = RelayAssignments::choose(&replicas, me, 0, |n| n.0 > 2, |_| false);
         assert!(relays.by_replica.is_empty());
     }
 }

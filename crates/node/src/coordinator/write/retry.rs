@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{QuorumCause, Refusal, RequestId, Route};
+use quorate_protocol::{QuorumCause, Rejection, RequestId, Route};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
@@ -17,36 +17,36 @@ const RESEND_PAUSE: Duration = Duration::from_millis(200);
 
 impl Coordinator {
     /// Handles a node's rejection of a write.
-    pub(super) fn on_write_refused(
+    pub(super) fn on_write_rejected(
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,
         from: NodeId,
-        refusal: &Refusal,
+        rejection: &Rejection,
     ) {
         let Some(write) = self.write_state_mut(id) else {
             return;
         };
         let is_primary = !write.fallbacks.has(from);
-        match refusal {
+        match rejection {
             // The write is retried once both nodes have the same layouts.
-            Refusal::WrongLayout { .. } if is_primary => {
+            Rejection::WrongLayout { .. } if is_primary => {
                 write.on_wrong_layout(from);
                 return cx.on_wrong_layout(from);
             }
-            Refusal::Recovering(_)
+            Rejection::Recovering(_)
                 if is_primary
                     && write.prefers_primaries
                     && cx.is_new_on(write.target.vnode, from) =>
             {
                 return self.resend_write_later(cx, id, from);
             }
-            Refusal::HintsFull { .. } => cx.emit(Event::HintRefused),
+            Rejection::HintsFull { .. } => cx.emit(Event::HintRejected),
             _ => {}
         }
-        write.refused_for = write.refused_for.max(Some(QuorumCause::of(refusal)));
+        write.rejected_for = write.rejected_for.max(Some(QuorumCause::of(rejection)));
         self.mark_write_failed(id, from);
-        if needs_hint(refusal) {
+        if needs_hint(rejection) {
             self.request_hint(cx, id, from);
         }
     }
@@ -93,7 +93,7 @@ impl Coordinator {
         }
     }
 
-    /// A replica that is being bootstrapped has refused a write. The write has read first, and
+    /// A replica that is being bootstrapped has rejected a write. The write has read first, and
     /// contains values that the replica is about to copy. The replica checks them, and then accepts
     /// the same write.
     fn resend_write_later(&mut self, cx: &NodeContext, id: RequestId, node: NodeId) {
@@ -104,15 +104,15 @@ impl Coordinator {
         }
     }
 
-    /// Sends a write again to the replicas that have refused it for now.
+    /// Sends a write again to the replicas that have rejected it for now.
     pub(crate) fn resend_write(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(write) = self.write_state_mut(id) else {
             return;
         };
         write.resend_at = None;
-        let mut refused = cx.primaries(write.target.vnode);
-        refused.retain(|node| write.had_wrong_layout(*node));
-        for node in refused {
+        let mut rejected = cx.primaries(write.target.vnode);
+        rejected.retain(|node| write.had_wrong_layout(*node));
+        for node in rejected {
             self.send_write_to(cx, id, node);
         }
         self.advance_write(cx, id);

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{Refusal, RequestId};
+use quorate_protocol::{Rejection, RequestId};
 use quorate_ring::NodeId;
 
 use crate::cluster::fallbacks::choose;
@@ -21,20 +21,20 @@ use crate::coordinator::{Coordinator, RequestContext, Timer};
 /// How long an exclusive write waits for a slow primary, although a fallback could take its place.
 pub(crate) const PRIMARIES_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Whether a fallback should store a hint after a replica has refused a write for this reason. If
+/// Whether a fallback should store a hint after a replica has rejected a write for this reason. If
 /// the replica was only overloaded, no fallback should, because hints would add even more work.
-pub(super) fn needs_hint(refusal: &Refusal) -> bool {
+pub(super) fn needs_hint(rejection: &Rejection) -> bool {
     matches!(
-        refusal,
-        Refusal::DiskFailed(_)
+        rejection,
+        Rejection::DiskFailed(_)
             // The replica does not know the generation of the bucket yet, and could not park the
             // request.
-            | Refusal::Unavailable { .. }
-            | Refusal::DiskFull { .. }
-            | Refusal::HintsFull { .. }
-            | Refusal::Corrupt(_)
-            | Refusal::Recovering(_)
-            | Refusal::ReadFailed(_)
+            | Rejection::Unavailable { .. }
+            | Rejection::DiskFull { .. }
+            | Rejection::HintsFull { .. }
+            | Rejection::Corrupt(_)
+            | Rejection::Recovering(_)
+            | Rejection::ReadFailed(_)
     )
 }
 
@@ -79,7 +79,7 @@ impl Coordinator {
             region: write.target.policy.placement.region(),
             is_dead: false,
         };
-        let current = cx.buckets.placement(write.target.vnode.set);
+        let current = cx.buckets.placement(write.target.vnode.keyspace);
         let may_store = current.is_none_or(|placement| placement.may_store());
         let primaries = write.primaries().iter().copied();
         let unreachable = primaries.filter(|it| may_store && !cx.is_up(it.node));

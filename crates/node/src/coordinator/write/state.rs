@@ -5,17 +5,19 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_crdt::{Action, CausalContext};
-use quorate_protocol::{Answer, KeyChange, LockOutcome, Merge, QuorumCause, QuorumTimeout, Route};
+use quorate_protocol::{
+    KeyChange, LockOutcome, MergeRequest, QuorumCause, QuorumTimeout, Response, Route,
+};
 use quorate_ring::NodeId;
 
-use crate::cluster::buckets::Buckets;
-use crate::cluster::fallbacks::Fallbacks;
-use crate::cluster::quorum::{QuorumFailure, QuorumState, ReplicaNode, Shortage};
-use crate::cluster::target::Target;
+use crate::cluster::buckets::BucketCatalog;
+use crate::cluster::fallbacks::FallbackAssignments;
+use crate::cluster::quorum::{QuorumFailure, QuorumShortfall, QuorumState, ReplicaNode};
+use crate::cluster::target::KeyTarget;
 use crate::coordinator::requirements::WriteRequirements;
 use crate::coordinator::write::plan::{PlannedKey, WritePlan};
-use crate::coordinator::write::relay::Relays;
-use crate::replica::Written;
+use crate::coordinator::write::relay::RelayAssignments;
+use crate::replica::WriteResult;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -25,7 +27,7 @@ enum AckState {
     /// It has the write, but may not have synced it.
     Written,
     Synced,
-    /// It refused the write or was lost, so it will not acknowledge.
+    /// It rejected the write or was lost, so it will not acknowledge.
     Failed,
 }
 
@@ -34,7 +36,7 @@ enum AckState {
 #[derive(Debug)]
 pub(crate) struct WriteState {
     /// Its first key. All keys have the same replicas.
-    pub(crate) target: Target,
+    pub(crate) target: KeyTarget,
     pub(crate) requirements: WriteRequirements,
     pub(crate) keys: Vec<KeyState>,
     /// When this node's own replica has made the write, in milliseconds since the Unix epoch. 0
@@ -50,7 +52,7 @@ pub(crate) struct WriteState {
     /// How many bytes of memory the request holds.
     pub(crate) bytes: usize,
     /// The fallbacks that store hints for primaries that did not accept the write.
-    pub(crate) fallbacks: Fallbacks,
+    pub(crate) fallbacks: FallbackAssignments,
     /// Whether this node itself stores the write, as a replica or as a fallback.
     pub(crate) stores_copy: bool,
     /// Whether the write only reads, and this node is a replica. It is then sent to no other node.
@@ -60,19 +62,19 @@ pub(crate) struct WriteState {
     pub(crate) fencing_token: Option<u64>,
     /// The result for the client, if this write stores a lock.
     pub(crate) lock_outcome: Option<Box<LockOutcome>>,
-    /// Why nodes have refused the write, if any has.
-    pub(crate) refused_for: Option<QuorumCause>,
+    /// Why nodes have rejected the write, if any has.
+    pub(crate) rejected_for: Option<QuorumCause>,
     /// What each node has reported. Nodes that have not reported anything are missing.
     acks: SmallMap<NodeId, AckState>,
     /// The nodes that were asked as replicas, and how often.
     contacted: SmallMap<NodeId, u32>,
-    /// The nodes of `contacted` that refused because they know other layouts, or are being
+    /// The nodes of `contacted` that rejected because they know other layouts, or are being
     /// bootstrapped for one. They may still accept the write.
     wrong_layout: BTreeSet<NodeId>,
     /// The nodes of `contacted` that send no acknowledgement, because no quorum counts them.
     quiet: BTreeSet<NodeId>,
-    pub(crate) relays: Relays,
-    /// When to send the write again to the replicas that refused it for now.
+    pub(crate) relays: RelayAssignments,
+    /// When to send the write again to the replicas that rejected it for now.
     pub(crate) resend_at: Option<Time>,
     /// Nodes that became replicas during this write, after they had been fallbacks or had stopped
     /// being replicas. Their acknowledgements do not count. See [`WriteState::promote`].
@@ -84,7 +86,7 @@ pub(crate) struct WriteState {
 /// One key of a write.
 #[derive(Debug)]
 pub(crate) struct KeyState {
-    pub(crate) target: Target,
+    pub(crate) target: KeyTarget,
     pub(crate) key: Bytes,
     pub(crate) is_delete: bool,
     /// Whether the write only changes the expiry time of the value.
@@ -100,7 +102,7 @@ pub(crate) struct AppliedChange {
     pub(crate) delta: Bytes,
     /// The context that names exactly the values that a put has stored (rule R8).
     pub(crate) stored: CausalContext,
-    /// The record afterwards, if the answer depends on it.
+    /// The record afterwards, if the response depends on it.
     pub(crate) record: Option<Record>,
     /// The encoded replies to the Redis commands of the write. Empty if it has none.
     pub(crate) replies: Bytes,
@@ -134,17 +136,17 @@ impl WriteState {
             bytes: write_plan.bytes,
             keys: write_plan.keys.iter().map(KeyState::new).collect(),
             written_ms: 0,
-            fallbacks: Fallbacks::default(),
+            fallbacks: FallbackAssignments::default(),
             stores_copy: true,
             is_local_read: false,
             fencing_token: None,
             lock_outcome: None,
-            refused_for: None,
+            rejected_for: None,
             acks: SmallMap::new(),
             contacted: SmallMap::new(),
             wrong_layout: BTreeSet::new(),
             quiet: BTreeSet::new(),
-            relays: Relays::default(),
+            relays: RelayAssignments::default(),
             resend_at: None,
             promoted: BTreeSet::new(),
             left: BTreeSet::new(),
@@ -167,10 +169,10 @@ impl WriteState {
     /// Adds a primary to the fan-out, and returns how its copy is delivered. A copy that counts for
     /// no quorum is asynchronous, and is acknowledged only if the write is a lag probe.
     pub(crate) fn add_recipient(&mut self, node: NodeId, is_lag_probe: bool) -> Route {
-        let pass_on = Vec::from_iter(self.relays.behind(node));
+        let forward_to = Vec::from_iter(self.relays.behind(node));
         // The replicas behind a relay acknowledge only if the relay does.
         let counts = |node: &NodeId| self.requirements.needs_ack_from(*node);
-        let is_awaited = counts(&node) || pass_on.iter().any(counts);
+        let is_awaited = counts(&node) || forward_to.iter().any(counts);
         self.mark_sent(node);
         if !is_awaited {
             self.quiet.insert(node);
@@ -178,7 +180,7 @@ impl WriteState {
         Route {
             may_wait: !is_awaited,
             quiet: !is_awaited && !is_lag_probe,
-            pass_on,
+            forward_to,
             coordinator: None,
         }
     }
@@ -205,14 +207,14 @@ impl WriteState {
     }
 
     /// Whether a replica was asked, and need not be asked again. It must be asked again in two
-    /// cases: it has refused because of its layouts, or it was asked to send no acknowledgement and
-    /// one is needed now.
+    /// cases: it has rejected because of its layouts, or it was asked to send no acknowledgement
+    /// and one is needed now.
     pub(crate) fn was_sent_to(&self, node: NodeId) -> bool {
         let is_silent = self.quiet.contains(&node) && self.requirements.needs_ack_from(node);
         self.contacted.contains_key(&node) && !self.wrong_layout.contains(&node) && !is_silent
     }
 
-    /// Notes that a replica refused because it knows other layouts. It may accept the write once
+    /// Notes that a replica rejected because it knows other layouts. It may accept the write once
     /// both nodes know the same layouts.
     pub(crate) fn on_wrong_layout(&mut self, node: NodeId) {
         if self.contacted.contains_key(&node) && !self.acks.contains_key(&node) {
@@ -220,7 +222,7 @@ impl WriteState {
         }
     }
 
-    /// Whether the replica refused because of its layouts, and is to be asked again.
+    /// Whether the replica rejected because of its layouts, and is to be asked again.
     pub(crate) fn had_wrong_layout(&self, node: NodeId) -> bool {
         self.wrong_layout.contains(&node)
     }
@@ -263,7 +265,7 @@ impl WriteState {
 
     /// Notes that this node's own replica has made the write at the time `now_ms`, with these
     /// results.
-    pub(crate) fn mark_written(&mut self, written: Vec<Written>, now_ms: u64) {
+    pub(crate) fn mark_written(&mut self, written: Vec<WriteResult>, now_ms: u64) {
         self.written_ms = now_ms;
         for (key, written) in self.keys.iter_mut().zip(written) {
             let shows_record = (self.requirements.return_body || key.is_expire) && written.may_show;
@@ -285,7 +287,7 @@ impl WriteState {
     ///
     /// # Panics
     /// If the local replica has not applied the write yet.
-    pub(crate) fn to_merge(&self, route: Route) -> Merge {
+    pub(crate) fn to_merge(&self, route: Route) -> MergeRequest {
         let changes = self.keys.iter().map(|key| {
             let applied = key.applied.as_ref().expect("the write was applied");
             KeyChange {
@@ -294,7 +296,7 @@ impl WriteState {
                 record: applied.delta.clone(),
             }
         });
-        Merge {
+        MergeRequest {
             vnode: self.target.vnode,
             changes: changes.collect(),
             durable: self.requirements.durable,
@@ -316,8 +318,8 @@ impl WriteState {
         }
     }
 
-    /// Notes that a node refused, or was lost before it answered. An earlier acknowledgement still
-    /// counts.
+    /// Notes that a node rejected, or was lost before it responded. An earlier acknowledgement
+    /// still counts.
     pub(crate) fn mark_failed(&mut self, node: NodeId) {
         self.acks.entry(node).or_insert(AckState::Failed);
     }
@@ -380,21 +382,25 @@ impl WriteState {
     }
 
     /// Whether a bucket of the write was dropped or recreated while the write was in flight.
-    pub(crate) fn is_stale(&self, buckets: &Buckets) -> bool {
+    pub(crate) fn is_stale(&self, buckets: &BucketCatalog) -> bool {
         let mut targets = self.keys.iter().map(|key| &key.target);
-        targets.any(|target| buckets.reject_stale(target.id, target.vnode.set).is_some())
+        targets.any(|target| {
+            buckets
+                .reject_stale(target.id, target.vnode.keyspace)
+                .is_some()
+        })
     }
 
     /// What the write still lacks: copies, copies on primaries, or synced copies.
-    pub(crate) fn shortage(&self) -> Option<Shortage> {
+    pub(crate) fn shortfall(&self) -> Option<QuorumShortfall> {
         let has = |n| self.has_acknowledged(n);
         let stored = |n, regional| has(n) || self.fallbacks.of(n, regional).any(has);
         let is_synced = |n: NodeId| self.acks.get(&n) == Some(&AckState::Synced);
         let synced = |n, regional| is_synced(n) || self.fallbacks.of(n, regional).any(is_synced);
         let requirements = &self.requirements;
-        let shortage = requirements.w.shortage(stored);
-        let shortage = shortage.or_else(|| requirements.pw.shortage(|n, _| has(n)));
-        shortage.or_else(|| requirements.dw.shortage(synced))
+        let shortfall = requirements.w.shortfall(stored);
+        let shortfall = shortfall.or_else(|| requirements.pw.shortfall(|n, _| has(n)));
+        shortfall.or_else(|| requirements.dw.shortfall(synced))
     }
 
     /// Whether a fallback for this primary has the write, or may still acknowledge it.
@@ -403,7 +409,7 @@ impl WriteState {
         all.any(|n| !self.has_failed(n))
     }
 
-    /// How many fallbacks were asked to store a hint and have not answered.
+    /// How many fallbacks were asked to store a hint and have not responded.
     pub(crate) fn hints_outstanding(&self) -> usize {
         let contacted = self.fallbacks.nodes();
         contacted.filter(|n| !self.acks.contains_key(n)).count()
@@ -420,23 +426,23 @@ impl WriteState {
         self.acks.get(&node) == Some(&AckState::Failed)
     }
 
-    /// The answer if the bucket was dropped during the write. The outcome is unknown, because the
+    /// The response if the bucket was dropped during the write. The outcome is unknown, because the
     /// nodes that stored the write delete it with the rest of the bucket.
-    pub(crate) fn dropped_bucket_answer(&self) -> Answer {
-        Answer::QuorumTimeout(QuorumTimeout {
+    pub(crate) fn dropped_bucket_response(&self) -> Response {
+        Response::QuorumTimeout(QuorumTimeout {
             needed: self.requirements.w.needed(),
-            answered: 0,
+            responded: 0,
             timed_out: false,
             may_have_written: true,
             regions: Vec::new(),
-            refused_for: Some(QuorumCause::BucketDropped),
+            rejected_for: Some(QuorumCause::BucketDropped),
         })
     }
 
-    /// The answer if too few nodes have acknowledged the write. The outcome is unknown, because
-    /// some nodes may have stored it. The numbers in the answer are for `w`. If `w` was met, they
+    /// The response if too few nodes have acknowledged the write. The outcome is unknown, because
+    /// some nodes may have stored it. The numbers in the response are for `w`. If `w` was met, they
     /// are for `pw` or `dw`, whichever was not.
-    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Answer {
+    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
         let acks = self.acks.iter();
         let acks = acks.filter(|(_, ack)| **ack != AckState::Failed);
         let stored = acks.clone().count() as u32;
@@ -445,20 +451,20 @@ impl WriteState {
         let synced = acks.filter(|(_, ack)| **ack == AckState::Synced);
         let synced = synced.count() as u32;
         let (w, pw) = (self.requirements.w.needed(), self.requirements.pw.needed());
-        let (needed, answered) = if stored >= w && primaries < pw {
+        let (needed, responded) = if stored >= w && primaries < pw {
             (pw, primaries)
         } else if stored >= w && self.requirements.durable {
             (self.requirements.dw.needed(), synced)
         } else {
             (w, stored)
         };
-        Answer::QuorumTimeout(QuorumTimeout {
+        Response::QuorumTimeout(QuorumTimeout {
             needed,
-            answered,
+            responded,
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: true,
             regions: Vec::new(),
-            refused_for: self.refused_for,
+            rejected_for: self.rejected_for,
         })
     }
 }

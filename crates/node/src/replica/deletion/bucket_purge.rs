@@ -12,15 +12,15 @@ use bytes::Bytes;
 use quorate_causal::Digest;
 use quorate_causal::Record;
 use quorate_protocol::{BucketId, VnodeId};
-use quorate_ring::{Partition, ReplicaSetId};
-use quorate_storage::{Batch, Storage, StorageError, Wanted};
+use quorate_ring::{KeyspaceId, Partition};
+use quorate_storage::{Batch, PrefetchTarget, Storage, StorageError};
 
 use crate::config::Limits;
 use crate::replica::Replica;
 use crate::replica::rows::bulk_delete::{DeletedRecord, IndexDeletion, RecordDeletion};
 use crate::replica::rows::hints::{self, HintKey};
 use crate::replica::rows::leaves::{self, Leaf};
-use crate::replica::rows::records::Shape;
+use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, expiry_index, meta, skip_corrupt, tombstone_index};
 use crate::replica::units::{SEEK_UNITS, cost};
 
@@ -79,24 +79,28 @@ impl BucketPurgeJob {
 
     /// What the next slice reads, with [`Replica::delete_index_rows`] and
     /// [`Replica::delete_leaves`].
-    pub(crate) fn wanted<W>(
+    pub(crate) fn prefetch_targets<W>(
         &self,
         replica: &Replica<W>,
-        sets: &[ReplicaSetId],
+        keyspaces: &[KeyspaceId],
         units: usize,
-    ) -> Option<Wanted> {
+    ) -> Option<PrefetchTarget> {
         let Some(&partition) = self.partitions.last() else {
             if let Some(index) = self.indexes.last() {
-                return index.wanted(units);
+                return index.prefetch_targets(units);
             }
-            return Some(hints::wanted_of_all(self.from_hint.clone(), units));
+            return Some(hints::all_prefetch_targets(self.from_hint.clone(), units));
         };
-        let vnodes = sets.iter().map(|&set| VnodeId { partition, set });
+        let vnodes = keyspaces.iter().map(|&keyspace| VnodeId {
+            partition,
+            keyspace,
+        });
         let mut with_tombstones: Vec<VnodeId> = vnodes.clone().collect();
         with_tombstones.retain(|vnode| replica.vnodes_with_tombstones.contains(vnode));
-        let with_leaves = vnodes.filter(|vnode| sets.len() > 1 && replica.may_have_leaves(*vnode));
+        let with_leaves =
+            vnodes.filter(|vnode| keyspaces.len() > 1 && replica.may_have_leaves(*vnode));
         self.records
-            .wanted(with_tombstones, with_leaves.collect(), units)
+            .prefetch_targets(with_tombstones, with_leaves.collect(), units)
     }
 
     /// Deletes the next rows, and commits the deletes.
@@ -106,20 +110,22 @@ impl BucketPurgeJob {
     pub(crate) fn slice<W>(
         &mut self,
         replica: &mut Replica<W>,
-        sets: &[ReplicaSetId],
+        keyspaces: &[KeyspaceId],
         limits: &Limits,
     ) -> Result<PurgeProgress, StorageError> {
         let mut batch = Batch::new();
         let mut hints = Vec::new();
         let mut is_finished = false;
         if !self.partitions.is_empty() {
-            self.delete_records(replica, sets, limits, &mut batch)?;
+            self.delete_records(replica, keyspaces, limits, &mut batch)?;
         } else if !self.indexes.is_empty() {
             self.scan_index(replica, limits, &mut batch)?;
         } else if !self.find_hints(replica.storage(), limits.slice_units, &mut hints)? {
             // After corruption, the row of the purge stays for the next start.
             self.corruption.take().map_or(Ok(()), Err)?;
-            replica.undated.retain(|id, _| !self.dropped.contains(id));
+            replica
+                .non_expiring
+                .retain(|id, _| !self.dropped.contains(id));
             meta::delete_bucket_purge(self.dropped.end, &mut batch);
             is_finished = true;
         }
@@ -137,14 +143,17 @@ impl BucketPurgeJob {
     fn delete_records<W>(
         &mut self,
         replica: &mut Replica<W>,
-        sets: &[ReplicaSetId],
+        keyspaces: &[KeyspaceId],
         limits: &Limits,
         batch: &mut Batch,
     ) -> Result<(), StorageError> {
         let partition = *self.partitions.last().expect("the caller has checked it");
-        let vnodes = sets.iter().map(|&set| VnodeId { partition, set });
-        let sums = vnodes.clone().filter_map(|id| replica.sums(id));
-        let leaves: usize = sums.map(|sums| sums.tree.count() as usize).sum();
+        let vnodes = keyspaces.iter().map(|&keyspace| VnodeId {
+            partition,
+            keyspace,
+        });
+        let hashes = vnodes.clone().filter_map(|id| replica.hashes(id));
+        let leaves: usize = hashes.map(|hashes| hashes.tree.count() as usize).sum();
         // The size of the bucket is unknown. So point deletes go on until they have cost as much as
         // the scan of the leaves will (the ski rental problem).
         let points_max = limits.range_delete_rows_min.max(leaves / LEAVES_PER_KEY);
@@ -153,8 +162,8 @@ impl BucketPurgeJob {
             .records
             .slice(storage, units, points_max, |_| true, batch)?;
         for record in &deleted.records {
-            replica.delete_index_rows(partition, sets, record, batch);
-            replica.delete_leaves(partition, sets, record, batch);
+            replica.delete_index_rows(partition, keyspaces, record, batch);
+            replica.delete_leaves(partition, keyspaces, record, batch);
         }
         if let Some(bucket) = deleted.range {
             self.has_deleted_range = true;
@@ -247,15 +256,18 @@ impl BucketPurgeJob {
 }
 
 impl<W> Replica<W> {
-    /// Deletes the rows of a purged record in the tombstone indexes of these replica sets.
+    /// Deletes the rows of a purged record in the tombstone indexes of these keyspaces.
     fn delete_index_rows(
         &self,
         partition: Partition,
-        sets: &[ReplicaSetId],
+        keyspaces: &[KeyspaceId],
         deleted: &DeletedRecord,
         batch: &mut Batch,
     ) {
-        for vnode in sets.iter().map(|&set| VnodeId { partition, set }) {
+        for vnode in keyspaces.iter().map(|&keyspace| VnodeId {
+            partition,
+            keyspace,
+        }) {
             if self.vnodes_with_tombstones.contains(&vnode) {
                 let at = KeyRef::new(vnode, deleted.bucket, &deleted.key);
                 tombstone_index::delete_dropped(self.storage(), at, batch);
@@ -264,28 +276,32 @@ impl<W> Replica<W> {
     }
 
     fn may_have_leaves(&self, id: VnodeId) -> bool {
-        self.vnodes.contains_key(&id) && self.sums(id).is_none_or(|sums| !sums.tree.is_empty())
+        self.vnodes.contains_key(&id)
+            && self.hashes(id).is_none_or(|hashes| !hashes.tree.is_empty())
     }
 
-    /// Deletes the leaf of a purged record. `sets` are the replica sets to which it may have
+    /// Deletes the leaf of a purged record. `sets` are the keyspaces to which it may have
     /// belonged.
     fn delete_leaves(
         &mut self,
         partition: Partition,
-        sets: &[ReplicaSetId],
+        keyspaces: &[KeyspaceId],
         deleted: &DeletedRecord,
         batch: &mut Batch,
     ) {
         // Reading a leaf is slow, because leaves are in the order of hashes. It is needed if the
-        // record may have belonged to another replica set.
+        // record may have belonged to another keyspace.
         let record = Record::decode(&deleted.record)
             .ok()
-            .filter(|_| sets.len() == 1);
-        for id in sets.iter().map(|&set| VnodeId { partition, set }) {
+            .filter(|_| keyspaces.len() == 1);
+        for id in keyspaces.iter().map(|&keyspace| VnodeId {
+            partition,
+            keyspace,
+        }) {
             let leaf = Leaf::of(KeyRef::new(id, deleted.bucket, &deleted.key));
             let digest = match &record {
                 _ if !self.may_have_leaves(id) => Ok(None),
-                Some(record) => Ok(Shape::of(record).digest()),
+                Some(record) => Ok(RecordIndexInfo::of(record).digest()),
                 None => self.leaf_of(id, deleted.bucket, &deleted.key),
             };
             if let Some(digest) = digest.transpose() {
@@ -302,7 +318,7 @@ impl<W> Replica<W> {
             return;
         }
         if digest.is_none() {
-            return self.vnode_state(id).sums.reload(id);
+            return self.vnode_state(id).hashes.reload(id);
         }
         self.follow_leaf(leaf, digest, None);
         self.note_for_scrub(leaf.at, digest, None);

@@ -7,19 +7,19 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record};
 use quorate_crdt::without_confirmed_data;
-use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
-use quorate_storage::{Batch, DurabilityLevel, Wanted};
+use quorate_protocol::{BucketId, KeyTombstones, Rejection, VnodeId};
+use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget};
 
 use crate::replica::Replica;
 use crate::replica::deletion::expiry::{DATA_BYTES_MIN, expired};
 use crate::replica::rows::expiry_index::{self, position_at};
-use crate::replica::rows::records::Shape;
+use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, tombstone_index, unreadable};
 use crate::replica::units::cost_of;
 
 /// The maximum number of keys in one round, and the most units of work for their records.
-pub(crate) const KEYS_AT_ONCE: usize = 64;
-const UNITS_AT_ONCE: usize = 256;
+pub(crate) const BATCH_KEYS_MAX: usize = 64;
+const BATCH_UNITS_MAX: usize = 256;
 
 /// The maximum number of rows that one step of the measurement passes, and how many of their
 /// records it reads.
@@ -30,7 +30,7 @@ const MINUTE_MS: u64 = 60_000;
 
 /// Some of the expired values that wait for the garbage collection.
 #[derive(Debug, Default)]
-pub(crate) struct Waiting {
+pub(crate) struct ExpiredValueBatch {
     /// Those whose data is worth deleting, each with its size in bytes.
     pub(crate) large: Vec<(KeyTombstones, u64)>,
     /// The size of all of them, in bytes.
@@ -43,7 +43,7 @@ pub(crate) struct Waiting {
 
 /// An estimate of the values that have expired too lately for the garbage collection.
 #[derive(Debug, Default)]
-pub(crate) struct LatelyExpired {
+pub(crate) struct GracePeriodEstimate {
     /// The next row in the expiry index.
     from: Vec<u8>,
     /// The size of the values in bytes, by the minute of their expiry times.
@@ -64,10 +64,10 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         from: Option<Vec<u8>>,
         confirms_expiry: impl Fn(BucketId) -> bool,
-    ) -> Result<Waiting, Refusal> {
-        let rows = tombstone_index::scan(self.storage(), vnode, from.as_deref(), KEYS_AT_ONCE);
+    ) -> Result<ExpiredValueBatch, Rejection> {
+        let rows = tombstone_index::scan(self.storage(), vnode, from.as_deref(), BATCH_KEYS_MAX);
         let rows = rows.map_err(|e| unreadable(&e))?;
-        let (mut waiting, mut units) = (Waiting::default(), 0);
+        let (mut waiting, mut units) = (ExpiredValueBatch::default(), 0);
         for (row, _) in &rows {
             waiting.visited += 1;
             if let Some(KeyRef { bucket, key, .. }) =
@@ -88,7 +88,7 @@ impl<W> Replica<W> {
                     waiting.large.push((entry, bytes));
                 }
             }
-            if units >= UNITS_AT_ONCE || waiting.visited == KEYS_AT_ONCE as u64 {
+            if units >= BATCH_UNITS_MAX || waiting.visited == BATCH_KEYS_MAX as u64 {
                 waiting.next = Some([&row[..], &[0]].concat());
                 break;
             }
@@ -111,7 +111,7 @@ impl<W> Replica<W> {
             return None;
         }
         let smaller = without_confirmed_data(&record, &dots, DATA_BYTES_MIN)?;
-        let (before, mut batch) = (Shape::of(&record), Batch::new());
+        let (before, mut batch) = (RecordIndexInfo::of(&record), Batch::new());
         self.put_record(vnode, *bucket, key, &before, &smaller, &mut batch);
         self.commit_numbered(batch, DurabilityLevel::Written);
         Some(size(&smaller, &dots))
@@ -119,21 +119,21 @@ impl<W> Replica<W> {
 
     /// The estimated size of the values that have expired too lately for the garbage collection, in
     /// bytes.
-    pub(crate) fn lately_expired_bytes(&self) -> u64 {
-        self.lately_expired.bytes.values().sum()
+    pub(crate) fn grace_period_bytes(&self) -> u64 {
+        self.in_grace_period.bytes.values().sum()
     }
 
     /// What the next [`Replica::measure_expired`] reads, if it runs within `within_ms`.
-    pub(crate) fn wanted_to_measure(
+    pub(crate) fn measure_prefetch_targets(
         &self,
         kept_ms: u64,
         within_ms: u64,
         buckets: BTreeSet<BucketId>,
-    ) -> Wanted {
+    ) -> PrefetchTarget {
         let now_ms = self.wall_clock.now_ms;
         let first = position_at(now_ms.saturating_sub(kept_ms));
-        let from = self.lately_expired.from.clone().max(first.to_vec());
-        expiry_index::wanted_with_samples(
+        let from = self.in_grace_period.from.clone().max(first.to_vec());
+        expiry_index::targets_with_samples(
             expiry_index::bounds(from, now_ms + within_ms),
             MEASURED_ROWS_MAX,
             MEASURED_RECORDS_MAX,
@@ -148,7 +148,7 @@ impl<W> Replica<W> {
         let now_ms = self.wall_clock.now_ms;
         let first_ms = now_ms.saturating_sub(kept_ms);
         let minutes = first_ms / MINUTE_MS..=now_ms / MINUTE_MS;
-        let lately = &mut self.lately_expired;
+        let lately = &mut self.in_grace_period;
         lately.bytes.retain(|minute, _| minutes.contains(minute));
         let (first, to) = (position_at(first_ms), position_at(now_ms + 1));
         let last = position_at(now_ms + MINUTE_MS);
@@ -178,7 +178,7 @@ impl<W> Replica<W> {
         lately.from = next.unwrap_or(to.to_vec());
         let (mut sampled, mut bytes, mut units) = (0, 0, 0);
         for row in rows.iter().take(MEASURED_RECORDS_MAX) {
-            if units >= UNITS_AT_ONCE {
+            if units >= BATCH_UNITS_MAX {
                 break;
             }
             let record = &expiry_index::record_of(self.storage(), row).unwrap_or_default();
@@ -190,7 +190,7 @@ impl<W> Replica<W> {
         }
         for expiry in rows.iter().filter_map(|row| expiry_index::time_of(row)) {
             let minute = expiry / MINUTE_MS;
-            *self.lately_expired.bytes.entry(minute).or_default() += bytes / sampled.max(1);
+            *self.in_grace_period.bytes.entry(minute).or_default() += bytes / sampled.max(1);
         }
         has_more
     }

@@ -16,13 +16,13 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record};
-use quorate_protocol::{BucketId, Refusal};
-use quorate_storage::{Batch, DurabilityLevel, StorageError, Wanted};
+use quorate_protocol::{BucketId, Rejection};
+use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
 
 use crate::replica::Replica;
 use crate::replica::rows::bulk_delete::IndexDeletion;
 use crate::replica::rows::expiry_index::{self, position_at};
-use crate::replica::rows::records::Shape;
+use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{skip_corrupt, tombstone_index};
 use crate::replica::units::{SEEK_UNITS, cost_of};
 
@@ -76,7 +76,7 @@ fn without_data(record: &Record, at_ms: u64) -> Option<Record> {
 
 /// How far the sweep has gone through the expiry index.
 #[derive(Debug, Default)]
-pub(crate) struct Sweep {
+pub(crate) struct SweepCursor {
     /// No row before this one is left, except rows whose records could not be read. The sweep
     /// continues here, because it is slow to skip deleted rows from the start each time.
     from: Vec<u8>,
@@ -84,7 +84,7 @@ pub(crate) struct Sweep {
     pub(super) dropped: u64,
 }
 
-impl Sweep {
+impl SweepCursor {
     /// Notes that a record with these expiry times was stored. If the clock was set back, they may
     /// lie before the position of the sweep. The sweep then goes back to them.
     pub(crate) fn noticed(&mut self, expiries: &[u64]) {
@@ -103,8 +103,8 @@ impl<W> Replica<W> {
     }
 
     /// How many more keys without an expiry time each bucket has since the start of the node.
-    pub(crate) fn undated_growth(&self) -> impl Iterator<Item = (&BucketId, &i64)> {
-        self.undated.iter()
+    pub(crate) fn non_expiring_growth(&self) -> impl Iterator<Item = (&BucketId, &i64)> {
+        self.non_expiring.iter()
     }
 
     /// A bulk delete in the part of the expiry index that the sweep has not deleted yet.
@@ -113,10 +113,10 @@ impl<W> Replica<W> {
     }
 
     /// What the next [`Replica::sweep`] reads, if it runs within `within_ms`.
-    pub(crate) fn wanted_to_sweep(&self, units: usize, within_ms: u64) -> Wanted {
+    pub(crate) fn sweep_prefetch_targets(&self, units: usize, within_ms: u64) -> PrefetchTarget {
         let to = self.wall_clock.expired_up_to_ms.saturating_add(within_ms);
         let bounds = expiry_index::bounds(self.sweep.from.clone(), to);
-        expiry_index::wanted_with_records(bounds, units)
+        expiry_index::targets_with_records(bounds, units)
     }
 
     /// Passes expired values on to the garbage collection, for about `units` units of work and at
@@ -134,8 +134,11 @@ impl<W> Replica<W> {
         let rows_max = (units / SEEK_UNITS).max(1);
         let from = &self.sweep.from;
         let mut rows = Vec::new();
-        let visitor = |row: &[u8], set: &[u8]| {
-            rows.push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(set)));
+        let visitor = |row: &[u8], keyspace: &[u8]| {
+            rows.push((
+                Bytes::copy_from_slice(row),
+                Bytes::copy_from_slice(keyspace),
+            ));
             if rows.len() < rows_max {
                 ControlFlow::Continue(())
             } else {
@@ -170,12 +173,12 @@ impl<W> Replica<W> {
             (None, Some((row, _))) if more => [row, &[0][..]].concat(),
             _ => to.to_vec(),
         };
-        for (row, set) in &rows {
+        for (row, keyspace) in &rows {
             if units == 0 {
                 (next, more) = (row.to_vec(), true);
                 break;
             }
-            let Some(at) = expiry_index::key_of(row, set) else {
+            let Some(at) = expiry_index::key_of(row, keyspace) else {
                 continue;
             };
             let record_row = at.row();
@@ -183,7 +186,7 @@ impl<W> Replica<W> {
                 let record = match expiry_index::record_of(self.storage(), row) {
                     Ok(record) => record,
                     // The next sweep tries this row again.
-                    Err(Refusal::ReadFailed(_)) => {
+                    Err(Rejection::ReadFailed(_)) => {
                         (next, more) = (row.to_vec(), false);
                         break;
                     }
@@ -192,7 +195,7 @@ impl<W> Replica<W> {
                 };
                 units = units.saturating_sub(SEEK_UNITS + cost_of(&record));
                 if let Some(smaller) = without_data(&record, expired_up_to_ms) {
-                    let before = Shape::of(&record);
+                    let before = RecordIndexInfo::of(&record);
                     self.put_record(at.vnode, at.bucket, at.key, &before, &smaller, &mut batch);
                 }
                 if !expired(&record, expired_up_to_ms).is_empty() {

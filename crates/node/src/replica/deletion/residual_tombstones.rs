@@ -31,15 +31,15 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use quorate_causal::{DotSet, DotView as _, PagedDots, Record};
-use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
+use quorate_protocol::{BucketId, KeyTombstones, Rejection, VnodeId};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, DurabilityLevel, StorageError, Wanted};
+use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
 
 use crate::replica::Replica;
-use crate::replica::rows::{KeyAt, KeyRef, prefetch, residual, unreadable};
+use crate::replica::rows::{KeyRef, OwnedKey, prefetch, residual, unreadable};
 
 /// The maximum number of keys that are trimmed at a time.
-const TRIM_AT_ONCE: usize = 128;
+const TRIM_BATCH_MAX: usize = 128;
 
 /// What a vnode has in memory about its residual tombstones.
 #[derive(Debug, Default)]
@@ -50,14 +50,14 @@ pub(crate) struct ResidualTombstones {
     /// 0 and the comparison is done.
     counters: PagedDots,
     /// The exchanges with all other replicas to forget these tombstones. `None` once they are done.
-    comparison: Option<Comparison>,
+    comparison: Option<ResidualSyncState>,
 }
 
 impl ResidualTombstones {
     /// Exchanges with all other replicas again, because this vnode may lack data.
-    pub(crate) fn compare_again(&mut self) {
+    pub(crate) fn reset_comparison(&mut self) {
         if let Some(comparison) = &mut self.comparison {
-            *comparison = Comparison::default();
+            *comparison = ResidualSyncState::default();
         }
     }
 
@@ -66,7 +66,7 @@ impl ResidualTombstones {
         self.keys += u64::from(is_new_key);
         self.counters.join(dots);
         self.counters.take_changed();
-        self.comparison = Some(Comparison::default());
+        self.comparison = Some(ResidualSyncState::default());
     }
 
     fn remove_key(&mut self) {
@@ -83,7 +83,7 @@ impl ResidualTombstones {
 
 /// What the other replicas of a vnode know about its residual tombstones.
 #[derive(Debug, Default)]
-struct Comparison {
+struct ResidualSyncState {
     /// The replicas with which this vnode was found equal, or made equal.
     equal_to: BTreeSet<NodeId>,
     /// The residual counters that at least one of these had seen.
@@ -133,7 +133,7 @@ impl<W> Replica<W> {
         &self,
         KeyRef { vnode, bucket, key }: KeyRef<'_>,
         incoming: &Record,
-    ) -> Result<DotSet, Refusal> {
+    ) -> Result<DotSet, Rejection> {
         let mut live = incoming.live().iter().map(|s| s.range.dot);
         let counters = self.residual(vnode).map(|residual| &residual.counters);
         if counters.is_none() || !live.any(|dot| counters.contains(dot)) {
@@ -196,7 +196,7 @@ impl<W> Replica<W> {
         other: NodeId,
         theirs: &DotSet,
         others: &[NodeId],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let residual = &mut self.vnode_state(id).residual;
         let Some(mut comparison) = residual.comparison.take() else {
             return Ok(());
@@ -220,17 +220,17 @@ impl<W> Replica<W> {
     }
 
     /// What the next [`Replica::trim_residual_tombstones`] reads.
-    pub(crate) fn wanted_to_trim(&self) -> Wanted {
+    pub(crate) fn trim_prefetch_targets(&self) -> PrefetchTarget {
         let bounds = residual::all().resumed_at(self.trimmed.as_deref());
-        residual::wanted(bounds, TRIM_AT_ONCE)
+        residual::prefetch_targets(bounds, TRIM_BATCH_MAX)
     }
 
     /// Deletes the residual tombstones whose counters this replica has seen since, and those of
     /// keys for which `is_over` is true. Checks a limited number of keys, and continues after them
     /// in the next call. Returns whether it has deleted some, and more keys follow.
-    pub(crate) fn trim_residual_tombstones(&mut self, is_over: impl Fn(&KeyAt) -> bool) -> bool {
+    pub(crate) fn trim_residual_tombstones(&mut self, is_over: impl Fn(&OwnedKey) -> bool) -> bool {
         let bounds = residual::all().resumed_at(self.trimmed.take().as_deref());
-        let Ok(page) = residual::page(self.storage(), &bounds, TRIM_AT_ONCE) else {
+        let Ok(page) = residual::page(self.storage(), &bounds, TRIM_BATCH_MAX) else {
             return false;
         };
         let mut batch = Batch::new();
@@ -260,19 +260,19 @@ impl<W> Replica<W> {
     }
 
     /// What [`Replica::all_tombstones_of`] reads.
-    pub(crate) fn wanted_tombstones(
+    pub(crate) fn tombstone_prefetch_targets(
         &self,
         vnode: VnodeId,
         from: Option<&[u8]>,
         count: usize,
-    ) -> Vec<Wanted> {
+    ) -> Vec<PrefetchTarget> {
         let bounds = residual::of_vnode(vnode);
         if from.is_some_and(|from| residual::has_position(vnode, from)) {
-            return vec![residual::wanted(bounds.resumed_at(from), count)];
+            return vec![residual::prefetch_targets(bounds.resumed_at(from), count)];
         }
         let first = self
             .residual(vnode)
-            .map(|_| residual::wanted(bounds, count));
+            .map(|_| residual::prefetch_targets(bounds, count));
         let indexed = prefetch::tombstones(vnode, from, count);
         first.into_iter().chain([indexed]).collect()
     }
@@ -285,7 +285,7 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         from: Option<Vec<u8>>,
         count: usize,
-    ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Refusal> {
+    ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Rejection> {
         let (mut found, from) = match from {
             Some(from) if residual::has_position(vnode, &from) => (Vec::new(), Some(from)),
             from => match self.tombstones_of(vnode, from, count)? {

@@ -10,16 +10,16 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{DotSet, DotView as _, ExpiryTime, Record, Sibling, Union};
-use quorate_protocol::{KeyTombstones, Refusal, VnodeId};
+use quorate_protocol::{KeyTombstones, Rejection, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
 use crate::replica::Replica;
 use crate::replica::deletion::expiry;
-use crate::replica::rows::records::Shape;
+use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, tombstone_index, unreadable};
 use crate::replica::session::live_dots;
 use crate::replica::units::{cost_of, rate_limit_bytes};
-use crate::replica::write::merge::Source;
+use crate::replica::write::merge::MergeSource;
 
 /// A request to confirm or purge skips its remaining keys after this many units of work. A later
 /// pass finds them again. The sender bounds the request too, but only by its own records.
@@ -49,9 +49,9 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         tombstones: &[KeyTombstones],
         over: &[bool],
-    ) -> Result<Vec<Bytes>, Refusal> {
+    ) -> Result<Vec<Bytes>, Rejection> {
         if !self.is_intact(vnode)? {
-            return Err(Refusal::Recovering(
+            return Err(Rejection::Recovering(
                 "local state may be incomplete".to_owned(),
             ));
         }
@@ -76,7 +76,7 @@ impl<W> Replica<W> {
             // If this replica merged a tombstone without the value that replaced the removed one,
             // it would show neither. So confirm only the tombstones that it has already. The node
             // that asked will send the value, and ask again.
-            if self.would_change_answers(vnode, entry.bucket, &entry.key, &record, &removed)? {
+            if self.would_change_responses(vnode, entry.bucket, &entry.key, &record, &removed)? {
                 confirmed.push(removed.intersection(record.tombstones()).encode());
                 continue;
             }
@@ -87,7 +87,7 @@ impl<W> Replica<W> {
                 &entry.key,
                 record,
                 &incoming,
-                Source::Replica,
+                MergeSource::Replica,
             )?;
             // This replica now has the removal, and shows none of the removed values.
             debug_assert!(record.live().iter().all(|s| !removed.contains(s.range.dot)));
@@ -105,7 +105,7 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         record: &Record,
         removed: &DotSet,
-    ) -> Result<DotSet, Refusal> {
+    ) -> Result<DotSet, Rejection> {
         let mut confirmed = self.vnode(vnode)?.seen().among(removed);
         confirmed.subtract(&live_dots(record));
         let expired = expiry::expired(record, self.wall_clock.expired_up_to_ms);
@@ -122,14 +122,14 @@ impl<W> Replica<W> {
     /// Adds each key that it has read to `visited`, with its record afterwards.
     ///
     /// # Errors
-    /// The refusal of the first key whose record cannot be read. The keys before it are done.
+    /// The rejection of the first key whose record cannot be read. The keys before it are done.
     pub(crate) fn purge_tombstones<'a>(
         &mut self,
         vnode: VnodeId,
         tombstones: &'a [KeyTombstones],
         over: &[bool],
         visited: &mut Vec<(&'a KeyTombstones, Record)>,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, Rejection> {
         let (mut batch, mut touched) = (Batch::new(), Vec::new());
         let rest = tombstones.iter().zip(over).filter(|(_, over)| !**over);
         let (mut done, mut units) = (Ok(()), 0);
@@ -168,10 +168,10 @@ impl<W> Replica<W> {
         entry: &KeyTombstones,
         record: &mut Record,
         batch: &mut Batch,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, Rejection> {
         let (bucket, key, removed) = (entry.bucket, &entry.key[..], removed(entry)?);
         let at = KeyRef::new(vnode, bucket, key);
-        let before = Shape::of(record);
+        let before = RecordIndexInfo::of(record);
         let expired_up_to_ms = self.wall_clock.expired_up_to_ms;
         let had_any = if entry.expired {
             let expired = expiry::expired(record, expired_up_to_ms).intersection(&removed);
@@ -238,7 +238,7 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         from: Option<Vec<u8>>,
         count: usize,
-    ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Refusal> {
+    ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Rejection> {
         let IndexPage { keys, next, .. } = self.marked_tombstones_of(vnode, from, count, false)?;
         let tombstones = keys.into_iter().map(|(entry, _)| entry);
         Ok((tombstones.filter(|entry| !entry.expired).collect(), next))
@@ -271,7 +271,7 @@ impl<W> Replica<W> {
         from: Option<Vec<u8>>,
         count: usize,
         expired_first: bool,
-    ) -> Result<Option<IndexPage>, Refusal> {
+    ) -> Result<Option<IndexPage>, Rejection> {
         let is_first = from.is_none();
         let page = self.marked_tombstones_of(vnode, from, count, expired_first)?;
         if is_first && page.keys.is_empty() && page.next.is_none() {
@@ -290,7 +290,7 @@ impl<W> Replica<W> {
         from: Option<Vec<u8>>,
         count: usize,
         expired_first: bool,
-    ) -> Result<IndexPage, Refusal> {
+    ) -> Result<IndexPage, Rejection> {
         let (mut rows, mut mark_bytes, mut next) = (Vec::new(), 0, None);
         let visitor = |row: &[u8], mark: &[u8]| {
             rows.push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(mark)));
@@ -369,7 +369,7 @@ impl<W> Replica<W> {
 }
 
 /// Decodes the dots of a removal that another node has sent.
-fn removed(entry: &KeyTombstones) -> Result<DotSet, Refusal> {
+fn removed(entry: &KeyTombstones) -> Result<DotSet, Rejection> {
     DotSet::decode(&entry.dots)
-        .map_err(|e| Refusal::Malformed(format!("cannot decode received tombstones: {e}")))
+        .map_err(|e| Rejection::Malformed(format!("cannot decode received tombstones: {e}")))
 }

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{BucketId, Refusal, VnodeId};
-use quorate_storage::{Batch, StorageError, Wanted};
+use quorate_protocol::{BucketId, Rejection, VnodeId};
+use quorate_storage::{Batch, PrefetchTarget, StorageError};
 
 use crate::config::Limits;
 use crate::replica::Replica;
@@ -33,14 +33,14 @@ pub(crate) struct CleanupSlice {
 
 impl CleanupJob {
     /// What the next slice reads.
-    pub(crate) fn wanted(&self, units: usize) -> Vec<Wanted> {
+    pub(crate) fn prefetch_targets(&self, units: usize) -> Vec<PrefetchTarget> {
         if let Some(from) = self.records.position() {
             return vec![prefetch::records(self.vnode.partition, from, units)];
         }
         if let Some(index) = &self.expiries {
-            return Vec::from_iter(index.wanted(units));
+            return Vec::from_iter(index.prefetch_targets(units));
         }
-        self.rows.wanted(units)
+        self.rows.prefetch_targets(units)
     }
 
     pub(crate) fn new(vnode: VnodeId, expiries: Option<IndexDeletion>) -> Self {
@@ -53,7 +53,7 @@ impl CleanupJob {
     }
 
     /// Collects the next deletes, for about `units` units. `is_of_vnode` selects the buckets whose
-    /// records to delete, because other replica sets share the partition. `is_gone` selects the
+    /// records to delete, because other keyspaces share the partition. `is_gone` selects the
     /// vnodes whose expiry index rows to delete.
     ///
     /// # Errors
@@ -75,8 +75,8 @@ impl CleanupJob {
             self.records
                 .slice(storage, units, points_max, is_of_vnode, &mut batch)?;
         } else if let Some(index) = &mut self.expiries {
-            let is_obsolete = |row: &[u8], set: &[u8]| {
-                expiry_index::key_of(row, set).is_some_and(|at| is_gone(at.vnode))
+            let is_obsolete = |row: &[u8], keyspace: &[u8]| {
+                expiry_index::key_of(row, keyspace).is_some_and(|at| is_gone(at.vnode))
             };
             let is_done = match index.slice(storage, limits, is_obsolete, &mut batch) {
                 Ok(_) => index.is_done(),
@@ -101,7 +101,7 @@ impl<W> Replica<W> {
     }
 
     /// Commits the deletes of a cleanup slice. Fails if the disk has failed.
-    pub(crate) fn apply_cleanup(&mut self, slice: CleanupSlice) -> Result<(), Refusal> {
+    pub(crate) fn apply_cleanup(&mut self, slice: CleanupSlice) -> Result<(), Rejection> {
         self.commit(slice.batch)
     }
 }

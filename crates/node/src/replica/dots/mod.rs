@@ -8,7 +8,7 @@
 
 pub(crate) mod generator;
 
-use quorate_causal::{Change, Dot, DotSet, DotView, PagedDots, Record, Union};
+use quorate_causal::{Dot, DotSet, DotView, MergeOutcome, PagedDots, Record, Union};
 use quorate_protocol::VnodeId;
 use quorate_storage::{Batch, Storage, StorageError};
 
@@ -112,7 +112,7 @@ impl VnodeDots {
     }
 
     /// Adds the dots of a merge to the clock.
-    pub(crate) fn add_merged(&mut self, incoming: &Record, change: &Change) {
+    pub(crate) fn add_merged(&mut self, incoming: &Record, change: &MergeOutcome) {
         // Add the dots of the incoming values, even of values that have a tombstone here. Skip the
         // values that were rejected, because this vnode may have adopted their dots without ever
         // having the values.
@@ -205,7 +205,7 @@ impl VnodeDots {
 #[cfg(test)]
 mod tests {
     use quorate_causal::Actor;
-    use quorate_ring::{Partition, ReplicaSetId};
+    use quorate_ring::{KeyspaceId, Partition};
     use quorate_storage::memory::MemoryDisk;
     use quorate_storage::{DurabilityLevel, Family};
 
@@ -215,7 +215,7 @@ mod tests {
     fn the_pages_keep_every_dot_with_or_without_a_restart() {
         let id = VnodeId {
             partition: Partition(1),
-            set: ReplicaSetId(2),
+            keyspace: KeyspaceId(2),
         };
         let dot = |counter| Dot {
             actor: Actor(3),

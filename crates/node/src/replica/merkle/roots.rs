@@ -1,7 +1,7 @@
 //! Reads the root hashes of several Merkle trees.
 
 use quorate_protocol::{MaintenanceReply, ReplicaReply, VnodeId};
-use quorate_storage::Wanted;
+use quorate_storage::PrefetchTarget;
 
 use crate::replica::Replica;
 use crate::replica::rows::dot_pages;
@@ -32,14 +32,19 @@ impl RootsJob {
     }
 
     /// What the next slice reads: leaves of one tree, and the clocks that are not loaded yet.
-    pub(crate) fn wanted<W>(&self, now: Time, replica: &Replica<W>, units: usize) -> Vec<Wanted> {
+    pub(crate) fn prefetch_targets<W>(
+        &self,
+        now: Time,
+        replica: &Replica<W>,
+        units: usize,
+    ) -> Vec<PrefetchTarget> {
         let rest = self.vnodes[self.roots.len()..].iter().flatten();
         let leaves = rest
             .clone()
-            .find_map(|vnode| replica.wanted_for_root(*vnode, units));
+            .find_map(|vnode| replica.root_prefetch_targets(*vnode, units));
         let clocks = rest
             .filter(|vnode| replica.dots(**vnode).is_none())
-            .map(|vnode| dot_pages::wanted(*vnode, units));
+            .map(|vnode| dot_pages::prefetch_targets(*vnode, units));
         clocks
             .chain(leaves.filter(|_| now < self.load_until))
             .collect()
@@ -56,7 +61,7 @@ impl RootsJob {
             // This also fails if the vnode's dot clock is corrupt. Such a vnode has no root to
             // return.
             let readable = vnode.filter(|vnode| replica.vnode(*vnode).is_ok());
-            let is_loaded = readable.is_some_and(|vnode| replica.sums(vnode).is_some());
+            let is_loaded = readable.is_some_and(|vnode| replica.hashes(vnode).is_some());
             let Some(vnode) = readable.filter(|_| is_loaded || now < self.load_until) else {
                 self.roots.push(None);
                 continue;

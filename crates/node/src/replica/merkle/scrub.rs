@@ -6,15 +6,15 @@ use quorate_merkle::Range;
 use quorate_protocol::VnodeId;
 
 use crate::replica::Replica;
+use crate::replica::merkle::hashes::{LeafChange, TreeHashBuilder, TreeHashes};
 use crate::replica::merkle::sizes::{self, PartitionSize};
-use crate::replica::merkle::sums::{LeafChange, RunningSums, Sums};
 use crate::replica::rows::{KeyRef, records};
 
 impl<W> Replica<W> {
     /// Begins to add up the records of a vnode.
     pub(crate) fn begin_scrub(&mut self, id: VnodeId) {
-        self.vnode_state(id).record_sums = Some(RunningSums {
-            sums: Sums::default(),
+        self.vnode_state(id).record_hashes = Some(TreeHashBuilder {
+            hashes: TreeHashes::default(),
             next: Some(records::of_partition(id.partition).from),
         });
     }
@@ -22,12 +22,17 @@ impl<W> Replica<W> {
     /// Whether a scrub of the vnode has begun, and the node has held the vnode since.
     pub(crate) fn is_scrubbing(&self, id: VnodeId) -> bool {
         let vnode = self.vnodes.get(&id);
-        vnode.is_some_and(|vnode| vnode.record_sums.is_some())
+        vnode.is_some_and(|vnode| vnode.record_hashes.is_some())
     }
 
     /// The storage key from which the scrub reads the next records. `None` after the last one.
     pub(crate) fn scrub_position(&self, id: VnodeId) -> Option<&[u8]> {
-        self.vnodes.get(&id)?.record_sums.as_ref()?.next.as_deref()
+        self.vnodes
+            .get(&id)?
+            .record_hashes
+            .as_ref()?
+            .next
+            .as_deref()
     }
 
     /// Adds the leaves that the records before `next` should have. After the last record, the sums
@@ -40,10 +45,10 @@ impl<W> Replica<W> {
     ) {
         let vnode = self.vnode_state(id);
         if next.is_none() {
-            vnode.sums.reload(id);
+            vnode.hashes.reload(id);
         }
-        if let Some(running) = &mut vnode.record_sums {
-            leaves.iter().for_each(|leaf| running.sums.apply(leaf));
+        if let Some(running) = &mut vnode.record_hashes {
+            leaves.iter().for_each(|leaf| running.hashes.apply(leaf));
             running.next = next;
         }
     }
@@ -55,9 +60,9 @@ impl<W> Replica<W> {
         before: Option<Digest>,
         after: Option<Digest>,
     ) {
-        if let Some(sums) = &mut self.vnode_state(at.vnode).record_sums {
+        if let Some(hashes) = &mut self.vnode_state(at.vnode).record_hashes {
             let change = LeafChange::new(at.bucket, at.key, before, after);
-            sums.follow(&at.row(), &change);
+            hashes.follow(&at.row(), &change);
         }
     }
 
@@ -65,7 +70,10 @@ impl<W> Replica<W> {
     /// of the sums is unknown.
     pub(crate) fn scrub_differences(&self, id: VnodeId) -> Option<Vec<Range>> {
         let vnode = self.vnodes.get(&id)?;
-        let (leaves, records) = (vnode.sums.current()?, &vnode.record_sums.as_ref()?.sums);
+        let (leaves, records) = (
+            vnode.hashes.current()?,
+            &vnode.record_hashes.as_ref()?.hashes,
+        );
         Some(Range::ALL.differing(&leaves.tree.children(), &records.tree.children()))
     }
 
@@ -77,7 +85,7 @@ impl<W> Replica<W> {
 
     /// Ends the scrub of a vnode without a result.
     pub(crate) fn cancel_scrub(&mut self, id: VnodeId) {
-        self.vnode_state(id).record_sums = None;
+        self.vnode_state(id).record_hashes = None;
     }
 
     /// The size of a vnode, if it was scrubbed since the start.

@@ -80,14 +80,14 @@ impl PartitionSize {
     }
 }
 
-/// The largest of these partitions, and the average size of those with the same replica set. `None`
+/// The largest of these partitions, and the average size of those with the same keyspace. `None`
 /// if there are none.
 pub(crate) fn largest<'a>(
     all: impl Iterator<Item = (&'a VnodeId, &'a PartitionSize)> + Clone,
 ) -> Option<(&'a PartitionSize, u64)> {
     let (vnode, largest) = all.clone().max_by_key(|(_, size)| size.bytes)?;
-    let same_set = all.filter(|(other, _)| other.set == vnode.set);
-    let sizes: Vec<u64> = same_set.map(|(_, size)| size.bytes).collect();
+    let same_keyspace = all.filter(|(other, _)| other.keyspace == vnode.keyspace);
+    let sizes: Vec<u64> = same_keyspace.map(|(_, size)| size.bytes).collect();
     Some((largest, sizes.iter().sum::<u64>() / sizes.len() as u64))
 }
 
@@ -95,8 +95,8 @@ pub(crate) fn largest<'a>(
 mod tests {
     use std::collections::BTreeMap;
 
+    use quorate_ring::KeyspaceId;
     use quorate_ring::Partition;
-    use quorate_ring::ReplicaSetId;
 
     use super::*;
 
@@ -124,9 +124,15 @@ mod tests {
         for (partition, bytes) in [10, 70, 10].into_iter().enumerate() {
             let mut size = PartitionSize::default();
             size.add(BucketId::new("orders", 0), None, bytes);
-            let set = ReplicaSetId(0);
+            let keyspace = KeyspaceId(0);
             let partition = Partition(partition as u16);
-            sizes.insert(VnodeId { partition, set }, size);
+            sizes.insert(
+                VnodeId {
+                    partition,
+                    keyspace,
+                },
+                size,
+            );
         }
         let (largest, average) = largest(sizes.iter()).expect("there are sizes");
         assert_eq!((largest.bytes, average), (70, 30));

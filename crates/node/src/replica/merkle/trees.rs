@@ -4,26 +4,26 @@
 //! Each record with a live value has a leaf. It is stored as a small entry, sorted by the hash of
 //! the key. The entry contains the digest of the record's live write ids (dots) and their expiry
 //! times, and is written in one batch with the record. The digest also covers which values lack
-//! their data. The sums above the leaves are kept in memory (`sums`). Tombstones are not part of
+//! their data. The sums above the leaves are kept in memory (`hashes`). Tombstones are not part of
 //! the tree (rule R14).
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::Digest;
-use quorate_merkle::{Adder, Range, Sum, leaf, position};
+use quorate_merkle::{HashSum, Range, RangeHasher, leaf, position};
 use quorate_protocol::{
-    AcceptorReport, BucketId, KeyDigest, MaintenanceReply, PartsRequest, RANGE_KEYS_MAX,
-    RANGES_MAX, RangeSummary, Refusal, ReplicaReply, RootRequest, VnodeId,
+    AcceptorReport, BucketId, KeyDigest, MaintenanceReply, RANGE_KEYS_MAX, RANGES_MAX,
+    RangeSummary, Rejection, ReplicaReply, RootRequest, TreeRangesRequest, VnodeId,
 };
-use quorate_storage::{Batch, StorageError, Wanted};
+use quorate_storage::{Batch, PrefetchTarget, StorageError};
 
 use crate::replica::Replica;
-use crate::replica::merkle::sums::Sums;
+use crate::replica::merkle::hashes::TreeHashes;
 use crate::replica::rows::leaves::{self, Leaf};
-use crate::replica::rows::records::Shape;
+use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, unreadable};
-use crate::replica::units::{SEEK_UNITS, refused};
+use crate::replica::units::{SEEK_UNITS, rejected};
 
 impl<W> Replica<W> {
     /// The entry of a key in the tree, if there is one. A corrupt entry counts as missing. Then the
@@ -33,10 +33,10 @@ impl<W> Replica<W> {
         id: VnodeId,
         bucket: BucketId,
         key: &[u8],
-    ) -> Result<Option<Digest>, Refusal> {
+    ) -> Result<Option<Digest>, Rejection> {
         match leaves::get(self.storage(), Leaf::of(KeyRef::new(id, bucket, key))) {
             Err(StorageError::Corrupt { .. }) => {
-                self.vnode_state(id).sums.reload(id);
+                self.vnode_state(id).hashes.reload(id);
                 Ok(None)
             }
             stored => stored.map_err(|e| unreadable(&e)),
@@ -62,7 +62,7 @@ impl<W> Replica<W> {
         let Ok(record) = self.load_record(id, bucket, key) else {
             return false;
         };
-        if Shape::of(&record).digest().is_none() {
+        if RecordIndexInfo::of(&record).digest().is_none() {
             // The key had an entry, so its record must have had live values.
             self.mark_corrupt(id, bucket, &Bytes::copy_from_slice(key));
             return false;
@@ -94,11 +94,11 @@ impl<W> Replica<W> {
         let sum = match self.load_root(asked.vnode, units) {
             Ok(None) => return None,
             Ok(Some(sum)) => sum,
-            Err(error) => return Some(refused(unreadable(&error))),
+            Err(error) => return Some(rejected(unreadable(&error))),
         };
         let seen = match self.vnode(asked.vnode) {
             Ok(dots) => asked.seen.then(|| dots.copy_of_seen().encode()),
-            Err(refusal) => return Some(refused(refusal)),
+            Err(rejection) => return Some(rejected(rejection)),
         };
         let acceptor = asked.acceptor.map(|known| {
             let mut row = self.acceptor_row(asked.vnode).cloned().unwrap_or_default();
@@ -113,15 +113,15 @@ impl<W> Replica<W> {
     }
 
     /// The sums of a range's parts, if they are in memory and it has too many keys to list.
-    fn sums_in_memory(&self, id: VnodeId, range: Range) -> Option<Vec<(u8, u128)>> {
-        let (keys, sums) = self.sums(id)?.tree.sums_in(range)?;
-        (keys > RANGE_KEYS_MAX as u64).then(|| to_wire(sums))
+    fn cached_hashes(&self, id: VnodeId, range: Range) -> Option<Vec<(u8, u128)>> {
+        let (keys, hashes) = self.hashes(id)?.tree.hashes_in(range)?;
+        (keys > RANGE_KEYS_MAX as u64).then(|| to_wire(hashes))
     }
 
     /// An estimate of the leaves that a replica of this vnode reads for the parts of a range.
     pub(crate) fn leaves_to_read(&self, id: VnodeId, range: Range) -> u64 {
-        match self.sums(id) {
-            Some(Sums { tree, .. }) if tree.sums_in(range).is_none() => {
+        match self.hashes(id) {
+            Some(TreeHashes { tree, .. }) if tree.hashes_in(range).is_none() => {
                 let bits = 8 * u32::from(range.depth());
                 tree.count().checked_shr(bits).unwrap_or(0)
             }
@@ -130,63 +130,70 @@ impl<W> Replica<W> {
     }
 }
 
-fn to_wire(sums: Vec<(u8, Sum)>) -> Vec<(u8, u128)> {
-    sums.into_iter().map(|(part, sum)| (part, sum.0)).collect()
+fn to_wire(hashes: Vec<(u8, HashSum)>) -> Vec<(u8, u128)> {
+    hashes
+        .into_iter()
+        .map(|(part, sum)| (part, sum.0))
+        .collect()
 }
 
 /// A job that reads the contents of ranges for another replica.
 #[derive(Debug)]
-pub(crate) struct PartsJob {
+pub(crate) struct RangeHashJob {
     vnode: VnodeId,
     /// The ranges that are still to be read, in reverse order: the next one is last.
     rest: Vec<Range>,
     /// Where to continue in that range. `found` has what was read of it so far.
     from: Option<Vec<u8>>,
-    found: Found,
+    found: RangeAccumulator,
     done: Vec<RangeSummary>,
 }
 
 #[derive(Debug)]
-enum Found {
+enum RangeAccumulator {
     Keys(Vec<KeyDigest>),
-    Sums(Adder),
+    Hashes(RangeHasher),
 }
 
-impl PartsJob {
+impl RangeHashJob {
     pub(crate) fn vnode(&self) -> VnodeId {
         self.vnode
     }
 
     /// # Errors
-    /// A refusal, if no correct replica would send this request.
-    pub(crate) fn new(asked: &PartsRequest) -> Result<Self, Refusal> {
+    /// A rejection, if no correct replica would send this request.
+    pub(crate) fn new(asked: &TreeRangesRequest) -> Result<Self, Rejection> {
         let ranges = asked.ranges.iter();
         let ranges: Option<Vec<Range>> = ranges
             .map(|(first, depth)| Range::new(*first, *depth))
             .rev()
             .collect();
         match ranges.filter(|r| r.len() <= RANGES_MAX) {
-            Some(rest) => Ok(PartsJob {
+            Some(rest) => Ok(RangeHashJob {
                 vnode: asked.vnode,
                 rest,
                 from: None,
-                found: Found::Keys(Vec::new()),
+                found: RangeAccumulator::Keys(Vec::new()),
                 done: Vec::new(),
             }),
-            None => Err(Refusal::Malformed(
+            None => Err(Rejection::Malformed(
                 "invalid range or too many ranges".to_owned(),
             )),
         }
     }
 
     /// What the next slice reads.
-    pub(crate) fn wanted<W>(&self, replica: &Replica<W>, units: usize) -> Vec<Wanted> {
+    pub(crate) fn prefetch_targets<W>(
+        &self,
+        replica: &Replica<W>,
+        units: usize,
+    ) -> Vec<PrefetchTarget> {
         let mut from = self.from.as_deref();
         let ranges = self.rest.iter().rev().take(units.div_ceil(SEEK_UNITS));
         let wanted = ranges.filter_map(|range| {
             let bounds = leaves::in_range(self.vnode, *range).resumed_at(from.take());
-            let is_read = replica.sums_in_memory(self.vnode, *range).is_none();
-            is_read.then(|| leaves::wanted(bounds, units))
+            let is_read = replica.cached_hashes(self.vnode, *range).is_none();
+            is_read.then(|| leaves::prefetch_targets(bounds, units))
         });
         wanted.collect()
     }
@@ -204,9 +211,9 @@ impl PartsJob {
                 return Some(ReplicaReply::Maintenance(Box::new(parts)));
             };
             units -= SEEK_UNITS;
-            if let Some(sums) = replica.sums_in_memory(self.vnode, range) {
-                (self.from, self.found) = (None, Found::Keys(Vec::new()));
-                self.finish(RangeSummary::Sums(sums));
+            if let Some(hashes) = replica.cached_hashes(self.vnode, range) {
+                (self.from, self.found) = (None, RangeAccumulator::Keys(Vec::new()));
+                self.finish(RangeSummary::Hashes(hashes));
                 continue;
             }
             let from = self.from.take();
@@ -223,19 +230,20 @@ impl PartsJob {
             });
             if let Err(error) = visited {
                 if !replica.repair_leaf(self.vnode, &error) {
-                    return Some(refused(unreadable(&error)));
+                    return Some(rejected(unreadable(&error)));
                 }
                 // The entries found in this range are incomplete. Start the range again.
-                self.found = Found::Keys(Vec::new());
+                self.found = RangeAccumulator::Keys(Vec::new());
                 continue;
             }
             if rest.is_some() {
                 self.from = rest;
                 return None;
             }
-            let part = match std::mem::replace(&mut self.found, Found::Keys(Vec::new())) {
-                Found::Keys(keys) => RangeSummary::Keys(keys),
-                Found::Sums(adder) => RangeSummary::Sums(to_wire(adder.finish())),
+            let part = match std::mem::replace(&mut self.found, RangeAccumulator::Keys(Vec::new()))
+            {
+                RangeAccumulator::Keys(keys) => RangeSummary::Keys(keys),
+                RangeAccumulator::Hashes(adder) => RangeSummary::Hashes(to_wire(adder.finish())),
             };
             self.finish(part);
         }
@@ -248,22 +256,22 @@ impl PartsJob {
     }
 }
 
-impl Found {
+impl RangeAccumulator {
     pub(crate) fn take(&mut self, range: Range, row: &[u8], digest: &[u8]) {
         let (Some(found), Ok(digest)) = (Leaf::parse(row), digest.try_into()) else {
             return;
         };
         let (at, KeyRef { bucket, key, .. }) = (found.position, found.at);
         match self {
-            Found::Sums(adder) => adder.add(at, leaf(at, &digest)),
-            Found::Keys(keys) => {
+            RangeAccumulator::Hashes(adder) => adder.add(at, leaf(at, &digest)),
+            RangeAccumulator::Keys(keys) => {
                 keys.push(KeyDigest {
                     bucket,
                     key: Bytes::copy_from_slice(key),
                     digest,
                 });
                 if keys.len() > RANGE_KEYS_MAX && range.first() < range.last() {
-                    *self = Found::Sums(sums(range, keys));
+                    *self = RangeAccumulator::Hashes(hashes(range, keys));
                 }
             }
         }
@@ -272,8 +280,8 @@ impl Found {
 
 /// The sums of a range's parts, computed from all its keys. The keys are in ascending order of
 /// their positions.
-fn sums(range: Range, keys: &[KeyDigest]) -> Adder {
-    let mut adder = Adder::new(range);
+fn hashes(range: Range, keys: &[KeyDigest]) -> RangeHasher {
+    let mut adder = RangeHasher::new(range);
     for key in keys {
         let at = position(&key.bucket.0, &key.key);
         adder.add(at, leaf(at, &key.digest));
@@ -283,14 +291,14 @@ fn sums(range: Range, keys: &[KeyDigest]) -> Adder {
 
 /// The differences between two replicas.
 #[derive(Debug, Default)]
-pub(crate) struct Differing {
+pub(crate) struct TreeDiff {
     /// Ranges to compare in more detail.
     pub(crate) ranges: Vec<Range>,
     /// Keys whose entries differ.
     pub(crate) keys: Vec<(BucketId, Bytes)>,
 }
 
-impl Differing {
+impl TreeDiff {
     /// Adds the differences in one range.
     pub(crate) fn note(&mut self, range: Range, mine: &RangeSummary, theirs: &RangeSummary) {
         if let (RangeSummary::Keys(mine), RangeSummary::Keys(theirs)) = (mine, theirs) {
@@ -312,7 +320,7 @@ impl Differing {
             // the sums.
             return;
         }
-        let (mine, theirs) = (sums_of(range, mine), sums_of(range, theirs));
+        let (mine, theirs) = (hashes_of(range, mine), hashes_of(range, theirs));
         self.ranges.extend(range.differing(&mine, &theirs));
     }
 }
@@ -323,14 +331,17 @@ fn sorted(keys: &[KeyDigest]) -> Vec<&KeyDigest> {
     keys
 }
 
-fn sums_of(range: Range, part: &RangeSummary) -> Vec<(u8, Sum)> {
+fn hashes_of(range: Range, part: &RangeSummary) -> Vec<(u8, HashSum)> {
     match part {
-        RangeSummary::Sums(sums) => sums.iter().map(|(part, sum)| (*part, Sum(*sum))).collect(),
+        RangeSummary::Hashes(hashes) => hashes
+            .iter()
+            .map(|(part, sum)| (*part, HashSum(*sum)))
+            .collect(),
         RangeSummary::Keys(keys) => {
             let mut keys = keys.clone();
             keys.retain(|k| range.contains(position(&k.bucket.0, &k.key)));
             keys.sort_by_key(|k| position(&k.bucket.0, &k.key));
-            sums(range, &keys).finish()
+            hashes(range, &keys).finish()
         }
     }
 }

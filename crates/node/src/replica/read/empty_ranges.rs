@@ -21,12 +21,12 @@ const RANGES_MAX: usize = 1024;
 
 /// See the [module](self).
 #[derive(Debug, Default)]
-pub(crate) struct EmptyRanges {
+pub(crate) struct EmptyRangeCache {
     /// The ranges, which do not overlap: the first row of each, and the first row after it.
     ranges: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-impl EmptyRanges {
+impl EmptyRangeCache {
     pub(crate) fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
@@ -124,19 +124,19 @@ impl EmptyRanges {
 mod tests {
     use super::*;
 
-    fn all(ranges: &EmptyRanges) -> Vec<(&str, &str)> {
+    fn all(ranges: &EmptyRangeCache) -> Vec<(&str, &str)> {
         let text = |bytes| std::str::from_utf8(bytes).unwrap();
         let all = ranges.ranges.iter();
         all.map(|(from, to)| (text(from), text(to))).collect()
     }
 
-    fn insert(ranges: &mut EmptyRanges, from: &str, to: &str) {
+    fn insert(ranges: &mut EmptyRangeCache, from: &str, to: &str) {
         ranges.insert(from.into(), to.into());
     }
 
     #[test]
     fn ranges_that_touch_are_joined() {
-        let mut ranges = EmptyRanges::default();
+        let mut ranges = EmptyRangeCache::default();
         insert(&mut ranges, "b", "d");
         insert(&mut ranges, "f", "h");
         insert(&mut ranges, "c", "c");
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn a_record_with_a_value_splits_its_range() {
-        let mut ranges = EmptyRanges::default();
+        let mut ranges = EmptyRangeCache::default();
         insert(&mut ranges, "b", "f");
         ranges.remove(b"f");
         ranges.remove(b"a");
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn their_number_is_bounded() {
-        let mut ranges = EmptyRanges::default();
+        let mut ranges = EmptyRangeCache::default();
         for at in 0..3 * RANGES_MAX as u32 {
             let from = (2 * at).to_be_bytes().to_vec();
             ranges.insert(from.clone(), [from, vec![1]].concat());

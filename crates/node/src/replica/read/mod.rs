@@ -6,12 +6,12 @@ pub(crate) mod empty_ranges;
 pub(crate) mod scan;
 
 use quorate_causal::Digest;
-use quorate_protocol::{Read, Refusal, ReplicaReply, VnodeId};
+use quorate_protocol::{ReadRequest, Rejection, ReplicaReply, VnodeId};
 use quorate_storage::Row;
 
 use crate::permissions::Permission;
 use crate::replica::Replica;
-use crate::replica::rows::prefetch::{self, Keys};
+use crate::replica::rows::prefetch::{self, KeyIterator};
 use crate::replica::rows::{KeyRef, records, residual};
 
 impl<W> Replica<W> {
@@ -22,7 +22,11 @@ impl<W> Replica<W> {
     /// and deletes it. Then this replica loses power. It loses the new value, and also the
     /// tombstone of the older value that the new one had replaced. So the older value comes back.
     /// See decision 7.
-    pub(crate) fn reply_to_read(&mut self, read: &Read, waiter: W) -> Option<(W, ReplicaReply)> {
+    pub(crate) fn reply_to_read(
+        &mut self,
+        read: &ReadRequest,
+        waiter: W,
+    ) -> Option<(W, ReplicaReply)> {
         let reply = self.read_reply(read);
         let at = KeyRef::new(read.vnode, read.bucket, &read.key).row();
         self.reply_when_record_written(read.bucket, &at, reply, waiter)
@@ -30,14 +34,14 @@ impl<W> Replica<W> {
 
     /// The reply to a read, whether or not the record is on disk yet. It includes expired values,
     /// because another replica may know a later expiry time.
-    fn read_reply(&mut self, read: &Read) -> ReplicaReply {
+    fn read_reply(&mut self, read: &ReadRequest) -> ReplicaReply {
         let permission = Permission::to_read(read.strict);
-        if let Err(refusal) = self.check_key(permission, read.vnode, read.bucket, &read.key) {
-            return ReplicaReply::Refused(refusal);
+        if let Err(rejection) = self.check_key(permission, read.vnode, read.bucket, &read.key) {
+            return ReplicaReply::Rejected(rejection);
         }
         let digest_only = read.digest_only && read.known_dots.is_empty();
         let reply = self.stored_reply(read, digest_only);
-        if let ReplicaReply::Refused(Refusal::Corrupt(_)) = reply {
+        if let ReplicaReply::Rejected(Rejection::Corrupt(_)) = reply {
             self.mark_corrupt(read.vnode, read.bucket, &read.key);
         }
         match reply {
@@ -49,18 +53,18 @@ impl<W> Replica<W> {
     }
 
     /// The stored record, or only its digest.
-    fn stored_reply(&self, read: &Read, digest_only: bool) -> ReplicaReply {
+    fn stored_reply(&self, read: &ReadRequest, digest_only: bool) -> ReplicaReply {
         let at = KeyRef::new(read.vnode, read.bucket, &read.key);
         let reply = if digest_only {
             records::digest(self.storage(), at).map(|Digest(digest)| ReplicaReply::Digest(digest))
         } else {
             records::get_encoded(self.storage(), at).map(ReplicaReply::Record)
         };
-        reply.unwrap_or_else(ReplicaReply::Refused)
+        reply.unwrap_or_else(ReplicaReply::Rejected)
     }
 
     /// The rows that a read or a merge of these keys looks up.
-    pub(crate) fn rows_of<'a>(&self, vnode: VnodeId, keys: impl Keys<'a>) -> Vec<Row> {
+    pub(crate) fn rows_of<'a>(&self, vnode: VnodeId, keys: impl KeyIterator<'a>) -> Vec<Row> {
         let mut rows = Vec::new();
         for (bucket, key) in keys {
             let at = KeyRef::new(vnode, bucket, key);
@@ -73,7 +77,11 @@ impl<W> Replica<W> {
     }
 
     /// The rows that an exchange looks up to merge these keys. It also checks their leaves.
-    pub(crate) fn rows_to_reconcile<'a>(&self, vnode: VnodeId, keys: impl Keys<'a>) -> Vec<Row> {
+    pub(crate) fn rows_to_reconcile<'a>(
+        &self,
+        vnode: VnodeId,
+        keys: impl KeyIterator<'a>,
+    ) -> Vec<Row> {
         let keys: Vec<_> = keys.into_iter().collect();
         let mut rows = self.rows_of(vnode, keys.iter().copied());
         for (bucket, key) in keys {

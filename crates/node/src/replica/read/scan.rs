@@ -23,20 +23,20 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{Digest, Record};
-use quorate_crdt::{Grouping, Rules};
+use quorate_crdt::{Grouping, ValueSemantics};
 use quorate_protocol::{
-    BucketId, KEY_BYTES_MAX, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, Refusal,
-    ReplicaReply, Scan, ScanEntry, Scanned, VnodeId,
+    BucketId, KEY_BYTES_MAX, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, Rejection,
+    ReplicaReply, ScanEntry, ScanPage, ScanRequest, VnodeId,
 };
-use quorate_ring::{Partition, ReplicaSetId};
-use quorate_storage::{RowRange, Storage, Wanted};
+use quorate_ring::{KeyspaceId, Partition};
+use quorate_storage::{PrefetchTarget, RowRange, Storage};
 
 use crate::kinds::rules_of;
 use crate::replica::Replica;
 use crate::replica::read::empty_ranges::RECORDS_MIN;
 use crate::replica::rows::records::{self, BucketRecords};
 use crate::replica::rows::{Bounds, KeyRef, decode, prefetch, unreadable};
-use crate::replica::units::{SEEK_UNITS, cost, page_bytes, refused};
+use crate::replica::units::{SEEK_UNITS, cost, page_bytes, rejected};
 
 /// The maximum size of a scan's entries, in bytes. A scan of several partitions that exceeds it
 /// drops the second half of its entries, and moves its horizon down to the last entry that is left.
@@ -83,7 +83,7 @@ pub(crate) struct KeyRange {
 
 impl KeyRange {
     /// The keys that a scan covers.
-    pub(crate) fn of(scan: &Scan) -> Self {
+    pub(crate) fn of(scan: &ScanRequest) -> Self {
         KeyRange {
             from: scan.from.clone(),
             to: scan.to.clone(),
@@ -167,9 +167,9 @@ fn successor(key: &[u8]) -> Bytes {
 /// A scan in progress.
 #[derive(Debug)]
 pub(crate) struct ScanJob {
-    set: ReplicaSetId,
+    keyspace: KeyspaceId,
     bucket: BucketId,
-    rules: &'static dyn Rules,
+    rules: &'static dyn ValueSemantics,
     range: KeyRange,
     limit: usize,
     /// Whether to return the records.
@@ -184,7 +184,7 @@ pub(crate) struct ScanJob {
     is_atomic: bool,
     /// The size at which a scan of a single partition ends, in bytes.
     bytes_max: usize,
-    share: Share,
+    share: PartitionBudget,
     /// The partitions that are still to be read, in reverse order: the next one is last.
     rest: Vec<Partition>,
     /// The position in the partition that is being read.
@@ -206,7 +206,7 @@ pub(crate) struct ScanJob {
 
 /// How much to read from one partition.
 #[derive(Clone, Debug)]
-struct Share {
+struct PartitionBudget {
     keys: usize,
     /// Records have their own limit, because a partition may be full of deleted keys.
     records: usize,
@@ -217,7 +217,7 @@ struct Share {
     last_group: Option<String>,
 }
 
-impl Share {
+impl PartitionBudget {
     /// Counts a record with this weight. Returns whether the share is used up.
     fn take(&mut self, key: &[u8], is_listed: bool, weight: usize) -> bool {
         if is_listed && let Some(group) = &self.last_group {
@@ -228,7 +228,7 @@ impl Share {
         self.keys -= usize::from(is_listed);
         if is_listed && self.keys == 0 && self.extension > 0 {
             let key = str::from_utf8(key).unwrap_or_default();
-            self.last_group = self.grouping.deciding_start(key).map(str::to_owned);
+            self.last_group = self.grouping.group_prefix(key).map(str::to_owned);
         }
         self.records == 0 || (self.keys == 0 && self.last_group.is_none())
     }
@@ -240,16 +240,16 @@ struct Cursor {
     /// The keys that are still to be read.
     range: KeyRange,
     /// The rest of the partition's share.
-    left: Share,
+    left: PartitionBudget,
     /// The last key that was read, and the number of changes of the vnode then. `None` before the
     /// first pause.
     paused: Option<(Bytes, Option<u64>)>,
 }
 
 /// Why the scan of a partition stops after a record.
-enum Stop {
+enum StopReason {
     /// The partition has used up its share, or the reply is full.
-    Cut,
+    Truncate,
     /// The scan goes on later, because the slice has done enough work, or behind a range without
     /// values.
     Pause,
@@ -274,12 +274,12 @@ impl ScanJob {
     /// Creates a scan under a layout with `partitions_all` partitions.
     ///
     /// # Errors
-    /// A refusal, if no correct coordinator would send this scan.
+    /// A rejection, if no correct coordinator would send this scan.
     pub(crate) fn new(
-        scan: &Scan,
+        scan: &ScanRequest,
         partitions_all: u16,
         grouping: Grouping,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, Rejection> {
         let bound = |key: &Bytes| key.len() <= KEY_BYTES_MAX + 1;
         if scan.limit == 0
             || scan.limit > LIST_KEYS_MAX
@@ -288,7 +288,7 @@ impl ScanJob {
             || scan.listed.len() > LIST_KEYS_MAX as usize
             || !scan.listed.iter().all(bound)
         {
-            return Err(Refusal::Malformed(
+            return Err(Rejection::Malformed(
                 "invalid scan: limit out of range or bound too long".to_owned(),
             ));
         }
@@ -305,7 +305,7 @@ impl ScanJob {
             limit * 3 / (2 * usize::from(partitions_all)) + 4
         };
         Ok(ScanJob {
-            set: scan.set,
+            keyspace: scan.keyspace,
             bucket: scan.bucket,
             rules: rules_of(scan.kind),
             range: KeyRange::of(scan),
@@ -316,7 +316,7 @@ impl ScanJob {
             is_backup: is_single && scan.records && scan.to.is_none() && scan.listed.is_empty(),
             is_atomic: is_single || grouping.separator().is_some(),
             bytes_max: (scan.bytes_max as usize).min(BYTES_MAX),
-            share: Share {
+            share: PartitionBudget {
                 keys,
                 records: if is_single {
                     keys + PASSED_MAX
@@ -344,7 +344,7 @@ impl ScanJob {
     }
 
     /// Whether the first slice may run without the scheduler, as for a range of one group.
-    pub(crate) fn may_begin_at_once(&self) -> bool {
+    pub(crate) fn may_begin_immediately(&self) -> bool {
         self.is_single && !self.is_backup
     }
 
@@ -376,9 +376,9 @@ impl ScanJob {
                     }
                 }
                 Ok(false) => {}
-                // Refuse instead of skipping the key, because an unreadable key is not an absent
+                // Reject instead of skipping the key, because an unreadable key is not an absent
                 // key.
-                Err(refusal) => return Some(refused(refusal)),
+                Err(rejection) => return Some(rejected(rejection)),
             }
         }
         self.to_prefetch = 2 * (rest_before - self.rest.len()).max(1);
@@ -386,7 +386,11 @@ impl ScanJob {
     }
 
     /// What the next slice reads. That slice begins no other partitions.
-    pub(crate) fn wanted<W>(&mut self, replica: &Replica<W>, units: usize) -> Vec<Wanted> {
+    pub(crate) fn prefetch_targets<W>(
+        &mut self,
+        replica: &Replica<W>,
+        units: usize,
+    ) -> Vec<PrefetchTarget> {
         let count = self.to_prefetch.min(units.div_ceil(SEEK_UNITS));
         self.prefetched = Some(count);
         let next = self.rest.iter().rev().take(count);
@@ -412,14 +416,14 @@ impl ScanJob {
                     ControlFlow::Continue(())
                 }
             };
-            wanted.push(records::wanted(rows, range.reverse, guide));
+            wanted.push(records::prefetch_targets(rows, range.reverse, guide));
             let listed = self
                 .listed
                 .iter()
                 .filter(|key| self.is_single && range.contains(key));
             let rows =
                 listed.flat_map(|key| prefetch::record(KeyRef::new(vnode, self.bucket, key)));
-            wanted.extend(rows.map(Wanted::Row));
+            wanted.extend(rows.map(PrefetchTarget::Row));
         }
         wanted
     }
@@ -440,8 +444,11 @@ impl ScanJob {
     }
 
     fn vnode(&self, partition: Partition) -> VnodeId {
-        let set = self.set;
-        VnodeId { partition, set }
+        let keyspace = self.keyspace;
+        VnodeId {
+            partition,
+            keyspace,
+        }
     }
 
     fn next_cursor(&mut self) -> Option<Cursor> {
@@ -473,7 +480,7 @@ impl ScanJob {
         replica: &mut Replica<W>,
         cursor: &mut Cursor,
         units: &mut usize,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, Rejection> {
         let vnode = self.vnode(cursor.partition);
         let changes = replica.changes_of(vnode);
         let Replica {
@@ -512,16 +519,16 @@ impl ScanJob {
                     }
                 }
                 if empty_ranges.continues_after(row, range.reverse) {
-                    reason = Some(Stop::Pause);
+                    reason = Some(StopReason::Pause);
                 }
             } else {
                 run.records += 1;
             }
             let is_full = self.is_single && self.bytes >= self.bytes_max;
             if cursor.left.take(key, is_listed, weight) || is_full {
-                reason = Some(Stop::Cut);
+                reason = Some(StopReason::Truncate);
             } else if *units == 0 || self.bytes > BYTES_MAX {
-                reason = Some(Stop::Pause);
+                reason = Some(StopReason::Pause);
             }
             let Some(reason) = reason else {
                 return ControlFlow::Continue(());
@@ -557,12 +564,12 @@ impl ScanJob {
         }
         let is_paused = match stop {
             None => false,
-            Some((Stop::Pause, key)) => {
+            Some((StopReason::Pause, key)) => {
                 cursor.range = cursor.range.clone().after(&key);
                 cursor.paused = Some((key, changes));
                 true
             }
-            Some((Stop::Cut, key)) => {
+            Some((StopReason::Truncate, key)) => {
                 let before = self.horizon.replace(key.clone());
                 assert!(
                     before.is_none_or(|before| self.range.order(&key, &before).is_le()),
@@ -607,7 +614,7 @@ impl ScanJob {
         bucket: &BucketRecords,
         passed: &KeyRange,
         entries: &mut Vec<ScanEntry>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         for key in self.listed.iter().filter(|key| passed.contains(key)) {
             if let Some(record) = bucket.get(storage, key)? {
                 self.bytes += size(key, &record);
@@ -640,9 +647,9 @@ impl ScanJob {
         self.bytes = self.found.iter().map(|e| size(&e.key, &e.record)).sum();
     }
 
-    fn finish(&mut self) -> Scanned {
+    fn finish(&mut self) -> ScanPage {
         self.keep(self.limit);
-        Scanned {
+        ScanPage {
             entries: std::mem::take(&mut self.found),
             upto: self.horizon.take(),
         }

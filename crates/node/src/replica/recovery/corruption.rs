@@ -6,11 +6,11 @@
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_protocol::{BucketId, Refusal, Scan, VnodeId};
+use quorate_protocol::{BucketId, Rejection, ScanRequest, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel};
 
 use crate::replica::Replica;
-use crate::replica::rows::{KeyAt, KeyRef, corrupt_marks, records, unreadable};
+use crate::replica::rows::{KeyRef, OwnedKey, corrupt_marks, records, unreadable};
 
 impl<W> Replica<W> {
     /// How many keys are marked as corrupt or lost. The number may be too high, but never too low.
@@ -31,13 +31,13 @@ impl<W> Replica<W> {
     /// Whether a key's record is corrupt or lost.
     ///
     /// # Errors
-    /// A refusal, if the disk cannot be read.
+    /// A rejection, if the disk cannot be read.
     pub(crate) fn is_corrupt(
         &self,
         vnode: VnodeId,
         bucket: BucketId,
         key: &[u8],
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, Rejection> {
         if self.corrupt_keys == 0 {
             return Ok(false);
         }
@@ -45,20 +45,24 @@ impl<W> Replica<W> {
         corrupt_marks::contains(self.storage(), at).map_err(|e| unreadable(&e))
     }
 
-    /// Refuses a scan if the record of a key in its range is corrupt or lost.
-    pub(crate) fn check_range(&self, vnode: VnodeId, scan: &Scan) -> Result<(), Refusal> {
+    /// Rejects a scan if the record of a key in its range is corrupt or lost.
+    pub(crate) fn check_range(&self, vnode: VnodeId, scan: &ScanRequest) -> Result<(), Rejection> {
         if self.corrupt_keys == 0 {
             return Ok(());
         }
         if corrupt_marks::any_in(self.storage(), vnode, scan).map_err(|e| unreadable(&e))? {
-            return Err(Refusal::Corrupt("repair in progress".to_owned()));
+            return Err(Rejection::Corrupt("repair in progress".to_owned()));
         }
         Ok(())
     }
 
     /// At most `count` corrupt keys, beginning after `last`. The scan wraps around at the end.
     /// None if the disk cannot be read.
-    pub(crate) fn next_corrupt_keys(&mut self, last: Option<&KeyAt>, count: usize) -> Vec<KeyAt> {
+    pub(crate) fn next_corrupt_keys(
+        &mut self,
+        last: Option<&OwnedKey>,
+        count: usize,
+    ) -> Vec<OwnedKey> {
         let last = last.map(|(vnode, bucket, key)| KeyRef::new(*vnode, *bucket, key));
         let Ok(rows) = corrupt_marks::next(self.storage(), last, count) else {
             return Vec::new();
@@ -97,7 +101,7 @@ impl<W> Replica<W> {
     /// next exchange finds that, and starts a missing-value check (rule R3).
     ///
     /// # Errors
-    /// A refusal, if the disk is full or cannot be read just now. The key then stays recorded as
+    /// A rejection, if the disk is full or cannot be read just now. The key then stays recorded as
     /// corrupt, and nothing is changed.
     pub(crate) fn repair_record(
         &mut self,
@@ -105,12 +109,12 @@ impl<W> Replica<W> {
         bucket: BucketId,
         key: &Bytes,
         theirs: &Record,
-    ) -> Result<(), Refusal> {
-        self.take_room_to_repair(bucket, key, theirs)?;
+    ) -> Result<(), Rejection> {
+        self.reserve_repair_space(bucket, key, theirs)?;
         self.vnode(vnode)?;
         let at = KeyRef::new(vnode, bucket, key);
         let known = match records::get(self.storage(), at) {
-            Err(Refusal::Corrupt(_)) => Record::new(),
+            Err(Rejection::Corrupt(_)) => Record::new(),
             stored => stored?,
         };
         let mut record = known.clone();
@@ -133,7 +137,7 @@ impl<W> Replica<W> {
 
     /// Deletes the mark and the index rows of a corrupt key whose bucket was dropped. The bucket
     /// purge misses them if the record is lost. After an error, the key stays marked on disk.
-    pub(crate) fn forget_corrupt_key(&mut self, at: &KeyAt) {
+    pub(crate) fn forget_corrupt_key(&mut self, at: &OwnedKey) {
         let (vnode, bucket, key) = at;
         let (mut batch, gone) = (Batch::new(), Record::new());
         let removed = self.rewrite_record(*vnode, *bucket, key, &gone, &gone, &mut batch);

@@ -9,18 +9,18 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_causal::{Actor, Dot, DotSet, DotView as _, Record, Sibling, Union};
 use quorate_protocol::{
-    BucketId, DotStatus, DotStatusRequest, DotStatuses, KeyRecord, Read, Refusal, ReplicaReply,
-    VnodeId,
+    BucketId, DotStatus, DotStatusRequest, DotStatuses, KeyRecord, ReadRequest, Rejection,
+    ReplicaReply, VnodeId,
 };
 use quorate_storage::{Batch, DurabilityLevel};
 
 use crate::permissions::{Permission, VnodeState};
 use crate::replica::Replica;
-use crate::replica::rows::records::Shape;
-use crate::replica::rows::{KeyAt, KeyRef, encoded, meta, unreadable};
+use crate::replica::rows::records::RecordIndexInfo;
+use crate::replica::rows::{KeyRef, OwnedKey, encoded, meta, unreadable};
 use crate::replica::session::live_dots;
 use crate::replica::vnode::Vnode;
-use crate::replica::write::merge::Source;
+use crate::replica::write::merge::MergeSource;
 
 /// The maximum number of keys that wait for a missing-value check.
 const AWAITING_CHECK_MAX: usize = 1024;
@@ -42,12 +42,14 @@ impl<W> Replica<W> {
 
     /// Whether a vnode has a permission.
     pub(crate) fn may(&self, permission: Permission, vnode: VnodeId) -> bool {
-        self.standing.allows_for(permission, self.state_of(vnode))
+        self.member_state
+            .allows_for(permission, self.state_of(vnode))
     }
 
     /// Like [`Replica::may`], with the reason of a denial.
-    pub(crate) fn check(&self, permission: Permission, vnode: VnodeId) -> Result<(), Refusal> {
-        self.standing.check_for(permission, self.state_of(vnode))
+    pub(crate) fn check(&self, permission: Permission, vnode: VnodeId) -> Result<(), Rejection> {
+        self.member_state
+            .check_for(permission, self.state_of(vnode))
     }
 
     /// Like [`Replica::check`], but also rejects a key whose record is corrupt.
@@ -57,10 +59,10 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         bucket: BucketId,
         key: &[u8],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.check(permission, vnode)?;
         if self.is_corrupt(vnode, bucket, key)? {
-            Err(Refusal::Corrupt("repair in progress".to_owned()))
+            Err(Rejection::Corrupt("repair in progress".to_owned()))
         } else {
             Ok(())
         }
@@ -68,7 +70,7 @@ impl<W> Replica<W> {
 
     /// Whether a missing value of the vnode may mean that it was deleted. This loads the vnode's
     /// clock first, because it may be corrupt.
-    pub(crate) fn is_intact(&mut self, vnode: VnodeId) -> Result<bool, Refusal> {
+    pub(crate) fn is_intact(&mut self, vnode: VnodeId) -> Result<bool, Rejection> {
         self.vnode(vnode)?;
         Ok(self.may(Permission::ConfirmDeletes, vnode))
     }
@@ -86,7 +88,7 @@ impl<W> Replica<W> {
             let vnode = self.vnode_state(*id);
             vnode.is_incomplete = true;
             vnode.is_filled = false;
-            vnode.residual.compare_again();
+            vnode.residual.reset_comparison();
             meta::put_incomplete(*id, &mut batch);
         }
         if !batch.is_empty() {
@@ -97,7 +99,7 @@ impl<W> Replica<W> {
     }
 
     /// Stores that a vnode has all its data.
-    pub(crate) fn mark_complete(&mut self, vnode: VnodeId) -> Result<(), Refusal> {
+    pub(crate) fn mark_complete(&mut self, vnode: VnodeId) -> Result<(), Rejection> {
         let mut batch = Batch::new();
         meta::delete_incomplete(vnode, &mut batch);
         self.commit(batch)?;
@@ -123,14 +125,15 @@ impl<W> Replica<W> {
         &mut self,
         vnode: VnodeId,
         theirs: &KeyRecord,
-        source: Source,
-    ) -> Result<(Record, bool), Refusal> {
+        source: MergeSource,
+    ) -> Result<(Record, bool), Rejection> {
         let record = self.load_record(vnode, theirs.bucket, &theirs.key)?;
         let incoming = if theirs.record.is_empty() {
             Record::new()
         } else {
-            Record::decode(&theirs.record)
-                .map_err(|e| Refusal::Malformed(format!("cannot decode a received record: {e}")))?
+            Record::decode(&theirs.record).map_err(|e| {
+                Rejection::Malformed(format!("cannot decode a received record: {e}"))
+            })?
         };
         let before = record.clone();
         let record = self.apply(vnode, theirs.bucket, &theirs.key, record, &incoming, source)?;
@@ -147,9 +150,9 @@ impl<W> Replica<W> {
         bucket: BucketId,
         key: &[u8],
         record: &Record,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, Rejection> {
         let stored = self.leaf_of(vnode, bucket, key)?;
-        let is = Shape::of(record).digest();
+        let is = RecordIndexInfo::of(record).digest();
         if stored == is {
             return Ok(false);
         }
@@ -163,7 +166,7 @@ impl<W> Replica<W> {
     pub(crate) fn dot_statuses(
         &mut self,
         asked: &DotStatusRequest,
-    ) -> Result<DotStatuses, Refusal> {
+    ) -> Result<DotStatuses, Rejection> {
         self.check(Permission::VoteOnMissingValues, asked.vnode)?;
         let intact = self.is_intact(asked.vnode)?;
         let is_corrupt = self.is_corrupt(asked.vnode, asked.bucket, &asked.key)?;
@@ -215,7 +218,7 @@ impl<W> Replica<W> {
         bucket: BucketId,
         key: &[u8],
         dots: &DotSet,
-    ) -> Result<DotSet, Refusal> {
+    ) -> Result<DotSet, Rejection> {
         let residual = self.residual_tombstones_of(vnode, bucket, key);
         let mut had = dots.intersection(&residual.map_err(|e| unreadable(&e))?);
         had.join(&self.vnode_unchecked(vnode)?.seen().among(dots));
@@ -224,10 +227,10 @@ impl<W> Replica<W> {
 
     /// Replies to a read with `known_dots`. If this record lacks some of these values, the reply
     /// also names the values among them that were here before.
-    pub(crate) fn reply_with_removed(&mut self, read: &Read, bytes: Bytes) -> ReplicaReply {
+    pub(crate) fn reply_with_removed(&mut self, read: &ReadRequest, bytes: Bytes) -> ReplicaReply {
         let Ok(mut missing) = DotSet::decode(&read.known_dots) else {
             let why = "cannot decode the known dots of a read".to_owned();
-            return ReplicaReply::Refused(Refusal::Malformed(why));
+            return ReplicaReply::Rejected(Rejection::Malformed(why));
         };
         let record = if bytes.is_empty() {
             Record::new()
@@ -248,7 +251,7 @@ impl<W> Replica<W> {
                 record: bytes,
                 removed: removed.encode(),
             },
-            Err(refusal) => ReplicaReply::Refused(refusal),
+            Err(rejection) => ReplicaReply::Rejected(rejection),
         }
     }
 
@@ -259,14 +262,14 @@ impl<W> Replica<W> {
     /// example, a put that reached only one replica may have removed a value that only a second
     /// replica has. If a third replica merged only the tombstone, a read could hide the old value
     /// and have no new one to return.
-    pub(crate) fn would_change_answers(
+    pub(crate) fn would_change_responses(
         &mut self,
         vnode: VnodeId,
         bucket: BucketId,
         key: &[u8],
         record: &Record,
         removed: &DotSet,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, Rejection> {
         if record.live().iter().any(|s| removed.contains(s.range.dot)) {
             return Ok(true);
         }
@@ -346,10 +349,10 @@ impl<W> Replica<W> {
         key: &Bytes,
         theirs: &Record,
         alive: &DotSet,
-    ) -> Result<bool, Refusal> {
-        self.take_room_to_repair(bucket, key, theirs)?;
+    ) -> Result<bool, Rejection> {
+        self.reserve_repair_space(bucket, key, theirs)?;
         let mut record = self.load_record(vnode, bucket, key)?;
-        let before = Shape::of(&record);
+        let before = RecordIndexInfo::of(&record);
         let residual = self.residual_tombstones_of(vnode, bucket, key);
         let residual = residual.map_err(|e| unreadable(&e))?;
         let seen = Union(self.vnode(vnode)?.seen(), residual);
@@ -414,12 +417,12 @@ impl<W> Replica<W> {
     }
 
     /// Takes the next key whose missing values are to be checked.
-    pub(crate) fn next_to_check(&mut self) -> Option<(KeyAt, BTreeSet<Dot>)> {
+    pub(crate) fn next_to_check(&mut self) -> Option<(OwnedKey, BTreeSet<Dot>)> {
         self.awaiting_check.pop_first()
     }
 
     /// Adopts the dots that another replica had seen when a complete exchange with it began.
-    pub(crate) fn adopt(&mut self, vnode: VnodeId, theirs: &DotSet) -> Result<(), Refusal> {
+    pub(crate) fn adopt(&mut self, vnode: VnodeId, theirs: &DotSet) -> Result<(), Rejection> {
         let mut batch = Batch::new();
         self.vnode(vnode)?.adopt(theirs);
         self.put_dots(vnode, &mut batch);

@@ -15,13 +15,13 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_causal::{Dot, PagedDots, Record};
 use quorate_protocol::VnodeId;
-use quorate_storage::{Batch, DurabilityLevel, StorageError, Wanted};
+use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
 
 use crate::replica::Replica;
 use crate::replica::dots::VnodeDots;
 use crate::replica::rows::{prefetch, records, skip_corrupt};
 use crate::replica::units::cost;
-use crate::replica::vnode::{LoadedDots, Vnode};
+use crate::replica::vnode::{DotsLoadState, Vnode};
 
 /// How far the rebuild of one vnode's clock has come.
 #[derive(Debug)]
@@ -43,14 +43,14 @@ impl RebuildJob {
     }
 
     /// What the next [`RebuildJob::read`] reads.
-    pub(crate) fn wanted(&self, units: usize) -> Wanted {
+    pub(crate) fn prefetch_targets(&self, units: usize) -> PrefetchTarget {
         prefetch::records(self.vnode.partition, &self.from, units)
     }
 
     /// Continues for about `units` units. Returns whether there are more records.
     ///
-    /// It also takes the dots of other replica sets in the partition. This does no harm, because no
-    /// dot belongs to two replica sets.
+    /// It also takes the dots of other keyspaces in the partition. This does no harm, because no
+    /// dot belongs to two keyspaces.
     pub(crate) fn read<W>(
         &mut self,
         replica: &Replica<W>,
@@ -97,7 +97,7 @@ impl<W> Replica<W> {
     /// The vnodes whose clocks are corrupt, and are not being rebuilt yet.
     pub(crate) fn clocks_to_rebuild(&mut self) -> Vec<VnodeId> {
         // A vnode may have been deleted since, or may have a new clock.
-        let is_corrupt = |vnode: &Vnode| matches!(vnode.dots, LoadedDots::Unreadable);
+        let is_corrupt = |vnode: &Vnode| matches!(vnode.dots, DotsLoadState::Unreadable);
         self.awaiting_rebuild
             .retain(|id| self.vnodes.get(id).is_some_and(is_corrupt));
         self.awaiting_rebuild.iter().copied().collect()
@@ -110,7 +110,7 @@ impl<W> Replica<W> {
 
     /// Ends a rebuild without a result. The next use of the vnode finds the corrupt clock again.
     pub(crate) fn cancel_rebuild(&mut self, id: VnodeId) {
-        self.vnode_state(id).dots = LoadedDots::Unused;
+        self.vnode_state(id).dots = DotsLoadState::Unused;
     }
 
     /// Gives a vnode a new clock, made of the readable rows of the old one and the dots that were
@@ -124,7 +124,7 @@ impl<W> Replica<W> {
         dots.rebuild(found);
         dots.put_rows(&mut batch);
         self.commit_numbered(batch, DurabilityLevel::Written);
-        self.vnode_state(id).dots = LoadedDots::Loaded(Box::new(dots));
+        self.vnode_state(id).dots = DotsLoadState::Loaded(Box::new(dots));
         Ok(())
     }
 }

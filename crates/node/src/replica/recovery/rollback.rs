@@ -9,14 +9,14 @@
 //! A node reports its number to its *witnesses* once a second, and to all nodes when they connect
 //! and when a layout retires. After a start, a node is *unverified* until half of its witnesses and
 //! half of all other nodes, rounded up, have told what they remember of it. If it had to wait for
-//! all of them, it could not answer reads while one is down.
+//! all of them, it could not respond to reads while one is down.
 //!
 //! A receiver adds reports to its next commit of data, or else commits them together.
 //!
 //! A region that is cut off cannot reach half of all nodes. There, these halves within the
-//! region are enough for a node to answer reads, once every node in reach has answered and a second
-//! has passed. The node still does not vote on missing values. If it has lost state after all, its
-//! votes could make other nodes delete values that only this node lacks.
+//! region are enough for a node to respond to reads, once every node reachable has responded and a
+//! second has passed. The node still does not vote on missing values. If it has lost state after
+//! all, its votes could make other nodes delete values that only this node lacks.
 //!
 //! A verified node stays verified until its next start.
 
@@ -39,7 +39,7 @@ const STORE_WITHIN: Duration = Duration::from_millis(500);
 
 /// The other nodes that may remember this one.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Verifiers {
+pub(crate) struct VerifierSet {
     /// The nodes of the oldest live layout on other machines.
     pub(crate) members: BTreeSet<NodeId>,
     /// The nodes that get a report each second. Empty if all members do.
@@ -66,7 +66,7 @@ pub(crate) struct RollbackDetector {
     /// How often this node has lost state.
     losses: u64,
     /// The nodes that are asked what they remember. `None` if no node is asked.
-    verifiers: Option<Verifiers>,
+    verifiers: Option<VerifierSet>,
     /// The nodes that have told what they remember.
     heard: BTreeSet<NodeId>,
     /// See [`RollbackDetector::state`]. It never falls, because nodes that join later know nothing
@@ -202,7 +202,7 @@ impl RollbackDetector {
     }
 
     /// Sets the nodes that are asked what they remember of this node.
-    pub(crate) fn set_verifiers(&mut self, verifiers: Verifiers) {
+    pub(crate) fn set_verifiers(&mut self, verifiers: VerifierSet) {
         if self.verifiers.is_none() {
             self.state = LifecycleState::Verifying;
         }
@@ -216,16 +216,16 @@ impl RollbackDetector {
         if self.state != LifecycleState::Active
             && let Some(all) = &self.verifiers
             && (!awaits_all || all.witnesses.is_subset(&self.heard))
-            && self.is_half_heard(&all.witnesses)
-            && self.is_half_heard(&all.members)
+            && self.has_half_responded(&all.witnesses)
+            && self.has_half_responded(&all.members)
         {
             self.state = LifecycleState::Active;
         }
     }
 
-    /// Stops waiting for all witnesses. Call this once the running nodes had time to answer.
+    /// Stops waiting for all witnesses. Call this once the running nodes had time to respond.
     ///
-    /// It also lets a node of a region that is cut off answer reads. This requires answers from
+    /// It also lets a node of a region that is cut off respond to reads. This requires answers from
     /// half of the region's other nodes, from half of its witnesses there, and from all nodes in
     /// reach.
     pub(crate) fn verify_without_the_rest(&mut self, reachable: &BTreeSet<NodeId>) {
@@ -238,15 +238,15 @@ impl RollbackDetector {
             let (members, witnesses) = (&all.members & &all.near, &all.witnesses & &all.near);
             if !members.is_empty()
                 && (&all.members & reachable).is_subset(&self.heard)
-                && self.is_half_heard(&members)
-                && self.is_half_heard(&witnesses)
+                && self.has_half_responded(&members)
+                && self.has_half_responded(&witnesses)
             {
                 self.state = LifecycleState::Isolated;
             }
         }
     }
 
-    fn is_half_heard(&self, these: &BTreeSet<NodeId>) -> bool {
+    fn has_half_responded(&self, these: &BTreeSet<NodeId>) -> bool {
         these.intersection(&self.heard).count() >= these.len().div_ceil(2)
     }
 
@@ -293,7 +293,7 @@ impl<W> Replica<W> {
     }
 
     /// See [`RollbackDetector::set_verifiers`].
-    pub(crate) fn set_verifiers(&mut self, verifiers: Verifiers) {
+    pub(crate) fn set_verifiers(&mut self, verifiers: VerifierSet) {
         self.rollback.set_verifiers(verifiers);
     }
 
@@ -312,7 +312,7 @@ impl<W> Replica<W> {
         let mut batch = Batch::new();
         self.rollback.add_reports(&mut batch);
         if !batch.is_empty() {
-            // After a failure of the disk, this node still answers from its memory.
+            // After a failure of the disk, this node still responds from its memory.
             let _ = self.commit(batch);
         }
     }
@@ -346,9 +346,9 @@ mod tests {
         rollback.advance(seq);
     }
 
-    fn verifiers(near: &[u64], all: &[u64]) -> Verifiers {
+    fn verifiers(near: &[u64], all: &[u64]) -> VerifierSet {
         let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
-        Verifiers {
+        VerifierSet {
             near: nodes(near),
             members: nodes(all),
             witnesses: BTreeSet::new(),
@@ -357,24 +357,24 @@ mod tests {
 
     #[test]
     fn reads_need_reports_from_half_the_nodes_or_the_own_region() {
-        let answers_by = |heard: &[u64], near: &[u64], in_reach: &[u64]| {
+        let responses_by = |heard: &[u64], near: &[u64], reachable: &[u64]| {
             let (_, mut rollback) = open(&MemoryDisk::new(), 1);
             rollback.set_verifiers(verifiers(near, &[2, 3, 4, 5, 6, 7]));
             for node in heard {
                 rollback.check_for_loss(NodeId(*node), 0);
             }
-            let in_reach = in_reach.iter().copied().map(NodeId).collect();
-            rollback.verify_without_the_rest(&in_reach);
+            let reachable = reachable.iter().copied().map(NodeId).collect();
+            rollback.verify_without_the_rest(&reachable);
             rollback.state().serves_quorum_reads()
         };
-        assert!(!answers_by(&[], &[2, 3], &[]));
-        assert!(answers_by(&[2], &[2, 3], &[2]));
-        // Node 4 is in reach and has not answered. It may remember more commits.
-        assert!(!answers_by(&[2], &[2, 3], &[2, 4]));
-        assert!(!answers_by(&[4, 5], &[2, 3], &[4, 5]));
-        assert!(answers_by(&[4, 5, 6], &[2, 3], &[2, 4, 5, 6]));
+        assert!(!responses_by(&[], &[2, 3], &[]));
+        assert!(responses_by(&[2], &[2, 3], &[2]));
+        // Node 4 is reachable and has not responded. It may remember more commits.
+        assert!(!responses_by(&[2], &[2, 3], &[2, 4]));
+        assert!(!responses_by(&[4, 5], &[2, 3], &[4, 5]));
+        assert!(responses_by(&[4, 5, 6], &[2, 3], &[2, 4, 5, 6]));
         // The only node of its region needs half of all others.
-        assert!(!answers_by(&[4, 5], &[], &[4, 5]));
+        assert!(!responses_by(&[4, 5], &[], &[4, 5]));
     }
 
     /// A node whose disk was rolled back hears of it from any node that remembers more. A mere

@@ -3,12 +3,12 @@
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_protocol::{KeyRecord, Refusal, VnodeId};
+use quorate_protocol::{KeyRecord, Rejection, VnodeId};
 use quorate_storage::Batch;
 
 use crate::replica::Replica;
 use crate::replica::rows::{KeyRef, meta};
-use crate::replica::write::merge::{Source, Uncommitted};
+use crate::replica::write::merge::{MergeBatch, MergeSource};
 
 impl<W> Replica<W> {
     /// Whether the vnode may lack data, and has neither finished a stream nor found it needless.
@@ -29,7 +29,7 @@ impl<W> Replica<W> {
     }
 
     /// Forgets the position, because the stream has ended.
-    pub(crate) fn end_stream(&mut self, id: VnodeId) -> Result<(), Refusal> {
+    pub(crate) fn end_stream(&mut self, id: VnodeId) -> Result<(), Rejection> {
         let mut batch = Batch::new();
         meta::delete_stream_position(id, &mut batch);
         self.commit(batch)
@@ -39,20 +39,20 @@ impl<W> Replica<W> {
     /// commit. It skips keys that are corrupt here. The exchange after the stream finds these.
     ///
     /// # Errors
-    /// A refusal, for example if the disk is full. The records before that one are stored then.
+    /// A rejection, for example if the disk is full. The records before that one are stored then.
     pub(crate) fn merge_streamed(
         &mut self,
         id: VnodeId,
         records: &[KeyRecord],
-    ) -> Result<(), Refusal> {
-        let (mut changes, mut merged) = (Uncommitted::default(), 0);
+    ) -> Result<(), Rejection> {
+        let (mut changes, mut merged) = (MergeBatch::default(), 0);
         let result = records.iter().try_for_each(|theirs| {
             let at = KeyRef::new(id, theirs.bucket, &theirs.key);
             // A record that cannot be decoded is corrupt at the sender.
             if let Ok(incoming) = Record::decode(&theirs.record) {
-                match self.load_and_merge(at, &incoming, Source::Replica, &mut changes) {
-                    Ok(_) | Err(Refusal::Corrupt(_)) => {}
-                    Err(refusal) => return Err(refusal),
+                match self.load_and_merge(at, &incoming, MergeSource::Replica, &mut changes) {
+                    Ok(_) | Err(Rejection::Corrupt(_)) => {}
+                    Err(rejection) => return Err(rejection),
                 }
             }
             merged += 1;
@@ -60,7 +60,7 @@ impl<W> Replica<W> {
         });
         if let Some(last) = records[..merged].last() {
             meta::put_stream_position(KeyRef::new(id, last.bucket, &last.key), &mut changes.batch);
-            self.commit_merged(id, changes, Source::Replica);
+            self.commit_merged(id, changes, MergeSource::Replica);
         }
         result
     }

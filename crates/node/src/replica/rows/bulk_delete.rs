@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::Partition;
-use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
+use quorate_storage::{Batch, Family, PrefetchTarget, Storage, StorageError};
 
 use crate::config::Limits;
 use crate::replica::rows::records;
@@ -30,7 +30,7 @@ pub(super) fn delete_prefix(family: Family, prefix: Vec<u8>, batch: &mut Batch) 
 /// Deletes the records of some buckets in one partition.
 ///
 /// *Invariant (R6):* a range of records has one partition and one bucket id, because the
-/// neighbouring buckets may belong to another replica set.
+/// neighbouring buckets may belong to another keyspace.
 #[derive(Debug)]
 pub(crate) struct RecordDeletion {
     /// The records that are left. `None` at the end.
@@ -82,12 +82,12 @@ impl RecordDeletion {
 
     /// What the next slice reads, with the rows of its records in the tombstone indexes of the
     /// vnodes `with_tombstones`, and their leaves in the vnodes `with_leaves`.
-    pub(crate) fn wanted(
+    pub(crate) fn prefetch_targets(
         &self,
         with_tombstones: Vec<VnodeId>,
         with_leaves: Vec<VnodeId>,
         units: usize,
-    ) -> Option<Wanted> {
+    ) -> Option<PrefetchTarget> {
         let bounds = self.rest.clone()?;
         Some(prefetch::range(
             Family::Records,
@@ -205,7 +205,7 @@ impl IndexDeletion {
         }
     }
 
-    /// Covers the leaves of all replica sets in a partition.
+    /// Covers the leaves of all keyspaces in a partition.
     pub(crate) fn of_leaves(partition: Partition) -> Self {
         IndexDeletion {
             family: Family::Trees,
@@ -224,7 +224,7 @@ impl IndexDeletion {
     }
 
     /// What the next slice reads.
-    pub(crate) fn wanted(&self, units: usize) -> Option<Wanted> {
+    pub(crate) fn prefetch_targets(&self, units: usize) -> Option<PrefetchTarget> {
         let count = units * INDEX_ROWS_PER_UNIT;
         Some(prefetch::first_rows(self.family, self.rest.clone()?, count))
     }

@@ -3,10 +3,10 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_protocol::{Scan, VnodeId};
+use quorate_protocol::{ScanRequest, VnodeId};
 use quorate_storage::{Batch, Family, Storage, StorageError};
 
-use crate::replica::rows::{KeyAt, KeyRef, end_of, keys};
+use crate::replica::rows::{KeyRef, OwnedKey, end_of, keys};
 
 /// Counts the marked keys.
 pub(crate) fn count(storage: &dyn Storage) -> Result<u64, StorageError> {
@@ -27,7 +27,7 @@ pub(crate) fn contains(storage: &dyn Storage, at: KeyRef<'_>) -> Result<bool, St
 pub(crate) fn any_in(
     storage: &dyn Storage,
     vnode: VnodeId,
-    scan: &Scan,
+    scan: &ScanRequest,
 ) -> Result<bool, StorageError> {
     let row = |key: &[u8]| keys::corrupt(KeyRef::new(vnode, scan.bucket, key));
     let to = scan.to.as_deref().map(row);
@@ -42,7 +42,7 @@ pub(crate) fn next(
     storage: &dyn Storage,
     last: Option<KeyRef<'_>>,
     count: usize,
-) -> Result<Vec<Option<KeyAt>>, StorageError> {
+) -> Result<Vec<Option<OwnedKey>>, StorageError> {
     let from = match last {
         Some(last) => [keys::corrupt(last), vec![0]].concat(),
         None => keys::CORRUPT.to_vec(),

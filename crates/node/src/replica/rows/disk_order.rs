@@ -29,7 +29,7 @@ pub(crate) struct RecordPage {
 }
 
 /// Reads records for about `units` units, from the storage key `from` on. A partition also has the
-/// records of other replica sets, and of dropped buckets. `is_wanted` selects the buckets.
+/// records of other keyspaces, and of dropped buckets. `is_wanted` selects the buckets.
 ///
 /// # Errors
 /// If the disk cannot be read at the moment.

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_causal::PageId;
 use quorate_protocol::VnodeId;
-use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
+use quorate_storage::{Batch, Family, PrefetchTarget, Storage, StorageError};
 
 use crate::replica::rows::{Bounds, DotKind, after_corrupt, keys, malformed, prefetch};
 
@@ -72,7 +72,7 @@ pub(crate) fn put(
 }
 
 /// The first `count` pages of a vnode.
-pub(crate) fn wanted(vnode: VnodeId, count: usize) -> Wanted {
+pub(crate) fn prefetch_targets(vnode: VnodeId, count: usize) -> PrefetchTarget {
     let bounds = Bounds::of_prefix(keys::vnode_prefix(vnode));
     prefetch::first_rows(Family::Vnodes, bounds, count)
 }

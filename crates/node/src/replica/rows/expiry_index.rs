@@ -1,13 +1,13 @@
 //! The expiry index: one row for each expiry time of each record, in the order of the times. The
-//! value of a row is the replica set of the record.
+//! value of a row is the keyspace of the record.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_protocol::{BucketId, Refusal, VnodeId};
-use quorate_ring::ReplicaSetId;
-use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
+use quorate_protocol::{BucketId, Rejection, VnodeId};
+use quorate_ring::KeyspaceId;
+use quorate_storage::{Batch, Family, PrefetchTarget, Storage, StorageError};
 
 use crate::replica::rows::records;
 use crate::replica::rows::{Bounds, KeyRef, keys, prefetch};
@@ -41,12 +41,19 @@ pub(crate) fn bucket_of(row: &[u8]) -> Option<BucketId> {
 /// The key of the record that a row with this value names.
 pub(crate) fn key_of<'a>(row: &'a [u8], value: &[u8]) -> Option<KeyRef<'a>> {
     let (partition, bucket, key) = keys::of_record(keys::record_of_expiry(row)?)?;
-    let set = ReplicaSetId(u64::from_be_bytes(value.try_into().ok()?));
-    Some(KeyRef::new(VnodeId { partition, set }, bucket, key))
+    let keyspace = KeyspaceId(u64::from_be_bytes(value.try_into().ok()?));
+    Some(KeyRef::new(
+        VnodeId {
+            partition,
+            keyspace,
+        },
+        bucket,
+        key,
+    ))
 }
 
 /// The record that a row names. It is empty if it was deleted.
-pub(crate) fn record_of(storage: &dyn Storage, row: &[u8]) -> Result<Record, Refusal> {
+pub(crate) fn record_of(storage: &dyn Storage, row: &[u8]) -> Result<Record, Rejection> {
     let at = keys::record_of_expiry(row).unwrap_or_default();
     records::get_at(storage, at)
 }
@@ -55,7 +62,11 @@ pub(crate) fn record_of(storage: &dyn Storage, row: &[u8]) -> Result<Record, Ref
 pub(super) fn put(at: KeyRef<'_>, expiries: &[u64], batch: &mut Batch) {
     for expiry in expiries {
         let row = keys::expiry(*expiry, &keys::record(at));
-        batch.put(Family::Expiries, row, at.vnode.set.0.to_be_bytes().to_vec());
+        batch.put(
+            Family::Expiries,
+            row,
+            at.vnode.keyspace.0.to_be_bytes().to_vec(),
+        );
     }
 }
 
@@ -81,7 +92,7 @@ pub(crate) fn bounds(from: Vec<u8>, to_ms: u64) -> Bounds {
 }
 
 /// The first of these rows with their records, for `units` units.
-pub(crate) fn wanted_with_records(bounds: Bounds, units: usize) -> Wanted {
+pub(crate) fn targets_with_records(bounds: Bounds, units: usize) -> PrefetchTarget {
     prefetch::range(Family::Expiries, bounds, units, |row, value, more| {
         if let Some(at) = key_of(row, value) {
             more.extend(prefetch::record(at));
@@ -92,12 +103,12 @@ pub(crate) fn wanted_with_records(bounds: Bounds, units: usize) -> Wanted {
 
 /// The first `rows_max` of these rows, and the first `records_max` of their records in the buckets
 /// that `is_sampled` selects.
-pub(crate) fn wanted_with_samples(
+pub(crate) fn targets_with_samples(
     bounds: Bounds,
     rows_max: usize,
     records_max: usize,
     is_sampled: impl Fn(BucketId) -> bool + Send + 'static,
-) -> Wanted {
+) -> PrefetchTarget {
     prefetch::range(Family::Expiries, bounds, rows_max, move |row, _, more| {
         if more.len() < records_max && bucket_of(row).is_some_and(&is_sampled) {
             more.extend(keys::record_of_expiry(row).map(|at| (Family::Records, at.to_vec())));

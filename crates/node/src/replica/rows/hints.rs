@@ -3,9 +3,9 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_protocol::{BucketId, Refusal, VnodeId};
+use quorate_protocol::{BucketId, Rejection, VnodeId};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
+use quorate_storage::{Batch, Family, PrefetchTarget, Storage, StorageError};
 
 use crate::replica::rows::{
     Bounds, KeyRef, keys, malformed, meta, prefetch, skip_corrupt, unreadable,
@@ -15,7 +15,7 @@ use crate::small_map::SmallMap;
 
 /// The number and size of the hints for one target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Held {
+pub(crate) struct HintUsage {
     /// The number of hints, one for each key.
     pub(crate) count: u64,
     /// Their size in bytes, keys and records together.
@@ -60,24 +60,24 @@ pub(crate) fn row_of(target: NodeId, at: KeyRef<'_>) -> Bytes {
 }
 
 /// The encoded record in a row.
-pub(crate) fn get(storage: &dyn Storage, row: &[u8]) -> Result<Option<Bytes>, Refusal> {
+pub(crate) fn get(storage: &dyn Storage, row: &[u8]) -> Result<Option<Bytes>, Rejection> {
     storage.get(Family::Hints, row).map_err(|e| unreadable(&e))
 }
 
 /// Stores a hint. `held` are the hints for its target afterwards.
-pub(crate) fn put(target: NodeId, hint: Hint, held: Held, batch: &mut Batch) {
+pub(crate) fn put(target: NodeId, hint: Hint, held: HintUsage, batch: &mut Batch) {
     batch.put(Family::Hints, hint.row, hint.record);
-    put_held(target, held, batch);
+    put_usage(target, held, batch);
 }
 
-/// Deletes a hint. Call [`put_held`] for its target next.
+/// Deletes a hint. Call [`put_usage`] for its target next.
 pub(crate) fn delete(row: Bytes, batch: &mut Batch) {
     batch.delete(Family::Hints, row);
 }
 
 /// Stores the number and size of the hints for a target.
-pub(crate) fn put_held(target: NodeId, held: Held, batch: &mut Batch) {
-    let row = keys::hints_held(target);
+pub(crate) fn put_usage(target: NodeId, held: HintUsage, batch: &mut Batch) {
+    let row = keys::hint_usage(target);
     if held.count > 0 {
         let number = (u128::from(held.count) << 64) | u128::from(held.bytes);
         batch.put(Family::Meta, row, number.to_be_bytes().to_vec());
@@ -87,19 +87,21 @@ pub(crate) fn put_held(target: NodeId, held: Held, batch: &mut Batch) {
 }
 
 /// Loads the number and size of the hints for each target.
-pub(crate) fn load_held(storage: &dyn Storage) -> Result<SmallMap<NodeId, Held>, StorageError> {
+pub(crate) fn load_usage(
+    storage: &dyn Storage,
+) -> Result<SmallMap<NodeId, HintUsage>, StorageError> {
     let (mut held, mut corrupt) = (SmallMap::new(), None);
-    meta::visit_prefix(storage, keys::HINTS_HELD, |target, row| {
+    meta::visit_prefix(storage, keys::HINT_USAGE, |target, row| {
         let number: Result<[u8; 16], _> = row.try_into();
         match (<[u8; 8]>::try_from(target), number.map(u128::from_be_bytes)) {
             (Ok(target), Ok(number)) => {
-                let held_for = Held {
+                let held_for = HintUsage {
                     count: (number >> 64) as u64,
                     bytes: number as u64,
                 };
                 held.insert(NodeId(u64::from_be_bytes(target)), held_for);
             }
-            _ => corrupt = Some([keys::HINTS_HELD, target].concat()),
+            _ => corrupt = Some([keys::HINT_USAGE, target].concat()),
         }
     })?;
     match corrupt {
@@ -145,12 +147,12 @@ pub(crate) fn page(
 }
 
 /// What [`page`] reads.
-pub(crate) fn wanted_hints(
+pub(crate) fn hint_prefetch_targets(
     target: NodeId,
     from: Option<&[u8]>,
     count: usize,
     bytes: usize,
-) -> Wanted {
+) -> PrefetchTarget {
     let bounds = Bounds::of_prefix(keys::hints_of(target)).resumed_at(from);
     let mut size = 0;
     prefetch::range(Family::Hints, bounds, count, move |row, record, _| {
@@ -169,7 +171,7 @@ pub(crate) fn visit_all(
 }
 
 /// What [`visit_all`] reads in `units` units.
-pub(crate) fn wanted_of_all(from: Vec<u8>, units: usize) -> Wanted {
+pub(crate) fn all_prefetch_targets(from: Vec<u8>, units: usize) -> PrefetchTarget {
     let bounds = Bounds { from, to: None };
     prefetch::range(Family::Hints, bounds, units, |_, record, _| cost(record))
 }

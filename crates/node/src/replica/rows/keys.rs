@@ -1,14 +1,14 @@
 //! The key encoding of all rows in storage.
 //!
 //! The keys of records consist of partition, bucket id and key. So a partition is one range to
-//! scan, transfer or delete. The keys of vector clock rows consist of partition, replica set, actor
+//! scan, transfer or delete. The keys of vector clock rows consist of partition, keyspace, actor
 //! and page. So a write rewrites only one small row. The leaves of Merkle trees and the rows of the
-//! tombstone index also begin with partition and replica set.
+//! tombstone index also begin with partition and keyspace.
 
 use quorate_causal::{Actor, PageId};
 use quorate_merkle::Range;
 use quorate_protocol::{BucketId, VnodeId};
-use quorate_ring::{NodeId, Partition, ReplicaSetId};
+use quorate_ring::{KeyspaceId, NodeId, Partition};
 
 use crate::replica::rows::{Bounds, DotKind, KeyRef, end_of};
 
@@ -49,11 +49,11 @@ pub(super) fn dots_page(vnode: VnodeId, kind: DotKind, page: PageId) -> Vec<u8> 
 }
 
 /// The prefix of the rows of a vnode: its dot clock, its Merkle tree and its tombstone index. Its
-/// records have other keys, without the replica set (see `record`).
+/// records have other keys, without the keyspace (see `record`).
 pub(super) fn vnode_prefix(vnode: VnodeId) -> Vec<u8> {
     let mut out = Vec::with_capacity(2 + 8 + 16);
     out.extend_from_slice(&vnode.partition.0.to_be_bytes());
-    out.extend_from_slice(&vnode.set.0.to_be_bytes());
+    out.extend_from_slice(&vnode.keyspace.0.to_be_bytes());
     out
 }
 
@@ -125,10 +125,10 @@ const VNODE_BYTES: usize = 2 + 8;
 /// The vnode of a row whose key begins with one.
 pub(super) fn vnode_of(row: &[u8]) -> Option<VnodeId> {
     let (partition, rest) = row.split_first_chunk()?;
-    let (set, _) = rest.split_first_chunk()?;
+    let (keyspace, _) = rest.split_first_chunk()?;
     Some(VnodeId {
         partition: Partition(u16::from_be_bytes(*partition)),
-        set: ReplicaSetId(u64::from_be_bytes(*set)),
+        keyspace: KeyspaceId(u64::from_be_bytes(*keyspace)),
     })
 }
 
@@ -194,14 +194,14 @@ pub(super) fn stream(vnode: VnodeId) -> Vec<u8> {
 
 /// The row that says that the stored sums of Merkle trees are valid. It exists only between a
 /// planned stop and the next start.
-pub(super) const SUMS_NONCE: &[u8] = b"sums-nonce";
+pub(super) const HASHES_NONCE: &[u8] = b"sums-nonce";
 
 /// The prefix of the rows that store the sums of Merkle trees.
-pub(super) const SUMS: &[u8] = b"sums/";
+pub(super) const HASHES: &[u8] = b"sums/";
 
 /// The key of the row for one vnode.
-pub(super) fn sums(vnode: VnodeId) -> Vec<u8> {
-    [SUMS, &vnode_prefix(vnode)].concat()
+pub(super) fn hashes(vnode: VnodeId) -> Vec<u8> {
+    [HASHES, &vnode_prefix(vnode)].concat()
 }
 
 /// The prefix of the rows that store the last known commit numbers of other nodes.
@@ -261,12 +261,12 @@ pub(super) fn bucket_purge(before: BucketId) -> Vec<u8> {
     [BUCKET_PURGE, &before.0].concat()
 }
 
-/// The prefix of the rows that name the replica sets that this node is still erasing.
-pub(super) const ERASURE: &[u8] = b"erasure/";
+/// The prefix of the rows that name the keyspaces that this node is still purging.
+pub(super) const KEYSPACE_PURGE: &[u8] = b"keyspace-purge/";
 
 /// The key of the row for one such set.
-pub(super) fn erasure(set: ReplicaSetId) -> Vec<u8> {
-    [ERASURE, &set.0.to_be_bytes()].concat()
+pub(super) fn keyspace_purge(keyspace: KeyspaceId) -> Vec<u8> {
+    [KEYSPACE_PURGE, &keyspace.0.to_be_bytes()].concat()
 }
 
 /// The prefix of all hints for a target.
@@ -280,7 +280,7 @@ pub(super) fn hint(target: NodeId, KeyRef { vnode, bucket, key }: KeyRef<'_>) ->
     let mut out = Vec::with_capacity(8 + 2 + 8 + 16 + key.len());
     out.extend_from_slice(&target.0.to_be_bytes());
     out.extend_from_slice(&vnode.partition.0.to_be_bytes());
-    out.extend_from_slice(&vnode.set.0.to_be_bytes());
+    out.extend_from_slice(&vnode.keyspace.0.to_be_bytes());
     out.extend_from_slice(&bucket.0);
     out.extend_from_slice(key);
     out
@@ -302,11 +302,11 @@ pub(super) fn next_partition_of_hints(hint: &[u8]) -> Option<Vec<u8>> {
 
 /// The prefix of the rows that store how many hints there are for each target, and how many bytes
 /// they have.
-pub(super) const HINTS_HELD: &[u8] = b"hints/";
+pub(super) const HINT_USAGE: &[u8] = b"hints/";
 
 /// The key of the row for one target.
-pub(super) fn hints_held(target: NodeId) -> Vec<u8> {
-    [HINTS_HELD, &target.0.to_be_bytes()].concat()
+pub(super) fn hint_usage(target: NodeId) -> Vec<u8> {
+    [HINT_USAGE, &target.0.to_be_bytes()].concat()
 }
 
 /// The prefix of all records of a partition.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_causal::{Digest, Record};
 use quorate_merkle::{Range, position};
 use quorate_protocol::VnodeId;
-use quorate_storage::{Batch, Family, Shortcut, Storage, StorageError, Wanted};
+use quorate_storage::{Batch, Family, PrefetchShortcut, PrefetchTarget, Storage, StorageError};
 
 use crate::replica::rows::{Bounds, KeyRef, keys, prefetch};
 use crate::replica::units::SEEK_UNITS;
@@ -67,8 +67,8 @@ fn has_header(value: &[u8]) -> bool {
 }
 
 /// The leaf to prefetch instead of a record, if it has a header.
-pub(crate) fn shortcut(at: KeyRef<'_>) -> Shortcut {
-    Shortcut {
+pub(crate) fn shortcut(at: KeyRef<'_>) -> PrefetchShortcut {
+    PrefetchShortcut {
         row: prefetch::leaf(at),
         suffices: has_header,
     }
@@ -134,12 +134,12 @@ pub(crate) fn visit(
 }
 
 /// The first `count` of these leaves.
-pub(crate) fn wanted(bounds: Bounds, count: usize) -> Wanted {
+pub(crate) fn prefetch_targets(bounds: Bounds, count: usize) -> PrefetchTarget {
     prefetch::first_rows(Family::Trees, bounds, count)
 }
 
 /// The first of these leaves with their records, for `units` units.
-pub(crate) fn wanted_with_records(bounds: Bounds, units: usize) -> Wanted {
+pub(crate) fn targets_with_records(bounds: Bounds, units: usize) -> PrefetchTarget {
     prefetch::range(Family::Trees, bounds, units, |row, _, more| {
         if let Some(leaf) = Leaf::parse(row) {
             more.extend(prefetch::record(leaf.at));

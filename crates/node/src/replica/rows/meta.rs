@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_protocol::{
-    AcceptorRow, BucketEntry, BucketId, LiveLayouts, PastLayout, Promise, VnodeId,
+    AcceptorRow, BucketEntry, BucketId, LayoutHistoryEntry, LiveLayouts, Promise, VnodeId,
 };
-use quorate_ring::{NodeId, ReplicaSetId};
+use quorate_ring::{KeyspaceId, NodeId};
 use quorate_storage::{Batch, Family, Storage, StorageError};
 
 use crate::replica::rows::{KeyRef, end_of, keys, malformed};
@@ -51,10 +51,10 @@ pub(crate) fn delete_promise(batch: &mut Batch) {
 }
 
 /// The layouts that this node has used, in the order of their versions. Malformed rows are skipped.
-pub(crate) fn past_layouts(storage: &dyn Storage) -> Result<Vec<PastLayout>, StorageError> {
+pub(crate) fn past_layouts(storage: &dyn Storage) -> Result<Vec<LayoutHistoryEntry>, StorageError> {
     let mut history = Vec::new();
     visit_prefix(storage, keys::HISTORY, |_, row| {
-        history.extend(PastLayout::decode(row));
+        history.extend(LayoutHistoryEntry::decode(row));
     })?;
     Ok(history)
 }
@@ -64,7 +64,7 @@ pub(crate) fn has_past_layout(storage: &dyn Storage, version: u64) -> Result<boo
     Ok(row.is_some())
 }
 
-pub(crate) fn put_past_layout(past: &PastLayout, batch: &mut Batch) {
+pub(crate) fn put_past_layout(past: &LayoutHistoryEntry, batch: &mut Batch) {
     batch.put(Family::Meta, keys::history(past.version), past.encode());
 }
 
@@ -72,21 +72,21 @@ pub(crate) fn delete_past_layout(version: u64, batch: &mut Batch) {
     batch.delete(Family::Meta, keys::history(version));
 }
 
-/// The replica sets that this node's region has left, and that this node is still erasing.
-pub(crate) fn erasures(storage: &dyn Storage) -> Result<Vec<ReplicaSetId>, StorageError> {
+/// The keyspaces that this node's region has left, and that this node is still purging.
+pub(crate) fn keyspace_purges(storage: &dyn Storage) -> Result<Vec<KeyspaceId>, StorageError> {
     let mut found = Vec::new();
-    visit_prefix(storage, keys::ERASURE, |key, _| {
-        found.extend(key.try_into().map(u64::from_be_bytes).map(ReplicaSetId));
+    visit_prefix(storage, keys::KEYSPACE_PURGE, |key, _| {
+        found.extend(key.try_into().map(u64::from_be_bytes).map(KeyspaceId));
     })?;
     Ok(found)
 }
 
-pub(crate) fn put_erasure(set: ReplicaSetId, batch: &mut Batch) {
-    batch.put(Family::Meta, keys::erasure(set), Bytes::new());
+pub(crate) fn put_keyspace_purge(keyspace: KeyspaceId, batch: &mut Batch) {
+    batch.put(Family::Meta, keys::keyspace_purge(keyspace), Bytes::new());
 }
 
-pub(crate) fn delete_erasure(set: ReplicaSetId, batch: &mut Batch) {
-    batch.delete(Family::Meta, keys::erasure(set));
+pub(crate) fn delete_keyspace_purge(keyspace: KeyspaceId, batch: &mut Batch) {
+    batch.delete(Family::Meta, keys::keyspace_purge(keyspace));
 }
 
 // ---- Buckets ----
@@ -129,14 +129,14 @@ pub(crate) fn delete_bucket_purge(before: BucketId, batch: &mut Batch) {
 
 /// Where the layouts and the bucket table of a data directory come from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Origin {
+pub(crate) enum DataDirOrigin {
     /// The directory started empty, and has not learned them yet.
     Empty,
     /// The directory was restored from a copy, and has not learned them again.
     Restored,
     /// The node is a founder, has learned them from intact peers, or was forced to start.
     Intact,
-    /// Like `Intact`, and `quorate found` has made this node the only founder so far.
+    /// Like `Intact`, and `quorate create-cluster` has made this node the only founder so far.
     FirstFounder,
 }
 
@@ -146,7 +146,7 @@ pub(crate) enum Origin {
 pub(crate) struct LifecycleRow {
     /// The random id of the data directory.
     pub(crate) directory: u64,
-    pub(crate) origin: Origin,
+    pub(crate) origin: DataDirOrigin,
     /// When the node last learned the layouts and the bucket table.
     pub(crate) synced_after_losses: Option<u64>,
     /// When the node last recovered its votes.
@@ -161,10 +161,10 @@ pub(crate) fn lifecycle(storage: &dyn Storage) -> Result<Option<LifecycleRow>, S
         let numbers = Vec::from_iter(row.as_chunks().0.iter().map(|n| u64::from_be_bytes(*n)));
         let &[directory, origin, synced, recovered, amnesia_up_to] = numbers.first_chunk::<5>()?;
         let origins = [
-            Origin::Empty,
-            Origin::Restored,
-            Origin::Intact,
-            Origin::FirstFounder,
+            DataDirOrigin::Empty,
+            DataDirOrigin::Restored,
+            DataDirOrigin::Intact,
+            DataDirOrigin::FirstFounder,
         ];
         Some(LifecycleRow {
             directory,
@@ -376,26 +376,26 @@ pub(crate) fn delete_stream_position(vnode: VnodeId, batch: &mut Batch) {
 
 /// The nonce of the stored sums of Merkle trees. It exists only between a planned stop and the next
 /// start.
-pub(crate) fn sums_nonce(storage: &dyn Storage) -> Result<Option<Bytes>, StorageError> {
-    storage.get(Family::Meta, keys::SUMS_NONCE)
+pub(crate) fn hashes_nonce(storage: &dyn Storage) -> Result<Option<Bytes>, StorageError> {
+    storage.get(Family::Meta, keys::HASHES_NONCE)
 }
 
-pub(crate) fn put_sums_nonce(nonce: &[u8], batch: &mut Batch) {
-    batch.put(Family::Meta, keys::SUMS_NONCE, nonce.to_vec());
+pub(crate) fn put_hashes_nonce(nonce: &[u8], batch: &mut Batch) {
+    batch.put(Family::Meta, keys::HASHES_NONCE, nonce.to_vec());
 }
 
-pub(crate) fn delete_sums_nonce(batch: &mut Batch) {
-    batch.delete(Family::Meta, keys::SUMS_NONCE);
+pub(crate) fn delete_hashes_nonce(batch: &mut Batch) {
+    batch.delete(Family::Meta, keys::HASHES_NONCE);
 }
 
 /// The encoded sums of a vnode. `None` if they cannot be read, or were stored with another nonce.
-pub(crate) fn sums(storage: &dyn Storage, vnode: VnodeId, nonce: &[u8]) -> Option<Bytes> {
-    let row = storage.get(Family::Meta, &keys::sums(vnode)).ok()??;
+pub(crate) fn hashes(storage: &dyn Storage, vnode: VnodeId, nonce: &[u8]) -> Option<Bytes> {
+    let row = storage.get(Family::Meta, &keys::hashes(vnode)).ok()??;
     row.starts_with(nonce).then(|| row.slice(nonce.len()..))
 }
 
-pub(crate) fn put_sums(vnode: VnodeId, nonce: &[u8], sums: &[u8], batch: &mut Batch) {
-    batch.put(Family::Meta, keys::sums(vnode), [nonce, sums].concat());
+pub(crate) fn put_hashes(vnode: VnodeId, nonce: &[u8], hashes: &[u8], batch: &mut Batch) {
+    batch.put(Family::Meta, keys::hashes(vnode), [nonce, hashes].concat());
 }
 
 /// Calls `visit` for every row whose key begins with `prefix`. The key is passed without the

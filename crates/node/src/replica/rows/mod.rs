@@ -24,13 +24,13 @@ pub(super) mod vnode_rows;
 
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Record};
-use quorate_protocol::{BucketId, Refusal, VnodeId};
+use quorate_protocol::{BucketId, Rejection, VnodeId};
 use quorate_storage::{Family, RowRange, StorageError};
 
 /// One key of one vnode.
-pub(crate) type KeyAt = (VnodeId, BucketId, Bytes);
+pub(crate) type OwnedKey = (VnodeId, BucketId, Bytes);
 
-/// The borrowed form of a [`KeyAt`].
+/// The borrowed form of a [`OwnedKey`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyRef<'a> {
     pub(crate) vnode: VnodeId,
@@ -48,7 +48,7 @@ impl<'a> KeyRef<'a> {
         keys::record(self)
     }
 
-    fn owned(self) -> KeyAt {
+    fn owned(self) -> OwnedKey {
         (self.vnode, self.bucket, Bytes::copy_from_slice(self.key))
     }
 }
@@ -142,30 +142,30 @@ fn malformed(family: Family, row: &[u8], reason: &str) -> StorageError {
     }
 }
 
-/// The refusal for a stored value that does not belong to its bucket.
-pub(crate) fn corrupt(error: DecodeError) -> Refusal {
-    Refusal::Corrupt(format!("cannot decode a stored value: {error}"))
+/// The rejection for a stored value that does not belong to its bucket.
+pub(crate) fn corrupt(error: DecodeError) -> Rejection {
+    Rejection::Corrupt(format!("cannot decode a stored value: {error}"))
 }
 
 /// Decodes a stored record. No bytes stand for an empty record.
-pub(crate) fn decode(stored: &Bytes) -> Result<Record, Refusal> {
+pub(crate) fn decode(stored: &Bytes) -> Result<Record, Rejection> {
     if stored.is_empty() {
         return Ok(Record::new());
     }
     Record::decode(stored).map_err(undecodable)
 }
 
-fn undecodable(error: DecodeError) -> Refusal {
-    Refusal::Corrupt(format!("cannot decode a stored record: {error}"))
+fn undecodable(error: DecodeError) -> Rejection {
+    Rejection::Corrupt(format!("cannot decode a stored record: {error}"))
 }
 
-/// The refusal for a failed read of the disk. Return [`Refusal::Corrupt`] only for corruption,
+/// The rejection for a failed read of the disk. Return [`Rejection::Corrupt`] only for corruption,
 /// because callers then mark the key as corrupt, and it is repaired from other replicas.
-pub(crate) fn unreadable(error: &StorageError) -> Refusal {
+pub(crate) fn unreadable(error: &StorageError) -> Rejection {
     match error {
-        StorageError::Corrupt { .. } => Refusal::Corrupt(error.to_string()),
-        StorageError::Io { .. } => Refusal::ReadFailed(error.to_string()),
-        StorageError::DiskFailed { reason } => Refusal::DiskFailed(reason.clone()),
+        StorageError::Corrupt { .. } => Rejection::Corrupt(error.to_string()),
+        StorageError::Io { .. } => Rejection::ReadFailed(error.to_string()),
+        StorageError::DiskFailed { reason } => Rejection::DiskFailed(reason.clone()),
     }
 }
 

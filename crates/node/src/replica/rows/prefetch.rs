@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{NodeId, Partition};
-use quorate_storage::{Family, Row, Wanted, WantedRange};
+use quorate_storage::{Family, PrefetchRange, PrefetchTarget, Row};
 
 use crate::replica::rows::disk_order::PAGE_BYTES_MAX;
 use crate::replica::rows::leaves::Leaf;
@@ -21,7 +21,7 @@ pub(super) fn range(
     Bounds { from, to }: Bounds,
     mut units: usize,
     mut cost: impl FnMut(&[u8], &[u8], &mut Vec<Row>) -> usize + Send + 'static,
-) -> Wanted {
+) -> PrefetchTarget {
     // Many scans look at one more row, to learn where to continue.
     let guide = move |key: &[u8], value: &[u8], more: &mut Vec<Row>| {
         if units == 0 {
@@ -30,7 +30,7 @@ pub(super) fn range(
         units = units.saturating_sub(cost(key, value, more));
         ControlFlow::Continue(())
     };
-    Wanted::Range(WantedRange {
+    PrefetchTarget::Range(PrefetchRange {
         family,
         from,
         to,
@@ -40,18 +40,18 @@ pub(super) fn range(
 }
 
 /// The first `count` rows of a range.
-pub(super) fn first_rows(family: Family, bounds: Bounds, count: usize) -> Wanted {
+pub(super) fn first_rows(family: Family, bounds: Bounds, count: usize) -> PrefetchTarget {
     range(family, bounds, count, |_, _, _| 1)
 }
 
 /// The records of a partition from the storage key `from` on, for `units` units.
-pub(crate) fn records(partition: Partition, from: &[u8], units: usize) -> Wanted {
+pub(crate) fn records(partition: Partition, from: &[u8], units: usize) -> PrefetchTarget {
     let bounds = of_partition_from(partition, from);
     range(Family::Records, bounds, units, |_, record, _| cost(record))
 }
 
 /// The records that [`read_page`](crate::replica::rows::disk_order::read_page) reads.
-pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> Wanted {
+pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> PrefetchTarget {
     let bounds = of_partition_from(vnode.partition, from);
     let mut bytes = 0;
     range(Family::Records, bounds, units, move |key, record, _| {
@@ -65,7 +65,7 @@ pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> Wanted {
 }
 
 /// The next `count` rows of a vnode's tombstone index, and their records.
-pub(crate) fn tombstones(vnode: VnodeId, from: Option<&[u8]>, count: usize) -> Wanted {
+pub(crate) fn tombstones(vnode: VnodeId, from: Option<&[u8]>, count: usize) -> PrefetchTarget {
     let bounds = tombstone_index::bounds(vnode, from);
     range(Family::Tombstones, bounds, count, |row, _, more| {
         more.extend(keys::of_tombstones(row).into_iter().flat_map(record));
@@ -87,17 +87,21 @@ pub(crate) fn leaf(at: KeyRef<'_>) -> Row {
 }
 
 /// Keys, each with its bucket.
-pub(crate) trait Keys<'a>: IntoIterator<Item = (BucketId, &'a [u8])> {}
+pub(crate) trait KeyIterator<'a>: IntoIterator<Item = (BucketId, &'a [u8])> {}
 
-impl<'a, T: IntoIterator<Item = (BucketId, &'a [u8])>> Keys<'a> for T {}
+impl<'a, T: IntoIterator<Item = (BucketId, &'a [u8])>> KeyIterator<'a> for T {}
 
 /// Wants these rows.
-pub(crate) fn wanted(rows: impl IntoIterator<Item = Row>) -> Vec<Wanted> {
-    rows.into_iter().map(Wanted::Row).collect()
+pub(crate) fn prefetch_targets(rows: impl IntoIterator<Item = Row>) -> Vec<PrefetchTarget> {
+    rows.into_iter().map(PrefetchTarget::Row).collect()
 }
 
 /// The rows of the hints of these keys for these targets.
-pub(crate) fn hint_rows<'a>(targets: &[NodeId], vnode: VnodeId, keys: impl Keys<'a>) -> Vec<Row> {
+pub(crate) fn hint_rows<'a>(
+    targets: &[NodeId],
+    vnode: VnodeId,
+    keys: impl KeyIterator<'a>,
+) -> Vec<Row> {
     let of_key = |(bucket, key): (BucketId, &'a [u8])| {
         let at = KeyRef::new(vnode, bucket, key);
         let row = move |target: &NodeId| (Family::Hints, keys::hint(*target, at));

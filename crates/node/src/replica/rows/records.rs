@@ -5,9 +5,11 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{Digest, Record, Sibling};
-use quorate_protocol::{BucketId, Refusal};
+use quorate_protocol::{BucketId, Rejection};
 use quorate_ring::Partition;
-use quorate_storage::{Batch, Family, Row, RowRange, Storage, StorageError, Wanted, WantedRange};
+use quorate_storage::{
+    Batch, Family, PrefetchRange, PrefetchTarget, Row, RowRange, Storage, StorageError,
+};
 
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::{
@@ -18,8 +20,8 @@ use crate::replica::units::value_bytes;
 /// The record of a key. It is empty if the key has none.
 ///
 /// # Errors
-/// A refusal. It is [`Refusal::Corrupt`] only if the record itself is corrupt.
-pub(crate) fn get(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Record, Refusal> {
+/// A rejection. It is [`Rejection::Corrupt`] only if the record itself is corrupt.
+pub(crate) fn get(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Record, Rejection> {
     get_at(storage, &keys::record(at))
 }
 
@@ -27,7 +29,7 @@ pub(crate) fn get(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Record, Refus
 ///
 /// # Errors
 /// As for [`get`]. So a replica notices corruption before it sends a record.
-pub(crate) fn get_encoded(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Bytes, Refusal> {
+pub(crate) fn get_encoded(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Bytes, Rejection> {
     let stored = get_bytes(storage, &keys::record(at))?.unwrap_or_default();
     decode(&stored)?;
     Ok(stored)
@@ -37,27 +39,27 @@ pub(crate) fn get_encoded(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Bytes
 ///
 /// # Errors
 /// As for [`get`].
-pub(crate) fn digest(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Digest, Refusal> {
+pub(crate) fn digest(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Digest, Rejection> {
     let stored = get_bytes(storage, &keys::record(at))?.unwrap_or_default();
     if stored.is_empty() {
         return Ok(Record::new().digest());
     }
-    Record::digest_of(&stored, 0).map_err(|error| Refusal::Corrupt(error.to_string()))
+    Record::digest_of(&stored, 0).map_err(|error| Rejection::Corrupt(error.to_string()))
 }
 
 /// Like [`get`], by the storage key of the record.
-pub(super) fn get_at(storage: &dyn Storage, row: &[u8]) -> Result<Record, Refusal> {
+pub(super) fn get_at(storage: &dyn Storage, row: &[u8]) -> Result<Record, Rejection> {
     decode(&get_bytes(storage, row)?.unwrap_or_default())
 }
 
-fn get_bytes(storage: &dyn Storage, row: &[u8]) -> Result<Option<Bytes>, Refusal> {
+fn get_bytes(storage: &dyn Storage, row: &[u8]) -> Result<Option<Bytes>, Rejection> {
     let stored = storage.get(Family::Records, row);
     stored.map_err(|e| unreadable(&e))
 }
 
 /// The properties of a record that determine its rows in the other families.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Shape {
+pub(crate) struct RecordIndexInfo {
     /// The digest of the record's live dots. `None` if it has no live dots.
     digest: Option<Digest>,
     /// See [`Record::needs_purge`].
@@ -67,19 +69,19 @@ pub(crate) struct Shape {
     /// The expiry times of its values, in ascending order.
     expiries: Vec<u64>,
     /// Whether it has a value that never expires.
-    is_undated: bool,
+    is_non_expiring: bool,
 }
 
-impl Shape {
-    pub(crate) fn of(record: &Record) -> Shape {
+impl RecordIndexInfo {
+    pub(crate) fn of(record: &Record) -> RecordIndexInfo {
         let expiries = expiry_index::times_of(record);
         let mut live = record.live().iter();
         let is_value = |s: &Sibling| !quorate_crdt::is_removal(&s.payload);
-        Shape {
+        RecordIndexInfo {
             digest: (!record.live().is_empty()).then(|| quorate_crdt::compared_digest(record)),
             needs_purge: record.needs_purge(),
             allows_header: !record.needs_purge() && quorate_crdt::sole_value(record).is_some(),
-            is_undated: expiries.is_empty() && live.any(is_value),
+            is_non_expiring: expiries.is_empty() && live.any(is_value),
             expiries,
         }
     }
@@ -87,9 +89,9 @@ impl Shape {
     /// The shape to assume for a damaged record that `record` replaces. With it, [`put`] writes the
     /// row in the tombstone index again, and the caller must write the leaf afterwards. `known` is
     /// the readable part of the damaged record.
-    pub(crate) fn of_damaged(known: &Record, record: &Record) -> Shape {
-        let after = Shape::of(record);
-        Shape {
+    pub(crate) fn of_damaged(known: &Record, record: &Record) -> RecordIndexInfo {
+        let after = RecordIndexInfo::of(record);
+        RecordIndexInfo {
             needs_purge: !after.needs_purge,
             expiries: expiry_index::times_of(known),
             ..after
@@ -104,16 +106,16 @@ impl Shape {
         self.needs_purge
     }
 
-    pub(crate) fn is_undated(&self) -> bool {
-        self.is_undated
+    pub(crate) fn is_non_expiring(&self) -> bool {
+        self.is_non_expiring
     }
 }
 
 /// What [`put`] has written. The state in memory must follow it.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct Stored<'a> {
-    pub(crate) shape: Shape,
+pub(crate) struct PutResult<'a> {
+    pub(crate) shape: RecordIndexInfo,
     /// The leaf, if its digest has changed.
     pub(crate) leaf: Option<Leaf<'a>>,
     /// The expiry times that are new in the expiry index.
@@ -132,12 +134,12 @@ pub(crate) struct Stored<'a> {
 pub(crate) fn put<'a>(
     storage: &dyn Storage,
     at: KeyRef<'a>,
-    before: &Shape,
+    before: &RecordIndexInfo,
     record: &Record,
     value_bytes_min: usize,
     batch: &mut Batch,
-) -> Stored<'a> {
-    let (row, after) = (keys::record(at), Shape::of(record));
+) -> PutResult<'a> {
+    let (row, after) = (keys::record(at), RecordIndexInfo::of(record));
     let is_in = |all: &[u64], expiry: &u64| all.binary_search(expiry).is_ok();
     let gone = before.expiries.iter();
     for gone in gone.filter(|d| !is_in(&after.expiries, d)) {
@@ -171,7 +173,7 @@ pub(crate) fn put<'a>(
             batch.delete(Family::Tombstones, keys::tombstones(at));
         }
     }
-    Stored {
+    PutResult {
         shape: after,
         leaf,
         new_expiries,
@@ -203,12 +205,12 @@ pub(crate) fn visit(
 }
 
 /// The records in a range, until `guide` stops the prefetch.
-pub(crate) fn wanted(
+pub(crate) fn prefetch_targets(
     bounds: Bounds,
     reverse: bool,
     guide: impl FnMut(&[u8], &[u8], &mut Vec<Row>) -> ControlFlow<()> + Send + 'static,
-) -> Wanted {
-    Wanted::Range(WantedRange {
+) -> PrefetchTarget {
+    PrefetchTarget::Range(PrefetchRange {
         family: Family::Records,
         from: bounds.from,
         to: bounds.to,
@@ -248,7 +250,11 @@ impl BucketRecords {
         &row[self.prefix.len()..]
     }
 
-    pub(crate) fn get(&self, storage: &dyn Storage, key: &[u8]) -> Result<Option<Bytes>, Refusal> {
+    pub(crate) fn get(
+        &self,
+        storage: &dyn Storage,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, Rejection> {
         get_bytes(storage, &self.row(key))
     }
 

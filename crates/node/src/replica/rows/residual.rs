@@ -4,14 +4,14 @@ use std::ops::ControlFlow;
 
 use quorate_causal::DotSet;
 use quorate_protocol::VnodeId;
-use quorate_storage::{Batch, Family, Row, Storage, StorageError, Wanted};
+use quorate_storage::{Batch, Family, PrefetchTarget, Row, Storage, StorageError};
 
-use crate::replica::rows::{Bounds, KeyAt, KeyRef, keys, malformed, prefetch};
+use crate::replica::rows::{Bounds, KeyRef, OwnedKey, keys, malformed, prefetch};
 
 /// The residual tombstones of consecutive keys.
 #[derive(Debug)]
 pub(crate) struct Page {
-    pub(crate) rows: Vec<(KeyAt, DotSet)>,
+    pub(crate) rows: Vec<(OwnedKey, DotSet)>,
     /// The position from which to continue, if there may be more.
     pub(crate) next: Option<Vec<u8>>,
 }
@@ -59,7 +59,7 @@ pub(crate) fn has_position(vnode: VnodeId, position: &[u8]) -> bool {
 pub(crate) fn visit(
     storage: &dyn Storage,
     Bounds { from, to }: &Bounds,
-    mut visitor: impl FnMut(KeyAt, DotSet) -> ControlFlow<()>,
+    mut visitor: impl FnMut(OwnedKey, DotSet) -> ControlFlow<()>,
 ) -> Result<Option<Vec<u8>>, StorageError> {
     let mut next = Ok(None);
     storage.visit(Family::Purged, from, to.as_deref(), &mut |row, dots| {
@@ -96,7 +96,7 @@ pub(crate) fn page(
 }
 
 /// What [`page`] reads.
-pub(crate) fn wanted(bounds: Bounds, count: usize) -> Wanted {
+pub(crate) fn prefetch_targets(bounds: Bounds, count: usize) -> PrefetchTarget {
     prefetch::first_rows(Family::Purged, bounds, count)
 }
 

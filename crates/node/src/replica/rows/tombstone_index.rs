@@ -7,8 +7,8 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_protocol::{BucketId, Refusal, VnodeId};
-use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
+use quorate_protocol::{BucketId, Rejection, VnodeId};
+use quorate_storage::{Batch, Family, PrefetchTarget, Storage, StorageError};
 
 use crate::replica::rows::bulk_delete::delete_prefix;
 use crate::replica::rows::{
@@ -38,8 +38,8 @@ fn mark_of(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Option<Bytes>, Stora
 /// Whether the row of a key is absent or corrupt.
 ///
 /// # Errors
-/// A refusal, if the index cannot be read at the moment.
-pub(crate) fn is_lost(storage: &dyn Storage, at: KeyRef<'_>) -> Result<bool, Refusal> {
+/// A rejection, if the index cannot be read at the moment.
+pub(crate) fn is_lost(storage: &dyn Storage, at: KeyRef<'_>) -> Result<bool, Rejection> {
     match mark_of(storage, at) {
         Ok(mark) => Ok(mark.is_none()),
         Err(StorageError::Corrupt { .. }) => Ok(true),
@@ -116,7 +116,7 @@ pub(crate) fn scan(
 }
 
 /// The first `count` rows of a vnode, without their records.
-pub(crate) fn wanted(vnode: VnodeId, count: usize) -> Wanted {
+pub(crate) fn prefetch_targets(vnode: VnodeId, count: usize) -> PrefetchTarget {
     prefetch::first_rows(Family::Tombstones, bounds(vnode, None), count)
 }
 

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_protocol::VnodeId;
-use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
+use quorate_storage::{Batch, Family, PrefetchTarget, Storage, StorageError};
 
 use crate::replica::rows::{Bounds, end_of, keys, prefetch, skip_corrupt};
 use crate::replica::units::REMOVAL_UNITS;
@@ -52,7 +52,7 @@ impl VnodeDeletion {
             in_meta(keys::ACCEPTOR),
             in_meta(keys::INCOMPLETE),
             in_meta(keys::STREAM),
-            in_meta(keys::SUMS),
+            in_meta(keys::HASHES),
             in_meta(keys::CORRUPT),
             (Family::Purged, keys::residual_tombstones_in(vnode)),
             // These come last, because a restarted node finds the vnode by them.
@@ -66,7 +66,7 @@ impl VnodeDeletion {
     }
 
     /// What the next slice reads.
-    pub(crate) fn wanted(&self, units: usize) -> Vec<Wanted> {
+    pub(crate) fn prefetch_targets(&self, units: usize) -> Vec<PrefetchTarget> {
         let (left, count) = (self.left.iter(), units.div_ceil(REMOVAL_UNITS));
         left.map(|(family, bounds)| prefetch::first_rows(*family, bounds.clone(), count))
             .collect()
@@ -122,7 +122,7 @@ impl VnodeDeletion {
 mod tests {
     use quorate_causal::{Actor, Dot, DotSet};
     use quorate_protocol::BucketId;
-    use quorate_ring::{Partition, ReplicaSetId};
+    use quorate_ring::{KeyspaceId, Partition};
     use quorate_storage::DurabilityLevel;
     use quorate_storage::memory::MemoryDisk;
 
@@ -133,7 +133,7 @@ mod tests {
     fn a_row_that_becomes_corrupt_between_two_slices_is_deleted() {
         let vnode = VnodeId {
             partition: Partition(1),
-            set: ReplicaSetId(1),
+            keyspace: KeyspaceId(1),
         };
         let row = |number: u8| [keys::vnode_prefix(vnode), vec![number]].concat();
         let disk = MemoryDisk::new();
@@ -158,9 +158,9 @@ mod tests {
 
     #[test]
     fn the_residual_tombstones_of_a_vnode_are_deleted_and_those_of_its_neighbour_stay() {
-        let [gone, kept] = [1, 2].map(|set| VnodeId {
+        let [gone, kept] = [1, 2].map(|keyspace| VnodeId {
             partition: Partition(1),
-            set: ReplicaSetId(set),
+            keyspace: KeyspaceId(keyspace),
         });
         let dot = Dot {
             actor: Actor(7),

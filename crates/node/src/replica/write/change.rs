@@ -9,8 +9,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotRange, DotSet, DotView, Record, Union};
-use quorate_crdt::{Action, Budget, CausalContext, Change, Limits, Reply, Rules, WriteInputs};
-use quorate_protocol::{BucketId, Condition, Refusal, SIBLINGS_BYTES_FACTOR, VnodeId};
+use quorate_crdt::{
+    Action, Budget, CausalContext, Change, Limits, Reply, ValueSemantics, WriteInputs,
+};
+use quorate_protocol::{BucketId, Condition, Rejection, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::Rng as _;
 
 use crate::permissions::Permission;
@@ -18,8 +20,8 @@ use crate::replica::Replica;
 use crate::replica::dots::generator::{DotGenerator, Role};
 use crate::replica::rows::{KeyRef, corrupt};
 use crate::replica::units::value_bytes;
-use crate::replica::write::extensions::{ExpiryRead, Unwritten};
-use crate::replica::write::{VnodeWrite, Written};
+use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
+use crate::replica::write::{VnodeWrite, WriteResult};
 
 /// What a client's write does to one key.
 #[derive(Clone, Debug)]
@@ -28,12 +30,12 @@ pub(crate) struct KeyPlan {
     /// For errors.
     pub(crate) bucket_name: Arc<str>,
     pub(crate) key: Bytes,
-    pub(crate) rules: &'static dyn Rules,
+    pub(crate) rules: &'static dyn ValueSemantics,
     pub(crate) write: quorate_crdt::Write,
     /// What a read quorum has returned, if it was asked first.
     pub(crate) read: Option<Record>,
-    pub(crate) expiry_read: ExpiryRead,
-    /// Whether the write is refused unless a complete primary supplies the present value.
+    pub(crate) expiry_read: ExpiryReadState,
+    /// Whether the write is rejected unless a complete primary supplies the present value.
     pub(crate) needs_primary: bool,
     /// What must be true for the key. This replica checks it in the same step in which it makes the
     /// write. So of several conditional writes with the same coordinator, only one succeeds.
@@ -47,12 +49,12 @@ pub(crate) struct KeyPlan {
 }
 
 impl KeyPlan {
-    /// Makes a refusal name this key, unless it `is_only` key of its write.
-    pub(super) fn refusal_of_key(&self, refusal: Refusal, is_only: bool) -> Refusal {
+    /// Makes a rejection name this key, unless it `is_only` key of its write.
+    pub(super) fn rejection_of_key(&self, rejection: Rejection, is_only: bool) -> Rejection {
         if is_only {
-            refusal
+            rejection
         } else {
-            refusal.of_key(&self.bucket_name, &String::from_utf8_lossy(&self.key))
+            rejection.of_key(&self.bucket_name, &String::from_utf8_lossy(&self.key))
         }
     }
 
@@ -65,14 +67,14 @@ impl KeyPlan {
     }
 }
 
-impl Written {
+impl WriteResult {
     /// The result of this change, after which the key has this record.
     pub(in crate::replica) fn new(plan: &KeyPlan, change: Change, record: Record) -> Self {
         let stored = match plan.write.action {
             Action::Put(_) => plan.rules.context(&change.record).unwrap_or_default(),
             _ => CausalContext::default(),
         };
-        Written {
+        WriteResult {
             delta: change.record.encode(),
             has_effect: !change.record.is_empty(),
             stored,
@@ -93,14 +95,14 @@ impl<W> Replica<W> {
     /// in the same order. The vnode must be loaded.
     ///
     /// # Errors
-    /// A refusal, or the keys that must be read first. Then nothing is changed, and no dot was
+    /// A rejection, or the keys that must be read first. Then nothing is changed, and no dot was
     /// created.
     pub(crate) fn changes(
         &mut self,
         write: &VnodeWrite,
         records: &[Record],
         role: Role,
-    ) -> Result<Vec<Change>, Unwritten> {
+    ) -> Result<Vec<Change>, LocalWriteError> {
         let before = self.generator(write.vnode).clone();
         let made = self.make_changes(write, records, role).inspect_err(|_| {
             // A dot that is created and never sent would leave a permanent gap in every clock.
@@ -111,7 +113,7 @@ impl<W> Replica<W> {
     }
 
     /// Like [`Replica::changes`], from the header of the write's only record. `None` if the write
-    /// is refused, or keeps the old value. Then no dot was created. Repeat it on the record.
+    /// is rejected, or keeps the old value. Then no dot was created. Repeat it on the record.
     pub(super) fn change_of_header(
         &mut self,
         write: &VnodeWrite,
@@ -154,7 +156,7 @@ impl<W> Replica<W> {
         write: &VnodeWrite,
         records: &[Record],
         role: Role,
-    ) -> Result<Vec<(Change, Option<Dot>)>, Unwritten> {
+    ) -> Result<Vec<(Change, Option<Dot>)>, LocalWriteError> {
         let (is_one, now_ms) = (write.keys.len() == 1, self.wall_clock.now_ms);
         // A fallback cannot reach the replicas that may know an extension.
         let unconfirmed = Vec::from_iter((0..records.len()).filter(|at| {
@@ -162,7 +164,7 @@ impl<W> Replica<W> {
         }));
         let restarts = |at: &usize| write.keys[*at].restarts(&records[*at], now_ms);
         if unconfirmed.iter().any(restarts) {
-            return Err(Unwritten::NeedsQuorumRead(unconfirmed));
+            return Err(LocalWriteError::NeedsQuorumRead(unconfirmed));
         }
         let mut changes = Vec::with_capacity(write.keys.len());
         let (mut steps, mut reply_bytes, mut change_bytes) = (0, 0, 0);
@@ -171,12 +173,12 @@ impl<W> Replica<W> {
                 .change(write, key, record, role)
                 .and_then(|(change, last_dot)| {
                     if role == Role::Replica && quorate_crdt::adds_value(record, &change.record) {
-                        self.check_room_in(key.bucket)?;
+                        self.check_space_in(key.bucket)?;
                     }
                     Ok((change, last_dot))
                 });
             let (mut change, last_dot) =
-                change.map_err(|refusal| key.refusal_of_key(refusal, is_one))?;
+                change.map_err(|rejection| key.rejection_of_key(rejection, is_one))?;
             if let Some(whole) = self.self_contained(key, record, &change.record) {
                 change.record = whole;
             }
@@ -190,7 +192,7 @@ impl<W> Replica<W> {
                 steps > Budget::STEPS || reply_bytes.max(change_bytes) > write.siblings_bytes_max;
             if is_too_much && !is_one {
                 let why = "batch exceeds the work or memory limit; split the batch";
-                return Err(Refusal::Impossible(why.to_owned()).into());
+                return Err(Rejection::Impossible(why.to_owned()).into());
             }
             changes.push((change, last_dot));
         }
@@ -198,9 +200,9 @@ impl<W> Replica<W> {
             write.keys[*at].removes_expired(&records[*at], &changes[*at].0.record, now_ms)
         };
         if unconfirmed.iter().any(removes) {
-            return Err(Unwritten::NeedsQuorumRead(unconfirmed));
+            return Err(LocalWriteError::NeedsQuorumRead(unconfirmed));
         }
-        check_answer_bytes(reply_bytes, write.answer_bytes_max)?;
+        check_response_bytes(reply_bytes, write.response_bytes_max)?;
         Ok(changes)
     }
 
@@ -217,7 +219,7 @@ impl<W> Replica<W> {
         plan: &KeyPlan,
         record: &Record,
         role: Role,
-    ) -> Result<(Change, Option<Dot>), Refusal> {
+    ) -> Result<(Change, Option<Dot>), Rejection> {
         let now_ms = self.wall_clock.now_ms;
         let (no_record, no_dots) = (Record::new(), DotSet::new());
         let read = plan.read.as_ref().unwrap_or(&no_record);
@@ -230,7 +232,7 @@ impl<W> Replica<W> {
         plan.check_condition(&confirmed, write.session.as_deref(), now_ms)?;
         let kind = plan.rules.properties();
         if kind.builds_on_read(&plan.write.action) {
-            self.refuse_late(write.vnode, plan, role, record, read)?;
+            self.reject_late(write.vnode, plan, role, record, read)?;
         }
         let record = if plan.builds_on_confirmed() {
             &*confirmed
@@ -254,9 +256,9 @@ impl<W> Replica<W> {
         };
         // Commands and writes to expired values read only because this replica may be behind. If it
         // is not, they send their change as usual, and not the whole record. A replica that is
-        // being bootstrapped may refuse values that it is about to copy.
+        // being bootstrapped may reject values that it is about to copy.
         let is_check =
-            kind.runs_commands(&plan.write.action) || plan.expiry_read == ExpiryRead::Tried;
+            kind.runs_commands(&plan.write.action) || plan.expiry_read == ExpiryReadState::Tried;
         let was_read = plan.read.is_some() && !(is_check && read.missing_in(record).is_empty());
         // A put removes expired siblings that its client has not seen. By a wrong clock, these may
         // be live values. At the time 0, no value counts as expired. A put with a TTL has passed
@@ -299,19 +301,19 @@ impl<W> Replica<W> {
             }
         };
         let change = plan.rules.change(&plan.write, inputs, &mut next_dot);
-        Ok((change.map_err(refused)?, last_dot))
+        Ok((change.map_err(rejected)?, last_dot))
     }
 
-    /// Refuses a write that keeps values which a read has found, if this replica would reject some
+    /// Rejects a write that keeps values which a read has found, if this replica would reject some
     /// of them. They were removed since the read, or were lost here.
-    fn refuse_late(
+    fn reject_late(
         &mut self,
         vnode: VnodeId,
         plan: &KeyPlan,
         role: Role,
         record: &Record,
         read: &Record,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         // A fallback may have been a replica before. What it had seen then says nothing about the
         // hints that it keeps now.
         if role == Role::Fallback || read.live().is_empty() {
@@ -333,7 +335,7 @@ impl<W> Replica<W> {
             return Ok(());
         }
         self.queue_check(vnode, plan.bucket, &plan.key, &late);
-        Err(Refusal::Recovering(
+        Err(Rejection::Recovering(
             "checking whether part of the value was deleted".to_owned(),
         ))
     }
@@ -354,25 +356,25 @@ fn needs_dot_ranges(record: &Record, role: Role) -> bool {
     role == Role::Fallback || record.needs_purge() || items >= ITEMS_MIN
 }
 
-/// Refuses a request whose answer needs more memory than its client has for it. See
-/// [`Options::answer_bytes_max`](quorate_protocol::Options::answer_bytes_max).
-pub(crate) fn check_answer_bytes(bytes: usize, bytes_max: Option<u32>) -> Result<(), Refusal> {
+/// Rejects a request whose response needs more memory than its client has for it. See
+/// [`Options::response_bytes_max`](quorate_protocol::Options::response_bytes_max).
+pub(crate) fn check_response_bytes(bytes: usize, bytes_max: Option<u32>) -> Result<(), Rejection> {
     match (bytes as u64, bytes_max.map(u64::from)) {
-        (size, Some(limit)) if size > limit => Err(Refusal::TooLarge { size, limit }),
+        (size, Some(limit)) if size > limit => Err(Rejection::TooLarge { size, limit }),
         _ => Ok(()),
     }
 }
 
-/// Converts the refusal of a write into the refusal that clients get.
-fn refused(refusal: quorate_crdt::Refusal) -> Refusal {
-    use quorate_crdt::Refusal as Why;
-    match refusal {
+/// Converts the rejection of a write into the rejection that clients get.
+fn rejected(rejection: quorate_crdt::WriteError) -> Rejection {
+    use quorate_crdt::WriteError as Why;
+    match rejection {
         Why::Corrupt(error) => corrupt(error),
-        Why::TooManySiblings { count, limit } => Refusal::TooManySiblings {
+        Why::TooManySiblings { count, limit } => Rejection::TooManySiblings {
             count: count as u32,
             limit: limit as u32,
         },
-        Why::SiblingsTooLarge { size, limit } => Refusal::SiblingsTooLarge {
+        Why::SiblingsTooLarge { size, limit } => Rejection::SiblingsTooLarge {
             size: size as u64,
             limit: limit as u64,
         },
@@ -381,16 +383,16 @@ fn refused(refusal: quorate_crdt::Refusal) -> Refusal {
         Why::TooMany { .. }
         | Why::TooLarge { .. }
         | Why::TooManyIds { .. }
-        | Why::NotOneValue(_) => Refusal::Conflict(refusal.to_string()),
-        Why::Command(error) => Refusal::Conflict(error.message()),
+        | Why::NotOneValue(_) => Rejection::Conflict(rejection.to_string()),
+        Why::Command(error) => Rejection::Conflict(error.message()),
         Why::OutOfBounds { .. } | Why::VersionChanged => {
-            Refusal::ConditionFailed(refusal.to_string())
+            Rejection::ConditionFailed(rejection.to_string())
         }
         Why::Kind(..)
         | Why::Field(_)
         | Why::Contradiction(_)
         | Why::TooDeep
         | Why::Overflow { .. }
-        | Why::TooOld { .. } => Refusal::Impossible(refusal.to_string()),
+        | Why::TooOld { .. } => Rejection::Impossible(rejection.to_string()),
     }
 }

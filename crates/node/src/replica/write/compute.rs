@@ -2,27 +2,27 @@
 
 use quorate_causal::Record;
 use quorate_crdt::{Action, CausalContext};
-use quorate_protocol::{Condition, Refusal, VnodeId};
+use quorate_protocol::{Condition, Rejection, VnodeId};
 
 use crate::replica::Replica;
 use crate::replica::dots::generator::{DotGenerator, Role};
 use crate::replica::rows::corrupt;
 use crate::replica::write::change::KeyPlan;
 use crate::replica::write::condition::key_changed;
-use crate::replica::write::extensions::{ExpiryRead, Unwritten};
-use crate::replica::write::{VnodeWrite, Written};
+use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
+use crate::replica::write::{VnodeWrite, WriteResult};
 
 impl KeyPlan {
     /// Adapts the plan to a view that has all earlier writes of the key. A put or delete of a whole
     /// value then replaces the view, and its context is a condition.
-    fn rely_on(&mut self, view: &Record, now_ms: u64) -> Result<(), Refusal> {
-        self.expiry_read = ExpiryRead::Tried;
+    fn rely_on(&mut self, view: &Record, now_ms: u64) -> Result<(), Rejection> {
+        self.expiry_read = ExpiryReadState::Tried;
         if self.rules.properties().has_items {
             return Ok(());
         }
         if matches!(&self.write.action, Action::Put(values) if values.len() > 1) {
             let why = "siblings are not supported in a linearizable bucket; write a single value";
-            return Err(Refusal::Conflict(why.to_owned()));
+            return Err(Rejection::Conflict(why.to_owned()));
         }
         self.read = Some(view.clone());
         let context = self.write.context.take();
@@ -44,27 +44,29 @@ impl<W> Replica<W> {
     /// Computes a write on the views of its keys. Each result has the view after the write.
     ///
     /// # Errors
-    /// A refusal. Then no dot was created.
+    /// A rejection. Then no dot was created.
     pub(crate) fn compute_write(
         &mut self,
         mut write: VnodeWrite,
         views: Vec<Record>,
-    ) -> Result<Vec<Written>, Refusal> {
+    ) -> Result<Vec<WriteResult>, Rejection> {
         self.load_vnode(write.vnode)?;
         let is_one = write.keys.len() == 1;
         for (plan, view) in write.keys.iter_mut().zip(&views) {
             let relied = plan.rely_on(view, self.wall_clock.now_ms);
-            relied.map_err(|refusal| plan.refusal_of_key(refusal, is_one))?;
+            relied.map_err(|rejection| plan.rejection_of_key(rejection, is_one))?;
         }
         let changes = match self.changes(&write, &views, Role::Replica) {
             Ok(changes) => changes,
-            Err(Unwritten::Refused(refusal)) => return Err(refusal),
-            Err(Unwritten::NeedsQuorumRead(_)) => unreachable!("the views have all expiry times"),
+            Err(LocalWriteError::Rejected(rejection)) => return Err(rejection),
+            Err(LocalWriteError::NeedsQuorumRead(_)) => {
+                unreachable!("the views have all expiry times")
+            }
         };
         let all = write.keys.iter().zip(changes).zip(views);
         let written = all.map(|((plan, change), mut view)| {
             view.merge(&change.record);
-            Written::new(plan, change, view)
+            WriteResult::new(plan, change, view)
         });
         Ok(written.collect())
     }

@@ -6,8 +6,8 @@
 use std::borrow::Cow;
 
 use quorate_causal::{Dot, Record};
-use quorate_crdt::{CausalContext, Rules};
-use quorate_protocol::{Condition, Refusal};
+use quorate_crdt::{CausalContext, ValueSemantics};
+use quorate_protocol::{Condition, Rejection};
 
 use crate::replica::rows::corrupt;
 use crate::replica::session::Session;
@@ -18,13 +18,13 @@ impl KeyPlan {
     /// makes the write.
     ///
     /// # Errors
-    /// A refusal that says what the key has now.
+    /// A rejection that says what the key has now.
     pub(crate) fn check_condition(
         &self,
         own: &Record,
         session: Option<&Session>,
         now_ms: u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let Some(condition) = &self.condition else {
             return Ok(());
         };
@@ -56,17 +56,17 @@ impl KeyPlan {
 /// the write, and `now_ms` is the time of day.
 ///
 /// # Errors
-/// A refusal that says what the key has now.
+/// A rejection that says what the key has now.
 fn check(
     condition: &Condition,
-    rules: &'static dyn Rules,
+    rules: &'static dyn ValueSemantics,
     record: &Record,
     context: Option<&CausalContext>,
     now_ms: u64,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     if *condition != Condition::Unchanged {
         let live = rules.shown_dots(record, now_ms).map_err(corrupt)?;
-        return holds(condition, &live).map_err(Refusal::ConditionFailed);
+        return holds(condition, &live).map_err(Rejection::ConditionFailed);
     }
     let nothing = CausalContext::default();
     let is_unchanged = rules.is_unchanged(record, context.unwrap_or(&nothing), now_ms);
@@ -77,9 +77,9 @@ fn check(
     }
 }
 
-/// The refusal if [`Condition::Unchanged`] is false.
-pub(super) fn key_changed() -> Refusal {
-    Refusal::ConditionFailed(
+/// The rejection if [`Condition::Unchanged`] is false.
+pub(super) fn key_changed() -> Rejection {
+    Rejection::ConditionFailed(
         "key has changed since it was read; read it again and retry".to_owned(),
     )
 }
@@ -140,7 +140,7 @@ mod tests {
         let holds = |condition: &Condition, record: &Record, now| {
             check(
                 condition,
-                quorate_crdt::ValueKind::Register.rules(),
+                quorate_crdt::ValueKind::MultiValue.rules(),
                 record,
                 None,
                 now,
@@ -185,7 +185,7 @@ mod tests {
         ] {
             let held = check(
                 &condition,
-                quorate_crdt::ValueKind::Register.rules(),
+                quorate_crdt::ValueKind::MultiValue.rules(),
                 &record(counters),
                 None,
                 100,

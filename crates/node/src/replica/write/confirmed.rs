@@ -9,11 +9,11 @@ use std::borrow::Cow;
 
 use quorate_causal::{DotSet, Record, Sibling};
 use quorate_crdt::{Action, Change, Operation};
-use quorate_protocol::{Refusal, VnodeId};
+use quorate_protocol::{Rejection, VnodeId};
 
 use crate::permissions::Permission;
 use crate::replica::Replica;
-use crate::replica::write::Written;
+use crate::replica::write::WriteResult;
 use crate::replica::write::change::KeyPlan;
 
 impl KeyPlan {
@@ -50,37 +50,37 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         plan: &KeyPlan,
         own: &'a Record,
-    ) -> Result<Cow<'a, Record>, Refusal> {
+    ) -> Result<Cow<'a, Record>, Rejection> {
         let confirmed = self.confirmed(vnode, plan.read.as_ref().unwrap_or(&Record::new()), own);
         let is_in_doubt = plan.read.is_none() || confirmed.live().len() < own.live().len();
         if is_in_doubt && plan.needs_primary && plan.depends_on_all_values() {
             let why = "local state may be incomplete and is not confirmed by other replicas";
-            return Err(Refusal::Recovering(why.to_owned()));
+            return Err(Rejection::Recovering(why.to_owned()));
         }
         Ok(confirmed)
     }
 
-    /// The result of a write, with what its answer may show. `own` is the record after the write.
+    /// The result of a write, with what its response may show. `own` is the record after the write.
     pub(super) fn written(
         &mut self,
         vnode: VnodeId,
         plan: &KeyPlan,
         change: Change,
         own: Record,
-    ) -> Written {
+    ) -> WriteResult {
         if self.may(Permission::ServeQuorumReads, vnode) {
-            return Written::new(plan, change, own);
+            return WriteResult::new(plan, change, own);
         }
         let Some(read) = &plan.read else {
-            return Written {
+            return WriteResult {
                 may_show: false,
-                ..Written::new(plan, change, own)
+                ..WriteResult::new(plan, change, own)
             };
         };
         let mut shown = self.confirmed(vnode, read, &own).into_owned();
         shown.merge(read);
         shown.merge(&change.record);
-        Written::new(plan, change, shown)
+        WriteResult::new(plan, change, shown)
     }
 
     fn confirmed<'a>(&mut self, vnode: VnodeId, read: &Record, own: &'a Record) -> Cow<'a, Record> {
@@ -95,7 +95,7 @@ impl<W> Replica<W> {
             return Cow::Borrowed(own);
         }
         // An unconfirmed value may have replaced others. Their tombstones are left out with it, or
-        // the answer or another replica would have neither value. Values of the read that this
+        // the response or another replica would have neither value. Values of the read that this
         // vnode has written since its start keep theirs, because their successors are confirmed.
         let found = read.live().iter().map(|value| value.range.dot);
         let created: DotSet = found.filter(|dot| generator.has_created(*dot)).collect();

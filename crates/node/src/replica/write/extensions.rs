@@ -6,27 +6,27 @@
 
 use quorate_causal::Record;
 use quorate_crdt::{Action, Operation};
-use quorate_protocol::Refusal;
+use quorate_protocol::Rejection;
 
 use crate::replica::write::change::KeyPlan;
 
 /// Why a replica has not made a write. Nothing was changed, and no dot was created.
 #[derive(Debug)]
-pub(crate) enum Unwritten {
-    Refused(Refusal),
+pub(crate) enum LocalWriteError {
+    Rejected(Rejection),
     /// The keys with these indexes have expired values. The coordinator must read them first.
     NeedsQuorumRead(Vec<usize>),
 }
 
-impl From<Refusal> for Unwritten {
-    fn from(refusal: Refusal) -> Self {
-        Unwritten::Refused(refusal)
+impl From<Rejection> for LocalWriteError {
+    fn from(rejection: Rejection) -> Self {
+        LocalWriteError::Rejected(rejection)
     }
 }
 
 /// Whether a write has asked other replicas for the expiry times of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ExpiryRead {
+pub(crate) enum ExpiryReadState {
     NotTried,
     /// The write reads the key for another reason.
     AlreadyPlanned,
@@ -52,7 +52,7 @@ impl KeyPlan {
             Action::Change(_) => true,
             Action::Delete | Action::Expire(_) => false,
         };
-        self.expiry_read == ExpiryRead::NotTried
+        self.expiry_read == ExpiryReadState::NotTried
             && depends_on_expiry
             && own.expired(now_ms).next().is_some()
     }

@@ -5,43 +5,43 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, DotView, Record, Sibling, Union};
-use quorate_crdt::lacks_data;
-use quorate_protocol::{BucketId, Merge, Refusal, VnodeId};
+use quorate_crdt::is_missing_data;
+use quorate_protocol::{BucketId, MergeRequest, Rejection, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel};
 
 use crate::cluster::clocks::WallClock;
 use crate::replica::Replica;
-use crate::replica::durability::{Due, level_of};
+use crate::replica::durability::{CommitBarrier, level_of};
 use crate::replica::rows::KeyRef;
-use crate::replica::rows::records::Shape;
+use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::session::live_dots;
 use crate::replica::write::reserve;
 
 /// Where a record comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Source {
+pub(crate) enum MergeSource {
     /// A client's write, a delayed copy of one, or a read repair. The replica stores all its
     /// tombstones, even if the removed value was here and is gone. `durable` says whether the
     /// acknowledgement must wait for a sync.
     Write { durable: bool },
-    /// Like a durable [`Source::Write`], for a chosen entry of a linearizable vnode. It needs no
-    /// room, because the proposer and the acceptor have checked that before (rule L8).
+    /// Like a durable [`MergeSource::Write`], for a chosen entry of a linearizable vnode. It needs
+    /// no room, because the proposer and the acceptor have checked that before (rule L8).
     Chosen,
     /// An exchange, or tombstone garbage collection. The replica does not store a tombstone if the
     /// removed value was here and is gone. Otherwise, the tombstone would go back and forth between
     /// replicas that have purged it and replicas that have not. If the record also has a value that
     /// is new here, the replica stores all its tombstones.
     Replica,
-    /// Like [`Source::Replica`], from the other replica of an exchange that this node began. Its
-    /// values are not deleted there, so [`Replica::peer_seen`] does not reject them.
+    /// Like [`MergeSource::Replica`], from the other replica of an exchange that this node began.
+    /// Its values are not deleted there, so [`Replica::peer_seen`] does not reject them.
     OwnExchange,
-    /// Like [`Source::Replica`], but the replica stores nothing, and its clock gets no dots.
+    /// Like [`MergeSource::Replica`], but the replica stores nothing, and its clock gets no dots.
     DryRun,
 }
 
 /// Merged records that are not committed yet.
 #[derive(Default)]
-pub(in crate::replica) struct Uncommitted {
+pub(in crate::replica) struct MergeBatch {
     pub(in crate::replica) batch: Batch,
     /// The rows of the records that have changed.
     rows: Vec<Bytes>,
@@ -49,7 +49,7 @@ pub(in crate::replica) struct Uncommitted {
 
 /// The result of merging something into a record.
 #[derive(Debug)]
-pub(in crate::replica) struct Merged {
+pub(in crate::replica) struct MergeResult {
     /// The record afterwards.
     pub(super) record: Record,
     /// Whether the merge must not be acknowledged, because a missing-value check has to decide
@@ -63,35 +63,35 @@ impl<W> Replica<W> {
     /// [`Replica::wait_for`] before acknowledging the merge.
     ///
     /// # Errors
-    /// A refusal. Some of the changes may be stored then. The others will arrive through
+    /// A rejection. Some of the changes may be stored then. The others will arrive through
     /// anti-entropy.
-    pub(crate) fn merge(&mut self, merge: &Merge) -> Result<Due, Refusal> {
+    pub(crate) fn merge(&mut self, merge: &MergeRequest) -> Result<CommitBarrier, Rejection> {
         self.check_disk()?;
         self.check_backlog()?;
         let durable = merge.durable;
-        self.merge_from(merge, Source::Write { durable })
+        self.merge_from(merge, MergeSource::Write { durable })
     }
 
     /// Like [`Replica::merge`], without backpressure.
     pub(in crate::replica) fn merge_from(
         &mut self,
-        merge: &Merge,
-        source: Source,
-    ) -> Result<Due, Refusal> {
+        merge: &MergeRequest,
+        source: MergeSource,
+    ) -> Result<CommitBarrier, Rejection> {
         self.check_disk()?;
         let incoming = decode_changes(merge)?;
         let dots = self.dots(merge.vnode);
         if dots.is_some_and(|d| incoming.iter().any(|record| d.has_uncreated_dot(record))) {
-            return Err(Refusal::Malformed(
+            return Err(Rejection::Malformed(
                 "invalid merge: the record contains a dot that this replica never issued"
                     .to_owned(),
             ));
         }
-        if incoming.len() > 1 && source != Source::Chosen {
-            // Otherwise, only some of the changes would be refused.
-            self.check_room_for_all(merge, &incoming)?;
+        if incoming.len() > 1 && source != MergeSource::Chosen {
+            // Otherwise, only some of the changes would be rejected.
+            self.check_space_for_all(merge, &incoming)?;
         }
-        let (mut changes, mut refused) = (Uncommitted::default(), None);
+        let (mut changes, mut rejected) = (MergeBatch::default(), None);
         for (change, incoming) in merge.changes.iter().zip(&incoming) {
             let at = KeyRef::new(merge.vnode, change.bucket, &change.key);
             let merged = match self.header_to_merge(merge, incoming) {
@@ -102,17 +102,17 @@ impl<W> Replica<W> {
             };
             match merged {
                 Ok(merged) if merged.awaits_check => {
-                    refused = Some(Refusal::Recovering(
+                    rejected = Some(Rejection::Recovering(
                         "checking whether the value was deleted".to_owned(),
                     ));
                 }
                 Ok(_) => {}
-                Err(refusal) => refused = Some(refusal),
+                Err(rejection) => rejected = Some(rejection),
             }
         }
         let due = self.commit_merged(merge.vnode, changes, source);
         // Do not acknowledge the merge if this replica has not stored all of it.
-        refused.map_or(Ok(due), Err)
+        rejected.map_or(Ok(due), Err)
     }
 
     /// Merges an incoming record into one that was just loaded, and commits the result. Returns the
@@ -124,9 +124,9 @@ impl<W> Replica<W> {
         key: &[u8],
         record: Record,
         incoming: &Record,
-        source: Source,
-    ) -> Result<Record, Refusal> {
-        let mut changes = Uncommitted::default();
+        source: MergeSource,
+    ) -> Result<Record, Rejection> {
+        let mut changes = MergeBatch::default();
         let at = KeyRef::new(id, bucket, key);
         let removed = self.already_removed(at, incoming)?;
         let merged = self.merge_record(at, record, &removed, incoming, source, &mut changes)?;
@@ -138,16 +138,16 @@ impl<W> Replica<W> {
     pub(in crate::replica) fn commit_merged(
         &mut self,
         id: VnodeId,
-        mut changes: Uncommitted,
-        source: Source,
-    ) -> Due {
+        mut changes: MergeBatch,
+        source: MergeSource,
+    ) -> CommitBarrier {
         self.put_dots(id, &mut changes.batch);
         // Even if nothing changed, the acknowledgement waits for the last commit, because the
         // record that was already here may not be on disk yet. If the acknowledgement needs a sync,
         // request one.
         let level = level_of(matches!(
             source,
-            Source::Write { durable: true } | Source::Chosen
+            MergeSource::Write { durable: true } | MergeSource::Chosen
         ));
         if !changes.batch.is_empty() {
             self.commit_numbered(changes.batch, level);
@@ -157,7 +157,7 @@ impl<W> Replica<W> {
         } else if level == DurabilityLevel::Synced {
             self.request_sync();
         }
-        self.last_due(level)
+        self.last_barrier(level)
     }
 
     /// Merges an incoming record into the stored one, and adds the result to `changes`.
@@ -165,9 +165,9 @@ impl<W> Replica<W> {
         &mut self,
         at: KeyRef<'_>,
         incoming: &Record,
-        source: Source,
-        changes: &mut Uncommitted,
-    ) -> Result<Merged, Refusal> {
+        source: MergeSource,
+        changes: &mut MergeBatch,
+    ) -> Result<MergeResult, Rejection> {
         let record = self.load_record(at.vnode, at.bucket, at.key)?;
         let removed = self.already_removed(at, incoming)?;
         self.merge_record(at, record, &removed, incoming, source, changes)
@@ -181,20 +181,22 @@ impl<W> Replica<W> {
         mut record: Record,
         already_removed: &DotSet,
         incoming: &Record,
-        source: Source,
-        changes: &mut Uncommitted,
-    ) -> Result<Merged, Refusal> {
+        source: MergeSource,
+        changes: &mut MergeBatch,
+    ) -> Result<MergeResult, Rejection> {
         let (id, bucket, key) = (at.vnode, at.bucket, at.key);
         let row = Bytes::from(at.row());
         self.note_removals(&row, incoming);
-        let before = Shape::of(&record);
+        let before = RecordIndexInfo::of(&record);
         if !already_removed.is_empty() {
             let mut tombstones = record.tombstones().clone();
             tombstones.join(already_removed);
             record = Record::from_parts(record.live().to_vec(), tombstones);
         }
         let dots = self.dots(id).expect("they were just loaded");
-        let of_peer = self.peer_seen(id).filter(|_| source != Source::OwnExchange);
+        let of_peer = self
+            .peer_seen(id)
+            .filter(|_| source != MergeSource::OwnExchange);
         let seen = &Union(dots.seen(), of_peer);
         let mut alive = Cow::Borrowed(incoming);
         let mut to_check = values_to_check(&record, &alive, seen);
@@ -215,13 +217,13 @@ impl<W> Replica<W> {
             let mut values = alive.live().iter().map(|s| s.range.dot);
             values.any(|dot| !seen.contains(dot) && !record.tombstones().contains(dot))
         };
-        let is_write = matches!(source, Source::Write { .. } | Source::Chosen);
+        let is_write = matches!(source, MergeSource::Write { .. } | MergeSource::Chosen);
         let known: &dyn DotView = if is_write || brings_value() {
             &nothing
         } else {
             dots.clock()
         };
-        let own = (lacks_data(&record) || lacks_data(&alive)).then(|| record.clone());
+        let own = (is_missing_data(&record) || is_missing_data(&alive)).then(|| record.clone());
         let change = record.admit(&alive, known, seen);
         if let Some(own) = &own {
             keep_data_deleted(&mut record, own, &alive, self.wall_clock);
@@ -233,19 +235,19 @@ impl<W> Replica<W> {
             .any(|dot| !dots.clock().contains(*dot) && !self.found_deleted.contains(dot));
         let changed = !already_removed.is_empty() || !is_same;
         let has_missed_writes = incoming.is_self_contained() && has_unseen_end(incoming, seen);
-        let adds = |dot: &Dot| record.find(*dot).is_some_and(reserve::needs_room);
-        if source == Source::DryRun {
+        let adds = |dot: &Dot| record.find(*dot).is_some_and(reserve::needs_space);
+        if source == MergeSource::DryRun {
             // The bootstrap repeats its exchange for as long as this replica rejects a value.
             self.queue_check(id, bucket, key, &change.already_seen);
-            return Ok(Merged {
+            return Ok(MergeResult {
                 record,
                 awaits_check: must_wait || has_unknown,
             });
         }
-        if source != Source::Chosen && change.added.iter().any(adds) {
-            // Refuse the whole record. If this replica stored the tombstones without the value, it
+        if source != MergeSource::Chosen && change.added.iter().any(adds) {
+            // Reject the whole record. If this replica stored the tombstones without the value, it
             // would show neither the old value nor the new one.
-            self.take_room(at, &record, source)?;
+            self.reserve_space(at, &record, source)?;
         }
         let batch = &mut changes.batch;
         if changed {
@@ -263,7 +265,7 @@ impl<W> Replica<W> {
         if has_missed_writes {
             self.note_holes(id, incoming.tombstones());
         }
-        Ok(Merged {
+        Ok(MergeResult {
             record,
             awaits_check: must_wait || has_unknown,
         })
@@ -297,9 +299,9 @@ fn has_unseen_end(record: &Record, seen: &dyn DotView) -> bool {
 /// The changes of a merge, decoded.
 ///
 /// # Errors
-/// A refusal, if a record is malformed or a key comes twice. The second change of a key would
+/// A rejection, if a record is malformed or a key comes twice. The second change of a key would
 /// replace the first.
-pub(crate) fn decode_changes(merge: &Merge) -> Result<Vec<Record>, Refusal> {
+pub(crate) fn decode_changes(merge: &MergeRequest) -> Result<Vec<Record>, Rejection> {
     let mut keys = BTreeSet::new();
     if merge.changes.len() > 1
         && !merge
@@ -307,20 +309,20 @@ pub(crate) fn decode_changes(merge: &Merge) -> Result<Vec<Record>, Refusal> {
             .iter()
             .all(|c| keys.insert((c.bucket, &c.key)))
     {
-        return Err(Refusal::Malformed(
+        return Err(Rejection::Malformed(
             "invalid merge: duplicate key".to_owned(),
         ));
     }
     let records = merge.changes.iter().map(|c| Record::decode(&c.record));
     records
         .collect::<Result<_, _>>()
-        .map_err(|e| Refusal::Malformed(format!("cannot decode the record to merge: {e}")))
+        .map_err(|e| Rejection::Malformed(format!("cannot decode the record to merge: {e}")))
 }
 
 /// Completes the merge of `own` and `incoming`, if one of them lacks data (decision 40). The data
 /// of an expired value stays deleted. Any other value keeps the data that the merge has restored.
 ///
-/// So a replica that returns does not refill the disks of the others. This replica refuses data as
+/// So a replica that returns does not refill the disks of the others. This replica rejects data as
 /// soon as it hides the value. It deletes its own data only if its sweep may do the same. So it
 /// keeps the data of a Redis value, because a third replica may know an extension and need it.
 fn keep_data_deleted(merged: &mut Record, own: &Record, incoming: &Record, clock: WallClock) {

@@ -15,18 +15,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_causal::{Dot, Record};
 use quorate_crdt::{CausalContext, Change};
-use quorate_protocol::{Refusal, VnodeId};
+use quorate_protocol::{Rejection, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::replica::Replica;
 use crate::replica::dots::generator::Role;
-use crate::replica::durability::Due;
+use crate::replica::durability::CommitBarrier;
 use crate::replica::rows::KeyRef;
 use crate::replica::session::Session;
 use crate::replica::units::BatchSize;
 use crate::replica::write::change::KeyPlan;
-use crate::replica::write::extensions::Unwritten;
-use crate::replica::write::merge::{Source, Uncommitted};
+use crate::replica::write::extensions::LocalWriteError;
+use crate::replica::write::merge::{MergeBatch, MergeSource};
 
 /// A write as the coordinator hands it to its own vnode. Only that vnode can create the dots.
 #[derive(Debug)]
@@ -46,14 +46,14 @@ pub(crate) struct VnodeWrite {
     /// The maximum total size of the siblings of a key after the write, in bytes.
     pub(crate) siblings_bytes_max: usize,
     /// The memory that the client has for the replies to its commands, in bytes.
-    pub(crate) answer_bytes_max: Option<u32>,
+    pub(crate) response_bytes_max: Option<u32>,
     /// The minimum time until a tombstone is purged, in milliseconds.
     pub(crate) tombstones_kept_ms: u64,
 }
 
 /// The result of a write to one key.
 #[derive(Debug)]
-pub(crate) struct Written {
+pub(crate) struct WriteResult {
     /// The change, encoded, for the other replicas.
     pub(crate) delta: Bytes,
     /// Whether the change has any value or tombstone.
@@ -65,7 +65,8 @@ pub(crate) struct Written {
     pub(crate) overwritten: Vec<Dot>,
     /// The record afterwards.
     pub(crate) record: Record,
-    /// Whether the answer may show the record. The copy of an incomplete vnode alone is not enough.
+    /// Whether the response may show the record. The copy of an incomplete vnode alone is not
+    /// enough.
     pub(crate) may_show: bool,
     /// The encoded replies to the Redis commands of the write. Empty if it has none.
     pub(crate) replies: Bytes,
@@ -75,12 +76,12 @@ impl VnodeWrite {
     /// Loads the records of all keys.
     ///
     /// # Errors
-    /// A refusal, if `load` fails, or if the values of several keys are too large together. See
+    /// A rejection, if `load` fails, or if the values of several keys are too large together. See
     /// [`BatchSize`].
     pub(in crate::replica) fn load(
         &self,
-        mut load: impl FnMut(&KeyPlan) -> Result<Record, Refusal>,
-    ) -> Result<Vec<Record>, Refusal> {
+        mut load: impl FnMut(&KeyPlan) -> Result<Record, Rejection>,
+    ) -> Result<Vec<Record>, Rejection> {
         let mut size = BatchSize::default();
         let mut records = Vec::with_capacity(self.keys.len());
         for write in &self.keys {
@@ -97,11 +98,14 @@ impl<W> Replica<W> {
     /// one commit.
     ///
     /// # Errors
-    /// A refusal, or the keys that must be read first. Then nothing is changed.
-    pub(crate) fn write(&mut self, write: &VnodeWrite) -> Result<(Due, Vec<Written>), Unwritten> {
+    /// A rejection, or the keys that must be read first. Then nothing is changed.
+    pub(crate) fn write(
+        &mut self,
+        write: &VnodeWrite,
+    ) -> Result<(CommitBarrier, Vec<WriteResult>), LocalWriteError> {
         self.check_backlog()?;
         let (records, made) = self.load_and_change(write)?;
-        let source = Source::Write {
+        let source = MergeSource::Write {
             durable: write.durable,
         };
         // Read everything before the first key is changed, because a read may fail.
@@ -110,7 +114,7 @@ impl<W> Replica<W> {
             let at = KeyRef::new(write.vnode, key.bucket, &key.key);
             known.push((record, self.already_removed(at, &change.record)?));
         }
-        let mut changes = Uncommitted::default();
+        let mut changes = MergeBatch::default();
         let mut written = Vec::with_capacity(made.len());
         for ((key, change), (record, removed)) in write.keys.iter().zip(made).zip(known) {
             let at = KeyRef::new(write.vnode, key.bucket, &key.key);
@@ -125,7 +129,7 @@ impl<W> Replica<W> {
     fn load_and_change(
         &mut self,
         write: &VnodeWrite,
-    ) -> Result<(Vec<Record>, Vec<Change>), Unwritten> {
+    ) -> Result<(Vec<Record>, Vec<Change>), LocalWriteError> {
         self.load_vnode(write.vnode)?;
         if let Some(header) = self.header_to_write(write)
             && let Some(change) = self.change_of_header(write, &header)

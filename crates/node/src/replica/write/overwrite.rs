@@ -9,8 +9,8 @@
 
 use quorate_causal::{DotView as _, Record};
 use quorate_crdt::sole_value;
-use quorate_protocol::Merge;
-use quorate_storage::Shortcut;
+use quorate_protocol::MergeRequest;
+use quorate_storage::PrefetchShortcut;
 
 use crate::replica::Replica;
 use crate::replica::rows::KeyRef;
@@ -63,20 +63,28 @@ impl<W> Replica<W> {
 
     /// The header into which another replica's write may be merged. `incoming` is one of its
     /// changes. `None` if the merge needs the record.
-    pub(super) fn header_to_merge(&self, merge: &Merge, incoming: &Record) -> Option<Record> {
+    pub(super) fn header_to_merge(
+        &self,
+        merge: &MergeRequest,
+        incoming: &Record,
+    ) -> Option<Record> {
         let at = self.overwritten_key(merge, incoming)?;
         leaves::header(self.storage(), Leaf::of(at)).filter(|header| incoming.replaces(header))
     }
 
     /// The leaf to prefetch for a merge, if its header is probably enough.
-    pub(crate) fn shortcut_to_merge(&self, merge: &Merge) -> Option<Shortcut> {
+    pub(crate) fn shortcut_to_merge(&self, merge: &MergeRequest) -> Option<PrefetchShortcut> {
         let incoming = Record::decode(&merge.changes.first()?.record).ok()?;
         self.overwritten_key(merge, &incoming).map(leaves::shortcut)
     }
 
     /// The only key of a merge, if `incoming` is an overwrite with a large value, and this vnode
     /// will accept all of it. A vnode keeps its old value if it rejects the new one.
-    fn overwritten_key<'a>(&self, merge: &'a Merge, incoming: &Record) -> Option<KeyRef<'a>> {
+    fn overwritten_key<'a>(
+        &self,
+        merge: &'a MergeRequest,
+        incoming: &Record,
+    ) -> Option<KeyRef<'a>> {
         let ([change], None) = (&merge.changes[..], merge.hint_for) else {
             return None;
         };

@@ -11,35 +11,35 @@
 use std::collections::BTreeSet;
 
 use quorate_causal::{Record, Sibling};
-use quorate_protocol::{BucketId, KeyRecord, Merge, Refusal, VnodeId, reserve_floor};
+use quorate_protocol::{BucketId, KeyRecord, MergeRequest, Rejection, VnodeId, reserve_floor};
 
-use crate::host_stats::Full;
+use crate::host_stats::DiskShortfall;
 use crate::replica::Replica;
-use crate::replica::merkle::sums::is_own_bucket;
+use crate::replica::merkle::hashes::is_own_bucket;
 use crate::replica::rows::{KeyRef, decode};
-use crate::replica::write::merge::{Source, Uncommitted};
+use crate::replica::write::merge::{MergeBatch, MergeSource};
 
 /// An estimate of the other rows that are written with a record, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 128;
 
 /// Whether the disk is nearly full, and what may use its reserve.
 #[derive(Debug, Default)]
-pub(crate) struct Reserve {
+pub(crate) struct DiskReserve {
     /// Set if the disk is nearly full. Between two reports of the driver, the replica subtracts its
     /// use of the reserve from the free bytes.
-    full: Option<Full>,
+    full: Option<DiskShortfall>,
     /// During a layout change: the vnodes that stay on this node.
     staying: Option<BTreeSet<VnodeId>>,
 }
 
-/// Whether a full disk refuses a new sibling. It accepts expiry times and removals, like deletes.
-pub(super) fn needs_room(new: &Sibling) -> bool {
+/// Whether a full disk rejects a new sibling. It accepts expiry times and removals, like deletes.
+pub(super) fn needs_space(new: &Sibling) -> bool {
     !new.is_expiry() && !quorate_crdt::is_removal(&new.payload)
 }
 
 impl<W> Replica<W> {
     /// Sets whether the disk is too full from now on.
-    pub(crate) fn set_full(&mut self, full: Option<Full>) {
+    pub(crate) fn set_full(&mut self, full: Option<DiskShortfall>) {
         self.reserve.full = full;
     }
 
@@ -53,67 +53,68 @@ impl<W> Replica<W> {
         self.reserve.full.is_some()
     }
 
-    /// Refuses if the disk is too slow or too full to store values.
-    pub(crate) fn check_room(&self) -> Result<(), Refusal> {
+    /// Rejects if the disk is too slow or too full to store values.
+    pub(crate) fn check_space(&self) -> Result<(), Rejection> {
         self.check_backlog()?;
         match self.reserve.full {
-            Some(Full { free, needed }) => Err(Refusal::DiskFull { free, needed }),
+            Some(DiskShortfall { free, needed }) => Err(Rejection::DiskFull { free, needed }),
             None => Ok(()),
         }
     }
 
-    /// Like [`Replica::check_room`], for values of this bucket.
-    pub(crate) fn check_room_in(&self, bucket: BucketId) -> Result<(), Refusal> {
+    /// Like [`Replica::check_space`], for values of this bucket.
+    pub(crate) fn check_space_in(&self, bucket: BucketId) -> Result<(), Rejection> {
         if is_own_bucket(bucket) {
             self.check_backlog()
         } else {
-            self.check_room()
+            self.check_space()
         }
     }
 
-    /// Refuses a merge if there is no room for one of its changes, which are `incoming`.
-    pub(super) fn check_room_for_all(
+    /// Rejects a merge if there is no room for one of its changes, which are `incoming`.
+    pub(super) fn check_space_for_all(
         &mut self,
-        merge: &Merge,
+        merge: &MergeRequest,
         incoming: &[Record],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         for (change, incoming) in merge.changes.iter().zip(incoming) {
-            let Err(refusal) = self.check_room_in(change.bucket) else {
+            let Err(rejection) = self.check_space_in(change.bucket) else {
                 continue;
             };
             let own = self.load_record(merge.vnode, change.bucket, &change.key)?;
             let mut values = incoming.live().iter();
-            if values.any(|value| own.find(value.range.dot).is_none() && needs_room(value)) {
-                return Err(refusal);
+            if values.any(|value| own.find(value.range.dot).is_none() && needs_space(value)) {
+                return Err(rejection);
             }
         }
         Ok(())
     }
 
-    /// Refuses if a merge may not store this record, which has a new value.
-    pub(super) fn take_room(
+    /// Rejects if a merge may not store this record, which has a new value.
+    pub(super) fn reserve_space(
         &mut self,
         KeyRef { vnode, bucket, key }: KeyRef<'_>,
         record: &Record,
-        source: Source,
-    ) -> Result<(), Refusal> {
+        source: MergeSource,
+    ) -> Result<(), Rejection> {
         let staying = self.reserve.staying.as_ref();
-        if matches!(source, Source::Write { .. }) || staying.is_none_or(|all| !all.contains(&vnode))
+        if matches!(source, MergeSource::Write { .. })
+            || staying.is_none_or(|all| !all.contains(&vnode))
         {
-            return self.check_room_in(bucket);
+            return self.check_space_in(bucket);
         }
-        self.take_room_to_repair(bucket, key, record)
+        self.reserve_repair_space(bucket, key, record)
     }
 
-    /// Like [`Replica::check_room_in`], but uses the reserve during a layout change.
-    pub(in crate::replica) fn take_room_to_repair(
+    /// Like [`Replica::check_space_in`], but uses the reserve during a layout change.
+    pub(in crate::replica) fn reserve_repair_space(
         &mut self,
         bucket: BucketId,
         key: &[u8],
         record: &Record,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.check_backlog()?;
-        if let Reserve {
+        if let DiskReserve {
             full: Some(full),
             staying: Some(_),
         } = &mut self.reserve
@@ -125,7 +126,7 @@ impl<W> Replica<W> {
             full.free = full.free.saturating_sub(bytes as u64);
             return Ok(());
         }
-        self.check_room_in(bucket)
+        self.check_space_in(bucket)
     }
 
     /// The record that [`Replica::reconcile`] would return if the disk had room.
@@ -133,10 +134,10 @@ impl<W> Replica<W> {
         &mut self,
         vnode: VnodeId,
         theirs: &KeyRecord,
-    ) -> Result<Record, Refusal> {
+    ) -> Result<Record, Rejection> {
         let at = KeyRef::new(vnode, theirs.bucket, &theirs.key);
-        let (incoming, mut nothing) = (decode(&theirs.record)?, Uncommitted::default());
-        let merged = self.load_and_merge(at, &incoming, Source::DryRun, &mut nothing)?;
+        let (incoming, mut nothing) = (decode(&theirs.record)?, MergeBatch::default());
+        let merged = self.load_and_merge(at, &incoming, MergeSource::DryRun, &mut nothing)?;
         Ok(merged.record)
     }
 }

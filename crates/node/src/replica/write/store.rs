@@ -1,12 +1,12 @@
 //! Stores a record, and lets the state in memory follow it.
 
 use quorate_causal::Record;
-use quorate_protocol::{BucketId, Refusal, VnodeId};
+use quorate_protocol::{BucketId, Rejection, VnodeId};
 use quorate_storage::Batch;
 
 use crate::replica::Replica;
 use crate::replica::rows::KeyRef;
-use crate::replica::rows::records::{self, Shape};
+use crate::replica::rows::records::{self, RecordIndexInfo};
 
 impl<W> Replica<W> {
     /// Adds a record and its other rows to a batch, see [`records::put`]. `before` describes the
@@ -16,7 +16,7 @@ impl<W> Replica<W> {
         id: VnodeId,
         bucket: BucketId,
         key: &[u8],
-        before: &Shape,
+        before: &RecordIndexInfo,
         record: &Record,
         batch: &mut Batch,
     ) {
@@ -25,9 +25,9 @@ impl<W> Replica<W> {
         let stored = records::put(self.storage(), at, before, record, value_bytes_min, batch);
         let after = &stored.shape;
         self.sweep.noticed(&stored.new_expiries);
-        let more = i64::from(after.is_undated()) - i64::from(before.is_undated());
+        let more = i64::from(after.is_non_expiring()) - i64::from(before.is_non_expiring());
         if more != 0 {
-            *self.undated.entry(bucket).or_default() += more;
+            *self.non_expiring.entry(bucket).or_default() += more;
         }
         if after.digest().is_some() && !self.empty_ranges.is_empty() {
             self.empty_ranges.remove(&at.row());
@@ -54,7 +54,8 @@ impl<W> Replica<W> {
     /// expiry times have passed.
     ///
     /// # Errors
-    /// A refusal, if the entry in the tree cannot be read at the moment. Then nothing has changed.
+    /// A rejection, if the entry in the tree cannot be read at the moment. Then nothing has
+    /// changed.
     pub(in crate::replica) fn rewrite_record(
         &mut self,
         id: VnodeId,
@@ -63,11 +64,18 @@ impl<W> Replica<W> {
         known: &Record,
         record: &Record,
         batch: &mut Batch,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let stored = self.leaf_of(id, bucket, key)?;
-        let before = Shape::of_damaged(known, record);
+        let before = RecordIndexInfo::of_damaged(known, record);
         self.put_record(id, bucket, key, &before, record, batch);
-        self.put_leaf(id, bucket, key, stored, Shape::of(record).digest(), batch);
+        self.put_leaf(
+            id,
+            bucket,
+            key,
+            stored,
+            RecordIndexInfo::of(record).digest(),
+            batch,
+        );
         Ok(())
     }
 }

@@ -1,13 +1,13 @@
-//! Sends the requests of clients, and finds their answers.
+//! Sends the requests of clients, and finds their responses.
 //!
-//! The `ask` methods only give a request to its node, and return a [`Caller`]. The test then
-//! decides what happens. All other methods also let the cluster settle, and need an answer.
+//! The `submit` methods only give a request to its node, and return a [`Caller`]. The test then
+//! decides what happens. All other methods also let the cluster settle, and need a response.
 
 use bytes::Bytes;
 use quorate_node::{Caller, Input};
 use quorate_protocol::{
-    Answer, BucketAction, BucketDescription, BucketKind, Header, List, Listing, PropertyChanges,
-    QuorumTimeout, Refusal, Request,
+    BucketAction, BucketDescription, BucketKind, Header, ListRequest, Listing, PropertyChanges,
+    QuorumTimeout, Rejection, Request, Response,
 };
 
 use super::*;
@@ -16,20 +16,20 @@ impl Cluster {
     // ---- Requests whose messages stay on the wire ----
 
     /// A client sends a request with the default timeout.
-    pub(crate) fn ask(&mut self, at: usize, request: Request) -> Caller {
-        self.ask_within(at, 0, request)
+    pub(crate) fn submit(&mut self, at: usize, request: Request) -> Caller {
+        self.submit_within(at, 0, request)
     }
 
-    pub(crate) fn ask_within(&mut self, at: usize, timeout_ms: u32, request: Request) -> Caller {
+    pub(crate) fn submit_within(&mut self, at: usize, timeout_ms: u32, request: Request) -> Caller {
         let header = Header {
             timeout_ms,
             ..Header::default()
         };
-        self.ask_as(at, header, request)
+        self.submit_as(at, header, request)
     }
 
     /// A client sends a request with this header.
-    pub(crate) fn ask_as(&mut self, at: usize, header: Header, request: Request) -> Caller {
+    pub(crate) fn submit_as(&mut self, at: usize, header: Header, request: Request) -> Caller {
         let caller = Caller(self.asked.len() as u64 + 1);
         let line = self.request(&request);
         self.note(format!("client {} -> n{at}: {line}", caller.0));
@@ -38,42 +38,42 @@ impl Cluster {
         caller
     }
 
-    /// A client sends a request that the node must refuse before any message has arrived.
+    /// A client sends a request that the node must reject before any message has arrived.
     #[track_caller]
-    pub(crate) fn refused_at_once(&mut self, at: usize, request: Request) -> Refusal {
-        let caller = self.ask(at, request);
-        self.refusal(caller)
+    pub(crate) fn rejected_immediately(&mut self, at: usize, request: Request) -> Rejection {
+        let caller = self.submit(at, request);
+        self.rejection(caller)
     }
 
-    // ---- Requests with their answers ----
+    // ---- Requests with their responses ----
 
     /// A client sends a request, which must be answered while no time passes.
     #[track_caller]
-    pub(crate) fn call(&mut self, at: usize, request: Request) -> Answer {
+    pub(crate) fn call(&mut self, at: usize, request: Request) -> Response {
         self.call_as(at, Header::default(), request)
     }
 
     #[track_caller]
-    pub(crate) fn call_as(&mut self, at: usize, header: Header, request: Request) -> Answer {
-        let caller = self.ask_as(at, header, request);
+    pub(crate) fn call_as(&mut self, at: usize, header: Header, request: Request) -> Response {
+        let caller = self.submit_as(at, header, request);
         self.settle();
-        self.answer(caller).clone()
+        self.response(caller).clone()
     }
 
     /// Like [`Cluster::call`], for requests that need time, for example because they scan keys.
     #[track_caller]
-    pub(crate) fn call_and_wait(&mut self, at: usize, request: Request) -> Answer {
-        let caller = self.ask(at, request);
+    pub(crate) fn call_and_wait(&mut self, at: usize, request: Request) -> Response {
+        let caller = self.submit(at, request);
         self.wait_for(caller)
     }
 
-    /// Lets the cluster settle and time pass until a client has its answer.
+    /// Lets the cluster settle and time pass until a client has its response.
     #[track_caller]
-    pub(crate) fn wait_for(&mut self, caller: Caller) -> Answer {
+    pub(crate) fn wait_for(&mut self, caller: Caller) -> Response {
         for _ in 0..2_000 {
             self.settle();
-            if let Some(answer) = self.answer_to(caller) {
-                return answer.clone();
+            if let Some(response) = self.response_to(caller) {
+                return response.clone();
             }
             self.pass(MS);
         }
@@ -82,10 +82,10 @@ impl Cluster {
 
     /// A write of one key, which must succeed.
     #[track_caller]
-    pub(crate) fn store(&mut self, at: usize, request: Request) -> Answer {
-        let answer = self.call(at, request);
-        assert!(answer.is_written(), "{answer:?}");
-        answer
+    pub(crate) fn store(&mut self, at: usize, request: Request) -> Response {
+        let response = self.call(at, request);
+        assert!(response.is_written(), "{response:?}");
+        response
     }
 
     /// A write that is no put. It must succeed.
@@ -94,10 +94,10 @@ impl Cluster {
         assert_eq!(self.call(at, request).split_token().0, changed());
     }
 
-    /// A request that must be refused.
+    /// A request that must be rejected.
     #[track_caller]
-    pub(crate) fn refused(&mut self, at: usize, request: Request) -> Refusal {
-        self.call(at, request).refusal()
+    pub(crate) fn rejected(&mut self, at: usize, request: Request) -> Rejection {
+        self.call(at, request).rejection()
     }
 
     /// The values that a request returns, as text.
@@ -114,7 +114,7 @@ impl Cluster {
 
     /// One page of a listing.
     #[track_caller]
-    pub(crate) fn page(&mut self, at: usize, list: List) -> Listing {
+    pub(crate) fn page(&mut self, at: usize, list: ListRequest) -> Listing {
         self.call_and_wait(at, Request::List(list)).listing()
     }
 
@@ -122,9 +122,9 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn manage(&mut self, at: usize, action: BucketAction) -> BucketDescription {
         let asked = self.now;
-        let answer = self.call_and_wait(at, bucket(BUCKET, action));
+        let response = self.call_and_wait(at, bucket(BUCKET, action));
         assert!(self.now.0 <= asked.0 + 50_000, "it has waited for a timer");
-        answer.bucket()
+        response.bucket()
     }
 
     /// Creates the bucket with default properties, so that a later drop takes effect at once.
@@ -145,57 +145,57 @@ impl Cluster {
         let Request::Apply(apply) = &request else {
             panic!("{request:?} is no layout");
         };
-        let applied = Answer::Applied(apply.version);
+        let applied = Response::Applied(apply.version);
         assert_eq!(self.call(at, request), applied);
     }
 
     /// Sends one request to each node, before any message arrives. Returns how many succeed. All
-    /// others must be refused because of their condition.
+    /// others must be rejected because of their condition.
     pub(crate) fn winners(&mut self, request: impl Fn(usize) -> Request) -> usize {
         let nodes = 0..self.nodes.len();
-        let asked: Vec<Caller> = nodes.map(|at| self.ask(at, request(at))).collect();
+        let asked: Vec<Caller> = nodes.map(|at| self.submit(at, request(at))).collect();
         self.settle();
-        let won = asked.iter().filter(|caller| match self.answer(**caller) {
-            Answer::Refused(Refusal::ConditionFailed(_)) => false,
-            Answer::Keys(_) | Answer::FencedKeys { .. } => true,
+        let won = asked.iter().filter(|caller| match self.response(**caller) {
+            Response::Rejected(Rejection::ConditionFailed(_)) => false,
+            Response::Keys(_) | Response::FencedKeys { .. } => true,
             other => panic!("{other:?}"),
         });
         won.count()
     }
 
-    // ---- The answers to earlier requests ----
+    // ---- The responses to earlier requests ----
 
-    /// The answer that a client has received, if any.
-    pub(crate) fn answer_to(&self, caller: Caller) -> Option<&Answer> {
-        let found = self.answers.iter().rfind(|(_, c, _)| *c == caller);
-        found.map(|(_, _, answer)| answer)
+    /// The response that a client has received, if any.
+    pub(crate) fn response_to(&self, caller: Caller) -> Option<&Response> {
+        let found = self.responses.iter().rfind(|(_, c, _)| *c == caller);
+        found.map(|(_, _, response)| response)
     }
 
-    /// The answer that a client must have received.
+    /// The response that a client must have received.
     #[track_caller]
-    pub(crate) fn answer(&self, caller: Caller) -> &Answer {
-        self.answer_to(caller).expect("the client has an answer")
+    pub(crate) fn response(&self, caller: Caller) -> &Response {
+        self.response_to(caller).expect("the client has a response")
     }
 
     /// Whether the client was told that its write of one key has succeeded.
     pub(crate) fn is_written(&self, caller: Caller) -> bool {
-        self.answer_to(caller).is_some_and(Answer::is_written)
+        self.response_to(caller).is_some_and(Response::is_written)
     }
 
     /// The values that a client was shown, as text.
     #[track_caller]
     pub(crate) fn shown(&self, caller: Caller) -> Vec<String> {
-        self.answer(caller).values()
+        self.response(caller).values()
     }
 
     #[track_caller]
-    pub(crate) fn refusal(&self, caller: Caller) -> Refusal {
-        self.answer(caller).refusal()
+    pub(crate) fn rejection(&self, caller: Caller) -> Rejection {
+        self.response(caller).rejection()
     }
 
     #[track_caller]
     pub(crate) fn timeout(&self, caller: Caller) -> QuorumTimeout {
-        self.answer(caller).timeout()
+        self.response(caller).timeout()
     }
 }
 
@@ -210,36 +210,41 @@ impl Session {
         self
     }
 
-    pub(crate) fn ask(&self, c: &mut Cluster, at: usize, request: Request) -> Caller {
+    pub(crate) fn submit(&self, c: &mut Cluster, at: usize, request: Request) -> Caller {
         let header = Header {
             session: Some(self.0.clone()),
             ..Header::default()
         };
-        c.ask_as(at, header, request)
+        c.submit_as(at, header, request)
     }
 
-    /// Takes the client's answer, and stores its session token.
+    /// Takes the client's response, and stores its session token.
     #[track_caller]
-    pub(crate) fn receive(&mut self, c: &Cluster, caller: Caller) -> Answer {
-        let Answer::InSession(told) = c.answer(caller) else {
-            panic!("client {} was told {:?}", caller.0, c.answer(caller));
+    pub(crate) fn receive(&mut self, c: &Cluster, caller: Caller) -> Response {
+        let Response::InSession(told) = c.response(caller) else {
+            panic!("client {} was told {:?}", caller.0, c.response(caller));
         };
-        let (answer, token) = told.clone().open().expect("it can be opened");
+        let (response, token) = told.clone().open().expect("it can be opened");
         self.0 = vec![token];
-        answer
+        response
     }
 
     /// Like [`Cluster::call`], within this session.
     #[track_caller]
-    pub(crate) fn call(&mut self, c: &mut Cluster, at: usize, request: Request) -> Answer {
-        let caller = self.ask(c, at, request);
+    pub(crate) fn call(&mut self, c: &mut Cluster, at: usize, request: Request) -> Response {
+        let caller = self.submit(c, at, request);
         c.settle();
         self.receive(c, caller)
     }
 
     /// Sends a request to a node that is disconnected from all others.
-    pub(crate) fn ask_alone(&mut self, c: &mut Cluster, at: usize, request: Request) -> Answer {
-        let caller = self.ask(c, at, request);
+    pub(crate) fn call_isolated(
+        &mut self,
+        c: &mut Cluster,
+        at: usize,
+        request: Request,
+    ) -> Response {
+        let caller = self.submit(c, at, request);
         for other in 0..c.nodes.len() {
             c.lose(at, other);
         }

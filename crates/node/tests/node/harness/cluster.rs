@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_node::{
-    BucketDefaults, Caller, HostStats, Input, LEVELS, Levels, Limits, Node, Output, OwnReplicaStep,
-    SlowRequest, Time, newest_level,
+    BucketDefaults, Caller, FEATURE_LEVELS, FeatureLevels, HostStats, Input, Limits,
+    LocalReplicaEvent, Node, Output, SlowRequest, Time, max_feature_level,
 };
-use quorate_protocol::{Answer, Message, ReplicaRequest, Request};
+use quorate_protocol::{Message, ReplicaRequest, Request, Response};
 use quorate_ring::{Layout, NodeId};
 use quorate_storage::memory::MemoryDisk;
 
-use super::log::Names;
+use super::log::IdAliases;
 
 /// A failing test prints this many lines from the end of its log.
 const LINES_SHOWN: usize = 1_000;
@@ -30,10 +30,10 @@ pub(crate) struct Cluster {
     pub(crate) now: Time,
     /// The messages in flight, in the order in which they were sent.
     pub(crate) wire: Vec<Envelope>,
-    /// The answers to the clients, with the nodes that sent them.
-    pub(crate) answers: Vec<(usize, Caller, Answer)>,
-    /// The clients that have an answer. None of them may get a second one.
-    pub(super) answered: BTreeSet<Caller>,
+    /// The responses to the clients, with the nodes that sent them.
+    pub(crate) responses: Vec<(usize, Caller, Response)>,
+    /// The clients that have a response. None of them may get a second one.
+    pub(super) responded: BTreeSet<Caller>,
     /// The request of each client, and the node that received it.
     pub(crate) asked: BTreeMap<Caller, (usize, Request)>,
     /// The log of all events.
@@ -41,7 +41,7 @@ pub(crate) struct Cluster {
     /// Whether the nodes synchronise their bucket tables.
     pub(crate) compares_tables: bool,
     /// What the nodes reported about requests, if they were configured to.
-    pub(crate) own_replica: Vec<(usize, OwnReplicaStep)>,
+    pub(crate) own_replica: Vec<(usize, LocalReplicaEvent)>,
     pub(crate) slow: Vec<(usize, SlowRequest)>,
     pub(crate) defaults: BucketDefaults,
     pub(super) limits: Limits,
@@ -59,10 +59,10 @@ pub(crate) struct Cluster {
     /// The nodes whose disks prefetch no rows while the cluster settles.
     pub(crate) hanging: BTreeSet<usize>,
     /// The levels that each node knows, from its next start on.
-    pub(crate) levels: Vec<Levels>,
+    pub(crate) feature_levels: Vec<FeatureLevels>,
     /// Nodes that are disconnected from all others. Messages from and to them are lost.
     pub(crate) disconnected: BTreeSet<usize>,
-    pub(super) names: Names,
+    pub(super) names: IdAliases,
 }
 
 impl Cluster {
@@ -93,15 +93,18 @@ impl Cluster {
                         self.wire.push(Envelope { from, to, message });
                     }
                 }
-                Output::Answer(caller, answer) => {
-                    let key = self.key_asked(caller);
-                    let line = self.answer_text(&key, &answer);
+                Output::Response(caller, response) => {
+                    let key = self.requested_key(caller);
+                    let line = self.response_text(&key, &response);
                     self.note(format!("    n{at} -> client {}: {line}", caller.0));
-                    assert!(self.answered.insert(caller), "{caller:?} got two answers");
-                    self.answers.push((at, caller, answer));
+                    assert!(
+                        self.responded.insert(caller),
+                        "{caller:?} got two responses"
+                    );
+                    self.responses.push((at, caller, response));
                 }
                 Output::Event(event) => self.note(format!("    n{at} counts {event:?}")),
-                Output::OwnReplica(step) => self.own_replica.push((at, step)),
+                Output::LocalReplica(step) => self.own_replica.push((at, step)),
                 Output::SlowRequest(slow) => self.slow.push((at, *slow)),
                 // No test asks for these.
                 Output::Overwrite(_) | Output::Changed(..) | Output::LimitReached(..) => {}
@@ -111,8 +114,11 @@ impl Cluster {
 
     /// A real node knows the levels of another one from the handshake.
     fn may_send(&self, from: usize, to: NodeId, message: &Message) -> bool {
-        let levels = self.levels.get(to.0 as usize).unwrap_or(&LEVELS);
-        self.nodes[from].may_send(message, newest_level(levels))
+        let levels = self
+            .feature_levels
+            .get(to.0 as usize)
+            .unwrap_or(&FEATURE_LEVELS);
+        self.nodes[from].may_send(message, max_feature_level(levels))
     }
 
     /// Runs `what` without logging.

@@ -5,7 +5,7 @@ use quorate_protocol::{
     AcceptorRow, BucketAction, BucketKind, ConsensusRequest, Consistency, Message, Phase,
     PropertyChanges, ReplicaReply, ReplicaRequest, Request, VnodeId,
 };
-use quorate_ring::ReplicaSet;
+use quorate_ring::Keyspace;
 
 use super::*;
 
@@ -39,7 +39,7 @@ impl Cluster {
     /// The nodes know the time, and have created the bucket with these properties.
     pub(crate) fn with_bucket(mut self, properties: PropertyChanges) -> Self {
         self.quietly(|c| {
-            c.pass_on_clocks(MS);
+            c.advance_clocks(MS);
             c.run_for(2 * SECOND);
             let create = bucket(BUCKET, BucketAction::Create(properties));
             c.call_and_wait(0, create).bucket();
@@ -50,7 +50,7 @@ impl Cluster {
     /// A client sends a request. The cluster settles, but the next `Accept` stays on the wire.
     #[track_caller]
     pub(crate) fn propose(&mut self, at: usize, request: Request) -> Caller {
-        let caller = self.ask(at, request);
+        let caller = self.submit(at, request);
         self.settle_without(is_accept);
         assert!(self.in_flight(is_accept) > 0, "no round has begun");
         caller
@@ -109,11 +109,11 @@ impl Cluster {
     /// A node's acceptor row for [`KEY`], in a bucket with three replicas in one region.
     pub(crate) fn acceptor(&self, at: usize) -> AcceptorRow {
         let regions = Some(vec!["here".to_owned()]);
-        let mut set = ReplicaSet::new(3, regions).expect("a sound replica set");
+        let mut set = Keyspace::new(3, regions).expect("a sound keyspace");
         set.is_linearizable = true;
         let vnode = VnodeId {
             partition: self.vnode(KEY).partition,
-            set: set.id(),
+            keyspace: set.id(),
         };
         let row = self.nodes[at].inspect().acceptor_row(vnode);
         row.unwrap_or_default()

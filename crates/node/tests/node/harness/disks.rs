@@ -108,7 +108,7 @@ impl Cluster {
         self.nodes[at] = self.open_as(at, config);
     }
 
-    /// A node starts with an empty directory, as after `admit` or a disk replacement. It knows the
+    /// A node starts with an empty directory, as after `enroll` or a disk replacement. It knows the
     /// time, and has no connections.
     pub(crate) fn start_empty(&mut self, at: usize) {
         self.roll_back(at, MemoryDisk::new());

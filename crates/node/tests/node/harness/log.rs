@@ -7,8 +7,8 @@ use bytes::Bytes;
 use quorate_causal::{Actor, Digest, Dot, DotSet, Record};
 use quorate_node::Caller;
 use quorate_protocol::{
-    Action, Answer, Condition, KeyAnswer, KeyContent, KeyWrite, LogEntry, Message, Options, Phase,
-    ReplicaReply, ReplicaRequest, Request, RequestId, Route, Vote, decode_value,
+    Action, Condition, KeyContent, KeyResponse, KeyWrite, LogEntry, Message, Options, Phase,
+    ReplicaReply, ReplicaRequest, Request, RequestId, Response, Route, Vote, decode_value,
 };
 
 use super::records::dots_in;
@@ -16,23 +16,23 @@ use super::{Cluster, foreign};
 
 /// Short names for random numbers, in the order in which they appear.
 #[derive(Default)]
-pub(super) struct Names {
+pub(super) struct IdAliases {
     requests: BTreeMap<RequestId, usize>,
     digests: BTreeMap<[u8; 16], usize>,
     actors: BTreeMap<Actor, String>,
 }
 
-impl Names {
+impl IdAliases {
     pub(super) fn new() -> Self {
-        Names {
+        IdAliases {
             actors: BTreeMap::from([(foreign(1).actor, "x".to_owned())]),
-            ..Names::default()
+            ..IdAliases::default()
         }
     }
 }
 
 impl Cluster {
-    pub(super) fn key_asked(&self, caller: Caller) -> String {
+    pub(super) fn requested_key(&self, caller: Caller) -> String {
         let asked = self.asked.get(&caller).map(|(_, request)| request);
         let target = asked.and_then(|r| r.target().map(|(_, key)| key.to_owned()));
         target.unwrap_or_default()
@@ -91,13 +91,13 @@ impl Cluster {
         text + &condition(&write.condition)
     }
 
-    fn told(&mut self, key: &str, answer: &KeyAnswer) -> String {
-        match answer {
-            KeyAnswer::Written { context } if context.is_empty() => "written".to_owned(),
-            KeyAnswer::Written { context } => {
+    fn told(&mut self, key: &str, response: &KeyResponse) -> String {
+        match response {
+            KeyResponse::Written { context } if context.is_empty() => "written".to_owned(),
+            KeyResponse::Written { context } => {
                 format!("written, context {}", self.sealed(key, context))
             }
-            KeyAnswer::Found(KeyContent::Values { siblings, context }) => {
+            KeyResponse::Found(KeyContent::Values { siblings, context }) => {
                 let values: Vec<_> = siblings
                     .iter()
                     .map(|s| String::from_utf8_lossy(&s.value.data).into_owned())
@@ -105,38 +105,38 @@ impl Cluster {
                 let context = self.sealed(key, context);
                 format!("found {}, context {context}", values.join(" and "))
             }
-            KeyAnswer::Found(KeyContent::Crdt(crdt)) => {
+            KeyResponse::Found(KeyContent::Crdt(crdt)) => {
                 format!("found {:?}", quorate_crdt::Value::decode(&crdt.value))
             }
-            KeyAnswer::Absent => "absent".to_owned(),
-            KeyAnswer::Replies(replies) => {
+            KeyResponse::Absent => "absent".to_owned(),
+            KeyResponse::Replies(replies) => {
                 format!("replies {:?}", quorate_crdt::redis::Reply::decode(replies))
             }
         }
     }
 
-    pub(super) fn answer_text(&mut self, key: &str, answer: &Answer) -> String {
-        match answer {
-            Answer::Keys(keys) => match &keys[..] {
+    pub(super) fn response_text(&mut self, key: &str, response: &Response) -> String {
+        match response {
+            Response::Keys(keys) => match &keys[..] {
                 [only] => self.told(key, only),
                 several => format!("answers about {} keys", several.len()),
             },
-            Answer::FencedKeys { keys, token } => {
-                let text = self.answer_text(key, &Answer::Keys(keys.clone()));
+            Response::FencedKeys { keys, token } => {
+                let text = self.response_text(key, &Response::Keys(keys.clone()));
                 format!("{text}, fencing token {token}")
             }
-            Answer::Described(_) => "described".to_owned(),
-            Answer::Listed(listing) => {
+            Response::Described(_) => "described".to_owned(),
+            Response::Listed(listing) => {
                 format!("{} then {:?}", listing.keys.join(" "), listing.next)
             }
-            Answer::Bucket(bucket) => format!("{bucket:?}"),
-            Answer::Layouts(told) => format!("{told:?}"),
-            Answer::Lock(outcome) => format!("{outcome:?}"),
-            Answer::Notifications(_) | Answer::Appended(_) => answer.name().to_owned(),
-            Answer::Revocations(revoked) => revoked.to_string(),
-            Answer::Throttle(throttle) => format!("{throttle:?}"),
-            Answer::Buckets(buckets) => format!("{buckets:?}"),
-            Answer::Status(status) => {
+            Response::Bucket(bucket) => format!("{bucket:?}"),
+            Response::Layouts(told) => format!("{told:?}"),
+            Response::Lock(outcome) => format!("{outcome:?}"),
+            Response::Notifications(_) | Response::Appended(_) => response.name().to_owned(),
+            Response::Revocations(revoked) => revoked.to_string(),
+            Response::Throttle(throttle) => format!("{throttle:?}"),
+            Response::Buckets(buckets) => format!("{buckets:?}"),
+            Response::Status(status) => {
                 let told: Vec<&str> = status.nodes.iter().map(|n| n.name.as_str()).collect();
                 format!(
                     "told by {}; silent: [{}]",
@@ -144,20 +144,20 @@ impl Cluster {
                     status.silent.join(" ")
                 )
             }
-            Answer::Repaired(repaired) => format!("{repaired:?}"),
-            Answer::Applied(version) => format!("layout {version} is applied"),
-            Answer::Explained(explained) => match explained.clone().open() {
-                Ok((answer, _)) => format!("{}, explained", self.answer_text(key, &answer)),
+            Response::Repaired(repaired) => format!("{repaired:?}"),
+            Response::Applied(version) => format!("layout {version} is applied"),
+            Response::Explained(explained) => match explained.clone().open() {
+                Ok((response, _)) => format!("{}, explained", self.response_text(key, &response)),
                 Err(why) => why,
             },
-            Answer::InSession(told) => match told.clone().open() {
-                Ok((answer, _)) => {
-                    format!("{}, within its session", self.answer_text(key, &answer))
+            Response::InSession(told) => match told.clone().open() {
+                Ok((response, _)) => {
+                    format!("{}, within its session", self.response_text(key, &response))
                 }
                 Err(why) => why,
             },
-            Answer::Refused(refusal) => format!("REFUSED: {refusal}"),
-            Answer::QuorumTimeout(timeout) => format!("QUORUM TIMEOUT: {timeout}"),
+            Response::Rejected(rejection) => format!("REJECTED: {rejection}"),
+            Response::QuorumTimeout(timeout) => format!("QUORUM TIMEOUT: {timeout}"),
         }
     }
 
@@ -169,11 +169,11 @@ impl Cluster {
                 let left = header.timeout_ms;
                 format!("{} {forwarded}{line} ({left} ms left)", self.id(*id))
             }
-            Message::Answer(id, answer) => {
+            Message::Response(id, response) => {
                 // All requests in these logs are about the same key.
                 let key = self.asked.values().last().and_then(|(_, r)| r.target());
                 let key = key.map(|(_, key)| key.to_owned()).unwrap_or_default();
-                format!("{} {}", self.id(*id), self.answer_text(&key, answer))
+                format!("{} {}", self.id(*id), self.response_text(&key, response))
             }
             Message::Abandon(ids) => {
                 let ids: Vec<String> = ids.iter().map(|id| self.id(*id)).collect();
@@ -188,11 +188,11 @@ impl Cluster {
                 let Route {
                     may_wait: _,
                     quiet,
-                    pass_on,
+                    forward_to,
                     coordinator,
                 } = &merge.route;
                 let mut route = String::new();
-                for node in pass_on {
+                for node in forward_to {
                     let _ = write!(route, ", pass it on to n{}", node.0);
                 }
                 if let Some(coordinator) = coordinator {
@@ -271,13 +271,13 @@ impl Cluster {
                         let name = self.names.digests.entry(*digest).or_insert(known);
                         format!("digest {name}")
                     }
-                    ReplicaReply::Refused(refusal) => format!("REFUSED: {refusal}"),
+                    ReplicaReply::Rejected(rejection) => format!("REJECTED: {rejection}"),
                     ReplicaReply::Scanned(scanned) => format!("{} keys", scanned.entries.len()),
                     ReplicaReply::Bucket(entry) => format!("now {entry:?}"),
                     ReplicaReply::Buckets(None) => "the same buckets".to_owned(),
                     ReplicaReply::Buckets(Some(entries)) => format!("buckets {entries:?}"),
                     ReplicaReply::Maintenance(reply) => format!("{reply:?}"),
-                    ReplicaReply::NotPassedOn(nodes) => format!("not passed on to {nodes:?}"),
+                    ReplicaReply::NotForwarded(nodes) => format!("not passed on to {nodes:?}"),
                     ReplicaReply::Status(status) => match &status.not_ready {
                         None => format!("{} is well", status.name),
                         Some(why) => format!("{}: {why}", status.name),

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, Record};
 use quorate_protocol::{
     BucketId, DotStatus, DotStatusRequest, Header, KeyTombstones, LayoutRequest, MaintenanceReply,
-    MaintenanceRequest, Merge, Message, Read, ReplicaReply, ReplicaRequest, RequestId,
-    VnodeTombstones,
+    MaintenanceRequest, MergeRequest, Message, ReadRequest, ReplicaReply, ReplicaRequest,
+    RequestId, VnodeTombstones,
 };
 use quorate_ring::NodeId;
 
@@ -20,7 +20,7 @@ impl Envelope {
         self.from == node || self.to == node
     }
 
-    pub(crate) fn as_merge(&self) -> Option<&Merge> {
+    pub(crate) fn as_merge(&self) -> Option<&MergeRequest> {
         match &self.message {
             Message::Replica(_, _, ReplicaRequest::Merge(merge)) => Some(merge),
             _ => None,
@@ -125,7 +125,7 @@ impl Cluster {
 
     pub(crate) fn merge_bytes(&self, id: u64, key: &str, record: Bytes) -> Message {
         let key_bytes = Bytes::copy_from_slice(key.as_bytes());
-        let merge = Merge::new(self.vnode(key), BucketId::new(BUCKET, 0), key_bytes, record);
+        let merge = MergeRequest::new(self.vnode(key), BucketId::new(BUCKET, 0), key_bytes, record);
         Message::Replica(RequestId(id), self.header(), ReplicaRequest::Merge(merge))
     }
 
@@ -135,7 +135,7 @@ impl Cluster {
         id: u64,
         key: &str,
         record: &Record,
-        change: impl FnOnce(&mut Merge),
+        change: impl FnOnce(&mut MergeRequest),
     ) -> Message {
         let mut message = self.merge(id, key, record);
         if let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = &mut message {
@@ -152,7 +152,7 @@ impl Cluster {
 
     /// The message with which a peer asks for the record of a key, or for the digest.
     pub(crate) fn read_message(&self, id: u64, key: &str, digest_only: bool) -> Message {
-        let read = Read {
+        let read = ReadRequest {
             vnode: self.vnode(key),
             bucket: BucketId::new(BUCKET, 0),
             key: Bytes::copy_from_slice(key.as_bytes()),
@@ -195,7 +195,7 @@ impl Cluster {
         self.maintenance(id, MaintenanceRequest::DotStatuses(asked))
     }
 
-    /// `by` asks a node what it knows of a dot of [`KEY`]. `None` if the node refuses.
+    /// `by` asks a node what it knows of a dot of [`KEY`]. `None` if the node rejects.
     pub(crate) fn dot_status(&mut self, of: usize, by: usize, dot: Dot) -> Option<DotStatus> {
         self.inject(by, of, self.dot_status_request(u64::MAX, dot));
         self.sync(of);

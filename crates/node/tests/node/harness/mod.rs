@@ -7,8 +7,8 @@
 //! |---|---|
 //! | `setup` | starts a cluster |
 //! | `requests`, `values` | builds the requests of clients |
-//! | `client` | sends them: `ask` only sends, and `call`, `store` and `read` also deliver |
-//! | `answers` | takes their answers apart |
+//! | `client` | sends them: `submit` only sends, and `call`, `store` and `read` also deliver |
+//! | `responses` | takes their responses apart |
 //! | `network`, `messages` | delivers, loses, holds back and forges messages |
 //! | `disks` | syncs, fills and corrupts disks, and restarts nodes |
 //! | `time` | lets time pass, and sets clocks |
@@ -16,35 +16,35 @@
 //! | `consensus` | creates a linearizable bucket, and runs its rounds one by one |
 //! | `distant`, `filled` | starts a cluster with latency, or with a large partition |
 
-mod answers;
 mod client;
 mod cluster;
 mod consensus;
 mod disks;
-mod distant;
-mod filled;
 mod log;
 mod messages;
 mod network;
+mod populated;
 mod records;
 mod requests;
+mod responses;
 mod setup;
 mod time;
 mod values;
+mod wan;
 
-pub(crate) use answers::*;
 pub(crate) use client::*;
 pub(crate) use cluster::*;
 pub(crate) use consensus::*;
 pub(crate) use disks::*;
-pub(crate) use distant::*;
-pub(crate) use filled::*;
 pub(crate) use messages::*;
+pub(crate) use populated::*;
 pub(crate) use records::*;
 pub(crate) use requests::*;
+pub(crate) use responses::*;
 pub(crate) use setup::*;
 pub(crate) use time::*;
 pub(crate) use values::*;
+pub(crate) use wan::*;
 
 /// The bucket of every request that names no other one.
 pub(crate) const BUCKET: &str = "b";

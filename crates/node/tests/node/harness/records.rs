@@ -3,8 +3,10 @@
 use bytes::Bytes;
 use quorate_causal::{Actor, ContextKey, Dot, DotRange, DotSet, Expiry, Reader, Record, Sibling};
 use quorate_node::{Input, Node};
-use quorate_protocol::{BucketId, Merge, Message, ReplicaRequest, RequestId, Value, VnodeId};
-use quorate_ring::{NodeId, ReplicaSet};
+use quorate_protocol::{
+    BucketId, MergeRequest, Message, ReplicaRequest, RequestId, Value, VnodeId,
+};
+use quorate_ring::{Keyspace, NodeId};
 use quorate_storage::Family;
 
 use super::setup::SECRET;
@@ -50,7 +52,7 @@ impl Cluster {
     pub(crate) fn vnode(&self, key: &str) -> VnodeId {
         VnodeId {
             partition: self.layout.partition_of(BUCKET, key.as_bytes()),
-            set: ReplicaSet::new(3, None).expect("a sound replica set").id(),
+            keyspace: Keyspace::new(3, None).expect("a sound keyspace").id(),
         }
     }
 
@@ -70,7 +72,7 @@ impl Cluster {
     }
 
     fn preference(&self, key: &str) -> (Vec<usize>, Vec<usize>) {
-        let set = ReplicaSet::new(3, None).expect("a sound replica set");
+        let set = Keyspace::new(3, None).expect("a sound keyspace");
         let preference = self.layout.preference(self.vnode(key).partition, &set);
         let numbers = |nodes: &[NodeId]| nodes.iter().map(|n| n.0 as usize).collect();
         (
@@ -168,7 +170,7 @@ impl Cluster {
         let entry = buckets.find(|entry| entry.name == BUCKET);
         let bucket = BucketId::new(BUCKET, entry.map_or(0, |entry| entry.generation));
         let key_bytes = Bytes::copy_from_slice(key.as_bytes());
-        let merge = Merge::new(self.vnode(key), bucket, key_bytes, record.encode());
+        let merge = MergeRequest::new(self.vnode(key), bucket, key_bytes, record.encode());
         let merge = ReplicaRequest::Merge(merge);
         let message = Message::Replica(RequestId(u64::MAX), self.header(), merge);
         self.receive_earlier(at, message);

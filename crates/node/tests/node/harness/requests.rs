@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_protocol::{
-    Action, ApplyLayout, BucketAction, BucketKind, BucketRequest, Condition, Get, Header, KeyWrite,
-    List, Options, PropertyChanges, Quorum, Request, Value, Write,
+    Action, ApplyLayoutRequest, BucketAction, BucketKind, BucketRequest, Condition, Get, Header,
+    KeyWrite, ListRequest, Options, PropertyChanges, Quorum, Request, Value, Write,
 };
 use quorate_ring::NodeId;
 
@@ -38,12 +38,12 @@ pub(crate) fn batch(writes: &[Request]) -> Request {
 }
 
 /// A listing of the bucket.
-pub(crate) fn list(prefix: &str, limit: u32) -> List {
-    List {
+pub(crate) fn list(prefix: &str, limit: u32) -> ListRequest {
+    ListRequest {
         bucket: BUCKET.to_owned(),
         prefix: prefix.to_owned(),
         limit,
-        ..List::default()
+        ..ListRequest::default()
     }
 }
 
@@ -83,14 +83,14 @@ pub(crate) fn layout(
     version: u64,
     nodes: impl IntoIterator<Item = usize>,
     dead: &[usize],
-) -> ApplyLayout {
-    ApplyLayout {
+) -> ApplyLayoutRequest {
+    ApplyLayoutRequest {
         version,
         nodes: nodes.into_iter().map(|i| node_spec(i, "here")).collect(),
         dead: dead.iter().map(|i| NodeId(*i as u64)).collect(),
         accept_loss: false,
         override_buckets: false,
-        level: None,
+        feature_level: None,
         alterations: Vec::new(),
     }
 }
@@ -105,9 +105,9 @@ pub(crate) fn layout_of(
 }
 
 /// The header of a command of an operator, which may use the cluster's own buckets.
-pub(crate) fn as_command() -> Header {
+pub(crate) fn as_admin() -> Header {
     Header {
-        is_command: true,
+        is_admin: true,
         ..Header::default()
     }
 }
@@ -115,7 +115,7 @@ pub(crate) fn as_command() -> Header {
 // ---- Parts of requests ----
 
 /// Adds options and other parts to a request.
-pub(crate) trait With: Sized {
+pub(crate) trait RequestExt: Sized {
     /// Changes all keys of a write.
     fn with_keys(self, change: impl Fn(&mut KeyWrite)) -> Self;
     fn in_bucket(self, bucket: &str) -> Self;
@@ -143,12 +143,12 @@ fn options(request: &mut Request) -> &mut Options {
     match request {
         Request::Write(Write { options, .. })
         | Request::Get(Get { options, .. })
-        | Request::List(List { options, .. }) => options,
+        | Request::List(ListRequest { options, .. }) => options,
         other => panic!("{other:?} has no options"),
     }
 }
 
-impl With for Request {
+impl RequestExt for Request {
     fn with_keys(mut self, change: impl Fn(&mut KeyWrite)) -> Self {
         match &mut self {
             Request::Write(write) => write.keys.iter_mut().for_each(change),
@@ -189,27 +189,27 @@ impl With for Request {
 // ---- Options ----
 
 /// The size of a quorum: a number of replicas, or a [`Quorum`].
-pub(crate) trait Size {
+pub(crate) trait IntoQuorum {
     fn quorum(self) -> Option<Quorum>;
 }
 
-impl Size for u8 {
+impl IntoQuorum for u8 {
     fn quorum(self) -> Option<Quorum> {
         Some(Quorum::Count(self))
     }
 }
 
-impl Size for Quorum {
+impl IntoQuorum for Quorum {
     fn quorum(self) -> Option<Quorum> {
         Some(self)
     }
 }
 
-pub(crate) fn r(size: impl Size) -> Options {
+pub(crate) fn r(size: impl IntoQuorum) -> Options {
     Options::default().r(size)
 }
 
-pub(crate) fn w(size: impl Size) -> Options {
+pub(crate) fn w(size: impl IntoQuorum) -> Options {
     Options::default().and(|options| options.w = size.quorum())
 }
 
@@ -223,22 +223,22 @@ pub(crate) fn alone() -> Options {
 }
 
 /// Adds one option to others, as in `w(3).pw(2)`.
-pub(crate) trait And: Sized {
+pub(crate) trait OptionsExt: Sized {
     fn and(self, change: impl FnOnce(&mut Options)) -> Options;
 
-    fn r(self, size: impl Size) -> Options {
+    fn r(self, size: impl IntoQuorum) -> Options {
         self.and(|options| options.r = size.quorum())
     }
 
-    fn pr(self, size: impl Size) -> Options {
+    fn pr(self, size: impl IntoQuorum) -> Options {
         self.and(|options| options.pr = size.quorum())
     }
 
-    fn pw(self, size: impl Size) -> Options {
+    fn pw(self, size: impl IntoQuorum) -> Options {
         self.and(|options| options.pw = size.quorum())
     }
 
-    fn dw(self, size: impl Size) -> Options {
+    fn dw(self, size: impl IntoQuorum) -> Options {
         self.and(|options| options.dw = size.quorum())
     }
 
@@ -251,7 +251,7 @@ pub(crate) trait And: Sized {
     }
 }
 
-impl And for Options {
+impl OptionsExt for Options {
     fn and(mut self, change: impl FnOnce(&mut Options)) -> Options {
         change(&mut self);
         self

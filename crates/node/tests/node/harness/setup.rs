@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_causal::ContextKey;
-use quorate_node::{BucketDefaults, Config, LEVELS, Limits, Node, Time, newest_level};
+use quorate_node::{BucketDefaults, Config, FEATURE_LEVELS, Limits, Node, Time, max_feature_level};
 use quorate_protocol::{BucketEntry, BucketKind};
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 use quorate_storage::memory::MemoryDisk;
 use quorate_storage::{Batch, DurabilityLevel, Family, Storage as _};
 
-use super::log::Names;
+use super::log::IdAliases;
 use super::*;
 
 pub(super) const SECRET: [u8; 32] = [7; 32];
@@ -21,7 +21,7 @@ const NEVER: Duration = Duration::from_secs(24 * 3600);
 
 /// Turns off periodic maintenance: no garbage collection, no scrub, and exchanges only when nodes
 /// connect.
-pub(crate) fn calm() -> Limits {
+pub(crate) fn no_maintenance() -> Limits {
     Limits {
         anti_entropy_interval: NEVER,
         scrub_interval: NEVER,
@@ -30,11 +30,11 @@ pub(crate) fn calm() -> Limits {
     }
 }
 
-/// Like [`calm`], but tombstones are garbage-collected soon.
+/// Like [`no_maintenance`], but tombstones are garbage-collected soon.
 pub(crate) fn with_gc() -> Limits {
     Limits {
         tombstone_gc_interval: SECOND / 2,
-        ..calm()
+        ..no_maintenance()
     }
 }
 
@@ -115,7 +115,7 @@ impl Cluster {
 
     /// Like [`Cluster::at_rest`], with spare nodes that may join the layout. The nodes also
     /// compare their bucket tables.
-    pub(crate) fn with_room(members: usize, spares: usize, limits: Limits) -> Self {
+    pub(crate) fn at_rest_with_spares(members: usize, spares: usize, limits: Limits) -> Self {
         let c = Cluster::with_spares(&vec!["here"; members + spares], members, limits);
         c.comparing_tables().rested()
     }
@@ -151,17 +151,17 @@ impl Cluster {
 
     pub(crate) fn expiring_with(nodes: usize, kind: BucketKind, limits: Limits) -> Self {
         let mut c = Cluster::collecting_with(nodes, limits).comparing_tables();
-        if kind != BucketKind::Register {
+        if kind != BucketKind::MultiValue {
             c.create_with_kind(kind);
         }
-        c.pass_on_clocks(Duration::ZERO);
+        c.advance_clocks(Duration::ZERO);
         c
     }
 
     /// Like [`Cluster::at_rest_in`], with a bucket of Redis values. The nodes have compared their
     /// clocks.
     pub(crate) fn for_redis(regions: &[&str]) -> Self {
-        Cluster::for_redis_with(regions, calm())
+        Cluster::for_redis_with(regions, no_maintenance())
     }
 
     pub(crate) fn for_redis_with(regions: &[&str], limits: Limits) -> Self {
@@ -225,7 +225,7 @@ impl Cluster {
             partitions,
             replicas: 3,
             ..LayoutSpec::new(
-                newest_level(LEVELS),
+                max_feature_level(FEATURE_LEVELS),
                 (0..members).map(|i| node_spec(i, regions[i])).collect(),
             )
         };
@@ -235,8 +235,8 @@ impl Cluster {
             disks: regions.iter().map(|_| new_disk()).collect(),
             now: Time(1_000_000),
             wire: Vec::new(),
-            answers: Vec::new(),
-            answered: BTreeSet::new(),
+            responses: Vec::new(),
+            responded: BTreeSet::new(),
             asked: BTreeMap::new(),
             log: String::new(),
             compares_tables: false,
@@ -251,9 +251,9 @@ impl Cluster {
             committed_bytes_max: 0,
             cold_reads_max: 0,
             hanging: BTreeSet::new(),
-            levels: vec![LEVELS; regions.len()],
+            feature_levels: vec![FEATURE_LEVELS; regions.len()],
             disconnected: BTreeSet::new(),
-            names: Names::new(),
+            names: IdAliases::new(),
         };
         for i in 0..regions.len() {
             let node = cluster.open(i);
@@ -282,7 +282,7 @@ impl Cluster {
     pub(crate) fn config(&self, i: usize) -> Config {
         Config {
             me: NodeId(i as u64),
-            levels: self.levels[i],
+            feature_levels: self.feature_levels[i],
             secret: ContextKey::new(&SECRET),
             defaults: self.defaults.clone(),
             limits: self.limits.clone(),

@@ -124,7 +124,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::pass`]. Then all clocks show the right time of day.
-    pub(crate) fn pass_on_clocks(&mut self, time: Duration) {
+    pub(crate) fn advance_clocks(&mut self, time: Duration) {
         self.pass(time);
         (0..self.nodes.len()).for_each(|at| self.set_clock_to(at, self.now_ms()));
     }

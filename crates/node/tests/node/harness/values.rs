@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_crdt::redis::{KeyCommand, Reply};
 use quorate_crdt::{Bound, Operation, Value};
 use quorate_protocol::{
-    Action, Answer, BucketKind, Change, KeyAnswer, KeyContent, Lifetime, Options, Request,
+    Action, BucketKind, Change, KeyContent, KeyResponse, Lifetime, Options, Request, Response,
 };
 
 use super::*;
@@ -21,17 +21,17 @@ pub(crate) fn increment(by: i64) -> Request {
     change(&Operation::Increment(by))
 }
 
-/// An increment with an operation id. `again` marks a retry.
-pub(crate) fn increment_with_id(by: i64, id: &str, again: bool) -> Request {
-    change_with_id(&[Operation::Increment(by)], id, again)
+/// An increment with an operation id. `retry` marks a retry.
+pub(crate) fn increment_with_id(by: i64, id: &str, retry: bool) -> Request {
+    change_with_id(&[Operation::Increment(by)], id, retry)
 }
 
 /// Several operations with one operation id.
-pub(crate) fn change_with_id(operations: &[Operation], id: &str, again: bool) -> Request {
+pub(crate) fn change_with_id(operations: &[Operation], id: &str, retry: bool) -> Request {
     let change = Change {
         operations: operations.iter().map(Operation::encode).collect(),
         op_id: Some(id.to_owned()),
-        again,
+        retry,
         lifetime: None,
     };
     write_key(KEY, Action::Change(change))
@@ -93,12 +93,12 @@ pub(crate) fn touch(time: Duration) -> Request {
     expire(Lifetime::MsAtLeast(ms(time)))
 }
 
-/// The expiry time of the value in an answer. The outer `None` says that there is no value.
-pub(crate) fn expiry_in(answer: &Answer) -> Option<Option<u64>> {
-    match answer.clone().of_key() {
-        Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. })) => Some(siblings[0].expires_ms),
-        Ok(KeyAnswer::Found(KeyContent::Crdt(crdt))) => Some(crdt.expires_ms),
-        Ok(KeyAnswer::Absent) => None,
+/// The expiry time of the value in a response. The outer `None` says that there is no value.
+pub(crate) fn expiry_in(response: &Response) -> Option<Option<u64>> {
+    match response.clone().of_key() {
+        Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) => Some(siblings[0].expires_ms),
+        Ok(KeyResponse::Found(KeyContent::Crdt(crdt))) => Some(crdt.expires_ms),
+        Ok(KeyResponse::Absent) => None,
         other => panic!("{other:?}"),
     }
 }
@@ -125,7 +125,7 @@ pub(crate) fn run_all(key: &str, lines: &[&str]) -> Request {
 
 /// The kinds of buckets that have plain overwrites.
 pub(crate) const WHOLE_KINDS: [BucketKind; 3] =
-    [BucketKind::Register, BucketKind::Lww, BucketKind::Redis];
+    [BucketKind::MultiValue, BucketKind::Lww, BucketKind::Redis];
 
 /// A put, or a Redis `SET`.
 pub(crate) fn overwrite(
@@ -153,9 +153,9 @@ pub(crate) fn reserving(number: u32) -> Options {
 
 /// The reply to the only command of a request.
 #[track_caller]
-pub(crate) fn reply_in(answer: &Answer) -> Reply {
-    match answer.clone().of_key() {
-        Ok(KeyAnswer::Replies(replies)) => {
+pub(crate) fn reply_in(response: &Response) -> Reply {
+    match response.clone().of_key() {
+        Ok(KeyResponse::Replies(replies)) => {
             let mut replies = Reply::decode(&replies).unwrap();
             assert_eq!(replies.len(), 1, "{replies:?}");
             replies.remove(0)
@@ -168,8 +168,8 @@ impl Cluster {
     /// The counter, set or map that a read at this node returns.
     #[track_caller]
     pub(crate) fn value(&mut self, at: usize) -> Option<Value> {
-        let answer = self.call(at, get(KEY));
-        (answer != absent()).then(|| Value::decode(&answer.crdt().value).expect("a value"))
+        let response = self.call(at, get(KEY));
+        (response != absent()).then(|| Value::decode(&response.crdt().value).expect("a value"))
     }
 
     /// What [`ends`] says about a read from this many replicas.
@@ -181,12 +181,12 @@ impl Cluster {
     /// A write to a bucket of any kind, which must succeed.
     #[track_caller]
     pub(crate) fn write(&mut self, at: usize, request: Request) {
-        let answer = self.call(at, request).of_key();
+        let response = self.call(at, request).of_key();
         let is_done = matches!(
-            answer,
-            Ok(KeyAnswer::Written { .. } | KeyAnswer::Replies(_))
+            response,
+            Ok(KeyResponse::Written { .. } | KeyResponse::Replies(_))
         );
-        assert!(is_done, "{answer:?}");
+        assert!(is_done, "{response:?}");
     }
 
     /// Runs a Redis command, and returns its reply.

@@ -3,7 +3,7 @@
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value};
 use quorate_protocol::{
-    Answer, BucketAction, BucketKind, Condition, Consistency, PropertyChanges, Quorum, Refusal,
+    BucketAction, BucketKind, Condition, Consistency, PropertyChanges, Quorum, Rejection, Response,
 };
 
 use super::{caught_up, current, empty, stocked};
@@ -12,28 +12,28 @@ use crate::harness::*;
 fn with_groups() -> PropertyChanges {
     PropertyChanges {
         group_by: Some("/".to_owned()),
-        ..linearizable(BucketKind::Register)
+        ..linearizable(BucketKind::MultiValue)
     }
 }
 
 #[test]
 fn l1_the_consistency_is_fixed_at_creation() {
-    let (mut c, _) = empty(BucketKind::Register);
+    let (mut c, _) = empty(BucketKind::MultiValue);
     let eventual = properties(|p| p.consistency = Some(Consistency::Eventual));
-    let answer = c.call_and_wait(0, bucket(BUCKET, BucketAction::Set(eventual)));
-    assert_says(&answer.why(Refusal::Conflict), "consistency");
+    let response = c.call_and_wait(0, bucket(BUCKET, BucketAction::Set(eventual)));
+    assert_says(&response.why(Rejection::Conflict), "consistency");
 }
 
 #[test]
 fn l1_the_creation_needs_all_nodes() {
     let mut c = Cluster::of(5);
     let create = || {
-        let action = BucketAction::Create(linearizable(BucketKind::Register));
+        let action = BucketAction::Create(linearizable(BucketKind::MultiValue));
         bucket(BUCKET, action)
     };
     c.disconnect(4);
-    let answer = c.call_and_wait(0, create());
-    assert!(answer.nothing_happened(), "{answer:?}");
+    let response = c.call_and_wait(0, create());
+    assert!(response.nothing_happened(), "{response:?}");
     c.reconnect(4);
     let created = c.call_and_wait(0, create()).bucket();
     assert_eq!(created.consistency, Consistency::Linearizable);
@@ -67,12 +67,15 @@ fn l7_an_owner_that_missed_a_drop_or_flush_does_not_use_the_old_generation() {
     for action in [BucketAction::Drop, BucketAction::Clear] {
         for request in [get(KEY), put(KEY, "lost")] {
             let (mut c, [owner, second, _]) = caught_up();
-            let change = c.ask(second, bucket(BUCKET, action.clone()));
+            let change = c.submit(second, bucket(BUCKET, action.clone()));
             c.settle_without(|e| e.to == owner);
-            c.answer(change).bucket();
+            c.response(change).bucket();
             c.wire.clear();
-            let answer = c.call_and_wait(owner, request).name();
-            assert!(["Refused", "QuorumTimeout"].contains(&answer), "{answer}");
+            let response = c.call_and_wait(owner, request).name();
+            assert!(
+                ["Rejected", "QuorumTimeout"].contains(&response),
+                "{response}"
+            );
             c.run_for(SECOND);
             assert!(current(&mut c, owner).is_empty());
         }
@@ -91,15 +94,15 @@ fn l1_no_batch_mixes_linearizable_and_ordinary_buckets() {
     c.call_and_wait(0, create).bucket();
     let mut writes = [put("g/1", "v"), put("g/2", "v").in_bucket("ordinary")];
     for _ in 0..2 {
-        let answer = c.call_and_wait(0, batch(&writes));
-        assert_says(&answer.why(Refusal::Impossible), "consistency");
+        let response = c.call_and_wait(0, batch(&writes));
+        assert_says(&response.why(Rejection::Impossible), "consistency");
         writes.reverse();
     }
     assert!(c.is_gone("g/1"));
 }
 
 #[test]
-fn l2_properties_that_would_weaken_the_bucket_are_refused() {
+fn l2_properties_that_would_weaken_the_bucket_are_rejected() {
     let mut c = Cluster::of(3);
     for (name, value) in [
         ("r", "1"),
@@ -111,10 +114,10 @@ fn l2_properties_that_would_weaken_the_bucket_are_refused() {
         ("local_conditions", "true"),
         ("max_siblings", "5"),
     ] {
-        let mut weak = linearizable(BucketKind::Register);
+        let mut weak = linearizable(BucketKind::MultiValue);
         weak.set(name, value).unwrap();
-        let answer = c.call_and_wait(0, bucket(BUCKET, BucketAction::Create(weak)));
-        let why = answer.why(Refusal::Impossible);
+        let response = c.call_and_wait(0, bucket(BUCKET, BucketAction::Create(weak)));
+        let why = response.why(Rejection::Impossible);
         assert!(why.starts_with(name), "{why}");
         assert_says(&why, "not supported in a linearizable bucket");
     }
@@ -122,16 +125,16 @@ fn l2_properties_that_would_weaken_the_bucket_are_refused() {
 
 #[test]
 fn l2_fallbacks_replace_no_primary() {
-    let mut c = Cluster::of(5).with_bucket(linearizable(BucketKind::Register));
+    let mut c = Cluster::of(5).with_bucket(linearizable(BucketKind::MultiValue));
     let [owner, second, third] = c.primaries(KEY);
     c.disconnect(third);
     c.store(owner, put(KEY, "old").with(w(2).sloppy(true)));
     c.disconnect(second);
-    let refusal = c.refused(owner, put(KEY, "new").with(w(2).sloppy(true)));
-    assert_matches!(refusal, Refusal::Unavailable { .. });
+    let rejection = c.rejected(owner, put(KEY, "new").with(w(2).sloppy(true)));
+    assert_matches!(rejection, Rejection::Unavailable { .. });
     c.disconnect(owner);
     let fallback = c.fallbacks(KEY)[0];
-    c.refused(fallback, put(KEY, "new").with(w(1).sloppy(true)));
+    c.rejected(fallback, put(KEY, "new").with(w(1).sloppy(true)));
     assert_eq!(c.all_hints(), 0);
 }
 
@@ -141,8 +144,8 @@ fn l2_small_quorums_are_raised_to_a_majority() {
     c.store(owner, put(KEY, "new").with(w(1).dw(0)));
     c.disconnect(owner);
     for request in [put(KEY, "alone"), get(KEY)] {
-        let refusal = c.refused(owner, request.with(alone()));
-        assert_matches!(refusal, Refusal::Unavailable { needed: 2, .. });
+        let rejection = c.rejected(owner, request.with(alone()));
+        assert_matches!(rejection, Rejection::Unavailable { needed: 2, .. });
     }
     assert_eq!(c.live(owner, KEY), ["new"]);
 }
@@ -153,7 +156,7 @@ fn l2_redis_has_one_owner_for_all_regions() {
         regions: Some(vec!["eu".to_owned(), "us".to_owned()]),
         ..linearizable(BucketKind::Redis)
     });
-    let callers = [0, 3].map(|at| c.ask(at, run(KEY, "INCR")));
+    let callers = [0, 3].map(|at| c.submit(at, run(KEY, "INCR")));
     let replies = callers.map(|caller| reply_in(&c.wait_for(caller)));
     assert!(replies.contains(&Reply::Int(1)) && replies.contains(&Reply::Int(2)));
     assert_eq!(c.total("OwnershipAcquired"), 1);
@@ -162,38 +165,38 @@ fn l2_redis_has_one_owner_for_all_regions() {
 #[test]
 fn w_all_waits_for_the_last_replica() {
     let (mut c, [owner, _, third]) = stocked();
-    let caller = c.ask(owner, put(KEY, "new").with(w(Quorum::All)));
+    let caller = c.submit(owner, put(KEY, "new").with(w(Quorum::All)));
     c.settle_without(|e| e.to == third);
-    assert_eq!(c.answer_to(caller), None);
+    assert_eq!(c.response_to(caller), None);
     c.settle();
-    c.answer(caller).token();
+    c.response(caller).token();
     c.assert_live(0..3, KEY, &["new"]);
 }
 
 #[test]
 fn r_all_waits_for_the_last_replica() {
     let (mut c, [owner, _, third]) = caught_up();
-    let caller = c.ask(owner, get(KEY).with(r(Quorum::All)));
+    let caller = c.submit(owner, get(KEY).with(r(Quorum::All)));
     c.settle_without(|e| e.to == third);
-    assert_eq!(c.answer_to(caller), None);
+    assert_eq!(c.response_to(caller), None);
     c.settle();
     assert_eq!(c.shown(caller), ["old"]);
 }
 
 #[test]
-fn quorums_of_all_replicas_are_refused_while_one_is_down() {
+fn quorums_of_all_replicas_are_rejected_while_one_is_down() {
     let (mut c, [owner, _, third]) = stocked();
     c.disconnect(third);
     let write = put(KEY, "new").with(w(Quorum::All));
     for request in [write, get(KEY).with(r(Quorum::All))] {
-        assert_unavailable(&c.refused(owner, request), 3, 2);
+        assert_unavailable(&c.rejected(owner, request), 3, 2);
     }
     assert_eq!(current(&mut c, owner), ["old"]);
 }
 
 #[test]
-fn registers_and_lww_values_are_overwritten_and_deleted() {
-    for kind in [BucketKind::Register, BucketKind::Lww] {
+fn multi_value_and_lww_keys_are_overwritten_and_deleted() {
+    for kind in [BucketKind::MultiValue, BucketKind::Lww] {
         let (mut c, _) = empty(kind);
         for (at, value) in ["c", "b", "a"].into_iter().enumerate() {
             c.store(at, put(KEY, value));
@@ -208,9 +211,9 @@ fn registers_and_lww_values_are_overwritten_and_deleted() {
 fn a_bounded_counter_never_passes_its_bound() {
     let (mut c, _) = empty(BucketKind::Counter);
     c.write(0, increment(2));
-    let callers = [0, 1, 2].map(|at| c.ask(at, change(&bounded(-1))));
+    let callers = [0, 1, 2].map(|at| c.submit(at, change(&bounded(-1))));
     c.settle();
-    let is_done = |caller| matches!(c.answer(caller), Answer::FencedKeys { .. });
+    let is_done = |caller| matches!(c.response(caller), Response::FencedKeys { .. });
     assert_eq!(callers.into_iter().filter(|one| is_done(*one)).count(), 2);
     assert_eq!(c.value(1), Some(Value::Counter(0)));
 }
@@ -247,12 +250,12 @@ fn a_redis_lock_has_one_holder() {
 fn a_batch_writes_all_its_keys_or_none() {
     let mut c = Cluster::of(3).with_bucket(with_groups());
     let insert = |key, value| put(key, value).on_condition(Condition::Absent);
-    let answer = c.call(0, batch(&[insert("g/1", "v"), insert("g/2", "v")]));
-    assert_eq!(answer.all_written().len(), 2);
+    let response = c.call(0, batch(&[insert("g/1", "v"), insert("g/2", "v")]));
+    assert_eq!(response.all_written().len(), 2);
     assert_eq!(c.log_entries(), 3, "each acceptor has one entry");
 
-    let refusal = c.refused(1, batch(&[insert("g/3", "w"), insert("g/2", "w")]));
-    assert_matches!(refusal, Refusal::ConditionFailed(_));
+    let rejection = c.rejected(1, batch(&[insert("g/3", "w"), insert("g/2", "w")]));
+    assert_matches!(rejection, Rejection::ConditionFailed(_));
     assert_eq!(c.read(2, get("g/2")), ["v"]);
     assert_eq!(c.call(2, get("g/3")), absent());
 }
@@ -260,12 +263,12 @@ fn a_batch_writes_all_its_keys_or_none() {
 /// The creation needs only the members. A node that joins later may not know the bucket yet.
 #[test]
 fn l1_a_node_that_has_not_joined_stores_no_write_as_a_fallback() {
-    let mut c = Cluster::with_room(3, 1, quorate_node::Limits::default());
+    let mut c = Cluster::at_rest_with_spares(3, 1, quorate_node::Limits::default());
     c.disconnect(3);
-    let action = BucketAction::Create(linearizable(BucketKind::Register));
+    let action = BucketAction::Create(linearizable(BucketKind::MultiValue));
     c.call_and_wait(0, bucket(BUCKET, action)).bucket();
     let mut request = put(KEY, "v");
     *request.options_mut().unwrap() = w(1);
-    let answer = c.call_and_wait(3, request);
-    assert!(answer.nothing_happened(), "{answer:?}");
+    let response = c.call_and_wait(3, request);
+    assert!(response.nothing_happened(), "{response:?}");
 }

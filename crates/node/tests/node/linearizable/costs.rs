@@ -8,7 +8,7 @@ use crate::harness::*;
 
 /// The work of all nodes for one write.
 #[derive(Debug)]
-struct Cost {
+struct WriteCost {
     messages: usize,
     /// The reads and writes of the rows of its key.
     accesses: usize,
@@ -20,7 +20,7 @@ fn committed_bytes(c: &Cluster) -> u64 {
 }
 
 /// The cost of a write after so many further writes of its key.
-fn cost_after(c: &mut Cluster, owner: usize, writes: usize) -> Cost {
+fn cost_after(c: &mut Cluster, owner: usize, writes: usize) -> WriteCost {
     for _ in 0..writes {
         c.quietly(|c| c.store(owner, put(KEY, "value")));
     }
@@ -28,7 +28,7 @@ fn cost_after(c: &mut Cluster, owner: usize, writes: usize) -> Cost {
     let accesses = c.accesses(KEY, |c| {
         c.store(owner, put(KEY, "value"));
     });
-    Cost {
+    WriteCost {
         messages: c.log[logged..].matches(" <- n").count(),
         accesses: accesses.len(),
         committed_bytes: committed_bytes(c) - committed,
@@ -52,7 +52,7 @@ fn the_cost_of_a_write_does_not_grow_with_earlier_writes() {
 #[test]
 fn concurrent_writes_share_their_rounds() {
     let (mut c, [owner, ..]) = caught_up();
-    let callers = [(); 50].map(|()| c.ask(owner, put(KEY, "new")));
+    let callers = [(); 50].map(|()| c.submit(owner, put(KEY, "new")));
     let mut rounds = 0;
     while c.in_flight(is_accept) > 0 {
         c.finish_round();
@@ -60,7 +60,7 @@ fn concurrent_writes_share_their_rounds() {
     }
     // The first round has only the first write.
     assert_eq!(rounds, 3);
-    let tokens = callers.map(|caller| c.answer(caller).token());
+    let tokens = callers.map(|caller| c.response(caller).token());
     assert!(tokens.is_sorted_by(|a, b| a < b));
 }
 
@@ -68,7 +68,7 @@ fn concurrent_writes_share_their_rounds() {
 fn a_get_needs_one_round_and_no_sync() {
     let (mut c, [owner, ..]) = caught_up();
     let committed = committed_bytes(&c);
-    let caller = c.ask(owner, get(KEY));
+    let caller = c.submit(owner, get(KEY));
     c.deliver_all(is_accept);
     c.deliver_all(is_vote);
     assert_eq!(c.shown(caller), ["old"]);
@@ -80,10 +80,10 @@ fn a_get_needs_one_round_and_no_sync() {
 fn only_an_owner_that_has_not_caught_up_reads_from_other_replicas() {
     for (is_caught_up, (mut c, [owner, ..])) in [(true, caught_up()), (false, stocked())] {
         for request in [get(KEY), put(KEY, "new")] {
-            let caller = c.ask(owner, request);
+            let caller = c.submit(owner, request);
             c.settle_without(is_read);
             assert_eq!(c.in_flight(is_read) == 0, is_caught_up);
-            assert_eq!(c.answer_to(caller).is_some(), is_caught_up);
+            assert_eq!(c.response_to(caller).is_some(), is_caught_up);
             c.settle();
         }
     }
@@ -94,7 +94,7 @@ fn only_an_owner_that_has_not_caught_up_reads_from_other_replicas() {
 fn a_new_owner_prefetches_the_records_of_an_adopted_log() {
     let mut c = Cluster::of(3).with_bucket(PropertyChanges {
         group_by: Some("/".to_owned()),
-        ..linearizable(BucketKind::Register)
+        ..linearizable(BucketKind::MultiValue)
     });
     c.call_and_wait(0, put("g/first", "v"));
     c.run_for(SECOND);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{Answer, BucketKind, Condition, PropertyChanges};
+use quorate_protocol::{BucketKind, Condition, PropertyChanges, Response};
 
 use crate::harness::*;
 use crate::health::run_without_disks;
@@ -13,7 +13,7 @@ const TWO_PER_REGION: &[&str] = &["ap", "ap", "eu", "eu", "us", "us"];
 
 /// A cluster with a value, and the owner of its key.
 fn cluster(regions: &[&str], n: u8, properties: PropertyChanges) -> (Cluster, usize) {
-    let mut c = Cluster::at_rest_in(regions, calm()).with_bucket(PropertyChanges {
+    let mut c = Cluster::at_rest_in(regions, no_maintenance()).with_bucket(PropertyChanges {
         n: Some(n),
         regions: Some(ONE_PER_REGION.iter().map(|name| name.to_string()).collect()),
         ..properties
@@ -26,16 +26,16 @@ fn cluster(regions: &[&str], n: u8, properties: PropertyChanges) -> (Cluster, us
 /// `run` lets time pass while the owner is degraded. Ten seconds later, conditional puts succeed.
 fn assert_replaced(regions: &[&str], n: u8, run: impl Fn(&mut Cluster, usize, Duration)) {
     for properties in [with_kind, linearizable] {
-        let (mut c, owner) = cluster(regions, n, properties(BucketKind::Register));
+        let (mut c, owner) = cluster(regions, n, properties(BucketKind::MultiValue));
         let other = regions.len() - 1;
-        c.ask(other, delete(KEY).on_condition(Condition::Present));
+        c.submit(other, delete(KEY).on_condition(Condition::Present));
         run(&mut c, owner, 10 * SECOND);
-        c.ask(other, delete(KEY));
+        c.submit(other, delete(KEY));
         run(&mut c, owner, 3 * SECOND);
-        let caller = c.ask(other, put(KEY, "new").on_condition(Condition::Absent));
+        let caller = c.submit(other, put(KEY, "new").on_condition(Condition::Absent));
         run(&mut c, owner, 3 * SECOND);
-        let answer = c.answer_to(caller).map(Answer::name);
-        assert_eq!(answer, Some("Written"), "{:?}", c.answer_to(caller));
+        let response = c.response_to(caller).map(Response::name);
+        assert_eq!(response, Some("Written"), "{:?}", c.response_to(caller));
     }
 }
 
@@ -77,9 +77,9 @@ fn an_owner_behind_a_slow_link_is_replaced() {
 fn wan_latency_and_one_slow_link_move_no_owner() {
     let to_home: fn(&Envelope) -> bool = |e| e.to == 0;
     for (delay, is_slow) in [(400 * MS, to_home), (2 * SECOND, |e| e.goes(1, 0))] {
-        let (mut c, owner) = cluster(ONE_PER_REGION, 1, linearizable(BucketKind::Register));
+        let (mut c, owner) = cluster(ONE_PER_REGION, 1, linearizable(BucketKind::MultiValue));
         c.run_with_delay(10 * SECOND, delay, is_slow);
-        c.ask(2, get(KEY));
+        c.submit(2, get(KEY));
         assert_eq!((owner, c.recipients(is_forwarded)), (0, vec![0]));
     }
 }
@@ -87,7 +87,8 @@ fn wan_latency_and_one_slow_link_move_no_owner() {
 /// Otherwise its requests would move the ownership back and forth, and restart all leases.
 #[test]
 fn a_node_that_has_left_forgets_that_the_owner_had_a_full_disk() {
-    let mut c = Cluster::with_room(4, 0, calm()).with_bucket(linearizable(BucketKind::Register));
+    let mut c = Cluster::at_rest_with_spares(4, 0, no_maintenance())
+        .with_bucket(linearizable(BucketKind::MultiValue));
     let [owner, second, third] = c.primaries(KEY);
     let leaver = (0..4).find(|at| ![owner, second, third].contains(at));
     let leaver = leaver.unwrap();
@@ -98,7 +99,7 @@ fn a_node_that_has_left_forgets_that_the_owner_had_a_full_disk() {
     c.run_without(30 * SECOND, |e| e.goes(owner, leaver) && is_report(e));
     c.wire.clear();
     c.run_for(10 * SECOND);
-    c.ask(second, get(KEY));
-    c.ask(leaver, get(KEY));
+    c.submit(second, get(KEY));
+    c.submit(leaver, get(KEY));
     assert_eq!(c.recipients(is_forwarded), [owner, owner]);
 }

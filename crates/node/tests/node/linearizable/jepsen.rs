@@ -6,7 +6,7 @@
 
 use quorate_crdt::Value;
 use quorate_crdt::redis::Reply;
-use quorate_protocol::{BucketKind, Condition, PropertyChanges, Refusal};
+use quorate_protocol::{BucketKind, Condition, PropertyChanges, Rejection};
 
 use super::{accept_alone, choose_unnoticed, current, empty, fenced, stock, stocked};
 use crate::harness::*;
@@ -32,8 +32,8 @@ fn batches_of_the_same_millisecond_are_not_mixed() {
         group_by: Some("/".to_owned()),
         ..linearizable(BucketKind::Lww)
     });
-    c.ask(0, batch(&[put("row/a", "1"), put("row/b", "2")]));
-    c.ask(1, batch(&[put("row/a", "2"), put("row/b", "1")]));
+    c.submit(0, batch(&[put("row/a", "1"), put("row/b", "2")]));
+    c.submit(1, batch(&[put("row/a", "2"), put("row/b", "1")]));
     c.settle();
     let cells = ["row/a", "row/b"].map(|key| c.read(2, get(key)));
     assert_eq!(sorted(cells.concat()), ["1", "2"]);
@@ -85,8 +85,8 @@ fn a_write_that_a_failed_condition_has_missed_never_takes_effect() {
     let (mut c, [owner, second, _]) = stocked();
     accept_alone(&mut c, owner, delete(KEY));
     let insert = put(KEY, "new").on_condition(Condition::Absent);
-    let refusal = c.call_and_wait(second, insert).refusal();
-    assert_matches!(refusal, Refusal::ConditionFailed(_));
+    let rejection = c.call_and_wait(second, insert).rejection();
+    assert_matches!(rejection, Rejection::ConditionFailed(_));
     c.disconnect(second);
     c.reconnect(owner);
     assert_eq!(current(&mut c, owner), ["old"]);
@@ -95,7 +95,7 @@ fn a_write_that_a_failed_condition_has_missed_never_takes_effect() {
 /// scylladb/scylladb#7258: writes failed with "not enough replicas", which means that nothing has
 /// happened. Later reads showed them.
 #[test]
-fn a_write_that_takes_effect_is_never_refused_as_unavailable() {
+fn a_write_that_takes_effect_is_never_rejected_as_unavailable() {
     for finished_rounds in 0..2 {
         let (mut c, [owner, second, third]) = stocked();
         let caller = c.propose(owner, put(KEY, "new"));
@@ -106,8 +106,8 @@ fn a_write_that_takes_effect_is_never_refused_as_unavailable() {
         c.reply_to_proposer(accept);
         c.disconnect(owner);
         assert!(c.timeout(caller).may_have_written);
-        let refusal = c.refused(owner, put(KEY, "refused"));
-        assert_matches!(refusal, Refusal::Unavailable { .. });
+        let rejection = c.rejected(owner, put(KEY, "rejected"));
+        assert_matches!(rejection, Rejection::Unavailable { .. });
 
         assert_eq!(current(&mut c, second), ["new"]);
         c.reconnect(owner);
@@ -126,16 +126,16 @@ fn a_stale_replica_does_not_fork_a_list() {
     c.run_for(SECOND);
     c.disconnect(owner);
     c.reconnect(second);
-    let answer = c.call_and_wait(second, run(KEY, "RPUSH c"));
-    assert_eq!(reply_in(&answer), Reply::Int(3));
+    let response = c.call_and_wait(second, run(KEY, "RPUSH c"));
+    assert_eq!(reply_in(&response), Reply::Int(3));
 }
 
-/// ScyllaDB 4.2-rc3: the answer to a conditional batch lacked some of its rows.
+/// ScyllaDB 4.2-rc3: the response to a conditional batch lacked some of its rows.
 #[test]
-fn the_answer_to_a_batch_has_all_its_keys_in_order() {
+fn the_response_to_a_batch_has_all_its_keys_in_order() {
     let mut c = Cluster::of(3).with_bucket(PropertyChanges {
         group_by: Some("/".to_owned()),
-        ..linearizable(BucketKind::Register)
+        ..linearizable(BucketKind::MultiValue)
     });
     let writes = [put("g/3", "v"), delete("g/2"), put("g/1", "v")];
     let contexts = c.call(0, batch(&writes)).all_written();
@@ -148,7 +148,7 @@ fn the_answer_to_a_batch_has_all_its_keys_in_order() {
 /// write that was chosen and not applied yet.
 #[test]
 fn a_chosen_write_survives_the_replacement_of_all_replicas() {
-    let (mut c, [owner, _, third]) = stock(Cluster::with_room(3, 3, calm()));
+    let (mut c, [owner, _, third]) = stock(Cluster::at_rest_with_spares(3, 3, no_maintenance()));
     choose_unnoticed(&mut c, owner, third, put(KEY, "new"));
     let chosen = c.acceptor(third).accepted.version();
     c.disconnect(owner);
@@ -174,7 +174,8 @@ fn a_chosen_write_survives_the_replacement_of_all_replicas() {
 /// views of the cluster then kept two histories of one key.
 #[test]
 fn an_owner_that_has_missed_its_removal_grants_no_second_lock() {
-    let (mut c, [owner, second, third]) = stock(Cluster::with_room(3, 1, calm()));
+    let (mut c, [owner, second, third]) =
+        stock(Cluster::at_rest_with_spares(3, 1, no_maintenance()));
     let seen = c.call(owner, get(KEY)).context();
     c.isolate(owner);
     c.apply(second, layout_of(2, [second, third, 3], &[owner]));
@@ -182,8 +183,8 @@ fn an_owner_that_has_missed_its_removal_grants_no_second_lock() {
     fenced(&mut c, second, put(KEY, "ada").having_seen(&seen));
 
     c.end_isolation(owner);
-    let caller = c.ask(owner, put(KEY, "bob").having_seen(&seen));
+    let caller = c.submit(owner, put(KEY, "bob").having_seen(&seen));
     c.run_for(15 * SECOND);
-    assert!(!c.answer(caller).is_written());
+    assert!(!c.response(caller).is_written());
     assert_eq!(current(&mut c, second), ["ada"]);
 }

@@ -2,8 +2,8 @@
 
 use quorate_protocol::LockOutcome::{Acquired, Busy, Done, NotHeld};
 use quorate_protocol::{
-    Action, Answer, BucketKind, Condition, LOCK_WAITERS_MAX, Lifetime, LockBusy, LockClient,
-    LockOperation, LockOutcome, PropertyChanges, Request,
+    Action, BucketKind, Condition, LOCK_WAITERS_MAX, Lifetime, LockClient, LockContention,
+    LockOperation, LockOutcome, PropertyChanges, Request, Response,
 };
 use quorate_storage::memory::MemoryDisk;
 
@@ -35,7 +35,7 @@ fn release(id: &str) -> Request {
 #[track_caller]
 fn outcome(c: &mut Cluster, at: usize, request: Request) -> LockOutcome {
     match c.call_and_wait(at, request) {
-        Answer::Lock(outcome) => outcome,
+        Response::Lock(outcome) => outcome,
         other => panic!("{other:?}"),
     }
 }
@@ -49,7 +49,7 @@ fn token(c: &mut Cluster, at: usize, request: Request) -> u64 {
 }
 
 #[track_caller]
-fn busy(c: &mut Cluster, at: usize, request: Request) -> LockBusy {
+fn busy(c: &mut Cluster, at: usize, request: Request) -> LockContention {
     match outcome(c, at, request) {
         Busy(busy) => busy,
         other => panic!("{other:?}"),
@@ -58,14 +58,14 @@ fn busy(c: &mut Cluster, at: usize, request: Request) -> LockBusy {
 
 /// The client `a` holds the lock for three seconds.
 fn held() -> (Cluster, [usize; 3]) {
-    let (mut c, nodes) = empty(BucketKind::Register);
+    let (mut c, nodes) = empty(BucketKind::MultiValue);
     token(&mut c, 0, try_lock("a"));
     (c, nodes)
 }
 
 #[test]
 fn the_first_try_lock_after_a_lease_succeeds() {
-    for kind in [BucketKind::Register, BucketKind::Lww] {
+    for kind in [BucketKind::MultiValue, BucketKind::Lww] {
         let (mut c, _) = empty(kind);
         let first = token(&mut c, 0, try_lock("a"));
         c.run_for(3 * SECOND);
@@ -103,7 +103,7 @@ fn a_rejected_release_does_not_shorten_the_lease() {
     assert_eq!(outcome(&mut c, owner, renew("a")), Done);
     busy(&mut c, owner, enqueue("b"));
     (0..3).for_each(|at| c.free_bytes(at, 1));
-    c.refused(owner, release("a"));
+    c.rejected(owner, release("a"));
     (0..3).for_each(|at| c.free_bytes(at, 1 << 30));
     assert_eq!(busy(&mut c, owner, enqueue("b")).holder, "A");
 }
@@ -134,7 +134,7 @@ fn a_returning_owner_does_not_trust_its_old_ages() {
     c.end_isolation(owner);
     // The owner computes a takeover, but the acceptors reject its ballot.
     let stale = c.call_and_wait(owner, try_lock("b"));
-    assert!(!matches!(stale, Answer::Lock(Acquired { .. })));
+    assert!(!matches!(stale, Response::Lock(Acquired { .. })));
     assert_eq!(busy(&mut c, owner, try_lock("b")).holder, "A");
 }
 
@@ -175,7 +175,7 @@ fn the_queue_is_bounded_and_dead_waiters_expire_together() {
 fn no_wall_clock_or_default_ttl_ends_a_lease() {
     let mut c = Cluster::of(3).with_bucket(PropertyChanges {
         ttl: Some(Lifetime::Ms(1_000)),
-        ..linearizable(BucketKind::Register)
+        ..linearizable(BucketKind::MultiValue)
     });
     token(&mut c, 0, try_lock("a"));
     c.run_for(2 * SECOND);
@@ -199,7 +199,7 @@ fn invalid_operations_change_nothing() {
             "invalid lock request",
         ),
     ] {
-        assert_says(&c.refused(0, request), words);
+        assert_says(&c.rejected(0, request), words);
     }
     assert_eq!(outcome(&mut c, 0, renew("a")), Done);
     for (mut c, words) in [
@@ -207,6 +207,6 @@ fn invalid_operations_change_nothing() {
         (empty(BucketKind::Set).0, "has kind set"),
         (Cluster::of(3), "was not created"),
     ] {
-        assert_says(&c.refused(0, try_lock("a")), words);
+        assert_says(&c.rejected(0, try_lock("a")), words);
     }
 }

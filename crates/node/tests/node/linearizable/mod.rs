@@ -38,12 +38,12 @@ fn stocked() -> (Cluster, [usize; 3]) {
 
 /// Like [`stocked`], with maintenance. So the owner has caught up.
 fn caught_up() -> (Cluster, [usize; 3]) {
-    stock(Cluster::with_room(3, 0, calm()))
+    stock(Cluster::at_rest_with_spares(3, 0, no_maintenance()))
 }
 
-/// Creates a bucket of registers, stores `old`, and waits until all logs are empty.
+/// Creates a multi-value bucket, stores `old`, and waits until all logs are empty.
 fn stock(c: Cluster) -> (Cluster, [usize; 3]) {
-    let mut c = c.with_bucket(linearizable(BucketKind::Register));
+    let mut c = c.with_bucket(linearizable(BucketKind::MultiValue));
     let primaries = c.primaries(KEY);
     c.store(primaries[0], put(KEY, "old"));
     (c.rested(), primaries)

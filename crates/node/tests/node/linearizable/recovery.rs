@@ -1,7 +1,7 @@
 //! Layout changes, lost state, full disks and dropped buckets.
 
 use quorate_node::HostStats;
-use quorate_protocol::{BucketAction, BucketKind, PropertyChanges, Refusal, ReplicaReply, Vote};
+use quorate_protocol::{BucketAction, BucketKind, PropertyChanges, Rejection, ReplicaReply, Vote};
 use quorate_storage::Family;
 
 use super::{caught_up, choose_unnoticed, current, fenced, stock, stocked};
@@ -9,12 +9,12 @@ use crate::harness::*;
 
 #[test]
 fn l11_a_round_needs_a_majority_in_each_live_layout() {
-    let (mut c, [owner, ..]) = stock(Cluster::with_room(3, 3, calm()));
+    let (mut c, [owner, ..]) = stock(Cluster::at_rest_with_spares(3, 3, no_maintenance()));
     c.apply(owner, layout_of(2, 3..6, &[]));
     c.run_without(2 * SECOND, is_exchange);
-    let caller = c.ask(owner, put(KEY, "new"));
+    let caller = c.submit(owner, put(KEY, "new"));
     c.run_without(SECOND, |e| is_exchange(e) || (is_accept(e) && e.to >= 3));
-    assert_eq!(c.answer_to(caller), None);
+    assert_eq!(c.response_to(caller), None);
 
     // The new replicas vote while they are bootstrapping.
     c.run_without(SECOND, is_exchange);
@@ -24,17 +24,17 @@ fn l11_a_round_needs_a_majority_in_each_live_layout() {
 
 #[test]
 fn l11_a_layout_change_discards_the_round_in_flight() {
-    let (mut c, [owner, second, _]) = stock(Cluster::with_room(3, 1, calm()));
+    let (mut c, [owner, second, _]) = stock(Cluster::at_rest_with_spares(3, 1, no_maintenance()));
     let caller = c.propose(owner, put(KEY, "new"));
     let late = c.take_accept(second);
     let prepared = c.counted(owner, "BallotPrepared");
-    c.ask(owner, layout_of(2, 0..4, &[]));
+    c.submit(owner, layout_of(2, 0..4, &[]));
     c.settle_without(is_accept);
     assert_eq!(c.versions(second), (1, Some(2)));
     assert!(c.counted(owner, "BallotPrepared") > prepared);
 
     let reply = c.reply_to_proposer(late);
-    assert_matches!(reply, ReplicaReply::Refused(Refusal::WrongLayout { .. }));
+    assert_matches!(reply, ReplicaReply::Rejected(Rejection::WrongLayout { .. }));
     assert!(c.wait_for(caller).is_written());
 }
 
@@ -62,7 +62,7 @@ fn l12_an_unverified_node_does_not_vote() {
     c.up(third, owner);
     assert!(!c.nodes[third].inspect().is_verified());
     let reply = c.reply_to_proposer(accept);
-    assert_matches!(reply, ReplicaReply::Refused(Refusal::Recovering(_)));
+    assert_matches!(reply, ReplicaReply::Rejected(Rejection::Recovering(_)));
 }
 
 /// What an acceptor replies to the next round of the owner.
@@ -78,9 +78,9 @@ fn next_reply(c: &mut Cluster, owner: usize, acceptor: usize) -> ReplicaReply {
 /// Three of the four other replicas would be enough for an ordinary bucket.
 #[test]
 fn l12_after_a_loss_a_replica_votes_only_when_it_has_exchanged_with_all_others() {
-    let mut c = Cluster::with_room(5, 0, calm()).with_bucket(PropertyChanges {
+    let mut c = Cluster::at_rest_with_spares(5, 0, no_maintenance()).with_bucket(PropertyChanges {
         n: Some(5),
-        ..linearizable(BucketKind::Register)
+        ..linearizable(BucketKind::MultiValue)
     });
     let ([owner, _, third], away) = (c.primaries(KEY), c.fallbacks(KEY)[0]);
     c.store(owner, put(KEY, "old"));
@@ -93,7 +93,7 @@ fn l12_after_a_loss_a_replica_votes_only_when_it_has_exchanged_with_all_others()
     c.run_for(10 * SECOND);
     assert!(c.nodes[third].inspect().is_verified());
     let reply = next_reply(&mut c, owner, third);
-    assert_matches!(reply, ReplicaReply::Refused(Refusal::Recovering(_)));
+    assert_matches!(reply, ReplicaReply::Rejected(Rejection::Recovering(_)));
 
     c.reconnect(away);
     c.run_for(10 * SECOND);
@@ -115,9 +115,9 @@ fn l12_a_corrupt_acceptor_row_is_recovered_from_the_others() {
     c.set_clock_to(third, c.now_ms());
     c.reconnect(third);
     c.run_for(3 * SECOND);
-    let caller = c.ask_within(owner, 1_000, put(KEY, "without a majority"));
+    let caller = c.submit_within(owner, 1_000, put(KEY, "without a majority"));
     c.run_for(2 * SECOND);
-    assert!(c.answer(caller).nothing_happened());
+    assert!(c.response(caller).nothing_happened());
 
     c.reconnect(second);
     c.run_for(10 * SECOND);
@@ -163,8 +163,8 @@ fn gets_and_deletes_succeed_when_all_disks_are_nearly_full() {
     for at in 0..3 {
         fill_disk(&mut c, at);
     }
-    let refusal = c.call_and_wait(owner, put(KEY, "new")).refusal();
-    assert_matches!(refusal, Refusal::DiskFull { .. });
+    let rejection = c.call_and_wait(owner, put(KEY, "new")).rejection();
+    assert_matches!(rejection, Rejection::DiskFull { .. });
     assert_eq!(current(&mut c, owner), ["old"]);
     fenced(&mut c, owner, delete(KEY));
     assert!(current(&mut c, owner).is_empty());
@@ -192,7 +192,7 @@ fn the_log_entries_of_a_dropped_bucket_are_deleted() {
 #[test]
 fn the_log_entries_of_a_dropped_bucket_do_not_reach_its_successor() {
     let (mut c, owner) = dropped_with_entries();
-    let create = BucketAction::Create(linearizable(BucketKind::Register));
+    let create = BucketAction::Create(linearizable(BucketKind::MultiValue));
     c.call_and_wait(owner, bucket(BUCKET, create)).bucket();
     assert!(current(&mut c, owner).is_empty());
     fenced(&mut c, owner, put(KEY, "successor"));

@@ -50,7 +50,7 @@ fn a_recovery_sends_a_small_multiple_of_the_log() {
         for acceptor in [1, 2] {
             // The default limits include routine anti-entropy.
             let (mut c, nodes @ [owner, second, third]) =
-                stock(Cluster::with_room(3, 0, Limits::default()));
+                stock(Cluster::at_rest_with_spares(3, 0, Limits::default()));
             let value = "v".repeat(LOG_BYTES);
             choose_unnoticed(&mut c, owner, nodes[acceptor], put(KEY, &value));
             c.disconnect(owner);
@@ -67,8 +67,8 @@ fn anti_entropy_and_read_repair_back_off_if_one_survivor_has_merged_the_log() {
     for (bytes_per_second, copies_max) in [(120_000, 9), (20_000, 17), (5_000, 23)] {
         for behind in [1, 2] {
             let (mut c, nodes @ [owner, second, third]) =
-                stock(Cluster::with_room(3, 0, Limits::default()));
-            c.ask(owner, put(KEY, &"v".repeat(LOG_BYTES)));
+                stock(Cluster::at_rest_with_spares(3, 0, Limits::default()));
+            c.submit(owner, put(KEY, &"v".repeat(LOG_BYTES)));
             c.settle_without(|e| e.to == nodes[behind]);
             c.wire.clear();
             c.disconnect(owner);
@@ -84,7 +84,7 @@ fn a_lost_large_log_is_resent_within_seconds_in_each_round() {
     let (mut c, [owner, _, third]) = caught_up();
     c.disconnect(third);
     let value = "v".repeat(LOG_BYTES);
-    c.ask(owner, put(KEY, &value));
+    c.submit(owner, put(KEY, &value));
     for _ in 0..2 {
         c.settle_without(is_accept);
         assert_eq!(c.wire.drain(..).count(), 1);
@@ -102,7 +102,7 @@ fn an_acceptor_that_cannot_vote_does_not_get_the_log_again_and_again() {
     let (mut c, [owner, second, third]) = caught_up();
     c.disconnect(third);
     c.replace_disk(second);
-    c.ask(owner, put(KEY, &"v".repeat(LOG_BYTES)));
+    c.submit(owner, put(KEY, &"v".repeat(LOG_BYTES)));
     let mut copies = 0;
     for _ in 0..200 {
         c.pass(STEP);

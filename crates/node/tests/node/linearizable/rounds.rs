@@ -1,7 +1,7 @@
-//! The rounds of Paxos: what a proposer adopts, what it stores, and when it answers.
+//! The rounds of Paxos: what a proposer adopts, what it stores, and when it responds.
 
 use quorate_crdt::Value;
-use quorate_protocol::{BucketKind, Condition, Refusal, ReplicaReply, Vote};
+use quorate_protocol::{BucketKind, Condition, Rejection, ReplicaReply, Vote};
 
 use super::{accept_alone, caught_up, choose_unnoticed, current, empty, fenced, stocked};
 use crate::harness::*;
@@ -21,11 +21,11 @@ fn l3_a_term_continues_if_no_other_node_has_proposed() {
     let earlier = c.propose(owner, put(KEY, "earlier"));
     c.unlink(owner, third);
     c.link(owner, third);
-    let later = c.ask(owner, put(KEY, "later"));
+    let later = c.submit(owner, put(KEY, "later"));
     c.grant_ownership();
     c.settle();
     assert_eq!(c.counted(owner, "BallotPrepared"), 2);
-    assert!(c.answer(earlier).token() < c.answer(later).token());
+    assert!(c.response(earlier).token() < c.response(later).token());
     assert_eq!(current(&mut c, owner), ["later"]);
 }
 
@@ -55,7 +55,7 @@ fn l4_an_acceptor_votes_only_after_its_sync() {
 #[test]
 fn l4_each_round_needs_the_vote_of_the_owner() {
     let (mut c, [owner, ..]) = caught_up();
-    let caller = c.ask(owner, put(KEY, "new"));
+    let caller = c.submit(owner, put(KEY, "new"));
     c.settle_without_disk(owner);
     assert_eq!(c.log_entries(), 3);
     c.assert_live(0..3, KEY, &["old"]);
@@ -101,7 +101,7 @@ fn l5_an_owner_catches_up_again_in_each_term() {
     fenced(&mut c, second, put(KEY, "new"));
     c.run_for(SECOND);
     c.reconnect(owner);
-    let caller = c.ask(owner, get(KEY));
+    let caller = c.submit(owner, get(KEY));
     c.run_without(SECOND, is_exchange);
     assert_eq!(c.shown(caller), ["new"]);
 }
@@ -112,7 +112,7 @@ fn l6_a_write_sees_the_earlier_writes_of_its_round() {
     c.change(owner, delete(KEY));
     c.propose(owner, get(KEY));
     let insert = |at: usize| put(KEY, &at.to_string()).on_condition(Condition::Absent);
-    let callers = [0, 1, 2].map(|number| c.ask(owner, insert(number)));
+    let callers = [0, 1, 2].map(|number| c.submit(owner, insert(number)));
     c.settle();
     assert_eq!(callers.map(|one| c.is_written(one)), [true, false, false]);
     assert_eq!(current(&mut c, owner), ["0"]);
@@ -131,13 +131,13 @@ fn l6_a_context_is_a_condition_that_also_fails_after_a_delete() {
     let seen = c.call(owner, get(KEY)).context();
     let swap = |at: usize| put(KEY, &at.to_string()).having_seen(&seen);
     assert_eq!(c.winners(swap), 1);
-    let refusal = c.refused(owner, delete(KEY).having_seen(&seen));
-    assert_matches!(refusal, Refusal::ConditionFailed(_));
+    let rejection = c.rejected(owner, delete(KEY).having_seen(&seen));
+    assert_matches!(rejection, Rejection::ConditionFailed(_));
 
     let seen = c.call(owner, get(KEY)).context();
     c.change(owner, delete(KEY));
-    let refusal = c.refused(owner, put(KEY, "new").having_seen(&seen));
-    assert_matches!(refusal, Refusal::ConditionFailed(_));
+    let rejection = c.rejected(owner, put(KEY, "new").having_seen(&seen));
+    assert_matches!(rejection, Rejection::ConditionFailed(_));
 }
 
 /// The owner has caught up. It does not know that another node has deleted the key since.
@@ -151,9 +151,9 @@ fn with_a_deposed_owner() -> (Cluster, usize) {
 #[test]
 fn l7_a_deposed_owner_shows_no_stale_value() {
     let (mut c, owner) = with_a_deposed_owner();
-    let caller = c.ask(owner, get(KEY));
+    let caller = c.submit(owner, get(KEY));
     c.settle();
-    assert_eq!(c.answer_to(caller), None);
+    assert_eq!(c.response_to(caller), None);
     c.end_isolation(owner);
     assert_eq!(c.wait_for(caller), absent());
 }
@@ -161,9 +161,9 @@ fn l7_a_deposed_owner_shows_no_stale_value() {
 #[test]
 fn l7_a_deposed_owner_fails_no_condition_on_a_stale_value() {
     let (mut c, owner) = with_a_deposed_owner();
-    let caller = c.ask(owner, put(KEY, "new").on_condition(Condition::Absent));
+    let caller = c.submit(owner, put(KEY, "new").on_condition(Condition::Absent));
     c.settle();
-    assert_eq!(c.answer_to(caller), None);
+    assert_eq!(c.response_to(caller), None);
     c.end_isolation(owner);
     assert!(c.wait_for(caller).is_written());
 }
@@ -172,10 +172,10 @@ fn l7_a_deposed_owner_fails_no_condition_on_a_stale_value() {
 fn l7_a_get_does_not_rely_on_a_round_that_began_before_it() {
     let (mut c, [owner, ..]) = caught_up();
     let earlier = c.propose(owner, get(KEY));
-    let later = c.ask(owner, get(KEY));
+    let later = c.submit(owner, get(KEY));
     c.finish_round();
     assert_eq!(c.shown(earlier), ["old"]);
-    assert_eq!(c.answer_to(later), None);
+    assert_eq!(c.response_to(later), None);
     c.finish_round();
     assert_eq!(c.shown(later), ["old"]);
 }
@@ -184,11 +184,11 @@ fn l7_a_get_does_not_rely_on_a_round_that_began_before_it() {
 fn l7_a_get_waits_until_the_entries_in_its_view_are_merged() {
     let (mut c, [owner, ..]) = caught_up();
     c.propose(owner, get(KEY));
-    c.ask(owner, put(KEY, "new"));
-    let caller = c.ask(owner, get(KEY));
+    c.submit(owner, put(KEY, "new"));
+    let caller = c.submit(owner, get(KEY));
     c.finish_round();
     c.finish_round();
-    assert_eq!(c.answer_to(caller), None);
+    assert_eq!(c.response_to(caller), None);
     c.finish_round();
     assert_eq!(c.shown(caller), ["new"]);
 }
@@ -222,7 +222,7 @@ fn l8_a_write_is_acknowledged_when_a_majority_has_synced_its_merge() {
     let caller = c.propose(owner, put(KEY, "new"));
     c.finish_round();
     c.deliver_all(|_| true);
-    assert_eq!(c.answer_to(caller), None);
+    assert_eq!(c.response_to(caller), None);
     c.sync(second);
     c.deliver_all(|_| true);
     assert!(c.is_written(caller));
@@ -237,7 +237,7 @@ fn l9_an_entry_that_only_the_owner_has_merged_stays_in_the_log() {
     let caller = c.propose(owner, put(KEY, "new"));
     c.finish_round();
     c.run_without(SECOND, is_accept);
-    assert_eq!(c.answer_to(caller), None);
+    assert_eq!(c.response_to(caller), None);
     assert_eq!(c.log_entries(), 3);
     c.disconnect(owner);
     assert_eq!(current(&mut c, second), ["new"]);
@@ -272,7 +272,7 @@ fn l9_a_stalled_log_is_finished_without_any_client() {
 fn l9_a_full_log_takes_no_further_entries() {
     let (mut c, [owner, ..]) = caught_up();
     let value = "v".repeat(100 << 10);
-    let callers = [(); 8].map(|()| c.ask(owner, put(KEY, &value)));
+    let callers = [(); 8].map(|()| c.submit(owner, put(KEY, &value)));
     while c.in_flight(is_accept) > 0 {
         let bytes = c.acceptor(owner).accepted.bytes();
         assert!(bytes < (256 << 10) + value.len(), "{bytes}");
@@ -295,11 +295,11 @@ fn l10_a_write_in_the_log_is_never_computed_again() {
 #[test]
 fn l10_only_a_write_in_the_log_has_an_unknown_outcome() {
     let (mut c, [owner, ..]) = caught_up();
-    let logged = c.ask_within(owner, 1_000, put(KEY, "logged"));
-    let queued = c.ask_within(owner, 1_000, put(KEY, "queued"));
+    let logged = c.submit_within(owner, 1_000, put(KEY, "logged"));
+    let queued = c.submit_within(owner, 1_000, put(KEY, "queued"));
     c.run_without(2 * SECOND, is_accept);
     assert!(c.timeout(logged).may_have_written);
-    assert!(c.answer(queued).nothing_happened());
+    assert!(c.response(queued).nothing_happened());
     assert_eq!(current(&mut c, owner), ["logged"]);
 }
 

@@ -19,7 +19,7 @@ fn l13_a_replica_with_a_wrong_clock_is_not_the_owner() {
 
 #[test]
 fn l13_an_owner_with_a_slower_clock_shows_no_value_that_has_expired() {
-    let (mut c, [owner, second, _]) = empty(BucketKind::Register);
+    let (mut c, [owner, second, _]) = empty(BucketKind::MultiValue);
     c.store(owner, lasting_ttl(put(KEY, "lease")));
     c.run_in_steps(TTL - SECOND, SECOND);
     assert_eq!(current(&mut c, owner), ["lease"]);
@@ -31,7 +31,7 @@ fn l13_an_owner_with_a_slower_clock_shows_no_value_that_has_expired() {
 
 #[test]
 fn l14_tokens_rise_within_one_millisecond_and_across_deletes() {
-    let (mut c, _) = empty(BucketKind::Register);
+    let (mut c, _) = empty(BucketKind::MultiValue);
     let writes = [put(KEY, "a"), delete(KEY), delete(KEY), put(KEY, "a")];
     let tokens = writes.map(|write| c.call(0, write).token());
     assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
@@ -40,7 +40,7 @@ fn l14_tokens_rise_within_one_millisecond_and_across_deletes() {
 
 #[test]
 fn l14_tokens_rise_at_an_owner_with_a_slower_clock() {
-    let (mut c, [owner, second, _]) = empty(BucketKind::Register);
+    let (mut c, [owner, second, _]) = empty(BucketKind::MultiValue);
     c.set_clock_to(owner, c.now_ms() + ms(SKEW));
     c.store(owner, put(KEY, "a"));
     let earlier = fenced(&mut c, owner, delete(KEY));
@@ -51,12 +51,12 @@ fn l14_tokens_rise_at_an_owner_with_a_slower_clock() {
 }
 
 /// Runs a request while the owner's clock is 20 minutes ahead, and then corrects the clock.
-fn with_fast_clock(c: &mut Cluster, owner: usize, request: Request) -> quorate_protocol::Answer {
+fn with_fast_clock(c: &mut Cluster, owner: usize, request: Request) -> quorate_protocol::Response {
     c.set_clock_to(owner, c.now_ms() + ms(HOUR / 3));
-    let answer = c.call_and_wait(owner, request);
+    let response = c.call_and_wait(owner, request);
     c.run_for(SECOND);
     c.set_clock_to(owner, c.now_ms());
-    answer
+    response
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn l13_operation_ids_work_normally_once_a_clock_is_corrected() {
 #[test]
 fn l13_a_value_of_any_kind_stays_expired_once_a_clock_is_corrected() {
     for (kind, write) in [
-        (BucketKind::Register, lasting_ttl(put(KEY, "v"))),
+        (BucketKind::MultiValue, lasting_ttl(put(KEY, "v"))),
         (BucketKind::Lww, lasting_ttl(put(KEY, "v"))),
         (BucketKind::Counter, lasting_ttl(increment(1))),
         (BucketKind::Set, lasting_ttl(elements(&["a"], &[]))),

@@ -1,20 +1,22 @@
-//! The cluster's own bucket has its own replica set, with copies in every region.
+//! The cluster's own bucket has its own keyspace, with copies in every region.
 
-use quorate_protocol::{Answer, CLUSTER_BUCKET, List, Message, Refusal, ReplicaReply, Request};
-use quorate_ring::ReplicaSet;
+use quorate_protocol::{
+    CLUSTER_BUCKET, ListRequest, Message, Rejection, ReplicaReply, Request, Response,
+};
+use quorate_ring::Keyspace;
 use quorate_storage::memory::MemoryDisk;
 
-use super::{EU, alter, alteration, default_set, holders, only_in, two_regions};
+use super::{EU, alter, alteration, default_keyspace, holders, only_in, two_regions};
 use crate::harness::*;
 
 /// A command of an operator sends a request about a key of the cluster's own bucket.
 #[track_caller]
-fn call_own(c: &mut Cluster, at: usize, request: Request) -> Answer {
-    c.call_as(at, as_command(), request.in_bucket(CLUSTER_BUCKET))
+fn call_own(c: &mut Cluster, at: usize, request: Request) -> Response {
+    c.call_as(at, as_admin(), request.in_bucket(CLUSTER_BUCKET))
 }
 
-fn own_listing() -> List {
-    List {
+fn own_listing() -> ListRequest {
+    ListRequest {
         bucket: CLUSTER_BUCKET.to_owned(),
         ..list("", 10)
     }
@@ -24,7 +26,7 @@ fn own_listing() -> List {
 fn a10_the_bucket_stays_in_a_region_that_default_leaves() {
     let mut c = two_regions();
     assert!(call_own(&mut c, 0, put(KEY, "old")).is_written());
-    alter(&mut c, &default_set(), only_in(&["eu"]));
+    alter(&mut c, &default_keyspace(), only_in(&["eu"]));
     assert_eq!(holders(&c, CLUSTER_BUCKET, KEY).len(), 6);
     EU.for_each(|node| c.disconnect(node));
     assert_eq!(call_own(&mut c, 3, get(KEY)).values(), ["old"]);
@@ -34,15 +36,15 @@ fn a10_the_bucket_stays_in_a_region_that_default_leaves() {
 #[test]
 fn a10_the_set_cannot_be_altered() {
     let mut c = two_regions();
-    let own = ReplicaSet::of_cluster(3).expect("a sound replica set");
+    let own = Keyspace::of_cluster(3).expect("a sound keyspace");
     let request = alteration(&c, &own, only_in(&["eu"]));
-    let why = c.call(0, request).why(Refusal::Impossible);
+    let why = c.call(0, request).why(Rejection::Impossible);
     assert_says(&why, "cannot be altered");
 }
 
 #[test]
 fn a10_the_bucket_is_read_before_its_first_write_also_after_a_layout_change() {
-    let mut c = Cluster::with_room(3, 3, calm());
+    let mut c = Cluster::at_rest_with_spares(3, 3, no_maintenance());
     assert_eq!(call_own(&mut c, 0, get(KEY)), absent());
     c.apply(0, layout_of(2, 3..6, &[]));
     c.run_for(20 * SECOND);
@@ -50,7 +52,7 @@ fn a10_the_bucket_is_read_before_its_first_write_also_after_a_layout_change() {
     for at in 3..6 {
         assert_eq!(c.versions(at), (2, None));
         assert_eq!(call_own(&mut c, at, get(KEY)), absent());
-        let caller = c.ask_as(at, as_command(), Request::List(own_listing()));
+        let caller = c.submit_as(at, as_admin(), Request::List(own_listing()));
         assert!(c.wait_for(caller).listing().keys.is_empty());
     }
     assert!(call_own(&mut c, 3, put(KEY, "v")).is_written());
@@ -61,7 +63,7 @@ fn a10_the_bucket_is_read_before_its_first_write_also_after_a_layout_change() {
 /// incomplete, because its table lacks the bucket.
 #[test]
 fn a10_a_node_with_a_lost_disk_does_not_take_the_bucket_for_empty() {
-    let mut c = Cluster::at_rest_in(&["here"; 3], calm());
+    let mut c = Cluster::at_rest_in(&["here"; 3], no_maintenance());
     assert!(call_own(&mut c, 0, put(KEY, "v").with(w(3))).is_written());
     c.run_for(5 * SECOND);
     c.roll_back(2, MemoryDisk::new());
@@ -74,10 +76,10 @@ fn a10_a_node_with_a_lost_disk_does_not_take_the_bucket_for_empty() {
 
     let read = get(KEY).in_bucket(CLUSTER_BUCKET);
     let [read, listing] = [read, Request::List(own_listing())]
-        .map(|request| c.ask_as(2, as_command(), request.with(r(1))));
+        .map(|request| c.submit_as(2, as_admin(), request.with(r(1))));
     c.run_without(SECOND, is_table);
     assert_eq!(c.shown(read), ["v"]);
-    assert_matches!(c.refusal(listing), Refusal::Recovering(_));
+    assert_matches!(c.rejection(listing), Rejection::Recovering(_));
 
     c.run_for(10 * SECOND);
     assert_eq!(holders(&c, CLUSTER_BUCKET, KEY), [0, 1, 2]);
@@ -86,7 +88,7 @@ fn a10_a_node_with_a_lost_disk_does_not_take_the_bucket_for_empty() {
 /// The operator stages the removal of a dead node. Without that node, no vnode could recover.
 #[test]
 fn a10_an_old_loss_of_state_does_not_block_the_first_use_of_the_bucket() {
-    let mut c = Cluster::at_rest_in(&["here"; 3], calm());
+    let mut c = Cluster::at_rest_in(&["here"; 3], no_maintenance());
     c.restart_unclean(0);
     c.reconnect(0);
     c.run_for(20 * SECOND);

@@ -1,4 +1,4 @@
-//! Alterations of replica sets. `docs/design/replication.md` has the rules A1 to A11.
+//! Alterations of keyspaces. `docs/design/replication.md` has the rules A1 to A11.
 //!
 //! - `copies` changes `n` and the regions of sets with data (A1, A2, A5 to A7).
 //! - `sets` tests what users see, and which set a new bucket gets (A3, A4).
@@ -7,17 +7,17 @@
 //! - `cluster_bucket` tests the set of the cluster's own bucket (A10).
 
 mod cluster_bucket;
-mod copies;
-mod homes;
+mod home_regions;
+mod keyspaces;
 mod quotas;
-mod sets;
+mod replication_factor;
 
 use std::ops::Range;
 
 use quorate_protocol::{
-    Answer, ApplyLayout, BucketAction, BucketDescription, PropertyChanges, Request,
+    ApplyLayoutRequest, BucketAction, BucketDescription, PropertyChanges, Request, Response,
 };
-use quorate_ring::{Alteration, ReplicaSet, Replication};
+use quorate_ring::{Alteration, Keyspace, Replication};
 
 use crate::harness::*;
 
@@ -26,15 +26,15 @@ const EU: Range<usize> = 0..3;
 const US: Range<usize> = 3..6;
 
 fn five_nodes() -> Cluster {
-    Cluster::with_room(5, 0, calm())
+    Cluster::at_rest_with_spares(5, 0, no_maintenance())
 }
 
 fn two_regions() -> Cluster {
-    Cluster::at_rest_in(&EU_AND_US, calm())
+    Cluster::at_rest_in(&EU_AND_US, no_maintenance())
 }
 
-fn default_set() -> ReplicaSet {
-    ReplicaSet::new(3, None).expect("a sound replica set")
+fn default_keyspace() -> Keyspace {
+    Keyspace::new(3, None).expect("a sound keyspace")
 }
 
 /// This number of copies in every region.
@@ -75,35 +75,35 @@ fn describe(c: &mut Cluster, name: &str) -> BucketDescription {
     c.call(0, bucket(name, BucketAction::Show)).bucket()
 }
 
-/// The replica set of a bucket, as an operator's command finds it.
+/// The keyspace of a bucket, as an operator's command finds it.
 #[track_caller]
-fn set_of(c: &mut Cluster, name: &str) -> ReplicaSet {
-    let name = describe(c, name).replica_set;
-    let Answer::Layouts(known) = c.call(0, Request::Layouts) else {
+fn keyspace_of(c: &mut Cluster, name: &str) -> Keyspace {
+    let name = describe(c, name).keyspace;
+    let Response::Layouts(known) = c.call(0, Request::Layouts) else {
         panic!("no layouts");
     };
-    let found = known.sets.iter().find(|one| one.name == name);
-    found.expect("the set is listed").set.clone()
+    let found = known.keyspaces.iter().find(|one| one.name == name);
+    found.expect("the set is listed").keyspace.clone()
 }
 
 /// The next layout, with the same nodes and this alteration.
-fn altered_layout(c: &Cluster, set: &ReplicaSet, to: Replication) -> ApplyLayout {
+fn altered_layout(c: &Cluster, set: &Keyspace, to: Replication) -> ApplyLayoutRequest {
     let (newest, set) = (c.nodes[0].layouts().newest(), set.clone());
-    ApplyLayout {
+    ApplyLayoutRequest {
         nodes: newest.nodes().to_vec(),
-        alterations: vec![Alteration { set, to }],
+        alterations: vec![Alteration { keyspace: set, to }],
         ..layout(newest.version() + 1, [], &[])
     }
 }
 
 /// A request for such an [`altered_layout`].
-fn alteration(c: &Cluster, set: &ReplicaSet, to: Replication) -> Request {
+fn alteration(c: &Cluster, set: &Keyspace, to: Replication) -> Request {
     Request::Apply(Box::new(altered_layout(c, set, to)))
 }
 
 /// Applies an alteration. No time passes, so no node has begun its bootstrap.
 #[track_caller]
-fn begin_alter(c: &mut Cluster, set: &ReplicaSet, to: Replication) {
+fn begin_alter(c: &mut Cluster, set: &Keyspace, to: Replication) {
     let request = alteration(c, set, to);
     c.apply(0, request);
 }
@@ -120,13 +120,13 @@ fn finish(c: &mut Cluster) {
 }
 
 #[track_caller]
-fn alter(c: &mut Cluster, set: &ReplicaSet, to: Replication) {
+fn alter(c: &mut Cluster, set: &Keyspace, to: Replication) {
     begin_alter(c, set, to);
     finish(c);
 }
 
 /// The primaries of a key of [`BUCKET`] in the latest layout, in the order of its preference list.
-fn latest_replicas(c: &Cluster, set: &ReplicaSet, key: &str) -> Vec<usize> {
+fn latest_replicas(c: &Cluster, set: &Keyspace, key: &str) -> Vec<usize> {
     let newest = c.nodes[0].layouts().newest();
     let primaries = newest.primaries(c.vnode(key).partition, set);
     primaries.iter().map(|node| node.0 as usize).collect()

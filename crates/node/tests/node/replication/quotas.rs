@@ -1,51 +1,51 @@
-//! Quotas for replica sets, and the validation of bucket properties.
+//! Quotas for keyspaces, and the validation of bucket properties.
 
 use quorate_protocol::{
-    Answer, BucketAction, BucketEntry, LIMITED_SETS_MAX, Properties, REPLICA_SETS_MAX, Refusal,
-    ReplicaReply, Request, RequestId,
+    BucketAction, BucketEntry, KEYSPACES_MAX, LIMITED_KEYSPACES_MAX, Properties, Rejection,
+    ReplicaReply, Request, RequestId, Response,
 };
 
 use super::given;
 use crate::harness::*;
 
-/// Restores a bucket into a new replica set, by naming a region that does not exist.
+/// Restores a bucket into a new keyspace, by naming a region that does not exist.
 fn restore(name: &str) -> Request {
     let changes = given(&format!("regions=here,x-{name}"));
     bucket(name, BucketAction::Restore(changes))
 }
 
-fn restore_as(c: &mut Cluster, patterns: &str, name: &str) -> Answer {
-    let caller = c.ask_as(0, with_principals(&[patterns]), restore(name));
+fn restore_as(c: &mut Cluster, patterns: &str, name: &str) -> Response {
+    let caller = c.submit_as(0, with_principals(&[patterns]), restore(name));
     c.wait_for(caller)
 }
 
 #[test]
 fn a_tenant_exceeds_its_share_of_sets_neither_concurrently_nor_by_drops() {
     let mut c = Cluster::of(3);
-    let ask = |i: usize| c.ask_as(0, with_principals(&["t*"]), restore(&format!("t{i}")));
-    let callers = Vec::from_iter((0..3 * LIMITED_SETS_MAX).map(ask));
+    let ask = |i: usize| c.submit_as(0, with_principals(&["t*"]), restore(&format!("t{i}")));
+    let callers = Vec::from_iter((0..3 * LIMITED_KEYSPACES_MAX).map(ask));
     let mut created = Vec::new();
     for caller in callers {
-        if let Answer::Bucket(described) = c.wait_for(caller) {
+        if let Response::Bucket(described) = c.wait_for(caller) {
             created.push(described.name);
         }
     }
-    assert_eq!(created.len(), LIMITED_SETS_MAX);
+    assert_eq!(created.len(), LIMITED_KEYSPACES_MAX);
     let request = bucket(&created[0], BucketAction::Drop);
     c.call_and_wait(0, request).bucket();
-    let why = restore_as(&mut c, "t*", "t-more").why(Refusal::Impossible);
-    assert_says(&why, "limit of 4 replica sets");
+    let why = restore_as(&mut c, "t*", "t-more").why(Rejection::Impossible);
+    assert_says(&why, "limit of 4 keyspaces");
     restore_as(&mut c, "shop*", "shop").bucket();
 }
 
 #[test]
 fn a_credential_for_all_buckets_leaves_a_share_of_sets() {
     let mut c = Cluster::of(1);
-    for i in LIMITED_SETS_MAX..REPLICA_SETS_MAX {
+    for i in LIMITED_KEYSPACES_MAX..KEYSPACES_MAX {
         restore_as(&mut c, "", &format!("b{i}")).bucket();
     }
-    let why = restore_as(&mut c, "", "more").why(Refusal::Impossible);
-    assert_says(&why, "limit of 28 replica sets");
+    let why = restore_as(&mut c, "", "more").why(Rejection::Impossible);
+    assert_says(&why, "limit of 28 keyspaces");
     restore_as(&mut c, "shop*", "shop").bucket();
 }
 
@@ -55,20 +55,20 @@ fn limits_reject_neither_merges_nor_replication() {
     let entry = |i: usize| BucketEntry {
         generation: 1,
         properties: Some(Properties {
-            set_name: Some(format!("set-{i}")),
+            keyspace_name: Some(format!("set-{i}")),
             ..Properties::default()
         }),
         is_explicit: true,
         ..BucketEntry::implicit(&format!("t{i}"))
     };
     for at in 0..3 {
-        let table = ReplicaReply::Buckets(Some((0..=REPLICA_SETS_MAX).map(entry).collect()));
+        let table = ReplicaReply::Buckets(Some((0..=KEYSPACES_MAX).map(entry).collect()));
         let before = c.nodes[at].inspect().buckets().len();
         c.inject_reply(at, at, RequestId(7), table);
         let added = c.nodes[at].inspect().buckets().len() - before;
-        assert_eq!(added, REPLICA_SETS_MAX + 1);
+        assert_eq!(added, KEYSPACES_MAX + 1);
     }
-    let write = put("k", "v").in_bucket(&format!("t{REPLICA_SETS_MAX}"));
+    let write = put("k", "v").in_bucket(&format!("t{KEYSPACES_MAX}"));
     assert!(c.call_as(0, with_principals(&["t*"]), write).is_written());
 }
 
@@ -86,8 +86,8 @@ fn nodes_reject_properties_that_a_restore_could_not_read() {
         properties(|p| p.n = Some(33)),
     ] {
         for action in [BucketAction::Set, BucketAction::Restore] {
-            let refusal = c.refused(0, bucket("new", action(changes.clone())));
-            assert_matches!(refusal, Refusal::Impossible(_));
+            let rejection = c.rejected(0, bucket("new", action(changes.clone())));
+            assert_matches!(rejection, Rejection::Impossible(_));
         }
     }
 }

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    ApplyLayout, Ballot, BootstrapThrottle, KnownLayouts, LayoutChange, LayoutName, LayoutReply,
-    LayoutRequest, LiveLayouts, NamedChange, NamedLayouts, NamedSet, PastLayout, Promise,
-    ProposedLayout, Voter,
+    ApplyLayoutRequest, Ballot, BootstrapThrottle, KnownLayouts, LayoutChange, LayoutChangeSummary,
+    LayoutHistoryEntry, LayoutId, LayoutReply, LayoutRequest, LiveLayouts, LiveLayoutsSummary,
+    NamedKeyspace, Promise, ProposedLayout, VoterState,
 };
 use quorate_ring::{
-    Alteration, ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, ReplicaSet, Replication,
+    Alteration, ClusterId, Keyspace, Layout, LayoutSpec, NodeId, NodeSpec, Replication,
 };
 
 fn spec(id: u64) -> NodeSpec {
@@ -34,7 +34,7 @@ pub(crate) fn layout(nodes: u64) -> Layout {
 }
 
 fn some_alteration() -> Alteration {
-    let set = ReplicaSet::new(1, None).and_then(|set| set.named(Some("shop")));
+    let set = Keyspace::new(1, None).and_then(|set| set.named(Some("shop")));
     let mut set = set.expect("a valid set");
     set.salt = 1;
     let to = Replication {
@@ -42,7 +42,7 @@ fn some_alteration() -> Alteration {
         regions: Some(vec!["eu".to_owned()]),
         home: Some("eu".to_owned()),
     };
-    Alteration { set, to }
+    Alteration { keyspace: set, to }
 }
 
 fn following(nodes: u64) -> Layout {
@@ -66,33 +66,33 @@ pub(crate) fn some_known_layouts() -> KnownLayouts {
             changes: vec![LayoutChange {
                 chosen: some_proposed(),
                 bootstrapped: quorate_protocol::node_set([NodeId(1)]),
-                handed_over: Default::default(),
+                final_sync_done: Default::default(),
             }],
             throttle: some_throttle(),
         },
-        history: vec![PastLayout {
+        history: vec![LayoutHistoryEntry {
             version: 1,
             since_s: 1_700_000_000,
             nodes: vec![spec(1)],
             dead: BTreeSet::new(),
-            level: 1,
+            feature_level: 1,
             altered_sets: following(2).altered_sets().clone(),
         }],
-        sets: vec![NamedSet {
+        keyspaces: vec![NamedKeyspace {
             name: "shop".to_owned(),
-            set: some_alteration().set,
+            keyspace: some_alteration().keyspace,
         }],
     }
 }
 
-pub(crate) fn some_apply() -> ApplyLayout {
-    ApplyLayout {
+pub(crate) fn some_apply() -> ApplyLayoutRequest {
+    ApplyLayoutRequest {
         version: 2,
         nodes: vec![spec(1), spec(2)],
         dead: [NodeId(3)].into(),
         accept_loss: true,
         override_buckets: true,
-        level: None,
+        feature_level: None,
         alterations: vec![some_alteration()],
     }
 }
@@ -115,22 +115,22 @@ fn some_known() -> LiveLayouts {
         changes: vec![LayoutChange {
             chosen: some_proposed(),
             bootstrapped: quorate_protocol::node_set([NodeId(1), NodeId(2)]),
-            handed_over: quorate_protocol::node_set([NodeId(2)]),
+            final_sync_done: quorate_protocol::node_set([NodeId(2)]),
         }],
         throttle: BootstrapThrottle::default(),
     }
 }
 
-fn some_named() -> NamedLayouts {
+fn some_named() -> LiveLayoutsSummary {
     let known = some_known();
     let change = &known.changes[0];
-    NamedLayouts {
-        current: LayoutName::of(&known.current),
-        changes: vec![NamedChange {
-            to: LayoutName::of(&change.chosen.layout),
+    LiveLayoutsSummary {
+        current: LayoutId::of(&known.current),
+        changes: vec![LayoutChangeSummary {
+            to: LayoutId::of(&change.chosen.layout),
             dead: change.chosen.dead.clone(),
             bootstrapped: change.bootstrapped.clone(),
-            handed_over: change.handed_over.clone(),
+            final_sync_done: change.final_sync_done.clone(),
         }],
         throttle: known.throttle,
     }
@@ -138,13 +138,19 @@ fn some_named() -> NamedLayouts {
 
 pub(crate) fn requests() -> Vec<(&'static str, LayoutRequest)> {
     vec![
-        ("layout-tell", LayoutRequest::Tell(Box::new(some_known()))),
+        (
+            "layout-tell",
+            LayoutRequest::Announce(Box::new(some_known())),
+        ),
         ("layout-prepare", LayoutRequest::Prepare(2, BALLOT)),
         (
             "layout-accept",
             LayoutRequest::Accept(BALLOT, Box::new(some_proposed())),
         ),
-        ("layout-name", LayoutRequest::Name(Box::new(some_named()))),
+        (
+            "layout-name",
+            LayoutRequest::Summary(Box::new(some_named())),
+        ),
     ]
 }
 
@@ -165,18 +171,18 @@ pub(crate) fn replies() -> Vec<(&'static str, LayoutReply)> {
                 BALLOT,
                 1,
                 Some((BALLOT, Box::new(some_proposed()))),
-                Voter::Recovered,
+                VoterState::Recovered,
             ),
         ),
         (
             "layout-promised-anew",
-            LayoutReply::Promised(BALLOT, 1, None, Voter::Unrecovered),
+            LayoutReply::Promised(BALLOT, 1, None, VoterState::Unrecovered),
         ),
         (
             "layout-accepted",
-            LayoutReply::Accepted(BALLOT, Voter::Recovered),
+            LayoutReply::Accepted(BALLOT, VoterState::Recovered),
         ),
         ("layout-rejected", LayoutReply::Rejected(BALLOT)),
-        ("layout-named", LayoutReply::Named(Box::new(some_named()))),
+        ("layout-named", LayoutReply::Summary(Box::new(some_named()))),
     ]
 }

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use quorate_protocol::*;
-use quorate_ring::{Partition, ReplicaSetId};
+use quorate_ring::{KeyspaceId, Partition};
 
 /// An example of the result of exchanges.
-pub(crate) fn some_repaired() -> Repaired {
-    Repaired {
+pub(crate) fn some_repaired() -> RepairSummary {
+    RepairSummary {
         exchanges: 2,
-        broken: 1,
+        aborted: 1,
         keys: 300,
         rounds: 9,
         bytes: 1 << 20,
@@ -18,7 +18,7 @@ pub(crate) fn some_repaired() -> Repaired {
 
 const VNODE: VnodeId = VnodeId {
     partition: Partition(255),
-    set: ReplicaSetId(0x0123_4567_89ab_cdef),
+    keyspace: KeyspaceId(0x0123_4567_89ab_cdef),
 };
 const BUCKET: BucketId = BucketId([0xb0; 16]);
 const KEY: Bytes = Bytes::from_static(b"ann");
@@ -76,7 +76,7 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 14] {
         ),
         (
             "maintenance-parts",
-            MaintenanceRequest::Parts(PartsRequest {
+            MaintenanceRequest::Parts(TreeRangesRequest {
                 vnode: VNODE,
                 ranges: vec![(0, 0), (0xab << 56, 1)],
                 is_routine: false,
@@ -98,7 +98,7 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 14] {
         ),
         (
             "maintenance-reconcile",
-            MaintenanceRequest::Reconcile(Reconcile {
+            MaintenanceRequest::Reconcile(ReconcileRequest {
                 vnode: VNODE,
                 records: vec![record(&[1, 0, 0]), record(&[])],
                 is_routine: false,
@@ -172,7 +172,7 @@ pub(crate) fn replies() -> [(&'static str, MaintenanceReply); 14] {
         (
             "maintenance-parts",
             MaintenanceReply::Parts(vec![
-                RangeSummary::Sums(vec![(0xcd, u128::MAX)]),
+                RangeSummary::Hashes(vec![(0xcd, u128::MAX)]),
                 RangeSummary::Keys(vec![KeyDigest {
                     bucket: BUCKET,
                     key: KEY,

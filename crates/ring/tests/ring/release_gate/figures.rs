@@ -5,7 +5,7 @@
 //! `cargo test --profile checked --test ring figures -- --ignored --nocapture`
 
 use crate::clusters::{first, histories, nodes};
-use crate::judge::Judge;
+use crate::oracle::PlacementOracle;
 use crate::placement::{band, follow};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
@@ -51,32 +51,32 @@ fn balance_and_movement() {
     let (mut moved_all, mut needed_all) = (0, 0);
     for (list, changes) in samples(histories(4), 120) {
         let layout = first(256, 3, nodes(&list));
-        let judge = Judge::new(layout.nodes(), 256, 3);
-        judge.assert_lists(&layout);
-        peaks.push(judge.peak(&layout).value() / judge.peak_bound().value());
+        let oracle = PlacementOracle::new(layout.nodes(), 256, 3);
+        oracle.assert_lists(&layout);
+        peaks.push(oracle.peak(&layout).value() / oracle.peak_bound().value());
         lead_first.push(lead_excess(&layout));
         follow(layout, &changes, |old, new| {
-            let judge = Judge::new(new.nodes(), 256, 3);
-            judge.assert_lists(new);
-            let bound = judge.peak_bound();
-            peaks.push(judge.peak(new).value() / bound.value());
+            let oracle = PlacementOracle::new(new.nodes(), 256, 3);
+            oracle.assert_lists(new);
+            let bound = oracle.peak_bound();
+            peaks.push(oracle.peak(new).value() / bound.value());
             lead_next.push(lead_excess(new));
             let moved = diff(old, new).unwrap();
             let changes = moved.moves.iter().map(|change| change.gains.len());
             twice.push(changes.max().unwrap_or(0) as f64);
             let moved = moved.replicas_moved() as u64;
             let ratio = |needed: u64| (moved.max(1) as f64) / (needed.max(1) as f64);
-            let needed = judge.least_moves(old, bound, &band(new));
+            let needed = oracle.least_moves(old, bound, &band(new));
             moved_all += moved;
             needed_all += needed;
             moves.push(ratio(needed));
             // Compare with placements that only keep the peak, at its best and 5 % above it. Such a
             // placement may leave a new node empty if that node does not set the peak.
             let none: BTreeMap<_, _> = new.nodes().iter().map(|n| (n.id, (0, u64::MAX))).collect();
-            loose.push(ratio(judge.least_moves(old, bound, &none)));
+            loose.push(ratio(oracle.least_moves(old, bound, &none)));
             let mut above = bound;
             (above.replicas, above.weight) = (bound.replicas * 105, bound.weight * 100);
-            tolerant.push(ratio(judge.least_moves(old, above, &none)));
+            tolerant.push(ratio(oracle.least_moves(old, above, &none)));
         });
     }
     show("peak over flow bound", peaks);

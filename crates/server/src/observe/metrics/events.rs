@@ -9,9 +9,9 @@ use super::table::by_variant;
 by_variant! {
     /// The name and the help text of each event's counter.
     METRICS: [(&str, &str)], row(Event);
-    Forwarded => "forwarded",
+    Forwarded => "requests_forwarded",
         "Requests that were forwarded to a replica of their key";
-    ForwardedAgain => "forwarded_again",
+    ForwardRetried => "forward_retries",
         "Times that a forwarded request was retried at another node";
     OwnershipAcquired => "write_ownerships_acquired",
         "Times that this node began to coordinate the conditional writes and Redis commands of a \
@@ -34,15 +34,15 @@ by_variant! {
         "Hedged reads (speculative retries) sent because a replica was slow";
     HedgeWon => "hedges_won",
         "Hedged reads that were answered before the slow replica";
-    HedgeRefused => "hedges_refused",
+    HedgeRejected => "hedges_rejected",
         "Reads that were not hedged, because the hedging budget was used up";
-    Probed => "probes",
+    Probed => "latency_probes",
         "Latency probes that the dynamic snitch sent to replicas";
     ReadEscalated => "reads_escalated",
         "Reads that asked all replicas because the first ones were slow";
-    ReadForSession => "reads_for_sessions",
+    SessionReadEscalated => "session_read_escalations",
         "Reads that escalated to all replicas to meet session guarantees";
-    AskedAfterReturn => "asked_after_return",
+    ReadResumedAfterReconnect => "reads_resumed",
         "Reads that lost their replicas, and continued with one that reconnected";
     Siblings => "sibling_puts",
         "Puts that left siblings";
@@ -50,31 +50,31 @@ by_variant! {
         "Requests that did not reach their quorum after something was sent, so that their outcome \
          is unknown";
     Unavailable => "unavailable",
-        "Requests refused because too few replicas were reachable";
-    DiskFull => "disk_full_refusals",
-        "Values refused because this node's disk is nearly full";
-    DiskBehind => "disk_backlog_refusals",
-        "Writes refused by backpressure, because the write queue of this node's disk was full";
-    ParkedRefused => "disk_read_refusals",
+        "Requests rejected because too few replicas were reachable";
+    DiskFull => "disk_full_rejections",
+        "Values rejected because this node's disk is nearly full";
+    DiskBacklogExceeded => "disk_backlog_rejections",
+        "Writes rejected by backpressure, because the write queue of this node's disk was full";
+    ParkedRejected => "disk_read_rejections",
         "Requests that were shed because their disk reads took too long, or the prefetch queue was \
          full";
-    ChangeAgain => "bucket_changes_again",
+    BucketChangeRetried => "bucket_change_retries",
         "Bucket changes that conflicted with another change, and were proposed again on top of it";
-    BucketLearnt => "buckets_learnt",
+    BucketLearned => "bucket_changes_synced",
         "Bucket changes that this node had missed, and learned by schema synchronization";
-    BucketChanged => "requests_in_changed_buckets",
+    BucketChanged => "bucket_generation_mismatches",
         "Requests that reached a replica with a newer generation of their bucket";
-    ConditionHeld => "conditions_held",
+    ConditionMet => "conditions_passed",
         "Conditional writes whose condition was true when a quorum was read";
     ConditionFailed => "conditions_failed",
         "Conditional writes whose condition was false; nothing was written";
-    ExpiredHidden => "expired_hidden",
+    ExpiredHidden => "expired_values_filtered",
         "Reads that hid an expired value";
-    ExpiredDropped => "expired_dropped",
+    ExpiredDropped => "expired_values_purged",
         "Values deleted from this node because they had expired on every clock";
     ExpiredDataDeleted => "expired_data_deleted",
         "Expired Redis values whose data this node deleted while another replica was unreachable";
-    Explained => "explained",
+    Explained => "query_traces",
         "Answers that included a query trace (explain)";
     ListMismatch => "list_mismatches",
         "Keys that were read during a listing because replicas disagreed on whether they exist";
@@ -88,15 +88,15 @@ by_variant! {
         "Hints that were not requested, because too many such requests were pending";
     HintStored => "hints_stored",
         "Hints that this node stored as a fallback for other coordinators";
-    HintRefused => "hints_refused",
+    HintRejected => "hints_rejected",
         "Hints that a fallback refused to store for this node's requests, because its limit for \
          the target node was reached";
     HandedOff => "hints_handed_off",
         "Hints that hinted handoff delivered durably, and then deleted here";
-    HandoffAgain => "hints_changed_in_handoff",
+    HandoffRetried => "hints_changed_in_handoff",
         "Hints that changed during their handoff, and are sent again";
-    HandoffRefused => "hint_handoffs_refused",
-        "Hints that their target nodes refused for now";
+    HandoffRejected => "hint_handoffs_rejected",
+        "Hints that their target nodes rejected for now";
     HintDropped => "hints_dropped",
         "Hints that were dropped because their bucket was dropped";
     FallbackCoordinated => "fallback_coordinated",
@@ -105,24 +105,24 @@ by_variant! {
         "Times that a read asked a fallback for its hints";
     ListEscalated => "lists_escalated",
         "Listings that asked more replicas because the first ones were slow";
-    LayoutBegun => "layout_changes",
+    LayoutChangeStarted => "layout_changes",
         "Rebalances and other changes of the ring layout that this node learned of";
     LayoutComplete => "layout_changes_bootstrapped",
         "Rebalances in which all nodes finished their bootstrap, so that reads use the new ring \
          layout";
-    LayoutRetired => "layout_changes_done",
+    LayoutRetired => "layout_changes_completed",
         "Finished rebalances, after which the previous ring layout is no longer used";
-    LayoutOvertaken => "layout_changes_overtaken",
+    LayoutSuperseded => "layout_changes_superseded",
         "Ring layouts that superseded an unfinished rebalance";
-    LayoutsUnsound => "layouts_unsound",
+    LayoutConflictDetected => "layouts_invalid",
         "Layouts received from other nodes that contradict those of this node; caused by a bug or \
          by another cluster";
-    LevelUnknown => "level_unknown",
+    UnsupportedFeatureLevel => "feature_level_unsupported",
         "Messages about a feature level that this node's version does not support";
-    WrongLayout => "wrong_layout",
-        "Requests of this node that another node refused because the two nodes knew different \
+    WrongLayout => "layout_mismatches",
+        "Requests of this node that another node rejected because the two nodes knew different \
          layouts";
-    ReadMoved => "layout_reads_moved",
+    ReadRerouted => "layout_read_restarts",
         "Reads that were restarted because reads moved to another layout";
     VnodeDropped => "partitions_dropped",
         "Partitions that cleanup deleted from this node after a rebalance";
@@ -134,15 +134,15 @@ by_variant! {
     RelayFailed => "relays_failed",
         "Copies of writes that this node sent to the replicas in another region itself, because \
          the relaying node there could not";
-    Exchanged => "exchanges",
+    ExchangeCompleted => "exchanges",
         "Successful anti-entropy exchanges that this node started with another replica";
-    ExchangeBroken => "exchanges_broken",
+    ExchangeInterrupted => "exchanges_aborted",
         "Anti-entropy exchanges that were interrupted, and are repeated later";
     KeyReconciled => "exchange_differing_keys",
         "Keys that anti-entropy found out of sync between two replicas";
     PageStreamed => "stream_pages",
         "Pages of records that were streamed to this node, because it lacked most of a partition";
-    LossFound => "losses_found",
+    LossDetected => "data_loss_detected",
         "Times that this node learned that it had lost acknowledged data";
     Recovered => "partitions_recovered",
         "Partitions whose lost data was recovered from other replicas";
@@ -155,7 +155,7 @@ by_variant! {
         "Missing-value checks in which too few replicas could tell whether the value was deleted";
     ValueRestored => "values_restored",
         "Missing-value checks that found that this node had lost the value, and restored it";
-    CorruptionFound => "corrupt_records_found",
+    CorruptionDetected => "corrupt_records_found",
         "Corrupt or missing records found on this node's disk";
     CorruptionRepaired => "corrupt_records_repaired",
         "Corrupt records that were repaired from other replicas";
@@ -165,27 +165,27 @@ by_variant! {
         "CRDTs whose obsolete metadata was garbage-collected";
     TombstonesConfirmed => "tombstone_gc_rounds",
         "Rounds of tombstone garbage collection in which all replicas confirmed tombstones";
-    TombstoneGcBroken => "tombstone_gc_rounds_broken",
-        "Rounds of tombstone garbage collection that failed, because a replica refused or was \
+    TombstoneGcFailed => "tombstone_gc_rounds_failed",
+        "Rounds of tombstone garbage collection that failed, because a replica rejected or was \
          unreachable";
     TombstonesPurged => "tombstones_purged",
         "Keys whose tombstones this node purged, because all replicas had them";
-    AskedAgain => "reads_asked_again",
+    StaleHintChecked => "read_retries",
         "Times that a read asked a replica again, because a fallback had a value that the replica \
          lacked";
 }
 
 /// One counter for each row of [`METRICS`].
-pub(crate) struct Events(Vec<Counter>);
+pub(crate) struct EventCounters(Vec<Counter>);
 
-impl Events {
+impl EventCounters {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let counters = METRICS.iter().map(|(name, help)| {
             let counter = Counter::default();
             registry.register(*name, *help, counter.clone());
             counter
         });
-        Events(counters.collect())
+        EventCounters(counters.collect())
     }
 
     pub(crate) fn count(&self, event: Event) {

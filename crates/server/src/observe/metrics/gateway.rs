@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use prometheus_client::registry::Registry;
 use quorate_client::Client;
 
-use super::http::{FrontendStats, Http};
+use super::http::{FrontendStats, HttpMetrics};
 use super::table::{new_registry, scraped, text_of};
 use super::{process, redis};
 
@@ -13,13 +13,13 @@ use super::{process, redis};
 #[derive(Debug)]
 pub(crate) struct GatewayMetrics {
     registry: Registry,
-    pub(crate) http: Http,
+    pub(crate) http: HttpMetrics,
 }
 
 impl GatewayMetrics {
     pub(crate) fn new(frontends: &FrontendStats, client: &Arc<OnceLock<Client>>) -> GatewayMetrics {
         let mut registry = new_registry();
-        let http = Http::register(&mut registry, &frontends.http);
+        let http = HttpMetrics::register(&mut registry, &frontends.http);
         redis::register(&mut registry, &frontends.redis);
         let stats = |client: &OnceLock<Client>| {
             client.get().map(Client::failover_stats).unwrap_or_default()
@@ -30,7 +30,7 @@ impl GatewayMetrics {
             client_region_failbacks: Counter = stats(&client).failbacks,
                 "Failbacks to the gateway's local region";
             client_cross_region_retries: Counter = stats(&client).cross_region_retries,
-                "Requests that one region refused, and that were then sent to another one";
+                "Requests that one region rejected, and that were then sent to another one";
             client_region_failed_over: Gauge = stats(&client).is_failed_over,
                 "1 while requests go to another region than the gateway's own";
         });

@@ -2,9 +2,9 @@
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use quorate_gossip::{Counts, State};
+use quorate_gossip::{GossipStats, State};
 
-use super::table::{Labelled, Report as _, metrics};
+use super::table::{Labelled, SetMetric as _, metrics};
 
 /// All states with their labels.
 const STATES: [(State, &str); 3] = [
@@ -33,7 +33,7 @@ impl Members {
 
 metrics! {
     /// What gossip has done.
-    Gossip(counts: &Counts) {
+    Gossip(counts: &GossipStats) {
         gossip_sent_bytes: Counter = counts.bytes_sent, "Bytes of gossip sent";
         gossip_received_bytes: Counter = counts.bytes_received, "Bytes of gossip received";
         gossip_suspicions: Counter = counts.suspicions,

@@ -23,22 +23,22 @@ metrics! {
     Responses {
         http_responses: Labelled<Counter>, "HTTP responses, by the class of their status";
         http_requests_throttled: Counter,
-            "HTTP requests that were refused because their token had exceeded a rate limit";
+            "HTTP requests that were rejected because their token had exceeded a rate limit";
     }
 }
 
 /// The counters of responses.
 #[derive(Debug)]
-pub(crate) struct Http {
+pub(crate) struct HttpMetrics {
     by_class: Vec<Counter>,
     throttled: Counter,
 }
 
-impl Http {
-    pub(super) fn register(registry: &mut Registry, stats: &Arc<ConnectionStats>) -> Http {
+impl HttpMetrics {
+    pub(super) fn register(registry: &mut Registry, stats: &Arc<ConnectionStats>) -> HttpMetrics {
         register_connections(registry, stats);
         let responses = Responses::register(registry);
-        Http {
+        HttpMetrics {
             by_class: by_label(&responses.http_responses, "class", &CLASSES),
             throttled: responses.http_requests_throttled,
         }
@@ -62,7 +62,7 @@ fn register_connections(registry: &mut Registry, stats: &Arc<ConnectionStats>) {
         http_watches: Gauge = stats.watches(), "Open watches of HTTP clients";
         http_watches_failed: Counter = stats.watches_failed(),
             "Watches that ended with a problem: too many keys, no memory, or a revoked token";
-        http_connections_refused: Counter = stats.refused(),
+        http_connections_rejected: Counter = stats.rejected(),
             "HTTP connections that were closed at once, because the limit for this node or for the \
              client was reached";
         http_connections_timed_out: Counter = stats.timed_out(),

@@ -1,6 +1,6 @@
 //! The label values of Prometheus metrics.
 
-use quorate_protocol::{Answer, KeyAnswer, Refusal, ReplicaRequest, Request};
+use quorate_protocol::{KeyResponse, Rejection, ReplicaRequest, Request, Response};
 
 use super::table::by_variant;
 
@@ -23,7 +23,7 @@ pub(super) const OPERATIONS: [&str; 16] = [
     "layouts",
     "set_throttle",
 ];
-pub(super) const OUTCOMES: [&str; 4] = ["ok", "absent", "refused", "quorum_timeout"];
+pub(super) const OUTCOMES: [&str; 4] = ["ok", "not_found", "rejected", "quorum_timeout"];
 
 /// The operation of a client request: an index into [`OPERATIONS`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,13 +37,15 @@ impl Operation {
     }
 }
 
-pub(super) fn outcome(answer: &Answer) -> usize {
-    match answer {
-        Answer::Keys(keys) | Answer::FencedKeys { keys, .. } if keys[..] == [KeyAnswer::Absent] => {
+pub(super) fn outcome(response: &Response) -> usize {
+    match response {
+        Response::Keys(keys) | Response::FencedKeys { keys, .. }
+            if keys[..] == [KeyResponse::Absent] =>
+        {
             1
         }
-        Answer::Refused(_) => 2,
-        Answer::QuorumTimeout(_) => 3,
+        Response::Rejected(_) => 2,
+        Response::QuorumTimeout(_) => 3,
         _ => 0,
     }
 }
@@ -65,21 +67,21 @@ by_variant! {
 }
 
 by_variant! {
-    /// The reasons for refusals.
-    REASONS: [&str], reason(Refusal);
+    /// The reasons for rejections.
+    REASONS: [&str], reason(Rejection);
     Malformed => "malformed";
     BadContext => "bad_context";
     TooLarge => "too_large";
-    Impossible => "impossible";
+    Impossible => "invalid_argument";
     TooManySiblings => "too_many_siblings";
     SiblingsTooLarge => "siblings_too_large";
     Unavailable => "unavailable";
     Overloaded => "overloaded";
     Draining => "draining";
     DiskFailed => "disk_failed";
-    WrongLayout => "wrong_layout";
+    WrongLayout => "layout_mismatch";
     Corrupt => "corrupt";
-    NotAllowed => "not_allowed";
+    NotAllowed => "permission_denied";
     ConditionFailed => "condition_failed";
     Conflict => "conflict";
     NotFound => "not_found";
@@ -88,7 +90,7 @@ by_variant! {
     HintsFull => "hints_full";
     SessionNotSatisfied => "session_not_satisfied";
     ReadFailed => "read_failed";
-    ClockOff => "clock_off";
+    ClockOff => "clock_skew";
     Recovering => "recovering";
     NoReplicas => "no_replicas";
     BucketMismatch => "bucket_mismatch";
@@ -96,7 +98,7 @@ by_variant! {
     NodeRemoved => "node_removed";
 }
 
-/// The name of a reason for refusals, as in the label `reason`.
-pub(crate) fn reason_name(refusal: &Refusal) -> &'static str {
-    REASONS[reason(refusal)]
+/// The name of a reason for rejections, as in the label `reason`.
+pub(crate) fn reason_name(rejection: &Rejection) -> &'static str {
+    REASONS[reason(rejection)]
 }

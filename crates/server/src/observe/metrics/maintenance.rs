@@ -13,20 +13,20 @@ metrics! {
         exchange_rounds: Counter = status.exchange_rounds,
             "Anti-entropy requests sent to other nodes";
         exchange_bytes: Counter = status.exchange_bytes,
-            "Bytes of anti-entropy requests and their answers";
+            "Bytes of anti-entropy requests and their responses";
         bootstrap_partitions: Gauge = status.bootstrap_partitions,
             "During a rebalance: partitions that this node holds in the new ring layout";
         bootstrap_partitions_done: Gauge = status.bootstrap_partitions_done,
             "During a rebalance: partitions that this node has bootstrapped from their previous \
              replicas";
-        partitions_to_drop: Gauge = status.to_drop,
+        partitions_pending_cleanup: Gauge = status.pending_cleanup,
             "Partitions that wait for cleanup on this node after a rebalance";
         partitions_recovering: Gauge = status.recovering,
             "Partitions that answer no reads until their lost data is recovered from other \
              replicas";
         verified: Gauge = status.state.serves_quorum_reads(),
-            "1 once enough peers have answered the rollback check at startup; until then this node \
-             answers no reads that count replicas";
+            "1 once enough peers have responded to the rollback check at startup; until then this \
+             node answers no reads that count replicas";
         missing_value_checks_active: Gauge = status.missing_value_checks_active,
             "Keys for which the replicas are voting on whether a missing value was deleted or lost";
         corrupt_records: Gauge = status.corrupt_keys, "Corrupt records that are not repaired yet";

@@ -34,7 +34,7 @@ use prometheus_client::registry::Registry;
 use quorate_gateway::RedisStats;
 use quorate_node::{Node, WorkClass};
 use quorate_protocol::{
-    Answer, KeyAnswer, KeyContent, PendingHints, Refusal, ReplicaRequest, Request,
+    KeyContent, KeyResponse, PendingHints, Rejection, ReplicaRequest, Request, Response,
 };
 use quorate_ring::NodeSpec;
 use quorate_rocks::Counters;
@@ -43,38 +43,38 @@ pub(crate) use gateway::GatewayMetrics;
 pub(crate) use http::FrontendStats;
 use labels::{OPERATIONS, OUTCOMES, REASONS, REPLICA_REQUESTS};
 pub(crate) use labels::{Operation, reason_name};
-pub(crate) use node::Measurements;
-pub(crate) use table::Report;
-use table::{Seconds, by_label, or_unknown};
+pub(crate) use node::NodeSample;
+pub(crate) use table::SetMetric;
+use table::{DurationHistogram, by_label, or_unknown};
 
 /// The metrics of one node.
 pub(crate) struct Metrics {
     pub(crate) work: node::Work,
-    pub(crate) events: events::Events,
+    pub(crate) events: events::EventCounters,
     pub(crate) maintenance: maintenance::Maintenance,
     members: gossip::Members,
     gossip: gossip::Gossip,
     regions: regions::Regions,
     pub(crate) spans: node::Spans,
     pub(crate) delays: node::Delays,
-    pub(crate) http: http::Http,
+    pub(crate) http: http::HttpMetrics,
     pub(crate) backups: node::Backups,
     pub(crate) partitions: node::Partitions,
     pub(crate) health: node::Health,
     pub(crate) notify: notify::Notifications,
-    pub(crate) notify_refusals: notify::Refusals,
+    pub(crate) notify_rejections: notify::Rejections,
     /// The series of `work` for each value of their labels.
     requests: [[Counter; OUTCOMES.len()]; OPERATIONS.len()],
-    durations: Vec<Seconds>,
-    refused: Vec<Counter>,
+    durations: Vec<DurationHistogram>,
+    rejected: Vec<Counter>,
     replica_requests: Vec<Counter>,
     /// The nodes that had hints at the last update.
     hints_of: Mutex<BTreeSet<String>>,
     /// The pairs of regions that have exported values.
     region_pairs: Mutex<BTreeSet<regions::Pair>>,
-    samples: Mutex<traffic::Samples>,
+    samples: Mutex<traffic::SampleHistory>,
     redis: Arc<RedisStats>,
-    redis_samples: Mutex<redis::Samples>,
+    redis_samples: Mutex<redis::SampleHistory>,
     registry: Registry,
 }
 
@@ -98,22 +98,22 @@ impl Metrics {
         let metrics = Metrics {
             requests,
             durations: by_label(&work.request_duration_seconds, "operation", &OPERATIONS),
-            refused: by_label(&work.refused, "reason", REASONS),
+            rejected: by_label(&work.rejected, "reason", REASONS),
             replica_requests: by_label(&work.replica_requests, "kind", REPLICA_REQUESTS),
             work,
-            events: events::Events::register(&mut registry),
+            events: events::EventCounters::register(&mut registry),
             maintenance: maintenance::Maintenance::register(&mut registry),
             members: gossip::Members::register(&mut registry),
             gossip: gossip::Gossip::register(&mut registry),
             regions: regions::Regions::register(&mut registry),
             spans: node::Spans::register(&mut registry),
             delays: node::Delays::register(&mut registry),
-            http: http::Http::register(&mut registry, &frontends.http),
+            http: http::HttpMetrics::register(&mut registry, &frontends.http),
             backups: node::Backups::register(&mut registry),
             partitions: node::Partitions::register(&mut registry),
             health: node::Health::register(&mut registry),
             notify: notify::Notifications::register(&mut registry),
-            notify_refusals: notify::Refusals::register(&mut registry),
+            notify_rejections: notify::Rejections::register(&mut registry),
             hints_of: Mutex::default(),
             region_pairs: Mutex::default(),
             samples: Mutex::default(),
@@ -140,20 +140,20 @@ impl Metrics {
     }
 
     /// Counts a request of an own client.
-    pub(crate) fn asked(&self, request: &Request) {
+    pub(crate) fn record_request(&self, request: &Request) {
         if let Request::Write(write) = request {
             self.work.put_bytes.inc_by(write.bytes() as u64);
         }
     }
 
-    /// Counts the answer to an own client.
-    pub(crate) fn answered(&self, operation: Operation, took: Duration, answer: &Answer) {
-        self.requests[operation.0][labels::outcome(answer)].inc();
+    /// Counts the response to an own client.
+    pub(crate) fn responded(&self, operation: Operation, took: Duration, response: &Response) {
+        self.requests[operation.0][labels::outcome(response)].inc();
         self.durations[operation.0].0.count_us(took);
-        match answer {
-            Answer::Keys(keys) | Answer::FencedKeys { keys, .. } => {
+        match response {
+            Response::Keys(keys) | Response::FencedKeys { keys, .. } => {
                 for key in keys {
-                    if let KeyAnswer::Found(KeyContent::Values { siblings, .. }) = key {
+                    if let KeyResponse::Found(KeyContent::Values { siblings, .. }) = key {
                         let bytes: usize = siblings.iter().map(|s| s.value.data.len()).sum();
                         self.work.get_bytes.inc_by(bytes as u64);
                         let has_siblings = siblings.len() > 1;
@@ -161,8 +161,8 @@ impl Metrics {
                     }
                 }
             }
-            Answer::Refused(refusal) => {
-                self.refused[labels::reason(refusal)].inc();
+            Response::Rejected(rejection) => {
+                self.rejected[labels::reason(rejection)].inc();
             }
             _ => {}
         }
@@ -171,16 +171,16 @@ impl Metrics {
     /// Counts a request that was shed before it reached admission control.
     pub(crate) fn shed_early(&self) {
         self.delays.requests_shed.inc();
-        self.refused[labels::reason(&Refusal::Overloaded)].inc();
+        self.rejected[labels::reason(&Rejection::Overloaded)].inc();
     }
 
-    /// How many requests of clients were refused because of overload, since the start.
-    pub(crate) fn refused_as_overloaded(&self) -> u64 {
-        self.refused[labels::reason(&Refusal::Overloaded)].get()
+    /// How many requests of clients were rejected because of overload, since the start.
+    pub(crate) fn rejected_as_overloaded(&self) -> u64 {
+        self.rejected[labels::reason(&Rejection::Overloaded)].get()
     }
 
     /// Counts a request from another node to this node as a replica.
-    pub(crate) fn replica_asked(&self, request: &ReplicaRequest) {
+    pub(crate) fn record_replica_request(&self, request: &ReplicaRequest) {
         self.replica_requests[labels::replica_request(request)].inc();
     }
 

@@ -9,7 +9,7 @@ use quorate_node::{HostStats, Node};
 use quorate_protocol::{BackupStatus, LargestPartition};
 use quorate_storage::Stats;
 
-use super::table::{Labelled, Seconds, metrics, or_unknown};
+use super::table::{DurationHistogram, Labelled, metrics, or_unknown};
 
 /// A metric with the name of another node as its label.
 type ByPeer = Family<[(&'static str, String); 1], Gauge>;
@@ -19,24 +19,25 @@ metrics! {
     Work {
         requests: Labelled<Counter, 2>,
             "Answered requests of this node's own clients, by operation and outcome";
-        request_duration_seconds: Labelled<Seconds>,
+        request_duration_seconds: Labelled<DurationHistogram>,
             "Latency of the requests of this node's clients, including queueing, by operation";
-        queueing_delay_seconds: Seconds,
+        queueing_delay_seconds: DurationHistogram,
             "Time from the arrival of a message until the event loop had handled it; the oldest \
              message of each iteration counts";
-        admission_delay_seconds: Seconds, "Time that admitted requests waited in admission control";
+        admission_delay_seconds: DurationHistogram, "Time that admitted requests waited in \
+            admission control";
         concurrency_limit: Gauge,
             "Light requests that admission control allows in flight; 0 unless latency is high";
         background_seconds: Labelled<Counter<f64, AtomicU64>>,
             "Time of the event loop that background work took, by class";
         background_share_percent: Gauge,
             "Share of the event loop that background work may take while requests arrive";
-        busy_duration_seconds: Seconds,
+        event_loop_lag_seconds: DurationHistogram,
             "Event loop lag: time that the loop was busy without a pause, while new events waited";
         hints_pending: ByPeer, "Hints stored for other nodes, by target node";
         hints_pending_bytes: ByPeer, "Bytes of hints stored for other nodes, by target node";
-        refused: Labelled<Counter>,
-            "Refused requests of this node's clients, by reason; they had no effect";
+        rejected: Labelled<Counter>,
+            "Rejected requests of this node's clients, by reason; they had no effect";
         replica_requests: Labelled<Counter>,
             "Requests from other nodes to this node as a replica, by kind";
         requests_in_flight: Gauge, "Requests that this node currently coordinates or has forwarded";
@@ -58,7 +59,7 @@ metrics! {
         spans_exported: Counter, "Spans of traces that the OpenTelemetry collector accepted";
         spans_dropped: Counter,
             "Spans of traces that were lost, because the OpenTelemetry collector was unreachable, \
-             too slow, or refused them";
+             too slow, or rejected them";
     }
 }
 
@@ -66,9 +67,9 @@ metrics! {
     /// The requests that took too long.
     Delays {
         slow_requests: Counter,
-            "Requests that took longer than slow_request, whether logged or not";
-        requests_shed: Counter, "Requests that admission control refused; they had no effect";
-        replica_requests_overdue: Counter,
+            "Requests that took longer than slow_request_threshold, whether logged or not";
+        requests_shed: Counter, "Requests that admission control rejected; they had no effect";
+        replica_requests_expired: Counter,
             "Requests from other nodes that were shed, because they timed out in the queue";
     }
 }
@@ -99,7 +100,7 @@ metrics! {
 }
 
 /// What the driver knows about its node, once a second.
-pub(crate) struct Measurements<'a> {
+pub(crate) struct NodeSample<'a> {
     pub(crate) node: &'a Node,
     pub(crate) host: &'a HostStats,
     pub(crate) storage: &'a Stats,
@@ -112,7 +113,7 @@ pub(crate) struct Measurements<'a> {
 
 metrics! {
     /// The state of the node and of its disk.
-    Health(now: &Measurements<'_>) {
+    Health(now: &NodeSample<'_>) {
         ready: Gauge = now.node.ready().is_ok(),
             "1 if the node can serve requests with the quorums of its region";
         unhealthy: Gauge = now.node.symptom().is_some(),
@@ -123,7 +124,7 @@ metrics! {
             "Time since this node started";
         layout_version: Gauge = now.layout_version,
             "Version of the latest ring layout that this node knows";
-        certificate_end_timestamp_seconds: Gauge = now.host.certificate.until_s,
+        certificate_expiration_timestamp_seconds: Gauge = now.host.certificate.until_s,
             "When this node's certificate expires, since the Unix epoch";
         certificate_renewal_timestamp_seconds: Gauge = now.host.certificate.renew_s,
             "When this node's certificate is due for renewal, since the Unix epoch";
@@ -143,7 +144,7 @@ metrics! {
         disk_free_bytes: Gauge = or_unknown(now.host.disk_free_bytes),
             "Free bytes on the file system of the data directory; -1 if unknown";
         disk_reserve_bytes: Gauge = now.host.disk_reserve_bytes,
-            "Bytes that must stay free on the disk; with less, new values are refused";
+            "Bytes that must stay free on the disk; with less, new values are rejected";
         disk_backlog_bytes: Gauge = now.node.disk_backlog_bytes(),
             "Bytes in the write queue of this node's disk; backpressure begins at 64 to 128 MiB";
         disk_lag_seconds: Gauge = now.node.disk_lag().as_secs(),
@@ -162,7 +163,7 @@ metrics! {
             "1 while disk reads are slow, so that prefetch is on";
         requests_parked: Gauge = now.node.parked(),
             "Requests that wait for a prefetch from disk";
-        failed_neighbours: Gauge = now.host.failed_neighbours.len(),
+        failed_colocated_nodes: Gauge = now.host.failed_colocated_nodes.len(),
             "Nodes of the same process that cannot run; `quorate status` says why";
     }
 }

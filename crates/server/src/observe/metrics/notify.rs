@@ -20,9 +20,9 @@ metrics! {
 
 metrics! {
     /// What the driver counts itself.
-    Refusals {
-        notify_refused: Counter,
-            "Notification requests refused because too many buckets have listeners; their \
+    Rejections {
+        notify_rejected: Counter,
+            "Notification requests rejected because too many buckets have listeners; their \
              watches wait for timers";
     }
 }

@@ -49,7 +49,7 @@ pub(super) fn register(registry: &mut Registry) {
             "CPU time of the whole process, in user and system mode";
         process_resident_memory_bytes: Gauge = or_unknown(resident_bytes()),
             "Resident memory of the whole process; -1 if unknown";
-        process_open_files: Gauge = or_unknown(open_files()),
+        process_open_fds: Gauge = or_unknown(open_files()),
             "Open files and sockets of the process; -1 if unknown";
     });
 }

@@ -9,23 +9,23 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use quorate_gateway::{CommandCount, Outcome, RedisStats};
-use quorate_protocol::{RedisRefusal, RedisTraffic};
+use quorate_protocol::{RedisRejection, RedisTraffic};
 
 use super::table::scraped;
 use super::traffic::SECONDS;
 
-/// The status names a refusal for so many seconds after it last occurred.
-const REFUSAL_AGE_S_MAX: u64 = 3_600;
-/// The status names at most so many kinds of refusals, the most frequent ones.
-const REFUSALS_MAX: usize = 20;
+/// The status names a rejection for so many seconds after it last occurred.
+const REJECTION_AGE_S_MAX: u64 = 3_600;
+/// The status names at most so many kinds of rejections, the most frequent ones.
+const REJECTIONS_MAX: usize = 20;
 
 pub(super) fn register(registry: &mut Registry, stats: &Arc<RedisStats>) {
     let help = "Commands of Redis clients, by name and outcome";
-    registry.register("redis_commands", help, Commands(Arc::clone(stats)));
+    registry.register("redis_commands", help, CommandCounters(Arc::clone(stats)));
     scraped!(registry, stats, {
         redis_connections_accepted: Counter = stats.connections().accepted(),
             "Connections that Redis clients have opened";
-        redis_connections_refused: Counter = stats.connections().refused(),
+        redis_connections_rejected: Counter = stats.connections().rejected(),
             "Connections of Redis clients that were closed at once, because the limit for this \
              node or for the client was reached";
         redis_received_bytes: Counter = stats.received_bytes(),
@@ -39,9 +39,9 @@ pub(super) fn register(registry: &mut Registry, stats: &Arc<RedisStats>) {
 
 /// A counter for each name and outcome that has occurred.
 #[derive(Debug)]
-struct Commands(Arc<RedisStats>);
+struct CommandCounters(Arc<RedisStats>);
 
-impl EncodeMetric for Commands {
+impl EncodeMetric for CommandCounters {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         // This one is always there, so that queries find the metric on an idle node.
         let mut counts = BTreeMap::from([(("unknown", Outcome::Unsupported), 0)]);
@@ -62,49 +62,49 @@ impl EncodeMetric for Commands {
 
 /// What the frontend had counted in earlier seconds.
 #[derive(Debug, Default)]
-pub(super) struct Samples {
+pub(super) struct SampleHistory {
     /// The number of samples so far.
     second: u64,
-    /// All commands and the refused ones, at the latest samples, the oldest first.
+    /// All commands and the rejected ones, at the latest samples, the oldest first.
     latest: VecDeque<(u64, u64)>,
-    /// The count of each kind of refusal, and the second in which it last grew.
-    refusals: BTreeMap<(&'static str, Outcome), (u64, u64)>,
+    /// The count of each kind of rejection, and the second in which it last grew.
+    rejections: BTreeMap<(&'static str, Outcome), (u64, u64)>,
 }
 
-impl Samples {
+impl SampleHistory {
     /// Takes a sample, and returns what the status shows. Call this once a second.
     pub(super) fn take(&mut self, stats: &RedisStats) -> RedisTraffic {
         self.second += 1;
-        let (mut commands, mut refused, mut refusals) = (0, 0, Vec::new());
+        let (mut commands, mut rejected, mut rejections) = (0, 0, Vec::new());
         for counted in stats.commands() {
             commands += counted.count;
-            if counted.outcome.is_refusal() {
-                refused += counted.count;
-                refusals.extend(self.if_recent(counted));
+            if counted.outcome.is_rejection() {
+                rejected += counted.count;
+                rejections.extend(self.if_recent(counted));
             }
         }
-        refusals.sort_by_key(|refusal| Reverse(refusal.count));
-        refusals.truncate(REFUSALS_MAX);
-        self.latest.push_back((commands, refused));
+        rejections.sort_by_key(|rejection| Reverse(rejection.count));
+        rejections.truncate(REJECTIONS_MAX);
+        self.latest.push_back((commands, rejected));
         if self.latest.len() > SECONDS + 1 {
             self.latest.pop_front();
         }
         RedisTraffic {
             connections: stats.connections().open() as u64,
             commands: commands - self.latest[0].0,
-            refused: refused - self.latest[0].1,
-            refusals,
+            rejected: rejected - self.latest[0].1,
+            rejections,
         }
     }
 
-    fn if_recent(&mut self, counted: CommandCount) -> Option<RedisRefusal> {
+    fn if_recent(&mut self, counted: CommandCount) -> Option<RedisRejection> {
         let kind = (counted.name, counted.outcome);
-        let (count, grew) = self.refusals.entry(kind).or_default();
+        let (count, grew) = self.rejections.entry(kind).or_default();
         if *count < counted.count {
             (*count, *grew) = (counted.count, self.second);
         }
         let ago_s = self.second - *grew;
-        (ago_s < REFUSAL_AGE_S_MAX).then(|| RedisRefusal {
+        (ago_s < REJECTION_AGE_S_MAX).then(|| RedisRejection {
             command: counted.name.to_owned(),
             outcome: counted.outcome.name().to_owned(),
             count: counted.count,
@@ -118,20 +118,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_status_names_a_refusal_for_an_hour() {
-        let (stats, mut samples) = (RedisStats::default(), Samples::default());
+    fn the_status_names_a_rejection_for_an_hour() {
+        let (stats, mut samples) = (RedisStats::default(), SampleHistory::default());
         samples.take(&stats);
         stats.count("get", Outcome::Ok);
         stats.count("get", Outcome::Invalid);
         stats.count("lpush", Outcome::Unsupported);
         let now = samples.take(&stats);
-        assert_eq!((now.commands, now.refused, now.refusals.len()), (3, 1, 1));
-        let later = (1..REFUSAL_AGE_S_MAX).map(|_| samples.take(&stats));
+        assert_eq!(
+            (now.commands, now.rejected, now.rejections.len()),
+            (3, 1, 1)
+        );
+        let later = (1..REJECTION_AGE_S_MAX).map(|_| samples.take(&stats));
         let later = later.last().unwrap();
-        assert_eq!((later.commands, later.refused), (0, 0));
-        assert_eq!(later.refusals[0].ago_s, REFUSAL_AGE_S_MAX - 1);
-        assert_eq!(samples.take(&stats).refusals, []);
+        assert_eq!((later.commands, later.rejected), (0, 0));
+        assert_eq!(later.rejections[0].ago_s, REJECTION_AGE_S_MAX - 1);
+        assert_eq!(samples.take(&stats).rejections, []);
         stats.count("lpush", Outcome::Unsupported);
-        assert_eq!(samples.take(&stats).refusals[0].count, 2);
+        assert_eq!(samples.take(&stats).rejections[0].count, 2);
     }
 }

@@ -52,14 +52,14 @@ macro_rules! metrics {
 
         impl $group {
             pub(crate) fn update(&self, $($source: $source_type),*) {
-                $(super::table::Report::report(&self.$name, $value);)*
+                $(super::table::SetMetric::report(&self.$name, $value);)*
             }
         }
     };
 }
 
-/// Registers metrics that each scrape reads. A row has the name, the variant of [`Number`], the
-/// value and the help text. The values may use one `source`, which is an `&Arc`.
+/// Registers metrics that each scrape reads. A row has the name, the variant of [`MetricValue`],
+/// the value and the help text. The values may use one `source`, which is an `&Arc`.
 macro_rules! scraped {
     ($registry:ident, $source:ident, {
         $($name:ident: $kind:ident = $value:expr, $help:literal;)*
@@ -68,8 +68,8 @@ macro_rules! scraped {
         scraped!($registry, { $name: $kind = $value, $help; });
     })*};
     ($registry:ident, { $($name:ident: $kind:ident = $value:expr, $help:literal;)* }) => {$(
-        let read = move || super::table::Number::$kind($value as _);
-        $registry.register(stringify!($name), $help, super::table::AtScrape(read));
+        let read = move || super::table::MetricValue::$kind($value as _);
+        $registry.register(stringify!($name), $help, super::table::CallbackMetric(read));
     )*};
 }
 
@@ -84,11 +84,11 @@ macro_rules! by_variant {
         pub(super) const $list: &[$row] = &[$(($($text),+)),*];
 
         pub(super) fn $index(value: &$enum) -> usize {
-            enum Row {
+            enum VariantIndex {
                 $($variant),*
             }
             match value {
-                $($enum::$variant { .. } => Row::$variant as usize),*
+                $($enum::$variant { .. } => VariantIndex::$variant as usize),*
             }
         }
     };
@@ -122,17 +122,17 @@ pub(super) fn by_label<M: Clone + Default>(
 }
 
 /// Sets a metric to a number that another component keeps.
-pub(crate) trait Report {
+pub(crate) trait SetMetric {
     fn report(&self, number: impl TryInto<i64>);
 }
 
-impl Report for Gauge {
+impl SetMetric for Gauge {
     fn report(&self, number: impl TryInto<i64>) {
         self.set(number.try_into().unwrap_or(i64::MAX));
     }
 }
 
-impl Report for Counter {
+impl SetMetric for Counter {
     fn report(&self, number: impl TryInto<i64>) {
         let number = number.try_into().unwrap_or(i64::MAX);
         self.inner().store(number as u64, Ordering::Relaxed);
@@ -145,58 +145,58 @@ pub(super) fn or_unknown(number: Option<u64>) -> i128 {
 }
 
 /// The value of a metric at a scrape.
-pub(super) enum Number {
+pub(super) enum MetricValue {
     Counter(f64),
     Gauge(i64),
 }
 
 /// A metric whose value a function determines at each scrape. The function must always return the
 /// same variant.
-pub(super) struct AtScrape<F>(pub(super) F);
+pub(super) struct CallbackMetric<F>(pub(super) F);
 
-impl<F> fmt::Debug for AtScrape<F> {
+impl<F> fmt::Debug for CallbackMetric<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("AtScrape")
     }
 }
 
-impl<F: Fn() -> Number> EncodeMetric for AtScrape<F> {
+impl<F: Fn() -> MetricValue> EncodeMetric for CallbackMetric<F> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         match (self.0)() {
             // Write whole numbers as integers, so that a byte counter does not appear as 1.2e9.
-            Number::Counter(number) if number.fract() == 0.0 => {
+            MetricValue::Counter(number) if number.fract() == 0.0 => {
                 encoder.encode_counter::<NoLabelSet, u64, f64>(&(number as u64), None)
             }
-            Number::Counter(number) => {
+            MetricValue::Counter(number) => {
                 encoder.encode_counter::<NoLabelSet, f64, f64>(&number, None)
             }
-            Number::Gauge(number) => encoder.encode_gauge(&number),
+            MetricValue::Gauge(number) => encoder.encode_gauge(&number),
         }
     }
 
     fn metric_type(&self) -> MetricType {
         match (self.0)() {
-            Number::Counter(_) => MetricType::Counter,
-            Number::Gauge(_) => MetricType::Gauge,
+            MetricValue::Counter(_) => MetricType::Counter,
+            MetricValue::Gauge(_) => MetricType::Gauge,
         }
     }
 }
 
 /// A distribution in microseconds, exported in seconds.
 #[derive(Clone, Debug)]
-pub(crate) struct Seconds(pub(crate) Arc<Distribution>);
+pub(crate) struct DurationHistogram(pub(crate) Arc<Distribution>);
 
-impl Default for Seconds {
+impl Default for DurationHistogram {
     fn default() -> Self {
-        Seconds(Arc::new(Distribution::new(REQUEST_BOUNDS_US)))
+        DurationHistogram(Arc::new(Distribution::new(REQUEST_BOUNDS_US)))
     }
 }
 
-impl TypedMetric for Seconds {
+impl TypedMetric for DurationHistogram {
     const TYPE: MetricType = MetricType::Histogram;
 }
 
-impl EncodeMetric for Seconds {
+impl EncodeMetric for DurationHistogram {
     fn encode(&self, encoder: MetricEncoder<'_>) -> fmt::Result {
         encode(&self.0, MICRO, encoder)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_protocol::{RedisTraffic, Traffic};
+use quorate_protocol::{RedisTraffic, TrafficStats};
 
 use super::labels::{OPERATIONS, OUTCOMES};
 use super::{Metrics, lock};
@@ -10,7 +10,7 @@ use super::{Metrics, lock};
 /// The operations of clients on keys.
 const READS: [&str; 2] = ["get", "list"];
 const WRITES: [&str; 6] = ["put", "delete", "change", "expire", "lock", "batch"];
-const FAILURES: [&str; 2] = ["refused", "quorum_timeout"];
+const FAILURES: [&str; 2] = ["rejected", "quorum_timeout"];
 
 /// How many seconds the recent numbers cover, with one sample for each second.
 pub(super) const SECONDS: usize = 10;
@@ -46,7 +46,7 @@ impl Sample {
 
 /// The samples of the last seconds, and a summary of the last hour.
 #[derive(Debug, Default)]
-pub(super) struct Samples {
+pub(super) struct SampleHistory {
     /// The latest samples, the oldest first.
     latest: VecDeque<Sample>,
     /// How many samples the current minute has, and the last one before it.
@@ -55,7 +55,7 @@ pub(super) struct Samples {
     minutes: VecDeque<(u64, u64)>,
 }
 
-impl Samples {
+impl SampleHistory {
     fn push(&mut self, sample: Sample) {
         self.minute.0 += 1;
         if self.minute.0 == 60 {
@@ -73,10 +73,10 @@ impl Samples {
         }
     }
 
-    fn traffic(&self) -> Traffic {
+    fn traffic(&self) -> TrafficStats {
         let (first, last) = (&self.latest[0], &self.latest[self.latest.len() - 1]);
         let recent = last.since(first);
-        Traffic {
+        TrafficStats {
             seconds: self.latest.len() as u64 - 1,
             reads: recent.reads,
             writes: recent.writes,
@@ -88,7 +88,7 @@ impl Samples {
             slow: Vec::new(),
             redis: None,
             overload: None,
-            offenders: Vec::new(),
+            throttled_clients: Vec::new(),
         }
     }
 }
@@ -96,7 +96,7 @@ impl Samples {
 impl Metrics {
     /// Takes a sample. Returns what the node has done in the last ten seconds and in the last hour,
     /// without the slow requests. Call this once a second.
-    pub(crate) fn recent_traffic(&self) -> Traffic {
+    pub(crate) fn recent_traffic(&self) -> TrafficStats {
         let mut samples = lock(&self.samples);
         samples.push(self.sample());
         samples.traffic()
@@ -111,7 +111,7 @@ impl Metrics {
     fn sample(&self) -> Sample {
         let (reads, writes) = (places(&READS, &OPERATIONS), places(&WRITES, &OPERATIONS));
         let failures = places(&FAILURES, &OUTCOMES);
-        let answered = |operations: &[usize]| -> u64 {
+        let responded = |operations: &[usize]| -> u64 {
             let counters = operations.iter().flat_map(|at| &self.requests[*at]);
             counters.map(|counter| counter.get()).sum()
         };
@@ -132,8 +132,8 @@ impl Metrics {
             failures.iter().map(|at| outcomes[*at].get())
         });
         Sample {
-            reads: answered(&reads),
-            writes: answered(&writes),
+            reads: responded(&reads),
+            writes: responded(&writes),
             failed: failed.sum(),
             durations,
         }
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn the_last_hour_is_remembered_by_minute() {
-        let mut samples = Samples::default();
+        let mut samples = SampleHistory::default();
         let total = |reads| Sample {
             reads,
             durations: vec![(100, 0), (200, reads)],

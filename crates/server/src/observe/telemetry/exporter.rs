@@ -187,7 +187,7 @@ impl Signal {
         let body = body.to_string();
         let mut result = self.post(&body);
         for delay in RETRY_DELAYS {
-            if self.is_failing || !result.as_ref().is_err_and(may_pass) {
+            if self.is_failing || !result.as_ref().is_err_and(is_transient) {
                 break;
             }
             thread::sleep(delay);
@@ -223,7 +223,7 @@ impl Signal {
 }
 
 /// Whether the same request may succeed later. The specification of OTLP lists these statuses.
-fn may_pass(error: &ureq::Error) -> bool {
+fn is_transient(error: &ureq::Error) -> bool {
     match error {
         ureq::Error::StatusCode(status) => matches!(status, 429 | 502 | 503 | 504),
         _ => true,

@@ -18,17 +18,17 @@ mod tracer;
 use std::sync::Arc;
 
 use super::metrics::Metrics;
-use crate::config::Checked;
+use crate::config::ValidatedConfig;
 
 pub(crate) use exporter::Exporter;
 pub(crate) use tracer::Tracer;
 
 /// Starts what the configuration and the log level ask for.
 pub(crate) fn start(
-    checked: &Checked,
+    checked: &ValidatedConfig,
     metrics: &Arc<Metrics>,
 ) -> (Option<Tracer>, Option<Exporter>) {
-    let Checked { config, own, .. } = checked;
+    let ValidatedConfig { config, own, .. } = checked;
     let started = config.otlp_endpoint.as_ref().and_then(|endpoint| {
         let resource = otlp::resource(checked.layout.cluster(), own);
         let started = Exporter::start(&own.name, endpoint, resource, Arc::clone(metrics));

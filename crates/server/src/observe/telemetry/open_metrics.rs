@@ -29,14 +29,14 @@ struct Sample<'a> {
 }
 
 /// The period that the metrics cover, in nanoseconds of Unix time.
-struct Times {
+struct TimeRange {
     began: String,
     now: String,
 }
 
 /// Converts OpenMetrics text to the metrics of an OTLP request. The metrics count since `began`.
 pub(super) fn to_otlp(text: &str, began: SystemTime, now: SystemTime) -> Vec<Value> {
-    let times = Times {
+    let times = TimeRange {
         began: otlp::unix_ns(began),
         now: otlp::unix_ns(now),
     };
@@ -86,7 +86,7 @@ fn parse_sample(line: &str) -> Option<Sample<'_>> {
     })
 }
 
-fn convert(family: &Family<'_>, times: &Times) -> Value {
+fn convert(family: &Family<'_>, times: &TimeRange) -> Value {
     let samples = &family.samples;
     let numbers = || {
         samples
@@ -119,7 +119,7 @@ fn convert(family: &Family<'_>, times: &Times) -> Value {
 }
 
 /// Adds the labels and times of a sample to its value.
-fn point(sample: &Sample<'_>, times: &Times, mut value: Value) -> Value {
+fn point(sample: &Sample<'_>, times: &TimeRange, mut value: Value) -> Value {
     value["attributes"] = otlp::attributes(sample.labels.iter().copied());
     value["startTimeUnixNano"] = times.began.as_str().into();
     value["timeUnixNano"] = times.now.as_str().into();
@@ -128,7 +128,7 @@ fn point(sample: &Sample<'_>, times: &Times, mut value: Value) -> Value {
 
 /// Combines the lines of one histogram. A bucket in the text includes all lower ones, and a bucket
 /// in OTLP does not.
-fn histogram_point(series: &[Sample<'_>], times: &Times) -> Value {
+fn histogram_point(series: &[Sample<'_>], times: &TimeRange) -> Value {
     let value_of = |suffix: &str| {
         let sample = series.iter().find(|sample| sample.name.ends_with(suffix));
         sample.map_or(0.0, |sample| sample.value)

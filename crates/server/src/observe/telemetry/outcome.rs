@@ -1,58 +1,58 @@
 //! The status of a finished span.
 
 use quorate_node::reply_label;
-use quorate_protocol::{Answer, Refusal, ReplicaReply};
+use quorate_protocol::{Rejection, ReplicaReply, Response};
 
 use crate::observe::metrics::reason_name;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Outcome {
-    /// The answer, in a few words. The log uses the same words.
+pub(super) struct SpanOutcome {
+    /// The response, in a few words. The log uses the same words.
     pub(super) what: &'static str,
-    /// Why the request was refused, as in the metrics.
+    /// Why the request was rejected, as in the metrics.
     pub(super) reason: Option<&'static str>,
     pub(super) is_error: bool,
 }
 
-impl Outcome {
+impl SpanOutcome {
     /// The request needs no reply.
-    pub(super) const UNCONFIRMED: Self = Outcome::new("no reply needed", false);
+    pub(super) const UNCONFIRMED: Self = SpanOutcome::new("no reply needed", false);
     /// The connection to the other node broke.
-    pub(super) const LOST: Self = Outcome::new("lost", true);
-    /// No answer arrived in time.
-    pub(super) const UNANSWERED: Self = Outcome::new("unanswered", true);
+    pub(super) const LOST: Self = SpanOutcome::new("lost", true);
+    /// No response arrived in time.
+    pub(super) const UNANSWERED: Self = SpanOutcome::new("no response", true);
 
     const fn new(what: &'static str, is_error: bool) -> Self {
-        Outcome {
+        SpanOutcome {
             what,
             reason: None,
             is_error,
         }
     }
 
-    pub(super) fn of_answer(answer: &Answer) -> Self {
-        let what = answer.name();
-        match answer {
-            Answer::Refused(refusal) => Outcome::refused(what, refusal),
-            _ => Outcome::new(what, matches!(answer, Answer::QuorumTimeout(_))),
+    pub(super) fn of_response(response: &Response) -> Self {
+        let what = response.name();
+        match response {
+            Response::Rejected(rejection) => SpanOutcome::rejected(what, rejection),
+            _ => SpanOutcome::new(what, matches!(response, Response::QuorumTimeout(_))),
         }
     }
 
     pub(super) fn of_reply(reply: &ReplicaReply) -> Self {
         let what = reply_label(reply);
         match reply {
-            ReplicaReply::Refused(refusal) => Outcome::refused(what, refusal),
-            _ => Outcome::new(what, false),
+            ReplicaReply::Rejected(rejection) => SpanOutcome::rejected(what, rejection),
+            _ => SpanOutcome::new(what, false),
         }
     }
 
-    /// A refusal is an error if the node is its cause. It is not an error if the request is its
+    /// A rejection is an error if the node is its cause. It is not an error if the request is its
     /// cause, for example because a condition does not hold.
-    fn refused(what: &'static str, refusal: &Refusal) -> Self {
-        Outcome {
+    fn rejected(what: &'static str, rejection: &Rejection) -> Self {
+        SpanOutcome {
             what,
-            reason: Some(reason_name(refusal)),
-            is_error: refusal.may_succeed_elsewhere(),
+            reason: Some(reason_name(rejection)),
+            is_error: rejection.may_succeed_elsewhere(),
         }
     }
 }

@@ -2,42 +2,42 @@
 //! spans of sampled traces. At log level debug, the log gets those of all traces. The gateway gives
 //! every HTTP request a trace, so the log then shows what each node has done for it.
 //!
-//! A request begins a span, and its answer ends it. When a span begins, the tracer writes the
+//! A request begins a span, and its response ends it. When a span begins, the tracer writes the
 //! span's id into the header of the request. The core copies this part of the header to every
 //! message that it sends for the request. So each span is the child of the span that caused it, on
 //! all nodes, and the core need not know about spans.
 //!
 //! | a span for | begins with | ends with |
 //! |---|---|---|
-//! | a client's request | `Input::Request` | `Output::Answer` |
-//! | a request from another node | `Input::Message` | `Output::Send` with the answer |
-//! | a request to another node | `Output::Send` | `Input::Message` with the answer |
-//! | the coordinator's own replica | `Output::OwnReplica` | the same |
+//! | a client's request | `Input::Request` | `Output::Response` |
+//! | a request from another node | `Input::Message` | `Output::Send` with the response |
+//! | a request to another node | `Output::Send` | `Input::Message` with the response |
+//! | the coordinator's own replica | `Output::LocalReplica` | the same |
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use quorate_access::audit::bounded;
-use quorate_node::{Caller, Input, Output, OwnReplicaStep, SmallMap};
+use quorate_node::{Caller, Input, LocalReplicaEvent, Output, SmallMap};
 use quorate_protocol::{
     Header, Message, ReplicaReply, ReplicaRequest, Request, RequestId, Route, TIMEOUT_MAX, Trace,
 };
 use quorate_ring::NodeId;
 
 use super::exporter::SpanQueue;
-use super::outcome::Outcome;
+use super::outcome::SpanOutcome;
 use super::span::{Span, SpanKind};
 
 /// The maximum number of spans that have not ended. No others begin in the meantime.
 const OPEN_MAX: usize = 16 * 1024;
 
-/// A span ends this long after the timeout of its request if no answer has arrived. Without this
-/// time, it could end before an answer that is sent exactly at the timeout.
+/// A span ends this long after the timeout of its request if no response has arrived. Without this
+/// time, it could end before a response that is sent exactly at the timeout.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The answer that ends a span.
+/// The response that ends a span.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-enum Awaited {
+enum SpanKey {
     ToClient(Caller),
     ToNode(NodeId, RequestId),
     FromNode(NodeId, RequestId),
@@ -47,7 +47,7 @@ enum Awaited {
 struct OpenSpan {
     span: Span,
     since: Instant,
-    /// When the span ends without an answer.
+    /// When the span ends without a response.
     until: Instant,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct Tracer {
     exported: Option<SpanQueue>,
     /// The percentage of requests that are sampled if their clients do not decide it.
     sample_percent: u32,
-    open: HashMap<Awaited, OpenSpan>,
+    open: HashMap<SpanKey, OpenSpan>,
 }
 
 impl Tracer {
@@ -85,16 +85,16 @@ impl Tracer {
         match input {
             Input::Request(caller, header, request) => {
                 self.sample(header);
-                self.begin_request(Awaited::ToClient(*caller), header, request);
+                self.begin_request(SpanKey::ToClient(*caller), header, request);
             }
             Input::Message(from, Message::Request(id, header, request)) => {
-                self.begin_request(Awaited::ToNode(*from, *id), header, request);
+                self.begin_request(SpanKey::ToNode(*from, *id), header, request);
             }
             Input::Message(from, Message::Replica(id, header, request)) => {
                 let route = route_of(request);
                 // If another replica passed the request on, the coordinator gets the reply.
                 let asker = route.and_then(|route| route.coordinator).unwrap_or(*from);
-                let awaited = Awaited::ToNode(asker, *id);
+                let awaited = SpanKey::ToNode(asker, *id);
                 self.begin(
                     awaited,
                     SpanKind::Server,
@@ -103,19 +103,22 @@ impl Tracer {
                     None,
                 );
                 if route.is_some_and(|route| route.quiet) {
-                    self.end(awaited, Outcome::UNCONFIRMED);
+                    self.end(awaited, SpanOutcome::UNCONFIRMED);
                 }
             }
-            Input::Message(from, Message::Answer(id, answer)) => {
-                self.end(Awaited::FromNode(*from, *id), Outcome::of_answer(answer));
+            Input::Message(from, Message::Response(id, response)) => {
+                self.end(
+                    SpanKey::FromNode(*from, *id),
+                    SpanOutcome::of_response(response),
+                );
             }
             Input::Message(from, Message::Reply(id, reply)) => {
-                self.on_reply(Awaited::FromNode(*from, *id), reply);
+                self.on_reply(SpanKey::FromNode(*from, *id), reply);
             }
             Input::Down(node) => {
                 self.end_all(
-                    Outcome::LOST,
-                    |awaited, _| matches!(awaited, Awaited::FromNode(from, _) if from == node),
+                    SpanOutcome::LOST,
+                    |awaited, _| matches!(awaited, SpanKey::FromNode(from, _) if from == node),
                 );
             }
             // This input arrives once a second.
@@ -130,12 +133,12 @@ impl Tracer {
         match output {
             Output::Send(to, Message::Request(id, header, request)) => {
                 let peer = peers.get(to).map(|name| ("quorate.peer", name.as_str()));
-                let awaited = Awaited::FromNode(*to, *id);
+                let awaited = SpanKey::FromNode(*to, *id);
                 self.begin(awaited, SpanKind::Client, header, request.name(), peer);
             }
             Output::Send(to, Message::Replica(id, header, request)) => {
                 let peer = peers.get(to).map(|name| ("quorate.peer", name.as_str()));
-                let awaited = Awaited::FromNode(*to, *id);
+                let awaited = SpanKey::FromNode(*to, *id);
                 self.begin(
                     awaited,
                     SpanKind::Client,
@@ -144,19 +147,25 @@ impl Tracer {
                     peer,
                 );
                 if route_of(request).is_some_and(|r| r.quiet || r.coordinator.is_some()) {
-                    self.end(awaited, Outcome::UNCONFIRMED);
+                    self.end(awaited, SpanOutcome::UNCONFIRMED);
                 }
             }
-            Output::Send(to, Message::Answer(id, answer)) => {
-                self.end(Awaited::ToNode(*to, *id), Outcome::of_answer(answer));
+            Output::Send(to, Message::Response(id, response)) => {
+                self.end(
+                    SpanKey::ToNode(*to, *id),
+                    SpanOutcome::of_response(response),
+                );
             }
             Output::Send(to, Message::Reply(id, reply)) => {
-                self.on_reply(Awaited::ToNode(*to, *id), reply);
+                self.on_reply(SpanKey::ToNode(*to, *id), reply);
             }
-            Output::Answer(caller, answer) => {
-                self.end(Awaited::ToClient(*caller), Outcome::of_answer(answer));
+            Output::Response(caller, response) => {
+                self.end(
+                    SpanKey::ToClient(*caller),
+                    SpanOutcome::of_response(response),
+                );
             }
-            Output::OwnReplica(step) => self.record_own_replica(step),
+            Output::LocalReplica(step) => self.record_own_replica(step),
             Output::Send(_, Message::Abandon(_))
             | Output::Event(_)
             | Output::SlowRequest(_)
@@ -170,7 +179,7 @@ impl Tracer {
     /// left out, because nodes send some of them to themselves all the time.
     fn sample(&self, header: &mut Header) {
         let is_undecided = header.trace.is_none_or(|trace| trace.span_id == 0);
-        let is_exported = self.exported.is_some() && !header.is_command;
+        let is_exported = self.exported.is_some() && !header.is_admin;
         if is_undecided && is_exported && rand::random_ratio(self.sample_percent, 100) {
             let trace = header.trace.get_or_insert_with(|| Trace {
                 trace_id: rand::random::<u128>() | 1,
@@ -181,7 +190,7 @@ impl Tracer {
         }
     }
 
-    fn begin_request(&mut self, awaited: Awaited, header: &mut Header, request: &Request) {
+    fn begin_request(&mut self, awaited: SpanKey, header: &mut Header, request: &Request) {
         let bucket = request.buckets().next();
         let bucket = bucket.map(|bucket| ("quorate.bucket", bucket));
         self.begin(awaited, SpanKind::Server, header, request.name(), bucket);
@@ -191,7 +200,7 @@ impl Tracer {
     /// the cause of what follows.
     fn begin(
         &mut self,
-        awaited: Awaited,
+        awaited: SpanKey,
         kind: SpanKind,
         header: &mut Header,
         name: &'static str,
@@ -223,7 +232,7 @@ impl Tracer {
             timeout_ms => Duration::from_millis(timeout_ms.into()),
         };
         // The same node may be asked again with the same id.
-        self.end(awaited, Outcome::UNANSWERED);
+        self.end(awaited, SpanOutcome::UNANSWERED);
         let until = since + timeout + GRACE;
         self.open.insert(awaited, OpenSpan { span, since, until });
     }
@@ -232,15 +241,15 @@ impl Tracer {
         self.is_logged || trace.is_sampled()
     }
 
-    fn on_reply(&mut self, awaited: Awaited, reply: &ReplicaReply) {
+    fn on_reply(&mut self, awaited: SpanKey, reply: &ReplicaReply) {
         // The replica sends this in addition to its reply.
-        if !matches!(reply, ReplicaReply::NotPassedOn(_)) {
-            self.end(awaited, Outcome::of_reply(reply));
+        if !matches!(reply, ReplicaReply::NotForwarded(_)) {
+            self.end(awaited, SpanOutcome::of_reply(reply));
         }
     }
 
     /// Ends a span, if there is one.
-    fn end(&mut self, awaited: Awaited, outcome: Outcome) {
+    fn end(&mut self, awaited: SpanKey, outcome: SpanOutcome) {
         let Some(OpenSpan {
             mut span, since, ..
         }) = self.open.remove(&awaited)
@@ -269,10 +278,10 @@ impl Tracer {
     }
 
     fn end_overdue(&mut self, now: Instant) {
-        self.end_all(Outcome::UNANSWERED, |_, open| open.until <= now);
+        self.end_all(SpanOutcome::UNANSWERED, |_, open| open.until <= now);
     }
 
-    fn end_all(&mut self, outcome: Outcome, is_over: impl Fn(&Awaited, &OpenSpan) -> bool) {
+    fn end_all(&mut self, outcome: SpanOutcome, is_over: impl Fn(&SpanKey, &OpenSpan) -> bool) {
         let open = self.open.iter();
         let over = open.filter(|(awaited, open)| is_over(awaited, open));
         for awaited in over.map(|(awaited, _)| *awaited).collect::<Vec<_>>() {
@@ -282,7 +291,7 @@ impl Tracer {
 
     /// Records what the coordinator's own replica did. No message is sent to it, so the core
     /// reports it.
-    fn record_own_replica(&self, step: &OwnReplicaStep) {
+    fn record_own_replica(&self, step: &LocalReplicaEvent) {
         if !self.records(&step.trace) {
             return;
         }
@@ -292,7 +301,7 @@ impl Tracer {
             id: new_span_id(),
             parent: step.trace.span_id,
             kind: SpanKind::Internal,
-            name: "own replica",
+            name: "local replica",
             began: SystemTime::now() - step.after,
             took: step.after,
             attributes: vec![("quorate.outcome", step.what.to_owned())],
@@ -310,17 +319,17 @@ fn new_span_id() -> u64 {
 fn request_name(request: &ReplicaRequest) -> &'static str {
     match request {
         ReplicaRequest::Merge(_) => "merge",
-        ReplicaRequest::Read(read) if read.digest_only => "read the digest",
-        ReplicaRequest::Read(_) => "read the record",
+        ReplicaRequest::Read(read) if read.digest_only => "read digest",
+        ReplicaRequest::Read(_) => "read record",
         ReplicaRequest::Scan(_) => "list keys",
-        ReplicaRequest::Bucket(_) => "join a bucket",
-        ReplicaRequest::Buckets(_) => "tell the buckets",
-        ReplicaRequest::Status => "tell the status",
+        ReplicaRequest::Bucket(_) => "merge bucket",
+        ReplicaRequest::Buckets(_) => "list buckets",
+        ReplicaRequest::Status => "get status",
         ReplicaRequest::Ownership(_) => "grant ownership",
-        ReplicaRequest::Stopping => "confirm a stop",
+        ReplicaRequest::Stopping => "shutdown notice",
         ReplicaRequest::Consensus(asked) => match asked.phase {
-            quorate_protocol::Phase::Prepare { .. } => "promise a ballot",
-            quorate_protocol::Phase::Accept { .. } => "accept a proposal",
+            quorate_protocol::Phase::Prepare { .. } => "paxos prepare",
+            quorate_protocol::Phase::Accept { .. } => "paxos accept",
         },
         ReplicaRequest::Maintenance(maintenance) => maintenance.name(),
         ReplicaRequest::Layout(layout) => layout.name(),
@@ -339,7 +348,7 @@ mod tests {
     use std::sync::mpsc::Receiver;
 
     use prometheus_client::metrics::counter::Counter;
-    use quorate_protocol::{Answer, Get, KeyAnswer, Options, Refusal};
+    use quorate_protocol::{Get, KeyResponse, Options, Rejection, Response};
 
     use super::*;
 
@@ -351,17 +360,17 @@ mod tests {
     const ID: RequestId = RequestId(5);
 
     /// The tracer of one node.
-    struct Traced {
+    struct TracerFixture {
         tracer: Tracer,
         ended: Receiver<Span>,
         dropped: Counter,
     }
 
-    impl Traced {
+    impl TracerFixture {
         fn new(sample_percent: u32) -> Self {
             let dropped = Counter::default();
             let (queue, ended) = SpanQueue::new(4, dropped.clone());
-            Traced {
+            TracerFixture {
                 tracer: Tracer::new("node", false, Some(queue), sample_percent),
                 ended,
                 dropped,
@@ -369,7 +378,7 @@ mod tests {
         }
 
         /// A client sends a request. Returns the header that the core gets.
-        fn ask(&mut self, header: Header) -> Header {
+        fn submit(&mut self, header: Header) -> Header {
             let get = Request::Get(Get::new("cart", "ada", Options::default()));
             let mut input = Input::Request(Caller(1), header, get);
             self.tracer.on_input(&mut input);
@@ -379,8 +388,8 @@ mod tests {
             }
         }
 
-        fn answer(&mut self, answer: Answer) {
-            self.output(Output::Answer(Caller(1), answer));
+        fn respond(&mut self, response: Response) {
+            self.output(Output::Response(Caller(1), response));
         }
 
         fn input(&mut self, mut input: Input) {
@@ -421,20 +430,20 @@ mod tests {
 
     #[test]
     fn each_span_is_the_child_of_its_cause_on_all_nodes() {
-        let (mut coordinator, mut replica) = (Traced::new(0), Traced::new(0));
-        let header = coordinator.ask(header(Some(CLIENT)));
-        let own = OwnReplicaStep {
+        let (mut coordinator, mut replica) = (TracerFixture::new(0), TracerFixture::new(0));
+        let header = coordinator.submit(header(Some(CLIENT)));
+        let own = LocalReplicaEvent {
             trace: header.trace.unwrap(),
             what: "record",
             after: Duration::from_millis(3),
         };
         let sent = coordinator.output(Output::Send(NodeId(2), status(header)));
         replica.input(Input::Message(NodeId(1), sent.unwrap()));
-        let refused = Message::Reply(ID, ReplicaReply::Refused(Refusal::Overloaded));
-        let reply = replica.output(Output::Send(NodeId(1), refused));
+        let rejected = Message::Reply(ID, ReplicaReply::Rejected(Rejection::Overloaded));
+        let reply = replica.output(Output::Send(NodeId(1), rejected));
         coordinator.input(Input::Message(NodeId(2), reply.unwrap()));
-        coordinator.output(Output::OwnReplica(own));
-        coordinator.answer(KeyAnswer::Absent.into());
+        coordinator.output(Output::LocalReplica(own));
+        coordinator.respond(KeyResponse::Absent.into());
 
         let (sent, own, get) = (coordinator.span(), coordinator.span(), coordinator.span());
         let received = replica.span();
@@ -461,8 +470,8 @@ mod tests {
 
     #[test]
     fn requests_without_an_answer_end_as_lost_or_unanswered() {
-        let mut node = Traced::new(0);
-        let send = |node: &mut Traced| {
+        let mut node = TracerFixture::new(0);
+        let send = |node: &mut TracerFixture| {
             node.output(Output::Send(NodeId(2), status(header(Some(CLIENT)))));
         };
         send(&mut node);
@@ -479,47 +488,47 @@ mod tests {
         let unanswered = node.span();
         assert_eq!(
             attribute(&unanswered, "quorate.outcome"),
-            Some("unanswered")
+            Some("no response")
         );
         assert!(unanswered.is_error);
     }
 
     #[test]
     fn clients_decide_about_their_traces_and_the_node_about_all_others() {
-        let refused = Trace { flags: 0, ..CLIENT };
+        let rejected = Trace { flags: 0, ..CLIENT };
         let begun = Trace {
             span_id: 0,
-            ..refused
+            ..rejected
         };
-        let mut all = Traced::new(100);
-        assert_eq!(all.ask(header(Some(refused))).trace, Some(refused));
+        let mut all = TracerFixture::new(100);
+        assert_eq!(all.submit(header(Some(rejected))).trace, Some(rejected));
         let command = Header {
-            is_command: true,
+            is_admin: true,
             ..header(None)
         };
-        assert_eq!(all.ask(command).trace, None);
-        all.answer(KeyAnswer::Absent.into());
+        assert_eq!(all.submit(command).trace, None);
+        all.respond(KeyResponse::Absent.into());
         assert!(all.ended.try_recv().is_err(), "neither is sampled");
         for trace in [Some(begun), None] {
-            let given = all.ask(header(trace)).trace.expect("a sampled trace");
+            let given = all.submit(header(trace)).trace.expect("a sampled trace");
             assert!(given.is_sampled());
-            all.answer(KeyAnswer::Absent.into());
+            all.respond(KeyResponse::Absent.into());
             let root = all.span();
             assert_eq!((root.parent, root.id), (0, given.span_id));
             assert_eq!(root.trace_id, given.trace_id);
             assert!(trace.is_none_or(|trace| trace.trace_id == given.trace_id));
         }
-        let mut none = Traced::new(0);
-        assert_eq!(none.ask(header(Some(begun))).trace, Some(begun));
-        assert_eq!(none.ask(header(None)).trace, None);
+        let mut none = TracerFixture::new(0);
+        assert_eq!(none.submit(header(Some(begun))).trace, Some(begun));
+        assert_eq!(none.submit(header(None)).trace, None);
     }
 
     #[test]
     fn spans_beyond_the_queue_are_dropped_and_counted() {
-        let mut node = Traced::new(0);
+        let mut node = TracerFixture::new(0);
         for _ in 0..6 {
-            node.ask(header(Some(CLIENT)));
-            node.answer(KeyAnswer::Absent.into());
+            node.submit(header(Some(CLIENT)));
+            node.respond(KeyResponse::Absent.into());
         }
         assert_eq!(node.dropped.get(), 2);
         assert_eq!(node.ended.try_iter().count(), 4);

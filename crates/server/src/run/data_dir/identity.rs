@@ -5,15 +5,15 @@
 //! node that started with another first layout than its cluster would look for its keys on the
 //! wrong nodes. Neither mistake would cause an error by itself, so the node refuses to start.
 
-use quorate_node::{newest_level, unknown_level};
+use quorate_node::{max_feature_level, unsupported_feature_level};
 use quorate_ring::{ClusterId, Layout, NodeId};
 use quorate_storage::{
     Batch, CommitEvent, CommitSeq, DurabilityLevel, Family, Storage, StorageError,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::config::Checked;
-use crate::levels::levels;
+use crate::config::ValidatedConfig;
+use crate::feature_levels::feature_levels;
 
 const IDENTITY: &[u8] = b"identity";
 const LAYOUT: &[u8] = b"layout";
@@ -32,10 +32,10 @@ pub(crate) enum IdentityError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The directory is new, and the layout file has a level that this version does not know.
     #[error("{0}")]
-    Level(String),
+    FeatureLevel(String),
 }
 
 /// The contents of the identity record.
@@ -49,32 +49,32 @@ pub(crate) struct IdentityRecord {
 
 /// Checks the layout file before a new directory stores it forever. A later version may have
 /// written the file, but also a build of another format, whose levels mean something else.
-fn check_level(checked: &Checked) -> Result<(), IdentityError> {
-    let level = checked.layout.level();
-    if level <= newest_level(levels()) {
+fn check_feature_level(checked: &ValidatedConfig) -> Result<(), IdentityError> {
+    let level = checked.layout.feature_level();
+    if level <= max_feature_level(feature_levels()) {
         return Ok(());
     }
-    Err(IdentityError::Level(format!(
+    Err(IdentityError::FeatureLevel(format!(
         "{}: {}. If a build from before the first release has created the cluster, create a new \
          one (`quorate init`), and move the data there with a backup or an export",
         checked.config.layout.display(),
-        unknown_level(levels(), level)
+        unsupported_feature_level(feature_levels(), level)
     )))
 }
 
 /// Checks the identity record of a directory, or writes it if the directory is new.
 pub(crate) fn check(
     storage: &mut dyn Storage,
-    checked: &Checked,
+    checked: &ValidatedConfig,
 ) -> Result<IdentityRecord, IdentityError> {
-    let refused = |what: String| IdentityError::Refused(what);
+    let rejected = |what: String| IdentityError::Rejected(what);
     let own = Identity {
         cluster: checked.layout.cluster(),
         node: checked.id,
         name: checked.config.name.clone(),
     };
     let Some(found) = storage.get(Family::Meta, IDENTITY)? else {
-        check_level(checked)?;
+        check_feature_level(checked)?;
         let mut batch = Batch::new();
         let json = serde_json::to_vec(&own).expect("an identity serialises");
         batch.put(Family::Meta, IDENTITY, json);
@@ -91,35 +91,35 @@ pub(crate) fn check(
         });
     };
     let found: Identity = serde_json::from_slice(&found).map_err(|error| {
-        refused(format!(
+        rejected(format!(
             "its identity is unreadable ({error}): it was not written by this program"
         ))
     })?;
     if found.cluster != own.cluster {
-        return Err(refused(format!(
+        return Err(rejected(format!(
             "it holds data of cluster {} ({}), but this is cluster {}: use this node's own \
              directory, or an empty one",
             found.cluster, found.name, own.cluster
         )));
     }
     if found.node != own.node {
-        return Err(refused(format!(
+        return Err(rejected(format!(
             "it holds the data of {} (node {}), but this is {} (node {}): use this node's own \
              directory, or an empty one",
             found.name, found.node.0, own.name, own.node.0
         )));
     }
     let Some(layout) = storage.get(Family::Meta, LAYOUT)? else {
-        return Err(refused(
+        return Err(rejected(
             "it contains the identity of a node but no layout: it was not written by this program"
                 .into(),
         ));
     };
     let layout: Layout = serde_json::from_slice(&layout)
-        .map_err(|error| refused(format!("its layout is unreadable: {error}")))?;
+        .map_err(|error| rejected(format!("its layout is unreadable: {error}")))?;
     let (first, given) = (layout.version(), checked.layout.version());
     if first == given && layout.digest() != checked.layout.digest() {
-        return Err(refused(format!(
+        return Err(rejected(format!(
             "it was used with a different layout of version {first} than {}, so that file was \
              edited: restore the original layout of the cluster (another node has a copy), and \
              change the layout with `quorate cluster`",

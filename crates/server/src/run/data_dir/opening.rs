@@ -1,27 +1,27 @@
 //! Opens the data directory of a node, and detects data loss.
 
-use quorate_node::{LossCause, newest_level};
+use quorate_node::{LossCause, max_feature_level};
 use quorate_protocol::FORMAT;
 use quorate_ring::Layout;
-use quorate_rocks::{OpenError, Readable, Rocks, RocksOptions};
+use quorate_rocks::{OpenError, Rocks, RocksOptions, SupportedVersions};
 use quorate_storage::{CommitEvent, Storage, StorageError};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::identity::{self, IdentityError, IdentityRecord};
 use super::reopening;
 use super::shutdown_marker::ShutdownMarker;
-use crate::config::{Checked, Durability};
+use crate::config::{Durability, ValidatedConfig};
+use crate::feature_levels::feature_levels;
 use crate::host::permissions;
-use crate::levels::levels;
-use crate::run::event::{Event, Events};
+use crate::run::event::{Event, EventSender};
 use crate::run::start_error::StartError;
 
 /// Opens the data directory, and checks that it belongs to this node. If the directory cannot be
 /// written now, for example because the disk is full, it is opened read-only. The database then
 /// reports a failure at once, and is reopened later like any other failed database.
 pub(crate) fn open_storage(
-    checked: &Checked,
-    events: &Events,
+    checked: &ValidatedConfig,
+    events: &EventSender,
     queue: &mut UnboundedReceiver<Event>,
 ) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
     let (mut storage, marker, first) = open_writable_or_read_only(checked, events, queue)?;
@@ -30,19 +30,19 @@ pub(crate) fn open_storage(
     Ok((storage, marker, first))
 }
 
-fn readable() -> Readable {
-    Readable {
+fn readable() -> SupportedVersions {
+    SupportedVersions {
         format: FORMAT,
-        newest_level: newest_level(levels()),
+        max_feature_level: max_feature_level(feature_levels()),
     }
 }
 
 fn open_writable_or_read_only(
-    checked: &Checked,
-    events: &Events,
+    checked: &ValidatedConfig,
+    events: &EventSender,
     queue: &mut UnboundedReceiver<Event>,
 ) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
-    let Checked { config, sizes, .. } = checked;
+    let ValidatedConfig { config, sizes, .. } = checked;
     let options = RocksOptions {
         durability: match config.durability {
             Durability::Fsync => quorate_rocks::Durability::Fsync,
@@ -81,9 +81,9 @@ fn open_writable_or_read_only(
 }
 
 fn open_writable(
-    checked: &Checked,
+    checked: &ValidatedConfig,
     options: RocksOptions,
-    events: &Events,
+    events: &EventSender,
     queue: &mut UnboundedReceiver<Event>,
 ) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
     let config = &checked.config;
@@ -96,8 +96,8 @@ fn open_writable(
     let IdentityRecord { first, created } =
         identity::check(&mut storage, checked).map_err(|error| match error {
             IdentityError::Storage(error) => StartError::Storage(error),
-            IdentityError::Level(reason) => StartError::Level(reason),
-            IdentityError::Refused(reason) => StartError::NotThisNode {
+            IdentityError::FeatureLevel(reason) => StartError::FeatureLevel(reason),
+            IdentityError::Rejected(reason) => StartError::NotThisNode {
                 dir: config.data_dir.clone(),
                 reason,
             },
@@ -135,7 +135,7 @@ fn open_writable(
 }
 
 /// Logs a warning if this node may have lost writes that it acknowledged.
-pub(crate) fn log_loss(checked: &Checked, marker: &ShutdownMarker) {
+pub(crate) fn log_loss(checked: &ValidatedConfig, marker: &ShutdownMarker) {
     let node = &checked.config.name;
     match marker.loss_cause() {
         None => {}
@@ -143,12 +143,12 @@ pub(crate) fn log_loss(checked: &Checked, marker: &ShutdownMarker) {
             node,
             "the machine went down while this node ran with durability \"os\", so acknowledged \
              writes may be lost: the node recovers its data from the other replicas before it \
-             answers reads"
+             responds to reads"
         ),
         Some(LossCause::Restored) => tracing::warn!(
             node,
             "the data directory was restored from a backup, according to the file RESTORED: the \
-             node recovers its data from the other replicas before it answers reads"
+             node recovers its data from the other replicas before it responds to reads"
         ),
     }
 }

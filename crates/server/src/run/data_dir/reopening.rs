@@ -4,7 +4,7 @@
 //! because the operating system may have dropped the pages that it could not write. The node can
 //! therefore continue only with a newly opened database. Reopening works like every start: the
 //! database recovers the synced writes from its log, and every vnode takes a new actor id. Until
-//! the old database is closed, it still answers reads.
+//! the old database is closed, it still responds to reads.
 //!
 //! *Invariant:* a database is reopened only after the old one is closed, and after this process
 //! could write to the directory.
@@ -18,7 +18,7 @@ use quorate_protocol::Backoff;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
 
-use crate::run::event::{Event, Events};
+use crate::run::event::{Event, EventSender};
 
 /// The time between two attempts to write. An attempt on a full disk is cheap.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,7 +87,7 @@ pub(crate) async fn watch(
     write_buffer_bytes: usize,
     backoff: ReopenBackoff,
     failed: oneshot::Receiver<()>,
-    events: Events,
+    events: EventSender,
 ) {
     if failed.await.is_err() {
         return;

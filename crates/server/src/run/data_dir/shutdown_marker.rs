@@ -30,7 +30,7 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// How a directory is used, or was last used.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct LastOpen {
+struct OpenRecord {
     /// `None` if the system does not provide it.
     boot_id: Option<String>,
     /// Whether the durability was "os".
@@ -45,7 +45,7 @@ struct LastOpen {
 #[derive(Debug)]
 pub(crate) struct ShutdownMarker {
     dir: PathBuf,
-    now: LastOpen,
+    now: OpenRecord,
     loss_cause: Option<LossCause>,
     /// Whether the loss must still be recorded in the database.
     has_unrecorded_loss: bool,
@@ -123,7 +123,7 @@ impl ShutdownMarker {
         };
         Ok(ShutdownMarker {
             dir: dir.to_owned(),
-            now: LastOpen {
+            now: OpenRecord {
                 boot_id,
                 os,
                 closed: false,
@@ -210,9 +210,9 @@ fn boot_id() -> Option<String> {
 
 /// Reads how a directory was last used. An unreadable record counts as one with durability "os"
 /// that was not closed.
-fn read(dir: &Path) -> io::Result<Option<LastOpen>> {
+fn read(dir: &Path) -> io::Result<Option<OpenRecord>> {
     match fs::read(dir.join(LAST_OPEN)) {
-        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes).unwrap_or(LastOpen {
+        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes).unwrap_or(OpenRecord {
             boot_id: None,
             os: true,
             closed: false,

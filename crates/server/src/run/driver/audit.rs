@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use quorate_access::ACCESS_KEY;
 use quorate_access::audit::{Actor, Entry};
-use quorate_protocol::{Answer, CLUSTER_BUCKET, Header, KeyAnswer, KeyContent, Refusal, Request};
+use quorate_protocol::{
+    CLUSTER_BUCKET, Header, KeyContent, KeyResponse, Rejection, Request, Response,
+};
 use quorate_transport::Identity;
 
 use super::Driver;
@@ -14,19 +16,19 @@ use crate::run::event::ConnectionId;
 /// A client changes a credential by reading and replacing the whole table. Its write is compared
 /// with these versions, because the node's cache may lack the previous client's change.
 #[derive(Default)]
-pub(super) struct LastAccessTable(Vec<Bytes>);
+pub(super) struct AccessTableSnapshot(Vec<Bytes>);
 
-impl LastAccessTable {
+impl AccessTableSnapshot {
     pub(super) fn is_read_by(header: &Header, request: &Request) -> bool {
-        header.is_command && request.target() == Some((CLUSTER_BUCKET, ACCESS_KEY))
+        header.is_admin && request.target() == Some((CLUSTER_BUCKET, ACCESS_KEY))
     }
 
-    pub(super) fn update(&mut self, answer: &Answer) {
-        match answer.clone().of_key() {
-            Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. })) => {
+    pub(super) fn update(&mut self, response: &Response) {
+        match response.clone().of_key() {
+            Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) => {
                 self.0 = siblings.into_iter().map(|found| found.value.data).collect();
             }
-            Ok(KeyAnswer::Absent) => self.0.clear(),
+            Ok(KeyResponse::Absent) => self.0.clear(),
             _ => {}
         }
     }
@@ -47,10 +49,10 @@ impl Driver {
     }
 
     /// Logs the outcome of an administrative request, or that the core has forbidden a request.
-    pub(super) fn finish_audit(&self, id: ConnectionId, entry: Option<Entry>, answer: &Answer) {
+    pub(super) fn finish_audit(&self, id: ConnectionId, entry: Option<Entry>, response: &Response) {
         if let Some(entry) = entry {
-            entry.finish(answer);
-        } else if let Answer::Refused(Refusal::NotAllowed(reason)) = answer
+            entry.finish(response);
+        } else if let Response::Rejected(Rejection::NotAllowed(reason)) = response
             && let Some(link) = self.connections.get(id)
             && let Identity::Client(name) = link.sender.peer()
         {

@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 
 use quorate_access::{ACCESS_KEY, Credential};
-use quorate_gateway::Share;
-use quorate_protocol::{CLUSTER_BUCKET, Flow, Offender, RESERVED_PREFIX, Refusal, Request};
+use quorate_gateway::ResourcePermit;
+use quorate_protocol::{
+    CLUSTER_BUCKET, Flow, RESERVED_PREFIX, Rejection, Request, ThrottledClient,
+};
 
 use super::Driver;
 use super::connections::Link;
@@ -51,7 +53,7 @@ impl Driver {
         link: &Link,
         request: &Request,
         bytes: usize,
-    ) -> Result<Share, Refusal> {
+    ) -> Result<ResourcePermit, Rejection> {
         let name = link.credential.as_ref().expect("the peer is a client");
         let limits = &self.config.request_limits;
         let mut share = limits.pending.share_for(name);
@@ -68,8 +70,8 @@ impl Driver {
             && !reads_credentials()
             && !access.client_has(name, Credential::is_exempt_from_rates)
         {
-            self.config.offenders.report(name, exceeded.setting);
-            return Err(Refusal::Overloaded);
+            self.config.throttled_clients.report(name, exceeded.setting);
+            return Err(Rejection::Overloaded);
         }
         // Long polls have their own limits, and administration must work at the limit.
         let is_administrative = || {
@@ -87,18 +89,20 @@ impl Driver {
         }
         if !has_room {
             share.report();
-            return Err(Refusal::Overloaded);
+            return Err(Rejection::Overloaded);
         }
         Ok(share)
     }
 
     /// The offenders for the status. Call this once a second.
-    pub(super) fn recent_offenders(&mut self) -> Vec<Offender> {
+    pub(super) fn recently_throttled(&mut self) -> Vec<ThrottledClient> {
         // The name of a flow is too expensive to find for each rejection.
         let flow = self.pending.reads.rejected.take();
         if let Some(name) = flow.and_then(|flow| self.config.access.name_of(flow)) {
-            self.config.offenders.report(&name, "response memory");
+            self.config
+                .throttled_clients
+                .report(&name, "response memory");
         }
-        self.config.offenders.recent()
+        self.config.throttled_clients.recent()
     }
 }

@@ -64,7 +64,7 @@ impl Connections {
         self.dialled.get(&node).copied()
     }
 
-    /// The connection for answers to the peer.
+    /// The connection for responses to the peer.
     pub(super) fn accepted(&self, node: NodeId) -> Option<ConnectionId> {
         self.accepted.get(&node).copied()
     }
@@ -94,8 +94,8 @@ impl Connections {
         self.get(id).is_some_and(|link| is_client(&link.direction))
     }
 
-    /// Sends further answers to the peer on the given connection, which must be open.
-    pub(super) fn answer_on(&mut self, node: NodeId, id: ConnectionId) {
+    /// Sends further responses to the peer on the given connection, which must be open.
+    pub(super) fn respond_on(&mut self, node: NodeId, id: ConnectionId) {
         self.accepted.insert(node, id);
     }
 
@@ -143,7 +143,7 @@ impl Connections {
                 let node = NodeId(*node);
                 if self.accepted.get(&node) == Some(&id) {
                     self.accepted.remove(&node);
-                    // Send further answers on the newest remaining connection. If the peer uses
+                    // Send further responses on the newest remaining connection. If the peer uses
                     // another one, because an abandoned dial finished its handshake late, its next
                     // request corrects this.
                     let rest = self.links.iter();
@@ -257,7 +257,10 @@ impl Driver {
         };
         let sender = link.sender.clone();
         let peer = sender.peer().to_string();
-        if self.warnings.should_log(PeerWarning::BreaksProtocol, &peer) {
+        if self
+            .warnings
+            .should_log(PeerWarning::ProtocolViolation, &peer)
+        {
             let address = sender.remote_address();
             tracing::warn!(
                 peer,

@@ -3,14 +3,14 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_node::{HostStats, Input};
-use quorate_protocol::{Symptom, Traffic};
+use quorate_protocol::{Symptom, TrafficStats};
 use quorate_rocks::is_transient;
 use quorate_storage::Stats;
 
 use super::recovery::RecoveryLog;
 use super::{Driver, wall_clock};
-use crate::host::neighbours::Neighbours;
-use crate::observe::metrics::Measurements;
+use crate::host::colocated_nodes::ColocatedNodes;
+use crate::observe::metrics::NodeSample;
 use crate::run::event::HostSample;
 
 /// Faults are not logged before this time, because a node that has just started has not heard from
@@ -48,7 +48,7 @@ impl HealthLog {
                 node,
                 free,
                 reserved,
-                "the disk is nearly full: new values are refused until there is free space; reads \
+                "the disk is nearly full: new values are rejected until there is free space; reads \
                  and deletes still work"
             );
         } else {
@@ -140,8 +140,10 @@ impl Driver {
         self.metrics.background_work(&self.node);
         let uptime = self.origin.elapsed();
         let certificate = self.config.certificates.times();
-        let neighbours = self.config.neighbours.as_ref();
-        let failed_neighbours = neighbours.map(Neighbours::failures).unwrap_or_default();
+        let colocated_nodes = self.config.colocated_nodes.as_ref();
+        let failed_colocated_nodes = colocated_nodes
+            .map(ColocatedNodes::failures)
+            .unwrap_or_default();
         let status = self.node.maintenance_status();
         let with_tombstones = self.node.vnodes_with_tombstones();
         self.metrics.maintenance.update(&status, with_tombstones);
@@ -163,15 +165,15 @@ impl Driver {
             clock_ms,
             certificate,
             links,
-            traffic: Traffic {
+            traffic: TrafficStats {
                 slow: self.slow_log.latest(),
                 overload: self.measure_overload(),
-                offenders: self.recent_offenders(),
+                throttled_clients: self.recently_throttled(),
                 redis: serves_redis.then(|| self.metrics.recent_redis_traffic()),
                 ..self.metrics.recent_traffic()
             },
             backup,
-            failed_neighbours,
+            failed_colocated_nodes,
         };
         self.report_health(&host, &stats);
         // The input must have the time at which the wall clock was read.
@@ -209,7 +211,7 @@ impl Driver {
         if let Some(largest) = self.node.largest_partition() {
             self.metrics.partitions.update(&largest);
         }
-        self.metrics.health.update(&Measurements {
+        self.metrics.health.update(&NodeSample {
             host,
             storage,
             node: &self.node,

@@ -8,14 +8,14 @@ use quorate_access::audit::Actor;
 use quorate_gateway::Origin;
 use quorate_node::Input;
 use quorate_protocol::{
-    Answer, CertificateAnswer, CertificateMessage, Flow, Header, Message, Refusal, ReplicaRequest,
-    Request,
+    CertificateMessage, CertificateResponse, Flow, Header, Message, Rejection, ReplicaRequest,
+    Request, Response,
 };
 use quorate_ring::NodeId;
 use quorate_transport::Identity;
 
 use super::Driver;
-use super::requests::AnswerTo;
+use super::requests::Responder;
 use crate::run::event::{ConnectionId, Direction};
 
 impl Driver {
@@ -31,21 +31,21 @@ impl Driver {
         // and sockets.
         if let Some(message) = CertificateMessage::decode(frame) {
             return match (&link.direction, message) {
-                (Direction::Accepted(from), Ok(CertificateMessage::Ask(request, asked))) => {
+                (Direction::Accepted(from), Ok(CertificateMessage::Request(request, asked))) => {
                     if let Identity::Client(name) = from
-                        && let Err(refusal) = self.config.access.check_operator(name, enrollment)
+                        && let Err(rejection) = self.config.access.check_operator(name, enrollment)
                     {
                         Actor::quic(name, link.sender.remote_address())
-                            .authorization_failed("certificate.request", &refusal);
-                        let refused = CertificateAnswer::Refused(refusal.to_string());
-                        let refused = CertificateMessage::Answer(request, refused);
-                        let _ = self.send_frame(id, refused.encode());
+                            .authorization_failed("certificate.request", &rejection);
+                        let rejected = CertificateResponse::Rejected(rejection.to_string());
+                        let rejected = CertificateMessage::Response(request, rejected);
+                        let _ = self.send_frame(id, rejected.encode());
                         return;
                     }
                     let certificates = &self.config.certificates;
-                    certificates.ask(request, asked, &link.sender);
+                    certificates.submit(request, asked, &link.sender);
                 }
-                (_, Ok(_)) => self.close_violator(id, "unexpected answer about certificates"),
+                (_, Ok(_)) => self.close_violator(id, "unexpected response about certificates"),
                 (_, Err(error)) => self.close_violator(id, &error.to_string()),
             };
         }
@@ -67,14 +67,14 @@ impl Driver {
                 _ => return self.close_violator(id, &error.to_string()),
             },
         };
-        if let Some(rejection) = self.departure.rejection(&message) {
+        if let Some(rejection) = self.decommission.peer_rejection(&message) {
             let _ = self.send_frame(id, rejection.encode());
             return;
         }
         match (&link.direction, message) {
             (
                 Direction::Dialled(NodeId(node)) | Direction::Accepted(Identity::Node(node)),
-                Message::Answer(_, Answer::Revocations(revoked)),
+                Message::Response(_, Response::Revocations(revoked)),
             ) => {
                 let node = NodeId(*node);
                 self.on_announcement(node, &revoked);
@@ -92,11 +92,11 @@ impl Driver {
             }
             (
                 Direction::Dialled(node),
-                message @ (Message::Answer(request, _) | Message::Reply(request, _)),
+                message @ (Message::Response(request, _) | Message::Reply(request, _)),
             ) => {
                 let node = *node;
-                self.liveness.on_answer(id, request);
-                if let Some(message) = self.relayed.take_answer(message) {
+                self.liveness.on_response(id, request);
+                if let Some(message) = self.relayed.take_response(message) {
                     self.input_when_ready(Input::Message(node, message));
                 }
             }
@@ -104,14 +104,14 @@ impl Driver {
                 Direction::Accepted(Identity::Node(_)),
                 Message::Request(request, header, Request::Notify(notify)),
             ) => {
-                let answer_to = AnswerTo::Client {
+                let response_to = Responder::Client {
                     connection: id,
                     request,
                     writes: notify.publishes(),
                     audit: None,
                     share: None,
                 };
-                self.on_notify_request(answer_to, header, notify);
+                self.on_notify_request(response_to, header, notify);
             }
             (
                 Direction::Accepted(Identity::Node(node)),
@@ -121,10 +121,10 @@ impl Driver {
                 if !self.is_only_process(id, node, &body) {
                     return;
                 }
-                self.connections.answer_on(node, id);
-                self.metrics.replica_asked(&body);
+                self.connections.respond_on(node, id);
+                self.metrics.record_replica_request(&body);
                 if !deduct_queue_time(&mut header, since.elapsed()) {
-                    self.metrics.delays.replica_requests_overdue.inc();
+                    self.metrics.delays.replica_requests_expired.inc();
                     if let ReplicaRequest::Merge(merge) = body {
                         self.input(Input::MergeDropped(merge));
                     }
@@ -138,9 +138,9 @@ impl Driver {
                 Message::Request(request, mut header, body),
             ) if header.forwarded => {
                 let node = NodeId(*node);
-                self.connections.answer_on(node, id);
+                self.connections.respond_on(node, id);
                 if !deduct_queue_time(&mut header, since.elapsed()) {
-                    self.metrics.delays.replica_requests_overdue.inc();
+                    self.metrics.delays.replica_requests_expired.inc();
                     return;
                 }
                 let message = Message::Request(request, header, body);
@@ -158,17 +158,17 @@ impl Driver {
                 let actor = Actor::quic(name, link.sender.remote_address());
                 let share = match allowed {
                     Ok(share) => share,
-                    Err(refusal) => {
-                        actor.request_rejected(&body, &refusal);
-                        if refusal == Refusal::Overloaded {
+                    Err(rejection) => {
+                        actor.request_rejected(&body, &rejection);
+                        if rejection == Rejection::Overloaded {
                             self.metrics.shed_early();
                         }
-                        let refused = Message::Answer(request, Answer::Refused(refusal));
-                        let _ = self.send_frame(id, refused.encode());
+                        let rejected = Message::Response(request, Response::Rejected(rejection));
+                        let _ = self.send_frame(id, rejected.encode());
                         return;
                     }
                 };
-                let answer_to = AnswerTo::Client {
+                let response_to = Responder::Client {
                     connection: id,
                     request,
                     writes: body.is_write(),
@@ -179,7 +179,7 @@ impl Driver {
                     flow: Flow::of(name, false),
                     frontend_time: Duration::ZERO,
                 };
-                self.ask(answer_to, origin, header, body, since);
+                self.submit(response_to, origin, header, body, since);
             }
             (Direction::Accepted(Identity::Node(node)), message @ Message::Abandon(_)) => {
                 let node = NodeId(*node);

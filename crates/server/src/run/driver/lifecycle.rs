@@ -72,9 +72,9 @@ impl Driver {
             match (marker, self.node.awaited_command()) {
                 // The node got this marker with its configuration.
                 (StartMarker::Init, _) => {}
-                (StartMarker::Found, Some(StartCommand::Found)) => {
+                (StartMarker::Found, Some(StartCommand::FoundCluster)) => {
                     tracing::info!(node, "founding a new cluster");
-                    self.input(Input::Found);
+                    self.input(Input::FoundCluster);
                 }
                 (StartMarker::ForceStart, Some(StartCommand::ForceStart)) => {
                     tracing::warn!(node, "starting without an intact peer");

@@ -2,15 +2,15 @@
 //! RFC 3706. Decision 55 gives the reasons.
 //!
 //! An idle connection carries no packets. A connection gets keep-alives while the core monitors its
-//! peer, while a request awaits its answer, and from a probe until the next packet of the peer. It
-//! is closed if the peer stays silent meanwhile.
+//! peer, while a request awaits its response, and from a probe until the next packet of the peer.
+//! It is closed if the peer stays silent meanwhile.
 //!
 //! Clients monitor their own connections.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::{Merge, Message, ReplicaRequest, Request, RequestId};
+use quorate_protocol::{MergeRequest, Message, ReplicaRequest, Request, RequestId};
 use quorate_ring::NodeId;
 use quorate_transport::{CloseReason, Sender, Timers};
 
@@ -21,27 +21,27 @@ use crate::run::event::{ConnectionId, Direction};
 /// A slow link may be silent for this many round trips, as in RFC 9000, section 10.1.
 const ROUND_TRIPS_MAX: u32 = 3;
 
-/// A connection whose peer must answer.
+/// A connection whose peer must respond.
 #[derive(Debug)]
-struct Tracker {
-    /// The number of received packets at `heard_at`.
+struct TrackedConnection {
+    /// The number of received packets at `last_seen`.
     packets: u64,
     /// When the last packet was noticed, or the tracking began.
-    heard_at: Instant,
+    last_seen: Instant,
     /// Whether no packet has arrived since the last probe or message.
     is_probed: bool,
     /// Whether this silence has started probes of the peer's other connections.
     is_overdue: bool,
-    /// The requests without an answer, with their deadlines.
+    /// The requests without a response, with their deadlines.
     awaited: HashMap<RequestId, Instant>,
 }
 
-impl Tracker {
+impl TrackedConnection {
     /// Takes the number of received packets. Returns whether it has grown.
-    fn hear(&mut self, packets: u64, now: Instant) -> bool {
+    fn on_received(&mut self, packets: u64, now: Instant) -> bool {
         let has_grown = packets > self.packets;
         if has_grown {
-            (self.packets, self.heard_at) = (packets, now);
+            (self.packets, self.last_seen) = (packets, now);
             (self.is_probed, self.is_overdue) = (false, false);
         }
         has_grown
@@ -49,17 +49,17 @@ impl Tracker {
 }
 
 /// The tracked connections.
-pub(super) struct Liveness {
-    trackers: HashMap<ConnectionId, Tracker>,
+pub(super) struct LivenessMonitor {
+    trackers: HashMap<ConnectionId, TrackedConnection>,
     /// When the next keep-alives are due.
     ping_at: Instant,
     /// The same, or an earlier timeout.
     check_at: Instant,
 }
 
-impl Liveness {
+impl LivenessMonitor {
     pub(super) fn new(now: Instant) -> Self {
-        Liveness {
+        LivenessMonitor {
             trackers: HashMap::new(),
             ping_at: now,
             check_at: now,
@@ -73,22 +73,30 @@ impl Liveness {
 
     /// Demands a packet from the peer. `since` is the start of its timeout, unless one runs
     /// already.
-    fn track(&mut self, id: ConnectionId, sender: &Sender, since: Instant) -> &mut Tracker {
-        let tracker = self.trackers.entry(id).or_insert_with(|| Tracker {
-            packets: 0,
-            heard_at: since,
-            is_probed: false,
-            is_overdue: false,
-            awaited: HashMap::new(),
-        });
+    fn track(
+        &mut self,
+        id: ConnectionId,
+        sender: &Sender,
+        since: Instant,
+    ) -> &mut TrackedConnection {
+        let tracker = self
+            .trackers
+            .entry(id)
+            .or_insert_with(|| TrackedConnection {
+                packets: 0,
+                last_seen: since,
+                is_probed: false,
+                is_overdue: false,
+                awaited: HashMap::new(),
+            });
         if !tracker.is_probed {
-            tracker.hear(sender.received_packets(), since);
+            tracker.on_received(sender.received_packets(), since);
             tracker.is_probed = true;
         }
         tracker
     }
 
-    pub(super) fn on_answer(&mut self, id: ConnectionId, request: RequestId) {
+    pub(super) fn on_response(&mut self, id: ConnectionId, request: RequestId) {
         if let Some(tracker) = self.trackers.get_mut(&id) {
             tracker.awaited.remove(&request);
         }
@@ -116,20 +124,20 @@ impl Driver {
         self.timers.max_idle + self.timers.keep_alive
     }
 
-    /// Tracks the connection to a node until it has answered this message, or has received it.
-    pub(super) fn await_answer(&mut self, node: NodeId, message: &Message) {
+    /// Tracks the connection to a node until it has responded to this message, or has received it.
+    pub(super) fn await_response(&mut self, node: NodeId, message: &Message) {
         let (Message::Request(request, header, _) | Message::Replica(request, header, _)) = message
         else {
             return;
         };
         let (is_awaited, behind_relay) = match message {
-            Message::Replica(_, _, ReplicaRequest::Merge(Merge { route, .. }))
+            Message::Replica(_, _, ReplicaRequest::Merge(MergeRequest { route, .. }))
                 if route.quiet || route.coordinator.is_some() =>
             {
                 (false, &[][..])
             }
             Message::Replica(_, _, ReplicaRequest::Merge(merge)) => {
-                (true, &merge.route.pass_on[..])
+                (true, &merge.route.forward_to[..])
             }
             // Long polls are open all the time, and have a timeout of their own.
             Message::Request(_, _, Request::Notify(notify)) => (notify.publishes(), &[][..]),
@@ -157,7 +165,7 @@ impl Driver {
         if let Some(tracker) = self.liveness.trackers.get_mut(&id)
             && let Some(link) = self.connections.get(id)
         {
-            tracker.hear(link.sender.received_packets(), Instant::now());
+            tracker.on_received(link.sender.received_packets(), Instant::now());
         }
     }
 
@@ -201,16 +209,16 @@ impl Driver {
                 Direction::Dialled(node) => Some(node),
                 Direction::Accepted(_) => None,
             };
-            if !tracker.hear(link.sender.received_packets(), now) && late > keep_alive / 2 {
-                // This thread has stalled, so it has neither sent pings nor read their answers.
-                tracker.heard_at = now.min(tracker.heard_at + late);
+            if !tracker.on_received(link.sender.received_packets(), now) && late > keep_alive / 2 {
+                // This thread has stalled, so it has neither sent pings nor read their responses.
+                tracker.last_seen = now.min(tracker.last_seen + late);
             }
             tracker.awaited.retain(|_, deadline| *deadline > now);
             let is_monitored = peer.is_some_and(|node| monitored.contains(&node));
             if !tracker.is_probed && tracker.awaited.is_empty() && !is_monitored {
                 return false;
             }
-            let timeout_at = tracker.heard_at + max_idle.max(link.sender.rtt() * ROUND_TRIPS_MAX);
+            let timeout_at = tracker.last_seen + max_idle.max(link.sender.rtt() * ROUND_TRIPS_MAX);
             if timeout_at <= now {
                 silent.push(*id);
                 link.sender.close("this peer stopped responding");
@@ -219,9 +227,9 @@ impl Driver {
             liveness.check_at = liveness.check_at.min(timeout_at);
             if pings {
                 link.sender.ping();
-                if !tracker.is_overdue && now - tracker.heard_at >= keep_alive {
+                if !tracker.is_overdue && now - tracker.last_seen >= keep_alive {
                     tracker.is_overdue = true;
-                    overdue.extend(peer.zip(Some(tracker.heard_at)));
+                    overdue.extend(peer.zip(Some(tracker.last_seen)));
                 }
             }
             true

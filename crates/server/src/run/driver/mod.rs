@@ -17,10 +17,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_access::Offenders;
+use quorate_access::ThrottledClients;
 use quorate_gossip::Member;
 use quorate_node::{
-    Caller, ComputedLayout, Input, Node, Output, RequestLogConfig, SmallMap, Time, unknown_level,
+    Caller, ComputedLayout, Input, Node, Output, RequestLogConfig, SmallMap, Time,
+    unsupported_feature_level,
 };
 use quorate_notify::Backlogs;
 use quorate_protocol::Message;
@@ -33,25 +34,25 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Sleep, sleep_until};
 
-use super::access::Access;
+use super::access::CredentialCache;
 use super::backend::Readiness;
 use super::backups::BackupReport;
 use super::data_dir::shutdown_marker::ShutdownMarker;
 use super::event::{Event, FrontendRequest};
-use super::full_flows::FullFlows;
 use super::peers::clients::RequestLimits;
 use super::peers::gossip::LocalInfo;
+use super::saturated_flows::SaturatedFlows;
 use crate::config::{FrontendConfig, Network};
-use crate::host::neighbours::Neighbours;
-use crate::levels::levels;
-use crate::observe::metrics::{Metrics, Report as _};
+use crate::feature_levels::feature_levels;
+use crate::host::colocated_nodes::ColocatedNodes;
+use crate::observe::metrics::{Metrics, SetMetric as _};
 use crate::observe::slow::SlowLog;
 use crate::observe::telemetry::Tracer;
 
 mod audit;
 mod client_limits;
 mod connections;
-mod departure;
+mod decommission;
 mod health;
 mod incoming;
 mod lifecycle;
@@ -72,22 +73,22 @@ mod wall_clock;
 mod warnings;
 
 use connections::Connections;
-use departure::Departure;
+use decommission::DecommissionState;
 use health::HealthLog;
 use lifecycle::LifecycleLog;
-use liveness::Liveness;
-use notify::Relayed;
+use liveness::LivenessMonitor;
+use notify::ForwardedRequests;
 use overload::OverloadLog;
-use processes::Processes;
-use requests::{AnswerTo, PendingRequests};
+use processes::PeerProcessTable;
+use requests::{PendingRequests, Responder};
 use revocation::RevocationState;
-use send_queues::SendQueues;
-use traffic::Traffic;
+use send_queues::SendQueueStats;
+use traffic::TrafficMeter;
 use warnings::PeerWarnings;
 
 /// The maximum number of events that are handled before anything is sent. It is enough for a burst
 /// from all clients at once. It is bounded so that an endless stream of events does not delay the
-/// first answers.
+/// first responses.
 const EVENTS_PER_ITERATION_MAX: usize = 1024;
 
 /// An iteration begins no further event after this time. Each request has a budget, but those of
@@ -128,7 +129,7 @@ pub(crate) struct DriverConfig {
     /// The settings of the frontends. Their limit on the requests of a client also applies to QUIC.
     pub(crate) frontends: FrontendConfig,
     /// Requests that take longer than this are logged.
-    pub(crate) slow_request: Option<Duration>,
+    pub(crate) slow_request_threshold: Option<Duration>,
     /// The memory for the notifications of this node, in bytes.
     pub(crate) notify_backlog_bytes: usize,
     /// This node's description in its files.
@@ -153,19 +154,19 @@ pub(crate) struct DriverConfig {
     /// Notified to check the files of the HTTPS certificate.
     pub(crate) check_https: Arc<Notify>,
     /// The flows whose requests the gateway sheds.
-    pub(crate) full_flows: FullFlows,
+    pub(crate) saturated_flows: SaturatedFlows,
     /// The clients that have reached a limit.
-    pub(crate) offenders: Offenders,
+    pub(crate) throttled_clients: ThrottledClients,
     /// The limits on the requests of QUIC clients.
     pub(crate) request_limits: RequestLimits,
     /// Which clients may do what.
-    pub(crate) access: Access,
+    pub(crate) access: CredentialCache,
     /// Records traces, if they are exported or logged.
     pub(crate) tracer: Option<Tracer>,
     /// The backups that this node makes on schedule.
     pub(crate) backups: BackupReport,
     /// The other nodes of this process. `None` if there are none.
-    pub(crate) neighbours: Option<Neighbours>,
+    pub(crate) colocated_nodes: Option<ColocatedNodes>,
 }
 
 pub(crate) struct Driver {
@@ -177,10 +178,10 @@ pub(crate) struct Driver {
     /// Whether the node has just started and is not connected with all other nodes yet.
     is_starting: bool,
     connections: Connections,
-    liveness: Liveness,
+    liveness: LivenessMonitor,
     /// The timers of the failure detector.
     timers: Timers,
-    send_queues: SendQueues,
+    send_queues: SendQueueStats,
     /// The names of the nodes that this node dials.
     peers: SmallMap<NodeId, String>,
     /// Nodes outside all layouts that are dialled nevertheless, until the given time. They have
@@ -206,13 +207,13 @@ pub(crate) struct Driver {
     unhandled: VecDeque<Event>,
     /// The notifications of this node.
     backlogs: Backlogs<Caller>,
-    relayed: Relayed,
+    relayed: ForwardedRequests,
     outputs: Vec<Output>,
     /// Inputs for the core that result from messages that could not be sent.
     follow_ups: Vec<Input>,
     warnings: PeerWarnings,
-    processes: Processes,
-    traffic: Traffic,
+    processes: PeerProcessTable,
+    traffic: TrafficMeter,
     /// Whether the node was asked to stop. It first lets its listeners poll the last messages.
     is_stopping: bool,
     /// Set once the node drains: when it stops even if requests are pending.
@@ -224,7 +225,7 @@ pub(crate) struct Driver {
     health: HealthLog,
     lifecycle: LifecycleLog,
     revocation: RevocationState,
-    departure: Departure,
+    decommission: DecommissionState,
     /// When the requests of frontend clients that are gone were last ended.
     swept: Instant,
     /// Whether storage has finished tickets in this iteration. The core is told once, because it
@@ -241,12 +242,12 @@ impl Driver {
     ) -> Self {
         node.set_request_log(RequestLogConfig {
             own_replica: config.tracer.is_some(),
-            slower_than: config.slow_request,
+            slower_than: config.slow_request_threshold,
             overwrites: false,
         });
         let mut driver = Driver {
             backlogs: Backlogs::new(rand::random(), config.notify_backlog_bytes),
-            relayed: Relayed::default(),
+            relayed: ForwardedRequests::default(),
             is_stopping: false,
             node,
             config,
@@ -254,9 +255,9 @@ impl Driver {
             origin: Instant::now(),
             is_starting: true,
             connections: Connections::default(),
-            liveness: Liveness::new(Instant::now()),
+            liveness: LivenessMonitor::new(Instant::now()),
             timers: Timers::LAN,
-            send_queues: SendQueues::default(),
+            send_queues: SendQueueStats::default(),
             peers: SmallMap::new(),
             extra_peers: SmallMap::new(),
             gossip_members: Vec::new(),
@@ -271,8 +272,8 @@ impl Driver {
             outputs: Vec::new(),
             follow_ups: Vec::new(),
             warnings: PeerWarnings::default(),
-            processes: Processes::default(),
-            traffic: Traffic::default(),
+            processes: PeerProcessTable::default(),
+            traffic: TrafficMeter::default(),
             stop_deadline: None,
             is_reopening: false,
             metrics,
@@ -280,7 +281,7 @@ impl Driver {
             health: HealthLog::default(),
             lifecycle: LifecycleLog::default(),
             revocation: RevocationState::default(),
-            departure: Departure::Enrolled,
+            decommission: DecommissionState::Enrolled,
             swept: Instant::now(),
             has_prefetched: false,
         };
@@ -358,15 +359,15 @@ impl Driver {
             let mut yielded = Duration::ZERO;
             if arrived.is_some() && self.is_due() {
                 // The connections send first, so that no message waits for background work.
-                self.carry_out();
+                self.execute();
                 let yielded_at = Instant::now();
                 tokio::task::yield_now().await;
                 yielded = yielded_at.elapsed();
             }
             self.wake(background_time);
-            self.carry_out();
+            self.execute();
             if self.is_stopping {
-                self.check_departure();
+                self.check_decommission();
             }
             self.publish_overload();
             // Any message may have changed the readiness.
@@ -375,7 +376,7 @@ impl Driver {
             }
             let work = &self.metrics.work;
             work.requests_in_flight.report(self.node.in_flight());
-            work.busy_duration_seconds
+            work.event_loop_lag_seconds
                 .0
                 .count_us(began.elapsed() - yielded);
             if let Some(delay) = arrived.map(|at| at.elapsed()) {
@@ -398,7 +399,7 @@ impl Driver {
     }
 
     /// Writes what the core has committed, and sends its messages and answers.
-    fn carry_out(&mut self) {
+    fn execute(&mut self) {
         loop {
             self.admit();
             while let Some(input) = self.node.submit() {
@@ -406,7 +407,7 @@ impl Driver {
             }
             self.refresh_stale_roster();
             self.release_deferred();
-            self.answer_notify_requests();
+            self.respond_to_notify_requests();
             if !self.outputs.is_empty() || !self.follow_ups.is_empty() {
                 self.flush();
             } else if self.is_stopping && self.stop_deadline.is_none() && self.backlogs.is_drained()
@@ -429,10 +430,10 @@ impl Driver {
         self.is_reopening
     }
 
-    /// Why the node has stopped, if its version does not know the level of its cluster.
-    pub(crate) fn unknown_level(&self) -> Option<String> {
-        let level = self.node.unknown_level()?;
-        Some(unknown_level(levels(), level))
+    /// Why the node has stopped, if its version does not know the feature level of its cluster.
+    pub(crate) fn unsupported_feature_level(&self) -> Option<String> {
+        let level = self.node.unsupported_feature_level()?;
+        Some(unsupported_feature_level(feature_levels(), level))
     }
 
     /// Returns the storage, which the caller must close, and the shutdown marker of its directory.
@@ -529,16 +530,16 @@ impl Driver {
                     since,
                     header,
                     request,
-                    answer_to,
+                    response_to,
                     origin,
                     _slot,
                 } = *asked;
-                let answer_to = AnswerTo::Frontend {
-                    answer_to,
+                let response_to = Responder::Frontend {
+                    response_to,
                     is_own: origin.is_none(),
                 };
-                self.ask(
-                    answer_to,
+                self.submit(
+                    response_to,
                     origin.unwrap_or_default(),
                     header,
                     request,
@@ -565,7 +566,7 @@ impl Driver {
                 self.metrics.notify.update(&self.backlogs.stats());
                 self.on_host_sample(&sample);
                 self.retry_saving_revocations();
-                self.check_departure();
+                self.check_decommission();
             }
             Event::Opened(id, direction, sender) => self.on_connection(id, direction, sender),
             Event::Closed(id, reason) => self.remove_connection(id, &reason),
@@ -585,7 +586,7 @@ impl Driver {
     }
 
     /// Stops accepting requests, and tells nodes and clients to send no more. The loop ends when
-    /// they have all their answers.
+    /// they have all their responses.
     fn drain(&mut self) {
         tracing::info!(
             node = self.config.name,

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use quorate_node::{Input, LayoutJob};
 use quorate_protocol::{
-    Answer, LayoutReply, LayoutRequest, LiveLayouts, Message, Refusal, ReplicaReply,
-    ReplicaRequest, Request,
+    LayoutReply, LayoutRequest, LiveLayouts, Message, Rejection, ReplicaReply, ReplicaRequest,
+    Request, Response,
 };
 use quorate_ring::{NodeId, NodeSpec};
 
@@ -77,7 +77,7 @@ impl Driver {
         self.held_applies.push((Instant::now(), input));
     }
 
-    /// The computation that the core would run for this input. A draining node refuses the request
+    /// The computation that the core would run for this input. A draining node rejects the request
     /// without a computation.
     pub(super) fn layout_job(&self, input: &Input) -> Option<LayoutJob> {
         let job = self.node.layout_job(input);
@@ -93,7 +93,7 @@ impl Driver {
             if self.pending.contains(*caller) && deduct_queue_time(header, since.elapsed()) {
                 self.input_when_computed(input);
             } else {
-                self.answer(*caller, Answer::Refused(Refusal::Overloaded));
+                self.respond(*caller, Response::Rejected(Rejection::Overloaded));
             }
         }
     }
@@ -111,11 +111,11 @@ fn newest_layout_in(input: &Input) -> Option<(u64, &[NodeSpec])> {
         }
         Input::Message(_, Message::Replica(_, _, ReplicaRequest::Layout(asked))) => {
             match &**asked {
-                LayoutRequest::Tell(live) => Some(latest(live)),
+                LayoutRequest::Announce(live) => Some(latest(live)),
                 LayoutRequest::Accept(_, proposed) => {
                     Some((proposed.layout.version(), proposed.layout.nodes()))
                 }
-                LayoutRequest::Prepare(..) | LayoutRequest::Name(_) => None,
+                LayoutRequest::Prepare(..) | LayoutRequest::Summary(_) => None,
             }
         }
         Input::Message(_, Message::Reply(_, ReplicaReply::Layout(reply))) => match &**reply {

@@ -5,38 +5,38 @@ use std::time::Duration;
 
 use quorate_node::Output;
 use quorate_protocol::{
-    Answer, Get, Header, Message, NotifyAction, NotifyRequest, Options, POLL_BUCKETS_MAX,
-    Principal, Refusal, Request, RequestId,
+    Get, Header, Message, NotifyAction, NotifyRequest, Options, POLL_BUCKETS_MAX, Principal,
+    Rejection, Request, RequestId, Response,
 };
 use quorate_ring::NodeId;
 use tokio::sync::oneshot;
 
 use super::Driver;
-use super::requests::AnswerTo;
+use super::requests::Responder;
 
 /// The requests that this node has passed to other nodes for its frontends.
 #[derive(Default)]
-pub(super) struct Relayed {
-    requests: HashMap<RequestId, (NodeId, oneshot::Sender<Answer>)>,
+pub(super) struct ForwardedRequests {
+    requests: HashMap<RequestId, (NodeId, oneshot::Sender<Response>)>,
     count: u64,
 }
 
-impl Relayed {
+impl ForwardedRequests {
     /// The ids count down from the highest number. The core uses the lower half.
-    fn insert(&mut self, node: NodeId, answer_to: oneshot::Sender<Answer>) -> RequestId {
+    fn insert(&mut self, node: NodeId, response_to: oneshot::Sender<Response>) -> RequestId {
         self.count += 1;
         let id = RequestId(u64::MAX - self.count);
-        self.requests.insert(id, (node, answer_to));
+        self.requests.insert(id, (node, response_to));
         id
     }
 
-    /// Passes an answer to the frontend that waits for it. Returns all other messages.
-    pub(super) fn take_answer(&mut self, message: Message) -> Option<Message> {
+    /// Passes a response to the frontend that waits for it. Returns all other messages.
+    pub(super) fn take_response(&mut self, message: Message) -> Option<Message> {
         match message {
-            Message::Answer(id, answer) if id.0 >= u64::MAX - self.count => {
-                let (_, answer_to) = self.requests.remove(&id)?;
+            Message::Response(id, response) if id.0 >= u64::MAX - self.count => {
+                let (_, response_to) = self.requests.remove(&id)?;
                 // The frontend may have stopped waiting.
-                let _ = answer_to.send(answer);
+                let _ = response_to.send(response);
                 None
             }
             message => Some(message),
@@ -46,7 +46,7 @@ impl Relayed {
     /// Ends the requests to a node whose connection is lost, and all abandoned requests.
     pub(super) fn end(&mut self, lost: Option<NodeId>) {
         self.requests
-            .retain(|_, (node, answer_to)| Some(*node) != lost && !answer_to.is_closed());
+            .retain(|_, (node, response_to)| Some(*node) != lost && !response_to.is_closed());
     }
 }
 
@@ -58,38 +58,40 @@ impl Driver {
     /// Handles a request of a listener: of this node, of another node, or of a QUIC client.
     pub(super) fn on_notify_request(
         &mut self,
-        answer_to: AnswerTo,
+        response_to: Responder,
         header: Header,
         request: NotifyRequest,
     ) {
         let node = request.node;
-        let answer_to = match (answer_to, self.connections.dialled(node)) {
-            (AnswerTo::Frontend { answer_to, .. }, Some(connection)) => {
-                let id = self.relayed.insert(node, answer_to);
+        let response_to = match (response_to, self.connections.dialled(node)) {
+            (Responder::Frontend { response_to, .. }, Some(connection)) => {
+                let id = self.relayed.insert(node, response_to);
                 let message = Message::Request(id, header, Request::Notify(request));
-                self.await_answer(node, &message);
-                if let Err(refusal) = self.send_frame(connection, message.encode()) {
+                self.await_response(node, &message);
+                if let Err(rejection) = self.send_frame(connection, message.encode()) {
                     self.relayed
-                        .take_answer(Message::Answer(id, Answer::Refused(refusal)));
+                        .take_response(Message::Response(id, Response::Rejected(rejection)));
                 }
                 return;
             }
-            (answer_to, _) => answer_to,
+            (response_to, _) => response_to,
         };
-        let caller = self.add_uncounted(answer_to);
+        let caller = self.add_uncounted(response_to);
         if node != self.config.id {
-            let refused = Answer::Refused(Refusal::NO_NODE);
-            return self.outputs.push(Output::Answer(caller, refused));
+            let rejected = Response::Rejected(Rejection::NO_NODE);
+            return self.outputs.push(Output::Response(caller, rejected));
         }
-        let (now, payer) = (self.uptime(), Principal::payer(&header.principals));
-        let is_exhausted = self.backlogs.ask_as(now, payer, caller, request.action);
+        let (now, payer) = (self.uptime(), Principal::quota_owner(&header.principals));
+        let is_exhausted = self.backlogs.submit_as(now, payer, caller, request.action);
         if is_exhausted && let Some(payer) = payer {
-            self.config.offenders.report(payer, "notification backlogs");
+            self.config
+                .throttled_clients
+                .report(payer, "notification backlogs");
         }
     }
 
     /// Removes the buckets from a long poll that this QUIC client may not read. If it may read
-    /// none, all of them stay, and the check of the request refuses it.
+    /// none, all of them stay, and the check of the request rejects it.
     pub(super) fn keep_readable(&self, client: &str, request: &mut Request) {
         if let Request::Notify(NotifyRequest { action, .. }) = request
             && let NotifyAction::LongPoll(poll) = action
@@ -111,21 +113,21 @@ impl Driver {
         self.backlogs.changed(self.uptime(), bucket, key);
     }
 
-    /// Queues the answers of the backlogs, and tells the core which buckets have listeners.
-    pub(super) fn answer_notify_requests(&mut self) {
+    /// Queues the responses of the backlogs, and tells the core which buckets have listeners.
+    pub(super) fn respond_to_notify_requests(&mut self) {
         let (now, node) = (self.uptime(), &mut self.node);
         let layout = node.described_layout();
         // Listeners poll only the nodes of this layout.
         let is_unheard = layout.node(self.config.id).is_none();
         self.backlogs.set_closed(self.is_stopping || is_unheard);
-        let answers = self
+        let responses = self
             .backlogs
-            .answers(now, layout.version(), |b| node.generation_of(b));
-        for (caller, answer) in answers {
-            if answer == Answer::Refused(Refusal::Overloaded) {
-                self.metrics.notify_refusals.notify_refused.inc();
+            .responses(now, layout.version(), |b| node.generation_of(b));
+        for (caller, response) in responses {
+            if response == Response::Rejected(Rejection::Overloaded) {
+                self.metrics.notify_rejections.notify_rejected.inc();
             }
-            self.outputs.push(Output::Answer(caller, answer));
+            self.outputs.push(Output::Response(caller, response));
         }
         if let Some(buckets) = self.backlogs.take_listened() {
             node.listen_to(buckets);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_node::{Event, Input, Output};
-use quorate_protocol::{Answer, Message, QuorumTimeout, Refusal, ReplicaReply, ReplicaRequest};
+use quorate_protocol::{Message, QuorumTimeout, Rejection, ReplicaReply, ReplicaRequest, Response};
 use quorate_ring::NodeId;
 use quorate_transport::{Priority, SendError};
 
@@ -11,7 +11,7 @@ use super::urgency::background_priority;
 use super::warnings::PeerWarning;
 use crate::run::event::ConnectionId;
 
-/// Replaces the answer to a write if that answer is too large. "Refused" would wrongly say that
+/// Replaces the response to a write if that answer is too large. "Rejected" would wrongly say that
 /// nothing was written.
 pub(super) const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout::unanswered(false, true);
 
@@ -28,7 +28,7 @@ impl Driver {
                 }
                 match output {
                     Output::Send(node, message) => self.send(node, message),
-                    Output::Answer(caller, answer) => self.answer(caller, answer),
+                    Output::Response(caller, response) => self.respond(caller, response),
                     Output::Event(event) => {
                         if matches!(event, Event::Recovered) {
                             self.health.recovery.count_partition();
@@ -41,9 +41,11 @@ impl Driver {
                         self.slow_log.add(&self.config.name, &self.peers, &slow);
                     }
                     Output::Changed(bucket, key) => self.on_changed(&bucket, key),
-                    Output::LimitReached(who, limit) => self.config.offenders.report(&who, limit),
+                    Output::LimitReached(who, limit) => {
+                        self.config.throttled_clients.report(&who, limit)
+                    }
                     // The tracer has seen the first. The driver does not ask for the second.
-                    Output::OwnReplica(_) | Output::Overwrite(_) => {}
+                    Output::LocalReplica(_) | Output::Overwrite(_) => {}
                 }
             }
             for input in std::mem::take(&mut self.follow_ups) {
@@ -57,19 +59,19 @@ impl Driver {
     fn on_layout_event(&mut self, event: quorate_node::Event) {
         use quorate_node::Event as NodeEvent;
         // This event repeats, so it is logged only now and then.
-        if event == NodeEvent::LayoutsUnsound
-            && !self.warnings.should_log(PeerWarning::UnsoundLayouts, "")
+        if event == NodeEvent::LayoutConflictDetected
+            && !self.warnings.should_log(PeerWarning::InvalidLayouts, "")
         {
             return;
         }
-        if event == NodeEvent::LevelUnknown {
+        if event == NodeEvent::UnsupportedFeatureLevel {
             self.is_stopping = true;
             return;
         }
         let node = &self.config.name;
         let version = self.layout_version();
         match event {
-            NodeEvent::LayoutBegun => {
+            NodeEvent::LayoutChangeStarted => {
                 tracing::info!(node, version, "a layout change has begun");
             }
             NodeEvent::LayoutComplete => tracing::info!(
@@ -77,7 +79,7 @@ impl Driver {
                 version,
                 "every node of the newer layout has its data: reads now use this layout"
             ),
-            NodeEvent::LayoutOvertaken => {
+            NodeEvent::LayoutSuperseded => {
                 tracing::info!(
                     node,
                     version,
@@ -91,7 +93,7 @@ impl Driver {
                     "the old layout is retired: the layout change is over"
                 );
             }
-            NodeEvent::LayoutsUnsound => {
+            NodeEvent::LayoutConflictDetected => {
                 tracing::error!(
                     node,
                     version,
@@ -109,7 +111,7 @@ impl Driver {
             Message::Request(..) | Message::Replica(..) | Message::Abandon(_) => {
                 self.connections.dialled(node)
             }
-            Message::Answer(..) | Message::Reply(..) => self.connections.accepted(node),
+            Message::Response(..) | Message::Reply(..) => self.connections.accepted(node),
         };
         // Without a connection the peer is down. The core and the peer know that already, or are
         // about to learn it.
@@ -118,45 +120,45 @@ impl Driver {
         };
         let link = self.connections.get(id);
         let may_send = |level| self.node.may_send(&message, level);
-        if link.is_some_and(|link| !link.sender.level().is_some_and(may_send)) {
+        if link.is_some_and(|link| !link.sender.feature_level().is_some_and(may_send)) {
             return;
         }
-        self.await_answer(node, &message);
+        self.await_response(node, &message);
         let sent = match background_priority(&message) {
             None => self.send_frame(id, message.encode()),
             Some(priority) => self.send_background(id, message.encode(), priority),
         };
-        // If a message cannot be sent, a refusal takes its place. Otherwise the node that waits for
-        // an answer would wait until its timeout. Dropped read repairs and other background merges
-        // need no refusal, because no request waits for them and anti-entropy delivers their data
-        // later. Hints (`durable`) do need one, because handoff waits for the answer.
-        let Err(refusal) = sent else {
+        // If a message cannot be sent, a rejection takes its place. Otherwise the node that waits
+        // for a response would wait until its timeout. Dropped read repairs and other background
+        // merges need no rejection, because no request waits for them and anti-entropy delivers
+        // their data later. Hints (`durable`) do need one, because handoff waits for the response.
+        let Err(rejection) = sent else {
             return;
         };
         if let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = &message
-            && refusal == Refusal::Overloaded
+            && rejection == Rejection::Overloaded
             && !merge.durable
         {
             return;
         }
         match message {
             Message::Request(request, ..) => {
-                let refused = Message::Answer(request, Answer::Refused(refusal));
-                self.follow_ups.push(Input::Message(node, refused));
+                let rejected = Message::Response(request, Response::Rejected(rejection));
+                self.follow_ups.push(Input::Message(node, rejected));
             }
             Message::Replica(request, ..) => {
-                let refused = Message::Reply(request, ReplicaReply::Refused(refusal));
-                self.follow_ups.push(Input::Message(node, refused));
+                let rejected = Message::Reply(request, ReplicaReply::Rejected(rejection));
+                self.follow_ups.push(Input::Message(node, rejected));
             }
-            Message::Answer(request, _) => {
+            Message::Response(request, _) => {
                 // The original request is not known here. It may have been a write that succeeded,
-                // so "refused" would be wrong.
-                let unknown = Message::Answer(request, Answer::QuorumTimeout(OUTCOME_UNKNOWN));
+                // so "rejected" would be wrong.
+                let unknown = Message::Response(request, Response::QuorumTimeout(OUTCOME_UNKNOWN));
                 let _ = self.send_frame(id, unknown.encode());
             }
             Message::Reply(request, _) => {
-                let refused = Message::Reply(request, ReplicaReply::Refused(refusal));
-                let _ = self.send_frame(id, refused.encode());
+                let rejected = Message::Reply(request, ReplicaReply::Rejected(rejection));
+                let _ = self.send_frame(id, rejected.encode());
             }
             // The other node ends the requests at their deadlines.
             Message::Abandon(_) => {}
@@ -169,7 +171,7 @@ impl Driver {
         id: ConnectionId,
         frame: Bytes,
         priority: Priority,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let Some(link) = self.connections.get(id) else {
             return Ok(());
         };
@@ -178,7 +180,7 @@ impl Driver {
         match has_room.then(|| link.sender.send_background(frame, priority)) {
             Some(Ok(())) => self.note_queued(bytes),
             Some(Err(SendError::TooLarge { length, max })) => {
-                return Err(Refusal::TooLarge {
+                return Err(Rejection::TooLarge {
                     size: length as u64,
                     limit: max as u64,
                 });
@@ -192,7 +194,7 @@ impl Driver {
                 // Frames with the lowest priority are copies of writes. No request waits for them,
                 // so report only the others.
                 if priority == Priority::Low {
-                    return Err(Refusal::Overloaded);
+                    return Err(Rejection::Overloaded);
                 }
                 self.traffic.note_overflow(id);
             }
@@ -201,7 +203,7 @@ impl Driver {
         Ok(())
     }
 
-    pub(super) fn send_frame(&mut self, id: ConnectionId, frame: Bytes) -> Result<(), Refusal> {
+    pub(super) fn send_frame(&mut self, id: ConnectionId, frame: Bytes) -> Result<(), Rejection> {
         let Some(link) = self.connections.get(id) else {
             return Ok(());
         };
@@ -213,14 +215,14 @@ impl Driver {
             }
             // The event that reports the closed connection follows shortly.
             Err(SendError::Closed) => Ok(()),
-            Err(SendError::TooLarge { length, max }) => Err(Refusal::TooLarge {
+            Err(SendError::TooLarge { length, max }) => Err(Rejection::TooLarge {
                 size: length as u64,
                 limit: max as u64,
             }),
             Err(SendError::Backlogged { .. })
                 if link.credential.is_some() && bytes > REJECTION_BYTES_MAX =>
             {
-                Err(Refusal::Overloaded)
+                Err(Rejection::Overloaded)
             }
             Err(error @ (SendError::Backlogged { .. } | SendError::Empty)) => {
                 self.close_backlogged(id, &error);

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_protocol::{Flow, Overload};
+use quorate_protocol::{Flow, OverloadStatus};
 
 use super::Driver;
 
@@ -13,14 +13,14 @@ const SECONDS: usize = 10;
 /// The recent overload of this node.
 #[derive(Default)]
 pub(super) struct OverloadLog {
-    seconds: VecDeque<Second>,
-    refused_total: u64,
+    seconds: VecDeque<OverloadSample>,
+    rejected_total: u64,
     /// The busiest flow in the latest second of overload, and its share in percent.
     busiest: Option<(Flow, u8)>,
 }
 
-struct Second {
-    refused: u64,
+struct OverloadSample {
+    rejected: u64,
     /// Whether requests waited in admission control at its end.
     has_queue: bool,
 }
@@ -29,22 +29,22 @@ impl Driver {
     /// Passes on the state of admission control at the end of an iteration.
     pub(super) fn publish_overload(&mut self) {
         let (now, admission) = (self.now(), &self.pending.admission);
-        self.config.full_flows.set(admission.full_flows(now));
+        self.config.saturated_flows.set(admission.full_flows(now));
         if admission.is_overloaded(now) {
             self.node.note_overload();
         }
     }
 
     /// Call this once a second. Returns `None` unless operators have to know of an overload.
-    pub(super) fn measure_overload(&mut self) -> Option<Overload> {
-        let (now, total) = (self.now(), self.metrics.refused_as_overloaded());
+    pub(super) fn measure_overload(&mut self) -> Option<OverloadStatus> {
+        let (now, total) = (self.now(), self.metrics.rejected_as_overloaded());
         let (log, admission) = (&mut self.overload, &self.pending.admission);
-        let second = Second {
-            refused: total - std::mem::replace(&mut log.refused_total, total),
+        let second = OverloadSample {
+            rejected: total - std::mem::replace(&mut log.rejected_total, total),
             has_queue: admission.is_overloaded(now),
         };
         let runs_deferred_work = self.node.runs_deferred_work();
-        if second.refused > 0 || second.has_queue {
+        if second.rejected > 0 || second.has_queue {
             log.busiest = admission.busiest_flow().or(log.busiest);
             // The driver has not seen the requests that the gateway has shed.
             self.node.note_overload();
@@ -53,11 +53,11 @@ impl Driver {
             log.seconds.pop_front();
         }
         log.seconds.push_back(second);
-        let refused = log.seconds.iter().map(|second| second.refused).sum();
+        let rejected = log.seconds.iter().map(|second| second.rejected).sum();
         let queueing = log.seconds.iter().filter(|second| second.has_queue);
         let has_standing_queue = 2 * queueing.count() > SECONDS;
-        (refused > 0 || has_standing_queue || runs_deferred_work).then(|| Overload {
-            refused,
+        (rejected > 0 || has_standing_queue || runs_deferred_work).then(|| OverloadStatus {
+            rejected,
             has_standing_queue,
             runs_deferred_work,
             busiest_percent: log.busiest.map_or(0, |(_, percent)| percent),

@@ -4,7 +4,7 @@
 //! others as the same node. Answers then go to either process, and their reports about their stores
 //! contradict each other. Each open store has a random number, which the node sends on each
 //! connection (`CommitReport`). If a second number arrives from another address while the first
-//! process is still connected, one of the two is refused. It is the second process, unless this
+//! process is still connected, one of the two is rejected. It is the second process, unless this
 //! node has dialled that one itself.
 
 use std::net::SocketAddr;
@@ -18,12 +18,12 @@ use super::Driver;
 use super::warnings::PeerWarning;
 use crate::run::event::ConnectionId;
 
-/// Refusals further apart than this are treated as separate incidents.
+/// Rejections further apart than this are treated as separate incidents.
 const INCIDENT_GAP_MAX: Duration = Duration::from_secs(10);
 
 /// The process at the other end of an accepted connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Process {
+struct PeerProcess {
     node: NodeId,
     /// The random number of the process's open store.
     open: u128,
@@ -32,14 +32,14 @@ struct Process {
 
 /// All processes that are connected as nodes.
 #[derive(Default)]
-pub(super) struct Processes {
-    known: SmallMap<ConnectionId, Process>,
-    /// Refusals of a second process, by node.
-    refused: SmallMap<NodeId, Refusals>,
+pub(super) struct PeerProcessTable {
+    known: SmallMap<ConnectionId, PeerProcess>,
+    /// Rejections of a second process, by node.
+    rejected: SmallMap<NodeId, DuplicateProcessIncident>,
 }
 
-/// The first and the last refusal of a node's second process, and the address of that process.
-struct Refusals {
+/// The first and the last rejection of a node's second process, and the address of that process.
+struct DuplicateProcessIncident {
     first: Instant,
     last: Instant,
     at: SocketAddr,
@@ -47,17 +47,17 @@ struct Refusals {
 
 /// The decision about a process that sent its number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Decision {
+enum ProcessAdmission {
     /// The process is accepted as the node.
     Accepted,
     /// The process is accepted as the node. The process of the given connection is not the node, or
     /// has ended.
     Replaces(ConnectionId, SocketAddr),
     /// Rejected: the process at the given address is the node.
-    Refused(SocketAddr),
+    Rejected(SocketAddr),
 }
 
-impl Processes {
+impl PeerProcessTable {
     /// Forgets a closed connection.
     pub(super) fn remove(&mut self, id: ConnectionId) {
         self.known.remove(&id);
@@ -68,14 +68,14 @@ impl Processes {
     fn check(
         &mut self,
         id: ConnectionId,
-        process: Process,
+        process: PeerProcess,
         dialled: Option<SocketAddr>,
-    ) -> Decision {
-        let is_duplicate = |p: &Process| p.node == process.node && p.open != process.open;
+    ) -> ProcessAdmission {
+        let is_duplicate = |p: &PeerProcess| p.node == process.node && p.open != process.open;
         let duplicate = self.known.iter().find(|(_, p)| is_duplicate(p));
-        let Some((&other, &Process { from, .. })) = duplicate else {
+        let Some((&other, &PeerProcess { from, .. })) = duplicate else {
             self.known.insert(id, process);
-            return Decision::Accepted;
+            return ProcessAdmission::Accepted;
         };
         // Two processes cannot share one address. So if the addresses are equal, the node was
         // restarted, and its old connection has not timed out yet. Otherwise, the process that this
@@ -83,38 +83,38 @@ impl Processes {
         if from == process.from || (dialled == Some(process.from) && dialled != Some(from)) {
             self.known.remove(&other);
             self.known.insert(id, process);
-            return Decision::Replaces(other, from);
+            return ProcessAdmission::Replaces(other, from);
         }
-        Decision::Refused(from)
+        ProcessAdmission::Rejected(from)
     }
 
-    /// Records the refusal of a node's second process at this address.
-    fn refuse(&mut self, node: NodeId, at: SocketAddr, now: Instant) {
-        let refusals = self.refused.entry(node);
-        let refusals = refusals.or_insert(Refusals {
+    /// Records the rejection of a node's second process at this address.
+    fn reject(&mut self, node: NodeId, at: SocketAddr, now: Instant) {
+        let rejections = self.rejected.entry(node);
+        let rejections = rejections.or_insert(DuplicateProcessIncident {
             first: now,
             last: now,
             at,
         });
-        if now.duration_since(refusals.last) > INCIDENT_GAP_MAX {
-            refusals.first = now;
+        if now.duration_since(rejections.last) > INCIDENT_GAP_MAX {
+            rejections.first = now;
         }
-        (refusals.last, refusals.at) = (now, at);
+        (rejections.last, rejections.at) = (now, at);
     }
 
-    /// The addresses of second processes, by node. Omits processes that were refused for no longer
-    /// than `at_least`. A node that was restarted at another address is also refused, until its old
-    /// connection times out.
+    /// The addresses of second processes, by node. Omits processes that were rejected for no longer
+    /// than `at_least`. A node that was restarted at another address is also rejected, until its
+    /// old connection times out.
     fn duplicates(
         &self,
         now: Instant,
         at_least: Duration,
     ) -> impl Iterator<Item = (NodeId, SocketAddr)> {
-        let refused = self.refused.iter().filter(move |(_, refusals)| {
-            now.duration_since(refusals.last) <= INCIDENT_GAP_MAX
-                && refusals.last.duration_since(refusals.first) > at_least
+        let rejected = self.rejected.iter().filter(move |(_, rejections)| {
+            now.duration_since(rejections.last) <= INCIDENT_GAP_MAX
+                && rejections.last.duration_since(rejections.first) > at_least
         });
-        refused.map(|(node, refusals)| (*node, refusals.at))
+        rejected.map(|(node, rejections)| (*node, rejections.at))
     }
 }
 
@@ -139,16 +139,16 @@ impl Driver {
             return true;
         };
         let dialled = self.connections.dialled(node).and_then(address);
-        let process = Process { node, open, from };
-        let (refused, stays, refused_at) = match self.processes.check(id, process, dialled) {
-            Decision::Accepted => return true,
-            Decision::Replaces(other, at) => (other, from, at),
-            Decision::Refused(at) => (id, at, from),
+        let process = PeerProcess { node, open, from };
+        let (rejected, stays, rejected_at) = match self.processes.check(id, process, dialled) {
+            ProcessAdmission::Accepted => return true,
+            ProcessAdmission::Replaces(other, at) => (other, from, at),
+            ProcessAdmission::Rejected(at) => (id, at, from),
         };
         let name = self.peers.get(&node).cloned().unwrap_or_default();
         let why = format!("another process runs as {name}, at {stays}");
-        self.close_connection(refused, &why);
-        if stays == refused_at {
+        self.close_connection(rejected, &why);
+        if stays == rejected_at {
             // The node has restarted. If this node had dialled the new process before the last
             // timeout, a probe would have closed the connection of the old one by now.
             if let Some(id) = self.connections.dialled(node)
@@ -158,19 +158,23 @@ impl Driver {
                 self.close_connection(id, "the peer was restarted");
             }
         } else {
-            self.processes.refuse(node, refused_at, Instant::now());
-            let is_copy = self.duplicates().any(|(copied, _)| copied == node);
-            if is_copy && self.warnings.should_log(PeerWarning::TwoProcesses, &name) {
+            self.processes.reject(node, rejected_at, Instant::now());
+            let is_duplicate = self.duplicates().any(|(copied, _)| copied == node);
+            if is_duplicate
+                && self
+                    .warnings
+                    .should_log(PeerWarning::DuplicateProcess, &name)
+            {
                 tracing::warn!(
                     node = name,
                     at = %stays,
-                    refused = %refused_at,
-                    "two processes run with the files of one node, and the second is refused: stop \
-                     it, and create files of its own for it with `quorate admit`"
+                    rejected = %rejected_at,
+                    "two processes run with the files of one node, and the second is rejected: \
+                     stop it, and create files of its own for it with `quorate enroll`"
                 );
             }
         }
-        refused != id
+        rejected != id
     }
 
     /// The processes that run with a copy of another node's files, by node.
@@ -185,7 +189,7 @@ impl Driver {
             id: node,
             name: self.peers.get(&node).cloned().unwrap_or_default(),
             quic: at.to_string(),
-            is_copy: true,
+            is_duplicate: true,
             http: String::new(),
             has_left: false,
         })
@@ -196,8 +200,8 @@ impl Driver {
 mod tests {
     use super::*;
 
-    fn process(open: u128, port: u16) -> Process {
-        Process {
+    fn process(open: u128, port: u16) -> PeerProcess {
+        PeerProcess {
             node: NodeId(3),
             open,
             from: SocketAddr::from(([127, 0, 0, 1], port)),
@@ -205,56 +209,62 @@ mod tests {
     }
 
     #[test]
-    fn the_second_process_of_a_node_is_refused_while_the_first_is_connected() {
-        let mut all = Processes::default();
+    fn the_second_process_of_a_node_is_rejected_while_the_first_is_connected() {
+        let mut all = PeerProcessTable::default();
         let [first, copy] = [process(1, 7403), process(2, 7503)];
         let (one, two, three) = (ConnectionId(1), ConnectionId(2), ConnectionId(3));
-        assert_eq!(all.check(one, first, None), Decision::Accepted);
-        assert_eq!(all.check(one, first, None), Decision::Accepted);
-        assert_eq!(all.check(two, copy, None), Decision::Refused(first.from));
-        let other_node = Process {
+        assert_eq!(all.check(one, first, None), ProcessAdmission::Accepted);
+        assert_eq!(all.check(one, first, None), ProcessAdmission::Accepted);
+        assert_eq!(
+            all.check(two, copy, None),
+            ProcessAdmission::Rejected(first.from)
+        );
+        let other_node = PeerProcess {
             node: NodeId(4),
             ..copy
         };
-        assert_eq!(all.check(three, other_node, None), Decision::Accepted);
+        assert_eq!(
+            all.check(three, other_node, None),
+            ProcessAdmission::Accepted
+        );
         // Once the first process has ended, the number may come from another address.
         all.remove(one);
-        assert_eq!(all.check(two, copy, None), Decision::Accepted);
+        assert_eq!(all.check(two, copy, None), ProcessAdmission::Accepted);
         // The process that this node dialled itself takes precedence, whichever came first.
         let decision = all.check(one, first, Some(first.from));
-        assert_eq!(decision, Decision::Replaces(two, copy.from));
+        assert_eq!(decision, ProcessAdmission::Replaces(two, copy.from));
         let decision = all.check(two, copy, Some(first.from));
-        assert_eq!(decision, Decision::Refused(first.from));
+        assert_eq!(decision, ProcessAdmission::Rejected(first.from));
     }
 
     #[test]
     fn a_node_may_be_restarted_at_once() {
-        let mut all = Processes::default();
+        let mut all = PeerProcessTable::default();
         let [before, after] = [process(1, 7403), process(2, 7403)];
         let (one, two) = (ConnectionId(1), ConnectionId(2));
         assert_eq!(
             all.check(one, before, Some(before.from)),
-            Decision::Accepted
+            ProcessAdmission::Accepted
         );
         let decision = all.check(two, after, Some(before.from));
-        assert_eq!(decision, Decision::Replaces(one, before.from));
+        assert_eq!(decision, ProcessAdmission::Replaces(one, before.from));
     }
 
     #[test]
-    fn only_processes_that_are_refused_repeatedly_are_reported() {
-        let mut all = Processes::default();
+    fn only_processes_that_are_rejected_repeatedly_are_reported() {
+        let mut all = PeerProcessTable::default();
         let start = Instant::now();
         let second = Duration::from_secs(1);
         let copy = process(2, 7503);
-        let mut refused = |after| {
+        let mut rejected = |after| {
             let now = start + second * after;
-            all.refuse(copy.node, copy.from, now);
+            all.reject(copy.node, copy.from, now);
             let copies: Vec<_> = all.duplicates(now, second).collect();
             assert!(copies.is_empty() || copies == [(copy.node, copy.from)]);
             !copies.is_empty()
         };
-        assert!(!refused(0) && !refused(1) && refused(2) && refused(3));
-        assert!(!refused(30) && !refused(31) && refused(32));
+        assert!(!rejected(0) && !rejected(1) && rejected(2) && rejected(3));
+        assert!(!rejected(30) && !rejected(31) && rejected(32));
         assert_eq!(
             all.duplicates(start + second * 43, second).count(),
             0,

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{MaintenanceStatus, Work};
+use quorate_protocol::{MaintenanceStatus, MaintenanceTask};
 
 /// The time between two lines about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The recovery in progress. Each replica set has its own partitions.
+/// The recovery in progress. Each keyspace has its own partitions.
 #[derive(Default)]
 pub(super) struct RecoveryLog {
     /// The partitions that have recovered. They are counted, because a small recovery can begin and
@@ -21,7 +21,7 @@ pub(super) struct RecoveryLog {
 
 /// What to log.
 #[derive(PartialEq, Eq, Debug)]
-enum Line {
+enum RecoveryEvent {
     Started { partitions: u64 },
     Progress { recovered: u64 },
     Finished { recovered: u64, seconds: u64 },
@@ -38,47 +38,50 @@ impl RecoveryLog {
         let remaining = status.recovering;
         for line in self.advance(uptime, remaining) {
             match line {
-                Line::Started { partitions } => tracing::warn!(
+                RecoveryEvent::Started { partitions } => tracing::warn!(
                     node,
                     partitions,
                     "recovery started: this node may have lost data, and copies it from the other \
                      replicas"
                 ),
-                Line::Progress { recovered } => {
-                    let copy = status.work.iter().find(|work| work.work == Work::Copy);
-                    let seconds_left = copy.and_then(|copy| copy.seconds_left);
+                RecoveryEvent::Progress { recovered } => {
+                    let copy = status
+                        .work
+                        .iter()
+                        .find(|work| work.work == MaintenanceTask::Copy);
+                    let remaining_seconds = copy.and_then(|copy| copy.remaining_seconds);
                     tracing::info!(
                         node,
                         recovered,
                         remaining,
-                        seconds_left,
+                        remaining_seconds,
                         "recovery in progress; if it stalls, run `quorate status`"
                     );
                 }
-                Line::Finished { recovered, seconds } => {
+                RecoveryEvent::Finished { recovered, seconds } => {
                     tracing::info!(node, recovered, seconds, "recovery finished");
                 }
             }
         }
     }
 
-    fn advance(&mut self, uptime: Duration, remaining: u64) -> Vec<Line> {
+    fn advance(&mut self, uptime: Duration, remaining: u64) -> Vec<RecoveryEvent> {
         let (mut lines, recovered) = (Vec::new(), self.recovered);
         let partitions = recovered + remaining;
         if self.began.is_none() && partitions > 0 {
             (self.began, self.logged) = (Some(uptime), uptime);
-            lines.push(Line::Started { partitions });
+            lines.push(RecoveryEvent::Started { partitions });
         }
         let Some(began) = self.began else {
             return lines;
         };
         if remaining == 0 {
             let seconds = (uptime - began).as_secs();
-            lines.push(Line::Finished { recovered, seconds });
+            lines.push(RecoveryEvent::Finished { recovered, seconds });
             *self = RecoveryLog::default();
         } else if uptime - self.logged >= PROGRESS_INTERVAL {
             self.logged = uptime;
-            lines.push(Line::Progress { recovered });
+            lines.push(RecoveryEvent::Progress { recovered });
         }
         lines
     }
@@ -95,16 +98,16 @@ mod tests {
             (0..recovered).for_each(|_: u64| log.count_partition());
             log.advance(Duration::from_secs(seconds), remaining)
         };
-        let finished = |recovered, seconds| Line::Finished { recovered, seconds };
+        let finished = |recovered, seconds| RecoveryEvent::Finished { recovered, seconds };
         assert_eq!(check(1, 0, 0), []);
-        assert_eq!(check(2, 1, 7), [Line::Started { partitions: 8 }]);
+        assert_eq!(check(2, 1, 7), [RecoveryEvent::Started { partitions: 8 }]);
         assert_eq!(check(11, 2, 5), []);
-        assert_eq!(check(12, 0, 5), [Line::Progress { recovered: 3 }]);
+        assert_eq!(check(12, 0, 5), [RecoveryEvent::Progress { recovered: 3 }]);
         assert_eq!(check(13, 0, 5), []);
         assert_eq!(check(14, 5, 0), [finished(8, 12)]);
         assert_eq!(check(15, 0, 0), []);
         // This one begins and ends between two checks.
-        let both = [Line::Started { partitions: 8 }, finished(8, 0)];
+        let both = [RecoveryEvent::Started { partitions: 8 }, finished(8, 0)];
         assert_eq!(check(16, 8, 0), both);
     }
 }

@@ -1,20 +1,22 @@
-//! Requests of this node's clients: the driver passes them to the core, and returns the answers.
+//! Requests of this node's clients: the driver passes them to the core, and returns the responses.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use quorate_access::audit;
-use quorate_gateway::{Origin, Share};
-use quorate_node::{Admission, Caller, Demand, Input, Output, Permit, Time, Verdict};
-use quorate_protocol::{Answer, Flow, Header, Message, Refusal, Request, RequestId};
+use quorate_gateway::{Origin, ResourcePermit};
+use quorate_node::{
+    AdmissionController, AdmissionDecision, Caller, Input, Output, Permit, RequestCost, Time,
+};
+use quorate_protocol::{Flow, Header, Message, Rejection, Request, RequestId, Response};
 use tokio::sync::oneshot;
 
 use super::Driver;
-use super::audit::LastAccessTable;
+use super::audit::AccessTableSnapshot;
 use super::client_limits::{RESERVE_READ_BYTES_MIN, ReadUsage};
 use super::incoming::deduct_queue_time;
 use super::outgoing::OUTCOME_UNKNOWN;
-use crate::observe::metrics::{Operation, Report as _};
+use crate::observe::metrics::{Operation, SetMetric as _};
 use crate::run::event::ConnectionId;
 
 /// A longer sync is a write stall, which counts as overload.
@@ -25,10 +27,10 @@ const SYNC_TIME_MAX: Duration = Duration::from_millis(200);
 /// costs a look at every pending request.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The destination of the answer.
-pub(super) enum AnswerTo {
+/// The destination of the response.
+pub(super) enum Responder {
     Frontend {
-        answer_to: oneshot::Sender<Answer>,
+        response_to: oneshot::Sender<Response>,
         /// Whether the node itself asks.
         /// See [`FrontendRequest`](crate::run::event::FrontendRequest).
         is_own: bool,
@@ -39,20 +41,20 @@ pub(super) enum AnswerTo {
         writes: bool,
         audit: Option<audit::Entry>,
         /// The request's part of its credential's limit. `None` for a node.
-        share: Option<Share>,
+        share: Option<ResourcePermit>,
     },
 }
 
-impl AnswerTo {
+impl Responder {
     /// Whether it is a frontend client that is gone.
     fn is_abandoned(&self) -> bool {
-        matches!(self, AnswerTo::Frontend { answer_to, .. } if answer_to.is_closed())
+        matches!(self, Responder::Frontend { response_to, .. } if response_to.is_closed())
     }
 }
 
-/// A request of a client of this node that has no answer yet.
+/// A request of a client of this node that has no response yet.
 struct PendingRequest {
-    answer_to: AnswerTo,
+    response_to: Responder,
     /// `None` if the metrics do not count the request.
     operation: Option<Operation>,
     /// When it arrived.
@@ -69,8 +71,8 @@ impl PendingRequest {
     /// The connection whose request limit applies. Long polls have their own limits. Otherwise the
     /// watches of one tenant could fill the connection of a gateway.
     fn charged_connection(&self) -> Option<ConnectionId> {
-        match self.answer_to {
-            AnswerTo::Client { connection, .. } if self.is_charged => Some(connection),
+        match self.response_to {
+            Responder::Client { connection, .. } if self.is_charged => Some(connection),
             _ => None,
         }
     }
@@ -87,7 +89,7 @@ pub(super) struct NewRequest {
     flow: Option<Flow>,
 }
 
-/// All requests of clients of this node that have no answer yet.
+/// All requests of clients of this node that have no response yet.
 #[derive(Default)]
 pub(super) struct PendingRequests {
     requests: HashMap<Caller, PendingRequest>,
@@ -95,9 +97,9 @@ pub(super) struct PendingRequests {
     by_connection: HashMap<ConnectionId, usize>,
     last_caller: u64,
     pub(super) reads: ReadUsage,
-    pub(super) last_access_table: LastAccessTable,
+    pub(super) last_access_table: AccessTableSnapshot,
     /// Each request has the time at which it was queued there.
-    pub(super) admission: Admission<(Time, NewRequest)>,
+    pub(super) admission: AdmissionController<(Time, NewRequest)>,
 }
 
 impl PendingRequests {
@@ -155,27 +157,27 @@ impl PendingRequests {
         id: ConnectionId,
         is_wanted: impl Fn(RequestId) -> bool,
     ) -> BTreeSet<Caller> {
-        self.remove_all(|answer_to| match answer_to {
-            AnswerTo::Client {
+        self.remove_all(|response_to| match response_to {
+            Responder::Client {
                 connection,
                 request,
                 ..
             } => *connection == id && is_wanted(*request),
-            AnswerTo::Frontend { .. } => false,
+            Responder::Frontend { .. } => false,
         })
     }
 
     /// Removes the requests of frontend clients that are gone.
     fn remove_abandoned(&mut self) -> BTreeSet<Caller> {
-        self.remove_all(AnswerTo::is_abandoned)
+        self.remove_all(Responder::is_abandoned)
     }
 
     /// Removes requests whose clients are gone, and returns the numbers by which the core knows
     /// them.
-    fn remove_all(&mut self, is_unneeded: impl Fn(&AnswerTo) -> bool) -> BTreeSet<Caller> {
+    fn remove_all(&mut self, is_unneeded: impl Fn(&Responder) -> bool) -> BTreeSet<Caller> {
         let removed = self
             .requests
-            .extract_if(|_, request| is_unneeded(&request.answer_to));
+            .extract_if(|_, request| is_unneeded(&request.response_to));
         let removed: Vec<_> = removed.collect();
         let callers = removed.iter().map(|(caller, _)| *caller).collect();
         for (_, request) in removed {
@@ -200,48 +202,48 @@ impl Driver {
 
     /// Handles a request of a client of this node. The request has waited in the queue since
     /// `since`.
-    pub(super) fn ask(
+    pub(super) fn submit(
         &mut self,
-        answer_to: AnswerTo,
+        response_to: Responder,
         origin: Origin,
         mut header: Header,
         request: Request,
         since: Instant,
     ) {
-        if let Some(refusal) = self.departure.refusal(&request) {
-            return self.respond_now(answer_to, Answer::Refused(refusal));
+        if let Some(rejection) = self.decommission.rejection(&request) {
+            return self.respond_now(response_to, Response::Rejected(rejection));
         }
         match &request {
-            Request::Revocations => return self.list_revocations(answer_to),
-            Request::Revoke(revoked) => return self.on_revoke(answer_to, revoked),
+            Request::Revocations => return self.list_revocations(response_to),
+            Request::Revoke(revoked) => return self.on_revoke(response_to, revoked),
             _ => {}
         }
         if let Request::Notify(notify) = request {
-            return self.on_notify_request(answer_to, header, notify);
+            return self.on_notify_request(response_to, header, notify);
         }
         let is_half_full = self.pending.len() >= self.config.frontends.limits.requests_max / 2;
         if is_half_full && self.swept.elapsed() >= SWEEP_INTERVAL {
             self.end_abandoned_requests();
         }
-        let is_own = matches!(answer_to, AnswerTo::Frontend { is_own: true, .. });
+        let is_own = matches!(response_to, Responder::Frontend { is_own: true, .. });
         if !is_own {
-            self.metrics.asked(&request);
+            self.metrics.record_request(&request);
         }
         let caller = self.pending.insert(PendingRequest {
-            answer_to,
+            response_to,
             operation: (!is_own).then(|| Operation::of(&request)),
             since,
             permit: None,
             read: None,
-            reads_access_table: LastAccessTable::is_read_by(&header, &request),
+            reads_access_table: AccessTableSnapshot::is_read_by(&header, &request),
             is_charged: true,
         });
-        let demand = Demand::of(origin.flow, &header, &request).filter(|_| !is_own);
+        let demand = RequestCost::of(origin.flow, &header, &request).filter(|_| !is_own);
         if demand.is_some() && header.timeout_ms == 0 {
             // The wait counts against the default timeout, too.
             header.timeout_ms = self.node.default_timeout().as_millis() as u32;
         }
-        let flow = (!is_own && !header.is_command).then_some(origin.flow);
+        let flow = (!is_own && !header.is_admin).then_some(origin.flow);
         let new = NewRequest {
             caller,
             header,
@@ -265,9 +267,10 @@ impl Driver {
                 return;
             };
             match verdict {
-                Verdict::Admitted((queued_at, new), permit) => {
+                AdmissionDecision::Admitted((queued_at, new), permit) => {
                     let pending = self.pending.requests.get_mut(&new.caller);
-                    let Some(pending) = pending.filter(|one| !one.answer_to.is_abandoned()) else {
+                    let Some(pending) = pending.filter(|one| !one.response_to.is_abandoned())
+                    else {
                         self.pending.admission.cancel(permit);
                         self.pending.remove(new.caller);
                         continue;
@@ -278,9 +281,9 @@ impl Driver {
                     self.begin(new);
                     self.new_work_time = self.new_work_time.saturating_sub(self.now().since(now));
                 }
-                Verdict::Shed((_, new)) => {
+                AdmissionDecision::Shed((_, new)) => {
                     self.metrics.delays.requests_shed.inc();
-                    self.answer(new.caller, Answer::Refused(Refusal::Overloaded));
+                    self.respond(new.caller, Response::Rejected(Rejection::Overloaded));
                 }
             }
         }
@@ -292,14 +295,14 @@ impl Driver {
     }
 
     /// Charges the time of an input to the request that it has begun, or else to the requests that
-    /// it has answered. The input `began` then, and its outputs begin at `first_output`.
+    /// it has responded. The input `began` then, and its outputs begin at `first_output`.
     pub(super) fn charge_input(&mut self, began: Time, begun: Option<Caller>, first_output: usize) {
         let outputs = self.outputs[first_output..].iter();
-        let answered = outputs.filter_map(|output| match output {
-            Output::Answer(caller, _) if begun.is_none() => Some(*caller),
+        let responded = outputs.filter_map(|output| match output {
+            Output::Response(caller, _) if begun.is_none() => Some(*caller),
             _ => None,
         });
-        let callers = answered.chain(begun);
+        let callers = responded.chain(begun);
         let count = callers.clone().count() as u32;
         if count == 0 {
             return;
@@ -330,9 +333,9 @@ impl Driver {
     }
 
     /// Adds a pending request that neither the metrics nor its connection's limit count.
-    pub(super) fn add_uncounted(&mut self, answer_to: AnswerTo) -> Caller {
+    pub(super) fn add_uncounted(&mut self, response_to: Responder) -> Caller {
         self.pending.insert(PendingRequest {
-            answer_to,
+            response_to,
             operation: None,
             since: Instant::now(),
             permit: None,
@@ -351,7 +354,7 @@ impl Driver {
             since,
             flow,
         } = new;
-        // Values stay in memory until their clients have received them. So refuse a read before the
+        // Values stay in memory until their clients have received them. So reject a read before the
         // core reads the value. The core repeats this check if the read waits for a prefetch.
         let is_get = request.target().is_some() && !request.is_write();
         let response_bytes_max = self.config.frontends.limits.response_memory_max();
@@ -367,8 +370,8 @@ impl Driver {
         }
         if is_memory_full || !deduct_queue_time(&mut header, since.elapsed()) {
             // Nothing was done for this request.
-            let refused = Answer::Refused(Refusal::Overloaded);
-            self.outputs.push(Output::Answer(caller, refused));
+            let rejected = Response::Rejected(Rejection::Overloaded);
+            self.outputs.push(Output::Response(caller, rejected));
             return;
         }
         self.input_when_ready(Input::Request(caller, header, request));
@@ -385,48 +388,49 @@ impl Driver {
         }
     }
 
-    pub(super) fn answer(&mut self, caller: Caller, mut answer: Answer) {
+    pub(super) fn respond(&mut self, caller: Caller, mut response: Response) {
         let Some(waiting) = self.pending.remove(caller) else {
             return;
         };
-        if let Answer::Status(status) = &mut answer {
+        if let Response::Status(status) = &mut response {
             status.non_members = self.non_members();
             status.non_members.extend(self.duplicate_processes());
         }
         if let Some(permit) = waiting.permit {
             let now = self.now();
-            self.pending.admission.finish(now, permit, &answer);
+            self.pending.admission.finish(now, permit, &response);
         }
         let took = waiting.since.elapsed();
         if let Some(operation) = waiting.operation {
-            self.metrics.answered(operation, took, &answer);
+            self.metrics.responded(operation, took, &response);
         }
         if waiting.reads_access_table {
-            self.pending.last_access_table.update(&answer);
+            self.pending.last_access_table.update(&response);
         }
-        match waiting.answer_to {
+        match waiting.response_to {
             // The client may be gone.
-            AnswerTo::Frontend { answer_to, .. } => drop(answer_to.send(answer)),
-            AnswerTo::Client {
+            Responder::Frontend { response_to, .. } => drop(response_to.send(response)),
+            Responder::Client {
                 connection,
                 request,
                 writes,
                 audit,
                 share,
             } => {
-                self.finish_audit(connection, audit, &answer);
-                let frame = Message::Answer(request, answer).encode();
-                if let Some(name) = share.as_ref().and_then(Share::credential) {
+                self.finish_audit(connection, audit, &response);
+                let frame = Message::Response(request, response).encode();
+                if let Some(name) = share.as_ref().and_then(ResourcePermit::credential) {
                     let rates = &self.config.request_limits.rates;
                     rates.charge_bytes(name, frame.len());
                 }
-                if let Err(refusal) = self.send_frame(connection, frame) {
+                if let Err(rejection) = self.send_frame(connection, frame) {
                     let instead = if writes {
-                        Answer::QuorumTimeout(OUTCOME_UNKNOWN)
+                        Response::QuorumTimeout(OUTCOME_UNKNOWN)
                     } else {
-                        Answer::Refused(refusal)
+                        Response::Rejected(rejection)
                     };
-                    let _ = self.send_frame(connection, Message::Answer(request, instead).encode());
+                    let _ =
+                        self.send_frame(connection, Message::Response(request, instead).encode());
                 }
             }
         }
@@ -442,7 +446,7 @@ mod tests {
         let mut pending = PendingRequests::default();
         let mut begin = |connection, request| {
             pending.insert(PendingRequest {
-                answer_to: AnswerTo::Client {
+                response_to: Responder::Client {
                     connection: ConnectionId(connection),
                     request: RequestId(request),
                     writes: false,

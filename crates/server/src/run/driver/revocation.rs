@@ -12,17 +12,18 @@ use bytes::Bytes;
 use quorate_access::audit;
 use quorate_node::{Caller, Output, SmallMap};
 use quorate_protocol::{
-    Answer, Header, LifecycleState, Message, NonMember, Refusal, Request, RequestId, Revocations,
+    Header, LifecycleState, Message, NonMember, Rejection, Request, RequestId, Response,
+    Revocations,
 };
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::{Identity, PeerName, Sender};
 use tokio::task::JoinSet;
 
 use super::Driver;
-use super::requests::AnswerTo;
+use super::requests::Responder;
 use crate::run::event::ConnectionId;
 use crate::run::peers::gossip;
-use crate::run::revocations::{check_room, save, saved_revocations, validate, within_layout};
+use crate::run::revocations::{check_capacity, save, saved_revocations, validate, within_layout};
 
 /// The driver's state for the revocation list.
 #[derive(Default)]
@@ -56,8 +57,8 @@ fn announcement(revoked: Revocations) -> Option<Bytes> {
     if revoked.is_empty() {
         return None;
     }
-    let answer = Answer::Revocations(Box::new(revoked));
-    Some(Message::Answer(RequestId(0), answer).encode())
+    let response = Response::Revocations(Box::new(revoked));
+    Some(Message::Response(RequestId(0), response).encode())
 }
 
 impl Driver {
@@ -147,7 +148,7 @@ impl Driver {
         tracing::info!(
             target: audit::TARGET,
             node = self.config.name,
-            action = "revocation.record",
+            action = "revocation.add",
             resource = audit::bounded(&new),
             outcome = "ok",
             "recorded a revocation; later enrollments remain valid"
@@ -192,11 +193,11 @@ impl Driver {
             return;
         }
         for (caller, new) in std::mem::take(&mut self.revocation.unconfirmed) {
-            let answer = match result {
-                Ok(()) => Answer::Revocations(Box::new(new)),
-                Err(why) => Answer::Refused(Refusal::Impossible(why.clone())),
+            let response = match result {
+                Ok(()) => Response::Revocations(Box::new(new)),
+                Err(why) => Response::Rejected(Rejection::Impossible(why.clone())),
             };
-            self.outputs.push(Output::Answer(caller, answer));
+            self.outputs.push(Output::Response(caller, response));
         }
     }
 
@@ -215,31 +216,31 @@ impl Driver {
     }
 
     /// Handles an operator's request. The confirmation waits until the list is on disk.
-    pub(super) fn on_revoke(&mut self, answer_to: AnswerTo, revoked: &Revocations) {
+    pub(super) fn on_revoke(&mut self, response_to: Responder, revoked: &Revocations) {
         let known = self.config.endpoint.revocations();
         let new = revoked.without(&known);
-        if let Err(why) = check_room(&new, &known).and_then(|()| self.try_revoke(&new)) {
-            return self.respond_now(answer_to, Answer::Refused(Refusal::Impossible(why)));
+        if let Err(why) = check_capacity(&new, &known).and_then(|()| self.try_revoke(&new)) {
+            return self.respond_now(response_to, Response::Rejected(Rejection::Impossible(why)));
         }
         self.retry_saving_revocations();
         if !self.revocation.is_saving() {
-            return self.respond_now(answer_to, Answer::Revocations(Box::new(new)));
+            return self.respond_now(response_to, Response::Revocations(Box::new(new)));
         }
-        let caller = self.add_uncounted(answer_to);
+        let caller = self.add_uncounted(response_to);
         let waiting = &mut self.revocation.unconfirmed;
         waiting.retain(|(caller, _)| self.pending.contains(*caller));
         waiting.push((caller, new));
     }
 
-    pub(super) fn list_revocations(&mut self, answer_to: AnswerTo) {
+    pub(super) fn list_revocations(&mut self, response_to: Responder) {
         let all = Revocations::clone(&self.config.endpoint.revocations());
-        self.respond_now(answer_to, Answer::Revocations(Box::new(all)));
+        self.respond_now(response_to, Response::Revocations(Box::new(all)));
     }
 
     /// Responds to a request without the core.
-    pub(super) fn respond_now(&mut self, answer_to: AnswerTo, answer: Answer) {
-        let caller = self.add_uncounted(answer_to);
-        self.outputs.push(Output::Answer(caller, answer));
+    pub(super) fn respond_now(&mut self, response_to: Responder, response: Response) {
+        let caller = self.add_uncounted(response_to);
+        self.outputs.push(Output::Response(caller, response));
     }
 
     /// A node has left, and has delivered its hints. It repeats the request until it is rejected,
@@ -303,7 +304,7 @@ impl Driver {
                     quic: spec.quic.clone(),
                     http: spec.http.clone(),
                     has_left: true,
-                    is_copy: false,
+                    is_duplicate: false,
                 });
             }
         }

@@ -76,7 +76,7 @@ impl Driver {
             self.config.roster.send_replace(roster);
         }
         self.sync_revocation_sources();
-        self.check_departure();
+        self.check_decommission();
         self.update_readiness();
     }
 
@@ -122,7 +122,7 @@ impl Driver {
     /// with all others, losing one of them does not make it unready.
     pub(super) fn update_readiness(&mut self) {
         self.is_starting &= self.origin.elapsed() < START_TIME_MAX;
-        let departed = self.departure.not_ready();
+        let departed = self.decommission.not_ready();
         let awaited = departed.clone().or_else(|| self.awaited());
         self.node.set_awaited(awaited);
         let ready = departed.map_or_else(|| self.node.ready(), Err);

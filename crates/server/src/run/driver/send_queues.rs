@@ -19,7 +19,7 @@ const BURST_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The result of the last check.
 #[derive(Default)]
-pub(super) struct SendQueues {
+pub(super) struct SendQueueStats {
     /// The bytes that were queued since.
     unchecked: usize,
     /// The connections that take no background frames.
@@ -28,7 +28,7 @@ pub(super) struct SendQueues {
     full_since: Option<Instant>,
 }
 
-impl SendQueues {
+impl SendQueueStats {
     pub(super) fn is_congested(&self, id: ConnectionId) -> bool {
         self.congested.contains(&id)
     }
@@ -70,7 +70,7 @@ impl Driver {
         background.retain(|(_, bytes)| *bytes > share);
         let longest = longest(urgent, self.config.queued_bytes_max);
         let since = self.send_queues.full_since.unwrap_or_else(Instant::now);
-        self.send_queues = SendQueues {
+        self.send_queues = SendQueueStats {
             unchecked: 0,
             full_since: (!longest.is_empty()).then_some(since),
             congested: background.into_iter().map(|(id, _)| id).collect(),

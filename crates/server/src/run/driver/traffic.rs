@@ -16,7 +16,7 @@ const LAST_SECOND_WEIGHT: f64 = 0.25;
 
 /// The results of the last measurement.
 #[derive(Debug, Default)]
-pub(super) struct Traffic {
+pub(super) struct TrafficMeter {
     measured_at: Option<Instant>,
     /// The number of bytes sent on each connection.
     sent: HashMap<ConnectionId, u64>,
@@ -25,7 +25,7 @@ pub(super) struct Traffic {
     overflowed: HashSet<ConnectionId>,
 }
 
-impl Traffic {
+impl TrafficMeter {
     /// The queue of a connection was too full for the copy of a write.
     pub(super) fn note_overflow(&mut self, id: ConnectionId) {
         self.overflowed.insert(id);

@@ -40,18 +40,18 @@ pub(super) fn background_priority(message: &Message) -> Option<Priority> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::{Header, Merge, RequestId, Route, VnodeId};
-    use quorate_ring::{NodeId, Partition, ReplicaSetId};
+    use quorate_protocol::{Header, MergeRequest, RequestId, Route, VnodeId};
+    use quorate_ring::{KeyspaceId, NodeId, Partition};
 
     use super::*;
 
     #[test]
     fn only_messages_that_no_request_waits_for_have_a_background_priority() {
         let of = |timeout_ms, may_wait, coordinator| {
-            let merge = Merge {
+            let merge = MergeRequest {
                 vnode: VnodeId {
                     partition: Partition(0),
-                    set: ReplicaSetId(1),
+                    keyspace: KeyspaceId(1),
                 },
                 changes: Vec::new(),
                 durable: false,

@@ -10,10 +10,10 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The warnings about a peer. Each is logged at most once in [`WARNING_INTERVAL`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum PeerWarning {
-    BreaksProtocol,
+    ProtocolViolation,
     TooFarBehind,
-    TwoProcesses,
-    UnsoundLayouts,
+    DuplicateProcess,
+    InvalidLayouts,
 }
 
 /// When each warning was last logged, by warning and peer.

@@ -1,7 +1,7 @@
 //! The limits of QUIC clients: connections, buffers, requests and rates.
 //!
-//! They use the same [`Shares`] and [`Quotas`] as HTTP and Redis clients. A connection is charged
-//! to the name in its certificate. Connections between nodes have none of these limits.
+//! They use the same [`ResourcePool`] and [`Quotas`] as HTTP and Redis clients. A connection is
+//! charged to the name in its certificate. Connections between nodes have none of these limits.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_access::has_all_roles;
-use quorate_gateway::{Limits, Quotas, Share, Shares};
-use quorate_protocol::{Answer, Message, Refusal, request_bytes_max};
+use quorate_gateway::{Limits, Quotas, ResourcePermit, ResourcePool};
+use quorate_protocol::{Message, Rejection, Response, request_bytes_max};
 use quorate_transport::{Budget, Buffer, INLINE_MAX, Receiver, Sender};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::config::Checked;
-use crate::run::access::Access;
-use crate::run::event::{ConnectionId, Event, Events};
+use crate::config::ValidatedConfig;
+use crate::run::access::CredentialCache;
+use crate::run::event::{ConnectionId, Event, EventSender};
 
 /// The receive window that every connection has, in bytes.
 pub(crate) const WINDOW_MIN: usize = 64 << 10;
@@ -55,15 +55,15 @@ const TOO_MANY: &str = "too many client connections; reuse clients, or raise qui
 pub(crate) struct RequestLimits {
     pub(crate) rates: Arc<Quotas>,
     /// The bytes of the pending requests.
-    pub(crate) pending: Arc<Shares>,
+    pub(crate) pending: Arc<ResourcePool>,
     /// The number of administrative requests that had no room in `pending`.
-    pub(crate) administrative: Arc<Shares>,
+    pub(crate) administrative: Arc<ResourcePool>,
     /// A request counts at least this many bytes, so `pending` also limits their number.
     pub(crate) bytes_min: usize,
 }
 
 impl RequestLimits {
-    pub(crate) fn new(checked: &Checked) -> RequestLimits {
+    pub(crate) fn new(checked: &ValidatedConfig) -> RequestLimits {
         let limits = &checked.config.frontends.limits;
         let responses = limits.response_memory_max();
         let bytes = checked.sizes.requests.saturating_add(responses);
@@ -81,10 +81,10 @@ impl RequestLimits {
 /// Admits the connections of clients.
 pub(crate) struct ClientLimits {
     limits: Limits,
-    connections: Arc<Shares>,
-    windows: Arc<Shares>,
-    requests: Arc<Shares>,
-    responses: Arc<Shares>,
+    connections: Arc<ResourcePool>,
+    windows: Arc<ResourcePool>,
+    requests: Arc<ResourcePool>,
+    responses: Arc<ResourcePool>,
     /// See [`QUEUED_BYTES_MAX`].
     queues: HashMap<Arc<str>, Weak<Semaphore>>,
     /// See [`OPERATOR_CONNECTIONS`]. Dropping an entry closes its connection.
@@ -94,8 +94,8 @@ pub(crate) struct ClientLimits {
 }
 
 impl ClientLimits {
-    pub(crate) fn new(checked: &Checked) -> ClientLimits {
-        let Checked { config, sizes, .. } = checked;
+    pub(crate) fn new(checked: &ValidatedConfig) -> ClientLimits {
+        let ValidatedConfig { config, sizes, .. } = checked;
         let limits = &config.frontends.limits;
         let connections = config
             .quic_connections_max
@@ -121,7 +121,7 @@ impl ClientLimits {
         &mut self,
         name: &str,
         sender: &Sender,
-        access: &Access,
+        access: &CredentialCache,
     ) -> Option<ClientConnection> {
         let mut unverified = None;
         if access.rejects_client(name) {
@@ -145,9 +145,9 @@ impl ClientLimits {
             self.operators.push_front(open);
             evicted = Some(closed);
         }
-        let memory = Arc::new(Memory {
-            received: Account::new(self.requests.share_for(&name)),
-            sent: Account::new(self.responses.share_for(&name)),
+        let memory = Arc::new(ConnectionMemory {
+            received: BufferAccount::new(self.requests.share_for(&name)),
+            sent: BufferAccount::new(self.responses.share_for(&name)),
             response_max: self.responses.credential_max() - 2 * SPARE_BYTES_MAX,
             name: Arc::clone(&name),
             access: access.clone(),
@@ -171,20 +171,20 @@ impl ClientLimits {
 }
 
 /// The memory of one connection.
-struct Memory {
-    received: Mutex<Account>,
-    sent: Mutex<Account>,
+struct ConnectionMemory {
+    received: Mutex<BufferAccount>,
+    sent: Mutex<BufferAccount>,
     /// A larger response counts as this much. So a record that has outgrown its limit during a
     /// partition can still be read.
     response_max: usize,
     name: Arc<str>,
-    access: Access,
+    access: CredentialCache,
     limits: Limits,
 }
 
 /// The memory of one direction of a connection.
-struct Account {
-    share: Share,
+struct BufferAccount {
+    share: ResourcePermit,
     /// The used part of the allowance.
     own_bytes: usize,
     /// What was reserved at the last check of the transfer rate, less what was released since.
@@ -193,9 +193,9 @@ struct Account {
     transferred: u64,
 }
 
-impl Account {
-    fn new(share: Share) -> Mutex<Account> {
-        Mutex::new(Account {
+impl BufferAccount {
+    fn new(share: ResourcePermit) -> Mutex<BufferAccount> {
+        Mutex::new(BufferAccount {
             share,
             own_bytes: 0,
             old_bytes: 0,
@@ -243,12 +243,12 @@ impl Account {
     }
 }
 
-impl Memory {
+impl ConnectionMemory {
     fn may_use_pools(&self) -> bool {
         !self.access.rejects_client(&self.name)
     }
 
-    fn account(&self, buffer: Buffer) -> MutexGuard<'_, Account> {
+    fn account(&self, buffer: Buffer) -> MutexGuard<'_, BufferAccount> {
         let account = match buffer {
             Buffer::Receive => &self.received,
             Buffer::Send => &self.sent,
@@ -257,7 +257,7 @@ impl Memory {
     }
 }
 
-impl Budget for Memory {
+impl Budget for ConnectionMemory {
     fn reserve(&self, buffer: Buffer, bytes: usize) -> Option<usize> {
         let mut account = self.account(buffer);
         let mut amount = bytes;
@@ -281,7 +281,7 @@ impl Budget for Memory {
 
     fn rejection(&self, head: &[u8]) -> Option<Bytes> {
         let id = Message::request_id(head)?;
-        Some(Message::Answer(id, Answer::Refused(Refusal::Overloaded)).encode())
+        Some(Message::Response(id, Response::Rejected(Rejection::Overloaded)).encode())
     }
 
     fn min_rate(&self) -> (Duration, usize) {
@@ -290,7 +290,9 @@ impl Budget for Memory {
     }
 
     fn report_too_slow(&self) -> &'static str {
-        self.limits.offenders.report(&self.name, "transfer time");
+        self.limits
+            .throttled_clients
+            .report(&self.name, "transfer time");
         "transfer rate below http_bytes_per_second_min"
     }
 }
@@ -298,17 +300,22 @@ impl Budget for Memory {
 /// An admitted connection. Dropping it frees its slot.
 pub(crate) struct ClientConnection {
     sender: Sender,
-    windows: Arc<Shares>,
+    windows: Arc<ResourcePool>,
     unverified: Option<OwnedSemaphorePermit>,
-    memory: Arc<Memory>,
+    memory: Arc<ConnectionMemory>,
     queue: Arc<Semaphore>,
     evicted: Option<oneshot::Receiver<()>>,
-    _slot: Share,
+    _slot: ResourcePermit,
 }
 
 impl ClientConnection {
     /// Queues the client's frames until the connection ends, and then reports the reason.
-    pub(crate) async fn read(mut self, events: &Events, id: ConnectionId, mut receiver: Receiver) {
+    pub(crate) async fn read(
+        mut self,
+        events: &EventSender,
+        id: ConnectionId,
+        mut receiver: Receiver,
+    ) {
         if self.memory.may_use_pools() {
             drop(self.unverified.take());
         }
@@ -354,7 +361,7 @@ impl ClientConnection {
     }
 
     /// A window cannot be taken back. So it gets at most an eighth of what is left, and 16 MiB.
-    fn grow_window(&self, window: &mut Share) {
+    fn grow_window(&self, window: &mut ResourcePermit) {
         let mut sizes = (0..=8_u32).map(|doublings| WINDOW_MIN << doublings);
         if self.memory.may_use_pools()
             && let Some(extra) = sizes.rfind(|&size| window.try_grow(size, 7 * size))
@@ -365,7 +372,7 @@ impl ClientConnection {
     }
 
     /// Waits for room in the driver's queue. Large frames have reserved their memory already.
-    async fn push(&self, events: &Events, id: ConnectionId, frames: Vec<Bytes>) -> bool {
+    async fn push(&self, events: &EventSender, id: ConnectionId, frames: Vec<Bytes>) -> bool {
         let since = Instant::now();
         let bytes = queued_bytes(&frames).min(QUEUED_BYTES_MAX) as u32;
         let room = Arc::clone(&self.queue).acquire_many_owned(bytes).await;
@@ -403,10 +410,10 @@ mod tests {
         const POOL: usize = 16 << 20;
         let shares = Limits::default().shares("bytes", POOL, 0);
         let [mut stalled, mut second, mut third] = [(); 3].map(|()| {
-            let account = Account::new(shares.share_for(&Arc::from("a")));
+            let account = BufferAccount::new(shares.share_for(&Arc::from("a")));
             account.into_inner().unwrap()
         });
-        let fill = |account: &mut Account, bytes: usize| {
+        let fill = |account: &mut BufferAccount, bytes: usize| {
             let fits = |_: &usize| account.reserve_response(bytes, POOL, || true);
             (0..POOL).take_while(fits).count()
         };
@@ -422,7 +429,7 @@ mod tests {
     #[test]
     fn only_frames_that_wait_a_whole_window_need_the_minimum_rate() {
         let shares = Limits::default().shares("bytes", 1_000, 0);
-        let account = Account::new(shares.share_for(&Arc::from("a")));
+        let account = BufferAccount::new(shares.share_for(&Arc::from("a")));
         let mut account = account.into_inner().unwrap();
         assert!(account.share.grow(10));
         assert!(!account.is_too_slow(0, 100), "the frame is new");

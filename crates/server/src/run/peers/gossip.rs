@@ -15,11 +15,11 @@ use quorate_gossip::{Gossip, Input, Member, Output, State};
 use quorate_node::SmallMap;
 use quorate_protocol::NonMember;
 use quorate_ring::{NodeId, NodeSpec};
-use quorate_transport::{Datagrams, Endpoint, Expected, Identity, Sender, resolve};
+use quorate_transport::{DatagramReceiver, Endpoint, ExpectedPeer, Identity, Sender, resolve};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::observe::metrics::Metrics;
-use crate::run::event::{ConnectionId, Event, Events};
+use crate::run::event::{ConnectionId, Event, EventSender};
 
 /// The maximum number of received packets that wait to be handled. Further packets are dropped,
 /// because only fresh ones are useful.
@@ -35,21 +35,21 @@ const SEED_INTERVAL: Duration = Duration::from_secs(30);
 const SEED_CONNECTION_TIME: Duration = Duration::from_secs(10);
 
 /// The open connections to other nodes.
-type Routes = SmallMap<NodeId, SmallMap<ConnectionId, Sender>>;
+type RouteTable = SmallMap<NodeId, SmallMap<ConnectionId, Sender>>;
 
 /// The connections that gossip uses. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct GossipTransport {
-    routes: Arc<watch::Sender<Routes>>,
+    routes: Arc<watch::Sender<RouteTable>>,
     packets: mpsc::Sender<(NodeId, Bytes)>,
 }
 
 /// Keeps a connection among the routes until it is dropped.
-struct Route<'a>(&'a GossipTransport, NodeId, ConnectionId);
+struct RouteGuard<'a>(&'a GossipTransport, NodeId, ConnectionId);
 
-impl Drop for Route<'_> {
+impl Drop for RouteGuard<'_> {
     fn drop(&mut self) {
-        let Route(transport, node, id) = self;
+        let RouteGuard(transport, node, id) = self;
         transport.routes.send_modify(|routes| {
             if let Some(connections) = routes.get_mut(node) {
                 connections.remove(id);
@@ -64,16 +64,21 @@ impl Drop for Route<'_> {
 impl GossipTransport {
     pub(crate) fn new() -> (Self, mpsc::Receiver<(NodeId, Bytes)>) {
         let (packets, received) = mpsc::channel(PACKETS_WAITING_MAX);
-        let routes = Arc::new(watch::Sender::new(Routes::new()));
+        let routes = Arc::new(watch::Sender::new(RouteTable::new()));
         (GossipTransport { routes, packets }, received)
     }
 
     /// Carries gossip over a connection until the future is dropped. Only nodes take part;
     /// datagrams from clients are ignored.
-    pub(crate) async fn carry(&self, id: ConnectionId, sender: &Sender, datagrams: Datagrams) {
+    pub(crate) async fn carry(
+        &self,
+        id: ConnectionId,
+        sender: &Sender,
+        datagrams: DatagramReceiver,
+    ) {
         if let Identity::Node(peer) = sender.peer() {
             let peer = NodeId(*peer);
-            let _route = Route(self, peer, id);
+            let _route = RouteGuard(self, peer, id);
             self.routes.send_modify(|routes| {
                 routes.entry(peer).or_default().insert(id, sender.clone());
             });
@@ -127,7 +132,7 @@ pub(crate) struct GossipTask {
     /// layout.
     pub(crate) is_advertised: bool,
     pub(crate) transport: GossipTransport,
-    pub(crate) events: Events,
+    pub(crate) events: EventSender,
     pub(crate) metrics: Arc<Metrics>,
 }
 
@@ -203,7 +208,7 @@ pub(crate) async fn dial_seeds(
     endpoint: Endpoint,
     seeds: Vec<String>,
     transport: GossipTransport,
-    events: Events,
+    events: EventSender,
 ) {
     // The list of seeds is usually the same on all nodes, so it may contain this node.
     let mut own = None;
@@ -232,7 +237,7 @@ async fn exchange_with_seed(
     seed: &str,
     own: &mut Option<SocketAddr>,
     transport: &GossipTransport,
-    events: &Events,
+    events: &EventSender,
 ) -> Result<(), String> {
     let mut last = String::new();
     let addresses = resolve(seed).await.map_err(|e| e.to_string())?;
@@ -243,7 +248,7 @@ async fn exchange_with_seed(
         return Ok(());
     }
     for address in addresses {
-        let connection = match endpoint.dial(address, Expected::AnyNode).await {
+        let connection = match endpoint.dial(address, ExpectedPeer::AnyNode).await {
             Ok(connection) => connection,
             Err(error) => {
                 last = error.to_string();
@@ -333,7 +338,7 @@ pub(crate) fn non_members(
             quic: identity.quic.clone(),
             http: identity.http.clone(),
             has_left: has_left(identity.node),
-            is_copy: false,
+            is_duplicate: false,
         })
         .collect()
 }

@@ -1,9 +1,9 @@
 //! Connections between nodes. A node dials every other node of the ring layouts in use, and keeps
 //! that connection open. It also accepts connections from others.
 //!
-//! A node sends requests on the connections that it dialled, and the answers come back on the same
-//! connection. Two nodes therefore have two connections, and need not agree on which of them to
-//! keep.
+//! A node sends requests on the connections that it dialled, and the responses come back on the
+//! same connection. Two nodes therefore have two connections, and need not agree on which of them
+//! to keep.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -14,7 +14,7 @@ use quorate_node::SmallMap;
 use quorate_protocol::Backoff;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::{
-    Acceptor, Connection, Endpoint, Expected, FindError, Identity, Receiver, Sender,
+    Acceptor, Connection, Endpoint, ExpectedPeer, FindError, Identity, Receiver, Sender,
 };
 use rand::Rng;
 use tokio::sync::mpsc::UnboundedSender;
@@ -23,8 +23,8 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::clients::ClientLimits;
 use super::gossip::{GossipTransport, LocalInfo};
-use crate::run::access::Access;
-use crate::run::event::{ConnectionId, Direction, Event, Events};
+use crate::run::access::CredentialCache;
+use crate::run::event::{ConnectionId, Direction, Event, EventSender};
 
 /// The minimum and maximum pause between attempts to dial. The pause doubles after each attempt.
 /// With a shorter minimum, a dead node would cost its peers a CPU core. With a longer maximum, the
@@ -44,23 +44,23 @@ const RECENT_LOSS: Duration = Duration::from_secs(5);
 
 /// Decides when failed dials are repeated.
 #[derive(Clone)]
-pub(crate) struct Redials {
+pub(crate) struct ReconnectPolicy {
     /// A peer that dials this node is running, so this node can dial it at once.
     running: Arc<Mutex<SmallMap<NodeId, Arc<Notify>>>>,
     /// See [`RETRIES_MAX`].
     permits: Arc<Semaphore>,
 }
 
-impl Default for Redials {
+impl Default for ReconnectPolicy {
     fn default() -> Self {
-        Redials {
+        ReconnectPolicy {
             running: Arc::default(),
             permits: Arc::new(Semaphore::new(RETRIES_MAX)),
         }
     }
 }
 
-impl Redials {
+impl ReconnectPolicy {
     fn of(&self, node: NodeId) -> Arc<Notify> {
         let mut all = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         all.entry(node).or_default().clone()
@@ -96,8 +96,8 @@ impl LayoutAddresses {
 /// Keeps a connection open to each node in the roster. Ends only by a panic.
 pub(crate) async fn keep_all_dialled(
     endpoint: Endpoint,
-    events: Events,
-    redials: Redials,
+    events: EventSender,
+    redials: ReconnectPolicy,
     transport: GossipTransport,
     mut roster: watch::Receiver<Vec<NodeSpec>>,
     addresses: LayoutAddresses,
@@ -149,10 +149,10 @@ pub(crate) async fn keep_all_dialled(
 /// Keeps a connection to one node open until the task is aborted.
 async fn keep_dialled(
     endpoint: Endpoint,
-    events: Events,
+    events: EventSender,
     peer: NodeSpec,
     addresses: LayoutAddresses,
-    redials: Redials,
+    redials: ReconnectPolicy,
     transport: GossipTransport,
 ) {
     let redial = &*redials.of(peer.id);
@@ -231,7 +231,7 @@ async fn late_redial(redial: &Notify) {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum ConnectError {
     #[error(transparent)]
     Find(#[from] FindError),
     #[error(
@@ -250,7 +250,7 @@ async fn dial(
     peer: &NodeSpec,
     addresses: &LayoutAddresses,
     transport: &GossipTransport,
-) -> Result<Connection, Failure> {
+) -> Result<Connection, ConnectError> {
     let address_of = |node| addresses.of(NodeId(node));
     let mut found = endpoint.find(peer.id.0, &peer.quic, address_of).await;
     if let (Err(_), Some(address)) = (&found, addresses.of(peer.id).filter(|a| *a != peer.quic)) {
@@ -265,19 +265,19 @@ async fn dial(
     if matches!(&failure, FindError::Dial(error) if error.address() == seen) {
         return Err(failure.into());
     }
-    match endpoint.dial(seen, Expected::Node(peer.id.0)).await {
+    match endpoint.dial(seen, ExpectedPeer::Node(peer.id.0)).await {
         Ok(connection) => {
             tracing::warn!(
                 node = peer.name,
                 configured = peer.quic,
                 found = %seen,
-                "a node does not answer at its configured address, but was reached at the address \
+                "a node does not respond at its configured address, but was reached at the address \
                  it connects from: clients cannot find it, so set its address with `advertise` in \
                  its configuration"
             );
             Ok(connection)
         }
-        Err(_) => Err(Failure::WrongAddress {
+        Err(_) => Err(ConnectError::WrongAddress {
             seen,
             source: failure,
         }),
@@ -291,10 +291,10 @@ pub(crate) type Reader = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// because they outlive this one.
 pub(crate) async fn accept(
     mut acceptor: Acceptor,
-    events: Events,
-    redials: Redials,
+    events: EventSender,
+    redials: ReconnectPolicy,
     transport: GossipTransport,
-    access: Access,
+    access: CredentialCache,
     mut clients: ClientLimits,
     readers: UnboundedSender<Reader>,
 ) {
@@ -333,7 +333,7 @@ pub(crate) async fn accept(
 /// Queues the frames of a connection until it ends, and then reports the reason. Also carries
 /// gossip over the connection.
 async fn read(
-    events: &Events,
+    events: &EventSender,
     transport: &GossipTransport,
     id: ConnectionId,
     sender: Sender,

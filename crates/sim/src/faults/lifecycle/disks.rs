@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use quorate_node::{LossCause, Node};
 use quorate_protocol::LifecycleState;
-use quorate_ring::{Partition, ReplicaSet};
+use quorate_ring::{Keyspace, Partition};
 use quorate_storage::Family;
 use quorate_storage::memory::MemoryDisk;
 
@@ -91,7 +91,7 @@ impl LayoutRace {
     }
 }
 
-pub(super) struct Disks {
+pub(super) struct DiskFaults {
     rng: ChaCha12Rng,
     mode: Mode,
     /// An earlier copy of each node's disk.
@@ -121,9 +121,9 @@ fn has_recovered(world: &World, i: usize, newest: &Layout) -> bool {
 
 /// Whether a node is the only replica of some partition in a live layout.
 fn has_only_copy(world: &World, i: usize) -> bool {
-    let sets = world.cluster.replica_sets();
+    let sets = world.cluster.keyspaces();
     world.cluster.layouts().iter().any(|layout| {
-        let is_only = |set: &ReplicaSet| {
+        let is_only = |set: &Keyspace| {
             let mut partitions = (0..layout.partitions()).map(Partition);
             partitions.any(|partition| layout.primaries(partition, set) == [NodeId(i as u64)])
         };
@@ -131,7 +131,7 @@ fn has_only_copy(world: &World, i: usize) -> bool {
     })
 }
 
-impl Disks {
+impl DiskFaults {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = stream(seed, 74);
         let mode = match rng.random_range(0..8) {
@@ -141,7 +141,7 @@ impl Disks {
             1 => Mode::Restored,
             _ => Mode::Wiped,
         };
-        Disks {
+        DiskFaults {
             mode,
             copies: BTreeMap::new(),
             corruptor: Corruptor::default(),

@@ -1,7 +1,7 @@
 //! The operator of the profile `lifecycle`. A cluster is founded with one to three nodes, and then
 //! gets a history: it grows, shrinks, replaces nodes and loses disks, while clients work.
 //!
-//! Every node starts from layout 1, as from the files of `quorate init` and `quorate admit`. The
+//! Every node starts from layout 1, as from the files of `quorate init` and `quorate enroll`. The
 //! operator follows the documented procedures, so the checks of all workloads apply. In addition:
 //!
 //! - After the faults, the operator's last change is chosen and completes.
@@ -11,13 +11,13 @@
 mod disks;
 mod plans;
 
-use quorate_protocol::{Answer, ApplyLayout, Refusal, Request};
+use quorate_protocol::{ApplyLayoutRequest, Rejection, Request, Response};
 use quorate_ring::{Layout, NodeId};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha12Rng;
 
-use self::disks::{Disks, Mode};
+use self::disks::{DiskFaults, Mode};
 use self::plans::Planner;
 use super::disaster::{FORCE_EVERY_US, force_layout};
 use super::random::schedule_fault;
@@ -26,11 +26,11 @@ use crate::clients::TIMEOUT_MS_MAX;
 use crate::fault_model::{FaultKind, FaultModel};
 use crate::profile::Profile;
 use crate::random::stream;
-use crate::requests::{patience_us, within};
+use crate::requests::{client_timeout_us, within};
 use crate::world::World;
-use crate::world::actors::{Fault, Need, Observation};
+use crate::world::actors::{ActorRequirement, Fault, Observation};
 use crate::world::host::Host;
-use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
 /// The lowest caller id of the operator's requests, unless a workload uses this range.
 const CALLERS: u64 = 9 << CALLER_BITS;
@@ -76,18 +76,18 @@ fn members_of(layout: &Layout) -> Vec<usize> {
 
 /// A change that the operator repeats until a layout of its version is chosen.
 struct PendingChange {
-    apply: ApplyLayout,
+    apply: ApplyLayoutRequest,
     send_at: u64,
     /// The caller id of the latest attempt.
     caller: Option<u64>,
-    last_answer: Option<Answer>,
+    last_response: Option<Response>,
 }
 
 /// The operator.
 pub(crate) struct LifecycleOperator {
     rng: ChaCha12Rng,
     planner: Planner,
-    disks: Disks,
+    disks: DiskFaults,
     /// The latest layout that any node has used.
     newest: Layout,
     pending: Option<PendingChange>,
@@ -110,7 +110,7 @@ impl LifecycleOperator {
         let mut rng = stream(seed, 72);
         LifecycleOperator {
             planner: Planner::new(seed, first),
-            disks: Disks::new(seed),
+            disks: DiskFaults::new(seed),
             newest: first.clone(),
             pending: None,
             abandoned_version: 0,
@@ -150,12 +150,12 @@ impl LifecycleOperator {
             .take_if(|pending| pending.apply.version <= version);
     }
 
-    fn propose(&mut self, send_at: u64, apply: ApplyLayout) {
+    fn propose(&mut self, send_at: u64, apply: ApplyLayoutRequest) {
         self.pending = Some(PendingChange {
             apply,
             send_at,
             caller: None,
-            last_answer: None,
+            last_response: None,
         });
     }
 
@@ -168,9 +168,9 @@ impl LifecycleOperator {
         if let Some(asked) = members.choose(&mut self.rng) {
             self.next_caller += 1;
             pending.caller = Some(self.next_caller);
-            pending.send_at = world.now + patience_us(TIMEOUT_MS_MAX);
+            pending.send_at = world.now + client_timeout_us(TIMEOUT_MS_MAX);
             let request = Request::Apply(Box::new(pending.apply.clone()));
-            world.ask(*asked, self.next_caller, within(TIMEOUT_MS_MAX), request);
+            world.submit(*asked, self.next_caller, within(TIMEOUT_MS_MAX), request);
         }
     }
 
@@ -267,7 +267,7 @@ impl LifecycleOperator {
         }
     }
 
-    fn on_answer(&mut self, world: &mut World, told: &NodeAnswer) {
+    fn on_response(&mut self, world: &mut World, told: &NodeResponse) {
         let Some(pending) = self
             .pending
             .as_mut()
@@ -275,13 +275,13 @@ impl LifecycleOperator {
         else {
             return;
         };
-        // The replica set of an alteration is not found if its bucket was dropped meanwhile.
+        // The keyspace of an alteration is not found if its bucket was dropped meanwhile.
         let is_impossible = matches!(
-            &told.answer,
-            Answer::Refused(why) if why.is_impossible() || matches!(why, Refusal::NotFound(_))
+            &told.response,
+            Response::Rejected(why) if why.is_impossible() || matches!(why, Rejection::NotFound(_))
         );
         pending.send_at = world.now + 2 * POLL_US;
-        pending.last_answer = Some(told.answer.clone());
+        pending.last_response = Some(told.response.clone());
         if is_impossible && pending.apply.dead.is_empty() {
             self.abandoned_version = pending.apply.version;
             self.pending = None;
@@ -296,7 +296,7 @@ impl LifecycleOperator {
         if let Some(pending) = &self.pending {
             world.violations.push(format!(
                 "the healed cluster chooses no layout of version {}: {:?}",
-                pending.apply.version, pending.last_answer
+                pending.apply.version, pending.last_response
             ));
         }
     }
@@ -327,7 +327,7 @@ impl Fault for LifecycleOperator {
             return;
         }
         self.note_newest_layout(world);
-        if !world.healing && !world.actors.needs(Need::TimeToCreate) {
+        if !world.healing && !world.actors.needs(ActorRequirement::TimeToCreate) {
             let began_at = *self.began_at.get_or_insert(world.now);
             self.work(world, world.now - began_at);
         }
@@ -337,22 +337,22 @@ impl Fault for LifecycleOperator {
         }
     }
 
-    fn needs(&self, need: Need) -> bool {
-        need == Need::TimeToApply && self.pending.is_some()
+    fn needs(&self, need: ActorRequirement) -> bool {
+        need == ActorRequirement::TimeToApply && self.pending.is_some()
     }
 
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
         match observation {
-            Observation::Responded(answered, _) => self.on_answer(world, answered),
+            Observation::Responded(responded, _) => self.on_response(world, responded),
             Observation::Finished => self.check(world),
             _ => {}
         }
     }
 }
 
-/// Sets the limits of a seed, and removes the nodes that are not admitted yet.
+/// Sets the limits of a seed, and removes the nodes that are not enrolled yet.
 pub(crate) fn prepare_lifecycle(world: &mut World, seed: u64) {
-    match Disks::new(seed).mode() {
+    match DiskFaults::new(seed).mode() {
         Mode::Corrupted => world.scope.kinds.push(FaultKind::Corruption),
         Mode::Unsynced => world.faults.os_durability = true,
         _ => {}

@@ -1,4 +1,4 @@
-//! Draws the operator's layout changes, and starts the nodes that they admit.
+//! Draws the operator's layout changes, and starts the nodes that they enroll.
 
 use std::collections::BTreeSet;
 
@@ -45,20 +45,20 @@ pub(super) struct Planner {
 }
 
 /// The request for the layout after `newest`.
-fn next_layout(newest: &Layout, nodes: Vec<NodeSpec>) -> ApplyLayout {
-    ApplyLayout {
+fn next_layout(newest: &Layout, nodes: Vec<NodeSpec>) -> ApplyLayoutRequest {
+    ApplyLayoutRequest {
         version: newest.version() + 1,
         nodes,
         dead: BTreeSet::new(),
         accept_loss: false,
         override_buckets: false,
-        level: None,
+        feature_level: None,
         alterations: Vec::new(),
     }
 }
 
 /// The request for a layout in which only the weight of one node differs.
-pub(super) fn reweight(newest: &Layout, node: usize) -> ApplyLayout {
+pub(super) fn reweight(newest: &Layout, node: usize) -> ApplyLayoutRequest {
     let mut nodes = newest.nodes().to_vec();
     for spec in nodes.iter_mut().filter(|spec| spec.id.0 == node as u64) {
         spec.weight = spec.weight % 3 + 1;
@@ -67,7 +67,7 @@ pub(super) fn reweight(newest: &Layout, node: usize) -> ApplyLayout {
 }
 
 /// Starts the nodes of a change that do not run yet.
-fn admit(world: &mut World, apply: &ApplyLayout) {
+fn enroll(world: &mut World, apply: &ApplyLayoutRequest) {
     for node in &apply.nodes {
         let i = node.id.0 as usize;
         if world.cluster.gone.remove(&i) {
@@ -77,7 +77,7 @@ fn admit(world: &mut World, apply: &ApplyLayout) {
 }
 
 /// Whether a change leaves replicas for every set, and enough nodes for the faults of the seed.
-fn is_possible(world: &World, newest: &Layout, apply: &ApplyLayout) -> bool {
+fn is_possible(world: &World, newest: &Layout, apply: &ApplyLayoutRequest) -> bool {
     let Ok(next) = newest.next_altered(apply.nodes.clone(), &apply.alterations) else {
         return false;
     };
@@ -92,7 +92,7 @@ fn is_possible(world: &World, newest: &Layout, apply: &ApplyLayout) -> bool {
         let [old, new] = [newest, &next].map(|layout| layout.primaries(Partition(0), set).len());
         new >= old.clamp(1, copies_min)
     };
-    let sets = world.cluster.replica_sets();
+    let sets = world.cluster.keyspaces();
     (fewest..=MEMBERS_MAX).contains(&apply.nodes.len()) && sets.iter().all(keeps_copies)
 }
 
@@ -121,7 +121,11 @@ impl Planner {
     }
 
     /// Draws a change, and starts its new nodes. `None` if the drawn change is impossible.
-    pub(super) fn draw(&mut self, world: &mut World, newest: &Layout) -> Option<ApplyLayout> {
+    pub(super) fn draw(
+        &mut self,
+        world: &mut World,
+        newest: &Layout,
+    ) -> Option<ApplyLayoutRequest> {
         use Step::{AddRegions, Alter, Join, Remove, Replace, Reweight};
         let steps: &[Step] = if newest.nodes().len() < MAJORITY_MEMBERS_MIN {
             &[
@@ -158,12 +162,12 @@ impl Planner {
             return None;
         }
         world.count(step.name());
-        admit(world, &apply);
+        enroll(world, &apply);
         Some(apply)
     }
 
     /// Adds one region or all missing ones. Mostly, the linearizable sets get copies there at once.
-    fn add_regions(&mut self, world: &World, newest: &Layout, apply: &mut ApplyLayout) {
+    fn add_regions(&mut self, world: &World, newest: &Layout, apply: &mut ApplyLayoutRequest) {
         let all = world.profile.regions;
         let mut missing = Vec::from_iter((0..all).map(|i| region_of(i, all)));
         missing.retain(|region| newest.regions().all(|old| old != *region));
@@ -176,18 +180,18 @@ impl Planner {
             return;
         }
         let regions = BTreeSet::from_iter(apply.nodes.iter().map(|node| node.region.clone()));
-        let sets = world.cluster.replica_sets().into_iter();
+        let sets = world.cluster.keyspaces().into_iter();
         for set in sets.filter(|set| set.is_linearizable) {
             let to = Replication {
                 regions: Some(regions.iter().cloned().collect()),
                 ..newest.replication(&set)
             };
-            apply.alterations.push(Alteration { set, to });
+            apply.alterations.push(Alteration { keyspace: set, to });
         }
     }
 
     fn draw_alteration(&mut self, world: &World, newest: &Layout) -> Option<Alteration> {
-        let set = world.cluster.replica_sets().choose(&mut self.rng)?.clone();
+        let set = world.cluster.keyspaces().choose(&mut self.rng)?.clone();
         let mut regions = Vec::from_iter(newest.regions().map(str::to_owned));
         let has_all = self.rng.random_bool(0.6);
         if !has_all {
@@ -203,12 +207,12 @@ impl Planner {
             home: home.filter(|_| self.rng.random_bool(0.5)),
             regions: (set.is_linearizable || !has_all).then_some(regions),
         };
-        Some(Alteration { set, to })
+        Some(Alteration { keyspace: set, to })
     }
 
     /// Destroys any number of members, but spares an intact one. A region that loses all its nodes
     /// gets a new one. Does nothing if the drawn disaster is impossible.
-    pub(super) fn draw_disaster(&mut self, world: &mut World, newest: &Layout, disks: &Disks) {
+    pub(super) fn draw_disaster(&mut self, world: &mut World, newest: &Layout, disks: &DiskFaults) {
         let members = members_of(newest);
         let count = self.rng.random_range(1..=members.len());
         let lost = BTreeSet::from_iter(members.choose_multiple(&mut self.rng, count).copied());
@@ -234,7 +238,7 @@ impl Planner {
             world.count("disaster during a recovery");
         }
         destroy_nodes(world, lost, disks.recovering().as_slice());
-        admit(world, &next_layout(newest, successors));
+        enroll(world, &next_layout(newest, successors));
     }
 
     /// Draws a node whose loss needs no `--accept-loss`, and starts its successor. Returns the node
@@ -243,8 +247,8 @@ impl Planner {
         &mut self,
         world: &mut World,
         newest: &Layout,
-        disks: &Disks,
-    ) -> Option<(usize, ApplyLayout)> {
+        disks: &DiskFaults,
+    ) -> Option<(usize, ApplyLayoutRequest)> {
         let lost = newest.nodes().choose(&mut self.rng)?;
         let mut apply = next_layout(newest, newest.nodes().to_vec());
         apply.nodes.retain(|node| node.id != lost.id);
@@ -252,7 +256,7 @@ impl Planner {
             .nodes
             .push(self.new_nodes(world, &lost.region, 1).pop()?);
         apply.dead.insert(lost.id);
-        let sets = world.cluster.replica_sets();
+        let sets = world.cluster.keyspaces();
         let is_safe = newest.nodes().len() >= MAJORITY_MEMBERS_MIN
             && sets
                 .iter()
@@ -261,7 +265,7 @@ impl Planner {
         if !is_safe {
             return None;
         }
-        admit(world, &apply);
+        enroll(world, &apply);
         Some((lost.id.0 as usize, apply))
     }
 }

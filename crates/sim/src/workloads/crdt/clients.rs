@@ -1,4 +1,4 @@
-//! The requests of the CRDT clients, and how these clients handle the answers.
+//! The requests of the CRDT clients, and how these clients handle the responses.
 
 use quorate_protocol::Get;
 use rand::seq::IndexedRandom;
@@ -34,12 +34,12 @@ fn change(id: u64, operations: &[Operation]) -> Action {
     Action::Change(Change {
         operations: operations.iter().map(Operation::encode).collect(),
         op_id: Some(format!("operation {id}")),
-        again: false,
+        retry: false,
         lifetime: None,
     })
 }
 
-impl CrdtClients {
+impl CrdtWorkload {
     /// Draws a client's next operation. Returns the operation and its request.
     pub(super) fn next(&mut self, client: usize, now: u64) -> (CrdtEvent, Request) {
         let kind = *self
@@ -190,49 +190,49 @@ impl CrdtClients {
         (slot.to_string(), Operation::Increment(amount(slot)))
     }
 
-    /// Removes the session state from an answer and stores it in the client's session.
+    /// Removes the session state from a response and stores it in the client's session.
     fn open_session(
         &mut self,
         client: usize,
         request: &Request,
-        answer: Option<Answer>,
-    ) -> Option<Answer> {
+        response: Option<Response>,
+    ) -> Option<Response> {
         let Some(session) = &mut self.clients[client].session else {
-            return answer;
+            return response;
         };
-        match answer {
-            Some(Answer::InSession(told)) => {
-                let (answer, told) = told.open().expect("nodes send valid answers");
+        match response {
+            Some(Response::InSession(told)) => {
+                let (response, told) = told.open().expect("nodes send valid responses");
                 let (_, key) = request.target().expect("every request has a key");
-                session.heard(key, told);
-                Some(answer)
+                session.observe(key, told);
+                Some(response)
             }
-            Some(Answer::Refused(Refusal::SessionNotSatisfied)) => {
-                session.was_refused();
-                answer
+            Some(Response::Rejected(Rejection::SessionNotSatisfied)) => {
+                session.was_rejected();
+                response
             }
-            answer => answer,
+            response => response,
         }
     }
 
-    /// Handles the answer to a request. Returns the request if the client is to send it again.
+    /// Handles the response to a request. Returns the request if the client is to send it again.
     pub(super) fn end(
         &mut self,
         client: usize,
         request: Request,
         now: u64,
-        answer: Option<Answer>,
+        response: Option<Response>,
     ) -> Option<Request> {
         let mut done = self.clients[client].busy.take()?;
         done.end = now;
-        let answer = self.open_session(client, &request, answer);
-        let outcome = answer.as_ref().map_or(Outcome::Unknown, Outcome::from);
+        let response = self.open_session(client, &request, response);
+        let outcome = response.as_ref().map_or(Outcome::Unknown, Outcome::from);
         if let (Effect::Read(nothing), Outcome::Ok) = (&done.effect, outcome) {
             let mut seen = Snapshot::clone(nothing);
             seen.end = now;
             seen.strict = done.strict;
             seen.session = done.session;
-            let context = show(&done.object, answer, &mut seen.shown);
+            let context = show(&done.object, response, &mut seen.shown);
             let seen = Rc::new(seen);
             if let Some(context) = context {
                 let reads = &mut self.clients[client].reads;
@@ -243,7 +243,7 @@ impl CrdtClients {
             }
             done.effect = Effect::Read(seen);
         }
-        // If the operation was sent several times, a refusal proves nothing, because an earlier
+        // If the operation was sent several times, a rejection proves nothing, because an earlier
         // request may have taken effect.
         if outcome == Outcome::Ok || done.attempts == 1 {
             done.outcome = outcome;

@@ -11,29 +11,29 @@ use bytes::Bytes;
 use quorate_crdt::{Operation, Value};
 use quorate_node::Event as NodeEvent;
 use quorate_protocol::{
-    Action, Answer, BucketKind, Change, Condition, KeyAnswer, KeyContent, KeyWrite, List, Options,
-    Quorum, Refusal, Request,
+    Action, BucketKind, Change, Condition, KeyContent, KeyResponse, KeyWrite, ListRequest, Options,
+    Quorum, Rejection, Request, Response,
 };
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
 use crate::history::Outcome;
 use crate::random::stream;
-use crate::requests::{draw_timeout_ms, of_kind, patience_us, reading, set_bucket, within};
+use crate::requests::{client_timeout_us, draw_timeout_ms, of_kind, reading, set_bucket, within};
 use crate::sessions::Session;
 use crate::topology::{HOME, region_of};
 use crate::types::{
     CrdtEvent, Effect, KINDS, Names, SLOTS, Snapshot, Timing, amount, check_history, flatten,
 };
 use crate::world::World;
-use crate::world::actors::{Need, START_US, Workload};
+use crate::world::actors::{ActorRequirement, START_US, Workload};
 use crate::world::events::Event;
-use crate::world::rpc::NodeAnswer;
+use crate::world::rpc::NodeResponse;
 
 /// The lowest caller id of the CRDT clients' requests.
 const CALLERS: u64 = 1 << 47;
 
-/// A request that waits for its answer. A client that retries an operation sends a new request.
+/// A request that waits for its response. A client that retries an operation sends a new request.
 struct PendingRequest {
     /// The client. `None` if an operator creates a bucket.
     client: Option<usize>,
@@ -50,7 +50,7 @@ struct Client {
 }
 
 /// The CRDT clients, and their operations.
-pub(crate) struct CrdtClients {
+pub(crate) struct CrdtWorkload {
     rng: ChaCha12Rng,
     clients: Vec<Client>,
     /// The mean pause between two operations of a client, in microseconds.
@@ -64,7 +64,7 @@ pub(crate) struct CrdtClients {
     one_clock_jumps: bool,
     /// The buckets that have been created, by kind.
     created: Vec<BucketKind>,
-    /// The requests without an answer, by caller id.
+    /// The requests without a response, by caller id.
     asked: BTreeMap<u64, PendingRequest>,
     next_caller: u64,
     next_id: u64,
@@ -91,12 +91,12 @@ impl Client {
     }
 }
 
-impl CrdtClients {
+impl CrdtWorkload {
     /// Creates the CRDT clients, if the seed has any.
     pub(crate) fn draw(seed: u64) -> Option<Self> {
         let mut rng = stream(seed, 1);
         let clients = rng.random_range(1..=3);
-        rng.random_bool(0.5).then(|| CrdtClients {
+        rng.random_bool(0.5).then(|| CrdtWorkload {
             clients: (0..clients).map(Client::new).collect(),
             think_us: rng.random_range(10_000..300_000),
             sloppy: rng.random_bool(0.5),
@@ -129,7 +129,7 @@ impl CrdtClients {
         if !self.created.contains(&kind) {
             let mut changes = of_kind(kind);
             changes.regions = restricts_crdts(world).then(|| vec![HOME.to_owned()]);
-            self.ask(world, None, set_bucket(bucket_of(kind), changes));
+            self.submit(world, None, set_bucket(bucket_of(kind), changes));
             world.schedule(3_000_000, Event::Begin(CALLERS, operator));
         }
     }
@@ -140,15 +140,21 @@ impl CrdtClients {
     }
 
     /// Sends a request to a random node.
-    fn ask(&mut self, world: &mut World, client: Option<usize>, request: Request) {
+    fn submit(&mut self, world: &mut World, client: Option<usize>, request: Request) {
         self.next_caller += 1;
         let node = self.rng.random_range(0..world.cluster.hosts.len());
         let mut header = within(draw_timeout_ms(&mut self.rng));
         let session = client.and_then(|client| self.clients[client].session.as_ref());
         let key = request.target().map_or("", |(_, key)| key);
         header.session = session.map(|session| session.told(key).cloned().into_iter().collect());
-        let patience_us = patience_us(header.timeout_ms);
-        world.call(node, patience_us, self.next_caller, header, request.clone());
+        let client_timeout_us = client_timeout_us(header.timeout_ms);
+        world.call(
+            node,
+            client_timeout_us,
+            self.next_caller,
+            header,
+            request.clone(),
+        );
         let asked = PendingRequest { client, request };
         self.asked.insert(self.next_caller, asked);
     }
@@ -159,29 +165,29 @@ impl CrdtClients {
         let mut at_rest = BTreeMap::new();
         let mut listed: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for (bucket, key) in self.keys() {
-            let answer = world.read_at_rest(&bucket, &key);
-            let is_there = answer
+            let response = world.read_at_rest(&bucket, &key);
+            let is_there = response
                 .as_ref()
-                .is_some_and(|answer| answer.name() == "Found");
+                .is_some_and(|response| response.name() == "Found");
             // If nodes were permanently lost, the remaining nodes may not know the bucket or its
-            // kind. Then they cannot answer the read.
-            let is_refused = matches!(
-                answer,
-                Some(Answer::Refused(Refusal::Impossible(_)) | Answer::QuorumTimeout(_))
+            // kind. Then they cannot respond to the read.
+            let is_rejected = matches!(
+                response,
+                Some(Response::Rejected(Rejection::Impossible(_)) | Response::QuorumTimeout(_))
             );
-            let is_gone = world.fault_log.disaster.is_some() && is_refused;
+            let is_gone = world.fault_log.disaster.is_some() && is_rejected;
             let keys = listed.entry(bucket.clone()).or_default();
             if is_there {
                 keys.push(key.clone());
-            } else if answer != Some(KeyAnswer::Absent.into()) && !is_gone {
+            } else if response != Some(KeyResponse::Absent.into()) && !is_gone {
                 world.violations.push(format!(
-                    "key {key}: at rest, a read of all replicas gave {answer:?}"
+                    "key {key}: at rest, a read of all replicas gave {response:?}"
                 ));
             }
             // The remaining nodes may not know that this is an `lww` bucket. Then they keep
             // siblings.
             let mut found = BTreeMap::new();
-            show(&key, answer, &mut found);
+            show(&key, response, &mut found);
             let has_siblings =
                 bucket == bucket_of(BucketKind::Lww) && found.values().any(|names| names.len() > 1);
             if world.fault_log.disaster.is_some() && has_siblings {
@@ -191,22 +197,23 @@ impl CrdtClients {
         }
         for (bucket, mut keys) in listed {
             keys.sort_unstable();
-            let list = Request::List(List {
+            let list = Request::List(ListRequest {
                 bucket: bucket.clone(),
                 limit: 1_000,
                 options: reading(Quorum::All),
-                ..List::default()
+                ..ListRequest::default()
             });
-            let answer = world.ask_and_wait(list);
+            let response = world.submit_and_wait(list);
             // The remaining nodes may know the bucket only from writes, and not know its kind.
-            let is_unknown = matches!(answer, Some(Answer::QuorumTimeout(_))) && keys.is_empty();
+            let is_unknown =
+                matches!(response, Some(Response::QuorumTimeout(_))) && keys.is_empty();
             if world.fault_log.disaster.is_some() && is_unknown {
                 continue;
             }
-            if !matches!(&answer, Some(Answer::Listed(listing)) if listing.keys == keys) {
+            if !matches!(&response, Some(Response::Listed(listing)) if listing.keys == keys) {
                 world.violations.push(format!(
-                    "at rest a listing of {bucket} gives {answer:?}, but the keys with values are \
-                     {keys:?}"
+                    "at rest a listing of {bucket} gives {response:?}, but the keys with values \
+                     are {keys:?}"
                 ));
             }
         }
@@ -227,7 +234,7 @@ impl CrdtClients {
         // With several regions, only two replicas hold these buckets. If one of them has lost a
         // record and the other one its latest state, no vote can tell whether the data was deleted.
         let may_lose_both =
-            restricts_crdts(world) && world.stats.events.contains_key(&NodeEvent::LossFound);
+            restricts_crdts(world) && world.stats.events.contains_key(&NodeEvent::LossDetected);
         for done in &mut self.done {
             let key = crate::types::root(&done.object);
             let was_under_way = world.fault_log.losses.iter().any(|loss| {
@@ -249,10 +256,14 @@ impl CrdtClients {
     }
 }
 
-/// Adds the contents of a key, as an answer shows them, to `into`. Returns the context of the
-/// answer.
-fn show(key: &str, answer: Option<Answer>, into: &mut BTreeMap<String, Names>) -> Option<Bytes> {
-    let Ok(KeyAnswer::Found(content)) = answer?.of_key() else {
+/// Adds the contents of a key, as a response shows them, to `into`. Returns the context of the
+/// response.
+fn show(
+    key: &str,
+    response: Option<Response>,
+    into: &mut BTreeMap<String, Names>,
+) -> Option<Bytes> {
+    let Ok(KeyResponse::Found(content)) = response?.of_key() else {
         return None;
     };
     match &content {
@@ -271,7 +282,7 @@ fn show(key: &str, answer: Option<Answer>, into: &mut BTreeMap<String, Names>) -
     Some(content.context().clone())
 }
 
-impl Workload for CrdtClients {
+impl Workload for CrdtWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -279,7 +290,7 @@ impl Workload for CrdtClients {
     fn start(&mut self, world: &mut World) {
         self.quorum = world.profile.alters_regions().then_some(Quorum::Majority);
         for (operator, kind) in (self.clients.len()..).zip(KINDS) {
-            if kind != BucketKind::Register {
+            if kind != BucketKind::MultiValue {
                 world.schedule(START_US, Event::Begin(CALLERS, operator));
             }
         }
@@ -301,19 +312,19 @@ impl Workload for CrdtClients {
         }
         let (done, request) = self.next(client, world.now);
         self.clients[client].busy = Some(done);
-        self.ask(world, Some(client), request);
+        self.submit(world, Some(client), request);
     }
 
-    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
-        world.return_answer(answered.caller, answered.answer);
+    fn on_response(&mut self, world: &mut World, responded: NodeResponse) {
+        world.return_response(responded.caller, responded.response);
     }
 
-    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+    fn on_return(&mut self, world: &mut World, caller: u64, response: Option<Response>) {
         let Some(PendingRequest { client, request }) = self.asked.remove(&caller) else {
-            return; // The request has its answer already.
+            return; // The request has its response already.
         };
         let Some(client) = client else {
-            if let Some(Answer::Bucket(bucket)) = answer
+            if let Some(Response::Bucket(bucket)) = response
                 && let Ok(kind) = bucket.kind.parse()
                 && !self.created.contains(&kind)
             {
@@ -321,18 +332,19 @@ impl Workload for CrdtClients {
             }
             return;
         };
-        match self.end(client, request, world.now, answer) {
+        match self.end(client, request, world.now, response) {
             Some(again) if !world.healing => {
                 world.count("sent again");
-                self.ask(world, Some(client), again);
+                self.submit(world, Some(client), again);
             }
             Some(_) => {}
             None => self.pause(world, client),
         }
     }
 
-    fn needs(&self, need: Need) -> bool {
-        need == Need::TimeToCompareTables || (need == Need::OneWrongClock && self.one_clock_jumps)
+    fn needs(&self, need: ActorRequirement) -> bool {
+        need == ActorRequirement::TimeToCompareTables
+            || (need == ActorRequirement::OneWrongClock && self.one_clock_jumps)
     }
 
     fn keys(&self) -> Vec<(String, String)> {
@@ -350,7 +362,7 @@ impl Workload for CrdtClients {
         self.close(world);
         for done in &self.done {
             let name = match (&done.effect, done.outcome) {
-                (_, Outcome::Fail) => "CRDT: refused",
+                (_, Outcome::Fail) => "CRDT: rejected",
                 (_, Outcome::Unknown) => "CRDT: unknown",
                 (Effect::Read(_), _) => "CRDT: read",
                 (Effect::Add(_), _) => "CRDT: added",

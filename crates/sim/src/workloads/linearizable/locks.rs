@@ -29,7 +29,7 @@ struct Client {
     pending: Option<(u64, u64)>,
 }
 
-pub(crate) struct Locks {
+pub(crate) struct LockWorkload {
     rng: ChaCha12Rng,
     clients: [Client; 3],
     next_caller: u64,
@@ -37,7 +37,7 @@ pub(crate) struct Locks {
 }
 
 fn request(operation: LockOperation) -> Request {
-    let bucket = bucket_of(BucketKind::Register);
+    let bucket = bucket_of(BucketKind::MultiValue);
     Request::Write(Write::one(KeyWrite::new(
         bucket,
         KEY,
@@ -54,11 +54,13 @@ fn acquire(id: String, waits: bool) -> LockOperation {
     LockOperation::Acquire { client, waits }
 }
 
-impl Locks {
+impl LockWorkload {
     /// Also lets `others` create the bucket of the lock.
-    pub(crate) fn beside(seed: u64, others: &mut LinearizableClients) -> Self {
-        others.missing.insert(bucket_of(BucketKind::Register), None);
-        Locks {
+    pub(crate) fn beside(seed: u64, others: &mut LinearizableWorkload) -> Self {
+        others
+            .missing
+            .insert(bucket_of(BucketKind::MultiValue), None);
+        LockWorkload {
             rng: stream(seed, 54),
             clients: Default::default(),
             next_caller: CALLERS,
@@ -100,7 +102,7 @@ impl Locks {
     }
 }
 
-impl Workload for Locks {
+impl Workload for LockWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -116,7 +118,8 @@ impl Workload for Locks {
             return;
         }
         let operation = self.draw_operation(world.now, number);
-        let Some(mut operation) = operation.filter(|_| !world.actors.needs(Need::TimeToCreate))
+        let Some(mut operation) =
+            operation.filter(|_| !world.actors.needs(ActorRequirement::TimeToCreate))
         else {
             return world.schedule(CREATE_US, Event::Begin(CALLERS, number));
         };
@@ -132,17 +135,23 @@ impl Workload for Locks {
         world.call(node, LEASE_US, caller, header, request(operation));
     }
 
-    fn on_answer(&mut self, world: &mut World, NodeAnswer { caller, answer, .. }: NodeAnswer) {
-        self.on_return(world, caller, Some(answer));
+    fn on_response(
+        &mut self,
+        world: &mut World,
+        NodeResponse {
+            caller, response, ..
+        }: NodeResponse,
+    ) {
+        self.on_return(world, caller, Some(response));
     }
 
-    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+    fn on_return(&mut self, world: &mut World, caller: u64, response: Option<Response>) {
         for number in 0..self.clients.len() {
             let Some((_, sent_at)) = self.clients[number].pending.take_if(|it| it.0 == caller)
             else {
                 continue;
             };
-            if let Some(Answer::Lock(outcome)) = &answer {
+            if let Some(Response::Lock(outcome)) = &response {
                 if matches!(outcome, LockOutcome::Acquired { .. }) {
                     world.count("lock acquired");
                 }
@@ -165,7 +174,7 @@ impl Workload for Locks {
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        vec![(bucket_of(BucketKind::Register), KEY.to_owned())]
+        vec![(bucket_of(BucketKind::MultiValue), KEY.to_owned())]
     }
 
     fn check(&mut self, world: &mut World) {
@@ -174,9 +183,9 @@ impl Workload for Locks {
         for _ in 0..5 {
             let before = terms(world);
             world.run_for(LEASE_US);
-            match world.ask_and_wait(request(acquire("last".to_owned(), false))) {
-                Some(Answer::Lock(LockOutcome::Acquired { .. })) => return,
-                Some(Answer::Lock(_)) if terms(world) == before => break,
+            match world.submit_and_wait(request(acquire("last".to_owned(), false))) {
+                Some(Response::Lock(LockOutcome::Acquired { .. })) => return,
+                Some(Response::Lock(_)) if terms(world) == before => break,
                 _ => {}
             }
         }

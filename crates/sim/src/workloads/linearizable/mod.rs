@@ -20,25 +20,25 @@ mod proposals;
 use std::collections::BTreeMap;
 
 use quorate_protocol::{
-    Answer, BucketId, BucketKind, Consistency, Message, PropertyChanges, ReplicaRequest, Request,
+    BucketId, BucketKind, Consistency, Message, PropertyChanges, ReplicaRequest, Request, Response,
 };
 use rand::Rng;
 
 use self::checker::{Op, Status};
-pub(crate) use self::locks::Locks;
-use self::objects::{Object, Purpose, bucket_of};
+pub(crate) use self::locks::LockWorkload;
+use self::objects::{Object, ObjectKind, bucket_of};
 use self::outage::Outage;
-use self::proposals::Proposals;
+use self::proposals::ProposalTracker;
 use super::{CREATE_US, is_failure_of_restart};
 use crate::clients::TIMEOUT_MS_MAX;
 use crate::history::Outcome;
 use crate::random::SharedRng;
-use crate::requests::{draw_timeout_ms, of_kind, patience_us, set_bucket, within};
+use crate::requests::{client_timeout_us, draw_timeout_ms, of_kind, set_bucket, within};
 use crate::topology::region_of;
 use crate::world::World;
-use crate::world::actors::{Cue, Need, Observation, Workload};
+use crate::world::actors::{ActorRequirement, Observation, SyncPoint, Workload};
 use crate::world::events::Event;
-use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+use crate::world::rpc::{CALLER_BITS, NodeResponse};
 use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED};
 
 /// The lowest caller id of these requests.
@@ -68,7 +68,7 @@ const GROUP_BY: &str = "/";
 /// What a client tries to get done. In the profile `linearizable-cuts`, it tries until it succeeds.
 #[derive(Clone, Copy)]
 struct Task {
-    /// The position of its object in [`LinearizableClients::current`].
+    /// The position of its object in [`LinearizableWorkload::current`].
     slot: usize,
     writes: bool,
     /// The reservation of a script.
@@ -79,7 +79,7 @@ struct Task {
     since: u64,
 }
 
-/// A request that waits for its answer.
+/// A request that waits for its response.
 struct PendingRequest {
     client: usize,
     task: Task,
@@ -93,7 +93,7 @@ struct PendingRequest {
 }
 
 /// The clients and the operator.
-pub(crate) struct LinearizableClients {
+pub(crate) struct LinearizableWorkload {
     rng: SharedRng,
     objects: Vec<Object>,
     /// The objects on which the clients work now.
@@ -102,8 +102,8 @@ pub(crate) struct LinearizableClients {
     tasks: [Option<Task>; CLIENTS],
     pending: BTreeMap<u64, PendingRequest>,
     next_caller: u64,
-    /// The buckets that do not exist yet, with the last answer to their creation.
-    missing: BTreeMap<String, Option<Answer>>,
+    /// The buckets that do not exist yet, with the last response to their creation.
+    missing: BTreeMap<String, Option<Response>>,
     /// The bucket of each creation, by caller id.
     creations: BTreeMap<u64, String>,
     /// When the clients end. `None` until they have begun.
@@ -114,7 +114,7 @@ pub(crate) struct LinearizableClients {
     copies: Option<u8>,
     /// One for each of the current objects.
     outages: [Outage; 2],
-    proposals: Proposals,
+    proposals: ProposalTracker,
 }
 
 /// The time until the next burst, in microseconds.
@@ -142,15 +142,15 @@ fn creation(world: &World, kind: BucketKind, n: Option<u8>) -> Request {
     set_bucket(bucket_of(kind), changes)
 }
 
-impl LinearizableClients {
+impl LinearizableWorkload {
     pub(crate) fn new(mut rng: SharedRng) -> Self {
         let objects = Vec::from_iter((0..2).map(|number| {
-            let purpose = Purpose::ALL[rng.random_range(0..Purpose::ALL.len())];
+            let purpose = ObjectKind::ALL[rng.random_range(0..ObjectKind::ALL.len())];
             Object::new(purpose, number)
         }));
         let keys = objects.iter().flat_map(|object| &object.keys);
         let missing = keys.map(|(bucket, _)| (bucket.clone(), None)).collect();
-        LinearizableClients {
+        LinearizableWorkload {
             rng,
             objects,
             current: [0, 1],
@@ -164,7 +164,7 @@ impl LinearizableClients {
             has_sent_hint: false,
             copies: None,
             outages: Default::default(),
-            proposals: Proposals::default(),
+            proposals: ProposalTracker::default(),
         }
     }
 
@@ -179,7 +179,7 @@ impl LinearizableClients {
             if self.missing.contains_key(&bucket_of(kind)) {
                 let (caller, request) = (self.new_caller(), creation(world, kind, self.copies));
                 self.creations.insert(caller, bucket_of(kind));
-                world.ask(0, caller, within(TIMEOUT_MS_MAX), request);
+                world.submit(0, caller, within(TIMEOUT_MS_MAX), request);
             }
         }
     }
@@ -196,7 +196,7 @@ impl LinearizableClients {
         for client in 0..=OPERATOR {
             world.schedule(first_us, Event::Begin(CALLERS, client));
         }
-        world.publish(Observation::Cue(Cue::Ready {
+        world.publish(Observation::SyncPoint(SyncPoint::Ready {
             delay_us: first_us,
             gap_us: BURST_GAP_US,
             bursts: work_us / BURST_GAP_US,
@@ -272,18 +272,23 @@ impl LinearizableClients {
         };
         let (node, request) = (pending.task.node, pending.request.clone());
         let (caller, header) = (self.new_caller(), within(timeout_ms));
-        world.call(node, patience_us(timeout_ms), caller, header, request);
+        world.call(node, client_timeout_us(timeout_ms), caller, header, request);
         self.pending.insert(caller, pending);
     }
 
     /// Checks that a request has not failed or taken too long, if the profile promises that.
-    fn check_liveness(&self, world: &mut World, pending: &PendingRequest, answer: Option<&Answer>) {
+    fn check_liveness(
+        &self,
+        world: &mut World,
+        pending: &PendingRequest,
+        response: Option<&Response>,
+    ) {
         let Task { node, epoch, .. } = pending.task;
         if epoch.is_none() || world.cluster.running_epoch(node) != epoch || world.healing {
             return;
         }
         let is_restarted = pending.met_restart || world.fault_log.restarted == Some(node);
-        let has_failed = answer.is_none_or(is_failure_of_restart);
+        let has_failed = response.is_none_or(is_failure_of_restart);
         let since = pending.task.since.max(world.fault_log.cut_changed_at);
         let why = if world.profile.restarts && !is_restarted && has_failed {
             "has failed during an ownership transfer".to_owned()
@@ -292,32 +297,32 @@ impl LinearizableClients {
         } else {
             return;
         };
-        let why = format!("{} {why}, at {}: {answer:?}", pending.id, world.now);
+        let why = format!("{} {why}, at {}: {response:?}", pending.id, world.now);
         let object = &self.objects[pending.object];
         world.violations.push(object.violation(&why));
     }
 
-    /// Ends a request with its answer, or without one if the client gives up.
+    /// Ends a request with its response, or without one if the client gives up.
     fn end_request(
         &mut self,
         world: &mut World,
         mut pending: PendingRequest,
-        answer: Option<Answer>,
+        response: Option<Response>,
     ) {
-        self.check_liveness(world, &pending, answer.as_ref());
+        self.check_liveness(world, &pending, response.as_ref());
         let (object, id) = (&mut self.objects[pending.object], pending.id);
         object.history[id].end = world.now;
-        match answer {
-            Some(answer) if pending.attempts == 1 => {
-                if let Err(why) = object.record(id, &pending.request, answer)
+        match response {
+            Some(response) if pending.attempts == 1 => {
+                if let Err(why) = object.record(id, &pending.request, response)
                     && !object.is_voided
                 {
                     world.violations.push(object.violation(&why));
                 }
             }
-            // Any attempt may have made the write. So a refusal proves nothing, and the token and
+            // Any attempt may have made the write. So a rejection proves nothing, and the token and
             // the value may be from a later moment.
-            Some(answer) if Outcome::from(&answer) == Outcome::Ok => {
+            Some(response) if Outcome::from(&response) == Outcome::Ok => {
                 object.history[id].status = Status::Succeeded;
                 world.count("linearizable: retry");
             }
@@ -325,7 +330,7 @@ impl LinearizableClients {
         }
         let status = object.history[id].status;
         if world.profile.lifecycle {
-            let has_failed = matches!(status, Status::Refused | Status::Unknown);
+            let has_failed = matches!(status, Status::Rejected | Status::Unknown);
             let error = has_failed.then_some(object.history[id].errors.as_str());
             self.outages[pending.task.slot].note(world, pending.task.since, error);
         }
@@ -344,7 +349,7 @@ impl LinearizableClients {
         let name = match status {
             Status::Succeeded => REQUESTS_SUCCEEDED,
             Status::ConditionFailed => "linearizable: condition failed",
-            Status::Refused => "linearizable: refused",
+            Status::Rejected => "linearizable: rejected",
             Status::Unknown => "linearizable: unknown",
         };
         world.count(name);
@@ -354,7 +359,7 @@ impl LinearizableClients {
     /// Plans the next request of a client.
     fn plan_next(&mut self, world: &mut World, last: &PendingRequest, status: Status) {
         let task = last.task;
-        let has_failed = matches!(status, Status::Refused | Status::Unknown);
+        let has_failed = matches!(status, Status::Rejected | Status::Unknown);
         let is_running =
             task.epoch.is_some() && world.cluster.running_epoch(task.node) == task.epoch;
         let mut waits = has_failed || self.rng.random_bool(0.5);
@@ -374,7 +379,7 @@ impl LinearizableClients {
     }
 }
 
-impl Workload for LinearizableClients {
+impl Workload for LinearizableWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -396,39 +401,45 @@ impl Workload for LinearizableClients {
         if self.has_ended {
             return;
         }
-        if client != OPERATOR && world.actors.needs(Need::IdleClients) {
+        if client != OPERATOR && world.actors.needs(ActorRequirement::IdleClients) {
             world.schedule(POLL_US, Event::Begin(CALLERS, client));
         } else if client != OPERATOR {
             self.begin_request(world, client);
         } else if !self.missing.is_empty() {
             self.create_buckets(world);
         } else if let Some(ends_at) = self.ends_at {
-            world.publish(Observation::Cue(Cue::Inject { ends_at }));
+            world.publish(Observation::SyncPoint(SyncPoint::Inject { ends_at }));
         } else {
             self.begin_work(world);
         }
     }
 
-    /// The client gets its answer at once, because shorter intervals make the check stricter.
-    fn on_answer(&mut self, world: &mut World, NodeAnswer { caller, answer, .. }: NodeAnswer) {
+    /// The client gets its response at once, because shorter intervals make the check stricter.
+    fn on_response(
+        &mut self,
+        world: &mut World,
+        NodeResponse {
+            caller, response, ..
+        }: NodeResponse,
+    ) {
         let Some(bucket) = self.creations.remove(&caller) else {
-            return self.on_return(world, caller, Some(answer));
+            return self.on_return(world, caller, Some(response));
         };
-        if matches!(answer, Answer::Bucket(_)) {
+        if matches!(response, Response::Bucket(_)) {
             self.missing.remove(&bucket);
         } else if let Some(last) = self.missing.get_mut(&bucket) {
-            *last = Some(answer);
+            *last = Some(response);
         }
     }
 
-    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+    fn on_return(&mut self, world: &mut World, caller: u64, response: Option<Response>) {
         if let Some(pending) = self.pending.remove(&caller) {
-            self.end_request(world, pending, answer);
+            self.end_request(world, pending, response);
         }
     }
 
     fn observe(&mut self, _: &mut World, observation: Observation<'_>) {
-        self.has_ended |= matches!(observation, Observation::Cue(Cue::Deadline));
+        self.has_ended |= matches!(observation, Observation::SyncPoint(SyncPoint::Deadline));
         if let Observation::Sent { message, .. } = observation
             && let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = message
         {
@@ -450,12 +461,12 @@ impl Workload for LinearizableClients {
         self.proposals.mutate(world, from, to, message);
     }
 
-    fn needs(&self, need: Need) -> bool {
+    fn needs(&self, need: ActorRequirement) -> bool {
         match need {
-            Need::OneWrongClock | Need::FaultCues => true,
-            Need::TimeToDrain => !self.pending.is_empty(),
-            Need::TimeToCreate => self.ends_at.is_none(),
-            Need::TimeToWork => !self.has_ended,
+            ActorRequirement::OneWrongClock | ActorRequirement::FaultCues => true,
+            ActorRequirement::TimeToDrain => !self.pending.is_empty(),
+            ActorRequirement::TimeToCreate => self.ends_at.is_none(),
+            ActorRequirement::TimeToWork => !self.has_ended,
             _ => false,
         }
     }

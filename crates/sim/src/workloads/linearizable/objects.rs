@@ -7,8 +7,8 @@ use bytes::Bytes;
 use quorate_crdt::redis::{RedisValue, Reply};
 use quorate_crdt::{Bound, Operation, Value};
 use quorate_protocol::{
-    Action, Change, Condition, Get, KeyAnswer, KeyContent, KeyWrite, Lifetime, NewValue, Options,
-    Quorum, Refusal, Write,
+    Action, Change, Condition, Get, KeyContent, KeyResponse, KeyWrite, Lifetime, NewValue, Options,
+    Quorum, Rejection, Write,
 };
 
 use super::checker::{self, Effect, Op, Precondition, Status, bit};
@@ -26,7 +26,7 @@ const READS_AT_REST_MAX: usize = 3;
 
 /// What clients do with an object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Purpose {
+pub(super) enum ObjectKind {
     /// Blind puts, compare-and-set, create-if-absent and deletes.
     Register,
     Lww,
@@ -47,37 +47,37 @@ pub(super) enum Purpose {
     RedisLock,
 }
 
-impl Purpose {
-    pub(super) const ALL: [Purpose; 10] = [
-        Purpose::Register,
-        Purpose::Lww,
-        Purpose::Lease,
-        Purpose::Counter,
-        Purpose::Set,
-        Purpose::Map,
-        Purpose::Batch,
-        Purpose::RedisNumber,
-        Purpose::RedisLog,
-        Purpose::RedisLock,
+impl ObjectKind {
+    pub(super) const ALL: [ObjectKind; 10] = [
+        ObjectKind::Register,
+        ObjectKind::Lww,
+        ObjectKind::Lease,
+        ObjectKind::Counter,
+        ObjectKind::Set,
+        ObjectKind::Map,
+        ObjectKind::Batch,
+        ObjectKind::RedisNumber,
+        ObjectKind::RedisLog,
+        ObjectKind::RedisLock,
     ];
 
     /// The kind of each key.
     pub(super) fn kinds(self) -> &'static [BucketKind] {
         match self {
-            Purpose::Register | Purpose::Lease => &[BucketKind::Register],
-            Purpose::Lww => &[BucketKind::Lww],
-            Purpose::Counter => &[BucketKind::Counter],
-            Purpose::Set => &[BucketKind::Set],
-            Purpose::Map => &[BucketKind::Map],
-            Purpose::Batch => &[BucketKind::Set, BucketKind::Counter],
-            Purpose::RedisNumber | Purpose::RedisLock => &[BucketKind::Redis],
-            Purpose::RedisLog => &[BucketKind::Redis, BucketKind::Redis],
+            ObjectKind::Register | ObjectKind::Lease => &[BucketKind::MultiValue],
+            ObjectKind::Lww => &[BucketKind::Lww],
+            ObjectKind::Counter => &[BucketKind::Counter],
+            ObjectKind::Set => &[BucketKind::Set],
+            ObjectKind::Map => &[BucketKind::Map],
+            ObjectKind::Batch => &[BucketKind::Set, BucketKind::Counter],
+            ObjectKind::RedisNumber | ObjectKind::RedisLock => &[BucketKind::Redis],
+            ObjectKind::RedisLog => &[BucketKind::Redis, BucketKind::Redis],
         }
     }
 
     /// Whether clients run scripts, which read and then write on a condition.
     pub(super) fn has_scripts(self) -> bool {
-        matches!(self, Purpose::RedisNumber | Purpose::RedisLog)
+        matches!(self, ObjectKind::RedisNumber | ObjectKind::RedisLog)
     }
 
     fn is_redis(self) -> bool {
@@ -87,7 +87,11 @@ impl Purpose {
 
 /// The name of a bucket. Other checks expect that it ends with the kind.
 pub(super) fn bucket_of(kind: BucketKind) -> String {
-    format!("linearizable-{}", kind.name())
+    match kind {
+        // The name determines key placement, on which the pinned seeds depend.
+        BucketKind::MultiValue => "linearizable-register".to_owned(),
+        _ => format!("linearizable-{}", kind.name()),
+    }
 }
 
 /// A state that some client has seen, with the context of the object's first key.
@@ -99,7 +103,7 @@ struct ObservedState {
 
 /// An object and its history.
 pub(super) struct Object {
-    pub(super) purpose: Purpose,
+    pub(super) purpose: ObjectKind,
     /// The buckets and the keys.
     pub(super) keys: Vec<(String, String)>,
     pub(super) history: Vec<Op>,
@@ -134,24 +138,24 @@ fn state_in_value(value: &Value) -> Option<u64> {
     }
 }
 
-/// The state that an answer shows. `None` if it has siblings, or a value that no client wrote.
-fn state_in_answer(answer: &KeyAnswer) -> Option<u64> {
-    match answer {
-        KeyAnswer::Absent => Some(0),
-        KeyAnswer::Found(KeyContent::Values { siblings, .. }) => match &siblings[..] {
+/// The state that a response shows. `None` if it has siblings, or a value that no client wrote.
+fn state_in_response(response: &KeyResponse) -> Option<u64> {
+    match response {
+        KeyResponse::Absent => Some(0),
+        KeyResponse::Found(KeyContent::Values { siblings, .. }) => match &siblings[..] {
             [only] => state_in_text(&only.value.data),
             _ => None,
         },
-        KeyAnswer::Found(KeyContent::Crdt(crdt)) => {
+        KeyResponse::Found(KeyContent::Crdt(crdt)) => {
             state_in_value(&Value::decode(&crdt.value).ok()?)
         }
         // The last command is always `GET`.
-        KeyAnswer::Replies(replies) => match Reply::decode(replies).ok()?.last()? {
+        KeyResponse::Replies(replies) => match Reply::decode(replies).ok()?.last()? {
             Reply::Nil => Some(0),
             Reply::Bulk(text) => state_in_text(text),
             _ => None,
         },
-        KeyAnswer::Written { .. } => None,
+        KeyResponse::Written { .. } => None,
     }
 }
 
@@ -163,7 +167,7 @@ fn add_to_set(number: u64) -> Operation {
 }
 
 impl Object {
-    pub(super) fn new(purpose: Purpose, number: usize) -> Self {
+    pub(super) fn new(purpose: ObjectKind, number: usize) -> Self {
         let keys = purpose.kinds().iter().enumerate().map(|(at, kind)| {
             let key = if purpose.is_redis() {
                 format!("{{{purpose:?}-{number}}}:{at}")
@@ -232,13 +236,15 @@ impl Object {
         let seen = is_conditional.then_some(seen);
         let keys = match self.purpose {
             // Most clients wait until the lease has expired.
-            Purpose::Lease if rng.random_bool(0.9) => {
+            ObjectKind::Lease if rng.random_bool(0.9) => {
                 vec![self.put(rng, Some(&ObservedState::default()), op)]
             }
-            Purpose::Register | Purpose::Lww | Purpose::Lease => vec![self.put(rng, seen, op)],
-            Purpose::RedisLock => vec![self.lock(rng, op)],
-            Purpose::Counter => vec![self.increment(rng, seen, op)],
-            Purpose::Map => self.add(None, op),
+            ObjectKind::Register | ObjectKind::Lww | ObjectKind::Lease => {
+                vec![self.put(rng, seen, op)]
+            }
+            ObjectKind::RedisLock => vec![self.lock(rng, op)],
+            ObjectKind::Counter => vec![self.increment(rng, seen, op)],
+            ObjectKind::Map => self.add(None, op),
             _ => self.add(seen, op),
         };
         let may_show = matches!(op.effect, Effect::Add | Effect::Put) && !self.purpose.is_redis();
@@ -270,7 +276,7 @@ impl Object {
         let creates = seen.is_some_and(|seen| seen.state == 0);
         let (effect, action) = if !creates && rng.random_bool(0.2) {
             (Effect::Delete, Action::Delete)
-        } else if self.purpose == Purpose::Lease {
+        } else if self.purpose == ObjectKind::Lease {
             let lifetime = Some(Lifetime::Ms(LEASE_MS));
             let values = vec![NewValue { value, lifetime }];
             (Effect::PutWithTtl, Action::Put(values))
@@ -351,7 +357,7 @@ impl Object {
                     remove: Vec::new(),
                 }]
             }
-            BucketKind::Redis if self.purpose == Purpose::RedisLog => {
+            BucketKind::Redis if self.purpose == ObjectKind::RedisLog => {
                 vec![command(&format!("APPEND ,{number}")), command("GET")]
             }
             BucketKind::Redis => vec![command(&format!("INCRBY {number}")), command("GET")],
@@ -369,29 +375,29 @@ impl Object {
         keys
     }
 
-    /// Records the answer to the first attempt of a request.
+    /// Records the response to the first attempt of a request.
     ///
     /// # Errors
-    /// A sentence, if no state of the object can explain the answer.
+    /// A sentence, if no state of the object can explain the response.
     pub(super) fn record(
         &mut self,
         id: usize,
         request: &Request,
-        answer: Answer,
+        response: Response,
     ) -> Result<(), String> {
         let op = &mut self.history[id];
-        let (keys, token) = match answer.split_token() {
-            (Answer::Keys(keys), token) => (keys, token),
-            (Answer::Refused(Refusal::ConditionFailed(_)), _) => {
+        let (keys, token) = match response.split_token() {
+            (Response::Keys(keys), token) => (keys, token),
+            (Response::Rejected(Rejection::ConditionFailed(_)), _) => {
                 op.status = Status::ConditionFailed;
                 return Ok(());
             }
-            (Answer::Refused(Refusal::Malformed(why)), _) => {
+            (Response::Rejected(Rejection::Malformed(why)), _) => {
                 return Err(format!("{id} is malformed: {why}"));
             }
             (error, _) => {
                 if Outcome::from(&error) == Outcome::Fail {
-                    op.status = Status::Refused;
+                    op.status = Status::Rejected;
                 }
                 op.errors = format!(", {error:?}");
                 return Ok(());
@@ -399,18 +405,19 @@ impl Object {
         };
         op.status = Status::Succeeded;
         // The commands of a conditional write have no other reply than OK.
-        let only_ok = KeyAnswer::Replies(Reply::encode(&[Reply::ok()]));
+        let only_ok = KeyResponse::Replies(Reply::encode(&[Reply::ok()]));
         let has_body =
-            |key: &&KeyAnswer| !matches!(key, KeyAnswer::Written { .. }) && **key != only_ok;
+            |key: &&KeyResponse| !matches!(key, KeyResponse::Written { .. }) && **key != only_ok;
         if keys.iter().any(|key| has_body(&key)) {
-            op.shown = common_state(keys.iter().filter(has_body).map(state_in_answer));
+            op.shown = common_state(keys.iter().filter(has_body).map(state_in_response));
             if op.shown.is_none() {
                 return Err(format!(
                     "{id} shows siblings, or parts of a write: {keys:?}"
                 ));
             }
         }
-        let is_setnx = self.purpose == Purpose::RedisLock && op.precondition != Precondition::Any;
+        let is_setnx =
+            self.purpose == ObjectKind::RedisLock && op.precondition != Precondition::Any;
         if is_setnx && op.shown != Some(bit(id)) {
             op.status = Status::ConditionFailed;
             return Ok(());
@@ -444,9 +451,10 @@ impl Object {
         for (bucket, key) in self.keys.clone() {
             let request = Request::Get(Get::new(bucket, key, Options::default()));
             let (id, start) = (self.history.len(), world.now);
-            let mut answers = (0..READS_AT_REST_MAX).map(|_| world.ask_and_wait(request.clone()));
-            let answer = answers.find(|answer| matches!(answer, Some(Answer::Keys(_))));
-            let answer = answer.flatten().ok_or("at rest, all reads fail")?;
+            let mut responses =
+                (0..READS_AT_REST_MAX).map(|_| world.submit_and_wait(request.clone()));
+            let response = responses.find(|response| matches!(response, Some(Response::Keys(_))));
+            let response = response.flatten().ok_or("at rest, all reads fail")?;
             if self.is_voided {
                 return Ok(());
             }
@@ -455,8 +463,8 @@ impl Object {
                 end: world.now,
                 ..Op::default()
             });
-            self.record(id, &request, answer)?;
-            if self.purpose == Purpose::Lease && self.history[id].shown != Some(0) {
+            self.record(id, &request, response)?;
+            if self.purpose == ObjectKind::Lease && self.history[id].shown != Some(0) {
                 return Err("at rest, it has not expired".to_owned());
             }
         }

@@ -9,7 +9,7 @@ use quorate_protocol::{
     AcceptorRow, KeyChange, MaintenanceReply, Phase, Proposal, ReplicaReply, RequestId, VnodeId,
     Vote,
 };
-use quorate_ring::{ReplicaSet, ReplicaSetId};
+use quorate_ring::{Keyspace, KeyspaceId};
 
 use super::objects::bucket_of;
 use super::*;
@@ -24,7 +24,7 @@ struct UnchosenValue {
 
 /// What the network has carried.
 #[derive(Default)]
-pub(super) struct Proposals {
+pub(super) struct ProposalTracker {
     /// The nodes that have sent or received each value in an `Accept`. No other node has voted for
     /// it.
     voters: BTreeMap<Dot, BTreeSet<usize>>,
@@ -32,8 +32,8 @@ pub(super) struct Proposals {
     majorities: BTreeMap<Dot, usize>,
     /// The values of the last message. They are checked after the node has handled it.
     unchosen: Vec<UnchosenValue>,
-    /// The replica sets of all buckets so far.
-    sets: BTreeMap<ReplicaSetId, ReplicaSet>,
+    /// The keyspaces of all buckets so far.
+    sets: BTreeMap<KeyspaceId, Keyspace>,
     /// The requests whose rejections a mutant turns into votes, with their senders.
     unrejectable: BTreeSet<(usize, RequestId)>,
 }
@@ -57,14 +57,14 @@ impl UnchosenValue {
     }
 }
 
-impl Proposals {
+impl ProposalTracker {
     /// The smallest majority of a vnode in any layout that these two nodes use.
     fn majority(&mut self, world: &World, from: usize, to: usize, vnode: VnodeId) -> usize {
-        if !self.sets.contains_key(&vnode.set) {
-            let sets = world.cluster.replica_sets().into_iter();
+        if !self.sets.contains_key(&vnode.keyspace) {
+            let sets = world.cluster.keyspaces().into_iter();
             self.sets.extend(sets.map(|set| (set.id(), set)));
         }
-        let Some(set) = self.sets.get(&vnode.set) else {
+        let Some(set) = self.sets.get(&vnode.keyspace) else {
             return 1;
         };
         let nodes = [from, to].map(|i| world.cluster.hosts[i].node.as_ref());

@@ -4,29 +4,29 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_causal::{ContextKey, Dot, DotSet, Reader, Record};
-use quorate_protocol::{Answer, BucketId, KeyAnswer, Quorum};
+use quorate_protocol::{BucketId, KeyResponse, Quorum, Response};
 use quorate_ring::{NodeId, Partition};
 
 use super::quorum_replicas;
-use crate::clients::{BUCKET, Client, Mix};
+use crate::clients::{BUCKET, Client, OperationMix};
 use crate::formats::value_ids;
 use crate::history::{Kind, Operation};
-use crate::losses::Loss;
+use crate::losses::DataLossEvent;
 use crate::workloads::may_have_expired;
 use crate::world::World;
 use crate::world::cluster::SECRET;
 
 pub(crate) struct DurabilityChecker<'a> {
-    pub(super) mix: &'a Mix,
+    pub(super) mix: &'a OperationMix,
     pub(super) history: &'a [Operation],
     /// Whether a client has begun to drop the bucket.
     pub(super) has_drops: bool,
 }
 
 impl DurabilityChecker<'_> {
-    /// Checks an acknowledged write at the moment of the answer. It must be on the disks of as many
-    /// replicas as its client asked for, on as many machines. Each of these replicas must have the
-    /// written value, or a tombstone for it, and tombstones for the values that the client had
+    /// Checks an acknowledged write at the moment of the response. It must be on the disks of as
+    /// many replicas as its client asked for, on as many machines. Each of these replicas must have
+    /// the written value, or a tombstone for it, and tombstones for the values that the client had
     /// seen. Clients alone would rarely notice that a copy was counted too early. The copy usually
     /// reaches the disk a moment later, and the power would have to fail in between.
     ///
@@ -37,17 +37,17 @@ impl DurabilityChecker<'_> {
         world: &mut World,
         client: &Client,
         id: u64,
-        answer: &Answer,
+        response: &Response,
     ) {
         let Some(op) = client.busy.as_ref().filter(|op| op.id == id) else {
             return;
         };
-        let Answer::Keys(answers) = answer else {
+        let Response::Keys(responses) = response else {
             return;
         };
         let operations: Vec<Operation> = [op].into_iter().chain(&client.batch).cloned().collect();
-        for (op, answer) in operations.iter().zip(answers) {
-            if let Some(holders) = self.holders_of(world, op, answer) {
+        for (op, response) in operations.iter().zip(responses) {
+            if let Some(holders) = self.holders_of(world, op, response) {
                 self.check_holders(world, op, &holders);
             }
         }
@@ -59,12 +59,12 @@ impl DurabilityChecker<'_> {
         &self,
         world: &mut World,
         op: &Operation,
-        answer: &KeyAnswer,
+        response: &KeyResponse,
     ) -> Option<Vec<usize>> {
         let id = op.id;
         // The context of the written values. `None` if only removals are checked.
-        let written = match (&op.kind, answer) {
-            (Kind::Put, KeyAnswer::Written { context }) => {
+        let written = match (&op.kind, response) {
+            (Kind::Put, KeyResponse::Written { context }) => {
                 let secret = ContextKey::new(&SECRET);
                 let open = |generation| {
                     let bucket = BucketId::new(BUCKET, generation).0;
@@ -91,14 +91,14 @@ impl DurabilityChecker<'_> {
                     }
                 }
             }
-            // The context in this answer also covers other values of the key, which may have fewer
-            // copies. So only the removals are checked.
+            // The context in this response also covers other values of the key, which may have
+            // fewer copies. So only the removals are checked.
             (Kind::Put | Kind::Delete, _) => None,
             _ => return None,
         };
         // Under `durability = "os"`, a copy need not be on disk. If a record was corrupted or lost,
         // it differs from what was written.
-        let is_lost = |loss: &Loss| loss.key.as_ref().is_none_or(|key| *key == op.key);
+        let is_lost = |loss: &DataLossEvent| loss.key.as_ref().is_none_or(|key| *key == op.key);
         // If the clock of a vnode was corrupted, the disk does not show which values were removed.
         if world.faults.os_durability
             || !world.fault_log.lost_disks.is_empty()
@@ -207,8 +207,8 @@ impl DurabilityChecker<'_> {
     fn check_holders(&self, world: &mut World, op: &Operation, holders: &[usize]) {
         let (key, id) = (&op.key, op.id);
         let (w, pw) = (
-            self.copies_for(world, op.quorum.0),
-            self.copies_for(world, op.strict.0),
+            self.replicas_for(world, op.quorum.0),
+            self.replicas_for(world, op.strict.0),
         );
         let replicas = world.cluster.replicas_of(key);
         let first = world.cluster.layouts().into_iter().next();
@@ -234,7 +234,7 @@ impl DurabilityChecker<'_> {
 
     /// The number of copies that a quorum of a client of registers needs, in the live layout with
     /// the fewest replicas.
-    fn copies_for(&self, world: &World, count: usize) -> usize {
+    fn replicas_for(&self, world: &World, count: usize) -> usize {
         let replicas = || {
             let layouts = world.cluster.layouts().into_iter();
             let counts =

@@ -1,32 +1,32 @@
 //! Unwraps and checks the explanation and the session state of a response.
 
 use bytes::Bytes;
-use quorate_protocol::{Answer, ExplainedReplica};
+use quorate_protocol::{ReplicaTrace, Response};
 
 use crate::clients::Client;
 use crate::world::World;
 
-/// Removes the explanation from an answer and checks it. There must be an explanation exactly
+/// Removes the explanation from a response and checks it. There must be an explanation exactly
 /// if the client asked for one and the request was accepted. It must match the request. Returns
-/// `None` if the answer cannot be decoded.
+/// `None` if the response cannot be decoded.
 pub(crate) fn open_explanation(
     world: &mut World,
     client: &Client,
     id: u64,
-    answer: Answer,
-) -> Option<Answer> {
+    response: Response,
+) -> Option<Response> {
     let busy = client.busy.as_ref().filter(|op| op.id == id);
     let (asked, key) = (client.explains, busy.map(|op| op.key.clone()));
-    let Answer::Explained(explained) = answer else {
-        let is_accepted = matches!(answer, Answer::Keys(_) | Answer::InSession(_));
+    let Response::Explained(explained) = response else {
+        let is_accepted = matches!(response, Response::Keys(_) | Response::InSession(_));
         if key.is_some() && asked && is_accepted {
             world.violations.push(format!(
                 "operation {id} asked for an explanation and got none"
             ));
         }
-        return Some(answer);
+        return Some(response);
     };
-    let (answer, explanation) = match explained.open() {
+    let (response, explanation) = match explained.open() {
         Ok(opened) => opened,
         Err(why) => {
             world.violations.push(format!("operation {id}: {why}"));
@@ -45,15 +45,15 @@ pub(crate) fn open_explanation(
         let primaries = primaries.take_while(|r| r.fallback_for.is_none());
         let named: Vec<&String> = primaries.map(|r| &r.node).collect();
         let others = &explanation.replicas[named.len()..];
-        let is_fallback = |r: &ExplainedReplica| {
+        let is_fallback = |r: &ReplicaTrace| {
             let stands_for = |p: &String| replicas.contains(p);
             !replicas.contains(&r.node) && r.fallback_for.as_ref().is_some_and(stands_for)
         };
-        let is_in_order = |r: &ExplainedReplica| r.steps.is_sorted_by_key(|s| s.at_us);
+        let is_in_order = |r: &ReplicaTrace| r.steps.is_sorted_by_key(|s| s.at_us);
         // While the layout changes, the replicas of both layouts are listed, in an order that
         // the simulator does not know.
         let layout_changes = world.profile.changes;
-        // An alteration may replace all replicas while the answer is on its way.
+        // An alteration may replace all replicas while the response is on its way.
         let some_stay = layout_changes && !world.profile.alters_regions();
         if !asked
             || (some_stay && replicas.iter().all(|r| !named.contains(&r)))
@@ -66,35 +66,36 @@ pub(crate) fn open_explanation(
             ));
         }
     }
-    Some(answer)
+    Some(response)
 }
 
-/// Separates an answer from its session state. There must be session state exactly if the
-/// operation is part of a session and succeeded. Returns `None` if the answer cannot be
+/// Separates a response from its session state. There must be session state exactly if the
+/// operation is part of a session and succeeded. Returns `None` if the response cannot be
 /// decoded.
 pub(crate) fn open_session(
     world: &mut World,
     client: &Client,
     id: u64,
-    answer: Answer,
-) -> Option<(Answer, Option<Bytes>)> {
+    response: Response,
+) -> Option<(Response, Option<Bytes>)> {
     let busy = client.busy.as_ref().filter(|op| op.id == id);
-    let (answer, state) = match answer {
-        Answer::InSession(told) => match told.open() {
-            Ok((answer, state)) => (answer, Some(state)),
+    let (response, state) = match response {
+        Response::InSession(told) => match told.open() {
+            Ok((response, state)) => (response, Some(state)),
             Err(why) => {
                 world.violations.push(format!("operation {id}: {why}"));
                 return None;
             }
         },
-        answer => (answer, None),
+        response => (response, None),
     };
-    let is_expected =
-        |session| session && !matches!(answer, Answer::Refused(_) | Answer::QuorumTimeout(_));
+    let is_expected = |session| {
+        session && !matches!(response, Response::Rejected(_) | Response::QuorumTimeout(_))
+    };
     if busy.is_some_and(|op| is_expected(op.session.is_some()) != state.is_some()) {
         world.violations.push(format!(
             "operation {id}: session state is missing or unexpected: {state:?}"
         ));
     }
-    Some((answer, state))
+    Some((response, state))
 }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{Answer, KeyAnswer, KeyContent, Message, Request, RequestId};
+use quorate_protocol::{KeyContent, KeyResponse, Message, Request, RequestId, Response};
 
 use crate::clients::SKEW_US;
 use crate::formats::plain;
@@ -15,7 +15,7 @@ use crate::workloads::{age_ms, is_long_over};
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
 use crate::world::host::EPOCH_MS;
-use crate::world::rpc::{NodeAnswer, OWN_CALLERS};
+use crate::world::rpc::{NodeResponse, OWN_CALLERS};
 
 #[derive(Default)]
 pub(crate) struct ExpiryChecker {
@@ -32,14 +32,14 @@ impl Checker for ExpiryChecker {
                 Message::Request(id, _, Request::Write(_)) => {
                     self.forwarded_writes.insert((from, *id), world.now);
                 }
-                Message::Answer(id, answer) => {
+                Message::Response(id, response) => {
                     let since = self.forwarded_writes.remove(&(to, *id));
-                    self.check_expiries(world, from, answer, age_ms(world, since));
+                    self.check_expiries(world, from, response, age_ms(world, since));
                 }
                 _ => {}
             },
-            Observation::Responded(answered, _) if answered.caller >= OWN_CALLERS => {
-                self.check_client_expiries(world, answered);
+            Observation::Responded(responded, _) if responded.caller >= OWN_CALLERS => {
+                self.check_client_expiries(world, responded);
             }
             _ => {}
         }
@@ -47,23 +47,23 @@ impl Checker for ExpiryChecker {
 }
 
 impl ExpiryChecker {
-    /// Checks the expiry times in an answer to a client. If the request was forwarded, another node
-    /// made the answer, and the answer may have taken long to arrive.
-    pub(super) fn check_client_expiries(&mut self, world: &mut World, answered: &NodeAnswer) {
-        let late_ms = world.faults.late_ms() + age_ms(world, answered.written_at);
-        self.check_expiries(world, answered.node, &answered.answer, late_ms);
+    /// Checks the expiry times in a response to a client. If the request was forwarded, another
+    /// node made the response, and the response may have taken long to arrive.
+    pub(super) fn check_client_expiries(&mut self, world: &mut World, responded: &NodeResponse) {
+        let late_ms = world.faults.late_ms() + age_ms(world, responded.written_at);
+        self.check_expiries(world, responded.node, &responded.response, late_ms);
     }
 
-    /// Checks that no answer shows a value that has expired according to every clock. `late_ms` is
-    /// the maximum age of the answer.
-    fn check_expiries(&mut self, world: &mut World, i: usize, answer: &Answer, late_ms: u64) {
-        let inner = plain(answer);
-        let Answer::Keys(keys) = inner.as_ref().unwrap_or(answer) else {
+    /// Checks that no response shows a value that has expired according to every clock. `late_ms`
+    /// is the maximum age of the response.
+    fn check_expiries(&mut self, world: &mut World, i: usize, response: &Response, late_ms: u64) {
+        let inner = plain(response);
+        let Response::Keys(keys) = inner.as_ref().unwrap_or(response) else {
             return;
         };
         let now_ms = EPOCH_MS + world.now / 1_000;
         let siblings = keys.iter().filter_map(|key| match key {
-            KeyAnswer::Found(KeyContent::Values { siblings, .. }) => Some(siblings),
+            KeyResponse::Found(KeyContent::Values { siblings, .. }) => Some(siblings),
             _ => None,
         });
         for shown in siblings.flatten() {
@@ -155,7 +155,7 @@ fn ends_after(put: &Operation, changes: &[Operation], is_kept: bool) -> Option<(
     let changes = changes.filter_map(|change| Some((change, change.expire?)));
     // A shortening counts before all extensions at the same time.
     let mut asked = changes.clone();
-    let is_shortened = asked.any(|(_, expire)| !expire.only_later && expire.ttl_us.is_some());
+    let is_shortened = asked.any(|(_, expire)| !expire.extend_only && expire.ttl_us.is_some());
     for (change, expire) in changes {
         let ttl = expire.ttl_us;
         let earliest = ttl.map_or(u64::MAX, |ttl| (change.start + ttl).saturating_sub(SKEW_US));
@@ -163,7 +163,7 @@ fn ends_after(put: &Operation, changes: &[Operation], is_kept: bool) -> Option<(
         let is_done = change.outcome == Outcome::Ok;
         hidden = hidden.max(if is_done { latest } else { u64::MAX });
         let showed = matches!(&change.kind, Kind::Get(values) if values.contains(&put.id));
-        if is_shortened && !expire.only_later {
+        if is_shortened && !expire.extend_only {
             absent = absent.min(earliest);
         } else if !is_shortened && is_done && showed && is_kept && change.end < absent {
             // The value was extended for certain, before it had expired according to any clock.

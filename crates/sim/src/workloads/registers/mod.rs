@@ -1,5 +1,5 @@
 //! The clients of registers, which almost every seed has: which node each client asks, and how it
-//! handles the answers. The [`oracle`](crate::oracle) checks their history.
+//! handles the responses. The [`oracle`](crate::oracle) checks their history.
 
 mod durability;
 mod envelopes;
@@ -11,29 +11,31 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_causal::Dot;
 use quorate_node::{Caller, Overwrite};
-use quorate_protocol::{Answer, Condition, Header, InSession, KeyAnswer, KeyWrite, Request};
+use quorate_protocol::{
+    Condition, Header, KeyResponse, KeyWrite, Request, Response, SessionResponse,
+};
 use rand::Rng;
 
 use self::durability::DurabilityChecker;
 use self::envelopes::{open_explanation, open_session};
 use self::expiry::ExpiryChecker;
 use self::waivers::waive_guarantees;
-use crate::clients::{BUCKET, Client, Mix, NOMINAL_N, Replicas};
+use crate::clients::{BUCKET, Client, NOMINAL_N, OperationMix, ReplicaCounts};
 use crate::formats::value_ids;
 use crate::history::{Kind, Operation};
 use crate::profile::Mutant;
-use crate::requests::patience_us;
+use crate::requests::client_timeout_us;
 use crate::world::World;
-use crate::world::actors::{Checker, Need, Observation, Workload};
+use crate::world::actors::{ActorRequirement, Checker, Observation, Workload};
 use crate::world::events::Event;
-use crate::world::rpc::NodeAnswer;
+use crate::world::rpc::NodeResponse;
 
 /// An impatient client waits for this fraction of its request's timeout.
 const IMPATIENCE: u64 = 20;
 
 /// The workload on [`BUCKET`].
-pub(crate) struct Registers {
-    mix: Mix,
+pub(crate) struct RegisterWorkload {
+    mix: OperationMix,
     /// The number of operations that clients have begun. The next operation gets this number.
     begun: u32,
     clients: Vec<Client>,
@@ -44,9 +46,9 @@ pub(crate) struct Registers {
     expiries: ExpiryChecker,
 }
 
-impl Registers {
-    pub(crate) fn new(mix: &Mix) -> Self {
-        Registers {
+impl RegisterWorkload {
+    pub(crate) fn new(mix: &OperationMix) -> Self {
+        RegisterWorkload {
             mix: mix.clone(),
             begun: 0,
             clients: (0..mix.clients)
@@ -117,7 +119,7 @@ fn region_of_quorums(request: &Request, node: usize, regions: usize) -> Option<u
     }
 }
 
-impl Workload for Registers {
+impl Workload for RegisterWorkload {
     fn callers(&self) -> u64 {
         0
     }
@@ -146,7 +148,7 @@ impl Workload for Registers {
         } else {
             world.cluster.hosts.len() - world.cluster.n
         };
-        let replicas = Replicas {
+        let replicas = ReplicaCounts {
             n: quorum_replicas(world, &self.mix),
             fallbacks,
         };
@@ -162,19 +164,20 @@ impl Workload for Registers {
         // A restore can write several values. Each of them takes an operation number.
         self.begun += 1 + client.extra_values as u32;
         // Every eighth operation has a client that leaves early. Its node then ends the request.
-        let patience_us = match id % 8 {
+        let client_timeout_us = match id % 8 {
             0 => u64::from(header.timeout_ms) * 1_000 / IMPATIENCE,
-            _ => patience_us(header.timeout_ms),
+            _ => client_timeout_us(header.timeout_ms),
         };
-        world.call(node, patience_us, caller, header, request);
+        world.call(node, client_timeout_us, caller, header, request);
     }
 
-    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
-        self.expiries.check_client_expiries(world, &answered);
-        let (client, id) = self.operation_of(answered.caller);
+    fn on_response(&mut self, world: &mut World, responded: NodeResponse) {
+        self.expiries.check_client_expiries(world, &responded);
+        let (client, id) = self.operation_of(responded.caller);
         let client = &self.clients[client];
-        let answer = open_explanation(world, client, id, answered.answer);
-        let Some((answer, told)) = answer.and_then(|a| open_session(world, client, id, a)) else {
+        let response = open_explanation(world, client, id, responded.response);
+        let Some((response, told)) = response.and_then(|a| open_session(world, client, id, a))
+        else {
             return;
         };
         let durability = DurabilityChecker {
@@ -182,30 +185,30 @@ impl Workload for Registers {
             history: &self.history,
             has_drops: self.history().any(|op| op.kind == Kind::Drop),
         };
-        durability.check_copies(world, client, id, &answer);
-        let mut answer = mutate_answer(world, client, answer);
+        durability.check_copies(world, client, id, &response);
+        let mut response = mutate_response(world, client, response);
         if let Some(told) = told {
-            answer = Answer::InSession(InSession::new(&answer, told));
+            response = Response::InSession(SessionResponse::new(&response, told));
         }
-        world.return_answer(answered.caller, answer);
+        world.return_response(responded.caller, response);
     }
 
-    /// If the answer is a page of a listing, the client asks for the next page.
-    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+    /// If the response is a page of a listing, the client asks for the next page.
+    fn on_return(&mut self, world: &mut World, caller: u64, response: Option<Response>) {
         let (client, id) = self.operation_of(caller);
         let busy = self.clients[client].busy.as_ref();
         let Some(asked) = busy.filter(|op| op.id == id).map(|op| op.node) else {
-            return; // The client has its answer already.
+            return; // The client has its response already.
         };
         world.note(b"told", client, id);
         if let Some(epoch) = world
             .cluster
             .running_epoch(asked)
-            .filter(|_| answer.is_none())
+            .filter(|_| response.is_none())
         {
             world.schedule(0, Event::Leave(asked, epoch, Caller(caller)));
         }
-        if let Some(request) = self.clients[client].turn_page(answer.as_ref()) {
+        if let Some(request) = self.clients[client].turn_page(response.as_ref()) {
             let nodes = world.client_nodes();
             let mut node = nodes[world.rng.random_range(0..nodes.len())];
             if self.mix.is_local && world.cluster.is_far(asked, node) {
@@ -216,9 +219,9 @@ impl Workload for Registers {
                 return self.on_return(world, caller, None);
             }
             world.count("page turned");
-            return world.ask(node, caller, Header::default(), request);
+            return world.submit(node, caller, Header::default(), request);
         }
-        let ops = self.clients[client].end(world.now, answer);
+        let ops = self.clients[client].end(world.now, response);
         self.history.extend(ops);
         self.pause(world, client, 0);
     }
@@ -231,10 +234,10 @@ impl Workload for Registers {
         }
     }
 
-    fn needs(&self, need: Need) -> bool {
+    fn needs(&self, need: ActorRequirement) -> bool {
         match need {
-            Need::TimeToExpire => self.mix.ttls > 0.0 || self.mix.expires > 0.0,
-            Need::MoreOperations => self.history.len() < self.mix.operations as usize,
+            ActorRequirement::TimeToExpire => self.mix.ttls > 0.0 || self.mix.expires > 0.0,
+            ActorRequirement::MoreOperations => self.history.len() < self.mix.operations as usize,
             _ => false,
         }
     }
@@ -251,22 +254,22 @@ impl Workload for Registers {
 }
 
 /// Applies the defects that concern answers to clients.
-fn mutate_answer(world: &World, client: &Client, answer: Answer) -> Answer {
+fn mutate_response(world: &World, client: &Client, response: Response) -> Response {
     let putting = client.busy.as_ref().is_some_and(|op| op.kind == Kind::Put);
-    match (world.profile.mutant, answer) {
-        (Some(Mutant::GreedyContext), Answer::Keys(mut keys)) if putting => {
+    match (world.profile.mutant, response) {
+        (Some(Mutant::GreedyContext), Response::Keys(mut keys)) if putting => {
             for key in &mut keys {
                 let context = key.context().clone();
-                *key = KeyAnswer::Written { context };
+                *key = KeyResponse::Written { context };
             }
-            Answer::Keys(keys)
+            Response::Keys(keys)
         }
-        (_, answer) => answer,
+        (_, response) => response,
     }
 }
 
 /// The number of replicas among which these clients count their quorums.
-pub(crate) fn quorum_replicas(world: &World, mix: &Mix) -> usize {
+pub(crate) fn quorum_replicas(world: &World, mix: &OperationMix) -> usize {
     if mix.is_local {
         world.profile.copies.into()
     } else if mix.has_named_quorums {

@@ -1,7 +1,7 @@
 //! Tells the oracle which guarantees the faults of a run have voided.
 
 use crate::fault_model::FaultKind;
-use crate::focus::Focus;
+use crate::focus::TargetScenario;
 use crate::history::Operation;
 use crate::losses::excuse;
 use crate::world::World;
@@ -37,7 +37,9 @@ pub(crate) fn waive_guarantees(world: &World, history: &mut [Operation]) {
         }
     }
     let mut heard_dead_at = world.fault_log.heard_dead_at;
-    if world.profile.focus == Some(Focus::Zombies) && !world.fault_log.unaware_dead.is_empty() {
+    if world.profile.focus == Some(TargetScenario::Zombies)
+        && !world.fault_log.unaware_dead.is_empty()
+    {
         // The zombie has heard only of later layouts, which no longer name it as dead.
         heard_dead_at = world.now;
     }

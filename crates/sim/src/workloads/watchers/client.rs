@@ -28,15 +28,15 @@ pub(super) fn comparable(mut content: KeyContent) -> KeyContent {
 
 /// The writes that a content shows.
 #[derive(Default)]
-struct Writes {
+struct ObservedWrites {
     /// The dots in the context. Their ranges also cover counters of other keys.
     ranges: DotSet,
     /// The earliest expiry time.
     expires_ms: Option<u64>,
 }
 
-impl Writes {
-    fn of(world: &World, bucket: &str, key: &str, content: &KeyContent) -> Writes {
+impl ObservedWrites {
+    fn of(world: &World, bucket: &str, key: &str, content: &KeyContent) -> ObservedWrites {
         let secret = ContextKey::new(&SECRET);
         let open = |generation| {
             let bucket = BucketId::new(bucket, generation).0;
@@ -45,7 +45,7 @@ impl Writes {
         let body = world.cluster.possible_generations(bucket).find_map(open);
         // The encoding begins with the format, and then has the dots.
         let dots = body.and_then(|body| quorate_causal::Reader::new(body.get(1..)?).dots().ok());
-        Writes {
+        ObservedWrites {
             ranges: dots.expect("the context of a read opens"),
             expires_ms: match content {
                 KeyContent::Values { siblings, .. } => {
@@ -71,7 +71,7 @@ fn has_no_shortening(world: &World, bucket: &str, key: &str) -> bool {
     let mut operations = world.actors.history();
     match bucket {
         BUCKET => {
-            !operations.any(|op| op.expire.is_some_and(|new| !new.only_later) && op.key == key)
+            !operations.any(|op| op.expire.is_some_and(|new| !new.extend_only) && op.key == key)
         }
         _ => KINDS.iter().any(|kind| crdt::bucket_of(*kind) == bucket),
     }
@@ -82,7 +82,7 @@ fn has_no_shortening(world: &World, bucket: &str, key: &str) -> bool {
 struct KeyState {
     /// The time of the latest event.
     at: u64,
-    shown: Writes,
+    shown: ObservedWrites,
     /// The writes that an event has shown, and a later one has not.
     removed: DotSet,
 }
@@ -102,10 +102,10 @@ impl Client {
         key: &str,
         content: Option<&KeyContent>,
     ) -> Option<Dot> {
-        let mut shown = Writes::default();
+        let mut shown = ObservedWrites::default();
         self.values.remove(key);
         if let Some(content) = content {
-            shown = Writes::of(world, bucket, key, content);
+            shown = ObservedWrites::of(world, bucket, key, content);
             self.values
                 .insert(key.to_owned(), comparable(content.clone()));
         }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_node::{Caller, Node};
-use quorate_notify::{Cursor, Event as WatchEvent, Ticket, WatchError, Watcher};
+use quorate_notify::{Cursor, Event as WatchEvent, RequestToken, WatchError, Watcher};
 use quorate_protocol::{
-    Header, LongPoll, Notification, NotifyAction, NotifyRequest, Position, Refusal, Topic,
+    Header, LongPoll, Notification, NotifyAction, NotifyCursor, NotifyRequest, Rejection, Topic,
 };
 use quorate_ring::NodeId;
 use rand::SeedableRng;
@@ -17,22 +17,22 @@ use crate::types::KINDS;
 use crate::workloads::crdt;
 use crate::workloads::crdt::may_hold_crdt;
 
-/// How long the listener waits for an answer, in microseconds.
-const PATIENCE_US: u64 = 4_000_000;
+/// How long the listener waits for a response, in microseconds.
+const CLIENT_TIMEOUT_US: u64 = 4_000_000;
 /// The pauses after a long poll that has failed, and after one that has brought changes, in
 /// microseconds.
 const RETRY_US: u64 = 100_000;
 const CHANGES_PAUSE_US: u64 = 8_000;
 
-enum Purpose {
-    Watcher(Ticket),
+enum RequestKind {
+    Watcher(RequestToken),
     LongPoll,
     Probe,
 }
 
-/// A request that has no answer yet.
+/// A request that has no response yet.
 struct PendingRequest {
-    purpose: Purpose,
+    purpose: RequestKind,
     node: usize,
     /// The epoch of the node. `None` if it was down.
     epoch: Option<u64>,
@@ -42,8 +42,8 @@ struct PendingRequest {
 /// What the listener knows of the notifications of one node.
 #[derive(Default)]
 struct Source {
-    position: Option<Position>,
-    /// The layout and the generations in the last answer. `None` after a failure.
+    position: Option<NotifyCursor>,
+    /// The layout and the generations in the last response. `None` after a failure.
     view: Option<(u64, u64)>,
     /// When to send the next poll. `u64::MAX` while one is under way.
     poll_at: u64,
@@ -112,7 +112,7 @@ impl Listener {
         self.cursor = Cursor::new(&mut self.watcher, now);
         self.sources.clear();
         self.pending
-            .retain(|_, p| matches!(p.purpose, Purpose::Probe));
+            .retain(|_, p| matches!(p.purpose, RequestKind::Probe));
         world.count("watch: reconnect");
     }
 
@@ -178,7 +178,7 @@ impl Listener {
                 header.session = header.session.map(|_| Vec::new());
             }
             let node = self.some_node();
-            self.send(world, node, Purpose::Watcher(ticket), header, request);
+            self.send(world, node, RequestKind::Watcher(ticket), header, request);
         }
         let mut next_at = self
             .watcher
@@ -204,7 +204,13 @@ impl Listener {
                     wait_ms: 1_000,
                 }),
             });
-            self.send(world, node, Purpose::LongPoll, Header::default(), request);
+            self.send(
+                world,
+                node,
+                RequestKind::LongPoll,
+                Header::default(),
+                request,
+            );
         }
         // The tick plans the later ones.
         let is_planned = (world.now + 1..=next_at).contains(&self.wake_at);
@@ -214,10 +220,10 @@ impl Listener {
         }
     }
 
-    /// Sends a request whose answer [`Listener::on_return`] returns.
+    /// Sends a request whose response [`Listener::on_return`] returns.
     pub(super) fn send_probe(&mut self, world: &mut World, request: Request) {
         let node = self.some_node();
-        self.send(world, node, Purpose::Probe, Header::default(), request);
+        self.send(world, node, RequestKind::Probe, Header::default(), request);
     }
 
     fn some_node(&mut self) -> usize {
@@ -229,13 +235,13 @@ impl Listener {
         &mut self,
         world: &mut World,
         node: usize,
-        purpose: Purpose,
+        purpose: RequestKind,
         header: Header,
         request: Request,
     ) {
         let (caller, epoch) = (self.next_caller, world.cluster.running_epoch(node));
         self.next_caller += 1;
-        let until = world.now + PATIENCE_US;
+        let until = world.now + CLIENT_TIMEOUT_US;
         self.pending.insert(
             caller,
             PendingRequest {
@@ -252,14 +258,17 @@ impl Listener {
         }
     }
 
-    /// Brings an answer from its node to the listener.
-    pub(super) fn carry(&mut self, world: &mut World, answered: NodeAnswer) {
-        if let Some(delay) = self.delay(world, answered.node, self.beside) {
-            world.schedule(delay, Event::Return(answered.caller, Some(answered.answer)));
+    /// Brings a response from its node to the listener.
+    pub(super) fn carry(&mut self, world: &mut World, responded: NodeResponse) {
+        if let Some(delay) = self.delay(world, responded.node, self.beside) {
+            world.schedule(
+                delay,
+                Event::Return(responded.caller, Some(responded.response)),
+            );
         }
     }
 
-    /// How long a request or an answer takes, in microseconds. `None` if it is lost.
+    /// How long a request or a response takes, in microseconds. `None` if it is lost.
     fn delay(&mut self, world: &mut World, from: usize, to: usize) -> Option<u64> {
         if !world.network.carries(from, to) || self.rng.random_bool(world.faults.loss) {
             return None;
@@ -267,35 +276,35 @@ impl Listener {
         Some(world.distance_us(from, to) + if self.is_near { 100 } else { world.delay() })
     }
 
-    /// Takes an answer, or gives up its request. Returns the answer if it belongs to a probe.
+    /// Takes a response, or gives up its request. Returns the response if it belongs to a probe.
     pub(super) fn on_return(
         &mut self,
         world: &World,
         caller: u64,
-        answer: Option<Answer>,
-    ) -> Result<Option<Answer>, WatchError> {
+        response: Option<Response>,
+    ) -> Result<Option<Response>, WatchError> {
         let Some(PendingRequest { purpose, node, .. }) = self.pending.remove(&caller) else {
             return Ok(None);
         };
-        let answer = answer.unwrap_or(Answer::Refused(Refusal::NO_NODE));
+        let response = response.unwrap_or(Response::Rejected(Rejection::NO_NODE));
         match purpose {
-            Purpose::Probe => return Ok(Some(answer)),
-            Purpose::LongPoll => self.on_poll_answer(world, node, answer),
-            Purpose::Watcher(ticket) => {
+            RequestKind::Probe => return Ok(Some(response)),
+            RequestKind::LongPoll => self.on_poll_response(world, node, response),
+            RequestKind::Watcher(ticket) => {
                 let (now, clock_ms) = (world.elapsed(), world.clock_ms(self.beside));
-                self.watcher.on_answer(now, clock_ms, ticket, answer)?;
+                self.watcher.on_response(now, clock_ms, ticket, response)?;
             }
         }
         Ok(None)
     }
 
-    fn on_poll_answer(&mut self, world: &World, node: usize, answer: Answer) {
+    fn on_poll_response(&mut self, world: &World, node: usize, response: Response) {
         let Some(source) = self.sources.get_mut(&node) else {
             return;
         };
         let (now, before) = (world.elapsed(), source.view.take());
         source.poll_at = world.now + RETRY_US;
-        if let Answer::Notifications(notifications) = answer {
+        if let Response::Notifications(notifications) = response {
             let position = source.position.replace(notifications.position);
             if !notifications.position.is_end || !position.is_some_and(|position| position.is_end) {
                 source.view = Some((notifications.layout_version, notifications.generations));

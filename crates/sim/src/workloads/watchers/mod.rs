@@ -19,7 +19,7 @@ mod listener;
 use std::collections::BTreeSet;
 
 use quorate_notify::{Event as WatchEvent, Target};
-use quorate_protocol::{Answer, KeyAnswer, List, Quorum, Request};
+use quorate_protocol::{KeyResponse, ListRequest, Quorum, Request, Response};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha12Rng;
@@ -31,9 +31,9 @@ use crate::profile::Mutant;
 use crate::random::stream;
 use crate::requests::reading;
 use crate::world::World;
-use crate::world::actors::{Need, START_US, Workload};
+use crate::world::actors::{ActorRequirement, START_US, Workload};
 use crate::world::events::Event;
-use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
 /// The lowest caller id of these requests. The bits from [`PORT_SHIFT`] on have the number of the
 /// listener.
@@ -65,7 +65,7 @@ struct Watch {
 
 /// All watches of a seed. In [`Event::Begin`], their numbers wake them, and [`PORTS`] is the
 /// tick.
-pub(crate) struct Watchers {
+pub(crate) struct WatchWorkload {
     rng: ChaCha12Rng,
     watches: Vec<Watch>,
     is_over: bool,
@@ -75,14 +75,14 @@ fn are_healthy(world: &World) -> bool {
     world.scope.is_calm || is_healthy(world)
 }
 
-impl Watchers {
+impl WatchWorkload {
     /// Creates the watchers, if the seed has any. Mutants of other rules run without them, so that
     /// the checks of these rules must catch them.
     pub(crate) fn draw(seed: u64, mutant: Option<Mutant>) -> Option<Self> {
         use Mutant::{NotifyOnlyFirst, WatchWithoutSession};
         let mut rng = stream(seed, 15);
         let may_watch = matches!(mutant, None | Some(NotifyOnlyFirst | WatchWithoutSession));
-        (rng.random_bool(0.25) && may_watch).then(|| Watchers {
+        (rng.random_bool(0.25) && may_watch).then(|| WatchWorkload {
             rng,
             watches: Vec::new(),
             is_over: false,
@@ -166,23 +166,23 @@ impl Watch {
         if is_prompt && world.now >= self.probe_at {
             self.probe_at = u64::MAX;
             let (Target::Key(prefix) | Target::Prefix(prefix)) = &self.target;
-            let list = List {
+            let list = ListRequest {
                 bucket: self.bucket.clone(),
                 prefix: prefix.clone(),
                 limit: 1_000,
                 values: true,
                 options: reading(Quorum::All),
-                ..List::default()
+                ..ListRequest::default()
             };
             self.listener.send_probe(world, Request::List(list));
         }
     }
 
-    fn on_probe(&mut self, world: &mut World, answer: Answer) {
+    fn on_probe(&mut self, world: &mut World, response: Response) {
         self.probe_at = world.now + DELAY_US_MAX;
         let before = self.probed.take();
-        let listing = match answer {
-            Answer::Listed(listing) if listing.next.is_none() => listing,
+        let listing = match response {
+            Response::Listed(listing) if listing.next.is_none() => listing,
             _ => return,
         };
         let found = listing.keys.into_iter().zip(listing.contents);
@@ -210,9 +210,9 @@ impl Watch {
         let keys: BTreeSet<String> = keys.chain(self.client.values.keys().cloned()).collect();
         let mut found = Values::new();
         for key in keys {
-            match world.read_at_rest(&self.bucket, &key).map(Answer::of_key) {
-                Some(Ok(KeyAnswer::Found(is))) => drop(found.insert(key, comparable(is))),
-                Some(Ok(KeyAnswer::Absent)) => {}
+            match world.read_at_rest(&self.bucket, &key).map(Response::of_key) {
+                Some(Ok(KeyResponse::Found(is))) => drop(found.insert(key, comparable(is))),
+                Some(Ok(KeyResponse::Absent)) => {}
                 other => self.report(world, &format!("a read of {key} gave {other:?}")),
             }
         }
@@ -247,7 +247,7 @@ fn listener_of(caller: u64) -> usize {
     ((caller - CALLERS) >> PORT_SHIFT) as usize
 }
 
-impl Workload for Watchers {
+impl Workload for WatchWorkload {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -264,17 +264,17 @@ impl Workload for Watchers {
         }
     }
 
-    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
-        let listener = &mut self.watches[listener_of(answered.caller)].listener;
-        listener.carry(world, answered);
+    fn on_response(&mut self, world: &mut World, responded: NodeResponse) {
+        let listener = &mut self.watches[listener_of(responded.caller)].listener;
+        listener.carry(world, responded);
     }
 
-    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+    fn on_return(&mut self, world: &mut World, caller: u64, response: Option<Response>) {
         if self.is_over {
             return;
         }
         let watch = &mut self.watches[listener_of(caller)];
-        match watch.listener.on_return(world, caller, answer) {
+        match watch.listener.on_return(world, caller, response) {
             Ok(Some(probed)) => watch.on_probe(world, probed),
             Ok(None) => {}
             Err(error) => {
@@ -285,8 +285,8 @@ impl Workload for Watchers {
         watch.act(world);
     }
 
-    fn needs(&self, need: Need) -> bool {
-        need == Need::TimeToWatch
+    fn needs(&self, need: ActorRequirement) -> bool {
+        need == ActorRequirement::TimeToWatch
     }
 
     fn keys(&self) -> Vec<(String, String)> {

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quorate_transport::{
-    Acceptor, Authority, Connection, Credentials, Endpoint, Expected, Identity, Tuning,
+    Acceptor, CertificateAuthority, Connection, Credentials, Endpoint, ExpectedPeer, Identity,
+    Tuning,
 };
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring::default_provider;
@@ -51,7 +52,7 @@ pub fn any() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
 
-pub fn credentials(authority: &Authority, identity: Identity) -> Credentials {
+pub fn credentials(authority: &CertificateAuthority, identity: Identity) -> Credentials {
     let issued = authority.issue(&identity, DAY).unwrap();
     Credentials::from_pem(
         authority.certificate_pem(),
@@ -66,19 +67,19 @@ pub fn client() -> Identity {
 }
 
 /// Node 1, and the endpoint of a client.
-pub struct Pair {
-    pub authority: Authority,
+pub struct EndpointPair {
+    pub authority: CertificateAuthority,
     pub node: Endpoint,
     pub acceptor: Acceptor,
     pub dialler: Endpoint,
 }
 
-pub fn pair(tuning: Tuning) -> Pair {
-    let authority = Authority::create(CLUSTER).unwrap();
+pub fn pair(tuning: Tuning) -> EndpointPair {
+    let authority = CertificateAuthority::create(CLUSTER).unwrap();
     let node = credentials(&authority, Identity::Node(1));
     let (node, acceptor) = Endpoint::bind(any(), &node, tuning.clone()).unwrap();
     let dialler = Endpoint::dialler(&credentials(&authority, client()), tuning).unwrap();
-    Pair {
+    EndpointPair {
         authority,
         node,
         acceptor,
@@ -86,12 +87,12 @@ pub fn pair(tuning: Tuning) -> Pair {
     }
 }
 
-impl Pair {
+impl EndpointPair {
     /// The client's end and the node's end of a new connection.
     pub async fn connect(&mut self) -> (Connection, Connection) {
         let address = self.node.local_addr();
         let (dialled, accepted) = tokio::join!(
-            self.dialler.dial(address, Expected::Node(1)),
+            self.dialler.dial(address, ExpectedPeer::Node(1)),
             self.acceptor.accept()
         );
         (dialled.unwrap(), accepted.unwrap())
@@ -106,18 +107,18 @@ impl Pair {
     }
 }
 
-/// A certificate with arbitrary names and dates, which the authority itself would not issue.
-pub struct Forged {
+/// A certificate with arbitrary names and dates, which the CA itself would not issue.
+pub struct ForgedCertificate {
     pub certificate_pem: String,
     pub key_pem: String,
 }
 
 pub fn forge(
-    authority: &Authority,
+    authority: &CertificateAuthority,
     names: &[String],
     from: OffsetDateTime,
     until: OffsetDateTime,
-) -> Forged {
+) -> ForgedCertificate {
     let ca_key = rcgen::KeyPair::from_pem(&authority.key_pem()).unwrap();
     let issuer = rcgen::Issuer::from_ca_cert_pem(authority.certificate_pem(), ca_key).unwrap();
     let mut params = rcgen::CertificateParams::new(names.to_vec()).unwrap();
@@ -125,7 +126,7 @@ pub fn forge(
     params.not_after = until;
     let key = rcgen::KeyPair::generate().unwrap();
     let certificate = params.signed_by(&key, &issuer).unwrap();
-    Forged {
+    ForgedCertificate {
         certificate_pem: certificate.pem(),
         key_pem: key.serialize_pem(),
     }
@@ -156,7 +157,7 @@ pub fn raw_client(shown: Option<(&str, &str)>, alpn: &[u8]) -> quinn::Endpoint {
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Credulous));
+        .with_custom_certificate_verifier(Arc::new(AcceptAllVerifier));
     let mut config = match shown {
         Some((certificate, key)) => {
             let (chain, key) = der(certificate, key);
@@ -176,8 +177,8 @@ pub fn alpn() -> Vec<u8> {
     format!("quorate/{}", quorate_protocol::FORMAT).into_bytes()
 }
 
-/// Dials with a raw client, and returns the reason with which the node refused.
-pub async fn refused(pair: &Pair, shown: Option<(&str, &str)>, alpn: &[u8]) -> String {
+/// Dials with a raw client, and returns the reason with which the node rejected.
+pub async fn rejected(pair: &EndpointPair, shown: Option<(&str, &str)>, alpn: &[u8]) -> String {
     let raw = raw_client(shown, alpn);
     match raw
         .connect(pair.node.local_addr(), "any.quorate")
@@ -205,7 +206,7 @@ pub fn raw_server(certificate_pem: &str, key_pem: &str, alpn: &[u8]) -> quinn::E
     quinn::Endpoint::server(config, any()).unwrap()
 }
 
-/// Lets a raw server answer until the runtime ends.
+/// Lets a raw server respond until the runtime ends.
 pub fn serve(server: quinn::Endpoint) -> SocketAddr {
     let address = server.local_addr().unwrap();
     tokio::spawn(async move {
@@ -222,7 +223,7 @@ pub fn serve(server: quinn::Endpoint) -> SocketAddr {
 
 /// A connection of a raw client with a valid certificate, after the handshake and the preambles.
 pub async fn raw_peer(
-    pair: &mut Pair,
+    pair: &mut EndpointPair,
 ) -> (
     quinn::Connection,
     quinn::SendStream,
@@ -247,9 +248,9 @@ pub async fn raw_peer(
 }
 
 #[derive(Debug)]
-struct Credulous;
+struct AcceptAllVerifier;
 
-impl ServerCertVerifier for Credulous {
+impl ServerCertVerifier for AcceptAllVerifier {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

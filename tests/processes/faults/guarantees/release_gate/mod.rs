@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::checker::StopOnDrop;
 use quorate_tests::{run, wait_until};
 
-use super::consensus::{CLOCK_OFFSETS, CYCLE, Fault, Faults, NODES, shift_clock};
+use super::consensus::{CLOCK_OFFSETS, CYCLE, Fault, FaultInjector, NODES, shift_clock};
 use super::history::{History, Kind};
 use super::{BOUND, chains};
 use crate::faults::from_environment;
@@ -42,7 +42,7 @@ exec sleep "$3""#;
 #[test]
 #[ignore = "takes up to two minutes"]
 fn an_ordinary_bucket_fails_the_check() {
-    let (mut faults, endpoints) = Faults::start(3, vec![Fault::CutLink]);
+    let (mut faults, endpoints) = FaultInjector::start(3, vec![Fault::CutLink]);
     chains::create_buckets(&endpoints, "eventual");
     let began = Instant::now();
     for number in 1.. {
@@ -75,9 +75,9 @@ fn redlock_has_one_holder() {
 #[test]
 #[ignore = "takes minutes"]
 fn quorate_lock_has_one_holder() {
-    let (mut faults, endpoints) = Faults::start_grown(1, NODES, CYCLE.to_vec());
+    let (mut faults, endpoints) = FaultInjector::start_grown(1, NODES, CYCLE.to_vec());
     chains::create_buckets(&endpoints, "linearizable");
-    let bucket = chains::bucket(Kind::Register);
+    let bucket = chains::bucket(Kind::MultiValue);
     let arguments = [
         "lock",
         &bucket,
@@ -104,7 +104,7 @@ fn guard_with_library(library: &str) {
     let mut cycle = CYCLE.to_vec();
     cycle.retain(|fault| *fault != Fault::WrongClock);
     let python = python();
-    let (mut faults, endpoints) = Faults::start(NODES, cycle);
+    let (mut faults, endpoints) = FaultInjector::start(NODES, cycle);
     chains::create_buckets(&endpoints, "linearizable");
     let lock = |_| {
         let mut lock = Command::new(python);
@@ -130,7 +130,7 @@ fn python() -> &'static Path {
 
 /// Runs each of these commands again and again during faults. Each takes a lock, and runs the
 /// command in its further arguments.
-fn guard_a_file(faults: &mut Faults, locks: Vec<Command>) {
+fn guard_a_file(faults: &mut FaultInjector, locks: Vec<Command>) {
     let seconds = from_environment("QUORATE_FAULTS_SECONDS", SECONDS);
     let file = faults.cluster.dir().join("guarded");
     let read = || fs::read_to_string(&file).unwrap_or_default();

@@ -13,7 +13,7 @@ import time
 import pottery
 import redis
 
-# The lease outlasts the slowest answer and the longest command together.
+# The lease outlasts the slowest response and the longest command together.
 LEASE_SECONDS = 15
 TIMEOUT_SECONDS = 5
 

@@ -1,6 +1,6 @@
 //! Reads query parameters strictly.
 //!
-//! An unknown parameter is refused, never ignored. For example, if `?W=3` were ignored, a write
+//! An unknown parameter is rejected, never ignored. For example, if `?W=3` were ignored, a write
 //! would be acknowledged with fewer replicas than its writer asked for.
 
 use quorate_protocol::{
@@ -68,7 +68,7 @@ pub(crate) struct Params {
     /// The time to live that the request sets. For a get, it comes from `touch`.
     pub(crate) lifetime: Option<Lifetime>,
     /// Changes the meaning of `ttl`, so `lifetime` already includes it.
-    only_later: bool,
+    extend_only: bool,
     /// The prefix of the keys in a listing.
     pub(crate) prefix: String,
     /// The listing contains only keys after this one.
@@ -96,31 +96,31 @@ pub(crate) struct Params {
 }
 
 struct Parameter {
-    name: Name,
+    name: ParamName,
     text: &'static str,
     of: &'static [Operation],
 }
 
-/// Defines [`Name`], [`PARAMETERS`] and [`apply`] from one row for each parameter: its name in the
-/// code and in a query, the operations that accept it, and what it sets.
+/// Defines [`ParamName`], [`PARAMETERS`] and [`apply`] from one row for each parameter: its name in
+/// the code and in a query, the operations that accept it, and what it sets.
 macro_rules! parameters {
     (|$params:ident, $given:ident| $($name:ident, $text:literal, $of:expr => $set:expr;)*) => {
         /// A query parameter.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-        pub(crate) enum Name {
+        pub(crate) enum ParamName {
             $($name),*
         }
 
         const PARAMETERS: &[Parameter] =
-            &[$(Parameter { name: Name::$name, text: $text, of: $of }),*];
+            &[$(Parameter { name: ParamName::$name, text: $text, of: $of }),*];
 
         fn apply(
             $params: &mut Params,
-            name: Name,
+            name: ParamName,
             $given: ParamValue<'_>,
         ) -> Result<(), ParamError> {
             match name {
-                $(Name::$name => $set),*
+                $(ParamName::$name => $set),*
             }
             Ok(())
         }
@@ -160,7 +160,7 @@ parameters! {
     Touch, "touch", &[Get] => params.touch(given.ttl_ms()?);
     Reservation, "reservation", &[Get, Put, Delete, Change] =>
         params.options.reservation = Some(given.reservation()?);
-    OnlyLater, "only_later", &[Expire] => params.only_later = given.boolean()?;
+    ExtendOnly, "extend_only", &[Expire] => params.extend_only = given.boolean()?;
     Prefix, "prefix", &[List] => params.prefix = given.part_of_key()?;
     Start, "start", &[List] => params.start = Some(given.part_of_key()?);
     End, "end", &[List] => params.end = Some(given.part_of_key()?);
@@ -175,7 +175,7 @@ parameters! {
     Wait, "wait", &[Acquire] => params.wait_ms = given.duration_ms()?;
 }
 
-/// Why a query is refused.
+/// Why a query is rejected.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub(crate) enum ParamError {
     #[error("The query cannot be decoded: {0}.")]
@@ -204,7 +204,7 @@ pub(crate) enum ParamError {
     #[error("The parameter '{name}' is given more than once; give it once.")]
     Repeated { name: &'static str },
     #[error("Both 'ttl' and 'ttl_if_new' are given; give one of them.")]
-    TwoTtls,
+    ConflictingTtls,
     #[error(
         "The parameter 'ttl' is missing. Send a duration such as ttl=30m, or ttl=none if the value \
          should not expire."
@@ -269,7 +269,7 @@ impl From<ParamError> for Problem {
             | ParamError::NoEffect { name, .. }
             | ParamError::Malformed { name, .. }
             | ParamError::Impossible { name, .. } => problem.with("parameter", name),
-            ParamError::TwoTtls => problem.with("parameter", "ttl_if_new"),
+            ParamError::ConflictingTtls => problem.with("parameter", "ttl_if_new"),
             ParamError::NoTtl => problem.with("parameter", "ttl"),
         }
     }
@@ -306,7 +306,7 @@ pub(crate) fn parse(operation: Operation, query: Option<&str>) -> Result<Params,
         let given = ParamValue::new(parameter.text, &value);
         apply(&mut params, parameter.name, given)?;
     }
-    if let (true, Some(Lifetime::Ms(ms))) = (params.only_later, params.lifetime) {
+    if let (true, Some(Lifetime::Ms(ms))) = (params.extend_only, params.lifetime) {
         params.lifetime = Some(Lifetime::MsAtLeast(ms));
     }
     params.options.before_write = operation == Get && params.options.reservation.is_some();
@@ -342,8 +342,8 @@ pub(crate) fn at_most_one(
     Ok(found)
 }
 
-/// Refuses the parameters that any route of the API takes. All others pass.
-pub(crate) fn refuse_known(query: Option<&str>) -> Result<(), Problem> {
+/// Rejects the parameters that any route of the API takes. All others pass.
+pub(crate) fn reject_known(query: Option<&str>) -> Result<(), Problem> {
     let is_known =
         |name: &str| OTHER_NAMES.contains(&name) || PARAMETERS.iter().any(|one| one.text == name);
     for pair in query.unwrap_or_default().split('&') {
@@ -358,7 +358,7 @@ pub(crate) fn refuse_known(query: Option<&str>) -> Result<(), Problem> {
 impl Params {
     fn set_ttl(&mut self, ttl: Option<&str>, ttl_if_new: Option<&str>) -> Result<(), ParamError> {
         if self.lifetime.is_some() {
-            return Err(ParamError::TwoTtls);
+            return Err(ParamError::ConflictingTtls);
         }
         self.lifetime = lifetime(ttl, ttl_if_new)?;
         Ok(())
@@ -396,7 +396,7 @@ pub(crate) fn lifetime(
             Lifetime::parse(ttl).map_err(|e| ParamValue::new("ttl", ttl).not_a_ttl(e))?
         }
         (None, Some(ttl)) => Lifetime::MsIfNew(ParamValue::new("ttl_if_new", ttl).ttl_ms()?),
-        (Some(_), Some(_)) => return Err(ParamError::TwoTtls),
+        (Some(_), Some(_)) => return Err(ParamError::ConflictingTtls),
     };
     Ok(Some(lifetime))
 }
@@ -436,7 +436,7 @@ impl<'a> ParamValue<'a> {
     fn cursor(self) -> Result<String, ParamError> {
         match cursor::decode(self.value) {
             Some(key) => ParamValue::new(self.name, &key).part_of_key(),
-            None => Err(self.malformed("a key, or what an answer had as 'next'")),
+            None => Err(self.malformed("a key, or what a response had as 'next'")),
         }
     }
 
@@ -537,7 +537,7 @@ impl<'a> ParamValue<'a> {
 }
 
 /// The parameters that an operation accepts, with their names in the query.
-pub(crate) fn accepted(operation: Operation) -> impl Iterator<Item = (Name, &'static str)> {
+pub(crate) fn accepted(operation: Operation) -> impl Iterator<Item = (ParamName, &'static str)> {
     let accepted = PARAMETERS.iter().filter(move |p| p.of.contains(&operation));
     accepted.map(|p| (p.name, p.text))
 }

@@ -119,7 +119,10 @@ fn times_to_live() {
     let if_new = parse(Operation::Change, Some("ttl_if_new=1m")).unwrap();
     assert_eq!(if_new.lifetime, Some(Lifetime::MsIfNew(60_000)));
     for both in ["ttl=1m&ttl_if_new=1m", "ttl_if_new=1m&ttl=none"] {
-        assert_eq!(parse(Operation::Put, Some(both)), Err(ParamError::TwoTtls));
+        assert_eq!(
+            parse(Operation::Put, Some(both)),
+            Err(ParamError::ConflictingTtls)
+        );
     }
     for impossible in ["0", "0s", "999ms", "3651d"] {
         let query = format!("ttl={impossible}");
@@ -140,7 +143,7 @@ fn times_to_live() {
 }
 
 #[test]
-fn repeated_and_inapplicable_parameters_are_refused() {
+fn repeated_and_inapplicable_parameters_are_rejected() {
     assert_eq!(
         parse(Operation::Get, Some("r=1&r=1")),
         Err(ParamError::Repeated { name: "r" })
@@ -155,7 +158,7 @@ fn repeated_and_inapplicable_parameters_are_refused() {
         (Operation::Batch, "ttl=1h"),
         (Operation::Expire, "ttl_if_new=1h"),
         (Operation::Expire, "return_body=true"),
-        (Operation::Put, "only_later=true"),
+        (Operation::Put, "extend_only=true"),
         (Operation::Put, "touch=1h"),
         (Operation::Delete, "return_body=true"),
     ] {
@@ -170,7 +173,7 @@ fn repeated_and_inapplicable_parameters_are_refused() {
 }
 
 #[test]
-fn invalid_booleans_are_refused() {
+fn invalid_booleans_are_rejected() {
     for query in [
         "sloppy",
         "sloppy=1",

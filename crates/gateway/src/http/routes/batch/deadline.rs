@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use axum::http::request::Parts;
-use quorate_protocol::{Answer, QuorumTimeout, Request, TIMEOUT_DEFAULT};
+use quorate_protocol::{QuorumTimeout, Request, Response, TIMEOUT_DEFAULT};
 
-use crate::http::gateway::{AnswerExtras, Gateway};
+use crate::http::gateway::{Gateway, ResponseExtras};
 use crate::http::problem::Problem;
 use crate::http::request::params::Params;
 
-/// How long after the deadline the batch still waits for the backend, whose answer names the cause.
-/// It must be shorter than the half second that the Python client waits.
+/// How long after the deadline the batch still waits for the backend, whose response names the
+/// cause. It must be shorter than the half second that the Python client waits.
 const GRACE: Duration = Duration::from_millis(200);
 
 /// No operation begins in the last fiftieth of the timeout. It would hardly finish, and "not begun"
@@ -46,15 +46,15 @@ impl Deadline {
         self.left <= self.timeout / LAST_PART
     }
 
-    /// Like [`Gateway::ask`], within the time that is left. If the backend answers too late, the
-    /// outcome is unknown.
-    pub(super) async fn ask(
+    /// Like [`Gateway::send_request`], within the time that is left. If the backend responds too
+    /// late, the outcome is unknown.
+    pub(super) async fn send_request(
         self,
         gateway: &Gateway,
         parts: &Parts,
         params: &Params,
         request: Request,
-    ) -> Result<(Answer, AnswerExtras), Problem> {
+    ) -> Result<(Response, ResponseExtras), Problem> {
         // With `degraded=one`, a get that times out needs time for a second attempt. A write
         // that may have happened has none.
         let is_repeatable = params.degraded && !request.is_write();
@@ -62,8 +62,9 @@ impl Deadline {
         let mut params = params.clone();
         params.timeout_ms = (self.left / attempts).as_micros().div_ceil(1_000).max(1) as u32;
         let unknown = QuorumTimeout::unanswered(true, request.is_write());
-        let asked = gateway.ask(parts, &params, request);
-        let answered = tokio::time::timeout(self.left + GRACE, asked).await;
-        answered.unwrap_or_else(|_| Ok((Answer::QuorumTimeout(unknown), AnswerExtras::default())))
+        let asked = gateway.send_request(parts, &params, request);
+        let responded = tokio::time::timeout(self.left + GRACE, asked).await;
+        responded
+            .unwrap_or_else(|_| Ok((Response::QuorumTimeout(unknown), ResponseExtras::default())))
     }
 }

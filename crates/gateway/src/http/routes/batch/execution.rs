@@ -6,7 +6,7 @@
 //! The size of a result is unknown until it arrives. So the window for operations that return
 //! values is the client's headroom, divided by a decaying maximum of the results' sizes. If the
 //! result of a get still does not fit, the batch drops it, and repeats the get later. The backend
-//! refuses reads whose values do not fit into its own memory, so a refused get is repeated once.
+//! rejects reads whose values do not fit into its own memory, so a rejected get is repeated once.
 //!
 //! *Invariant:* read-ahead uses only the headroom. The rest of the memory stays free for the result
 //! that the client reads next, and for its other requests.
@@ -17,18 +17,18 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::http::request::Parts;
-use quorate_protocol::{Answer, Refusal, Request};
+use quorate_protocol::{Rejection, Request, Response};
 use tokio::task::{JoinError, JoinSet};
 
 use super::deadline::Deadline;
 use super::result::ResultWriter;
-use crate::http::gateway::{AnswerExtras, Gateway};
+use crate::http::gateway::{Gateway, ResponseExtras};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::{Operation, Params};
-use crate::http::response::memory::{Reserved, ResponseMemory};
+use crate::http::response::memory::{MemoryGuard, ResponseMemory};
 use crate::http::response::siblings::Document;
 use crate::shared::run_queue;
-use crate::shared::shares::Share;
+use crate::shared::shares::ResourcePermit;
 
 /// How many operations of one batch run at the same time. With fewer, 1,000 writes to a distant
 /// region would take most of the default timeout.
@@ -38,7 +38,7 @@ const RUNNING_MAX: usize = 64;
 const BATCHES_PER_CLIENT: usize = 4;
 
 /// Each smaller result lowers the expected size by itself divided by this number. So the window
-/// doubles within 11 small results after a large one, or after a refusal.
+/// doubles within 11 small results after a large one, or after a rejection.
 const DECAY_DIVISOR: usize = 16;
 
 /// What all operations of a batch share.
@@ -48,42 +48,42 @@ pub(super) struct Batch {
     pub(super) params: Params,
     pub(super) memory: ResponseMemory,
     /// The memory of the operations.
-    pub(super) _share: Share,
+    pub(super) _share: ResourcePermit,
 }
 
 /// An operation that has no result yet.
-struct Step {
+struct PendingOperation {
     index: usize,
     operation: Operation,
     request: Request,
-    /// Whether the backend has refused it as overloaded.
-    was_refused: bool,
+    /// Whether the backend has rejected it as overloaded.
+    was_rejected: bool,
 }
 
 /// How an operation has ended.
-enum Ended {
+enum OperationOutcome {
     /// The result has its memory, until the client has read it.
-    Done(Document, Reserved),
+    Done(Document, MemoryGuard),
     /// The result of this get did not fit into memory.
-    Deferred(Step),
+    Deferred(PendingOperation),
 }
 
 /// The end of an operation.
-struct Report {
+struct OperationCompletion {
     index: usize,
     /// The size of its result, if that may contain values.
     result_bytes: Option<usize>,
-    ended: Ended,
+    ended: OperationOutcome,
 }
 
 /// A batch in progress. Dropping it cancels the running operations.
 pub(super) struct Execution {
     batch: Arc<Batch>,
     deadline: Deadline,
-    waiting: BTreeMap<usize, Step>,
+    waiting: BTreeMap<usize, PendingOperation>,
     /// Each operation has a task. So its result takes its memory even if the client reads nothing.
-    running: JoinSet<Report>,
-    done: BTreeMap<usize, (Document, Reserved)>,
+    running: JoinSet<OperationCompletion>,
+    done: BTreeMap<usize, (Document, MemoryGuard)>,
     /// The index of the result that the client reads next.
     next: usize,
     /// The decaying maximum of the sizes of results that may contain values, in bytes.
@@ -93,11 +93,11 @@ pub(super) struct Execution {
 impl Execution {
     pub(super) fn new(batch: Batch, operations: Vec<(Operation, Request)>) -> Execution {
         let steps = operations.into_iter().enumerate();
-        let steps = steps.map(|(index, (operation, request))| Step {
+        let steps = steps.map(|(index, (operation, request))| PendingOperation {
             index,
             operation,
             request,
-            was_refused: false,
+            was_rejected: false,
         });
         Execution {
             deadline: Deadline::new(&batch.params),
@@ -118,7 +118,7 @@ impl Execution {
 
     /// The next result with its memory. `None` after the last one. Operations begin, and the time
     /// of the batch passes, only during this call.
-    pub(super) async fn next(&mut self) -> Option<(Document, Reserved)> {
+    pub(super) async fn next(&mut self) -> Option<(Document, MemoryGuard)> {
         loop {
             let began = Instant::now();
             while let Some(report) = self.running.try_join_next() {
@@ -136,15 +136,17 @@ impl Execution {
         }
     }
 
-    fn record(&mut self, report: Result<Report, JoinError>) {
+    fn record(&mut self, report: Result<OperationCompletion, JoinError>) {
         let report = report.unwrap_or_else(|error| resume_unwind(error.into_panic()));
         if let Some(bytes) = report.result_bytes {
             let peak = self.peak_bytes.unwrap_or(0);
             self.peak_bytes = Some(bytes.max(peak - peak / DECAY_DIVISOR));
         }
         match report.ended {
-            Ended::Done(result, memory) => _ = self.done.insert(report.index, (result, memory)),
-            Ended::Deferred(step) => _ = self.waiting.insert(report.index, step),
+            OperationOutcome::Done(result, memory) => {
+                _ = self.done.insert(report.index, (result, memory))
+            }
+            OperationOutcome::Deferred(step) => _ = self.waiting.insert(report.index, step),
         }
     }
 
@@ -160,7 +162,7 @@ impl Execution {
         {
             let is_read_ahead = *first.key() != self.next;
             // The next result does not wait for memory, unless the running operations may have it.
-            let may_wait = is_read_ahead || (first.get().was_refused && !self.running.is_empty());
+            let may_wait = is_read_ahead || (first.get().was_rejected && !self.running.is_empty());
             if may_wait
                 && batch.returns_values(first.get().operation)
                 && (self.running.len() + 1) * result_bytes > batch.memory.headroom_bytes()
@@ -173,7 +175,7 @@ impl Execution {
     }
 
     /// The next result, if it is known.
-    fn take_next(&mut self) -> Option<(Document, Reserved)> {
+    fn take_next(&mut self) -> Option<(Document, MemoryGuard)> {
         if !self.deadline.is_near() || self.waiting.remove(&self.next).is_none() {
             return self.done.remove(&self.next);
         }
@@ -184,9 +186,9 @@ impl Execution {
         );
         let writer = ResultWriter {
             index: self.next,
-            extras: AnswerExtras::default(),
+            extras: ResponseExtras::default(),
         };
-        Some((writer.problem(&problem).1, Reserved::default()))
+        Some((writer.problem(&problem).1, MemoryGuard::default()))
     }
 }
 
@@ -196,25 +198,30 @@ impl Batch {
     }
 
     /// Executes an operation. `is_read_ahead` says that the client reads other results first.
-    async fn run(self: Arc<Self>, step: Step, deadline: Deadline, is_read_ahead: bool) -> Report {
+    async fn run(
+        self: Arc<Self>,
+        step: PendingOperation,
+        deadline: Deadline,
+        is_read_ahead: bool,
+    ) -> OperationCompletion {
         let (index, operation) = (step.index, step.operation);
-        let repeatable = (operation == Operation::Get).then(|| Step {
+        let repeatable = (operation == Operation::Get).then(|| PendingOperation {
             request: step.request.clone(),
             ..step
         });
-        let asked = deadline.ask(&self.gateway, &self.parts, &self.params, step.request);
-        let (answer, extras) = match asked.await {
-            Ok((answer, extras)) => (Ok(answer), extras),
-            Err(problem) => (Err(problem), AnswerExtras::default()),
+        let asked = deadline.send_request(&self.gateway, &self.parts, &self.params, step.request);
+        let (response, extras) = match asked.await {
+            Ok((response, extras)) => (Ok(response), extras),
+            Err(problem) => (Err(problem), ResponseExtras::default()),
         };
-        let is_refused = matches!(answer, Ok(Answer::Refused(Refusal::Overloaded)));
+        let is_rejected = matches!(response, Ok(Response::Rejected(Rejection::Overloaded)));
         let repeatable = match repeatable {
-            Some(step) if is_refused && !step.was_refused => {
-                return Report {
+            Some(step) if is_rejected && !step.was_rejected => {
+                return OperationCompletion {
                     index,
                     result_bytes: Some(self.gateway.limits.value_bytes_max),
-                    ended: Ended::Deferred(Step {
-                        was_refused: true,
+                    ended: OperationOutcome::Deferred(PendingOperation {
+                        was_rejected: true,
                         ..step
                     }),
                 };
@@ -222,18 +229,18 @@ impl Batch {
             other => other.filter(|_| is_read_ahead),
         };
         let writer = ResultWriter { index, extras };
-        let result = writer.result(operation, answer);
+        let result = writer.result(operation, response);
         let bytes = result.bytes();
         let ended = if let Some(step) = repeatable {
             match self.memory.reserve_headroom(bytes) {
-                Some(memory) => Ended::Done(result.document, memory),
-                None => Ended::Deferred(step),
+                Some(memory) => OperationOutcome::Done(result.document, memory),
+                None => OperationOutcome::Deferred(step),
             }
         } else {
             let (document, memory) = writer.within_memory(operation, result, &self.memory);
-            Ended::Done(document, memory)
+            OperationOutcome::Done(document, memory)
         };
-        Report {
+        OperationCompletion {
             index,
             result_bytes: self.returns_values(operation).then_some(bytes),
             ended,

@@ -8,13 +8,13 @@
 //! {"results": [{"status": 200, "context": "AtI…", "siblings": [{"value": "eggs", …}]},
 //!              {"status": 204, "context": "AtI…"},
 //!              {"status": 204},
-//!              {"status": 422, "error": {"type": "urn:quorate:problem:impossible", …}}]}
+//!              {"status": 422, "error": {"type": "urn:quorate:problem:invalid-argument", …}}]}
 //! ```
 //!
-//! Each operation succeeds or fails alone. The gateway refuses the whole batch only if it is
+//! Each operation succeeds or fails alone. The gateway rejects the whole batch only if it is
 //! malformed, before any operation has begun. With `"atomic": true`, all operations are one write
 //! of the backend, and succeed or fail together. Their keys must be of one group. A failure is then
-//! the answer to the whole request, as for a single write.
+//! the response to the whole request, as for a single write.
 //!
 //! The results are streamed in the order of the operations, and all operations share one deadline.
 //! If the client disconnects, the remaining operations are not executed. A batch without any values
@@ -30,17 +30,17 @@ use std::convert::Infallible;
 
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
-use quorate_protocol::{Answer, Options, Request, Write};
+use quorate_protocol::{Options, Request, Response, Write};
 use serde_json::Value as Json;
 
-use crate::http::gateway::{Gateway, ValuesCharged, discard};
+use crate::http::gateway::{Gateway, QuotaChargedMarker, discard};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::{self, Operation, Params};
 use crate::http::request::{headers, json_body};
-use crate::http::response::{answers, fencing};
+use crate::http::response::{fencing, render};
 use deadline::Deadline;
 use execution::{Batch, Execution};
 use result::ResultWriter;
@@ -53,7 +53,7 @@ pub(crate) async fn respond(
     gateway: &Gateway,
     parts: &Parts,
     body: Body,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let params = match params_of(parts) {
         Ok(params) => params,
         Err(problem) => {
@@ -102,7 +102,7 @@ async fn together(
     parts: &Parts,
     params: &Params,
     operations: Vec<(Operation, Request)>,
-) -> Result<Response, Problem> {
+) -> Result<HttpResponse, Problem> {
     let (operations, requests): (Vec<_>, Vec<_>) = operations.into_iter().unzip();
     let mut keys = Vec::with_capacity(operations.len());
     for request in requests {
@@ -115,29 +115,29 @@ async fn together(
         keys.extend(write.keys);
     }
     let options = params.options;
-    // If the keys are in several groups, the node refuses the write.
+    // If the keys are in several groups, the node rejects the write.
     let write = Request::Write(Write { keys, options });
-    let asked = Deadline::new(params).ask(gateway, parts, params, write);
-    let (answer, mut extras) = asked.await?;
-    let answers = match answer {
-        Answer::Keys(answers) => answers,
+    let asked = Deadline::new(params).send_request(gateway, parts, params, write);
+    let (response, mut extras) = asked.await?;
+    let responses = match response {
+        Response::Keys(responses) => responses,
         failure => {
             let operation = if operations.contains(&Operation::Change) {
                 Operation::Change
             } else {
                 Operation::Put
             };
-            return extras.attach(Err(answers::failure(operation, failure)));
+            return extras.attach(Err(render::failure(operation, failure)));
         }
     };
     let memory = gateway.response_memory(parts);
     let mut body = vec![Bytes::from_static(b"{\"results\":[")];
-    for (index, (operation, answer)) in operations.into_iter().zip(answers).enumerate() {
+    for (index, (operation, response)) in operations.into_iter().zip(responses).enumerate() {
         let writer = ResultWriter {
             index,
             extras: std::mem::take(&mut extras),
         };
-        let result = writer.result(operation, Ok(answer.into()));
+        let result = writer.result(operation, Ok(response.into()));
         let (result, held) = writer.within_memory(operation, result, &memory);
         // The explanation is that of the whole batch, and only the first result has it.
         extras.is_degraded = writer.extras.is_degraded;
@@ -151,10 +151,10 @@ async fn together(
 }
 
 /// A response with these parts. They have reserved their memory.
-fn json_response(parts: impl Stream<Item = Bytes> + Send + 'static) -> Response {
+fn json_response(parts: impl Stream<Item = Bytes> + Send + 'static) -> HttpResponse {
     let body = Body::from_stream(parts.map(Ok::<_, Infallible>));
-    let mut response = answers::ok(answers::JSON, body);
-    response.extensions_mut().insert(ValuesCharged);
+    let mut response = render::ok(render::JSON, body);
+    response.extensions_mut().insert(QuotaChargedMarker);
     response
 }
 
@@ -168,13 +168,13 @@ fn params_of(parts: &Parts) -> Result<Params, Problem> {
 fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>, bool), Problem> {
     #[derive(serde::Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct Sent {
+    struct RawBatch {
         ops: Vec<Json>,
         #[serde(default)]
         atomic: bool,
     }
     let json = json_body::object(document, r#"{"ops": [...]}"#)?;
-    let sent: Sent = serde_json::from_value(json).map_err(|error| {
+    let sent: RawBatch = serde_json::from_value(json).map_err(|error| {
         let detail = format!("The body is not a batch: {error}. Send {{\"ops\": [...]}}.");
         Problem::malformed(detail)
     })?;

@@ -1,5 +1,5 @@
 //! Reads one operation of a batch. Each member has the same name as in single requests and their
-//! answers.
+//! responses.
 
 use std::collections::BTreeMap;
 
@@ -18,14 +18,14 @@ use crate::http::response::crdt;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct SentGet {
+struct RawGet {
     bucket: String,
     key: String,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct SentPut {
+struct RawPut {
     bucket: String,
     key: String,
     value: Option<String>,
@@ -42,7 +42,7 @@ struct SentPut {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct SentDelete {
+struct RawDelete {
     bucket: String,
     key: String,
     context: Option<String>,
@@ -50,7 +50,7 @@ struct SentDelete {
 }
 
 #[derive(Deserialize)]
-struct SentChange {
+struct RawChange {
     bucket: String,
     key: String,
     ttl: Option<Json>,
@@ -70,7 +70,7 @@ pub(crate) fn read(sent: Json, options: Options) -> Result<(Operation, Request),
     let op = members.remove("op").unwrap_or_default();
     let (operation, write) = match op.as_str().unwrap_or_default() {
         "get" => {
-            let SentGet { bucket, key } = parse(members)?;
+            let RawGet { bucket, key } = parse(members)?;
             key_path::check(&bucket, &key)?;
             let get = Get::new(bucket, key, options);
             return Ok((Operation::Get, Request::Get(get)));
@@ -94,7 +94,7 @@ pub(crate) fn read(sent: Json, options: Options) -> Result<(Operation, Request),
     Ok((operation, Request::Write(write)))
 }
 
-/// Refuses a parameter that no operation of a batch uses. An empty batch takes all parameters.
+/// Rejects a parameter that no operation of a batch uses. An empty batch takes all parameters.
 pub(crate) fn check_options(
     operations: &[(Operation, Request)],
     options: &Options,
@@ -123,7 +123,7 @@ pub(crate) fn check_options(
     inputs::check_read_quorums(options, || operations.iter().any(reads))
 }
 
-fn put(sent: SentPut) -> Result<KeyWrite, Problem> {
+fn put(sent: RawPut) -> Result<KeyWrite, Problem> {
     let new = NewValue {
         value: Value {
             data: data(sent.value, sent.value_base64)?,
@@ -139,7 +139,7 @@ fn put(sent: SentPut) -> Result<KeyWrite, Problem> {
     conditional(write, sent.if_match, sent.if_none_match)
 }
 
-fn delete(sent: SentDelete) -> Result<KeyWrite, Problem> {
+fn delete(sent: RawDelete) -> Result<KeyWrite, Problem> {
     let write = KeyWrite {
         context: context(sent.context)?,
         ..KeyWrite::new(sent.bucket, sent.key, Action::Delete)
@@ -147,7 +147,7 @@ fn delete(sent: SentDelete) -> Result<KeyWrite, Problem> {
     conditional(write, sent.if_match, None)
 }
 
-fn change(sent: SentChange) -> Result<KeyWrite, Problem> {
+fn change(sent: RawChange) -> Result<KeyWrite, Problem> {
     let lifetime = lifetime(sent.ttl, sent.ttl_if_new)?;
     let (change, context) = crdt::change(&Json::Object(sent.change), lifetime)?;
     let write = KeyWrite {

@@ -1,22 +1,22 @@
 //! Writes the result of one operation of a batch.
 
 use axum::http::StatusCode;
-use quorate_protocol::{Answer, KeyAnswer, KeyContent};
+use quorate_protocol::{KeyContent, KeyResponse, Response};
 use serde_json::{Value as Json, json};
 
-use crate::http::gateway::AnswerExtras;
+use crate::http::gateway::ResponseExtras;
 use crate::http::problem::Problem;
 use crate::http::request::headers;
 use crate::http::request::params::Operation;
-use crate::http::response::memory::{Reserved, ResponseMemory, status_without_body};
+use crate::http::response::memory::{MemoryGuard, ResponseMemory, status_without_body};
 use crate::http::response::siblings::{self, Document};
-use crate::http::response::{answers, crdt, explain};
+use crate::http::response::{crdt, explain, render};
 use crate::http::tags::NO_VALUE;
 
-/// The place of a result in the response, and what came with the answer.
+/// The place of a result in the response, and what came with the response.
 pub(crate) struct ResultWriter {
     pub(crate) index: usize,
-    pub(crate) extras: AnswerExtras,
+    pub(crate) extras: ResponseExtras,
 }
 
 /// The result of an operation, before it has memory.
@@ -36,10 +36,10 @@ impl ResultWriter {
     pub(crate) fn result(
         &self,
         operation: Operation,
-        answer: Result<Answer, Problem>,
+        response: Result<Response, Problem>,
     ) -> OperationResult {
-        let (status, document) = answer
-            .and_then(|answer| self.answer(operation, answer))
+        let (status, document) = response
+            .and_then(|response| self.response(operation, response))
             .unwrap_or_else(|problem| self.problem(&problem));
         OperationResult { status, document }
     }
@@ -51,36 +51,36 @@ impl ResultWriter {
         operation: Operation,
         result: OperationResult,
         memory: &ResponseMemory,
-    ) -> (Document, Reserved) {
+    ) -> (Document, MemoryGuard) {
         let (_, document) = match memory.reserve(result.bytes()) {
             Ok(memory) => return (result.document, memory),
             Err(problem) if operation == Operation::Get => self.problem(&problem),
             Err(_) => self.members(status_without_body(result.status), &json!({})),
         };
-        (document, Reserved::default())
+        (document, MemoryGuard::default())
     }
 
-    /// The result for the backend's answer.
-    fn answer(
+    /// The result for the backend's response.
+    fn response(
         &self,
         operation: Operation,
-        answer: Answer,
+        response: Response,
     ) -> Result<(StatusCode, Document), Problem> {
-        let answer = answers::of_key(operation, answer)?;
-        let status = answers::status_of(operation, &answer);
-        Ok(match answer {
-            KeyAnswer::Written { context } if !context.is_empty() => {
+        let response = render::of_key(operation, response)?;
+        let status = render::status_of(operation, &response);
+        Ok(match response {
+            KeyResponse::Written { context } if !context.is_empty() => {
                 let context = headers::encode_context(&context);
                 self.members(status, &json!({ "context": context }))
             }
-            KeyAnswer::Written { .. } | KeyAnswer::Absent | KeyAnswer::Replies(_) => {
+            KeyResponse::Written { .. } | KeyResponse::Absent | KeyResponse::Replies(_) => {
                 self.members(status, &json!({}))
             }
-            KeyAnswer::Found(KeyContent::Values { siblings, context }) => {
+            KeyResponse::Found(KeyContent::Values { siblings, context }) => {
                 let opening = self.opening(status) + ",";
                 (status, siblings::json(&opening, siblings, &context, None))
             }
-            KeyAnswer::Found(KeyContent::Crdt(crdt)) => self.members(status, &crdt::show(&crdt)?),
+            KeyResponse::Found(KeyContent::Crdt(crdt)) => self.members(status, &crdt::show(&crdt)?),
         })
     }
 

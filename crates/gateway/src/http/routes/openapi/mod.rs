@@ -7,18 +7,18 @@
 #[cfg(test)]
 mod description;
 
-use axum::response::Response;
+use axum::response::Response as HttpResponse;
 
-use crate::http::response::answers::{JSON, ok};
 use crate::http::response::memory::SharedBody;
+use crate::http::response::render::{JSON, ok};
 
 /// The path of the document.
 pub(crate) const PATH: &str = "/openapi.json";
 
 const DOCUMENT: &str = include_str!("../../../../../../docs/reference/openapi.json");
 
-/// Answers a request for the document.
-pub(crate) fn respond() -> Response {
+/// Responds to a request for the document.
+pub(crate) fn respond() -> HttpResponse {
     let mut response = ok(JSON, DOCUMENT);
     response.extensions_mut().insert(SharedBody);
     response

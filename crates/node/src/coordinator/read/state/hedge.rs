@@ -50,12 +50,12 @@ impl ReadState {
     pub(crate) fn can_replace(&self, node: NodeId, overdue: &[NodeId]) -> bool {
         let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
         let without = |out: NodeId| {
-            let may_answer =
+            let may_respond =
                 |n: NodeId| n == node || (n != out && self.attempts.contains_key(&n) && !lost(n));
             let met = self
                 .fallbacks
-                .quorum_state(&self.requirements.r, may_answer, lost);
-            met.and(self.requirements.pr.quorum_state(may_answer, lost)) == QuorumState::Reached
+                .quorum_state(&self.requirements.r, may_respond, lost);
+            met.and(self.requirements.pr.quorum_state(may_respond, lost)) == QuorumState::Reached
         };
         overdue.iter().any(|out| without(*out))
     }
@@ -76,13 +76,13 @@ impl ReadState {
 
     /// Whether the additional replica has replied before one that was asked earlier.
     pub(crate) fn hedge_won(&self) -> bool {
-        let answered = |node: &NodeId| {
+        let responded = |node: &NodeId| {
             matches!(
                 self.replies.get(node),
                 Some(ReadReply::Digest(_) | ReadReply::Record(_))
             )
         };
-        let Some(hedge) = self.hedge.node.filter(answered) else {
+        let Some(hedge) = self.hedge.node.filter(responded) else {
             return false;
         };
         let Some(hedged_at) = self.attempts.get(&hedge).map(|attempt| attempt.at) else {

@@ -10,23 +10,23 @@ use std::sync::Arc;
 
 use quorate_causal::{Digest, DotSet, Record};
 use quorate_crdt::{KeyCommand, compared_digest};
-use quorate_protocol::{Answer, QuorumCause, QuorumTimeout, Refusal, RequestId};
+use quorate_protocol::{QuorumCause, QuorumTimeout, Rejection, RequestId, Response};
 use quorate_ring::NodeId;
 
-use crate::cluster::fallbacks::{Fallbacks, choose};
-use crate::cluster::quorum::{QuorumFailure, QuorumState, ReplicaNode, Shortage};
-use crate::cluster::target::Target;
+use crate::cluster::fallbacks::{FallbackAssignments, choose};
+use crate::cluster::quorum::{QuorumFailure, QuorumShortfall, QuorumState, ReplicaNode};
+use crate::cluster::target::KeyTarget;
 use crate::coordinator::Timer;
 use crate::coordinator::requirements::ReadRequirements;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// What a replica has answered.
+/// What a replica has responded.
 #[derive(Debug)]
 enum ReadReply {
     Digest(Digest),
     Record(Record),
-    /// It refused, or became unreachable.
+    /// It rejected, or became unreachable.
     Lost,
 }
 
@@ -47,9 +47,9 @@ struct ReadAttempt {
 /// What the record is read for.
 #[derive(Clone, Debug)]
 pub(crate) enum ReadPurpose {
-    /// To answer the client.
-    Answer,
-    /// To answer the client with the replies to these commands.
+    /// To respond to the client.
+    Response,
+    /// To respond to the client with the replies to these commands.
     Commands(Arc<[KeyCommand]>),
     /// To continue with this write. Such a read asks for records only, not for digests. The write
     /// must also store the tombstones that the read finds, and digests do not cover them.
@@ -61,7 +61,7 @@ impl ReadPurpose {
     pub(crate) fn parent_write(&self) -> Option<RequestId> {
         match self {
             ReadPurpose::Write(of) => Some(*of),
-            ReadPurpose::Answer | ReadPurpose::Commands(_) => None,
+            ReadPurpose::Response | ReadPurpose::Commands(_) => None,
         }
     }
 
@@ -69,7 +69,7 @@ impl ReadPurpose {
     pub(crate) fn bytes(&self) -> usize {
         match self {
             ReadPurpose::Commands(all) => all.iter().map(KeyCommand::encoded_len).sum(),
-            ReadPurpose::Answer | ReadPurpose::Write(_) => 0,
+            ReadPurpose::Response | ReadPurpose::Write(_) => 0,
         }
     }
 }
@@ -78,13 +78,13 @@ impl ReadPurpose {
 /// arrived. It returns which replicas to ask next, and whether the read is done.
 #[derive(Debug)]
 pub(crate) struct ReadState {
-    pub(crate) target: Target,
+    pub(crate) target: KeyTarget,
     pub(crate) purpose: ReadPurpose,
     pub(crate) requirements: ReadRequirements,
     /// The bucket's name, if a replica has reported that this generation of the bucket is over.
     pub(crate) dropped_bucket: Option<String>,
-    /// The latest refusal of a replica.
-    pub(crate) refusal: Option<Refusal>,
+    /// The latest rejection of a replica.
+    pub(crate) rejection: Option<Rejection>,
     /// The replicas that were not asked yet, the best first.
     candidates: Vec<NodeId>,
     /// All primaries, in the order of the preference list.
@@ -92,7 +92,7 @@ pub(crate) struct ReadState {
     /// The reachable fallbacks, in the order of the preference list.
     reachable_fallbacks: Vec<ReplicaNode>,
     /// The fallbacks that were asked.
-    fallbacks: Fallbacks,
+    fallbacks: FallbackAssignments,
     attempts: SmallMap<NodeId, ReadAttempt>,
     replies: SmallMap<NodeId, ReadReply>,
     /// The digests of the records in `replies`. That of a large record takes long to compute.
@@ -138,7 +138,7 @@ pub(crate) struct ReadResult<'a> {
 impl ReadState {
     /// A read of these replicas, the best first.
     pub(crate) fn new(
-        target: Target,
+        target: KeyTarget,
         requirements: ReadRequirements,
         candidates: Vec<NodeId>,
         purpose: ReadPurpose,
@@ -154,11 +154,11 @@ impl ReadState {
             purpose,
             requirements,
             dropped_bucket: None,
-            refusal: None,
+            rejection: None,
             candidates,
             primaries: Vec::new(),
             reachable_fallbacks: Vec::new(),
-            fallbacks: Fallbacks::default(),
+            fallbacks: FallbackAssignments::default(),
             attempts: SmallMap::new(),
             replies: SmallMap::new(),
             record_digests: SmallMap::new(),
@@ -171,7 +171,8 @@ impl ReadState {
         }
     }
 
-    /// Lets these fallbacks, all of them reachable, take the place of primaries that do not answer.
+    /// Lets these fallbacks, all of them reachable, take the place of primaries that do not
+    /// respond.
     pub(crate) fn set_fallbacks(&mut self, primaries: &[ReplicaNode], fallbacks: Vec<ReplicaNode>) {
         self.primaries = primaries.to_vec();
         self.reachable_fallbacks = fallbacks;
@@ -180,10 +181,10 @@ impl ReadState {
     /// Whether a sloppy read has asked only primaries so far, and now needs fallbacks.
     pub(crate) fn should_enable_fallbacks(&self, replaces_recovering: bool) -> bool {
         let is_lasting =
-            |why: &Refusal| replaces_recovering || !matches!(why, Refusal::Recovering(_));
+            |why: &Rejection| replaces_recovering || !matches!(why, Rejection::Recovering(_));
         self.requirements.sloppy
             && self.primaries.is_empty()
-            && self.refusal.as_ref().is_some_and(is_lasting)
+            && self.rejection.as_ref().is_some_and(is_lasting)
     }
 
     /// The replicas that were asked.
@@ -229,7 +230,7 @@ impl ReadState {
         }
     }
 
-    /// A node is reachable again. It can be asked, unless it has replied or refused before.
+    /// A node is reachable again. It can be asked, unless it has replied or rejected before.
     pub(crate) fn on_reconnect(&mut self, node: NodeId) {
         if self.disconnected.remove(&node) && self.is_lost(node) {
             self.replies.remove(&node);
@@ -243,11 +244,11 @@ impl ReadState {
 
     /// Whether the read could still succeed if all lost primaries reconnected.
     pub(crate) fn may_wait_for_reconnect(&self) -> bool {
-        let refused = |n: NodeId| self.is_lost(n) && !self.disconnected.contains(&n);
+        let rejected = |n: NodeId| self.is_lost(n) && !self.disconnected.contains(&n);
         let met = self
             .fallbacks
-            .quorum_state(&self.requirements.r, |_| false, refused);
-        let met = met.and(self.requirements.pr.quorum_state(|_| false, refused));
+            .quorum_state(&self.requirements.r, |_| false, rejected);
+        let met = met.and(self.requirements.pr.quorum_state(|_| false, rejected));
         !self.disconnected.is_empty() && met != QuorumState::Unreachable
     }
 
@@ -255,7 +256,7 @@ impl ReadState {
         matches!(self.replies.get(&node), Some(ReadReply::Lost))
     }
 
-    /// A replica refused, or became unreachable. If it has sent a record, the record still counts,
+    /// A replica rejected, or became unreachable. If it has sent a record, the record still counts,
     /// unless it was asked again because of a hint. If it has sent a digest and was then asked for
     /// its record, the digest does not count any more.
     pub(crate) fn lost(&mut self, node: NodeId) {
@@ -266,7 +267,7 @@ impl ReadState {
         }
     }
 
-    /// Asks all other replicas for their records, because some replicas are slow to answer.
+    /// Asks all other replicas for their records, because some replicas are slow to respond.
     pub(crate) fn escalate(&mut self, now: Time) -> Vec<ReplicaQuery> {
         if self.awaits_hint_holders() {
             return Vec::new();
@@ -302,7 +303,7 @@ impl ReadState {
         }
         queries.extend(self.query_about_hints(now));
         // Ask more replicas, until the quorum would be met if all of them replied.
-        while self.state_if_all_answer() != QuorumState::Reached {
+        while self.state_if_all_respond() != QuorumState::Reached {
             if self.candidates.is_empty() {
                 match self.query_fallback(now) {
                     Some(query) => queries.push(query),
@@ -340,7 +341,7 @@ impl ReadState {
             .filter(|(node, _)| !self.fallbacks.has(*node))
     }
 
-    /// Whether a primary has answered. An incomplete vnode refuses all reads, so it never counts.
+    /// Whether a primary has responded. An incomplete vnode rejects all reads, so it never counts.
     pub(crate) fn has_primary(&self) -> bool {
         let mut replies = self.replies.iter();
         replies.any(|(node, replies)| {
@@ -379,15 +380,15 @@ impl ReadState {
     /// whole hint, not for a digest. The hint contains only what was written while a primary was
     /// away, so its digest would differ from all others.
     fn query_fallback(&mut self, now: Time) -> Option<ReplicaQuery> {
-        if self.r_state_if_all_answer() == QuorumState::Reached {
+        if self.r_state_if_all_respond() == QuorumState::Reached {
             return None;
         }
         let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
-        let may_answer = |n: NodeId| self.attempts.contains_key(&n) && !lost(n);
+        let may_respond = |n: NodeId| self.attempts.contains_key(&n) && !lost(n);
         let place = self.primaries.iter().find_map(|primary| {
             let is_open = self.requirements.r.counts(primary.node)
-                && !may_answer(primary.node)
-                && !self.fallbacks.of(primary.node, false).any(may_answer);
+                && !may_respond(primary.node)
+                && !self.fallbacks.of(primary.node, false).any(may_respond);
             let fallback = choose(&self.reachable_fallbacks, *primary, |n| {
                 !self.fallbacks.has(n)
             });
@@ -424,7 +425,7 @@ impl ReadState {
         met.and(self.requirements.pr.quorum_state(has, lost))
     }
 
-    /// Whether enough replicas have replied, and the client can get an answer from their replies.
+    /// Whether enough replicas have replied, and the client can get a response from their replies.
     pub(crate) fn quorum_state(&self) -> QuorumState {
         if self.awaits_hint_holders() {
             return self.session_state();
@@ -432,7 +433,7 @@ impl ReadState {
         match self.reply_state() {
             QuorumState::Reached => self.session_state(),
             QuorumState::Pending
-                if self.state_if_all_answer() != QuorumState::Reached
+                if self.state_if_all_respond() != QuorumState::Reached
                     && self.candidates.is_empty() =>
             {
                 QuorumState::Unreachable
@@ -442,20 +443,20 @@ impl ReadState {
     }
 
     /// The quorum state if every replica that was asked replies with its data.
-    fn state_if_all_answer(&self) -> QuorumState {
+    fn state_if_all_respond(&self) -> QuorumState {
         let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
-        let may_answer = |n: NodeId| self.attempts.contains_key(&n) && !lost(n);
-        self.r_state_if_all_answer()
-            .and(self.requirements.pr.quorum_state(may_answer, lost))
+        let may_respond = |n: NodeId| self.attempts.contains_key(&n) && !lost(n);
+        self.r_state_if_all_respond()
+            .and(self.requirements.pr.quorum_state(may_respond, lost))
     }
 
-    /// Like [`ReadState::state_if_all_answer`], but only for `r`. Fallbacks count for `r`, but not
+    /// Like [`ReadState::state_if_all_respond`], but only for `r`. Fallbacks count for `r`, but not
     /// for `pr`.
-    fn r_state_if_all_answer(&self) -> QuorumState {
+    fn r_state_if_all_respond(&self) -> QuorumState {
         let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
-        let may_answer = |n: NodeId| self.attempts.contains_key(&n) && !lost(n);
+        let may_respond = |n: NodeId| self.attempts.contains_key(&n) && !lost(n);
         self.fallbacks
-            .quorum_state(&self.requirements.r, may_answer, lost)
+            .quorum_state(&self.requirements.r, may_respond, lost)
     }
 
     /// Whether all replies show the same values, and at least one of them is a record.
@@ -549,42 +550,42 @@ impl ReadState {
     }
 
     /// What the read still lacks: replies, or replies of primaries.
-    pub(crate) fn shortage(&self) -> Option<Shortage> {
+    pub(crate) fn shortfall(&self) -> Option<QuorumShortfall> {
         let has = |n: NodeId| !matches!(self.replies.get(&n), None | Some(ReadReply::Lost));
         let replies = |n, regional| has(n) || self.fallbacks.of(n, regional).any(has);
-        let shortage = self.requirements.r.shortage(replies);
-        shortage.or_else(|| self.requirements.pr.shortage(|n, _| has(n)))
+        let shortfall = self.requirements.r.shortfall(replies);
+        shortfall.or_else(|| self.requirements.pr.shortfall(|n, _| has(n)))
     }
 
-    /// The answer if too few replicas have replied. Nothing was written, even if the client's
+    /// The response if too few replicas have replied. Nothing was written, even if the client's
     /// request is a write that waited for this read.
-    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Answer {
+    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
         if self.fails_session() {
-            return Answer::Refused(Refusal::SessionNotSatisfied);
+            return Response::Rejected(Rejection::SessionNotSatisfied);
         }
         // For example, this node has just started. Another coordinator may reach enough replicas.
-        if let Some(refusal @ Refusal::Recovering(_)) = &self.refusal
+        if let Some(rejection @ Rejection::Recovering(_)) = &self.rejection
             && failure == QuorumFailure::Unreachable
         {
-            return Answer::Refused(refusal.clone());
+            return Response::Rejected(rejection.clone());
         }
         let replies = self.replies.iter();
         let replies = replies.filter(|(_, h)| !matches!(h, ReadReply::Lost));
         let replies: Vec<NodeId> = replies.map(|(node, _)| *node).collect();
         let primaries = replies.iter().filter(|n| !self.fallbacks.has(**n)).count() as u32;
         let (r, pr) = (self.requirements.r.needed(), self.requirements.pr.needed());
-        let (needed, answered) = if primaries < pr && replies.len() as u32 >= r {
+        let (needed, responded) = if primaries < pr && replies.len() as u32 >= r {
             (pr, primaries)
         } else {
             (r, replies.len() as u32)
         };
-        Answer::QuorumTimeout(QuorumTimeout {
+        Response::QuorumTimeout(QuorumTimeout {
             needed,
-            answered,
+            responded,
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: false,
             regions: Vec::new(),
-            refused_for: self.refusal.as_ref().map(QuorumCause::of),
+            rejected_for: self.rejection.as_ref().map(QuorumCause::of),
         })
     }
 }

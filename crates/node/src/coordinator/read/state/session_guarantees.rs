@@ -14,7 +14,7 @@ use quorate_causal::{DotSet, Record};
 use quorate_ring::NodeId;
 
 use crate::cluster::quorum::{QuorumState, ReplicaNode};
-use crate::cluster::target::Target;
+use crate::cluster::target::KeyTarget;
 use crate::replica::session::{Session, live_dots};
 use crate::time::Time;
 
@@ -31,7 +31,11 @@ pub(super) struct SessionGuarantees {
 }
 
 impl SessionGuarantees {
-    pub(super) fn new(target: &Target, session: Option<&Session>, elsewhere: Vec<NodeId>) -> Self {
+    pub(super) fn new(
+        target: &KeyTarget,
+        session: Option<&Session>,
+        elsewhere: Vec<NodeId>,
+    ) -> Self {
         let truncated = session.filter(|session| session.is_truncated());
         let holders = truncated.iter().flat_map(|session| session.hint_holders());
         let placement = &target.policy.placement;

@@ -14,11 +14,11 @@ fn revocations() -> Box<Revocations> {
     Box::new(all)
 }
 
-fn missing(replicas: u32, answered: u32) -> Vec<RegionReplicas> {
+fn missing(replicas: u32, responded: u32) -> Vec<RegionReplicas> {
     vec![RegionReplicas {
         region: "ap".to_owned(),
         replicas,
-        answered,
+        responded,
     }]
 }
 
@@ -29,11 +29,11 @@ fn non_member(id: u64) -> NonMember {
         quic: format!("10.0.0.4:{}", id % 9_000),
         http: String::new(),
         has_left: true,
-        is_copy: false,
+        is_duplicate: false,
     }
 }
 
-const POSITION: Position = Position {
+const POSITION: NotifyCursor = NotifyCursor {
     run: u64::MAX,
     next: 300,
     is_end: false,
@@ -58,13 +58,13 @@ fn poll() -> LongPoll {
 /// An item of each form.
 fn notifications() -> Vec<Notification> {
     let (channel, payload) = (Bytes::from_static(b"news"), context());
-    let question = |about| Notification::Question { id: 1, about };
+    let question = |about| Notification::Query { id: 1, about };
     vec![
         Notification::Changed(text("k")),
         Notification::Message { channel, payload },
-        question(Subscriptions::Named(vec![context()])),
-        question(Subscriptions::Matching(context())),
-        question(Subscriptions::Patterns),
+        question(SubscriptionFilter::Named(vec![context()])),
+        question(SubscriptionFilter::Matching(context())),
+        question(SubscriptionFilter::Patterns),
         Notification::Counts {
             id: 1,
             counts: vec![(context(), 2)],
@@ -88,7 +88,7 @@ fn options() -> Options {
         explain: true,
         before_write: false,
         reservation: None,
-        answer_bytes_max: None,
+        response_bytes_max: None,
         session_bytes_max: None,
     }
 }
@@ -103,7 +103,7 @@ fn value() -> Value {
 
 fn changes() -> PropertyChanges {
     PropertyChanges {
-        kind: Some(BucketKind::Register),
+        kind: Some(BucketKind::MultiValue),
         n: Some(3),
         regions: Some(vec![text("eu")]),
         r: Some(Quorum::Count(1)),
@@ -117,7 +117,7 @@ fn changes() -> PropertyChanges {
         local_conditions: Some(true),
         group_by: Some(text("/")),
         consistency: Some(Consistency::Linearizable),
-        replica_set: Some(text("shop")),
+        keyspace: Some(text("shop")),
     }
 }
 
@@ -135,7 +135,7 @@ fn described() -> BucketDescription {
         version: 5,
         created: true,
         accepts_writes: true,
-        kind: BucketKind::Register.to_string(),
+        kind: BucketKind::MultiValue.to_string(),
         n: 3,
         regions: Some(vec![text("eu")]),
         r: Quorum::Count(1).to_string(),
@@ -149,8 +149,8 @@ fn described() -> BucketDescription {
         local_conditions: true,
         group_by: Some(text("/")),
         consistency: Consistency::Eventual,
-        replica_set: text("shop"),
-        replica_set_id: quorate_ring::ReplicaSetId(0x0123_4567_89ab_cdef),
+        keyspace: text("shop"),
+        keyspace_id: quorate_ring::KeyspaceId(0x0123_4567_89ab_cdef),
         home: Some(text("eu")),
     }
 }
@@ -162,22 +162,22 @@ fn explanation() -> Explanation {
         partition: 255,
         generation: 2,
         needed: vec![text("r=2")],
-        replicas: vec![ExplainedReplica {
+        replicas: vec![ReplicaTrace {
             node: text("n1"),
             region: text("eu"),
             fallback_for: Some(text("n3")),
             up: true,
-            steps: vec![ExplainedStep {
+            steps: vec![TraceStep {
                 at_us: 12,
                 kind: StepKind::Record,
-                what: text("record"),
+                description: text("record"),
                 dots: vec![text("0000002a:7")],
                 tombstone_intervals: 1,
             }],
         }],
         siblings: vec![text("why")],
         elapsed_us: 250,
-        replica_set: text("shop"),
+        keyspace: text("shop"),
         home: Some(text("eu")),
     }
 }
@@ -200,7 +200,7 @@ fn writes() -> Vec<(&'static str, Write)> {
     let change = Action::Change(Change {
         operations: vec![Bytes::from_static(&[1, 1, 10])],
         op_id: Some(text("a-1")),
-        again: true,
+        retry: true,
         lifetime: Some(Lifetime::MsIfNew(60_000)),
     });
     let lock = |operation| Write::one(KeyWrite::new("locks", "k", Action::Lock(operation)));
@@ -277,7 +277,7 @@ fn other_requests() -> Vec<(&'static str, Request)> {
                     "ann",
                     Options {
                         reservation: Some(7),
-                        answer_bytes_max: Some(1_000),
+                        response_bytes_max: Some(1_000),
                         ..Options::default()
                     },
                 )
@@ -286,7 +286,7 @@ fn other_requests() -> Vec<(&'static str, Request)> {
         ("describe", Request::Describe),
         (
             "list",
-            Request::List(List {
+            Request::List(ListRequest {
                 bucket: text("cart"),
                 prefix: text("a"),
                 start: Some(text("ab")),
@@ -322,7 +322,7 @@ fn other_requests() -> Vec<(&'static str, Request)> {
         ),
         ("buckets", Request::Buckets),
         ("status", Request::Status),
-        ("repair", Request::Repair(Repair { partition: 255 })),
+        ("repair", Request::Repair(RepairRequest { partition: 255 })),
         ("apply", Request::Apply(Box::new(layouts::some_apply()))),
         ("layouts", Request::Layouts),
         ("revocations", Request::Revocations),
@@ -336,79 +336,82 @@ fn other_requests() -> Vec<(&'static str, Request)> {
     ]
 }
 
-/// A refusal of each form, with a name.
-pub(crate) fn refusals() -> Vec<(&'static str, Refusal)> {
+/// A rejection of each form, with a name.
+pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
     vec![
-        ("malformed", Refusal::Malformed(text("why"))),
-        ("bad-context", Refusal::BadContext(text("why"))),
+        ("malformed", Rejection::Malformed(text("why"))),
+        ("bad-context", Rejection::BadContext(text("why"))),
         (
             "too-large",
-            Refusal::TooLarge {
+            Rejection::TooLarge {
                 size: u64::MAX,
                 limit: 8 << 20,
             },
         ),
-        ("impossible", Refusal::Impossible(text("why"))),
+        ("impossible", Rejection::Impossible(text("why"))),
         (
             "too-many-siblings",
-            Refusal::TooManySiblings {
+            Rejection::TooManySiblings {
                 count: 65,
                 limit: 64,
             },
         ),
         (
             "siblings-too-large",
-            Refusal::SiblingsTooLarge {
+            Rejection::SiblingsTooLarge {
                 size: u64::MAX,
                 limit: 32 << 20,
             },
         ),
         (
             "unavailable",
-            Refusal::Unavailable {
+            Rejection::Unavailable {
                 needed: 2,
-                answered: 1,
+                responded: 1,
                 regions: missing(3, 1),
             },
         ),
-        ("overloaded", Refusal::Overloaded),
-        ("draining", Refusal::Draining),
-        ("disk-failed", Refusal::DiskFailed(text("why"))),
-        ("wrong-layout", Refusal::WrongLayout { version: 4 }),
-        ("corrupt", Refusal::Corrupt(text("what"))),
-        ("recovering", Refusal::Recovering(text("why"))),
-        ("not-allowed", Refusal::NotAllowed(text("why"))),
-        ("condition-failed", Refusal::ConditionFailed(text("why"))),
-        ("conflict", Refusal::Conflict(text("why"))),
+        ("overloaded", Rejection::Overloaded),
+        ("draining", Rejection::Draining),
+        ("disk-failed", Rejection::DiskFailed(text("why"))),
+        ("wrong-layout", Rejection::WrongLayout { version: 4 }),
+        ("corrupt", Rejection::Corrupt(text("what"))),
+        ("recovering", Rejection::Recovering(text("why"))),
+        ("not-allowed", Rejection::NotAllowed(text("why"))),
+        ("condition-failed", Rejection::ConditionFailed(text("why"))),
+        ("conflict", Rejection::Conflict(text("why"))),
         (
             "not-found",
-            Refusal::NotFound(MissingResource::Bucket(
+            Rejection::NotFound(MissingResource::Bucket(
                 text("b"),
                 MissingBucketCause::Dropped,
             )),
         ),
-        ("bucket-changed", Refusal::BucketChanged(Box::new(entry()))),
+        (
+            "bucket-changed",
+            Rejection::BucketChanged(Box::new(entry())),
+        ),
         (
             "disk-full",
-            Refusal::DiskFull {
+            Rejection::DiskFull {
                 free: 1 << 20,
                 needed: 1 << 30,
             },
         ),
         (
             "hints-full",
-            Refusal::HintsFull {
+            Rejection::HintsFull {
                 held: 1 << 30,
                 limit: 1 << 28,
             },
         ),
-        ("session-not-satisfied", Refusal::SessionNotSatisfied),
-        ("read-failed", Refusal::ReadFailed(text("why"))),
-        ("clock-off", Refusal::ClockOff(text("why"))),
-        ("no-replicas", Refusal::NoReplicas(text("why"))),
+        ("session-not-satisfied", Rejection::SessionNotSatisfied),
+        ("read-failed", Rejection::ReadFailed(text("why"))),
+        ("clock-off", Rejection::ClockOff(text("why"))),
+        ("no-replicas", Rejection::NoReplicas(text("why"))),
         (
             "bucket-mismatch",
-            Refusal::BucketMismatch(Box::new(BucketMismatch {
+            Rejection::BucketMismatch(Box::new(BucketMismatch {
                 bucket: text("b"),
                 actual: Some(BucketKind::Set),
                 required: BucketRequirement::Kind(BucketKind::Counter),
@@ -416,24 +419,24 @@ pub(crate) fn refusals() -> Vec<(&'static str, Refusal)> {
         ),
         (
             "change-blocked",
-            Refusal::blocked(ChangeBlocker::StaleLayout, text("why")),
+            Rejection::blocked(ChangeBlocker::StaleLayout, text("why")),
         ),
-        ("node-removed", Refusal::NodeRemoved),
+        ("node-removed", Rejection::NodeRemoved),
     ]
 }
 
-/// An answer of each form, with a name. [`refusals`] has the refusals.
-pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
+/// A response of each form, with a name. [`rejections`] has the rejections.
+pub(crate) fn responses() -> Vec<(&'static str, Response)> {
     let (context, described) = (context(), described());
     let shown = FoundValue {
         dot: text("0000002a:7"),
         value: value(),
         expires_ms: Some(1_900_000_000_000),
     };
-    let written = KeyAnswer::Written {
+    let written = KeyResponse::Written {
         context: context.clone(),
     };
-    let found_crdt = KeyAnswer::Found(KeyContent::Crdt(TypedValue {
+    let found_crdt = KeyResponse::Found(KeyContent::Crdt(TypedValue {
         kind: BucketKind::Counter,
         value: Bytes::from_static(&[1, 1, 10]),
         context: context.clone(),
@@ -445,7 +448,7 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
         ("written", written.into()),
         (
             "found",
-            KeyAnswer::Found(KeyContent::Values {
+            KeyResponse::Found(KeyContent::Values {
                 siblings: vec![
                     shown,
                     FoundValue {
@@ -461,7 +464,7 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
         ("found-typed", found_crdt.clone().into()),
         (
             "found-typed-that-expires",
-            KeyAnswer::Found(KeyContent::Crdt(TypedValue {
+            KeyResponse::Found(KeyContent::Crdt(TypedValue {
                 kind: BucketKind::Redis,
                 value: Bytes::from_static(&[1]),
                 context: context.clone(),
@@ -471,15 +474,18 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
             }))
             .into(),
         ),
-        ("absent", KeyAnswer::Absent.into()),
+        ("absent", KeyResponse::Absent.into()),
         (
             "replies",
-            KeyAnswer::Replies(Bytes::from_static(&[1, 0])).into(),
+            KeyResponse::Replies(Bytes::from_static(&[1, 0])).into(),
         ),
-        ("keys", Answer::Keys(vec![KeyAnswer::Absent, found_crdt])),
+        (
+            "keys",
+            Response::Keys(vec![KeyResponse::Absent, found_crdt]),
+        ),
         (
             "described",
-            Answer::Described(Description {
+            Response::Described(DescribeResponse {
                 node: text("n1"),
                 not_ready: Some(text("closing")),
                 layout: Bytes::from_static(b"{}"),
@@ -487,18 +493,18 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
         ),
         (
             "quorum-timeout",
-            Answer::QuorumTimeout(QuorumTimeout {
+            Response::QuorumTimeout(QuorumTimeout {
                 needed: 2,
-                answered: 1,
+                responded: 1,
                 timed_out: true,
                 may_have_written: false,
                 regions: missing(3, 1),
-                refused_for: None,
+                rejected_for: None,
             }),
         ),
         (
             "listed",
-            Answer::Listed(Listing {
+            Response::Listed(Listing {
                 keys: vec![text("ann"), text("bob")],
                 next: Some(text("bob")),
                 versions: vec![1, u64::MAX],
@@ -522,17 +528,17 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
                 ],
             }),
         ),
-        ("bucket", Answer::Bucket(Box::new(described.clone()))),
-        ("buckets", Answer::Buckets(vec![described])),
+        ("bucket", Response::Bucket(Box::new(described.clone()))),
+        ("buckets", Response::Buckets(vec![described])),
         (
             "status",
-            Answer::Status(ClusterStatus {
+            Response::Status(ClusterStatus {
                 node: text("n1"),
                 nodes: vec![node_status()],
                 silent: vec![text("n3")],
                 non_members: vec![non_member(4)],
                 bucket_groups: vec![BucketGroup {
-                    set: quorate_ring::ReplicaSetId(0x0123_4567_89ab_cdef),
+                    keyspace: quorate_ring::KeyspaceId(0x0123_4567_89ab_cdef),
                     quorums: BucketQuorums {
                         r: Quorum::Local,
                         pr: Quorum::Count(1),
@@ -546,25 +552,28 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
                 }],
             }),
         ),
-        ("repaired", Answer::Repaired(maintenance::some_repaired())),
-        ("applied", Answer::Applied(2)),
-        ("revoked", Answer::Revocations(revocations())),
-        ("throttle", Answer::Throttle(layouts::some_throttle())),
+        ("repaired", Response::Repaired(maintenance::some_repaired())),
+        ("applied", Response::Applied(2)),
+        ("revoked", Response::Revocations(revocations())),
+        ("throttle", Response::Throttle(layouts::some_throttle())),
         (
             "layouts",
-            Answer::Layouts(Box::new(layouts::some_known_layouts())),
+            Response::Layouts(Box::new(layouts::some_known_layouts())),
         ),
         (
             "explained",
-            Answer::Explained(Explained::new(&KeyAnswer::Absent.into(), explanation())),
+            Response::Explained(ExplainResponse::new(
+                &KeyResponse::Absent.into(),
+                explanation(),
+            )),
         ),
         (
             "in-session",
-            Answer::InSession(InSession::new(&KeyAnswer::Absent.into(), context)),
+            Response::InSession(SessionResponse::new(&KeyResponse::Absent.into(), context)),
         ),
         (
             "news",
-            Answer::Notifications(Notifications {
+            Response::Notifications(Notifications {
                 items: vec![(text("b"), notifications())],
                 gaps: vec![text("c")],
                 position: POSITION,
@@ -574,23 +583,23 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
         ),
         (
             "lock-acquired",
-            Answer::Lock(LockOutcome::Acquired { token: 7 }),
+            Response::Lock(LockOutcome::Acquired { token: 7 }),
         ),
         (
             "lock-busy",
-            Answer::Lock(LockOutcome::Busy(LockBusy {
+            Response::Lock(LockOutcome::Busy(LockContention {
                 holder: text("ann"),
                 predecessor: Some(text("a1")),
                 retry_after_ms: 5_000,
             })),
         ),
-        ("lock-done", Answer::Lock(LockOutcome::Done)),
-        ("lock-not-held", Answer::Lock(LockOutcome::NotHeld)),
-        ("appended", Answer::Appended(3)),
+        ("lock-done", Response::Lock(LockOutcome::Done)),
+        ("lock-not-held", Response::Lock(LockOutcome::NotHeld)),
+        ("appended", Response::Appended(3)),
         (
             "fenced-keys",
-            Answer::FencedKeys {
-                keys: vec![KeyAnswer::Absent],
+            Response::FencedKeys {
+                keys: vec![KeyResponse::Absent],
                 token: 1_800_000_000_000_000,
             },
         ),

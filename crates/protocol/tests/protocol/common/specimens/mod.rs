@@ -12,7 +12,7 @@ use quorate_protocol::*;
 pub(crate) fn all() -> Vec<(String, Message)> {
     let id = RequestId(7);
     let header = header();
-    let refusals = client::refusals();
+    let rejections = client::rejections();
     let mut all = Vec::new();
     for (name, request) in client::requests() {
         let header = if name.ends_with("bare") {
@@ -23,12 +23,12 @@ pub(crate) fn all() -> Vec<(String, Message)> {
         let message = Message::Request(id, header, request);
         all.push((format!("request/{name}"), message));
     }
-    for (name, answer) in client::answers() {
-        all.push((format!("answer/{name}"), Message::Answer(id, answer)));
+    for (name, response) in client::responses() {
+        all.push((format!("response/{name}"), Message::Response(id, response)));
     }
-    for (name, refusal) in &refusals {
-        let message = Message::Answer(id, Answer::Refused(refusal.clone()));
-        all.push((format!("answer/refused-{name}"), message));
+    for (name, rejection) in &rejections {
+        let message = Message::Response(id, Response::Rejected(rejection.clone()));
+        all.push((format!("response/rejected-{name}"), message));
     }
     for (name, request) in replica::requests() {
         let message = Message::Replica(id, header.clone(), request);
@@ -37,9 +37,9 @@ pub(crate) fn all() -> Vec<(String, Message)> {
     for (name, reply) in replica::replies() {
         all.push((format!("reply/{name}"), Message::Reply(id, reply)));
     }
-    for (name, refusal) in refusals {
-        let message = Message::Reply(id, ReplicaReply::Refused(refusal));
-        all.push((format!("reply/refused-{name}"), message));
+    for (name, rejection) in rejections {
+        let message = Message::Reply(id, ReplicaReply::Rejected(rejection));
+        all.push((format!("reply/rejected-{name}"), message));
     }
     all.push((text("abandon"), Message::Abandon(vec![id, RequestId(300)])));
     all
@@ -60,7 +60,7 @@ fn header() -> Header {
             flags: 1,
         }),
         session: Some(vec![Bytes::from_static(&[4, 5])]),
-        is_command: true,
+        is_admin: true,
         principals: vec![Principal {
             name: text("shop"),
             buckets: vec![text("cart*")],
@@ -77,7 +77,7 @@ fn entry() -> BucketEntry {
         generation: 2,
         version: 5,
         properties: Some(Properties {
-            kind: BucketKind::Register,
+            kind: BucketKind::MultiValue,
             n: Some(3),
             regions: Some(vec![text("eu")]),
             r: Some(Quorum::Count(1)),
@@ -91,8 +91,8 @@ fn entry() -> BucketEntry {
             local_conditions: true,
             group_by: Some(text("/")),
             consistency: Consistency::Linearizable,
-            set_name: Some(text("shop")),
-            set_salt: 1,
+            keyspace_name: Some(text("shop")),
+            keyspace_salt: 1,
         }),
         name: text("cart"),
     }
@@ -105,16 +105,16 @@ fn node_status() -> NodeStatus {
         bootstrap_rates: None,
         leaving_buckets: Vec::new(),
         uncovered_buckets: Vec::new(),
-        sets: vec![SetStatus {
-            set: quorate_ring::ReplicaSetId(0x0123_4567_89ab_cdef),
+        keyspaces: vec![KeyspaceStatus {
+            keyspace: quorate_ring::KeyspaceId(0x0123_4567_89ab_cdef),
             bytes: 1 << 20,
-            erasure: Some(ErasureStage::Compaction),
+            keyspace_purge: Some(KeyspacePurgeStage::Compaction),
             recovering: vec![3, 200],
             non_voting: vec![3],
         }],
         has_failed_disk: false,
         superseded: Vec::new(),
-        traffic: Traffic {
+        traffic: TrafficStats {
             seconds: 10,
             reads: 1_000,
             writes: 500,
@@ -123,14 +123,14 @@ fn node_status() -> NodeStatus {
             p99_us: 3_000,
             requests_by_minute: vec![0, 9_000],
             p99_us_by_minute: vec![0, 2_000],
-            slow: vec![SlowReport {
+            slow: vec![SlowRequestReport {
                 ended_s: 1_700_000_000,
                 operation: text("get"),
                 bucket: text("b"),
                 took_us: 600_000,
                 reason: text("why"),
             }],
-            offenders: vec![quorate_protocol::Offender {
+            throttled_clients: vec![quorate_protocol::ThrottledClient {
                 client: text("shop"),
                 limit: text("connections"),
                 count: 3,
@@ -141,7 +141,7 @@ fn node_status() -> NodeStatus {
         id: 1,
         name: text("n1"),
         release: text("0.1.0"),
-        newest_level: 1,
+        max_feature_level: 1,
         uptime_s: 60,
         not_ready: Some(text("why")),
         layout_version: 3,
@@ -164,7 +164,7 @@ fn node_status() -> NodeStatus {
         }],
         maintenance: MaintenanceStatus {
             exchanges: 10,
-            exchanges_broken: 1,
+            exchanges_aborted: 1,
             differing_keys: 5,
             exchange_rounds: 30,
             exchange_bytes: 1 << 16,
@@ -176,7 +176,7 @@ fn node_status() -> NodeStatus {
             recovering: 3,
             bootstrap_partitions: 256,
             bootstrap_partitions_done: 100,
-            to_drop: 2,
+            pending_cleanup: 2,
             state: LifecycleState::Verifying,
             oldest: Some(OldestExchange {
                 partition: 255,
@@ -185,7 +185,7 @@ fn node_status() -> NodeStatus {
                 never: true,
             }),
         },
-        certificate: CertificateTimes {
+        certificate: CertificateValidity {
             since_s: 1_600_000_000,
             until_s: 1_900_000_000,
             renew_s: 1_897_000_000,
@@ -207,7 +207,7 @@ fn node_status() -> NodeStatus {
             error: Some(text("why")),
             warning: Some(text("look")),
         }),
-        undated_keys: None,
+        keys_without_ttl: None,
         expired_space: None,
         largest_partition: Some(LargestPartition {
             bytes: 5 << 30,
@@ -218,6 +218,6 @@ fn node_status() -> NodeStatus {
                 bytes: 4 << 30,
             }),
         }),
-        failed_neighbours: BTreeMap::from([(text("n2"), text("why"))]),
+        failed_colocated_nodes: BTreeMap::from([(text("n2"), text("why"))]),
     }
 }

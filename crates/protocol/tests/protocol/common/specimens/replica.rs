@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_protocol::*;
-use quorate_ring::{NodeId, Partition, ReplicaSetId};
+use quorate_ring::{KeyspaceId, NodeId, Partition};
 
 use super::{entry, node_status};
 use crate::common::{consensus, layouts, maintenance};
@@ -11,7 +11,7 @@ use crate::common::{consensus, layouts, maintenance};
 pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
     let vnode = VnodeId {
         partition: Partition(255),
-        set: ReplicaSetId(0x0123_4567_89ab_cdef),
+        keyspace: KeyspaceId(0x0123_4567_89ab_cdef),
     };
     let bucket = BucketId([0xb0; 16]);
     let key = Bytes::from_static(b"ann");
@@ -23,7 +23,7 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
     let mut requests = vec![
         (
             "merge",
-            ReplicaRequest::Merge(Merge {
+            ReplicaRequest::Merge(MergeRequest {
                 vnode,
                 changes: vec![change.clone(), change.clone()],
                 durable: true,
@@ -33,7 +33,7 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
         ),
         (
             "merge-relayed",
-            ReplicaRequest::Merge(Merge {
+            ReplicaRequest::Merge(MergeRequest {
                 vnode,
                 changes: vec![change],
                 durable: false,
@@ -41,14 +41,14 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
                 route: Route {
                     may_wait: true,
                     quiet: true,
-                    pass_on: vec![NodeId(5), NodeId(u64::MAX)],
+                    forward_to: vec![NodeId(5), NodeId(u64::MAX)],
                     coordinator: Some(NodeId(1)),
                 },
             }),
         ),
         (
             "read",
-            ReplicaRequest::Read(Read {
+            ReplicaRequest::Read(ReadRequest {
                 vnode,
                 bucket,
                 key: key.clone(),
@@ -60,12 +60,12 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
         ),
         (
             "scan",
-            ReplicaRequest::Scan(Scan {
+            ReplicaRequest::Scan(ScanRequest {
                 superseded: false,
                 strict: true,
-                set: vnode.set,
+                keyspace: vnode.keyspace,
                 bucket,
-                kind: BucketKind::Register,
+                kind: BucketKind::MultiValue,
                 partitions: Bytes::from_static(&[0b101]),
                 from: Bytes::from_static(b"a"),
                 to: Some(Bytes::from_static(b"b")),
@@ -101,7 +101,7 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
     requests
 }
 
-/// A reply of each form, with a name, except for refusals.
+/// A reply of each form, with a name, except for rejections.
 pub(crate) fn replies() -> Vec<(&'static str, ReplicaReply)> {
     let mut replies = vec![
         ("merged", ReplicaReply::Merged { synced: true }),
@@ -113,7 +113,7 @@ pub(crate) fn replies() -> Vec<(&'static str, ReplicaReply)> {
         ("digest", ReplicaReply::Digest([0xd1; 16])),
         (
             "scanned",
-            ReplicaReply::Scanned(Scanned {
+            ReplicaReply::Scanned(ScanPage {
                 entries: vec![ScanEntry {
                     record: Bytes::from_static(&[5]),
                     key: Bytes::from_static(b"ann"),
@@ -133,7 +133,7 @@ pub(crate) fn replies() -> Vec<(&'static str, ReplicaReply)> {
                 removed: Bytes::from_static(&[1, 9]),
             },
         ),
-        ("not-passed-on", ReplicaReply::NotPassedOn(vec![NodeId(5)])),
+        ("not-passed-on", ReplicaReply::NotForwarded(vec![NodeId(5)])),
         ("done", ReplicaReply::Done),
     ];
     replies.extend(consensus::replies());

@@ -43,7 +43,7 @@ pub(super) enum Status {
     Succeeded,
     ConditionFailed,
     /// The request had no effect, and will have none.
-    Refused,
+    Rejected,
 }
 
 /// One request. The times are in microseconds.
@@ -55,7 +55,7 @@ pub(super) struct Op {
     pub(super) effect: Effect,
     pub(super) precondition: Precondition,
     pub(super) status: Status,
-    /// The state after the request, if the answer shows it.
+    /// The state after the request, if the response shows it.
     pub(super) shown: Option<u64>,
     /// The fencing token, if the request has certainly changed the state.
     pub(super) token: Option<u64>,
@@ -93,7 +93,7 @@ impl Op {
         self.precondition == Precondition::Any && !matches!(self.effect, Effect::Read | Effect::Add)
     }
 
-    /// The next state. `None` if the request cannot have got its answer in this state.
+    /// The next state. `None` if the request cannot have got its response in this state.
     fn apply(&self, id: usize, state: u64) -> Option<u64> {
         let holds = match self.precondition {
             Precondition::Any => true,
@@ -217,7 +217,7 @@ impl<'a> Search<'a> {
 /// A sentence about the first violation.
 pub(super) fn check(history: &[Op]) -> Result<(), String> {
     let possible = set_of(history, |op| {
-        !op.only_observes() && op.status != Status::Refused
+        !op.only_observes() && op.status != Status::Rejected
     });
     for (id, op) in history.iter().enumerate() {
         let impossible = op.shown.unwrap_or(0) & !possible;

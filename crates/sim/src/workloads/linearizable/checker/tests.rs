@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::Effect::{Add, Delete, Put, PutWithTtl};
 use super::Precondition::{AtMost, Is};
-use super::Status::{ConditionFailed, Refused, Unknown};
+use super::Status::{ConditionFailed, Rejected, Unknown};
 use super::*;
 
 fn done(effect: Effect, time: Range<u64>) -> Op {
@@ -76,8 +76,8 @@ fn an_unknown_write_takes_effect_once_or_never() {
 }
 
 #[test]
-fn a_refused_write_never_appears() {
-    wrong(&[done(Put, 0..1).ends(Refused), read(1, 2..3)]);
+fn a_rejected_write_never_appears() {
+    wrong(&[done(Put, 0..1).ends(Rejected), read(1, 2..3)]);
     let failed = done(Add, 2..3).only_if(Is(0)).ends(ConditionFailed);
     wrong(&[done(Add, 0..1), failed, read(0b11, 4..5)]);
 }

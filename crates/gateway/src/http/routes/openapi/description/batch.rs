@@ -46,7 +46,7 @@ struct BatchOperation {
     /// For `put`: metadata to store with the value.
     #[schema(required = false)]
     meta: BTreeMap<String, String>,
-    /// The context of an earlier answer for the same key, or `none`.
+    /// The context of an earlier response for the same key, or `none`.
     #[schema(required = false)]
     context: String,
     /// For `put` and `change`: how long the value lives from now on: a number of seconds, a
@@ -86,7 +86,7 @@ struct BatchOperation {
     op_id: String,
     /// For `change`: whether this is a retry.
     #[schema(required = false)]
-    again: bool,
+    retry: bool,
 }
 
 #[derive(ToSchema)]
@@ -131,7 +131,7 @@ struct BatchResult {
     /// What went wrong.
     #[schema(required = false)]
     error: ProblemDocument,
-    /// `one` if the answer is that of a single replica.
+    /// `one` if the response is that of a single replica.
     #[schema(required = false)]
     degraded: String,
     /// How the operation was handled, if the client asked for it.
@@ -142,10 +142,10 @@ struct BatchResult {
 /// Execute several operations
 ///
 /// The operations run at the same time, and each of them succeeds or fails alone. With `atomic`,
-/// they succeed or fail together, and a failure is the answer to the whole request. A malformed
-/// batch is refused as a whole. Each parameter applies to all operations that can use it, and is
-/// refused if there is none. `timeout` is for the whole batch. An operation that has not begun by
-/// then has the error `not-begun`.
+/// they succeed or fail together, and a failure is the response to the whole request. A malformed
+/// batch is rejected as a whole. Each parameter applies to all operations that can use it, and is
+/// rejected if there is none. `timeout` is for the whole batch. An operation that has not begun by
+/// then has the error `batch-deadline-exceeded`.
 #[utoipa::path(
     post,
     path = "/v1/batch",

@@ -26,25 +26,25 @@ struct BucketProperties {
     /// creation.
     #[schema(required = false, max_length = 16)]
     group_by: String,
-    /// The name of the replica set. The first bucket with a name creates that set. Fixed at
+    /// The name of the keyspace. The first bucket with a name creates that set. Fixed at
     /// creation.
     #[schema(required = false, min_length = 1, max_length = 63)]
-    replica_set: String,
-    /// The number of replicas in each region. After the creation, only `quorate replica-set alter`
+    keyspace: String,
+    /// The number of replicas in each region. After the creation, only `quorate keyspace alter`
     /// changes it.
     #[schema(required = false, minimum = 1)]
     n: u8,
-    /// The regions that have replicas. After the creation, only `quorate replica-set alter` changes
+    /// The regions that have replicas. After the creation, only `quorate keyspace alter` changes
     /// them.
     #[schema(required = false)]
     regions: Vec<String>,
-    /// The number of replicas that must answer a read.
+    /// The number of replicas that must respond to a read.
     #[schema(required = false)]
     r: Quorum,
     /// The number of replicas that must accept a write.
     #[schema(required = false)]
     w: Quorum,
-    /// The number of primaries that must be among the replicas that answer a read.
+    /// The number of primaries that must be among the replicas that respond to a read.
     #[schema(required = false)]
     pr: OptionalQuorum,
     /// The number of primaries that must be among the replicas that accept a write.

@@ -14,8 +14,8 @@ use crate::shared::backend::Experiment;
 struct Layout {
     /// Its version, from 1.
     version: u64,
-    /// The level of the cluster. It says which versions of Quorate can join it.
-    level: u32,
+    /// The feature level of the cluster. It says which versions of Quorate can join it.
+    feature_level: u32,
     /// The cluster's id, in 32 hexadecimal digits.
     cluster: String,
     /// The number of partitions.
@@ -28,11 +28,11 @@ struct Layout {
     replica_lists: BTreeMap<String, Vec<Vec<String>>>,
     /// The regions that have nodes, the oldest first.
     regions_by_age: Vec<String>,
-    /// The replication of each replica set that was altered, by the id of the set.
+    /// The replication of each keyspace that was altered, by the id of the set.
     altered_sets: BTreeMap<String, Replication>,
 }
 
-/// Where the copies of a replica set are.
+/// Where the copies of a keyspace are.
 #[derive(ToSchema)]
 struct Replication {
     /// The number of copies in each region.
@@ -144,7 +144,7 @@ pub(super) fn put_experiment() {}
 /// Repair partitions
 ///
 /// All replicas of a partition compare their data now. Without `partition`, all partitions are
-/// repaired one after the other, and the answer is a stream with a line for each.
+/// repaired one after the other, and the response is a stream with a line for each.
 #[utoipa::path(
     post,
     path = "/v1/cluster/repair",

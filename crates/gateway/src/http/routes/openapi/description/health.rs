@@ -13,7 +13,8 @@ pub(super) fn get_health() {}
 
 /// Check whether the node can serve requests
 ///
-/// It can if it answers reads, reaches a majority of the nodes in its region, and its disk works.
+/// It can if it responds to reads, reaches a majority of the nodes in its region, and its disk
+/// works.
 #[utoipa::path(
     get,
     path = "/readyz",

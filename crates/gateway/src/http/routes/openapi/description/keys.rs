@@ -48,8 +48,8 @@ pub(super) struct Sibling {
 
 /// Get a key
 ///
-/// The answer has status `200` if the key has one value, and `300` if it has siblings. With
-/// `Accept: text/event-stream` and without parameters, the answer is a watch: a stream of the
+/// The response has status `200` if the key has one value, and `300` if it has siblings. With
+/// `Accept: text/event-stream` and without parameters, the response is a watch: a stream of the
 /// events `value`, `absent`, `ready` and `problem`.
 #[utoipa::path(
     get,
@@ -65,7 +65,7 @@ pub(super) struct Sibling {
                 ("Quorate-Context", description = "Covers exactly this value."),
                 ("ETag", description = "Identifies this value, for conditions."),
                 ("Quorate-Expires", description = "When the value expires, if it does."),
-                ("Quorate-Unshown-Meta", description = "How many metadata entries are left out."),
+                ("Quorate-Missing-Meta", description = "How many metadata entries are left out."),
             ),
             links(("replace" = (
                 operation_id = "put_key",
@@ -153,7 +153,7 @@ pub(super) fn get_key() {}
                 ("Quorate-Siblings", description = "How many values there are, if several."),
                 ("ETag", description = "Identifies the value, if there is one."),
                 ("Quorate-Expires", description = "When the value expires, if it does."),
-                ("Quorate-Unshown-Meta", description = "How many metadata entries are left out."),
+                ("Quorate-Missing-Meta", description = "How many metadata entries are left out."),
             ),
         ),
         problems::PutKey,
@@ -229,10 +229,10 @@ struct Item {
 
 /// List the keys of a bucket
 ///
-/// The keys are sorted by their bytes. With `values=true`, the answer has their values, too. With
-/// `Accept: application/x-ndjson`, the answer is a stream with a line for each key: `{"key": "…"}`,
-/// or an item. If its last line is `{"error": …}`, keys are missing. With
-/// `Accept: text/event-stream`, the answer is a watch of up to 10,000 keys, as for a get. A watch
+/// The keys are sorted by their bytes. With `values=true`, the response has their values, too. With
+/// `Accept: application/x-ndjson`, the response is a stream with a line for each key:
+/// `{"key": "…"}`, or an item. If its last line is `{"error": …}`, keys are missing. With
+/// `Accept: text/event-stream`, the response is a watch of up to 10,000 keys, as for a get. A watch
 /// has only the parameter `prefix`.
 #[utoipa::path(
     get,

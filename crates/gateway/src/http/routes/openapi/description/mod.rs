@@ -14,7 +14,7 @@
 //! - A new query parameter: the compiler demands its description in [`parameters`].
 //!
 //! Then `QUORATE_UPDATE_DOCS=1 cargo test -p quorate-gateway the_documentation` writes the document
-//! and its rendering to `docs/reference`. The tests of the API compare every answer that they get
+//! and its rendering to `docs/reference`. The tests of the API compare every response that they get
 //! with the document.
 #![expect(dead_code, reason = "these functions and types only describe the API")]
 
@@ -49,8 +49,8 @@ const INPUT_CHECKS: [u16; 2] = [400, 422];
 /// The only one of [`HEADERS`] that no problem has.
 const FENCING_TOKEN: &str = "Quorate-Fencing-Token";
 
-/// The headers that any answer may have. The second member names a parameter: only operations with
-/// this parameter return the header.
+/// The headers that any response may have. The second member names a parameter: only operations
+/// with this parameter return the header.
 const HEADERS: [(&str, Option<&str>, &str); 5] = [
     (
         "Quorate-Request-Id",
@@ -70,7 +70,7 @@ const HEADERS: [(&str, Option<&str>, &str); 5] = [
     (
         "Quorate-Degraded",
         Some("degraded"),
-        "`one` if the answer is that of a single replica.",
+        "`one` if the response is that of a single replica.",
     ),
     (
         FENCING_TOKEN,
@@ -82,13 +82,13 @@ const HEADERS: [(&str, Option<&str>, &str); 5] = [
 ];
 
 const DESCRIPTION: &str = "\
-Any node answers these requests.
+Any node responds to these requests.
 
 - Errors are problem documents (RFC 9457). Their `type` is stable, so programs can rely on it.
 - Status `500` means a defect in Quorate. No operation lists it.
-- An input has its effect, or is refused. This holds for parameters, bodies and their members,
-  conditions, ranges, and all headers `Quorate-…`. `null` and repeated inputs are refused, too.
-- A client can choose the `Quorate-Request-Id` of an answer: it sends the same header. Nodes also
+- An input has its effect, or is rejected. This holds for parameters, bodies and their members,
+  conditions, ranges, and all headers `Quorate-…`. `null` and repeated inputs are rejected, too.
+- A client can choose the `Quorate-Request-Id` of a response: it sends the same header. Nodes also
   read `traceparent` (W3C Trace Context).
 - The defaults of the quorums, `sloppy` and `ttl` are properties of the bucket.
 - Every `GET` also exists as `HEAD`, which is answered without the body.";
@@ -136,19 +136,19 @@ Any node answers these requests.
         quorate_protocol::OptionalQuorum,
         // A node's status contains these. utoipa does not find them, because the schema of the
         // status is not derived.
-        quorate_protocol::CertificateTimes,
+        quorate_protocol::CertificateValidity,
         quorate_protocol::MaintenanceStatus,
         quorate_protocol::PendingHints,
         quorate_protocol::BackupStatus,
         quorate_protocol::LargestPartition,
-        quorate_protocol::UndatedKeys,
+        quorate_protocol::NonExpiringKeyStats,
         quorate_protocol::LargestGroup,
-        quorate_protocol::SlowReport,
-        quorate_protocol::Traffic,
+        quorate_protocol::SlowRequestReport,
+        quorate_protocol::TrafficStats,
         quorate_protocol::RedisTraffic,
-        quorate_protocol::Offender,
-        quorate_protocol::Overload,
-        quorate_protocol::RedisRefusal,
+        quorate_protocol::ThrottledClient,
+        quorate_protocol::OverloadStatus,
+        quorate_protocol::RedisRejection,
     )),
     tags(
         (name = "keys", description = "Keys and values"),
@@ -160,7 +160,7 @@ Any node answers these requests.
     ),
     // A node that needs no token accepts requests without one.
     security((), ("token" = [])),
-    modifiers(&Completion),
+    modifiers(&CommonFieldsModifier),
 )]
 struct Api;
 
@@ -197,9 +197,9 @@ fn all_schemas_are_defined() {
 }
 
 /// Adds what all operations have in common.
-struct Completion;
+struct CommonFieldsModifier;
 
-impl Modify for Completion {
+impl Modify for CommonFieldsModifier {
     fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
         let components = api.components.get_or_insert_default();
         let token = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));

@@ -5,7 +5,7 @@ use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Schema, Type};
 use utoipa::openapi::{Ref, RefOr, Required};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
-use crate::http::request::params::{self, Name, Operation};
+use crate::http::request::params::{self, Operation, ParamName};
 
 /// The bucket in a path.
 #[derive(IntoParams)]
@@ -29,7 +29,7 @@ pub(super) struct KeyPath {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(super) struct SessionHeader {
-    /// Begins a session with `new`, or continues it with the token of an earlier answer for the
+    /// Begins a session with `new`, or continues it with the token of an earlier response for the
     /// same key. Separate several tokens with commas.
     #[param(rename = "Quorate-Session", required = false, example = "new")]
     session: String,
@@ -39,8 +39,8 @@ pub(super) struct SessionHeader {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(super) struct ContextHeader {
-    /// The context of an earlier answer for the same key. The write replaces or deletes exactly
-    /// the values that this answer had. With `none`, it replaces nothing.
+    /// The context of an earlier response for the same key. The write replaces or deletes exactly
+    /// the values that this response had. With `none`, it replaces nothing.
     #[param(rename = "Quorate-Context", required = false)]
     context: String,
 }
@@ -49,12 +49,12 @@ pub(super) struct ContextHeader {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(super) struct ReadConditions {
-    /// The `ETag` of a value that the client has. If it is still the only value, the answer is
+    /// The `ETag` of a value that the client has. If it is still the only value, the response is
     /// `304`.
     #[param(rename = "If-None-Match", required = false)]
     if_none_match: String,
     /// Return the value only if it has this `ETag`, or with `*`, if there is one. Otherwise the
-    /// answer is `412`.
+    /// response is `412`.
     #[param(rename = "If-Match", required = false)]
     if_match: String,
 }
@@ -112,13 +112,13 @@ queries!(Get Put Delete List Change Expire Batch Acquire Renew Release);
 
 /// The parameters that the gateway accepts in the query of an operation.
 fn query(operation: Operation) -> Vec<Parameter> {
-    let describe = |(name, text): (Name, &str)| {
+    let describe = |(name, text): (ParamName, &str)| {
         let (schema, description) = describe(name);
         ParameterBuilder::new()
             .name(text)
             .parameter_in(ParameterIn::Query)
             .required(match name {
-                Name::LockId => Required::True,
+                ParamName::LockId => Required::True,
                 _ => Required::False,
             })
             .description(Some(description))
@@ -151,7 +151,7 @@ impl PartialSchema for Ttl {
 
 impl ToSchema for Ttl {}
 
-fn describe(name: Name) -> (RefOr<Schema>, &'static str) {
+fn describe(name: ParamName) -> (RefOr<Schema>, &'static str) {
     let of_type = |kind| ObjectBuilder::new().schema_type(kind);
     let boolean = || of_type(Type::Boolean).into();
     let text = |pattern| of_type(Type::String).pattern(Some(pattern)).into();
@@ -160,60 +160,60 @@ fn describe(name: Name) -> (RefOr<Schema>, &'static str) {
     let quorum = || Ref::from_schema_name("Quorum").into();
     let optional_quorum = || Ref::from_schema_name("OptionalQuorum").into();
     match name {
-        Name::R => (
+        ParamName::R => (
             quorum(),
-            "How many replicas must answer a read. A write takes it only if it begins with a \
+            "How many replicas must respond to a read. A write takes it only if it begins with a \
              read: if it has a condition or a bound, removes something without a context, only \
              sets a time to live, or is a put with `ttl_if_new`.",
         ),
-        Name::W => (quorum(), "How many replicas must have stored the write."),
-        Name::Pr => (
+        ParamName::W => (quorum(), "How many replicas must have stored the write."),
+        ParamName::Pr => (
             optional_quorum(),
             "How many of the replicas for `r` must be primaries.",
         ),
-        Name::Pw => (
+        ParamName::Pw => (
             optional_quorum(),
             "How many of the replicas for `w` must be primaries.",
         ),
-        Name::Dw => (
+        ParamName::Dw => (
             optional_quorum(),
             "How many nodes must have synced the write to disk.",
         ),
-        Name::Timeout => (
+        ParamName::Timeout => (
             text(r"^([1-9][0-9]*|([1-9][0-9]*(s|m|ms))+)$"),
             "How long the request may take: a number of seconds, or a duration such as `250ms`. \
              Default `5s`, at most `5m`.",
         ),
-        Name::Sloppy => (
+        ParamName::Sloppy => (
             boolean(),
             "Whether other nodes may replace unreachable primaries. A listing takes only `false`.",
         ),
-        Name::ReturnBody => (
+        ParamName::ReturnBody => (
             boolean(),
             "Whether to return what the key has after the write.",
         ),
-        Name::Explain => (boolean(), "Whether to explain how the request was handled."),
-        Name::Degraded => (
+        ParamName::Explain => (boolean(), "Whether to explain how the request was handled."),
+        ParamName::Degraded => (
             text("^one$"),
             "With `one`, a single replica is enough if the quorum cannot be had. A linearizable \
              bucket raises this, `sloppy` and weaker quorums to a majority.",
         ),
-        Name::Ttl => (
+        ParamName::Ttl => (
             text(r"^(none|[1-9][0-9]*|([1-9][0-9]*(s|m|h|d))+)$"),
             "How long the value lives from now on: a number of seconds, a duration such as `12h`, \
              or `none`. It is from `1s` to `3650d`.",
         ),
-        Name::TtlIfNew => (
+        ParamName::TtlIfNew => (
             ttl(),
             "Like `ttl`, but only if the request creates the value. A value that exists keeps its \
              expiry time.",
         ),
-        Name::Touch => (
+        ParamName::Touch => (
             ttl(),
             "Also keep the value for at least this time from now on. This needs the role `write`, \
              and excludes `If-Match` and `Range`.",
         ),
-        Name::Reservation => (
+        ParamName::Reservation => (
             of_type(Type::Integer)
                 .minimum(Some(0))
                 .maximum(Some(i32::MAX))
@@ -222,16 +222,16 @@ fn describe(name: Name) -> (RefOr<Schema>, &'static str) {
              conditional writes of the key wait briefly between the two. Send it after a `412`. \
              This needs the role `write`.",
         ),
-        Name::OnlyLater => (
+        ParamName::ExtendOnly => (
             boolean(),
             "Whether to change nothing if the value would expire earlier than before.",
         ),
-        Name::Prefix => (part_of_key(), "List only keys that begin with this text."),
-        Name::Start => (part_of_key(), "List only this key and greater ones."),
-        Name::End => (part_of_key(), "List only keys less than this one."),
-        Name::Reverse => (boolean(), "Whether to begin with the greatest key."),
-        Name::Values => (boolean(), "Whether to return what the keys hold."),
-        Name::MaxBytes => (
+        ParamName::Prefix => (part_of_key(), "List only keys that begin with this text."),
+        ParamName::Start => (part_of_key(), "List only this key and greater ones."),
+        ParamName::End => (part_of_key(), "List only keys less than this one."),
+        ParamName::Reverse => (boolean(), "Whether to begin with the greatest key."),
+        ParamName::Values => (boolean(), "Whether to return what the keys hold."),
+        ParamName::MaxBytes => (
             of_type(Type::Integer)
                 .minimum(Some(1))
                 .maximum(Some(4_194_304))
@@ -239,30 +239,30 @@ fn describe(name: Name) -> (RefOr<Schema>, &'static str) {
             "With `values=true`: the size at which a page ends, in bytes. A page has at least one \
              key.",
         ),
-        Name::After => (
+        ParamName::After => (
             of_type(Type::String).into(),
             "List only keys after this one: the `next` of the previous page, or any key.",
         ),
-        Name::LockId => (
+        ParamName::LockId => (
             text("^.{1,128}$"),
             "A random id of up to 128 bytes. Use a new one for each acquisition, and keep it for \
              retries, renewals and the release.",
         ),
-        Name::Holder => (
+        ParamName::Holder => (
             text("^.{1,128}$"),
             "The name that other clients see as `holder`, of up to 128 bytes. Default: the `id`.",
         ),
-        Name::Lease => (
+        ParamName::Lease => (
             text(r"^([1-9][0-9]*|([1-9][0-9]*(ms|s|m|h|d))+)$"),
             "How long the client keeps the lock without a renewal: `1s` to `1d`. Default `15s`.",
         ),
-        Name::Wait => (
+        ParamName::Wait => (
             text(r"^([0-9]+|([0-9]+(ms|s|m|h|d))+)$"),
             "The maximum wait in the queue. One request waits for at most `5s` and a third of the \
              lease, and `timeout` applies to the attempts before and after. The default `0` is a \
              try-lock, which does not join the queue.",
         ),
-        Name::Limit => (
+        ParamName::Limit => (
             of_type(Type::Integer).minimum(Some(1)).into(),
             "The maximum number of keys. A page has at most 10,000.",
         ),

@@ -1,4 +1,4 @@
-//! The answers with a problem document, one for each status.
+//! The responses with a problem document, one for each status.
 
 use std::collections::BTreeMap;
 
@@ -70,13 +70,13 @@ pub(super) struct ProblemDocument {
     /// How many replicas the request needs.
     #[schema(required = false)]
     needed: u32,
-    /// How many replicas are reachable, or have answered.
+    /// How many replicas are reachable, or have responded.
     #[schema(required = false)]
-    answered: u32,
+    responded: u32,
     /// Whether the time was up. If not, the quorum had become impossible.
     #[schema(required = false)]
     timed_out: bool,
-    /// Why a quorum was missed: timed-out, node-lost, disks-full, bucket-dropped or refused.
+    /// Why a quorum was missed: timed-out, node-lost, disks-full, bucket-dropped or rejected.
     #[schema(required = false)]
     cause: String,
     /// The regions where replicas are missing.
@@ -126,7 +126,7 @@ fn kinds() -> Object {
         .build()
 }
 
-/// The answers with these statuses.
+/// The responses with these statuses.
 pub(super) fn references(statuses: &[u16]) -> BTreeMap<String, RefOr<Response>> {
     let reference = |status: &u16| {
         let name = StatusCode::from_u16(*status).map_or_else(|_| status.to_string(), name);
@@ -143,7 +143,7 @@ fn name(status: StatusCode) -> String {
         .replace(' ', "")
 }
 
-/// One answer for each status. Its description lists the kinds of problems with this status.
+/// One response for each status. Its description lists the kinds of problems with this status.
 pub(super) fn responses() -> BTreeMap<String, RefOr<Response>> {
     let mut kinds: BTreeMap<StatusCode, Vec<String>> = BTreeMap::new();
     for &kind in ProblemKind::ALL {

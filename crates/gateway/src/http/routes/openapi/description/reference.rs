@@ -143,16 +143,16 @@ fn describe<'a>(
     }
     part += "\n| status | answer |\n|---|---|\n";
     let mut problem_statuses = Vec::new();
-    for (status, answer) in object(&operation["responses"]) {
-        if answer["$ref"].is_string() {
-            problems.insert(status, resolve(document, answer));
+    for (status, response) in object(&operation["responses"]) {
+        if response["$ref"].is_string() {
+            problems.insert(status, resolve(document, response));
             problem_statuses.push(status.as_str());
             continue;
         }
-        let mut lines = vec![about(answer)];
-        lines.extend(media_types(answer));
-        // The other headers are in the table for any answer.
-        let own = object(&answer["headers"]).filter(|(_, header)| header["$ref"].is_null());
+        let mut lines = vec![about(response)];
+        lines.extend(media_types(response));
+        // The other headers are in the table for any response.
+        let own = object(&response["headers"]).filter(|(_, header)| header["$ref"].is_null());
         lines.extend(own.map(|(name, header)| format!("`{name}`: {}", about(header))));
         part += &row([status, &lines.join("<br>")]);
     }
@@ -162,7 +162,7 @@ fn describe<'a>(
     part
 }
 
-/// The media types of a request or an answer, if it has a body.
+/// The media types of a request or a response, if it has a body.
 fn media_types(message: &Json) -> Option<String> {
     let media_type = |(name, content): (&String, &Json)| match &content["schema"]["$ref"] {
         Json::Null => code(name),

@@ -22,7 +22,7 @@ enum TypedValue {
     Redis(RedisValue),
 }
 
-/// Declares the answer for each kind of value.
+/// Declares the response for each kind of value.
 macro_rules! values {
     ($($(#[$doc:meta])* $name:ident $kind:ident::$variant:ident $value:ident)*) => {$(
         /// The kind of its bucket.
@@ -129,7 +129,7 @@ enum TypedOperation {
 struct CounterOperation {
     /// The number to add.
     increment: i64,
-    /// If the result would be less than this number, the answer is `412`, and nothing changes.
+    /// If the result would be less than this number, the response is `412`, and nothing changes.
     #[schema(required = false)]
     min: i64,
     /// The same, if the result would be more than this number. Only one of the two can be given.
@@ -140,7 +140,7 @@ struct CounterOperation {
     op_id: String,
     /// Whether this is a retry. With the same `op_id`, an increment counts once.
     #[schema(required = false)]
-    again: bool,
+    retry: bool,
 }
 
 /// A change of a set. It has `add`, `remove` or both.
@@ -153,7 +153,7 @@ struct SetOperation {
     /// The elements to remove.
     #[schema(required = false)]
     remove: Vec<String>,
-    /// The context of an earlier answer. Only elements that this answer had are removed.
+    /// The context of an earlier response. Only elements that this response had are removed.
     #[schema(required = false)]
     context: String,
 }
@@ -173,7 +173,7 @@ struct MapOperation {
     /// The names of the fields to remove.
     #[schema(required = false)]
     remove: Vec<String>,
-    /// The context of an earlier answer. Only what this answer had is removed.
+    /// The context of an earlier response. Only what this response had is removed.
     #[schema(required = false)]
     context: String,
     /// If the update has an increment: an id for retries, such as a UUID of version 7.
@@ -181,12 +181,12 @@ struct MapOperation {
     op_id: String,
     /// Whether this is a retry. With the same `op_id`, an increment counts once.
     #[schema(required = false)]
-    again: bool,
+    retry: bool,
 }
 
 /// Get a counter, set or map
 ///
-/// With `Accept: text/event-stream`, the answer is a watch, as for other keys.
+/// With `Accept: text/event-stream`, the response is a watch, as for other keys.
 #[utoipa::path(
     get,
     path = "/v1/buckets/{bucket}/crdt/{key}",

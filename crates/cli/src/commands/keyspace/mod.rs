@@ -1,0 +1,301 @@
+//! `quorate keyspace`
+
+pub(crate) mod description;
+
+use clap::{Args, Subcommand};
+use quorate_client::Client;
+use quorate_protocol::{BucketDescription, KnownLayouts, NamedKeyspace};
+use quorate_report::{STAGED_KEYSPACE_PREFIX, StagedAlteration, StagedChange};
+use serde_json::json;
+
+use self::description::{KeyspaceDescription, regions_text};
+use super::bucket::all_buckets;
+use crate::failure::Failure;
+use crate::options::ClusterArgs;
+use crate::output::{self, Format};
+use crate::runtime;
+
+/// Show and change the replication of buckets
+///
+/// A keyspace is a group of buckets with the same n, regions and home region, like a keyspace in
+/// Cassandra. `quorate bucket create --keyspace NAME` creates one. Buckets that were never
+/// created are in the set `default`.
+#[derive(Args)]
+pub(crate) struct KeyspaceArgs {
+    #[command(subcommand)]
+    action: KeyspaceCommand,
+}
+
+#[derive(Subcommand)]
+enum KeyspaceCommand {
+    /// List the keyspaces and their buckets
+    List(ListArgs),
+    /// Show a keyspace
+    #[command(alias = "show")]
+    Describe(DescribeArgs),
+    /// Stage another n, other regions or another home region for all buckets of a set
+    ///
+    /// Nothing moves before `quorate cluster apply`, and the buckets stay online. Several
+    /// alterations of one set combine. To undo one that was applied, alter the set back. You need
+    /// not wait for the end of the first change.
+    Alter(AlterArgs),
+}
+
+#[derive(Args)]
+struct ListArgs {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+#[derive(Args)]
+struct DescribeArgs {
+    /// The name or the id of the keyspace
+    name: String,
+
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+#[derive(Args)]
+struct AlterArgs {
+    /// The name or the id of the keyspace
+    name: String,
+
+    #[command(flatten)]
+    replication: ReplicationArgs,
+
+    /// Stage the change even if the numeric quorum of a bucket exceeds its new number of replicas.
+    /// `quorate cluster apply` needs the same flag
+    #[arg(long)]
+    override_buckets: bool,
+
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+#[derive(Args)]
+#[group(required = true, multiple = true)]
+struct ReplicationArgs {
+    /// Copies in each region
+    #[arg(long)]
+    n: Option<u8>,
+
+    /// The regions that hold copies, separated by commas. Their nodes may be staged to join
+    #[arg(long, value_delimiter = ',', conflicts_with = "all_regions")]
+    regions: Option<Vec<String>>,
+
+    /// Hold copies in every present and future region
+    #[arg(long)]
+    all_regions: bool,
+
+    /// The home region, which has the write owners
+    #[arg(long, value_name = "REGION")]
+    home: Option<String>,
+}
+
+impl KeyspaceArgs {
+    pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
+        match self.action {
+            KeyspaceCommand::List(ListArgs { cluster }) => runtime::block_on(async {
+                let (known, buckets) = read(&cluster.connect().await?).await?;
+                let describe =
+                    |named| KeyspaceDescription::new(named, known.live.newest(), &buckets);
+                list(
+                    &Vec::from_iter(known.keyspaces.iter().map(describe)),
+                    format,
+                )
+            }),
+            KeyspaceCommand::Describe(DescribeArgs { name, cluster }) => runtime::block_on(async {
+                let (known, buckets) = read(&cluster.connect().await?).await?;
+                let named = find(&name, &known.keyspaces, &buckets)?;
+                let set = KeyspaceDescription::new(named, known.live.newest(), &buckets);
+                show(&set, format)
+            }),
+            KeyspaceCommand::Alter(alter) => runtime::block_on(alter.run(format)),
+        }
+    }
+}
+
+impl AlterArgs {
+    async fn run(self, format: Format) -> Result<(), Failure> {
+        let client = self.cluster.connect().await?;
+        let (known, buckets) = read(&client).await?;
+        let named = find(&self.name, &known.keyspaces, &buckets)?;
+        // The name and the id of a set must lead to the same staged change.
+        let is_ambiguous = find(&named.name, &known.keyspaces, &buckets).is_err();
+        let name = if is_ambiguous {
+            &self.name
+        } else {
+            &named.name
+        };
+        let change = StagedChange::Alter(StagedAlteration {
+            set: named.keyspace.clone(),
+            n: self.replication.n,
+            regions: self.replication.regions,
+            all_regions: self.replication.all_regions,
+            home: self.replication.home,
+        });
+        let changes = vec![(format!("{STAGED_KEYSPACE_PREFIX}{name}"), change)];
+        super::cluster::stage_with(&client, format, changes, self.override_buckets).await
+    }
+}
+
+async fn read(client: &Client) -> Result<(KnownLayouts, Vec<BucketDescription>), Failure> {
+    let known = client.layouts().await.map_err(Failure::new)?;
+    Ok((known, all_buckets(client).await?))
+}
+
+/// Finds a keyspace by its name or its id.
+fn find<'a>(
+    name: &str,
+    sets: &'a [NamedKeyspace],
+    buckets: &[BucketDescription],
+) -> Result<&'a NamedKeyspace, Failure> {
+    let is_meant =
+        |named: &&NamedKeyspace| named.name == name || named.keyspace.id().to_string() == name;
+    let found: Vec<&NamedKeyspace> = sets.iter().filter(is_meant).collect();
+    match found[..] {
+        [named] => Ok(named),
+        [] => Err(Failure::NotFound(no_such_keyspace(name, buckets))),
+        _ => {
+            let ids = found.iter().map(|named| named.keyspace.id().to_string());
+            Err(Failure::new(format!(
+                "several keyspaces have the name '{name}': give one of their ids, {}",
+                Vec::from_iter(ids).join(", ")
+            )))
+        }
+    }
+}
+
+fn no_such_keyspace(name: &str, buckets: &[BucketDescription]) -> String {
+    let Some(bucket) = buckets.iter().find(|bucket| bucket.name == name) else {
+        return format!("there is no keyspace '{name}': see `quorate keyspace list`");
+    };
+    let others = buckets
+        .iter()
+        .filter(|other| other.keyspace_id == bucket.keyspace_id && other.name != name);
+    let others = Vec::from_iter(others.map(|other| other.name.as_str()));
+    let others = if others.is_empty() {
+        String::new()
+    } else {
+        format!(", which also has: {}", others.join(", "))
+    };
+    format!(
+        "'{name}' is a bucket of the keyspace '{}'{others}. All buckets of a set change \
+         together: give the name of the set. To move one bucket to another set, export it and \
+         import it into a new bucket",
+        bucket.keyspace
+    )
+}
+
+fn list(sets: &[KeyspaceDescription], format: Format) -> Result<(), Failure> {
+    if format == Format::Json {
+        return output::json(&json!({ "keyspaces": sets }));
+    }
+    let mut table = output::table(&["NAME", "N", "REGIONS", "HOME", "CONSISTENCY", "BUCKETS"]);
+    for set in sets {
+        table.add_row([
+            set.name.clone(),
+            set.n_text(),
+            regions_text(set.replication.regions.as_deref()),
+            or_dash(set.replication.home.clone().unwrap_or_default()),
+            set.consistency.to_string(),
+            or_dash(set.buckets.join(",")),
+        ]);
+    }
+    output::lines(&table.trim_fmt())
+}
+
+fn show(set: &KeyspaceDescription, format: Format) -> Result<(), Failure> {
+    if format == Format::Json {
+        return output::json(set);
+    }
+    let copies = set.replicas.0.iter();
+    let copies = Vec::from_iter(copies.map(|(region, count)| format!("{count} in {region}")));
+    let mut table = output::table(&["PROPERTY", "VALUE"]);
+    for (name, text) in [
+        ("name", set.name.clone()),
+        ("id", set.id.to_string()),
+        ("n", set.replication.n.to_string()),
+        ("regions", regions_text(set.replication.regions.as_deref())),
+        ("home", set.replication.home.clone().unwrap_or_default()),
+        ("consistency", set.consistency.to_string()),
+        ("replicas", copies.join(", ")),
+        ("quorum", set.replicas.quorum_text()),
+        ("buckets", set.buckets.join(", ")),
+    ] {
+        table.add_row([name.to_owned(), or_dash(text)]);
+    }
+    output::lines(&table.trim_fmt())
+}
+
+fn or_dash(text: String) -> String {
+    if text.is_empty() {
+        "-".to_owned()
+    } else {
+        text
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use quorate_protocol::Consistency;
+
+    use super::*;
+
+    /// A set named `shop` that began with `n` copies in all regions.
+    pub(crate) fn shop(n: u8) -> NamedKeyspace {
+        let set = quorate_ring::Keyspace::new(n, None).unwrap();
+        NamedKeyspace {
+            name: "shop".to_owned(),
+            keyspace: set.named(Some("shop")).unwrap(),
+        }
+    }
+
+    /// A bucket of a set, with this quorum as `r` and `w`.
+    pub(crate) fn bucket(name: &str, named: &NamedKeyspace, quorum: &str) -> BucketDescription {
+        BucketDescription {
+            name: name.to_owned(),
+            generation: 0,
+            version: 1,
+            created: true,
+            accepts_writes: true,
+            kind: "multi-value".to_owned(),
+            n: named.keyspace.n,
+            regions: None,
+            r: quorum.to_owned(),
+            w: quorum.to_owned(),
+            pr: "0".to_owned(),
+            pw: "0".to_owned(),
+            dw: "0".to_owned(),
+            max_siblings: 1,
+            ttl_ms: None,
+            sloppy: false,
+            local_conditions: false,
+            group_by: None,
+            consistency: Consistency::Eventual,
+            keyspace: named.name.clone(),
+            keyspace_id: named.keyspace.id(),
+            home: None,
+        }
+    }
+
+    #[test]
+    fn an_ambiguous_name_needs_an_id() {
+        let sets = [shop(3), shop(5)];
+        assert_eq!(find("shop", &sets[..1], &[]).unwrap(), &sets[0]);
+        let id = sets[1].keyspace.id().to_string();
+        let error = find("shop", &sets, &[]).unwrap_err();
+        assert!(error.to_string().contains(&id), "{error}");
+        assert_eq!(find(&id, &sets, &[]).unwrap(), &sets[1]);
+    }
+
+    #[test]
+    fn the_name_of_a_bucket_leads_to_its_set() {
+        let sets = [shop(3)];
+        let buckets = ["carts", "orders"].map(|name| bucket(name, &sets[0], "quorum"));
+        let error = find("orders", &sets, &buckets).unwrap_err().to_string();
+        assert!(error.contains("'shop', which also has: carts."), "{error}");
+        assert!(error.contains("export it and import it"), "{error}");
+    }
+}

@@ -1,0 +1,115 @@
+//! Rejection reasons and their hints.
+
+use quorate_protocol::{BucketKind, BucketMismatch, BucketRequirement, MissingResource, Rejection};
+
+/// The reason a node rejected a request. The request was not applied. The
+/// [`Error`](crate::Error) message has the details.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum RejectionKind {
+    /// The write condition failed.
+    ConditionFailed,
+    /// The request conflicts with the current state, such as an existing bucket's kind.
+    Conflict,
+    /// The requested resource does not exist.
+    NotFound,
+    /// The write would exceed the sibling count or size limit.
+    TooManySiblings,
+    /// The value or its metadata is too large.
+    TooLarge,
+    /// The client certificate lacks the required role.
+    NotAllowed,
+    /// The request can never succeed, for example because `w` is greater than the number of
+    /// replicas.
+    Invalid,
+    /// The disks are nearly full.
+    DiskFull,
+    /// No reachable replica has caught up with the [session](crate::Session).
+    SessionNotSatisfied,
+    /// The cluster is temporarily unable to serve the request.
+    Unavailable,
+    /// The cluster has no node in the bucket's regions, or its last nodes there are leaving.
+    NoReplicas,
+}
+
+impl RejectionKind {
+    pub(crate) fn of(reason: &Rejection) -> RejectionKind {
+        match reason {
+            Rejection::ConditionFailed(_) => RejectionKind::ConditionFailed,
+            Rejection::Conflict(_) => RejectionKind::Conflict,
+            Rejection::ChangeBlocked(_) if reason.is_conflict() => RejectionKind::Conflict,
+            Rejection::NotFound(_) => RejectionKind::NotFound,
+            Rejection::TooManySiblings { .. } | Rejection::SiblingsTooLarge { .. } => {
+                RejectionKind::TooManySiblings
+            }
+            Rejection::TooLarge { .. } => RejectionKind::TooLarge,
+            Rejection::NotAllowed(_) => RejectionKind::NotAllowed,
+            Rejection::Malformed(_)
+            | Rejection::BadContext(_)
+            | Rejection::Impossible(_)
+            | Rejection::BucketMismatch(_)
+            | Rejection::ChangeBlocked(_) => RejectionKind::Invalid,
+            // Somebody has to free disk space.
+            Rejection::DiskFull { .. } => RejectionKind::DiskFull,
+            Rejection::NoReplicas(_) => RejectionKind::NoReplicas,
+            Rejection::SessionNotSatisfied => RejectionKind::SessionNotSatisfied,
+            Rejection::Unavailable { .. }
+            | Rejection::Overloaded
+            | Rejection::Draining
+            | Rejection::NodeRemoved
+            | Rejection::WrongLayout { .. }
+            | Rejection::BucketChanged(_)
+            | Rejection::HintsFull { .. }
+            | Rejection::Recovering(_)
+            | Rejection::ReadFailed(_) => RejectionKind::Unavailable,
+            // These concern one node. A little later, other nodes may be back, or the record may be
+            // repaired.
+            Rejection::DiskFailed(_) | Rejection::Corrupt(_) | Rejection::ClockOff(_) => {
+                RejectionKind::Unavailable
+            }
+        }
+    }
+
+    /// Whether the reason may be gone a little later. [`Rejection::may_succeed_elsewhere`] is
+    /// different: it says whether another node may accept the request now. The client has already
+    /// asked the other nodes.
+    pub(crate) fn is_retryable(self) -> bool {
+        matches!(
+            self,
+            RejectionKind::Unavailable | RejectionKind::SessionNotSatisfied
+        )
+    }
+}
+
+/// The hint for a rejected request, in terms of this crate's API.
+pub(crate) fn hint(reason: &Rejection) -> Option<String> {
+    let hint = match reason {
+        Rejection::BucketMismatch(mismatch) => return Some(mismatch_hint(mismatch)),
+        Rejection::NotFound(MissingResource::Bucket(..)) => {
+            "create it with `Client::ensure_bucket`"
+        }
+        Rejection::TooManySiblings { .. } | Rejection::SiblingsTooLarge { .. } => {
+            "merge them with `Bucket::update_json`"
+        }
+        other => other.default_hint()?,
+    };
+    Some(hint.to_owned())
+}
+
+fn mismatch_hint(mismatch: &BucketMismatch) -> String {
+    let setter = match mismatch.required {
+        BucketRequirement::Kind(kind) => format!(".kind(Kind::{kind:?})"),
+        BucketRequirement::Locks => ".consistency(Consistency::Linearizable)".to_owned(),
+    };
+    match (mismatch.actual, mismatch.required) {
+        (None, _) => format!(
+            "create it with `client.ensure_bucket({:?}){setter}`",
+            mismatch.bucket
+        ),
+        (Some(BucketKind::MultiValue | BucketKind::Lww), _) | (_, BucketRequirement::Locks) => {
+            format!("use a bucket created with `{setter}`")
+        }
+        (Some(BucketKind::Redis), _) => "use a Redis client".to_owned(),
+        (Some(kind), _) => format!("use `Bucket::{kind}`"),
+    }
+}

@@ -1,0 +1,158 @@
+//! The query side of counters, sets and maps: materializes the value and its causal context.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
+
+use crate::base::context::CausalContext;
+use crate::base::expiry::{CrdtExpiry, latest_end};
+use crate::base::field::{Field, Kind};
+use crate::base::timestamp::Timestamp;
+use crate::base::value::Value;
+use crate::datatypes::item::{ItemContent, fields, is_shown};
+use crate::datatypes::obsolete::obsolete;
+use crate::datatypes::view::View;
+
+/// The value that a record shows in a bucket of this kind. `None` if nothing was written, or if
+/// everything was removed. An empty set or map is therefore absent. A counter that was counted
+/// down to 0 is present.
+///
+/// # Errors
+/// If the record does not belong to such a bucket.
+pub fn value_of(kind: Kind, record: &Record) -> Result<Option<Value>, DecodeError> {
+    let view = View::of(record)?;
+    let removals = view.removals();
+    let mut value = None;
+    let mut sets: BTreeMap<&[u8], Vec<&str>> = BTreeMap::new();
+    let mut registers: BTreeMap<&[u8], (Timestamp, Dot, &str)> = BTreeMap::new();
+    for (sibling, item) in &view.items {
+        let is_shown = || !removals.take(sibling);
+        match &item.content {
+            ItemContent::Element(element) if is_shown() => {
+                sets.entry(item.place).or_default().push(*element);
+            }
+            ItemContent::Flag if is_shown() => {
+                at(&mut value, kind, item.place, Kind::Flag)?;
+            }
+            ItemContent::Text(timestamp, text) if is_shown() => {
+                let written = (*timestamp, sibling.range.dot, *text);
+                let latest = registers.entry(item.place).or_insert(written);
+                *latest = written.max(*latest);
+            }
+            _ => {}
+        }
+    }
+    for (place, elements) in sets {
+        let elements = elements.into_iter().map(str::to_owned).collect();
+        *at(&mut value, kind, place, Kind::Set)? = Value::Set(elements);
+    }
+    for (place, (_, _, text)) in registers {
+        let register = at(&mut value, kind, place, Kind::Register)?;
+        *register = Value::Register(text.to_owned());
+    }
+    for (place, counter) in &view.counters {
+        if let Some(total) = counter.value() {
+            *at(&mut value, kind, place, Kind::Counter)? = Value::Counter(total);
+        }
+    }
+    Ok(value)
+}
+
+/// An empty value of this kind.
+fn empty(kind: Kind) -> Value {
+    match kind {
+        Kind::Counter => Value::Counter(0),
+        Kind::Set => Value::Set(BTreeSet::new()),
+        Kind::Map => Value::Map(BTreeMap::new()),
+        Kind::Flag => Value::Flag,
+        Kind::Register => Value::Register(String::new()),
+    }
+}
+
+/// Returns the value at a place in the value of a bucket. Creates it if it does not exist.
+fn at<'v>(
+    value: &'v mut Option<Value>,
+    bucket: Kind,
+    place: &[u8],
+    wanted: Kind,
+) -> Result<&'v mut Value, DecodeError> {
+    let fields = fields(place)?;
+    if fields.last().map_or(bucket, |(kind, _)| *kind) != wanted {
+        return Err(DecodeError::NotCanonical("a value of another kind"));
+    }
+    let mut at = value.get_or_insert_with(|| empty(bucket));
+    for (kind, name) in fields {
+        let Value::Map(within) = at else {
+            return Err(DecodeError::NotCanonical(
+                "a field of a value that is not a map",
+            ));
+        };
+        let field = Field::new(name, kind)
+            .map_err(|_| DecodeError::NotCanonical("a field's name is too long"))?;
+        at = within.entry(field).or_insert_with(|| empty(kind));
+    }
+    Ok(at)
+}
+
+/// The context of a response that shows this record.
+///
+/// # Errors
+/// If the record does not belong to a counter, set or map.
+pub fn context(record: &Record) -> Result<CausalContext, DecodeError> {
+    let view = View::of(record)?;
+    let removals = view.removals();
+    let mut context = CausalContext::default();
+    for (sibling, item) in &view.items {
+        match &item.content {
+            // These items are not visible to the client.
+            ItemContent::Idempotency(_) | ItemContent::Deferred(_) => continue,
+            ItemContent::Total(total) => {
+                let (began, sum) = total.sum_at(sibling.range.dot)?;
+                if !view.counters[item.place].is_removed(began, sum.through) {
+                    context.sums.note(began, sum);
+                }
+                continue;
+            }
+            _ if removals.take(sibling) => continue,
+            ItemContent::Text(timestamp, _) => {
+                context.latest = context.latest.max(*timestamp);
+            }
+            ItemContent::Element(_) | ItemContent::Flag => {}
+        }
+        context.dots.insert_range(sibling.range);
+    }
+    Ok(context)
+}
+
+/// The items of a CRDT that clients see, and when each of them expires, in milliseconds
+/// since the Unix epoch. `None` for an item that does not expire. Usually, all have the same
+/// expiry time.
+pub(crate) fn items(record: &Record) -> Vec<(&Sibling, Option<u64>)> {
+    // A removal may have arrived before the items that it removes.
+    let removed = obsolete(record, false, 0).unwrap_or_default();
+    let items = record
+        .ends()
+        .filter(|(item, _)| is_shown(&item.payload) && !removed.contains(item.range.dot));
+    items.collect()
+}
+
+/// When the CRDT in this record expires.
+pub(crate) fn expiry_of(record: &Record) -> CrdtExpiry {
+    if !record.live().iter().any(|s| s.expiry.has_any()) {
+        return CrdtExpiry::default();
+    }
+    let items = items(record);
+    let ends = || items.iter().map(|(_, end)| *end);
+    CrdtExpiry::new(latest_end(ends()), ends())
+}
+
+/// The part of a CRDT's record that has not expired at the time `now_ms`.
+pub(crate) fn unexpired(record: &Record, now_ms: u64) -> Cow<'_, Record> {
+    let expired: DotSet = record.expired(now_ms).map(|range| range.dot).collect();
+    let mut shown = Cow::Borrowed(record);
+    if !expired.is_empty() {
+        shown.to_mut().drop_values(&expired);
+    }
+    shown
+}

@@ -1,0 +1,201 @@
+//! Multi-value registers, as in Dynamo: buckets of kind `multi-value`. Concurrent values stay as
+//! siblings.
+//!
+//! A put removes exactly the values that its client has read, and adds its own (rule R8).
+
+use bytes::Bytes;
+use quorate_causal::{DecodeError, Digest, Dot, DotSet, NO_DATA, Record, Sibling};
+
+use crate::base::context::CausalContext;
+use crate::base::format::Format;
+use crate::base::properties::KindProperties;
+use crate::base::rules::{OpaqueValue, RecordView, ValueSemantics, VisibleValue};
+use crate::base::whole;
+use crate::base::write::{
+    Action, Change, Limits, NewValue, NextDot, Write, WriteError, WriteInputs,
+};
+
+/// The maximum number of siblings that a response shows. After merges, a record may have more. A
+/// client sees the others once it has replaced the first ones.
+pub const SIBLINGS_SHOWN_MAX: usize = 1024;
+
+/// The rules of the kind `multi-value`. A payload is the value, as the caller has encoded it.
+#[derive(Debug)]
+pub(crate) struct MultiValue;
+
+impl ValueSemantics for MultiValue {
+    fn properties(&self) -> KindProperties {
+        KindProperties {
+            has_siblings: true,
+            ..KindProperties::plain("multi-value")
+        }
+    }
+
+    fn supports(&self, action: &Action) -> bool {
+        whole::supports(action)
+    }
+
+    fn change(
+        &self,
+        write: &Write,
+        inputs: WriteInputs<'_>,
+        next_dot: NextDot<'_>,
+    ) -> Result<Change, WriteError> {
+        match &write.action {
+            Action::Put(values) => put(values, write.context.as_ref(), inputs, next_dot),
+            Action::Delete => put(&[], write.context.as_ref(), inputs, next_dot),
+            Action::Expire(new) => whole::expire(self, *new, inputs),
+            Action::Change(_) => panic!("operations in a bucket of kind multi-value"),
+        }
+    }
+
+    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError> {
+        let live = unexpired(record, now_ms).take(SIBLINGS_SHOWN_MAX);
+        let values = live.clone().map(|sibling| OpaqueValue {
+            dot: sibling.range.dot,
+            payload: sibling.payload.clone(),
+            expires_ms: sibling.expiry.at_ms(),
+        });
+        let values: Vec<OpaqueValue> = values.collect();
+        Ok((!values.is_empty()).then(|| RecordView {
+            content: VisibleValue::Whole(values),
+            context: CausalContext::of(live),
+        }))
+    }
+
+    fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
+        Ok(unexpired(record, now_ms).map(|s| s.range.dot).collect())
+    }
+
+    fn context(&self, record: &Record) -> Result<CausalContext, DecodeError> {
+        Ok(CausalContext::of(record.live()))
+    }
+
+    fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
+        Ok(unexpired(record, now_ms).next().is_some())
+    }
+
+    fn digest(&self, record: &[u8], now_ms: u64) -> Result<Option<Digest>, DecodeError> {
+        let digest = Record::digest_of(record, now_ms)?;
+        // Most values have no expiry time. Only if all have one, the record may show none of them.
+        let has_value = Record::expiries_of(record)?.is_empty() || digest != Digest::of_nothing();
+        Ok(has_value.then_some(digest))
+    }
+}
+
+impl Format for MultiValue {
+    fn header_bytes(&self, payload: &[u8]) -> Option<usize> {
+        // Shorter payloads stand for expiry times and for deleted data.
+        Some(NO_DATA.len() + 1).filter(|len| *len <= payload.len())
+    }
+
+    fn without_data(&self, _payload: &[u8]) -> Option<Bytes> {
+        Some(Bytes::from_static(NO_DATA))
+    }
+
+    fn is_missing_data(&self, value: &Sibling) -> bool {
+        value.has_no_data()
+    }
+}
+
+fn unexpired(record: &Record, now_ms: u64) -> impl Iterator<Item = &Sibling> + Clone {
+    record.live().iter().filter(move |s| !s.is_expired(now_ms))
+}
+
+/// The change that a put makes. Without values, the change of a delete.
+///
+/// It removes what the client has seen. Without a context, it removes everything that the read
+/// before it has found. So does a conditional put, because the condition was true for these values.
+/// These puts also store the tombstones that the read found, because a single replica may have
+/// them. If they were lost with that replica, a deleted value would come back beside the new one.
+///
+/// Any other put keeps values of the read, so it leaves out the tombstones of the read. Otherwise a
+/// tombstone could reach a replica before the value that replaced the removed one.
+fn put(
+    values: &[NewValue],
+    context: Option<&CausalContext>,
+    inputs: WriteInputs<'_>,
+    next_dot: NextDot<'_>,
+) -> Result<Change, WriteError> {
+    let WriteInputs {
+        own, read, now_ms, ..
+    } = inputs;
+    let mut removed = context
+        .map(|context| context.dots.clone())
+        .unwrap_or_default();
+    let mut overwritten = Vec::new();
+    if context.is_none() || inputs.is_conditional {
+        for sibling in read.live() {
+            removed.insert_range(sibling.range);
+        }
+        removed.join(read.tombstones());
+    }
+    if !values.is_empty() {
+        // A put without a context replaces the values that this vnode has now, in the same step in
+        // which it gets its dot. If it also removed values that arrive later, two concurrent puts
+        // could remove each other.
+        if context.is_none() {
+            let replaced = read.live().iter().chain(own.live());
+            overwritten.extend(replaced.map(|value| value.range.dot));
+        }
+        // Every put removes the values that have expired here, unless the read has found an
+        // extension. No client is shown them any more, so no client could resolve them, and a key
+        // with frequent puts would exceed its limits. A value that the read has found replaced gets
+        // its tombstone together with its replacement.
+        let all = inputs.merged();
+        for sibling in own.live() {
+            let merged = all.find(sibling.range.dot);
+            if context.is_none() || merged.is_some_and(|value| value.is_expired(now_ms)) {
+                removed.insert_range(sibling.range);
+            }
+        }
+    }
+    // The limit applies to puts, because they accumulate siblings. A restore brings back as many as
+    // there were.
+    if let [only] = values {
+        check_siblings(own, inputs.limits, &removed, &only.payload)?;
+    }
+    let replaced = || {
+        let live = own.live().iter().chain(read.live());
+        let live = live.filter(|s| removed.contains(s.range.dot) && !s.is_expired(now_ms));
+        live.map(|s| s.expiry.at_ms())
+    };
+    let live = values.iter().map(|new| Sibling {
+        range: next_dot(),
+        payload: new.payload.clone(),
+        expiry: new.expiry.of_new_value(replaced()),
+    });
+    let live = live.collect();
+    Ok(Change {
+        record: Record::from_parts(live, removed),
+        overwritten,
+        ..Change::default()
+    })
+}
+
+/// Rejects a put that would leave too many siblings. A put that does not make things worse is
+/// accepted, because it may be the one that resolves the siblings.
+fn check_siblings(
+    record: &Record,
+    limits: Limits,
+    removed: &DotSet,
+    payload: &Bytes,
+) -> Result<(), WriteError> {
+    let live = record.live();
+    let kept = live.iter().filter(|s| !removed.contains(s.range.dot));
+    let (mut count, mut size) = (1, payload.len());
+    for sibling in kept {
+        count += 1;
+        size += sibling.payload.len();
+    }
+    if count > limits.siblings_max && count > live.len() {
+        let limit = limits.siblings_max;
+        return Err(WriteError::TooManySiblings { count, limit });
+    }
+    let before: usize = live.iter().map(|s| s.payload.len()).sum();
+    if count > 1 && size > limits.siblings_bytes_max && size > before {
+        let limit = limits.siblings_bytes_max;
+        return Err(WriteError::SiblingsTooLarge { size, limit });
+    }
+    Ok(())
+}

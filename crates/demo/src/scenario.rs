@@ -1,0 +1,159 @@
+//! The state that all chapters share.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_client::Client;
+
+use crate::check;
+use crate::http;
+use crate::record::{Key, Value};
+use crate::regions::{MultiRegionCluster, Region};
+use crate::report::Report;
+use crate::view::View;
+use crate::workload::{self, Clients, ShopWorkload};
+
+/// How long a single value may take to appear in another region.
+const APPEARS_MAX: Duration = Duration::from_secs(30);
+
+/// The cluster, its clients, and the results so far.
+#[derive(Debug)]
+pub(crate) struct Scenario {
+    pub(crate) regions: MultiRegionCluster,
+    pub(crate) clients: Clients,
+    pub(crate) shop: Arc<ShopWorkload>,
+    pub(crate) view: View,
+    pub(crate) report: Report,
+    is_fast: bool,
+    began: Instant,
+}
+
+impl Scenario {
+    /// Starts the cluster.
+    pub(crate) fn new(view: View, is_fast: bool) -> Scenario {
+        let began = Instant::now();
+        view.print_paragraph("Starting nine nodes: three in each of the regions eu, us and ap.");
+        Scenario {
+            regions: MultiRegionCluster::start(),
+            clients: Clients::new(),
+            shop: Arc::new(ShopWorkload::new()),
+            view,
+            report: Report::default(),
+            is_fast,
+            began,
+        }
+    }
+
+    /// Waits until all nodes are ready, and starts the clients in each region.
+    ///
+    /// # Errors
+    /// Describes which step failed.
+    pub(crate) async fn begin(&mut self) -> Result<(), String> {
+        self.regions.ready(&Region::ALL).await?;
+        for region in Region::ALL {
+            let client = self.regions.client(region).await?;
+            self.clients.insert(region, client);
+        }
+        workload::create_buckets(&self.clients).await?;
+        // A new shop, because its measurements start now.
+        self.shop = Arc::new(ShopWorkload::new());
+        for from in Region::ALL {
+            workload::start(&self.shop, from, &self.clients[&from]);
+            for to in from.others() {
+                let address = self.address(to);
+                workload::probe(&self.shop, from, to, &self.clients[&from], address);
+            }
+        }
+        self.view.watch(&self.shop);
+        let took = self.began.elapsed().as_secs_f64();
+        self.view.print_paragraph(&format!(
+            "All are ready after {took:.1} s. Latencies between regions are simulated. Clients in \
+             each region fill carts, count stock and change profiles.",
+        ));
+        Ok(())
+    }
+
+    pub(crate) fn client(&self, region: Region) -> Client {
+        self.clients[&region].clone()
+    }
+
+    /// The HTTP address of the region's first node.
+    pub(crate) fn address(&self, region: Region) -> String {
+        self.regions.cluster.address(region.nodes()[0])
+    }
+
+    /// Waits so that the viewer can watch the current state. The wait is shorter in fast mode.
+    pub(crate) async fn watch(&self, seconds: u64) {
+        let seconds = if self.is_fast {
+            seconds.div_ceil(4)
+        } else {
+            seconds
+        };
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+    }
+
+    /// The value that the first node of this region stores for a key.
+    ///
+    /// # Errors
+    /// If the node does not return its own copy within [`APPEARS_MAX`].
+    pub(crate) async fn held(&self, region: Region, key: &Key) -> Result<Value, String> {
+        let (node, address) = (region.nodes()[0], self.address(region));
+        let until = Instant::now() + APPEARS_MAX;
+        loop {
+            if let Some(held) = http::held(node, &address, key).await {
+                return Ok(held);
+            }
+            if Instant::now() > until {
+                return Err(format!("node-{node} does not return its own copy of {key}"));
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Waits until the first node of this region stores this value.
+    ///
+    /// # Errors
+    /// If it does not within [`APPEARS_MAX`].
+    pub(crate) async fn appears(
+        &self,
+        region: Region,
+        key: &Key,
+        value: &Value,
+    ) -> Result<(), String> {
+        let until = Instant::now() + APPEARS_MAX;
+        while self.held(region, key).await? != *value {
+            if Instant::now() > until {
+                return Err(format!("{key} does not appear in {}", region.name()));
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        Ok(())
+    }
+
+    /// Pauses all clients until every node stores every acknowledged write. `after` names the event
+    /// that made this possible, and `since` is its time.
+    ///
+    /// # Errors
+    /// Lists the missing writes.
+    pub(crate) async fn converge(&mut self, since: Instant, after: &str) -> Result<(), String> {
+        let _paused = self.shop.pause().await;
+        let bar = self.view.bar();
+        let record = &self.shop.record;
+        let done = check::converged(record, &self.regions.cluster, |equal, all| {
+            bar.set_length(all as u64);
+            bar.set_position(equal as u64);
+        });
+        let done = done.await;
+        bar.finish_and_clear();
+        done?;
+        let took = since.elapsed();
+        self.report.converged(after, took);
+        let acknowledged = record.totals().acknowledged;
+        self.view.print_paragraph(&format!(
+            "Every node holds all {acknowledged} acknowledged writes within {:.1} s after {after}. \
+             Each node was asked for its own copy.",
+            took.as_secs_f64()
+        ));
+        Ok(())
+    }
+}

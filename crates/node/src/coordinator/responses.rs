@@ -1,0 +1,217 @@
+//! Builds the responses about keys, for gets and for writes.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use quorate_causal::Record;
+use quorate_crdt::{CausalContext, OpaqueValue, RecordView, Reply, VisibleValue};
+use quorate_protocol::{
+    FoundValue, KeyContent, KeyResponse, Options, Rejection, Response, TypedValue, decode_value,
+};
+
+use crate::cluster::target::KeyTarget;
+use crate::context::NodeContext;
+use crate::coordinator::Coordinator;
+use crate::coordinator::read::state::{ReadPurpose, ReadState};
+use crate::coordinator::write::state::{KeyState, WriteState};
+use crate::replica::corrupt;
+use crate::replica::session::{Session, live_dots};
+use crate::replica::write::change::check_response_bytes;
+
+impl Coordinator {
+    /// What a client sees of a key at the time `now_ms`, with a context that names exactly that
+    /// (rule R8).
+    pub(crate) fn show(
+        &self,
+        cx: &NodeContext,
+        target: &KeyTarget,
+        record: &Record,
+        now_ms: u64,
+    ) -> Result<KeyResponse, Rejection> {
+        let shown = target.policy.rules().show(record, now_ms);
+        let Some(RecordView { content, context }) = shown.map_err(corrupt)? else {
+            return Ok(KeyResponse::Absent);
+        };
+        let context = self.seal(cx, target, &context);
+        Ok(KeyResponse::Found(match content {
+            VisibleValue::Whole(values) => {
+                let found = |value: OpaqueValue| {
+                    Ok(FoundValue {
+                        dot: value.dot.to_string(),
+                        value: decode_value(&value.payload).map_err(Rejection::Corrupt)?,
+                        expires_ms: value.expires_ms,
+                    })
+                };
+                let siblings = values.into_iter().map(found);
+                KeyContent::Values {
+                    siblings: siblings.collect::<Result<_, Rejection>>()?,
+                    context,
+                }
+            }
+            VisibleValue::Crdt(value, expiry) => KeyContent::Crdt(TypedValue {
+                kind: target.policy.kind,
+                value: cx.replica.count_as_read(value.encode()),
+                context,
+                expires_ms: expiry.at_ms,
+                read_ms: expiry.partial_ms.or(expiry.at_ms).map(|_| now_ms),
+                partial_expiry_ms: expiry.partial_ms,
+            }),
+        }))
+    }
+
+    /// The response to a get that has found this record.
+    pub(crate) fn response_to_read(
+        &self,
+        cx: &NodeContext,
+        read: &ReadState,
+        record: &Record,
+        now_ms: u64,
+    ) -> Result<KeyResponse, Rejection> {
+        if !read.has_primary() && read.requirements.options.needs_primary() {
+            // A fallback without a hint knows nothing about the key. A hint may have only a part of
+            // the value, so no script or transaction may build on it.
+            let has_value = read.target.policy.rules().has_value(record, now_ms);
+            if !has_value.map_err(corrupt)? || read.requirements.options.before_write {
+                return Err(cx.no_primary(&read.target));
+            }
+        }
+        let options = &read.requirements.options;
+        self.response_to_get(cx, &read.target, &read.purpose, options, record, now_ms)
+    }
+
+    /// The value in a record, or the replies to the commands of a get.
+    pub(crate) fn response_to_get(
+        &self,
+        cx: &NodeContext,
+        target: &KeyTarget,
+        purpose: &ReadPurpose,
+        options: &Options,
+        record: &Record,
+        now_ms: u64,
+    ) -> Result<KeyResponse, Rejection> {
+        let bytes_max = options.response_bytes_max;
+        if let ReadPurpose::Commands(commands) = purpose {
+            let (rules, limits) = (target.policy.rules(), &cx.config.limits);
+            let replies = rules.run_reads(record, commands, now_ms, limits.value_bytes_max);
+            let replies = replies.map_err(corrupt)?;
+            check_response_bytes(replies.iter().map(Reply::size).sum(), bytes_max)?;
+            return Ok(KeyResponse::Replies(Reply::encode(&replies)));
+        }
+        let shown = self.show(cx, target, record, now_ms)?;
+        if let KeyResponse::Found(content) = &shown {
+            check_response_bytes(content.bytes(), bytes_max)?;
+        }
+        Ok(shown)
+    }
+
+    /// The response to a successful write. `shows_values` says whether it shows the values that the
+    /// keys have now.
+    pub(crate) fn response_to_write(
+        &self,
+        cx: &NodeContext,
+        write: &WriteState,
+        shows_values: bool,
+    ) -> Response {
+        if let Some(outcome) = &write.lock_outcome {
+            return Response::Lock((**outcome).clone());
+        }
+        // The record of this node may have values that the session has seen removed.
+        let is_ambiguous = |session: &Session| {
+            let mut records = write
+                .keys
+                .iter()
+                .flat_map(|key| key.applied.as_ref()?.record.as_ref());
+            records.any(|record| session.is_ambiguous_about(|| live_dots(record)))
+        };
+        let shows_values = shows_values
+            && !write
+                .requirements
+                .session
+                .as_deref()
+                .is_some_and(is_ambiguous);
+        let keys = write.keys.iter();
+        let responses = keys.map(|key| self.response_to_key(cx, write, key, shows_values));
+        let keys = responses.collect();
+        let response = match write.fencing_token {
+            Some(token) => Response::FencedKeys { keys, token },
+            None => Response::Keys(keys),
+        };
+        // Only a write of one key can be part of a session.
+        let (Some(session), key) = (&write.requirements.session, &write.keys[0]) else {
+            return response;
+        };
+        // From now on, the session has seen the change that the write made, and what the response
+        // shows.
+        let applied = key.applied.as_ref().expect("the write was made");
+        let change = Record::decode(&applied.delta).expect("a change that was just encoded");
+        let rules = key.target.policy.rules();
+        let mut session_after = Session::clone(session);
+        let primaries = key
+            .target
+            .policy
+            .placement
+            .readers(key.target.vnode.partition);
+        if !primaries
+            .iter()
+            .any(|replica| write.has_acknowledged(replica.node))
+        {
+            let fallbacks = write.fallbacks.nodes();
+            session_after.note_hints_on(fallbacks.filter(|node| write.has_acknowledged(*node)));
+        }
+        session_after = session_after.learned(rules, &change);
+        if let Some(record) = applied
+            .record
+            .as_ref()
+            .filter(|_| shows_values && !key.is_delete)
+        {
+            session_after = session_after.learned(rules, &session.without_removed(record));
+        }
+        self.wrap_in_session(
+            cx,
+            &key.target,
+            &write.requirements.options,
+            &session_after,
+            &response,
+        )
+    }
+
+    fn response_to_key(
+        &self,
+        cx: &NodeContext,
+        write: &WriteState,
+        key: &KeyState,
+        shows_values: bool,
+    ) -> KeyResponse {
+        let applied = key.applied.as_ref().expect("the write was made");
+        if !applied.replies.is_empty() && !key.is_delete && !key.is_expire && !shows_values {
+            return KeyResponse::Replies(applied.replies.clone());
+        }
+        let written = || KeyResponse::Written {
+            context: if applied.stored.is_empty() {
+                Bytes::new()
+            } else {
+                self.seal(cx, &key.target, &applied.stored)
+            },
+        };
+        let Some(record) = applied.record.as_ref().filter(|_| !key.is_delete) else {
+            return written();
+        };
+        let record = match &write.requirements.session {
+            Some(session) => Cow::Owned(session.without_removed(record)),
+            None => Cow::Borrowed(record),
+        };
+        // The response shows the value that the write has made, even if it has expired since.
+        match self.show(cx, &key.target, &record, write.written_ms) {
+            Ok(shown) if shows_values || shown == KeyResponse::Absent => shown,
+            // If the values cannot be shown, still confirm the write, because it is stored. After a
+            // rejection, a forwarding node would repeat the write elsewhere.
+            _ => written(),
+        }
+    }
+
+    /// Encodes and authenticates a context for clients.
+    fn seal(&self, cx: &NodeContext, target: &KeyTarget, context: &CausalContext) -> Bytes {
+        let (bucket, key) = (target.id.0, target.key.as_bytes());
+        cx.config.secret.seal(bucket, key, &context.encode())
+    }
+}

@@ -1,0 +1,230 @@
+//! Keys with one value after the other, because each of them expires (rule R16). What such a key
+//! costs must not depend on its age.
+
+use std::time::Duration;
+
+use quorate_crdt::{Operation, Value};
+use quorate_protocol::{BucketKind, Lifetime};
+
+use crate::harness::*;
+
+/// The number of siblings and intervals of tombstones that a node has of the key.
+fn size(c: &Cluster, at: usize) -> usize {
+    let record = c.record(at, KEY);
+    let tombstones = record.tombstones().iter();
+    record.live().len()
+        + tombstones
+            .map(|(_, intervals)| intervals.len())
+            .sum::<usize>()
+}
+
+/// Lets time pass, with the usual differences between clocks.
+fn pass_with_skew(c: &mut Cluster, time: Duration) {
+    c.advance_clocks(time);
+    let now = c.now_ms();
+    for (at, ahead_ms) in [(1, 40), (2, -30)] {
+        c.set_clock_to(at, now.saturating_add_signed(ahead_ms));
+    }
+}
+
+/// All nodes begin each value at the same time. In the second case, a primary is down for days.
+#[test]
+#[ignore = "slow"]
+fn a_record_does_not_grow_with_each_value_that_expires() {
+    let add = lasting(elements(&["a"], &[]), Lifetime::Ms(1_000));
+    let count = lasting(increment(1), Lifetime::MsIfNew(1_000));
+    for (kind, write) in [(BucketKind::Counter, count), (BucketKind::Set, add)] {
+        for nodes in [3, 2] {
+            let mut c = Cluster::expiring(3, kind);
+            if nodes == 2 {
+                c.disconnect(2);
+            }
+            let mut sizes = Vec::new();
+            c.quietly(|c| {
+                for _ in 0..1_000 {
+                    pass_with_skew(c, SECOND);
+                    for _ in 0..2 {
+                        (0..nodes).for_each(|at| _ = c.submit(at, write.clone()));
+                        c.settle();
+                    }
+                    sizes.push(size(c, 0));
+                }
+            });
+            assert!(sizes.iter().all(|size| *size < 40), "{kind}: {sizes:?}");
+        }
+    }
+}
+
+/// The elements of former values count for the limits. A write that needs their room removes them.
+#[test]
+#[ignore = "slow"]
+fn expired_elements_make_room_for_others() {
+    let mut c = Cluster::expiring(3, BucketKind::Set);
+    let mut next = 0;
+    let mut add = |c: &mut Cluster, at: usize, count: usize| {
+        next += count;
+        let add = (next - count..next).map(|i| format!("{i}")).collect();
+        let add = change(&Operation::Change {
+            add,
+            remove: vec![],
+        });
+        c.quietly(|c| c.change(at, lasting(add, Lifetime::MsIfNew(1_000)).with(w(3))));
+        (0..3).for_each(|at| assert!(c.record(at, KEY).live().len() <= 10_003));
+    };
+    for at in [0, 1, 2, 0, 1] {
+        add(&mut c, at, 9_500);
+        c.advance_clocks(3 * SECOND);
+    }
+    add(&mut c, 0, 4_000);
+    c.advance_clocks(3 * SECOND);
+    add(&mut c, 1, 4_000);
+    assert_eq!(c.record(0, KEY).live().len(), 8_002);
+    add(&mut c, 2, 4_000);
+    assert_eq!(c.record(0, KEY).live().len(), 8_001);
+}
+
+/// n2 is cut off, and extends the first value. Meanwhile the others begin new ones.
+#[test]
+fn an_extension_survives_one_newer_value_and_not_two() {
+    for (newer, expected) in [(1, set(&["0", "first"])), (2, set(&["1"]))] {
+        let mut c = Cluster::expiring(3, BucketKind::Set);
+        c.change(0, lasting_ttl(elements(&["first"], &[])).with(w(3)));
+        c.disconnect(2);
+        c.change(2, touch(5 * HOUR).with(alone()));
+        for i in 0..newer {
+            c.advance_clocks(TTL);
+            c.change(i % 2, lasting_ttl(elements(&[&i.to_string()], &[])));
+        }
+        c.reconnect(2);
+        c.run_for(5 * SECOND);
+        for at in 0..3 {
+            assert_eq!(c.value(at), expected);
+            assert_eq!(c.record(at, KEY), c.record(0, KEY));
+        }
+    }
+}
+
+/// Two regions begin a value at the same time, and both parts are extended while n2 is cut off.
+/// Both parts belong to the last value.
+#[test]
+fn all_parts_of_the_last_value_stay() {
+    let mut c = Cluster::expiring(3, BucketKind::Set);
+    c.disconnect(2);
+    c.change(2, lasting_ttl(elements(&["a"], &[])).with(alone()));
+    c.advance_clocks(TTL / 2);
+    c.change(0, lasting_ttl(elements(&["b"], &[])));
+    c.reconnect(2);
+    c.run_for(5 * SECOND);
+    c.disconnect(2);
+    c.change(2, touch(5 * HOUR).with(alone()));
+    c.advance_clocks(2 * TTL);
+    c.change(0, lasting_ttl(elements(&["c"], &[])));
+    c.reconnect(2);
+    c.run_for(5 * SECOND);
+    assert_eq!(c.value(0), set(&["a", "b", "c"]));
+}
+
+/// The clock of n1 is behind by more than the life of a value. It still counts for the first value
+/// when n0 begins the third one.
+#[test]
+fn a_node_whose_clock_is_behind_continues_the_present_value() {
+    let mut c = Cluster::expiring(3, BucketKind::Counter);
+    let count = |by| lasting(increment(by), Lifetime::MsIfNew(ms(TTL))).with(w(3));
+    c.change(0, count(1));
+    for by in [10, 100] {
+        c.advance_clocks(TTL);
+        let behind = c.now_ms() - ms(TTL + SECOND);
+        c.set_clock_to(1, behind);
+        c.change(1, count(1));
+        c.change(0, count(by));
+    }
+    c.change(1, count(1));
+    assert_eq!(c.value(0), Some(Value::Counter(101)));
+}
+
+/// A fallback has an element of a set whose life was shortened. The set is removed, and its
+/// expiry time stays, so that the element is not shown when it arrives.
+#[test]
+fn a_late_element_of_a_shortened_value_does_not_return() {
+    let mut c = Cluster::expiring(4, BucketKind::Set);
+    let (p, fallback) = (c.replicas(KEY), c.fallbacks(KEY)[0]);
+    c.disconnect(p[2]);
+    let long = lasting(elements(&["a"], &[]), Lifetime::Ms(ms(5 * HOUR)));
+    c.change(p[0], long.with(w(3)));
+    c.disconnect(fallback);
+    let options = alone().sloppy(true);
+    c.change(fallback, elements(&["late"], &[]).with(options));
+    c.reconnect(p[2]);
+    c.change(p[0], expire(Lifetime::Ms(1_000)));
+    for life in [SECOND, SECOND, SECOND, TTL] {
+        c.advance_clocks(3 * SECOND / 2);
+        let lifetime = Lifetime::Ms(ms(life));
+        c.change(p[0], lasting(elements(&["b"], &[]), lifetime));
+    }
+    assert!(c.record(p[0], KEY).live().len() <= 5);
+    c.reconnect(fallback);
+    c.run_for(SECOND);
+    assert_eq!(c.hints(fallback), 0);
+    assert_eq!(c.value(p[0]), set(&["b"]));
+}
+
+/// A client logs in and out again and again. Each session leaves an expiry time.
+#[test]
+#[ignore = "slow"]
+fn a_record_keeps_a_hundred_expiries_of_deleted_values() {
+    let mut c = Cluster::expiring(3, BucketKind::Set);
+    c.disconnect(2);
+    for _ in 0..200 {
+        c.quietly(|c| {
+            let long = Lifetime::Ms(ms(5 * HOUR));
+            c.change(0, lasting(elements(&["a"], &[]), long));
+            c.change(1, elements(&[], &["a"]));
+        });
+        c.advance_clocks(SECOND);
+    }
+    let expiries = c.record(0, KEY).expiries().count();
+    assert_eq!(expiries, 101, "{:?}", c.record(0, KEY));
+}
+
+/// All primaries are down, so a fallback makes all changes.
+#[test]
+fn the_hint_for_a_value_that_is_often_extended_does_not_grow() {
+    for kind in [BucketKind::Counter, BucketKind::Set] {
+        let mut c = Cluster::expiring(4, kind);
+        let fallback = c.fallbacks(KEY)[0];
+        c.disconnect(fallback);
+        let write = match kind {
+            BucketKind::Set => elements(&["a"], &[]),
+            _ => increment(1),
+        };
+        let options = alone().sloppy(true);
+        for i in 0..100 {
+            let write = match i % 3 {
+                0 => write.clone(),
+                _ => lasting_ttl(write.clone()),
+            };
+            c.quietly(|c| c.change(fallback, write.with(options)));
+            c.advance_clocks(SECOND);
+        }
+        let hint = c.hinted(fallback, KEY);
+        assert!(hint.live().len() < 80, "{kind}: {hint:?}");
+    }
+}
+
+/// The expiry time passes before the other replicas have acknowledged the increment. In the second
+/// case, it has even passed before this node has made the increment, because it had to read first.
+#[test]
+fn an_increment_that_is_under_way_at_the_expiry_returns_the_count() {
+    let by = 1;
+    for operation in [Operation::Increment(by), bounded(by)] {
+        let mut c = Cluster::expiring(3, BucketKind::Counter);
+        let count = lasting(change(&operation), Lifetime::MsIfNew(1_000));
+        let with_body = w(3).return_body();
+        let at = c.replicas(KEY)[0];
+        let caller = c.submit(at, count.with(with_body));
+        c.advance_clocks(2 * SECOND);
+        c.settle();
+        let crdt = c.response(caller).crdt();
+        assert_eq!(Value::decode(&crdt.value).unwrap(), Value::Counter(1));
+    }
+}

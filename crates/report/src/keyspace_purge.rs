@@ -1,0 +1,240 @@
+//! How far the regions that have left a keyspace have purged its data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{ClusterStatus, KeyspacePurgeStage, KnownLayouts, LayoutHistoryEntry};
+use quorate_ring::{Keyspace, KeyspaceId, Layout, NodeId, NodeSpec};
+use serde::{Deserialize, Serialize};
+
+use crate::machines::MachineMap;
+use crate::warning::{Warning, WarningCode};
+
+/// A region that has left a keyspace.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct KeyspacePurge {
+    /// The name of the keyspace.
+    pub keyspace: String,
+    /// The region.
+    pub region: String,
+    /// Whether each node of the region has confirmed that its disk and its hints have none of the
+    /// set's data.
+    pub free: bool,
+    /// The nodes that have not confirmed this, by name. Each has its stage: `unreachable`,
+    /// `serving`, `cleanup`, `handoff` or `compaction`.
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
+    pub nodes: BTreeMap<String, KeyspacePurgeState>,
+}
+
+/// The [`KeyspacePurgeStage`] of a node, as far as it is known.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum KeyspacePurgeState {
+    /// The node does not respond.
+    Unreachable,
+    /// The node does not know yet that the older layouts have retired.
+    Serving,
+    /// The node deletes its records.
+    Cleanup,
+    /// The node delivers its hints.
+    Handoff,
+    /// The node rewrites its files.
+    Compaction,
+}
+
+impl KeyspacePurgeState {
+    /// The state of a node of the latest layout. `None` if the node has purged the set.
+    fn of(node: NodeId, set: KeyspaceId, layout: &Layout, all: &ClusterStatus) -> Option<Self> {
+        let Some(told) = all.nodes.iter().find(|told| told.id == node.0) else {
+            return Some(KeyspacePurgeState::Unreachable);
+        };
+        // With another layout, the node may not know that its region has left the set.
+        if told.layout_version != layout.version() {
+            return Some(KeyspacePurgeState::Serving);
+        }
+        let stage = told
+            .keyspaces
+            .iter()
+            .find(|one| one.keyspace == set)?
+            .keyspace_purge?;
+        Some(match stage {
+            KeyspacePurgeStage::Serving => KeyspacePurgeState::Serving,
+            KeyspacePurgeStage::Cleanup => KeyspacePurgeState::Cleanup,
+            KeyspacePurgeStage::Handoff => KeyspacePurgeState::Handoff,
+            KeyspacePurgeStage::Compaction => KeyspacePurgeState::Compaction,
+        })
+    }
+
+    fn words(self) -> &'static str {
+        match self {
+            KeyspacePurgeState::Unreachable => "Unreachable",
+            KeyspacePurgeState::Serving => "Outdated layout",
+            KeyspacePurgeState::Cleanup => "Deleting records",
+            KeyspacePurgeState::Handoff => "Delivering hints",
+            KeyspacePurgeState::Compaction => "Compacting",
+        }
+    }
+}
+
+impl KeyspacePurge {
+    /// Each region with nodes that has left a keyspace. Empty during a layout change.
+    pub(crate) fn all(known: &KnownLayouts, status: &ClusterStatus) -> Vec<KeyspacePurge> {
+        if !known.live.changes.is_empty() {
+            return Vec::new();
+        }
+        let (layout, mut keyspace_purges) = (&known.live.current, Vec::new());
+        for named in &known.keyspaces {
+            let id = named.keyspace.id();
+            let Some(present) = layout.altered_sets().get(&id) else {
+                continue;
+            };
+            for region in layout.regions().filter(|region| !present.covers(region)) {
+                if !may_have_had_replicas(&named.keyspace, region, &known.history) {
+                    continue;
+                }
+                let state = |node: &NodeSpec| {
+                    let state = KeyspacePurgeState::of(node.id, id, layout, status)?;
+                    Some((node.name.clone(), state))
+                };
+                let nodes = layout.nodes().iter().filter(|node| node.region == region);
+                let nodes: BTreeMap<String, KeyspacePurgeState> = nodes.filter_map(state).collect();
+                keyspace_purges.push(KeyspacePurge {
+                    keyspace: named.name.clone(),
+                    region: region.to_owned(),
+                    free: nodes.is_empty(),
+                    nodes,
+                });
+            }
+        }
+        keyspace_purges
+    }
+
+    /// Whether a node that answers has not finished.
+    pub(crate) fn is_under_way(&self) -> bool {
+        let mut states = self.nodes.values();
+        states.any(|state| *state != KeyspacePurgeState::Unreachable)
+    }
+
+    /// The state in one line.
+    pub(crate) fn describe(&self, machines: &MachineMap) -> String {
+        let (set, region) = (&self.keyspace, &self.region);
+        if self.free {
+            return format!(
+                "Region {region} has purged keyspace {set}: no records remain in its \
+                 database files or hints."
+            );
+        }
+        let mut by_state: BTreeMap<KeyspacePurgeState, Vec<&str>> = BTreeMap::new();
+        for (name, state) in &self.nodes {
+            by_state.entry(*state).or_default().push(name);
+        }
+        let mut sentences = vec![format!("Region {region} is purging keyspace {set}.")];
+        for (state, nodes) in by_state {
+            let names = machines.names(&nodes).join(", ");
+            sentences.push(format!("{}: {names}.", state.words()));
+        }
+        sentences.join(" ")
+    }
+}
+
+/// Whether a region had copies of a set in a past layout. It may have had them in a layout that
+/// the answering node does not remember.
+fn may_have_had_replicas(set: &Keyspace, region: &str, history: &[LayoutHistoryEntry]) -> bool {
+    let id = set.id();
+    let had_copies = |past: &LayoutHistoryEntry| {
+        let row = past.altered_sets.get(&id);
+        let regions = row.map_or(&set.regions, |row| &row.regions).as_ref();
+        regions.is_none_or(|names| names.iter().any(|name| name == region))
+            && past.nodes.iter().any(|node| node.region == region)
+    };
+    let is_complete = history.last().map(|last| last.version) == Some(history.len() as u64);
+    !is_complete || history.iter().any(had_copies)
+}
+
+/// A note for `quorate status` about each region whose nodes purge a keyspace.
+pub(crate) fn notes(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
+    let purging = status.nodes.iter().filter(|told| {
+        let mut stages = told.keyspaces.iter().filter_map(|one| one.keyspace_purge);
+        stages.any(|stage| stage != KeyspacePurgeStage::Serving)
+    });
+    let purging = purging.filter_map(|told| layout.node(NodeId(told.id)));
+    let regions: BTreeSet<&String> = purging.map(|node| &node.region).collect();
+    let note = |region: &String| {
+        Warning::new(
+            WarningCode::RegionCleanup,
+            format!(
+                "Region {region} is purging a keyspace that it no longer replicates. Run \
+                 `quorate cluster progress` for details."
+            ),
+        )
+    };
+    regions.into_iter().map(note).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{KeyspaceStatus, LayoutChange, ProposedLayout};
+
+    use super::*;
+    use crate::fixtures::{alteration, default_set, first, known, nodes, status};
+    use crate::{LayoutProgress, LayoutStage};
+
+    const REGIONS: [&str; 4] = ["eu", "us", "us", "us"];
+
+    fn only_in_eu(before: &Layout) -> Layout {
+        let next = before.next_altered(nodes(&REGIONS), &[alteration(3, "eu")]);
+        next.unwrap()
+    }
+
+    #[test]
+    fn a_region_is_free_only_when_each_of_its_nodes_has_confirmed_it() {
+        let before = first(&REGIONS);
+        let after = only_in_eu(&before);
+        let known = known(&[&before, &after]);
+        let mut told = status(&after);
+        told.nodes[1].keyspaces = vec![KeyspaceStatus {
+            keyspace: default_set().id(),
+            bytes: 0,
+            keyspace_purge: Some(KeyspacePurgeStage::Compaction),
+            recovering: Vec::new(),
+            non_voting: Vec::new(),
+        }];
+        told.nodes[2].layout_version = 1;
+        told.nodes.truncate(3);
+        let progress = LayoutProgress::new(&known, &told);
+        assert_eq!(progress.stage, LayoutStage::Dropping);
+        assert_eq!(
+            progress.describe_keyspace_purges(),
+            [
+                "Region us is purging keyspace default. Unreachable: node-4. Outdated layout: \
+                 node-3. Compacting: node-2."
+            ]
+        );
+        assert_eq!(notes(&told, &after).len(), 1);
+
+        let progress = LayoutProgress::new(&known, &status(&after));
+        assert_eq!(progress.stage, LayoutStage::Done);
+        assert!(progress.describe_keyspace_purges()[0].starts_with("Region us has purged"));
+    }
+
+    #[test]
+    fn no_region_is_free_while_the_old_layout_is_live() {
+        let before = first(&REGIONS);
+        let after = only_in_eu(&before);
+        let mut known = known(&[&before]);
+        known.live.changes.push(LayoutChange::new(ProposedLayout {
+            layout: after.clone(),
+            dead: BTreeSet::new(),
+        }));
+        assert!(KeyspacePurge::all(&known, &status(&after)).is_empty());
+    }
+
+    #[test]
+    fn a_region_that_never_had_copies_is_left_out_if_the_history_shows_that() {
+        let before = first(&["eu"]);
+        let after = only_in_eu(&before);
+        let count =
+            |history: &[&Layout]| KeyspacePurge::all(&known(history), &status(&after)).len();
+        assert_eq!((count(&[&before, &after]), count(&[&after])), (0, 1));
+    }
+}

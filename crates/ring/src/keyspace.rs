@@ -1,0 +1,267 @@
+use crate::error::LayoutError;
+use crate::ids::KeyspaceId;
+use crate::spec;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of copies of a key in one region. A quorum of 32 is already slower and less
+/// available than anyone wants. The bound also keeps a malicious layout from requesting millions of
+/// replicas.
+pub const MAX_REPLICATION_FACTOR: u8 = 32;
+
+/// The name of the keyspace of buckets that no client has created.
+pub const DEFAULT_KEYSPACE_NAME: &str = "default";
+
+/// The name of the keyspace of the cluster's own bucket.
+pub const CLUSTER_KEYSPACE_NAME: &str = "quorate.cluster";
+
+/// The prefix of the names of sets that no client has named.
+const UNNAMED_PREFIX: &str = "auto-";
+
+/// Whether a client has chosen this name of a keyspace, or may choose it.
+#[must_use]
+pub fn is_user_keyspace_name(name: &str) -> bool {
+    name != DEFAULT_KEYSPACE_NAME
+        && !name.starts_with(UNNAMED_PREFIX)
+        && !name.starts_with("quorate.")
+}
+
+/// The identity of a keyspace: a group of buckets that have the same replicas, like a keyspace
+/// in Cassandra. It has the *initial* `n` and regions. [`Layout::replication`] gives the present
+/// ones.
+///
+/// Buckets of one set share clocks, Merkle trees and tombstones. Buckets of different sets share
+/// none of them. Otherwise a replica's clock would have gaps for data that was never sent to it.
+///
+/// [`Keyspace::new`] and [`Keyspace::named`] validate a set, also when one is deserialised.
+///
+/// [`Layout::replication`]: crate::Layout::replication
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "RawKeyspace", into = "RawKeyspace")]
+#[non_exhaustive]
+pub struct Keyspace {
+    /// The initial number of copies in each region, from 1 to [`MAX_REPLICATION_FACTOR`].
+    pub n: u8,
+    /// The initial regions: sorted, distinct, at least one. `None` means every region.
+    pub regions: Option<Vec<String>>,
+    /// Whether its buckets are linearizable. Such a set has the same nodes as the ordinary set with
+    /// the same `n` and regions, but its own vnodes.
+    pub is_linearizable: bool,
+    /// The name that a client has given it.
+    pub name: Option<String>,
+    /// Tells it from earlier sets that began with the same properties, and were altered since.
+    pub salt: u16,
+}
+
+/// The serialised form: the same fields, not yet validated.
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "Keyspace")]
+struct RawKeyspace {
+    n: u8,
+    regions: Option<Vec<String>>,
+    #[serde(default)]
+    is_linearizable: bool,
+    #[serde(default)]
+    name: Option<String>,
+    #[serde(default)]
+    salt: u16,
+}
+
+impl Keyspace {
+    /// A set of `n` copies in each of `regions`, which may be in any order and contain duplicates.
+    ///
+    /// A region need not exist. It holds no copies until a layout has nodes there.
+    ///
+    /// # Errors
+    ///
+    /// [`LayoutError::ReplicationFactor`] if `n` is out of bounds, [`LayoutError::NoRegions`] for
+    /// an empty list, and [`LayoutError::Text`] for an invalid region name.
+    pub fn new(n: u8, regions: Option<Vec<String>>) -> Result<Keyspace, LayoutError> {
+        spec::check_replication_factor(n)?;
+        Ok(Keyspace {
+            n,
+            regions: checked_regions(regions)?,
+            is_linearizable: false,
+            name: None,
+            salt: 0,
+        })
+    }
+
+    /// The set of the cluster's own bucket: `n` copies in every region. It is never altered.
+    ///
+    /// # Errors
+    ///
+    /// [`LayoutError::ReplicationFactor`] if `n` is out of bounds.
+    pub fn of_cluster(n: u8) -> Result<Keyspace, LayoutError> {
+        Keyspace::new(n, None)?.named(Some(CLUSTER_KEYSPACE_NAME))
+    }
+
+    /// Whether this is the set of the cluster's own bucket.
+    #[must_use]
+    pub fn is_of_cluster(&self) -> bool {
+        self.name.as_deref() == Some(CLUSTER_KEYSPACE_NAME)
+    }
+
+    /// The set with the same properties and this name.
+    ///
+    /// # Errors
+    ///
+    /// [`LayoutError::Text`] unless the name has 1 to 63 letters, digits, `-`, `_` and `.`.
+    pub fn named(mut self, name: Option<&str>) -> Result<Keyspace, LayoutError> {
+        if let Some(name) = name {
+            spec::check_name("keyspace", name)?;
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+            if name.starts_with('-') || !name.chars().all(is_allowed) {
+                return Err(LayoutError::Text {
+                    what: "keyspace",
+                    text: name.to_owned(),
+                    reason: "may have only letters, digits, '-', '_' and '.', and no leading '-'",
+                });
+            }
+        }
+        self.name = name.map(str::to_owned);
+        Ok(self)
+    }
+
+    /// The name by which operators know the set: the given one, `default`, or `auto-` and the first
+    /// digits of its id. `default_n` is the initial `n` of the set `default`.
+    #[must_use]
+    pub fn display_name(&self, default_n: u8) -> String {
+        if let Some(name) = &self.name {
+            name.clone()
+        } else if Keyspace::new(default_n, None).is_ok_and(|default| default == *self) {
+            DEFAULT_KEYSPACE_NAME.to_owned()
+        } else {
+            format!("{UNNAMED_PREFIX}{:08x}", self.id().0 >> 32)
+        }
+    }
+
+    /// The set's id: the first 8 bytes, big endian, of the blake3 hash of its canonical encoding.
+    ///
+    /// The id is part of stored keys and of messages, so it never changes for a given set. The
+    /// encoding is the text `quorate keyspace 1`, then `n`, and then 0 if the set has all
+    /// regions. Otherwise, 1 follows, and each region as its length (one byte) and text. A
+    /// linearizable set has another 0. If the set has a name or a salt, 255 follows, the salt (two
+    /// bytes, big endian), and the name.
+    pub fn id(&self) -> KeyspaceId {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(b"quorate replica set 1");
+        hasher.update(&[self.n, u8::from(self.regions.is_some())]);
+        for region in self.regions.iter().flatten() {
+            let length =
+                u8::try_from(region.len()).expect("a validated region has at most 63 bytes");
+            hasher.update(&[length]);
+            hasher.update(region.as_bytes());
+        }
+        if self.is_linearizable {
+            hasher.update(&[0]);
+        }
+        if self.name.is_some() || self.salt > 0 {
+            hasher.update(&[u8::MAX]);
+            hasher.update(&self.salt.to_be_bytes());
+            hasher.update(self.name.as_deref().unwrap_or_default().as_bytes());
+        }
+        let mut first = [0; 8];
+        first.copy_from_slice(&hasher.finalize().as_bytes()[..8]);
+        KeyspaceId(u64::from_be_bytes(first))
+    }
+}
+
+/// Sorts the regions of a set, and removes duplicates.
+pub(crate) fn checked_regions(
+    regions: Option<Vec<String>>,
+) -> Result<Option<Vec<String>>, LayoutError> {
+    let Some(mut names) = regions else {
+        return Ok(None);
+    };
+    if names.is_empty() {
+        return Err(LayoutError::NoRegions);
+    }
+    for name in &names {
+        spec::check_name("region", name)?;
+    }
+    names.sort_unstable();
+    names.dedup();
+    Ok(Some(names))
+}
+
+impl TryFrom<RawKeyspace> for Keyspace {
+    type Error = LayoutError;
+
+    fn try_from(form: RawKeyspace) -> Result<Keyspace, LayoutError> {
+        Ok(Keyspace {
+            is_linearizable: form.is_linearizable,
+            salt: form.salt,
+            ..Keyspace::new(form.n, form.regions)?.named(form.name.as_deref())?
+        })
+    }
+}
+
+impl From<Keyspace> for RawKeyspace {
+    fn from(set: Keyspace) -> RawKeyspace {
+        RawKeyspace {
+            n: set.n,
+            regions: set.regions,
+            is_linearizable: set.is_linearizable,
+            name: set.name,
+            salt: set.salt,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn regions(names: &[&str]) -> Option<Vec<String>> {
+        Some(names.iter().map(|name| name.to_string()).collect())
+    }
+
+    #[test]
+    fn equal_sets_have_one_form_and_one_id() {
+        let set = Keyspace::new(3, regions(&["us", "eu", "us"])).unwrap();
+        assert_eq!(set.regions, regions(&["eu", "us"]));
+        assert_eq!(set, Keyspace::new(3, regions(&["eu", "us"])).unwrap());
+    }
+
+    #[test]
+    fn ids_are_stored_and_never_change() {
+        let id = |n, regions| Keyspace::new(n, regions).unwrap().id().to_string();
+        assert_eq!(id(3, None), "fdfa7073ef4d73c6");
+        assert_eq!(id(5, None), "33c8e8042823f9d1");
+        assert_eq!(id(3, regions(&["eu", "us"])), "626e3674df0f64f0");
+        assert_ne!(id(3, regions(&["eu", "us"])), id(3, regions(&["euus"])));
+    }
+
+    #[test]
+    fn a_linearizable_set_has_its_own_id() {
+        let ordinary = Keyspace::new(3, regions(&["eu", "us"])).unwrap();
+        let set = Keyspace {
+            is_linearizable: true,
+            ..ordinary.clone()
+        };
+        assert_eq!(set.id().to_string(), "a59fa9fd287f1cdd");
+        assert_ne!(set.id(), ordinary.id());
+        let json = serde_json::to_string(&set).unwrap();
+        assert_eq!(serde_json::from_str::<Keyspace>(&json).unwrap(), set);
+    }
+
+    #[test]
+    fn impossible_sets_are_rejected() {
+        assert_eq!(
+            Keyspace::new(0, None),
+            Err(LayoutError::ReplicationFactor(0))
+        );
+        assert_eq!(
+            Keyspace::new(33, None),
+            Err(LayoutError::ReplicationFactor(33))
+        );
+        assert_eq!(Keyspace::new(1, Some(vec![])), Err(LayoutError::NoRegions));
+        assert!(matches!(
+            Keyspace::new(1, regions(&["a b"])),
+            Err(LayoutError::Text { what: "region", .. })
+        ));
+        assert!(serde_json::from_str::<Keyspace>(r#"{"n":0,"regions":null}"#).is_err());
+        let set: Keyspace = serde_json::from_str(r#"{"n":2,"regions":["b","a"]}"#).unwrap();
+        assert_eq!(set.regions, regions(&["a", "b"]));
+    }
+}

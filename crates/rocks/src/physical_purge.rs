@@ -1,0 +1,197 @@
+//! Physical purge of deleted entries, for
+//! [`Storage::purge_deleted_data`](quorate_storage::Storage).
+//!
+//! 1. A flush of all memtables makes the files of the write-ahead log obsolete.
+//! 2. A manual compaction of each family to its last level drops the deleted entries, their
+//!    tombstones, and their references to blob files.
+//! 3. Garbage collection rewrites all blob files that exist by then (see `space`).
+//!
+//! A purge ends only when the old files have left the directory, because an iterator keeps
+//! obsolete files. Logs are neither recycled nor archived. The MANIFEST and RocksDB's own log are
+//! not rewritten. The MANIFEST keeps the first and the last key of old tables until the next open.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::{Builder, JoinHandle};
+
+use quorate_storage::{CommitSeq, DiskSpace, Family};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, FlushOptions};
+
+use crate::column;
+use crate::space::{has_space_to_compact, number};
+
+type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
+
+/// The pause after a failed step doubles up to about an hour, because a step rewrites all data.
+const BACKOFF_DOUBLINGS_MAX: u32 = 12;
+
+/// The commit numbers that the core's thread and the committer share.
+#[derive(Debug, Default)]
+pub(crate) struct PurgeWatermark {
+    wanted: AtomicU64,
+    done: AtomicU64,
+}
+
+impl PurgeWatermark {
+    /// Requests a purge up to a commit that is written. Returns whether it is done.
+    pub(crate) fn request(&self, seq: CommitSeq) -> bool {
+        self.wanted.fetch_max(seq.0, Ordering::SeqCst);
+        self.done.load(Ordering::SeqCst) >= seq.0
+    }
+}
+
+/// The purges of a database. Dropping this may cancel all background work of the database.
+#[derive(Debug)]
+pub(crate) struct PhysicalPurge {
+    db: Arc<DB>,
+    up_to: Arc<PurgeWatermark>,
+    /// The last commit that the running purge covers.
+    goal: u64,
+    /// The thread of the flush and the compactions. It returns `old_files`.
+    thread: Option<JoinHandle<Fallible<Vec<PathBuf>>>>,
+    /// After the compactions: the files that may still contain deleted entries.
+    old_files: Option<Vec<PathBuf>>,
+    /// The number of failed steps in a row, and the calls of `advance` to skip after the last one.
+    failures: u32,
+    pause_calls: u32,
+}
+
+impl PhysicalPurge {
+    pub(crate) fn new(db: Arc<DB>, up_to: Arc<PurgeWatermark>) -> Self {
+        PhysicalPurge {
+            db,
+            up_to,
+            goal: 0,
+            thread: None,
+            old_files: None,
+            failures: 0,
+            pause_calls: 0,
+        }
+    }
+
+    /// Whether all blob files must be rewritten, however little garbage they have.
+    pub(crate) fn collects_blobs(&self) -> bool {
+        self.old_files.is_some()
+    }
+
+    /// Starts or ends a step, without waiting for it. A step that has failed starts again, with an
+    /// exponential backoff. The committer calls this about once a second.
+    pub(crate) fn advance(&mut self, disk: DiskSpace) {
+        if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
+            match thread.join().unwrap_or_else(|_| Err("a panic".into())) {
+                Ok(files) => (self.old_files, self.failures) = (Some(files), 0),
+                Err(error) => {
+                    tracing::warn!(%error, "the purge of deleted data has failed");
+                    self.pause_calls = 1 << self.failures.min(BACKOFF_DOUBLINGS_MAX);
+                    self.failures = self.failures.saturating_add(1);
+                }
+            }
+        }
+        if let Some(files) = &mut self.old_files {
+            while files.pop_if(|file| is_clean(&self.db, file)).is_some() {}
+            if files.is_empty() {
+                self.old_files = None;
+                self.up_to.done.store(self.goal, Ordering::SeqCst);
+            }
+        } else if self.pause_calls > 0 {
+            self.pause_calls -= 1;
+        } else if self.thread.is_none() {
+            self.start(disk);
+        }
+    }
+
+    /// Starts the thread, if a purge is wanted and the disk has room for its compactions.
+    fn start(&mut self, disk: DiskSpace) {
+        self.goal = self.up_to.wanted.load(Ordering::SeqCst);
+        let has_room = |family| has_space_to_compact(&self.db, family, disk);
+        if self.goal > self.up_to.done.load(Ordering::SeqCst)
+            && Family::ALL.into_iter().all(has_room)
+        {
+            let db = Arc::clone(&self.db);
+            let thread = Builder::new().name("purge".to_owned());
+            // If no thread can be started, the next call tries again.
+            self.thread = thread.spawn(move || flush_and_compact(&db)).ok();
+        }
+    }
+}
+
+impl Drop for PhysicalPurge {
+    fn drop(&mut self) {
+        if let Some(thread) = self.thread.take() {
+            self.db.cancel_all_background_work(false);
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Rewrites all tables. Returns the files that may still contain deleted entries.
+fn flush_and_compact(db: &DB) -> Fallible<Vec<PathBuf>> {
+    let logs = flush(db)?;
+    let old_tables = live_tables(db)?;
+    let mut options = CompactOptions::default();
+    options.set_exclusive_manual_compaction(false);
+    options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+    for family in Family::ALL {
+        db.compact_range_cf_opt(column(db, family), None::<&[u8]>, None::<&[u8]>, &options);
+    }
+    // The C interface of RocksDB does not return the status of a compaction.
+    let tables = live_tables(db)?;
+    if !tables.is_disjoint(&old_tables) {
+        return Err("a compaction has failed".into());
+    }
+    let mut others = files(db, "sst")?;
+    others.retain(|file| file_number(file).is_some_and(|table| !tables.contains(&table)));
+    Ok([logs, others, files(db, "blob")?].concat())
+}
+
+/// Flushes all memtables. Returns the logs that are obsolete afterwards.
+fn flush(db: &DB) -> Fallible<Vec<PathBuf>> {
+    let (logs, meta) = (files(db, "log")?, column(db, Family::Meta));
+    // RocksDB begins a new log only if a memtable has an entry.
+    db.delete_cf(meta, b"")?;
+    let all = Family::ALL.map(|family| column(db, family));
+    db.flush_cfs_opt(&all, &FlushOptions::default())?;
+    // A family keeps its old log if another flush of it was under way.
+    let first_kept = Some(number(db, meta, "rocksdb.min-log-number-to-keep"));
+    if logs.iter().any(|log| file_number(log) >= first_kept) {
+        return Err("an old log is still in use".into());
+    }
+    Ok(logs)
+}
+
+/// Whether a file is gone, or is a table that a flush or a compaction has completed since.
+fn is_clean(db: &DB, file: &Path) -> bool {
+    let is_live = |table| live_tables(db).is_ok_and(|live| live.contains(&table));
+    matches!(file.try_exists(), Ok(false))
+        || (has_extension(file, "sst") && file_number(file).is_some_and(is_live))
+}
+
+/// The numbers of the tables that reads use now.
+fn live_tables(db: &DB) -> Fallible<BTreeSet<u64>> {
+    let tables = db.live_files()?.into_iter();
+    let numbers = tables.filter_map(|table| file_number(Path::new(&table.name)));
+    Ok(numbers.collect())
+}
+
+/// The files of the database with this extension.
+fn files(db: &DB, extension: &str) -> Fallible<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(db.path())? {
+        let file = entry?.path();
+        if has_extension(&file, extension) && file_number(&file).is_some() {
+            found.push(file);
+        }
+    }
+    Ok(found)
+}
+
+fn has_extension(file: &Path, extension: &str) -> bool {
+    file.extension().is_some_and(|its| its == extension)
+}
+
+fn file_number(file: &Path) -> Option<u64> {
+    file.file_stem()?.to_str()?.parse().ok()
+}

@@ -1,0 +1,48 @@
+//! The shared state of the nodes in one process.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// The nodes that cannot run, by name, each with the reason.
+type Failures = BTreeMap<String, String>;
+
+/// Shared by the nodes of a process.
+#[derive(Clone, Debug)]
+pub(crate) struct ColocatedNodes {
+    /// The number of nodes in the process.
+    pub(crate) count: usize,
+    failures: Arc<Mutex<Failures>>,
+}
+
+impl ColocatedNodes {
+    pub(crate) fn new(count: usize) -> ColocatedNodes {
+        let failures = Arc::default();
+        ColocatedNodes { count, failures }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Failures> {
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that a node cannot run now.
+    pub(crate) fn failed(&self, node: &str, reason: String) {
+        self.lock().insert(node.to_owned(), reason);
+    }
+
+    /// Records that a node runs.
+    pub(crate) fn started(&self, node: &str) {
+        self.lock().remove(node);
+    }
+
+    pub(crate) fn failures(&self) -> Failures {
+        self.lock().clone()
+    }
+}
+
+impl PartialEq for ColocatedNodes {
+    fn eq(&self, other: &ColocatedNodes) -> bool {
+        Arc::ptr_eq(&self.failures, &other.failures)
+    }
+}
+
+impl Eq for ColocatedNodes {}

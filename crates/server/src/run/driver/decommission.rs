@@ -1,0 +1,183 @@
+//! The last steps of a decommission: a node that has left asks its peers to revoke it.
+//!
+//! *Invariant:* it asks only while it has no hints, and accepts no request that could create one.
+
+use std::time::{Duration, Instant};
+
+use quorate_protocol::{
+    Header, Message, PendingHints, Rejection, ReplicaReply, ReplicaRequest, Request, RequestId,
+    Response, Revocations,
+};
+
+use super::Driver;
+
+/// How long a node that has left still forwards requests, so that load balancers notice that it is
+/// not ready. The Kubernetes manifest needs 15 seconds.
+const GRACE_PERIOD: Duration = Duration::from_secs(20);
+
+/// How often the node asks for its revocation.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How far this node has left its cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum DecommissionState {
+    /// It is a member, or waits to join.
+    Enrolled,
+    /// Its last layout has retired. It forwards requests until this time.
+    Forwarding { until: Instant },
+    /// It rejects requests, and delivers its hints.
+    Draining { request_at: Instant },
+    /// It is revoked. This is the message for users.
+    Removed(String),
+}
+
+impl DecommissionState {
+    /// Whether the node may ask for its revocation, with these requests in progress and hints.
+    fn can_request_removal(&self, now: Instant, requests: usize, hints: &[PendingHints]) -> bool {
+        let is_due =
+            matches!(self, DecommissionState::Draining { request_at } if *request_at <= now);
+        is_due && requests == 0 && hints.is_empty()
+    }
+
+    /// Why the node is not ready, if it has left.
+    pub(super) fn not_ready(&self) -> Option<String> {
+        match self {
+            DecommissionState::Enrolled => None,
+            DecommissionState::Removed(reason) => Some(reason.clone()),
+            _ => Some("it has left the cluster".to_owned()),
+        }
+    }
+
+    /// Why the node rejects a client's request, if it does.
+    pub(super) fn rejection(&self, request: &Request) -> Option<Rejection> {
+        match self {
+            DecommissionState::Enrolled | DecommissionState::Forwarding { .. } => None,
+            // Operators watch the remaining hints, and revoke credentials.
+            DecommissionState::Draining { .. } => match request {
+                Request::Describe | Request::Status | Request::Layouts => None,
+                Request::Revocations | Request::Revoke(_) => None,
+                _ => Some(Rejection::NodeRemoved),
+            },
+            DecommissionState::Removed(_) => Some(Rejection::NodeRemoved),
+        }
+    }
+
+    /// The response that rejects a peer's message, if that could create a hint here too late.
+    pub(super) fn peer_rejection(&self, message: &Message) -> Option<Message> {
+        if matches!(
+            self,
+            DecommissionState::Enrolled | DecommissionState::Forwarding { .. }
+        ) {
+            return None;
+        }
+        match message {
+            Message::Request(id, header, _) if header.forwarded => Some(Message::Response(
+                *id,
+                Response::Rejected(Rejection::Draining),
+            )),
+            Message::Replica(id, _, ReplicaRequest::Merge(_)) => Some(Message::Reply(
+                *id,
+                ReplicaReply::Rejected(Rejection::Draining),
+            )),
+            _ => None,
+        }
+    }
+}
+
+impl Driver {
+    /// Call this after a change of the roster, once a second, and while the node stops.
+    pub(super) fn check_decommission(&mut self) {
+        self.apply_layout_history();
+        let (now, endpoint) = (Instant::now(), &self.config.endpoint);
+        let revoke_below = self.enrollment_after_removal(self.config.id);
+        let revoke_below = revoke_below.filter(|below| endpoint.enrollment() < *below);
+        let next = match (endpoint.own_revocation(), &self.decommission) {
+            (Some(reason), _) => DecommissionState::Removed(reason),
+            _ if revoke_below.is_none() => DecommissionState::Enrolled,
+            (_, DecommissionState::Enrolled) if !self.is_starting => {
+                DecommissionState::Forwarding {
+                    until: now + GRACE_PERIOD,
+                }
+            }
+            (_, DecommissionState::Forwarding { until }) if now < *until && !self.is_stopping => {
+                return;
+            }
+            (_, DecommissionState::Draining { .. }) => self.decommission.clone(),
+            _ => DecommissionState::Draining { request_at: now },
+        };
+        if next != self.decommission {
+            self.enter(next);
+        }
+        let requests = self.node.in_flight() + self.node.parked();
+        if let Some(below) = revoke_below
+            && !self.pending.admission.has_queued()
+            && self
+                .decommission
+                .can_request_removal(now, requests, &self.node.pending_hints())
+        {
+            self.decommission = DecommissionState::Draining {
+                request_at: now + RETRY_INTERVAL,
+            };
+            let mut own = Revocations::default();
+            own.revoke_node(self.config.id, below);
+            let request = Request::Revoke(Box::new(own));
+            let frame = Message::Request(RequestId(0), Header::default(), request).encode();
+            for (_, id) in Vec::from_iter(self.connections.all_dialled()) {
+                let _ = self.send_frame(id, frame.clone());
+            }
+        }
+    }
+
+    fn enter(&mut self, next: DecommissionState) {
+        let node = &self.config.name;
+        match &next {
+            DecommissionState::Enrolled => tracing::info!(node, "this node is enrolled again"),
+            DecommissionState::Forwarding { .. } => {
+                tracing::info!(node, "this node has left the cluster")
+            }
+            DecommissionState::Draining { .. } => {
+                tracing::info!(
+                    node,
+                    "this node will be revoked once its hints are delivered"
+                );
+            }
+            DecommissionState::Removed(reason) => tracing::warn!(node, "{reason}"),
+        }
+        self.decommission = next;
+        self.update_readiness();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removed_node_does_not_claim_to_be_recovering() {
+        let request_at = Instant::now();
+        for decommission in [
+            DecommissionState::Draining { request_at },
+            DecommissionState::Removed(String::new()),
+        ] {
+            assert_eq!(
+                decommission.rejection(&Request::Buckets),
+                Some(Rejection::NodeRemoved)
+            );
+        }
+    }
+
+    #[test]
+    fn a_leaving_node_asks_for_its_revocation_only_without_hints() {
+        let now = Instant::now();
+        let hint = PendingHints {
+            node: "node-1".to_owned(),
+            count: 1,
+            bytes: 1,
+        };
+        let draining = DecommissionState::Draining { request_at: now };
+        assert!(!draining.can_request_removal(now + 1_000 * GRACE_PERIOD, 0, &[hint]));
+        assert!(!draining.can_request_removal(now, 1, &[]));
+        assert!(!DecommissionState::Forwarding { until: now }.can_request_removal(now, 0, &[]));
+        assert!(draining.can_request_removal(now, 0, &[]));
+    }
+}

@@ -1,0 +1,329 @@
+//! Creates the files of new nodes, machines and clients, with the key of the cluster's CA.
+
+use std::fs;
+use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_ring::{Layout, MAX_NODES, NodeId, NodeSpec};
+use quorate_transport::{CertificateAuthority, Identity};
+use serde::Serialize;
+
+use super::files::{
+    ClusterFiles, InitError, NodeFiles, io_error, move_into, read_json, staging_in, write_client,
+    write_identity, write_json,
+};
+use super::init::{addresses, check_name};
+use super::members::Membership;
+use crate::config::settings_of_nodes;
+use crate::host::addresses::is_loopback;
+
+/// The directory with the descriptions of all nodes, beside the CA's key.
+const RECORD: &str = "nodes";
+
+/// The node to enroll.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct EnrollOptions {
+    /// The node's name, which is also the name of its files. `None` takes the next free `node-I`.
+    pub name: Option<String>,
+    /// The node's region. `None` takes the region of the cluster's first node.
+    pub region: Option<String>,
+    /// The node's failure domain. `None` makes its machine a zone of its own.
+    pub zone: Option<String>,
+    /// The node's machine, if other nodes run on it too.
+    pub machine: Option<String>,
+    /// The node's capacity relative to the other nodes, at least 1.
+    pub weight: u32,
+    /// The host at which other nodes reach this node. `None` means this machine, and is allowed
+    /// only if all other nodes run on it.
+    pub host: Option<String>,
+    /// The node's port: UDP for QUIC and TCP for HTTP. `None` takes the next port after those of
+    /// the known nodes.
+    pub port: Option<u16>,
+}
+
+/// Creates the files of a new node in the directory of its cluster. The node gets an id that no
+/// other node has or had.
+///
+/// # Errors
+///
+/// [`InitError`]. Nothing is changed on failure, except that the new node's id and name
+/// may be used up.
+pub fn enroll(dir: &Path, options: &EnrollOptions) -> Result<NodeFiles, InitError> {
+    let dir = std::path::absolute(dir).map_err(io_error("use", dir))?;
+    let mut files = ClusterFiles::read(&dir)?;
+    let ca = dir.join("ca");
+    let nodes = recorded(&ca)?;
+    files.settings = settings_of(&dir, &nodes)?;
+    files.layout = Membership::read(&dir)?.layout_for_new_node(files.layout);
+    let node = plan(&dir, options, &nodes)?;
+    record(&ca, &node)?;
+    let staging = staging_in(&dir)?;
+    files.write_nodes(staging.path(), &node.name, &[&node], 0)?;
+    move_into(staging.path(), &dir)?;
+    Ok(NodeFiles::new(&dir, &node.name, &node))
+}
+
+/// The files of a new machine.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct MachineFiles {
+    /// The machine's name.
+    pub name: String,
+    /// The configuration of all its nodes.
+    pub config: PathBuf,
+    /// The file that describes all its nodes.
+    pub machine: PathBuf,
+    /// The nodes, in order.
+    pub nodes: Vec<NodeFiles>,
+}
+
+/// Like [`enroll()`], for a new machine whose `count` nodes run in one process. The nodes get the
+/// next free names, and consecutive ports. The default name of the machine is `machine-I`.
+///
+/// # Errors
+///
+/// The same as for [`enroll()`].
+pub fn enroll_machine(
+    dir: &Path,
+    options: &EnrollOptions,
+    count: NonZeroU16,
+) -> Result<MachineFiles, InitError> {
+    if usize::from(count.get()) > MAX_NODES {
+        return Err(InitError::Options(format!(
+            "a cluster has at most {MAX_NODES} nodes, and not {count}: enroll one for each core"
+        )));
+    }
+    let dir = std::path::absolute(dir).map_err(io_error("use", dir))?;
+    let mut files = ClusterFiles::read(&dir)?;
+    let ca = dir.join("ca");
+    let mut nodes = recorded(&ca)?;
+    files.settings = settings_of(&dir, &nodes)?;
+    files.layout = Membership::read(&dir)?.layout_for_new_node(files.layout);
+    let name = free_name(&dir, &nodes, options.machine.as_deref(), "machine", 1)?;
+    let known = nodes.len();
+    for offset in 0..count.get() {
+        let no_room =
+            || InitError::Options(format!("no room for {count} nodes: ports end at 65535"));
+        let port = options
+            .port
+            .map(|port| port.checked_add(offset).ok_or_else(no_room));
+        let options = EnrollOptions {
+            name: None,
+            machine: Some(name.clone()),
+            port: port.transpose()?,
+            ..options.clone()
+        };
+        nodes.push(plan(&dir, &options, &nodes)?);
+    }
+    let new: Vec<&NodeSpec> = nodes[known..].iter().collect();
+    new.iter().try_for_each(|node| record(&ca, node))?;
+    let staging = staging_in(&dir)?;
+    files.write_nodes(staging.path(), &name, &new, 0)?;
+    let description = format!("{name}.json");
+    write_json(&staging.path().join(&description), &new)?;
+    move_into(staging.path(), &dir)?;
+    Ok(MachineFiles {
+        config: dir.join(format!("{name}.toml")),
+        machine: dir.join(description),
+        nodes: new
+            .iter()
+            .map(|node| NodeFiles::new(&dir, &name, node))
+            .collect(),
+        name,
+    })
+}
+
+/// A name that no node, machine or file has: `wanted`, or else `PREFIX-I` from the number `first`.
+fn free_name(
+    dir: &Path,
+    nodes: &[NodeSpec],
+    wanted: Option<&str>,
+    prefix: &str,
+    first: u64,
+) -> Result<String, InitError> {
+    let is_taken = |name: &str| {
+        let exists = |suffix: &str| {
+            dir.join(format!("{name}{suffix}"))
+                .symlink_metadata()
+                .is_ok()
+        };
+        let has_it = |node: &NodeSpec| node.name == name || node.machine_name() == name;
+        nodes.iter().any(has_it) || ["", ".toml", ".json"].into_iter().any(exists)
+    };
+    let name = match wanted {
+        Some(name) => name.to_owned(),
+        None => (first..)
+            .map(|number| format!("{prefix}-{number}"))
+            .find(|name| !is_taken(name))
+            .expect("there is always another number"),
+    };
+    check_name(&name)?;
+    if is_taken(&name) {
+        return Err(InitError::Options(format!(
+            "the name {name:?} is taken in {}: choose another",
+            dir.display()
+        )));
+    }
+    Ok(name)
+}
+
+fn plan(dir: &Path, options: &EnrollOptions, nodes: &[NodeSpec]) -> Result<NodeSpec, InitError> {
+    let id = nodes.iter().map(|node| node.id.0).max().unwrap_or(0) + 1;
+    let name = free_name(dir, nodes, options.name.as_deref(), "node", id)?;
+    let port_of = |node: &NodeSpec| node.quic.rsplit_once(':')?.1.parse::<u16>().ok();
+    let greatest = nodes.iter().filter_map(port_of).max().unwrap_or(7400);
+    let port = options.port.or(greatest.checked_add(1)).ok_or_else(|| {
+        InitError::Options(
+            "the next port after those of the other nodes is above 65535: choose a port with \
+             --port"
+                .to_owned(),
+        )
+    })?;
+    let host = match &options.host {
+        Some(host) => host.as_str(),
+        None if nodes.iter().all(|node| is_loopback(&node.quic)) => "127.0.0.1",
+        None => {
+            return Err(InitError::Options(
+                "the other nodes are not all on this machine: name the host at which nodes and \
+                 clients reach the new node, with --host"
+                    .to_owned(),
+            ));
+        }
+    };
+    let (quic, http) = addresses(host, port)?;
+    let region = options.region.as_ref().or(nodes.first().map(|n| &n.region));
+    let zone = options.zone.as_ref().or(options.machine.as_ref());
+    Ok(NodeSpec {
+        id: NodeId(id),
+        region: region.map_or("local", String::as_str).to_owned(),
+        zone: zone.unwrap_or(&name).clone(),
+        name,
+        weight: options.weight.max(1),
+        quic,
+        http,
+        machine: options.machine.clone(),
+    })
+}
+
+/// Reads the settings that the nodes of the cluster share from their configuration files.
+fn settings_of(dir: &Path, nodes: &[NodeSpec]) -> Result<String, InitError> {
+    let names = nodes.iter().flat_map(|n| [&*n.name, n.machine_name()]);
+    let files = names.map(|name| dir.join(format!("{name}.toml")));
+    let files: Vec<PathBuf> = files.filter(|file| file.exists()).collect();
+    if files.is_empty() {
+        return Err(InitError::Options(format!(
+            "cannot find the settings of the cluster, because {} no longer contains the \
+             configuration of any node: copy one there, such as node-1.toml",
+            dir.display()
+        )));
+    }
+    let settings = settings_of_nodes(&files);
+    let settings = settings.map_err(|error| InitError::Options(error.to_string()))?;
+    Ok(format!("# Taken over from the other nodes.\n{settings}"))
+}
+
+/// Creates a new certificate and key for a node that has lost them: `node.pem` and `node.key` in
+/// `dir`.
+///
+/// # Errors
+///
+/// [`InitError`], also if one of the files already exists.
+pub fn issue(
+    ca: &Path,
+    node: &str,
+    enrollment: u64,
+    valid: Duration,
+    dir: &Path,
+) -> Result<(), InitError> {
+    let authority = CertificateAuthority::load(ca)?;
+    let identity = enrolled_identity(ca, node)?;
+    fs::create_dir_all(dir).map_err(io_error("make", dir))?;
+    write_identity(dir, &authority, &identity, enrollment, valid)
+}
+
+/// The identity of the node with this name.
+///
+/// # Errors
+///
+/// If the CA's directory has no record of it.
+pub fn enrolled_identity(ca: &Path, node: &str) -> Result<Identity, InitError> {
+    let nodes = recorded(ca)?;
+    let Some(found) = nodes.iter().find(|found| found.name == node) else {
+        let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
+        return Err(InitError::Options(format!(
+            "this CA has enrolled no node named {node:?}, but only {}; for a client, add \
+             --role",
+            names.join(", ")
+        )));
+    };
+    Ok(Identity::Node(found.id.0))
+}
+
+/// Creates the configuration of a client, with a new certificate and key: `client.toml` and the
+/// directory `client`, as [`init()`](crate::init()) does for the operator.
+///
+/// # Errors
+///
+/// [`InitError`], also if they already exist.
+pub fn issue_client(
+    ca: &Path,
+    name: &str,
+    enrollment: u64,
+    valid: Duration,
+    layout: &Layout,
+    dir: &Path,
+) -> Result<(), InitError> {
+    let authority = CertificateAuthority::load(ca)?;
+    fs::create_dir_all(dir).map_err(io_error("make", dir))?;
+    write_client(dir, &authority, name, enrollment, valid, layout)
+}
+
+/// Records a node beside the CA's key. An id is never assigned twice, because it identifies a
+/// node's data long after the node has left. So this fails if the id is recorded already.
+pub(crate) fn record(ca: &Path, node: &NodeSpec) -> Result<(), InitError> {
+    let dir = ca.join(RECORD);
+    fs::create_dir_all(&dir).map_err(io_error("make", &dir))?;
+    let path = dir.join(format!("{}.json", node.id.0));
+    // A file that a crash or a full disk has cut off would stop all later commands. So the file
+    // gets its name only when it is complete.
+    let draft = staging_in(ca)?;
+    let complete = draft.path().join("node.json");
+    write_json(&complete, node)?;
+    fs::hard_link(&complete, &path).map_err(io_error("write", &path))?;
+    let synced = fs::File::open(&dir).and_then(|dir| dir.sync_all());
+    synced.map_err(io_error("sync", &dir))
+}
+
+/// All nodes whose files were created in this cluster directory, in the order of their ids. Empty
+/// if the CA is kept elsewhere.
+///
+/// # Errors
+///
+/// If a description cannot be read.
+pub fn enrolled(dir: &Path) -> Result<Vec<NodeSpec>, InitError> {
+    let ca = dir.join("ca");
+    if ca.join(RECORD).exists() {
+        recorded(&ca)
+    } else {
+        Ok(Vec::new())
+    }
+}
+
+/// All recorded nodes, in the order of their ids.
+fn recorded(ca: &Path) -> Result<Vec<NodeSpec>, InitError> {
+    let dir = ca.join(RECORD);
+    let entries = fs::read_dir(&dir).map_err(|error| {
+        InitError::Options(format!(
+            "cannot read {}, which records the assigned ids ({error}): copy it from the directory \
+             where the cluster was created",
+            dir.display()
+        ))
+    })?;
+    let mut nodes = Vec::new();
+    for entry in entries {
+        let entry = entry.map_err(io_error("read", &dir))?;
+        nodes.push(read_json::<NodeSpec>(&entry.path())?);
+    }
+    nodes.sort_by_key(|node| node.id);
+    Ok(nodes)
+}

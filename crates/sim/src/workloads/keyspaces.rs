@@ -1,0 +1,254 @@
+//! A client that creates buckets in several keyspaces, while operators alter these sets. It puts
+//! new keys into its buckets. It runs only in seeds that lose no disk, because a set may have a
+//! single replica.
+//!
+//! - A new bucket has the replication that the client has asked for (rule A4).
+//! - No node applies an alteration that makes the quorum of a bucket impossible (rule A6).
+//! - At rest, descriptions show the present replication (rule A3), and no acknowledged put is lost.
+
+use std::collections::BTreeSet;
+
+use quorate_protocol::{
+    Action, ApplyLayoutRequest, BucketAction, BucketDescription, BucketEntry, BucketRequest,
+    KeyWrite, Options, Principal, PropertyChanges, Quorum, Request, Response, Value,
+};
+use quorate_ring::{Alteration, Replication};
+use rand::Rng;
+use rand::seq::IndexedRandom;
+use rand_chacha::ChaCha12Rng;
+
+use super::log::Log;
+use crate::clients::TIMEOUT_MS_MAX;
+use crate::profile::Mutant;
+use crate::random::stream;
+use crate::requests::{within, write_one};
+use crate::topology::{HOME, region_of};
+use crate::world::World;
+use crate::world::actors::Workload;
+use crate::world::events::Event;
+use crate::world::rpc::{CALLER_BITS, NodeResponse};
+
+/// The lowest caller id of these requests.
+const CALLERS: u64 = 10 << CALLER_BITS;
+/// The time between two requests, in microseconds.
+const STEP_US: u64 = 250_000;
+const STEPS_MAX: usize = 80;
+const CREATIONS_MAX: usize = 8;
+/// The numeric `w` of some buckets.
+const W: Quorum = Quorum::Count(2);
+
+/// A bucket whose creation was acknowledged.
+#[derive(Clone, Debug)]
+struct Bucket {
+    name: String,
+    generation: u32,
+    /// Whether it has the quorum [`W`].
+    has_w: bool,
+}
+
+/// What a request does.
+#[derive(Debug)]
+enum Op {
+    /// `version` is that of the latest layout that the asked node knew.
+    Create {
+        asked: Box<PropertyChanges>,
+        version: u64,
+    },
+    Put(Bucket),
+    /// It leaves this bucket a single replica.
+    Shrink(Bucket),
+}
+
+/// The client.
+pub(crate) struct KeyspaceWorkload {
+    rng: ChaCha12Rng,
+    log: Log<Op>,
+    creations: usize,
+    buckets: Vec<Bucket>,
+    /// The acknowledged puts.
+    puts: Vec<(Bucket, String)>,
+}
+
+/// The version of the latest layout that a node knows. 0 if it is down.
+fn version_at(world: &World, node: usize) -> u64 {
+    let node = world.cluster.hosts[node].node.as_ref();
+    node.map_or(0, |node| node.layouts().newest().version())
+}
+
+impl Bucket {
+    fn is_stored(&self, world: &World, key: &str) -> bool {
+        let mut nodes = world
+            .cluster
+            .hosts
+            .iter()
+            .filter_map(|host| host.node.as_ref());
+        nodes.any(|node| {
+            let stored = node.inspect().stored_in(&self.name, self.generation, key);
+            stored.is_some()
+        })
+    }
+
+    /// A layout in which this bucket has one replica. `None` unless the node knows the bucket.
+    fn shrink(&self, world: &World, node: usize) -> Option<Request> {
+        let node = world.cluster.hosts[node].node.as_ref()?;
+        let is_own = |one: &BucketEntry| one.name == self.name && one.generation == self.generation;
+        let entry = node.inspect().buckets().into_iter().find(is_own)?;
+        let set = entry.properties?.keyspace(world.profile.copies).ok()?;
+        let to = Replication {
+            n: 1,
+            regions: Some(vec![HOME.to_owned()]),
+            home: None,
+        };
+        let newest = node.layouts().newest();
+        Some(Request::Apply(Box::new(ApplyLayoutRequest {
+            version: newest.version() + 1,
+            nodes: newest.nodes().to_vec(),
+            dead: BTreeSet::new(),
+            accept_loss: false,
+            override_buckets: false,
+            feature_level: None,
+            alterations: vec![Alteration { keyspace: set, to }],
+        })))
+    }
+}
+
+/// Whether a new bucket has the replication that its client has asked for.
+fn is_as_asked(bucket: &BucketDescription, asked: &PropertyChanges) -> bool {
+    asked.n == Some(bucket.n) && (asked.regions.is_none() || asked.regions == bucket.regions)
+}
+
+impl KeyspaceWorkload {
+    pub(crate) fn new(seed: u64) -> Self {
+        KeyspaceWorkload {
+            rng: stream(seed, 63),
+            log: Log::new(CALLERS),
+            creations: 0,
+            buckets: Vec::new(),
+            puts: Vec::new(),
+        }
+    }
+
+    /// Draws from few replications, so that the client often asks for that of an altered set.
+    fn draw_properties(&mut self, world: &World) -> PropertyChanges {
+        let regions = 0..self.rng.random_range(1..=2);
+        let regions = regions.map(|node| region_of(node, world.profile.regions).to_owned());
+        PropertyChanges {
+            n: Some(self.rng.random_range(1..=2)),
+            regions: self.rng.random_bool(0.5).then(|| regions.collect()),
+            keyspace: self.rng.random_bool(0.2).then(|| "shop".to_owned()),
+            w: self.rng.random_bool(0.3).then_some(W),
+            ..PropertyChanges::default()
+        }
+    }
+
+    /// Draws a request to this node. It may use this name for a new bucket or a new key.
+    fn draw(&mut self, world: &World, node: usize, name: &str) -> Option<(Op, Request)> {
+        if self.creations < CREATIONS_MAX && self.rng.random_bool(0.15) {
+            self.creations += 1;
+            let (asked, version) = (self.draw_properties(world), version_at(world, node));
+            let (bucket, action) = (name.to_owned(), BucketAction::Create(asked.clone()));
+            let (asked, request) = (Box::new(asked), BucketRequest { bucket, action });
+            return Some((Op::Create { asked, version }, Request::Bucket(request)));
+        }
+        let bucket = self.buckets.choose(&mut self.rng)?.clone();
+        if bucket.has_w && self.rng.random_bool(0.2) {
+            let request = bucket.shrink(world, node)?;
+            return Some((Op::Shrink(bucket), request));
+        }
+        let put = KeyWrite::new(&bucket.name, name, Action::put(Value::new("v")));
+        Some((Op::Put(bucket), write_one(put, Options::default())))
+    }
+
+    fn check_descriptions(world: &mut World) {
+        let Some(Response::Buckets(mut buckets)) = world.submit_and_wait(Request::Buckets) else {
+            let why = "at rest, there is no list of the buckets".to_owned();
+            return world.violations.push(why);
+        };
+        for set in world.cluster.keyspaces() {
+            let present = world.cluster.settled_layout.replication(&set);
+            for bucket in buckets.iter_mut().filter(|b| b.keyspace_id == set.id()) {
+                if world.profile.mutant == Some(Mutant::DescribeInitialSet) {
+                    (bucket.n, bucket.regions) = (set.n, set.regions.clone());
+                }
+                let (n, regions, home) = (bucket.n, bucket.regions.clone(), bucket.home.clone());
+                if (Replication { n, regions, home }) != present {
+                    let why = format!("at rest, {bucket:?} does not show {present:?}");
+                    world.violations.push(why);
+                }
+            }
+        }
+    }
+}
+
+impl Workload for KeyspaceWorkload {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn begin(&mut self, world: &mut World, client: usize) {
+        let sent = self.log.sent.len();
+        if world.healing || world.cluster.n > 1 || sent == STEPS_MAX {
+            return;
+        }
+        world.schedule(STEP_US, Event::Begin(CALLERS, client));
+        let node = self.rng.random_range(0..world.cluster.hosts.len());
+        let name = format!("new-{sent}");
+        if let Some((op, request)) = self.draw(world, node, &name) {
+            // The client is a tenant with quotas, except when it names a set.
+            let mut header = within(TIMEOUT_MS_MAX);
+            if !matches!(&op, Op::Create { asked, .. } if asked.keyspace.is_some()) {
+                header.principals.push(Principal {
+                    name: "tenant".to_owned(),
+                    buckets: vec!["new-*".to_owned()],
+                    is_operator: false,
+                });
+            }
+            self.log.send_with(world, node, header, name, op, request);
+        }
+    }
+
+    fn on_response(&mut self, world: &mut World, told: NodeResponse) {
+        let sent = self.log.responded(world.now, told.caller, &told.response);
+        match (&sent.op, &told.response) {
+            (Op::Create { asked, version }, Response::Bucket(bucket)) => {
+                // A later layout may have altered the set of the bucket already.
+                if *version == version_at(world, told.node) && !is_as_asked(bucket, asked) {
+                    let why = format!("a client asked for {asked:?}, and got {bucket:?}");
+                    world.violations.push(why);
+                }
+                world.count("set chosen");
+                self.buckets.push(Bucket {
+                    name: bucket.name.clone(),
+                    generation: bucket.generation,
+                    has_w: asked.w.is_some(),
+                });
+            }
+            // A node that does not know the bucket yet writes to an earlier generation.
+            (Op::Put(bucket), Response::Keys(_)) if bucket.is_stored(world, &sent.key) => {
+                self.puts.push((bucket.clone(), sent.key.clone()));
+            }
+            (Op::Shrink(bucket), Response::Applied(version)) => world.violations.push(format!(
+                "bucket {} has w={W}, but layout {version} leaves it one replica",
+                bucket.name
+            )),
+            _ => {}
+        }
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let puts = self.puts.iter();
+        puts.map(|(bucket, key)| (bucket.name.clone(), key.clone()))
+            .collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        Self::check_descriptions(world);
+        for (bucket, key) in &self.puts {
+            if !bucket.is_stored(world, key) {
+                let name = &bucket.name;
+                let why = format!("the put of {key} in {name} was acknowledged, and is lost");
+                world.violations.push(why);
+            }
+        }
+    }
+}
