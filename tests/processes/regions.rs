@@ -129,7 +129,7 @@ fn a_gateway_reports_its_moves_or_stays_in_its_region() {
     assert!(wait_until(TIMEOUT, || puts(&staying)));
     assert!(wait_until(TIMEOUT, || !is_failed_over(&moving)));
     let log = gateway.log();
-    for words in ["requests go to another region", "requests return"] {
+    for words in ["failover to remote region", "failback to local region"] {
         assert!(log.contains(words), "{log}");
     }
 }

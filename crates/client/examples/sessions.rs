@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// What the web server knows about a visitor.
+/// A visitor's session state.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Visit {
     /// The name of the user.

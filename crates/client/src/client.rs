@@ -72,8 +72,8 @@ pub(crate) struct Shared {
     /// the time of the last search that found none.
     pub(crate) refreshing: tokio::sync::Mutex<Option<Instant>>,
     op_ids: OpIdGenerator,
-    /// The groupings of the buckets whose properties the client was told. With them, it sends
-    /// requests directly to a replica. If it does not know a grouping, a node forwards the request.
+    /// Cached key groupings per bucket, used to route requests directly to a replica. If a grouping
+    /// is unknown, a node forwards the request.
     groupings: Mutex<BTreeMap<String, Grouping>>,
     /// The last known kind of each bucket that was read with `touch`.
     pub(crate) bucket_kinds: Mutex<BTreeMap<String, BucketKind>>,

@@ -139,14 +139,13 @@ impl Pem {
 pub enum ConfigError {
     /// The environment names no cluster, and this user runs no `quorate dev`.
     #[error(
-        "no cluster is named: set QUORATE_CONFIG to the path of the client.toml that `quorate \
-         init` wrote, or start `quorate dev`"
+        "no cluster configured; set QUORATE_CONFIG to the client.toml from `quorate init`, or \
+         start `quorate dev`"
     )]
     NoCluster,
     /// The file cannot be read.
     #[error(
-        "cannot read {}: {source}. `quorate init` writes a client.toml: set QUORATE_CONFIG to its \
-         path",
+        "cannot read {}: {source}; set QUORATE_CONFIG to the client.toml from `quorate init`",
         .path.display()
     )]
     #[non_exhaustive]
@@ -162,23 +161,21 @@ pub enum ConfigError {
     Invalid {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The validation error.
         reason: String,
     },
     /// A URL is given instead of a path.
     #[error(
-        "cannot connect to {0}: the Rust client does not use HTTP, and needs certificates. Use \
-         Client::from_env() for the cluster of `quorate dev`, and otherwise connect with the path \
-         of the client.toml that `quorate init` wrote"
+        "cannot connect to {0}: HTTP URLs are not supported; pass the path to a client.toml, or \
+         use Client::from_env() with `quorate dev`"
     )]
     Url(String),
     /// No endpoint is configured.
-    #[error("no endpoint is given: name at least one node's QUIC address, such as 127.0.0.1:7401")]
+    #[error("no endpoints configured; specify at least one QUIC address, such as 127.0.0.1:7401")]
     NoEndpoints,
     /// The cluster has no region of this name.
     #[error(
-        "region is \"{region}\", and the cluster has no such region: name one of {}, or leave it \
-         out to use the nearest",
+        "unknown region \"{region}\": expected one of {}; omit it to use the nearest region",
         regions.join(", ")
     )]
     #[non_exhaustive]
@@ -190,8 +187,8 @@ pub enum ConfigError {
     },
     /// Failover is off, no region is configured, and the endpoints may be in several regions.
     #[error(
-        "region_failover is false, and no region is configured: set region in client.toml, or \
-         QUORATE_REGION, to one of {}",
+        "region is required when region_failover is false; set region in client.toml or \
+         QUORATE_REGION to one of {}",
         regions.join(", ")
     )]
     #[non_exhaustive]
@@ -266,8 +263,8 @@ impl ClientConfig {
         };
         let mut config: ClientConfig = toml::from_str(&text).map_err(|error| {
             invalid(if is_node_config(&text) {
-                "this is a node's configuration, and a client needs its own: name the \
-                         client.toml that `quorate init` wrote"
+                "expected a client configuration, found a node configuration; use the \
+                 client.toml from `quorate init`"
                     .into()
             } else if text.contains("PRIVATE KEY") {
                 // The full error quotes a line, which may have the key.
@@ -278,7 +275,7 @@ impl ClientConfig {
         })?;
         if config.endpoints.is_empty() {
             return Err(invalid(
-                "endpoints is empty: name at least one node's QUIC address".into(),
+                "endpoints is empty; specify at least one QUIC address".into(),
             ));
         }
         let base = path.parent().unwrap_or(Path::new(""));
@@ -349,7 +346,7 @@ mod tests {
 
         std::fs::write(&path, "name = \"node-1\"\ndata_dir = \"node-1/data\"\n").unwrap();
         let error = ClientConfig::load(&path).unwrap_err().to_string();
-        assert!(error.contains("a node's configuration"), "{error}");
+        assert!(error.contains("a node configuration"), "{error}");
 
         let rest = "ca = \"ca.pem\"\ncertificate = \"/c.pem\"\nkey = \"k\"\n";
         std::fs::write(&path, format!("endpoints = []\n{rest}")).unwrap();

@@ -16,7 +16,7 @@ use crate::value_path::{ValuePath, type_mismatch, within};
 ///
 /// Created by [`Bucket::counter`](crate::Bucket::counter) or [`Map::counter`](crate::Map::counter).
 /// See the [example](crate#a-counter).
-#[must_use = "a handle sends no request by itself"]
+#[must_use = "handles do nothing unless used"]
 #[derive(Clone, Debug)]
 pub struct Counter(pub(crate) ValuePath);
 
@@ -62,7 +62,7 @@ impl Counter {
 fn decode_counter(value: Option<Value>) -> Result<i64, String> {
     match value {
         Some(Value::Counter(total)) => {
-            i64::try_from(total).map_err(|_| format!("{total} exceeds 64 bits"))
+            i64::try_from(total).map_err(|_| format!("counter value {total} exceeds 64 bits"))
         }
         Some(other) => Err(type_mismatch("counter", &other)),
         None => Ok(0),

@@ -82,7 +82,7 @@ pub(crate) fn read_back_options(write: Options) -> Options {
 pub(crate) fn read_back_error(error: Error) -> Error {
     Error::UnexpectedResponse {
         node: "the node".to_owned(),
-        what: format!("without the new value, and it cannot be read: {error}"),
+        what: format!("without the new value (read-back failed: {error})"),
         write: true,
     }
 }
@@ -102,7 +102,7 @@ impl Bucket {
             builder.forbid("retry", "only increments are deduplicated");
         }
         if *operation == Operation::Delete {
-            builder.forbid("ttl", "a delete leaves no value");
+            builder.forbid("ttl", "deletes do not store a value");
         }
         CrdtUpdateRequest { builder }
     }

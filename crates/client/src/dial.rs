@@ -13,15 +13,14 @@ use crate::dispatch_error::DispatchError;
 use crate::error::Error;
 use crate::link::{NodeConnection, Transport};
 
-/// How long to wait for one endpoint before the next is dialled too. A node that can be reached
-/// answers in a fraction of this time. Without the second dial, a dead node would delay every
-/// command by nearly a second.
+/// The delay before also dialling the next endpoint. A reachable node responds in a fraction of
+/// this time. Without the second dial, a dead node would delay every command by nearly a second.
 pub(crate) const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(150);
 
-/// What a node says about itself.
+/// A node's self-description.
 #[derive(Clone, Debug)]
 pub struct NodeDescription {
-    /// The answering node's name.
+    /// The responding node's name.
     pub node: String,
     /// The cluster's layout.
     pub layout: Arc<Layout>,
@@ -44,14 +43,14 @@ impl NodeDescription {
             }),
             Err(error) => Err(Error::UnexpectedResponse {
                 node,
-                what: format!("with a layout that cannot be read ({error})"),
+                what: format!("with an invalid layout ({error})"),
                 write: false,
             }),
         }
     }
 }
 
-/// Dials the addresses and returns the first node that answers.
+/// Dials the addresses and returns the first node that responds.
 pub(crate) async fn find_node(
     transport: &Transport,
     addresses: &[String],
@@ -93,15 +92,15 @@ pub(crate) async fn dial_endpoint(
         Transport::InProcess(cluster) => {
             let layout = cluster.layout();
             let node = layout.nodes().iter().find(|node| node.quic == name);
-            let node = node
-                .ok_or_else(|| DispatchError::permanent(format!("there is no node at {name}")))?;
+            let node =
+                node.ok_or_else(|| DispatchError::permanent(format!("no node found at {name}")))?;
             let node = node.id;
             let open = NodeConnection::in_process(cluster.clone(), node);
             let described = describe(&name, &open).await?;
             return Ok((node, open, described));
         }
     };
-    let mut last = DispatchError::permanent(format!("{name} has no address"));
+    let mut last = DispatchError::permanent(format!("no addresses found for {name}"));
     for address in resolve(&name).await? {
         let connection = match endpoint.dial(address, ExpectedPeer::AnyNode).await {
             Ok(connection) => connection,
@@ -128,7 +127,7 @@ async fn describe(address: &str, open: &NodeConnection) -> Result<NodeDescriptio
             return Err(DispatchError::retryable(rejection.to_string()).at(address));
         }
         _ => {
-            let what = format!("{address} answered with something other than the layout");
+            let what = format!("unexpected response from {address}: expected a layout");
             return Err(DispatchError::permanent(what));
         }
     };

@@ -17,7 +17,7 @@ use crate::value::Object;
 /// [`is_outcome_unknown`](Error::is_outcome_unknown) indicates that a write's outcome is unknown.
 /// Otherwise the request was not applied and never will be.
 ///
-/// | error | retryable | may have happened | what to do |
+/// | error | retryable | outcome unknown | what to do |
 /// |---|---|---|---|
 /// | `Config`, `Credentials`, `Socket` | no | no | Fix the configuration |
 /// | `Unreachable` | if a node may come back | no | Retry, or fix the reported cause |
@@ -128,7 +128,7 @@ pub enum Error {
     #[error("invalid request: {reason}")]
     #[non_exhaustive]
     InvalidRequest {
-        /// What is wrong.
+        /// The validation error.
         reason: String,
     },
     /// A key has several values, and the program expects one. The error holds all of them, and the
@@ -178,7 +178,7 @@ pub enum Error {
     UnexpectedResponse {
         /// The node, by name.
         node: String,
-        /// What the node responded.
+        /// A description of the response.
         what: String,
         /// Whether the request was a write.
         write: bool,
@@ -239,8 +239,7 @@ impl Error {
 
     /// Whether the error is transient, for example because nodes are unreachable or overloaded.
     ///
-    /// If a request [may have happened](Error::is_outcome_unknown), repeating it may apply it
-    /// twice.
+    /// If the [outcome is unknown](Error::is_outcome_unknown), a retry may apply the write twice.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -462,8 +461,8 @@ mod tests {
         name.to_owned()
     }
 
-    /// The table in the documentation: for each error, the cells "retryable" and "may have
-    /// happened".
+    /// The table in the documentation: for each error, the cells "retryable" and "outcome
+    /// unknown".
     fn table() -> BTreeMap<String, [&'static str; 2]> {
         let mut table = BTreeMap::new();
         let rows = include_str!("error.rs").lines();

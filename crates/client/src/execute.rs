@@ -208,7 +208,7 @@ impl Client {
             };
             refreshed += 1;
             if is_outdated && refreshed <= REFRESHES_MAX {
-                // The search goes on after this request has timed out, so that the next request can
+                // The search continues after this request times out, so that the next request can
                 // use its result.
                 let client = self.clone();
                 let known = view.layout.version();

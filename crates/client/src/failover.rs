@@ -70,21 +70,21 @@ impl Client {
                     from,
                     to,
                     reason,
-                    "failover: requests go to another region, which may lack the latest writes"
+                    "failover to remote region; reads may be stale"
                 );
             }
             EventKind::Failback => {
                 self.shared.metrics.failbacks.increment();
-                tracing::info!(from, to, "failback: requests return to the local region");
+                tracing::info!(from, to, "failback to local region");
             }
             EventKind::NewLocalRegion => {
-                tracing::warn!(from, to, "the client has a new local region");
+                tracing::warn!(from, to, "local region changed");
             }
             EventKind::CrossRegionRetry(reason) => tracing::warn!(
                 from,
                 to,
                 reason,
-                "a region rejects requests: the client retries them in another region"
+                "region is rejecting requests; retrying in another region"
             ),
         }
     }
@@ -191,10 +191,7 @@ impl Client {
         let _ = timeout_at(deadline, JoinSet::from_iter(probes).join_all()).await;
         let chosen = self.shared.regions().chosen_local_region();
         if let Some(region) = chosen.as_deref() {
-            tracing::info!(
-                region,
-                "no region is configured: the nearest is the local region"
-            );
+            tracing::info!(region, "no region configured; using the nearest region");
         }
     }
 

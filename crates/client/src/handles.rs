@@ -39,7 +39,7 @@ impl Bucket {
 /// A handle to an add-wins set of strings (observed-remove set).
 ///
 /// Created by [`Bucket::set`] or [`Map::set`]. See the [example](crate#a-shopping-cart).
-#[must_use = "a handle sends no request by itself"]
+#[must_use = "handles do nothing unless used"]
 #[derive(Clone, Debug)]
 pub struct Set(ValuePath);
 
@@ -115,7 +115,7 @@ impl Set {
 /// ```
 ///
 /// Each of these operations is one request. [`Map::update`] changes several fields atomically.
-#[must_use = "a handle sends no request by itself"]
+#[must_use = "handles do nothing unless used"]
 #[derive(Clone, Debug)]
 pub struct Map(ValuePath);
 
@@ -216,7 +216,7 @@ impl Map {
 }
 
 /// A handle to a last-writer-wins string in a map, created by [`Map::register`].
-#[must_use = "a handle sends no request by itself"]
+#[must_use = "handles do nothing unless used"]
 #[derive(Clone, Debug)]
 pub struct Register(ValuePath);
 
@@ -242,7 +242,7 @@ impl Register {
 
 /// A handle to a boolean in a map, created by [`Map::flag`]. Setting it wins over a concurrent
 /// clear.
-#[must_use = "a handle sends no request by itself"]
+#[must_use = "handles do nothing unless used"]
 #[derive(Clone, Debug)]
 pub struct Flag(ValuePath);
 

@@ -24,7 +24,7 @@ pub(crate) enum RpcKind {
 }
 
 impl RpcKind {
-    /// `None` if the request concerns no key, because such a request may take any time.
+    /// `None` for requests without a key, whose latency is unbounded.
     ///
     /// A read that takes a reservation counts as a write. It waits for the write owner, and a late
     /// hedge would take a second reservation.

@@ -91,7 +91,7 @@ struct QuicConnection {
 impl QuicConnection {
     /// Passes the response to the task that waits for it, if there is one.
     fn complete(&self, id: u64, response: Response) {
-        let mut waiting = self.waiting.lock().expect("no panic under this lock");
+        let mut waiting = self.waiting.lock().expect("mutex poisoned");
         if let Some(reply_to) = waiting.as_mut().and_then(|waiting| waiting.remove(&id)) {
             let _ = reply_to.send(response);
         }
@@ -100,12 +100,12 @@ impl QuicConnection {
 
 impl Drop for QuicConnection {
     fn drop(&mut self) {
-        self.sender.close("the client closed the connection");
+        self.sender.close("connection closed by client");
     }
 }
 
-/// A request that was sent. Dropping it before the response tells the node to end the request.
-/// Copies of a write that replicas already have stay.
+/// An in-flight request. Dropping it cancels the request on the node, but does not roll back writes
+/// that replicas have applied.
 #[derive(Debug)]
 pub(crate) struct PendingRequest {
     response: oneshot::Receiver<Response>,
@@ -123,7 +123,7 @@ pub(crate) struct PendingRequest {
 impl Drop for PendingRequest {
     fn drop(&mut self) {
         if let Some((sender, waiting, id)) = &self.channel
-            && let Some(waiting) = &mut *waiting.lock().expect("no panic under this lock")
+            && let Some(waiting) = &mut *waiting.lock().expect("mutex poisoned")
             && waiting.remove(id).is_some()
         {
             // If it cannot be sent, the node ends the request at its deadline.
@@ -150,7 +150,7 @@ impl PendingRequest {
         }
         match &self.channel {
             Some((sender, ..)) => Err(sender.closed().await.to_string()),
-            None => Err("the node was stopped".to_owned()),
+            None => Err("node stopped".to_owned()),
         }
     }
 
@@ -251,7 +251,7 @@ impl NodeConnection {
                 .map_err(DispatchError::retryable)?,
             Channel::Connection(connected) => {
                 let id = connected.next_id.fetch_add(1, Ordering::Relaxed);
-                match &mut *connected.waiting.lock().expect("no panic under this lock") {
+                match &mut *connected.waiting.lock().expect("mutex poisoned") {
                     Some(_) if connected.is_stopping.load(Ordering::Relaxed) => {
                         return Err(DispatchError::retryable("node is shutting down"));
                     }
@@ -293,8 +293,8 @@ impl NodeConnection {
     }
 }
 
-/// Passes answers to the tasks that wait for them, until the connection ends. If the node is about
-/// to stop, closes the connection after the last response. The node waits for this.
+/// Dispatches responses to waiting tasks until the connection closes. If the node is shutting down,
+/// closes the connection after the last response. The node waits for this.
 async fn read(
     mut receiver: Receiver,
     sender: Sender,
@@ -310,13 +310,13 @@ async fn read(
             let message = message.or_else(|error| Message::failure(&frame, &error).ok_or(error));
             let says_stopping = matches!(&message, Ok(message) if *message == Message::STOPPING);
             let Ok(Message::Response(RequestId(id), response)) = message else {
-                sender.close("a client accepts only answers");
+                sender.close("unexpected message: expected a response");
                 break;
             };
             if let (0, Response::Revocations(revoked)) = (id, &response) {
                 endpoint.revoke(&revoked.of_nodes());
             }
-            let mut waiting = waiting.lock().expect("no panic under this lock");
+            let mut waiting = waiting.lock().expect("mutex poisoned");
             let reply_to = waiting.as_mut().and_then(|waiting| waiting.remove(&id));
             if says_stopping {
                 is_stopping.store(true, Ordering::Relaxed);
@@ -324,7 +324,7 @@ async fn read(
             let is_idle = waiting.as_ref().is_some_and(HashMap::is_empty);
             drop(waiting);
             if is_idle && is_stopping.load(Ordering::Relaxed) {
-                sender.close("the node is about to stop");
+                sender.close("node is shutting down");
             }
             if let Some(reply_to) = reply_to {
                 // The task may have stopped waiting just now.
@@ -333,7 +333,7 @@ async fn read(
         }
     }
     // This drops the senders, so that the remaining tasks learn that no response will come.
-    *waiting.lock().expect("no panic under this lock") = None;
+    *waiting.lock().expect("mutex poisoned") = None;
 }
 
 #[derive(Debug, Default)]
@@ -370,7 +370,7 @@ impl Link {
     }
 
     pub(crate) fn use_layout(&self, layout: Arc<Layout>) {
-        *self.layout.lock().expect("no panic under this lock") = layout;
+        *self.layout.lock().expect("mutex poisoned") = layout;
     }
 
     /// The node's address, `host:port`.
@@ -379,7 +379,7 @@ impl Link {
     }
 
     fn state(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().expect("no panic under this lock")
+        self.state.lock().expect("mutex poisoned")
     }
 
     /// Stores a connection. If another one is already open, that one stays, because requests may be
@@ -416,7 +416,7 @@ impl Link {
         }
     }
 
-    /// The open connection, if there is one and the node answers normally.
+    /// The open connection, if there is one and the node is responsive.
     pub(crate) fn healthy(&self) -> Option<Arc<NodeConnection>> {
         self.current()
             .filter(|open| !open.stats.is_unhealthy(Instant::now()))
@@ -482,7 +482,7 @@ impl Link {
                     .ok_or_else(|| DispatchError::retryable("node is stopped"));
             }
         };
-        let layout = Arc::clone(&self.layout.lock().expect("no panic under this lock"));
+        let layout = Arc::clone(&self.layout.lock().expect("mutex poisoned"));
         let address_of = |id| Some(layout.node(NodeId(id))?.quic.clone());
         let connection = endpoint.find(self.id, &self.address, address_of).await?;
         Ok(NodeConnection::new(connection, endpoint))

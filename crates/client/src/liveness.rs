@@ -76,7 +76,7 @@ pub(crate) async fn monitor(sender: Sender, activity: Arc<Activity>) {
         match detector.tick(&activity, sender.received_packets(), sender.rtt()) {
             KeepaliveAction::Wait => {}
             KeepaliveAction::Ping => sender.ping(),
-            KeepaliveAction::Close => sender.close("the node stopped responding"),
+            KeepaliveAction::Close => sender.close("node stopped responding"),
         }
     }
 }

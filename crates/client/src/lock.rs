@@ -80,7 +80,7 @@ impl Bucket {
 ///
 /// Waiters are served in FIFO order, and dropping the future leaves the queue. After a failure or
 /// cancellation, a delayed request may still take the lock, which then expires after one lease.
-#[must_use = "a lock is acquired when the request is awaited"]
+#[must_use = "requests do nothing unless awaited"]
 #[derive(Clone, Debug)]
 pub struct LockRequest {
     bucket: Bucket,
@@ -367,7 +367,7 @@ impl LockContender {
                 Ok(true) => lease.extend(asked),
                 Ok(false) => lease.end(),
                 Err(error) => {
-                    tracing::debug!(key = %self.key, %error, "cannot renew the lease of a lock");
+                    tracing::debug!(key = %self.key, %error, "failed to renew lock lease");
                     pause().await;
                 }
             }

@@ -250,10 +250,7 @@ pub(crate) use impl_request;
 pub(crate) fn unexpected(response: &Response, write: bool) -> Error {
     Error::UnexpectedResponse {
         node: "the node".into(),
-        what: format!(
-            "{}, which is not a response to this request",
-            response.name()
-        ),
+        what: format!("with message type {}", response.name()),
         write,
     }
 }

@@ -37,7 +37,7 @@ const CONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// probes whether the region still responds.
 const KEYLESS_OVERDUE_AFTER: Duration = Duration::from_millis(500);
 
-/// A request that was sent to one node and is not answered yet.
+/// An in-flight request to one node.
 struct Attempt<'a> {
     node: NodeId,
     link: &'a Link,
@@ -48,7 +48,7 @@ struct Attempt<'a> {
     is_hedge: bool,
 }
 
-/// What to do when a read is overdue.
+/// The action to take when a read is overdue.
 enum HedgeDecision {
     /// Send the read to this node too.
     Send(NodeId, Arc<NodeConnection>),
@@ -134,7 +134,7 @@ impl Client {
                     biased;
                     waited = timeout_at(until, first(&mut pending)) => waited,
                     () = self.left(&region), if may_give_up => {
-                        let lost = Outcome::Lost("its region is down".to_owned());
+                        let lost = Outcome::Lost("region is down".to_owned());
                         progress.on_outcome(&pending[0].link.name, lost);
                         return Err(progress.exhausted());
                     }
@@ -148,7 +148,7 @@ impl Client {
                     let index = pending
                         .iter()
                         .position(is_late)
-                        .expect("one attempt has the earliest time");
+                        .expect("at least one attempt is pending");
                     pending[index].overdue_at = None;
                     let late = pending[index].node;
                     self.update_regions(|regions| regions.silent(late));
@@ -215,10 +215,10 @@ impl Client {
     /// Returns the connection to a node, and opens it if necessary. Returns `None` if the request
     /// has timed out.
     ///
-    /// If connecting takes long and another candidate is connected, this returns an error, so that
-    /// the client tries that node. The client goes on connecting in the background. It does not
-    /// wait long either if it has left the region, or if a node has rejected the request: if no
-    /// other node can be reached, that rejection is the response.
+    /// If connecting is slow and another candidate is connected, returns an error so that the
+    /// client tries that node, and keeps connecting in the background. The wait is also short if
+    /// the client has left the region, or if a node has rejected the request: that rejection is
+    /// returned if no other node is reachable.
     async fn connected(
         &self,
         view: &Arc<ClusterView>,

@@ -22,7 +22,7 @@ const DEFAULT_N: u8 = 3;
 /// request would be sent to all of them.
 const FALLBACKS_PER_REGION: usize = 5;
 
-/// What is known about the connection to a node. The best state comes first.
+/// A node's connection state, ordered best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum LinkStatus {
     /// A connection is open.
@@ -55,7 +55,7 @@ impl Router {
     fn preference(&self, partition: Partition) -> &PreferenceList {
         self.preferences[usize::from(partition.0)].get_or_init(|| {
             // This set has copies in every region, because it is never altered.
-            let set = Keyspace::of_cluster(DEFAULT_N).expect("three copies are within bounds");
+            let set = Keyspace::of_cluster(DEFAULT_N).expect("replication factor 3 is valid");
             let mut preference = self.layout.preference(partition, &set);
             let regions = self.layout.regions().count();
             preference
@@ -66,12 +66,11 @@ impl Router {
         })
     }
 
-    /// Returns the nodes of `region` that a request may try: the start of the key's preference
-    /// list, and `contact`, which has answered lately. So the work does not depend on the number of
-    /// nodes.
+    /// Returns the candidate nodes in `region`: the start of the key's preference list, and
+    /// `contact`, which responded recently. The cost is independent of the cluster size.
     ///
     /// The best node comes first. The first criterion in which two nodes differ decides:
-    /// 1. A node that answers comes before one that does not.
+    /// 1. A node that responds comes before one that does not.
     /// 2. The key's primaries come before other nodes.
     /// 3. A node with an open connection comes before one without.
     /// 4. The key's preference list decides the rest, so that keys spread over the nodes.
@@ -143,7 +142,7 @@ impl Router {
     }
 }
 
-/// What happened at one node.
+/// The outcome of an attempt on one node.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     /// The request was not sent.

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 /// The longest time that any condition may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the nodes of `eu` do.
+/// The behaviour of the nodes in `eu`.
 #[derive(Clone, Debug, Default)]
 enum State {
     #[default]
@@ -149,7 +149,7 @@ async fn put(client: &Client) -> Result<(), Error> {
     put.await.map(drop)
 }
 
-/// The rejection of a request that needs more replicas than this region has within reach.
+/// The rejection of a request that needs more replicas than are reachable in this region.
 fn quorum_unavailable(region: &str, responded: u32) -> Rejection {
     Rejection::Unavailable {
         needed: responded + 1,

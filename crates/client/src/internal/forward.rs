@@ -13,8 +13,8 @@ use crate::routing::LinkStatus;
 
 #[doc(hidden)]
 impl Client {
-    /// Passes on the request of another client, such as one that speaks HTTP. Returns the response
-    /// that a node would give: rejections and missed quorums are answers here, not errors.
+    /// Forwards another client's request, such as an HTTP request. As on a node, rejections and
+    /// quorum failures are returned as responses, not errors.
     ///
     /// The node receives the whole `header`, with the remaining time and the layout version of this
     /// client.
@@ -56,7 +56,7 @@ impl Client {
         }
         let unknown = QuorumTimeout::unanswered(false, request.is_write());
         if let Some(link) = self.view().links.get(&node)
-            // A publisher goes on to the next node, and does not wait for another dial.
+            // A publisher tries the next node instead of waiting for another dial.
             && !(request.is_write() && link.status() == LinkStatus::Failing)
             && let Ok(open) = link.connect(&self.shared.transport).await
             && let Ok(mut sent) = open.send(header, request)
@@ -78,7 +78,7 @@ fn response_of(error: Error) -> Response {
         Error::QuorumTimeout { timeout, .. } => Response::QuorumTimeout(timeout),
         Error::Unreachable { .. } => Response::Rejected(Rejection::NO_NODE),
         error => {
-            tracing::debug!(%error, "a request for another client has failed");
+            tracing::debug!(%error, "forwarded request failed");
             let timed_out = matches!(error, Error::TimedOut { .. });
             Response::QuorumTimeout(QuorumTimeout::unanswered(timed_out, may_have_written))
         }

@@ -17,7 +17,7 @@ use crate::link::{InProcess, Transport};
 use crate::regions::RegionPolicy;
 use crate::requests::unexpected;
 
-/// How long [`Client::ready`] waits for further nodes. A node that is up answers much sooner.
+/// How long [`Client::ready`] waits for further nodes. A healthy node responds much sooner.
 const READY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The timeout of [`Client::apply_layout`] grows by this for each node of the layout, because the

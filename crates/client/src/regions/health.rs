@@ -21,8 +21,8 @@ use super::rejection_cause::{RejectionCause, RequestClass};
 /// The minimum time between two rounds of probes.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// So many unanswered rounds make a second. The detector counts rounds and not time, so that a
-/// client does not blame a region for a stall of its own process.
+/// The number of missed probe rounds in one second. The detector counts rounds instead of time, so
+/// that a client stall is not mistaken for a region failure.
 const PROBE_ROUNDS: u32 = 10;
 
 /// For how long a region must reject, and the time between two half-open requests.
@@ -62,7 +62,7 @@ enum Outage {
     },
 }
 
-/// What a rejection says about a region.
+/// The region health implied by a rejection.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum RejectionSeverity {
     /// The region serves other requests that need the same resource.
@@ -75,11 +75,11 @@ pub(super) enum RejectionSeverity {
 #[derive(Debug, Default)]
 pub(super) struct RegionHealth {
     outage: Option<Outage>,
-    /// Whether the region is down, and has not answered since.
+    /// Whether the region is down, and has not responded since.
     is_unreachable: bool,
-    /// The unanswered rounds of probes, if the region is suspect.
+    /// The missed probe rounds, if the region is suspect.
     rounds: Option<u32>,
-    /// The nodes whose dials have failed since the region last answered.
+    /// The nodes whose dials have failed since the region last responded.
     failed_dials: BTreeSet<NodeId>,
     streaks: Vec<RejectionStreak>,
 }
@@ -88,8 +88,8 @@ impl RegionHealth {
     /// Why the region is down. `None` if it is up.
     pub(super) fn outage(&self) -> Option<&'static str> {
         Some(match self.outage.as_ref()? {
-            Outage::NoConnection => "none of its nodes accepts a connection",
-            Outage::NoResponse => "none of its nodes has responded for a second",
+            Outage::NoConnection => "all nodes unreachable",
+            Outage::NoResponse => "no response from any node for 1s",
             Outage::Rejections { streak, .. } => streak.cause.text(),
         })
     }

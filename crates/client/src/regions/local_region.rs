@@ -9,8 +9,8 @@ use crate::config::{ClientConfig, ConfigError};
 pub(crate) enum DefaultLocalRegion {
     /// The region with the shortest round trip.
     Nearest,
-    /// The region of the first listed endpoint, also if another endpoint answers first. Consecutive
-    /// commands then use the same region, and see each other's writes.
+    /// The region of the first listed endpoint, even if another endpoint responds first.
+    /// Consecutive commands then use the same region, and see each other's writes.
     FirstEndpoint,
 }
 

@@ -48,7 +48,7 @@ const RETRY_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The name of a region.
 pub(crate) type RegionName = Arc<str>;
 
-/// What the configuration says about regions.
+/// The region settings.
 #[derive(Clone, Debug)]
 pub(crate) struct RegionPolicy {
     /// The client's local region. `None` for the nearest.
@@ -65,7 +65,7 @@ pub(crate) struct Event {
     pub(crate) kind: EventKind,
 }
 
-/// What has happened. A text says what is wrong with the region `from`.
+/// A routing event. Its text, if any, describes the failure of region `from`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum EventKind {
     Failover(&'static str),
@@ -76,7 +76,7 @@ pub(crate) enum EventKind {
     CrossRegionRetry(&'static str),
 }
 
-/// What to do with a request that the nodes of a region have rejected.
+/// The next step for a request that a region's nodes rejected.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) enum RetryDecision {
     /// Return the rejection.
@@ -101,7 +101,7 @@ struct Region {
     name: RegionName,
     /// Sorted.
     nodes: Vec<NodeId>,
-    /// The node that has answered last. The client probably has a connection to it.
+    /// The node that responded last. The client probably has a connection to it.
     contact: Option<NodeId>,
     /// The shortest measurement, because load can only make one longer.
     round_trip: Option<Duration>,
@@ -245,7 +245,7 @@ impl Regions {
         self.allows_failover && self.all.len() > 1
     }
 
-    /// The best region apart from `except`. If all are down, one that answers is the best.
+    /// The best region apart from `except`. If all are down, prefers one that responds.
     fn best(&self, except: Option<&str>) -> Option<&Region> {
         let others = self.all.iter().filter(|r| Some(&*r.name) != except);
         others.min_by_key(|region| {
@@ -275,7 +275,7 @@ impl Regions {
         let kind = if to == self.local {
             EventKind::Failback
         } else {
-            EventKind::Failover(outage.unwrap_or("it has left the cluster"))
+            EventKind::Failover(outage.unwrap_or("region removed from cluster"))
         };
         self.report(from, to, kind);
     }
@@ -311,7 +311,7 @@ impl Regions {
         self.current.clone()
     }
 
-    /// The node of a region that has answered last, or else any of its nodes.
+    /// The region's most recent responder, or else any of its nodes.
     pub(crate) fn contact(&self, region: &str) -> Option<NodeId> {
         let region = self.named(region)?;
         Some(region.contact.unwrap_or(region.nodes[0]))

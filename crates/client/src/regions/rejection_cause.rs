@@ -3,7 +3,7 @@
 use quorate_crdt::Operation;
 use quorate_protocol::{Action, Change, Lifetime, LockOperation, Quorum, Rejection, Request};
 
-/// What the nodes of a region lack.
+/// The reason why a region's nodes reject requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RejectionCause {
     Replicas,
@@ -38,9 +38,9 @@ impl RejectionCause {
     /// The reason for a failover, for the log.
     pub(super) fn text(self) -> &'static str {
         match self {
-            RejectionCause::Replicas => "its nodes lack replicas",
-            RejectionCause::DiskSpace => "the disks of its nodes are full",
-            RejectionCause::Clock => "its nodes have clock skew",
+            RejectionCause::Replicas => "not enough replicas available",
+            RejectionCause::DiskSpace => "disks full",
+            RejectionCause::Clock => "clock skew",
         }
     }
 }

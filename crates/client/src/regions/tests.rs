@@ -243,7 +243,7 @@ fn a_client_leaves_a_silent_region_after_a_second_and_returns_when_a_node_is_rea
     assert!(world.regions.tick().is_some(), "an idle client probes too");
     world.run(1_000, &[]);
     assert_eq!(world.region(), "eu");
-    let silent = Some("none of its nodes has responded for a second");
+    let silent = Some("no response from any node for 1s");
     assert_eq!(world.reasons(), [silent, None]);
 }
 
@@ -347,7 +347,7 @@ fn a_client_leaves_a_region_that_has_retired() {
     let mut world = World::in_eu(true);
     world.regions.use_layout(&layout(&["us", "ap"]));
     assert_eq!(world.region(), "us");
-    assert_eq!(world.reasons(), [Some("it has left the cluster")]);
+    assert_eq!(world.reasons(), [Some("region removed from cluster")]);
     assert_eq!(world.regions.tick(), None);
 }
 
