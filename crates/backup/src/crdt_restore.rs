@@ -114,7 +114,7 @@ impl CrdtRestore {
             change = change.ttl(lifetime(stored.expires_ms));
         }
         if operation.counts() {
-            change = change.op_id(self.op_id.as_str()).retry();
+            change = change.op_id(self.op_id.as_str()).as_retry();
         }
         if operation.assigns() && failed_conditions < FAILED_CONDITIONS_MAX {
             change = change.if_unchanged(shown.as_ref().map(|shown| shown.context.clone()));

@@ -255,7 +255,7 @@ pub async fn change_crdt(
             id.update(&[round]);
             id.update(&operation.encode());
             id.update(&before.as_ref().map(TypedValue::encode).unwrap_or_default());
-            change = change.op_id(id.finalize().to_hex().as_str()).retry();
+            change = change.op_id(id.finalize().to_hex().as_str()).as_retry();
         }
         match change.await {
             Ok(shown) if shown.as_ref().map(CrdtValue::typed) == before.as_ref() => {}

@@ -78,8 +78,8 @@ fn decode_counter(value: Option<Value>) -> Result<i64, String> {
 ///
 /// Each request has an operation id, which its clones share. After an unknown outcome, the client
 /// retries the increment until the timeout, unless it has a [`ttl`](Self::ttl), and it counts once.
-/// If the outcome remains unknown, send a clone with [`retry`](Self::retry). A new request could
-/// count twice.
+/// If the outcome remains unknown, send a clone with [`as_retry`](Self::as_retry). A new request
+/// could count twice, and so could an unmarked clone after a node failure.
 ///
 /// In a linearizable bucket, a lost response always yields an unknown outcome, because a retry may
 /// return a later value.

@@ -99,7 +99,7 @@ impl Bucket {
         let mut builder = self.write(key, Action::Change(change));
         if !operation.counts() {
             builder.forbid("op_id", "only increments are deduplicated");
-            builder.forbid("retry", "only increments are deduplicated");
+            builder.forbid("as_retry", "only increments are deduplicated");
         }
         if *operation == Operation::Delete {
             builder.forbid("ttl", "deletes do not store a value");

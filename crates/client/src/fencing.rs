@@ -3,18 +3,20 @@
 use crate::explain::ExplainOutput;
 
 /// The result of a write with its fencing token, requested by
-/// [`fenced`](crate::PutRequest::fenced).
+/// [`return_fencing_token`](crate::PutRequest::return_fencing_token).
 ///
 /// ```no_run
 /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
 /// use quorate_client::Consistency;
 ///
 /// let leaders = client.ensure_bucket("leaders").consistency(Consistency::Linearizable).await?;
-/// let elected = leaders.put("billing", "ada").if_absent().fenced().await?;
+/// let claim = leaders.put("billing", "ada").if_absent();
+/// let elected = claim.return_fencing_token().await?;
 /// println!("ada leads with the token {:?}", elected.fencing_token());
 /// # Ok(())
 /// # }
 /// ```
+#[must_use = "a fencing token protects nothing unless the resource checks it"]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FencedOutput<T> {
     /// The regular result of the write.
@@ -45,7 +47,7 @@ impl<T> ExplainOutput<T> {
 #[derive(Clone, Debug)]
 pub struct FencedRequest<R>(pub(crate) R);
 
-/// Like `impl_request`, and also implements `fenced`.
+/// Like `impl_request`, and also implements `return_fencing_token`.
 macro_rules! impl_write_request {
     ([$($generics:tt)*] $life:lifetime, $name:ty => $output:ty) => {
         crate::requests::impl_request!([$($generics)*] $life, $name => $output);
@@ -53,7 +55,10 @@ macro_rules! impl_write_request {
         impl<$($generics)*> $name {
             /// Also returns the write's [fencing token](crate::FencedOutput::fencing_token). Call
             /// this after all options.
-            pub fn fenced(self) -> crate::fencing::FencedRequest<Self> {
+            ///
+            /// This does not make the write conditional. To reject writes from a stale lock holder,
+            /// see [`Lock::fencing_token`](crate::Lock::fencing_token).
+            pub fn return_fencing_token(self) -> crate::fencing::FencedRequest<Self> {
                 crate::fencing::FencedRequest(self)
             }
         }
@@ -61,7 +66,7 @@ macro_rules! impl_write_request {
         impl<$($generics)*> crate::fencing::FencedRequest<$name> {
             /// Also returns an execution trace, even if the request fails.
             pub fn explain(self) -> crate::explain::ExplainRequest<Self> {
-                crate::explain::ExplainRequest(self.0.explain().0.fenced())
+                crate::explain::ExplainRequest(self.0.explain().0.return_fencing_token())
             }
         }
 

@@ -211,7 +211,7 @@ impl<T, E> UpdateOutput<T> for Result<Option<T>, E> {
 ///
 /// The timeout covers all attempts. With an `r` below a quorum, the update may miss a version and
 /// leave a sibling. Like a put, it replaces the old TTL and metadata; [`ttl_if_new`] keeps the TTL.
-/// `explain` and `fenced` describe its last request.
+/// `explain` and `return_fencing_token` describe its last request.
 ///
 /// [`ttl_if_new`]: Self::ttl_if_new
 #[must_use = "requests do nothing unless awaited"]

@@ -128,7 +128,7 @@
 //! | requests | options |
 //! |---|---|
 //! | all reads and writes | [`r`](GetRequest::r), [`pr`](GetRequest::pr), [`sloppy`](GetRequest::sloppy), [`timeout`](GetRequest::timeout) |
-//! | all writes | [`w`](PutRequest::w), [`pw`](PutRequest::pw), [`dw`](PutRequest::dw), [`fenced`](PutRequest::fenced) |
+//! | all writes | [`w`](PutRequest::w), [`pw`](PutRequest::pw), [`dw`](PutRequest::dw), [`return_fencing_token`](PutRequest::return_fencing_token) |
 //! | reads by key | [`touch`](GetRequest::touch) |
 //! | writes that store a value | [`ttl`](PutRequest::ttl), [`ttl_if_new`](PutRequest::ttl_if_new) |
 //! | all except scans and `get_all` | [`explain`](GetRequest::explain) |

@@ -194,9 +194,12 @@ macro_rules! metadata_options {
 
 macro_rules! idempotency_options {
     () => {
-        /// Replaces the generated operation id, which counters use to deduplicate retries. Also
-        /// call [`retry`](Self::retry) if this id may have been sent before. Both options require
-        /// an operation that increments a counter.
+        /// Replaces the generated operation id (idempotency key), which counters use to deduplicate
+        /// retries. Requires an operation that increments a counter.
+        ///
+        /// Also call [`as_retry`](Self::as_retry) if the id may have been sent before, for example
+        /// before a restart. That is safe on a first attempt too. A counter remembers an id for two
+        /// minutes, or for a day with `as_retry`, and stores up to 1 MiB of ids.
         #[doc(alias = "idempotency_key")]
         pub fn op_id(mut self, op_id: impl Into<String>) -> Self {
             self.builder.mark_set("op_id");
@@ -207,8 +210,14 @@ macro_rules! idempotency_options {
         /// Marks the request as a retry. After an unknown outcome, send a clone of the original
         /// request with this flag, and the increment counts once. A generated operation id is
         /// valid for about a minute.
-        pub fn retry(mut self) -> Self {
-            self.builder.mark_set("retry");
+        ///
+        /// This does not enable retries: a new request has a new id, and counts separately.
+        #[allow(
+            clippy::wrong_self_convention,
+            reason = "a builder option, not a conversion"
+        )]
+        pub fn as_retry(mut self) -> Self {
+            self.builder.mark_set("as_retry");
             self.builder.change().retry = true;
             self
         }

@@ -304,13 +304,30 @@ async fn each_write_returns_its_fencing_token() -> Result<(), Error> {
         // The node responds only if it was asked before.
         node.asked.lock().unwrap().push(Request::Describe);
         let batch = bucket.batch().write(bucket.put("k", "v"));
-        let explained = bucket.put("k", "v").fenced().explain().await;
+        let explained = bucket.put("k", "v").return_fencing_token().explain().await;
         let tokens = [
-            bucket.put("k", "v").fenced().await?.fencing_token(),
-            bucket.delete("k").fenced().await?.fencing_token(),
-            bucket.expire("k", MINUTE).fenced().await?.fencing_token(),
-            bucket.set("k").add("a").fenced().await?.fencing_token(),
-            batch.fenced().await?.fencing_token(),
+            bucket
+                .put("k", "v")
+                .return_fencing_token()
+                .await?
+                .fencing_token(),
+            bucket
+                .delete("k")
+                .return_fencing_token()
+                .await?
+                .fencing_token(),
+            bucket
+                .expire("k", MINUTE)
+                .return_fencing_token()
+                .await?
+                .fencing_token(),
+            bucket
+                .set("k")
+                .add("a")
+                .return_fencing_token()
+                .await?
+                .fencing_token(),
+            batch.return_fencing_token().await?.fencing_token(),
             explained.result?.fencing_token(),
         ];
         assert_eq!(tokens, [token; 6]);
@@ -324,7 +341,7 @@ async fn a_linearizable_counter_does_not_return_the_number_of_a_retry() -> Resul
     let (_, bucket) = MockNode::bucket(fenced(five));
     let error = bucket.counter("k").incr().await.unwrap_err();
     assert!(error.is_outcome_unknown(), "{error}");
-    let counted = bucket.counter("k").incr().fenced().await?;
+    let counted = bucket.counter("k").incr().return_fencing_token().await?;
     assert_eq!((counted.value, counted.fencing_token()), (5, Some(17)));
     Ok(())
 }

@@ -517,7 +517,7 @@ async fn an_option_without_an_effect_is_rejected() -> Result {
         in_session.batch().write(put());
         counter.delete().ttl(HOUR);
         set.add("a").op_id("17");
-        set.add("a").retry();
+        set.add("a").as_retry();
         b.batch().write(put()).r("all");
         b.batch().write(put().w("all"));
         b.batch().write(put().timeout(HOUR / 60));

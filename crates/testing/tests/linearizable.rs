@@ -20,16 +20,24 @@ async fn a_key_has_one_truth_and_rising_tokens() -> Result<(), Error> {
         Some(RejectionKind::Conflict)
     );
 
-    let first = names.put("ada", "1").if_absent().fenced().await?;
+    let first = names
+        .put("ada", "1")
+        .if_absent()
+        .return_fencing_token()
+        .await?;
     let second = names.put("ada", "2").context(first.value.clone());
-    let second = second.fenced().await?;
+    let second = second.return_fencing_token().await?;
     let stale = names.put("ada", "3").context(first.value.clone()).await;
     assert_eq!(
         stale.unwrap_err().rejection(),
         Some(RejectionKind::ConditionFailed)
     );
-    let deleted = names.delete("ada").fenced().await?;
-    let again = names.put("ada", "4").if_absent().fenced().await?;
+    let deleted = names.delete("ada").return_fencing_token().await?;
+    let again = names
+        .put("ada", "4")
+        .if_absent()
+        .return_fencing_token()
+        .await?;
     let tokens = [
         None,
         first.fencing_token(),

@@ -96,7 +96,7 @@ async fn a_failed_update_closure_stores_nothing() -> TestResult {
             _ => Ok(amount),
         })
     };
-    let won = bid(5).meta("by", "ada").fenced().await?;
+    let won = bid(5).meta("by", "ada").return_fencing_token().await?;
     assert_eq!((won.value, won.fencing_token().is_some()), (Ok(5), true));
     let lost = bid(3).explain().await;
     assert_eq!(

@@ -307,12 +307,12 @@ impl UpdateOptionArgs {
                 change = change.ttl(lifetime);
             }
             if let Some(op_id) = self.op_id {
-                change = change.op_id(op_id).retry();
+                change = change.op_id(op_id).as_retry();
             }
             if is_shown {
-                change.return_body().fenced()
+                change.return_body().return_fencing_token()
             } else {
-                change.fenced()
+                change.return_fencing_token()
             }
         };
         let explain = FencedRequest::<CrdtUpdateRequest>::explain;

@@ -41,8 +41,8 @@ impl DeleteArgs {
                 .timeout(timeout)
                 .condition(self.condition.condition());
             match self.context {
-                Some(context) => delete.context(context).fenced(),
-                None => delete.fenced(),
+                Some(context) => delete.context(context).return_fencing_token(),
+                None => delete.return_fencing_token(),
             }
         };
         let explain = FencedRequest::<DeleteRequest>::explain;

@@ -65,9 +65,9 @@ impl TargetArgs {
             let expire = bucket.expire(key, lifetime);
             let expire = expire.options(options).timeout(timeout);
             if extend_only {
-                expire.extend_only().fenced()
+                expire.extend_only().return_fencing_token()
             } else {
-                expire.fenced()
+                expire.return_fencing_token()
             }
         };
         let explain = FencedRequest::<ExpireRequest>::explain;

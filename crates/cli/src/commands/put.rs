@@ -103,7 +103,7 @@ impl PutArgs {
             for (name, text) in self.meta {
                 put = put.meta(name, text);
             }
-            put.fenced()
+            put.return_fencing_token()
         };
         let explain = FencedRequest::<PutRequest>::explain;
         let (written, explanation) = self.at.send(format, self.write, build, explain)?;
