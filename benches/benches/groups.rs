@@ -77,7 +77,7 @@ fn main() {
         compare(&name, &orders, keys - deleted, &pids, time).await;
 
         let began = Instant::now();
-        let mut range = orders.range("ada/");
+        let mut range = orders.range().prefix("ada/");
         let mut found = 0;
         while range.try_next().await.expect("it is read").is_some() {
             found += 1;
@@ -114,7 +114,7 @@ async fn compare(state: &str, orders: &Bucket, keys: usize, pids: &[u32], time: 
     let get = measure(pids, time, get).await;
     let bucket = orders.clone();
     let last = move |_| {
-        let last = bucket.range("ada/").reverse().limit(10);
+        let last = bucket.range().prefix("ada/").reverse().limit(10);
         async move { assert_eq!(last.await.expect("it is read").len(), 10) }
     };
     let last = measure(pids, time, last).await;

@@ -51,7 +51,8 @@ impl Bucket {
         keys
     }
 
-    /// Scans the keys with this prefix and their values. An empty prefix scans the whole bucket.
+    /// Scans keys and their values: the whole bucket, unless you set a [`prefix`](Range::prefix) or
+    /// bounds.
     ///
     /// A scan within one [key group](crate::EnsureBucketRequest::group_by) reads a single partition
     /// and costs little more than a get:
@@ -60,20 +61,16 @@ impl Bucket {
     /// # #[derive(serde::Deserialize)] struct Order { total: u32 }
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
     /// let orders = client.ensure_bucket("orders").group_by("/").await?;
-    /// let last: Vec<(String, Order)> = orders.range("ada/").reverse().limit(10).json().await?;
+    /// let newest = orders.range().prefix("ada/").reverse().limit(10);
+    /// let last: Vec<(String, Order)> = newest.json().await?;
     /// # Ok(())
     /// # }
     /// ```
     #[doc(alias("scan", "query"))]
-    pub fn range(&self, prefix: impl Into<String>) -> Range<Entry> {
+    pub fn range(&self) -> Range<Entry> {
         let mut range = Range::new(self, Arc::new(entry));
         range.builder.request.values = true;
-        let prefix = prefix.into();
-        if prefix.is_empty() {
-            range
-        } else {
-            range.prefix(prefix)
-        }
+        range
     }
 }
 
@@ -139,7 +136,7 @@ impl<T: DeserializeOwned + 'static> Range<(String, T)> {
     /// ```no_run
     /// # async fn example(scores: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
     /// let highest = |siblings: Vec<u32>| siblings.into_iter().max().unwrap_or(0);
-    /// let scores: Vec<(String, u32)> = scores.range("").json().resolve(highest).await?;
+    /// let scores: Vec<(String, u32)> = scores.range().json().resolve(highest).await?;
     /// # Ok(())
     /// # }
     /// ```

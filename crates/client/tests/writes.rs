@@ -285,7 +285,7 @@ async fn listings_and_watches_in_a_session_are_rejected() {
     let bucket = client.bucket("b");
     let rejected = |error| assert!(matches!(error, Some(Error::InvalidRequest { .. })));
     rejected(bucket.keys().await.err());
-    rejected(bucket.range("a").await.err());
+    rejected(bucket.range().prefix("a").await.err());
     rejected(bucket.watch("k").try_next().await.err());
     rejected(bucket.mirror("a").await.err());
     assert_eq!(node.asked(), []);

@@ -326,16 +326,20 @@ async fn a_group_is_read_changed_and_deleted_as_a_whole() -> Result {
     }
     orders.put_json("eve/0000", &json!({})).await?;
 
-    let last = orders.range("ada/").reverse().limit(3);
+    let last = orders.range().prefix("ada/").reverse().limit(3);
     let read = last.clone().json::<Value>().await?;
     let expected = [29, 28, 27].map(|n| (format!("ada/{n:04}"), json!({ "number": n })));
     assert_eq!(read, expected);
     // Small pages return the same entries.
-    let all = orders.range("ada/").await?;
+    let all = orders.range().prefix("ada/").await?;
     assert_eq!(all.len(), 30);
-    assert_eq!(all, orders.range("ada/").page_size(7).await?);
-    assert_eq!(all, orders.range("ada/").page_bytes(100).await?);
-    let middle = orders.range("ada/").start("ada/0010").end("ada/0012");
+    assert_eq!(all, orders.range().prefix("ada/").page_size(7).await?);
+    assert_eq!(all, orders.range().prefix("ada/").page_bytes(100).await?);
+    let middle = orders
+        .range()
+        .prefix("ada/")
+        .start("ada/0010")
+        .end("ada/0012");
     assert_eq!(middle.await?, all[10..12]);
 
     // A batch has no effect if one of its conditions fails.
@@ -378,16 +382,16 @@ async fn a_range_returns_every_kind_of_value() -> Result {
     let texts = client.bucket("texts");
     texts.put("a", "1").await?;
     texts.put("a", "2").context(None).await?;
-    let found = texts.range("").await?;
+    let found = texts.range().await?;
     assert_eq!(Object::try_from(found[0].clone())?.siblings.len(), 2);
     assert!(matches!(found[0].one(), Err(Error::Siblings(_))));
 
     let hits = client.ensure_bucket("hits").kind(Kind::Counter).await?;
     hits.counter("home").add(5).await?;
-    assert_eq!(hits.range("").json().await?, [("home".to_owned(), 5)]);
+    assert_eq!(hits.range().json().await?, [("home".to_owned(), 5)]);
     let carts = client.ensure_bucket("carts").kind(Kind::Set).await?;
     carts.set("ada").add("milk").await?;
-    let read = carts.range("").json::<Vec<String>>().await?;
+    let read = carts.range().json::<Vec<String>>().await?;
     assert_eq!(read[0].1, ["milk"]);
     Ok(())
 }
@@ -494,7 +498,7 @@ async fn an_option_without_an_effect_is_rejected() -> Result {
         b.update_json("n", |_: Vec<u32>| 1).timeout(HOUR / 60).timeout(HOUR / 60);
         b.keys().limit(1).limit(2);
         b.keys().start("a").start("b");
-        b.range("a").prefix("b");
+        b.range().prefix("a").prefix("b");
         counter.incr().op_id("a").op_id("b");
         client.ensure_bucket("new").n(1).n(2);
         // An option would replace another one.

@@ -157,7 +157,7 @@ async fn a_range_resolves_siblings_or_continues_after_them() -> TestResult {
     for (key, value) in [("a", 1), ("a", 2), ("b", 7)] {
         bucket.put_json(key, &value).context(None).await?;
     }
-    let range = bucket.range("").page_size(1).json::<u32>();
+    let range = bucket.range().page_size(1).json::<u32>();
     let items: Vec<_> = range.clone().collect().await;
     assert!(matches!(items[..], [Err(Error::Siblings(_)), Ok((_, 7))]));
     let resolved = range.resolve(|siblings| siblings.iter().sum()).await?;

@@ -78,7 +78,7 @@ impl ListArgs {
         runtime::block_on(async {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);
             if self.values {
-                let entries = self.configure(bucket.range(""));
+                let entries = self.configure(bucket.range());
                 let line = |entry: quorate_client::Entry| {
                     let key = entry.key.clone();
                     (lines(&self.bucket, entry, format), key)
