@@ -74,6 +74,20 @@ impl Bucket {
             invalid: None,
         }
     }
+
+    /// Acquires a [lock](Self::lock) without waiting. Returns `None` if it is already held.
+    ///
+    /// To set a lease or name, use `lock` with a [timeout](LockRequest::timeout) of zero.
+    ///
+    /// # Errors
+    ///
+    /// The same as for `lock`, except [`Error::Locked`].
+    pub async fn try_lock(&self, key: impl Into<String>) -> Result<Option<Lock>, Error> {
+        match self.lock(key).timeout(Duration::ZERO).await {
+            Err(Error::Locked { .. }) => Ok(None),
+            result => result.map(Some),
+        }
+    }
 }
 
 /// A lock acquisition, created by [`Bucket::lock`]. Await it to get the [`Lock`].
@@ -113,7 +127,6 @@ impl LockRequest {
 
     /// Sets how long to wait for the lock. `Duration::ZERO` makes a single attempt (try-lock). The
     /// default is to wait forever, regardless of the client's timeout.
-    #[doc(alias = "try_lock")]
     pub fn timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
         if self.timeout.is_some() {
             self.invalid.get_or_insert(duplicate_option("timeout"));

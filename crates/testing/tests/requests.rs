@@ -190,3 +190,16 @@ async fn cancelling_next_loses_no_item() -> TestResult {
     ));
     Ok(())
 }
+
+#[tokio::test]
+async fn try_lock_returns_none_while_the_lock_is_held() -> TestResult {
+    let cluster = Cluster::start(1);
+    let locks = cluster.client().ensure_bucket("locks");
+    let locks = locks.consistency(Consistency::Linearizable).await?;
+    let lock = locks.lock("k").await?;
+    assert!(locks.try_lock("k").await?.is_none());
+    lock.release().await?;
+    assert!(locks.try_lock("k").await?.is_some());
+    assert!(cluster.client().bucket("b").try_lock("k").await.is_err());
+    Ok(())
+}
