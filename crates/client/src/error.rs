@@ -215,6 +215,20 @@ impl Error {
         self.rejection() == Some(RejectionKind::ConditionFailed)
     }
 
+    /// Returns whether the request deadline passed, on the client or the coordinator. A write may
+    /// still be applied: check [`is_outcome_unknown`](Self::is_outcome_unknown).
+    ///
+    /// This is `false` for [`Error::Locked`], [`Error::Contended`], and an [`Error::QuorumTimeout`]
+    /// that was reported before the deadline because replicas failed.
+    #[must_use]
+    pub fn is_timeout(&self) -> bool {
+        match self {
+            Error::TimedOut { .. } => true,
+            Error::QuorumTimeout { timeout, .. } => timeout.timed_out,
+            _ => false,
+        }
+    }
+
     /// Whether the outcome is unknown. If `false`, the request was not applied and never will be.
     #[must_use]
     pub fn is_outcome_unknown(&self) -> bool {

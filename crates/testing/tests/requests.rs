@@ -36,6 +36,7 @@ async fn every_read_applies_its_quorum() -> TestResult {
         ($($request:expr;)*) => {$(
             $request.r(1).pr(1).sloppy(false).timeout(HOUR / 60).await?;
             let error = $request.r(9).await.unwrap_err();
+            assert!(!error.is_timeout());
             assert_eq!(error.rejection(), Some(RejectionKind::Invalid), stringify!($request));
         )*};
     }
@@ -65,6 +66,7 @@ async fn a_request_overrides_the_client_timeout() {
         bucket.put("k", "v").timeout(2 * short),
         bucket.properties()
     );
+    assert!(put.as_ref().is_err_and(Error::is_timeout));
     let waited = [get.err(), put.err(), properties.err()].map(|error| match error {
         Some(Error::TimedOut { after, .. }) => after,
         other => panic!("{other:?}"),
