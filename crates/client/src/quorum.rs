@@ -8,7 +8,7 @@ use sealed::Sealed;
 pub enum Quorum {
     /// This number of replicas, in any region.
     Count(u8),
-    /// A majority of all replicas (`"quorum"`).
+    /// A majority of all replicas (`"quorum"` or `"majority"`).
     Majority,
     /// Every replica (`"all"`).
     All,
@@ -20,8 +20,8 @@ pub enum Quorum {
 
 /// A quorum argument: a replica count, a name, or a [`Quorum`]. This trait is sealed.
 ///
-/// The names are `one`, `quorum`, `all`, `local_quorum` and `each_quorum`. Any other name fails the
-/// request with [`Error::InvalidRequest`](crate::Error::InvalidRequest).
+/// The names are `one`, `quorum` (or `majority`), `all`, `local_quorum` and `each_quorum`. Any other
+/// name fails the request with [`Error::InvalidRequest`](crate::Error::InvalidRequest).
 ///
 /// ```no_run
 /// # async fn example(users: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
@@ -66,19 +66,22 @@ impl Sealed for u8 {
 
 impl Sealed for &str {
     fn into_quorum(self) -> Result<quorate_protocol::Quorum, String> {
+        if self.eq_ignore_ascii_case("majority") {
+            return Ok(quorate_protocol::Quorum::Majority);
+        }
         self.parse()
     }
 }
 
 impl Sealed for &String {
     fn into_quorum(self) -> Result<quorate_protocol::Quorum, String> {
-        self.parse()
+        self.as_str().into_quorum()
     }
 }
 
 impl Sealed for String {
     fn into_quorum(self) -> Result<quorate_protocol::Quorum, String> {
-        self.parse()
+        self.as_str().into_quorum()
     }
 }
 

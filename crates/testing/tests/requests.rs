@@ -35,6 +35,7 @@ async fn every_read_applies_its_quorum() -> TestResult {
     macro_rules! check {
         ($($request:expr;)*) => {$(
             $request.r(1).pr(1).sloppy(false).timeout(HOUR / 60).await?;
+            $request.r("majority").await?;
             let error = $request.r(9).await.unwrap_err();
             assert!(!error.is_timeout());
             assert_eq!(error.rejection(), Some(RejectionKind::Invalid), stringify!($request));
