@@ -97,7 +97,10 @@ impl IncrementRequest {
     ///
     /// This is a [conditional write](crate#conditional-writes): if the bound would be violated,
     /// nothing changes and [`Error::is_condition_failed`](crate::Error::is_condition_failed) is
-    /// true. A request accepts either `min` or `max`.
+    /// true. A request accepts either `min` or `max`: use `min` to subtract, and `max` to add.
+    ///
+    /// During node failures or network partitions, concurrent requests can violate the bound unless
+    /// the bucket is [linearizable](crate::Consistency::Linearizable).
     pub fn min(self, min: i64) -> Self {
         self.bound(Bound::Min(min))
     }

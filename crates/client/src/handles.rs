@@ -189,7 +189,8 @@ impl Map {
     }
 
     /// Removes a field by its stored name, such as `visits_counter`. This is equivalent to
-    /// `counter("visits").delete()`.
+    /// `counter("visits").delete()`. A name without a type suffix fails with
+    /// [`Error::InvalidRequest`](crate::Error::InvalidRequest).
     pub fn remove(&self, field: &str) -> CrdtUpdateRequest {
         self.try_change(match field.parse() {
             Ok(field) => Ok(Operation::Update {

@@ -67,6 +67,11 @@ impl Bucket {
     /// | `value`, `Some(value)`, `Ok(value)`, `Ok(Some(value))` | stores `value` |
     /// | `None`, `Ok(None)`, `Err(error)` | leaves the key unchanged |
     ///
+    /// `None` does not delete the key; use [`delete`](Self::delete) for that.
+    ///
+    /// Like a put, an update **replaces the key's TTL and metadata**. To keep the expiry time, set
+    /// [`ttl_if_new`](UpdateJsonRequest::ttl_if_new).
+    ///
     /// # Examples
     ///
     /// ```no_run

@@ -38,13 +38,15 @@
 //!
 //! ```no_run
 //! # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
-//! use quorate_client::Kind;
+//! use quorate_client::{Consistency, Kind};
 //!
 //! let views = client.ensure_bucket("views").kind(Kind::Counter).await?;
 //! let total: i64 = views.counter("home").incr().await?;
 //! let possibly_stale: i64 = views.counter("home").get().r(1).await?;
 //!
-//! let stock = client.ensure_bucket("stock").kind(Kind::Counter).await?;
+//! // Only a linearizable bucket enforces a bound during node failures and network partitions.
+//! let stock = client.ensure_bucket("stock").kind(Kind::Counter);
+//! let stock = stock.consistency(Consistency::Linearizable).await?;
 //! match stock.counter("tea").add(-2).min(0).await {
 //!     Ok(left) => println!("{left} left"),
 //!     Err(error) if error.is_condition_failed() => println!("sold out"),
@@ -58,6 +60,8 @@
 //!
 //! Locks need a linearizable bucket. The [`Lock`] guard renews its lease in the background. Stop
 //! working if the lease is lost, and pass the fencing token to any resource that the lock protects.
+//! [`Lock::fencing_token`] shows how to protect a write with it. [`Bucket::lock`] waits forever by
+//! default, and [`Bucket::try_lock`] does not wait.
 //!
 //! ```no_run
 //! # async fn send_invoices(fencing_token: u64) {}
@@ -106,12 +110,25 @@
 //! });
 //! update.await?;
 //! let earned: Option<Badges> = badges.get_json("ada").resolve(merge).await?;
+//! let all: Vec<(String, Badges)> = badges.range().prefix("a").json().resolve(merge).await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
 //! A union would resurrect concurrently removed items, so use a CRDT if you need removal. CRDT,
 //! [last-writer-wins](Kind::Lww) and [linearizable](Consistency) buckets have no siblings.
+//!
+//! An update closure can also fail. The outer `Result` has the request error, and the inner yours:
+//!
+//! ```no_run
+//! # async fn example(seats: quorate_client::Bucket) -> Result<(), Box<dyn std::error::Error>> {
+//! let booking = seats.update_json("12a", |holders: Vec<String>| {
+//!     if holders.is_empty() { Ok("ada".to_owned()) } else { Err("seat taken") }
+//! });
+//! let holder: String = booking.await??;
+//! # Ok(())
+//! # }
+//! ```
 //!
 //! # Conditional writes
 //!
@@ -131,13 +148,14 @@
 //! | all writes | [`w`](PutRequest::w), [`pw`](PutRequest::pw), [`dw`](PutRequest::dw), [`return_fencing_token`](PutRequest::return_fencing_token) |
 //! | reads by key | [`touch`](GetRequest::touch) |
 //! | writes that store a value | [`ttl`](PutRequest::ttl), [`ttl_if_new`](PutRequest::ttl_if_new) |
+//! | increments | [`min`](IncrementRequest::min) or [`max`](IncrementRequest::max), [`op_id`](IncrementRequest::op_id) (idempotency key), [`as_retry`](IncrementRequest::as_retry) |
 //! | all except scans and `get_all` | [`explain`](GetRequest::explain) |
 //!
 //! Quorums default to the bucket's settings. The timeout defaults to 5 seconds, which
-//! [`Client::with_timeout`] changes for all requests.
+//! [`Client::with_timeout`] changes. The wait for a lock has [its own](LockRequest::timeout).
 //!
-//! An option is never ignored. If it is set twice or does not apply, such as `r` on a plain put,
-//! the request fails with [`Error::InvalidRequest`] before it is sent.
+//! An option is never ignored. If it is set twice or does not apply, such as `r` on a plain put or
+//! an unbounded increment, the request fails with [`Error::InvalidRequest`] before it is sent.
 //!
 //! # Scans and watches
 //!
@@ -150,6 +168,21 @@
 //! [`Error::is_retryable`] reports whether a failure is transient. Before retrying a write, check
 //! [`Error::is_outcome_unknown`]: if it is true, the outcome is unknown and a retry may apply the
 //! write twice. [`Error`] lists both properties for every variant.
+//!
+//! An increment is safe to retry for about a minute, if you resend the *same* request:
+//!
+//! ```no_run
+//! # async fn example(views: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+//! let increment = views.counter("home").incr(); // clones share its operation id
+//! let total = match increment.clone().await {
+//!     Err(error) if error.is_retryable() => increment.as_retry().await?,
+//!     result => result?,
+//! };
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! If the retry is rejected, the first attempt may still have been applied.
 //!
 //! # Concurrency and cancellation
 //!

@@ -229,6 +229,26 @@ impl Lock {
     }
 
     /// Returns the fencing token, which increases with each new holder. Renewals do not change it.
+    ///
+    /// # Protecting a write
+    ///
+    /// The protected resource must store the highest token it has seen, and atomically reject lower
+    /// ones. For a value in Quorate, use [`Bucket::update_json`] in a linearizable bucket:
+    ///
+    /// ```no_run
+    /// # use quorate_client::{Bucket, Error, Lock};
+    /// # async fn example(reports: Bucket, lock: Lock) -> Result<(), Error> {
+    /// let token = lock.fencing_token();
+    /// let update = reports.update_json("daily", |stored: Vec<(u64, String)>| {
+    ///     let is_current = stored.iter().all(|(highest, _)| *highest <= token);
+    ///     is_current.then(|| (token, "sent".to_owned()))
+    /// });
+    /// if update.await?.is_none() {
+    ///     eprintln!("not written: a newer lock holder has updated the report");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn fencing_token(&self) -> u64 {
         self.token

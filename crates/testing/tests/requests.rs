@@ -125,6 +125,8 @@ async fn a_map_fills_optional_fields_without_a_suffix() -> TestResult {
         .kind(Kind::Map)
         .await?;
     people.map("ada").register("name").set("Ada").await?;
+    let error = people.map("ada").remove("name").await.unwrap_err();
+    assert!(error.to_string().contains("_register"), "{error}");
     let entry = people.get_entry("ada").await?.unwrap();
     let reads: [Person; 3] = [
         people.map("ada").get().await?,
