@@ -205,7 +205,7 @@ pub(crate) async fn read_from(
     // Fallbacks may not have the table, so only primaries count.
     let bucket = client.bucket(CLUSTER_BUCKET);
     let found = bucket.get(ACCESS_KEY).r(quorum).pr(quorum).await;
-    let Some(found) = found.map_err(Failure::new)? else {
+    let Some(found) = found.map_err(|error| Failure::of_request(&error))? else {
         return Ok((AccessTable::default(), None));
     };
     let mut table = AccessTable::default();
@@ -216,7 +216,10 @@ pub(crate) async fn read_from(
             Err(why) => output::remark(&format!("{why}; ignoring this version")),
         }
     }
-    let revoked = client.revocations().await.map_err(Failure::new)?;
+    let revoked = client
+        .revocations()
+        .await
+        .map_err(|error| Failure::of_request(&error))?;
     table.mark_revoked(&revoked, now_s());
     Ok((table, Some(found.context)))
 }
@@ -237,7 +240,7 @@ pub(crate) async fn change<T>(
             .content_type("application/json")
             .pw(Quorum::Local)
             .context(context);
-        put.await.map_err(Failure::new)?;
+        put.await.map_err(|error| Failure::of_request(&error))?;
     }
     Ok(result)
 }

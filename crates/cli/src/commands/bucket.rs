@@ -284,11 +284,17 @@ async fn describe_existing(client: &Client, name: &str) -> Result<BucketDescript
     {
         return Ok(bucket);
     }
-    // The node may not know of the first write yet. This check is best effort, because listing
-    // needs a quorum and the `read` role.
-    let keys = client.bucket(name).keys().limit(1).await;
-    if keys.is_ok_and(|keys| !keys.is_empty()) {
-        return Ok(bucket);
+    // The node may not know of the first write yet.
+    match client.bucket(name).keys().limit(1).await {
+        Ok(keys) if keys.is_empty() => {}
+        Ok(_) => return Ok(bucket),
+        Err(error) if matches!(rejection(&error), Some(Rejection::NotAllowed(_))) => {
+            return Err(Failure::new(format!(
+                "bucket '{name}' is unknown to the node, and its keys could not be checked: {}",
+                error_message(&error)
+            )));
+        }
+        Err(error) => return Err(not_found(error)),
     }
     Err(Failure::NotFound(format!(
         "bucket not found: '{name}'; run `quorate bucket list` to see the existing buckets"

@@ -11,6 +11,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::failure::Failure;
+use crate::hints::error_message;
 use crate::lines::{Writer, WriterClosedError};
 use crate::ndjson::{self, Entry, LineContent};
 use crate::options::{ClusterArgs, ReadArgs, TimeoutArgs};
@@ -159,7 +160,9 @@ impl ExportArgs {
                     )));
                 }
                 Err(error) if retries.wait(&error).await => {}
-                Err(error) => return Err(Failure::new(format!("'{name}': {error}"))),
+                Err(error) => {
+                    return Err(Failure::new(format!("'{name}': {}", error_message(&error))));
+                }
             }
         }
     }
@@ -210,7 +213,14 @@ impl ExportArgs {
             let Some(page) = page else {
                 return Ok(());
             };
-            let page = page.map_err(|error| ExportError::Failed(format!("'{name}': {error}")))?;
+            let page = page.map_err(|error| {
+                ExportError::Failed(match error {
+                    quorate_backup::Error::Cluster { doing, source } => {
+                        format!("'{name}': {doing}: {}", error_message(&source))
+                    }
+                    other => format!("'{name}': {other}"),
+                })
+            })?;
             for ScanEntry { key, content, .. } in page {
                 let (size, siblings) = (content.bytes() as u64, content.siblings());
                 let entry = Entry {

@@ -366,7 +366,7 @@ async fn store(
                 Some(rejection)
                     if is_crdt && (rejection.is_conflict() || rejection.is_impossible()) =>
                 {
-                    break LineOutcome::Bad(rejection.to_string());
+                    break LineOutcome::Bad(error_message(&error));
                 }
                 Some(Rejection::SiblingsTooLarge { size, limit }) => {
                     break LineOutcome::Bad(format!(

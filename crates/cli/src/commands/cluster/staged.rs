@@ -275,7 +275,7 @@ impl StagedChanges {
         let client = &client.for_commands();
         let key = format!("{STAGED_PREFIX}{name}");
         let before = client.bucket(BUCKET).get(&key).r(Quorum::Majority).await;
-        let Some(found) = before.map_err(Failure::new)? else {
+        let Some(found) = before.map_err(|error| Failure::of_request(&error))? else {
             return Ok(false);
         };
         let delete = client
@@ -283,7 +283,7 @@ impl StagedChanges {
             .delete(&key)
             .context(found.context)
             .w(Quorum::Majority);
-        delete.await.map_err(Failure::new)?;
+        delete.await.map_err(|error| Failure::of_request(&error))?;
         Ok(true)
     }
 
@@ -315,7 +315,7 @@ impl StagedChanges {
                 .delete(&key)
                 .context(context)
                 .w(Quorum::Majority);
-            delete.await.map_err(Failure::new)?;
+            delete.await.map_err(|error| Failure::of_request(&error))?;
         }
         Ok(())
     }
