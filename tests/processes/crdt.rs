@@ -51,6 +51,7 @@ fn crdts_are_changed_and_shown() {
         .expect(0)
         .json();
     let context = seen["context"].as_str().expect("a context").to_owned();
+    let _ = cli(&["set", "add", "set", "k", "x", "--op-id", "17"]).expect(2);
     let _ = cli(&["set", "add", "set", "k", "a", "c"]).expect(0);
     let _ = cli(&["set", "delete", "set", "k", "--context", &context]).expect(0);
     assert_eq!(cli(&["set", "get", "set", "k"]).expect(0).text(), "a\nc\n");

@@ -56,6 +56,9 @@ impl Failure {
     pub(crate) fn of_request(error: &Error) -> Failure {
         match error.rejection() {
             Some(RejectionKind::ConditionFailed) => Failure::Condition(error_message(error)),
+            None if matches!(error, Error::InvalidRequest { .. }) => {
+                Failure::Usage(error_message(error))
+            }
             _ => Failure::Failed(error_message(error)),
         }
     }
