@@ -247,9 +247,11 @@ pub async fn change_crdt(
             .change(key, &operation)
             .options(options)
             .timeout(timeout)
-            .context(context)
             .ttl(lifetime)
             .return_body();
+        if operation.uses_context() {
+            change = change.context(context);
+        }
         if operation.counts() {
             let mut id = blake3::Hasher::new();
             id.update(&[round]);

@@ -151,3 +151,8 @@ def test_a_watch_in_a_session_is_rejected() -> None:
     for watch in (bucket.watch, bucket.watch_prefix):
         with pytest.raises(ValueError, match="session"):
             watch("k")
+
+
+def test_a_set_add_rejects_a_context() -> None:
+    with pytest.raises(ValueError, match="context has no effect"):
+        Recorder().client.bucket("b").set("k").add("a", context="c")

@@ -96,7 +96,8 @@ macro_rules! context_option {
         /// Pass the context of an earlier response for this key, or `None` if the key was absent.
         ///
         /// Without this option, a put replaces the versions on the coordinating replica, and other
-        /// writes remove what a read quorum returns.
+        /// writes remove what a read quorum returns. A CRDT update accepts a context only if it
+        /// removes something or sets a register.
         ///
         /// In a linearizable bucket, a put or delete fails if its context is stale.
         pub fn context(mut self, context: impl Into<Option<crate::context::Context>>) -> Self {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_crdt::Operation;
 use quorate_protocol::{
-    Action, Backoff, Change, KeyResponse, KeyWrite, Lifetime, Quorum, Request, Response, Value,
-    Write,
+    Action, Backoff, Change, Condition, KeyResponse, KeyWrite, Lifetime, Quorum, Request, Response,
+    Value, Write,
 };
 use tokio::time::Instant;
 
@@ -160,6 +160,8 @@ impl RequestBuilder<Write> {
         let reads = || keys.is_empty() || keys.iter().any(|key| key.begins_with_read(needs_read));
         if keys.iter().any(KeyWrite::overrides_context) {
             self.invalidate("context has no effect: if_present replaces all siblings; remove one");
+        } else if keys.iter().any(has_unused_context) {
+            self.invalidate("context has no effect: this update removes nothing; omit it");
         } else if (options.r.is_some() || options.pr.is_some()) && !reads() {
             self.invalidate("r and pr have no effect: this write does not read first; remove them");
         }
@@ -204,6 +206,19 @@ impl RequestBuilder<Write> {
         let output = self.send(Request::Write).await;
         output.and_then(|response| response.of_key().map_err(|other| unexpected(&other, true)))
     }
+}
+
+/// Whether a CRDT update has a context that neither its operations nor its condition use.
+fn has_unused_context(key: &KeyWrite) -> bool {
+    let Action::Change(change) = &key.action else {
+        return false;
+    };
+    let ignores_context = |encoded: &Bytes| {
+        Operation::decode(encoded).is_ok_and(|operation| !operation.uses_context())
+    };
+    key.context.is_some()
+        && !matches!(key.condition, Some(Condition::Unchanged))
+        && change.operations.iter().all(ignores_context)
 }
 
 pub(crate) fn duplicate_option(option: &str) -> String {

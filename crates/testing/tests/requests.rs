@@ -208,3 +208,18 @@ async fn try_lock_returns_none_while_the_lock_is_held() -> TestResult {
     assert!(cluster.client().bucket("b").try_lock("k").await.is_err());
     Ok(())
 }
+
+#[tokio::test]
+async fn a_crdt_update_rejects_an_unused_context() -> TestResult {
+    let cluster = Cluster::start(1);
+    let maps = cluster.client().ensure_bucket("maps").kind(Kind::Map);
+    let map = maps.await?.map("k");
+    let tags = map.set("tags");
+    let result = tags.add("a").context(None).await;
+    assert!(matches!(result, Err(Error::InvalidRequest { .. })));
+    tags.add("a").if_unchanged(None).await?;
+    tags.remove("a").context(None).await?;
+    map.register("name").set("Ada").context(None).await?;
+    assert_eq!(tags.get().await?.len(), 1);
+    Ok(())
+}

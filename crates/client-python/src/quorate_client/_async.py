@@ -592,6 +592,8 @@ class AsyncCrdtHandle:
         return value
 
     async def _change(self, options: CrdtUpdateOptions, operation: Any) -> UpdateResult:
+        if "context" in options and isinstance(operation, dict) and set(operation) == {"add"}:
+            raise ValueError("context has no effect: this update removes nothing; omit it")
         for field in reversed(self._fields):
             operation = {"update": {field: operation}}
         check_options(options, CrdtUpdateOptions)

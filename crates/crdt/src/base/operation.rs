@@ -182,6 +182,19 @@ impl Operation {
         }
     }
 
+    /// Whether a causal context affects the operation. It limits a removal to the observed items,
+    /// and orders a register assignment after the observed ones.
+    #[must_use]
+    pub fn uses_context(&self) -> bool {
+        match self {
+            Operation::Assign(_) => true,
+            Operation::Update { update, remove } => {
+                !remove.is_empty() || update.values().any(Operation::uses_context)
+            }
+            _ => self.removes(),
+        }
+    }
+
     /// Whether the operation removes anything.
     fn removes(&self) -> bool {
         match self {
