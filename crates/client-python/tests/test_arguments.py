@@ -156,3 +156,14 @@ def test_a_watch_in_a_session_is_rejected() -> None:
 def test_a_set_add_rejects_a_context() -> None:
     with pytest.raises(ValueError, match="context has no effect"):
         Recorder().client.bucket("b").set("k").add("a", context="c")
+
+
+@pytest.mark.parametrize("failure", [httpx.ReadTimeout("slow"), httpx.ReadError("reset")])
+def test_only_a_missed_deadline_is_a_timeout(failure: Exception) -> None:
+    def respond(_request: httpx.Request) -> httpx.Response:
+        raise failure
+
+    client = Client("http://a", transport=httpx.MockTransport(respond))
+    with pytest.raises(quorate_client.QuorateError) as raised:
+        client.bucket("b").put("k", "v")
+    assert raised.value.is_timeout == isinstance(failure, httpx.ReadTimeout)

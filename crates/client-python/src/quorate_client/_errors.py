@@ -18,6 +18,9 @@ class QuorateError(Exception):
     is_retryable: bool = False
     """Whether the failure is transient. A retry after an unknown outcome may apply twice."""
 
+    is_timeout: bool = False
+    """Whether the request deadline passed, on the client or the coordinator."""
+
 
 class ProblemError(QuorateError):
     """An error response from a node: the request was rejected, or its outcome is unknown."""
@@ -33,6 +36,7 @@ class ProblemError(QuorateError):
         is_unknown = is_write and self.status in (500, 502, 504)
         self.is_outcome_unknown = document.get("may_have_written", is_unknown)
         self.is_retryable = self.status in (429, 502, 503, 504)
+        self.is_timeout = document.get("timed_out", self.status in (408, 504))
 
 
 class ConditionError(ProblemError):

@@ -159,7 +159,9 @@ class Sender:
             )
         except (httpx.TimeoutException, httpx.NetworkError, httpx.RemoteProtocolError) as failure:
             is_unknown = request.is_write and not isinstance(failure, NOT_SENT)
-            raise no_response(url, is_unknown, str(failure) or type(failure).__name__) from failure
+            error = no_response(url, is_unknown, str(failure) or type(failure).__name__)
+            error.is_timeout = isinstance(failure, httpx.TimeoutException)
+            raise error from failure
         if not request.wait_s:
             elapsed_s = time.monotonic() - started
             mean_s = self._latency_s.get(request.kind, elapsed_s)
