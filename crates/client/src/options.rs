@@ -26,7 +26,7 @@ macro_rules! read_options {
         );
 
         /// Sets whether fallback nodes may replace unreachable primaries (sloppy quorum). Defaults
-        /// to the bucket's setting.
+        /// to the bucket's setting. A linearizable bucket rejects `true`.
         pub fn sloppy(mut self, is_sloppy: bool) -> Self {
             self.builder.mark_set("sloppy");
             self.builder.request.options.sloppy = Some(is_sloppy);

@@ -223,3 +223,18 @@ async fn a_crdt_update_rejects_an_unused_context() -> TestResult {
     assert_eq!(tags.get().await?.len(), 1);
     Ok(())
 }
+
+#[tokio::test]
+async fn a_linearizable_bucket_rejects_sloppy_requests() -> TestResult {
+    let cluster = Cluster::start(1);
+    let bucket = cluster.client().ensure_bucket("b");
+    let bucket = bucket.consistency(Consistency::Linearizable).await?;
+    for error in [
+        bucket.put("k", "v").sloppy(true).await.unwrap_err(),
+        bucket.get("k").sloppy(true).await.unwrap_err(),
+    ] {
+        assert_eq!(error.rejection(), Some(RejectionKind::Invalid));
+    }
+    assert!(bucket.get("k").sloppy(false).await?.is_none());
+    Ok(())
+}

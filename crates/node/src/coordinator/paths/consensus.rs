@@ -26,6 +26,10 @@ impl Coordinator {
         cx: &mut NodeContext,
         mut req: KeyRequest,
     ) -> Result<(), Rejection> {
+        if req.options().sloppy == Some(true) {
+            let why = "sloppy=true is not supported in a linearizable bucket; remove the option";
+            return Err(Rejection::Impossible(why.to_owned()));
+        }
         req.target.origin = owner::origin(&req);
         let locality = owner::locality(cx, &req);
         let ranked = || candidates(cx, &req.target, locality);

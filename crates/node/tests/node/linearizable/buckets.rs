@@ -128,13 +128,13 @@ fn l2_fallbacks_replace_no_primary() {
     let mut c = Cluster::of(5).with_bucket(linearizable(BucketKind::MultiValue));
     let [owner, second, third] = c.primaries(KEY);
     c.disconnect(third);
-    c.store(owner, put(KEY, "old").with(w(2).sloppy(true)));
+    c.store(owner, put(KEY, "old").with(w(2)));
     c.disconnect(second);
-    let rejection = c.rejected(owner, put(KEY, "new").with(w(2).sloppy(true)));
+    let rejection = c.rejected(owner, put(KEY, "new").with(w(2)));
     assert_matches!(rejection, Rejection::Unavailable { .. });
     c.disconnect(owner);
     let fallback = c.fallbacks(KEY)[0];
-    c.rejected(fallback, put(KEY, "new").with(w(1).sloppy(true)));
+    c.rejected(fallback, put(KEY, "new").with(w(1)));
     assert_eq!(c.all_hints(), 0);
 }
 

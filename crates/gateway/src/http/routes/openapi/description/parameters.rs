@@ -196,7 +196,7 @@ fn describe(name: ParamName) -> (RefOr<Schema>, &'static str) {
         ParamName::Degraded => (
             text("^one$"),
             "With `one`, a single replica is enough if the quorum cannot be had. A linearizable \
-             bucket raises this, `sloppy` and weaker quorums to a majority.",
+             bucket raises this and weaker quorums to a majority.",
         ),
         ParamName::Ttl => (
             text(r"^(none|[1-9][0-9]*|([1-9][0-9]*(s|m|h|d))+)$"),
