@@ -20,8 +20,8 @@ pub enum Quorum {
 
 /// A quorum argument: a replica count, a name, or a [`Quorum`]. This trait is sealed.
 ///
-/// The names are `one`, `quorum` (or `majority`), `all`, `local_quorum` and `each_quorum`. Any other
-/// name fails the request with [`Error::InvalidRequest`](crate::Error::InvalidRequest).
+/// The names are `one`, `quorum` (or `majority`), `all`, `local_quorum` and `each_quorum`. Any
+/// other name fails the request with [`Error::InvalidRequest`](crate::Error::InvalidRequest).
 ///
 /// ```no_run
 /// # async fn example(users: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
