@@ -1,4 +1,4 @@
-//! Measures how many more requests a machine responds with two nodes on two cores than with one
+//! Measures how many more requests a machine serves with two nodes on two cores than with one
 //! node on one core.
 //!
 //! ```text

@@ -162,15 +162,15 @@ fn differences(keys: u64) {
             "--timeout",
             "10m",
         ];
-        let told = json(&cluster, &command);
+        let output = json(&cluster, &command);
         let took = began.elapsed();
         let now = exchanged(&cluster, NODES);
         let [exchanges, keys, rounds, bytes] = [0, 1, 2, 3].map(|i| now[i] - before[i]);
         println!(
             "{differing} keys written without node 3: {keys} differed in {exchanges} exchanges \
              of {rounds} questions and {bytes} bytes; \
-             told of {} bytes after {took:.1?}",
-            told["bytes"]
+             reported {} bytes after {took:.1?}",
+            output["bytes"]
         );
     }
 }
@@ -203,7 +203,7 @@ fn ages(cluster: &Cluster) -> Option<i64> {
 /// Sends 1,000 requests per second for some seconds, and prints their latency.
 fn foreground(cluster: &Cluster, what: &str, seconds: u64) {
     let seconds = seconds.to_string();
-    let told = json(
+    let output = json(
         cluster,
         &[
             "bench",
@@ -224,13 +224,13 @@ fn foreground(cluster: &Cluster, what: &str, seconds: u64) {
         ],
     );
     for kind in ["put", "get"] {
-        let of = &told["runs"][0]["operations"][kind]["latency_ms"];
+        let of = &output["runs"][0]["operations"][kind]["latency_ms"];
         println!(
             "{what}: {kind} p50 {} p99 {} most {}",
             of["p50"], of["p99"], of["max"]
         );
     }
-    println!("{what}: {} failed", told["runs"][0]["total"]["failed"]);
+    println!("{what}: {} failed", output["runs"][0]["total"]["failed"]);
 }
 
 fn returns(keys: u64) {
@@ -341,8 +341,8 @@ async fn connect(cluster: &Cluster) -> Client {
 }
 
 fn keys_with_tombstones(cluster: &Cluster) -> u64 {
-    let told = json(cluster, &["status", "-o", "json"]);
-    let nodes = told["nodes"].as_array().expect("nodes");
+    let output = json(cluster, &["status", "-o", "json"]);
+    let nodes = output["nodes"].as_array().expect("nodes");
     let of = |node: &Json| {
         node["maintenance"]["keys_with_tombstones"]
             .as_u64()

@@ -6,7 +6,7 @@
 //! - `client`, `cores`, `groups`, `maintenance` and `overwrites` start server processes, and take
 //!   minutes.
 //! - `scale` does the same with millions of keys, and takes hours.
-//! - `latency` measures overload, background work and sick nodes, and takes more than an hour.
+//! - `latency` measures overload, background work and faulty nodes, and takes more than an hour.
 //!
 //! This crate measures the CPU time of requests to such processes. Other processes on the machine
 //! affect latency and throughput, but CPU time much less.
@@ -59,7 +59,7 @@ pub fn output_dir(name: &str) -> PathBuf {
     dir
 }
 
-/// What requests cost on average.
+/// The average cost per request.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestCost {
     /// The number of requests per second.

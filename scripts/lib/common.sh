@@ -46,10 +46,10 @@ need_rust() {
         "Install it (https://www.rust-lang.org/tools/install), and run this script again."
     local version minor
     version=$(rustc --version) ||
-        die "cargo is installed, but rustc does not run." "Try: rustup default stable"
+        die "cargo is installed, but rustc failed to run." "Try: rustup default stable"
     minor=$(sed -n 's/^rustc 1\.\([0-9]*\).*/\1/p' <<<"$version")
     if [ -z "$minor" ] || [ "$minor" -lt "$rust_minor_min" ]; then
-        die "Rust 1.$rust_minor_min or newer is needed; this is $version." \
+        die "Rust 1.$rust_minor_min or newer is required (found $version)." \
             "Update it with: rustup update stable" \
             "If rustup is missing, see https://www.rust-lang.org/tools/install"
     fi
@@ -80,7 +80,7 @@ need_packages() {
         has clang++ || set -- "$@" clang
         has ccache || set -- "$@" ccache
     elif ! has ccache; then
-        note "Without ccache, each cargo profile compiles RocksDB again. Install it with:"
+        note "Without ccache, each cargo profile recompiles RocksDB. Install it with:"
         note "$(install_command ccache)"
     fi
     install_packages "$@"
@@ -138,7 +138,7 @@ install_programs() {
     say "Installing $*"
     rm -rf "$dir"
     micromamba create --quiet --yes --prefix "$dir" --channel conda-forge "$@" >&2 ||
-        die "micromamba could not install $*."
+        die "micromamba failed to install $*."
     printf '%s\n' "$*" >"$dir/installed"
 }
 
@@ -148,8 +148,8 @@ install_python_tools() {
     shift
     [ "$(cat "$dir/installed" 2>/dev/null)" != "$*" ] || return 0
     say "Installing $*"
-    python3 -m venv --clear "$dir" >&2 || die "Python cannot create a virtual environment." \
-        "On Debian, type: apt-get install -y python3-venv"
+    python3 -m venv --clear "$dir" >&2 || die "failed to create a Python virtual environment." \
+        "On Debian, run: apt-get install -y python3-venv"
     "$dir/bin/pip" install --quiet --disable-pip-version-check "$@"
     printf '%s\n' "$*" >"$dir/installed"
 }
@@ -267,7 +267,7 @@ free_base_port() {
         printf '%s\n' "$base"
         return 0
     done
-    die "no $count consecutive free ports between 7400 and 9800."
+    die "failed to find $count consecutive free ports between 7400 and 9800."
 }
 
 # Stops the processes in the caller's array `pids`, with SIGKILL after ten seconds.

@@ -7,28 +7,28 @@ skip() {
     for name in "${@:2}"; do
         will_run "${name%/*}" || continue
         if [ -n "${CI:-}" ]; then
-            die "CI may not skip $name, which $1."
+            die "cannot skip $name in CI: $1."
         fi
         # shellcheck disable=SC2034,SC2004
         skipped[$name]=$1
-        note "Skipping $name, which $1."
+        note "Skipping $name: $1."
     done
 }
 
 find_obstacles() {
     # Steps have no terminal, so sudo cannot ask for a password.
-    as_root_without_password || skip "needs root, or sudo without a password" as-root
+    as_root_without_password || skip "needs root or passwordless sudo" as-root
     as_root_without_password && as_root unshare --mount true 2>/dev/null ||
         skip "needs root with CAP_SYS_ADMIN" package-scripts install kubernetes
     unshare --map-root-user --mount true 2>/dev/null ||
         skip "needs user namespaces" small-disk package install clients kubernetes
     grep -qs ' lo$' /proc/net/if_inet6 || skip "needs IPv6" ipv6
     # Debian 12 has no packages of these programs.
-    has micromamba || skip "needs micromamba for its installation" \
+    has micromamba || skip "needs micromamba" \
         lint/actionlint redis/valkey cross kubernetes dependencies advisories
     if [ -z "$(last_release)" ] && compgen -G 'tests/releases/[0-9]*' >/dev/null &&
         [ "$(git rev-parse --is-shallow-repository 2>/dev/null)" != false ]; then
-        skip "needs the whole history of git" update compatibility
+        skip "needs the full git history" update compatibility
     fi
     if will_run valkey-suite && ! scripts/checks/valkey-suite --fetch; then
         skip "needs Valkey's source: set VALKEY_SOURCE" valkey-suite
@@ -68,7 +68,7 @@ install_missing() {
     fi
     if will_run format clippy &&
         ! { cargo fmt --version && cargo clippy --version; } &>/dev/null; then
-        has rustup || die "rustfmt or clippy is missing." "Install this Rust's packages of both."
+        has rustup || die "rustfmt or clippy is missing." "Install both for this toolchain."
         rustup component add rustfmt clippy
     fi
 }
@@ -84,7 +84,7 @@ install_nextest() {
     fi
 }
 
-say "Checking this machine"
+say "Checking prerequisites"
 find_obstacles
 install_missing
 install_nextest

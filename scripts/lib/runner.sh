@@ -15,7 +15,7 @@ target=$(target_dir)
 results=$target/test-results/${tree:0:12}
 mkdir -p "$results"
 exec 9>"$target/test-results/lock"
-flock --nonblock 9 || die "another scripts/test is using $target." "Wait until it ends."
+flock --nonblock 9 || die "another scripts/test is using $target." "Wait for it to finish."
 # The reason for each STEP or STEP/PART that cannot run on this machine.
 declare -A skipped=()
 
@@ -76,7 +76,7 @@ summarize() {
         case $result in
         passed | partly-skipped) passed=$((passed + 1)) log= ;;
         NOT-RUN) failed=$((failed + 1)) ;;
-        *) failed=$((failed + 1)); say "The end of $log"; tail -n 40 "$log" | cut -c -600 ;;
+        *) failed=$((failed + 1)); say "Tail of $log"; tail -n 40 "$log" | cut -c -600 ;;
         esac
         table+=$(printf '\n    %-16s %5s s  %s %s\n' "$step" "$seconds" "$result" "$log"
             sed -En '$!s/^(FAILED|TIMEOUT|INTERRUPTED) [0-9]+/        earlier: \1/p' "$results/$step")

@@ -33,7 +33,7 @@ API_COMMAND = "`cargo doc -p quorate-client --open`"
 API_PAGE = f"""# Rust API
 
 Open the [API documentation of `quorate-client`]({API}).
-[Clients](docs/using/clients.md#from-rust) has an introduction.
+[Clients](docs/using/clients.md#rust) has an introduction.
 """
 FILES_PAGE = """# Source files
 

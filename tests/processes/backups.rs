@@ -18,7 +18,7 @@ use quorate_tests::{Cluster, http, run, wait_until};
 
 const PLACE: &str = "s3://backups/shop";
 
-/// What the clients know about a key.
+/// The clients' view of a key.
 #[derive(Clone, Copy, Debug)]
 struct LastWrite {
     /// The value of the last acknowledged write. `None` for a delete.
@@ -146,7 +146,10 @@ fn a_backup_survives_the_loss_of_the_whole_cluster() {
     // The new cluster has made a backup, too. It must not be restored by mistake.
     let _ = backup(&["create", "--to", PLACE]).expect(0);
     let rejected = backup(&["restore", "--from", PLACE]).expect(1);
-    assert!(rejected.stderr.contains("several clusters"), "{rejected:?}");
+    assert!(
+        rejected.stderr.contains("multiple clusters"),
+        "{rejected:?}"
+    );
     let _ = backup(&["restore", "--from", PLACE, "--cluster", &old]).expect(0);
     let exported = new.cli(&["export", "orders"]).expect(0);
     let lines = exported.text().lines();
@@ -159,7 +162,7 @@ fn a_backup_survives_the_loss_of_the_whole_cluster() {
         let found = restored
             .get(&key)
             .and_then(|value| value.as_str()?.parse::<u32>().ok());
-        // Clients went on writing while the backup was made.
+        // Clients kept writing while the backup was made.
         let is_later = latest[&key].acknowledged > began || latest[&key].is_uncertain;
         compared += u32::from(!is_later);
         assert!(
@@ -186,7 +189,7 @@ fn nodes_make_backups_on_schedule_and_report_if_they_cannot() {
     // Nobody has created the key yet.
     let status = || run(&mut cluster.command(&["status"]));
     assert!(wait_until(BOUND, || {
-        status().text().contains("cannot read the key")
+        status().text().contains("failed to read backup key")
     }));
     cluster.ok(&["backup", "create", "--to", &place]);
     let began = Instant::now();
@@ -203,7 +206,8 @@ fn nodes_make_backups_on_schedule_and_report_if_they_cannot() {
     assert!(wait_until(BOUND, || {
         let status = status();
         let text = status.text();
-        text.contains("[backup_status]: Latest backup") && !text.contains("cannot read the key")
+        text.contains("[backup_status]: Latest backup")
+            && !text.contains("failed to read backup key")
     }));
     let verified = cluster.cli(&["backup", "verify", "--from", &place]);
     assert!(verified.expect(0).text().contains("complete"));
@@ -299,7 +303,7 @@ fn with_a_node_down_a_bucket_fails_alone() {
     for shown in [from(0, "list"), from(1, "verify")] {
         let text = shown.text();
         assert!(text.contains("complete"), "{text}");
-        assert!(text.contains("partial, lacks cache, strict"), "{text}");
+        assert!(text.contains("partial, missing cache, strict"), "{text}");
     }
     for shown in [from(0, "list -o json"), from(1, "verify -o json")] {
         assert_eq!(shown.json()["backups"][1]["partial"], true);
@@ -314,14 +318,14 @@ fn with_a_node_down_a_bucket_fails_alone() {
     }
     let restored = from(1, "restore");
     for bucket in ["cache", "strict"] {
-        let left_out = format!("left out bucket '{bucket}'");
+        let left_out = format!("skipped bucket '{bucket}'");
         assert!(partial.stderr.contains(&left_out), "{partial:?}");
         let hint = format!("--at {first} --bucket '{bucket}'");
         assert!(restored.stderr.contains(&hint), "{restored:?}");
     }
     // A linearizable bucket cannot be created while a node is down.
     assert!(
-        restored.stderr.contains("left out bucket 'locks'"),
+        restored.stderr.contains("skipped bucket 'locks'"),
         "{restored:?}"
     );
     assert_eq!(cli(&cluster, 0, "get carts ada").text().trim(), "milk");
@@ -330,7 +334,7 @@ fn with_a_node_down_a_bucket_fails_alone() {
     let missing = |node| cluster.metric(node, "quorate_backup_missing_buckets");
     let is_reported = || missing(1) == Some(2) && missing(2) == Some(2);
     assert!(wait_until(2 * BOUND, is_reported));
-    let warning = "the latest backup is partial, because 'cache', 'strict'";
+    let warning = "latest backup is partial: failed to read 'cache', 'strict'";
     let is_shown = || cluster.cli(&["status"]).text().contains(warning);
     assert!(wait_until(BOUND, is_shown));
 }

@@ -104,7 +104,7 @@ fn invalid_loads_are_usage_errors() {
         (["--size", "9000000"], "8388608"),
         (["--in-flight", "0"], "1..=65536"),
         (["--rate", "0"], "requests per second"),
-        (["--interval", "0"], "longer than 0"),
+        (["--interval", "0"], "greater than 0"),
         (["--workload=a", "--mix=put"], "cannot be used with"),
         (["--pids", "0"], "no such process"),
     ] {

@@ -45,7 +45,7 @@ fn run_app(dir: &Path, rounds: &AtomicUsize, stop: &AtomicBool) {
 /// Changes files, and waits until these processes have reloaded them.
 fn reloading(dir: &Path, processes: &[&str], change: impl FnOnce()) {
     let log = |name: &str| fs::read_to_string(dir.join(format!("{name}.log"))).unwrap();
-    let reloads = |name: &str| log(name).matches("reloaded the certificate files").count();
+    let reloads = |name: &str| log(name).matches("reloaded certificate files").count();
     let before = Vec::from_iter(processes.iter().map(|name| (*name, reloads(name))));
     change();
     for (name, before) in before {

@@ -1,4 +1,4 @@
-//! Tests certificate lifetimes, offline renewal, and the CAs of companies.
+//! Tests certificate lifetimes, offline renewal, and external CAs.
 
 use std::fs;
 use std::path::Path;
@@ -97,7 +97,7 @@ fn prepare_renews_a_due_certificate_and_stores_no_administrator_key() {
     quorate(&cluster, prepare);
     assert!(!cluster.dir().join("volume/client").exists());
     let prepare = format!("{prepare} --client-dir memory");
-    assert_says(&quorate(&cluster, &prepare), "exists already");
+    assert_says(&quorate(&cluster, &prepare), "already exists");
     for until in [SystemTime::now() + DAY, SystemTime::now() - DAY] {
         age(&cluster, "volume/node-1", "node", 3, until);
         quorate(&cluster, &prepare);

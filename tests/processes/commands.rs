@@ -129,10 +129,7 @@ fn a_key_is_put_read_resolved_and_deleted() {
     assert_eq!(cli(&["get", "b", "empty"]).expect(0).stdout, b"");
     // The user has forgotten the key, and no one types a value.
     let forgotten = cli(&["put", "products/tea", "x"]).expect(2);
-    assert!(
-        forgotten.stderr.contains("BUCKET KEY VALUE"),
-        "{forgotten:?}"
-    );
+    assert!(forgotten.stderr.contains("missing value"), "{forgotten:?}");
     let _ = cli(&["put", "b", "empty", "--file", "-", "--ttl", "60"]).expect(0);
 
     for line in ["put b file v --if-absent", "delete b k --if-present"] {

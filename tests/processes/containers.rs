@@ -56,7 +56,7 @@ fn is_at_rest(cluster: &Cluster) -> bool {
 #[ignore = "slow"]
 fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
     let mut cluster = Cluster::init_with_capacity(3, 2);
-    // What the Secret contains.
+    // The contents of the Secret.
     let (made, secret) = (cluster.dir().join("cluster"), cluster.dir().join("secret"));
     fs::create_dir(&secret).expect("a directory");
     for file in [

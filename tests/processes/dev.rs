@@ -215,13 +215,10 @@ fn latency_between_regions_is_simulated() {
     };
     for (arguments, words) in [
         (&["--latency"][..], "--regions"),
-        (
-            &["--regions", "eu", "--latency"],
-            "such as --regions eu,us,ap",
-        ),
+        (&["--regions", "eu", "--latency"], "try --regions eu,us,ap"),
         (
             &["--regions", "eu,us", "--latency", "eu:uk=5ms"],
-            "name two of eu, us",
+            "(regions: eu, us)",
         ),
         (
             &["--regions", "eu,us", "--latency", "eu:us"],
@@ -229,7 +226,7 @@ fn latency_between_regions_is_simulated() {
         ),
         (
             &["--regions", "eu,us", "--latency", "eu:us=fast"],
-            "is not a duration",
+            "invalid duration 'fast'",
         ),
     ] {
         let rejected = run(ours(&["dev"]).args(arguments));

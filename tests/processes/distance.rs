@@ -1,4 +1,4 @@
-//! Nodes that are far apart, connected by links with the latency of real distances.
+//! Nodes connected by links with WAN latency.
 
 use std::time::Duration;
 

@@ -23,7 +23,7 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// The keys that have a value. A counter, set or map is its JSON. Other values are a list of texts.
 pub(crate) type Values = BTreeMap<String, Json>;
 
-/// What a client has got.
+/// The data a client has received.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct ReceivedEvents {
     pub(crate) values: Values,

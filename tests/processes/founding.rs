@@ -40,7 +40,7 @@ fn the_commands_fail_if_the_node_rejects_them() {
     let cluster = start(1);
     for command in ["force-start", "force-start", "create-cluster --force"] {
         let error = at_node(&cluster, 1, command);
-        assert_says(&error, "rejected the command, because its state is active");
+        assert_says(&error, "rejected the command: state is active");
     }
 }
 
@@ -80,6 +80,6 @@ fn an_intact_peer_prevents_a_founding_that_was_requested_before_the_start() {
     assert_says(&at_node(&cluster, 0, "create-cluster"), "pending");
     cluster.start_node(1);
     let node = cluster.node(1);
-    let is_rejected = wait_until(BOUND, || node.log().contains("rejecting the command"));
+    let is_rejected = wait_until(BOUND, || node.log().contains("start command rejected"));
     assert!(is_rejected, "{}", node.log());
 }

@@ -69,7 +69,7 @@ fn nodes_with_new_addresses_are_found_over_ipv6() {
     let states = status["nodes"].as_array().expect("nodes").iter();
     let states: Vec<_> = states.map(|node| node["state"].clone()).collect();
     assert_eq!(states, ["up", "up", "up"], "{status}");
-    // A node that shuts down normally tells the others.
+    // A node that shuts down normally notifies the others.
     cluster.stop_node(2, SOON);
     assert!(wait_until(SOON, || {
         let status = cluster.cli(&["status", "-o", "json", "--endpoint", &one]);
@@ -108,7 +108,7 @@ fn status_shows_a_node_that_is_in_no_layout() {
     };
     let words = [
         "node-4",
-        "in no layout",
+        "not a member",
         "quorate cluster join",
         "Cluster is healthy.",
     ];

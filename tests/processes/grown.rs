@@ -82,7 +82,7 @@ fn replacing_a_disk_gives_no_lock_a_second_holder() {
     }
 }
 
-/// In its first layout, the wiped node has no peer that could tell it of the bucket.
+/// In its first layout, the wiped node has no peer that could inform it of the bucket.
 #[test]
 #[ignore = "slow"]
 fn replacing_a_disk_hides_no_redis_database() {

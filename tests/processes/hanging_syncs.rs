@@ -33,7 +33,7 @@ fn a_node_whose_syncs_hang_is_not_ready_and_fails_the_status_check() {
     assert!(wait_until(BOUND, is_reported));
     let status = cluster.cli(&["status", "--check"]).expect(1);
     let words = Vec::from_iter(status.text().split_whitespace()).join(" ");
-    let warning = "node-3 is not ready: it is unhealthy, because syncs of its disk hang";
+    let warning = "node-3 is not ready: unhealthy: disk syncs are stalled";
     assert!(words.contains(warning), "{words}");
     assert!(is_ready(1) && is_ready(2));
     for i in 0..30 {

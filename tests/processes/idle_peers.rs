@@ -7,8 +7,8 @@ use quorate_tests::{Cluster, http, wait_until};
 /// Each node monitors four of its six peers.
 const NODES: u16 = 7;
 
-/// The cut is one-way, and SWIM's indirect probes pass through node 2. So only each node's own
-/// connection can tell.
+/// The cut is one-way, and SWIM's indirect probes pass through node 2, so only a node's own
+/// connection can detect it.
 #[test]
 #[ignore = "slow"]
 fn both_ends_notice_a_cut_link_and_no_half_open_connection_remains() {

@@ -66,7 +66,7 @@ impl Store<'_> {
     }
 }
 
-/// What one client has done so far.
+/// One client's progress.
 #[derive(Default)]
 struct Log {
     acknowledged: Vec<String>,

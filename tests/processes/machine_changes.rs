@@ -219,9 +219,21 @@ fn one_command_replaces_or_drains_a_machine() {
         "--machine",
         "machine-4",
     ];
-    assert!(machines.cluster.cli(&again).stderr.contains("is taken"));
+    assert!(
+        machines
+            .cluster
+            .cli(&again)
+            .stderr
+            .contains("is already taken")
+    );
     let too_many = ["enroll", &machines.file(""), "--nodes", "65535"];
-    assert!(machines.cluster.cli(&too_many).stderr.contains("at most"));
+    assert!(
+        machines
+            .cluster
+            .cli(&too_many)
+            .stderr
+            .contains("too many nodes")
+    );
     machines.run(4..=4);
     machines.change(&["join", &file]);
     machines.kill(3);
@@ -278,7 +290,7 @@ fn a_replacement_inherits_the_zone_but_not_the_name() {
     cluster.ok(&["cluster", "apply", "--follow", "--version", "2"]);
     let is_unknown = || {
         let plan = cluster.cli(&["cluster", "plan", "--dead", "node-1"]);
-        plan.stderr.contains("no node or machine named node-1")
+        plan.stderr.contains("node or machine not found: node-1")
     };
     assert!(wait_until(BOUND, is_unknown));
 

@@ -18,8 +18,8 @@ fn start_machine(cluster: &mut Cluster, machine: u16) {
     cluster.start_node_as(2 * machine - 1, &mut server);
 }
 
-/// A broken disk or a mistake with files concerns one node. The others of its process go on, and
-/// start it when its files are in order again.
+/// A failed disk or a file error affects one node. Its colocated nodes keep running, and it
+/// restarts once its files are repaired.
 #[test]
 #[ignore = "slow"]
 fn a_node_with_a_corrupt_file_does_not_end_its_neighbours() {
@@ -45,7 +45,7 @@ fn a_node_with_a_corrupt_file_does_not_end_its_neighbours() {
     assert!(wait_until(SOON, is_named), "{:?}", warnings(&cluster));
     assert!(wait_until(SOON, || failed(&cluster) == Some(1)));
 
-    // Even if its port is in use when the node tries again, the others go on.
+    // The others keep running even if its port is in use when the node retries.
     let port = TcpListener::bind(cluster.address(2)).expect("the node does not run");
     std::fs::rename(&data, data.with_extension("corrupt")).expect("moved away");
     let is_in_use = |warning: &String| warning.contains("in use");

@@ -318,7 +318,7 @@ fn changes_of_weights_and_zones_interrupt_no_request() {
             history.contains("node-1: weight 3, zone attic"),
             "{history}"
         );
-        assert!(staged(&["revert"]).contains("Nothing was staged"));
+        assert!(staged(&["revert"]).contains("No staged changes"));
     });
     let history = recorder.history();
     let failed: Vec<&Operation> = history

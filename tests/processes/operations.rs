@@ -1,4 +1,4 @@
-//! Tests the tools of operators: status, correlated logs, resource limits, shell completions and
+//! Tests operator tools: status, correlated logs, resource limits, shell completions and
 //! manual pages.
 
 use std::fs;
@@ -23,7 +23,7 @@ fn status_shows_nodes_and_problems() {
         "node-1",
         "node-2",
         "node-3",
-        "SHARE",
+        "OWNS",
         "33.3%",
         "Cluster is healthy.",
     ] {
@@ -56,7 +56,7 @@ fn status_shows_nodes_and_problems() {
     let down = cluster.ok(&["status", "--endpoint", &one]);
     assert!(down.text().contains("]: node-3"), "{down:?}");
     assert!(!down.text().contains("Cluster is healthy"), "{down:?}");
-    // A node without a quorum still answers status requests.
+    // A node without a quorum still serves status requests.
     cluster.kill_node(2);
     assert!(wait_until(SOON, || {
         let alone = cluster.ok(&["status", "--endpoint", &one]);
@@ -113,13 +113,7 @@ fn a_request_id_is_in_the_logs_of_all_involved_nodes() {
         reply.status() == 204 && wait_until(Duration::from_secs(2), is_coordinator)
     }));
     assert_eq!(id.len(), 32, "{id}");
-    let coordinator = [
-        "put",
-        "local replica",
-        "merge",
-        "responded",
-        "a slow request",
-    ];
+    let coordinator = ["put", "local replica", "merge", "responded", "slow request"];
     let expected = [&coordinator[..], &["merge"], &["merge"]];
     for (node, expected) in nodes.iter().zip(expected) {
         assert!(
@@ -131,7 +125,7 @@ fn a_request_id_is_in_the_logs_of_all_involved_nodes() {
     let lines = lines_about(&nodes[0], &id);
     let slow = lines
         .iter()
-        .find(|line| line["message"] == "a slow request")
+        .find(|line| line["message"] == "slow request")
         .expect("one");
     assert_eq!(
         (&slow["operation"], &slow["outcome"]),
@@ -174,7 +168,7 @@ fn slow_requests_are_logged_without_keys_and_with_a_limit() {
     let log = node.log();
     let slow = log
         .lines()
-        .filter(|line| line.contains("a slow request"))
+        .filter(|line| line.contains("slow request"))
         .count();
     assert!((10..=30).contains(&slow), "{slow} lines:\n{log}");
     assert!(log.contains("key_bytes=8"), "{log}");

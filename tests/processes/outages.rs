@@ -1,4 +1,4 @@
-//! What the commands and the log say during an outage, and while a replaced disk recovers.
+//! CLI and log output during an outage and during recovery after a disk replacement.
 
 use std::fs;
 use std::time::Duration;
@@ -150,7 +150,7 @@ fn the_plan_prints_a_working_command_if_a_wiped_node_must_vote() {
     let plan = run(&cluster, 0, plan);
     assert_says(&plan, "node-2 may have lost state");
     let mut lines = plan.lines();
-    let apply = lines.find_map(|line| line.strip_prefix("Do it with: quorate "));
+    let apply = lines.find_map(|line| line.strip_prefix("To apply, run: quorate "));
     run(&cluster, 0, apply.expect("a command"));
 }
 

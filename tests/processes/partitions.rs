@@ -1,4 +1,4 @@
-//! Clusters with other numbers of partitions than the default.
+//! Clusters with non-default partition counts.
 
 use quorate_tests::{Cluster, http};
 

@@ -60,7 +60,7 @@ fn lists_sorted_sets_and_fractions_are_shown_and_kept() {
     let restore = ["backup", "restore", "--from", &backups];
     cluster.ok(&[&restore[..], &["--bucket", "redis-0", "--as", "redis-2"]].concat());
 
-    // The replies are text, so only the exports can tell bytes apart.
+    // The replies are text, so only the exports can distinguish raw bytes.
     let mut content = |database: &str| {
         client.call(&["SELECT", database]);
         let read = |line: &&str| client.call(&Vec::from_iter(line.split(' ')));

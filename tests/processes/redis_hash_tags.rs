@@ -105,7 +105,7 @@ fn a_changed_watch_lets_exec_write_no_hash_tag_at_all() {
     assert_eq!(pipeline(&mut client, &elsewhere), "*-1");
 
     let rejected = call(&mut client, "WATCH a b");
-    assert!(rejected.contains("in braces"), "{rejected}");
+    assert!(rejected.contains("add a common hash tag"), "{rejected}");
     assert!(pipeline(&mut client, &elsewhere).starts_with("-EXECABORT"));
     let lines = ["WATCH w", "MULTI", "INCR elsewhere", "FLUSHDB", "EXEC"];
     assert!(pipeline(&mut client, &lines).starts_with("-EXECABORT"));
@@ -196,7 +196,10 @@ fn what_reaches_a_second_hash_tag_stores_nothing() {
     let script = "EVAL \"redis.call('SET', 'a', 1) redis.call('GET', 'b') return 1\" 0";
     for line in [script, "MSETNX a 1 b 2", "SUNIONSTORE a b"] {
         let rejected = call(&mut client, line);
-        assert!(rejected.contains("in braces"), "{line}: {rejected}");
+        assert!(
+            rejected.contains("add a common hash tag"),
+            "{line}: {rejected}"
+        );
         assert_eq!(call(&mut client, "EXISTS a b"), ":0");
     }
     let lines = ["SADD a 1 2", "SADD b 2 3", "SINTER a b"];
@@ -286,7 +289,7 @@ fn a_large_value_breaks_no_promise_of_a_command_with_several_keys() {
 
     let many = "local t = {} for i = 1, 7000 do t[i] = 'a' end redis.call('MGET', unpack(t))";
     let rejected = client.call(&["EVAL_RO", many, "0"]);
-    assert!(rejected.contains("reply is too large"), "{rejected}");
+    assert!(rejected.contains("reply too large"), "{rejected}");
 
     let long = format!("MSET {{t}}a 1 {{t}}{} 2", "x".repeat(1_100));
     assert_eq!(pipeline(&mut client, &[&long, "EXISTS {t}a"]), ":0");

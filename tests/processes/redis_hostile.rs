@@ -61,11 +61,11 @@ fn replies_are_counted_before_they_are_built() {
     let hmget = RedisClient::encoded(&repeated(&["HMGET", "h"], "f", 1_000));
     let replies = client.exchange(&[&b"HSET h g 1\r\n"[..], &hmget].concat(), 2);
     assert_eq!(replies[0], ":1");
-    assert!(replies[1].contains("its reply is too large"), "{replies:?}");
+    assert!(replies[1].contains("or reply too large"), "{replies:?}");
     let script = "for i=1,200 do redis.call('GETEX',KEYS[1],'PERSIST') end return 1";
     let reply = client.call(&["EVAL", script, "1", "s"]);
     assert!(
-        reply == ":1" || reply.contains("has run for 1 s"),
+        reply == ":1" || reply.contains("timed out after 1 s"),
         "{reply}"
     );
     assert!(peak_mib(&mut cluster) - before < GROWTH_MIB_MAX);
@@ -87,7 +87,7 @@ fn a_transaction_keeps_only_its_arguments_and_has_a_limit() {
 
     let commands = format!("MULTI\r\n{}EXEC\r\n", "COMMAND\r\n".repeat(5_000));
     let replies = client.exchange(commands.as_bytes(), 5_002);
-    assert!(replies[5_001].ends_with("send fewer commands at once"));
+    assert!(replies[5_001].ends_with("reduce the pipeline depth"));
     assert!(peak_mib(&mut cluster) - before < GROWTH_MIB_MAX);
 
     let exists = RedisClient::encoded(&repeated(&["EXISTS"], "k", 100_000));
@@ -97,7 +97,7 @@ fn a_transaction_keeps_only_its_arguments_and_has_a_limit() {
     );
     assert_eq!(
         replies[3],
-        "-ERR the transaction is too large: send several"
+        "-ERR transaction too large; split it into smaller ones"
     );
     assert!(replies[4].starts_with("-EXECABORT"));
 }
@@ -136,7 +136,7 @@ fn a_pattern_has_a_budget() {
         "*0"
     );
     let reply = client.call(&["KEYS", &format!("*{}b", "a".repeat(500))]);
-    assert!(reply.contains("too much work"), "{reply}");
+    assert!(reply.contains("too expensive"), "{reply}");
 }
 
 #[test]

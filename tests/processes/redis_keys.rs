@@ -63,7 +63,7 @@ fn scripts_that_wait_for_one_key_share_a_read_and_a_write() {
     let endless = eval("redis.call('INCR', KEYS[1]) while true do end", "n");
     let (one, get) = (eval(INCREMENT, "n"), b"GET n\r\n".to_vec());
     let replies = client.exchange(&[&one[..], &endless, &one, &get, &one].concat(), 5);
-    assert!(replies[1].contains("has run for 1 s"), "{replies:?}");
+    assert!(replies[1].contains("timed out after 1 s"), "{replies:?}");
     assert_eq!(
         [0, 2, 3, 4].map(|at| &replies[at]),
         [":501", ":502", "502", ":503"]

@@ -85,7 +85,7 @@ fn a_limit_rejects_all_that_a_transaction_does_to_its_hash_tag() {
         "INCR q",
     ];
     assert_eq!(pipeline(&mut client, &lines), ":2");
-    // An error that Redis has too concerns only its command.
+    // An error that Redis also returns affects only its command.
     let reply = multi(&mut client, &["LPOP {q}todo", "INCR {q}done"]);
     assert!(reply.starts_with("*2 job -WRONGTYPE"), "{reply}");
 }

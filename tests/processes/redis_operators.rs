@@ -1,4 +1,4 @@
-//! What operators see of Redis clients: metrics, the log, and `quorate status`.
+//! Observability of Redis clients: metrics, the log and `quorate status`.
 
 use std::net::TcpStream;
 
@@ -39,9 +39,9 @@ fn rejected_commands_are_in_the_metrics_the_log_and_the_status() {
     );
 
     let log = cluster.node(1).log();
-    let logged = log.matches("a command of a Redis client was rejected");
+    let logged = log.matches("rejected Redis command;");
     assert_eq!(logged.count(), 2, "{log}");
-    assert!(log.contains("not a job queue"), "{log}");
+    assert!(log.contains("keep job queues"), "{log}");
     assert!(!log.contains("'secret'"), "a value is in the log: {log}");
 }
 

@@ -9,12 +9,12 @@ fn a_hostile_script_fails_alone_and_changes_nothing() {
     let address = addresses[0].clone();
     let many = "local s=('x'):rep(8e6) local t={} for i=1,1000 do t[i]=s end";
     for (text, expected) in [
-        ("return (''):find(('a*'):rep(2000000))", "has crashed"),
+        ("return (''):find(('a*'):rep(2000000))", "worker crashed"),
         (
             "return ('a'):rep(100):find(('a-'):rep(20) .. 'b')",
-            "has run for 1 s",
+            "timed out after 1 s",
         ),
-        ("return ('a'):rep(1e9)", "more memory"),
+        ("return ('a'):rep(1e9)", "memory limit"),
         (&format!("{many} return t"), "too large"),
         (&format!("{many} return redis.call(unpack(t))"), "too large"),
     ] {
@@ -23,7 +23,7 @@ fn a_hostile_script_fails_alone_and_changes_nothing() {
         let replies = call_redis(&address, &(hostile + next));
         let lines: Vec<&str> = replies.lines().collect();
         // On a busy machine, any of them can reach its deadline first.
-        let is_late = lines[0].contains("has run for 1 s");
+        let is_late = lines[0].contains("timed out after 1 s");
         assert!(is_late || lines[0].contains(expected), "{text}: {replies}");
         assert_eq!(lines[1..], [":0", "+OK"], "{text}");
     }

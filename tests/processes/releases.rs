@@ -65,7 +65,7 @@ fn read_release(folder: &Path) {
     });
     has_samples(&cluster, &samples, "data directory");
 
-    // A client that was away during the update goes on with its token, session and context.
+    // A client that was away during the update continues with its token, session and context.
     let url = cluster.url(2, "carts", "siblings");
     let rejected = http().get(&url).call().expect("a response");
     assert_eq!(rejected.status(), 401, "nodes ask for a token");
@@ -133,7 +133,11 @@ fn reject_and_move(preview: &str) {
     let old = unpack(&folder);
     let before = contents(old.dir());
     let rejected = run(&mut old.server(1)).expect(1);
-    for words in ["another build", "quorate backup create", "quorate import"] {
+    for words in [
+        "incompatible build",
+        "quorate backup create",
+        "quorate import",
+    ] {
         assert!(rejected.stderr.contains(words), "{rejected:?}");
     }
     assert!(contents(old.dir()) == before, "the files have changed");

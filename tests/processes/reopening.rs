@@ -172,7 +172,7 @@ fn a_node_recovers_when_it_can_open_files_again() {
         wait_until(BOUND, || cluster
             .node(1)
             .log()
-            .contains("the disk takes no writes")),
+            .contains("disk not writable")),
         "it did not run out of files"
     );
     cluster.node(1).limit(Resource::Nofile, None);

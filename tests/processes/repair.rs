@@ -50,7 +50,7 @@ fn delete(cluster: &Cluster, node: u16, number: usize) {
     assert!(status == 204, "{url}: {status}");
 }
 
-/// The values that a node holds itself. All other nodes are paused, so it answers alone.
+/// The values that a node holds itself. All other nodes are paused, so it responds alone.
 fn held_by(cluster: &Cluster, node: u16) -> Vec<Option<String>> {
     let agent = http();
     (0..KEYS)
@@ -203,7 +203,7 @@ fn rolled_back_and_empty_disks_recover_without_deleted_keys() {
     let one = cluster.ok(&["repair", "--partition", "0"]);
     assert!(
         one.text()
-            .contains("no key differed: 1 partitions, 2 exchanges"),
+            .contains("no differences found: 1 partitions, 2 exchanges"),
         "{one:?}"
     );
     let none = cluster.cli(&["repair", "--partition", "65000"]).expect(1);

@@ -255,8 +255,8 @@ fn an_alteration_can_be_rejected_paused_and_reverted() {
     run(&cluster, 0, "bucket create b --keyspace shop --n 2 --r 2");
     fill(&cluster, "b", 1..=KEYS);
     for (code, line, words) in [
-        (3, "keyspace alter shoe --n 3", "no keyspace"),
-        (3, "keyspace alter b --n 3", "of the keyspace 'shop'"),
+        (3, "keyspace alter shoe --n 3", "keyspace not found"),
+        (3, "keyspace alter b --n 3", "in keyspace 'shop'"),
         (1, "keyspace alter shop --n 4", "number of machines"),
         (1, "keyspace alter shop --n 1", "r=2"),
         (1, "keyspace alter shop --regions us", "no region 'us'"),
@@ -274,7 +274,7 @@ fn an_alteration_can_be_rejected_paused_and_reverted() {
     assert_replication(&cluster, "b", &two);
     run(&cluster, 0, "cluster revert");
     let rejected = run(&cluster, 1, "cluster apply --version 2");
-    assert_says(&rejected, "nothing is staged");
+    assert_says(&rejected, "no staged changes");
 
     // The opposite alteration replaces a paused one.
     run(&cluster, 0, "cluster pause");

@@ -122,7 +122,7 @@ fn a_region_joins_and_retires_and_backups_from_before_and_after_are_restored() {
     drop_buckets(&cluster, &["both", "other"]);
     let restore = format!("backup restore --from {before}");
     let said = run(&cluster, 1, &restore);
-    assert_says(&said, "left out bucket 'american'");
+    assert_says(&said, "skipped bucket 'american'");
     assert_says(&said, "create american --regions REGIONS --kind 'lww'");
     assert_has(&cluster, 1, "both", "before");
     assert_has(&cluster, 3, "other", "before");
@@ -208,11 +208,11 @@ fn a_bucket_of_a_lost_region_fails_until_the_region_returns() {
     );
 
     // A new backup lacks the lost bucket. A restore names the backup that has it.
-    assert_says(&run(&cluster, 1, &backup), "left out bucket 'american'");
+    assert_says(&run(&cluster, 1, &backup), "skipped bucket 'american'");
     drop_buckets(&cluster, &["other", "redis-0"]);
     let restore = format!("backup restore --from {backups}");
     let said = run(&cluster, 1, &restore);
-    assert_says(&said, "lacks bucket 'american'");
+    assert_says(&said, "is missing bucket 'american'");
     let (_, hint) = said.split_once("--at ").unwrap();
     let (time, _) = hint.split_once(' ').unwrap();
     let restore = format!("{restore} --at {time}");

@@ -117,14 +117,17 @@ fn an_operator_revokes_a_node_unless_it_is_a_member() {
     assert_says(&run(&cluster, 2, "access revoke node-2"), "--kind");
     let revoke = |name: &str| format!("access revoke {name} --kind certificate");
     assert_says(&run(&cluster, 2, &revoke("node-2")), "is a token");
-    assert_says(&run(&cluster, 2, &revoke("../x")), "not a name");
+    assert_says(
+        &run(&cluster, 2, &revoke("../x")),
+        "invalid credential name",
+    );
     let high = cluster.dir().join("high");
     let issue = format!("certificates issue cli {} --enrollment", high.display());
     run(&cluster, 2, &format!("{issue} {}", u64::MAX));
     assert_says(&run(&cluster, 0, &format!("{issue} 999999")), "supersedes");
     let _ = run_as(&high, "cluster history").expect(1);
     assert!(!cluster.data_dir(1).join("REVOKED").exists());
-    assert_says(&run(&cluster, 0, &revoke("typo")), "no certificate named");
+    assert_says(&run(&cluster, 0, &revoke("typo")), "certificate not found");
     run(&cluster, 0, "access revoke node-2 --kind node");
     assert_removed(&cluster, 2);
 
@@ -133,7 +136,10 @@ fn an_operator_revokes_a_node_unless_it_is_a_member() {
     let (mut member, mut future) = (Revocations::default(), Revocations::default());
     member.revoke_node(NodeId(1), 1);
     future.revoke_client("cli", u64::MAX);
-    for (revoked, words) in [(member, "is a member"), (future, "future enrollments")] {
+    for (revoked, words) in [
+        (member, "is a cluster member"),
+        (future, "future enrollments"),
+    ] {
         let outcomes = runtime.block_on(client.revoke(client.layout().nodes(), &revoked));
         assert_says(outcomes[0].failure.as_ref().unwrap(), words);
     }
@@ -144,7 +150,10 @@ fn the_ca_key_replaces_a_revoked_cli_without_a_quorum() {
     let mut cluster = start(3);
     create_token(&cluster, "shop");
     cluster.kill_nodes(&[2, 3]);
-    assert_says(&run(&cluster, 0, "access revoke shop"), "No quorum");
+    assert_says(
+        &run(&cluster, 0, "access revoke shop"),
+        "Quorum unavailable",
+    );
     let said = run(&cluster, 0, "access revoke cli");
     assert_says(&said, "Not confirmed by node-2, node-3");
     assert_says(&run(&cluster, 1, "cluster history"), "'cli' was revoked");

@@ -54,7 +54,7 @@ fn a_node_is_unhealthy_while_its_reads_hang() {
     get_until("quorate_unhealthy", |unhealthy| unhealthy == 1);
     let status = cluster.cli(&["status"]);
     assert!(
-        status.text().contains("reads of its disk hang"),
+        status.text().contains("disk reads are stalled"),
         "{}",
         status.text()
     );

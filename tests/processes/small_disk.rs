@@ -66,7 +66,7 @@ fn a_small_volume_rejects_values_and_still_accepts_deletes() {
     }
     let has_room = wait_until(START_MAX * 3, || put(0) == 204);
     let log = cluster.node(1).log();
-    assert!(has_room && !log.contains("takes no writes"), "{log}");
+    assert!(has_room && !log.contains("disk not writable"), "{log}");
 }
 
 #[test]

@@ -8,8 +8,8 @@ use quorate_tests::network::{self, Link};
 use quorate_tests::{Cluster, wait_until};
 use rustix::process::Signal;
 
-const LAN: &str = "using the timeouts of a lan";
-const WAN: &str = "using the timeouts of a wan";
+const LAN: &str = "using lan timeouts";
+const WAN: &str = "using wan timeouts";
 /// Half of the longest round trip that the documentation allows.
 const DELAY: Duration = Duration::from_millis(200);
 /// A node gives up a silent peer before this time with `lan`, and after it with `wan`.

@@ -82,7 +82,7 @@ fn an_export_can_be_imported_unchanged() {
     let rejected = cluster
         .cli(&["export", "b", "--file", text(&out)])
         .expect(1);
-    assert!(rejected.stderr.contains("exists already"), "{rejected:?}");
+    assert!(rejected.stderr.contains("already exists"), "{rejected:?}");
 
     // Import into another bucket from standard input, and export that bucket, while one node is
     // down.
@@ -276,7 +276,7 @@ fn an_interrupted_import_is_run_again() {
     assert!(ended.stderr.contains(why), "{ended:?}");
     let skipped = import(&["--skip-invalid", text(&lines)]);
     assert_eq!(counts(&skipped), [10, 1_000, 1], "{skipped:?}");
-    assert!(skipped.stderr.contains("left out line 1001"), "{skipped:?}");
+    assert!(skipped.stderr.contains("skipped line 1001"), "{skipped:?}");
 
     // A value that the nodes reject also ends the import.
     let large = format!(
@@ -322,13 +322,16 @@ fn an_import_creates_the_bucket_as_it_was() {
     // The bucket exists now, and keeps its properties.
     cluster.ok(&["bucket", "update", "tags", "--r", "1"]);
     let again = cluster.ok(&["import", text(&out)]);
-    assert!(again.stderr.contains("other properties"), "{again:?}");
+    assert!(again.stderr.contains("different properties"), "{again:?}");
 
     let typo = cluster.dir().join("typo");
     let missing = cluster
         .cli(&["export", "tgas", "--file", text(&typo)])
         .expect(3);
-    assert!(missing.stderr.contains("no bucket 'tgas'"), "{missing:?}");
+    assert!(
+        missing.stderr.contains("bucket not found: 'tgas'"),
+        "{missing:?}"
+    );
     assert!(!typo.exists());
 }
 

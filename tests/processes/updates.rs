@@ -60,7 +60,7 @@ fn server(cluster: &Cluster, number: u16, version: Version) -> Command {
 /// use this node meanwhile.
 fn install(cluster: &mut Cluster, number: u16, version: Version, restarting: &AtomicUsize) {
     restarting.store(usize::from(number), Ordering::SeqCst);
-    // Requests that began before this are answered by then.
+    // Earlier requests have completed by then.
     thread::sleep(Duration::from_millis(300));
     cluster.stop_node(number, END_MAX);
     let mut command = server(cluster, number, version);
@@ -138,7 +138,9 @@ fn a_cluster_is_updated_node_by_node_and_back() {
         install(&mut cluster, 1, Version::New, &restarting);
         let early = cluster.cli(&["cluster", "upgrade"]).expect(1);
         assert!(
-            early.stderr.contains("an earlier version still runs on"),
+            early
+                .stderr
+                .contains("an older version is still running on"),
             "{early:?}"
         );
         for number in 2..=NODES {

@@ -196,8 +196,9 @@ def test_a_transaction_that_was_not_stored_publishes_nothing(nodes, connect, nam
     subscriber = connect(nodes.redis_ports[0], f"SUBSCRIBE {name}")
     client = connect(nodes.redis_ports[0], "MULTI", f"PUBLISH {name} stored")
     client.call("SET", "k" * 2000, "the key is too long")
-    assert "was not published" in client.call("EXEC")[0]
-    assert "cannot call 'publish'" in ask(client, "EVAL", "redis.call('publish', 'a', 'b')", 0)
+    assert "message not published" in client.call("EXEC")[0]
+    reply = ask(client, "EVAL", "redis.call('publish', 'a', 'b')", 0)
+    assert "'publish' is not allowed from scripts" in reply
     client.call("PUBLISH", name, "next")
     assert payload(subscriber) == "next"
 
@@ -229,7 +230,7 @@ def test_the_keyspace_reports_set_and_del(nodes, connect, name):
     one.call("SUBSCRIBE", binary)
     writer.call("SET", name.encode() + b"\xff", 1)
     assert one.read() == [b"message", binary, b"set"]
-    assert "no channels for events" in ask(writer, "SUBSCRIBE", "a", "__keyevent@0__:del")
+    assert "keyevent notifications" in ask(writer, "SUBSCRIBE", "a", "__keyevent@0__:del")
     assert writer.call("PING") == b"PONG"
 
 
@@ -273,7 +274,7 @@ def test_a_greedy_subscriber_harms_only_itself(connect):
             publisher.call("PUBLISH", "large", mebibyte)
             assert fast.read()[2] == mebibyte
         assert len(read_until_closed(slow)) < 20
-        assert "it reads its messages too slowly" in (nodes.dir / "node-1.log").read_text()
+        assert "slow consumer" in (nodes.dir / "node-1.log").read_text()
         assert ask(publisher, "PUBLISH", "large", mebibyte * 11).startswith("ERR")
 
         # A copy for each of them would exceed the memory of their client.
@@ -362,7 +363,7 @@ def test_a_crash_closes_the_subscribers(nodes, connect, name):
     nodes.start_all()
     assert [read_until_closed(subscriber) for subscriber in subscribers] == [[], []]
     assert former.call("PING") == b"PONG"
-    eventually(lambda: "subscribers were closed" in (nodes.dir / "node-1.log").read_text(), 60)
+    eventually(lambda: "disconnected subscribers" in (nodes.dir / "node-1.log").read_text(), 60)
 
 
 def test_celery_is_woken_by_the_result(regions, url):

@@ -99,12 +99,12 @@ def fill_with_misfits(valkey):
     return {
         "wide": "12000 items",
         "huge string": f"{(40 << 20) + 1} bytes",
-        "huge hash": "bytes of memory",
-        "large hash": "the limit is 8388608",
-        "long list": "the limit is 1048576",
-        "\\x" + "ff" * 512: "the key has 512 bytes",
-        "stream": "no type stream",
-        "fields that end": "expiry times",
+        "huge hash": "bytes in memory",
+        "large hash": "limit 8388608",
+        "long list": "limit 1048576",
+        "\\x" + "ff" * 512: "key too long: 512 bytes",
+        "stream": "unsupported type: stream",
+        "fields that end": "per-field TTLs",
         None: "databases 0 to 15",
     }
 
@@ -149,7 +149,7 @@ def test_a_bucket_with_keys_needs_overwrite_and_loses_keys_only_with_delete(node
     redis.Redis(port=valkey.port).set("first", 1)
     redis.Redis(port=port, db=3).set(b"surplus\xff", 1)
     redis.Redis(port=port, db=9).set("first", 1)
-    assert "'redis-3' has keys" in run(nodes, valkey.url, code=1)
+    assert "'redis-3' is not empty" in run(nodes, valkey.url, code=1)
     assert content(port, 0) == {}
 
     assert "12 stored, 0 unchanged, 0 deleted" in run(nodes, valkey.url, "--overwrite")
@@ -182,7 +182,7 @@ def test_a_url_with_a_database_copies_and_deletes_only_there(nodes, start_valkey
 def test_a_wrong_source_or_a_wrong_option_deletes_and_writes_nothing(nodes, start_valkey, tmp_path):
     port = nodes.redis_ports[0]
     redis.Redis(port=port).set("kept", 1)
-    for url, why in [(start_valkey().url, "has no keys"), (f"redis://127.0.0.1:{port}", "itself")]:
+    for url, why in [(start_valkey().url, "has no keys"), (f"redis://127.0.0.1:{port}", "Quorate server")]:
         assert why in run(nodes, url, "--overwrite", "--delete", code=1)
     assert content(port, 0).keys() == {b"kept"}
     (tmp_path / "empty").touch()
@@ -206,12 +206,13 @@ def test_a_check_needs_no_cluster_and_does_not_list_its_own_commands(start_valke
     start_valkey("--replicaof", "127.0.0.1", valkey.port)
     fill(redis.Redis(port=valkey.port))
     for _ in range(2):
-        assert "11 fit, 0 do not; 0 rejected commands" in run(None, valkey.url, "--check")
+        printed = run(None, valkey.url, "--check")
+        assert "11 compatible, 0 incompatible; 0 unsupported commands" in printed
     misfits = fill_with_misfits(valkey)
     assert_left_out(run(None, valkey.url, "--check", "-o", "json", code=1), misfits)
     redis.Redis(port=valkey.port).eval("return 1", 0)
     printed = run(None, valkey.url, "--check", code=1)
-    assert "note: clients use EVAL." in printed
+    assert "note: clients use EVAL;" in printed
     assert "key 'wide' in database 0" in printed and "command XADD (calls: 1)" in printed
 
 
@@ -262,7 +263,7 @@ def test_tls_and_a_user_who_may_only_read(nodes, start_valkey, tmp_path):
     tls = ["--from-ca", ca, "--from-certificate", certificate, "--from-key", key]
 
     assert "REDISCLI_AUTH" in run(nodes, f"rediss://{address}", *tls, code=1)
-    assert "is wrong" in run(nodes, f"rediss://mover:sesame@{address}", *tls, code=1)
+    assert "invalid username" in run(nodes, f"rediss://mover:sesame@{address}", *tls, code=1)
     assert "--from-ca" in run(nodes, f"rediss://:sesame@{address}", code=1)
     assert "rediss://" in run(nodes, f"redis://:sesame@{address}", code=1)
     assert "REDISCLI_AUTH" in run(nodes, f"rediss://mover:{PASSWORD}@{address}", *tls, code=2)
@@ -273,9 +274,9 @@ def test_tls_and_a_user_who_may_only_read(nodes, start_valkey, tmp_path):
 def test_a_source_that_may_lack_data_is_rejected(start_valkey):
     absent = free_ports(1)
     printed = run(None, f"redis://:sesame@127.0.0.1:{absent}", code=1)
-    assert f"cannot read from 127.0.0.1:{absent}: Connection refused" in printed
+    assert f"failed to read from 127.0.0.1:{absent}: Connection refused" in printed
     clustered = start_valkey("--cluster-enabled", "yes")
     assert "Redis Cluster" in run(None, clustered.url, code=1)
     replica = start_valkey("--replicaof", "127.0.0.1", 1)
-    assert "has lost its master" in run(None, replica.url, code=1)
+    assert "master link is down" in run(None, replica.url, code=1)
     assert "[/DATABASE]" in run(None, f"{replica.url}/sesame@host", code=2)

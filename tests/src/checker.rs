@@ -18,8 +18,7 @@ use crate::process::wait_until;
 /// machine takes longer.
 pub const BOUND: Duration = Duration::from_secs(60);
 
-/// Tells the clients to stop when it is dropped, even if the thread that waits for them has
-/// panicked.
+/// Stops the clients on drop, even if the thread that waits for them has panicked.
 #[derive(Debug)]
 pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 

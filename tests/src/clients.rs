@@ -87,7 +87,7 @@ impl Recorder {
     }
 }
 
-/// What a client saw in a response: a context, and the values that the context covers.
+/// A client's observation from a response: a context and the values it covers.
 #[derive(Clone, Debug)]
 struct Observation {
     context: String,

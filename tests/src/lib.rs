@@ -38,7 +38,7 @@ pub const START_MAX: Duration = Duration::from_secs(60);
 pub fn http() -> ureq::Agent {
     let config = ureq::Agent::config_builder()
         .http_status_as_error(false)
-        // Quorate answers 300 for siblings, which is not a redirect.
+        // Quorate returns 300 for siblings, which is not a redirect.
         .max_redirects(0)
         .max_redirects_will_error(false)
         .timeout_global(Some(Duration::from_secs(20)))
@@ -46,7 +46,7 @@ pub fn http() -> ureq::Agent {
     config.into()
 }
 
-/// Whether a get of this URL is answered with 200.
+/// Whether a GET of this URL returns 200.
 #[must_use]
 pub fn is_ok(url: &str) -> bool {
     let response = http().get(url).call();

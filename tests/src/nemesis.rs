@@ -296,7 +296,7 @@ impl<'a> Nemesis<'a> {
     /// and does nothing, if a rollback is not possible now.
     ///
     /// A rollback only happens while all nodes are complete and know about each other. So the other
-    /// nodes have learnt the node's later commits since the copy was taken.
+    /// nodes have learned the node's later commits since the copy was taken.
     fn roll_back(&mut self, number: u16) -> bool {
         let whole =
             self.now.is_empty() && (1..=self.nodes).all(|number| is_whole(self.cluster, number));

@@ -1,4 +1,4 @@
-//! A server for object storage, in place of a cloud. It speaks the protocol of Amazon S3.
+//! A local S3-compatible object storage server.
 
 use std::path::Path;
 use std::process::Command;

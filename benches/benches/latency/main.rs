@@ -1,4 +1,4 @@
-//! Measures latency under overload, background work and sick nodes, with server processes on this
+//! Measures latency under overload, background work and faulty nodes, with server processes on this
 //! machine. Prints each figure beside its aim, and plots latency over time.
 //!
 //! ```text

@@ -27,7 +27,7 @@ const POINTS_MAX: u64 = 200;
 const MS_MIN: f64 = 0.5;
 const MS_MAX: f64 = 10_100.0;
 
-/// What the plot shows of one run. Times are seconds since its start.
+/// The plot data for one run. Times are seconds since its start.
 pub(crate) struct Panel {
     title: &'static str,
     step: f64,

@@ -1,4 +1,4 @@
-//! The table of figures and their aims.
+//! The table of results and targets.
 
 use std::fs;
 

@@ -14,7 +14,7 @@ use plotters::prelude::*;
 use quorate_benches::output_dir;
 
 const FONT: &str = "sans-serif";
-/// Colour-blind people can tell these apart (palette of Okabe and Ito).
+/// The colour-blind-safe Okabe-Ito palette.
 const COLOURS: [RGBColor; 6] = [
     RGBColor(0x00, 0x72, 0xb2),
     RGBColor(0xd5, 0x5e, 0x00),

@@ -22,7 +22,7 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(50);
 const FAILOVER_MAX: Duration = Duration::from_secs(20);
 const UNSUPPORTED: &str = "this store has no such measurement";
 
-/// What a compare-and-set compares: etcd's revision of the key, or Quorate's context.
+/// The expected version in a compare-and-set: an etcd revision or a Quorate context.
 type Version = Bytes;
 
 /// The keys of one client, each with the version that the client has last written.

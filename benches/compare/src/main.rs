@@ -147,7 +147,7 @@ async fn main() -> Result<()> {
         let used = cpu(pids)? - before;
         let mut latencies = latencies.take();
         if latencies.is_empty() {
-            return Err("no request was answered".into());
+            return Err("no requests completed".into());
         }
         latencies.sort_unstable();
         let ms = |percent| {
@@ -306,7 +306,7 @@ async fn grpc(
         .get("grpc-status")
         .is_none_or(|status| status != "0")
     {
-        return Err(format!("etcd answers {headers:?}").into());
+        return Err(format!("etcd returned {headers:?}").into());
     }
     Ok(response.to_bytes().slice(5..))
 }
@@ -341,7 +341,7 @@ async fn send(
     let body = body.collect().await?.to_bytes();
     if !status.is_success() && Some(status) != allowed {
         return Err(format!(
-            "Quorate answers {status}: {}",
+            "Quorate returned {status}: {}",
             String::from_utf8_lossy(&body)
         )
         .into());
@@ -358,7 +358,7 @@ async fn resp(stream: &mut TcpStream, commands: &[u8], length: usize) -> Result<
         // An error, a key without a value, and a write that no replica has confirmed
         let failures = [&b"-"[..], b"$-1", b"+OK\r\n:0"];
         if read == 0 || failures.iter().any(|start| reply.starts_with(start)) {
-            return Err(format!("Redis answers {:?}", String::from_utf8_lossy(&reply)).into());
+            return Err(format!("Redis returned {:?}", String::from_utf8_lossy(&reply)).into());
         }
     }
     Ok(())

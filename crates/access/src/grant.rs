@@ -61,8 +61,8 @@ impl FromStr for BucketPattern {
         let name = text.strip_suffix('*').unwrap_or(text);
         if text.is_empty() || name.contains('*') || name.len() > BUCKET_BYTES_MAX {
             return Err(format!(
-                "'{text}' is not a bucket pattern: write the name of a bucket, or the beginning of \
-                 names and '*', such as 'cart*'"
+                "invalid bucket pattern '{text}': expected a bucket name, or a prefix followed \
+                 by '*', such as 'cart*'"
             ));
         }
         Ok(BucketPattern(text.to_owned()))

@@ -5,7 +5,7 @@ use quorate_protocol::{BucketAction, CLUSTER_BUCKET, NotifyAction, RESERVED_PREF
 use crate::ACCESS_KEY;
 use crate::role::Role;
 
-/// What a credential must allow for a request.
+/// The permissions that a request requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RequiredPermission<'a> {
     /// One of these roles is enough.
@@ -13,7 +13,7 @@ pub(crate) struct RequiredPermission<'a> {
     pub(crate) scope: Scope<'a>,
 }
 
-/// What a request is about.
+/// The scope of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Scope<'a> {
     Bucket(&'a str),
@@ -21,7 +21,7 @@ pub(crate) enum Scope<'a> {
     Cluster,
 }
 
-/// What a request needs: all of these. Nothing, if every client may send it.
+/// The permissions that a request requires, all of which must be granted. Empty if unrestricted.
 pub(crate) fn needs(request: &Request) -> Vec<RequiredPermission<'_>> {
     let of_cluster = |roles| RequiredPermission {
         roles,

@@ -46,8 +46,8 @@ impl Credential {
         }
         if header.principals.len() > 1 || !header.principals.iter().all(is_valid) {
             return Err(Rejection::Malformed(format!(
-                "invalid principal: a gateway may name one credential, with a printable name and \
-                 at most {PATTERNS_MAX} bucket patterns"
+                "invalid principal: expected one credential with a printable name and at most \
+                 {PATTERNS_MAX} bucket patterns"
             )));
         }
         // Principals are for the quotas of buckets and notifications, which these do not use.

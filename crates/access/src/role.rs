@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// What a credential allows.
+/// The permissions of a credential.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -67,7 +67,7 @@ impl FromStr for Role {
         let found = Role::ALL.into_iter().find(|role| role.name() == text);
         found.ok_or_else(|| {
             let names = Role::ALL.map(Role::name).join(", ");
-            format!("'{text}' is not a role: write one of {names}")
+            format!("invalid role '{text}': expected one of {names}")
         })
     }
 }

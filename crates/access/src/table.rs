@@ -50,7 +50,7 @@ pub struct Credential {
     pub name: String,
     /// How clients show it.
     pub kind: CredentialKind,
-    /// What it allows.
+    /// The granted permissions.
     #[serde(flatten)]
     pub grant: Grant,
     /// When it was created, in seconds since the Unix epoch.
@@ -120,8 +120,8 @@ impl Credential {
             CredentialKind::Certificate => "quorate certificates issue",
         };
         Err(Rejection::NotAllowed(format!(
-            "the {} '{}' does not have the role '{}'{scope}: an operator can create another one \
-             with `{command}`",
+            "{} '{}' does not have the role '{}'{scope}; create a credential with that role \
+             using `{command}`",
             self.kind.name(),
             self.name,
             need.roles[0]
@@ -155,15 +155,13 @@ impl fmt::Display for AuthError {
         let time =
             |s: &u64| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(*s));
         match self {
-            AuthError::NotLoaded => f.write_str(
-                "this node cannot read the cluster's current credentials yet; see /readyz",
-            ),
-            AuthError::Unknown => f.write_str(
-                "the cluster does not know it: `quorate access list` shows all credentials",
-            ),
+            AuthError::NotLoaded => {
+                f.write_str("credentials not yet loaded on this node; see /readyz")
+            }
+            AuthError::Unknown => f.write_str("unknown credential; see `quorate access list`"),
             AuthError::Revoked(name, 0) => write!(f, "'{name}' was revoked"),
             AuthError::Revoked(name, at) => write!(f, "'{name}' was revoked at {}", time(at)),
-            AuthError::Expired(name, at) => write!(f, "'{name}' has expired at {}", time(at)),
+            AuthError::Expired(name, at) => write!(f, "'{name}' expired at {}", time(at)),
         }
     }
 }
@@ -194,7 +192,7 @@ impl AccessTable {
     /// A sentence, if the bytes are not a table.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let stored: StoredTable = serde_json::from_slice(bytes)
-            .map_err(|error| format!("the stored access table is not valid: {error}"))?;
+            .map_err(|error| format!("invalid stored access table: {error}"))?;
         let mut table = AccessTable::default();
         for (key, entry) in stored.credentials {
             match Credential::deserialize(&entry) {
@@ -319,8 +317,8 @@ impl AccessTable {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if name.is_empty() || name.len() > 40 || !name.chars().all(is_allowed) {
             return Err(format!(
-                "'{name}' is not a name for a credential: use 1 to 40 letters, digits, '-', '_' \
-                 and '.'"
+                "invalid credential name '{name}': expected 1 to 40 letters, digits, '-', '_' \
+                 or '.'"
             ));
         }
         Ok(())
@@ -337,10 +335,10 @@ impl AccessTable {
     ) -> Result<(), String> {
         Self::check_name(name)?;
         if has_all_roles(name) {
-            return Err(format!("the name '{name}' is reserved: choose another one"));
+            return Err(format!("credential name '{name}' is reserved"));
         }
         if expires_s.is_some_and(|at| at > YEAR_9999_S) {
-            return Err("the expiry time is after the year 9999: leave it out".to_owned());
+            return Err("expiry time out of range: must not be later than year 9999".to_owned());
         }
         self.remove_old(created_s);
         let is_taken = |old: &Arc<Credential>| {
@@ -349,8 +347,8 @@ impl AccessTable {
         };
         if self.credentials.values().any(is_taken) {
             return Err(format!(
-                "there is already a credential named '{name}': choose another name, or revoke it \
-                 first with `quorate access revoke {name}`"
+                "credential '{name}' already exists; choose another name or revoke it with \
+                 `quorate access revoke {name}`"
             ));
         }
         if self
@@ -359,14 +357,14 @@ impl AccessTable {
             .is_some_and(|old| old.revoked_s.is_some())
         {
             return Err(format!(
-                "a certificate with the name '{name}' was revoked, and would be valid again: \
-                 choose another name"
+                "name '{name}' belongs to a revoked certificate, which would become valid \
+                 again; choose another name"
             ));
         }
         if self.credentials.len() >= CREDENTIALS_MAX && !self.credentials.contains_key(&key) {
             return Err(format!(
-                "there are {CREDENTIALS_MAX} credentials, which is the maximum: revoke some. They \
-                 leave the table after 30 days"
+                "too many credentials (limit {CREDENTIALS_MAX}); revoke unused ones, which are \
+                 removed after 30 days"
             ));
         }
         // An older certificate with this name may expire later than the new one.
@@ -571,10 +569,7 @@ mod tests {
         assert!(table.holder_of_token(&a, 20).is_ok());
         let expired = table.holder_of_token(&a, 21).unwrap_err();
         assert_eq!(expired, AuthError::Expired("a".to_owned(), 20));
-        assert_eq!(
-            expired.to_string(),
-            "'a' has expired at 1970-01-01T00:00:20Z"
-        );
+        assert_eq!(expired.to_string(), "'a' expired at 1970-01-01T00:00:20Z");
         let other_kind = Some(&CredentialKind::Certificate);
         assert_eq!(table.revoke_kind("b", other_kind, 30), 0);
         assert_eq!((table.revoke("b", 30), table.revoke("b", 30)), (1, 0));

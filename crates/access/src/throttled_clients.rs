@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use quorate_protocol::ThrottledClient;
 
-/// How long an offender is remembered, and the minimum time between its log lines.
+/// How long a client is remembered, and the minimum time between its log lines.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// The entries per [`Class`]. Further offenders are ignored, which also bounds the log.
+/// The entries per [`Class`]. Further clients are ignored, which also bounds the log.
 const ENTRIES_MAX: usize = 64;
 /// How often expired entries are removed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of offenders in a status.
+/// The number of throttled clients in a status.
 const REPORTED_MAX: usize = 16;
 
 /// The clients that have recently reached a limit. Clones share their entries.
@@ -81,7 +81,7 @@ impl ThrottledClients {
         tracing::warn!(client, limit, count, "client limit reached");
     }
 
-    /// The offenders of the last minute: credentials before addresses, the most frequent first.
+    /// The clients of the last minute: credentials before addresses, the most frequent first.
     #[must_use]
     pub fn recent(&self) -> Vec<ThrottledClient> {
         let table = self.table(Instant::now());

@@ -102,7 +102,7 @@ async fn a_bucket_joins_its_set_unless_that_has_gained_a_region() {
     // The regions of the backup count, even if they are the defaults of the cluster.
     alter(&new, "default", &["eu"]).await;
     let error = in_eu.restore(&new).await.unwrap_err();
-    assert!(error.contains("--keyspace SET"), "{error}");
+    assert!(error.contains("--keyspace KEYSPACE"), "{error}");
 
     alter(&new, "shop", &["eu"]).await;
     for backup in [everywhere, in_eu] {

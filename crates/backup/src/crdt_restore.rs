@@ -97,7 +97,8 @@ impl CrdtRestore {
         now_ms: u64,
     ) -> Result<Outcome, Error> {
         let bucket = client.bucket(name);
-        let rejected = |why: &str| Outcome::Rejected(format!("'{key}' of '{name}': {why}"));
+        let rejected =
+            |why: &str| Outcome::Rejected(format!("key '{key}' in bucket '{name}': {why}"));
         let shown = bucket.get_crdt(key).r(Quorum::Majority).await?;
         let present = shown.as_ref().map(CrdtValue::typed);
         if present.is_some() && now_ms >= self.merges_until_ms {
@@ -125,7 +126,7 @@ impl CrdtRestore {
         } else if present.is_some() {
             Outcome::Present
         } else {
-            rejected("it was deleted after a restore of this backup. Restore into a new bucket")
+            rejected("deleted after a previous restore of this backup; restore into a new bucket")
         })
     }
 }

@@ -41,8 +41,7 @@ pub struct CreateOptions {
     pub bytes_per_second: Option<u64>,
     /// Whether to upload everything, and share no files with earlier backups.
     pub full: bool,
-    /// How often to try a request before the backup goes on without an unreachable region, or
-    /// without the bucket.
+    /// Attempts per request before the backup skips an unreachable region, or the bucket.
     pub attempts: u32,
 }
 
@@ -144,12 +143,12 @@ pub async fn create(
 /// All buckets in use, by name, and the cluster's own one, which has the credentials.
 async fn all_buckets(client: &Client) -> Result<Vec<BucketDescription>, Error> {
     let buckets = client.buckets().await;
-    let buckets = buckets.map_err(Error::cluster("cannot list the buckets"))?;
+    let buckets = buckets.map_err(Error::cluster("failed to list buckets"))?;
     let buckets = buckets.into_iter().map(BucketDescription::from);
     let mut buckets: Vec<BucketDescription> = buckets.collect();
     let own = client.for_commands().bucket(CLUSTER_BUCKET);
     let own = own.manage(BucketAction::Show).await;
-    buckets.push(own.map_err(Error::cluster("cannot read the cluster's own bucket"))?);
+    buckets.push(own.map_err(Error::cluster("failed to read the system bucket"))?);
     buckets.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(buckets)
 }
@@ -202,8 +201,8 @@ async fn write_backup(
     let latest = Manifest::latest(repository, &manifest.cluster).await?;
     if latest.is_some_and(|latest| latest.number >= manifest.number) {
         return Err(Error::Rejected(
-            "another backup was made at the same time, and was complete first: this one does not \
-             count. To back up later writes, make a new one"
+            "backup discarded: a concurrent backup completed first; create a new backup to \
+             include later writes"
                 .to_owned(),
         ));
     }

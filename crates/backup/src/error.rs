@@ -9,33 +9,33 @@ use std::time::Duration;
 pub enum Error {
     /// The destination is not a directory or a URL that can be used.
     #[error(
-        "'{given}' cannot hold backups: {reason}. Write a directory, s3://BUCKET/PATH, \
-         gs://BUCKET/PATH or azure://CONTAINER/PATH"
+        "invalid backup location '{given}': {reason} (supported: a directory, s3://BUCKET/PATH, \
+         gs://BUCKET/PATH, azure://CONTAINER/PATH)"
     )]
     Destination {
-        /// What the user wrote.
+        /// The user's input.
         given: String,
-        /// What is wrong with it.
+        /// Why it is invalid.
         reason: String,
     },
     /// The storage has failed, also after several attempts.
-    #[error("cannot {doing}: {reason}")]
+    #[error("failed to {doing}: {reason}")]
     Storage {
-        /// What was done.
+        /// The failed operation.
         doing: String,
-        /// What is wrong, as far as that is known.
+        /// The cause, if known.
         reason: String,
         /// The error of the storage.
         source: object_store::Error,
     },
     /// The storage has not responded.
     #[error(
-        "cannot {doing}: the storage has not responded for {} seconds. Check whether it hangs, \
-         such as a network file system whose server is gone",
+        "failed to {doing}: backup storage timed out after {} seconds; check for a hung mount \
+         or an unreachable server",
         .after.as_secs()
     )]
     Timeout {
-        /// What was done.
+        /// The failed operation.
         doing: String,
         /// How long the operation has waited.
         after: Duration,
@@ -43,31 +43,31 @@ pub enum Error {
     /// The cluster has failed, also after several attempts.
     #[error("{doing}: {}", .source.message(None))]
     Cluster {
-        /// What was done.
+        /// The failed operation.
         doing: String,
         /// The error of the client.
         source: quorate_client::Error,
     },
     /// The key file cannot be read or written.
-    #[error("cannot {doing} the key of the backups, {path}: {reason}")]
+    #[error("failed to {doing} backup key file {path}: {reason}")]
     KeyFile {
         /// `read` or `write`.
         doing: &'static str,
         /// Its path.
         path: PathBuf,
-        /// What is wrong.
+        /// The cause.
         reason: String,
     },
     /// A file is missing, was changed, or was written with another key.
-    #[error("{path} is damaged, or was written with another key")]
+    #[error("{path} is corrupt or encrypted with a different key")]
     Damaged {
         /// Its path at the destination.
         path: String,
     },
     /// A file is gone that was stored a short time ago.
     #[error(
-        "{path} is gone, although the storage had accepted it: the storage loses files, or another \
-         backup was complete meanwhile and old files were deleted"
+        "{path} is missing after a successful upload: lost by the storage, or pruned after a \
+         concurrent backup"
     )]
     Lost {
         /// Its path at the destination.
@@ -75,8 +75,8 @@ pub enum Error {
     },
     /// A later version of Quorate has made a backup, and this version does not know its format.
     #[error(
-        "a later version has made the backup {path}: install Quorate {version} or later (this is \
-         {})",
+        "unsupported backup format in {path}; install Quorate {version} or later (current \
+         version {})",
         env!("CARGO_PKG_VERSION")
     )]
     UnsupportedVersion {
@@ -100,20 +100,20 @@ impl Error {
         let text = source.to_string();
         let reason = if text.contains("169.254.169.254") {
             // Without other credentials, the library asks the machine's cloud for some.
-            "there are no credentials for the storage: set AWS_ACCESS_KEY_ID and \
-             AWS_SECRET_ACCESS_KEY, or those of your storage"
+            "object storage credentials not found; set AWS_ACCESS_KEY_ID and \
+             AWS_SECRET_ACCESS_KEY, or your provider's equivalent"
                 .to_owned()
         } else if text.contains("NoSuchBucket") {
-            "the storage has no such bucket: create it first".to_owned()
+            "object storage bucket not found; create it first".to_owned()
         } else {
             match io_kind(&source) {
                 Some(ErrorKind::PermissionDenied) => format!(
-                    "{text}. Give the directory of the backups, and everything in it, to the user \
-                     that makes them (chown -R)"
+                    "{text}; the backup directory must be owned by the user that runs backups \
+                     (chown -R)"
                 ),
-                Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => format!(
-                    "{text}. `quorate backup prune` deletes old backups, and frees their space"
-                ),
+                Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+                    format!("{text}; run `quorate backup prune` to delete old backups")
+                }
                 _ => text,
             }
         };

@@ -52,15 +52,13 @@ impl Key {
         };
         let text = std::fs::read_to_string(path).map_err(|error| match error.kind() {
             ErrorKind::PermissionDenied => failed(format!(
-                "{error}. The user that runs the nodes must own this file (chown)"
+                "{error}; the file must be owned by the user that runs the nodes (chown)"
             )),
             _ => failed(error.to_string()),
         })?;
         let hex = text.trim().strip_prefix(HEADER).map(str::trim);
         let key = hex.and_then(|hex| blake3::Hash::from_hex(hex).ok());
-        let key = key.ok_or_else(|| {
-            failed("it is not a key file, or a later version has written it".to_owned())
-        })?;
+        let key = key.ok_or_else(|| failed("invalid or unsupported key file format".to_owned()))?;
         Ok(Key(*key.as_bytes()))
     }
 

@@ -6,7 +6,7 @@ use quorate_protocol::BucketKind;
 ///
 /// Only the readers of these files call this. All other interfaces reject the former names.
 #[must_use]
-pub fn upgrade_property((name, value): (String, String)) -> (String, String) {
+pub fn upgrade_property(name: String, value: String) -> (String, String) {
     match (name.as_str(), value.as_str()) {
         ("replica_set", _) => ("keyspace".to_owned(), value),
         ("kind", "register") => (name, BucketKind::MultiValue.name().to_owned()),

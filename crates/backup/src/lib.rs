@@ -1,8 +1,8 @@
 //! Incremental, encrypted logical backups, stored as sorted runs like an LSM tree (O'Neil et al.,
 //! 1996), in object storage or in a directory.
 //!
-//! [`create`] reads all buckets through a client, with strict quorums, while requests go on. It
-//! stores one merged copy of each key. [`restore`] writes a backup into a cluster of any size.
+//! [`create`] reads all buckets through a client, with strict quorums, while the cluster is online.
+//! It stores one merged copy of each key. [`restore`] writes a backup into a cluster of any size.
 //! [`verify`] and [`prune`] check and delete backups. The command `quorate backup` and the nodes
 //! use these functions.
 //!

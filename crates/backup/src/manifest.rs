@@ -211,8 +211,7 @@ impl Manifest {
         let plain = encode(self);
         if plain.len() > MANIFEST_BYTES_MAX {
             return Err(Error::Rejected(
-                "the backup has too many files and buckets for one place: store the next one at \
-                 another place"
+                "backup manifest too large: too many files and buckets; use a new backup location"
                     .to_owned(),
             ));
         }
@@ -232,7 +231,8 @@ impl Manifest {
             Ok(mut manifest) if origin.format <= FORMAT => {
                 let buckets = manifest.buckets.iter_mut();
                 for properties in buckets.filter_map(|bucket| bucket.properties.as_mut()) {
-                    *properties = properties.drain(..).map(upgrade_property).collect();
+                    let upgrade = |(name, value)| upgrade_property(name, value);
+                    *properties = properties.drain(..).map(upgrade).collect();
                 }
                 Ok(manifest)
             }

@@ -33,7 +33,7 @@ const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 const START_MS: u64 = 1_900_000_000_000;
 
-/// What happens to an operation of the storage.
+/// The outcome of a storage operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fault {
     Fails,
@@ -131,10 +131,10 @@ struct Model {
     elapsed_ms: Arc<AtomicU64>,
     /// The place as three machines see it, with a clock of each.
     machines: Vec<(Repository, Arc<ModelClock>)>,
-    /// What is there now, and what was there since the last complete backup began.
+    /// The current contents, and their history since the last complete backup started.
     now: Contents,
     before: Vec<Contents>,
-    /// What each backup may have: one of these values for each key. By number and time.
+    /// The permitted values per key for each backup, by backup number and time.
     expected: BTreeMap<(u64, u64), Vec<Contents>>,
 }
 
@@ -511,5 +511,5 @@ async fn a_schedule_reports_missing_and_misdated_backups() {
     let next = schedule.poll(repository, &cluster, Duration::ZERO).await;
     assert_eq!(next.unwrap(), ScheduleDecision::Start);
     let warning = schedule.warning(repository).unwrap();
-    assert!(warning.contains("is gone"), "{warning}");
+    assert!(warning.contains("is missing"), "{warning}");
 }

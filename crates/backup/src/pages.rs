@@ -21,7 +21,7 @@ pub struct ScanEntry {
     pub key: String,
     /// A hash of the writes whose values the content shows.
     pub version: u64,
-    /// What the key holds.
+    /// The key's contents.
     pub content: StoredContent,
 }
 
@@ -64,7 +64,7 @@ impl Paginator {
             match request(client, list.clone(), timeout).await? {
                 Ok(page) => return self.take(page).map(Some),
                 Err(error) if retries.wait(&error).await => {}
-                Err(error) => return Err(Error::cluster("cannot read the values")(error)),
+                Err(error) => return Err(Error::cluster("failed to read values")(error)),
             }
         }
     }
@@ -93,7 +93,7 @@ impl Paginator {
                     content,
                 }),
                 None => Err(Error::Rejected(format!(
-                    "a node responded with a damaged value of '{key}'"
+                    "received a corrupt value for key '{key}'"
                 ))),
             },
         );
@@ -114,7 +114,7 @@ pub(crate) async fn request(
     match client.call(Request::List(list), timeout).await {
         Ok(Response::Listed(listing)) => Ok(Ok(listing)),
         Ok(other) => Err(Error::Rejected(format!(
-            "a node responded to a listing with {}",
+            "unexpected response to a list request: {}",
             other.name()
         ))),
         Err(error) => Ok(Err(error)),

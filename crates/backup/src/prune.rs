@@ -42,7 +42,8 @@ impl std::str::FromStr for RetentionPolicy {
         let parts: Option<Vec<_>> = text.split(',').map(part).collect();
         parts.map(RetentionPolicy).ok_or_else(|| {
             format!(
-                "'{text}' is not a rule: write numbers of hours, days and weeks, such as 24h,7d,4w"
+                "invalid retention policy '{text}': expected hourly, daily and weekly counts, \
+                 such as 24h,7d,4w"
             )
         })
     }
@@ -89,7 +90,7 @@ impl RetentionPolicy {
     }
 }
 
-/// What to delete.
+/// Selects the backups to delete.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PruneOptions<'a> {
     /// The cluster whose backups are deleted. `None` for all clusters at this place, one by one.
@@ -101,7 +102,7 @@ pub struct PruneOptions<'a> {
     pub dry_run: bool,
 }
 
-/// What was deleted.
+/// The result of pruning.
 #[derive(Clone, Debug, Default)]
 pub struct PruneSummary {
     /// The backups that were deleted.

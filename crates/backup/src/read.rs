@@ -37,7 +37,7 @@ pub(crate) struct KeyVersion {
     pub(crate) version: u64,
 }
 
-/// What a backup does with a key.
+/// The backup action for a key.
 #[derive(Clone, Debug)]
 pub(crate) enum KeyUpdate {
     /// The previous backup has it.
@@ -87,8 +87,7 @@ impl ClusterReader {
         self.layout.regions().count() > 1 && !self.lacks_region.load(Ordering::Relaxed)
     }
 
-    /// Whether to go on without the regions that cannot be reached. `r` is the quorum that was
-    /// missed.
+    /// Whether to continue without unreachable regions. `r` is the quorum that was missed.
     fn continue_without_region(&self, error: &ClientError, r: Option<Quorum>) -> bool {
         let has_regions = self.layout.regions().count() > 1;
         let gives_up = has_regions && r == Some(Quorum::Each) && is_unreachable(error);
@@ -112,9 +111,10 @@ impl ClusterReader {
                 continue;
             }
             if !self.continue_without_region(&error, options.r) {
-                return Err(Error::cluster(format!("cannot list '{}'", list.bucket))(
-                    error,
-                ));
+                return Err(Error::cluster(format!(
+                    "failed to list bucket '{}'",
+                    list.bucket
+                ))(error));
             }
             retries = RetryState::new(self.attempts);
         }
@@ -132,7 +132,9 @@ impl ClusterReader {
                 Err(error) if self.continue_without_region(&error, options.r) => {
                     retries = RetryState::new(self.attempts);
                 }
-                Err(error) => return Err(Error::cluster(format!("cannot read '{key}'"))(error)),
+                Err(error) => {
+                    return Err(Error::cluster(format!("failed to read key '{key}'"))(error));
+                }
             }
         }
     }
@@ -316,7 +318,7 @@ impl ClusterReader {
         Ok(())
     }
 
-    /// What to do with a key, given what the previous backup has of it, and what the cluster has.
+    /// Chooses the action for a key by comparing the previous backup with the cluster.
     async fn item(
         &self,
         bucket: &str,

@@ -78,8 +78,8 @@ impl Repository {
                 let is_unsafe = url.scheme() == "s3" && endpoint.starts_with("http:");
                 if is_unsafe && std::env::var_os("AWS_ALLOW_HTTP").is_none() {
                     return Err(wrong(format!(
-                        "AWS_ENDPOINT_URL is {endpoint}, which is not encrypted: set \
-                         AWS_ALLOW_HTTP=true to allow this"
+                        "AWS_ENDPOINT_URL {endpoint} is not encrypted; set AWS_ALLOW_HTTP=true \
+                         to allow plain HTTP"
                     )));
                 }
                 let settings = std::env::vars().filter(|(name, _)| is_setting(name));
@@ -89,7 +89,7 @@ impl Repository {
                 Arc::new(PrefixStore::new(store, path)) as Arc<dyn ObjectStore>
             }
             Some(path) if !path.is_dir() => {
-                return Err(wrong("there is no such directory".to_owned()));
+                return Err(wrong("no such directory".to_owned()));
             }
             Some(path) => Arc::new(directory(&path).map_err(|error| wrong(error.to_string()))?),
         };
@@ -146,14 +146,14 @@ impl Repository {
     /// If the storage fails.
     pub async fn others(&self) -> Result<Option<String>, Error> {
         let listed = self.store.list_with_delimiter(None);
-        let listed = self.within("list the place of the backups", listed).await?;
+        let listed = self.within("list the backup location", listed).await?;
         let is_key = |name: &str| {
             let is_hex = name.bytes().all(|byte| byte.is_ascii_hexdigit());
             name.len() == self.folder.len() && is_hex && *name != *self.folder
         };
         let mut folders = listed.common_prefixes.iter().filter_map(Path::filename);
         let has_other_keys = folders.any(is_key);
-        Ok(has_other_keys.then(|| "it has backups with another key".to_owned()))
+        Ok(has_other_keys.then(|| "contains backups encrypted with a different key".to_owned()))
     }
 
     /// Runs an operation of the storage, which must end in time.
@@ -246,7 +246,7 @@ impl Repository {
         let listed = self.within(&format!("list {folder}"), listed).await?;
         if listed.len() > FILES_MAX {
             Err(Error::Rejected(format!(
-                "{folder} has more than {FILES_MAX} files: use another place for the next backups"
+                "too many files in {folder} (limit {FILES_MAX}); use a new backup location"
             )))
         } else {
             Ok(listed)

@@ -30,7 +30,7 @@ const REJECTED_MAX: usize = 20;
 /// A value that expires this soon may have expired by the clock of a node.
 const EXPIRES_SOON_MS: u64 = 60_000;
 
-/// What to restore.
+/// Restore options.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
     /// The buckets to restore, and their new names. `None` for all, with the same names.
@@ -46,7 +46,7 @@ pub struct RestoreOptions {
     pub bytes_per_second: Option<u64>,
 }
 
-/// What a restore has done.
+/// The result of a restore.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreSummary {
     /// The number of keys that were written.
@@ -68,7 +68,7 @@ pub struct RestoreSummary {
     pub missing: Vec<String>,
     /// The damaged files, with the buckets that they affect.
     pub damage: Vec<CorruptFile>,
-    /// What there is to say about the properties of buckets.
+    /// Notices about bucket properties.
     pub remarks: Vec<String>,
     /// When the backup began from which the credentials were restored, in milliseconds since the
     /// Unix epoch. Credentials that were revoked later are valid again.
@@ -84,7 +84,7 @@ impl RestoreSummary {
     }
 }
 
-/// What happened to one key.
+/// The outcome for one key.
 pub(crate) enum Outcome {
     Written,
     Present,
@@ -140,7 +140,7 @@ impl RestoreCounters<'_> {
         let (time, source) = (&self.time, &target.source);
         let why = || {
             format!(
-                "{error}. It may have some of its keys. To finish it, repeat the command with --at \
+                "{error} (the bucket may be partially restored); to resume, rerun with --at \
                  {time} --bucket '{source}' --continue"
             )
         };
@@ -190,7 +190,7 @@ pub async fn restore(
             Err(error) => {
                 let (source, mut why) = (&bucket.name, error.to_string());
                 if matches!(error, Error::Cluster { .. }) {
-                    why = format!("{why}. To retry, use --at {time} --bucket '{source}'");
+                    why = format!("{why}; retry with --at {time} --bucket '{source}'");
                 }
                 restored.left_out.insert(source.clone(), why);
             }
@@ -254,13 +254,14 @@ pub async fn restore(
         };
         if now_ms < crdts.merges_until_ms && crdts.merges_until_ms <= ended_ms {
             tally.restored.remarks.push(format!(
-                "the restore of bucket '{name}' took more than 23 hours, and after that its keys \
-                 that had a value got nothing from the backup"
+                "restore of bucket '{name}' took more than 23 hours; existing keys were skipped \
+                 after that point"
             ));
         }
         // An incomplete restore keeps its markers, so that it can be continued after a repair.
         if is_complete && let Err(error) = crdts.end(client).await {
-            let error = Error::cluster(format!("cannot finish restoring '{name}'"))(error);
+            let error =
+                Error::cluster(format!("failed to finish restoring bucket '{name}'"))(error);
             tally.fail(target, &error);
         }
     }
@@ -294,7 +295,7 @@ fn names(manifest: &Manifest, options: &RestoreOptions) -> Result<BTreeMap<Strin
         let known = has.iter().filter(|name| **name != CLUSTER_BUCKET);
         let known: Vec<&str> = known.copied().collect();
         return Err(Error::NotFound(format!(
-            "the backup has no bucket '{unknown}': it has {}",
+            "bucket '{unknown}' not found in the backup (available: {})",
             known.join(", ")
         )));
     }
@@ -349,9 +350,11 @@ async fn write(
                 continue;
             }
             let error = error.message(None);
-            return Ok(Outcome::Rejected(format!("'{key}' of '{bucket}': {error}")));
+            return Ok(Outcome::Rejected(format!(
+                "key '{key}' in bucket '{bucket}': {error}"
+            )));
         }
-        let what = format!("cannot write '{key}' of '{bucket}'");
+        let what = format!("failed to write key '{key}' in bucket '{bucket}'");
         return Err(Error::cluster(what)(error));
     }
 }
@@ -375,7 +378,9 @@ async fn write_once(
         StoredContent::Crdt(stored) => {
             match change_crdt(client, bucket, key, stored, Options::default(), None).await {
                 Ok(changed) => changed.map(|_| Outcome::Written),
-                Err(why) => Ok(Outcome::Rejected(format!("'{key}' of '{bucket}': {why}"))),
+                Err(why) => Ok(Outcome::Rejected(format!(
+                    "key '{key}' in bucket '{bucket}': {why}"
+                ))),
             }
         }
     }
@@ -405,7 +410,7 @@ async fn restore_credentials(
     let latest = Manifest::latest_where(repository, &manifest.cluster, has_them).await?;
     let latest = latest.as_ref().unwrap_or(manifest);
     if !has_them(latest) {
-        return Err(Error::NotFound("no backup has the credentials".to_owned()));
+        return Err(Error::NotFound("no backup contains credentials".to_owned()));
     }
     let mut keys = latest
         .merged(repository, true)
@@ -422,7 +427,7 @@ async fn restore_credentials(
     let Some(StoredContent::Values(saved)) = saved else {
         return Ok(None);
     };
-    let invalid = |why: String| Error::Rejected(format!("cannot restore the credentials: {why}"));
+    let invalid = |why: String| Error::Rejected(format!("failed to restore credentials: {why}"));
     let client = client.for_commands();
     let bucket = client.bucket(CLUSTER_BUCKET);
     let mut retries = RetryState::default();
@@ -449,7 +454,7 @@ async fn restore_credentials(
         match written.await {
             Ok(written) => return written.map(|()| Some(latest.started_ms)),
             Err(error) if retries.wait(&error).await => {}
-            Err(error) => return Err(Error::cluster("cannot write the credentials")(error)),
+            Err(error) => return Err(Error::cluster("failed to write credentials")(error)),
         }
     }
 }

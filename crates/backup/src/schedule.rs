@@ -46,13 +46,13 @@ pub struct Schedule {
     interval: Duration,
     /// Which backups to keep. `None` for all.
     keep: Option<RetentionPolicy>,
-    /// What the node saw when it last looked. `None` before the first look.
+    /// The result of the last check. `None` before the first.
     seen: Option<LatestBackup>,
     /// The unfinished backup, by the time of its last progress, and since when it has been so.
     under_way: Option<(u64, Duration)>,
     /// The backup that is gone although it was the latest, and when this was noticed.
     gone: Option<(String, Duration)>,
-    /// What the last deletion of old backups has to say.
+    /// The warning from the last prune.
     about_old: Option<String>,
 }
 
@@ -71,7 +71,7 @@ struct LatestBackup {
     looked_at: Duration,
 }
 
-/// What a node does next.
+/// The node's next action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ScheduleDecision {
     /// The next backup is due after this time.
@@ -240,22 +240,22 @@ impl Schedule {
             self.about_old = match prune(repository, rule, old).await {
                 Ok(pruned) => pruned.unreadable.first().map(|path| {
                     format!(
-                        "{path} is no backup: it is damaged, or somebody else has written it. Look \
-                         at it, and delete it"
+                        "invalid backup manifest {path}: corrupt or unrecognized file; inspect \
+                         and delete it"
                     )
                 }),
-                Err(error) => Some(format!("old backups cannot be deleted: {error}")),
+                Err(error) => Some(format!("failed to prune old backups: {error}")),
             };
         }
         Ok(created)
     }
 
-    /// What is wrong with the backups, although the node can make new ones.
+    /// Backup problems that do not prevent new backups.
     #[must_use]
     pub fn warning(&self, repository: &Repository) -> Option<String> {
         let warnings = [self.partial_warning(), self.repository_warning(repository)];
         let warnings = warnings.into_iter().flatten();
-        warnings.reduce(|first, second| format!("{first}. Also, {second}"))
+        warnings.reduce(|first, second| format!("{first}; {second}"))
     }
 
     fn partial_warning(&self) -> Option<String> {
@@ -268,8 +268,8 @@ impl Schedule {
             more => format!(" and {more} more"),
         };
         Some(format!(
-            "the latest backup is partial, because {named}{more} could not be read. Run `quorate \
-             backup create` to retry"
+            "latest backup is partial: failed to read {named}{more}; run `quorate backup \
+             create` to retry"
         ))
     }
 
@@ -278,8 +278,8 @@ impl Schedule {
         let is_recent = |(_, since): &&(String, Duration)| clock.elapsed() - *since < REPORTS_FOR;
         if let Some((time, _)) = self.gone.as_ref().filter(is_recent) {
             return Some(format!(
-                "the backup of {time} is gone, although it was the latest. Check who deletes files \
-                 there, and whether the right file system is mounted"
+                "latest backup ({time}) is missing; check for external deletion or an unmounted \
+                 file system"
             ));
         }
         let latest = self.seen.as_ref().and_then(|seen| seen.backup);
@@ -287,7 +287,7 @@ impl Schedule {
             Some((_, started_ms)) if started_ms > clock.now_ms() + CLOCKS_DIFFER_MS => {
                 let time = timestamp_text(started_ms);
                 Some(format!(
-                    "the last backup has the time {time}, which is in the future: a clock was wrong"
+                    "latest backup timestamp {time} is in the future; check for clock skew"
                 ))
             }
             _ => self.about_old.clone(),

@@ -37,21 +37,23 @@ impl RestoreTarget {
         check_consistency(client, bucket, name).await?;
         let first = client.bucket(name).keys().r(Quorum::Majority).limit(1);
         let first = first.await;
-        let first = first.map_err(Error::cluster(format!("cannot list '{name}'")))?;
+        let first = first.map_err(Error::cluster(format!("failed to list bucket '{name}'")))?;
         if !first.is_empty() && !continues {
             return Err(Error::Rejected(format!(
-                "bucket '{name}' has keys already: restore it under another name with --bucket \
-                 '{}' --as NEW. Only if a restore into '{name}' was interrupted, add --continue",
+                "bucket '{name}' is not empty; restore under another name with --bucket '{}' \
+                 --as NEW (use --continue only to resume an interrupted restore)",
                 bucket.name
             )));
         }
         if let Some(properties) = &bucket.properties {
             let created = create_bucket(client, name, properties).await;
-            let remark = match created.map_err(Error::cluster(format!("cannot create '{name}'"))) {
+            let remark = match created
+                .map_err(Error::cluster(format!("failed to create bucket '{name}'")))
+            {
                 Err(error) if error.has_no_replicas() => {
                     let remedy = missing_regions_hint(name, properties);
                     return Err(Error::Rejected(format!(
-                        "{error}. {remedy}. Then restore only this bucket, with --bucket"
+                        "{error}. {remedy}, then restore this bucket with --bucket"
                     )));
                 }
                 created => created?,
@@ -61,14 +63,18 @@ impl RestoreTarget {
             remarks.extend(remark);
         } else {
             let created = ensure_writable(client, name).await;
-            remarks.extend(created.map_err(Error::cluster(format!("cannot create '{name}'")))?);
+            remarks.extend(
+                created.map_err(Error::cluster(format!("failed to create bucket '{name}'")))?,
+            );
         }
         let crdts = CrdtRestore::begin(client, manifest, name, continues, now_ms).await;
-        let crdts = crdts.map_err(Error::cluster(format!("cannot begin to restore '{name}'")))?;
+        let crdts = crdts.map_err(Error::cluster(format!(
+            "failed to start restoring bucket '{name}'"
+        )))?;
         if crdts.as_ref().is_some_and(|c| c.merges_until_ms <= now_ms) {
             remarks.push(format!(
-                "bucket '{name}' has no unfinished restore of this backup from the last 23 hours, \
-                 so its keys that have a value get nothing from the backup"
+                "bucket '{name}' has no unfinished restore of this backup from the last 23 \
+                 hours; skipping existing keys"
             ));
         }
         Ok(RestoreTarget {
@@ -87,7 +93,9 @@ async fn check_consistency(
     name: &str,
 ) -> Result<(), Error> {
     let existing = describe(client, name).await;
-    let existing = existing.map_err(Error::cluster(format!("cannot describe '{name}'")))?;
+    let existing = existing.map_err(Error::cluster(format!(
+        "failed to describe bucket '{name}'"
+    )))?;
     let wanted = if bucket.properties.as_deref().is_some_and(is_linearizable) {
         Consistency::Linearizable
     } else {
@@ -97,8 +105,8 @@ async fn check_consistency(
         return Ok(());
     }
     Err(Error::Rejected(format!(
-        "consistency mismatch: '{name}' is {} in the cluster, and {wanted} in the backup. Drop it \
-         first, or restore it under another name with --bucket '{}' --as NEW",
+        "consistency mismatch: '{name}' is {} in the cluster but {wanted} in the backup; drop \
+         it first, or restore under another name with --bucket '{}' --as NEW",
         existing.consistency, bucket.name
     )))
 }

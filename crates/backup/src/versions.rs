@@ -126,7 +126,7 @@ async fn a_later_format_is_named_and_protects_all_files() {
         let options = CreateOptions::default();
         let created = schedule.back_up(&client, &repository, options).await;
         let warning = schedule.warning(&repository).unwrap();
-        assert!(warning.contains("cannot be deleted"), "{warning}");
+        assert!(warning.contains("failed to prune"), "{warning}");
         let created = created.unwrap().manifest.path(&repository, COMPLETE);
         repository.delete(&created).await.unwrap();
         repository.delete(&later).await.unwrap();

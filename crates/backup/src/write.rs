@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// How often a key with counters can be deleted and stored again within a day.
 const ROUNDS_MAX: u8 = 100;
 
-/// What a key holds.
+/// A key's contents.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StoredContent {
     /// Plain values, at least one.
@@ -265,7 +265,7 @@ pub async fn change_crdt(
             Err(error) => return Ok(Err(error)),
         }
     }
-    Err("it was deleted and stored too often today: try it tomorrow".to_owned())
+    Err("key deleted and restored too many times in one day; retry in 24 hours".to_owned())
 }
 
 /// Checks the response to the command that replaces the value of a Redis client. If the value
@@ -278,7 +278,7 @@ fn check_restored(response: Response) -> Result<(), String> {
     match &replies[..] {
         [Reply::Error(error)] => Err(error.to_string()),
         [_] => Ok(()),
-        _ => Err("a node has answered without a reply".to_owned()),
+        _ => Err("unexpected response: missing Redis reply".to_owned()),
     }
 }
 
@@ -311,8 +311,8 @@ fn creation(changes: PropertyChanges) -> BucketAction {
     }
 }
 
-/// What to do about a bucket of a backup or an export that can have no replicas in this cluster.
-/// The text is a part of a sentence, and has the command that creates the bucket.
+/// The hint for a backed-up or exported bucket whose replicas cannot be placed in this cluster. It
+/// is a sentence fragment that includes the command to create the bucket.
 #[must_use]
 pub fn missing_regions_hint(name: &str, properties: &[(String, String)]) -> String {
     let set = property(properties, "keyspace");
@@ -339,7 +339,7 @@ fn flags_of(properties: &[(String, String)]) -> String {
     String::from_iter(flags)
 }
 
-/// Adds the remedy to the error, if the keyspace of a bucket rejects it. The set may have gained
+/// Adds the remedy to the error, if the keyspace of a bucket rejects it. It may have gained
 /// a region since the backup.
 fn with_keyspace_hint(error: Error, name: &str, properties: &[(String, String)]) -> Error {
     let (Some(set), Some(Rejection::Conflict(why))) = (
@@ -350,9 +350,8 @@ fn with_keyspace_hint(error: Error, name: &str, properties: &[(String, String)])
     };
     let regions = property(properties, "regions").unwrap_or("all regions");
     internal::invalid_request(format!(
-        "bucket '{name}' was in the keyspace '{set}' in {regions}, and cannot be created so \
-         ({why}). To choose its set and regions, first run `quorate bucket create {name} \
-         --keyspace SET{}`",
+        "failed to create bucket '{name}' in its original keyspace '{set}' ({regions}): {why}; \
+         create it first with `quorate bucket create {name} --keyspace KEYSPACE{}`",
         flags_of(properties)
     ))
 }
@@ -394,25 +393,27 @@ pub async fn create_bucket(
     }
     if is_linearizable(properties) && !existing.consistency.is_linearizable() {
         return Ok(Some(format!(
-            "bucket '{name}' exists, and keeps its properties: it is not linearizable"
+            "bucket '{name}' already exists and is not linearizable; properties unchanged"
         )));
     }
     let regions = wanted().find(|(name, _)| *name == "regions");
     let own = existing.regions.as_ref().map(|regions| regions.join(","));
     if let Some((_, regions)) = regions.filter(|(_, regions)| Some(*regions) != own.as_deref()) {
         let place = match &own {
-            Some(own) => format!("is stored in {own}, and not in {regions}"),
-            None => format!("may be stored in all regions, and not only in {regions}"),
+            Some(own) => format!("is stored in {own} instead of {regions}"),
+            None => format!("may be stored in all regions, not only in {regions}"),
         };
         return Ok(Some(format!(
-            "bucket '{name}' exists, and keeps its properties: it {place}"
+            "bucket '{name}' already exists and {place}; properties unchanged"
         )));
     }
     let is_same = existing
         .properties()
         .iter()
         .all(|(name, text)| wanted().any(|given| given == (name, text)));
-    Ok((!is_same).then(|| format!("bucket '{name}' exists with other properties, and keeps them")))
+    Ok((!is_same).then(|| {
+        format!("bucket '{name}' already exists with different properties; properties unchanged")
+    }))
 }
 
 /// Creates a bucket with the default properties if it rejects writes, because it was dropped or
@@ -516,7 +517,7 @@ async fn create_reduced(
                     }
                 }
                 return Ok(format!(
-                    "{}, because the given properties were rejected: {error}",
+                    "{}; the original properties were rejected: {error}",
                     parts.join(", ")
                 ));
             }
@@ -530,6 +531,6 @@ async fn create_reduced(
         return Err(error);
     }
     Ok(format!(
-        "bucket '{name}' gets none of its properties, because it could not be created: {error}"
+        "failed to create bucket '{name}', using default properties: {error}"
     ))
 }

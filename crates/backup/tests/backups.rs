@@ -170,7 +170,7 @@ async fn a_backup_is_restored_into_a_cluster_of_another_size() {
     assert_eq!(before.len(), 1506);
     assert_eq!(contents(&new, &BUCKETS).await, before);
 
-    // The buckets have keys now. Only an interrupted restore may go on.
+    // The buckets are no longer empty. Only an interrupted restore may continue.
     let again = RestoreOptions::default();
     let rejected = destination.restore_latest(&new, &again).await;
     assert!(rejected.left_out.keys().eq(BUCKETS), "{rejected:?}");
@@ -573,7 +573,7 @@ async fn damaged_files_are_named_and_the_rest_is_restored() {
     let other = Repository::open(path, Key::generate()).unwrap();
     assert!(BackupCatalog::load(&other).await.unwrap().all.is_empty());
     let others = other.others().await.unwrap().unwrap();
-    assert!(others.contains("another key"), "{others}");
+    assert!(others.contains("different key"), "{others}");
     let (options, progress) = (CreateOptions::default(), Progress::default());
     let created = create(&client, &other, options, &progress).await.unwrap();
     assert!(created.is_first);
@@ -635,7 +635,7 @@ async fn of_two_backups_at_the_same_time_the_first_complete_one_counts() {
     // This could delete files of the other backup.
     destination.prune("1d", false).await;
     let error = slow.await.unwrap_err();
-    assert!(error.to_string().contains("complete first"), "{error}");
+    assert!(error.to_string().contains("completed first"), "{error}");
     let backups = destination.backups().await;
     let verified = verify(&destination.repository, &backups, &progress).await;
     assert!(verified.unwrap().damage.is_empty());

@@ -315,7 +315,7 @@ async fn every_schedule_warns_until_the_latest_backup_is_complete() {
     assert!(matches!(next.unwrap(), ScheduleDecision::Wait(_)));
     assert_eq!(schedule.missing_buckets(), ["a"]);
     let warning = schedule.warning(&to.repository).unwrap();
-    assert!(warning.contains("partial, because 'a'"), "{warning}");
+    assert!(warning.contains("partial: failed to read 'a'"), "{warning}");
 
     let created = schedule.back_up(&client, &to.repository, CreateOptions::default());
     created.await.unwrap();

@@ -36,7 +36,7 @@ impl IntervalSet {
     pub fn insert(&mut self, first: u64, last: u64) -> bool {
         assert!(
             0 < first && first <= last,
-            "not an interval of counters: {first}..={last}"
+            "invalid counter interval: {first}..={last}"
         );
         // Fast path for by far the most common case: the next counter of an actor.
         if let Some(tail) = self.intervals.last_mut()
@@ -110,7 +110,7 @@ impl IntervalSet {
     pub fn remove(&mut self, first: u64, last: u64) -> bool {
         assert!(
             0 < first && first <= last,
-            "not an interval of counters: {first}..={last}"
+            "invalid counter interval: {first}..={last}"
         );
         let from = self.intervals.partition_point(|&(_, end)| end < first);
         let to = self.intervals.partition_point(|&(start, _)| start <= last);

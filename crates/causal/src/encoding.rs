@@ -45,10 +45,10 @@ pub enum DecodeError {
     #[error("truncated")]
     Truncated,
     /// The format is not known to this build.
-    #[error("format {0} is not known to this build (it knows {PLAIN} to {MANY})")]
+    #[error("unsupported format {0} (supported: {PLAIN} to {MANY})")]
     Format(u8),
     /// The bytes contain something that the encoder never writes.
-    #[error("not canonical: {0}")]
+    #[error("non-canonical encoding: {0}")]
     NotCanonical(&'static str),
 }
 
@@ -124,7 +124,7 @@ impl Record {
         if bytes[0] & SELF_CONTAINED == 0 {
             return Ok(record);
         }
-        let why = "a self-contained record without values or tombstones";
+        let why = "self-contained record without values or tombstones";
         let record = Some(record.into_self_contained()).filter(Record::is_self_contained);
         record.ok_or(DecodeError::NotCanonical(why))
     }
@@ -195,14 +195,14 @@ fn checked_parts(bytes: &[u8]) -> Result<(Vec<SiblingHeader>, DotSet, usize), De
     let payloads_at = bytes.len() - reader.remaining();
     for head in &heads {
         if tombstones.contains(head.range.dot) {
-            return Err(DecodeError::NotCanonical("a live dot has a tombstone"));
+            return Err(DecodeError::NotCanonical("tombstone for a live dot"));
         }
         reader.bytes(head.len)?;
     }
     if reader.is_empty() {
         Ok((heads, tombstones, payloads_at))
     } else {
-        Err(DecodeError::NotCanonical("bytes are left over"))
+        Err(DecodeError::NotCanonical("trailing bytes"))
     }
 }
 
@@ -230,7 +230,7 @@ impl IntervalSet {
         let mut reader = Reader::new(bytes);
         let intervals = reader.intervals()?;
         if !reader.is_empty() {
-            return Err(DecodeError::NotCanonical("bytes are left over"));
+            return Err(DecodeError::NotCanonical("trailing bytes"));
         }
         Ok(intervals)
     }
@@ -253,7 +253,7 @@ impl DotSet {
         let mut reader = Reader::new(bytes);
         let dots = reader.dots()?;
         if !reader.is_empty() {
-            return Err(DecodeError::NotCanonical("bytes are left over"));
+            return Err(DecodeError::NotCanonical("trailing bytes"));
         }
         Ok(dots)
     }
@@ -324,7 +324,7 @@ fn put_dots(out: &mut BytesMut, dots: &DotSet) {
 fn range_of(dot: Dot, before: u64) -> Result<DotRange, DecodeError> {
     let after = dot.counter.checked_sub(1);
     let after = after.and_then(|c| c.checked_sub(before));
-    let after = after.ok_or(DecodeError::NotCanonical("a dot range begins below 1"))?;
+    let after = after.ok_or(DecodeError::NotCanonical("dot range starts below 1"))?;
     Ok(DotRange { dot, after })
 }
 
@@ -390,17 +390,17 @@ impl<'a> Reader<'a> {
             let byte = self.byte()?;
             let bits = u64::from(byte & 0x7f);
             if shift == 63 && bits > 1 {
-                return Err(DecodeError::NotCanonical("a number above 64 bits"));
+                return Err(DecodeError::NotCanonical("varint exceeds 64 bits"));
             }
             value |= bits << shift;
             if byte & 0x80 == 0 {
                 if byte == 0 && shift > 0 {
-                    return Err(DecodeError::NotCanonical("a number with leading zeros"));
+                    return Err(DecodeError::NotCanonical("overlong varint"));
                 }
                 return Ok(value);
             }
         }
-        Err(DecodeError::NotCanonical("a number above 64 bits"))
+        Err(DecodeError::NotCanonical("varint exceeds 64 bits"))
     }
 
     /// Reads an actor: 16 bytes, most significant byte first.
@@ -455,12 +455,12 @@ impl<'a> Reader<'a> {
         }
         if format == PLAIN && count >= MANY_VALUES {
             return Err(DecodeError::NotCanonical(
-                "many values in the format for few",
+                "too many values for the record format",
             ));
         }
         if format == WITH_EXPIRIES && !heads.iter().any(|h| h.expiry.has_any()) {
             return Err(DecodeError::NotCanonical(
-                "no expiry times in the format for expiry times",
+                "missing expiry times in an expiring record",
             ));
         }
         Ok(heads)
@@ -489,7 +489,7 @@ impl<'a> Reader<'a> {
             }
             let count = self.count(3)?;
             if count == 0 {
-                return Err(DecodeError::NotCanonical("an actor without values"));
+                return Err(DecodeError::NotCanonical("actor without values"));
             }
             heads.reserve(count);
             let mut previous = 0u64;
@@ -509,7 +509,7 @@ impl<'a> Reader<'a> {
         }
         if heads.len() < MANY_VALUES {
             Err(DecodeError::NotCanonical(
-                "few values in the format for many",
+                "too few values for the record format",
             ))
         } else {
             Ok(heads)
@@ -535,13 +535,13 @@ impl<'a> Reader<'a> {
         for i in 0..count {
             let gap = self.varint()?;
             if gap < if i == 0 { 1 } else { 2 } {
-                return Err(DecodeError::NotCanonical("intervals that touch"));
+                return Err(DecodeError::NotCanonical("adjacent intervals"));
             }
             let first = previous.checked_add(gap);
             let length = self.varint()?;
             let last = first.and_then(|f| f.checked_add(length));
             let (Some(first), Some(last)) = (first, last) else {
-                return Err(DecodeError::NotCanonical("a counter above 64 bits"));
+                return Err(DecodeError::NotCanonical("counter exceeds 64 bits"));
             };
             intervals.insert(first, last);
             previous = last;
@@ -565,7 +565,7 @@ impl<'a> Reader<'a> {
             last = Some(actor);
             let intervals = self.intervals()?;
             if intervals.is_empty() {
-                return Err(DecodeError::NotCanonical("an actor without dots"));
+                return Err(DecodeError::NotCanonical("actor without dots"));
             }
             dots.set_intervals(actor, intervals);
         }

@@ -98,7 +98,7 @@ pub struct Record {
     is_self_contained: bool,
 }
 
-/// What a merge changed in a record.
+/// The changes that a merge made to a record.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct MergeOutcome {
     /// Dots that are live now and were unknown before.

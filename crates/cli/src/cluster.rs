@@ -30,13 +30,13 @@ impl ClusterArgs {
 
     fn no_cluster_message(&self) -> String {
         let lacking = if self.endpoints.is_empty() {
-            "no cluster is named, and no `quorate dev` of this user is running"
+            "no cluster configured and no `quorate dev` cluster running"
         } else {
-            "an endpoint is the address of a node, but the certificates to connect with are missing"
+            "no client certificates configured for the endpoint"
         };
         format!(
-            "{lacking}: name the client.toml that `quorate init` wrote, with --config or \
-             QUORATE_CONFIG, or start `quorate dev` in another terminal"
+            "{lacking}; set --config or QUORATE_CONFIG to the path of client.toml, or start \
+             `quorate dev`"
         )
     }
 }

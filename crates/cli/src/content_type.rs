@@ -1,8 +1,7 @@
 //! Guesses the media type of a file from its name.
 
-/// The media type that an HTTP client should see for a file with this name. `None` if the name does
-/// not tell. The list is short on purpose: text, and what browsers can display. For other types,
-/// set the media type when storing the value.
+/// The media type for a file name, or `None` if unknown. The list is deliberately limited to text
+/// and formats that browsers can display. For other types, set the media type explicitly.
 pub(crate) fn guess(name: &str) -> Option<&'static str> {
     let (_, extension) = name.rsplit_once('.')?;
     Some(match extension.to_ascii_lowercase().as_str() {

@@ -53,13 +53,13 @@ pub(crate) fn with(mut document: Json, explanation: Option<&Explanation>) -> Jso
 /// Formats an explanation as text.
 fn text(explanation: &Explanation) -> String {
     let mut lines = vec![format!(
-        "coordinated by {} in {}, partition {}, layout version {}; needed: {}",
+        "coordinated by {} in {}, partition {}, layout version {}; required: {}",
         explanation.coordinator,
         after(explanation.elapsed_us),
         explanation.partition,
         explanation.layout_version,
         if explanation.needed.is_empty() {
-            "nothing".to_owned()
+            "none".to_owned()
         } else {
             explanation.needed.join(", ")
         }
@@ -71,7 +71,7 @@ fn text(explanation: &Explanation) -> String {
         None => {}
     }
     let mut table = output::table(&[
-        "NODE", "REGION", "STATE", "AFTER", "WHAT", "DOTS", "REMOVED",
+        "NODE", "REGION", "STATE", "ELAPSED", "EVENT", "DOTS", "REMOVED",
     ]);
     for replica in &explanation.replicas {
         let name = match &replica.fallback_for {
@@ -103,9 +103,9 @@ fn text(explanation: &Explanation) -> String {
             );
         }
         match replica.steps.last() {
-            None => row("-".to_owned(), "not asked", "-".to_owned(), 0),
+            None => row("-".to_owned(), "not contacted", "-".to_owned(), 0),
             Some(step) if step.kind.awaits_response() => {
-                row("-".to_owned(), "no response by then", "-".to_owned(), 0);
+                row("-".to_owned(), "response pending", "-".to_owned(), 0);
             }
             Some(_) => {}
         }
@@ -181,8 +181,8 @@ mod tests {
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(
             lines[0],
-            "coordinated by node-1 in 1.300 ms, partition 17, layout version 3; needed: r=2 of 3, \
-             w=2 of 3"
+            "coordinated by node-1 in 1.300 ms, partition 17, layout version 3; required: r=2 of \
+             3, w=2 of 3"
         );
         assert!(lines[1].starts_with("NODE"), "{text}");
         assert!(
@@ -193,10 +193,10 @@ mod tests {
             lines[4].starts_with("node-2") && lines[4].contains("down"),
             "{text}"
         );
-        assert!(lines[5].contains("no response by then"), "{text}");
-        assert!(lines[6].contains("not asked"), "{text}");
+        assert!(lines[5].contains("response pending"), "{text}");
+        assert!(lines[6].contains("not contacted"), "{text}");
         assert!(lines[7].starts_with("node-4 for node-2"), "{text}");
-        assert!(lines[8].contains("no response by then"), "{text}");
+        assert!(lines[8].contains("response pending"), "{text}");
         assert_eq!(lines[9], "a:1 stands: so it is");
     }
 

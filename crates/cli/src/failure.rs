@@ -65,7 +65,7 @@ impl Failure {
 
     /// A failed operation of the operating system. `doing` names it, as in "read the file".
     pub(crate) fn io(doing: impl fmt::Display, error: &std::io::Error) -> Failure {
-        Failure::Failed(format!("cannot {doing}: {error}"))
+        Failure::Failed(format!("failed to {doing}: {error}"))
     }
 
     pub(crate) fn code(&self) -> ExitCode {

@@ -35,7 +35,7 @@ pub(crate) struct LoadedFile {
     _share: OwnedSemaphorePermit,
 }
 
-/// What the reading thread sends.
+/// A message from the reader thread.
 enum ReadResult {
     LoadedFile(LoadedFile),
     Skipped(PathBuf, SkipReason),

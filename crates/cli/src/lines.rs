@@ -18,7 +18,7 @@ pub(crate) struct Line {
     pub(crate) text: Vec<u8>,
 }
 
-/// What the reading thread sends: a batch of lines, or an error.
+/// A message from the reader thread: a batch of lines, or an error.
 pub(crate) type Batch = Result<Vec<Line>, ReadError>;
 
 /// Why reading ended early.
@@ -85,7 +85,7 @@ pub(crate) struct Writer {
     thread: JoinHandle<WriterStats>,
 }
 
-/// What a [`Writer`] has written.
+/// The output written by a [`Writer`].
 pub(crate) struct WriterStats {
     /// The last key whose line is complete. A part of the next lines may follow it.
     pub(crate) last: Option<String>,

@@ -94,8 +94,8 @@ fn parse(filter: &str) -> Result<Targets, Failure> {
             (None, Ok(level)) if is_word => targets.with_default(level),
             _ => {
                 return Err(Failure::Usage(format!(
-                    "'{part}' is not valid in the log filter '{filter}': give a level, as in \
-                     'debug', or directives, as in 'info,quorate_node=debug'"
+                    "invalid directive '{part}' in log filter '{filter}': expected a level such \
+                     as 'debug', or directives such as 'info,quorate_node=debug'"
                 )));
             }
         };

@@ -45,12 +45,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
     propagate_version = true,
     subcommand_required = true,
     arg_required_else_help = true,
-    after_help = "Exit codes: 0 success, 1 rejected or failed, 2 wrong usage, 3 not found, \
-                  4 condition failed, 5 lock lease lost, 6 key has siblings. \
-                  Durations are written 250ms, 2s, 1h30m."
+    after_help = "Exit codes: 0 success, 1 rejected or failed, 2 usage error, 3 not found, 4 \
+        condition failed, 5 lock lease lost, 6 key has siblings. Duration format: 250ms, 2s, 1h30m."
 )]
 struct Cli {
-    /// The format of results
+    /// Output format
     #[arg(
         short = 'o',
         long = "output",
@@ -60,7 +59,7 @@ struct Cli {
     )]
     output: Format,
 
-    /// The log filter for standard error: a level, or directives such as `info,quorate_node=debug`
+    /// Log filter: a level, or directives such as `info,quorate_node=debug`
     #[arg(long, value_name = "FILTER", env = "QUORATE_LOG", global = true)]
     log: Option<String>,
 

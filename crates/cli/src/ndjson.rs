@@ -40,7 +40,7 @@ use crate::output::{escape, value_base64};
 /// escaped or in base64, and for their metadata.
 pub(crate) const LINE_BYTES_MAX: usize = 3 * SIBLINGS_BYTES_FACTOR * VALUE_BYTES_MAX;
 
-/// What a line describes: a key with its whole content, or a bucket.
+/// A parsed line: a key with its whole content, or a bucket.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Entry {
     pub(crate) bucket: String,
@@ -234,15 +234,15 @@ impl Entry {
             siblings,
             properties,
         } = read;
-        let bucket = bucket.map(str::to_owned).or(named).ok_or(
-            "there is no \"bucket\" in it: add it to the line, or set one for all lines with \
-             --bucket",
-        )?;
+        let bucket = bucket
+            .map(str::to_owned)
+            .or(named)
+            .ok_or("missing field \"bucket\"; add it to the line, or use --bucket")?;
         if let Some(properties) = properties {
             let texts = [&key, &r#type, &value_base64, &content_type, &expires];
             let has_content = value.is_some() || siblings.is_some() || !meta.0.is_empty();
             if has_content || texts.iter().any(|text| text.is_some()) {
-                let why = "a line with \"properties\" has no other member beside \"bucket\"";
+                let why = "\"properties\" cannot be combined with fields other than \"bucket\"";
                 return Err(why.to_owned());
             }
             let text = |json: Json| match json {
@@ -251,7 +251,7 @@ impl Entry {
             };
             let properties = properties.into_iter();
             let properties = properties
-                .map(|(name, json)| upgrade_property((name, text(json))))
+                .map(|(name, json)| upgrade_property(name, text(json)))
                 .collect();
             changes(&properties).map_err(|why| unknown(&why))?;
             return Ok(Entry {
@@ -262,11 +262,11 @@ impl Entry {
         }
         let key = key.ok_or("missing field `key`")?;
         if bucket.is_empty() || key.is_empty() {
-            return Err("the bucket or the key is empty".to_owned());
+            return Err("bucket and key must not be empty".to_owned());
         }
         if key.len() > KEY_BYTES_MAX {
             return Err(format!(
-                "the key has {} bytes, but the limit is {KEY_BYTES_MAX}",
+                "key too long: {} bytes (limit {KEY_BYTES_MAX})",
                 key.len()
             ));
         }
@@ -275,7 +275,7 @@ impl Entry {
             (None, Some(Json::String(text))) => (Some(text), None),
             (None, Some(_)) => {
                 return Err(
-                    "\"value\" is not text: expected a string, or a \"type\" beside it".to_owned(),
+                    "invalid \"value\": expected a string unless \"type\" is set".to_owned(),
                 );
             }
             (Some(kind), value) => (None, Some(read_crdt(&kind, value.as_ref())?)),
@@ -291,7 +291,7 @@ impl Entry {
             let expires_ms = read_expires(only.expires.take())?;
             if siblings.is_some() || !only.is_nothing() {
                 return Err(format!(
-                    "a {} can have no other members beside \"value\" and \"expires\"",
+                    "unexpected field for a {}: only \"value\" and \"expires\" are allowed",
                     value.kind_name()
                 ));
             }
@@ -305,12 +305,10 @@ impl Entry {
         let values = match siblings {
             None => vec![only.into_stored_value()?],
             Some(_) if !only.is_nothing() => {
-                return Err(
-                    "it has \"siblings\" and a value beside them: give one of the two".to_owned(),
-                );
+                return Err("\"siblings\" and a top-level value are mutually exclusive".to_owned());
             }
             Some(siblings) if siblings.is_empty() => {
-                return Err("\"siblings\" is empty: give at least one value".to_owned());
+                return Err("\"siblings\" is empty: expected at least one value".to_owned());
             }
             Some(siblings) => {
                 let values = siblings.into_iter().map(ImportValue::into_stored_value);
@@ -329,12 +327,13 @@ impl Entry {
 fn unknown(why: &str) -> String {
     let version = env!("CARGO_PKG_VERSION");
     format!(
-        "{why}. If a version after {version} has exported this line, import it with that version"
+        "{why}; if this line was exported by a version newer than {version}, import it with \
+         that version"
     )
 }
 
 fn read_crdt(kind: &str, value: Option<&Json>) -> Result<TypedValue, String> {
-    let value = || value.ok_or_else(|| format!("there is no \"value\" of the {kind} in it"));
+    let value = || value.ok_or_else(|| format!("missing field \"value\" for type {kind}"));
     let read = match Kind::of_name(kind) {
         Some(kind @ (Kind::Counter | Kind::Set | Kind::Map)) => {
             TypedValue::from_json(kind, value()?)
@@ -342,7 +341,7 @@ fn read_crdt(kind: &str, value: Option<&Json>) -> Result<TypedValue, String> {
         None if kind == "redis" => TypedValue::redis_from_json(value()?),
         _ => {
             return Err(unknown(&format!(
-                "\"type\" is '{kind}': give counter, set, map or redis, or leave it out"
+                "invalid \"type\" '{kind}': expected counter, set, map or redis"
             )));
         }
     };
@@ -389,14 +388,14 @@ impl ImportValue {
     fn into_stored_value(self) -> Result<StoredValue, String> {
         let data = match (self.value, self.value_base64) {
             (Some(text), None) => text.into_bytes(),
-            (None, Some(base64)) => STANDARD
-                .decode(base64)
-                .map_err(|error| format!("\"value_base64\" is not base64 with padding: {error}"))?,
+            (None, Some(base64)) => STANDARD.decode(base64).map_err(|error| {
+                format!("invalid \"value_base64\": expected padded base64: {error}")
+            })?,
             (None, None) => {
-                return Err("there is no value in it: add \"value\" or \"value_base64\"".to_owned());
+                return Err("missing field \"value\" or \"value_base64\"".to_owned());
             }
             (Some(_), Some(_)) => {
-                return Err("it has \"value\" and \"value_base64\": give one of the two".to_owned());
+                return Err("\"value\" and \"value_base64\" are mutually exclusive".to_owned());
             }
         };
         Ok(StoredValue {
@@ -428,7 +427,7 @@ impl<'de> Deserialize<'de> for Meta {
             type Value = Meta;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object of texts, or a list of pairs of texts")
+                f.write_str("an object with string values, or an array of string pairs")
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Meta, A::Error> {
@@ -535,7 +534,10 @@ mod tests {
             ("[]", "invalid length"),
             ("{\"key\":\"k\",\"value\":\"v\"}", "--bucket"),
             ("{\"bucket\":\"b\",\"value\":\"v\"}", "missing field `key`"),
-            ("{\"bucket\":\"b\",\"key\":\"k\"}", "no value"),
+            (
+                "{\"bucket\":\"b\",\"key\":\"k\"}",
+                "missing field \"value\"",
+            ),
             ("{\"bucket\":\"b\",\"key\":\"\",\"value\":\"v\"}", "empty"),
             (
                 "{\"bucket\":\"b\",\"key\":\"k\",\"valeu\":\"v\"}",
@@ -555,11 +557,11 @@ mod tests {
             ),
             (
                 "{\"bucket\":\"b\",\"key\":\"k\",\"value\":\"v\",\"value_base64\":\"\"}",
-                "one of the two",
+                "mutually exclusive",
             ),
             (
                 "{\"bucket\":\"b\",\"key\":\"k\",\"value_base64\":\"?\"}",
-                "not base64",
+                "expected padded base64",
             ),
             (
                 "{\"bucket\":\"b\",\"key\":\"k\",\"value\":1}",
@@ -571,15 +573,15 @@ mod tests {
             ),
             (
                 "{\"bucket\":\"b\",\"key\":\"k\",\"value\":\"v\",\"siblings\":[{\"value\":\"v\"}]}",
-                "beside",
+                "top-level value",
             ),
             (
                 "{\"bucket\":\"b\",\"key\":\"k\",\"value\":\"v\",\"meta\":3}",
-                "pairs of texts",
+                "string pairs",
             ),
             (
                 "{\"bucket\":\"b\",\"key\":\"k\",\"value\":\"v\",\"expires\":\"soon\"}",
-                "not a valid time",
+                "invalid timestamp",
             ),
             (
                 "{\"bucket\":\"b\",\"key\":\"k\",\"value\":\"v\"} x",
@@ -620,10 +622,10 @@ mod tests {
             assert_eq!(line(&read), format!("{text}\n"));
         }
         for (rest, words) in [
-            (r#""type":"counter""#, "no \"value\""),
+            (r#""type":"counter""#, "missing field \"value\""),
             (r#""type":"counter","value":"x""#, "integer"),
-            (r#""type":"counter","value":1.5"#, "64 bits"),
-            (r#""type":"set","value":[]"#, "at least one"),
+            (r#""type":"counter","value":1.5"#, "64-bit"),
+            (r#""type":"set","value":[]"#, "non-empty"),
             (r#""type":"set","value":[1]"#, "strings"),
             (r#""type":"map","value":{"n":1}"#, "invalid field name"),
             (r#""type":"map","value":{"n_set":{}}"#, "value.n_set"),
@@ -631,8 +633,14 @@ mod tests {
                 r#""type":"flag","value":true"#,
                 "counter, set, map or redis",
             ),
-            (r#""type":"counter","value":1,"content_type":"x""#, "beside"),
-            (r#""type":"counter","value":1,"siblings":[]"#, "beside"),
+            (
+                r#""type":"counter","value":1,"content_type":"x""#,
+                "unexpected field",
+            ),
+            (
+                r#""type":"counter","value":1,"siblings":[]"#,
+                "unexpected field",
+            ),
         ] {
             let text = format!("{{\"bucket\":\"b\",\"key\":\"k\",{rest}}}");
             let why = Entry::parse(text.as_bytes(), None).unwrap_err();
@@ -652,7 +660,7 @@ mod tests {
         assert_eq!(changes(properties).unwrap().n, Some(2));
         let wrong = text.replace("\"set\"", "\"queue\"");
         let why = Entry::parse(wrong.as_bytes(), None).unwrap_err();
-        assert!(why.contains("'queue' is not a bucket kind"), "{why}");
+        assert!(why.contains("invalid bucket kind 'queue'"), "{why}");
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::failure::Failure;
 /// The format of results.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 pub(crate) enum Format {
-    /// A table for people
+    /// Human-readable table
     #[default]
     Table,
     /// One JSON document
@@ -64,8 +64,7 @@ pub(crate) fn value(data: &[u8]) -> Result<(), Failure> {
         Ok(text) => lines(text.strip_suffix('\n').unwrap_or(text)),
         Err(_) => {
             remark(&format!(
-                "The value has {} bytes and is not text. Write it to a file with --file, or to a \
-                 pipe.",
+                "Binary value ({} bytes) not shown. Use --file or redirect the output.",
                 data.len()
             ));
             Ok(())

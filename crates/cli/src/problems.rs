@@ -82,7 +82,7 @@ impl ErrorReport {
         }
         let unlisted = self.failed - self.failures.len() as u64;
         if unlisted > 0 {
-            output::remark(&format!("failed {unlisted} more"));
+            output::remark(&format!("{unlisted} more failed"));
         }
     }
 

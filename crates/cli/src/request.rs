@@ -16,14 +16,14 @@ use crate::runtime;
 /// A key, and the options of every request for it.
 #[derive(Args)]
 pub(crate) struct KeyArgs {
-    /// The bucket
+    /// Bucket name
     pub(crate) bucket: String,
 
-    /// The key
+    /// Key name
     pub(crate) key: String,
 
-    /// Explain the request: which replicas were asked, what each answered and when, and why there
-    /// are siblings; on standard error, or with -o json as the member `explain`
+    /// Trace the request: replicas contacted, their responses and latencies, and the cause of any
+    /// siblings. Printed to standard error, or in the `explain` field with -o json
     #[arg(long)]
     explain: bool,
 
@@ -33,8 +33,8 @@ pub(crate) struct KeyArgs {
     #[command(flatten)]
     pub(crate) read: ReadArgs,
 
-    /// Whether fallback nodes may replace primaries that are unreachable: true or false [default:
-    /// the bucket's, true]
+    /// Allow fallback nodes to replace unreachable primaries: true or false [default: the bucket's
+    /// setting, normally true]
     #[arg(long, value_name = "BOOL")]
     sloppy: Option<bool>,
 
@@ -103,6 +103,9 @@ impl KeyArgs {
 
     /// The error for a key without a value.
     pub(crate) fn absent(&self) -> Failure {
-        Failure::NotFound(format!("'{}' is not in '{}'", self.key, self.bucket))
+        Failure::NotFound(format!(
+            "key '{}' not found in bucket '{}'",
+            self.key, self.bucket
+        ))
     }
 }

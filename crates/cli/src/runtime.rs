@@ -12,7 +12,7 @@ use crate::failure::Failure;
 pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let mut result = None;
     run(pin!(async { result = Some(work.await) }))?;
-    result.expect("the runtime has run the work to its end")
+    result.expect("the task ran to completion")
 }
 
 /// This function is not generic, so that the compiler generates the code of the runtime once, and
@@ -28,9 +28,9 @@ fn run(work: Pin<&mut dyn Future<Output = ()>>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// SIGHUP, which tells a process to read its files again.
+/// SIGHUP, which makes a process reload its files.
 pub(crate) fn reload_signal() -> Result<Signal, Failure> {
-    signal(SignalKind::hangup()).map_err(|error| Failure::io("listen for signals", &error))
+    signal(SignalKind::hangup()).map_err(|error| Failure::io("install signal handlers", &error))
 }
 
 /// Listens for SIGINT and SIGTERM from now on. The future resolves to the name of the first one.
@@ -38,7 +38,8 @@ pub(crate) fn reload_signal() -> Result<Signal, Failure> {
 /// The handlers are installed before this function returns, so no signal is lost before the first
 /// poll.
 pub(crate) fn stop_signal() -> Result<impl Future<Output = &'static str>, Failure> {
-    let listen = |kind| signal(kind).map_err(|error| Failure::io("listen for signals", &error));
+    let listen =
+        |kind| signal(kind).map_err(|error| Failure::io("install signal handlers", &error));
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
     Ok(async move {

@@ -120,7 +120,7 @@ pub(crate) fn improve(mut error: Error, root: &Command, arguments: &[OsString]) 
     }
 
     let tip = if commands.is_empty() {
-        format!("`quorate {prefix}--help` lists the commands")
+        format!("see `quorate {prefix}--help` for available commands")
     } else {
         format!(
             "did you mean `quorate {}`?",

@@ -35,7 +35,7 @@ impl FromStr for Root {
             _ => ("", text),
         };
         if path.is_empty() {
-            return Err("a directory is missing: give PATH, or NAME=PATH".to_owned());
+            return Err("missing directory: expected PATH or NAME=PATH".to_owned());
         }
         let prefix = if name.is_empty() {
             String::new()
@@ -107,10 +107,10 @@ impl SkipReason {
     /// The reason as text.
     pub(crate) fn describe(self) -> &'static str {
         match self {
-            SkipReason::ValueTooLarge => "larger than a value may be",
-            SkipReason::KeyTooLong => "its key would be longer than 1,024 bytes",
-            SkipReason::NotUtf8 => "its name is not UTF-8",
-            SkipReason::Symlink => "a symbolic link",
+            SkipReason::ValueTooLarge => "file exceeds the value size limit",
+            SkipReason::KeyTooLong => "key too long (limit 1024 bytes)",
+            SkipReason::NotUtf8 => "file name is not valid UTF-8",
+            SkipReason::Symlink => "symbolic link",
             SkipReason::NotAFile => "not a regular file",
         }
     }

@@ -1,4 +1,4 @@
-"""Runs the shop of the guide "An order, step by step", and kills it."""
+"""Runs the shop of the guide "Tutorial: order processing", and kills it."""
 
 from __future__ import annotations
 

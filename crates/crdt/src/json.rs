@@ -11,20 +11,20 @@ use crate::base::operation::{Bound, DEPTH_MAX, NAMED_MAX, NAMES_TOO_MANY, Operat
 use crate::base::value::Value;
 use crate::redis::{RedisValue, Score, from_text, to_text};
 
-/// What is wrong with the JSON of an operation, where, and how to fix it.
+/// An error in an operation's JSON, with its location and a hint.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{at}: {problem}")]
 pub struct JsonError {
     /// The place in the body, such as `update.hits_counter.increment`.
     pub at: String,
-    /// What is wrong there.
+    /// The error message.
     pub problem: String,
 }
 
 /// The body of a request for a CRDT.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Request {
-    /// What to do.
+    /// The operations to apply.
     pub operation: Operation,
     /// The context as the client sent it, still sealed.
     pub context: Option<String>,
@@ -62,7 +62,7 @@ impl Request {
     /// an increment may have `op_id` and `retry`.
     ///
     /// # Errors
-    /// What is wrong, and where.
+    /// The error and its location.
     pub fn from_json(body: &Json) -> Result<Self, JsonError> {
         let Json::Object(body) = body else {
             return Err(expected(
@@ -94,12 +94,12 @@ impl Request {
             (
                 "context",
                 context.is_some() && is_increment,
-                "increments take no context",
+                "increments do not accept a context",
             ),
             (
                 "op_id",
                 op_id.is_some() && !operation.counts(),
-                "only increments take an op_id",
+                "op_id applies only to increments",
             ),
             (
                 "retry",
@@ -305,7 +305,7 @@ impl Value {
     /// Reads the output of [`Value::to_json`] for a value of this kind.
     ///
     /// # Errors
-    /// What is wrong, and where.
+    /// The error and its location.
     pub fn from_json(kind: Kind, json: &Json) -> Result<Self, JsonError> {
         value(kind, json, "value", 0)
     }
@@ -313,7 +313,7 @@ impl Value {
     /// Reads the output of [`Value::to_json`] for the value of a Redis client.
     ///
     /// # Errors
-    /// What is wrong, and where.
+    /// The error and its location.
     pub fn redis_from_json(json: &Json) -> Result<Self, JsonError> {
         redis_value(json, "value").map(Value::Redis)
     }
@@ -333,12 +333,12 @@ fn value(kind: Kind, json: &Json, at: &str, depth: usize) -> Result<Value, JsonE
         (Kind::Set, Json::Array(elements)) if !elements.is_empty() => {
             let text = |element: &Json| match element {
                 Json::String(text) => Ok(text.clone()),
-                other => Err(expected(at, "strings as elements", other)),
+                other => Err(expected(at, "an array of strings", other)),
             };
             let elements = elements.iter().map(text);
             Ok(Value::Set(elements.collect::<Result<_, _>>()?))
         }
-        (Kind::Set, _) => Err(expected(at, "an array of at least one string", json)),
+        (Kind::Set, _) => Err(expected(at, "a non-empty array of strings", json)),
         (Kind::Map, _) if depth > DEPTH_MAX => Err(wrong(
             at,
             format!("map nesting too deep (limit {DEPTH_MAX})"),
@@ -351,9 +351,9 @@ fn value(kind: Kind, json: &Json, at: &str, depth: usize) -> Result<Value, JsonE
             });
             Ok(Value::Map(fields.collect::<Result<_, _>>()?))
         }
-        (Kind::Map, _) => Err(expected(at, "an object of at least one field", json)),
+        (Kind::Map, _) => Err(expected(at, "a non-empty object", json)),
         (Kind::Flag, Json::Bool(true)) => Ok(Value::Flag),
-        (Kind::Flag, _) => Err(expected(at, "true, or no such field", json)),
+        (Kind::Flag, _) => Err(expected(at, "true (or omit the field)", json)),
         (Kind::Register, Json::String(text)) => Ok(Value::Register(text.clone())),
         (Kind::Register, _) => Err(expected(at, "a string", json)),
     }

@@ -267,6 +267,6 @@ fn decode(payload: &[u8]) -> Result<(Timestamp, Option<&[u8]>), DecodeError> {
     match reader.bytes(reader.remaining() as u64)? {
         [0] => Ok((timestamp, None)),
         [1, value @ ..] => Ok((timestamp, Some(value))),
-        _ => Err(DecodeError::NotCanonical("an invalid value marker")),
+        _ => Err(DecodeError::NotCanonical("invalid value marker")),
     }
 }

@@ -34,7 +34,9 @@ fn faults(record: &WriteHistory, key: &Key, held: &NodeValues) -> Vec<String> {
     let mut found = Vec::new();
     for (node, value) in held {
         match value {
-            None => found.push(format!("{key}: node-{node} does not return its own copy")),
+            None => found.push(format!(
+                "{key}: failed to read the local replica on node-{node}"
+            )),
             Some(value) => {
                 let faults = record.faults(key, value).into_iter();
                 found.extend(faults.map(|fault| format!("{key}: node-{node} {fault}")));
@@ -44,7 +46,7 @@ fn faults(record: &WriteHistory, key: &Key, held: &NodeValues) -> Vec<String> {
     let mut values = held.values();
     let first = values.next();
     if found.is_empty() && values.any(|value| Some(value) != first) {
-        found.push(format!("{key}: nodes hold different values: {held:?}"));
+        found.push(format!("{key}: replicas differ: {held:?}"));
     }
     found
 }

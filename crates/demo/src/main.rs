@@ -1,9 +1,9 @@
 //! A demo of multi-region replication and failover: three regions on one machine, with three node
 //! processes and some clients each. The links between the regions are simulated.
 //!
-//! [`mod@chapters`] runs the story. Each chapter prints figures that are measured while the viewer
-//! watches. [`record`] stores the outcome of every write as its client saw it. [`check`] compares
-//! these outcomes with the data on each node.
+//! [`mod@chapters`] runs the scenario. Each chapter prints figures that are measured while the
+//! viewer watches. [`record`] stores the outcome of every write as its client saw it. [`check`]
+//! compares these outcomes with the data on each node.
 
 mod chapters;
 mod check;
@@ -28,25 +28,25 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::scenario::Scenario;
 use crate::view::View;
 
-/// Three regions of three nodes on this machine, behind links with simulated latency.
+/// Run a local three-region cluster with simulated link latency.
 #[derive(Parser, Debug)]
 #[command(name = "demo-multi-region")]
 struct Args {
-    /// Show one chapter; 3 and 4 belong together
+    /// Run a single chapter (3 and 4 run together)
     #[arg(
         long,
         value_name = "N",
         value_parser = clap::value_parser!(u8).range(1..=i64::from(chapters::LAST))
     )]
     chapter: Option<u8>,
-    /// Spend less time on each state
+    /// Shorten the pauses between steps
     #[arg(long)]
     fast: bool,
-    /// Run unattended: fast, in plain lines; exit code 0 only if no acknowledged write was lost and
-    /// all nodes converged
+    /// Run unattended, with short pauses and plain output; exit with 0 only if no acknowledged
+    /// write was lost and all nodes converged
     #[arg(long)]
     check: bool,
-    /// The directory for the table and the plot
+    /// Output directory for the report and plot
     #[arg(long, value_name = "DIR", default_value = "target/demo-multi-region")]
     out: PathBuf,
 }
@@ -56,7 +56,7 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .expect("a runtime needs two file descriptors");
+        .expect("failed to create runtime");
     runtime.block_on(async {
         // Listen before any process starts, because a signal would otherwise leave it running.
         let signal = stop_signal();
@@ -68,9 +68,9 @@ fn main() -> ExitCode {
                     ExitCode::FAILURE
                 }
             },
-            // The story owns all processes and their data. It has been dropped here.
+            // The scenario owns all processes and their data. It has been dropped here.
             code = signal => {
-                eprintln!("Stopped. All nodes have ended, and their data was removed.");
+                eprintln!("Stopped all nodes and removed their data.");
                 ExitCode::from(code)
             }
         }
@@ -80,7 +80,7 @@ fn main() -> ExitCode {
 /// Starts to listen for signals that end the demo. The future resolves to the exit code for the
 /// signal.
 fn stop_signal() -> impl Future<Output = u8> {
-    let listen = |kind| signal(kind).expect("signals can be listened to");
+    let listen = |kind| signal(kind).expect("failed to install signal handler");
     let mut interrupt = listen(SignalKind::interrupt());
     let mut terminate = listen(SignalKind::terminate());
     let mut hangup = listen(SignalKind::hangup());
@@ -111,7 +111,7 @@ async fn run(args: &Args) -> Result<(), String> {
     let bytes = scenario.regions.bytes_between() as f64 / 1e6;
     scenario
         .report
-        .add("megabytes between regions", format!("{bytes:.1}"));
+        .add("cross-region traffic (MB)", format!("{bytes:.1}"));
     scenario.report.totals(totals, lost);
     scenario.view.print_line("");
     for line in scenario.report.table().lines() {
@@ -121,7 +121,7 @@ async fn run(args: &Args) -> Result<(), String> {
         .report
         .write(&args.out, &scenario.shop.samples.all());
     if written.is_ok() {
-        let line = format!("Table and plot are in {}.", args.out.display());
+        let line = format!("Report and plot written to {}.", args.out.display());
         scenario.view.print_line(line);
     }
     result.and(written)
@@ -149,7 +149,7 @@ fn keep_logs(scenario: &Scenario, out: &Path) {
         Ok::<(), std::io::Error>(())
     };
     scenario.view.print_line(match copy() {
-        Ok(()) => format!("The logs of the nodes are in {}.", to.display()),
-        Err(error) => format!("Could not copy the logs of the nodes to {to:?}: {error}"),
+        Ok(()) => format!("Node logs saved to {}.", to.display()),
+        Err(error) => format!("Failed to copy node logs to {to:?}: {error}"),
     });
 }

@@ -21,7 +21,7 @@ const FAINT: RGBColor = RGBColor(0xd8, 0xd8, 0xd8);
 const PAUSE_FILL: RGBAColor = RGBAColor(0x80, 0x80, 0x80, 0.2);
 const PAUSE_LABEL: &str = "load paused";
 
-/// A colour for each region. Colour-blind people can tell them apart (palette of Okabe and Ito).
+/// One colour per region, from the colour-blind-safe Okabe-Ito palette.
 fn colour(region: Region) -> RGBColor {
     match region {
         Region::Eu => RGBColor(0x00, 0x72, 0xb2),
@@ -40,7 +40,7 @@ type Line = (Region, Vec<Point>);
 /// A description of what failed.
 pub(crate) fn svg(series: &Series) -> Result<String, String> {
     let mut text = String::new();
-    draw(series, &mut text).map_err(|error| format!("cannot draw the plot: {error}"))?;
+    draw(series, &mut text).map_err(|error| format!("failed to draw plot: {error}"))?;
     Ok(text)
 }
 

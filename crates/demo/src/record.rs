@@ -124,7 +124,7 @@ struct WriteRecord {
     may_be_replaced_by: Vec<String>,
 }
 
-/// What the nodes must store for a key.
+/// The expected state of a key.
 #[derive(Default, Debug)]
 struct ExpectedState {
     texts: BTreeMap<String, WriteRecord>,
@@ -234,7 +234,7 @@ impl WriteHistory {
                 if (least..=greatest).contains(sum) {
                     return Vec::new();
                 }
-                vec![format!("is {sum}, and must be {least} to {greatest}")]
+                vec![format!("is {sum}, expected {least} to {greatest}")]
             }
             Value::Texts(texts) => {
                 let must = expected.texts.iter().filter(|(text, written)| {
@@ -242,7 +242,7 @@ impl WriteHistory {
                         && !texts.contains(*text)
                         && !expected.is_replaced(text, texts)
                 });
-                let lacks = must.map(|(text, _)| format!("lacks '{}'", short(text)));
+                let lacks = must.map(|(text, _)| format!("is missing '{}'", short(text)));
                 let must_not = texts.iter().filter(|text| {
                     let written = expected.texts.get(*text);
                     written.is_none_or(|written| written.is_replaced)
@@ -277,7 +277,7 @@ mod tests {
         record.wrote(&key, "b", &["a".into()], WriteOutcome::Acknowledged);
         record.wrote(&key, "c", &["a".into()], WriteOutcome::Acknowledged);
         assert!(record.faults(&key, &texts(&["b", "c"])).is_empty());
-        assert_eq!(record.faults(&key, &texts(&["b"])), ["lacks 'c'"]);
+        assert_eq!(record.faults(&key, &texts(&["b"])), ["is missing 'c'"]);
         let all = texts(&["a", "b", "c"]);
         assert_eq!(record.faults(&key, &all), ["still has 'a'"]);
         // The outcome is unknown, so 'd' may or may not have replaced both.
@@ -285,7 +285,7 @@ mod tests {
         assert!(record.faults(&key, &texts(&["b", "c"])).is_empty());
         assert!(record.faults(&key, &texts(&["d"])).is_empty());
         let nothing = record.faults(&key, &texts(&[]));
-        assert_eq!(nothing, ["lacks 'b'", "lacks 'c'"]);
+        assert_eq!(nothing, ["is missing 'b'", "is missing 'c'"]);
         // The client that wrote 'f' had read 'd', so 'd' did replace both.
         record.wrote(&key, "f", &["d".into()], WriteOutcome::Unknown);
         assert!(record.faults(&key, &texts(&["f"])).is_empty());

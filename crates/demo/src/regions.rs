@@ -92,8 +92,8 @@ impl MultiRegionCluster {
                 let process = self.cluster.node(node);
                 if process.status().is_some() {
                     let log = process.log();
-                    let last = log.lines().last().unwrap_or("it wrote no message");
-                    return Err(format!("node-{node} has ended: {last}"));
+                    let last = log.lines().last().unwrap_or("no log output");
+                    return Err(format!("node-{node} exited: {last}"));
                 }
                 if Instant::now() > until {
                     return Err(format!("node-{node} is not ready after {READY_MAX:?}"));
@@ -111,7 +111,7 @@ impl MultiRegionCluster {
         config.region = Some(region.name().to_owned());
         self.network.place_clients(region.nodes()[0]);
         let client = Client::connect(config).await;
-        client.map_err(|error| format!("cannot connect a client in {}: {error}", region.name()))
+        client.map_err(|error| format!("failed to connect client in {}: {error}", region.name()))
     }
 
     /// Drops every packet between this region and the others from now on.
@@ -165,7 +165,7 @@ impl MultiRegionCluster {
         self.network.place_clients(Region::Eu.nodes()[0]);
         let mut command = self.cluster.command(&Vec::from_iter(line.split(' ')));
         let done = tokio::task::spawn_blocking(move || run(&mut command)).await;
-        let done = done.map_err(|error| format!("cannot run quorate: {error}"))?;
+        let done = done.map_err(|error| format!("failed to run quorate: {error}"))?;
         if done.code != Some(0) {
             return Err(format!("quorate {line}: {}", done.stderr.trim()));
         }

@@ -21,7 +21,7 @@ impl Report {
 
     /// Adds the time that the nodes took to converge after an event.
     pub(crate) fn converged(&mut self, after: &str, took: Duration) {
-        let name = format!("seconds until converged, after {after}");
+        let name = format!("seconds to converge after {after}");
         self.add(name, format!("{:.1}", took.as_secs_f64()));
     }
 
@@ -31,9 +31,9 @@ impl Report {
             ("writes acknowledged", &*totals.acknowledged.to_string()),
             ("acknowledged writes lost", lost),
             ("writes rejected", &totals.rejected.to_string()),
-            ("writes of unknown outcome", &totals.unknown.to_string()),
+            ("writes with unknown outcome", &totals.unknown.to_string()),
             (
-                "conflicts that clients resolved",
+                "conflicts resolved by clients",
                 &totals.conflicts.to_string(),
             ),
         ];
@@ -63,9 +63,9 @@ impl Report {
     pub(crate) fn write(&self, dir: &Path, series: &Series) -> Result<(), String> {
         let write = |name: &str, text: String| {
             let path = dir.join(name);
-            fs::write(&path, text).map_err(|error| format!("cannot write {path:?}: {error}"))
+            fs::write(&path, text).map_err(|error| format!("failed to write {path:?}: {error}"))
         };
-        fs::create_dir_all(dir).map_err(|error| format!("cannot create {dir:?}: {error}"))?;
+        fs::create_dir_all(dir).map_err(|error| format!("failed to create {dir:?}: {error}"))?;
         let text = format!(
             "# Three regions on one machine\n\nLatencies between regions are simulated: one way \
              eu-us 45 ms, us-ap 75 ms, eu-ap 110 ms.\n\n{}\n![latency and lag](plot.svg)\n",

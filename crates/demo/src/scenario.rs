@@ -32,7 +32,7 @@ impl Scenario {
     /// Starts the cluster.
     pub(crate) fn new(view: View, is_fast: bool) -> Scenario {
         let began = Instant::now();
-        view.print_paragraph("Starting nine nodes: three in each of the regions eu, us and ap.");
+        view.print_paragraph("Starting nine nodes: three each in eu, us and ap.");
         Scenario {
             regions: MultiRegionCluster::start(),
             clients: Clients::new(),
@@ -67,8 +67,8 @@ impl Scenario {
         self.view.watch(&self.shop);
         let took = self.began.elapsed().as_secs_f64();
         self.view.print_paragraph(&format!(
-            "All are ready after {took:.1} s. Latencies between regions are simulated. Clients in \
-             each region fill carts, count stock and change profiles.",
+            "Cluster ready in {took:.1} s. Cross-region latency is simulated. Clients in each \
+             region update carts, stock counters and profiles.",
         ));
         Ok(())
     }
@@ -104,7 +104,9 @@ impl Scenario {
                 return Ok(held);
             }
             if Instant::now() > until {
-                return Err(format!("node-{node} does not return its own copy of {key}"));
+                return Err(format!(
+                    "failed to read the local replica of {key} on node-{node}"
+                ));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -123,7 +125,7 @@ impl Scenario {
         let until = Instant::now() + APPEARS_MAX;
         while self.held(region, key).await? != *value {
             if Instant::now() > until {
-                return Err(format!("{key} does not appear in {}", region.name()));
+                return Err(format!("{key} was not replicated to {}", region.name()));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -150,8 +152,8 @@ impl Scenario {
         self.report.converged(after, took);
         let acknowledged = record.totals().acknowledged;
         self.view.print_paragraph(&format!(
-            "Every node holds all {acknowledged} acknowledged writes within {:.1} s after {after}. \
-             Each node was asked for its own copy.",
+            "All {acknowledged} acknowledged writes reached every node within {:.1} s after \
+             {after} (verified on each replica).",
             took.as_secs_f64()
         ));
         Ok(())

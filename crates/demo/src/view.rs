@@ -1,4 +1,4 @@
-//! The output: the story line by line. On a terminal, a panel below it shows the state of each
+//! The output: the scenario line by line. On a terminal, a panel below it shows the state of each
 //! region.
 
 use std::collections::BTreeMap;
@@ -52,7 +52,7 @@ impl View {
         }
         let live = is_live.then(|| {
             let lines = MultiProgress::with_draw_target(ProgressDrawTarget::stdout());
-            let style = ProgressStyle::with_template("{msg}").expect("a template");
+            let style = ProgressStyle::with_template("{msg}").expect("valid template");
             let panel = lines.add(ProgressBar::new(0).with_style(style));
             LivePanel { lines, panel }
         });
@@ -86,7 +86,7 @@ impl View {
         states.insert(region, state);
     }
 
-    /// Prints a line of the story.
+    /// Prints a line of the scenario.
     pub(crate) fn print_line(&self, line: impl AsRef<str>) {
         match &self.live {
             // This fails only if the terminal is gone, and then no user can read the line.
@@ -95,7 +95,7 @@ impl View {
         }
     }
 
-    /// Prints a paragraph of the story, wrapped to [`WIDTH`].
+    /// Prints a paragraph of the scenario, wrapped to [`WIDTH`].
     pub(crate) fn print_paragraph(&self, text: &str) {
         let mut line = String::new();
         for word in text.split_whitespace() {
@@ -118,7 +118,7 @@ impl View {
         };
         let style =
             ProgressStyle::with_template("{bar:40.green} {pos} of {len} keys have converged");
-        let bar = ProgressBar::new(0).with_style(style.expect("a template"));
+        let bar = ProgressBar::new(0).with_style(style.expect("valid template"));
         live.lines.add(bar)
     }
 }

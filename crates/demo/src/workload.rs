@@ -68,13 +68,13 @@ pub(crate) async fn create_bucket(
             Err(error) if error.is_retryable() && Instant::now() < until => {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            Err(error) => return Err(format!("cannot create the bucket '{name}': {error}")),
+            Err(error) => return Err(format!("failed to create bucket '{name}': {error}")),
         }
     };
     for client in clients.values() {
         while !matches!(client.bucket(name).properties().await, Ok(known) if known == made) {
             if Instant::now() > until {
-                return Err(format!("the bucket '{name}' is not known everywhere"));
+                return Err(format!("bucket '{name}' has not propagated to all nodes"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -37,8 +37,8 @@
 //! | `GET /` | the console: web pages that show the cluster |
 //! | `GET /openapi.json` | the OpenAPI document, which describes all of these |
 //!
-//! The folders `http` and `redis` have one protocol each, and neither imports the other. The folder
-//! `shared` lies below both.
+//! The `http` and `redis` modules implement one protocol each. Both depend on `shared`, and neither
+//! imports the other.
 //!
 //! *Invariant:* the key is everything after `/keys/` in the raw path, percent-decoded exactly once.
 //! No router processes the path first, so a key may contain `//` and `..`, and `%2F` means the same

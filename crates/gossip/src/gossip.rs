@@ -28,7 +28,7 @@ pub enum Input<'a> {
     Moved(String),
     /// The time returned by [`Gossip::wake_at`] has come.
     Wake,
-    /// This node is about to stop. It tells the others, so that they need not detect it.
+    /// This node is about to stop. It notifies the others, so that they need not detect it.
     Leave,
 }
 
@@ -58,7 +58,7 @@ pub struct GossipStats {
     pub bytes_received: u64,
     /// Packets that were malformed, or that had a false source.
     pub rejected: u64,
-    /// Probes by this node that a member answered neither directly nor through others.
+    /// Probes by this node that got neither a direct nor an indirect acknowledgement.
     pub suspicions: u64,
     /// How often this node had been declared down, heard of it, and rejoined.
     pub rejoins: u64,
@@ -121,10 +121,9 @@ impl Gossip {
 
     /// Handles an input and appends the resulting actions to `out`.
     ///
-    /// If it is called much later than [`Gossip::wake_at`] said, this node's process was paused or
-    /// starved. Others may have answered meanwhile, and their packets are still waiting to be read.
-    /// So all running timeouts are extended by the length of the pause, plus the time that one
-    /// response takes.
+    /// A call much later than [`Gossip::wake_at`] means that this process was paused or starved.
+    /// Responses may be waiting to be read, so all running timeouts are extended by the length of
+    /// the pause, plus one response time.
     pub fn handle(&mut self, now: Duration, input: Input<'_>, out: &mut Vec<Output>) {
         self.extend_timeouts(now);
         match input {

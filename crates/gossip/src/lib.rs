@@ -1,10 +1,10 @@
 //! SWIM gossip (Das, Gupta and Motivala, 2002): cluster membership and failure detection.
 //!
 //! In each protocol period, a node probes one other member. If that member does not respond, the
-//! node asks some other members to probe it too. If they get no response either, the member is
-//! *suspected*, and all members are told. Unless the member refutes the suspicion in time, it is
-//! declared *down*. Updates are piggybacked on the probes. The `foca` crate implements this
-//! protocol. This crate adds what foca leaves to its users:
+//! node requests indirect probes from other members. If these fail too, the member is *suspected*,
+//! and the suspicion is disseminated. Unless the member refutes it in time, it is declared *down*.
+//! Updates are piggybacked on the probes. The `foca` crate implements this protocol. This crate
+//! adds what foca leaves to its users:
 //!
 //! - A node whose process was paused does not suspect others only because it has not read their
 //!   responses yet: see [`Gossip::handle`].

@@ -28,7 +28,7 @@ pub struct Identity {
     /// The `host:port` at which nodes reach it over QUIC, at most [`ADDRESS_BYTES_MAX`] long. Empty
     /// if the address in the layout is to be used.
     pub quic: String,
-    /// The `host:port` at which it answers HTTP, with the same limit. Empty if unknown.
+    /// Its HTTP `host:port`, with the same limit. Empty if unknown.
     pub http: String,
 }
 
@@ -101,7 +101,7 @@ impl foca::Identity for Identity {
     }
 }
 
-/// What this node believes about a member.
+/// This node's view of a member's state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum State {
     /// The member responds to this node or others.
@@ -118,6 +118,6 @@ pub enum State {
 pub struct Member {
     /// The member's identity.
     pub identity: Identity,
-    /// What this node believes about it.
+    /// Its state, as seen by this node.
     pub state: State,
 }

@@ -32,15 +32,15 @@ mod kind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum WireError {
     /// The packet has no room left. Nothing was written.
-    #[error("the packet has no room left")]
+    #[error("gossip packet full")]
     Full,
     /// The packet ends early, or has content that no member sends.
     #[error("malformed gossip packet")]
     Malformed,
 }
 
-/// Tells a member that its generation is outdated, because the sender knows this later one of the
-/// same node. This is the only message that is not part of foca's protocol.
+/// Notifies a member that its generation is superseded by this one. This is the only message that
+/// is not part of foca's protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct StaleGenerationNotice {
     pub(crate) generation: u64,

@@ -122,7 +122,7 @@ impl QueueUsage {
 
 /// The admission control of one node. Its driver owns it, and `T` is the driver's request.
 ///
-/// The driver calls [`AdmissionController::poll`] after arrivals and answers, at
+/// The driver calls [`AdmissionController::poll`] after arrivals and responses, at
 /// [`AdmissionController::wake_at`], and several times a second. It reports the time of each
 /// request by [`AdmissionController::charge`].
 #[derive(Debug)]
@@ -200,7 +200,7 @@ impl<T> Default for AdmissionController<T> {
     }
 }
 
-/// What admission control needs to know about a request.
+/// The request properties that admission control uses.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestCost {
     class: QueueKey,

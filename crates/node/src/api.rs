@@ -39,16 +39,14 @@ pub enum Input {
     Prefetched,
     /// Another node is reachable.
     Up(NodeId),
-    /// Another node is not reachable any more. Requests that were sent to it and not answered are
-    /// lost.
+    /// A peer became unreachable. Outstanding requests to it are lost.
     Down(NodeId),
     /// Gossip reports that another node knows a newer layout. This node should ask that node for
     /// it.
     NewerLayout(NodeId),
-    /// What the driver knows about the machine, such as its free disk space and its wall clock. The
-    /// driver must send a report before the first request. Until then, the node cannot tell that
-    /// the disk is full or that a value has expired, and it rejects writes that store a time of
-    /// day.
+    /// Host statistics, such as free disk space and wall-clock time. The driver must send a report
+    /// before the first request. Until then, the node cannot detect a full disk or an expired
+    /// value, and rejects writes that store a timestamp.
     HostStats(Box<HostStats>),
     /// The time that [`Node::wake_at`](crate::Node::wake_at) returned has come.
     Wake,
@@ -73,7 +71,7 @@ pub enum StartCommand {
     ForceStart,
 }
 
-/// What a node asks its driver to do.
+/// An action for the driver to execute.
 #[derive(Debug)]
 pub enum Output {
     /// Send this message to that node, if it is reachable.
@@ -82,7 +80,7 @@ pub enum Output {
     Response(Caller, Response),
     /// Count this event.
     Event(Event),
-    /// This node's own replica has done its part of a request. The node reports this only if
+    /// The local replica has done its part of a request. The node reports this only if
     /// [`Node::set_request_log`](crate::Node::set_request_log) enabled it.
     LocalReplica(LocalReplicaEvent),
     /// A slow request. The node reports slow requests only if
@@ -186,7 +184,7 @@ pub enum Event {
     SessionReadEscalated,
     /// A read or a forwarder asked one more node, because one that it had asked was overdue.
     HedgeSent,
-    /// A hedge was answered before the overdue node.
+    /// A hedge completed before the overdue node responded.
     HedgeWon,
     /// The hedging budget was used up. So a read was not hedged, or a write was not sent directly
     /// to the replicas behind a slow relay.
@@ -194,8 +192,7 @@ pub enum Event {
     /// This node sent a read to a replica only to measure its latency, because no read had asked
     /// that replica for a while.
     Probed,
-    /// A read, forwarded or not, had lost too many nodes to go on, and continued when one of them
-    /// reconnected.
+    /// A local or forwarded read was blocked by lost connections, and resumed after a reconnect.
     ReadResumedAfterReconnect,
     /// During a listing, replicas disagreed on whether a key exists. So the key was read.
     ListMismatch,
@@ -327,10 +324,10 @@ pub enum Event {
     ParkedRejected,
 }
 
-/// What to report. The default is nothing.
+/// The request events to report. None by default.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RequestLogConfig {
-    /// Whether to report what this node's own replica does for requests that belong to a trace. The
+    /// Whether to report what the local replica does for requests that belong to a trace. The
     /// driver sees what other replicas do, because it carries the messages.
     pub own_replica: bool,
     /// Report requests that took at least this long.
@@ -349,7 +346,7 @@ pub struct Overwrite {
     pub replaced: Vec<Dot>,
 }
 
-/// What this node's own replica has done for a request that this node coordinates.
+/// The local replica's part in a request that this node coordinates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LocalReplicaEvent {
     /// The trace of the request, from its header.

@@ -49,7 +49,7 @@ pub enum LossCause {
 /// The properties of buckets that were never created.
 #[derive(Clone, Debug)]
 pub struct BucketDefaults {
-    /// The initial number of copies in each region.
+    /// The initial replication factor per region.
     pub n: u8,
     /// The number of replicas that must respond to a read.
     pub r: Quorum,
@@ -121,8 +121,8 @@ pub struct Limits {
     pub timeout_max: Duration,
     /// How long a read waits for the replicas that it asked before it asks the others too. It waits
     /// longer only if these replicas are known to take longer. The default is much longer than a
-    /// healthy answer takes on a LAN. It is much shorter than the second after which the transport
-    /// closes the connection to a silent node.
+    /// healthy response takes on a LAN. It is much shorter than the second after which the
+    /// transport closes the connection to a silent node.
     pub read_escalation_timeout: Duration,
     /// The minimum time that a replica gets before a read asks another one too. The actual time is
     /// the tail latency of that replica, but at least this and at most `hedge_delay_max`. Timers

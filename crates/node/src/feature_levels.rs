@@ -45,7 +45,7 @@ pub const TEST_FEATURE_LEVELS: FeatureLevels = &[
 
 const _: () = assert!(
     TEST_FEATURE_LEVELS.len() == FEATURE_LEVELS.len() + 1,
-    "the level of the tests must follow the newest real one"
+    "the test feature level must follow the latest released one"
 );
 
 /// The number of the newest of these levels.
@@ -68,8 +68,8 @@ pub(crate) fn find(levels: FeatureLevels, number: u32) -> Result<FeatureLevel, S
 #[must_use]
 pub fn unknown(levels: FeatureLevels, number: u32) -> String {
     format!(
-        "the cluster has feature level {number}, and this version of Quorate knows levels up to \
-         {}: install the version of the other nodes, which `quorate status` shows",
+        "unsupported feature level: cluster has feature level {number}, this version supports \
+         up to {}; install the version of the other nodes (see `quorate status`)",
         newest(levels)
     )
 }

@@ -37,7 +37,7 @@ pub struct HostStats {
     pub certificate: CertificateValidity,
     /// The connections to other nodes. Nodes without a connection are left out.
     pub links: BTreeMap<NodeId, PeerLink>,
-    /// What the node has done for its own clients.
+    /// Client traffic statistics.
     pub traffic: TrafficStats,
     /// The backups that the node makes on schedule.
     pub backup: Option<BackupStatus>,

@@ -18,8 +18,7 @@
 //!
 //! # Where to find what
 //!
-//! Each mechanism has a folder, and the comment at its top says what belongs there. From bottom to
-//! top:
+//! Each mechanism has a module, whose header says what belongs there. From bottom to top:
 //!
 //! - `api`, `config`, `feature_levels`, `time`, `host_stats`, `small_map`: inputs, outputs,
 //!   settings, what each version can read, and a data structure.
@@ -27,19 +26,19 @@
 //! - `cluster`: what a node knows of its cluster: layouts, buckets, latencies and clocks. Also the
 //!   rules for quorums.
 //! - `replica`: the data of this node: records, vnodes, Merkle trees, hints and Paxos acceptors.
-//!   Only its folder `rows` knows the column families and the keys of rows.
-//! - `context`: the state that the following folders share, and helpers for it.
+//!   Only its module `rows` knows the column families and the keys of rows.
+//! - `context`: the state that the following modules share, and helpers for it.
 //! - `handoff`: sends hints to their targets.
 //! - `gc`: garbage-collects tombstones, and prunes CRDTs.
 //! - `repair`: checks missing values, and repairs corrupt records.
 //! - `anti_entropy`: finds and merges the differences between replicas.
 //! - `membership`: chooses new layouts, and bootstraps nodes.
 //! - `schema`: keeps the bucket tables of all nodes equal.
-//! - `coordinator`: the requests of clients, from the first check to the response. Its folder
+//! - `coordinator`: the requests of clients, from the first check to the response. Its module
 //!   `consensus` has the Paxos proposers.
-//! - `node`: passes each input to the other folders, and connects them.
+//! - `node`: passes each input to the other modules, and connects them.
 //!
-//! No folder imports from one that comes later in this list. The folders from `handoff` to `schema`
+//! No module imports from one that comes later in this list. The modules from `handoff` to `schema`
 //! do not import from each other either. A test checks this.
 
 mod admission;

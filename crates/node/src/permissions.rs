@@ -115,7 +115,7 @@ pub(crate) struct MemberState {
 }
 
 impl MemberState {
-    /// Whether the node has a permission that concerns no vnode.
+    /// Whether the node has a node-wide permission.
     pub(crate) fn allows(self, permission: Permission) -> bool {
         self.allows_for(permission, VnodeState::Complete)
     }

@@ -21,7 +21,7 @@ use crate::shares::{Account, CredentialQuotas, Reservation, Resource};
 /// The default memory for the notifications of a node, in bytes.
 pub const BACKLOG_BYTES_DEFAULT: usize = 32 << 20;
 
-/// How long a long poll waits for notifications. An empty response tells the listener that it has
+/// How long a long poll waits for notifications. An empty response confirms that the listener has
 /// missed nothing.
 pub(crate) const POLL_WAIT: Duration = Duration::from_secs(1);
 /// The longest wait that a poll can ask for. Listeners give up on a node after four seconds.
@@ -36,7 +36,7 @@ const MESSAGE_AGE_MAX: Duration = Duration::from_secs(60);
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// A response ends once its items have this size, in bytes: for changes, and for messages.
 const RESPONSE_BYTES: [usize; 2] = [128 << 10, 1 << 20];
-/// [`Backlogs::responses`] answers no further poll once its responses have this size, in bytes.
+/// [`Backlogs::responses`] stops serving polls once its responses reach this size, in bytes.
 const ITERATION_BYTES: usize = 8 << 20;
 /// The largest item that is not a message, in bytes.
 const COUNTS_BYTES_MAX: usize = 1 << 20;
@@ -81,7 +81,7 @@ impl Backlog {
     }
 }
 
-/// What the backlogs of a node hold and have done, for metrics.
+/// A node's backlog statistics, for metrics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BacklogStats {
     /// The size of all items, in bytes.
@@ -92,7 +92,7 @@ pub struct BacklogStats {
     pub changes: u64,
     /// How many messages were published.
     pub messages: u64,
-    /// How often a listener was told that it has missed messages.
+    /// The number of times that missed messages were reported to a listener.
     pub gaps: u64,
 }
 

@@ -14,7 +14,7 @@ use crate::watcher::{Snapshot, Watcher};
 /// The memory for a key that the client has got, without its name, in bytes.
 const SHOWN_KEY_BYTES: usize = 64;
 
-/// What a client of a watch gets.
+/// An event delivered to a watch client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     /// The state of a key. `None` if it has no value.

@@ -29,7 +29,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// node sends the changes of this time in one response.
 const CHANGES_PAUSE: Duration = Duration::from_millis(8);
 
-/// What a feed has learned.
+/// An event from a feed.
 #[derive(Debug)]
 pub enum FeedEvent {
     /// The next items of a bucket at a node.

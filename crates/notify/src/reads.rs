@@ -8,7 +8,7 @@ use quorate_protocol::{Backoff, KeyContent, KeyResponse, Response};
 /// The pauses after failed requests.
 pub(crate) const BACKOFF: Backoff = Backoff::from_millis(25, 1_600);
 
-/// What a read in a session has found, and the session afterwards. `None` if the read has failed.
+/// The result of a session read, and the updated session. `None` if the read failed.
 pub(crate) fn found_in_session(response: Response) -> Option<(Option<KeyContent>, Bytes)> {
     let Response::InSession(response) = response else {
         return None;

@@ -5,7 +5,7 @@ use quorate_protocol::Rejection;
 /// The maximum number of keys with the prefix of a watch.
 pub const WATCH_KEYS_MAX: usize = 10_000;
 
-/// What a watch follows in its bucket.
+/// The target of a watch within its bucket.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Target {
     /// One key.

@@ -48,7 +48,7 @@ const READ_BYTES: usize = 2048;
 /// One state of a key. All clients of a watcher share it.
 #[derive(PartialEq, Eq, Debug)]
 pub struct Snapshot {
-    /// What the key holds.
+    /// The key's contents.
     pub content: KeyContent,
     /// The content in the format of the frontend. The first client encodes it for all others.
     pub encoded: OnceCell<Bytes>,
@@ -79,11 +79,11 @@ struct PendingRead {
 
 #[derive(Debug, Default)]
 pub(crate) struct KeyState {
-    /// What the watcher shows. `None` if the key has no value.
+    /// The visible value. `None` if the key has no value.
     pub(crate) content: Option<Arc<Snapshot>>,
     /// The number of its latest change. 0 if it never had a value.
     pub(crate) version: u64,
-    /// What the watcher and its clients have seen.
+    /// The writes observed by the watcher and its clients.
     sessions: Vec<Bytes>,
     /// Set if the key has to be read.
     flag: Option<Staleness>,
@@ -201,7 +201,7 @@ impl Watcher {
         }
     }
 
-    /// What a key holds, as far as the watcher knows.
+    /// The watcher's last known state of a key.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&KeyContent> {
         Some(&self.keys.get(key)?.content.as_ref()?.content)
@@ -213,7 +213,7 @@ impl Watcher {
         keys.filter_map(|(name, key)| Some((name, &key.content.as_ref()?.content)))
     }
 
-    /// What the watcher has seen of the keys that changed last, the latest one first.
+    /// The observed state of recently changed keys, most recent first.
     pub fn sessions(&self) -> impl Iterator<Item = (&str, &Bytes)> {
         let names = self.changes.values().rev();
         names.filter_map(|name| Some((&**name, self.keys.get(name)?.sessions.first()?)))

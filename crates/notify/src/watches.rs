@@ -34,8 +34,8 @@ const NOTIFY_STEPS: usize = 4096;
 /// The steps for looking up one prefix of a changed key.
 const LOOKUP_STEPS: usize = 64;
 
-/// What a client may use. Each value has a part of the client's memory, which is freed with it.
-/// The defaults set no limit.
+/// A client's resource limits. Each value reserves part of the client's memory until it is dropped.
+/// The default is unlimited.
 pub trait Budget: Debug + Send + Sync {
     /// Sets the size of the part, in bytes. Returns false if the budget does not allow it.
     fn resize(&mut self, _bytes: usize) -> bool {
@@ -97,7 +97,7 @@ struct WatcherHandle {
     _task: AbortOnDrop,
 }
 
-/// What the task of a watcher shares with its clients.
+/// State shared between a watcher's task and its clients.
 #[derive(Debug)]
 struct Shared {
     watcher: Mutex<Watcher>,
@@ -316,7 +316,7 @@ impl WatchRegistry {
         budget: impl Fn() -> B,
     ) -> Watch {
         let mut buckets = lock(&self.buckets);
-        // A new feed must have its payer before its first poll.
+        // A new feed must have its charged credential before its first poll.
         let memory = Box::new(budget());
         let feed_payers = buckets.get(bucket).map(|b| Arc::clone(&b.feed_payers));
         let feed_payers = feed_payers.unwrap_or_default();

@@ -45,7 +45,7 @@ pub(crate) fn check(mut bytes: &[u8], max: usize) -> Result<(), String> {
     while let Some((&marker, rest)) = bytes.split_first() {
         count += 1;
         if count > max {
-            return Err(format!("more than {max} values in one request"));
+            return Err(format!("too many values in one request (limit {max})"));
         }
         bytes = rest.get(content(marker, rest)..).unwrap_or_default();
     }

@@ -16,11 +16,11 @@ const YEAR_9999_S: u64 = 253_402_300_799;
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CertificateValidity {
-    /// When it was issued.
+    /// Issue time.
     pub since_s: u64,
-    /// The last second in which it is valid.
+    /// Expiry time, inclusive.
     pub until_s: u64,
-    /// The time from which it should be renewed.
+    /// Time at which renewal is due.
     pub renew_s: u64,
 }
 

@@ -77,7 +77,7 @@ impl CertificateMessage {
         let is_one = matches!(kind, kind::CERTIFICATE | kind::CERTIFICATE_RESPONSE);
         if is_one && frame.len() > CERTIFICATE_BYTES_MAX {
             let why = format!(
-                "{} bytes, and at most {CERTIFICATE_BYTES_MAX} are allowed",
+                "certificate data too large: {} bytes (limit {CERTIFICATE_BYTES_MAX})",
                 frame.len()
             );
             return Some(Err(DecodeError::Body { kind, why }));

@@ -76,7 +76,7 @@ impl Proposal {
     }
 }
 
-/// What an acceptor stores for one vnode.
+/// An acceptor's persistent state for one vnode.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct AcceptorRow {
@@ -98,11 +98,11 @@ impl AcceptorRow {
     /// # Errors
     /// A sentence, if the bytes are not such a row.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        codec::from_bytes(bytes).map_err(|e| format!("not the row of an acceptor: {e}"))
+        codec::from_bytes(bytes).map_err(|e| format!("invalid acceptor row: {e}"))
     }
 }
 
-/// What an acceptor tells another replica at the start of an anti-entropy exchange.
+/// The acceptor state sent at the start of an anti-entropy exchange.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct AcceptorReport {
@@ -118,7 +118,7 @@ pub struct AcceptorReport {
 pub struct ConsensusRequest {
     /// The vnode.
     pub vnode: VnodeId,
-    /// What to vote on.
+    /// The subject of the vote.
     pub phase: Phase,
 }
 

@@ -1,5 +1,4 @@
-//! Whether the live layouts have nodes in the regions of a bucket, and what operators are told if
-//! they have none.
+//! Whether the live layouts cover a bucket's regions, and the operator message if they do not.
 
 use quorate_ring::{Keyspace, Layout};
 
@@ -42,8 +41,8 @@ impl LiveLayouts {
 pub fn last_region_text(buckets: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let quoted = buckets.into_iter().map(|b| format!("'{}'", b.as_ref()));
     format!(
-        "the new layout has no node in the regions of {}: apply a layout with a node there, give \
-         their keyspaces another region, or export and drop these buckets",
+        "the new layout has no node in the regions of {}: add a node there, add another region \
+         to their keyspaces, or export and drop these buckets",
         Vec::from_iter(quoted).join(", ")
     )
 }

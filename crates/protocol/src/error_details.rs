@@ -71,11 +71,11 @@ pub struct BucketMismatch {
     pub bucket: String,
     /// The bucket's kind, or `None` if it was never created or written to.
     pub actual: Option<BucketKind>,
-    /// What the operation requires.
+    /// The unmet requirement.
     pub required: BucketRequirement,
 }
 
-/// What an operation requires of its bucket.
+/// A bucket property that an operation requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum BucketRequirement {
@@ -114,13 +114,13 @@ impl fmt::Display for BucketMismatch {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct BlockedChange {
-    /// What blocks the change.
+    /// The blocker.
     pub blocker: ChangeBlocker,
     /// The condition and its facts, without a hint.
     pub message: String,
 }
 
-/// What blocks a schema or layout change.
+/// The reason why a schema or layout change is blocked.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum ChangeBlocker {

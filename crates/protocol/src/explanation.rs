@@ -33,50 +33,48 @@ pub fn reserve_floor(reserve_bytes: u64) -> u64 {
     (reserve_bytes - reserve_bytes / 4).min(FLOOR_BYTES_MAX)
 }
 
-/// What the coordinator did for one request.
+/// The coordinator's trace of one request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Explanation {
     /// The coordinator's name.
     pub coordinator: String,
-    /// The layout it used.
+    /// The layout version used.
     pub layout_version: u64,
     /// The key's partition.
     pub partition: u16,
-    /// The bucket's generation. A drop increases it, and a creation may.
+    /// The bucket generation. Dropping the bucket increments it, and creating it may.
     pub generation: u32,
-    /// The quorums that the request needed, in words.
+    /// The required quorums, as text.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub needed: Vec<String>,
-    /// What each replica did for the request: the key's primaries in the order of the preference
-    /// list, then the fallbacks that took part.
+    /// Per-replica traces: the primaries in preference list order, then any fallbacks used.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub replicas: Vec<ReplicaTrace>,
-    /// Why the key has several values, one sentence for each. Empty if it has at most one.
+    /// An explanation of each sibling. Empty if the key has at most one value.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub siblings: Vec<String>,
     /// Microseconds from acceptance to the response.
     pub elapsed_us: u64,
     /// The name of the bucket's keyspace.
     pub keyspace: String,
-    /// The home region of that set, which has its write owners. Absent if the set has only one
-    /// region.
+    /// The keyspace's home region, which hosts its write owners. Absent with only one region.
     pub home: Option<String>,
 }
 
-/// What one replica did for a request.
+/// The trace of one replica in a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ReplicaTrace {
     /// The node's name.
     pub node: String,
-    /// Its region.
+    /// The node's region.
     pub region: String,
     /// If this node is a fallback: the name of the primary that it replaces. Absent for a primary.
     pub fallback_for: Option<String>,
-    /// Whether the coordinator could reach it when this explanation was written.
+    /// Whether the replica was reachable when the trace was completed.
     pub up: bool,
     /// Every request to the replica and every reply from it, in order.
     #[cfg_attr(test, proptest(strategy = "few()"))]
@@ -134,7 +132,7 @@ pub struct TraceStep {
     pub at_us: u64,
     /// The type of the step.
     pub kind: StepKind,
-    /// A description for people. It may change in any version, so match `kind` instead.
+    /// A human-readable description. Not stable across versions; match on `kind` instead.
     pub description: String,
     /// The live dots in the message.
     #[cfg_attr(test, proptest(strategy = "few()"))]
@@ -147,13 +145,13 @@ pub struct TraceStep {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct NodeStatus {
-    /// Its id in the layout.
+    /// The node id.
     pub id: u64,
-    /// Its name.
+    /// The node name.
     pub name: String,
     /// The release it runs.
     pub release: String,
-    /// The newest level that this release knows.
+    /// The highest feature level that this release supports.
     pub max_feature_level: u32,
     /// Seconds since it started.
     pub uptime_s: u64,
@@ -173,8 +171,8 @@ pub struct NodeStatus {
     pub disk_bytes: u64,
     /// Free bytes on the file system of its data directory. 0 if unknown.
     pub disk_free_bytes: u64,
-    /// The number of free bytes below which the node refuses to store values. It still serves reads
-    /// and deletes then.
+    /// The free space, in bytes, below which the node rejects new values. It still serves reads and
+    /// deletes.
     pub disk_reserve_bytes: u64,
     /// The size of the writes that wait for its disk, in bytes.
     pub disk_backlog_bytes: u64,
@@ -186,8 +184,7 @@ pub struct NodeStatus {
     /// Its clock, in seconds since the Unix epoch, to show how far the clocks of the nodes differ.
     /// 0 if unknown.
     pub clock_s: u64,
-    /// What is wrong with its clock, if it rejects writes because of that. A sentence without the
-    /// final full stop.
+    /// The clock problem for which it rejects writes, if any. Has no final full stop.
     pub clock_fault: Option<String>,
     /// The id of the secret with which it authenticates contexts. Equal secrets have equal ids.
     pub secret: u32,
@@ -201,7 +198,7 @@ pub struct NodeStatus {
     /// Its links to the other regions.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub regions: Vec<RegionLink>,
-    /// What it has done for its own clients.
+    /// Client traffic statistics.
     pub traffic: TrafficStats,
     /// The backups that it makes on schedule. `None` if it makes none.
     pub backup: Option<BackupStatus>,
@@ -219,7 +216,7 @@ pub struct NodeStatus {
     /// in use.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub superseded: Vec<String>,
-    /// The ids of the unhealthy nodes that it knows of, each with the symptom as a sentence.
+    /// The ids and symptoms of the unhealthy nodes that it knows of.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub unhealthy: Vec<(u64, String)>,
     /// The ids of the peers that it monitors. `None` if it monitors all. An idle peer can be down
@@ -234,7 +231,7 @@ pub struct NodeStatus {
     /// The first few buckets [without replicas](crate::Coverage::NoReplicas).
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub uncovered_buckets: Vec<String>,
-    /// What it stores of each keyspace.
+    /// Storage usage per keyspace.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub keyspaces: Vec<KeyspaceStatus>,
     /// Whether its disk has failed. It then accepts no writes and does not vote.
@@ -265,15 +262,14 @@ pub struct ExpiredDataUsage {
     pub waits_for: Vec<String>,
 }
 
-/// How much a bucket has grown by keys that never expire.
+/// Bucket growth from keys without a TTL.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NonExpiringKeyStats {
     /// The bucket's name.
     pub bucket: String,
-    /// The number of these keys that the node has stored since its start. Deleted keys do not
-    /// count.
+    /// The number of such keys stored since node startup, excluding deleted keys.
     pub keys: u64,
 }
 
@@ -282,11 +278,11 @@ pub struct NonExpiringKeyStats {
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LargestPartition {
-    /// Its size in bytes.
+    /// Size in bytes.
     pub bytes: u64,
-    /// The average size of the partitions with the same keyspace, in bytes.
+    /// The average partition size in the same keyspace, in bytes.
     pub average_bytes: u64,
-    /// Its largest group of keys. Absent if no bucket in it has groups.
+    /// The largest key group. Absent if no bucket in the partition uses groups.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub group: Option<LargestGroup>,
 }
@@ -298,64 +294,63 @@ pub struct LargestPartition {
 pub struct LargestGroup {
     /// The bucket's name.
     pub bucket: String,
-    /// The text before the separator in the group's keys.
+    /// The group's key prefix, without the separator.
     pub group: String,
-    /// Its size in bytes.
+    /// Size in bytes.
     pub bytes: u64,
 }
 
-/// What a node knows about the backups that the nodes make on schedule.
+/// The status of scheduled backups, as seen by one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BackupStatus {
-    /// When the latest finished backup began, in seconds since the Unix epoch, by this node's
-    /// clock. 0 if there is none, or if the node could not look yet.
+    /// Start time of the latest completed backup, in Unix seconds by this node's clock. 0 if there
+    /// is none or it is not known yet.
     pub last_s: u64,
-    /// The time from one backup to the next, in seconds.
+    /// The backup interval in seconds.
     pub interval_s: u64,
-    /// Whether this node is making a backup now.
+    /// Whether a backup is running on this node.
     pub running: bool,
-    /// How often a backup of this node has failed since its start.
+    /// The number of failed backups on this node since startup.
     pub failures: u64,
-    /// Why the last one failed. `None` if it succeeded.
+    /// The error of the last backup, if it failed.
     pub error: Option<String>,
-    /// What is wrong with the backups although new ones can be made, such as a missing one.
+    /// Problems that do not block new backups, such as a missing backup.
     pub warning: Option<String>,
 }
 
-/// The reads and writes of keys that a node has responded for its own clients in the last seconds.
+/// Recent read and write traffic from a node's clients.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TrafficStats {
-    /// How many seconds the other numbers cover: 10, or fewer after the start of the node.
+    /// The measurement window in seconds: 10, or less just after startup.
     pub seconds: u64,
     /// The number of reads.
     pub reads: u64,
     /// The number of writes.
     pub writes: u64,
-    /// How many of these requests were rejected or timed out.
+    /// The number of requests that were rejected or timed out.
     pub failed: u64,
-    /// The median duration in microseconds, estimated from a histogram. 0 without requests.
+    /// Median latency in microseconds, estimated from a histogram. 0 without requests.
     pub p50_us: u64,
-    /// The duration that 99 of 100 requests did not exceed, in microseconds. It is estimated, too.
+    /// Estimated 99th percentile latency in microseconds.
     pub p99_us: u64,
-    /// The number of reads and writes in each full minute of the last hour, the oldest first.
+    /// Reads and writes per full minute over the last hour, oldest first.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub requests_by_minute: Vec<u64>,
-    /// Like `p99_us`, for each of these minutes.
+    /// Per-minute `p99_us` over the same period.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub p99_us_by_minute: Vec<u64>,
-    /// The latest slow requests since its start, the newest first. The setting
-    /// `slow_request_threshold` decides what is slow.
+    /// Recent requests slower than `slow_request_threshold`, newest first.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub slow: Vec<SlowRequestReport>,
-    /// The clients that reached a limit in the last minute, the most frequent first.
+    /// Clients throttled in the last minute, most frequent first.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub throttled_clients: Vec<ThrottledClient>,
-    /// What Redis clients do. Absent if the node has no Redis frontend. Their requests to the store
-    /// also count in the other numbers.
+    /// Redis client traffic, which the other fields also include. Absent if the Redis frontend is
+    /// disabled.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub redis: Option<RedisTraffic>,
     /// Absent unless the node is overloaded.
@@ -363,31 +358,31 @@ pub struct TrafficStats {
     pub overload: Option<OverloadStatus>,
 }
 
-/// A slow request of a client.
+/// A slow client request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SlowRequestReport {
-    /// When it ended, in seconds since the Unix epoch.
+    /// Completion time, in seconds since the Unix epoch.
     pub ended_s: u64,
-    /// What it was, such as `get` or `put`.
+    /// The operation, such as `get` or `put`.
     pub operation: String,
     /// The bucket's name.
     pub bucket: String,
-    /// How long it took, in microseconds.
+    /// Duration in microseconds.
     pub took_us: u64,
-    /// What it waited for, such as `node-2 had not responded`.
+    /// What it waited for, such as `no response from node-2`.
     pub reason: String,
 }
 
-/// The hints that a node holds for another node, until it can hand them off.
+/// Hints awaiting handoff to another node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PendingHints {
-    /// The name of the node that the hints are for.
+    /// The name of the target node.
     pub node: String,
-    /// The number of hints. Each key has one.
+    /// The number of hints, one per key.
     pub count: u64,
     /// The size of the hints in bytes, including keys and records.
     pub bytes: u64,
@@ -397,7 +392,7 @@ pub struct PendingHints {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct ClusterStatus {
-    /// The answering node's name.
+    /// The responding node's name.
     pub node: String,
     /// The status of each node of the layout, if the node responded.
     #[cfg_attr(test, proptest(strategy = "few()"))]
@@ -408,30 +403,30 @@ pub struct ClusterStatus {
     /// Running nodes that are in no live layout.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub non_members: Vec<NonMember>,
-    /// The buckets that the answering node knows, grouped by keyspace and default quorums.
+    /// The buckets that the responding node knows, grouped by keyspace and default quorums.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub bucket_groups: Vec<BucketGroup>,
 }
 
-/// A running node that belongs to the cluster but is in no live layout. It may be about to join, or
-/// it has left, or it runs with a copy of another node's files.
+/// A running node of this cluster that is not in any live layout: it is about to join, has left, or
+/// is a clone of another node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NonMember {
-    /// Its id, in 16 hexadecimal digits.
+    /// The node id, as 16 hexadecimal digits.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     #[cfg_attr(test, proptest(strategy = "node()"))]
     pub id: NodeId,
-    /// Its name.
+    /// The node name.
     pub name: String,
-    /// The address at which nodes reach it, `host:port`.
+    /// The peer address, `host:port`.
     pub quic: String,
-    /// Its HTTP address, `host:port`. Empty if unknown.
+    /// The HTTP address, `host:port`. Empty if unknown.
     pub http: String,
     /// Whether it was in a previous layout.
     pub has_left: bool,
-    /// Whether it runs with a copy of the files of the node with this id and name. The other nodes
-    /// reject it.
+    /// Whether it runs from a copy of another node's files, with the same id and name. Peers reject
+    /// such a clone.
     pub is_duplicate: bool,
 }

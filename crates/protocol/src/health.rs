@@ -1,11 +1,11 @@
-//! What nodes tell each other about gray failures.
+//! Gray failure reports between nodes.
 
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
 
-/// What is wrong with a node that is up. The most specific symptom comes last.
+/// A symptom of a live but unhealthy node, from least to most specific.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Symptom {
@@ -26,11 +26,11 @@ impl Symptom {
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
-            Symptom::SlowLink => "it responds very slowly to other regions",
-            Symptom::Slow => "it answers much more slowly than the other nodes",
-            Symptom::Flapping => "it is flapping between up and down",
-            Symptom::SyncsHang => "syncs of its disk hang",
-            Symptom::ReadsHang => "reads of its disk hang",
+            Symptom::SlowLink => "high cross-region latency",
+            Symptom::Slow => "high latency compared to peers",
+            Symptom::Flapping => "flapping between up and down",
+            Symptom::SyncsHang => "disk syncs are stalled",
+            Symptom::ReadsHang => "disk reads are stalled",
         }
     }
 }
@@ -39,7 +39,7 @@ impl Symptom {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Suspicion {
-    /// Whether the symptom has lasted long enough to tell operators.
+    /// Whether the symptom has lasted long enough to be reported.
     pub is_confirmed: bool,
     /// The symptom.
     pub symptom: Symptom,

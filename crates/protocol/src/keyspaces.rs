@@ -1,4 +1,4 @@
-//! What nodes tell operators about keyspaces.
+//! Keyspace status reports.
 
 use quorate_ring::{Keyspace, KeyspaceId};
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ pub struct NamedKeyspace {
     pub keyspace: Keyspace,
 }
 
-/// What one node stores of a keyspace.
+/// A keyspace's storage usage on one node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct KeyspaceStatus {
@@ -34,7 +34,7 @@ pub struct KeyspaceStatus {
     pub keyspace: KeyspaceId,
     /// An estimate of the size of its records on this node, in bytes.
     pub bytes: u64,
-    /// What is left of the set on this node, if the node's region has left the set.
+    /// The data remaining on this node after its region has left the keyspace.
     pub keyspace_purge: Option<KeyspacePurgeStage>,
     /// The partitions that serve no reads on this node, because they recover lost data. Ascending.
     #[cfg_attr(test, proptest(strategy = "few()"))]

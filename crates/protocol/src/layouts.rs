@@ -96,7 +96,7 @@ impl LiveLayouts {
     /// # Errors
     /// A sentence, if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        codec::from_bytes(bytes).map_err(|why| format!("not a set of live layouts: {why}"))
+        codec::from_bytes(bytes).map_err(|why| format!("invalid live layouts: {why}"))
     }
 }
 
@@ -244,7 +244,7 @@ impl Promise {
     /// # Errors
     /// A sentence, if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        codec::from_bytes(bytes).map_err(|why| format!("not a Paxos promise: {why}"))
+        codec::from_bytes(bytes).map_err(|why| format!("invalid Paxos promise: {why}"))
     }
 }
 
@@ -348,11 +348,11 @@ pub struct ApplyLayoutRequest {
     pub alterations: Vec<Alteration>,
 }
 
-/// What a node knows about layouts, for operators.
+/// A node's layout status, for operators.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct KnownLayouts {
-    /// The answering node's name.
+    /// The responding node's name.
     pub node: String,
     /// The live layouts.
     pub live: LiveLayouts,
@@ -399,6 +399,6 @@ impl LayoutHistoryEntry {
     /// # Errors
     /// A sentence, if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        codec::from_bytes(bytes).map_err(|why| format!("not a past layout: {why}"))
+        codec::from_bytes(bytes).map_err(|why| format!("invalid past layout: {why}"))
     }
 }

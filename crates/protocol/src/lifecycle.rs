@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 
-/// How much of its own state a node can trust. Each state permits more than the previous one.
+/// The lifecycle state of a node. Each state permits more operations than the previous one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -17,7 +17,7 @@ pub enum LifecycleState {
     Syncing,
     /// The node has started, and is checking with its peers that its disk was not rolled back.
     Verifying,
-    /// Only the node's own region has confirmed that, because the other regions are unreachable.
+    /// Only the local region has confirmed the rollback check; other regions are unreachable.
     Isolated,
     /// The node serves requests. It does not vote on layouts, because it may have forgotten a vote.
     Learner,
@@ -40,21 +40,19 @@ impl LifecycleState {
         }
     }
 
-    /// Why a node is in this state, as a clause whose subject is the node.
+    /// Why a node is in this state.
     #[must_use]
     pub fn reason(self) -> &'static str {
         match self {
-            LifecycleState::Waiting => "no intact peer has confirmed its layout yet",
-            LifecycleState::Syncing => "it has not compared its bucket table with enough peers yet",
-            LifecycleState::Verifying => "too few peers have confirmed that it has lost no data",
-            LifecycleState::Isolated => {
-                "only its own region has confirmed that it has lost no data"
-            }
+            LifecycleState::Waiting => "waiting for an intact peer to confirm the layout",
+            LifecycleState::Syncing => "synchronizing the bucket table with peers",
+            LifecycleState::Verifying => "waiting for peers to confirm that no data was lost",
+            LifecycleState::Isolated => "rollback check confirmed by the local region only",
             LifecycleState::Learner => {
-                "it is new or has lost state, and votes on layouts only once all peers have \
-                 responded"
+                "node is new or has lost state, and cannot vote on layouts until all peers \
+                 respond"
             }
-            LifecycleState::Active => "its peers have confirmed its state",
+            LifecycleState::Active => "state confirmed by peers",
         }
     }
 

@@ -61,8 +61,7 @@ impl fmt::Display for TtlError {
         f.write_str(match self {
             TtlError::Malformed => "a duration such as 90s, 12h or 30d, or none",
             TtlError::OutOfBounds => {
-                "a value lives for at least 1s and at most 10 years (3650d); none keeps it until \
-                 it is deleted"
+                "must be at least 1s and at most 10 years (3650d); use none to disable expiry"
             }
         })
     }
@@ -102,7 +101,7 @@ impl From<Duration> for Lifetime {
 /// Parses a duration as users write it: `250ms`, `1h30m`, or a number of seconds.
 ///
 /// # Errors
-/// What is wrong with the text.
+/// A description of the parse error.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let is_digit = |byte: u8| byte.is_ascii_digit() || byte == b'.';
     let unit = if !text.is_empty() && text.bytes().all(is_digit) {
@@ -151,7 +150,7 @@ pub fn parse_timestamp(text: &str) -> Result<u64, String> {
     match since.map(|since| since.as_millis() as u64) {
         Some(ms) if ms > 0 => Ok(ms),
         _ => Err(format!(
-            "'{text}' is not a valid time: write it in UTC, as 2030-01-31T12:00:00Z"
+            "invalid timestamp '{text}': expected RFC 3339 in UTC, such as 2030-01-31T12:00:00Z"
         )),
     }
 }

@@ -71,7 +71,7 @@ pub struct Listing {
     pub contents: Vec<KeyContent>,
 }
 
-/// What a key holds.
+/// The contents of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum KeyContent {
@@ -102,8 +102,8 @@ pub struct TypedValue {
     pub context: Bytes,
     /// When the value expires, in milliseconds since the Unix epoch. `None` if it does not expire.
     pub expires_ms: Option<u64>,
-    /// What the coordinator's clock showed when it read the value, if the value or a part of it
-    /// expires. The clock of the client may differ.
+    /// The coordinator's time at the read, if any part of the value expires. The client's clock may
+    /// differ.
     pub read_ms: Option<u64>,
     /// When the first part of the value expires, if that is before `expires_ms`. It is after
     /// `read_ms`. Parts have different expiry times if nodes have created the value concurrently.

@@ -57,14 +57,14 @@ impl LockOperation {
                 return Ok(());
             }
             Err(format!(
-                "invalid lock client {field}: use 1 to {LOCK_NAME_BYTES_MAX} bytes without control \
-                 characters"
+                "invalid lock client {field}: must be 1 to {LOCK_NAME_BYTES_MAX} bytes without \
+                 control characters"
             ))
         };
         match self {
             LockOperation::Renew(id) | LockOperation::Release(id) => check("id", id),
             LockOperation::Acquire { client, .. } if !LOCK_LEASE_MS.contains(&client.lease_ms) => {
-                Err("invalid lease: use 1 second to 1 day".to_owned())
+                Err("invalid lease: must be from 1 second to 1 day".to_owned())
             }
             LockOperation::Acquire { client, .. } => {
                 check("id", &client.id).and(check("name", &client.name))

@@ -308,7 +308,7 @@ pub enum MaintenanceReply {
     /// The encoded records after the merge, in the order of the request. `None` for a record that
     /// equals the one that was sent.
     Records(#[cfg_attr(test, proptest(strategy = "few_of(maybe(bytes()))"))] Vec<Option<Bytes>>),
-    /// What the replica knows about the dots.
+    /// The status of the dots.
     DotStatuses(DotStatuses),
     /// For each key, the encoded set of tombstones that are durable here and may be purged.
     TombstonesConfirmed(#[cfg_attr(test, proptest(strategy = "few_of(bytes())"))] Vec<Bytes>),
@@ -350,7 +350,7 @@ pub struct KeyDigest {
     pub digest: [u8; 16],
 }
 
-/// What a replica knows about some dots of one key.
+/// The status of some dots of one key on a replica.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct DotStatuses {
@@ -362,7 +362,7 @@ pub struct DotStatuses {
     pub record: Bytes,
 }
 
-/// What a replica knows about one dot.
+/// The status of one dot on a replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum DotStatus {

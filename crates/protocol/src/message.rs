@@ -50,9 +50,9 @@ pub struct Header {
     pub forwarded: bool,
     /// The trace that the request belongs to.
     pub trace: Option<Trace>,
-    /// For a request within a session: what the session has seen of the key. Each element comes
-    /// from an earlier [`SessionResponse`](crate::SessionResponse) answer. Empty if the session has
-    /// seen nothing of the key. `None` outside a session.
+    /// The session history of the key. Each element comes from an earlier
+    /// [`SessionResponse`](crate::SessionResponse). Empty if the session has not seen the key, and
+    /// `None` outside a session.
     #[cfg_attr(test, proptest(strategy = "maybe(few_of(bytes()))"))]
     pub session: Option<Vec<Bytes>>,
     /// Whether this is one of the cluster's own requests. It belongs to an administrative command,
@@ -290,20 +290,20 @@ pub enum Message {
 #[derive(Debug, Error)]
 pub enum DecodeError {
     /// The frame is empty.
-    #[error("an empty frame")]
+    #[error("empty frame")]
     Empty,
     /// This version has no such kind of message.
-    #[error("message kind {0} is not known to this version")]
+    #[error("unknown message kind {0}")]
     Kind(u8),
     /// A client sent a message that only nodes may send.
-    #[error("message kind {0} is only for nodes, but a client sent it")]
+    #[error("message kind {0} is not allowed on client connections")]
     OnlyForNodes(u8),
     /// The kind is known, but the fields do not match it.
-    #[error("a malformed message of kind {kind}: {why}")]
+    #[error("malformed message of kind {kind}: {why}")]
     Body {
         /// The kind of the message.
         kind: u8,
-        /// What is wrong.
+        /// The cause.
         why: String,
     },
 }
@@ -407,8 +407,8 @@ fn is_of_client(kind: u8) -> bool {
 }
 
 impl Message {
-    /// What a node sends to each client before it stops. The client sends no more requests, and
-    /// closes the connection when it has all responses. No request has this id.
+    /// The shutdown notice that a node sends to each client. The client stops sending requests, and
+    /// disconnects once it has all responses. No request has this id.
     pub const STOPPING: Message =
         Message::Response(RequestId(0), Response::Rejected(Rejection::Draining));
 
@@ -492,7 +492,7 @@ impl Message {
     }
 
     /// The failure of the one request to which an unreadable frame belongs. A later version may
-    /// have sent the frame, and other requests on the same connection go on.
+    /// have sent the frame, and other requests on the same connection continue.
     ///
     /// If the frame is a request, the receiver rejects it with this message. If it is a response,
     /// the receiver takes this message in its place. `None` if the frame belongs to no request.
@@ -562,7 +562,7 @@ pub fn decode_value(payload: &Bytes) -> Result<Value, String> {
         meta: Vec<(String, String)>,
     }
     let value: ValueRef<'_> =
-        codec::from_bytes(payload).map_err(|e| format!("not a stored value: {e}"))?;
+        codec::from_bytes(payload).map_err(|e| format!("invalid stored value: {e}"))?;
     Ok(Value {
         data: payload.slice_ref(value.data),
         content_type: value.content_type,

@@ -18,11 +18,11 @@ pub struct NotifyRequest {
     /// The node that has to respond.
     #[cfg_attr(test, proptest(strategy = "node()"))]
     pub node: NodeId,
-    /// What it has to do.
+    /// The action.
     pub action: NotifyAction,
 }
 
-/// What a [`NotifyRequest`] asks for.
+/// The action of a [`NotifyRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum NotifyAction {
@@ -98,7 +98,7 @@ pub enum Notification {
     Query {
         /// A random number.
         id: u64,
-        /// What the frontend wants to know.
+        /// The frontend's query.
         about: SubscriptionFilter,
     },
     /// The reply of one frontend to a [`Notification::Query`].

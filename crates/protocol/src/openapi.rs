@@ -8,7 +8,7 @@ use crate::quorum::{QUORUM_COUNT_MAX, Quorum};
 
 impl PartialSchema for Quorum {
     fn schema() -> RefOr<Schema> {
-        quorum(1, "How many replicas must take part: a number, or a word.")
+        quorum(1, "Required number of replicas: a count or a named quorum.")
     }
 }
 
@@ -19,7 +19,7 @@ pub struct OptionalQuorum;
 
 impl PartialSchema for OptionalQuorum {
     fn schema() -> RefOr<Schema> {
-        quorum(0, "How many replicas must take part, or 0 if none need to.")
+        quorum(0, "Required number of replicas, or 0 for no requirement.")
     }
 }
 

@@ -1,23 +1,22 @@
-//! What the status says about an overloaded node, and about clients at their limits.
+//! Status reports for overloaded nodes and throttled clients.
 
 use serde::{Deserialize, Serialize};
 
-/// The overload of a node in the last ten seconds.
+/// Node overload statistics for the last ten seconds.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(proptest_derive::Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OverloadStatus {
-    /// The number of requests that the node has rejected as overloaded.
+    /// The number of requests rejected due to overload.
     pub rejected: u64,
-    /// Whether requests have waited for admission most of the time.
+    /// Whether requests were queued for admission most of the time.
     pub has_standing_queue: bool,
-    /// The share of the busiest client in the time that the node spends on its clients, in percent.
-    /// 0 if the node has no clients.
+    /// The busiest client's share of request processing time, in percent. 0 without clients.
     pub busiest_percent: u8,
-    /// Whether deferred background work runs despite the load, because it has waited too long or
-    /// the disk is short of room.
+    /// Whether deferred background work is running despite the load, because it is overdue or disk
+    /// space is low.
     pub runs_deferred_work: bool,
-    /// The name of the credential of the busiest client. Absent if that client has none.
+    /// The busiest client's credential name. Absent for an anonymous client.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub busiest_credential: Option<String>,
 }
@@ -27,10 +26,10 @@ pub struct OverloadStatus {
 #[cfg_attr(test, derive(proptest_derive::Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ThrottledClient {
-    /// The name of the credential, or the address of a client without one.
+    /// The credential name, or the address of an anonymous client.
     pub client: String,
     /// The limited resource, such as `connections`.
     pub limit: String,
-    /// How often the client has reached the limit since it last stayed below it for a minute.
+    /// The number of times the limit was hit. Resets after one minute below the limit.
     pub count: u64,
 }

@@ -55,7 +55,7 @@ impl TryFrom<u8> for Quorum {
             Quorum::ALL => Quorum::All,
             Quorum::LOCAL => Quorum::Local,
             Quorum::EACH => Quorum::Each,
-            _ => return Err(format!("{code} is not the code of a quorum")),
+            _ => return Err(format!("invalid quorum code {code}")),
         })
     }
 }
@@ -76,8 +76,8 @@ impl std::str::FromStr for Quorum {
                 Ok(count) if count <= QUORUM_COUNT_MAX => Quorum::Count(count),
                 _ => {
                     return Err(format!(
-                        "'{text}' is not a quorum: give a number up to {QUORUM_COUNT_MAX}, or one \
-                         of one, quorum, all, local_quorum, each_quorum"
+                        "invalid quorum '{text}': expected a number up to {QUORUM_COUNT_MAX}, \
+                         one, quorum, all, local_quorum or each_quorum"
                     ));
                 }
             },

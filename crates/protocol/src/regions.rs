@@ -1,5 +1,4 @@
-//! What nodes report about regions (data centres in Cassandra): missing replicas, and the
-//! replication lag of links.
+//! Status of regions (data centres in Cassandra): missing replicas and replication lag.
 
 use std::fmt;
 
@@ -8,17 +7,16 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 
-/// How many replicas of a key a request has reached in one region. An error names the regions where
-/// some are missing.
+/// Replica counts for a request in one region. Errors list the regions with missing replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RegionReplicas {
     /// The region.
     pub region: String,
-    /// How many replicas the key has there.
+    /// The number of replicas of the key in the region.
     pub replicas: u32,
-    /// How many of them are reachable, or have responded.
+    /// The number of replicas that are reachable or have responded.
     pub responded: u32,
 }
 
@@ -40,7 +38,7 @@ impl fmt::Display for RegionsDisplay<'_> {
     }
 }
 
-/// The link from one region to another, and how far the other region's data lags behind.
+/// A cross-region link and its replication lag.
 ///
 /// Each node reports its own links. The overview of a cluster combines those of all nodes in a
 /// region.
@@ -50,27 +48,26 @@ impl fmt::Display for RegionsDisplay<'_> {
 pub struct RegionLink {
     /// The region of the node that reports the link.
     pub from: String,
-    /// The other region.
+    /// The remote region.
     pub to: String,
-    /// The shortest round trip between two of their nodes, in microseconds; 0 if unknown.
+    /// The minimum round-trip time between the regions, in microseconds; 0 if unknown.
     pub round_trip_us: u64,
     /// Bytes sent per second, averaged over the last few seconds.
     pub bytes_per_second: u64,
-    /// The replication lag in milliseconds: by how much the other region's data is older. Never 0.
+    /// The replication lag in milliseconds. Never 0.
     ///
-    /// Usually this is the time in which 99 of 100 recent writes reached all replicas there. An
-    /// outage begins when no majority of a partition's replicas there is reachable. The lag is then
-    /// the time since its beginning. It stays that until anti-entropy has compared those replicas
-    /// with the replicas here.
+    /// Normally the 99th percentile time for recent writes to reach all remote replicas. If a
+    /// majority of a partition's remote replicas becomes unreachable, it is the time since that
+    /// outage started, until anti-entropy has resynchronized them.
     pub lag_ms: u64,
-    /// Seconds since any node there was reachable. Absent if one is reachable now.
+    /// Seconds since any node in the remote region was reachable. Absent if one is reachable now.
     pub unreachable_s: Option<u64>,
     /// Absent unless writes have queued for this link for 16 seconds.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub backlog: Option<BacklogTrend>,
 }
 
-/// The trend of the writes that wait for a link between regions.
+/// The trend of a cross-region link's write backlog.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -78,7 +75,7 @@ pub struct RegionLink {
 pub enum BacklogTrend {
     /// The link is catching up.
     Draining,
-    /// The link is saturated: the backlog grows, or stays as it is.
+    /// The link is saturated: the backlog is not shrinking.
     Growing,
 }
 

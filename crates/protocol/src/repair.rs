@@ -15,7 +15,7 @@ pub struct RepairRequest {
     pub partition: u16,
 }
 
-/// The combined result of some exchanges.
+/// The combined result of a repair's anti-entropy exchanges.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -30,7 +30,7 @@ pub struct RepairSummary {
     pub rounds: u64,
     /// The size of the requests and replies between nodes, in bytes.
     pub bytes: u64,
-    /// What could not be done, one sentence each. Empty if everything was done.
+    /// Errors encountered during the repair. Empty on success.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub unfinished: Vec<String>,
 }
@@ -47,14 +47,14 @@ impl RepairSummary {
     }
 }
 
-/// The state of a node's background maintenance. Totals count from its start.
+/// A node's background maintenance status. Totals are since startup.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MaintenanceStatus {
-    /// The number of exchanges that this node started and that completed.
+    /// The number of completed exchanges initiated by this node.
     pub exchanges: u64,
-    /// The number of exchanges that it started and that were aborted.
+    /// The number of aborted exchanges initiated by this node.
     pub exchanges_aborted: u64,
     /// The number of keys that differed between the two replicas.
     pub differing_keys: u64,
@@ -62,63 +62,61 @@ pub struct MaintenanceStatus {
     pub exchange_rounds: u64,
     /// The size of the requests and replies between nodes, in bytes.
     pub exchange_bytes: u64,
-    /// The number of keys whose tombstones wait for their garbage collection. The count stops at
-    /// 10,000.
+    /// The number of keys with tombstones awaiting garbage collection, capped at 10,000.
     pub keys_with_tombstones: u64,
-    /// The number of keys in a missing-value check: another replica has a value that this node once
-    /// had and lacks now, and the node asks the other replicas whether it was deleted.
+    /// The number of keys in a missing-value check, which determines whether a value that this node
+    /// no longer stores, but another replica does, was deleted or lost.
     pub missing_value_checks_active: u64,
-    /// The number of keys whose record is corrupt and not repaired yet.
+    /// The number of corrupt records awaiting repair.
     pub corrupt_keys: u64,
-    /// The number of partitions that answer no reads, because this node may have lost data in them
-    /// and is still recovering it from the other replicas.
+    /// The number of partitions that are recovering from possible data loss and serve no reads.
     pub recovering: u64,
     /// The number of partitions that the node has to bootstrap for the new layout, in all
     /// keyspaces. 0 if no layout change is in progress.
     pub bootstrap_partitions: u64,
-    /// How many of these are complete: the node has the data of all previous holders.
+    /// The number of these partitions that are fully transferred from all previous owners.
     pub bootstrap_partitions_done: u64,
-    /// The number of partitions that it no longer holds, but whose data it still has to delete.
+    /// The number of partitions that the node no longer owns and that are pending cleanup.
     pub pending_cleanup: u64,
     /// The lifecycle state of the node.
     pub state: LifecycleState,
     /// The pair of replicas whose last successful exchange is the oldest. Absent if this node
     /// shares no partition with other nodes.
     pub oldest: Option<OldestExchange>,
-    /// The long background work that is under way.
+    /// Long-running background tasks in progress.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub work: Vec<MaintenanceProgress>,
-    /// The age of the backlog of tombstone garbage collection: the seconds since its oldest
-    /// unfinished pass was due. Absent if no pass is due.
+    /// Tombstone garbage collection lag: seconds since the oldest unfinished pass was due. Absent
+    /// if no pass is due.
     pub gc_backlog_seconds: Option<u64>,
 }
 
-/// Background work whose duration grows with the data of a node.
+/// A background task whose duration depends on the node's data size.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum MaintenanceTask {
-    /// The node gets partitions as streams from other replicas.
+    /// Streaming partitions from other replicas.
     Copy,
-    /// It reads the leaves of its Merkle trees after a crash. Until then, it cannot compare them.
+    /// Loading Merkle tree leaves after a crash. The trees cannot be compared until this finishes.
     LoadTrees,
-    /// It deletes the data of a dropped bucket.
+    /// Deleting the data of a dropped bucket.
     Purge,
-    /// It compares the records of all partitions with their Merkle trees, once.
+    /// Verifying all records against their Merkle trees, once.
     Scrub,
 }
 
-/// How far some background work has come.
+/// The progress of a background task.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MaintenanceProgress {
-    /// The kind of work.
+    /// The task type.
     pub work: MaintenanceTask,
-    /// An estimate of how much is done, from 0 to 99.
+    /// Estimated percent complete, from 0 to 99.
     pub percent: u8,
-    /// An estimate of the time left, at the speed so far. Absent until the speed is known.
+    /// Estimated time remaining at the average rate so far. Absent until the rate is known.
     pub remaining_seconds: Option<u64>,
 }
 
@@ -134,8 +132,7 @@ pub struct OldestExchange {
     pub partition: u16,
     /// The name of the other replica's node.
     pub node: String,
-    /// Seconds since an exchange made the two replicas equal, or found them equal. If that never
-    /// happened, seconds since this node started.
+    /// Seconds since the last successful exchange, or since startup if there was none.
     pub seconds: u64,
     /// Whether there was no successful exchange since this node started.
     pub never: bool,

@@ -46,7 +46,7 @@ pub enum Request {
     Write(Write),
     /// Read a key.
     Get(Get),
-    /// Return the layout and the name of the answering node.
+    /// Return the layout and the name of the responding node.
     Describe,
     /// List keys.
     List(ListRequest),

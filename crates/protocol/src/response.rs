@@ -31,7 +31,7 @@ pub enum KeyResponse {
         #[cfg_attr(test, proptest(strategy = "bytes()"))]
         context: Bytes,
     },
-    /// What the key has: the result of a get, or of a write with `return_body`.
+    /// The contents of the key: the result of a get, or of a write with `return_body`.
     Found(KeyContent),
     /// The key has no value.
     Absent,
@@ -62,9 +62,9 @@ impl From<KeyResponse> for Response {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Response {
-    /// What a get has found, or what a write has done: one response for each key, in their order.
+    /// The results of a get or write: one response per key, in request order.
     Keys(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<KeyResponse>),
-    /// The layout as JSON, and the name of the answering node.
+    /// The layout as JSON, and the name of the responding node.
     Described(DescribeResponse),
     /// A page of keys.
     Listed(Listing),
@@ -78,7 +78,7 @@ pub enum Response {
     Repaired(RepairSummary),
     /// The layout was chosen. This is its version.
     Applied(u64),
-    /// The layouts that the answering node knows.
+    /// The layouts that the responding node knows.
     Layouts(Box<KnownLayouts>),
     /// The bootstrap throttle that the nodes now receive.
     Throttle(BootstrapThrottle),
@@ -96,7 +96,7 @@ pub enum Response {
     Notifications(Notifications),
     /// The item is in the backlog of the node. The messages of its bucket have so many listeners.
     Appended(u32),
-    /// What a write to a linearizable bucket has done. See [`Response::split_token`].
+    /// The result of a linearizable write. See [`Response::split_token`].
     FencedKeys {
         /// As in [`Response::Keys`].
         #[cfg_attr(test, proptest(strategy = "few()"))]
@@ -122,7 +122,7 @@ impl NestedResponse {
     }
 
     /// Decodes the response. Fails unless it is `allowed` here. `what` describes the enclosing
-    /// answer, for the error.
+    /// response, for the error.
     fn open(&self, what: &str, allowed: impl Fn(&Response) -> bool) -> Result<Response, String> {
         match codec::from_bytes(&self.0) {
             Ok(response) if allowed(&response) => Ok(response),
@@ -130,7 +130,7 @@ impl NestedResponse {
                 "{what} must not contain the response {}",
                 response.name()
             )),
-            Err(error) => Err(format!("{what} that cannot be decoded: {error}")),
+            Err(error) => Err(format!("failed to decode {what}: {error}")),
         }
     }
 }
@@ -156,12 +156,12 @@ impl SessionResponse {
     /// Splits it into its two parts.
     ///
     /// # Errors
-    /// A sentence, if the bytes are not a response, or if that answer contains another one.
+    /// If the bytes are not a response, or the response contains another one.
     pub fn open(self) -> Result<(Response, Bytes), String> {
         let plain = |response: &Response| {
             !matches!(response, Response::Explained(_) | Response::InSession(_))
         };
-        let response = self.response.open("a response within a session", plain)?;
+        let response = self.response.open("a session response", plain)?;
         Ok((response, self.seen))
     }
 }
@@ -188,8 +188,7 @@ impl ExplainResponse {
     /// Splits it into its two parts.
     ///
     /// # Errors
-    /// A sentence, if the bytes are not a response, or if that answer has an explanation of its
-    /// own.
+    /// If the bytes are not a response, or the response has its own explanation.
     pub fn open(self) -> Result<(Response, Explanation), String> {
         self.response().map(|response| (response, self.explanation))
     }
@@ -298,11 +297,11 @@ impl Response {
     }
 }
 
-/// What a node says about itself to a client that connects.
+/// The node information sent to a connecting client.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct DescribeResponse {
-    /// The answering node's name.
+    /// The responding node's name.
     pub node: String,
     /// Why the node cannot serve requests. `None` if it can.
     pub not_ready: Option<String>,

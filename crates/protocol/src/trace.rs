@@ -53,9 +53,8 @@ impl FromStr for Trace {
     fn from_str(text: &str) -> Result<Self, String> {
         parse(text).ok_or_else(|| {
             format!(
-                "'{text}' is not a traceparent: it must have the form 00-TRACE-SPAN-FLAGS, with \
-                 32, 16 and 2 lower-case hexadecimal digits, and neither TRACE nor SPAN may be all \
-                 zeros"
+                "invalid traceparent '{text}': expected 00-TRACE-SPAN-FLAGS with 32, 16 and 2 \
+                 lower-case hexadecimal digits, and non-zero TRACE and SPAN"
             )
         })
     }

@@ -32,7 +32,7 @@ pub struct Write {
     pub options: Options,
 }
 
-/// What a [`Write`] does to one key.
+/// The part of a [`Write`] for one key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct KeyWrite {
@@ -40,10 +40,10 @@ pub struct KeyWrite {
     pub bucket: String,
     /// The key.
     pub key: String,
-    /// What to do.
+    /// The action.
     pub action: Action,
     /// The context of an earlier response for this key, unchanged. The write then removes only what
-    /// that answer showed. An empty context says that the client has seen no value.
+    /// that response showed. An empty context says that the client has seen no value.
     ///
     /// Without a context, a put replaces the values that its coordinator has, or in a session,
     /// those that the session has seen. All other removals then remove what a read quorum returns
@@ -80,7 +80,7 @@ pub enum Action {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct NewValue {
-    /// What to store.
+    /// The data to store.
     pub value: Value,
     /// Its time to live. `None` for the setting of its bucket.
     pub lifetime: Option<Lifetime>,

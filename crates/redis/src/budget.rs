@@ -2,7 +2,7 @@
 
 use crate::Error;
 
-/// What a request may still spend: bytes of replies, and steps.
+/// A request's remaining budget of reply bytes and steps.
 ///
 /// A step takes 2 to 3 ns. It compares one byte with a pattern, or copies a few bytes. Work in
 /// proportion to the size of the request itself is not counted, because that size has its own

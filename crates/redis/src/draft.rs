@@ -38,7 +38,7 @@ pub struct ValueLimits {
     pub ttl_ms: Option<u64>,
 }
 
-/// What commands have changed.
+/// The changes made by commands.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct ChangeSet {
     /// Whether the value was replaced as a whole, or deleted. Everything below then belongs to the
@@ -46,7 +46,7 @@ pub struct ChangeSet {
     pub is_renewed: bool,
     /// Whether a value began because there was none, or because the last part was removed.
     pub has_begun: bool,
-    /// What was added to the number in a string.
+    /// The increment applied to a numeric string.
     pub added: Option<Decimal>,
     /// The changes of each field of a hash, or each member of a sorted set.
     pub fields: BTreeMap<Bytes, FieldChange>,
@@ -58,7 +58,7 @@ pub struct ChangeSet {
     pub has_new_end: bool,
 }
 
-/// What commands have done to a field of a hash, or to a member of a sorted set.
+/// The change to a hash field or sorted set member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FieldChange {
     /// It has a new text or score.
@@ -159,7 +159,7 @@ impl WorkingValue {
         self.expires_ms
     }
 
-    /// What the commands so far have changed.
+    /// The changes accumulated so far.
     #[must_use]
     pub fn changes(&self) -> &ChangeSet {
         &self.changes
@@ -359,8 +359,6 @@ pub(crate) fn check_limit(unit: &str, new: usize, max: usize, present: usize) ->
     if new <= max.max(present) {
         return Ok(());
     }
-    let why = format!(
-        "the value would have {new} {unit}, and the limit is {max}: spread it over several keys"
-    );
+    let why = format!("value too large: {new} {unit} (limit {max}); split it across multiple keys");
     Err(Error::TooLarge(why.into()))
 }

@@ -17,7 +17,7 @@ impl From<bytes::TryGetError> for DecodeError {
     }
 }
 
-const TRUNCATED: DecodeError = DecodeError("it ends too early");
+const TRUNCATED: DecodeError = DecodeError("unexpected end of input");
 
 /// How deep replies are nested at most. The deepest is that of a scan, a list in a list.
 const DEPTH_MAX: usize = 4;
@@ -33,7 +33,7 @@ const SORTED_SET: u8 = 4;
 const LIST: u8 = 5;
 
 fn put_count(out: &mut BytesMut, count: usize) {
-    out.put_u32(u32::try_from(count).expect("no request has 4 GiB"));
+    out.put_u32(u32::try_from(count).expect("requests are smaller than 4 GiB"));
 }
 
 fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
@@ -57,7 +57,7 @@ fn take_text(rest: &mut Bytes) -> Result<String, DecodeError> {
 }
 
 fn take_score(rest: &mut Bytes) -> Result<Score, DecodeError> {
-    Score::new(rest.try_get_f64()?).ok_or(DecodeError("a score that is no number"))
+    Score::new(rest.try_get_f64()?).ok_or(DecodeError("score is NaN"))
 }
 
 /// Returns what was decoded, if nothing is left.
@@ -65,7 +65,7 @@ fn whole<T>(decoded: T, rest: &Bytes) -> Result<T, DecodeError> {
     if rest.is_empty() {
         Ok(decoded)
     } else {
-        Err(DecodeError("bytes are left over"))
+        Err(DecodeError("trailing bytes"))
     }
 }
 
@@ -102,11 +102,11 @@ impl KeyCommand {
         let name = take_bytes(&mut bytes)?;
         let count = take_count(&mut bytes)?;
         if count > arguments_max {
-            return Err(DecodeError("it has too many arguments"));
+            return Err(DecodeError("too many arguments"));
         }
         let arguments = (0..count).map(|_| take_bytes(&mut bytes));
         let command = KeyCommand::new(&name, arguments.collect::<Result<_, _>>()?);
-        let mut command = command.ok_or(DecodeError("an unknown command"))?;
+        let mut command = command.ok_or(DecodeError("unknown command"))?;
         if command.command().is_random {
             command = command.with_seed(bytes.try_get_u64()?);
         }
@@ -189,10 +189,10 @@ impl RedisValue {
                 let elements = (0..take_count(rest)?).map(|_| take_bytes(rest));
                 RedisValue::List(elements.collect::<Result<_, _>>()?)
             }
-            _ => return Err(DecodeError("a value of unknown type")),
+            _ => return Err(DecodeError("unknown value type")),
         };
         match value.items() {
-            0 => Err(DecodeError("a value without items")),
+            0 => Err(DecodeError("empty collection")),
             _ => whole(value, rest),
         }
     }
@@ -261,7 +261,7 @@ fn put_reply(out: &mut BytesMut, reply: &Reply) {
 
 fn take_replies(rest: &mut Bytes, depth: usize) -> Result<Vec<Reply>, DecodeError> {
     if depth > DEPTH_MAX {
-        return Err(DecodeError("replies nested too deep"));
+        return Err(DecodeError("replies nested too deeply"));
     }
     let replies = (0..take_count(rest)?).map(|_| take_reply(rest, depth));
     replies.collect()
@@ -285,7 +285,7 @@ fn take_reply(rest: &mut Bytes, depth: usize) -> Result<Reply, DecodeError> {
         b'I' => Reply::Error(Error::Invalid(take_text(rest)?.into())),
         b'L' => Reply::Error(Error::TooLarge(take_text(rest)?.into())),
         b'-' => Reply::Error(Error::from_text(take_text(rest)?)),
-        _ => return Err(DecodeError("a reply of unknown type")),
+        _ => return Err(DecodeError("unknown reply type")),
     })
 }
 

@@ -4,11 +4,10 @@ use std::borrow::Cow;
 
 use thiserror::Error;
 
-/// What is wrong, and what to do.
+/// The error message.
 type Sentence = Cow<'static, str>;
 
-const OVER_BUDGET: &str = "the command needs too much work, or its reply is too large: ask for \
-                           less at once";
+const OVER_BUDGET: &str = "command too expensive or reply too large; request fewer elements";
 
 /// Why a command has failed. A client gets the text of [`Display`](std::fmt::Display), whose first
 /// word is the code that libraries compare.

@@ -7,8 +7,8 @@ use crate::commands::sorted_sets::has_condition;
 use crate::table::OnValue;
 use crate::{Command, Effect, ExecutionMode, RedisValue, ReplyAggregation, number};
 
-/// What a command does to one key: its row of the table, and its arguments without the key. This is
-/// what the frontend sends to a replica. The arguments are checked when it runs.
+/// A command on one key, as the frontend sends it to a replica: its table row and its arguments
+/// without the key. The arguments are validated when it runs.
 #[derive(Clone, Debug)]
 pub struct KeyCommand {
     command: &'static Command,

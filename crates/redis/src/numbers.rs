@@ -109,7 +109,7 @@ impl Decimal {
 
     pub(crate) const INFINITE: Error = Error::invalid("increment would produce NaN or Infinity");
     const TOO_LARGE: Error = Error::TooLarge(Cow::Borrowed(
-        "a number with a fraction must stay below 1e20",
+        "floating-point value out of range: must be below 1e20",
     ));
 
     /// Reads a number in any notation, and rounds it to the last place.

@@ -46,7 +46,9 @@ impl Pattern {
     /// If it is longer than any key, or if the budget is used up.
     pub fn new(mut rest: &[u8], budget: &mut Budget) -> Result<Pattern, Error> {
         if rest.len() > BYTES_MAX {
-            return Err(Error::TooLarge("the pattern is longer than any key".into()));
+            return Err(Error::TooLarge(
+                "pattern exceeds the maximum key length".into(),
+            ));
         }
         budget.spend_steps(rest.len() * Budget::STEPS_PER_ITEM)?;
         let (mut tokens, none) = (Vec::new(), ByteSet::default());

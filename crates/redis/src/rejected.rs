@@ -12,77 +12,79 @@ use crate::{Error, shown};
 const REJECTED: &[(&str, &str)] = &[
     (
         "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin",
-        "Quorate has no blocking commands, because it is not a job queue: leave Sidekiq, Celery's \
-         broker, RQ and BullMQ on a Redis of their own",
+        "blocking commands are not supported; keep job queues (Sidekiq, Celery's broker, RQ, \
+         BullMQ) on a separate Redis",
     ),
     (
         "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup \
          xrevrange xsetid xtrim",
-        "Quorate has no streams, because it is not a job queue: leave Sidekiq, Celery's broker, RQ \
-         and BullMQ on a Redis of their own",
+        "streams are not supported; keep job queues (Sidekiq, Celery's broker, RQ, BullMQ) on a \
+         separate Redis",
     ),
     (
         "linsert lset",
-        "a list changes only by pushes and removals, so that all regions agree on its order: use a \
-         hash or a sorted set",
+        "replicated lists support only pushes and removals; use a hash or a sorted set",
     ),
     (
         "lmove rpoplpush lmpop zmpop zdiff zdiffstore zinter zintercard zinterstore zrangestore \
          zunion zunionstore",
-        "use the commands for one list or sorted set, or a script on the keys of one hash tag",
+        "use single-key list or sorted set commands, or a script on keys with one hash tag",
     ),
     (
         "spublish ssubscribe sunsubscribe",
-        "Quorate has no sharded channels: use PUBLISH and SUBSCRIBE",
+        "sharded pub/sub is not supported; use PUBLISH and SUBSCRIBE",
     ),
     (
         "geoadd geodist geohash geopos georadius georadiusbymember geosearch geosearchstore",
-        "Quorate has no geo commands",
+        "geo commands are not supported",
     ),
     (
         "hexpire hexpireat hexpiretime hgetdel hgetex hpersist hpexpire hpexpireat hpexpiretime \
          hpttl hsetex httl",
-        "an expiry time belongs to a whole key",
+        "hash field expiration is not supported; set a TTL on the key",
     ),
-    ("fcall fcall_ro", "Quorate has no functions: use EVAL"),
-    ("acl", "Quorate has tokens: see `quorate access list`"),
+    ("fcall fcall_ro", "functions are not supported; use EVAL"),
+    (
+        "acl",
+        "access control uses tokens; see `quorate access list`",
+    ),
     (
         "bgrewriteaof bgsave lastsave save",
-        "Quorate has every write on disk: `quorate backup create` makes a copy",
+        "all writes are persisted to disk; use `quorate backup create` for backups",
     ),
     (
         "failover psync replicaof role sentinel slaveof sync",
-        "Quorate has no master: `quorate status` shows the nodes",
+        "replication is leaderless; use `quorate status` to list nodes",
     ),
     (
         "latency monitor slowlog",
-        "the metrics of each node count commands, and its log has the slow requests",
+        "see the node metrics for command counts and the node log for slow requests",
     ),
     (
         "debug memory object",
-        "Quorate keeps values on disk: `quorate get BUCKET KEY --explain` shows the copies of a \
-         key, and `quorate status` the disks",
+        "values are stored on disk; use `quorate get BUCKET KEY --explain` to inspect replicas, \
+         or `quorate status` for disk usage",
     ),
-    ("shutdown", "stop the process of a node with SIGTERM"),
+    ("shutdown", "send SIGTERM to stop a node"),
     (
         "dump restore migrate move swapdb",
         "use `quorate export` and `quorate import`, or a backup, to copy data",
     ),
     (
         "bitcount bitfield bitfield_ro bitop bitpos getbit setbit",
-        "Quorate has no operations on bits",
+        "bit operations are not supported",
     ),
     (
         "pfadd pfcount pfmerge",
-        "Quorate has no HyperLogLog: use a set, or leave it on Redis",
+        "HyperLogLog is not supported; use a set or a separate Redis",
     ),
     (
         "sintercard smove renamenx copy sort sort_ro",
-        "use a script, which can combine the keys of one hash tag",
+        "use a script on keys with one hash tag",
     ),
     (
         "randomkey",
-        "Quorate cannot choose among all keys: use SCAN",
+        "random key selection is not supported; use SCAN",
     ),
 ];
 

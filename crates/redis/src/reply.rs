@@ -42,8 +42,7 @@ impl From<Result<Reply, Error>> for Reply {
 }
 
 impl Reply {
-    /// What each reply and each of its elements takes besides its text, in bytes: its place in
-    /// memory, and its head on the wire.
+    /// Overhead per reply and per element, in bytes: its in-memory size and wire header.
     pub const BYTES: usize = 64;
 
     /// `OK`.

@@ -1,4 +1,4 @@
-//! Which commands Quorate would reject, judged only by their names.
+//! Predicts from its name alone whether Quorate would reject a command.
 
 use crate::{Command, rejected};
 
@@ -21,13 +21,15 @@ const IN_PART: &[(&str, &str)] = &[
 pub fn rejection_of(name: &str, subcommand: Option<&str>) -> Option<&'static str> {
     if Command::named(name.as_bytes()).is_none() {
         let known = rejected::find(name.as_bytes());
-        return Some(known.map_or("Quorate has no such command", |(_, why)| why));
+        return Some(known.map_or("unsupported command", |(_, why)| why));
     }
     let working = IN_PART.iter().find(|(command, _)| *command == name);
     match (name, subcommand.zip(working)) {
-        ("config", Some(("set", _))) => Some("Quorate rejects settings that would change answers"),
+        ("config", Some(("set", _))) => {
+            Some("settings that affect command behavior cannot be changed")
+        }
         (_, Some((subcommand, (_, all)))) if !all.split(' ').any(|one| one == subcommand) => {
-            Some("Quorate has no such subcommand")
+            Some("unsupported subcommand")
         }
         _ => None,
     }

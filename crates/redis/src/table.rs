@@ -36,7 +36,7 @@ pub struct Command {
     pub name: &'static str,
     /// The arity: the number of arguments, with the name and the keys. Negative for a minimum.
     pub arity: i8,
-    /// What the command may do to data.
+    /// The command's data access mode.
     pub effect: Effect,
     /// Which keys the command has, and what carries it out.
     pub run: ExecutionMode,
@@ -44,7 +44,7 @@ pub struct Command {
     pub is_random: bool,
 }
 
-/// What a command may do to data.
+/// A command's data access mode.
 #[derive(Clone, Copy, Debug)]
 pub enum Effect {
     /// It uses no data.
@@ -265,12 +265,12 @@ impl Command {
         budget: &mut Budget,
     ) -> Outcome {
         let ExecutionMode::MultiKey(function, _) = self.run else {
-            panic!("{} does not need its keys together", self.name);
+            panic!("{} is not a multi-key command", self.name);
         };
         function(drafts, arguments, budget).unwrap_or_else(|why| (Reply::Error(why), Vec::new()))
     }
 
-    /// What the command does to each of its keys. Empty if it does not run on values.
+    /// Splits the command by key. Empty if it does not run on values.
     pub fn on_keys<'a>(
         &'static self,
         arguments: &'a [Bytes],
@@ -320,7 +320,7 @@ impl Command {
             return Some(error.clone());
         }
         let done = all - failed;
-        let why = format!("{done} of {all} keys were written. One of the others got: {error}");
+        let why = format!("partial write: {done} of {all} keys were written: {error}");
         Some(Error::Unconfirmed(why.into()))
     }
 }

@@ -51,7 +51,7 @@ fn what_is_rejected_has_a_reason() {
     for (line, expected) in [
         (
             "BLPOP k 0",
-            "ERR unknown command 'BLPOP': Quorate has no blocking commands",
+            "ERR unknown command 'BLPOP': blocking commands are not supported",
         ),
         (
             "NONSENSE a b",
@@ -63,7 +63,7 @@ fn what_is_rejected_has_a_reason() {
         ),
         (
             "MEMORY USAGE k",
-            "ERR unknown command 'MEMORY': Quorate keeps values on disk",
+            "ERR unknown command 'MEMORY': values are stored on disk",
         ),
         ("GET", "ERR wrong number of arguments for 'get' command"),
         (
@@ -229,7 +229,7 @@ fn a_command_on_several_keys_says_if_some_were_written() {
     assert_eq!(join(b"exists", vec![Reply::Int(1), lost()]), lost());
     for name in [&b"del"[..], b"mset"] {
         let reply = join(name, vec![Reply::Int(1), lost()]);
-        let says = |why: &str| why.starts_with("1 of 2 keys were written");
+        let says = |why: &str| why.starts_with("partial write: 1 of 2 keys were written");
         assert!(matches!(reply, Reply::Error(Error::Unconfirmed(why)) if says(&why)));
     }
 }

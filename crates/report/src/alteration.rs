@@ -12,7 +12,7 @@ pub const STAGED_KEYSPACE_PREFIX: &str = "keyspace ";
 pub struct StagedAlteration {
     /// The set.
     pub set: Keyspace,
-    /// The new number of copies in each region.
+    /// The new replication factor per region.
     pub n: Option<u8>,
     /// The new regions.
     pub regions: Option<Vec<String>>,

@@ -46,7 +46,7 @@ pub(crate) fn alteration(n: u8, region: &str) -> Alteration {
     }
 }
 
-/// What a node knows that has used these layouts, if only the last one is live.
+/// The state of a node that has used these layouts, with only the last one live.
 pub(crate) fn known(history: &[&Layout]) -> KnownLayouts {
     let past = |layout: &&Layout| LayoutHistoryEntry {
         version: layout.version(),
@@ -71,7 +71,7 @@ pub(crate) fn known(history: &[&Layout]) -> KnownLayouts {
     }
 }
 
-/// The status if all nodes of a layout answer, and know it.
+/// The status when all nodes of a layout respond and have stored it.
 pub(crate) fn status(layout: &Layout) -> ClusterStatus {
     let told = |spec: &NodeSpec| NodeStatus {
         id: spec.id.0,

@@ -1,4 +1,4 @@
-//! How far the regions that have left a keyspace have purged its data.
+//! Purge progress in regions that were removed from a keyspace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,19 +9,19 @@ use serde::{Deserialize, Serialize};
 use crate::machines::MachineMap;
 use crate::warning::{Warning, WarningCode};
 
-/// A region that has left a keyspace.
+/// Purge status of a region that was removed from a keyspace.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyspacePurge {
-    /// The name of the keyspace.
+    /// Keyspace name.
     pub keyspace: String,
     /// The region.
     pub region: String,
-    /// Whether each node of the region has confirmed that its disk and its hints have none of the
-    /// set's data.
+    /// Whether every node in the region has confirmed that no keyspace data remains on disk or in
+    /// hints.
     pub free: bool,
-    /// The nodes that have not confirmed this, by name. Each has its stage: `unreachable`,
-    /// `serving`, `cleanup`, `handoff` or `compaction`.
+    /// Purge stage of each unconfirmed node, by name: `unreachable`, `serving`, `cleanup`,
+    /// `handoff` or `compaction`.
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
     pub nodes: BTreeMap<String, KeyspacePurgeState>,
 }
@@ -34,21 +34,21 @@ pub enum KeyspacePurgeState {
     Unreachable,
     /// The node does not know yet that the older layouts have retired.
     Serving,
-    /// The node deletes its records.
+    /// The node is deleting records.
     Cleanup,
-    /// The node delivers its hints.
+    /// The node is delivering hints.
     Handoff,
-    /// The node rewrites its files.
+    /// The node is compacting its files.
     Compaction,
 }
 
 impl KeyspacePurgeState {
-    /// The state of a node of the latest layout. `None` if the node has purged the set.
+    /// The state of a node in the latest layout. `None` if it has purged the keyspace.
     fn of(node: NodeId, set: KeyspaceId, layout: &Layout, all: &ClusterStatus) -> Option<Self> {
         let Some(told) = all.nodes.iter().find(|told| told.id == node.0) else {
             return Some(KeyspacePurgeState::Unreachable);
         };
-        // With another layout, the node may not know that its region has left the set.
+        // With another layout, the node may not know that its region left the keyspace.
         if told.layout_version != layout.version() {
             return Some(KeyspacePurgeState::Serving);
         }
@@ -109,7 +109,7 @@ impl KeyspacePurge {
         keyspace_purges
     }
 
-    /// Whether a node that answers has not finished.
+    /// Whether a reachable node is still purging.
     pub(crate) fn is_under_way(&self) -> bool {
         let mut states = self.nodes.values();
         states.any(|state| *state != KeyspacePurgeState::Unreachable)
@@ -137,8 +137,8 @@ impl KeyspacePurge {
     }
 }
 
-/// Whether a region had copies of a set in a past layout. It may have had them in a layout that
-/// the answering node does not remember.
+/// Whether a region replicated a keyspace in a past layout, possibly one that the queried node no
+/// longer retains.
 fn may_have_had_replicas(set: &Keyspace, region: &str, history: &[LayoutHistoryEntry]) -> bool {
     let id = set.id();
     let had_copies = |past: &LayoutHistoryEntry| {

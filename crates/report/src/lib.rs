@@ -3,11 +3,10 @@
 //!
 //! Each report is a function of what the nodes send: their status and their layouts.
 //!
-//! - [`Overview`] has the state of all nodes and regions, with health [`Warning`]s. Its
-//!   [`Availability`] says which requests fail now.
-//! - [`LayoutPlan`] says how much data the [staged changes](StagedChange) would move.
-//! - [`LayoutProgress`] says how far a rebalance has come, and which nodes stall it. It also has
-//!   the [`KeyspacePurge`] of keyspaces in the regions that have left them.
+//! - [`Overview`]: node and region status, health [`Warning`]s and current [`Availability`].
+//! - [`LayoutPlan`]: how much data the [staged changes](StagedChange) would move.
+//! - [`LayoutProgress`]: rebalance progress, the nodes that stall it, and the [`KeyspacePurge`]
+//!   status of removed regions.
 
 mod alteration;
 mod availability;

@@ -15,7 +15,7 @@ pub struct KeyspaceDiff {
     pub(crate) after: Copies,
     pub(crate) gained: Copies,
     pub(crate) lost: Copies,
-    /// The size of the set on the nodes that have responded, and their number of copies.
+    /// The keyspace size and replica count on the nodes that responded.
     sample_bytes: u64,
     sample_copies: usize,
 }

@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// It responds and can serve all requests.
+    /// Reachable and able to serve all requests.
     Up,
-    /// It responds, but cannot serve all requests.
+    /// Reachable, but unable to serve all requests.
     NotReady,
-    /// The answering node cannot reach it, but other nodes can.
+    /// Unreachable from the queried node, but reachable from others.
     Partitioned,
-    /// It does not respond to the answering node.
+    /// Not responding to the queried node.
     Down,
 }
 
@@ -35,34 +35,34 @@ impl NodeState {
     }
 }
 
-/// One node: its entry in the layout, and its own status if it responded.
+/// A node's layout entry and, if reachable, its reported status.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeOverview {
-    /// Its id in the layout, in 16 hexadecimal digits.
+    /// Node id (16 hex digits).
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub id: NodeId,
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// The address at which nodes and clients reach it, `host:port`.
+    /// QUIC address for peers and clients (`host:port`).
     pub quic: String,
-    /// Its HTTP address, `host:port`.
+    /// HTTP address (`host:port`).
     pub http: String,
-    /// Its region.
+    /// Region name.
     pub region: String,
-    /// Its zone.
+    /// Zone name.
     pub zone: String,
-    /// The machine on which it runs. A machine with only one node has the name of this node.
+    /// Machine name. Equal to the node name on single-node machines.
     pub machine: String,
-    /// Its weight.
+    /// Relative capacity.
     pub weight: u32,
-    /// Whether it can serve requests.
+    /// Node state.
     pub state: NodeState,
-    /// Why it cannot, if the node reports a reason.
+    /// Why the node cannot serve requests, if reported.
     pub reason: Option<String>,
-    /// The fraction of all replicas in the cluster that the layout assigns to it, from 0 to 1.
+    /// Fraction of all replicas assigned to this node, from 0 to 1.
     pub ownership: f64,
-    /// Its own status. Absent if it did not respond.
+    /// Reported status. Absent if the node did not respond.
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(schema_with = reported_schema))]
     pub reported: Option<ReportedStatus>,
@@ -72,53 +72,50 @@ pub struct NodeOverview {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ReportedStatus {
-    /// The number of keys that have a value on this node, in all buckets except the cluster's own.
-    /// Each replica of a key counts on its own node.
+    /// Number of live keys replicated on this node, excluding the system bucket.
     pub keys: u64,
     /// Whether `keys` is exact and not an estimate.
     pub keys_counted: bool,
-    /// Bytes that its data takes on the disk.
+    /// Disk usage in bytes.
     pub disk_bytes: u64,
-    /// Free bytes on that file system. 0 if unknown.
+    /// Free disk space in bytes. 0 if unknown.
     pub disk_free_bytes: u64,
-    /// The number of free bytes below which the node stores no new values.
+    /// Disk reserve in bytes. The node stores no new values when free space drops below it.
     pub disk_reserve_bytes: u64,
-    /// Bytes of writes that wait for its disk. With too many, it rejects writes as overloaded.
+    /// Disk write backlog in bytes. Above its limit, the node rejects writes as overloaded.
     pub disk_backlog_bytes: u64,
     /// The number of requests in progress.
     pub in_flight: u64,
-    /// The names of the nodes that it cannot reach.
+    /// Names of unreachable peers.
     pub unreachable: Vec<String>,
-    /// The release it runs.
+    /// Quorate version.
     pub version: String,
-    /// Seconds since it started.
+    /// Uptime in seconds.
     pub uptime_s: u64,
-    /// The version of the latest layout that it knows.
+    /// Latest layout version known to the node.
     pub layout_version: u64,
-    /// Seconds since it learned of that layout, or since it started.
+    /// Seconds since the node received that layout, or since startup.
     pub layout_s: u64,
-    /// Its clock, in seconds since the Unix epoch. 0 if unknown.
+    /// Node clock in seconds since the Unix epoch. 0 if unknown.
     pub clock_s: u64,
-    /// What is wrong with its clock, if it rejects writes because of that. A sentence without the
-    /// final full stop.
+    /// Description of the clock fault that causes the node to reject writes, if any.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub clock_fault: Option<String>,
-    /// The hints that it holds, for each node that they are for.
+    /// Pending hints per target node.
     pub hints: Vec<PendingHints>,
-    /// Its background maintenance: anti-entropy, repair, bootstrap and garbage collection.
+    /// Background maintenance: anti-entropy, repair, bootstrap and garbage collection.
     pub maintenance: MaintenanceStatus,
-    /// The validity of its TLS certificate.
+    /// TLS certificate validity period.
     pub certificate: CertificateValidity,
-    /// The requests that it has responded in the last seconds.
+    /// Request statistics for the last few seconds.
     pub traffic: TrafficStats,
-    /// The backups that it makes on schedule. Absent if it makes none.
+    /// Scheduled backup status. Absent if no backups are scheduled.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub backup: Option<BackupStatus>,
-    /// Its largest partition. Absent until its first scrub after a start.
+    /// Largest partition. Absent until the first scrub after startup.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub largest_partition: Option<LargestPartition>,
-    /// The bucket of Redis clients that has grown most by keys without a TTL, since the node
-    /// started. Absent if there is none.
+    /// The Redis bucket that gained the most keys without a TTL since startup, if any.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub keys_without_ttl: Option<NonExpiringKeyStats>,
 }
@@ -151,8 +148,8 @@ impl ReportedStatus {
     }
 }
 
-/// The schema of [`ReportedStatus`] within a node. No field is required, because a node that does
-/// not answer has none of them.
+/// The schema of [`ReportedStatus`] within a node. All fields are optional, because an unreachable
+/// node reports none.
 #[cfg(feature = "openapi")]
 fn reported_schema() -> utoipa::openapi::RefOr<utoipa::openapi::schema::Schema> {
     use utoipa::PartialSchema;

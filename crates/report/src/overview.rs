@@ -14,15 +14,15 @@ use crate::regions::{self, RegionOverview};
 use crate::warning::{Warning, WarningCode};
 use crate::{health, keyspace_purge};
 
-/// The overview of a cluster, from one of its nodes.
+/// Cluster status as seen by the queried node.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Overview {
-    /// The cluster's id, in 32 hexadecimal digits.
+    /// Cluster id (32 hex digits).
     pub cluster: String,
-    /// The version of the layout that reads use. It is not the latest one while nodes bootstrap.
+    /// Layout version used for reads. Lags the latest version during bootstrap.
     pub layout_version: u64,
-    /// The feature level of the cluster. It says which versions of Quorate can join it.
+    /// Cluster feature level, which determines the Quorate versions that can join.
     pub feature_level: u32,
     /// The name of the node that responded.
     pub served_by: String,
@@ -30,11 +30,11 @@ pub struct Overview {
     pub nodes: Vec<NodeOverview>,
     /// Every region of the layout, sorted by name.
     pub regions: Vec<RegionOverview>,
-    /// The link from each region to each other region, as far as a node reports it.
+    /// Inter-region links, as reported by the nodes.
     pub links: Vec<RegionLink>,
-    /// Running nodes that are in no layout.
+    /// Running nodes that are not in any layout.
     pub non_members: Vec<NonMember>,
-    /// Which requests fail now. Null if the node has not returned its layouts.
+    /// Current read and write availability. Null if the node did not return its layouts.
     pub availability: Option<Availability>,
     /// Notices of severity `info`, which do not fail a health check.
     pub notes: Vec<Warning>,
@@ -159,7 +159,7 @@ fn replicas_by_node(layout: &Layout) -> BTreeMap<NodeId, u32> {
     counts
 }
 
-/// Whether the answering node cannot reach a node, but another node monitors and reaches it.
+/// Whether a node is unreachable from the queried node, but reachable from one that monitors it.
 fn is_cut_off(status: &ClusterStatus, node: &NodeSpec) -> bool {
     let misses = |by: &NodeStatus| by.unreachable.contains(&node.name);
     let monitors = |by: &NodeStatus| {
@@ -189,7 +189,7 @@ fn layout_change_note(status: &ClusterStatus, layout: &Layout) -> Option<Warning
     })
 }
 
-/// A note if an update is not over: some nodes know a newer level than that of their cluster.
+/// A note during a rolling upgrade: some nodes support a newer feature level than the cluster.
 fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
     let newest = status
         .nodes

@@ -23,11 +23,11 @@ const ESTIMATE_AFTER_S: u64 = 30;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum LayoutStage {
-    /// Bootstrap: nodes copy the data that they will hold from the nodes that held it before.
+    /// Bootstrap: nodes are streaming their new partitions from the previous owners.
     Bootstrapping,
     /// All nodes have finished bootstrap. The previous layout retires once all nodes know that.
     Retiring,
-    /// The change is done, except that nodes still have to delete data that they no longer hold.
+    /// Cleanup: nodes are deleting data that they no longer own.
     Dropping,
     /// No change is in progress.
     Done,
@@ -38,13 +38,13 @@ pub enum LayoutStage {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum LayoutRole {
-    /// It is in the latest layout and in a previous one.
+    /// In both the latest and a previous layout.
     Normal,
-    /// It is only in the latest layout.
+    /// Only in the latest layout.
     Joining,
-    /// It is not in the latest layout.
+    /// Not in the latest layout.
     Leaving,
-    /// It was declared dead. The change does not wait for it.
+    /// Declared dead. The change does not wait for this node.
     Dead,
 }
 
@@ -65,20 +65,19 @@ impl LayoutRole {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LayoutProgress {
-    /// The version of the latest layout.
+    /// Latest layout version.
     pub version: u64,
-    /// The stage of the change.
+    /// Current stage.
     pub stage: LayoutStage,
     /// Whether bootstrap is paused.
     pub paused: bool,
-    /// The limit on bootstrap for each node, in bytes per second, if an operator has set one.
+    /// Per-node bootstrap rate limit in bytes per second, if set.
     pub bytes_per_second: Option<u64>,
-    /// The number of partitions that all nodes together have to bootstrap, while the change is in
-    /// progress.
+    /// Total number of partitions to bootstrap across all nodes during the change.
     pub bootstrap_partitions: u64,
-    /// How many of these are complete: their nodes have the data of all previous holders.
+    /// Number of partitions fully transferred from all previous owners.
     pub bootstrap_partitions_done: u64,
-    /// The number of partitions that nodes no longer hold, but still have to delete.
+    /// Number of partitions pending cleanup.
     pub pending_cleanup: u64,
     /// The estimated number of seconds until bootstrap is complete, at the average speed so far.
     /// Absent in the first 30 s, if no partition is complete, or if bootstrap is paused or done.
@@ -93,31 +92,30 @@ pub struct LayoutProgress {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeProgress {
-    /// Its id, in 16 hexadecimal digits.
+    /// Node id (16 hex digits).
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub id: NodeId,
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// The machine on which it runs.
+    /// Machine name.
     pub machine: String,
-    /// Its role in this change.
+    /// Role in this change.
     pub role: LayoutRole,
-    /// The number of partitions that it has to bootstrap. Absent if it does not respond.
+    /// Number of partitions to bootstrap. Absent if the node is unreachable.
     pub bootstrap_partitions: Option<u64>,
-    /// How many of these are complete. Absent if it does not respond.
+    /// Number of bootstrapped partitions. Absent if the node is unreachable.
     pub bootstrap_partitions_done: Option<u64>,
-    /// The number of partitions that it no longer holds, but still has to delete. Absent if it does
-    /// not respond.
+    /// Number of partitions pending cleanup. Absent if the node is unreachable.
     pub pending_cleanup: Option<u64>,
-    /// The number of hints that it holds for other nodes. A node that leaves hands them off first.
-    /// Absent if it does not respond.
+    /// Number of pending hints, which a leaving node hands off first. Absent if the node is
+    /// unreachable.
     pub hints: Option<u64>,
-    /// Whether it has finished bootstrap.
+    /// Whether the node has finished bootstrap.
     pub bootstrapped: bool,
-    /// Whether it has handed over the partitions that it loses. It does so after all nodes have
-    /// finished bootstrap.
+    /// Whether the node has completed the final sync of its outgoing partitions, which starts after
+    /// all nodes finish bootstrap.
     pub final_sync_done: bool,
-    /// Why it blocks the change. Absent if it has no known fault.
+    /// Why the node is blocking the change. Absent if no fault is known.
     pub stall: Option<Warning>,
 }
 
@@ -301,7 +299,7 @@ fn first_few(mut items: Vec<String>) -> Option<String> {
     (!items.is_empty()).then(|| items.join(", "))
 }
 
-/// How many seconds ago the answering node learned of the latest layout, by its own clock.
+/// Seconds since the queried node received the latest layout, by its own clock.
 fn since_latest(known: &KnownLayouts, status: &ClusterStatus) -> Option<u64> {
     let since = known
         .history

@@ -18,19 +18,19 @@ pub enum RegionState {
     Ok,
     /// Some of its nodes are down or not ready.
     Degraded,
-    /// None of its nodes responds to the node that was asked.
+    /// None of its nodes responds to the queried node.
     Unreachable,
 }
 
-/// One region, seen from the node that was asked.
+/// Region status as seen by the queried node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RegionOverview {
-    /// Its name.
+    /// Region name.
     pub name: String,
-    /// Its state.
+    /// Region state.
     pub state: RegionState,
-    /// How many nodes it has.
+    /// Number of nodes.
     pub nodes: usize,
     /// The names of the nodes that are not up.
     pub unavailable_nodes: Vec<String>,
@@ -358,7 +358,7 @@ mod tests {
         assert_warning(&overview.warnings, NodeDown, &["node-4"], &[]);
     }
 
-    /// The answering node reaches both regions, but these do not reach each other.
+    /// The queried node reaches both regions, but they cannot reach each other.
     #[test]
     fn two_regions_that_cannot_reach_each_other_are_one_warning() {
         let overview = overview(&[], &[("ap", "us"), ("us", "ap")]);

@@ -40,12 +40,12 @@ pub enum StagedChange {
         #[serde(default)]
         machine: Option<String>,
     },
-    /// The keyspace gets another replication.
+    /// The keyspace's replication settings change.
     Alter(StagedAlteration),
 }
 
 impl StagedChange {
-    /// Combines this change with the one that is staged for the same node or set. If both change
+    /// Merges this change with the one staged for the same node or keyspace. If both change
     /// settings, the result has the settings of both. Otherwise this one replaces the staged one.
     #[must_use]
     pub fn combine_with(self, before: Option<&StagedChange>) -> StagedChange {
@@ -191,44 +191,44 @@ fn invalid_change(name: &str, what: &str) -> String {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LayoutPlan {
-    /// The version of the next layout.
+    /// Next layout version.
     pub version: u64,
-    /// The staged changes in words, by the name of the node, or by `keyspace NAME`. Empty if
-    /// nothing is staged.
+    /// Descriptions of the staged changes, keyed by node name or `keyspace NAME`. Empty if nothing
+    /// is staged.
     pub changes: BTreeMap<String, String>,
     /// The effect on each node of the current and the next layout.
     pub nodes: Vec<PlannedNode>,
-    /// The number of partition copies that move to another node.
+    /// Number of partition replicas to move.
     pub partitions_moved: u32,
-    /// Their approximate size in bytes.
+    /// Estimated bytes to move.
     pub bytes_moved: u64,
-    /// The approximate minimum duration in seconds, from the rate limits of the nodes.
+    /// Estimated minimum duration in seconds, based on node rate limits.
     pub seconds: u64,
 }
 
-/// What a layout change does to one node.
+/// The effect of a layout change on one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlannedNode {
-    /// Its name.
+    /// Node name.
     pub name: String,
-    /// The machine on which it runs.
+    /// Machine name.
     pub machine: String,
-    /// Its region.
+    /// Region name.
     pub region: String,
-    /// Its zone.
+    /// Zone name.
     pub zone: String,
-    /// Its weight in the next layout. 0 if it leaves.
+    /// Weight in the next layout. 0 if the node is leaving.
     pub weight: u32,
-    /// The number of partitions that it holds now.
+    /// Number of partitions before the change.
     pub partitions: u32,
-    /// The number of partitions that it will hold.
+    /// Number of partitions after the change.
     pub partitions_after: u32,
-    /// How many partitions it will hold that it now holds for no keyspace.
+    /// Number of partitions gained: not currently held for any keyspace.
     pub partitions_added: u32,
-    /// How many partitions it will no longer hold for any keyspace.
+    /// Number of partitions released: no longer held for any keyspace.
     pub partitions_removed: u32,
-    /// The approximate size of what it has to copy, in bytes.
+    /// Estimated bytes to transfer to this node.
     pub bytes_gained: u64,
 }
 
@@ -254,7 +254,7 @@ impl LayoutPlan {
         let all = current.nodes().iter().chain(next.nodes());
         let specs: BTreeMap<NodeId, &NodeSpec> = all.map(|spec| (spec.id, spec)).collect();
         for (id, spec) in specs {
-            // A partition counts once, even if the node holds it for several sets.
+            // A partition counts once, even if the node holds it for several keyspaces.
             let of_all_sets = |which: fn(&KeyspaceDiff) -> &Copies| -> BTreeSet<Partition> {
                 let partitions = moves.iter().flat_map(|one| partitions_of(which(one), id));
                 partitions.collect()
@@ -262,7 +262,7 @@ impl LayoutPlan {
             let before = of_all_sets(|one| &one.before);
             let after = of_all_sets(|one| &one.after);
             partitions_moved += count(&of_all_sets(|one| &one.gained));
-            // A set that has no copies in the node's region yet comes from other regions.
+            // A keyspace with no replicas in the node's region yet comes from other regions.
             let (mut bytes_within, mut bytes_between) = (0, 0);
             for (set, one) in sets.iter().zip(&moves) {
                 let region = &spec.region;
@@ -323,7 +323,7 @@ mod tests {
     use super::*;
     use crate::fixtures::{alteration, default_set, first, known, nodes, status};
 
-    /// The plan if each node stores 600 MiB of the set `default`.
+    /// The plan if each node stores 600 MiB of the keyspace `default`.
     fn plan(current: &Layout, next: &Layout) -> LayoutPlan {
         let mut status = status(current);
         for told in &mut status.nodes {

@@ -1,6 +1,6 @@
 //! Orders the preference list of each partition of one region.
 //!
-//! A bucket with fewer copies than the lists hold uses a prefix of each list. So the order of a
+//! A bucket with fewer replicas than the lists hold uses a prefix of each list. So the order of a
 //! list decides placement too. The order has two goals:
 //!
 //! * *Zones take turns*: a zone's second node comes after the first node of every other zone. A
@@ -9,7 +9,7 @@
 //!   places of the lists, as nearly as possible.
 //!
 //! A node that keeps a replica also keeps its place in the list, because a move up or down would
-//! move data of buckets with fewer copies. Two things remain free: the places of newly assigned
+//! move data of buckets with fewer replicas. Two things remain free: the places of newly assigned
 //! nodes, and the partitions in which a node gives up replicas. The second is used first to spread
 //! the changes, so that no partition changes two of its replicas while another changes none, and
 //! then for balance.
@@ -17,7 +17,7 @@
 //! In a first layout, the number of lists that a node leads is within a few of its fair share.
 //! After random changes of the cluster, the node with the largest excess leads more lists than its
 //! share: 3 to 4 % more in the median case, and about 70 % more in the worst case. Correcting that
-//! would move data. The excess affects only buckets with fewer copies than the lists.
+//! would move data. The excess affects only buckets with fewer replicas than the lists.
 //!
 //! The method is a plain local search by swaps. A swap changes neither the number of replicas of a
 //! node nor the number of moves. The search ends at a local optimum, or when its budget of trials
@@ -183,8 +183,8 @@ impl<'a> ReplicaOrdering<'a> {
     }
 
     /// Returns the change of the sum of squared deviations if the member's counts change by `by`,
-    /// which is 1 or -1. Deviations are multiplied by the number of copies, so that they stay whole
-    /// numbers.
+    /// which is 1 or -1. Deviations are multiplied by the number of replicas, so that they stay
+    /// whole numbers.
     fn cost_change(&self, member: usize, from: usize, to: usize, by: i64) -> i64 {
         let copies = self.copies as i64;
         (from..to)

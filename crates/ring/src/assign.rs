@@ -2,7 +2,7 @@
 //!
 //! This is a flow problem. Each unit of flow is one replica. It goes from a source to a partition,
 //! then to one of the partition's zones, then to a node, and from there to a sink. Each zone gets
-//! its minimum number of copies directly, and the zones of a partition share the rest. A node
+//! its minimum number of replicas directly, and the zones of a partition share the rest. A node
 //! passes on at most its share. The maximum flows in whole numbers are exactly the placements that
 //! obey the zone rule and the shares. A replica that a node has today costs nothing and a new one
 //! costs one. So the cheapest maximum flow moves the minimum number of replicas for these shares,

@@ -20,7 +20,7 @@ pub struct PartitionMove {
     /// The nodes that must bootstrap the partition, sorted by id.
     pub gains: Vec<NodeId>,
     /// The nodes that may drop the partition once the change is complete, sorted by id. Their
-    /// number differs from that of `gains` if a region's number of copies changes.
+    /// number differs from that of `gains` if a region's replication factor changes.
     pub losses: Vec<NodeId>,
 }
 
@@ -31,7 +31,7 @@ impl Diff {
     }
 }
 
-/// Compares the replicas of two layouts, for buckets that have the layout's number of copies in
+/// Compares the replicas of two layouts, for buckets that have the layout's replication factor in
 /// every region. The order within a list is not compared.
 ///
 /// # Errors

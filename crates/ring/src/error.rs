@@ -9,7 +9,7 @@ use thiserror::Error;
 #[non_exhaustive]
 pub enum LayoutError {
     /// An identifier is not a hexadecimal number of the right length.
-    #[error("{text:?} is not {what}: {digits} hexadecimal digits expected")]
+    #[error("invalid {what} {text:?}: expected {digits} hexadecimal digits")]
     Id {
         /// Which identifier was expected, with its article.
         what: &'static str,
@@ -20,17 +20,23 @@ pub enum LayoutError {
     },
     /// The number of partitions is not a power of two from 1 to
     /// [`MAX_PARTITIONS`](crate::MAX_PARTITIONS).
-    #[error("{0} partitions: a power of two from 1 to {max} expected", max = crate::MAX_PARTITIONS)]
+    #[error(
+        "invalid partition count {0}: expected a power of two from 1 to {max}",
+        max = crate::MAX_PARTITIONS
+    )]
     Partitions(u16),
-    /// The number of copies is not from 1 to
+    /// The replication factor is outside 1 to
     /// [`MAX_REPLICATION_FACTOR`](crate::MAX_REPLICATION_FACTOR).
-    #[error("{0} copies: from 1 to {max} expected", max = crate::MAX_REPLICATION_FACTOR)]
+    #[error(
+        "invalid replication factor {0}: expected 1 to {max}",
+        max = crate::MAX_REPLICATION_FACTOR
+    )]
     ReplicationFactor(u8),
     /// A keyspace has a list of regions, but the list is empty.
-    #[error("a keyspace that names its regions must name at least one")]
+    #[error("keyspace region list must not be empty")]
     NoRegions,
     /// An alteration names a region that has no nodes.
-    #[error("there is no region '{region}': the new layout has {}", .known.join(", "))]
+    #[error("region '{region}' not found in the new layout (available: {})", .known.join(", "))]
     UnknownRegion {
         /// The region, shortened for printing.
         region: String,
@@ -38,12 +44,12 @@ pub enum LayoutError {
         known: Vec<String>,
     },
     /// The home region of a keyspace is not among its regions.
-    #[error("the home region '{0}' has no copies: add it to the regions of the keyspace")]
+    #[error("home region '{0}' has no replicas; add it to the keyspace's regions")]
     HomeWithoutReplicas(String),
     /// An alteration raises `n` above the number of machines in a region.
-    #[error("n={n} is more than the number of machines in region '{region}', which is {machines}")]
+    #[error("n={n} exceeds the number of machines in region '{region}' ({machines})")]
     TooFewMachines {
-        /// The wanted number of copies.
+        /// The requested replication factor.
         n: u8,
         /// The region.
         region: String,
@@ -51,31 +57,32 @@ pub enum LayoutError {
         machines: usize,
     },
     /// An alteration is for the keyspace of the cluster's own bucket.
-    #[error("the keyspace 'quorate.cluster' cannot be altered, because every region needs it")]
+    #[error("system keyspace 'quorate.cluster' cannot be altered")]
     ClusterKeyspaceAltered,
     /// An alteration gives a linearizable keyspace all regions.
-    #[error("a linearizable keyspace must name its regions")]
+    #[error("a linearizable keyspace requires an explicit region list")]
     LinearizableInAllRegions,
     /// More than [`ALTERED_KEYSPACES_MAX`](crate::ALTERED_KEYSPACES_MAX) keyspaces were altered.
     #[error(
-        "the cluster has reached its limit of {max} altered keyspaces: alter one of these",
+        "too many altered keyspaces (limit {max}); only previously altered keyspaces can be \
+         changed",
         max = crate::ALTERED_KEYSPACES_MAX
     )]
     TooManyAlteredKeyspaces,
     /// A layout has no nodes.
-    #[error("a layout needs at least one node")]
+    #[error("layout must contain at least one node")]
     NoNodes,
     /// More nodes than [`MAX_NODES`](crate::MAX_NODES).
-    #[error("{0} nodes: at most {max} expected", max = crate::MAX_NODES)]
+    #[error("too many nodes: {0} (limit {max})", max = crate::MAX_NODES)]
     TooManyNodes(usize),
     /// Two nodes have the same id.
-    #[error("two nodes have the id {0}")]
+    #[error("duplicate node id {0}")]
     DuplicateId(NodeId),
     /// Two nodes have the same name.
-    #[error("two nodes are named {0:?}")]
+    #[error("duplicate node name {0:?}")]
     DuplicateName(String),
     /// A node's weight is 0. Such a node could not hold anything.
-    #[error("node {0:?} has weight 0: at least 1 expected")]
+    #[error("invalid weight 0 for node {0:?}: must be at least 1")]
     ZeroWeight(String),
     /// Two nodes of one machine are in different regions or zones.
     #[error(
@@ -96,14 +103,14 @@ pub enum LayoutError {
         what: &'static str,
         /// The text that was found, shortened for printing.
         text: String,
-        /// What is wrong with it.
+        /// Why it is invalid.
         reason: &'static str,
     },
     /// The layout's version is 0, or is the last one and has no successor.
-    #[error("layout version {0}: versions begin at 1 and end at {max}", max = u64::MAX)]
+    #[error("invalid layout version {0}: expected 1 to {max}", max = u64::MAX)]
     Version(u64),
     /// The regions with replicas are not the regions with nodes.
-    #[error("replicas are given for the regions {found:?}, but the nodes are in {expected:?}")]
+    #[error("region mismatch: replicas are assigned to {found:?}, but nodes are in {expected:?}")]
     ReplicaRegions {
         /// The regions that have nodes, sorted.
         expected: Vec<String>,
@@ -111,7 +118,7 @@ pub enum LayoutError {
         found: Vec<String>,
     },
     /// The number of partitions for which a region has replicas is not the layout's.
-    #[error("region {region:?} has replicas for {found} partitions: {expected} expected")]
+    #[error("region {region:?} has replicas for {found} partitions, expected {expected}")]
     ReplicaLists {
         /// The region.
         region: String,
@@ -121,7 +128,7 @@ pub enum LayoutError {
         found: usize,
     },
     /// A partition has too few or too many replicas.
-    #[error("partition {partition} has {found} replicas in region {region:?}: {expected} expected")]
+    #[error("partition {partition} has {found} replicas in region {region:?}, expected {expected}")]
     ReplicaCount {
         /// The region.
         region: String,
@@ -134,7 +141,7 @@ pub enum LayoutError {
         found: usize,
     },
     /// A replica is on a node that the layout does not have.
-    #[error("partition {partition} in region {region:?} has a replica on the unknown node {node}")]
+    #[error("partition {partition} in region {region:?} has a replica on unknown node {node}")]
     ReplicaUnknown {
         /// The region.
         region: String,
@@ -145,7 +152,8 @@ pub enum LayoutError {
     },
     /// A replica is on a node of another region.
     #[error(
-        "partition {partition} in region {region:?} has a replica on node {node} of another region"
+        "partition {partition} in region {region:?} has a replica on node {node} in a different \
+         region"
     )]
     ReplicaInWrongRegion {
         /// The region whose list has the replica.
@@ -168,8 +176,8 @@ pub enum LayoutError {
     /// The two layouts cannot be compared, because they belong to different clusters or have
     /// different numbers of partitions.
     #[error(
-        "layouts of cluster {old} ({old_partitions} partitions) and {new} ({new_partitions}) \
-         cannot be compared"
+        "incompatible layouts: cluster {old} ({old_partitions} partitions) and cluster {new} \
+         ({new_partitions} partitions)"
     )]
     Unrelated {
         /// The cluster of the older layout.

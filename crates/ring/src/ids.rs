@@ -136,9 +136,9 @@ macro_rules! hex_id {
     };
 }
 
-hex_id!(NodeId, u64, "a node id");
-hex_id!(ClusterId, u128, "a cluster id");
-hex_id!(KeyspaceId, u64, "a keyspace id");
+hex_id!(NodeId, u64, "node id");
+hex_id!(ClusterId, u128, "cluster id");
+hex_id!(KeyspaceId, u64, "keyspace id");
 
 #[cfg(test)]
 mod tests {

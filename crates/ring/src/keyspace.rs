@@ -3,9 +3,8 @@ use crate::ids::KeyspaceId;
 use crate::spec;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of copies of a key in one region. A quorum of 32 is already slower and less
-/// available than anyone wants. The bound also keeps a malicious layout from requesting millions of
-/// replicas.
+/// Maximum replication factor per region. A quorum of 32 is already slower and less available than
+/// anyone wants. The bound also keeps a malicious layout from requesting millions of replicas.
 pub const MAX_REPLICATION_FACTOR: u8 = 32;
 
 /// The name of the keyspace of buckets that no client has created.
@@ -39,7 +38,7 @@ pub fn is_user_keyspace_name(name: &str) -> bool {
 #[serde(try_from = "RawKeyspace", into = "RawKeyspace")]
 #[non_exhaustive]
 pub struct Keyspace {
-    /// The initial number of copies in each region, from 1 to [`MAX_REPLICATION_FACTOR`].
+    /// The initial replication factor per region, from 1 to [`MAX_REPLICATION_FACTOR`].
     pub n: u8,
     /// The initial regions: sorted, distinct, at least one. `None` means every region.
     pub regions: Option<Vec<String>>,
@@ -48,7 +47,7 @@ pub struct Keyspace {
     pub is_linearizable: bool,
     /// The name that a client has given it.
     pub name: Option<String>,
-    /// Tells it from earlier sets that began with the same properties, and were altered since.
+    /// Distinguishes it from since-altered keyspaces with the same initial properties.
     pub salt: u16,
 }
 
@@ -114,7 +113,8 @@ impl Keyspace {
                 return Err(LayoutError::Text {
                     what: "keyspace",
                     text: name.to_owned(),
-                    reason: "may have only letters, digits, '-', '_' and '.', and no leading '-'",
+                    reason: "must contain only letters, digits, '-', '_' and '.', and must not \
+                         start with '-'",
                 });
             }
         }

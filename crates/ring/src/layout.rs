@@ -195,8 +195,8 @@ impl Layout {
         self.version
     }
 
-    /// What the nodes may store and send: everything that all versions with this level can read. It
-    /// never falls. A layout of a later level may have fields that this version does not know.
+    /// The feature level: nodes store and send only what all versions with this level can read. It
+    /// never decreases. A layout of a later level may have fields unknown to this version.
     pub fn feature_level(&self) -> u32 {
         self.level
     }
@@ -217,8 +217,8 @@ impl Layout {
         partition.0 < self.partitions
     }
 
-    /// The number of copies in each region that the lists contain, if it has enough machines. The
-    /// lists are longer if an altered keyspace needs that.
+    /// The replication factor of the lists in each region that has enough machines. The lists are
+    /// longer if an altered keyspace requires it.
     pub fn replicas(&self) -> u8 {
         self.replicas
     }

@@ -5,7 +5,7 @@
 //! The hash ring is divided into Q equal *partitions*. A [`Layout`] says which nodes hold each
 //! partition. For every region it has an ordered list of distinct nodes, which are spread over the
 //! region's zones. A node's load is proportional to its weight. The list and a bucket's
-//! [`Keyspace`] give the [`PreferenceList`] list: the primaries of a key, followed by every other
+//! [`Keyspace`] give the [`PreferenceList`]: the primaries of a key, followed by every other
 //! node as a fallback.
 //!
 //! A layout is an immutable value. It depends only on its inputs, and not on their order, so every
@@ -43,7 +43,7 @@
 //!
 //! # How replicas are assigned
 //!
-//! Nodes may share a machine, but the copies of a partition never do. So replicas are first
+//! Nodes may share a machine, but the replicas of a partition never do. So replicas are first
 //! assigned to machines, and each machine then divides its partitions among its nodes (`machines`).
 //!
 //! Three modules each response one question, for one region at a time. To them, a machine is one

@@ -28,18 +28,15 @@ impl PartitionLosses {
 }
 
 impl fmt::Display for PartitionLosses {
-    /// In words: `no replica is left of 2 partitions, and no majority of 5 others`.
+    /// In words: `all replicas are lost for 2 partitions, and a majority for 5 more`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.gone, self.uncertain) {
-            (0, 0) => write!(f, "each write that was acknowledged is left"),
-            (0, some) => write!(
-                f,
-                "no majority of the replicas is left of {some} partitions"
-            ),
-            (all, 0) => write!(f, "no replica is left of {all} partitions"),
+            (0, 0) => write!(f, "no acknowledged writes are lost"),
+            (0, some) => write!(f, "a majority of replicas is lost for {some} partitions"),
+            (all, 0) => write!(f, "all replicas are lost for {all} partitions"),
             (all, some) => write!(
                 f,
-                "no replica is left of {all} partitions, and no majority of {some} others"
+                "all replicas are lost for {all} partitions, and a majority for {some} more"
             ),
         }
     }

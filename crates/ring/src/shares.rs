@@ -3,15 +3,15 @@
 //!
 //! # The zone rule
 //!
-//! A partition's copies are spread over the region's zones as evenly as the number of nodes in each
-//! zone allows, regardless of the weights. Let `c` be the smallest number for which the sum of
-//! `min(c, nodes in zone)` over all zones reaches the number of copies. Then every zone holds at
-//! least `min(c - 1, nodes in zone)` and at most `min(c, nodes in zone)` copies.
+//! A partition's replicas are spread over the region's zones as evenly as the number of nodes in
+//! each zone allows, regardless of the weights. Let `c` be the smallest number for which the sum of
+//! `min(c, nodes in zone)` over all zones reaches the number of replicas. Then every zone holds at
+//! least `min(c - 1, nodes in zone)` and at most `min(c, nodes in zone)` replicas.
 //!
-//! So three copies in three or more zones never share a zone. In two zones they split 2 and 1. Four
-//! copies in two zones split 2 and 2, and never 3 and 1, because the loss of one zone could then
-//! leave a single copy. A zone with little weight therefore holds more than its share: safety comes
-//! first, balance second.
+//! So three replicas in three or more zones never share a zone. In two zones they split 2 and 1.
+//! Four replicas in two zones split 2 and 2, and never 3 and 1, because the loss of one zone could
+//! then leave a single copy. A zone with little weight therefore holds more than its share: safety
+//! comes first, balance second.
 //!
 //! # Shares
 //!
@@ -27,13 +27,13 @@
 //!
 //! * no node has more replicas than there are partitions,
 //! * every zone's sum lies between its two bounds times the partitions, and
-//! * the sum over all nodes is the copies times the partitions.
+//! * the sum over all nodes is the replicas times the partitions.
 //!
 //! Such nested bounds form a polymatroid, for which the greedy method is optimal (Federgruen and
 //! Groenevelt 1986, "The greedy procedure for resource allocation problems"): give one replica
 //! after another to the node that then has the fewest replicas per weight.
 
-/// What the computation needs to know of a node.
+/// The per-node inputs of the computation.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
     /// The node's id. It breaks ties, so that a layout does not depend on the order of the nodes.
@@ -44,7 +44,7 @@ pub(crate) struct Member {
     pub(crate) zone: usize,
 }
 
-/// The least and the greatest number of copies of one partition in each zone (see the zone rule).
+/// The minimum and maximum replicas of one partition per zone (see the zone rule).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ZoneBounds {
     pub(crate) least: Vec<usize>,
@@ -53,7 +53,7 @@ pub(crate) struct ZoneBounds {
 
 impl ZoneBounds {
     /// The most even spread of `copies` over the zones of these nodes. There must be at least as
-    /// many nodes as copies.
+    /// many nodes as replicas.
     pub(crate) fn of(members: &[Member], copies: usize) -> ZoneBounds {
         assert!(copies <= members.len(), "more copies than nodes");
         let zones = members.iter().map(|member| member.zone + 1).max();
@@ -244,7 +244,7 @@ mod tests {
             fair(&[(1, 0), (2, 0), (3, 0), (6, 0)], 64, 1),
             [5, 11, 16, 32]
         );
-        // No node holds a partition twice: weights 1, 1, 2 with three copies are equal shares.
+        // No node holds a partition twice: weights 1, 1, 2 with three replicas are equal shares.
         assert_eq!(fair(&[(1, 0), (1, 0), (2, 0)], 64, 3), [64, 64, 64]);
         // The first zone has one small node and must bear a third; the others share the rest by
         // weight.
@@ -252,7 +252,7 @@ mod tests {
             fair(&[(1, 0), (10, 1), (30, 1), (20, 2), (20, 2)], 64, 3),
             [64, 16, 48, 32, 32]
         );
-        // More zones than copies: the heavy zone stops at one copy of every partition.
+        // More zones than replicas: the heavy zone stops at one copy of every partition.
         assert_eq!(
             fair(&[(90, 0), (90, 0), (10, 1), (10, 2), (10, 3)], 60, 2),
             [30, 30, 20, 20, 20]

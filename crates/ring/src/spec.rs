@@ -15,7 +15,7 @@ pub const DEFAULT_PARTITIONS: u16 = 256;
 /// before anything is allocated from it.
 pub const MAX_PARTITIONS: u16 = 4096;
 
-/// The default of [`LayoutSpec::replicas`]: the number of copies in each region for which the lists
+/// The default of [`LayoutSpec::replicas`]: the per-region replication factor for which the lists
 /// are balanced.
 pub const DEFAULT_REPLICAS: u8 = 3;
 
@@ -51,7 +51,7 @@ pub struct NodeSpec {
     /// The `host:port` at which other nodes and clients reach the node over QUIC. It is not
     /// interpreted here. At most 259 bytes without spaces or control characters.
     pub quic: String,
-    /// The `host:port` at which the node answers HTTP, with the same limits.
+    /// The node's HTTP `host:port`, with the same limits.
     pub http: String,
     /// The machine on which the node runs, with the same limits as a name. Two copies of a
     /// partition are never on one machine. `None` is a machine with the node's own name, see
@@ -172,7 +172,7 @@ pub(crate) fn sorted(mut nodes: Vec<NodeSpec>) -> Result<Vec<NodeSpec>, LayoutEr
     Ok(nodes)
 }
 
-/// Checks a number of copies per region.
+/// Validates a per-region replication factor.
 pub(crate) fn check_replication_factor(copies: u8) -> Result<(), LayoutError> {
     if copies == 0 || copies > MAX_REPLICATION_FACTOR {
         return Err(LayoutError::ReplicationFactor(copies));

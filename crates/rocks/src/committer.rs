@@ -6,9 +6,9 @@
 //!
 //! Under load, the committer also *gathers*, like `commit_delay` in PostgreSQL: after a synced
 //! write of six or more batches, it waits a moment before it takes the next ones. Otherwise,
-//! clients whose puts were just answered send their next ones while a small write is already under
-//! way, and these puts wait for two syncs. A single client never waits, because its writes have one
-//! batch each.
+//! clients whose puts were just acknowledged send their next ones while a small write is already
+//! under way, and these puts wait for two syncs. A single client never waits, because its writes
+//! have one batch each.
 //!
 //! The first failure ends the thread, so nothing is written, synced or reported after that. A
 //! failed engine therefore never retries.
@@ -166,7 +166,7 @@ impl Committer {
         self.shared.arrived.notify_one();
         match thread.join() {
             Ok(result) => result,
-            Err(_) => Err("the committer panicked".to_owned()),
+            Err(_) => Err("commit thread panicked".to_owned()),
         }
     }
 }

@@ -54,8 +54,7 @@ pub enum OpenError {
     /// Another process uses the directory, or this process has already opened it. Nothing was
     /// changed.
     #[error(
-        "data directory {} is in use by {}; stop that one first, or give this node a directory of \
-         its own",
+        "data directory {} is in use by {}; stop that process or use a different directory",
         dir.display(),
         pid.map_or("another process".to_owned(), |pid| format!("process {pid}"))
     )]
@@ -67,8 +66,8 @@ pub enum OpenError {
     },
     /// The directory has a later level than this version knows. Nothing was changed.
     #[error(
-        "data directory {} has feature level {found}, and this version of Quorate knows levels up \
-         to {newest}: install version {since} or later",
+        "data directory {} has feature level {found}, but this version supports up to {newest}; \
+         install version {since} or later",
         dir.display()
     )]
     FeatureLevel {
@@ -83,24 +82,24 @@ pub enum OpenError {
     },
     /// The directory has another format than this build. Nothing was changed.
     #[error(
-        "data directory {} was written by another build ({found}), and this build reads only \
-         format {format}: back up or export with the old binary (`quorate backup create`, \
-         `quorate export`), and restore or import into a new cluster with this one \
-         (`quorate backup restore`, `quorate import`)",
+        "data directory {} was written by an incompatible build ({found}, expected format \
+         {format}); back up or export with the old binary (`quorate backup create`, `quorate \
+         export`), and restore or import into a new cluster (`quorate backup restore`, `quorate \
+         import`)",
         dir.display()
     )]
     Format {
         /// The directory.
         dir: PathBuf,
-        /// What its FORMAT file says.
+        /// The contents of its FORMAT file.
         found: String,
         /// The format of this build.
         format: u32,
     },
     /// The directory contains other files, and no FORMAT file. Nothing was changed.
     #[error(
-        "{} is not a Quorate data directory: it holds {found:?} but no FORMAT file; name a new or \
-         an empty directory",
+        "{} is not a Quorate data directory: found {found:?} but no FORMAT file; use a new or \
+         empty directory",
         dir.display()
     )]
     ForeignFiles {
@@ -111,19 +110,19 @@ pub enum OpenError {
     },
     /// A file of the directory is missing or corrupt. No data was changed.
     #[error(
-        "data directory {} is corrupt: {what}; restore it from a backup, or move it away and start \
-         this node as a replacement, which gets its data from the other replicas",
+        "data directory {} is corrupt: {what}; restore from a backup, or move it aside and \
+         start this node as a replacement to rebuild from other replicas",
         dir.display()
     )]
     Corrupt {
         /// The directory.
         dir: PathBuf,
-        /// What is wrong.
+        /// The cause.
         what: String,
     },
     /// The operating system reported an error. A directory that did not exist or was empty may now
     /// be partly created, and can be opened again.
-    #[error("cannot {doing} {}: {source}", path.display())]
+    #[error("failed to {doing} {}: {source}", path.display())]
     Io {
         /// The operation that failed.
         doing: &'static str,
@@ -133,7 +132,7 @@ pub enum OpenError {
         source: io::Error,
     },
     /// RocksDB could not open the database. It may have started to recover it.
-    #[error("cannot open the database in {}: {reason}", path.display())]
+    #[error("failed to open database in {}: {reason}", path.display())]
     Database {
         /// The directory of the database.
         path: PathBuf,
@@ -289,7 +288,7 @@ fn inspect(dir: &Path, readable: SupportedVersions) -> Result<State, OpenError> 
         let found = read_format(dir, FORMAT_FILE, readable.format)?;
         let (level, since) = found.ok_or_else(|| OpenError::Corrupt {
             dir: dir.to_owned(),
-            what: "its FORMAT file is not valid".to_owned(),
+            what: "invalid FORMAT file".to_owned(),
         })?;
         if level > readable.max_feature_level {
             return Err(OpenError::FeatureLevel {
@@ -304,7 +303,7 @@ fn inspect(dir: &Path, readable: SupportedVersions) -> Result<State, OpenError> 
         if !dir.join(DATABASE).join("CURRENT").exists() {
             return Err(OpenError::Corrupt {
                 dir: dir.to_owned(),
-                what: format!("it has no database in {DATABASE}/"),
+                what: format!("database not found in {DATABASE}/"),
             });
         }
         return Ok(State::Complete(level));
@@ -489,8 +488,8 @@ mod tests {
         assert_eq!(
             message,
             format!(
-                "data directory {dir} is in use by process {pid}; stop that one first, or give \
-                 this node a directory of its own"
+                "data directory {dir} is in use by process {pid}; stop that process or use a \
+                 different directory"
             )
         );
         drop(held);
@@ -588,7 +587,7 @@ mod tests {
         std::fs::remove_dir_all(temp.path().join(DATABASE)).unwrap();
         let error = rejection(temp.path());
         assert!(
-            error.to_string().contains("it has no database in db/"),
+            error.to_string().contains("database not found in db/"),
             "{error}"
         );
         std::fs::write(temp.path().join(FORMAT_FILE), "").unwrap();

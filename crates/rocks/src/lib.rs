@@ -232,7 +232,7 @@ impl Rocks {
         let direct_log = (durability == Durability::Os).then(new_log).transpose()?;
         let committer =
             Committer::start(log, durability, on_event).map_err(|source| OpenError::Io {
-                doing: "start the committer of",
+                doing: "start the commit thread for",
                 path: directory.database(),
                 source,
             })?;
@@ -338,7 +338,7 @@ impl Rocks {
 impl Drop for Rocks {
     fn drop(&mut self) {
         if let Err(reason) = self.finish() {
-            tracing::warn!(%reason, "the database was closed after a failed write");
+            tracing::warn!(%reason, "database closed after a failed write");
         }
     }
 }
@@ -448,7 +448,7 @@ impl Storage for Rocks {
                 stored.next()
             }
         };
-        // The key of the last entry. A failure concerns what comes next.
+        // The key of the last entry. A failure applies to the entry after it.
         let mut last = from.to_vec();
         let deleted = Vec::from_iter(self.overlay.deleted_from(family, from));
         while let Some((key, value)) = stored.item() {

@@ -33,15 +33,15 @@ impl LiveFiles {
     /// Checks that the files are still where the next start looks for them.
     ///
     /// # Errors
-    /// What is missing, and what to do.
+    /// The missing files, and a recovery hint.
     pub(crate) fn check(&mut self) -> Result<(), String> {
         match self.is_complete() {
             // The file system may be slow or reject access for a moment. A write reports that.
             Ok(true) | Err(_) => Ok(()),
             Ok(false) => Err(format!(
-                "the files in {} were deleted, moved or unmounted while the node ran: put them \
-                 back and restart the node, or start it with an empty data directory, so that it \
-                 gets its data from the other replicas",
+                "files in {} were deleted, moved or unmounted while the node was running; \
+                 restore them and restart, or start with an empty data directory to rebuild \
+                 from other replicas",
                 self.path.display()
             )),
         }

@@ -81,10 +81,13 @@ impl PhysicalPurge {
     /// exponential backoff. The committer calls this about once a second.
     pub(crate) fn advance(&mut self, disk: DiskSpace) {
         if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
-            match thread.join().unwrap_or_else(|_| Err("a panic".into())) {
+            match thread
+                .join()
+                .unwrap_or_else(|_| Err("thread panicked".into()))
+            {
                 Ok(files) => (self.old_files, self.failures) = (Some(files), 0),
                 Err(error) => {
-                    tracing::warn!(%error, "the purge of deleted data has failed");
+                    tracing::warn!(%error, "failed to purge deleted data");
                     self.pause_calls = 1 << self.failures.min(BACKOFF_DOUBLINGS_MAX);
                     self.failures = self.failures.saturating_add(1);
                 }
@@ -140,7 +143,7 @@ fn flush_and_compact(db: &DB) -> Fallible<Vec<PathBuf>> {
     // The C interface of RocksDB does not return the status of a compaction.
     let tables = live_tables(db)?;
     if !tables.is_disjoint(&old_tables) {
-        return Err("a compaction has failed".into());
+        return Err("compaction failed".into());
     }
     let mut others = files(db, "sst")?;
     others.retain(|file| file_number(file).is_some_and(|table| !tables.contains(&table)));
@@ -157,7 +160,7 @@ fn flush(db: &DB) -> Fallible<Vec<PathBuf>> {
     // A family keeps its old log if another flush of it was under way.
     let first_kept = Some(number(db, meta, "rocksdb.min-log-number-to-keep"));
     if logs.iter().any(|log| file_number(log) >= first_kept) {
-        return Err("an old log is still in use".into());
+        return Err("old WAL file still in use".into());
     }
     Ok(logs)
 }

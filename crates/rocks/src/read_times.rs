@@ -52,7 +52,7 @@ fn blocks_read() -> u64 {
     PERF.with(|perf| perf.metric(PerfMetric::BlockReadCount))
 }
 
-/// How often this thread has blocked. `None` if the system does not tell.
+/// How often this thread has blocked. `None` if the OS does not report it.
 fn voluntary_switches() -> Option<std::ffi::c_long> {
     #[cfg(target_os = "linux")]
     {
@@ -115,8 +115,8 @@ impl ReadLatencyTracker {
         }
     }
 
-    /// A lookup or a seek has ended. RocksDB does not tell whether it has read a blob file, so the
-    /// caller does.
+    /// Records a completed lookup or seek. RocksDB does not report whether it read a blob file, so
+    /// the caller does.
     pub(crate) fn finish(&self, start: &ReadTimer, has_blob: bool) {
         let reads = blocks_read().saturating_sub(start.blocks_before) + u64::from(has_blob);
         if reads > 0 {

@@ -69,7 +69,7 @@ struct State {
     /// For each reader: when it began its current read. `None` while it has none.
     busy_since: Vec<Option<Instant>>,
     threads: Vec<JoinHandle<()>>,
-    /// How many readers sleep, and were not told to wake up.
+    /// The number of sleeping readers that have not been signalled.
     sleeping: usize,
     probe: ProbeState,
     is_closing: bool,
@@ -386,7 +386,7 @@ impl ReaderPool {
 impl Drop for ReaderPool {
     fn drop(&mut self) {
         if self.has_hanging_read() {
-            tracing::warn!("a read of the disk hangs: the database closes when it has ended");
+            tracing::warn!("disk read stalled; deferring database close until it completes");
         }
         let mut state = self.shared.state();
         state.is_closing = true;

@@ -32,7 +32,7 @@ const DELETES_MIN: u64 = 1_000;
 /// RocksDB compacts the files of level 0 when there are this many.
 const LEVEL_0_FILES: u64 = 4;
 
-/// What was started to free space.
+/// The space reclamation that was started.
 #[derive(Debug, Default)]
 pub(crate) struct SpaceReclaimer {
     calls_since_flush: u32,
@@ -54,7 +54,7 @@ impl SpaceReclaimer {
         });
         // After a failed flush, the next write fails too, and reports it.
         if let Err(error) = flushed.and_then(|()| collected.try_for_each(|done| done)) {
-            tracing::warn!(%error, "cannot free the disk space of deleted values");
+            tracing::warn!(%error, "failed to reclaim disk space from deleted values");
         }
     }
 

@@ -1,5 +1,5 @@
 //! Distinguishes transient failures from permanent ones. A full disk and too many open files are
-//! transient, because the node can go on with the same disk.
+//! transient, because the node can continue with the same disk.
 //!
 //! RocksDB reports a failure as text that contains the message of the operating system. This module
 //! searches for these messages, because the text is all that remains after RocksDB has stopped its

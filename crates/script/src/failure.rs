@@ -14,29 +14,26 @@ pub enum Failure {
     DoesNotCompile(String),
     /// The script has reached [`Settings::time_max`](crate::Settings::time_max).
     #[error(
-        "the script has run for {} s, which is the limit: nothing was changed",
+        "script timed out after {} s; no changes were applied",
         .0.as_secs_f64()
     )]
     Timeout(Duration),
     /// The script was slow, and so were too many others, while scripts waited for a child.
-    #[error(
-        "the script was stopped, because too many slow scripts ran while others waited: nothing \
-         was changed"
-    )]
+    #[error("script preempted: too many slow scripts are running; no changes were applied")]
     Preempted,
     /// The script has reached [`Settings::memory_bytes_max`](crate::Settings::memory_bytes_max).
-    #[error("the script needs more memory than it may use: nothing was changed")]
+    #[error("script exceeded its memory limit; no changes were applied")]
     Memory,
     /// The text, the keys and arguments, or the arguments of one `redis.call` are too large.
-    #[error("the script or its arguments or commands are too large: nothing was changed")]
+    #[error("script, arguments or commands too large; no changes were applied")]
     CallTooLarge,
-    /// What the script returns is too large, or nested too deep.
-    #[error("the reply of the script is too large: nothing was changed")]
+    /// The return value is too large or nested too deeply.
+    #[error("script reply too large; no changes were applied")]
     ReplyTooLarge,
     /// The child has ended, or has sent something that a child does not send.
-    #[error("the process of the script has crashed: nothing was changed")]
+    #[error("script worker crashed; no changes were applied")]
     Crashed,
     /// No child could be started and confined, for this reason.
-    #[error("scripts are rejected, because this system cannot run them in a confined process: {0}")]
+    #[error("scripting unavailable: failed to start sandbox: {0}")]
     CannotConfine(String),
 }

@@ -243,7 +243,7 @@ fn error_of(text: String) -> Error {
     })
 }
 
-/// What a child tells its parent.
+/// A message from a child to its parent.
 #[derive(Debug)]
 pub enum ChildMessage {
     /// The child waits for a script.

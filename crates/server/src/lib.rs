@@ -19,12 +19,12 @@
 //!
 //! With `otlp_endpoint`, one more thread sends traces and metrics (`telemetry`).
 //!
-//! `gossip` runs beside the driver and uses datagrams on the same connections. It tells the driver
-//! which nodes exist and where they are.
+//! `gossip` runs alongside the driver and uses datagrams on the same connections. It reports
+//! discovered nodes and their addresses to the driver.
 //!
-//! Each folder imports only from the rows below its own:
+//! Each module imports only from the rows below its own:
 //!
-//! | folder | what it does |
+//! | module | purpose |
 //! |---|---|
 //! | `dev` | runs a whole cluster in one process |
 //! | `run` | runs a node or a gateway |

@@ -66,7 +66,7 @@ const DELAYED_PACKETS_MAX: usize = 20_000;
 /// A connected client sends more often.
 const SILENT_MAX: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 30 });
 
-/// What happens to packets from one node to another.
+/// The network conditions from one node to another.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Link {
     /// Whether all packets are lost.
@@ -118,7 +118,7 @@ struct Shared {
     clients: Mutex<BTreeMap<SocketAddr, (u16, usize)>>,
     /// The node whose links new clients share. 0 means the node that a client contacts first.
     place_of_clients: AtomicU16,
-    /// The threads that carry answers to clients.
+    /// The threads that relay responses to clients.
     client_threads: Mutex<Vec<JoinHandle<()>>>,
     ended: AtomicBool,
     forwarded: AtomicU64,

@@ -21,7 +21,7 @@ pub enum TargetScenario {
     MissedOverwrites,
     /// A read finds a hint whose value was replaced and purged (rule R9).
     StaleHints,
-    /// A node that was declared dead does not hear of it, and goes on coordinating (rule R4).
+    /// A node that was declared dead does not hear of it, and keeps coordinating (rule R4).
     Zombies,
     /// The clocks of a whole region jump, and the region is cut off (rule R10).
     WrongRegion,

@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 
 use quorate_protocol::Response;
 
-/// What a client knows about the outcome of its operation.
+/// The outcome of an operation, as observed by its client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// The operation was acknowledged or answered.
+    /// The operation succeeded.
     Ok,
     /// The operation had no effect, and will have none.
     Fail,
@@ -81,7 +81,7 @@ pub struct Operation {
     pub session: Option<usize>,
     /// The key. It is empty for a listing and for a drop.
     pub key: String,
-    /// What the client asked for.
+    /// The requested operation.
     pub kind: Kind,
     /// The values that the context of the request contains. `None` if the request has no context.
     /// For a put without a context, these are the values that its coordinator has replaced.
@@ -105,7 +105,7 @@ pub struct Operation {
     /// respond to the read (`r`).
     pub quorum: (usize, usize),
     /// The number of primaries that certainly acknowledged the write, and the number that certainly
-    /// answered the read, if the operation succeeded.
+    /// served the read, if the operation succeeded.
     pub strict: (usize, usize),
     /// The region in whose replicas the quorums count. `None` if they count in all regions.
     pub region: Option<usize>,

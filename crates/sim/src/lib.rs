@@ -90,7 +90,7 @@ pub struct Report {
     pub violations: Vec<String>,
     /// The number of operations that clients made.
     pub operations: u64,
-    /// The number of operations that were acknowledged or answered.
+    /// The number of successful operations.
     pub succeeded: u64,
     /// The virtual time that passed.
     pub elapsed: Duration,

@@ -16,7 +16,7 @@ pub struct DataLossEvent {
 /// After a loss that may have affected any key:
 /// - A write that may have been on a single disk may be lost. A write that was under way at the
 ///   time of the loss may be lost too, because another disk may have lost data at the same time.
-/// - A read that relies on a single answer may miss earlier writes, or show values that were
+/// - A read that relies on a single response may miss earlier writes, or show values that were
 ///   removed earlier.
 ///
 /// After the loss of one record:

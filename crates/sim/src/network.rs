@@ -8,7 +8,7 @@ use rand_chacha::ChaCha12Rng;
 /// How long a transport probes a connection that has a request without a response.
 const PROBE_US: u64 = 5_000_000;
 
-/// What one node's transport knows about its connection to another node.
+/// One node's view of its connection to a peer.
 #[derive(Clone, Copy, Debug)]
 struct ConnectionState {
     up: bool,

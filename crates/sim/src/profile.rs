@@ -36,7 +36,7 @@ pub struct Profile {
     /// Whether the only clients are those of linearizable buckets. Each seed then draws its own
     /// regions, copies and nodes, and whether the layout changes.
     pub linearizable: bool,
-    /// Whether an operator cuts one link or crashes a minority, and these clients must go on.
+    /// Whether an operator cuts one link or crashes a minority, and these clients must continue.
     pub cuts: bool,
     /// Whether an operator moves all replicas of these clients, and then declares the owner dead.
     pub moves: bool,
@@ -51,7 +51,7 @@ pub struct Profile {
     pub default_limits: bool,
     /// The number of regions.
     pub regions: usize,
-    /// The number of copies of a key in each region.
+    /// The replication factor per region.
     pub copies: u8,
     /// The minimum and maximum number of nodes in the first layout.
     pub nodes: (usize, usize),
@@ -514,7 +514,7 @@ pub enum Mutant {
     CoordinateAnywhere,
     /// A replica that becomes the first one does not wait for the writes of the one before.
     IgnoreOwnership,
-    /// A node does not tell the others that it is about to stop.
+    /// A node does not announce its shutdown.
     StopSilently,
     /// A put without a context removes the values that each replica has when the put arrives, and
     /// not only the values that its coordinator had. So two concurrent puts can remove each other

@@ -37,7 +37,7 @@ pub type Names = BTreeMap<String, u32>;
 pub struct Snapshot {
     /// When the read began.
     pub start: u64,
-    /// When it was answered.
+    /// The completion time.
     pub end: u64,
     /// Whether the read certainly included every write that was acknowledged before it began.
     pub strict: bool,
@@ -69,7 +69,7 @@ pub struct CrdtEvent {
     /// The object: a key, or a key and the fields in it that lead to the object, separated by
     /// slashes.
     pub object: String,
-    /// What the client asked for.
+    /// The requested operation.
     pub effect: Effect,
     /// When it began.
     pub start: u64,

@@ -17,11 +17,11 @@ pub struct Op {
     pub family: Family,
     /// The key of the entry, or the first key of the range.
     pub key: Bytes,
-    /// What happens there.
+    /// The change to apply.
     pub kind: OpKind,
 }
 
-/// What an [`Op`] does.
+/// The effect of an [`Op`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum OpKind {
     /// Sets the entry to this value.

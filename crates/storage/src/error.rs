@@ -15,13 +15,13 @@ pub enum StorageError {
         family: Family,
         /// The key that was read. For a scan, the corruption is at or after this key.
         key: Bytes,
-        /// What the engine found.
+        /// The engine's diagnosis.
         reason: String,
     },
     /// The disk could not be read, for example because the process has too many open files. Nothing
     /// was changed, and a retry may succeed. The error says nothing about the stored data: treat it
     /// neither as corruption nor as an absent key.
-    #[error("cannot read from {}: {reason}", family.name())]
+    #[error("failed to read from {}: {reason}", family.name())]
     Io {
         /// The column family that was read.
         family: Family,
@@ -31,9 +31,9 @@ pub enum StorageError {
     /// An earlier write or sync failed. Everything that was reported as durable still is. Later
     /// batches may or may not be on disk, and no further batch will be until the engine is opened
     /// again.
-    #[error("storage accepts no writes until it is opened again, because a write failed: {reason}")]
+    #[error("storage is read-only until reopened after a write failure: {reason}")]
     DiskFailed {
-        /// What failed.
+        /// The cause.
         reason: String,
     },
 }

@@ -5,7 +5,7 @@
 //! and returns its [`CommitSeq`] at once. Durability is reported later by a
 //! [`CommitEvent::Durable`] event, which names the last commit that is on disk. Until then, reads
 //! already see the committed batch. A request that depends on a write keeps the sequence number of
-//! that write, and is answered when the reported number reaches it:
+//! that write, and is acknowledged when the reported number reaches it:
 //!
 //! ```
 //! use quorate_storage::memory::MemoryDisk;
@@ -100,7 +100,7 @@ pub enum Family {
     /// An index of the records that have a value with a time to live, ordered by expiry time: one
     /// small entry each.
     Expiries,
-    /// What remains of garbage-collected tombstones: small entries for a few keys, read one by one.
+    /// Remnants of garbage-collected tombstones: small entries for a few keys, read one by one.
     Purged,
 }
 
@@ -163,7 +163,7 @@ pub struct DurableWatermark {
     pub synced: CommitSeq,
 }
 
-/// What an engine reports about committed batches.
+/// An engine's report about committed batches.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CommitEvent {
     /// More batches are durable.
@@ -273,9 +273,9 @@ pub trait Storage {
     /// cache of the operating system, and cost less than [`Storage::prefetch`] would.
     fn is_slow(&self) -> bool;
 
-    /// Begins to read this data into memory, without waiting for it. Returns `None` if all of it is
-    /// known to be there. The engine's owner is told when a ticket is done, and must then give the
-    /// caller a chance to look at its tickets.
+    /// Starts reading this data into memory asynchronously. Returns `None` if all of it is known to
+    /// be cached. The engine's owner is notified when a ticket completes, and must then let the
+    /// caller poll its tickets.
     ///
     /// This is only a hint. The engine may stop early if the rows are large, and may drop them from
     /// memory at any time.

@@ -134,9 +134,8 @@ impl Cluster {
         Client::in_process(Arc::new(ReachableNodes { handle, only }))
     }
 
-    /// Kills a node. Requests that it has not answered may have happened or not, as with any killed
-    /// process. Writes that it has acknowledged are still there after a restart. Does nothing if
-    /// the node is stopped.
+    /// Kills a node. The outcome of its in-flight requests is unknown, as with any killed process.
+    /// Acknowledged writes survive a restart. Does nothing if the node is stopped.
     ///
     /// # Panics
     ///
@@ -231,10 +230,7 @@ impl ClusterHandle {
     fn node_id(&self, node: u16) -> NodeId {
         let (id, count) = (NodeId(node.into()), self.layout.nodes().len());
         let is_known = self.layout.node(id).is_some();
-        assert!(
-            is_known,
-            "there is no node {node}: the nodes are 1 to {count}"
-        );
+        assert!(is_known, "invalid node {node}: expected 1 to {count}");
         id
     }
 
@@ -243,7 +239,7 @@ impl ClusterHandle {
         let (done_sender, done) = sync_channel(1);
         let sent = self.commands.send(command(done_sender));
         let done = sent.ok().and_then(|()| done.recv().ok());
-        done.expect("the cluster's thread has panicked");
+        done.expect("cluster thread panicked");
     }
 }
 

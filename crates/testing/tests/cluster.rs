@@ -101,8 +101,7 @@ async fn a_session_never_reads_less_than_it_has_seen() -> Result<(), Error> {
     let one = Quorum::Count(1);
     cluster.isolate(3);
     at(1).bucket("b").put("k", "first").w(one).await?;
-    // This node does not have the write yet. Without a session, it answers that the key has no
-    // value.
+    // This node does not have the write yet. Without a session, it returns no value.
     assert_eq!(
         cluster.client_at(3).bucket("b").get("k").r(one).await?,
         None,

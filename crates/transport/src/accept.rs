@@ -85,7 +85,7 @@ pub(crate) async fn run(
         let slot = match in_progress.admit(address, nodes.contains(address), Instant::now()) {
             Admission::Admitted(slot) => slot,
             Admission::Replaced(other, slot) => {
-                let why = "its handshake stalled, and another peer needed its place";
+                let why = "stalled handshake evicted by a new connection";
                 log_rejection(&log_throttle, other, why);
                 slot
             }
@@ -102,14 +102,14 @@ pub(crate) async fn run(
                 Ok(established) => {
                     slot.keep();
                     let connection = Connection::start(established, log_throttle, &tuning);
-                    tracing::debug!(%address, peer = %connection.peer(), "a peer connected");
+                    tracing::debug!(%address, peer = %connection.peer(), "peer connected");
                     revocation.guard(connection.sender());
                     // If the acceptor was dropped meanwhile, this drops the connection too, which
                     // closes it.
                     let _ = ready.send(connection).await;
                 }
                 Err(HandshakeError::Abandoned) => {
-                    tracing::debug!(%address, "a peer gave up its dial")
+                    tracing::debug!(%address, "peer cancelled connection attempt")
                 }
                 Err(HandshakeError::Rejected(reason)) => {
                     log_rejection(&log_throttle, address, &reason)
@@ -178,13 +178,15 @@ async fn handshake(
         .map_err(|error| HandshakeError::from(&error))?;
     let quic = tokio::time::timeout_at(deadline, connecting)
         .await
-        .map_err(|_| {
-            HandshakeError::Rejected("it did not finish the handshake in time".to_owned())
-        })?
+        .map_err(|_| HandshakeError::Rejected("handshake timed out".to_owned()))?
         .map_err(|error| HandshakeError::from(&error))?;
     let greeted = tokio::time::timeout_at(deadline, greet(&quic, revocation, tuning))
         .await
-        .unwrap_or_else(|_| Err(HandshakeError::Rejected("no preamble came in time".into())));
+        .unwrap_or_else(|_| {
+            Err(HandshakeError::Rejected(
+                "timed out waiting for preamble".into(),
+            ))
+        });
     match greeted {
         Ok((send, recv, peer, peer_max_frame)) => Ok(HandshakeOutput {
             quic,
@@ -216,7 +218,7 @@ async fn greet(
     let leaf = certificates
         .as_ref()
         .and_then(|chain| chain.first())
-        .ok_or_else(|| rejected(&"it showed no certificate"))?;
+        .ok_or_else(|| rejected(&"no peer certificate presented"))?;
     // The handshake has already verified this certificate. Here it is only read again.
     let peer = PeerName::from_certificate(leaf).map_err(|error| rejected(&error))?;
     revocation
@@ -240,6 +242,6 @@ fn log_rejection(log_throttle: &LogThrottle, address: SocketAddr, reason: &str) 
         return report(address, reason);
     }
     if let Some(suppressed) = log_throttle.allows(address.ip(), Topic::Handshake, Instant::now()) {
-        tracing::warn!(%address, reason, suppressed, "a peer could not connect");
+        tracing::warn!(%address, reason, suppressed, "incoming connection failed");
     }
 }

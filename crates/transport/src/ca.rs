@@ -45,19 +45,18 @@ const PEM_END: &str = "-----END CERTIFICATE-----";
 pub enum CaError {
     /// The file exists, and is not overwritten. Nothing was written.
     #[error(
-        "{} exists already and is not overwritten: choose another directory, or move it away if \
-         that CA is no longer needed",
+        "{} already exists; choose another directory, or move it if that CA is no longer needed",
         .0.display()
     )]
     Exists(PathBuf),
     /// The file does not exist.
     #[error(
-        "{} does not exist: name the directory in which `quorate init` made the cluster's CA",
+        "{} does not exist; specify the CA directory created by `quorate init`",
         .0.display()
     )]
     Missing(PathBuf),
     /// The operating system reported an error. Files written before this one remain.
-    #[error("cannot {action} {}: {source}", .path.display())]
+    #[error("failed to {action} {}: {source}", .path.display())]
     Io {
         /// The attempted operation: "read", "write" or "make".
         action: &'static str,
@@ -67,28 +66,28 @@ pub enum CaError {
         source: io::Error,
     },
     /// The file exists, but its content is not valid.
-    #[error("{} is not usable: {reason}", .path.display())]
+    #[error("failed to load {}: {reason}", .path.display())]
     Unusable {
         /// The file.
         path: PathBuf,
-        /// What is wrong, and how to fix it.
+        /// The cause, and a hint.
         reason: String,
     },
     /// The CA is external, so this CA cannot sign.
     #[error(
-        "no CA key: this cluster's certificates are signed elsewhere; create a signing request \
-         with `quorate certificates renew --offline`"
+        "no CA key: this cluster uses an external CA; create a signing request with `quorate \
+         certificates renew --offline`"
     )]
     External,
     /// The client name is invalid.
     #[error(transparent)]
     Name(#[from] IdentityError),
     /// The bytes are not a signing request, or do not prove that the sender has the private key.
-    #[error("not a valid signing request, or not signed with its own key: {0}")]
+    #[error("invalid certificate signing request: {0}")]
     Request(rcgen::Error),
     /// Key generation or signing failed. The cause is probably the random number source of this
     /// machine.
-    #[error("cannot make a certificate: {0}")]
+    #[error("failed to generate certificate: {0}")]
     Generate(#[from] rcgen::Error),
 }
 
@@ -144,11 +143,9 @@ impl Settings {
             seconds => format!("{seconds}s"),
         };
         format!(
-            "cluster = {:032x}\n\
-             # The lifetime of new certificates, such as 90d. None outlives the CA.\n\
-             lifetime = {lifetime}\n\
-             # With true, commands write signing requests and need no ca.key.\n\
-             external = {}\n",
+            "cluster = {:032x}\n# Lifetime of new certificates, such as 90d, capped at the CA's \
+             expiry.\nlifetime = {lifetime}\n# If true, commands write signing requests and \
+             ca.key is not required.\nexternal = {}\n",
             self.cluster, self.is_external
         )
     }
@@ -166,8 +163,8 @@ impl Signer {
     fn read(dir: &Path, bundle: &str) -> Result<Self, CaError> {
         let (bundle_path, key_path) = (dir.join(CERTIFICATE_FILE), dir.join(KEY_FILE));
         let key = KeyPair::from_pem(&read(&key_path)?).map_err(|_| {
-            let reason = "no PEM private key in it that is unencrypted PKCS #8 (RSA, P-256, P-384 \
-                          or Ed25519): convert it with `openssl pkey`";
+            let reason = "no PEM private key found: expected unencrypted PKCS #8 (RSA, P-256, \
+                P-384 or Ed25519); convert the key with `openssl pkey`";
             unusable(&key_path, reason)
         })?;
         let matching = bundle.split_inclusive(PEM_END).filter_map(|pem| {
@@ -179,7 +176,7 @@ impl Signer {
         });
         let Some((is_ca, expires, pem)) = matching.max() else {
             let reason = format!(
-                "it is not the key of any certificate in {}: add its certificate there",
+                "key does not match any certificate in {}; add the matching certificate",
                 bundle_path.display()
             );
             return Err(unusable(&key_path, reason));
@@ -188,7 +185,7 @@ impl Signer {
             return Err(unusable(&bundle_path, "not a CA certificate"));
         }
         if expires < OffsetDateTime::now_utc() {
-            let reason = format!("the CA expired on {}: rotate it", expires.date());
+            let reason = format!("CA expired on {}; rotate it", expires.date());
             return Err(unusable(&bundle_path, reason));
         }
         let certificate_pem = format!("{pem}\n");
@@ -314,11 +311,11 @@ impl CertificateAuthority {
     fn open(dir: &Path, bundle: String, settings: Settings) -> Result<Self, CaError> {
         let path = dir.join(CERTIFICATE_FILE);
         if CertificateDer::from_pem_slice(bundle.as_bytes()).is_err() {
-            return Err(unusable(&path, "no PEM certificate in it"));
+            return Err(unusable(&path, "no PEM certificate found"));
         }
         // All nodes and clients get a copy of this file.
         if bundle.contains("PRIVATE KEY-----") {
-            let reason = "it contains a private key: move that to ca.key";
+            let reason = "file contains a private key; move the key to ca.key";
             return Err(unusable(&path, reason));
         }
         let signer = (!settings.is_external).then(|| Signer::read(dir, &bundle));
@@ -333,8 +330,8 @@ impl CertificateAuthority {
             let ca = &signer.certificate_pem;
             if let Err(error) = Credentials::from_pem(ca, probe.certificate_pem, probe.key_pem) {
                 let reason = format!(
-                    "a test certificate is invalid ({error}). The CA must permit names under \
-                     .quorate, and its subject must not repeat an attribute such as DC"
+                    "test certificate failed validation ({error}); the CA must permit names \
+                     under .quorate, and its subject must not repeat an attribute such as DC"
                 );
                 return Err(unusable(&path, reason));
             }

@@ -62,17 +62,17 @@ pub enum CloseReason {
 impl fmt::Display for CloseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            CloseReason::Local(reason) => write!(f, "closed here: {reason}"),
-            CloseReason::Peer { code: 0, reason } => write!(f, "closed by the peer: {reason}"),
+            CloseReason::Local(reason) => write!(f, "closed locally: {reason}"),
+            CloseReason::Peer { code: 0, reason } => write!(f, "closed by peer: {reason}"),
             CloseReason::Peer { code, reason } => {
-                write!(f, "closed by the peer with code {code}: {reason}")
+                write!(f, "closed by peer with code {code}: {reason}")
             }
-            CloseReason::Silent => f.write_str("the peer stopped responding"),
+            CloseReason::Silent => f.write_str("peer stopped responding"),
             CloseReason::Violation(violation) => {
-                write!(f, "the peer broke the framing rules: {violation}")
+                write!(f, "framing violation by peer: {violation}")
             }
-            CloseReason::Restarted => f.write_str("the peer was restarted"),
-            CloseReason::Transport(reason) => write!(f, "the transport failed: {reason}"),
+            CloseReason::Restarted => f.write_str("peer restarted"),
+            CloseReason::Transport(reason) => write!(f, "transport error: {reason}"),
         }
     }
 }
@@ -141,7 +141,7 @@ impl Link {
                 peer = %self.peer.identity,
                 reason = %violation,
                 suppressed,
-                "closed the connection of a peer that broke the framing rules"
+                "closed connection after framing violation"
             );
         }
         let words = violation.to_string();
@@ -152,7 +152,7 @@ impl Link {
         match error {
             ConnectionError::LocallyClosed => match self.local_reason.get() {
                 Some(reason) => reason.clone(),
-                None => CloseReason::Local("the endpoint was closed".into()),
+                None => CloseReason::Local("endpoint closed".into()),
             },
             ConnectionError::ApplicationClosed(close) => CloseReason::Peer {
                 code: close.error_code.into_inner(),
@@ -305,10 +305,7 @@ impl fmt::Debug for Connection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DatagramError {
     /// It does not fit into one packet to this peer. 1,100 bytes fit everywhere.
-    #[error(
-        "a datagram of {length} bytes does not fit into a packet to this peer, and the limit is \
-         {max}"
-    )]
+    #[error("datagram too large: {length} bytes (limit {max})")]
     TooLarge {
         /// Its length in bytes.
         length: usize,
@@ -316,10 +313,10 @@ pub enum DatagramError {
         max: usize,
     },
     /// The connection has ended.
-    #[error("the connection is closed")]
+    #[error("connection closed")]
     Closed,
     /// The peer does not support datagrams.
-    #[error("the peer accepts no datagrams")]
+    #[error("peer does not support datagrams")]
     Unsupported,
 }
 
@@ -524,7 +521,7 @@ impl Sender {
         match tokio::time::timeout(within, self.closed()).await {
             Ok(reason) => reason,
             Err(_) => {
-                self.close("not everything could be sent in time");
+                self.close("timed out flushing the send queue");
                 self.closed().await
             }
         }
@@ -622,7 +619,7 @@ impl Drop for Receiver {
     fn drop(&mut self) {
         self.link.close(
             code::DONE,
-            CloseReason::Local("the receiver was dropped".into()),
+            CloseReason::Local("receiver dropped".into()),
             "no longer needed",
         );
     }

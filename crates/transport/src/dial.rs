@@ -21,8 +21,8 @@ pub enum DialError {
     /// There was no response in time. No process listens there, the network is down, or a firewall
     /// drops UDP.
     #[error(
-        "{address} did not respond within {within:?}: is a node running there, and does UDP get \
-         through?"
+        "{address} did not respond within {within:?}; check that the node is running and UDP is \
+         not blocked"
     )]
     Unreachable {
         /// The dialled address.
@@ -32,17 +32,17 @@ pub enum DialError {
     },
     /// The node accepts no new connections now. It has too many handshakes, or is shutting down.
     /// Try later.
-    #[error("{address} accepts no new connections at the moment")]
+    #[error("{address} is not accepting new connections")]
     Busy {
         /// The dialled address.
         address: SocketAddr,
     },
     /// This side rejected the peer's certificate.
-    #[error("the certificate of {address} was rejected here: {reason}")]
+    #[error("failed to verify the certificate of {address}: {reason}")]
     PeerCertificate {
         /// The dialled address.
         address: SocketAddr,
-        /// What is wrong with the certificate.
+        /// Why the certificate is invalid.
         reason: String,
     },
     /// The peer rejected the certificate of this side.
@@ -58,14 +58,14 @@ pub enum DialError {
     Revoked {
         /// The dialled address.
         address: SocketAddr,
-        /// What was revoked, and what to do.
+        /// The revoked identity, and a hint.
         reason: String,
     },
     /// The peer uses another [format](quorate_protocol::FORMAT), or another protocol.
     #[error(
-        "{address} does not speak our protocol ({ours}), so it is a build with another format: use \
-         the same build on both sides; to move the data of a cluster, back up or export with its \
-         old binary, and restore or import into a new cluster"
+        "incompatible protocol: {address} does not support {ours}; use the same build on both \
+         sides (to migrate data, back up or export with the old binary, and restore or import \
+         into a new cluster)"
     )]
     Version {
         /// The dialled address.
@@ -75,8 +75,7 @@ pub enum DialError {
     },
     /// The peer has a certificate of the cluster's CA, but is not the expected node.
     #[error(
-        "{address} is {found}, and not the node that was meant: has the address been given to \
-         another node?"
+        "node identity mismatch: {address} is {found}; check whether the address was reassigned"
     )]
     WrongIdentity {
         /// The dialled address.
@@ -85,15 +84,15 @@ pub enum DialError {
         found: PeerName,
     },
     /// The handshake failed in another way, or the peer is not part of Quorate.
-    #[error("the handshake with {address} failed: {reason}")]
+    #[error("handshake with {address} failed: {reason}")]
     Handshake {
         /// The dialled address.
         address: SocketAddr,
-        /// What happened.
+        /// The cause.
         reason: String,
     },
     /// The dial could not start.
-    #[error("cannot dial {address} from here: {reason}")]
+    #[error("failed to dial {address}: {reason}")]
     Local {
         /// The address to dial.
         address: SocketAddr,
@@ -141,7 +140,9 @@ pub(crate) async fn dial(
         drop(responded.map_err(|_| ConnectionError::TimedOut)?);
         let quic = connecting.await?;
         let peer = tls.presented.get().cloned();
-        let peer = peer.ok_or(HandshakeError::Other("it showed no certificate".into()))?;
+        let peer = peer.ok_or(HandshakeError::Other(
+            "no peer certificate presented".into(),
+        ))?;
         revocation
             .check(&quic, &peer)
             .map_err(HandshakeError::Other)?;
@@ -219,10 +220,10 @@ impl HandshakeError {
 
 fn cannot_begin(address: SocketAddr, error: &ConnectError) -> DialError {
     let reason = match error {
-        ConnectError::EndpointStopping => "the endpoint is closed".into(),
+        ConnectError::EndpointStopping => "endpoint closed".into(),
         ConnectError::InvalidRemoteAddress(_) => {
-            "the address has port 0, or is of a family (IPv4, IPv6) that this endpoint is not \
-             bound to"
+            "invalid remote address: port 0, or address family (IPv4, IPv6) does not match the \
+             local endpoint"
                 .into()
         }
         other => other.to_string(),
@@ -251,7 +252,7 @@ fn explain(
         ConnectionError::VersionMismatch => version(),
         ConnectionError::LocallyClosed => DialError::Local {
             address,
-            reason: "the endpoint is closed".into(),
+            reason: "endpoint closed".into(),
         },
         ConnectionError::ConnectionClosed(close)
             if close.error_code == TransportErrorCode::CONNECTION_REFUSED =>
@@ -324,12 +325,14 @@ fn describe(alert: u8, detail: &str) -> String {
         .strip_prefix("invalid peer certificate: ")
         .unwrap_or(detail);
     match alert {
-        UNKNOWN_CA => "it was issued by another CA than the cluster's".into(),
+        UNKNOWN_CA => "certificate signed by unknown CA".into(),
         // The library's text shows the time in seconds since 1970.
-        CERTIFICATE_EXPIRED => "it has expired or is not valid yet (or a clock is wrong)".into(),
-        CERTIFICATE_REQUIRED => "no certificate was shown".into(),
-        DECRYPT_ERROR => format!("its signature is wrong: another CA of the same name? ({detail})"),
-        NO_APPLICATION_PROTOCOL => "no common protocol version was offered".into(),
+        CERTIFICATE_EXPIRED => "certificate expired or not valid yet (possible clock skew)".into(),
+        CERTIFICATE_REQUIRED => "no certificate presented".into(),
+        DECRYPT_ERROR => {
+            format!("invalid signature, possibly from an unknown CA with the same name ({detail})")
+        }
+        NO_APPLICATION_PROTOCOL => "no common protocol version".into(),
         _ if detail.is_empty() => format!("TLS alert {alert}"),
         _ => detail.to_owned(),
     }
@@ -341,12 +344,12 @@ pub(crate) fn explain_to_acceptor(error: &ConnectionError) -> String {
         ConnectionError::TransportError(local) => match alert(local.code) {
             Some(code) if is_about_certificate(code) => {
                 format!(
-                    "its certificate was rejected here: {}",
+                    "failed to verify peer certificate: {}",
                     describe(code, &local.reason)
                 )
             }
             Some(NO_APPLICATION_PROTOCOL) => format!(
-                "it does not speak our protocol ({}), so it is a build with another format",
+                "incompatible protocol: peer does not support {}",
                 tls::protocol()
             ),
             _ => local.reason.clone(),
@@ -355,14 +358,14 @@ pub(crate) fn explain_to_acceptor(error: &ConnectionError) -> String {
             let words = String::from_utf8_lossy(&close.reason);
             match alert(close.error_code) {
                 Some(code) if is_about_certificate(code) => {
-                    format!("it rejected our certificate: {}", describe(code, &words))
+                    format!("peer rejected our certificate: {}", describe(code, &words))
                 }
-                Some(code) => format!("it broke off: {}", describe(code, &words)),
-                None => format!("it broke off: {error}"),
+                Some(code) => format!("peer aborted the handshake: {}", describe(code, &words)),
+                None => format!("peer aborted the handshake: {error}"),
             }
         }
-        ConnectionError::TimedOut => "it stopped responding during the handshake".into(),
-        ConnectionError::VersionMismatch => "it does not speak our version of QUIC".into(),
+        ConnectionError::TimedOut => "peer stopped responding during the handshake".into(),
+        ConnectionError::VersionMismatch => "QUIC version mismatch".into(),
         other => other.to_string(),
     }
 }

@@ -36,12 +36,12 @@ const INCOMING_BYTES: u64 = 64 * 1024;
 pub enum BindError {
     /// Another socket uses the port.
     #[error(
-        "UDP {0} is in use already: stop the process that holds it (`ss -ulpn` names it), or \
-         configure another port"
+        "UDP {0} is already in use; stop the process using it (see `ss -ulpn`) or configure \
+         another port"
     )]
     InUse(SocketAddr),
     /// The operating system reported another error.
-    #[error("cannot bind UDP {address}: {source}")]
+    #[error("failed to bind UDP {address}: {source}")]
     Io {
         /// The requested address.
         address: SocketAddr,
@@ -49,15 +49,13 @@ pub enum BindError {
         source: io::Error,
     },
     /// The certificate belongs to a client, and only nodes accept connections.
-    #[error(
-        "connections cannot be accepted with a certificate of {0}: a node's certificate is needed"
-    )]
+    #[error("accepting connections requires a node certificate, found {0}")]
     NotANode(Identity),
 }
 
 /// The new credentials belong to another party than the endpoint. The endpoint keeps its old ones.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the new certificate belongs to {found}, but this is {own}")]
+#[error("identity mismatch: new certificate belongs to {found}, expected {own}")]
 pub struct RenewError {
     /// The party that the new credentials belong to.
     pub found: PeerName,

@@ -1,8 +1,8 @@
 //! Dials a node by its host name, also after nodes have exchanged their addresses.
 //!
-//! Containers that restart together may get each other's addresses, while DNS still has the old
-//! ones. If another node responds at the address of the wanted one, the dial goes on at the address
-//! of that other node. An exchange is a permutation, so this follows its cycle to the wanted node.
+//! Containers that restart together may swap addresses while DNS still has the old ones. If another
+//! node responds at the target's address, dialling continues at that other node's address. The swap
+//! is a permutation, so following its cycle leads to the target.
 
 use crate::connection::Connection;
 use crate::dial::DialError;
@@ -39,7 +39,7 @@ impl FindError {
 }
 
 impl Endpoint {
-    /// Opens a connection to `node`, whose address is `at` (`host:port`). If another node answers
+    /// Opens a connection to `node`, whose address is `at` (`host:port`). If another node responds
     /// there, this looks for `node` at the address that `address_of` returns for the other one.
     ///
     /// # Errors

@@ -39,10 +39,10 @@ pub(crate) const PREAMBLE: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FramingError {
     /// A frame without any bytes, which cannot even contain its type.
-    #[error("a frame of length zero")]
+    #[error("zero-length frame")]
     Empty,
     /// A length above the limit. The frame was rejected before any memory was allocated for it.
-    #[error("the peer announced a frame of {announced} bytes, and the limit is {max}")]
+    #[error("frame too large: {announced} bytes (limit {max})")]
     Oversize {
         /// The announced length in bytes.
         announced: u32,
@@ -50,16 +50,16 @@ pub enum FramingError {
         max: u32,
     },
     /// The stream ended within a frame.
-    #[error("the stream ended within a frame")]
+    #[error("unexpected end of stream inside a frame")]
     Truncated,
     /// There are bytes after the frame on a large frame's stream.
-    #[error("bytes after the end of a large frame")]
+    #[error("trailing bytes after a large frame")]
     Trailing,
     /// A batch of frames that does not unpack to the announced length.
-    #[error("a batch of frames that cannot be unpacked")]
+    #[error("malformed frame batch")]
     Packed,
     /// The shared stream did not begin with the preamble.
-    #[error("the stream does not begin with the preamble")]
+    #[error("invalid stream preamble")]
     Preamble,
 }
 

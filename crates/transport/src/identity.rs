@@ -68,22 +68,24 @@ impl fmt::Display for PeerName {
 pub enum IdentityError {
     /// The text does not have the format in the module's documentation.
     #[error(
-        "\"{0}\" is not a name of the form n-<16 hex>.<32 hex>.quorate or c-<name>.<32 hex>.quorate"
+        "invalid certificate name \"{0}\": expected n-<16 hex>.<32 hex>.quorate or c-<name>.<32 \
+         hex>.quorate"
     )]
     Malformed(String),
     /// The client name is empty, too long, or contains other characters.
     #[error(
-        "\"{0}\" is no client name: 1 to {CLIENT_NAME_MAX} of a-z, 0-9 and '-', not ending in '-'"
+        "invalid client name \"{0}\": expected 1 to {CLIENT_NAME_MAX} characters from a-z, 0-9 \
+         and '-', not ending in '-'"
     )]
     ClientName(String),
     /// The bytes are not an X.509 certificate.
-    #[error("not a readable X.509 certificate: {0}")]
+    #[error("invalid X.509 certificate: {0}")]
     Unreadable(String),
     /// The certificate contains no Quorate name.
-    #[error("the certificate carries no Quorate name (a DNS name ending in .quorate)")]
+    #[error("certificate contains no Quorate name (a DNS name ending in .quorate)")]
     NoName,
     /// The certificate contains more than one Quorate name.
-    #[error("the certificate carries {0} Quorate names, and must carry exactly one")]
+    #[error("certificate contains {0} Quorate names, expected exactly one")]
     SeveralNames(usize),
 }
 

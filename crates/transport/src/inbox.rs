@@ -125,7 +125,7 @@ async fn read_within(
         let has_head = stream.read_exact(&mut head).await.is_ok();
         let response = budget.rejection(&head).filter(|_| has_head);
         if response.is_none_or(|response| link.outbox.push(response).is_err()) {
-            link.close_for("client limit reached: no memory for the request");
+            link.close_for("client limit reached: request memory exhausted");
         }
         while let Ok(Some(_)) = stream.read_chunk(usize::MAX, true).await {}
         return Err(ReceiveError::Rejected);

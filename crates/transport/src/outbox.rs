@@ -40,7 +40,7 @@ const REUSED_BYTES_MAX: usize = 32 * 1024;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// Too many bytes are queued, because the peer reads too slowly. Try later, or another node.
-    #[error("{queued} bytes are queued for this connection already, and the limit is {max}")]
+    #[error("send queue full: {queued} bytes queued (limit {max})")]
     Backlogged {
         /// Queued bytes, without this frame.
         queued: usize,
@@ -49,10 +49,10 @@ pub enum SendError {
         max: usize,
     },
     /// The connection has ended, or [`finish`](crate::Sender::finish) was called.
-    #[error("the connection is closed")]
+    #[error("connection closed")]
     Closed,
     /// The peer does not accept frames of this size, and would close the connection.
-    #[error("the frame has {length} bytes, and the peer accepts at most {max}")]
+    #[error("frame too large: {length} bytes (peer limit {max})")]
     TooLarge {
         /// The frame's length in bytes.
         length: usize,
@@ -60,7 +60,7 @@ pub enum SendError {
         max: usize,
     },
     /// A frame must have at least one byte.
-    #[error("the frame is empty")]
+    #[error("empty frame")]
     Empty,
 }
 

@@ -67,7 +67,7 @@ impl Reloader {
                 let validity = endpoint.credentials().validity();
                 if validity.is_due() && reminded_for.replace(validity) != Some(validity) {
                     let until = humantime::format_rfc3339_seconds(validity.until);
-                    tracing::warn!(%until, "the client certificate is due for renewal");
+                    tracing::warn!(%until, "client certificate is due for renewal");
                 }
             }
         });
@@ -96,11 +96,12 @@ impl Reloader {
             Ok(new)
         });
         if let (None, Err(why)) = (self.is_loaded.replace(loaded.is_ok()), &loaded) {
-            tracing::warn!(%identity, why, "unusable certificate files; keeping the previous ones");
+            tracing::warn!(%identity, why, "failed to reload certificate files; keeping the \
+                previous ones");
         }
         let new = loaded.ok().filter(|new| !new.is_same(&before))?;
         let authorities = new.roots().len();
-        tracing::info!(%identity, authorities, "reloaded the certificate files");
+        tracing::info!(%identity, authorities, "reloaded certificate files");
         Some(new)
     }
 }
@@ -146,7 +147,7 @@ impl TrustedRoots {
                 }
                 let roots = changes.borrow_and_update().clone();
                 if !is_trusted(&sender, &roots, opened_at) {
-                    return sender.close("the CA of this connection is no longer trusted");
+                    return sender.close("peer CA is no longer trusted");
                 }
             }
         });

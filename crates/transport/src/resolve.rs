@@ -8,23 +8,23 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 pub enum ResolveError {
     /// It is not of the form `host:port`.
     #[error(
-        "\"{0}\" is not an address: write host:port, such as 10.0.0.1:7401, [::1]:7401 or \
+        "invalid address \"{0}\": expected host:port, such as 10.0.0.1:7401, [::1]:7401 or \
          db1.example.org:7401"
     )]
     Malformed(String),
     /// Other machines cannot dial the address.
     #[error(
-        "other machines cannot reach a node at \"{address}\": {why}; name the address or host \
-         name of its machine"
+        "cannot advertise \"{address}\": {why}; use an IP address or host name reachable from \
+         other machines"
     )]
     Unspecified {
         /// The address.
         address: String,
-        /// What the address means instead.
+        /// Why the address cannot be advertised.
         why: &'static str,
     },
     /// The system's resolver failed, or does not know the name.
-    #[error("cannot resolve the host of \"{address}\": {reason}")]
+    #[error("failed to resolve \"{address}\": {reason}")]
     Unknown {
         /// The address to resolve.
         address: String,
@@ -65,14 +65,14 @@ pub fn check_reachable(address: &str) -> Result<(), ResolveError> {
         Err(_) => None,
     };
     let why = match ip {
-        _ if port == 0 => "port 0 stands for any that is free",
-        Some(ip) if ip.is_unspecified() => "it stands for every address of a machine",
+        _ if port == 0 => "port must not be 0",
+        Some(ip) if ip.is_unspecified() => "wildcard address",
         Some(ip) if ip.is_multicast() || ip == IpAddr::V4(Ipv4Addr::BROADCAST) => {
-            "it stands for many machines"
+            "multicast or broadcast address"
         }
         // Resolvers accept `0` and `127.1` as addresses.
         None if host.chars().all(|c| c.is_ascii_digit() || c == '.') => {
-            "it is neither a whole IPv4 address nor a name"
+            "not a valid IPv4 address or host name"
         }
         _ => return Ok(()),
     };
@@ -108,7 +108,7 @@ pub async fn resolve(address: &str) -> Result<Vec<SocketAddr>, ResolveError> {
         }
     }
     if addresses.is_empty() {
-        return Err(unknown("the name has no address".into()));
+        return Err(unknown("no addresses found".into()));
     }
     Ok(addresses)
 }

@@ -28,7 +28,8 @@ impl PeerName {
 pub(crate) fn reason(revoked: &Identity) -> String {
     match revoked {
         Identity::Node(id) => format!(
-            "node {id} was removed from the cluster, and its certificate was revoked: stop it"
+            "node {id} was removed from the cluster and its certificate was revoked; stop the \
+             node"
         ),
         Identity::Client(name) => format!(
             "client certificate '{name}' was revoked; create a new one with `quorate certificates \
@@ -43,7 +44,7 @@ struct RevocationNotice {
     own_enrollment: u64,
 }
 
-/// What the dialled members have said about this endpoint.
+/// This endpoint's revocation status, as reported by the dialled members.
 #[derive(Default)]
 struct OwnRevocationStatus {
     /// `None` if all nodes count as members, as for a client.

@@ -24,8 +24,8 @@ pub(crate) fn bind(addr: SocketAddr, buffer: usize) -> io::Result<UdpSocket> {
                 wanted = buffer,
                 receive,
                 send,
-                "the kernel allows smaller UDP buffers than wanted; net.core.rmem_max and \
-                 net.core.wmem_max raise them"
+                "UDP buffer size limited by the kernel; increase net.core.rmem_max and \
+                 net.core.wmem_max"
             );
         });
     }

@@ -75,11 +75,11 @@ fn a_rejected_peer_is_logged_once_with_a_reason() {
         .collect();
     assert_eq!(ours.len(), 1, "{text}");
     assert!(
-        ours[0].contains("a peer could not connect") && ours[0].contains("127.0.0.1:"),
+        ours[0].contains("incoming connection failed") && ours[0].contains("127.0.0.1:"),
         "{text}"
     );
     assert!(
-        ours[0].contains("its certificate was rejected here"),
+        ours[0].contains("failed to verify peer certificate"),
         "{text}"
     );
 }

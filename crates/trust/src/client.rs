@@ -12,7 +12,7 @@ use quorate_transport::{
     Tuning, resolve,
 };
 
-/// The timeout for a response. A node answers `Install` only after it has written to disk.
+/// The response timeout. A node responds to `Install` only after writing to disk.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The validity of the certificate with which the owner of the CA's key connects to nodes. It is
@@ -145,13 +145,13 @@ impl RequestConnection {
         loop {
             let responded = tokio::time::timeout_at(deadline, self.connection.recv()).await;
             let frames = responded
-                .map_err(|_| format!("it did not respond within {TIMEOUT:?}"))?
-                .ok_or("it closed the connection without a response")?;
+                .map_err(|_| format!("request timed out after {TIMEOUT:?}"))?
+                .ok_or("connection closed without a response")?;
             match frames.iter().find_map(|f| CertificateMessage::decode(f)) {
                 Some(Ok(CertificateMessage::Response(of, response))) if of == id => {
                     return Ok(response);
                 }
-                Some(_) => return Err("it sent an unexpected response".to_owned()),
+                Some(_) => return Err("unexpected response".to_owned()),
                 // Nodes also push other messages to their clients.
                 None => {}
             }
@@ -169,6 +169,6 @@ fn expect_times(response: CertificateResponse) -> Result<CertificateValidity, St
 fn unexpected(response: CertificateResponse) -> String {
     match response {
         CertificateResponse::Rejected(why) => why,
-        _ => "it sent an unexpected response".to_owned(),
+        _ => "unexpected response".to_owned(),
     }
 }

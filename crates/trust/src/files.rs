@@ -67,7 +67,7 @@ impl CertificatePaths {
             self.with(&certificate, &key.pem())?;
             self.replace(&certificate, &key.pem())
         };
-        written.map_err(|error| format!("cannot renew {}: {error}", self.certificate.display()))
+        written.map_err(|error| format!("failed to renew {}: {error}", self.certificate.display()))
     }
 
     pub(crate) fn read(&self) -> Result<[PemText; 3], CredentialsError> {
@@ -81,7 +81,7 @@ impl CertificatePaths {
     /// Reads the private key.
     pub(crate) fn key(&self) -> Result<String, String> {
         fs::read_to_string(&self.key)
-            .map_err(|error| format!("cannot read {}: {error}", self.key.display()))
+            .map_err(|error| format!("failed to read {}: {error}", self.key.display()))
     }
 
     #[cfg(test)]
@@ -109,16 +109,15 @@ impl CertificatePaths {
         let (ca, certificate_file, key_file) = (ca?, certificate_file?, key_file?);
         if certificate_file == key_file || ca == certificate_file || ca == key_file {
             return Err(io::Error::other(
-                "the CA's certificate, the node's certificate and its key must be in three files, \
-                 but two of them are in the same file",
+                "CA certificate, node certificate and private key must be in separate files",
             ));
         }
         self.add_key(key)?;
         replace_file(&self.certificate, certificate.as_bytes(), 0o644)?;
         // An additional key in the file is harmless.
         if let Err(error) = replace_file(&self.key, key.as_bytes(), 0o600) {
-            tracing::warn!(file = %self.key.display(), %error, "could not remove the old private \
-                                                                key from its file");
+            tracing::warn!(file = %self.key.display(), %error, "failed to remove the old private \
+                key from the key file");
         }
         Ok(())
     }
@@ -190,7 +189,7 @@ mod tests {
             key: at("./both.pem"),
         };
         let rejected = files.replace(&new.certificate_pem, &new.key_pem);
-        assert!(rejected.unwrap_err().to_string().contains("three files"));
+        assert!(rejected.unwrap_err().to_string().contains("separate files"));
         assert_eq!(fs::read_to_string(at("both.pem")).unwrap(), both);
 
         // The last line of the old key has no line end. If the new certificate cannot be written,

@@ -1,4 +1,4 @@
-//! Manages the certificate of a running node, and answers certificate requests.
+//! Manages the certificate of a running node, and serves certificate requests.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -44,7 +44,7 @@ impl CertificateHandle {
         if let Ok(permit) = self.commands.try_reserve() {
             permit.send(Command::Request(id, request, reply_to.clone(), entry));
         } else {
-            let why = "this node has too many pending certificate requests: try again shortly";
+            let why = "too many pending certificate requests; retry later";
             let rejected = CertificateResponse::Rejected(why.to_owned());
             respond(reply_to, id, rejected, entry);
         }
@@ -164,8 +164,8 @@ impl CertificateManager {
                 () = sleep_until(renewal), if self.ca_dir.is_some() => {
                     let renewed = self.renew().await;
                     if let Err(why) = &renewed {
-                        tracing::warn!(node = self.node, why, "could not renew this node's \
-                                                               certificate; retrying");
+                        tracing::warn!(node = self.node, why, "failed to renew local node \
+                            certificate; retrying");
                     }
                     earliest = Instant::now() + schedule.after(renewed.is_ok());
                 }
@@ -208,8 +208,8 @@ impl CertificateManager {
                 files.with(&certificate, &key).map(drop)
             };
             return run_blocking(is_done).await.map_err(|_| {
-                "the certificate does not match the key that waits for one: get a new signing \
-                 request from this node, and sign the latest"
+                "certificate does not match the pending private key; generate and sign a new \
+                 signing request for this node"
                     .to_owned()
             });
         };
@@ -220,14 +220,11 @@ impl CertificateManager {
             if *credentials.name() != own {
                 let name = credentials.name();
                 return Err(format!(
-                    "the new certificate belongs to {name}, but this is {own}"
+                    "identity mismatch: new certificate belongs to {name}, expected {own}"
                 ));
             }
             files.replace(&certificate, &key).map_err(|error| {
-                format!(
-                    "cannot write the certificate to its files, so the old one stays valid: \
-                     {error}"
-                )
+                format!("failed to write certificate files, keeping the old certificate: {error}")
             })?;
             Ok(credentials)
         });
@@ -246,7 +243,7 @@ impl CertificateManager {
                 target: audit::TARGET,
                 node = self.node,
                 until,
-                "a new certificate is in use"
+                "installed new certificate"
             );
         }
     }
@@ -255,7 +252,7 @@ impl CertificateManager {
     async fn renew(&mut self) -> Result<(), String> {
         let request = self.prepare()?;
         let dir = self.ca_dir.clone();
-        let authority = load_ca(dir.ok_or("this node does not have the CA's key")?).await?;
+        let authority = load_ca(dir.ok_or("CA key not available on this node")?).await?;
         let own = Identity::Node(self.id.0);
         let enrollment = self.endpoint.credentials().name().enrollment;
         let signed = authority.sign(&request, &own, enrollment, authority.lifetime());
@@ -282,8 +279,8 @@ impl CertificateManager {
             tracing::warn!(
                 node = self.node,
                 until = own.until_text(),
-                "this node's certificate is due for renewal: run `quorate certificates renew` on \
-                 the machine that has the CA's key"
+                "node certificate is due for renewal; run `quorate certificates renew` on the \
+                 machine with the CA key"
             );
         }
     }

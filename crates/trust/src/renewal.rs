@@ -97,9 +97,8 @@ pub async fn renew_all(
                     node,
                     peer = spec.name,
                     why,
-                    "cannot check or renew the certificate of a node; retrying. If the node is not \
-                     at the address in the layout, renew it with `quorate certificates renew NODE \
-                     --at HOST:PORT`"
+                    "failed to check or renew node certificate, retrying; if the node's address \
+                     changed, run `quorate certificates renew NODE --at HOST:PORT`"
                 ),
                 Err(_) => {}
             }
@@ -134,6 +133,6 @@ async fn renew_if_due(
     let renewed = client.renew(spec, &authority, authority.lifetime());
     let renewed = renewed.await?;
     let until = renewed.until_text();
-    tracing::info!(peer = spec.name, until, "renewed a certificate");
+    tracing::info!(peer = spec.name, until, "renewed certificate");
     Ok(renewed)
 }

@@ -67,7 +67,7 @@ impl Cluster {
         self.dir.path().join("ca")
     }
 
-    /// A node that only answers certificate requests.
+    /// A node that only serves certificate requests.
     fn node(&self, id: u64, valid: Duration, signing: Option<PathBuf>) -> Node {
         let own = self.dir.path().join(format!("node-{id}"));
         std::fs::create_dir(&own).unwrap();
@@ -192,7 +192,7 @@ fn unsuitable_certificates_are_rejected_without_effect() {
         let mut other = node.spec.clone();
         other.id = NodeId(2);
         let why = certificates.show(&other).await.unwrap_err();
-        assert!(why.contains("not the node that was meant"), "{why}");
+        assert!(why.contains("node identity mismatch"), "{why}");
         assert_eq!(valid(&node.handle.times()), HOUR);
         let after = (text(&node.files.certificate), text(&node.files.key));
         assert!(before == after);

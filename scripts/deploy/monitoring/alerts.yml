@@ -17,8 +17,8 @@ groups:
         annotations:
           summary: Most nodes are down or not ready
           description: >-
-            Only {{ $value }} nodes are ready. Requests that need a quorum fail.
-          runbook_url: docs/operating/failures.md#two-of-three-nodes-are-down
+            Only {{ $value }} nodes are ready. Quorum requests are failing.
+          runbook_url: docs/operating/failures.md#quorum-loss
 
       - alert: QuorateHighErrorRate
         # Rejections for which the client is the reason do not count.
@@ -35,11 +35,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Requests to {{ $labels.instance }} fail
+          summary: High request failure rate on {{ $labels.instance }}
           description: >-
-            {{ $value | humanizePercentage }} of the requests of clients to
+            {{ $value | humanizePercentage }} of client requests to
             {{ $labels.instance }} were rejected or timed out in the last 5 minutes.
-          runbook_url: docs/operating/failures.md#requests-fail
+          runbook_url: docs/operating/failures.md#failed-requests
 
       - alert: QuorateNodeDown
         expr: up{job="quorate"} == 0
@@ -49,8 +49,8 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} is down
           description: >-
-            {{ $labels.instance }} does not respond to Prometheus. The other nodes take its requests.
-          runbook_url: docs/operating/failures.md#a-node-is-down
+            Prometheus cannot scrape {{ $labels.instance }}. Other nodes are serving its requests.
+          runbook_url: docs/operating/failures.md#node-down
 
       - alert: QuorateNodeNotReady
         expr: quorate_ready == 0 or quorate_partitions_recovering > 0
@@ -60,9 +60,9 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} is not ready
           description: >-
-            {{ $labels.instance }} runs, but rejects some requests: its disk has failed or hangs, it
-            reaches too few other nodes, or it is recovering lost data.
-          runbook_url: docs/operating/failures.md#a-node-is-not-ready
+            {{ $labels.instance }} is up but rejecting some requests, because of a failed or stalled
+            disk, too few reachable peers, or data recovery.
+          runbook_url: docs/operating/failures.md#node-not-ready
 
       - alert: QuorateNodeUnhealthy
         # A flapping node misses scrapes, and a slow one may recover between relapses.
@@ -73,9 +73,9 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} is unhealthy
           description: >-
-            {{ $labels.instance }} is much slower than the other nodes, is flapping, or has a disk
-            that hangs. Restart no other node.
-          runbook_url: docs/operating/failures.md#a-node-is-unhealthy
+            {{ $labels.instance }} is much slower than its peers, is flapping, or has a stalled
+            disk. Do not restart other nodes.
+          runbook_url: docs/operating/failures.md#unhealthy-node
 
       - alert: QuorateNodePartitioned
         # If a node is down, QuorateNodeDown reports it.
@@ -84,11 +84,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} cannot reach all other nodes
+          summary: Node {{ $labels.instance }} has unreachable peers
           description: >-
-            {{ $labels.instance }} is connected with only {{ $value }} other nodes, although all
-            nodes run.
-          runbook_url: docs/operating/failures.md#a-node-is-cut-off
+            {{ $labels.instance }} is connected to only {{ $value }} peers, although all
+            nodes are up.
+          runbook_url: docs/operating/failures.md#network-partition
 
       - alert: QuorateDiskNearlyFull
         expr: >-
@@ -98,11 +98,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The disk of {{ $labels.instance }} is nearly full
+          summary: Low disk space on {{ $labels.instance }}
           description: >-
-            Only {{ $value | humanize1024 }}B are free on the disk of {{ $labels.instance }}. With
-            less than disk_reserve, the node stores no more values.
-          runbook_url: docs/operating/failures.md#a-disk-is-nearly-full
+            Only {{ $value | humanize1024 }}B free on {{ $labels.instance }}. The node stops storing
+            values when free space drops below disk_reserve.
+          runbook_url: docs/operating/failures.md#low-disk-space
 
       - alert: QuorateDiskSlow
         expr: rate(quorate_disk_backlog_rejections_total[2m]) > 0
@@ -110,22 +110,21 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The disk of {{ $labels.instance }} is too slow
+          summary: Slow disk on {{ $labels.instance }}
           description: >-
-            {{ $labels.instance }} rejects writes, because more than 128 MiB of writes wait for its
-            disk.
-          runbook_url: docs/operating/failures.md#a-disk-is-slow
+            {{ $labels.instance }} is rejecting writes because its disk backlog is full.
+          runbook_url: docs/operating/failures.md#slow-disk
 
       - alert: QuorateDiskCorrupt
         expr: increase(quorate_corrupt_records_found_total[1h]) > 0
         labels:
           severity: warning
         annotations:
-          summary: The disk of {{ $labels.instance }} returns corrupt data
+          summary: Data corruption on {{ $labels.instance }}
           description: >-
-            {{ $labels.instance }} found corrupt records in the last hour, and repairs them from
+            {{ $labels.instance }} found corrupt records in the last hour and is repairing them from
             other replicas.
-          runbook_url: docs/operating/failures.md#a-record-is-corrupt
+          runbook_url: docs/operating/failures.md#corrupt-records
 
       - alert: QuorateGcBacklog
         expr: quorate_gc_backlog_age_seconds > 3600
@@ -134,8 +133,8 @@ groups:
         annotations:
           summary: Tombstone garbage collection on {{ $labels.instance }} is behind
           description: >-
-            A pass of garbage collection on {{ $labels.instance }} has been due for
-            {{ $value | humanizeDuration }}. Deleted and expired keys keep a part of their space.
+            Garbage collection on {{ $labels.instance }} is overdue by
+            {{ $value | humanizeDuration }}. Deleted and expired keys are not fully reclaimed.
           runbook_url: docs/operating/maintenance.md#tombstone-garbage-collection
 
       - alert: QuorateHintsFull
@@ -146,11 +145,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Other nodes store no more writes for {{ $labels.peer }}
+          summary: Hint storage for {{ $labels.peer }} is full
           description: >-
-            {{ $labels.peer }} has been away for so long that other nodes store
-            {{ $value | humanize1024 }}B of writes for it, and reject more. So writes get fewer
-            acknowledgements, and can fail.
+            Peers hold {{ $value | humanize1024 }}B of hints for {{ $labels.peer }} after a long
+            outage and are rejecting new hints. Writes get fewer acknowledgements and may fail.
           runbook_url: docs/operating/maintenance.md#hints
 
       - alert: QuorateRepairOverdue
@@ -159,10 +157,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Replicas on {{ $labels.instance }} are not compared
+          summary: Anti-entropy is stalled on {{ $labels.instance }}
           description: >-
             {{ $labels.instance }} has not compared one of its partitions with another replica for
-            {{ $value | humanizeDuration }}. Differences between them are not repaired.
+            {{ $value | humanizeDuration }}. Inconsistencies are not being repaired.
           runbook_url: docs/operating/maintenance.md#repair
 
       - alert: QuorateClockSkew
@@ -170,11 +168,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The clock of {{ $labels.instance }} is wrong
+          summary: Clock skew on {{ $labels.instance }}
           description: >-
-            {{ $labels.instance }} rejects writes that store the time, because its clock is more
-            than 30 minutes off.
-          runbook_url: docs/operating/failures.md#the-clock-of-a-machine-is-wrong
+            {{ $labels.instance }} is rejecting timestamped writes because its clock skew exceeds
+            30 minutes.
+          runbook_url: docs/operating/failures.md#clock-skew
 
       - alert: QuorateCertificateExpiring
         # A timer that renews certificates once a day needs up to a day.
@@ -183,10 +181,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The certificate of {{ $labels.instance }} was not renewed
+          summary: Certificate renewal overdue on {{ $labels.instance }}
           description: >-
-            The certificate of {{ $labels.instance }} is due for renewal. When it has expired, the
-            node cannot connect with others.
+            The certificate for {{ $labels.instance }} is due for renewal. Once it expires, the
+            node cannot connect to its peers.
           runbook_url: docs/operating/certificates.md#renew-certificates
 
       - alert: QuorateBackupFailing
@@ -200,11 +198,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The nodes make no complete backups
+          summary: Backups are failing or incomplete
           description: >-
-            All nodes have failed to make backups for half an hour, or the latest backup lacks
-            buckets or began more than a day ago.
-          runbook_url: docs/operating/backups.md#backups-on-schedule
+            Backups have failed on all nodes for 30 minutes, or the latest backup is partial or
+            started more than a day ago.
+          runbook_url: docs/operating/backups.md#scheduled-backups
 
       - alert: QuorateHighReplicationLag
         expr: max by (from_region, to_region) (quorate_region_replication_lag_seconds) > 60
@@ -212,11 +210,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Region {{ $labels.to_region }} lacks writes from {{ $labels.from_region }}
+          summary: High replication lag from {{ $labels.from_region }} to {{ $labels.to_region }}
           description: >-
-            The data in region {{ $labels.to_region }} is {{ $value | humanizeDuration }} older than
-            the data in region {{ $labels.from_region }}.
-          runbook_url: docs/operating/regions.md#when-a-region-is-cut-off
+            Region {{ $labels.to_region }} is {{ $value | humanizeDuration }} behind region
+            {{ $labels.from_region }}.
+          runbook_url: docs/operating/regions.md#region-isolation
 
       - alert: QuoratePartitionTooLarge
         expr: >-
@@ -226,8 +224,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A partition on {{ $labels.instance }} is too large
+          summary: Oversized partition on {{ $labels.instance }}
           description: >-
             A partition on {{ $labels.instance }} has {{ $value | humanize1024 }}B, more than four
-            times the average. A very large group of keys is the usual reason.
+            times the average. This is usually caused by a very large key group.
           runbook_url: docs/operating/maintenance.md#large-groups

@@ -25,7 +25,7 @@ const LIMITS: ValueLimits = ValueLimits {
     bytes_max: 300,
     ttl_ms: None,
 };
-/// What a reply may have beyond its budget, in bytes: a list, a cursor, a number or an error.
+/// The bytes by which a reply may exceed its budget, for a list, cursor, number or error.
 const UNCOUNTED_BYTES: usize = 2_000;
 
 fn arg(input: &mut Unstructured<'_>) -> Result<Bytes> {

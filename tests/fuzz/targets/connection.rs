@@ -1,4 +1,4 @@
-//! Sends any bytes to the reader of a connection, once as a whole and once in pieces.
+//! Sends arbitrary bytes to the command parser, both whole and fragmented.
 //!
 //! - Both give the same commands, and the same error.
 //! - The commands and the reader's memory stay within the limits.

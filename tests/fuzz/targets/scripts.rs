@@ -143,7 +143,7 @@ fuzz_target!(|input: &[u8]| {
     match RUNTIME.block_on(run(&Script::new(CANARY.into()).unwrap())) {
         // The machine is busy.
         Err(Failure::Timeout(_)) => {}
-        Err(Failure::CannotConfine(why)) if why.contains("not started within") => {}
+        Err(Failure::CannotConfine(why)) if why.contains("did not start within") => {}
         result => assert_eq!(result, Ok(Reply::bulk("AB1kfalse")), "{:?}", script.text()),
     }
 });

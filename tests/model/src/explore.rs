@@ -104,7 +104,7 @@ pub enum Step {
         by: usize,
         /// The dot.
         dot: Dots,
-        /// The replicas that answer.
+        /// The responding replicas.
         heard: Peers,
     },
     /// A missing-value check starts.

@@ -9,7 +9,7 @@ pub type Dots = u8;
 /// A set of replicas, one bit for each.
 pub type Peers = u8;
 
-/// What an exchange, a write or a hint carries: live dots and tombstones.
+/// The payload of an exchange, write or hint: live dots and tombstones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct DotRecord {
     /// Dots whose values are live.
@@ -97,7 +97,7 @@ pub struct Replica {
     pub generated: Dots,
 }
 
-/// What a replica answers about a dot that is live on one replica and missing on another (R3).
+/// A replica's vote on a dot that is live on one replica and missing on another (R3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum DotStatus {
     /// The replica has a tombstone for the dot.

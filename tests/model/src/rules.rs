@@ -32,7 +32,7 @@ pub enum Defect {
     RecoveringHolds,
     /// A replica that has lost state confirms removals.
     RecoveringConfirms,
-    /// A replica that was rolled back does not notice, and answers as if it were intact.
+    /// A replica that was rolled back does not notice, and responds as if it were intact.
     RollbackUnnoticed,
     /// During recovery, an exchange counts although the peer rejected some of the replica's dots.
     DoubtIsComplete,
@@ -47,7 +47,7 @@ pub enum Defect {
     OneVoteRemoves,
     /// Votes never remove a dot: every missing dot is restored.
     AlwaysRestored,
-    /// A dot is restored although the replica has learnt of its removal since the check started.
+    /// A dot is restored although the replica has learned of its removal since the check started.
     PullNotVoid,
     /// The same, but only if that removal left no new tombstone.
     PullVoidByStoredAlone,
@@ -64,7 +64,7 @@ pub enum Defect {
     ConfirmsUnapplied,
     /// A replica that did not respond is assumed to hold the dot.
     UnansweredHolds,
-    /// A dot is also removed if no replica that answered holds it.
+    /// A dot is also removed if no replica that responded holds it.
     NobodyHoldsRemoves,
     /// A round continues although a replica lost state after it had confirmed.
     ConfirmationOutlivesLoss,

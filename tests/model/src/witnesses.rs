@@ -164,7 +164,7 @@ impl Model for WitnessModel {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            // In the worst order, all nodes that know of no loss answer first.
+            // In the worst order, all nodes that know of no loss respond first.
             Property::always(DETECTED, |model: &Self, state: &State| {
                 state.lost.zip(state.copy).is_none_or(|(lost, copy)| {
                     let is_unaware =

@@ -89,7 +89,7 @@ pub enum WriteKind {
 /// A put or delete of a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Write {
-    /// What the write sends to the replicas: its dot (none for a delete), and either its context or
+    /// The replicated payload of the write: its dot (none for a delete), and either its context or
     /// all tombstones of the coordinator's record.
     pub change: DotRecord,
     /// The dots that the client removes.
@@ -102,7 +102,7 @@ pub struct Write {
     pub open: bool,
 }
 
-/// What the acknowledged writes guarantee, by dot.
+/// The guarantees of the acknowledged writes, by dot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct WriteGuarantees {
     /// Dots of acknowledged puts. In the end they must be live or superseded.
@@ -154,7 +154,7 @@ pub struct MissingValueCheck {
     pub records: DotRecord,
     /// The same, but only of the replicas that hold the dot.
     pub of_holders: DotRecord,
-    /// Whether the checking replica has learnt of a removal since the check started (R3).
+    /// Whether the checking replica has learned of a removal since the check started (R3).
     pub disturbed: bool,
 }
 
@@ -167,7 +167,7 @@ pub struct World {
     pub writes: [Write; MAX_WRITES],
     /// The number of writes so far.
     pub issued: u8,
-    /// What the acknowledged writes guarantee.
+    /// The guarantees of the acknowledged writes.
     pub guaranteed: WriteGuarantees,
     /// Dots that were removed after two faults because no intact replica held them. They are no
     /// longer guaranteed.

@@ -1,6 +1,6 @@
 //! The anomalies that `docs/using/limitations.md` admits after an unknown outcome, and its recipes.
 //!
-//! In each test, the first replica runs a write while it loses its network. A client goes on at
+//! In each test, the first replica runs a write while it loses its network. A client continues at
 //! another node, and then the first replica returns.
 
 use quorate_tests::checker::BOUND;

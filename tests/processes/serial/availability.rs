@@ -103,8 +103,8 @@ fn a_silent_node_delays_requests_only_briefly() {
     for number in 0..20 {
         call(&cluster, "before", number);
     }
-    // The sockets of node 2 stay open and its kernel still sends acknowledgements. So nothing tells
-    // the others that it has stopped.
+    // The sockets of node 2 stay open and its kernel still sends acknowledgements. So nothing
+    // notifies the others that it has stopped.
     cluster.node(2).signal(Signal::STOP);
     let stopped = Instant::now();
     let mut number = 0;
@@ -257,7 +257,7 @@ fn ready_means_that_reads_work() {
     let is_alive = || is_ok(&alive);
     assert!(wait_until(quorate_tests::START_MAX, is_alive));
     let ready = cluster.cli(&["ready", "--timeout", "3s"]).expect(1);
-    let why = "node-1 is not ready: it reaches only 1 of 3 nodes of its region";
+    let why = "node-1 is not ready: only 1 of 3 nodes in the local region are reachable";
     assert!(ready.stderr.contains(why), "{ready:?}");
     let _ = cluster.cli(&["get", "b", "k"]).expect(1);
 

@@ -22,7 +22,7 @@ trait Connection: Send {
     /// Returns whether the node has served the read.
     fn read_set(&mut self) -> bool;
 
-    /// Writes a new key, and reads it. The error has both answers.
+    /// Writes a new key, and reads it. The error has both responses.
     fn write_and_read(&mut self, key: &str) -> Result<(), String>;
 }
 

@@ -276,7 +276,7 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        let reason = "no response: the client disconnected or gave up, or the server stopped";
+        let reason = "no response: client disconnected or timed out, or server stopped";
         self.log(Outcome::Unknown, Some(&reason));
     }
 }

@@ -11,7 +11,7 @@ use super::bounded;
 use crate::ACCESS_KEY;
 use crate::table::{AccessTable, Credential};
 
-/// What one line of the audit log is about.
+/// The operation that an audit log line records.
 #[derive(Debug)]
 pub(super) struct Operation {
     pub(super) action: &'static str,

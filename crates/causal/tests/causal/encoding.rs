@@ -103,21 +103,21 @@ fn non_canonical_bytes_are_rejected() {
     assert_eq!(rejected(""), DecodeError::Truncated);
     assert_eq!(rejected("05"), DecodeError::Format(5));
     assert_eq!(rejected("0100"), DecodeError::Truncated);
-    assert_eq!(not_canonical("01000000"), "bytes are left over");
-    assert_eq!(not_canonical("018000"), "a number with leading zeros");
+    assert_eq!(not_canonical("01000000"), "trailing bytes");
+    assert_eq!(not_canonical("018000"), "overlong varint");
     assert_eq!(
         not_canonical("01ffffffffffffffffff02"),
-        "a number above 64 bits"
+        "varint exceeds 64 bits"
     );
     assert_eq!(
         not_canonical("01ffffffffffffffffff8100"),
-        "a number above 64 bits"
+        "varint exceeds 64 bits"
     );
     let sibling = |actor: &str, counter_and_before: &str| format!("{actor}{counter_and_before}00");
     let record = |siblings: &[String], tombstones: &str| {
         format!("01{:02x}{}{tombstones}", siblings.len(), siblings.concat())
     };
-    let below_one = "a dot range begins below 1";
+    let below_one = "dot range starts below 1";
     assert_eq!(
         not_canonical(&record(&[sibling(one, "0000")], "00")),
         below_one
@@ -150,22 +150,22 @@ fn non_canonical_bytes_are_rejected() {
     );
     assert_eq!(
         not_canonical(&(tombstones(&[intervals(one, "00")]) + "0000")),
-        "an actor without dots"
+        "actor without dots"
     );
     assert_eq!(
         not_canonical(&tombstones(&[intervals(one, "010000")])),
-        "intervals that touch"
+        "adjacent intervals"
     );
     assert_eq!(
         not_canonical(&tombstones(&[intervals(one, "0201000100")])),
-        "intervals that touch"
+        "adjacent intervals"
     );
     assert_eq!(
         not_canonical(&tombstones(&[intervals(one, "0102ffffffffffffffffff01")])),
-        "a counter above 64 bits"
+        "counter exceeds 64 bits"
     );
     let removed = record(&[sibling(one, "0500")], &format!("01{one}010109"));
-    assert_eq!(not_canonical(&removed), "a live dot has a tombstone");
+    assert_eq!(not_canonical(&removed), "tombstone for a live dot");
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn the_encoding_of_record_format_3_does_not_change() {
     let rejected = |hex: &str| Record::decode(&bytes(hex)).unwrap_err();
     assert_eq!(
         rejected(&format!("0301{one}{ten}{removed}0103050709")),
-        DecodeError::NotCanonical("few values in the format for many")
+        DecodeError::NotCanonical("too few values for the record format")
     );
     assert_eq!(
         rejected(&format!("0302{one}{ten}{one}{six}{removed}{payloads}")),
@@ -315,7 +315,7 @@ fn the_encoding_of_record_format_3_does_not_change() {
     let as_few: String = (0..16).map(|i| format!("{one}{:02x}0000", i + 1)).collect();
     assert_eq!(
         rejected(&format!("0110{as_few}00")),
-        DecodeError::NotCanonical("many values in the format for few")
+        DecodeError::NotCanonical("too many values for the record format")
     );
 }
 

@@ -170,13 +170,13 @@ fn debug_output_lists_the_intervals() {
 }
 
 #[test]
-#[should_panic(expected = "not an interval of counters: 5..=4")]
+#[should_panic(expected = "invalid counter interval: 5..=4")]
 fn an_empty_interval_is_rejected() {
     IntervalSet::default().insert(5, 4);
 }
 
 #[test]
-#[should_panic(expected = "not an interval of counters: 0..=4")]
+#[should_panic(expected = "invalid counter interval: 0..=4")]
 fn a_counter_of_zero_is_rejected() {
     // Zero has no encoding, because counters start at 1.
     IntervalSet::default().insert(0, 4);

@@ -15,11 +15,11 @@ use crate::options::{ClusterArgs, duration};
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// Manage who may use the cluster
+/// Manage client credentials
 ///
-/// Clients show a token over HTTP, or a client certificate over QUIC. Each token and each
-/// certificate has roles. A new credential is valid at once. Every reachable node rejects a revoked
-/// credential within a few seconds.
+/// Clients authenticate with a token over HTTP, or with a client certificate over QUIC. Each
+/// credential has a set of roles and is valid immediately. Revocations take effect on all reachable
+/// nodes within a few seconds.
 #[derive(clap::Args)]
 pub(crate) struct AccessArgs {
     #[command(subcommand)]
@@ -43,16 +43,16 @@ impl AccessArgs {
     }
 }
 
-/// What a credential allows.
+/// The permissions of a credential.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct GrantArgs {
-    /// What it allows: `read` or `write` keys (`write` includes `read`), manage `buckets`, read
-    /// `metrics` and the status, or change the cluster (`operator`); separate several by commas
+    /// Roles to grant, comma-separated: `read`, `write` (includes `read`), `buckets` (manage
+    /// buckets), `metrics` (read metrics and status), `operator` (administer the cluster)
     #[arg(long = "role", value_name = "ROLE", value_delimiter = ',')]
     pub(crate) roles: Vec<Role>,
 
-    /// Limit `read`, `write` and `buckets` to this bucket; 'cart*' means all buckets whose names
-    /// begin with cart; separate several by commas [default: all buckets]
+    /// Restrict `read`, `write` and `buckets` to these buckets, comma-separated; 'cart*' matches a
+    /// prefix [default: all buckets]
     #[arg(long = "bucket", value_name = "PATTERN", value_delimiter = ',')]
     pub(crate) buckets: Vec<BucketPattern>,
 }
@@ -72,13 +72,13 @@ impl GrantArgs {
 /// `Authorization: Bearer TOKEN`. For clients over QUIC, use `quorate certificates issue`.
 #[derive(clap::Args)]
 struct CreateArgs {
-    /// A name for the token, such as that of the application that uses it
+    /// Token name, typically the application name
     name: String,
 
     #[command(flatten)]
     grant: GrantArgs,
 
-    /// The time until it expires, such as 90d [default: never]
+    /// Token lifetime, such as 90d [default: no expiry]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     expires: Option<Duration>,
 
@@ -121,8 +121,8 @@ impl CreateArgs {
             Format::Table => {
                 output::line(&token)?;
                 output::remark(
-                    "\nThe token is not stored, so keep it. Clients send it as a header:\n\
-                     Authorization: Bearer TOKEN",
+                    "\nSave this token: it cannot be shown again. Send it in the request \
+                     header:\nAuthorization: Bearer TOKEN",
                 );
                 Ok(())
             }
@@ -184,7 +184,7 @@ fn row(credential: &Credential, now_s: u64) -> [String; 6] {
 /// The failure of a command that was given no role.
 pub(crate) fn no_role() -> Failure {
     let names = Role::ALL.map(Role::name).join(", ");
-    Failure::Usage(format!("name at least one --role: {names}"))
+    Failure::Usage(format!("at least one --role is required: {names}"))
 }
 
 pub(crate) fn now_s() -> u64 {

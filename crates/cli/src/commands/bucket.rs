@@ -18,14 +18,14 @@ use crate::output::{self, Format};
 use crate::runtime;
 
 const NEEDS_ALL_NODES: &str =
-    "a node is unreachable. Creating a linearizable bucket, or one with regions, needs all nodes";
+    "node unreachable: creating a linearizable or region-restricted bucket requires all nodes";
 
-/// Buckets and their properties
+/// Manage buckets
 ///
-/// A bucket exists as soon as something is put into it, with the cluster's defaults. Creating one
-/// sets properties of its own. kind, consistency, group-by and keyspace are fixed when the
-/// bucket is created. `quorate keyspace alter` changes n and regions for all buckets of a set.
-/// The others can be changed at any time. A request can override r, w, pr, pw, dw, sloppy and ttl.
+/// The first write creates a bucket implicitly, with the cluster defaults. Create it explicitly to
+/// set custom properties. kind, consistency, group-by and keyspace are immutable. `quorate keyspace
+/// alter` changes n and regions for all buckets in a keyspace. Other properties can be changed at
+/// any time. A request can override r, w, pr, pw, dw, sloppy and ttl.
 #[derive(Args)]
 pub(crate) struct BucketArgs {
     #[command(subcommand)]
@@ -34,26 +34,26 @@ pub(crate) struct BucketArgs {
 
 #[derive(Subcommand)]
 enum BucketCommand {
-    /// Create a bucket with its own properties
+    /// Create a bucket
     Create(ChangeArgs),
     /// Show a bucket's properties
     ///
     /// The exit code is 3 if the bucket does not exist.
     #[command(alias = "describe")]
     Show(ShowArgs),
-    /// Change properties of a bucket that was created
+    /// Update the properties of an explicitly created bucket
     Update(ChangeArgs),
-    /// List the buckets that were created or written to
+    /// List buckets, including implicitly created ones
     List(ListArgs),
-    /// Drop a bucket with everything in it
+    /// Drop a bucket and all its data
     ///
-    /// The name can be used again at once. No node returns any of the old data.
+    /// The name can be reused immediately. The old data never reappears.
     Drop(DropArgs),
 }
 
 #[derive(Args)]
 struct ShowArgs {
-    /// The bucket
+    /// Bucket name
     bucket: String,
 
     #[command(flatten)]
@@ -68,10 +68,10 @@ struct ListArgs {
 
 #[derive(Args)]
 struct DropArgs {
-    /// The bucket
+    /// Bucket name
     bucket: String,
 
-    /// The bucket's name once more
+    /// Repeat the bucket name to confirm
     #[arg(long, value_name = "BUCKET")]
     confirm: String,
 
@@ -81,7 +81,7 @@ struct DropArgs {
 
 #[derive(Args)]
 struct ChangeArgs {
-    /// The bucket
+    /// Bucket name
     bucket: String,
 
     #[command(flatten)]
@@ -95,69 +95,66 @@ struct ChangeArgs {
 #[derive(Args)]
 #[command(next_help_heading = "Properties")]
 struct PropertyArgs {
-    /// The data type of its values: multi-value, lww (last writer wins), counter, set, map or redis
+    /// Data type: multi-value, lww (last writer wins), counter, set, map or redis
     #[arg(long)]
     kind: Option<String>,
 
-    /// eventual: stays writable while nodes fail; or linearizable: no siblings and no stale reads,
-    /// and requests fail without a majority of the copies [default: eventual]
+    /// Consistency model: eventual (stays writable during node failures) or linearizable (no
+    /// siblings or stale reads; requires a majority of replicas) [default: eventual]
     #[arg(long)]
     consistency: Option<String>,
 
-    /// The separator of groups, such as /, or none. Keys with the same text before it are stored
-    /// together
+    /// Key group separator, such as /, or none. Keys that share the prefix before it are colocated
     #[arg(long, alias = "group_by")]
     group_by: Option<String>,
 
-    /// The keyspace: its buckets have the same n and regions, and change them together. The
-    /// first bucket with a new name creates the set [default: the one without a given name that
-    /// has the same n, regions and consistency]
+    /// Keyspace that defines n and regions; created if it does not exist [default: the
+    /// automatically named keyspace with matching n, regions and consistency]
     #[arg(long, value_name = "NAME")]
     keyspace: Option<String>,
 
-    /// Copies in each region [default: as in the keyspace, or else in the set `default`]
+    /// Replication factor per region [default: inherited from the keyspace, or from `default`]
     #[arg(long)]
     n: Option<String>,
 
-    /// The regions that hold copies, separated by commas [default: as for --n; for a new
-    /// linearizable set, the region of the node that creates it]
+    /// Regions to replicate to, comma-separated [default: as for --n; for a new linearizable
+    /// keyspace, the coordinator's region]
     #[arg(long)]
     regions: Option<String>,
 
-    /// Replicas that must respond to a read: a number, one, quorum, all, local_quorum or
-    /// each_quorum
+    /// Read quorum: a number, one, quorum, all, local_quorum or each_quorum
     #[arg(long)]
     r: Option<String>,
 
-    /// Replicas that must acknowledge a write
+    /// Write quorum: replicas that must acknowledge a write
     #[arg(long)]
     w: Option<String>,
 
-    /// How many of the replicas that respond to a read must be primaries
+    /// Primary replicas required for a read
     #[arg(long)]
     pr: Option<String>,
 
-    /// How many of the replicas that acknowledge a write must be primaries
+    /// Primary replicas required for a write
     #[arg(long)]
     pw: Option<String>,
 
-    /// How many of the replicas that acknowledge a write must have it on disk
+    /// Replicas that must persist a write to disk
     #[arg(long)]
     dw: Option<String>,
 
-    /// Whether fallback nodes may replace primaries that are unreachable: true or false
+    /// Allow fallback nodes to replace unreachable primaries: true or false
     #[arg(long)]
     sloppy: Option<String>,
 
-    /// Lifetime of values whose put sets none, from 1s to 10 years; none for no expiry
+    /// Default TTL, from 1s to 10 years, or none for no expiry
     #[arg(long)]
     ttl: Option<String>,
 
-    /// The maximum number of siblings that a put may leave
+    /// Maximum number of siblings after a put
     #[arg(long, alias = "max_siblings")]
     max_siblings: Option<String>,
 
-    /// Whether conditions hold within a region, and not in the whole cluster: true or false
+    /// Evaluate write conditions per region instead of cluster-wide: true or false
     #[arg(long, alias = "local_conditions")]
     local_conditions: Option<String>,
 }
@@ -204,7 +201,7 @@ impl BucketArgs {
                     let created = created.manage(BucketAction::Create(changes)).await;
                     let created = created.map_err(|error| match rejection(&error) {
                         Some(Rejection::Unavailable { .. }) if needs_all_nodes => {
-                            Failure::new(format!("{NEEDS_ALL_NODES}: check `quorate status`"))
+                            Failure::new(format!("{NEEDS_ALL_NODES}; check `quorate status`"))
                         }
                         _ => Failure::of_request(&error),
                     })?;
@@ -219,7 +216,8 @@ impl BucketArgs {
                 let changes = change.properties.changes()?;
                 if changes == PropertyChanges::default() {
                     return Err(Failure::Usage(
-                        "nothing to change: name a property, as in --r 1".to_owned(),
+                        "nothing to change; specify at least one property, such as --r 1"
+                            .to_owned(),
                     ));
                 }
                 let bucket = runtime::block_on(async {
@@ -258,7 +256,7 @@ impl DropArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         if self.confirm != self.bucket {
             return Err(Failure::Usage(format!(
-                "dropping a bucket removes everything in it: confirm with --confirm '{}'",
+                "dropping a bucket deletes all its data; confirm with --confirm '{}'",
                 self.bucket
             )));
         }
@@ -334,8 +332,8 @@ fn linearizable_warnings(bucket: &BucketDescription, layout: &Layout) -> Vec<Str
     };
     let copies = RegionReplicaCounts::new(&replication, layout);
     if copies.total() < 3 {
-        let warning = "warning: one stopped node makes keys of the bucket unavailable, because it \
-                       has fewer than 3 copies";
+        let warning = "warning: the bucket has fewer than 3 replicas, so a single node failure \
+            makes some keys unavailable";
         warnings.push(warning.to_owned());
     }
     if let Some(text) = copies.needed_regions_text() {
@@ -371,7 +369,7 @@ fn show(bucket: &BucketDescription, format: Format) -> Result<(), Failure> {
     if !bucket.accepts_writes {
         output::remark("this bucket rejects writes until you run `quorate bucket create`");
     } else if !bucket.created {
-        output::remark("this bucket was not created explicitly: these are the cluster's defaults");
+        output::remark("bucket was not created explicitly; showing the cluster defaults");
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ use crate::options::{CaArgs, ClusterArgs, ValidityArgs};
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// Show how long the nodes' certificates are valid, and renew them
+/// List, issue and renew certificates
 ///
 /// Without a subcommand, this command lists the certificates. Those that expire before the CA must
 /// be renewed regularly. A node can do this for all nodes, if it has the CA's key and `ca_dir`
@@ -56,19 +56,19 @@ impl CertificatesArgs {
     }
 }
 
-/// Renew certificates, on the machine that has the CA's key
+/// Renew certificates (requires the CA key)
 ///
-/// Without NODE, it renews the certificates of all running nodes that are due. A certificate is due
-/// if less than 30 days and less than a third of its lifetime are left. Each node makes a new
-/// private key, which never leaves the node. It uses the new certificate at once, and no connection
-/// breaks. The exit code is 1 if a node cannot be reached.
+/// Without NODE, renews the certificates of all running nodes that have less than 30 days and less
+/// than a third of their lifetime left. Each node generates a new private key locally and switches
+/// to the new certificate without dropping connections. The exit code is 1 if a node is
+/// unreachable.
 #[derive(clap::Args)]
 struct RenewArgs {
-    /// The names of nodes to renew, due or not
+    /// Nodes to renew, regardless of expiry
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
 
-    /// Renew all nodes, due or not
+    /// Renew all nodes, regardless of expiry
     #[arg(long, conflicts_with = "nodes")]
     all: bool,
 
@@ -92,11 +92,11 @@ struct RenewArgs {
     cluster: ClusterArgs,
 }
 
-/// Make a certificate and key for a client, or for a node that can no longer be reached
+/// Issue a certificate and key for a client or an unreachable node
 ///
-/// With --role, it is for a client. DIR then gets a client.toml for `quorate` and for programs that
-/// use the client library. `quorate access revoke` revokes the certificate. If you issue a second
-/// one with the same name, both get the new roles.
+/// With --role, issues a client certificate and writes a client.toml for the CLI and the client
+/// library to DIR. Revoke it with `quorate access revoke`. Reusing a name applies the new roles to
+/// both certificates.
 ///
 /// The name `cli` needs no --role, and no valid certificate. It restores an administrator's access.
 ///
@@ -105,15 +105,15 @@ struct RenewArgs {
 /// removed node's previous certificate is revoked.
 #[derive(clap::Args)]
 struct IssueArgs {
-    /// The name of the client or the node
+    /// Client or node name
     name: String,
 
-    /// The directory for the files
+    /// Output directory
     dir: PathBuf,
 
-    /// The enrollment of a node or of `cli`; the file REVOKED in a node's data directory has the
-    /// lowest valid one. For `cli`, a higher number supersedes all earlier certificates on first
-    /// use [default: ask the cluster]
+    /// Enrollment number of a node or `cli`; the REVOKED file in a node's data directory records
+    /// the lowest valid one. For `cli`, a higher number supersedes all earlier certificates on
+    /// first use [default: query the cluster]
     #[arg(long, value_name = "N", conflicts_with = "roles")]
     enrollment: Option<u64>,
 
@@ -132,11 +132,11 @@ struct IssueArgs {
 
 /// Create a new CA, as the first step of a CA rotation
 ///
-/// It writes ca.pem, ca.key and ca.conf to DIR, and does not change the cluster. The guide
-/// docs/operating/certificates.md has the further steps.
+/// Writes ca.pem, ca.key and ca.conf to DIR without changing the cluster. See
+/// docs/operating/certificates.md for the remaining steps.
 #[derive(clap::Args)]
 struct CreateCaArgs {
-    /// The directory for the files
+    /// Output directory
     dir: PathBuf,
 
     #[command(flatten)]
@@ -167,7 +167,7 @@ fn client_files(cluster: &ClusterArgs) -> Result<CertificatePaths, Failure> {
             key,
         }),
         _ => Err(Failure::new(
-            "client.toml contains PEM text: move it into files",
+            "inline PEM in client.toml is not supported by this command; move it into files",
         )),
     }
 }
@@ -204,8 +204,8 @@ pub(crate) fn expiry_warning(cluster: &ClusterArgs) -> Option<Warning> {
 pub(crate) fn remark_if_external(ca: &Path) {
     if CertificateAuthority::load(ca).is_ok_and(|authority| authority.is_external()) {
         output::remark(
-            "Have your CA sign each new node.csr or client.csr with its extensions, and save the \
-             certificate beside it as node.pem or client.pem.",
+            "Have your CA sign each new node.csr or client.csr, preserving its extensions, and \
+             save the certificate in the same directory as node.pem or client.pem.",
         );
     }
 }
@@ -249,7 +249,7 @@ fn renew_files(
     // Otherwise the owner of the files could choose any identity and enrollment.
     if old.name.cluster != authority.cluster() || !old.is_issued_by(authority.certificate_pem()) {
         return Err(Failure::new(format!(
-            "untrusted certificate: no CA of this cluster has issued {}; create a new one with \
+            "untrusted certificate: {} was not issued by a cluster CA; create a new one with \
              `quorate certificates issue`",
             files.certificate.display()
         )));
@@ -368,9 +368,7 @@ impl RenewArgs {
             return self.run_offline(dirs, format);
         }
         if self.at.is_some() && self.nodes.len() > 1 {
-            return Err(Failure::Usage(
-                "--at is the address of one node: name only that node".to_owned(),
-            ));
+            return Err(Failure::Usage("--at requires exactly one node".to_owned()));
         }
         let authority = CertificateAuthority::load(&self.authority.dir(&self.cluster)?);
         let authority = authority.map_err(Failure::new)?;
@@ -387,7 +385,7 @@ impl RenewArgs {
                 .find(|name| !nodes.iter().any(|node| node.name == **name))
             {
                 return Err(Failure::NotFound(format!(
-                    "there is no node named {unknown}: run `quorate certificates` to list the nodes"
+                    "node not found: {unknown}; run `quorate certificates` to list the nodes"
                 )));
             }
             nodes.retain(|node| self.nodes.is_empty() || self.nodes.contains(&node.name));
@@ -434,7 +432,7 @@ impl IssueArgs {
         let files = CertificatePaths::in_dir(&self.dir, "node");
         if files.key.exists() || files.certificate.exists() {
             return Err(Failure::new(format!(
-                "node.pem or node.key exists already in {}: choose another directory",
+                "node.pem or node.key already exists in {}; choose another directory",
                 self.dir.display()
             )));
         }
@@ -473,8 +471,8 @@ impl IssueArgs {
                 )));
             }
             output::remark(
-                "On first use, this certificate supersedes those with lower enrollments. Nodes \
-                 reject it if its enrollment is far above the one in their file REVOKED.",
+                "On first use, this certificate supersedes those with lower enrollment numbers. \
+                 Nodes reject it if its number is far above the one in their REVOKED file.",
             );
             return Ok(enrollment);
         }
@@ -511,8 +509,8 @@ impl IssueArgs {
     fn offline_enrollment(&self, ca: &Path) -> Result<u64, Failure> {
         let Some(enrollment) = self.enrollment else {
             output::remark(&format!(
-                "Using enrollment 0, because no node could be asked. If {} was ever revoked, \
-                 repeat this with --enrollment.",
+                "Using enrollment 0: failed to query the cluster. If {} was ever revoked, rerun \
+                 with --enrollment.",
                 self.name
             ));
             return Ok(0);
@@ -521,8 +519,8 @@ impl IssueArgs {
         let version = membership(ca)?.version;
         if enrollment >= Revocations::enrollment_at(version + 1) {
             return Err(Failure::Usage(format!(
-                "enrollment too high for the recorded layout version {version}: start another \
-                 node, and omit --enrollment"
+                "enrollment too high for the recorded layout version {version}; start another \
+                 node and omit --enrollment"
             )));
         }
         Ok(enrollment)
@@ -560,7 +558,7 @@ impl IssueArgs {
         let config = self.dir.join("client.toml");
         if config.exists() {
             return Err(Failure::new(format!(
-                "{} exists already: choose another directory",
+                "{} already exists; choose another directory",
                 config.display()
             )));
         }

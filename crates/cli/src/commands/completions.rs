@@ -6,13 +6,13 @@ use clap_complete::Shell;
 use crate::failure::Failure;
 use crate::output;
 
-/// Print the completion script for a shell
+/// Generate shell completions
 ///
 /// Example for bash: `quorate completions bash >
 /// ~/.local/share/bash-completion/completions/quorate`.
 #[derive(clap::Args)]
 pub(crate) struct CompletionsArgs {
-    /// The shell
+    /// Target shell
     shell: Shell,
 }
 

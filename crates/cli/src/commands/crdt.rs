@@ -13,7 +13,7 @@ use crate::options::{TouchArgs, TtlArgs, WriteArgs};
 use crate::output::{self, Format};
 use crate::request::KeyArgs;
 
-/// Change counters, which are the keys of a bucket of kind counter
+/// Read and update counters
 ///
 /// Create the bucket with `quorate bucket create NAME --kind counter`.
 #[derive(Args)]
@@ -28,12 +28,12 @@ enum CounterCommand {
     Get(GetArgs),
     /// Add to a counter
     ///
-    /// If the outcome is unknown, an operation without --ttl is sent again until --timeout expires.
-    /// It is counted only once.
+    /// If the outcome is unknown, an operation without --ttl is retried until --timeout expires. It
+    /// is counted only once.
     Add {
         #[command(flatten)]
         key: KeyArgs,
-        /// The number to add; negative to count down
+        /// Amount to add; negative to decrement
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         by: i64,
         /// Reject the operation if the result would be less than this number
@@ -54,7 +54,7 @@ enum CounterCommand {
     Delete(DeleteArgs),
 }
 
-/// Change sets, which are the keys of a bucket of kind set
+/// Read and update sets
 ///
 /// Create the bucket with `quorate bucket create NAME --kind set`.
 #[derive(Args)]
@@ -77,7 +77,7 @@ enum SetCommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Remove elements; additions that a read quorum has not seen stay
+    /// Remove elements; additions not observed by a read quorum are preserved
     Remove {
         #[command(flatten)]
         key: KeyArgs,
@@ -91,7 +91,7 @@ enum SetCommand {
     Delete(DeleteArgs),
 }
 
-/// Change maps, which are the keys of a bucket of kind map
+/// Read and update maps
 ///
 /// Create the bucket with `quorate bucket create NAME --kind map`. A field's name ends in its kind:
 /// _register, _counter, _set, _flag or _map.
@@ -105,18 +105,18 @@ pub(crate) struct MapArgs {
 enum MapCommand {
     /// Print a map as JSON
     Get(GetArgs),
-    /// Change fields
+    /// Update fields
     Update {
         #[command(flatten)]
         key: KeyArgs,
-        /// The fields and their changes, as {"name_register": "ada", "hits_counter": {"increment":
+        /// Field updates as JSON, such as {"name_register": "ada", "hits_counter": {"increment":
         /// 1}}
         #[arg(value_name = "JSON", value_parser = fields)]
         fields: Operation,
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Remove fields with the contents that a read quorum has seen
+    /// Remove fields, as observed by a read quorum
     Remove {
         #[command(flatten)]
         key: KeyArgs,
@@ -159,16 +159,15 @@ struct ChangeArgs {
 
 #[derive(Args)]
 struct UpdateOptionArgs {
-    /// Print the value afterwards
+    /// Print the updated value
     #[arg(long)]
     show: bool,
 
-    /// The context of an earlier response for this key: remove only what was read
+    /// Causal context from an earlier response; remove only the observed state
     #[arg(long)]
     context: Option<Context>,
 
-    /// An id by which a counter recognises the operation, if it was sent before under the same id
-    /// [default: a new one]
+    /// Operation id for deduplicating counter retries [default: generated]
     #[arg(long, value_name = "ID")]
     op_id: Option<String>,
 
@@ -291,7 +290,7 @@ impl UpdateOptionArgs {
             Operation::Increment(_) | Operation::BoundedIncrement { .. }
         );
         if is_increment && self.context.is_some() {
-            let why = "--context has no effect, because an increment removes nothing: leave it out";
+            let why = "--context has no effect on an increment; remove the flag";
             return Err(Failure::Usage(why.to_owned()));
         }
         let is_shown = self.show || format == Format::Json;
@@ -364,7 +363,7 @@ pub(crate) fn print(
 
 /// Parses the changes of a map's fields.
 fn fields(argument: &str) -> Result<Operation, String> {
-    let fields: Json = serde_json::from_str(argument).map_err(|e| format!("not JSON: {e}"))?;
+    let fields: Json = serde_json::from_str(argument).map_err(|e| format!("invalid JSON: {e}"))?;
     let request = Request::from_json(&json!({ "update": fields }));
     request.map(|r| r.operation).map_err(|e| e.to_string())
 }

@@ -9,18 +9,17 @@ use crate::options::{ConditionArgs, WriteArgs};
 use crate::output::{self, Format};
 use crate::request::KeyArgs;
 
-/// Delete a key's values
+/// Delete a key
 ///
-/// With the context of a get, it deletes exactly the values that the get returned. Values written
-/// since then stay. Without a context, it deletes the values that a read quorum returns now.
-/// Deleting an absent key is not an error, unless a condition says so. If a condition does not
-/// hold, nothing changes and the exit code is 4.
+/// With --context, deletes only the values that were read and preserves later writes. Otherwise,
+/// deletes the values returned by a read quorum. An unconditional delete of a missing key succeeds.
+/// If a condition fails, nothing changes and the exit code is 4.
 #[derive(clap::Args)]
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
     at: KeyArgs,
 
-    /// The context of an earlier response for this key: delete only the values that were read
+    /// Causal context from an earlier response; delete only the values that were read
     #[arg(long)]
     context: Option<Context>,
 

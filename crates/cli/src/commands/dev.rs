@@ -14,31 +14,30 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// Run a whole cluster in this process, for experiments and development
+/// Run a local development cluster in a single process
 ///
-/// The nodes talk QUIC to each other, as on separate hosts. The first node serves HTTP on
-/// `--http-port`, the second one on the next port, and so on. Other commands of the same user find
-/// this cluster automatically. It ends on SIGINT (Ctrl-C) and SIGTERM.
+/// The nodes communicate over QUIC, as in production, and serve HTTP on consecutive ports starting
+/// at `--http-port`. Other commands run by the same user discover this cluster automatically. Stop
+/// it with SIGINT (Ctrl-C) or SIGTERM.
 #[derive(clap::Args)]
 pub(crate) struct DevArgs {
     /// Number of nodes
     #[arg(long, default_value_t = 3)]
     nodes: u16,
 
-    /// Allow more than 16 nodes, which need much memory and disk space
+    /// Allow more than 16 nodes, despite the memory and disk usage
     #[arg(long)]
     no_node_limit: bool,
 
-    /// The regions, to which the nodes are assigned in turn
+    /// Regions to assign nodes to, round-robin
     #[arg(long, value_name = "REGION,…", value_delimiter = ',')]
     regions: Vec<String>,
 
     /// Simulate one-way latency between the regions; without a value, use typical latencies
     ///
-    /// For example `--latency eu:us=45ms,us:ap=75ms`. Pairs that are not given have a typical
-    /// latency. A QUIC client is in the region whose `client-REGION.toml` it uses. These files are
-    /// in the cluster's directory. HTTP requests are not delayed, so an HTTP client is in the
-    /// region of the node that it asks.
+    /// For example, `--latency eu:us=45ms,us:ap=75ms`. Unlisted pairs use a typical latency. A QUIC
+    /// client selects its region with a `client-REGION.toml` from the cluster directory. HTTP
+    /// requests are not delayed, so an HTTP client is in the region of the node it connects to.
     #[arg(
         long,
         value_name = "REGION:REGION=TIME,…",
@@ -49,20 +48,19 @@ pub(crate) struct DevArgs {
     )]
     latency: Option<Vec<RegionLatency>>,
 
-    /// Where to keep the data for the next run [default: a temporary directory, removed at the end]
+    /// Persistent data directory [default: a temporary directory, removed on exit]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
-    /// The first node's HTTP port; with 0 the system chooses all ports
+    /// HTTP port of the first node; 0 for ephemeral ports
     #[arg(long, value_name = "PORT", default_value_t = 8080)]
     http_port: u16,
 
-    /// The first node's port for Redis clients; with 0 the system chooses all ports
-    /// [default: 6379, if it is free]
+    /// Redis port of the first node; 0 for ephemeral ports [default: 6379, if available]
     #[arg(long, value_name = "PORT")]
     redis_port: Option<u16>,
 
-    /// The format of the log: "text" for people, or "json" with one document per line
+    /// Log format: "text" or "json" (one object per line)
     #[arg(
         long,
         value_name = "FORMAT",
@@ -90,10 +88,10 @@ fn distance(text: &str) -> Result<RegionLatency, String> {
         let (one, other) = regions.split_once(':')?;
         Some(([one.into(), other.into()], delay))
     });
-    let (between, delay) =
-        parts.ok_or("write two regions and the time from one to the other, such as eu:us=45ms")?;
-    let delay = humantime::parse_duration(delay)
-        .map_err(|error| format!("\"{delay}\" is not a duration such as 45ms: {error}"))?;
+    let (between, delay) = parts.ok_or("expected REGION:REGION=LATENCY, such as eu:us=45ms")?;
+    let delay = humantime::parse_duration(delay).map_err(|error| {
+        format!("invalid duration '{delay}': {error}; expected a value such as 45ms")
+    })?;
     Ok(RegionLatency { between, delay })
 }
 
@@ -104,8 +102,8 @@ fn check_count(nodes: u16, no_node_limit: bool) -> Result<(), Failure> {
     }
     let gigabytes = |megabytes| f64::from(u32::from(nodes) * megabytes) / 1000.0;
     Err(Failure::Usage(format!(
-        "{nodes} nodes on one machine take about {:.1} GB of memory and {:.1} GB of disk before \
-         they store anything: ask for at most {NODES_MAX}, or use --no-node-limit if you mean it",
+        "too many nodes: {nodes} nodes need about {:.1} GB of memory and {:.1} GB of disk when \
+         empty (limit {NODES_MAX} nodes); use --no-node-limit to override",
         gigabytes(NODE_MEMORY_MB),
         gigabytes(NODE_DISK_MB)
     )))
@@ -133,7 +131,7 @@ impl DevArgs {
             let state_file = local::path().and_then(|path| {
                 local::publish(&path, &local_cluster).unwrap_or_else(|error| {
                     output::remark(&format!(
-                        "cannot write {}, where the other commands look for this cluster: {error}",
+                        "failed to write cluster discovery file {}: {error}",
                         path.display()
                     ));
                     None
@@ -143,30 +141,30 @@ impl DevArgs {
             let ready = timeout(READY_MAX, until_ready(cluster.client_config().to_owned()));
             tokio::select! {
                 signal = &mut stop => {
-                    output::remark(&format!("{signal}: closing"));
+                    output::remark(&format!("received {signal}, shutting down"));
                     drop(state_file);
                     return cluster.stop().map_err(Failure::new);
                 }
                 waited = ready => if waited.is_err() {
-                    output::remark("some nodes are not ready yet: `quorate status` says why");
+                    output::remark("some nodes are not ready yet; see `quorate status`");
                 },
             }
             show(&cluster, format, state_file.is_some())?;
             let redis = cluster.nodes()[0].redis.as_str();
             if chooses_port && !redis.ends_with(&format!(":{REDIS_PORT}")) {
                 output::remark(&format!(
-                    "port {REDIS_PORT} is in use, perhaps by a Redis server: Redis clients reach \
-                     this cluster at the addresses above (--redis-port chooses others)"
+                    "port {REDIS_PORT} is in use, so Redis is served on the ports listed above; \
+                     override with --redis-port"
                 ));
             }
             let ended = tokio::select! {
                 signal = stop => {
-                    output::remark(&format!("{signal}: closing"));
+                    output::remark(&format!("received {signal}, shutting down"));
                     Ok(())
                 }
                 (node, end) = cluster.wait() => Err(Failure::new(match end {
-                    Ok(()) => format!("{node} ended unexpectedly"),
-                    Err(failure) => format!("{node} ended unexpectedly: {failure}"),
+                    Ok(()) => format!("{node} exited unexpectedly"),
+                    Err(failure) => format!("{node} exited unexpectedly: {failure}"),
                 })),
             };
             // Other commands must not find this cluster while it stops.
@@ -218,10 +216,10 @@ fn show(cluster: &DevCluster, format: Format, is_discoverable: bool) -> Result<(
         output::lines(&latency(cluster))?;
     }
     let find = if is_discoverable {
-        "The other commands find this cluster automatically. To choose it explicitly:".to_owned()
+        "Other commands discover this cluster automatically. To select it explicitly:".to_owned()
     } else {
-        "The other commands cannot find this cluster automatically, because another `quorate dev` \
-         is running or the state file cannot be written. Tell them where it is:"
+        "Automatic discovery is unavailable: another `quorate dev` is running or the state file \
+         is not writable. To select this cluster:"
             .to_owned()
     };
     let url = nodes.first().map_or("", |node| node.url.as_str());
@@ -262,10 +260,9 @@ fn latency(cluster: &DevCluster) -> String {
     let distances: Vec<String> = distances.collect();
     let other = other_region(cluster.nodes());
     format!(
-        "\nSimulated latency, one way: {}.\n\
-         An HTTP client is in the region of the node that it asks.\n\
-         To place a QUIC client in {other}:\n\
-         \x20 export QUORATE_CONFIG={}/client-{other}.toml",
+        "\nSimulated one-way latency: {}.\nHTTP clients are in the region of the node they \
+         connect to.\nTo run a QUIC client in {other}:\n\x20 export \
+         QUORATE_CONFIG={}/client-{other}.toml",
         distances.join(", "),
         cluster.dir().display()
     )

@@ -8,51 +8,49 @@ use quorate_server::EnrollOptions;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
-/// Make the certificate and configuration of a node or a machine that is to join
+/// Generate the certificate and configuration for a new node or machine
 ///
-/// DIR is the directory that `quorate init` made for the cluster. Its CA key signs the certificate.
-/// The command writes NAME.toml and the directory NAME there. The node's host needs only these two.
-/// The running cluster does not change: the node joins with `quorate cluster join`.
+/// DIR is the cluster directory created by `quorate init`, whose CA key signs the certificate.
+/// Writes NAME.toml and the directory NAME to DIR; copy both to the node's host. The running
+/// cluster is not changed: add the node with `quorate cluster join`.
 #[derive(clap::Args)]
 pub(crate) struct EnrollArgs {
-    /// The cluster's directory
+    /// Cluster directory
     dir: PathBuf,
 
-    /// The node's name [default: node-I, with the next free number]
+    /// Node name [default: node-I, with the next free number]
     #[arg(long)]
     name: Option<String>,
 
-    /// Enroll a new machine with this number of nodes, which one process runs
+    /// Enroll a machine that runs this many nodes in one process
     ///
     /// The command writes MACHINE.toml, MACHINE.json and a directory for each node. MACHINE is the
     /// value of --machine, or machine-I. The nodes get consecutive ports.
     #[arg(long, value_name = "N", conflicts_with = "name")]
     nodes: Option<NonZeroU16>,
 
-    /// The node's region [default: that of the cluster's first node]
+    /// Region [default: the region of the first node]
     #[arg(long)]
     region: Option<String>,
 
-    /// The node's failure domain within the region [default: the machine's name]
+    /// Zone (failure domain within the region) [default: the machine name]
     #[arg(long)]
     zone: Option<String>,
 
-    /// The machine, if other nodes run on it too: copies of a key never share a machine [default:
-    /// the node's name]
+    /// Machine name, if shared with other nodes; replicas of a key never share a machine [default:
+    /// the node name]
     #[arg(long)]
     machine: Option<String>,
 
-    /// The node's capacity relative to the others
+    /// Relative capacity
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     weight: u32,
 
-    /// The host name or address of the node [default: 127.0.0.1, if all other nodes are on this
-    /// machine]
+    /// Host name or address [default: 127.0.0.1, if all other nodes are local]
     #[arg(long)]
     host: Option<String>,
 
-    /// The port of the node: UDP for QUIC, TCP for HTTP [default: the next after those of the
-    /// cluster's nodes]
+    /// Port for QUIC (UDP) and HTTP (TCP) [default: the next port after those of existing nodes]
     #[arg(long)]
     port: Option<u16>,
 }
@@ -88,10 +86,10 @@ impl EnrollArgs {
 }
 
 fn show(name: &str, config: &Path, description: &Path) -> Result<(), Failure> {
-    output::line(&format!("{name} is enrolled: {}", config.display()))?;
+    output::line(&format!("Enrolled {name}: {}", config.display()))?;
     output::remark(&format!(
-        "\nStart it with: quorate server --config {}\n\
-         Then let it join with: quorate cluster join {}",
+        "\nStart it with: quorate server --config {}\nThen stage the join with: quorate cluster \
+         join {}",
         config.display(),
         description.display()
     ));

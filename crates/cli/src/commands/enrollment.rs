@@ -1,4 +1,4 @@
-//! Chooses the enrollment of a certificate that is no renewal: the lowest one that is not revoked.
+//! Chooses the enrollment for a newly issued certificate: the lowest one that is not revoked.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ pub(crate) async fn for_new_volume(
     let client = connect(authority, addresses).await?;
     let known = client.layouts().await.map_err(Failure::new)?;
     if known.live.node(node).is_some() && known.live.newest().node(node).is_none() {
-        return Err(Failure::new("its removal is still in progress"));
+        return Err(Failure::new("node removal is still in progress"));
     }
     for_node(&client, node, None).await
 }
@@ -110,8 +110,8 @@ pub(crate) async fn check_can_join(
     // The client does not connect to a revoked node.
     if keeps_old || (valid > 0 && client.probe(node, PROBE_TIMEOUT).await.is_err()) {
         return Err(Failure::new(format!(
-            "{0} was removed or revoked, and does not respond with a new certificate: start it \
-             with the files of `quorate certificates issue {0} DIR`",
+            "{0} was removed or revoked and has not presented a new certificate; start it with \
+             the files from `quorate certificates issue {0} DIR`",
             node.name
         )));
     }
@@ -151,6 +151,6 @@ async fn revoke_somewhere(client: &Client, revoked: &Revocations) -> Result<(), 
         }
     }
     Err(Failure::new(format!(
-        "cannot revoke the previous enrollment: {last}"
+        "failed to revoke the previous enrollment: {last}"
     )))
 }

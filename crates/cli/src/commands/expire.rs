@@ -11,26 +11,28 @@ use crate::options::{self, WriteArgs};
 use crate::output::{self, Format};
 use crate::request::KeyArgs;
 
-/// Set how long a value lives from now on
+/// Set a key's TTL
 ///
-/// The value can be of any kind, and stays as it is. The exit code is 3 if the key is absent.
+/// Works with any bucket kind and does not modify the value. The exit code is 3 if the key does not
+/// exist.
 #[derive(Args)]
 pub(crate) struct ExpireArgs {
     #[command(flatten)]
     target: TargetArgs,
 
-    /// The time to live, from 1s to 10 years, or none for no expiry
+    /// TTL, from 1s to 10 years, or none for no expiry
     #[arg(value_name = "DURATION", value_parser = options::lifetime)]
     ttl: Lifetime,
 
-    /// Change nothing if the value would expire earlier than before
+    /// Never shorten the current TTL
     #[arg(long)]
     extend_only: bool,
 }
 
-/// Keep a value until it is deleted, although it had a time to live
+/// Remove a key's TTL
 ///
-/// The value can be of any kind, and stays as it is. The exit code is 3 if the key is absent.
+/// Works with any bucket kind and does not modify the value. The exit code is 3 if the key does not
+/// exist.
 #[derive(Args)]
 pub(crate) struct PersistArgs {
     #[command(flatten)]

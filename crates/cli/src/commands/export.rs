@@ -19,18 +19,18 @@ use crate::output::{self, Format, human_bytes};
 use crate::progress::RunProgress;
 use crate::runtime;
 
-/// Write buckets as lines of JSON
+/// Export buckets as JSON Lines
 ///
 /// Each key is one line with "bucket", "key", "value" or "value_base64", "content_type", "meta",
-/// and "expires" if the value expires. A key with siblings has "siblings" with all of them.
-/// Counters, sets and maps have "type" and "value". Before the keys of a bucket that was created, a
-/// line has its "properties". `quorate import` restores exactly what was exported.
+/// and "expires" if it has a TTL. Siblings are listed in "siblings". Counters, sets and maps have
+/// "type" and "value". An explicitly created bucket starts with a "properties" line. `quorate
+/// import` restores exactly what was exported.
 ///
-/// Keys are written in order. Keys that change during the export may or may not be included. An
-/// interrupted export cannot be continued: remove its file, and run it again.
+/// Keys are written in order. Concurrent writes may or may not be included. An interrupted export
+/// cannot be resumed: remove the file and retry.
 #[derive(clap::Args)]
 pub(crate) struct ExportArgs {
-    /// The buckets
+    /// Buckets to export
     #[arg(required = true, value_name = "BUCKET")]
     buckets: Vec<String>,
 
@@ -38,7 +38,7 @@ pub(crate) struct ExportArgs {
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 
-    /// Only keys with this prefix
+    /// Export only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
 
@@ -85,7 +85,7 @@ impl ExportArgs {
         match format {
             // The exported lines went to standard output, so the summary goes to standard error.
             _ if self.file.is_none() => output::remark(&format!(
-                "{keys} keys, {} in {seconds:.1} s; {siblings} of them with siblings",
+                "{keys} keys, {} in {seconds:.1} s; {siblings} with siblings",
                 human_bytes(bytes)
             )),
             Format::Json => output::json(&json!({
@@ -96,7 +96,7 @@ impl ExportArgs {
                 "seconds": seconds,
             }))?,
             Format::Table => output::line(&format!(
-                "{keys} keys, {} in {seconds:.1} s; {siblings} of them with siblings",
+                "{keys} keys, {} in {seconds:.1} s; {siblings} with siblings",
                 human_bytes(bytes)
             ))?,
         }
@@ -128,12 +128,12 @@ impl ExportArgs {
         }
         progress.finish();
         let why = match (writer.finish().result, ended) {
-            (Err(error), _) => format!("cannot write: {error}"),
+            (Err(error), _) => format!("failed to write output: {error}"),
             (Ok(()), Err(ExportError::Failed(why))) => why,
             (Ok(()), _) => return Ok(counts),
         };
         Err(Failure::new(format!(
-            "{why}\nThe output is incomplete: remove it, and export again."
+            "{why}\nThe output is incomplete; remove it and retry the export."
         )))
     }
 
@@ -155,9 +155,7 @@ impl ExportArgs {
             match describe().await {
                 Ok(Some(bucket)) => return Ok(bucket),
                 Ok(None) => {
-                    return Err(Failure::NotFound(format!(
-                        "there is no bucket '{name}': it was never created and has no keys"
-                    )));
+                    return Err(Failure::NotFound(format!("bucket not found: '{name}'")));
                 }
                 Err(error) if retries.wait(&error).await => {}
                 Err(error) => {
@@ -243,7 +241,7 @@ impl ExportArgs {
 fn create(path: &Path) -> Result<File, Failure> {
     File::create_new(path).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => Failure::new(format!(
-            "{} exists already: remove it, or choose another name",
+            "{} already exists; remove it or choose another name",
             path.display()
         )),
         _ => Failure::io(format!("create {}", path.display()), &error),

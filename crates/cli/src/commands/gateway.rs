@@ -14,18 +14,17 @@ use crate::runtime;
 /// The pause between two attempts to connect to the cluster.
 const RETRY_EVERY: Duration = Duration::from_secs(1);
 
-/// Serve HTTP and Redis clients of a cluster, without storing data
+/// Run a stateless HTTP and Redis gateway
 ///
-/// It needs a client.toml, like any client of the cluster, and passes each request to a node that
-/// has the data. Applications then need no access to the network of the nodes. Any number of
-/// gateways can run behind a load balancer. On SIGTERM or SIGINT it finishes the current requests
-/// and exits.
+/// The gateway connects with a client.toml and forwards each request to a replica, so applications
+/// need no access to the cluster network. Any number of gateways can run behind a load balancer. On
+/// SIGTERM or SIGINT, it drains in-flight requests and exits.
 #[derive(clap::Args)]
 pub(crate) struct GatewayArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
 
-    /// The format of the log: "text" for people, or "json" for programs, with one document per line
+    /// Log format: "text" or "json" (one object per line)
     #[arg(
         long,
         value_name = "FORMAT",
@@ -59,19 +58,21 @@ impl GatewayArgs {
                     signal = &mut stop => break signal,
                 }
             };
-            info!(signal, "closing");
+            info!(signal, "shutting down");
             gateway.stop().await;
             Ok(())
         })
     }
 }
 
-/// Connects to the cluster. Tries again until it succeeds, because a gateway may start before the
+/// Connects to the cluster. Retries until it succeeds, because a gateway may start before the
 /// nodes, or before they know its certificate.
 async fn connect(cluster: &ClusterArgs) -> Result<Client, Failure> {
     loop {
         match Client::connect(cluster.load()?).await {
-            Err(error) if error.is_retryable() => warn!(%error, "trying again"),
+            Err(error) if error.is_retryable() => {
+                warn!(%error, "failed to connect to cluster, retrying")
+            }
             result => return result.map_err(Failure::new),
         }
         tokio::time::sleep(RETRY_EVERY).await;

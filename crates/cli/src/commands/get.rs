@@ -15,9 +15,9 @@ use crate::request::KeyArgs;
 
 /// Read a key
 ///
-/// A single value is printed unchanged, byte for byte. Only in a terminal, a line break follows,
-/// and control characters are escaped. Counters, sets and maps are printed as by their own
-/// commands, and the values of Redis clients as JSON. The exit code is 3 if the key is absent.
+/// A single value is printed verbatim. On a terminal, control characters are escaped and a newline
+/// is appended. Counters, sets and maps use the format of their own commands, and Redis values are
+/// printed as JSON. The exit code is 3 if the key does not exist.
 ///
 /// If the key has siblings, they are listed on standard error and the exit code is 6. With -o json,
 /// all siblings are printed with their context and metadata, and the exit code is 0.
@@ -82,7 +82,7 @@ impl GetArgs {
             Some(entry) => match (CrdtValue::try_from(entry.clone()), &self.file) {
                 (Ok(_), Some(_)) => {
                     return Err(Failure::new(
-                        "--file is not for counters, sets, maps and the values of Redis clients",
+                        "--file is not supported for counters, sets, maps or Redis values",
                     ));
                 }
                 (Ok(shown), None) => {
@@ -161,7 +161,7 @@ impl<'a> SiblingOutput<'a> {
 fn excerpt(data: &[u8]) -> String {
     const CHARS_MAX: usize = 40;
     let Ok(text) = std::str::from_utf8(data) else {
-        return "(not text)".to_owned();
+        return "(binary)".to_owned();
     };
     let mut shown: String = text
         .chars()
@@ -181,7 +181,7 @@ mod tests {
     #[test]
     fn an_excerpt_is_one_line_without_control_characters() {
         assert_eq!(excerpt(b"a\nb\x1b[2J"), "a b [2J");
-        assert_eq!(excerpt(b"\xff\x00"), "(not text)");
+        assert_eq!(excerpt(b"\xff\x00"), "(binary)");
         assert_eq!(
             excerpt("ä".repeat(41).as_bytes()),
             format!("{}…", "ä".repeat(40))

@@ -20,36 +20,33 @@ use crate::problems::ErrorReport;
 use crate::runtime;
 use crate::tree::{Root, SkipReason};
 
-/// Import the output of an export, every file of a directory, or the data of a Redis server
+/// Import data from an export, a directory or a Redis server
 ///
-/// Reads lines of JSON from FILE or standard input, in the format of `quorate export`. Each line
-/// has "bucket" and "key". A plain value has "value" or "value_base64", and optionally
-/// "content_type", "meta" and "expires". Several values are a list "siblings". A counter, set or
-/// map has "type" and "value". A line with "bucket" and "properties" creates the bucket if it does
-/// not exist. An existing bucket keeps its properties and its keyspace. So to move a bucket to
-/// another set, create a new bucket there, and give it as --bucket. Expired values are skipped and
-/// counted.
+/// Reads JSON Lines in the `quorate export` format from FILE or standard input. Each line has
+/// "bucket" and "key". A plain value has "value" or "value_base64", and optionally "content_type",
+/// "meta" and "expires". Siblings are listed in "siblings". A counter, set or map has "type" and
+/// "value". A line with "bucket" and "properties" creates the bucket if it does not exist. An
+/// existing bucket keeps its properties and keyspace: to move data to another keyspace, create a
+/// bucket there and pass it as --bucket. Expired values are skipped and counted.
 ///
-/// Each key is read before it is written. If it already has exactly the content of its line, it is
-/// left alone. Otherwise its content is replaced by that of the line. So if an import was
-/// interrupted, run it again.
+/// Each key is read first and overwritten only if it differs, so an interrupted import is safe to
+/// rerun.
 ///
 /// With --dir every file of a directory becomes a key of BUCKET. The key is the path relative to
 /// the directory, with '/' as the separator. Symbolic links, names that are not UTF-8, and files
 /// that are too large or have too long a key are skipped and reported.
 ///
-/// With --from all databases of a running Redis or Valkey are copied, with their expiry times.
-/// Database 3 goes to the bucket redis-3. A key arrives whole or not at all. The keys that do not
-/// fit are listed, and the exit code is then 1.
+/// With --from, copies all databases from a running Redis or Valkey server, including TTLs.
+/// Database 3 maps to the bucket redis-3. Each key is imported atomically. Incompatible keys are
+/// listed, and result in exit code 1.
 #[derive(clap::Args)]
 pub(crate) struct ImportArgs {
-    /// The bucket, with --dir; otherwise a file of lines, or - for standard input, which is the
-    /// default
+    /// Input file, or - for standard input (the default); with --dir, the target bucket
     #[arg(value_name = "FILE|BUCKET")]
     from: Option<String>,
 
-    /// A directory; with NAME=PATH the keys begin with NAME/; may be repeated. If the path contains
-    /// '=', begin it with / or ./
+    /// Directory to import (repeatable); NAME=PATH adds the key prefix NAME/. A path containing '='
+    /// must start with / or ./
     #[arg(
         long = "dir",
         value_name = "[NAME=]PATH",
@@ -58,7 +55,7 @@ pub(crate) struct ImportArgs {
     )]
     dirs: Vec<Root>,
 
-    /// The largest value that --dir and --from import, in bytes: use the nodes' value_bytes_max
+    /// Maximum value size for --dir and --from, in bytes; should match the nodes' value_bytes_max
     #[arg(long, value_name = "BYTES", default_value_t = VALUE_BYTES_MAX as u64)]
     value_bytes_max: u64,
 
@@ -104,7 +101,9 @@ impl ImportArgs {
         }
         // The error for a missing file would show the password.
         if self.from.as_ref().is_some_and(|from| from.contains("://")) {
-            return Err(Failure::Usage("put --from before a URL".to_owned()));
+            return Err(Failure::Usage(
+                "expected a file but got a URL; use --from to import from a server".to_owned(),
+            ));
         }
         if self.dirs.is_empty() {
             let file = self.from.filter(|from| from != "-").map(PathBuf::from);

@@ -39,7 +39,7 @@ const REPORTED_MAX: u64 = 20;
 /// How lines are processed.
 #[derive(clap::Args)]
 pub(crate) struct LineImportArgs {
-    /// Store every line in this bucket, whichever bucket it names
+    /// Target bucket; overrides the bucket in each line
     #[arg(long)]
     bucket: Option<String>,
 
@@ -109,7 +109,7 @@ pub(crate) fn run(
     })?;
     if let Err(why) = ended {
         return Err(Failure::new(format!(
-            "{why}\nAll lines before it are stored. Import the same lines again to store the rest."
+            "{why}\nAll preceding lines were imported; rerun the import to store the rest."
         )));
     }
     let seconds = began.elapsed().as_secs_f64();
@@ -132,7 +132,7 @@ pub(crate) fn run(
         })),
         Format::Table => output::line(&format!(
             "{} keys, {} in {seconds:.1} s: {stored} stored, {unchanged} unchanged, {expired} \
-             expired, {bad} left out",
+             expired, {bad} skipped",
             stored + unchanged,
             human_bytes(bytes),
         )),
@@ -144,7 +144,7 @@ fn open(file: Option<&Path>) -> Result<(Box<dyn Read + Send>, Option<u64>), Fail
     let Some(path) = file else {
         let stdin = io::stdin();
         if stdin.is_terminal() {
-            output::remark("reading lines from the terminal; Ctrl-D ends it");
+            output::remark("reading lines from the terminal; press Ctrl-D to finish");
         }
         return Ok((Box::new(stdin), None));
     };
@@ -153,7 +153,7 @@ fn open(file: Option<&Path>) -> Result<(Box<dyn Read + Send>, Option<u64>), Fail
     let metadata = file.metadata().map_err(failed)?;
     if metadata.is_dir() {
         return Err(Failure::new(format!(
-            "{path} is a directory: quorate import --dir {path} BUCKET stores its files",
+            "{path} is a directory; use `quorate import --dir {path} BUCKET`",
             path = path.display()
         )));
     }
@@ -227,11 +227,11 @@ async fn store_all(
             batch = batches.recv(), if wants_more => match batch {
                 Some(Ok(batch)) => waiting = batch.into_iter(),
                 Some(Err(ReadError::Unreadable(error))) => broken = Some(
-                    format!("cannot continue reading: {error}"),
+                    format!("failed to read input: {error}"),
                 ),
                 Some(Err(ReadError::TooLong(number))) => broken = Some(format!(
-                    "line {number} is longer than {LINE_BYTES_MAX} bytes, which is more than the \
-                     largest values need: is this a file of JSON lines?"
+                    "line {number} too long (limit {LINE_BYTES_MAX} bytes); check that the \
+                     input is in JSON Lines format"
                 )),
                 None => open = false,
             },
@@ -270,9 +270,9 @@ async fn store_all(
 fn report_skipped(counts: &mut ImportStats, number: u64, why: &str) {
     counts.bad += 1;
     if counts.bad <= REPORTED_MAX {
-        output::remark(&format!("left out line {number}: {why}"));
+        output::remark(&format!("skipped line {number}: {why}"));
     } else if counts.bad == REPORTED_MAX + 1 {
-        output::remark("left out more lines, which are counted at the end");
+        output::remark("further skipped lines are not shown; see the summary for the total");
     }
 }
 
@@ -337,8 +337,8 @@ async fn store(
                 ) =>
             {
                 break LineOutcome::Failed(
-                    "a counter, set or map must be imported with --w quorum, each_quorum or all: \
-                     with fewer replicas the next import might count it again"
+                    "write quorum too low for an idempotent import of counters, sets or maps; \
+                     use --w quorum, each_quorum or all"
                         .to_owned(),
                 );
             }
@@ -370,8 +370,8 @@ async fn store(
                 }
                 Some(Rejection::SiblingsTooLarge { size, limit }) => {
                     break LineOutcome::Bad(format!(
-                        "its siblings have {size} bytes together, and the limit of the nodes is \
-                         {limit}: raise value_bytes_max in their configuration"
+                        "siblings too large: {size} bytes in total (limit {limit}); raise \
+                         value_bytes_max on the nodes"
                     ));
                 }
                 // This line is wrong. Any other rejection would affect every line.

@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::options::ValidityArgs;
 use crate::output::{self, Format};
 
-/// Make a cluster's certificates and configurations, ready to start
+/// Generate certificates and configuration files for a new cluster
 ///
 /// Creates a cluster CA, node-I.toml and a certificate for each node, and client.toml for clients.
 /// With --nodes-per-machine, there is one file machine-I.toml for all nodes of a machine.
@@ -16,33 +16,32 @@ use crate::output::{self, Format};
 /// private key stays in DIR/ca. It is needed only to enroll nodes and to renew certificates.
 #[derive(clap::Args)]
 pub(crate) struct InitArgs {
-    /// The directory for the files; it must not contain a cluster yet
+    /// Output directory; must not already contain a cluster
     dir: PathBuf,
 
-    /// Number of nodes [default: enough for one machine on each host, or for 3 machines if there is
-    /// one host]
+    /// Number of nodes [default: enough for one machine per host, or 3 machines on a single host]
     #[arg(long)]
     nodes: Option<u16>,
 
-    /// Number of nodes on each machine, to use all of its cores: one for each core
+    /// Nodes per machine; use one per CPU core
     ///
-    /// One process runs all nodes of a machine. Copies of a key never share a machine.
+    /// One process runs all nodes on a machine. Replicas of a key never share a machine.
     #[arg(long, value_name = "N", default_value_t = 1)]
     nodes_per_machine: u16,
 
-    /// Number of partitions: a power of two up to 4096 [default: 256 for up to 24 nodes in a
-    /// region, and more for more nodes]
+    /// Number of partitions: a power of two up to 4096 [default: 256 for up to 24 nodes per region,
+    /// higher for larger clusters]
     ///
-    /// The number cannot be changed later. Choose at least four for each node that a region will
-    /// ever have. More partitions make listings slower.
+    /// Cannot be changed later. Allow at least four per node at the largest expected region size.
+    /// More partitions make listings slower.
     #[arg(long, value_name = "N")]
     partitions: Option<u16>,
 
-    /// The regions, to which the machines are assigned in turn
+    /// Regions to assign machines to, round-robin
     #[arg(long, value_name = "REGION,…", value_delimiter = ',')]
     regions: Vec<String>,
 
-    /// The host name or address of the nodes: one for all, or one for each machine
+    /// Host names or addresses: one for all machines, or one per machine
     #[arg(
         long,
         value_name = "HOST,…",
@@ -116,10 +115,9 @@ impl InitArgs {
         }
         output::lines(&table.trim_fmt())?;
         output::remark(&format!(
-            "\nStart each {} with: quorate server --config FILE\n\
-             If the data is stored elsewhere, run once on one node: quorate create-cluster \
-             --config FILE\n\
-             Then speak to them with: export QUORATE_CONFIG={}",
+            "\nStart each {} with: quorate server --config FILE\nIf you use other data \
+             directories, run once on one node: quorate create-cluster --config FILE\nThen \
+             configure the CLI with: export QUORATE_CONFIG={}",
             if self.nodes_per_machine == 1 {
                 "node"
             } else {

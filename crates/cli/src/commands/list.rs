@@ -18,21 +18,21 @@ use crate::runtime;
 /// request cost less for each key. With fewer keys, the first ones arrive sooner.
 const PAGE_KEYS: u32 = 4_000;
 
-/// List the keys of a bucket
+/// List keys in a bucket
 ///
-/// Prints one line for each key that has a value, in byte order, as the keys arrive. A key that has
-/// control characters or begins with a quotation mark is printed as a JSON string. With -o json,
-/// each line is {"key":"..."}. The listing is complete as long as r replicas of every partition can
-/// be reached. If it fails, the exit code is 1, and the keys printed so far are correct.
+/// Streams live keys in byte order, one per line. A key that contains control characters or starts
+/// with a quotation mark is printed as a JSON string. With -o json, each line is {"key":"..."}. A
+/// complete listing requires r reachable replicas of every partition. On failure, the exit code is
+/// 1, and the keys printed so far are valid.
 ///
-/// With --values, each line has the key, a tab and the value. A key with siblings has a line for
-/// each of them. With -o json, the lines are those of an export.
+/// With --values, prints tab-separated keys and values, one line per sibling. With -o json, uses
+/// the export format.
 #[derive(clap::Args)]
 pub(crate) struct ListArgs {
-    /// The bucket
+    /// Bucket name
     bucket: String,
 
-    /// Only keys with this prefix
+    /// List only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
 
@@ -40,19 +40,19 @@ pub(crate) struct ListArgs {
     #[arg(long)]
     values: bool,
 
-    /// Begin with the greatest key
+    /// List in descending order
     #[arg(long)]
     reverse: bool,
 
-    /// Only this key and greater ones
+    /// Lower bound (inclusive)
     #[arg(long, value_name = "KEY")]
     start: Option<String>,
 
-    /// Only keys less than this one
+    /// Upper bound (exclusive)
     #[arg(long, value_name = "KEY")]
     end: Option<String>,
 
-    /// Only keys after this one, which need not exist. With --reverse, only lesser keys
+    /// Resume after this key in listing order; the key need not exist
     #[arg(long, value_name = "KEY")]
     after: Option<String>,
 
@@ -136,7 +136,7 @@ pub(super) fn lines(bucket: &str, entry: quorate_client::Entry, format: Format) 
         ndjson::LineContent::Values(values) => {
             let text = |stored: &StoredValue| match std::str::from_utf8(&stored.value.data) {
                 Ok(text) => line(text),
-                Err(_) => line(&format!("({} bytes, not text)", stored.value.data.len())),
+                Err(_) => line(&format!("({} bytes, binary)", stored.value.data.len())),
             };
             values.iter().map(text).collect()
         }
@@ -174,7 +174,7 @@ async fn print<T>(
     let WriterStats { last, result } = writer.finish();
     let ended = match result {
         Ok(()) => ended.map_err(|error| error.to_string()),
-        Err(error) => Err(format!("cannot write: {error}")),
+        Err(error) => Err(format!("failed to write output: {error}")),
     };
     ended.map_err(|why| match last {
         Some(last) => Failure::new(format!("{why}\n{}", how_to_continue(&last))),
@@ -185,8 +185,7 @@ async fn print<T>(
 /// How to continue a listing whose last complete line belongs to this key.
 fn how_to_continue(last: &str) -> String {
     format!(
-        "to continue where it stopped: --after {}\n\
-         If the output has more after this key, remove it first.",
+        "to resume, rerun with: --after {}\nFirst remove any output that follows this key.",
         output::shell_word(last)
     )
 }

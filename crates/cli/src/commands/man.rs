@@ -10,13 +10,13 @@ use serde_json::json;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
-/// Print the manual page, or write the pages of all commands
+/// Generate man pages
 ///
 /// To read one: `quorate man | man -l -`. To install all: `quorate man --dir
 /// /usr/local/share/man/man1`.
 #[derive(clap::Args)]
 pub(crate) struct ManArgs {
-    /// Write one page for each command into this directory, which is created if necessary
+    /// Write one page per command to this directory, creating it if necessary
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
@@ -29,13 +29,17 @@ impl ManArgs {
             return output::bytes(&render(command)?);
         };
         fs::create_dir_all(&dir)
-            .map_err(|error| Failure::io(format_args!("make {}", dir.display()), &error))?;
+            .map_err(|error| Failure::io(format_args!("create {}", dir.display()), &error))?;
         let mut written = Vec::new();
         write(&dir, command, "quorate", &mut written)?;
         match format {
             Format::Json => output::json(&json!({ "pages": written })),
             Format::Table => {
-                output::remark(&format!("{} pages in {}", written.len(), dir.display()));
+                output::remark(&format!(
+                    "Wrote {} pages to {}",
+                    written.len(),
+                    dir.display()
+                ));
                 Ok(())
             }
         }
@@ -71,6 +75,6 @@ fn render(command: Command) -> Result<Vec<u8>, Failure> {
     let mut page = Vec::new();
     Page::new(command)
         .render(&mut page)
-        .map_err(|error| Failure::io("write the page", &error))?;
+        .map_err(|error| Failure::io("write the man page", &error))?;
     Ok(page)
 }

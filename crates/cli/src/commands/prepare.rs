@@ -19,33 +19,32 @@ use crate::runtime;
 /// The pause between two attempts to add the node to the layout.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Make the files of a node in a container, and add the node to the cluster
+/// Provision a containerized node and add it to the cluster
 ///
-/// Run it before `quorate server`, in a container of its own, because it needs the CA's key. It
-/// writes NAME.toml and its files to DIR. A node that is not in the first layout joins: the command
-/// waits until the cluster can change, and applies the change at once. Start the node directly
-/// afterwards.
+/// Run this before `quorate server`, in a separate container because it needs the CA key. Writes
+/// NAME.toml and related files to DIR. If the node is not in the initial layout, waits until a
+/// layout change is possible and applies the join. Start the node immediately afterwards.
 ///
 /// If DIR exists, the command updates the node's trusted CAs, and renews its certificate if that is
 /// due or was signed by a previous CA.
 #[derive(clap::Args)]
 pub(crate) struct PrepareArgs {
-    /// The directory that `quorate init` made, or one with copies of its files layout.json,
-    /// ca/ca.pem, ca/ca.key, ca/ca.conf and ca/secret
+    /// Cluster directory created by `quorate init`, or a copy containing layout.json, ca/ca.pem,
+    /// ca/ca.key, ca/ca.conf and ca/secret
     cluster: PathBuf,
 
     /// The directory for the node's files and data
     dir: PathBuf,
 
-    /// The node's name. The number at its end is the node's id, such as 4 for node-4
+    /// Node name; the numeric suffix is the node id, such as 4 for node-4
     #[arg(long)]
     name: String,
 
-    /// The host name or address at which other nodes reach the node
+    /// Host name or address to advertise to peers
     #[arg(long)]
     host: String,
 
-    /// The node's failure domain, if it joins [default: the node's name]
+    /// Zone (failure domain) for a joining node [default: the node name]
     #[arg(long)]
     zone: Option<String>,
 
@@ -57,7 +56,7 @@ pub(crate) struct PrepareArgs {
 impl PrepareArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let dir = std::path::absolute(&self.dir);
-        let dir = dir.map_err(|error| Failure::io("use the directory", &error))?;
+        let dir = dir.map_err(|error| Failure::io("resolve the directory path", &error))?;
         // Kubernetes passes an empty text if it does not know the zone.
         let zone = self.zone.as_deref().filter(|zone| !zone.is_empty());
         let container = Container::new(&self.cluster, &self.name, &self.host, zone);
@@ -82,11 +81,11 @@ impl PrepareArgs {
     async fn prepare(&self, container: &Container, dir: &Path) -> Result<&'static str, Failure> {
         let state = if !dir.exists() {
             self.create(container, dir).await?;
-            "is made"
+            "created"
         } else if container.renew(dir).map_err(Failure::new)? {
-            "has a renewed certificate"
+            "certificate renewed"
         } else {
-            "exists already"
+            "already exists"
         };
         if let Some(client_dir) = &self.client_dir {
             self.write_client(container, client_dir).await?;
@@ -98,7 +97,7 @@ impl PrepareArgs {
     async fn create(&self, container: &Container, dir: &Path) -> Result<(), Failure> {
         let parent = dir.parent().unwrap_or(Path::new("/"));
         let temporary = || {
-            tempfile::tempdir_in(parent).map_err(|error| Failure::io("make a directory", &error))
+            tempfile::tempdir_in(parent).map_err(|error| Failure::io("create directory", &error))
         };
         let (authority, seeds, node) = (container.authority(), container.seeds(), &container.node);
         let enrollment = if container.is_founder {
@@ -106,8 +105,8 @@ impl PrepareArgs {
             // It cannot wait, because no node responds in a new cluster.
             current.unwrap_or_else(|why| {
                 output::remark(&format!(
-                    "Using enrollment 0, as for a new cluster: {why}. If {} was ever revoked, \
-                     delete its volume again while another node runs.",
+                    "Using enrollment 0 (assuming a new cluster): {why}. If {} was ever \
+                     revoked, recreate its volume while another node is running.",
                     self.name
                 ));
                 0
@@ -133,7 +132,7 @@ impl PrepareArgs {
             self.retry(|| cluster::add(&cluster, node)).await;
         }
         let moved = fs::rename(made, dir).and_then(|()| fs::File::open(parent)?.sync_all());
-        moved.map_err(|error| Failure::io("move the files to their directory", &error))
+        moved.map_err(|error| Failure::io("move files to the node directory", &error))
     }
 
     async fn write_client(&self, container: &Container, dir: &Path) -> Result<(), Failure> {

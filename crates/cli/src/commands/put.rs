@@ -17,13 +17,12 @@ use crate::request::KeyArgs;
 
 /// Store a value
 ///
-/// The value replaces those that the key has. Only puts at the same time leave siblings. With the
-/// context of a get, it replaces only the values that the get returned. With --context none, it
-/// replaces nothing.
+/// Overwrites the current values; only concurrent puts create siblings. With the context of a get,
+/// replaces only the values that were read. With --context none, replaces nothing.
 ///
-/// With a condition, the value is stored only if the condition holds. Otherwise the exit code is 4.
-/// If several clients put with the same condition at the same time, only one succeeds. While nodes
-/// fail or are cut off from each other, two can succeed, and leave siblings.
+/// If a condition fails, nothing is stored and the exit code is 4. Of several concurrent puts with
+/// the same condition, only one succeeds. During node failures or network partitions, two may
+/// succeed and create siblings.
 ///
 /// In a linearizable bucket, only one succeeds even then, and a context is a condition.
 ///
@@ -34,7 +33,7 @@ pub(crate) struct PutArgs {
     #[command(flatten)]
     at: KeyArgs,
 
-    /// The value [default: read from standard input, which must not be empty]
+    /// Value to store [default: read from standard input, which must not be empty]
     #[arg(conflicts_with = "file")]
     value: Option<String>,
 
@@ -42,8 +41,8 @@ pub(crate) struct PutArgs {
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 
-    /// The context of an earlier response for this key: replace exactly the values that were read;
-    /// or none, to keep all values
+    /// Causal context from an earlier response, to replace only the values that were read; none
+    /// keeps all values
     #[arg(long)]
     context: Option<Context>,
 
@@ -71,8 +70,8 @@ impl PutArgs {
         let keeps_ttl = matches!(self.ttl.lifetime(), Some(Lifetime::MsIfNew(_)));
         if self.at.read.any() && condition.is_none() && !keeps_ttl {
             return Err(Failure::Usage(
-                "--r and --pr have no effect on a put without a condition, because it reads \
-                 nothing: leave them out, or add --if-absent, --if-present or --if-match"
+                "--r and --pr have no effect on an unconditional put; remove them, or add \
+                 --if-absent, --if-present or --if-match"
                     .to_owned(),
             ));
         }
@@ -125,7 +124,7 @@ impl PutArgs {
 fn standard_input(is_named: bool) -> Result<Bytes, Failure> {
     let mut stdin = io::stdin().lock();
     if stdin.is_terminal() {
-        output::remark("reading the value from the terminal; Ctrl-D ends it");
+        output::remark("reading the value from the terminal; press Ctrl-D to finish");
     }
     let mut value = Vec::new();
     stdin
@@ -133,8 +132,8 @@ fn standard_input(is_named: bool) -> Result<Bytes, Failure> {
         .map_err(|error| Failure::io("read standard input", &error))?;
     if value.is_empty() && !is_named {
         return Err(Failure::Usage(
-            "there is no value: write quorate put BUCKET KEY VALUE, or add --file - to store the \
-             empty standard input"
+            "missing value: standard input is empty; pass VALUE, or use --file - to store an \
+             empty value"
                 .to_owned(),
         ));
     }
@@ -144,6 +143,6 @@ fn standard_input(is_named: bool) -> Result<Bytes, Failure> {
 fn named_text(argument: &str) -> Result<(String, String), String> {
     match argument.split_once('=') {
         Some((name, text)) if !name.is_empty() => Ok((name.to_owned(), text.to_owned())),
-        _ => Err("write NAME=TEXT".to_owned()),
+        _ => Err("expected NAME=TEXT".to_owned()),
     }
 }

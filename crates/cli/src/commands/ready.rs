@@ -21,14 +21,14 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Wait until a node can serve requests
 ///
-/// It can when it reaches enough other nodes for reads and writes, as its /readyz says. By default,
-/// any of the cluster's endpoints may be ready; choose a certain node with --endpoint.
+/// A node is ready when it can reach enough peers for reads and writes, as reported by /readyz.
+/// Waits for any endpoint by default; use --endpoint to select a node.
 #[derive(clap::Args)]
 pub(crate) struct ReadyArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
 
-    /// How long to wait
+    /// Maximum time to wait
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "30s")]
     timeout: Duration,
 }
@@ -45,11 +45,11 @@ impl ReadyArgs {
                 ),
                 Format::Table => {
                     output::remark(&format!(
-                        "{} is ready: layout {version} of {nodes} nodes",
+                        "{} is ready (layout version {version}, {nodes} nodes)",
                         described.node
                     ));
                     if self.cluster.endpoints.is_empty() && nodes > 1 {
-                        output::remark("To wait for a certain node, add --endpoint HOST:PORT.");
+                        output::remark("To wait for a specific node, add --endpoint HOST:PORT.");
                     }
                     Ok(())
                 }

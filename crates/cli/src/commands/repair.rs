@@ -12,18 +12,18 @@ use crate::output::{self, Format, human_bytes};
 use crate::progress::RunProgress;
 use crate::runtime;
 
-/// Compare all replicas now, and repair the differences
+/// Run an anti-entropy repair on all replicas
 ///
-/// Nodes do this continuously in the background. This command does it at once, and reports the
-/// number of differences and the cost. The exit code is 1 if some replicas could not be compared.
-/// It names replicas that are unreachable.
+/// Anti-entropy runs continuously in the background. This command runs it immediately, and reports
+/// the number of differences, the cost and any unreachable replicas. The exit code is 1 if some
+/// replicas could not be compared.
 #[derive(clap::Args)]
 pub(crate) struct RepairArgs {
-    /// Only the partition with this number
+    /// Repair only this partition
     #[arg(long, value_name = "P")]
     partition: Option<u16>,
 
-    /// Maximum time for one partition
+    /// Timeout per partition
     #[arg(long, value_name = "DURATION", value_parser = request_timeout, default_value = "5m")]
     timeout: Duration,
 
@@ -64,9 +64,9 @@ impl RepairArgs {
                     output::line(&format!("! {what}"))?;
                 }
                 let keys = match repaired.keys {
-                    0 => "no key differed".to_owned(),
-                    1 => "1 key differed and was repaired".to_owned(),
-                    keys => format!("{keys} keys differed and were repaired"),
+                    0 => "no differences found".to_owned(),
+                    1 => "1 key repaired".to_owned(),
+                    keys => format!("{keys} keys repaired"),
                 };
                 output::line(&format!(
                     "{keys}: {partitions} partitions, {} exchanges, {} rounds, {} in {seconds:.1} \

@@ -19,19 +19,19 @@ use crate::runtime;
 
 /// Revoke a token, a client certificate, or a node that is not a member
 ///
-/// A revocation is permanent, covers all renewals of a certificate, and ends open connections. The
-/// command names the nodes that have not confirmed it. They learn of it from their peers.
+/// Revocation is permanent, covers all renewals of a certificate, and closes open connections.
+/// Nodes that have not confirmed it are listed, and receive it later from their peers.
 ///
 /// After revoking `cli`, create a new one with `quorate certificates issue cli DIR`, which needs
 /// the CA key. A node that leaves is revoked automatically once it has delivered its hints. If you
 /// revoke it earlier, it cannot deliver them.
 #[derive(clap::Args)]
 pub(crate) struct RevokeArgs {
-    /// The name of the credential or the node
+    /// Credential or node name
     name: String,
 
-    /// What NAME is, if a credential and a node share it. A certificate is then revoked even if
-    /// `quorate access list` does not show it
+    /// Type of NAME, if ambiguous. Also allows revoking a certificate that `quorate access list`
+    /// does not show
     #[arg(long, value_enum)]
     kind: Option<RevocationTarget>,
 
@@ -43,7 +43,7 @@ pub(crate) struct RevokeArgs {
     cluster: ClusterArgs,
 }
 
-/// What a name stands for.
+/// The type of identity to revoke.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum RevocationTarget {
     Token,
@@ -56,7 +56,7 @@ impl RevokeArgs {
         let name = &self.name;
         if name == CA_CLIENT_NAME {
             return Err(Failure::Usage(
-                "the holder of the CA key cannot be revoked: rotate the CA".to_owned(),
+                "cannot revoke the CA's own identity; rotate the CA instead".to_owned(),
             ));
         }
         let outcomes = runtime::block_on(Box::pin(self.revoke()))?;
@@ -73,7 +73,8 @@ impl RevokeArgs {
                 output::line(&format!("Revoked {name}. All nodes have confirmed."))
             }
             Format::Table => output::line(&format!(
-                "Revoked {name}. Not confirmed by {}: a node accepts it until it reaches a peer.",
+                "Revoked {name}. Not confirmed by {}, where it remains valid until the next \
+                 contact with a peer.",
                 unconfirmed.join(", ")
             )),
         }
@@ -118,7 +119,7 @@ impl RevokeArgs {
         if outcomes.iter().all(|outcome| outcome.failure.is_some()) {
             let why = outcomes.pop().and_then(|outcome| outcome.failure);
             return Err(Failure::new(format!(
-                "no member has confirmed the revocation of {}: {}. Repeat the command",
+                "revocation of {} not confirmed by any member: {}; retry the command",
                 self.name,
                 why.unwrap_or_default()
             )));
@@ -172,14 +173,14 @@ impl RevokeArgs {
         };
         if !nodes.is_empty() && !revoked.is_empty() {
             return Err(Failure::Usage(format!(
-                "{name} is the name of a credential and of a node: choose one with --kind"
+                "ambiguous name: {name} matches both a credential and a node; specify --kind"
             )));
         }
         for id in nodes {
             if known.live.node(id).is_some() {
                 return Err(Failure::new(format!(
-                    "{name} is a member: remove it with `quorate cluster leave {name}`, with \
-                     --dead if it is lost or compromised"
+                    "{name} is a cluster member; remove it with `quorate cluster leave {name}` \
+                     (add --dead if it is lost or compromised)"
                 )));
             }
             is_repeated |= before.node(id) > 0;
@@ -188,12 +189,12 @@ impl RevokeArgs {
         }
         if revoked.is_empty() {
             return Err(Failure::NotFound(format!(
-                "there is no valid credential or node named {name}: see quorate access list"
+                "no valid credential or node named {name}; see `quorate access list`"
             )));
         }
         if is_repeated {
             output::remark(&format!(
-                "{name} was revoked before. This also revokes any replacement issued since then."
+                "{name} was already revoked. This also revokes any replacement issued since then."
             ));
         }
         Ok(revoked)
@@ -208,11 +209,13 @@ impl RevokeArgs {
             Ok(found) if found.client(name) > 0 => return Ok(()),
             Ok(found) if !found.is_empty() => {
                 return Err(Failure::Usage(format!(
-                    "{name} is a token, not a certificate: use --kind token"
+                    "{name} is a token, not a certificate; use --kind token"
                 )));
             }
-            Ok(_) => format!("no certificate named {name} was found. Check the spelling"),
-            Err(_) => format!("cannot read the access table. If {name} is a token, it stays valid"),
+            Ok(_) => format!("certificate not found: {name}; check the spelling"),
+            Err(_) => {
+                format!("failed to read the access table; if {name} is a token, it remains valid")
+            }
         };
         output::remark(&format!("Warning: {warning}."));
         Ok(())
@@ -224,12 +227,16 @@ impl RevokeArgs {
         let client = client.for_commands();
         let mut found = access::read(&client).await;
         if found.is_err() {
-            output::remark("No quorum: reading one replica, which may lack recent credentials.");
+            output::remark(
+                "Quorum unavailable: reading from one replica, which may be missing recent \
+                 credentials.",
+            );
             found = access::read_from(&client, Quorum::Count(1)).await;
         }
         let (table, _) = found.map_err(|why| {
             Failure::new(format!(
-                "cannot read the access table: {why}. For a certificate or a node, add --kind"
+                "failed to read the access table: {why}; use --kind to revoke a certificate or \
+                 node"
             ))
         })?;
         Ok(table.revocations_of(&self.name))

@@ -18,26 +18,26 @@ use crate::output::{self, Format};
 /// The interval between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Simulate clusters, one for each seed, and check them for errors
+/// Run deterministic cluster simulations
 ///
 /// Prints a line for each seed that fails, with the command to replay it. The exit code is 1 if any
 /// seed failed. Every tenth seed runs twice, to check that both runs are identical. With a single
 /// seed, all violations are printed.
 #[derive(clap::Args)]
 pub(crate) struct SimArgs {
-    /// The seeds: A..B without B, A..=B, A alone, or A.. with --hours
+    /// Seeds to run: A..B (exclusive), A..=B, A, or A.. with --hours
     #[arg(long, value_name = "A..B")]
     seeds: SeedRange,
 
-    /// Start no new seed after this many hours (0.5 is half an hour)
+    /// Stop starting new seeds after this many hours, such as 0.5
     #[arg(long, value_name = "H", value_parser = hours)]
     hours: Option<Duration>,
 
-    /// The profile, which sets the length of a run and its possible faults
+    /// Simulation profile, which sets the run length and fault types
     #[arg(long, value_name = "NAME", default_value = Profile::SHORT.name)]
     profile: Profile,
 
-    /// Number of seeds that run at the same time [default: one for each CPU]
+    /// Number of parallel jobs [default: number of CPUs]
     #[arg(long, value_name = "N")]
     jobs: Option<NonZeroUsize>,
 
@@ -59,12 +59,13 @@ impl FromStr for SeedRange {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let number = |text: &str| {
-            text.parse::<u64>()
-                .map_err(|_| format!("'{text}' is not a seed: write A..B, as in 0..1000"))
+            text.parse::<u64>().map_err(|_| {
+                format!("invalid seed '{text}': expected a number or a range such as 0..1000")
+            })
         };
         let after = |seed: u64| {
             seed.checked_add(1)
-                .ok_or_else(|| "there is no seed after the last".to_owned())
+                .ok_or_else(|| "seed out of range".to_owned())
         };
         let (first, end) = match text.split_once("..") {
             None => (number(text)?, Some(after(number(text)?)?)),
@@ -75,7 +76,7 @@ impl FromStr for SeedRange {
             },
         };
         if end.is_some_and(|end| end <= first) {
-            return Err(format!("{text} contains no seed"));
+            return Err(format!("empty seed range: {text}"));
         }
         Ok(SeedRange { first, end })
     }
@@ -84,7 +85,7 @@ impl FromStr for SeedRange {
 fn hours(text: &str) -> Result<Duration, String> {
     let hours: f64 = text
         .parse()
-        .map_err(|_| "write a number of hours, as in 2 or 0.5".to_owned())?;
+        .map_err(|_| "expected a number of hours, such as 2 or 0.5".to_owned())?;
     Duration::try_from_secs_f64(hours * 3600.0).map_err(|error| error.to_string())
 }
 
@@ -109,12 +110,14 @@ impl SimArgs {
         let SeedRange { first, end } = self.seeds;
         if end.is_none() && self.hours.is_none() {
             return Err(Failure::Usage(
-                "seeds without an end need --hours".to_owned(),
+                "an unbounded seed range requires --hours".to_owned(),
             ));
         }
         let single = end == Some(first + 1);
         if self.history.is_some() && !single {
-            return Err(Failure::Usage("--history needs a single seed".to_owned()));
+            return Err(Failure::Usage(
+                "--history requires a single seed".to_owned(),
+            ));
         }
         let began = Instant::now();
         let totals = self.campaign(began, format, single)?;
@@ -147,9 +150,8 @@ impl SimArgs {
                 }))?;
             }
             Format::Table => output::line(&format!(
-                "{} seeds from {first}, {} failed; {} operations, {} of them acknowledged or \
-                 answered; {:.1} virtual hours in {:.1} s, {per_seed:.1} ms per seed, {:.0} \
-                 virtual seconds per second",
+                "{} seeds from {first}, {} failed; {} operations, {} successful; {:.1} virtual \
+                 hours in {:.1} s, {per_seed:.1} ms per seed, {:.0} virtual seconds per second",
                 totals.seeds,
                 totals.failed.len(),
                 totals.operations,

@@ -17,7 +17,7 @@ use crate::output::{self, Format};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Found a new cluster whose nodes start with empty data directories
+/// Bootstrap a new cluster from empty data directories
 ///
 /// A node with an empty data directory waits for its peers, because it may have lost its disk. Run
 /// this once, on the machine of one node and as the node's user, before or after the node's start.
@@ -27,25 +27,25 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// fails if local files or a reachable peer show that the cluster exists.
 #[derive(clap::Args)]
 pub(crate) struct CreateClusterArgs {
-    /// The node's configuration
+    /// Node configuration file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 
-    /// Found the cluster again although local files show that it exists. Use this only if all nodes
-    /// have lost their data
+    /// Recreate the cluster even if local files show that it exists. Use only if all nodes have
+    /// lost their data
     #[arg(long)]
     force: bool,
 }
 
-/// Let a restored node serve although no intact peer exists
+/// Force a restored node to start without an intact peer
 ///
-/// A node with a restored data directory waits for a peer that has its original one. If there is
-/// none, as in a cluster of one node, run this on the machine of the node with the newest copy, as
-/// the node's user. The node then takes its own layout and buckets for the current ones, and the
-/// other nodes follow. No data is deleted. The command fails if the node is not waiting for it.
+/// A node with a restored data directory waits for a peer with intact data. If there is none, as in
+/// a single-node cluster, run this on the node with the newest data, as the node's user. Its layout
+/// and buckets become authoritative for the cluster. No data is deleted. Fails if the node is not
+/// waiting.
 #[derive(clap::Args)]
 pub(crate) struct ForceStartArgs {
-    /// The node's configuration
+    /// Node configuration file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }
@@ -57,12 +57,12 @@ impl CreateClusterArgs {
             && let Some(file) = founding_evidence(&node).map_err(Failure::new)?
         {
             return Err(Failure::new(format!(
-                "the cluster already exists, according to {}; founding it again could split it. \
-                 Start the other nodes or, only if all nodes have lost their data, add --force",
+                "cluster already exists according to {}, and recreating it risks split brain; \
+                 start the other nodes, or use --force only if all nodes have lost their data",
                 file.display()
             )));
         }
-        submit(&node, StartMarker::Found, "founded the cluster", format)
+        submit(&node, StartMarker::Found, "created the cluster", format)
     }
 }
 
@@ -74,7 +74,7 @@ impl ForceStartArgs {
     }
 }
 
-/// The first node of a configuration. Its neighbours follow it.
+/// The first node of a configuration. Colocated nodes follow it.
 fn first_node(path: &Path) -> Result<NodeConfig, Failure> {
     let nodes = NodeConfig::load_all(path, environment(), BTreeMap::new());
     Ok(nodes.map_err(Failure::new)?.remove(0))
@@ -91,8 +91,8 @@ fn submit(
     let outcome = marker.write(dir).and_then(|()| await_outcome(dir));
     let outcome = outcome.map_err(|error| {
         Failure::new(format!(
-            "cannot access the data directory {}: {error}; run this on the node's machine, as the \
-             node's user",
+            "failed to access data directory {}: {error}; run this on the node's machine, as \
+             the node's user",
             dir.display()
         ))
     })?;
@@ -100,10 +100,11 @@ fn submit(
         StartOutcome::Accepted => ("accepted", success),
         StartOutcome::Pending => (
             "pending",
-            "has not responded; the command is pending, and the node logs the result once it runs",
+            "did not respond; the command is pending, and the result will appear in the node's \
+             log",
         ),
         StartOutcome::Rejected(reason) => {
-            let message = format!("{name} rejected the command, because {reason}");
+            let message = format!("{name} rejected the command: {reason}");
             return Err(Failure::new(message));
         }
     };

@@ -21,29 +21,27 @@ use crate::runtime;
 /// `severity[code]: message`, and docs/reference/warnings.md lists the codes. The exit code is 0 if
 /// a node responds. With --check, it is 1 if there is a warning above severity `info`.
 ///
-/// The first warnings say which reads and writes fail now with the default quorums of their
-/// buckets, and whether layout changes fail. Only replicas that may serve or vote count.
+/// The first warnings report which reads and writes are unavailable at the buckets' default
+/// quorums, and whether layout changes are possible. Only replicas eligible to serve or vote count.
 ///
-/// KEYS is the number of keys that have a value on the node. Each replica of a key counts on its
-/// node. A key that has expired, or was deleted from a bucket that is not of kind `multi-value`,
-/// counts until the node removes its record. A ~ marks an estimate, which a node shows until it has
-/// counted its keys after a start.
+/// KEYS counts the live keys replicated on the node. Expired keys, and deleted keys in buckets
+/// other than `multi-value`, count until they are garbage collected. A ~ marks an estimate, shown
+/// until the node has counted its keys after startup.
 ///
-/// Below the table, a line shows the progress of each kind of long background work.
+/// Progress of long-running background tasks is shown below the table.
 ///
-/// If machines have several nodes, the warnings come first. The nodes of a machine that have the
-/// same state are one line, with their sums, the shortest uptime and the oldest repair.
+/// With multi-node machines, warnings come first. Nodes with the same machine and state share a
+/// row, which shows their totals, shortest uptime and oldest repair.
 ///
-/// A region of which no node responds is one line. If there are several regions, a second table has
-/// a line for each pair. RTT is the round trip. SENT is what the nodes of FROM send per second. LAG
-/// is the replication lag: how much older the data in TO is than that in FROM.
+/// An unreachable region is shown as one row. Multi-region clusters have a second table with one
+/// row per region pair: round-trip time (RTT), bytes per second (SENT) and replication lag (LAG).
 #[derive(clap::Args)]
 pub(crate) struct StatusArgs {
     /// Exit with 1 if there is a warning above severity `info`
     #[arg(long)]
     check: bool,
 
-    /// Show a line for each node, even if machines have several nodes
+    /// Show one row per node instead of per machine
     #[arg(long)]
     nodes: bool,
 
@@ -64,7 +62,7 @@ impl StatusArgs {
                     Ok(known) => overview.check_availability(&status, &known),
                     Err(error) => overview.warnings.push(Warning::new(
                         WarningCode::AvailabilityUnknown,
-                        format!("Availability unknown: cannot read the layouts: {error}."),
+                        format!("Availability unknown: failed to fetch layouts: {error}."),
                     )),
                 }
             }
@@ -112,7 +110,7 @@ fn show(overview: &Overview, each_node: bool) -> Result<(), Failure> {
         left_out.sort_unstable();
         let names = left_out.join(", ").to_lowercase();
         output::remark(&format!(
-            "(The terminal is too narrow for {names}: -o json shows all columns.)"
+            "(Columns hidden to fit the terminal: {names}. Use -o json to see all.)"
         ));
     }
     output::line("")?;
@@ -156,7 +154,7 @@ fn background_work(nodes: &[NodeOverview]) -> Vec<String> {
         let left = left.map_or(String::new(), |span| format!(", about {span} left"));
         let others = match all.len() {
             1 => String::new(),
-            count => format!(" (the last of {count} nodes)"),
+            count => format!(" (slowest of {count} nodes)"),
         };
         Some(format!(
             "{what}: {name} is at {} %{left}{others}.",
@@ -175,7 +173,8 @@ fn gc_backlog(nodes: &[NodeOverview]) -> Option<String> {
     });
     let (seconds, name) = ages.max()?;
     Some(format!(
-        "Tombstone garbage collection: {name} is {} behind. It needs all replicas of a partition.",
+        "Tombstone garbage collection: {name} is {} behind (requires all replicas to be \
+         reachable).",
         span_text(seconds)
     ))
 }
@@ -257,7 +256,7 @@ impl Columns {
 
 /// The column `MACHINE` is shown only if some machine has several nodes.
 const HEADINGS: [&str; 14] = [
-    "ID", "NAME", "ADDRESS", "REGION", "ZONE", "MACHINE", "STATE", "WEIGHT", "SHARE", "KEYS",
+    "ID", "NAME", "ADDRESS", "REGION", "ZONE", "MACHINE", "STATE", "WEIGHT", "OWNS", "KEYS",
     "DISK", "HINTS", "REPAIRED", "VERSION",
 ];
 
@@ -327,7 +326,7 @@ fn away_region_row(region: &RegionOverview, overview: &Overview) -> [String; HEA
             Some(seconds) => format!("unreachable {}", span_text(seconds)),
             None => "unreachable".to_owned(),
         },
-        "SHARE" => format!("{:.1}%", share * 100.0),
+        "OWNS" => format!("{:.1}%", share * 100.0),
         _ => "-".to_owned(),
     })
 }
@@ -369,8 +368,8 @@ fn non_member_row(nodes: &[&NonMember]) -> [String; HEADINGS.len()] {
         "ID" => node.id.0.to_string(),
         "NAME" => name.clone(),
         "ADDRESS" => address.clone(),
-        "STATE" if node.is_duplicate => "a copy".to_owned(),
-        "STATE" => "in no layout".to_owned(),
+        "STATE" if node.is_duplicate => "duplicate".to_owned(),
+        "STATE" => "not a member".to_owned(),
         _ => "-".to_owned(),
     })
 }
@@ -483,7 +482,7 @@ mod tests {
     #[test]
     fn machines_with_problems_come_first() {
         let overview = overview();
-        let left_out = ["ADDRESS", "REGION", "ZONE", "SHARE", "HINTS", "REPAIRED"];
+        let left_out = ["ADDRESS", "REGION", "ZONE", "OWNS", "HINTS", "REPAIRED"];
         assert_eq!(
             Columns::of(&overview, true).without(&left_out),
             "MACHINE  NODES     STATE         WEIGHT  KEYS   DISK       VERSION\n\
@@ -494,7 +493,7 @@ mod tests {
              db6      16 nodes  up 1h         16      16000  16.00 GiB  0.2.0\n\
              db1      16 nodes  up 1m         16      16000  16.00 GiB  0.2.0\n\
              db4      16 nodes  up 49m        16      16000  16.00 GiB  0.2.0\n\
-             -        16 nodes  in no layout  -       -      -          -"
+             -        16 nodes  not a member  -       -      -          -"
         );
         let each_node = Columns::of(&overview, false).without(&[]);
         assert_eq!(each_node.lines().count(), 1 + 96 + 16);

@@ -15,7 +15,7 @@ use crate::problems::ErrorReport;
 use crate::runtime;
 use crate::tree::Root;
 
-/// Compare the files of an import with the stored values
+/// Verify imported files against the stored values
 ///
 /// Takes the same directories as `quorate import`. It reads the key of each file and compares the
 /// BLAKE3 hashes of file and value. The exit code is 1 if any key is absent, differs, cannot be
@@ -25,7 +25,7 @@ pub(crate) struct VerifyArgs {
     #[command(flatten)]
     source: SourceArgs,
 
-    /// The bucket
+    /// Bucket name
     bucket: String,
 
     #[command(flatten)]
@@ -41,12 +41,12 @@ pub(crate) struct VerifyArgs {
 /// The files to verify.
 #[derive(clap::Args)]
 struct SourceArgs {
-    /// A directory; with NAME=PATH the keys begin with NAME/; may be repeated. If the path contains
-    /// '=', begin it with / or ./
+    /// Directory to verify (repeatable); NAME=PATH adds the key prefix NAME/. A path containing '='
+    /// must start with / or ./
     #[arg(long = "dir", value_name = "[NAME=]PATH", required = true)]
     dirs: Vec<Root>,
 
-    /// The largest file to compare, in bytes: use the nodes' value_bytes_max
+    /// Maximum file size to compare, in bytes; should match the nodes' value_bytes_max
     #[arg(long, value_name = "BYTES", default_value_t = VALUE_BYTES_MAX as u64)]
     value_bytes_max: u64,
 }
@@ -55,7 +55,7 @@ struct SourceArgs {
 struct Comparison {
     key: String,
     bytes: u64,
-    /// What is wrong. `None` if the value is correct.
+    /// The mismatch, or `None` if the value is correct.
     wrong: Option<String>,
 }
 
@@ -104,7 +104,7 @@ impl VerifyArgs {
             Format::Table => {
                 problems.print();
                 output::line(&format!(
-                    "{intact} values intact, {} in {seconds:.1} s; {} skipped, {} wrong",
+                    "{intact} values intact, {} in {seconds:.1} s; {} skipped, {} failed",
                     human_bytes(bytes),
                     problems.skipped(),
                     problems.failed(),
@@ -139,7 +139,7 @@ async fn compare(
                     // An import that retried a put may have left equal siblings.
                     siblings if siblings.iter().all(|s| s.value.data == item.data) => None,
                     siblings => Some(format!(
-                        "{} siblings, not all of them the file's content",
+                        "{} siblings, at least one differs from the file",
                         siblings.len()
                     )),
                 };
@@ -165,7 +165,7 @@ fn difference(file: &[u8], value: &[u8]) -> Option<String> {
         return None;
     }
     Some(format!(
-        "the file has {} bytes with blake3 {}, the value {} with {}",
+        "content mismatch: file is {} bytes (blake3 {}), value is {} bytes (blake3 {})",
         file.len(),
         expected.to_hex(),
         value.len(),

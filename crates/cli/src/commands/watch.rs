@@ -12,25 +12,25 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// Print a key, or the keys with a prefix, and then each change
+/// Watch a key or prefix for changes
 ///
-/// Prints the present values as `quorate list --values` does, and then the new value of each key
-/// that changes. A key that is deleted or expires is printed with "(absent)". States in between may
-/// be skipped. The command outlasts failures of nodes, and runs until it is interrupted. Without a
-/// key or prefix, it watches the whole bucket. It fails if that has more than 10,000 keys.
+/// Prints the current values, like `quorate list --values`, followed by updates. Deleted and
+/// expired keys are shown as "(absent)". Intermediate states may be skipped. The watch survives
+/// node failures and runs until interrupted. Without a key or prefix, it covers the whole bucket.
+/// It fails if there are more than 10,000 keys.
 ///
-/// With -o json, values are the lines of an export. A key without a value is
-/// {"absent":true,"bucket":"...","key":"..."}, and {"ready":true} follows the present values.
+/// With -o json, values use the export format. A missing key is
+/// {"absent":true,"bucket":"...","key":"..."}, and {"ready":true} follows the initial values.
 #[derive(clap::Args)]
 pub(crate) struct WatchArgs {
-    /// The bucket
+    /// Bucket name
     bucket: String,
 
-    /// The key
+    /// Key to watch
     #[arg(conflicts_with = "prefix")]
     key: Option<String>,
 
-    /// All keys with this prefix
+    /// Watch all keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
 
@@ -43,10 +43,10 @@ impl WatchArgs {
         runtime::block_on(async {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);
             let (mut watch, watched) = match &self.key {
-                Some(key) => (bucket.watch(key), format!("the key {key:?}")),
+                Some(key) => (bucket.watch(key), format!("key {key:?}")),
                 None => (
                     bucket.watch_prefix(&self.prefix),
-                    format!("the keys that begin with {:?}", self.prefix),
+                    format!("prefix {:?}", self.prefix),
                 ),
             };
             if format == Format::Table {

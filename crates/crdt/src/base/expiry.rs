@@ -7,7 +7,7 @@ use quorate_causal::Expiry;
 pub struct ExpiryUpdate {
     /// In milliseconds since the Unix epoch. `None` if the value does not expire.
     pub at_ms: Option<u64>,
-    /// What becomes of the expiry time that the value has.
+    /// How a write affects the value's current expiry time.
     pub rule: ExpiryRule,
 }
 

@@ -358,7 +358,7 @@ impl Operation {
             },
             UPDATE => {
                 if depth > DEPTH_MAX {
-                    return Err(DecodeError::NotCanonical("maps nested too deep"));
+                    return Err(DecodeError::NotCanonical("map nesting too deep"));
                 }
                 let mut update = BTreeMap::new();
                 for _ in 0..named(reader, 4, room)? {
@@ -383,7 +383,7 @@ impl Operation {
             REDIS if depth == 0 => {
                 Operation::Redis(KeyCommand::decode(rest(reader)?, *room).map_err(malformed)?)
             }
-            _ => return Err(DecodeError::NotCanonical("an operation of unknown type")),
+            _ => return Err(DecodeError::NotCanonical("unknown operation type")),
         })
     }
 }
@@ -411,8 +411,7 @@ pub(crate) fn put_field(out: &mut BytesMut, field: &Field) {
 
 pub(crate) fn read_field(reader: &mut Reader<'_>) -> Result<Field, DecodeError> {
     let kind = Kind::of_code(reader.byte()?);
-    let kind = kind.ok_or(DecodeError::NotCanonical("a field of unknown kind"))?;
+    let kind = kind.ok_or(DecodeError::NotCanonical("unknown field kind"))?;
     let name = text(reader)?;
-    Field::new(name, kind)
-        .map_err(|_| DecodeError::NotCanonical("a field's name is empty or too long"))
+    Field::new(name, kind).map_err(|_| DecodeError::NotCanonical("field name empty or too long"))
 }

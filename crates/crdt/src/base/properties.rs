@@ -2,7 +2,7 @@
 
 use crate::base::write::{Action, Write};
 
-/// What a node must know to route, check and maintain the values of one kind.
+/// The properties needed to route, validate and maintain the values of one kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KindProperties {
     /// The name of the kind, as users write it.

@@ -21,7 +21,7 @@ use crate::base::write::{Action, Change, NextDot, Write, WriteError, WriteInputs
 /// `now_ms` is the time of day, in milliseconds since the Unix epoch. With 0, nothing has expired.
 /// A [`DecodeError`] means that the record does not belong to a bucket of this kind.
 pub trait ValueSemantics: Debug + Sync {
-    /// What a node must know to route, check and maintain values of this kind.
+    /// The properties needed to route, validate and maintain values of this kind.
     fn properties(&self) -> KindProperties;
 
     /// Whether values of this kind support an action.
@@ -38,7 +38,7 @@ pub trait ValueSemantics: Debug + Sync {
         next_dot: NextDot<'_>,
     ) -> Result<Change, WriteError>;
 
-    /// What clients see of a record. `None` if the key has no value.
+    /// The client-visible value of a record. `None` if the key has no value.
     fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError>;
 
     /// The dots of what clients see. Empty if the key has no value.
@@ -113,7 +113,7 @@ pub trait ValueSemantics: Debug + Sync {
     }
 }
 
-/// What follows from the rules in the same way for all kinds.
+/// Derived behaviour that all kinds share.
 impl dyn ValueSemantics {
     /// Leaves out what clients do not see any more, because it has expired.
     pub fn hide_expired(&self, record: &mut Record, now_ms: u64) {
@@ -152,7 +152,7 @@ impl dyn ValueSemantics {
     }
 }
 
-/// What clients see of a record.
+/// The client-visible value of a record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecordView {
     /// The value, or several concurrent ones.

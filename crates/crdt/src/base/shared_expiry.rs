@@ -9,8 +9,8 @@ use quorate_causal::{Dot, DotSet, Expiry, ExpiryTime, Sibling};
 use crate::base::retention::RetentionBudget;
 use crate::base::write::{NextDot, WriteInputs};
 
-/// What a record stores of the expiry time of one value. If nodes have set it at the same time,
-/// there are several siblings, and the greatest expiry time counts.
+/// The stored expiry time of one value. Concurrent updates create siblings, and the greatest expiry
+/// time wins.
 pub(crate) struct SharedExpiry<'a> {
     /// The name of the value, which each of its items repeats.
     name: ExpiryTime,
@@ -61,8 +61,8 @@ impl<'a> SharedExpiry<'a> {
     }
 }
 
-/// Of these expiry times without items, removes the oldest ones, for which a record has no room.
-/// `began` tells when a value began.
+/// Evicts the oldest of these expiry times without items if they exceed the record's retention
+/// budget. `began` returns a value's creation time.
 pub(crate) fn forget_oldest<T: Ord>(
     mut unused: Vec<&Sibling>,
     began: impl Fn(&Sibling) -> T,

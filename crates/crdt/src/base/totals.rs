@@ -42,7 +42,7 @@ impl ActorTotal {
     pub(crate) fn sum_at(self, dot: Dot) -> Result<(Dot, TotalVersion), DecodeError> {
         if self.began == 0 || self.began > dot.counter {
             return Err(DecodeError::NotCanonical(
-                "a total that begins after its end",
+                "invalid counter range: start exceeds end",
             ));
         }
         let (through, sum) = (dot.counter, self.sum);
@@ -131,17 +131,17 @@ impl TotalVersions {
             let actor = reader.actor()?;
             let count = reader.count(3)?;
             if count == 0 {
-                return Err(DecodeError::NotCanonical("an actor without sums"));
+                return Err(DecodeError::NotCanonical("actor without totals"));
             }
             for _ in 0..count {
                 let counter = reader.varint()?;
                 let through = reader.varint()?.checked_add(counter);
                 let through =
-                    through.ok_or(DecodeError::NotCanonical("a counter above 64 bits"))?;
+                    through.ok_or(DecodeError::NotCanonical("counter exceeds 64 bits"))?;
                 let began = Dot { actor, counter };
                 let last = sums.0.last_key_value();
                 if counter == 0 || last.is_some_and(|(last, _)| *last >= began) {
-                    return Err(DecodeError::NotCanonical("sums out of order"));
+                    return Err(DecodeError::NotCanonical("totals out of order"));
                 }
                 let sum = wide(reader)?;
                 sums.0.insert(began, TotalVersion { through, sum });

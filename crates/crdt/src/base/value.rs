@@ -76,7 +76,7 @@ impl Value {
                     let value = RedisValue::decode(rest(reader)?);
                     value.map(Value::Redis).map_err(malformed)
                 }
-                None => Err(DecodeError::NotCanonical("a value of unknown kind")),
+                None => Err(DecodeError::NotCanonical("unknown value kind")),
             }
         })
     }
@@ -120,7 +120,7 @@ impl Value {
                 Value::Set(elements)
             }
             Kind::Map if depth > DEPTH_MAX => {
-                return Err(DecodeError::NotCanonical("maps too deep in one another"));
+                return Err(DecodeError::NotCanonical("map nesting too deep"));
             }
             Kind::Map => {
                 let mut fields = BTreeMap::new();

@@ -26,7 +26,7 @@ pub(crate) fn decoded<T>(
     if reader.is_empty() {
         Ok(value)
     } else {
-        Err(DecodeError::NotCanonical("bytes are left over"))
+        Err(DecodeError::NotCanonical("trailing bytes"))
     }
 }
 
@@ -51,12 +51,12 @@ pub(crate) fn wide(reader: &mut Reader<'_>) -> Result<i128, DecodeError> {
         value |= bits << shift;
         if byte & 0x80 == 0 {
             if byte == 0 && shift > 0 {
-                return Err(DecodeError::NotCanonical("a number with leading zeros"));
+                return Err(DecodeError::NotCanonical("overlong varint"));
             }
             return Ok((value >> 1) as i128 ^ -((value & 1) as i128));
         }
     }
-    Err(DecodeError::NotCanonical("a number above 128 bits"))
+    Err(DecodeError::NotCanonical("varint exceeds 128 bits"))
 }
 
 /// Writes a signed 64-bit number, as the same bytes that [`put_wide`] writes for it.
@@ -80,7 +80,7 @@ pub(crate) fn text<'a>(reader: &mut Reader<'a>) -> Result<&'a str, DecodeError> 
 }
 
 pub(crate) fn as_text(bytes: &[u8]) -> Result<&str, DecodeError> {
-    std::str::from_utf8(bytes).map_err(|_| DecodeError::NotCanonical("a text that is not UTF-8"))
+    std::str::from_utf8(bytes).map_err(|_| DecodeError::NotCanonical("invalid UTF-8"))
 }
 
 /// Takes a copy of all bytes that are left.

@@ -16,14 +16,14 @@ use crate::base::field::{FieldError, Kind};
 use crate::base::op_id::{OpId, RETRY_MS};
 use crate::base::operation::{Bound, DEPTH_MAX, Operation};
 
-/// What a client's write does to one key.
+/// A client's write to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Write {
-    /// What to do.
+    /// The change to apply.
     pub action: Action,
-    /// What the client has read, if it sent a context. The write removes only that. Without a
-    /// context, a put replaces what the vnode has, and all other removals remove what a read quorum
-    /// has returned (rule R17).
+    /// The client's causal context, if any. The write removes only the values that it covers.
+    /// Without a context, a put replaces the vnode's values, and all other removals apply to the
+    /// result of a quorum read (rule R17).
     pub context: Option<CausalContext>,
 }
 
@@ -52,7 +52,7 @@ pub struct NewValue {
 /// Operations on a counter, set or map. They are carried out together.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OperationBatch {
-    /// What to do. The operations must not contradict each other.
+    /// The operations to apply. They must not conflict.
     pub operations: Vec<Operation>,
     /// The id by which a retry is recognised. Only counters need it. Any other operation has the
     /// same effect when it is done twice, unless another client reversed it in between.
@@ -63,7 +63,7 @@ pub struct OperationBatch {
     pub expiry: Option<ExpiryUpdate>,
 }
 
-/// What the vnode that makes a write knows about the key.
+/// The writing vnode's view of the key.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteInputs<'a> {
     /// The record of the vnode that creates the dots.
@@ -163,7 +163,7 @@ pub struct Change {
     pub overwritten: Vec<Dot>,
     /// The replies to the Redis commands of the write, if it has any.
     pub replies: Vec<Reply>,
-    /// What these commands have [spent](quorate_redis::Budget::steps_spent).
+    /// The steps [spent](quorate_redis::Budget::steps_spent) by these commands.
     pub steps: usize,
 }
 

@@ -276,7 +276,7 @@ pub(crate) fn was_counted(view: &View<'_>, id: OpId) -> bool {
     })
 }
 
-/// What to add to a counter.
+/// A counter increment.
 struct CounterIncrement {
     place: ItemPath,
     by: i64,

@@ -152,7 +152,7 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
         }
         // One more than the nesting depth of maps, for the item in the innermost map.
         if depth > DEPTH_MAX {
-            return Err(DecodeError::NotCanonical("maps nested too deep"));
+            return Err(DecodeError::NotCanonical("map nesting too deep"));
         }
         depth += 1;
         field_name(&mut reader)?;
@@ -164,12 +164,12 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
         TOTAL => ItemContent::Total(ActorTotal::read(&mut reader)?),
         IDEMPOTENCY_RECORDS => ItemContent::Idempotency(IdempotencyRecords::read(&mut reader)?),
         DEFERRED => ItemContent::Deferred(Box::new(DeferredRemoval::read(&mut reader)?)),
-        _ => return Err(DecodeError::NotCanonical("an item of unknown type")),
+        _ => return Err(DecodeError::NotCanonical("unknown item type")),
     };
     if reader.is_empty() {
         Ok(Item { place, content })
     } else {
-        Err(DecodeError::NotCanonical("bytes are left over"))
+        Err(DecodeError::NotCanonical("trailing bytes"))
     }
 }
 
@@ -197,7 +197,7 @@ pub(crate) fn fields(place: &[u8]) -> Result<Vec<(Kind, &str)>, DecodeError> {
     let mut fields = Vec::new();
     while !reader.is_empty() {
         let kind = Kind::of_code(reader.byte()?);
-        let kind = kind.ok_or(DecodeError::NotCanonical("a field of unknown kind"))?;
+        let kind = kind.ok_or(DecodeError::NotCanonical("unknown field kind"))?;
         fields.push((kind, field_name(&mut reader)?));
     }
     Ok(fields)
@@ -216,7 +216,7 @@ pub(crate) fn named(place: &[u8]) -> Result<String, DecodeError> {
 
 fn field_name<'a>(reader: &mut Reader<'a>) -> Result<&'a str, DecodeError> {
     match text(reader)? {
-        "" => Err(DecodeError::NotCanonical("a field without a name")),
+        "" => Err(DecodeError::NotCanonical("empty field name")),
         name => Ok(name),
     }
 }
@@ -256,7 +256,7 @@ impl IdempotencyRecords {
             }
             at = at
                 .checked_add(further)
-                .ok_or(DecodeError::NotCanonical("a counter above 64 bits"))?;
+                .ok_or(DecodeError::NotCanonical("counter exceeds 64 bits"))?;
             let change = signed(reader)?;
             until_ms = until_ms.wrapping_add(signed(reader)? as u64);
             counted.push(IdempotencyRecord {

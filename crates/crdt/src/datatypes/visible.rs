@@ -79,17 +79,15 @@ fn at<'v>(
 ) -> Result<&'v mut Value, DecodeError> {
     let fields = fields(place)?;
     if fields.last().map_or(bucket, |(kind, _)| *kind) != wanted {
-        return Err(DecodeError::NotCanonical("a value of another kind"));
+        return Err(DecodeError::NotCanonical("value kind mismatch"));
     }
     let mut at = value.get_or_insert_with(|| empty(bucket));
     for (kind, name) in fields {
         let Value::Map(within) = at else {
-            return Err(DecodeError::NotCanonical(
-                "a field of a value that is not a map",
-            ));
+            return Err(DecodeError::NotCanonical("field in a non-map value"));
         };
-        let field = Field::new(name, kind)
-            .map_err(|_| DecodeError::NotCanonical("a field's name is too long"))?;
+        let field =
+            Field::new(name, kind).map_err(|_| DecodeError::NotCanonical("field name too long"))?;
         at = within.entry(field).or_insert_with(|| empty(kind));
     }
     Ok(at)

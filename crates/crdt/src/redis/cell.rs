@@ -62,7 +62,7 @@ impl<'a> Cell<'a> {
         self.totals.note(began, TotalVersion { through, sum });
     }
 
-    /// What was added to the latest text, in the order of the actors.
+    /// The increments to the latest string, in actor order.
     pub(super) fn totals(&self) -> impl DoubleEndedIterator<Item = StoredTotal<'a>> {
         let timestamp = self
             .assigned
@@ -83,7 +83,7 @@ impl<'a> Cell<'a> {
         self.dots().next().is_some()
     }
 
-    /// What clients see of a string or a field.
+    /// The client-visible value of a string or field.
     pub(super) fn text(&self) -> Option<Bytes> {
         let text = self.assigned.and_then(|assigned| {
             let bytes = assigned.text?;
@@ -103,9 +103,8 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// What clients see of a member. That is the reply to the last increment, unless others were
-    /// made at the same time. Then the totals are added in the order of their actors, so all
-    /// replicas round alike.
+    /// The client-visible score of a member: the reply to the last increment, unless there were
+    /// concurrent ones. In that case totals are added in actor order, so all replicas round alike.
     pub(super) fn score(&self) -> Option<Score> {
         let mut score = self.assigned.and_then(|one| score_in(one.text?));
         let mut all = None;

@@ -49,7 +49,7 @@ pub(super) struct Item<'a> {
 pub(super) enum RedisContent<'a> {
     /// Nothing but the low-water mark, for example after a delete.
     DeleteMarker,
-    /// What is left of an expired item whose data was deleted.
+    /// The remnant of an expired item whose data was deleted.
     NoData,
     /// The value of a string.
     String(&'a [u8]),
@@ -60,7 +60,7 @@ pub(super) enum RedisContent<'a> {
     Element(&'a [u8]),
     /// An element of a list, with its position.
     ListElement(i64, &'a [u8]),
-    /// What one actor has added to a number.
+    /// One actor's total increment to a number.
     Total(IncrementTotal<'a>),
 }
 
@@ -299,7 +299,7 @@ impl<'a> Item<'a> {
                     amount: Amount::read(what, &mut reader)?,
                 })
             }
-            _ => return Err(DecodeError::NotCanonical("an item of unknown type")),
+            _ => return Err(DecodeError::NotCanonical("unknown item type")),
         };
         if reader.is_empty() {
             Ok(Item {
@@ -309,13 +309,13 @@ impl<'a> Item<'a> {
                 content,
             })
         } else {
-            Err(DecodeError::NotCanonical("bytes are left over"))
+            Err(DecodeError::NotCanonical("trailing bytes"))
         }
     }
 }
 
-const NO_SCORE: DecodeError = DecodeError::NotCanonical("a member or its score is missing");
-const MALFORMED: DecodeError = DecodeError::NotCanonical("an item of kind redis without an epoch");
+const NO_SCORE: DecodeError = DecodeError::NotCanonical("missing member or score");
+const MALFORMED: DecodeError = DecodeError::NotCanonical("missing epoch in Redis item");
 
 /// The epoch to which an item or an expiry time belongs.
 pub(super) fn epoch_of(sibling: &Sibling) -> Result<u64, DecodeError> {

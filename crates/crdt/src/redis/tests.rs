@@ -1,5 +1,5 @@
-//! Model-based tests: a stored Redis CRDT must answer like a value in memory. Garbage collection
-//! must make no difference to clients, now or later.
+//! Model-based tests: a stored Redis CRDT must behave like an in-memory value. Garbage collection
+//! must never be visible to clients.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

@@ -27,7 +27,7 @@ const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// The time between two scrubs, which find what can be pruned.
 const SCRUB_MS: u64 = 6 * HOUR_MS;
 
-/// What the encoding of a record takes for a visible item besides its payload, at most.
+/// The maximum encoding overhead per visible item.
 const HEAD_BYTES: usize = 48;
 
 /// Writes for random histories. There are few of them, so that they interact.

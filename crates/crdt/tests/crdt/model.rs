@@ -425,7 +425,7 @@ impl World {
                 &change,
             );
             let mut events = self.model.heard_with(event);
-            // A deferred removal is sent with the counted operations that it concerns.
+            // A deferred removal is sent with the counted operations that it covers.
             let told = &self.model.events[event];
             if matches!(told.adds, AddedItem::Nothing) && !told.dots.is_empty() {
                 let live = self.model.live(&known);

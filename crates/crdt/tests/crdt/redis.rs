@@ -1,5 +1,4 @@
-//! What clients of kind `redis` see if several of them write. Each region is one replica here, with
-//! a clock of its own.
+//! Concurrent writes to buckets of kind `redis`. Each region is one replica with its own clock.
 
 use bytes::Bytes;
 use quorate_causal::Record;
@@ -419,8 +418,8 @@ fn a_rate_limiter_in_use_for_long_stays_small() {
     assert!(regions[0].replica.record.live().len() < 8);
 }
 
-/// Runs `before` in the first region, and tells the second one. Then both run their commands at the
-/// same time, the second one a moment later. Both must show the same `reply` to `read` afterwards.
+/// Runs `before` in the first region and replicates it to the second. Then both run their commands
+/// concurrently, the second a moment later. Both must then return `reply` to `read`.
 fn check_merge(before: &str, at_once: [&str; 2], read: &str, reply: &str) {
     fn words(reply: Reply) -> Vec<String> {
         match reply {

@@ -129,7 +129,7 @@ fn a_retry_is_not_rejected_because_of_its_first_attempt() {
     let rejected = WriteError::OutOfBounds { total: 0, bound };
     assert_eq!(other, Err(rejected));
     assert_eq!([total(&a), total(&b)], [0, 0]);
-    // What other replicas have counts too.
+    // The state of other replicas counts too.
     let [mut c, mut d, _] = three();
     write(&mut c, Kind::Counter, &count(1));
     let taken = d.write(Kind::Counter, &take("order 19"), &c.record, START_MS);
@@ -155,8 +155,8 @@ fn a_removed_operation_is_removed_in_all_its_copies() {
     assert_eq!([total(&b), total(&c)], [0, 0]);
 }
 
-/// R7 (c). A counts, and crashes before it tells any other node. It returns hours later, when all
-/// others have forgotten the ids of that time. But B was told that the operation was a retry.
+/// R7 (c). A counts, and crashes before replicating. It returns hours later, when all others have
+/// forgotten the ids of that time. But B received the operation marked as a retry.
 #[test]
 fn a_retry_counts_once_after_an_outage_of_hours() {
     let [mut a, mut b, _] = three();

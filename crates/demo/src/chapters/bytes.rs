@@ -32,7 +32,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
             .shop
             .put(&client, &key, &value, Quorum::Local)
             .await;
-        done.map_err(|error| format!("a put of {VALUE_BYTES} bytes: {error}"))?;
+        done.map_err(|error| format!("failed to put {VALUE_BYTES} bytes: {error}"))?;
     }
     tokio::time::sleep(QUIET).await;
     let all = (scenario.regions.bytes_between() - before) as f64;
@@ -41,13 +41,12 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let each = (all - idle * began.elapsed().as_secs_f64()) / PUTS as f64;
     let times = each / VALUE_BYTES as f64;
     scenario.view.print_paragraph(&format!(
-        "{PUTS} puts of {VALUE_BYTES} random bytes in eu: {each:.0} bytes between regions for \
-         each, {times:.1} times the value, for two other regions. Idle regions exchange {:.1} \
-         kB/s.",
+        "{PUTS} puts of {VALUE_BYTES} random bytes in eu: {each:.0} cross-region bytes per put \
+         ({times:.1} times the value size) for two remote regions. Idle traffic: {:.1} kB/s.",
         idle / 1000.0
     ));
     scenario.report.add(
-        "bytes between regions per put of 1,024 bytes",
+        "cross-region bytes per 1,024-byte put",
         format!("{each:.0}"),
     );
     Ok(())

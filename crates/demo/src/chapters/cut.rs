@@ -7,8 +7,7 @@ use crate::regions::Region;
 use crate::scenario::Scenario;
 use crate::view::RegionState;
 
-/// What each side writes in every round while the regions are partitioned, and the number of
-/// rounds.
+/// Each side's writes per round during the partition, and the number of rounds.
 const SOLD: [(Region, i64); 2] = [(Region::Eu, -1), (Region::Ap, -10)];
 const ROUNDS: i64 = 4;
 const LAMPS: i64 = 100;
@@ -23,7 +22,7 @@ fn profile() -> Key {
 
 /// Both sides keep accepting writes, so their values diverge.
 pub(super) async fn part(scenario: &mut Scenario) -> Result<(), String> {
-    let failed = |error| format!("a write of the story: {error}");
+    let failed = |error| format!("write failed: {error}");
     let (lamps, profile) = (lamps(), profile());
     let eu = scenario.client(Region::Eu);
     let stocked = scenario.shop.count(&eu, &lamps, LAMPS).await;
@@ -60,15 +59,11 @@ pub(super) async fn part(scenario: &mut Scenario) -> Result<(), String> {
         );
         if eu == ap {
             return Err(format!(
-                "ap is cut off, and both sides say {} lamps after different sales",
+                "expected divergence while ap is isolated, but both sides report {} lamps",
                 plain(&eu)
             ));
         }
-        let line = format!(
-            "lamps in stock: eu says {}, ap says {}",
-            plain(&eu),
-            plain(&ap)
-        );
+        let line = format!("lamps in stock: {} in eu, {} in ap", plain(&eu), plain(&ap));
         scenario.view.print_line(line);
     }
     for region in [Region::Eu, Region::Ap] {
@@ -97,7 +92,7 @@ pub(super) async fn heal(scenario: &mut Scenario) -> Result<(), String> {
         );
         scenario.view.print_line(line);
     }
-    let line = format!("{LAMPS} lamps less {} sold are {}.", -sold, LAMPS + sold);
+    let line = format!("{LAMPS} lamps - {} sold = {}.", -sold, LAMPS + sold);
     scenario.view.print_line(line);
     Ok(())
 }

@@ -36,7 +36,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
                 let key = Key::new(DataType::MultiValue, "profiles", key);
                 let began = Instant::now();
                 let done = scenario.shop.put(&client, &key, b"measured", level).await;
-                done.map_err(|error| format!("a write with w={name}: {error}"))?;
+                done.map_err(|error| format!("write with w={name} failed: {error}"))?;
                 took.push(ms(began.elapsed()));
             }
             let took = median(took).unwrap_or_default();

@@ -20,7 +20,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let client = scenario.client(Region::Us).in_session(&session);
     let item = scenario.shop.text(Region::Us, "book");
     let added = scenario.shop.add(&client, &key, &item).await;
-    added.map_err(|error| format!("a write in us: {error}"))?;
+    added.map_err(|error| format!("write in us failed: {error}"))?;
     // Wait until the write has reached another region. Otherwise it would be unavailable until the
     // killed region returns.
     let cart = Value::Texts([item.clone()].into());
@@ -30,7 +30,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     scenario.view.set_state(Region::Us, RegionState::Down);
     let killed = Instant::now();
     let cart = client.bucket(key.bucket).set(&key.name).get().await;
-    let cart = cart.map_err(|error| format!("a client of us reads elsewhere: {error}"))?;
+    let cart = cart.map_err(|error| format!("read after failover from us failed: {error}"))?;
     if !cart.contains(&item) {
         return Err(format!(
             "a session in us wrote '{item}', but its read returned {cart:?}"
@@ -38,12 +38,9 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     }
     let after = format_ms(ms(killed.elapsed()));
     scenario.view.print_paragraph(&format!(
-        "All processes of us were killed. {after} later its client has its cart from another \
-         region."
+        "Killed all processes in us. Its client read its cart from another region {after} later."
     ));
-    scenario
-        .report
-        .add("a client of us reads on elsewhere, after", after);
+    scenario.report.add("client failover time from us", after);
     let before = scenario.shop.record.totals();
     let samples = &scenario.shop.samples;
     let written = Region::ALL.map(|region| (region, samples.writes(region)));
@@ -54,7 +51,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
         while samples.writes(region) == before {
             if Instant::now() > until {
                 return Err(format!(
-                    "us is down, and no write of the clients of {} is acknowledged",
+                    "no writes acknowledged for clients in {} while us was down",
                     region.name()
                 ));
             }
@@ -68,8 +65,8 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     }
     let now = scenario.shop.record.totals();
     scenario.view.print_paragraph(&format!(
-        "Clients in all regions kept writing. Acknowledged meanwhile: {}. {} writes were rejected, \
-         and {} have an unknown outcome.",
+        "Clients in all regions kept writing. Acknowledged: {}. Rejected: {}. Outcome unknown: \
+         {}.",
         since.join(", "),
         now.rejected - before.rejected,
         now.unknown - before.unknown,

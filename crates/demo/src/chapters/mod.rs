@@ -19,35 +19,35 @@ pub(crate) const LAST: u8 = 8;
 const CHAPTERS: [(&str, &str); LAST as usize] = [
     (
         "Consistency levels",
-        "Look at local_quorum: it waits for no other region.",
+        "local_quorum does not wait for remote regions.",
     ),
     (
         "Replication lag",
-        "Look at how little is added to the delay of the link.",
+        "Replication adds little to the link latency.",
     ),
     (
         "Region ap isolated",
-        "Look at both sides: they keep accepting writes, and their values diverge.",
+        "Both sides keep accepting writes, and their values diverge.",
     ),
     (
         "Partition healed",
-        "Look at the sum and at the profile: nothing that either side wrote is lost.",
+        "The counter and the profile converge without losing writes from either side.",
     ),
     (
         "Data residency",
-        "Look at the disks of the other regions, while a node in eu is down.",
+        "Restricted data stays in eu, even while a node there is down.",
     ),
     (
         "Region us down",
-        "Look at its clients: they continue in another region, and see what they wrote.",
+        "Clients fail over to another region and still read their own writes.",
     ),
     (
         "Cross-region traffic",
-        "Look at the bytes for each put: six of the nine copies are in other regions.",
+        "Traffic per put, with six of nine replicas in remote regions.",
     ),
     (
         "Keyspace relocation",
-        "Look at the conditional writes: none fails, and they are fast in the home region.",
+        "Conditional writes keep succeeding, and are fastest in the home region.",
     ),
 ];
 

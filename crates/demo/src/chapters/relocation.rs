@@ -50,12 +50,12 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     tokio::try_join!(change, load)?;
     let (took, written) = (began.elapsed().as_secs_f64(), orders.count.get() - before);
     orders.scenario.view.print_paragraph(&format!(
-        "After {took:.1} s, eu is free of the set. {written} orders were written meanwhile, and \
-         none failed."
+        "Keyspace moved out of eu in {took:.1} s. {written} orders were written during the \
+         move, with no failures."
     ));
 
     orders.measure(Region::Us).await?;
-    let name = "seconds to move a keyspace, and purge it in eu";
+    let name = "seconds to move a keyspace and purge it from eu";
     scenario.report.add(name, format!("{took:.1}"));
     Ok(())
 }
@@ -79,7 +79,9 @@ async fn move_to_us(scenario: &Scenario) -> Result<(), String> {
             return Ok(());
         }
         if Instant::now() > until {
-            return Err(format!("the set has not left eu in time:\n{progress}"));
+            return Err(format!(
+                "timed out moving the keyspace out of eu:\n{progress}"
+            ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -103,7 +105,7 @@ impl OrderWorkload<'_> {
         let done = bucket.put(&key.name, text.clone()).if_absent().await;
         let record = &self.scenario.shop.record;
         record.wrote(&key, &text, &[], WriteOutcome::of(&done));
-        done.map_err(|error| format!("an order in {}: {error}", region.name()))?;
+        done.map_err(|error| format!("failed to write order in {}: {error}", region.name()))?;
         Ok(began.elapsed())
     }
 
@@ -123,11 +125,11 @@ impl OrderWorkload<'_> {
         let elsewhere: usize = home.others().map(files_in).iter().sum();
         let (home, latencies) = (home.name(), latencies.join(", and "));
         self.scenario.view.print_paragraph(&format!(
-            "The set is in {home}. A conditional write takes {latencies}. Files in which grep \
-             finds orders: {at_home} in {home}, {elsewhere} elsewhere."
+            "The keyspace is in {home}. A conditional write takes {latencies}. Files containing \
+             orders: {at_home} in {home}, {elsewhere} elsewhere."
         ));
         if at_home == 0 || elsewhere > 0 {
-            return Err(format!("the orders must be in {home}, and only there"));
+            return Err(format!("expected orders in {home} only"));
         }
         Ok(())
     }

@@ -41,7 +41,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
             Err(error) if error.is_outcome_unknown() => put().await,
             done => done,
         };
-        done.map_err(|error| format!("a write to '{RESTRICTED}': {error}"))?;
+        done.map_err(|error| format!("write to '{RESTRICTED}' failed: {error}"))?;
     }
     // Wait, because a faulty hinted handoff or anti-entropy would need time to copy data to the
     // other regions.
@@ -49,22 +49,21 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
 
     let [eu, us, ap] = Region::ALL.map(|region| scenario.regions.files_with(region, &mark));
     scenario.view.print_paragraph(&format!(
-        "node-{down} in eu is down, and {PATIENTS} patients were written. Files in which grep \
-         finds them: {eu} in eu, {us} in us, {ap} in ap."
+        "Wrote {PATIENTS} patient records while node-{down} in eu was down. Files containing \
+         them: {eu} in eu, {us} in us, {ap} in ap."
     ));
-    scenario.report.add(
-        "files elsewhere with data for eu only",
-        (us + ap).to_string(),
-    );
+    scenario
+        .report
+        .add("files with eu-only data outside eu", (us + ap).to_string());
     scenario.regions.start_node(down);
     scenario.regions.ready(&[Region::Eu]).await?;
     scenario.view.set_state(Region::Eu, RegionState::Connected);
     if eu == 0 {
-        return Err("the search does not even find the data where it must be".into());
+        return Err("eu-only data not found in eu".into());
     }
     if us + ap > 0 {
         return Err(format!(
-            "data that is restricted to eu was found in {} files of other regions",
+            "eu-only data found in {} files in other regions",
             us + ap
         ));
     }

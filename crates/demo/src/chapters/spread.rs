@@ -20,7 +20,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
             .shop
             .put(&client, &key, text.as_bytes(), Quorum::Local);
         let done = done.await.map(|()| began.elapsed());
-        done.map_err(|error| format!("a write in eu: {error}"))
+        done.map_err(|error| format!("write in eu failed: {error}"))
     };
     let appears = |region| {
         let (scenario, key, value) = (&*scenario, &key, &value);
@@ -35,9 +35,9 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     for (region, after) in [(Region::Us, us), (Region::Ap, ap)] {
         let (name, after) = (region.name(), format_ms(ms(after)));
         let delay = Region::Eu.delay_to(region).as_millis();
-        let line = format!("{name}: there after {after}; the link takes {delay} ms");
+        let line = format!("{name}: visible after {after} (link latency {delay} ms)");
         scenario.view.print_line(line);
-        let row = format!("a write in eu appears in {name}");
+        let row = format!("replication lag from eu to {name}");
         scenario.report.add(row, after);
     }
     Ok(())

@@ -98,7 +98,7 @@ impl AccessRules {
         if let Some(whose) = elsewhere {
             return Err(Problem::new(
                 ProblemKind::NotAllowed,
-                format!("This route is answered only at the address for {whose}."),
+                format!("route not available on this listener; use the address for {whose}."),
             ));
         }
         let host = parts.uri.authority().map(|authority| authority.as_str());
@@ -114,11 +114,13 @@ impl AccessRules {
         }
         // Other schemes are for a proxy in front of the gateway.
         match text(&parts.headers, AUTHORIZATION).and_then(bearer_token) {
-            Some("") => Err(unauthenticated("The token after 'Bearer' is empty.")),
+            Some("") => Err(unauthenticated(
+                "invalid Authorization header: empty bearer token.",
+            )),
             Some(token) => Ok(Some(token)),
             None if self.requires_token => Err(unauthenticated(
-                "This gateway needs a token: send the header 'Authorization: Bearer TOKEN'. An \
-                 operator can create one with `quorate access create`.",
+                "authentication required; send 'Authorization: Bearer TOKEN' with a token from \
+                 `quorate access create`.",
             )),
             None => self.check_host(host).map(|()| None),
         }
@@ -152,8 +154,8 @@ impl AccessRules {
         Err(Problem::new(
             ProblemKind::WrongHost,
             format!(
-                "This gateway does not know the host name '{name}'. Use an IP address, send a \
-                 token, or add the name to http_hosts in the node's configuration."
+                "unknown host '{name}'; use an IP address, send a token, or add the host to \
+                 http_hosts."
             ),
         ))
     }
@@ -176,10 +178,7 @@ fn anonymous(parts: &Parts) -> Actor<'static> {
 fn foreign(origin: &str) -> Problem {
     Problem::new(
         ProblemKind::ForeignOrigin,
-        format!(
-            "A web page from {origin} may not use this gateway. To allow it, add its origin to \
-             http_origins in the node's configuration."
-        ),
+        format!("cross-origin request from {origin} not allowed; add the origin to http_origins."),
     )
 }
 
@@ -208,7 +207,7 @@ impl From<AuthError> for Problem {
     fn from(denied: AuthError) -> Self {
         match denied {
             AuthError::NotLoaded => Rejection::Recovering(denied.to_string()).into(),
-            _ => unauthenticated(&format!("The token is not accepted: {denied}.")),
+            _ => unauthenticated(&format!("authentication failed: {denied}.")),
         }
     }
 }

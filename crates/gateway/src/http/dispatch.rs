@@ -44,14 +44,14 @@ const POLICY: HeaderValue = HeaderValue::from_static(
 /// Stops the pages of other sites from embedding a response.
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
-/// What all requests share.
+/// State shared by all requests.
 struct Shared {
     backend: Arc<dyn Backend>,
     gateway: Gateway,
     access: AccessRules,
 }
 
-/// Creates the routes of a node, answered by `backend`, for the clients that `access` allows.
+/// Creates a node's routes, served by `backend`, for the clients that `access` allows.
 ///
 /// All routes are in the router's fallback, because only the fallback gets a path exactly as the
 /// client sent it. Routes that are added to the returned router take precedence. The router needs a
@@ -154,7 +154,7 @@ fn check_exempt(connection: &OpenConnection, parts: &Parts) -> Result<(), Proble
     }
     Err(Problem::new(
         ProblemKind::Overloaded,
-        "Too many connections to this node, or from this client: use those that are open.",
+        "too many connections to this node or from this client; reuse existing connections.",
     ))
 }
 

@@ -39,7 +39,7 @@ pub(crate) struct Gateway {
     accounts: Arc<WatchAccounts>,
 }
 
-/// Tells a response without an end that its frontend closes. It is an extension of the request.
+/// A request extension that signals frontend shutdown to streaming responses.
 #[derive(Clone)]
 pub(crate) struct ShutdownSignal(pub(crate) tokio::sync::watch::Receiver<bool>);
 
@@ -218,11 +218,10 @@ impl Gateway {
         request: Request,
     ) -> Result<(Response, ResponseExtras), Problem> {
         let opened = open(self.backend.call(header, request).await).map_err(|why| {
-            tracing::error!(why, "the response of the backend cannot be decoded");
+            tracing::error!(why, "failed to decode backend response");
             Problem::new(
                 ProblemKind::Internal,
-                "The response cannot be read. This is a defect; whether anything was changed is \
-                 unknown.",
+                "internal error: failed to decode backend response; outcome unknown.",
             )
         })?;
         // The client pays for all values that were read, even if its response has none of them, as
@@ -274,8 +273,8 @@ fn open(response: Response) -> Result<(Response, ResponseExtras), String> {
     Ok((response, extras))
 }
 
-/// Discards the body of a rejected request. A client that sent `Expect: 100-continue` has not sent
-/// its body yet. Reading would then tell it to send the body, so nothing is read.
+/// Discards the body of a rejected request. With `Expect: 100-continue`, reading would prompt the
+/// client to send the body, so nothing is read.
 pub(crate) fn discard(headers: &HeaderMap, body: Body) {
     if !headers.contains_key(EXPECT) {
         body::linger(body);

@@ -100,7 +100,7 @@ impl ConnectionActivity {
 /// The body of a response, in small pieces. It records when the client takes a piece.
 struct TrackedBody {
     body: Body,
-    /// What is left of the current frame.
+    /// The remainder of the current frame.
     rest: Bytes,
     request: Arc<RequestState>,
 }

@@ -47,26 +47,26 @@ macro_rules! kinds {
 
 kinds! {
     Malformed: BAD_REQUEST, "malformed", "Malformed request";
-    BadParameter: BAD_REQUEST, "bad-parameter", "Bad query parameter";
-    BadContext: BAD_REQUEST, "bad-context", "Bad context";
+    BadParameter: BAD_REQUEST, "bad-parameter", "Invalid query parameter";
+    BadContext: BAD_REQUEST, "bad-context", "Invalid context";
     BadBody: BAD_REQUEST, "bad-body", "Incomplete body";
     UnsupportedEncoding: UNSUPPORTED_MEDIA_TYPE, "unsupported-encoding",
-        "Content encoding not supported";
-    Unauthenticated: UNAUTHORIZED, "unauthenticated", "No valid token";
-    NotAllowed: FORBIDDEN, "permission-denied", "Not allowed";
+        "Unsupported content encoding";
+    Unauthenticated: UNAUTHORIZED, "unauthenticated", "Authentication required";
+    NotAllowed: FORBIDDEN, "permission-denied", "Permission denied";
     ForeignOrigin: FORBIDDEN, "origin-not-allowed", "Origin not allowed";
-    WrongHost: MISDIRECTED_REQUEST, "unknown-host", "Unknown host name";
+    WrongHost: MISDIRECTED_REQUEST, "unknown-host", "Unknown host";
     WrongMediaType: UNSUPPORTED_MEDIA_TYPE, "unsupported-media-type", "Unsupported media type";
     TooManyRequests: TOO_MANY_REQUESTS, "too-many-requests", "Too many requests", retry 1;
     RangeNotSatisfiable: RANGE_NOT_SATISFIABLE, "range-not-satisfiable", "Range not satisfiable";
-    Absent: NOT_FOUND, "key-not-found", "No value";
-    NoSuchRoute: NOT_FOUND, "no-such-route", "No such route";
+    Absent: NOT_FOUND, "key-not-found", "Key not found";
+    NoSuchRoute: NOT_FOUND, "no-such-route", "Route not found";
     MethodNotAllowed: METHOD_NOT_ALLOWED, "method-not-allowed", "Method not allowed";
     BodyStalled: REQUEST_TIMEOUT, "body-timeout", "Request body timeout";
     TooManySiblings: CONFLICT, "too-many-siblings", "Too many siblings";
     TooLarge: PAYLOAD_TOO_LARGE, "too-large", "Value too large";
     Impossible: UNPROCESSABLE_ENTITY, "invalid-argument", "Unprocessable request";
-    NotYet: UNPROCESSABLE_ENTITY, "not-supported", "Not supported yet";
+    NotYet: UNPROCESSABLE_ENTITY, "not-supported", "Not supported";
     Internal: INTERNAL_SERVER_ERROR, "internal", "Internal error";
     Unavailable: SERVICE_UNAVAILABLE, "unavailable", "Quorum unavailable", retry 1;
     Overloaded: SERVICE_UNAVAILABLE, "overloaded", "Overloaded", retry 1;
@@ -78,7 +78,7 @@ kinds! {
     Corrupt: SERVICE_UNAVAILABLE, "corrupt", "Corrupt record", retry 1;
     Recovering: SERVICE_UNAVAILABLE, "recovering", "Replica not ready", retry 1;
     NotReady: SERVICE_UNAVAILABLE, "not-ready", "Not ready", retry 1;
-    BadProperties: BAD_REQUEST, "bad-properties", "Bad properties";
+    BadProperties: BAD_REQUEST, "bad-properties", "Invalid bucket properties";
     ConditionFailed: PRECONDITION_FAILED, "condition-failed", "Condition failed";
     Conflict: CONFLICT, "conflict", "Conflict";
     Locked: LOCKED, "locked", "Lock held by another client";
@@ -106,7 +106,7 @@ pub(crate) struct Problem {
 }
 
 impl Problem {
-    /// Creates a problem. `detail` is one or more whole sentences.
+    /// Creates a problem. `detail` states the condition, the facts and at most one hint.
     pub(crate) fn new(kind: ProblemKind, detail: impl Into<String>) -> Self {
         Problem {
             kind,
@@ -178,7 +178,7 @@ impl Problem {
         self.kind.describe().0
     }
 
-    /// What happened, as text.
+    /// The error message.
     pub(crate) fn detail(&self) -> &str {
         &self.detail
     }
@@ -296,8 +296,8 @@ impl From<QuorumTimeout> for Problem {
 }
 
 impl Problem {
-    /// The problem for an operation on a CRDT that missed its quorum. The operation may have
-    /// happened.
+    /// The problem for an operation on a CRDT that missed its quorum. The outcome may be
+    /// unknown.
     pub(crate) fn of_change(timeout: QuorumTimeout) -> Self {
         let hint = "retry an increment without ttl with the same op_id and \"retry\": true, so \
                     that it counts once";
@@ -307,7 +307,6 @@ impl Problem {
     /// The problem for a missed quorum. `if_unknown` is the hint for an unknown outcome.
     pub(crate) fn quorum_timeout(timeout: QuorumTimeout, if_unknown: &str) -> Self {
         let hint = match timeout.cause() {
-            QuorumCause::DisksFull => timeout.default_hint(),
             _ if timeout.may_have_written => Some(if_unknown),
             QuorumCause::TimedOut => Some("retry with a longer ?timeout="),
             _ => timeout.default_hint(),
@@ -329,7 +328,7 @@ impl Problem {
 /// parameter.
 fn sentence(text: &str) -> String {
     match text.trim_end() {
-        "" => "No reason was given.".to_owned(),
+        "" => "unknown error.".to_owned(),
         text if text.ends_with(['.', '!', '?']) => text.to_owned(),
         text => format!("{text}."),
     }
@@ -344,7 +343,7 @@ mod tests {
         let problem = Problem::new(ProblemKind::Absent, "Nothing here.").with("count", 3);
         assert_eq!(
             serde_json::to_string(&problem).unwrap(),
-            "{\"type\":\"urn:quorate:problem:key-not-found\",\"title\":\"No value\",\
+            "{\"type\":\"urn:quorate:problem:key-not-found\",\"title\":\"Key not found\",\
              \"status\":404,\"detail\":\"Nothing here.\",\"count\":3}"
         );
     }
@@ -353,6 +352,6 @@ mod tests {
     fn sentences() {
         assert_eq!(sentence("w is more than n"), "w is more than n.");
         assert_eq!(sentence("Done."), "Done.");
-        assert_eq!(sentence(""), "No reason was given.");
+        assert_eq!(sentence(""), "unknown error.");
     }
 }

@@ -40,11 +40,11 @@ const IDLE_TIME_MAX: Duration = Duration::from_millis(500);
 /// The response to a connection beyond the limit.
 const TOO_MANY: &str = "HTTP/1.1 503 Service Unavailable\r\n\
     content-type: text/plain; charset=utf-8\r\n\
-    content-length: 82\r\n\
+    content-length: 84\r\n\
     connection: close\r\n\
     retry-after: 1\r\n\
     \r\n\
-    Too many connections to this node, or from this address: use those that are open.\n";
+    too many connections to this node or from this address; reuse existing connections.\n";
 
 /// Accepts connections and serves them until `shutdown` completes. Then it accepts no more, and
 /// announces in each response that the connection ends. It closes idle connections half a second
@@ -85,11 +85,11 @@ pub async fn serve<F>(
         .await
         .is_err()
     {
-        tracing::warn!("requests were still under way {DRAIN_TIME_MAX:?} after the shutdown began");
+        tracing::warn!("shutdown drain timed out after {DRAIN_TIME_MAX:?} with requests in flight");
     }
 }
 
-/// What the connections of one listener share.
+/// State shared by a listener's connections.
 struct Server<'a> {
     router: &'a Router,
     limits: &'a Limits,
@@ -151,7 +151,7 @@ fn connect(
                 }
                 Ok(Ok(stream)) => serve_http1(stream, respond, idle_max, watcher).await,
                 Ok(Err(error)) => {
-                    return tracing::trace!(%error, "a client did not complete the TLS handshake");
+                    return tracing::trace!(%error, "client TLS handshake failed");
                 }
                 Err(_) => Ok(false),
             },
@@ -159,7 +159,7 @@ fn connect(
         let is_timeout = match served {
             Ok(is_done) => !is_done,
             Err(error) => {
-                tracing::trace!(%error, "a connection failed");
+                tracing::trace!(%error, "HTTP connection failed");
                 is_timeout(&error)
             }
         };

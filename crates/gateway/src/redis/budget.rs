@@ -25,8 +25,7 @@ pub(crate) fn size_of(argv: &[Bytes]) -> usize {
 
 /// The error for a command that was not run, because its reply has no room.
 pub(crate) fn out_of_memory() -> Error {
-    let why =
-        "too many replies are in memory, and nothing was changed: send fewer commands at once";
+    let why = "reply memory limit reached: the command was not applied; reduce the pipeline depth";
     Error::OutOfMemory(why.into())
 }
 

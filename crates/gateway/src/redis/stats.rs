@@ -178,7 +178,7 @@ impl RedisStats {
                 command = name,
                 outcome = outcome.name(),
                 error,
-                "a command of a Redis client was rejected; further ones are only counted, in \
+                "rejected Redis command; further occurrences are only counted in \
                  quorate_redis_commands_total"
             );
         }

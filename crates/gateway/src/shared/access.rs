@@ -11,8 +11,8 @@ use super::backend::{Backend, Experiment, Origin};
 use super::run_queue::{self, InFlightGuard};
 use super::shares::{ClientAddress, QuotaKey, ResourcePermit, ResourcePool};
 
-/// A shed request that has not waited in a queue is answered after this time. Otherwise clients
-/// that retry at once would keep the thread busy with rejections.
+/// Response delay for a request that is shed without queueing. Without it, clients that retry
+/// immediately would keep the thread busy with rejections.
 const REJECTION_DELAY: Duration = Duration::from_millis(20);
 
 /// Who may use a gateway.
@@ -191,7 +191,7 @@ impl RestrictedBackend {
             .map(|sender| self.backend.credential(&sender.token));
         found.transpose().map_err(|denied| {
             self.actor().credential_denied(&denied);
-            Rejection::NotAllowed(format!("the token is not accepted: {denied}"))
+            Rejection::NotAllowed(format!("authentication failed: {denied}"))
         })
     }
 

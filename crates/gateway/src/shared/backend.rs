@@ -60,7 +60,7 @@ pub trait Backend: Send + Sync + 'static {
     /// The reason, as a sentence. `/readyz` returns it.
     fn ready(&self) -> Result<(), String>;
 
-    /// Begins an experiment with the cluster, if one is `wanted`. Returns the one under way.
+    /// Starts the `wanted` experiment, if any. Returns the current one.
     ///
     /// # Errors
     /// If the cluster has no experiments, or if this experiment is impossible.
@@ -103,9 +103,9 @@ pub trait Backend: Send + Sync + 'static {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct Experiment {
-    /// The names of the nodes that are stopped.
+    /// Names of the stopped nodes.
     pub stopped: Vec<String>,
-    /// The names of the regions that are cut off from all others.
+    /// Names of the isolated regions.
     pub partitioned: Vec<String>,
 }
 
@@ -123,7 +123,7 @@ pub fn no_experiments() -> Rejection {
 /// The reason, as a sentence.
 pub(crate) fn parse_layout(json: &[u8]) -> Result<Layout, &'static str> {
     serde_json::from_slice(json).map_err(|error| {
-        tracing::error!(%error, "the layout cannot be decoded");
-        "The node's layout cannot be read. This is a defect."
+        tracing::error!(%error, "failed to decode layout");
+        "internal error: failed to decode layout."
     })
 }

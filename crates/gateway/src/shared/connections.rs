@@ -296,7 +296,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::debug!(%error, "a connection could not be accepted");
+                tracing::debug!(%error, "failed to accept connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
@@ -330,7 +330,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
         }
         // A small response would otherwise wait for the acknowledgement of the previous one.
         if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "TCP_NODELAY could not be set");
+            tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
         let serve = connect(stream, client, open);
         tokio::spawn(run_queue.schedule(Flow::of(&Some(client), false), serve));
@@ -341,16 +341,17 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
 /// limit of the whole frontend was reached, and not only that of the client.
 fn log_rejection(listener: &Listener, client: ClientAddress, limits: &Limits, is_full: bool) {
     let why = if is_full {
-        "the port has too many: see http_connections_max and the limit of open files"
+        "connection limit reached; check http_connections_max and the open file limit"
     } else {
-        "one address has too many: if it is a load balancer, set http_client_percent = 100"
+        "per-address connection limit reached; behind a load balancer, set http_client_percent \
+         = 100"
     };
     tracing::warn!(
         port = listener.local_addr().map_or(0, |address| address.port()),
         %client,
         connections_max = limits.connections_max,
         client_percent = limits.client_percent,
-        "connections are rejected, because {why} (logged once a minute)"
+        "rejecting connections: {why} (logged once per minute)"
     );
 }
 
@@ -368,6 +369,6 @@ fn reject(stream: TcpStream, reason: Option<&str>) {
         stream.read(&mut [0; 4096])
     };
     if let Err(error) = say() {
-        tracing::trace!(%error, "a client could not be told why its connection was rejected");
+        tracing::trace!(%error, "failed to send connection rejection to client");
     }
 }

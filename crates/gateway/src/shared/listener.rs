@@ -34,7 +34,7 @@ impl Listener {
     /// The address of the first socket.
     ///
     /// # Errors
-    /// If the system does not tell it.
+    /// If the operating system does not report it.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.sockets[0].local_addr()
     }

@@ -47,7 +47,7 @@ impl MinRateStream {
         #[cfg(target_os = "linux")]
         if let Err(error) = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)
         {
-            tracing::debug!(%error, "the limit on unsent bytes could not be set");
+            tracing::debug!(%error, "failed to set TCP_NOTSENT_LOWAT");
         }
         MinRateStream {
             stream,
@@ -86,7 +86,7 @@ impl MinRateStream {
                     Poll::Pending => Poll::Pending,
                     Poll::Ready(()) => Poll::Ready(Err(io::Error::new(
                         io::ErrorKind::TimedOut,
-                        "the client does not read its response",
+                        "client is reading the response too slowly",
                     ))),
                 }
             }

@@ -1,4 +1,4 @@
-//! What both protocols share. Nothing here imports `http` or `redis`.
+//! Code shared by both protocols. Nothing here imports `http` or `redis`.
 //!
 //! - `backend` is the interface to the store, and `access` authorizes each request.
 //! - `listener`, `connections`, `tls` and `min_rate` accept connections and watch them.

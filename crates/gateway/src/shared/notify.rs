@@ -30,7 +30,7 @@ pub(crate) fn cluster_of(backend: &Arc<dyn Backend>) -> Arc<ClusterClient> {
     })
 }
 
-/// Tells a watch when to end because its node is not ready. The client then moves to another node.
+/// Signals a watch to end when its node is not ready, so that the client fails over.
 #[derive(Default)]
 pub(crate) struct ReadinessCheck {
     unready_since: Option<Instant>,
@@ -58,7 +58,7 @@ pub(crate) struct WatchAccounts {
     throttles: Mutex<HashMap<QuotaKey, Weak<Throttle>>>,
 }
 
-/// What all watches and subscriptions of one payer share.
+/// State shared by all watches and subscriptions of one quota key.
 #[derive(Clone)]
 pub(crate) struct WatchAccount {
     pub(crate) quota_key: QuotaKey,
@@ -101,13 +101,13 @@ impl WatchAccounts {
 }
 
 impl WatchAccount {
-    /// A new part of the payer's memory.
+    /// A new permit for the account's memory.
     pub(crate) fn share(&self) -> ResourcePermit {
         self.memory.share_of(self.quota_key.clone())
     }
 
-    /// A new part of the payer's memory for encoded events. This cache has its own limit, so that
-    /// it never takes the memory that a watch needs.
+    /// A new permit for the account's encoded event cache. The cache has its own limit, so it never
+    /// takes memory that a watch needs.
     pub(crate) fn cache_share(&self) -> ResourcePermit {
         self.cache_memory.share_of(self.quota_key.clone())
     }
@@ -123,7 +123,7 @@ impl WatchAccount {
     }
 }
 
-/// What the watch of a client may use. Without a credential, its rates have no limit.
+/// The budget for a client's watch. Without a credential, rates are unlimited.
 pub(crate) struct WatchBudget {
     memory: ResourcePermit,
     throttle: Arc<Throttle>,

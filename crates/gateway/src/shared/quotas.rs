@@ -39,7 +39,7 @@ pub struct QuotaExceeded {
 #[derive(Clone, Copy, Debug)]
 struct Rate(Option<f64>);
 
-/// What one credential may still use.
+/// A credential's remaining quota.
 #[derive(Debug)]
 struct QuotaBalance {
     requests: f64,
@@ -54,7 +54,7 @@ impl Rate {
         Rate((per_second > 0).then_some(per_second as f64))
     }
 
-    /// What is left of a token bucket after some more time.
+    /// The token bucket balance after more time has elapsed.
     fn refill(self, left: f64, passed: Duration) -> f64 {
         self.0.map_or(left, |rate| {
             (left + rate * passed.as_secs_f64()).min(rate.max(1.0))

@@ -115,7 +115,7 @@ enum TaskState {
     Granted(Duration),
 }
 
-/// What the tasks of one connection share.
+/// State shared by a connection's tasks.
 struct Connection {
     queue: Arc<RunQueue>,
     state: Mutex<ConnectionState>,

@@ -185,7 +185,7 @@ impl ResourcePool {
         self.share_at(None, Some(credential))
     }
 
-    /// An empty share for a payer.
+    /// An empty permit for a quota key.
     pub(crate) fn share_of(self: &Arc<Self>, quota_key: QuotaKey) -> ResourcePermit {
         match quota_key {
             QuotaKey::Local => self.share(None),

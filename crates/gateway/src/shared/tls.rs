@@ -97,16 +97,16 @@ fn read(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>, String> {
         .collect();
     let chain = chain.map_err(|error| unusable(certificate, &error))?;
     if chain.is_empty() {
-        return Err(unusable(
-            certificate,
-            &"it contains no certificate in PEM format",
-        ));
+        return Err(unusable(certificate, &"no PEM certificate found"));
     }
     let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(key, &error))?;
     let signing = ring::sign::any_supported_type(&secret).map_err(|error| unusable(key, &error))?;
     let certified = CertifiedKey::new(chain, signing);
     certified.keys_match().map_err(|error| {
-        let why = format!("it does not belong to {}: {error}", certificate.display());
+        let why = format!(
+            "private key does not match certificate {}: {error}",
+            certificate.display()
+        );
         unusable(key, &why)
     })?;
     Ok(Arc::new(certified))

@@ -37,7 +37,7 @@ async fn the_consistency_is_a_property_of_a_bucket() {
     assert_eq!(changes.consistency, Some(Consistency::Linearizable));
 
     let rejected = http.put(path, r#"{"consistency": "strong"}"#).await;
-    rejected.says("give eventual or linearizable");
+    rejected.says("expected eventual or linearizable");
 }
 
 #[tokio::test]

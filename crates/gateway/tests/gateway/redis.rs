@@ -345,7 +345,7 @@ async fn a_key_that_is_too_long_is_rejected_with_its_own_length() {
         .send_request(&format!("{}{}QUIT\r\n", get(511), get(512)))
         .await;
     assert!(
-        replies.starts_with("$-1\r\n-ERR the key has 512 bytes"),
+        replies.starts_with("$-1\r\n-ERR key too long: 512 bytes"),
         "{replies}"
     );
     assert!(replies.contains("or 511 if it is not UTF-8"), "{replies}");

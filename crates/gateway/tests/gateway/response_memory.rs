@@ -1,4 +1,4 @@
-//! What the gateway responds when clients do not read their responses.
+//! Gateway behavior when clients do not read their responses.
 
 use axum::body::Body;
 use axum::http::Request;

@@ -75,7 +75,7 @@ async fn invalid_sessions_are_rejected_before_the_backend() {
     assert_eq!(rejected.header("retry-after"), "1");
 }
 
-/// Otherwise the response would lack the token, and the client would go on with an older one.
+/// Otherwise the response would omit the token, and the client would keep an older one.
 #[tokio::test]
 async fn the_node_is_told_how_large_a_token_fits_into_the_header() {
     let http = TestGateway::new();

@@ -18,7 +18,7 @@ use tower::ServiceExt as _;
 const VALUE_BYTES: usize = 150_000;
 const STREAMS: usize = 200;
 
-/// Answers only gets, always with the same value.
+/// Serves only gets, always with the same value.
 struct ConstantStore;
 
 impl Backend for ConstantStore {

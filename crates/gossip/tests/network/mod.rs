@@ -180,7 +180,7 @@ impl Network {
         self.handle(NodeId(node), input);
     }
 
-    /// What one member believes about another. `None` if it does not know the other.
+    /// One member's view of another. `None` if it does not know the other.
     pub fn belief(&self, node: u64, of: u64) -> Option<State> {
         let mut members = self.gossip(node).members();
         let found = members.find(|member| member.identity.node == NodeId(of));

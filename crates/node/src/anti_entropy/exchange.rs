@@ -99,7 +99,7 @@ pub(crate) struct Exchange {
     pub(crate) demanded: bool,
     /// Whether an overloaded node may defer it. See `routine`.
     pub(crate) is_routine: bool,
-    /// What the exchange has cost so far.
+    /// The cost of the exchange so far.
     pub(crate) cost: RepairSummary,
     /// The part of the byte budget that is reserved for the awaited response, as the time in which
     /// the budget recovers from it.

@@ -8,7 +8,7 @@
 //!
 //! So each node that loses a vnode sends it to all new replicas, once it knows that all nodes are
 //! bootstrapped: the values that differ, and all tombstones. From then on, clients see no write
-//! that only this node has. The node answers no reads of the vnode (rule R4), and forwards requests
+//! that only this node has. The node serves no reads of the vnode (rule R4), and forwards requests
 //! for it to the new replicas.
 //!
 //! A final sync works in one direction. The node would delete what it received, and its disk may be
@@ -45,7 +45,7 @@ impl AntiEntropy {
                 if stays || !placement.is_replica(vnode, me) {
                     continue;
                 }
-                // A vnode that was never bootstrapped has answered no reads.
+                // A vnode that was never bootstrapped has served no reads.
                 if cx.is_bootstrapping(vnode) {
                     continue;
                 }

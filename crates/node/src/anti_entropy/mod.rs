@@ -95,8 +95,8 @@ pub(crate) struct AntiEntropy {
     next_peer_at: Time,
     /// The catch-up with other regions, after connections to them were lost.
     catch_up: Option<RegionCatchUp>,
-    /// The average size of the records that this node lacked and received lately. `None` before the
-    /// first one.
+    /// The average size of the records that this node lacked and received recently. `None` before
+    /// the first one.
     missing_bytes: Option<u64>,
     /// When the budget has recovered from what was spent. If this time is past, some of the budget
     /// is left.

@@ -42,7 +42,7 @@ pub(crate) struct OnDemandRepair {
 }
 
 impl OnDemandRepair {
-    /// Notes that the exchange with the first of the remaining nodes has ended.
+    /// Records that the exchange with the first of the remaining nodes has ended.
     fn ended(&mut self, now: Time, cost: RepairSummary, learned: bool, peer: &str) {
         let broken = cost.aborted > 0;
         self.total.add(cost);
@@ -185,7 +185,7 @@ impl AntiEntropy {
         self.reply_to_demands(cx);
     }
 
-    /// Notes that this node and another one have all data that either had of a vnode at `began`.
+    /// Records that this node and another one have all data that either had of a vnode at `began`.
     pub(crate) fn found_equal(
         &mut self,
         cx: &mut NodeContext,

@@ -42,7 +42,7 @@ impl AntiEntropy {
         matches!(step, Some(ExchangePhase::CompareTombstones(_)))
     }
 
-    /// What the next [`AntiEntropy::merge_slice`] reads.
+    /// The rows that the next [`AntiEntropy::merge_slice`] reads.
     pub(crate) fn merge_prefetch_targets(
         &self,
         cx: &NodeContext,

@@ -59,7 +59,7 @@ impl RecheckSchedule {
         self.pairs.retain(|pair, _| is_kept(*pair));
     }
 
-    /// Notes that the roots of a pair differ. Returns whether it is compared again before it
+    /// Records that the roots of a pair differ. Returns whether it is compared again before it
     /// exchanges.
     pub(crate) fn schedules_recheck(
         &mut self,

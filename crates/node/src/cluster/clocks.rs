@@ -1,17 +1,15 @@
 //! Clock skew detection: whether this node's wall clock agrees with those of the other nodes.
 //!
-//! The timestamps of `lww` values and of registers in maps are wall-clock times, and so are the
-//! expiry times of values with a ttl. A timestamp that is far ahead would win over newer writes. So
-//! a node whose clock is off rejects these writes before anything happens, and clients go on to
-//! another node.
+//! The timestamps of `lww` values and map registers are wall-clock times, as are expiry times. A
+//! timestamp far in the future would win over newer writes, so a node with a skewed clock rejects
+//! such writes up front, and clients fail over to another node.
 //!
-//! Nodes tell each other their time in their commit reports
-//! ([`CommitReport`](quorate_protocol::CommitReport)). A clock is right if it is within
-//! [`CLOCK_SKEW_MAX`](quorate_protocol::CLOCK_SKEW_MAX) of the median of the clocks of all nodes
-//! that are up, including its own. So two clocks that are right are at most
-//! [`TTL_SKEW_MAX`](quorate_protocol::TTL_SKEW_MAX) apart. An even number of clocks has two
-//! medians, and a clock must be near both. If two halves disagree, neither can know which one is
-//! wrong, and both reject.
+//! Nodes exchange their time in commit reports ([`CommitReport`](quorate_protocol::CommitReport)).
+//! A clock is synchronized if it is within [`CLOCK_SKEW_MAX`](quorate_protocol::CLOCK_SKEW_MAX) of
+//! the median of all live nodes, including itself. Two synchronized clocks thus differ by at most
+//! [`TTL_SKEW_MAX`](quorate_protocol::TTL_SKEW_MAX). An even number of clocks has two medians, and
+//! a clock must be near both. If two halves disagree, neither can know which is wrong, and both
+//! reject.
 //!
 //! The loss of nodes must not turn a wrong clock into a right one:
 //!
@@ -51,10 +49,10 @@ impl WallClock {
     }
 }
 
-/// What this node knows about its own clock.
+/// The synchronization state of the local clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum ClockState {
-    /// The driver has not told the time yet.
+    /// The driver has not reported the time yet.
     #[default]
     Unknown,
     /// No other node has confirmed it since this one started, and none is up that contradicts it.

@@ -4,7 +4,7 @@
 //! For each node and kind of request (`RpcKind`), this module estimates how long a response takes.
 //! The estimate is a smoothed mean and a smoothed mean deviation in whole microseconds, as in TCP
 //! (Jacobson 1988, RFC 6298). The *expected time* of a node is its mean plus four deviations,
-//! within bounds. About 95 to 99 of 100 answers take less. Other databases use a decaying peak
+//! within bounds. About 95 to 99 of 100 responses take less. Other databases use a decaying peak
 //! instead. But that says nothing about the tail, and one stalled sync would rank a node last for
 //! many seconds.
 //!
@@ -47,8 +47,8 @@ const FORGET_AFTER: Duration = Duration::from_secs(10);
 const SLOW_FACTOR: u64 = 4;
 const SLOW_SLACK_US: u64 = 2_000;
 
-/// What a node is asked to do. Each kind takes its own time: a write waits for a disk, and a
-/// forwarded request waits for other nodes.
+/// The request type. Latency differs by type: a write waits for a disk, and a forwarded request
+/// waits for other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RpcKind {
     /// To return its data of a key.
@@ -96,7 +96,7 @@ pub(crate) enum Responsiveness {
     Unresponsive,
 }
 
-/// How fast a node answers one kind of request.
+/// A node's latency for one request type.
 #[derive(Clone, Copy, Debug, Default)]
 struct LatencyEstimate {
     mean_us: u64,
@@ -107,7 +107,7 @@ struct LatencyEstimate {
     owes_since: Option<Time>,
     /// When the node was last asked.
     requested_at: Option<Time>,
-    /// The latest request, and the latest one that was answered. Ids grow.
+    /// The latest request sent, and the latest completed. Ids are increasing.
     asked: Option<RequestId>,
     responded: Option<RequestId>,
     /// The request that is being timed, and when it was sent.
@@ -156,7 +156,7 @@ impl LatencyEstimate {
         self.mean_us = self.mean_us - self.mean_us / of_mean + took / of_mean;
     }
 
-    /// This request will not be answered any more, because it was abandoned.
+    /// Stops waiting for an abandoned request.
     fn abandoned(&mut self, id: RequestId) {
         self.timed.take_if(|(timed, _)| *timed == id);
         self.responded = self.responded.max(Some(id));
@@ -165,7 +165,7 @@ impl LatencyEstimate {
         }
     }
 
-    /// No outstanding request will be answered any more.
+    /// Stops waiting for all outstanding requests.
     fn lost(&mut self) {
         self.owes_since = None;
         self.timed = None;
@@ -332,7 +332,7 @@ mod tests {
         }
     }
 
-    /// A node that has answered `asks` requests, one after another, each after `took_us`
+    /// A node that has served `asks` requests, one after another, each after `took_us`
     /// microseconds. Also returns the time after that.
     fn with_history(asks: u64, took_us: u64) -> (PeerStats, Time) {
         let mut stats = PeerStats::default();
@@ -398,7 +398,7 @@ mod tests {
         stats.on_request(now, RequestId(12), READ);
         stats.responded(now, RequestId(12), None);
         stats.responded(now, RequestId(11), None);
-        // One request is answered with a digest, and then with the record.
+        // One request gets a digest and then the record.
         stats.on_request(now, RequestId(13), READ);
         stats.responded(now, RequestId(13), None);
         stats.on_request(now, RequestId(13), READ);

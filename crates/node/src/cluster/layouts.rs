@@ -18,8 +18,8 @@
 //! overtaken layout any more, and all older layouts retire together. Until then, a write needs a
 //! quorum in each of them.
 //!
-//! *Invariant:* a node uses what it has learned, and tells it to other nodes, only once it is on
-//! disk. Suppose that a node forgot in a crash that it was fenced. It would accept a write that
+//! *Invariant:* a node uses what it has learned, and announces it to other nodes, only once it is
+//! on disk. Suppose that a node forgot in a crash that it was fenced. It would accept a write that
 //! names only the old layout. The nodes that have already copied its data would miss this write.
 
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ use quorate_protocol::{
 };
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 
-/// What this node knows about layouts. See the [module](self).
+/// This node's view of the layouts. See the [module](self).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LayoutView {
     known: LiveLayouts,
@@ -157,14 +157,14 @@ impl LayoutView {
         Ok(LayoutView::from_known(merged))
     }
 
-    /// What is known, plus the next layout, which was just chosen.
+    /// The current state, plus the newly chosen layout.
     pub(crate) fn with_next(&self, chosen: ProposedLayout) -> LiveLayouts {
         let mut known = self.known.clone();
         known.changes.push(LayoutChange::new(chosen));
         known
     }
 
-    /// What is known, but with another throttle for the bootstrap.
+    /// The current state, with another bootstrap throttle.
     pub(crate) fn with_throttle(&self, bytes_per_second: Option<u64>) -> LiveLayouts {
         let mut known = self.known.clone();
         known.throttle = BootstrapThrottle {
@@ -185,8 +185,8 @@ impl LayoutView {
         self.change().is_some_and(LayoutChange::is_complete)
     }
 
-    /// What is known, plus this node's own progress. `None` if nothing is new. `is_bootstrapped`
-    /// and `is_final_sync_done` say what this node has done.
+    /// The current state, plus this node's progress as given by `is_bootstrapped` and
+    /// `is_final_sync_done`. `None` if nothing is new.
     pub(crate) fn with_own_progress(
         &self,
         me: NodeId,
@@ -307,8 +307,8 @@ impl LayoutView {
         all.into_iter().filter(|n| !self.is_dead(*n)).collect()
     }
 
-    /// What this node may write: the level of the oldest live layout. When the layout before an
-    /// upgrade retires, all nodes have the new level on their disks.
+    /// The feature level at which this node may write: that of the oldest live layout. Once the
+    /// pre-upgrade layout retires, all nodes have persisted the new level.
     pub(crate) fn usable_feature_level(&self) -> u32 {
         self.known.current.feature_level()
     }
@@ -340,14 +340,14 @@ pub(crate) fn load(
     let Some(stored) = stored else {
         if is_later {
             return Err(format!(
-                "the data directory is empty, but by layout version {version} this node holds \
-                 data. Start it with the first layout of its cluster, or with one that does not \
-                 contain it. The other nodes then send it the current layout"
+                "data directory is empty, but layout version {version} assigns data to this \
+                 node; start it with the cluster's initial layout, or one without this node, to \
+                 fetch the current layout from its peers"
             ));
         }
         return Ok(given);
     };
-    let unsound = |why: LayoutValidationError| format!("the stored layouts make no sense: {why:?}");
+    let unsound = |why: LayoutValidationError| format!("invalid stored layouts: {why:?}");
     let stored = LayoutView::new(stored).map_err(unsound)?;
     let (ours, theirs) = (stored.current(), given.current());
     if ours.cluster() != theirs.cluster() || ours.partitions() != theirs.partitions() {

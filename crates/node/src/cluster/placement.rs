@@ -63,7 +63,7 @@ struct TopologyView {
 }
 
 impl TopologyView {
-    /// If this node hears that it was declared dead, it goes on as a replica until the change is
+    /// If this node hears that it was declared dead, it continues as a replica until the change is
     /// over. But it marks itself as dead, because the other nodes do not count on it. If no
     /// majority is left without the dead nodes, its own responses do not count either.
     fn stays(&self, node: NodeId) -> bool {

@@ -211,8 +211,8 @@ impl QuorumSpec {
         state
     }
 
-    /// What is missing if only the nodes in `yes` have responded. `None` if the quorum is met.
-    /// `yes` also gets whether the group consists of the replicas of one region.
+    /// The shortfall if only the nodes in `yes` have responded. `None` if the quorum is met. `yes`
+    /// also receives whether the group consists of one region's replicas.
     pub(crate) fn shortfall(&self, yes: impl Fn(NodeId, bool) -> bool) -> Option<QuorumShortfall> {
         let responded = |group: &QuorumGroup| {
             let members = group.members.iter();

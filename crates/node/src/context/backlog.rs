@@ -13,7 +13,8 @@ use std::collections::VecDeque;
 use quorate_protocol::BacklogTrend;
 
 /// The number of samples in the window. There is one each second. With fewer, each half would be
-/// shorter than the time between two batches at 2 Mbit/s. With more, operators would be told later.
+/// shorter than the time between two batches at 2 Mbit/s. With more, operators would be warned
+/// later.
 const WINDOW: usize = 16;
 
 /// The peak must fall by its size divided by this number. A smaller change is noise, or the queue

@@ -61,8 +61,8 @@ impl NodeContext {
         Err(Rejection::Impossible(exceeded.message))
     }
 
-    /// Adds a bucket to the table if this is the first write to it, and tells all other nodes. The
-    /// entry is on disk before the write is.
+    /// Adds a bucket to the table if this is the first write to it, and notifies all other nodes.
+    /// The entry is on disk before the write is.
     ///
     /// # Errors
     /// A rejection, if the table is full.

@@ -50,7 +50,7 @@ impl NodeContext {
         }
     }
 
-    /// The number of nodes that tell each other their time, including this one.
+    /// The number of nodes that exchange their time, including this one.
     fn nodes_with_clocks(&self) -> usize {
         if self.config.maintenance {
             1 + self.peers.len()

@@ -19,7 +19,7 @@ use crate::time::Time;
 /// A step of the wall clock is broadcast if it exceeds `clock_off_max` divided by this.
 const CLOCK_STEP_DIVISOR: u32 = 100;
 
-/// What all peers were last told, and whose turn it is.
+/// The last report sent to all peers, and the next peer in turn.
 #[derive(Debug, Default)]
 pub(crate) struct CommitReporter {
     /// The wall clock at `Time(0)`, in milliseconds.

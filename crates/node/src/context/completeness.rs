@@ -2,7 +2,7 @@
 //! data (rules R2 and R4).
 //!
 //! All vnodes are incomplete after a loss of state. Vnodes that are new on this node are incomplete
-//! too. An incomplete vnode answers no reads, does not vote on whether a missing value was deleted,
+//! too. An incomplete vnode serves no reads, does not vote on whether a missing value was deleted,
 //! and confirms no tombstones for garbage collection. It becomes complete through full anti-entropy
 //! exchanges with enough other replicas, and adopts their vector clocks.
 //!

@@ -8,7 +8,7 @@
 //!   in the other regions do.
 //! - A suspected node is *avoided* as a coordinator, if the healthy nodes are a majority.
 //! - A suspected or full node is *degraded* for a vnode that has better owners.
-//! - A suspected node is *unhealthy* once its symptom has lasted. Only then are operators told.
+//! - A suspected node is *unhealthy* once its symptom persists. Only then is it reported.
 //!
 //! *Invariant:* health changes only the order of preference, and rule A9. All other quorums,
 //! replication, permissions and maintenance depend on [`NodeContext::is_up`] alone.
@@ -137,7 +137,7 @@ struct Probe {
     responded_at: Option<Time>,
 }
 
-/// What this node observes of another one, and hears from it.
+/// Observations of a peer, and its reports.
 #[derive(Debug, Default)]
 pub(crate) struct PeerHealth {
     probe: Option<Probe>,
@@ -185,7 +185,7 @@ impl PeerHealth {
     }
 }
 
-/// What this node observes of itself, and the result of all votes.
+/// This node's self-observations, and the result of all votes.
 #[derive(Debug, Default)]
 pub(crate) struct HealthMonitor {
     next_round_at: Time,

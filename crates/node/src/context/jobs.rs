@@ -157,8 +157,7 @@ impl JobQueue {
         queue.filter_map(|queued| Some((queued.job.class(), self.due_at(queued)?)))
     }
 
-    /// The disk could not be read, or is behind with its writes. So maintenance waits before it
-    /// goes on.
+    /// Maintenance backs off, because a disk read failed or writes are backlogged.
     pub(crate) fn back_off(&mut self, now: Time) {
         self.backoff_until = now.after(DISK_PAUSE);
     }

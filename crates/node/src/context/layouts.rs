@@ -38,9 +38,8 @@ impl NodeContext {
 
     // ---- Sharing layouts with other nodes ----
 
-    /// Tells another node which layouts this one knows. The other node responds with the layouts
-    /// that it knows. Both send only the names of layouts. If one of them does not know all of
-    /// these names, whole layouts are sent next.
+    /// Exchanges known layouts with a peer. Both sides first send only layout ids, and full layouts
+    /// follow if either side is missing one.
     pub(crate) fn announce_layouts(&mut self, node: NodeId) {
         self.layouts_sent_at.insert(node, self.now);
         let named = Box::new(self.layouts.named().clone());
@@ -114,7 +113,7 @@ impl NodeContext {
         }
     }
 
-    /// What this node knows of layouts, for operators.
+    /// The layout status for operators.
     pub(crate) fn known_layouts(&self) -> Result<KnownLayouts, Rejection> {
         let history = self.replica.layout_history();
         let mut history = history.map_err(|e| crate::replica::unreadable(&e))?;
@@ -137,7 +136,7 @@ impl NodeContext {
         })
     }
 
-    /// Tells every connected node which layouts this one knows.
+    /// Announces the known layouts to every connected node.
     pub(crate) fn broadcast_layouts(&mut self) {
         for node in self.reachable.clone() {
             self.announce_layouts(node);
@@ -187,9 +186,8 @@ impl NodeContext {
 
     // ---- Requests rejected because of the layout ----
 
-    /// Another node rejected a request, because the two nodes know different layouts. They tell
-    /// each other which layouts they know. Then the request is sent again, see
-    /// [`crate::Node::on_layout_state`].
+    /// Handles a layout-mismatch rejection: the two nodes exchange layouts, and the request is then
+    /// retried. See [`crate::Node::on_layout_state`].
     pub(crate) fn on_wrong_layout(&mut self, from: NodeId) {
         if from == self.config.me {
             return; // This node has nothing new to tell itself.

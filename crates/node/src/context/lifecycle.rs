@@ -33,7 +33,7 @@ use crate::time::Time;
 /// ask every second. Later, a node may have stored data without ever reaching the first founder.
 const ADMISSION_TIME: Duration = Duration::from_secs(10);
 
-/// What determines the state of this node, apart from rollback detection.
+/// The inputs to this node's state, apart from rollback detection.
 #[derive(Debug)]
 pub(crate) struct Lifecycle {
     row: LifecycleRow,
@@ -93,7 +93,7 @@ impl NodeContext {
         self.replica.member_state().state
     }
 
-    /// Whether this node has a permission that concerns no vnode.
+    /// Whether this node has a node-wide permission.
     pub(crate) fn may(&self, permission: Permission) -> bool {
         self.replica.member_state().allows(permission)
     }
@@ -183,7 +183,7 @@ impl NodeContext {
         } else if is_empty && self.config.is_founder {
             self.become_founder(DataDirOrigin::Intact);
         } else if is_empty {
-            // Stores the directory id. A crash changes nothing: the peers tell what it has lost.
+            // Stores the directory id. A crash changes nothing: peers report what was lost.
             self.update_lifecycle_row(|_| {});
             return false;
         }

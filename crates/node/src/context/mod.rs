@@ -3,8 +3,8 @@
 //!
 //! The node passes its [`NodeContext`] to each component as `cx`. No component keeps it.
 //!
-//! Two words are kept apart. A replica sends a *reply* to the coordinator that asked it. A
-//! coordinator sends an *answer* to a client, or to the node that forwarded the client's request.
+//! Terminology: a replica sends a *reply* to its coordinator. A coordinator sends a *response* to a
+//! client, or to the node that forwarded the client's request.
 //!
 //! State belongs here if several components need it. A function belongs here if it needs only this
 //! state. Examples are functions that say whether a node is reachable, or that send a background
@@ -107,7 +107,7 @@ pub(crate) struct NodeContext {
     regions: RegionTracker,
     /// Keyspaces that are new on this node. Their vnodes are compared with other replicas soon.
     new_keyspaces: Vec<KeyspaceId>,
-    /// When this node last told each other node its layouts. The entry is removed when that node
+    /// When this node last sent its layouts to each peer. The entry is removed when the peer
     /// replies with its own.
     layouts_sent_at: SmallMap<NodeId, Time>,
     /// The replicas with which each vnode of this node has completed an exchange since the latest
@@ -133,7 +133,7 @@ pub(crate) struct NodeContext {
     pub(crate) rng: ChaCha12Rng,
 }
 
-/// What this node knows about another node of the live layouts.
+/// The state of a peer in the live layouts.
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
     pub(crate) up: bool,
@@ -211,7 +211,7 @@ pub(crate) enum LocalMessage {
     SubrequestEnded,
 }
 
-/// The timeout to send with a request that must be answered by `deadline`.
+/// The timeout to send with a request that must complete by `deadline`.
 pub(crate) fn remaining_ms(now: Time, deadline: Time) -> u32 {
     // Never 0, because 0 stands for the default timeout.
     let left: Duration = deadline.since(now);
@@ -397,7 +397,7 @@ impl NodeContext {
         }
     }
 
-    /// The header of a request to another node that must be answered by `deadline`.
+    /// The header of a request to another node that must complete by `deadline`.
     pub(crate) fn header(&self, deadline: Time) -> Header {
         let now = self.now;
         Header {

@@ -24,7 +24,7 @@ const KEYS_WITHOUT_PREFETCH_MAX: usize = 64;
 /// The memory that one row of a parked request takes besides its key, in bytes.
 const ROW_BYTES: usize = 128;
 
-/// What is parked.
+/// The parked work.
 #[derive(Debug)]
 pub(crate) enum ParkedWork {
     /// A client's write. The coordinator has its state.
@@ -35,7 +35,7 @@ pub(crate) enum ParkedWork {
     AdoptedLog(VnodeId),
 }
 
-/// What a request has to wait for.
+/// The reason why a request must wait.
 #[derive(Debug)]
 pub(crate) struct WaitCondition {
     /// `None` if it waits only for earlier requests.
@@ -132,9 +132,9 @@ impl ParkedQueue {
 }
 
 impl NodeContext {
-    /// What a read or write of this many keys has to wait for. `None` if it may go on now. `rows`
-    /// names what it looks up. `shortcut` may name a row that is enough without them. Both are
-    /// called only if the request may have to wait.
+    /// What a read or write of this many keys has to wait for. `None` if it may continue now.
+    /// `rows` names what it looks up. `shortcut` may name a row that is enough without them. Both
+    /// are called only if the request may have to wait.
     pub(crate) fn wait_for_rows(
         &self,
         keys: usize,

@@ -26,7 +26,7 @@ pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 const PEERS_PER_CONNECT_TIME: usize = 250;
 
 /// How long a reply of an idle peer proves the connection. It must be shorter than the silence
-/// after which the peer goes on without this node.
+/// after which the peer continues without this node.
 const CONTACT_LIFETIME: Duration = Duration::from_millis(500);
 
 impl NodeContext {
@@ -250,7 +250,7 @@ impl NodeContext {
     }
 }
 
-/// What a sloppy quorum lacks if only the nodes for which `is_usable` is true take part.
+/// The shortfall of a sloppy quorum among the nodes that satisfy `is_usable`.
 fn sloppy_shortfall(
     target: &KeyTarget,
     needed: &QuorumSpec,

@@ -45,7 +45,7 @@ impl ReconcileJob {
         self.has_learned
     }
 
-    /// What the next slice reads.
+    /// The rows that the next slice reads.
     pub(crate) fn prefetch_targets(&self, cx: &NodeContext, units: usize) -> Vec<PrefetchTarget> {
         let next = self.asked.records.iter().skip(self.done.len());
         let keys = next

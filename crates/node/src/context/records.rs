@@ -203,7 +203,7 @@ impl NodeContext {
         }
     }
 
-    /// Trims some residual tombstones. Returns whether to go on.
+    /// Trims some residual tombstones. Returns whether to continue.
     pub(crate) fn trim_residual_tombstones(&mut self) -> bool {
         let buckets = &self.buckets;
         self.replica

@@ -102,8 +102,8 @@ impl NodeContext {
         let is_left = |name: &String| names.iter().any(|(left, _)| left == name);
         regions.others.retain(|name, _| is_left(name));
         for (name, is_reached) in names {
-            // Replicas in a new region answer no reads until they are bootstrapped. So what they
-            // lack is no lag.
+            // Replicas in a new region serve no reads until bootstrapped, so their missing data is
+            // not lag.
             regions.others.entry(name).or_insert_with(|| RegionState {
                 lost_at: (!is_reached).then_some(now),
                 ..RegionState::default()
@@ -300,7 +300,7 @@ impl NodeContext {
         self.regions = regions;
     }
 
-    /// What this node knows of each other region.
+    /// The status of each remote region.
     pub(crate) fn region_links(&mut self) -> Vec<RegionLink> {
         self.end_lag_probe();
         self.forget_gone_vnodes();

@@ -286,7 +286,7 @@ pub(crate) fn about(request: &ReplicaRequest) -> (Vec<BucketId>, usize) {
 impl NodeContext {
     /// The same target, with its replicas in the layouts that are live now. `None` if its bucket
     /// has another keyspace or kind by now. Then the target belongs to an earlier generation.
-    /// Otherwise, a write of the old kind could go on in the new generation.
+    /// Otherwise, a write of the old kind could continue in the new generation.
     pub(crate) fn updated_target(&self, target: &KeyTarget) -> Option<KeyTarget> {
         let policy = self.buckets.resolve(&target.bucket).1;
         let same_keyspace = policy.placement.keyspace_id() == target.vnode.keyspace;

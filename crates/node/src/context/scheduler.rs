@@ -197,7 +197,7 @@ impl Scheduler {
         now < self.idle_at
     }
 
-    /// Notes that requests wait in a queue, or are shed.
+    /// Records that requests wait in a queue, or are shed.
     pub(crate) fn note_overload(&mut self, now: Time) {
         self.deferral.overloaded_until = now.after(OVERLOAD_HOLD);
     }
@@ -325,7 +325,7 @@ impl Scheduler {
 }
 
 impl NodeContext {
-    /// Counts bytes against `background_bytes_per_second`. Returns when the class may go on.
+    /// Counts bytes against `background_bytes_per_second`. Returns when the class may continue.
     pub(crate) fn charge_bytes(&mut self, class: WorkClass, bytes: u64) -> Time {
         let rate = self.config.limits.background_bytes_per_second.max(1);
         let took = Duration::from_micros(bytes * 1_000_000 / rate);

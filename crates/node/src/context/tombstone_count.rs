@@ -29,7 +29,7 @@ impl TombstoneCount {
         Some((*self.rest.last().filter(|_| left > 0)?, left))
     }
 
-    /// What the next [`TombstoneCount::count_next`] reads.
+    /// The rows that the next [`TombstoneCount::count_next`] reads.
     pub(crate) fn prefetch_targets(&self) -> Option<PrefetchTarget> {
         let (vnode, count) = self.next_vnode()?;
         Some(tombstone_index::prefetch_targets(vnode, count))

@@ -15,8 +15,7 @@ use crate::coordinator::{
 };
 
 impl Coordinator {
-    /// Ends a request with this response. The response goes to the client. If the request is only a
-    /// part of another request, the response goes to the other request instead.
+    /// Completes a request. The response goes to the client or, for a subrequest, to its parent.
     pub(crate) fn finish(&mut self, cx: &mut NodeContext, id: RequestId, mut response: Response) {
         if let Some(state) = self.remove_request(cx, id) {
             self.add_unresponsive_regions(cx, &state.kind, &mut response);
@@ -49,7 +48,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends the response of a request, with the explanation if the client asked for one.
+    /// Sends a response, with the explanation if the client requested one.
     pub(crate) fn send_response(
         &mut self,
         cx: &mut NodeContext,
@@ -70,8 +69,8 @@ impl Coordinator {
         cx.respond(request_cx.reply_to, response);
     }
 
-    /// Ends the reads and writes whose clients are gone, without a response. Other nodes that
-    /// coordinate them end them too. Changes of buckets and of the cluster go on.
+    /// Cancels the reads and writes of disconnected clients, including on the nodes to which they
+    /// were forwarded. Sends no response. Bucket and cluster changes continue.
     pub(crate) fn abandon(&mut self, cx: &mut NodeContext, is_gone: impl Fn(ReplyTo) -> bool) {
         let may_end = |state: &RequestState| match &state.kind {
             RequestKind::Write(_)
@@ -79,7 +78,7 @@ impl Coordinator {
             | RequestKind::PreRead(_)
             | RequestKind::Consensus(_)
             | RequestKind::Waiting(_) => true,
-            // The reads before a write end with it.
+            // Pre-reads are cancelled with their write.
             RequestKind::Read(read) => read.purpose.parent_write().is_none(),
             RequestKind::List(list) => list.change.is_none(),
             RequestKind::Change(_)
@@ -141,8 +140,7 @@ impl Coordinator {
         Some(state)
     }
 
-    /// If a request failed because too few replicas responded, adds to the response in which
-    /// regions they are missing.
+    /// Annotates a quorum failure with the regions in which replicas are missing.
     fn add_unresponsive_regions(
         &self,
         cx: &NodeContext,

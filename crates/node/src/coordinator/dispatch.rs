@@ -58,7 +58,7 @@ impl Coordinator {
                 }
                 self.advance_status(cx, id);
             }
-            // `membership` gets the replies about layouts.
+            // Layout replies go to `membership`.
             RequestKind::Apply
             | RequestKind::Forward(_)
             | RequestKind::Repair(_)
@@ -68,7 +68,7 @@ impl Coordinator {
         }
     }
 
-    /// A node cannot be used as a replica for now. Requests that were forwarded to it go on.
+    /// Stops using a node as a replica. Requests forwarded to it continue.
     pub(crate) fn on_replica_lost(&mut self, cx: &mut NodeContext, node: NodeId) {
         let now = cx.now;
         self.repairs.forget(node);
@@ -103,7 +103,7 @@ impl Coordinator {
                     status.lost(node);
                     self.advance_status(cx, id);
                 }
-                // The reads before a write notice the loss themselves.
+                // Pre-reads detect the loss themselves.
                 RequestKind::Apply
                 | RequestKind::Forward(_)
                 | RequestKind::PreRead(_)

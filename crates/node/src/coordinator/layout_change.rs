@@ -1,10 +1,9 @@
 //! Adapts in-flight requests to a new ring layout during a rebalance. `node::layouts` calls this
 //! when the layouts of this node have changed.
 //!
-//! A write is also sent to the new replicas, and must meet the quorums of the new layouts. A read
-//! or a listing starts again if the replicas of another layout respond to reads now. Requests that
-//! another node rejected because of its layout are sent again, at most [`ATTEMPTS_MAX`] times to
-//! the same node.
+//! A write is also sent to the new replicas, and must meet the quorums of the new layouts. Reads
+//! and listings restart if reads have switched to another layout. Requests rejected for a layout
+//! mismatch are retried, at most [`ATTEMPTS_MAX`] times per node.
 
 use quorate_protocol::{Rejection, RequestId};
 use quorate_ring::NodeId;
@@ -19,8 +18,8 @@ use crate::coordinator::{
 };
 
 impl Coordinator {
-    /// Adapts the requests under way to the layouts that are live now. `reads_switch` says whether
-    /// the replicas of another layout respond to reads now.
+    /// Adapts in-flight requests to the live layouts. `reads_switch` is true if reads have switched
+    /// to another layout.
     pub(crate) fn retarget_requests(&mut self, cx: &mut NodeContext, reads_switch: bool) {
         let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {
@@ -37,8 +36,7 @@ impl Coordinator {
         }
     }
 
-    /// Adapts a write to the current replicas: computes its quorums again, and asks the replicas
-    /// that were not asked yet.
+    /// Recomputes a write's quorums, and sends it to the replicas not yet contacted.
     pub(crate) fn retarget_write(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(write) = self.write_state_mut(id) else {
             return;
@@ -84,8 +82,8 @@ impl Coordinator {
         self.advance_write(cx, id);
     }
 
-    /// Starts a read again with the current replicas, if `reads_switch` is true. The replies so far
-    /// came from the replicas of the previous layout.
+    /// Restarts a read on the current replicas if `reads_switch` is true, because its replies came
+    /// from the previous layout.
     fn retarget_read(&mut self, cx: &mut NodeContext, id: RequestId, reads_switch: bool) {
         let Some(read) = self.read_state_mut(id) else {
             return;
@@ -152,7 +150,7 @@ impl Coordinator {
         }
     }
 
-    /// Starts a page of a listing again.
+    /// Restarts a listing page.
     fn retarget_list(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(state) = self.remove_request(cx, id) else {
             return;
@@ -181,7 +179,7 @@ impl Coordinator {
         }
     }
 
-    /// Repeats the requests that a node has rejected because of the layout.
+    /// Retries the requests that a node rejected for a layout mismatch.
     pub(crate) fn retry_wrong_layout(&mut self, cx: &mut NodeContext, from: NodeId) {
         let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {
@@ -204,8 +202,7 @@ impl Coordinator {
         }
     }
 
-    /// Forwards a request again, if a candidate rejected it because of its layouts. Sends the
-    /// request to the replicas that respond to reads in the current layouts.
+    /// Retries a forwarded request after a layout mismatch, on the replicas that now serve reads.
     fn retarget_forward(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(forward) = self.forward_state_mut(id) else {
             return;

@@ -1,8 +1,8 @@
 //! Region affinity: `local_quorum` refers to the region of the node that gets a client's request.
 //!
-//! Two local quorums overlap only if they are in the same region. So the node that gets a request
-//! keeps it in its region, however slow the replicas there are ([`Locality`]). If the region has no
-//! copies of the key, the coordinator still counts the quorum for that region ([`remote_origin`]).
+//! Local quorums overlap only within a region, so the receiving node keeps a request in its region,
+//! however slow the replicas there are ([`Locality`]). If the region has no replicas of the key,
+//! the coordinator still counts the quorum for that region ([`remote_origin`]).
 //!
 //! A conditional write goes to the owner of its key, and uses the quorum of the owner's region.
 
@@ -19,11 +19,11 @@ use crate::coordinator::key_request::KeyRequest;
 /// Whether a node may forward a request to another region.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Locality {
-    /// It may at any time.
+    /// Always.
     Any,
-    /// It may only while no replica of the key in its own region is connected.
+    /// Only while no replica of the key in the local region is connected.
     PreferLocal,
-    /// It may only if its own region has no copies of the key.
+    /// Only if the local region has no replicas of the key.
     LocalOnly,
 }
 
@@ -67,9 +67,9 @@ impl Locality {
         keys.max().unwrap_or(Locality::Any)
     }
 
-    /// The replicas of a key among which this node chooses the coordinator, in the order of the
-    /// preference list. Only replicas that respond to reads coordinate. During a layout change, the
-    /// others may lack values, or may soon delete values that only they have.
+    /// The candidate coordinators for a key, in preference list order. Only replicas that serve
+    /// reads qualify: during a layout change, the others may be missing values, or may soon delete
+    /// values that only they hold.
     pub(crate) fn replicas<'a>(
         self,
         cx: &NodeContext,
@@ -100,8 +100,8 @@ impl Locality {
     }
 }
 
-/// The origin of a request that a node has forwarded from a region without copies of the key. This
-/// includes a region that is joining or retiring. `None` for all other requests.
+/// The origin of a request forwarded from a region without replicas of the key, including a joining
+/// or retiring region. `None` for all other requests.
 pub(crate) fn remote_origin(req: &KeyRequest) -> Option<RemoteOrigin> {
     let (node, target) = (req.forwarded_by()?, &req.target);
     let placement = &target.policy.placement;

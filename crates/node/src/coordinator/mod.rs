@@ -16,8 +16,8 @@
 //! [`Coordinator`] owns the in-flight requests and their timers. Each `state` module is a sans-I/O
 //! quorum tally: it takes replies, and returns the next node to contact or the result.
 //!
-//! What a replica does for a request belongs in `replica`, even if the replica is on this node.
-//! Background work belongs in the folder of its mechanism, such as `handoff` or `anti_entropy`.
+//! Replica-side logic belongs in `replica`, even for the local replica. Background work belongs in
+//! the module of its mechanism, such as `handoff` or `anti_entropy`.
 
 pub(crate) mod admin;
 pub(crate) mod completion;
@@ -78,19 +78,18 @@ use crate::coordinator::write::state::WriteState;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// How often one request is sent to the same node while that node knows other layouts.
+/// The maximum number of attempts per request and node during a layout mismatch.
 pub(crate) const ATTEMPTS_MAX: u32 = 8;
 
 /// The requests that this node coordinates or forwards.
 pub(crate) struct Coordinator {
-    /// The layout whose replicas respond to reads, as JSON for clients. It is built when the first
-    /// client asks.
+    /// The layout that serves reads, as JSON for clients. Built lazily.
     layout_json: OnceCell<Bytes>,
     requests: BTreeMap<RequestId, RequestState>,
-    /// Messages of reads that ask a replica again. The key is the id of the message. The value is
-    /// the id of the read, and how often it has asked this replica again.
+    /// Repeated replica queries: maps a message id to the read's id and its repeat count for that
+    /// replica.
     follow_ups: SmallMap<RequestId, (RequestId, u32)>,
-    /// The scans under way, by the ids of their messages, and the listing that each belongs to.
+    /// Maps the message id of each in-flight scan to its listing.
     scans: SmallMap<RequestId, RequestId>,
     /// The size of the values that all requests hold, in bytes.
     bytes_in_flight: usize,
@@ -99,14 +98,13 @@ pub(crate) struct Coordinator {
     hedging: HedgeBudget,
     repairs: ReadRepairQueue,
     reservations: Reservations,
-    /// The number of hints that fallbacks were asked to store, and that they have not acknowledged.
+    /// The number of unacknowledged hints sent to fallbacks.
     hint_writes: usize,
     pub(crate) ownerships: OwnershipTable,
     pub(crate) proposers: ProposerTable,
     pub(crate) shutdown: ShutdownState,
     request_log: RequestLogConfig,
-    /// The subrequests that have ended. For each of them, the queue of local messages has a
-    /// [`LocalMessage::SubrequestEnded`].
+    /// Completed subrequests. Each has a [`LocalMessage::SubrequestEnded`] in the local queue.
     ended_subrequests: VecDeque<Subrequest>,
 }
 
@@ -131,7 +129,7 @@ impl Coordinator {
         }
     }
 
-    /// Adds a request to those under way, and sets the timer for its deadline.
+    /// Registers an in-flight request and sets its deadline timer.
     pub(crate) fn start(
         &mut self,
         cx: &mut NodeContext,
@@ -156,12 +154,12 @@ impl Coordinator {
         self.requests.insert(id, state);
     }
 
-    /// The number of requests under way.
+    /// The number of in-flight requests.
     pub(crate) fn in_flight(&self) -> usize {
         self.requests.len()
     }
 
-    /// Whether no request is under way.
+    /// Whether no request is in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.requests.is_empty() && self.timers.is_empty()
     }
@@ -186,19 +184,19 @@ impl Coordinator {
         json.clone()
     }
 
-    /// Forgets the description of the layout, because the layouts have changed.
+    /// Invalidates the cached layout description after a layout change.
     pub(crate) fn invalidate_layout_json(&mut self) {
         self.layout_json.take();
     }
 
-    /// Sets what to report of requests from now on.
+    /// Configures request reporting.
     pub(crate) fn set_request_log(&mut self, request_log: RequestLogConfig) {
         self.request_log = request_log;
     }
 }
 
-/// Defines two functions for each kind of request. They return the state of a request, or `None` if
-/// it has ended or is of another kind.
+/// Defines two accessors per request kind. They return a request's state, or `None` if it has
+/// completed or is of another kind.
 macro_rules! states {
     ($($kind:ident($state:ty): $get:ident, $get_mut:ident;)*) => {
         impl Coordinator {
@@ -256,15 +254,15 @@ impl Coordinator {
     }
 }
 
-/// What all requests have in common. If a request starts again, only `began` may change.
+/// State common to all requests. Only `began` may change when a request restarts.
 #[derive(Clone, Debug)]
 pub(crate) struct RequestContext {
     pub(crate) reply_to: ReplyTo,
-    /// When the request was accepted, when its read or listing started again, or when its write
-    /// began after a read.
+    /// When the request was accepted, its read or listing restarted, or its write started after a
+    /// pre-read.
     pub(crate) began: Time,
     pub(crate) deadline: Time,
-    /// The explanation, if the client asked for one. Most do not.
+    /// The explanation, if the client requested one.
     pub(crate) explain_log: Option<Box<ExplainLog>>,
     pub(crate) trace: Option<Trace>,
     /// See [`Header::principals`](quorate_protocol::Header::principals).
@@ -289,7 +287,7 @@ impl RequestContext {
     }
 }
 
-/// A request under way.
+/// An in-flight request.
 pub(crate) struct RequestState {
     pub(crate) request_cx: RequestContext,
     pub(crate) kind: RequestKind,
@@ -303,7 +301,7 @@ pub(crate) enum RequestKind {
     Forward(ForwardState),
     Change(BucketChangeState),
     List(Box<ListState>),
-    /// A request whose coordination has not begun.
+    /// A request whose coordination has not started.
     Waiting(Box<WaitingRequest>),
     /// A write that reads some of its keys first.
     PreRead(Box<PreReadState>),
@@ -311,7 +309,7 @@ pub(crate) enum RequestKind {
     Consensus(Box<ConsensusState>),
     Status(StatusRequestState),
     Repair(RepairState),
-    /// A layout that a client applies. `membership` has its state.
+    /// A layout change, whose state is in `membership`.
     Apply,
 }
 
@@ -319,25 +317,24 @@ pub(crate) enum RequestKind {
 pub(crate) enum Timer {
     /// The request has reached its deadline.
     Deadline,
-    /// One of the first nodes that were asked is overdue. Time to ask one more.
+    /// A queried node is overdue: hedge to one more.
     Hedge,
-    /// The first nodes that were asked have not responded in time. Time to ask all others.
+    /// The initial queries timed out: escalate to all remaining nodes.
     Escalation,
-    /// A relay has not responded in time. Time to send the write past it.
+    /// A relay timed out: bypass it.
     Relay,
-    /// No node has reconnected in time, and the request cannot go on without one.
+    /// The grace period for a required reconnect has expired.
     Reconnect,
-    /// Time to send a write again to replicas that are being bootstrapped.
+    /// Retry a write on bootstrapping replicas.
     Resend,
-    /// A read repair has waited long enough, and can be sent.
+    /// A delayed read repair is due.
     Repair,
-    /// The write that would end a reservation has not arrived in time.
+    /// A reservation expired before its write arrived.
     Reservation,
 }
 
 impl RequestKind {
-    /// The size of the values that the request holds, in bytes. A write also holds its replies
-    /// once it is made.
+    /// The size of the request's values in bytes, including the replies of an applied write.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             RequestKind::Write(write) => write.bytes,
@@ -355,23 +352,22 @@ impl RequestKind {
     }
 }
 
-/// A request that is only a part of another one has ended. The coordinator goes on with the other
-/// one in a step of its own.
+/// A completed subrequest. The coordinator resumes its parent in a separate step.
 pub(crate) enum Subrequest {
-    /// A listing has checked whether a bucket has keys. Some changes of a bucket need to know that.
+    /// The emptiness check that precedes some bucket changes.
     BucketCheck(Box<BucketCheck>),
-    /// A key was read before a write.
+    /// The pre-read of a write.
     KeyRead(KeyRead),
 }
 
 impl Coordinator {
-    /// Notes that a subrequest has ended.
+    /// Queues a completed subrequest.
     pub(crate) fn end_subrequest(&mut self, cx: &mut NodeContext, ended: Subrequest) {
         self.ended_subrequests.push_back(ended);
         cx.enqueue(LocalMessage::SubrequestEnded);
     }
 
-    /// Goes on with the request to which the oldest ended subrequest belongs.
+    /// Resumes the parent of the oldest completed subrequest.
     pub(crate) fn on_subrequest_ended(&mut self, cx: &mut NodeContext) {
         match self.ended_subrequests.pop_front() {
             Some(Subrequest::BucketCheck(check)) => self.on_bucket_checked(cx, *check),
@@ -384,7 +380,7 @@ impl Coordinator {
     }
 }
 
-/// The result of a check whether a bucket has keys.
+/// The result of a bucket emptiness check.
 pub(crate) struct BucketCheck {
     pub(crate) request_cx: RequestContext,
     /// The change, and the generation of the bucket that was checked.
@@ -393,21 +389,21 @@ pub(crate) struct BucketCheck {
     pub(crate) found: Response,
 }
 
-/// A read that belongs to a write has ended.
+/// A completed pre-read.
 pub(crate) struct KeyRead {
-    /// The write.
+    /// The parent write.
     pub(crate) of: RequestId,
     pub(crate) read: RequestId,
     /// The result, or the response of the read if it failed.
     pub(crate) found: Result<KeyReadResult, Response>,
-    /// The explanation of the request, if the read has gone on with it.
+    /// The request's explanation, if the read took it over.
     pub(crate) log: Option<Box<ExplainLog>>,
 }
 
-/// The result of a read that belongs to a write.
+/// The result of a pre-read.
 pub(crate) struct KeyReadResult {
     pub(crate) record: Record,
-    /// Whether all replicas that were asked had the same values.
+    /// Whether all queried replicas had the same values.
     pub(crate) replicas_agree: bool,
     /// Whether a primary has responded, and not only fallbacks.
     pub(crate) has_primary: bool,

@@ -8,8 +8,8 @@ use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::read::state::ReadPurpose;
 
-/// The operations of a write on counters, sets and maps, decoded: a list for each key. Each node
-/// that handles the write decodes them once.
+/// A write's decoded counter, set and map operations, one list per key. Each node that handles the
+/// write decodes them once.
 pub(crate) type DecodedOperations = Vec<Vec<Operation>>;
 
 /// Decodes the operations of a request. Only a write has any.
@@ -20,8 +20,7 @@ pub(crate) fn operations_of(request: &Request) -> Result<DecodedOperations, Reje
     }
 }
 
-/// Decodes the operations of a write. Together, they may name as many elements and fields as a
-/// single one.
+/// Decodes a write's operations. The limit on elements and fields applies to their total.
 pub(crate) fn decode_operations(write: &Write) -> Result<DecodedOperations, Rejection> {
     let mut named = 0;
     let keys = write.keys.iter().map(|key| match &key.action {
@@ -49,7 +48,7 @@ fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>,
     operations.iter().map(decode).collect()
 }
 
-/// What a get reads its key for.
+/// The read purpose of a get.
 pub(crate) fn purpose_of(get: &Get, target: &KeyTarget) -> Result<ReadPurpose, Rejection> {
     // In other buckets, the response shows the client that the bucket is empty or has another kind.
     let commands = get.commands.as_ref();

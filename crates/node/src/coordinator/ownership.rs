@@ -3,18 +3,16 @@
 //! increments, Redis writes, and all requests in linearizable buckets. This is rule R19. Decision
 //! 39 gives the reasons.
 //!
-//! All nodes send these writes to the first replica (`paths::owner`). But they briefly disagree
-//! about which replica that is: when it stops or comes back, and when the layout changes. So a
-//! replica needs the *permission* of each other replica that is up. It keeps a permission until the
-//! other replica asks for it. So the first replica asks once, and not for each write. This is the
-//! mutual exclusion of Ricart and Agrawala (1981), as improved by Carvalho and Roucairol (1983).
+//! All nodes route these writes to the first replica (`paths::owner`), but briefly disagree on
+//! which one that is when it stops or returns, or when the layout changes. A replica therefore
+//! needs *permission* from every other live replica. It keeps a permission until the grantor
+//! requests it back, so the steady state costs no messages. This is the algorithm of Ricart and
+//! Agrawala (1981), with the optimization of Carvalho and Roucairol (1983).
 //!
-//! - A replica grants its permission when its own exclusive writes have ended.
-//! - If two replicas ask each other at the same time, the one with the lower id goes first.
-//! - A replica that was asked starts at most one more group of writes. Then it grants its
-//!   permission.
-//! - Writes wait for a permission only [`PERMISSION_TIME_MAX`]. A replica that hangs must not stop
-//!   the others.
+//! - A replica grants permission once its own exclusive writes have completed.
+//! - If two replicas request permission concurrently, the lower id wins.
+//! - After a request, a replica starts at most one more group of writes before granting it.
+//! - Writes wait at most [`PERMISSION_TIME_MAX`], so a hung replica cannot block the others.
 //!
 //! *Invariant:* of two replicas, at most one has the permission of the other.
 
@@ -36,7 +34,7 @@ use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// How often a replica that waits for permissions asks again. A message may have been lost.
+/// The retransmission interval for permission requests.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long writes wait for a permission. Healthy replicas grant it much sooner. Afterwards, each
@@ -47,37 +45,37 @@ const PERMISSION_TIME_MAX: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(crate) struct OwnershipTable {
     all: BTreeMap<OwnershipId, Ownership>,
-    /// The ownerships in which something has happened since they were last advanced.
+    /// The ownerships with unprocessed events.
     due: BTreeSet<OwnershipId>,
-    /// The replicas that have asked while this node was not connected to them, and when.
+    /// Permission requests received from unconnected replicas, with their arrival times.
     unconnected: SmallMap<NodeId, Time>,
     retry_at: Option<Time>,
 }
 
 #[derive(Default)]
 struct Ownership {
-    /// Whether this node has had all permissions, without a break, since it last began a write.
+    /// Whether this node has held all permissions continuously since it last started a write.
     is_held: bool,
     /// The replicas whose permission this node has.
     permissions: BTreeSet<NodeId>,
-    /// The replicas that this node has asked, with the id and the time of the first message.
+    /// Outstanding permission requests, with the id and time of the first message.
     requested: SmallMap<NodeId, (RequestId, Time)>,
     /// The replicas that wait for this node's permission.
     requesters: SmallMap<NodeId, PermissionRequest>,
-    /// The writes that wait.
+    /// The queued writes.
     waiting: BTreeSet<RequestId>,
-    /// The number of writes under way, and of the reads that belong to them.
+    /// The number of in-flight writes and their pre-reads.
     running: usize,
 }
 
 struct PermissionRequest {
     id: RequestId,
-    /// Whether this node has begun writes since the replica asked.
+    /// Whether this node has started writes since the replica's request.
     has_waited_one_round: bool,
 }
 
 impl Ownership {
-    /// Gives up the permission of a replica. A reply that is on its way does not count either.
+    /// Gives up a replica's permission, and invalidates any grant in flight.
     fn forget(&mut self, node: NodeId) {
         self.is_held = false;
         self.permissions.remove(&node);
@@ -127,7 +125,7 @@ fn has_separate_owner(cx: &NodeContext, vnode: VnodeId, node: NodeId) -> bool {
 }
 
 impl OwnershipTable {
-    /// Whether an exclusive write may begin at once.
+    /// Whether an exclusive write may start immediately.
     pub(crate) fn is_held_uncontended(&self, id: OwnershipId) -> bool {
         let ownership = self.all.get(&id);
         ownership.is_some_and(|ownership| {
@@ -141,13 +139,12 @@ impl OwnershipTable {
         ownership.is_some_and(|ownership| !ownership.waiting.is_empty())
     }
 
-    /// When [`Coordinator::advance_ownership`] has something to do, unless a message arrives
-    /// before.
+    /// When [`Coordinator::advance_ownership`] must next run, absent messages.
     pub(crate) fn wake_at(&self) -> Option<Time> {
         self.retry_at
     }
 
-    /// Notes that a request has begun.
+    /// Records that a request has started.
     pub(crate) fn on_request_started(
         &mut self,
         request: RequestId,
@@ -162,7 +159,7 @@ impl OwnershipTable {
         }
     }
 
-    /// Notes that a request has ended.
+    /// Records that a request has ended.
     pub(crate) fn on_request_ended(
         &mut self,
         request: RequestId,
@@ -174,7 +171,7 @@ impl OwnershipTable {
             (_, Some(id)) => (id, false),
             (_, None) => return,
         };
-        let ownership = self.all.get_mut(&id).expect("the request has begun");
+        let ownership = self.all.get_mut(&id).expect("the request has started");
         if is_waiting {
             ownership.waiting.remove(&request);
         } else {
@@ -185,7 +182,7 @@ impl OwnershipTable {
         }
     }
 
-    /// Another replica asks for this node's permission.
+    /// Handles another replica's permission request.
     pub(crate) fn on_permission_request(
         &mut self,
         cx: &mut NodeContext,
@@ -210,8 +207,8 @@ impl OwnershipTable {
         self.due.insert(id);
     }
 
-    /// Takes [`ReplicaReply::Done`] as a permission, if this node has asked for one with this
-    /// message. A rejection is no permission, so the node asks again.
+    /// Treats [`ReplicaReply::Done`] as a grant if it matches an outstanding permission request. A
+    /// rejected request is retried.
     pub(crate) fn on_reply(&mut self, from: NodeId, request: RequestId) {
         let mut all = self.all.iter_mut();
         if let Some((id, ownership)) = all.find(|(_, ownership)| {
@@ -226,8 +223,7 @@ impl OwnershipTable {
         }
     }
 
-    /// The connection to a node was opened or lost. Without a connection, each of the two nodes
-    /// goes on without the permission of the other.
+    /// Handles a connect or disconnect. Disconnected nodes proceed without each other's permission.
     pub(crate) fn on_connection_changed(&mut self, cx: &NodeContext, node: NodeId) {
         self.unconnected.remove(&node);
         self.forget_permissions(cx, node);
@@ -245,7 +241,7 @@ impl OwnershipTable {
         }
     }
 
-    /// The layouts have changed. Nodes that were no replicas for a while have not been asked.
+    /// Handles a layout change. Nodes that were temporarily not replicas received no requests.
     pub(crate) fn on_layouts_changed(&mut self) {
         for (id, ownership) in &mut self.all {
             ownership.is_held = false;
@@ -255,9 +251,8 @@ impl OwnershipTable {
         }
     }
 
-    /// Grants the permissions that are due, and asks for the missing ones. If this node has the
-    /// ownership, returns the writes that begin now, and whether another replica may have been the
-    /// owner before.
+    /// Grants due permissions and requests missing ones. If this node is the owner, returns the
+    /// writes to start, and whether another replica may have been the owner before.
     fn advance(&mut self, cx: &mut NodeContext, id: OwnershipId) -> Option<(Vec<RequestId>, bool)> {
         let (me, now) = (cx.config.me, cx.now);
         let ownership = self.all.get_mut(&id)?;
@@ -310,7 +305,7 @@ impl OwnershipTable {
         Some((ownership.waiting.iter().copied().collect(), is_new))
     }
 
-    /// Repeats the questions that have no reply yet, if it is time.
+    /// Retransmits outstanding permission requests when due.
     fn retry_requests(&mut self, cx: &mut NodeContext) {
         if self.retry_at.take_if(|at| *at <= cx.now).is_none() {
             return;
@@ -329,9 +324,8 @@ impl OwnershipTable {
 }
 
 impl Coordinator {
-    /// Advances the ownerships in which something has happened, and begins the writes that have the
-    /// ownership. `None` if there was nothing to do. Otherwise returns the vnodes whose ownership
-    /// is new. This node's replica of them may lack the latest writes.
+    /// Advances the ownerships with pending work and starts their writes, or returns `None` if
+    /// there are none. Returns the newly acquired vnodes, whose local replicas may be stale.
     pub(crate) fn advance_ownership(&mut self, cx: &mut NodeContext) -> Option<Vec<VnodeId>> {
         self.ownerships.retry_requests(cx);
         if self.ownerships.due.is_empty() {

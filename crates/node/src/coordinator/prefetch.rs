@@ -15,8 +15,8 @@ use crate::coordinator::waiting::Stage;
 use crate::replica::rows::prefetch::hint_rows;
 use crate::replica::rows::{KeyRef, leaves};
 
-/// What a write must wait for before the local replica applies it. `None` if it can proceed, and
-/// for a get, whose replicas prefetch for themselves. An overwrite may need only a record's header.
+/// The wait required before the local replica can apply a write. `None` if it can proceed, and for
+/// a get, whose replicas prefetch for themselves. An overwrite may need only the record header.
 pub(crate) fn wait_for_write(cx: &NodeContext, req: &KeyRequest) -> Option<WaitCondition> {
     if !req.request.is_write() || is_prefetched(req) {
         return None;
@@ -32,7 +32,7 @@ pub(crate) fn wait_for_write(cx: &NodeContext, req: &KeyRequest) -> Option<WaitC
     cx.wait_for_rows(req.writes().len(), header_only, || rows(cx, req))
 }
 
-/// What a get or write must wait for before this node loads its whole records.
+/// The wait required before this node can load a request's full records.
 pub(crate) fn wait_for_records(cx: &NodeContext, req: &KeyRequest) -> Option<WaitCondition> {
     if is_prefetched(req) {
         return None;
@@ -78,8 +78,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Passes the parked writes on to other replicas, because the disk hangs. If another node has
-    /// forwarded a write, that node chooses the next coordinator.
+    /// Forwards parked writes to other replicas when the disk stalls. For a write that was
+    /// forwarded here, the sender chooses the next coordinator.
     pub(crate) fn reroute_parked_writes(&mut self, cx: &mut NodeContext) {
         for id in cx.parked.take_writes() {
             match self
@@ -102,7 +102,7 @@ impl Coordinator {
         }
     }
 
-    /// A request has waited this long for this node's disk.
+    /// Records a request's disk wait time.
     pub(crate) fn note_disk_wait(&mut self, cx: &NodeContext, id: RequestId, waited: Duration) {
         if let Some(state) = self.requests.get_mut(&id) {
             state.request_cx.disk_wait = Some(waited);

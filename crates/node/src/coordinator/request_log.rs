@@ -1,6 +1,5 @@
-//! Events for the slow log and for tracing: slow requests, and what this node's own replica does
-//! for requests that belong to a trace. The driver chooses what to report. By default, nothing is
-//! reported. The reports do not influence how requests are handled.
+//! Events for the slow log and for tracing: slow requests, and local replica activity in traced
+//! requests. The driver enables them; all are off by default. They never affect request handling.
 
 use quorate_protocol::{ReplicaReply, RequestId, Response};
 use quorate_ring::NodeId;
@@ -30,15 +29,15 @@ impl Coordinator {
         }
     }
 
-    /// Reports the end of a request. If the request was slow, the report still lacks its response,
-    /// which is not known yet.
+    /// Reports a completed request. A slow log entry is returned without its outcome, which is not
+    /// known yet.
     pub(crate) fn slow_log_entry(
         &self,
         cx: &mut NodeContext,
         state: &RequestState,
     ) -> SlowLogEntry {
         if self.request_log.own_replica && awaits_own_copy(&state.kind, cx.config.me) {
-            report_own_replica(cx, &state.request_cx, "not on disk yet");
+            report_own_replica(cx, &state.request_cx, "sync pending");
         }
         let RequestContext { began, trace, .. } = state.request_cx;
         let took = cx.now.since(began);
@@ -73,8 +72,8 @@ fn report_own_replica(cx: &mut NodeContext, request_cx: &RequestContext, what: &
     }
 }
 
-/// Whether this node's own copy of a write is not on disk yet. When it is, the request has ended,
-/// and the reply of the own replica is not reported.
+/// Whether the local copy of a write is still unsynced. Its reply will arrive after the request has
+/// completed, and is not reported.
 fn awaits_own_copy(kind: &RequestKind, me: NodeId) -> bool {
     let RequestKind::Write(write) = kind else {
         return false;
@@ -83,7 +82,7 @@ fn awaits_own_copy(kind: &RequestKind, me: NodeId) -> bool {
     write.is_written() && write.stores_copy && !has_replied
 }
 
-/// The nodes that were asked for a response and have not sent one.
+/// The nodes with outstanding responses.
 fn silent(state: &RequestState) -> Vec<NodeId> {
     let mut contacted = match &state.kind {
         RequestKind::Write(write) => write.contacted(),
@@ -116,7 +115,7 @@ fn about(kind: &RequestKind) -> Option<(&'static str, &str, &str)> {
             Some((write.operation, &write.target.bucket, &write.target.key))
         }
         RequestKind::Read(read) => {
-            // The write is the request of the client, not the read before it.
+            // Report the client's write, not its pre-read.
             let is_system_bucket = read.purpose.parent_write().is_none();
             is_system_bucket.then_some(("get", &read.target.bucket, &read.target.key))
         }
@@ -144,12 +143,12 @@ fn about(kind: &RequestKind) -> Option<(&'static str, &str, &str)> {
     }
 }
 
-/// The content of a replica's reply, in a few words, for logs and traces.
+/// A short label for a replica's reply, for logs and traces.
 #[must_use]
 pub fn reply_label(reply: &ReplicaReply) -> &'static str {
     match reply {
-        ReplicaReply::Merged { synced: true } => "taken and synced",
-        ReplicaReply::Merged { synced: false } => "taken",
+        ReplicaReply::Merged { synced: true } => "stored and synced",
+        ReplicaReply::Merged { synced: false } => "stored",
         ReplicaReply::Record(_) | ReplicaReply::Incomplete { .. } => "record",
         ReplicaReply::Digest(_) => "digest",
         ReplicaReply::Rejected(_) => "rejected",
@@ -159,7 +158,7 @@ pub fn reply_label(reply: &ReplicaReply) -> &'static str {
         ReplicaReply::Status(_) => "status",
         ReplicaReply::Maintenance(_) => "maintenance",
         ReplicaReply::Layout(_) => "layouts",
-        ReplicaReply::NotForwarded(_) => "not passed on",
+        ReplicaReply::NotForwarded(_) => "not forwarded",
         ReplicaReply::Done => "done",
         ReplicaReply::Vote(_) => "vote",
     }

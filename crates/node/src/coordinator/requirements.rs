@@ -19,12 +19,11 @@ pub(crate) struct ReadRequirements {
     pub(crate) r: QuorumSpec,
     /// How many of these must be primaries.
     pub(crate) pr: QuorumSpec,
-    /// Whether fallbacks may take the place of primaries, except for `pr`.
+    /// Whether fallbacks may replace primaries, except for `pr`.
     pub(crate) sloppy: bool,
-    /// The options of the client's request. After a layout change, the quorums are computed from
-    /// them again.
+    /// The request options, from which the quorums are recomputed after a layout change.
     pub(crate) options: Options,
-    /// What the client's session has seen of the key, if the request belongs to a session.
+    /// The session history of the key, if the request belongs to a session.
     pub(crate) session: Option<Arc<Session>>,
 }
 
@@ -39,12 +38,11 @@ impl ReadRequirements {
 /// The quorums and options of a write.
 #[derive(Clone, Debug)]
 pub(crate) struct WriteRequirements {
-    /// How many replicas must have the write. If `sloppy` is true, fallbacks may take the place of
-    /// primaries.
+    /// How many replicas must have the write. If `sloppy` is true, fallbacks may replace primaries.
     pub(crate) w: QuorumSpec,
     /// How many primaries must have the write.
     pub(crate) pw: QuorumSpec,
-    /// Whether fallbacks may take the place of primaries, except for `pw`.
+    /// Whether fallbacks may replace primaries, except for `pw`.
     pub(crate) sloppy: bool,
     /// How many replicas must have synced the write to disk.
     pub(crate) dw: QuorumSpec,
@@ -52,28 +50,27 @@ pub(crate) struct WriteRequirements {
     pub(crate) durable: bool,
     /// Whether the response contains the values of the key.
     pub(crate) return_body: bool,
-    /// The options of the client's request. After a layout change, the quorums are computed from
-    /// them again.
+    /// The request options, from which the quorums are recomputed after a layout change.
     pub(crate) options: Options,
-    /// What the client's session has seen of the key. `None` if the write is not part of a session.
+    /// The session history of the key. `None` outside a session.
     pub(crate) session: Option<Arc<Session>>,
 }
 
 impl WriteRequirements {
-    /// Whether an acknowledgement from this replica can help to meet the terms.
+    /// Whether this replica's acknowledgement counts towards any quorum.
     pub(crate) fn needs_ack_from(&self, node: NodeId) -> bool {
         let all = [&self.w, &self.pw, &self.dw];
         all.iter().any(|needed| needed.counts(node))
     }
 }
 
-/// What determines the quorums of a request.
+/// The inputs that determine a request's quorums.
 pub(crate) struct QuorumRequirements<'a> {
     pub(crate) placement: &'a Placement,
     pub(crate) partition: Partition,
     pub(crate) defaults: &'a BucketDefaults,
     pub(crate) options: &'a Options,
-    /// What the client's session has seen of the key, if the request belongs to a session.
+    /// The session history of the key, if the request belongs to a session.
     pub(crate) session: Option<&'a Arc<Session>>,
     /// See [`KeyTarget::origin`].
     pub(crate) origin: Option<RemoteOrigin>,
@@ -82,7 +79,7 @@ pub(crate) struct QuorumRequirements<'a> {
 }
 
 impl<'a> QuorumRequirements<'a> {
-    /// The terms of a request about this key.
+    /// The requirements of a request for this key.
     pub(crate) fn new(
         target: &'a KeyTarget,
         options: &'a Options,
@@ -204,7 +201,7 @@ impl<'a> QuorumRequirements<'a> {
         })
     }
 
-    /// Whether a read of a linearizable bucket asks for more replicas than a majority.
+    /// Whether a linearizable read requires more than a majority.
     pub(crate) fn exceeds_read_majority(&self) -> bool {
         let replicas = self.placement.readers_with_dead(self.partition);
         let exceeds =
@@ -216,16 +213,15 @@ impl<'a> QuorumRequirements<'a> {
         self.options.sloppy.unwrap_or(self.defaults.sloppy) && !self.placement.is_linearizable()
     }
 
-    /// The quorum that the request asks for, or else the default. In a linearizable bucket, it is
-    /// at least a majority (rule L2).
+    /// The requested or default quorum. At least a majority in a linearizable bucket (rule L2).
     fn quorum(
         &self,
         replicas: &[ReplicaNode],
         requested: Option<Quorum>,
         default: Quorum,
     ) -> Quorum {
-        // If a key has fewer replicas than the default asks for, all of them are enough. Otherwise
-        // a cluster of two nodes could reject all requests.
+        // Cap the default at the key's replica count, or a two-node cluster could reject all
+        // requests.
         let quorum = match (requested, default) {
             (Some(requested), _) => requested,
             (None, Quorum::Count(count)) => Quorum::Count(count.min(replicas.len() as u8)),

@@ -1,12 +1,12 @@
 //! Reservations: short advisory locks that keep optimistic transactions on a hot key from starving.
 //!
-//! A script or an `update_json` reads its key, and then writes on condition that the key is
-//! unchanged. If other clients write the key all the time, the condition never holds. So the next
-//! attempt takes a [*reservation*](quorate_protocol::Options::reservation). Between its read and
-//! its write, the coordinator holds back all other exclusive requests for the group of the key.
+//! A script or `update_json` reads a key, then writes on condition that it is unchanged. Under
+//! sustained contention the condition never holds, so the retry takes a
+//! [*reservation*](quorate_protocol::Options::reservation). Between its read and its write, the
+//! coordinator blocks all other exclusive requests for the key's group.
 //!
-//! *Invariant:* a reservation is only advisory. The condition of the write is checked as always. A
-//! request that is held back has not begun, and is like one that the network has delayed.
+//! *Invariant:* reservations are advisory, and the write's condition is always checked. A blocked
+//! request has not started, and is indistinguishable from one delayed by the network.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,20 +21,19 @@ use crate::coordinator::waiting::Stage;
 use crate::coordinator::{Coordinator, Timer};
 use crate::time::Time;
 
-/// The longest reservation within a region. It is enough for a read, for scripts of 50 ms, and for
-/// the way back. If a client is lost during its reservation, the other clients of the key wait so
-/// long.
+/// The reservation timeout within a region. It covers a read, a 50 ms script and the return trip,
+/// and bounds how long a failed client can block the key.
 const RESERVATION_MAX: Duration = Duration::from_millis(250);
 
 /// The longest round trip that extends a reservation. A congested link measures much more.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
 
-/// The maximum number of reservations, and of the requests that wait for one reservation. Further
-/// requests go on without a reservation, and without waiting.
+/// The maximum number of reservations, and of waiters per reservation. Further requests proceed
+/// without reserving or waiting.
 const RESERVATIONS_MAX: usize = 256;
 const WAITING_MAX: usize = 512;
-/// The same in buckets of other kinds than `redis`. There, the write that ends a reservation needs
-/// admission. So the waiting requests must stay well below the lowest concurrency limit.
+/// The same for non-Redis buckets. There, the write that releases a reservation passes admission
+/// control, so the waiters must stay well below the lowest concurrency limit.
 const WAITING_BEFORE_ADMISSION_MAX: usize = 16;
 
 /// A bucket, and a group of its keys.
@@ -44,19 +43,19 @@ type GroupKey = (BucketId, Vec<u8>);
 pub(crate) type Reservations = BTreeMap<GroupKey, Reservation>;
 
 pub(crate) struct Reservation {
-    /// The number that the client has chosen.
+    /// The client-chosen reservation number.
     number: u32,
-    /// When the reservation ends at the latest, and the id of that timer.
+    /// The reservation's deadline and timer id.
     timer: (Time, RequestId),
     /// The blocked requests, in the order of arrival. Some may have ended since.
     waiting: Vec<RequestId>,
 }
 
-/// Whether an exclusive request may begin.
+/// Whether an exclusive request may start.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReservationDecision {
     Granted,
-    /// It may begin, and then releases the reservation with this timer.
+    /// It may start, and then releases the reservation with this timer.
     Releases(RequestId),
     /// Another client has reserved the group.
     Blocked,
@@ -67,8 +66,8 @@ fn group_of(target: &KeyTarget) -> GroupKey {
     (target.id, group.into_owned())
 }
 
-/// How long a reservation lasts at most. If the owner serves all regions, the quorum of the read
-/// and the way to the client may each take a round trip to another region.
+/// The reservation timeout. If the owner serves all regions, the read quorum and the client may
+/// each add a cross-region round trip.
 fn duration_max(cx: &NodeContext, target: &KeyTarget) -> Duration {
     if target.policy.local_conditions {
         return RESERVATION_MAX;
@@ -80,8 +79,7 @@ fn duration_max(cx: &NodeContext, target: &KeyTarget) -> Duration {
 }
 
 impl Coordinator {
-    /// Decides whether an exclusive request may begin. Reserves its group if the request asks for
-    /// that.
+    /// Decides whether an exclusive request may start, and reserves its group if requested.
     pub(crate) fn reserve(
         &mut self,
         cx: &mut NodeContext,
@@ -147,8 +145,8 @@ impl Coordinator {
         held.expect("the request is blocked").waiting.push(id);
     }
 
-    /// Ends the reservation with this timer. The writes that have waited for it begin before the
-    /// next reservation. So they wait for only one reservation, however many clients ask for one.
+    /// Releases the reservation with this timer. Blocked writes start before the next reservation,
+    /// so they wait for at most one, regardless of contention.
     pub(crate) fn end_reservation(&mut self, cx: &mut NodeContext, id: RequestId) {
         let mut all = self.reservations.iter();
         let group = all.find_map(|(group, held)| (held.timer.1 == id).then(|| group.clone()));

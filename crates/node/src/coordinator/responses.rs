@@ -1,4 +1,4 @@
-//! Builds the responses about keys, for gets and for writes.
+//! Builds the responses to gets and writes.
 
 use std::borrow::Cow;
 
@@ -19,7 +19,7 @@ use crate::replica::session::{Session, live_dots};
 use crate::replica::write::change::check_response_bytes;
 
 impl Coordinator {
-    /// What a client sees of a key at the time `now_ms`, with a context that names exactly that
+    /// The client-visible state of a key at `now_ms`, with a context that covers exactly that state
     /// (rule R8).
     pub(crate) fn show(
         &self,
@@ -140,9 +140,8 @@ impl Coordinator {
         let (Some(session), key) = (&write.requirements.session, &write.keys[0]) else {
             return response;
         };
-        // From now on, the session has seen the change that the write made, and what the response
-        // shows.
-        let applied = key.applied.as_ref().expect("the write was made");
+        // The session has now seen the write's change and the returned values.
+        let applied = key.applied.as_ref().expect("the write was applied");
         let change = Record::decode(&applied.delta).expect("a change that was just encoded");
         let rules = key.target.policy.rules();
         let mut session_after = Session::clone(session);
@@ -182,7 +181,7 @@ impl Coordinator {
         key: &KeyState,
         shows_values: bool,
     ) -> KeyResponse {
-        let applied = key.applied.as_ref().expect("the write was made");
+        let applied = key.applied.as_ref().expect("the write was applied");
         if !applied.replies.is_empty() && !key.is_delete && !key.is_expire && !shows_values {
             return KeyResponse::Replies(applied.replies.clone());
         }
@@ -200,7 +199,7 @@ impl Coordinator {
             Some(session) => Cow::Owned(session.without_removed(record)),
             None => Cow::Borrowed(record),
         };
-        // The response shows the value that the write has made, even if it has expired since.
+        // Return the written value, even if it has expired since.
         match self.show(cx, &key.target, &record, write.written_ms) {
             Ok(shown) if shows_values || shown == KeyResponse::Absent => shown,
             // If the values cannot be shown, still confirm the write, because it is stored. After a

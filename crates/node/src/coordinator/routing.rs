@@ -18,7 +18,7 @@ use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 use crate::permissions::Permission;
 
 impl Coordinator {
-    /// Begins a request of a client, or one that another node has forwarded.
+    /// Starts a request from a client or a forwarding node.
     pub(crate) fn accept(
         &mut self,
         cx: &mut NodeContext,
@@ -36,7 +36,7 @@ impl Coordinator {
         self.route(cx, request_cx, header, request, Stage::Validation)
     }
 
-    /// Responds to a request that could not begin.
+    /// Responds to a request that could not start.
     pub(crate) fn reject(cx: &mut NodeContext, reply_to: ReplyTo, rejection: Rejection) {
         match rejection {
             Rejection::Unavailable { .. } => cx.emit(Event::Unavailable),
@@ -107,7 +107,7 @@ impl Coordinator {
         }
     }
 
-    /// Begins a request that names no key.
+    /// Starts a request that names no key.
     fn serve(
         &mut self,
         cx: &mut NodeContext,
@@ -139,7 +139,7 @@ impl Coordinator {
             | Request::Notify(_)
             | Request::Status
             | Request::Apply(_) => {
-                unreachable!("the request names a key, or was answered before")
+                unreachable!("keyless requests are handled before routing")
             }
         }
     }

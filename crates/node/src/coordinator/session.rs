@@ -1,14 +1,13 @@
 //! Session guarantees (Terry et al., 1994): a client sends its causal history of the key with each
 //! request, so that it never reads an older state.
 //!
-//! Each response in a session contains an updated description of what the session has seen. It is
-//! authenticated like a context. Nodes store nothing about sessions. The following guarantees hold
-//! for any `r` and `w`, and for any nodes that the client asks:
+//! Each response in a session carries the updated history, authenticated like a context. Nodes keep
+//! no session state. These guarantees hold for any `r` and `w`, and on any node:
 //!
-//! - *Read your writes* and *monotonic reads*: a read is complete only when every value that the
-//!   session has seen is in the result, or was removed since (`read/session_guarantees.rs`). The
-//!   result contains no value that the session has seen removed. Its expiry times are those
-//!   that the session has seen, or newer ones.
+//! - *Read your writes* and *monotonic reads*: a read completes only when every value that the
+//!   session has seen is in the result or was removed since (`read::state::session_guarantees`).
+//!   The result contains no value that the session has seen removed, and no expiry time older than
+//!   the session has seen.
 //! - *Monotonic writes* and *writes follow reads*: a write without a context replaces the values
 //!   that the session has seen. In an `lww` bucket, its timestamp is later than theirs.
 
@@ -25,12 +24,11 @@ use crate::coordinator::Coordinator;
 use crate::replica::session::{Session, bad};
 
 impl Coordinator {
-    /// Decodes what a client's session has seen of this key.
+    /// Decodes the session history of this key.
     ///
     /// # Errors
-    /// A rejection, if the session was altered, belongs to another key, or names a later generation
-    /// of the bucket than this node knows. In the last case, this node also asks the other nodes
-    /// for their bucket tables.
+    /// If the session was tampered with, belongs to another key, or names an unknown later bucket
+    /// generation. In the last case, this node also requests its peers' bucket tables.
     pub(crate) fn decode_session(
         &mut self,
         cx: &mut NodeContext,
@@ -63,8 +61,7 @@ impl Coordinator {
         Ok(session)
     }
 
-    /// Adds to a response what the session has now seen of the key. `options` are those of the
-    /// request.
+    /// Attaches the updated session history to a response. `options` are the request's.
     pub(crate) fn wrap_in_session(
         &self,
         cx: &NodeContext,

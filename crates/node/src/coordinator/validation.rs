@@ -1,5 +1,5 @@
-//! Request validation, with the hard limits on requests under way. A request passes it once, before
-//! anything is done for it.
+//! Request validation, including the hard limits on in-flight requests. It runs once per request,
+//! before any other work.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::{Coordinator, RequestContext};
 use crate::replica::{VnodeWrite, WriteResult};
 
-/// How many requests may be under way beyond the limit for clients. They are for the status, and
-/// for reads of the cluster's own data. So an overloaded node still reports its status, and still
-/// notices that the credentials of a client were revoked. But such requests cannot flood it.
+/// Extra in-flight requests beyond the client limit, reserved for status requests and system bucket
+/// reads. An overloaded node can thus still report its status and notice revoked credentials,
+/// without being flooded by such requests.
 pub(crate) const RESERVED_REQUESTS: usize = 16;
 
 impl Coordinator {
@@ -94,8 +94,8 @@ impl Coordinator {
         self.bytes_in_flight + read_bytes >= cx.config.limits.requests_bytes_max
     }
 
-    /// Whether a get that has waited for a prefetch finds no memory for its value. Validation could
-    /// not count this value, nor those of the other gets that waited.
+    /// Whether a get that waited for a prefetch would exceed the memory limit. Validation could not
+    /// account for its value, nor for those of other waiting gets.
     pub(crate) fn exceeds_value_memory(&self, cx: &NodeContext, id: RequestId) -> bool {
         let get = self
             .read_state(id)
@@ -108,8 +108,8 @@ impl Coordinator {
         (self.requests[&id].request_cx.uses_response_memory && is_full) || self.is_out_of_memory(cx)
     }
 
-    /// Whether there is no memory for the replies of this write. A small request may have large
-    /// replies, and many writes may have been accepted before the first one was made.
+    /// Whether this write's replies would exceed the memory limit. A small request may have large
+    /// replies, and many writes may be accepted before the first is applied.
     pub(crate) fn exceeds_reply_memory(&self, cx: &NodeContext, write: &VnodeWrite) -> bool {
         let has_replies = write
             .keys
@@ -128,7 +128,7 @@ impl Coordinator {
     }
 }
 
-/// Whether a bucket holds the cluster's own data.
+/// Whether this is a system bucket.
 fn is_system_bucket(bucket: &str) -> bool {
     SupersededGenerations::bucket_of(bucket).starts_with(RESERVED_PREFIX)
 }
@@ -148,8 +148,8 @@ pub(crate) fn bucket_name(bucket: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Rejects a request for one of the cluster's own buckets, unless the request comes from a `quorate
-/// cluster` command. A superseded generation can only be shown, listed and dropped.
+/// Rejects a request for a system bucket, unless it comes from a `quorate cluster` command. A
+/// superseded generation can only be shown, listed and dropped.
 pub(crate) fn reserved(header: &Header, request: &Request) -> Result<(), Rejection> {
     if let Some(name) = request
         .buckets()
@@ -234,7 +234,7 @@ pub(crate) fn write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
             _ => rejection.of_key(&key.bucket, &key.key),
         })?;
     }
-    // All changes are in one message between nodes.
+    // All changes must fit into one inter-node message.
     match (write.bytes(), limits.value_bytes_max) {
         (size, limit) if size > limit && count > 1 => Err(Rejection::TooLarge {
             size: size as u64,
@@ -286,7 +286,7 @@ fn action(action: &Action, limits: &Limits) -> Result<(), Rejection> {
                 Ok(())
             }
         }
-        // The encoding of a restored Redis value is larger than the value. So the replica checks
+        // The encoding of a restored Redis value is larger than the value, so the replica checks
         // the value itself, and only the frame of the request limits the encoding.
         Action::Change(change) => {
             size(action.bytes(), limits).or_else(|rejection| match &change.operations[..] {

@@ -1,4 +1,4 @@
-//! The stages of a validated request before its coordination begins.
+//! The stages of a validated request before its coordination starts.
 //!
 //! *Invariant:* a waiting request has had no effect. It counts against the limits of the node, and
 //! ends with its deadline or its client. The queue of each stage holds only its id.
@@ -15,7 +15,7 @@ use crate::time::Time;
 pub(crate) enum Stage {
     /// The request is checked against all limits (`validation`).
     Validation,
-    /// Other nodes are asked to coordinate (`forward`). The request returns if they reject.
+    /// The request is forwarded (`forward`), and returns here if the other nodes reject it.
     Forwarding,
     /// A write waits until its rows are in memory (`context::parked`).
     Prefetch,
@@ -47,8 +47,8 @@ impl WaitingRequest {
 }
 
 impl Coordinator {
-    /// Lets a request wait in a stage. Returns the id for [`Coordinator::resume`]. The id is the
-    /// same in all stages, so it gives the order of arrival.
+    /// Queues a request in a stage, and returns the id for [`Coordinator::resume`]. The id is
+    /// stable across stages, so it reflects arrival order.
     pub(crate) fn wait(
         &mut self,
         cx: &mut NodeContext,
@@ -67,7 +67,7 @@ impl Coordinator {
         id
     }
 
-    /// The deadline of a request under way.
+    /// The deadline of an in-flight request.
     pub(crate) fn deadline_of(&self, id: RequestId) -> Option<Time> {
         self.requests
             .get(&id)

@@ -349,7 +349,7 @@ impl TombstoneGc {
                     }
                 }
             }
-            // The pass goes on with the next keys. The next pass finds these again.
+            // The pass continues with the next keys. The next pass finds these again.
             _ => {
                 cx.emit(Event::TombstoneGcFailed);
                 // Rows that are cached now may be evicted during the pause.

@@ -55,7 +55,7 @@ impl Membership {
         self.keep_promise(cx, theirs)
     }
 
-    /// What this node has promised for the layout of this version.
+    /// This node's promise for this layout version.
     fn promised_for(&self, version: u64) -> Option<&Promise> {
         self.promised.as_ref().filter(|p| p.version == version)
     }

@@ -40,8 +40,8 @@
 //! layouts.
 //!
 //! A vnode that is new on its node is *bootstrapping* until it has exchanged with all its sources.
-//! Like a vnode that has lost state, it answers no reads and does not vote until then, and it
-//! adopts the vector clocks of its sources.
+//! Like a vnode that has lost state, it serves no reads and does not vote until then, and it adopts
+//! the vector clocks of its sources.
 
 mod acceptor;
 pub(crate) mod cleanup;
@@ -66,7 +66,7 @@ use crate::membership::paxos::Proposer;
 use crate::permissions::Permission;
 use crate::small_map::SmallMap;
 
-/// What this node stores and does for layout changes. See the [module](self).
+/// This node's layout change state. See the [module](self).
 #[derive(Debug, Default)]
 pub(crate) struct Membership {
     /// New layouts that this node uses once they are on disk, and the number of the commit that
@@ -93,7 +93,7 @@ pub(crate) struct Membership {
     keyspace_purges: BTreeMap<KeyspaceId, KeyspacePurge>,
     /// The latest layout that the driver has computed.
     computed: Option<ComputedLayout>,
-    /// What this node has promised in the vote on the next layout.
+    /// This node's promise in the vote on the next layout.
     promised: Option<Promise>,
     /// The layouts that this node proposes, by the id of the client's request.
     proposals: SmallMap<RequestId, Proposer>,
@@ -124,7 +124,7 @@ impl Membership {
         self.awaiting_disk.is_some()
     }
 
-    /// Whether the other nodes must be told of the layouts that this node uses from now on.
+    /// Whether the newly adopted layouts must be announced to peers.
     pub(crate) fn take_own_update(&mut self) -> bool {
         std::mem::take(&mut self.has_own_update)
     }
@@ -183,7 +183,7 @@ impl Membership {
         is_newly_fenced
     }
 
-    /// A node has sent its bucket table, or has answered that the tables are equal.
+    /// A node has sent its bucket table, or confirmed that the tables are equal.
     pub(crate) fn on_table_compared(&mut self, from: NodeId, id: RequestId) {
         if self.table_requests.get(&id) == Some(&from) {
             self.table_requests.remove(&id);

@@ -95,7 +95,7 @@ pub(crate) struct Proposer {
     chosen: Option<bool>,
 }
 
-/// What a proposer does next.
+/// The proposer's next step.
 enum ProposerAction {
     Wait,
     /// Ask the acceptors to accept a layout.
@@ -667,8 +667,7 @@ impl Membership {
                 let version = chosen.layout.version();
                 let latest = self.latest_layouts(cx);
                 if latest.version() + 1 == version {
-                    // Tell the other nodes at once. Then several nodes know the layout, even if
-                    // this one fails now.
+                    // Announce the layout immediately, so that it survives a failure of this node.
                     let known = latest.with_next(chosen);
                     for node in cx.up_peers() {
                         cx.send_layouts(node, &known);
@@ -701,7 +700,7 @@ impl Membership {
     }
 }
 
-/// Checks whether the cluster may rise to this level, as far as this node can tell.
+/// Checks, from local knowledge, whether the cluster may upgrade to this feature level.
 fn check_upgrade(
     cx: &NodeContext,
     known: &LayoutView,

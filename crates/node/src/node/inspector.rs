@@ -212,8 +212,7 @@ impl Inspector<'_> {
             || jobs.any(|one| has_tombstones(&one.job) && one.prefetch.is_done())
     }
 
-    /// What maintenance still has to do, in words. Empty if it is done. Without new faults and
-    /// writes, it must become empty.
+    /// Describes pending maintenance. Without new faults or writes, it must eventually be empty.
     #[must_use]
     pub fn maintenance_left(&self) -> String {
         let mut left = Vec::new();

@@ -1,8 +1,8 @@
 //! Switches a node to new ring layouts. `membership` stores them on disk. Once they are there,
-//! `switch_layouts` makes all components use them, tells other nodes, and adapts the requests under
-//! way.
+//! `switch_layouts` makes all components use them, notifies other nodes, and adapts the requests
+//! under way.
 //!
-//! This module also answers messages about layouts, and begins the requests of clients that apply
+//! This module also handles messages about layouts, and begins the requests of clients that apply
 //! one. The vote on a layout is in `membership::paxos`.
 
 use std::collections::BTreeSet;
@@ -198,7 +198,7 @@ impl Node {
     pub(crate) fn on_layout_state(&mut self, from: NodeId, told: &LiveLayouts) {
         self.cx.on_layouts_received(from);
         self.on_layouts(from, told);
-        // If new layouts are not on disk here yet, all requests go on once they are.
+        // If new layouts are not on disk here yet, all requests continue once they are.
         if !self.membership.has_layouts_awaiting_disk() {
             self.coordinator.retry_wrong_layout(&mut self.cx, from);
         }

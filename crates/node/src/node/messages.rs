@@ -157,7 +157,7 @@ impl Node {
         request: ReplicaRequest,
     ) {
         // A request has a deadline if a client waits for it. The others, such as handoff and
-        // repair, go on in superseded generations.
+        // repair, continue in superseded generations.
         let is_awaited = || match waiter {
             Waiter::Peer(..) => header.timeout_ms > 0,
             Waiter::Local(id) => self.coordinator.deadline_of(id).is_some(),
@@ -354,7 +354,7 @@ impl Node {
             return self.on_layout_reply(from, id, *reply);
         }
         if let ReplicaReply::Rejected(Rejection::BucketChanged(entry)) = &reply {
-            // If the entry cannot be stored, go on without it. Another node will send it again.
+            // If the entry cannot be stored, continue without it. Another node will send it again.
             let _ = self.cx.merge_entry((**entry).clone());
         }
         self.cx.timeouts.responded(self.cx.now, id, from);
@@ -395,7 +395,7 @@ impl Node {
     }
 
     /// Stops using a node as a replica, because it went down or is in no live layout any more.
-    /// Requests that were forwarded to it go on.
+    /// Requests that were forwarded to it continue.
     pub(crate) fn lose_peer(&mut self, node: NodeId) {
         match self.cx.peers.get_mut(&node) {
             Some(peer) if peer.up => {

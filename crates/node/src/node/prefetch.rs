@@ -77,7 +77,7 @@ impl Node {
         }
     }
 
-    /// What a request to this node as a replica has to wait for. `None` if it may go on now.
+    /// What a request to this node as a replica has to wait for. `None` if it may continue now.
     fn wait_condition(&self, request: &ReplicaRequest) -> Option<WaitCondition> {
         let replica = &self.cx.replica;
         match request {
@@ -120,7 +120,7 @@ impl Node {
         }
     }
 
-    /// What a request of maintenance reads. Nothing if it runs in several slices.
+    /// The rows that a request of maintenance reads. Nothing if it runs in several slices.
     fn request_prefetch_targets(&self, asked: &MaintenanceRequest) -> Vec<PrefetchTarget> {
         let replica = &self.cx.replica;
         match asked {
@@ -148,7 +148,7 @@ impl Node {
         }
     }
 
-    /// What the next slice of a job reads.
+    /// The rows that the next slice of a job reads.
     pub(crate) fn job_prefetch_targets(&self, job: &mut Job) -> Vec<PrefetchTarget> {
         let (cx, replica) = (&self.cx, &self.cx.replica);
         let units = cx.config.limits.slice_units;

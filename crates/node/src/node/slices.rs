@@ -1,7 +1,7 @@
 //! Runs the next time slice of a cooperatively scheduled job. `context::jobs` has the queue.
 //!
 //! Most jobs are carried out by the component that they belong to. The slices of the rebuild of a
-//! clock are here, because their result concerns several components.
+//! clock are here, because their result affects several components.
 
 use std::time::Duration;
 
@@ -84,7 +84,7 @@ impl Node {
                 return;
             }
             Job::Tombstones(_, asked) => {
-                let waiter = queued.waiter.expect("a node has asked");
+                let waiter = queued.waiter.expect("the job has a requester");
                 let (header, request) = (**asked).clone();
                 return self.resume_request(waiter, header, request, Duration::ZERO);
             }

@@ -32,8 +32,8 @@ impl Node {
         self.cx.parked.len()
     }
 
-    /// Whether the node was told to [drain](Input::Drain), has responded to all requests, and all
-    /// other nodes have confirmed that they forward no more.
+    /// Whether the node is [draining](Input::Drain), has responded to all requests, and all peers
+    /// have confirmed that they have stopped forwarding.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.coordinator.is_drained()
@@ -56,17 +56,17 @@ impl Node {
     /// A sentence that gives the reason.
     pub fn ready(&self) -> Result<(), String> {
         if let Some(reason) = self.cx.replica.disk_failure() {
-            return Err(format!("the disk failed: {reason}"));
+            return Err(format!("disk failed: {reason}"));
         }
         if let Some(symptom) = self.symptom()
             && self.cx.health.avoids(self.cx.config.me)
             // Several slow nodes may only be the replicas of a hot key.
             && (symptom != Symptom::Slow || self.avoided().len() == 1)
         {
-            return Err(format!("it is unhealthy, because {}", symptom.text()));
+            return Err(format!("unhealthy: {}", symptom.text()));
         }
         if self.coordinator.is_draining() {
-            return Err("closing".to_owned());
+            return Err("shutting down".to_owned());
         }
         // The following checks need a layout that this node can trust.
         if !self.cx.may(Permission::Administer) {
@@ -86,7 +86,7 @@ impl Node {
             let left = nodes.iter().filter(|n| !self.cx.layouts.is_dead(n.id));
             if up < (nodes.len() / 2 + 1).min(left.count()) {
                 return Err(format!(
-                    "it reaches only {up} of {} nodes of its region, itself included",
+                    "only {up} of {} nodes in the local region are reachable, including this one",
                     nodes.len()
                 ));
             }
@@ -96,9 +96,7 @@ impl Node {
         let has_peer_up = self.cx.peers.values().any(|peer| peer.up);
         let is_unchecked = self.cx.clock_state() == ClockState::Unchecked;
         if region.is_some() && has_peer_up && is_unchecked && !self.cx.clocks.has_peer_samples() {
-            return Err(
-                "its clock has not been compared with those of the other nodes yet".to_owned(),
-            );
+            return Err("waiting for the initial clock skew check".to_owned());
         }
         if !self.cx.may(Permission::BeReady) {
             return Err(self.describe_state());
@@ -111,7 +109,7 @@ impl Node {
     pub fn describe_state(&self) -> String {
         let state = self.state();
         if state == LifecycleState::Active {
-            return "its state is active".to_owned();
+            return "state is active".to_owned();
         }
         let hint = match self.awaited_command() {
             None => "",
@@ -124,7 +122,7 @@ impl Node {
                  `quorate force-start --config FILE` on the machine with the newest copy"
             }
         };
-        format!("its state is {}: {}{hint}", state.name(), state.reason())
+        format!("state is {}: {}{hint}", state.name(), state.reason())
     }
 
     /// Why this node is unhealthy, if it is. It stays ready if the others cannot do without it.
@@ -298,8 +296,7 @@ impl Node {
         let others = others.filter(|(_, peer)| peer.secret.is_some_and(|secret| secret != own));
         let secrets = others.map(|(node, _)| {
             format!(
-                "{} and {} have different `secret` files, and reject the contexts that the other \
-                 gives out",
+                "{} and {} have different `secret` files and reject each other's contexts",
                 self.cx.name_of(self.cx.config.me),
                 self.cx.name_of(*node)
             )
@@ -321,7 +318,7 @@ impl Node {
 
     // ---- Reports ----
 
-    /// What this node knows of each other region.
+    /// The status of each remote region.
     #[must_use]
     pub fn region_links(&mut self) -> Vec<RegionLink> {
         self.cx.region_links()

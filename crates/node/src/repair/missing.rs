@@ -312,7 +312,7 @@ mod tests {
             CheckOutcome::Alive
         );
         // A replica that never saw the value did not confirm a tombstone, so none was purged. But a
-        // replica that did not answer may have a tombstone.
+        // replica that did not respond may have a tombstone.
         assert_eq!(
             outcome(&[Some(LiveUnsure), Some(Missing), Some(Unseen)]),
             CheckOutcome::Alive

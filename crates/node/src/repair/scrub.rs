@@ -90,7 +90,7 @@ enum ScrubPhase {
     LostLeaves { from: Vec<u8> },
 }
 
-/// What a slice has done.
+/// The result of a slice.
 enum SliceOutcome {
     /// It has read this many bytes.
     Read(usize),
@@ -154,7 +154,7 @@ impl Scrubber {
         });
     }
 
-    /// What the next slice reads, if anything.
+    /// The rows that the next slice reads, if anything.
     pub(crate) fn prefetch_targets(&self, cx: &NodeContext) -> Option<PrefetchTarget> {
         let ScrubPass { vnode, step, .. } = self
             .in_progress

@@ -7,8 +7,8 @@
 //!
 //! *Invariant:* backpressure bounds the data that waits for the disk. While it exceeds the limit,
 //! [`Replica::check_backlog`] rejects all writes of clients and of other replicas, and jobs and the
-//! deletion of expired values pause. Everything else goes on, because it is small and rare, such as
-//! the bucket table, or waits for the disk itself, such as tombstone garbage collection.
+//! deletion of expired values pause. Everything else continues, because it is small and rare, such
+//! as the bucket table, or waits for the disk itself, such as tombstone garbage collection.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -311,7 +311,7 @@ impl<W> Replica<W> {
         CommitBarrier { seq, level }
     }
 
-    /// Notes that the last commit has changed a row. Reads of the row wait until that commit is
+    /// Records that the last commit has changed a row. Reads of the row wait until that commit is
     /// written.
     pub(super) fn note_unwritten(&mut self, row: Bytes) {
         let last = self.commits.last;
@@ -319,7 +319,7 @@ impl<W> Replica<W> {
         push(&mut self.commits.rows, last, row);
     }
 
-    /// Notes that a generation of a bucket has begun, and that the last commit stored its entry.
+    /// Records that a generation of a bucket has begun, and that the last commit stored its entry.
     /// Reads in this generation wait until that commit is written. Otherwise, a client could read
     /// that the new generation is empty, and after a crash see data of the previous one. If
     /// `is_stored` is false, the entry was not committed because the disk has failed. Then these
@@ -346,7 +346,7 @@ impl<W> Replica<W> {
         self.commits.advance(durable_up_to, notify);
     }
 
-    /// Notes that the disk has failed. From now on, nothing is acknowledged. Returns all requests
+    /// Records that the disk has failed. From now on, nothing is acknowledged. Returns all requests
     /// that waited for the disk.
     pub(crate) fn disk_failed(&mut self, reason: String) -> Vec<W> {
         let commits = &mut self.commits;

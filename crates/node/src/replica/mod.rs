@@ -92,7 +92,7 @@ pub(crate) struct Replica<W> {
     /// missing-value check decides whether they were deleted or lost (rule R3). It ignores vnodes
     /// that this node no longer holds.
     awaiting_check: BTreeMap<OwnedKey, BTreeSet<Dot>>,
-    /// The dots of values that such checks have lately found to be deleted. A record that had to
+    /// The dots of values that such checks have recently found to be deleted. A record that had to
     /// wait for a check arrives again later. Without this set, it would have to wait again if the
     /// tombstones are purged before that. The set spares only the wait: the check is repeated.
     found_deleted: BTreeSet<Dot>,

@@ -40,7 +40,7 @@ const INTERVALS_MAX: usize = 64;
 /// Of how many actors a session remembers removed dots. Each start of a node adds an actor.
 const ACTORS_MAX: usize = 64;
 
-/// What a session has seen of one key.
+/// A session's history of one key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Session {
     /// The dots of the values that the session has read or written, and has not seen removed. This

@@ -153,7 +153,7 @@ fn a_page_ends_early_if_its_group_changes_during_the_scan() {
     );
 }
 
-/// The scan of all partitions pauses within the group. A batch arrives before it goes on.
+/// The scan of all partitions pauses within the group. A batch arrives before it continues.
 #[test]
 fn a_page_of_the_whole_bucket_shows_a_batch_as_a_whole() {
     let mut were_cut = 0;

@@ -90,13 +90,13 @@ fn a_reused_bucket_name_shows_no_old_data() {
         c.close_links(2);
         assert_eq!(c.manage(0, BucketAction::Drop).generation, 1);
         c.store(1, put("other", "new"));
-        // The node is back and receives a request before it has learnt of the drop.
+        // The node is back and receives a request before it has learned of the drop.
         c.open_links(2);
         c.wire.clear();
         for at in [asked_first, 2] {
             assert_eq!(c.call(at, get("k")), absent(), "n{at}");
         }
-        // After it has learnt of the drop, it gives the same response alone.
+        // After it has learned of the drop, it gives the same response alone.
         c.close_links(2);
         let alone = c.submit(2, get("k").with(r(1)));
         assert_eq!(c.response_to(alone), Some(&absent()));

@@ -19,7 +19,7 @@ fn corrupt_clock(c: &mut Cluster, at: usize) {
     c.start(at);
 }
 
-/// A vnode without a clock answers no reads, casts no votes and accepts no writes. It rebuilds the
+/// A vnode without a clock serves no reads, casts no votes and accepts no writes. It rebuilds the
 /// clock from its records and recovers from the others. A deleted value whose tombstone was purged
 /// stays deleted.
 #[test]

@@ -209,7 +209,7 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead_in_turn() {
             3,
             without(&[a, b]),
             vec![b],
-            "no majority of the replicas is left",
+            "a majority of replicas is lost",
         ),
         (3, without(&[a, asked]), vec![asked], "serving this"),
         (3, without(&[a]), vec![9], "not in the layout"),
@@ -262,7 +262,7 @@ fn the_last_of_three_nodes_continues_with_two_new_ones() {
     }
     let told = c.rejected(0, layout_of(2, [0, 3, 4], &[1, 2]));
     assert_matches!(&told, Rejection::ChangeBlocked(b) if b.blocker == ChangeBlocker::DataLoss);
-    assert_says(&told, "no majority of the replicas is left");
+    assert_says(&told, "a majority of replicas is lost");
     c.apply(0, layout_of(2, [0, 3, 4], &[1, 2]).accepting_loss());
     // Writes succeed at once, because the old layout has no other living node.
     add(&mut c, 0, "new", "w");

@@ -37,13 +37,8 @@ fn a_read_explains_its_replicas_and_repairs() {
     assert_eq!(explanation.partition, c.vnode("k").partition.0);
     assert_eq!(explanation.needed, ["r=3 of 3"]);
     assert_eq!(explanation.elapsed_us, 7_000);
-    assert_eq!(steps(&explanation, 0), ["asked for the record", "record"]);
-    let asked_twice = [
-        "asked for a digest",
-        "digest",
-        "asked for the record",
-        "record",
-    ];
+    assert_eq!(steps(&explanation, 0), ["record requested", "record"]);
+    let asked_twice = ["digest requested", "digest", "record requested", "record"];
     assert_eq!(steps(&explanation, 1)[..4], asked_twice);
     assert_eq!(steps(&explanation, 2), asked_twice);
 
@@ -64,7 +59,7 @@ fn a_read_explains_its_replicas_and_repairs() {
     };
     assert_eq!(
         (repair.description.as_str(), repair.tombstone_intervals),
-        ("sent what it lacked", 1)
+        ("read repair sent", 1)
     );
     assert_eq!(repair.dots, [e.to_string()]);
     assert!(explanation.siblings.is_empty());
@@ -101,16 +96,16 @@ fn siblings_are_explained_by_the_responses_of_the_replicas() {
         panic!("{:?}", explanation.siblings);
     };
     assert!(of_a.starts_with(&format!("{a} is live")), "{of_a}");
-    assert_says(&of_a, &format!("not read {b}"));
-    assert_says(&of_a, "n0 returned it, n");
+    assert_says(&of_a, &format!("concurrent with {b}"));
+    assert_says(&of_a, "returned by n0, missing on n");
     assert_says(&of_a, "same actor on this key: 3");
-    assert_says(&of_b, "n1 returned it");
+    assert_says(&of_b, "returned by n1");
 
     // If the digests agree, their replicas confirm every value.
     let (_, explanation) = c.call(2, get("k").with(r(3)).explained()).explained();
     assert_eq!(explanation.siblings.len(), 2);
     for sentence in &explanation.siblings {
-        assert!(!sentence.contains("did not"), "{sentence}");
+        assert!(!sentence.contains("missing on"), "{sentence}");
         for node in ["n0", "n1", "n2"] {
             assert_says(&sentence, node);
         }
@@ -125,18 +120,18 @@ fn a_put_explains_why_it_has_siblings() {
     let (response, explanation) = c.call(0, blind.explained()).explained();
     assert!(response.is_written());
     assert_eq!(explanation.needed, ["w=3 of 3"]);
-    let written = ["sent the write", "taken and synced"];
+    let written = ["write sent", "stored and synced"];
     assert!((0..3).all(|at| steps(&explanation, at) == written));
     let text = explanation.siblings.join("\n");
     assert_eq!(explanation.siblings.len(), 2);
-    assert_says(&text, "is this put: its context names no value");
-    assert_says(&text, "this write's context does not name it");
+    assert_says(&text, "is this put: empty context");
+    assert_says(&text, "not covered by this write's context");
 
     let half = c.call(0, put("k", "half").having_seen(&seen).explained());
     let (_, explanation) = half.explained();
     let text = explanation.siblings.join("\n");
-    assert_says(&text, "replaced only what its client had read, ");
-    assert_says(&text, "this write's context does not name it");
+    assert_says(&text, "supersedes only the versions in its context: ");
+    assert_says(&text, "not covered by this write's context");
 }
 
 #[test]
@@ -147,16 +142,16 @@ fn deletes_and_conditions_explain_their_read_and_write() {
     let (response, explanation) = c.call(0, failed).explained();
     assert_matches!(response.rejection(), Rejection::ConditionFailed(_));
     assert_eq!(explanation.needed, ["r=2 of 3", "w=2 of 3"]);
-    assert_eq!(steps(&explanation, 0), ["asked for the record", "record"]);
+    assert_eq!(steps(&explanation, 0), ["record requested", "record"]);
 
     let (response, explanation) = c.call(0, delete("k").with(w(3)).explained()).explained();
     assert_eq!(response, changed());
     assert_eq!(explanation.needed, ["r=2 of 3", "w=3 of 3"]);
     let both = [
-        "asked for the record",
+        "record requested",
         "record",
-        "sent the write",
-        "taken and synced",
+        "write sent",
+        "stored and synced",
     ];
     assert_eq!(steps(&explanation, 0), both);
     let sent = &of(&explanation, 0).steps[2];
@@ -173,10 +168,7 @@ fn failed_requests_are_explained() {
     c.down(0, 2);
     let (response, explanation) = c.response(write).explained();
     assert_matches!(response, Response::QuorumTimeout(_));
-    assert_eq!(
-        steps(&explanation, 1),
-        ["sent the write", "taken and synced"]
-    );
+    assert_eq!(steps(&explanation, 1), ["write sent", "stored and synced"]);
     let kinds = Vec::from_iter(of(&explanation, 2).steps.iter().map(|step| step.kind));
     assert_eq!(kinds, [StepKind::WriteSent, StepKind::Unreachable]);
     let down: Vec<bool> = explanation.replicas.iter().map(|r| !r.up).collect();
@@ -218,7 +210,7 @@ fn the_coordinator_explains_a_forwarded_request() {
     let (response, explanation) = c.response(write).explained();
     assert_matches!(response, Response::QuorumTimeout(timeout) if timeout.may_have_written);
     assert_eq!(explanation.coordinator, "n0");
-    assert_eq!(steps(&explanation, at), ["passed on", "lost"]);
+    assert_eq!(steps(&explanation, at), ["forwarded", "unreachable"]);
     c.settle();
 }
 

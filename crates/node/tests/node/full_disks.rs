@@ -1,5 +1,5 @@
-//! Full disks: nodes that start with one response reads, and answers name them as the cause. A
-//! layout change relieves them, or its progress says why it stalls.
+//! Full disks: a node that starts with one serves reads, and responses name it as the cause. A
+//! layout change frees space, or reports why it has stalled.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! Golden transcripts: the messages of typical requests as text, as documentation. They
-//! contain the request of a client, the messages between the nodes, and the response to the client.
-//! `responses` has the tests that check only answers and stored values.
+//! Golden transcripts: the messages of typical requests as text, as documentation. They contain the
+//! request of a client, the messages between the nodes, and the response to the client. `responses`
+//! has the tests that check only responses and stored values.
 //!
 //! `n0 -> n1: #1 merge {n0:1 = milk}` means that n0 sends a message, and `n1 <- n0: ...` that it
 //! arrives. `n0:1` is the first dot that n0 created. `#1` is the id of a request. To rewrite the

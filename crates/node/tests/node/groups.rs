@@ -129,7 +129,7 @@ fn a_node_that_does_not_know_the_groups_gives_no_wrong_response() {
     c.open_links(3);
     for key in ["ada/1", "ada/2"] {
         match c.call_and_wait(3, get(key)) {
-            // The client asks again, and the node has learnt of the change by then.
+            // The client asks again, and the node has learned of the change by then.
             Response::Rejected(rejection) => assert!(rejection.may_succeed_elsewhere()),
             found => assert_eq!(found != absent(), key == "ada/1", "{found:?}"),
         }

@@ -35,7 +35,7 @@ fn a_restarted_holder_hands_off_its_hints() {
     assert!(c.nodes.iter().all(|node| node.inspect().is_idle()));
 }
 
-/// The target takes longer to answer than the holder of the hint waits at first.
+/// The target takes longer to respond than the holder of the hint waits at first.
 #[test]
 fn a_slow_target_gets_its_hints() {
     let (mut c, p, f) = with_roles(Cluster::of(4));
@@ -335,7 +335,7 @@ fn the_explanation_names_fallbacks_and_their_primaries() {
     assert_eq!(last.node, format!("n{}", f[0]));
     assert_eq!(last.fallback_for, Some(format!("n{}", p[2])));
     let steps: Vec<&str> = last.steps.iter().map(|s| s.description.as_str()).collect();
-    assert_eq!(steps, ["sent the write to keep", "taken and synced"]);
+    assert_eq!(steps, ["hint sent", "stored and synced"]);
 }
 
 #[test]

@@ -419,7 +419,7 @@ proptest! {
         os: bool,
     ) {
         let mut world = World::new(os, false);
-        // Forged acknowledgements can make a node's response wrong. The node still has to answer
+        // Forged acknowledgements can make a node's response wrong. The node still has to respond
         // exactly once.
         steps.iter().for_each(|step| world.play(step));
         world.rejected.clear();

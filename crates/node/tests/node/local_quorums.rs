@@ -25,7 +25,7 @@ fn is_forwarded_to_us(e: &Envelope) -> bool {
     is_forwarded(e) && e.to >= 4
 }
 
-/// The replicas in `eu` answer nothing for 300 ms. So they are overdue, and rank below all others.
+/// The replicas in `eu` are silent for 300 ms, so they are overdue and rank last.
 #[test]
 fn a_slow_region_keeps_its_requests() {
     let mut c = Cluster::at_rest_in(&FOUR_AND_FOUR, no_maintenance());

@@ -83,7 +83,7 @@ fn status_works_on_draining_nodes_and_across_layouts() {
     assert_eq!(c.rejected_immediately(0, get("k")), Rejection::Draining);
     let status = c.call(0, Request::Status).status();
     assert_eq!(reporting_nodes(&status).len(), 3);
-    assert_eq!(status.nodes[0].not_ready.as_deref(), Some("closing"));
+    assert_eq!(status.nodes[0].not_ready.as_deref(), Some("shutting down"));
 
     let header = Header {
         layout_version: c.layout.version() + 7,
@@ -439,7 +439,7 @@ fn the_coordinators_own_replica_is_reported_for_traces_if_enabled() {
     let told: Vec<_> = steps
         .map(|(at, step)| (*at, step.trace, step.what))
         .collect();
-    let expected = ["taken and synced", "not on disk yet"];
+    let expected = ["stored and synced", "sync pending"];
     assert_eq!(told, expected.map(|what| (0, TRACE, what)));
 }
 
@@ -483,7 +483,7 @@ fn a_slow_request_is_reported_with_the_times_of_its_replicas() {
     assert_eq!((*at, slow.forwarded, slow.operation), (0, true, "put"));
     assert_eq!(slow.replicas, [(NodeId(near as u64), 80 * MS)]);
 
-    // A request that failed is reported as well, with the replicas that never answered.
+    // A request that failed is reported as well, with the replicas that never responded.
     c.slow.clear();
     c.submit(near, get(&far).with(r(3)));
     c.wire.clear();

@@ -203,7 +203,7 @@ fn an_explanation_shows_the_wait_for_the_disk() {
             .find(|replica| replica.node == "n0");
         let mut steps = own.unwrap().steps.iter();
         assert!(
-            steps.any(|step| step.description == "waited for the disk for 2.0 ms"),
+            steps.any(|step| step.description == "disk wait: 2.0 ms"),
             "{explanation:?}"
         );
     }

@@ -310,7 +310,7 @@ fn a_hedge_goes_only_to_a_replica_that_can_complete_the_quorum() {
 #[test]
 fn the_own_region_is_preferred_unless_it_is_slow() {
     let mut c = Cluster::in_regions(&["east", "east", "west", "west", "west", "west"]);
-    // Reads 40 times. The nodes in the west answer at once. The other node in the coordinator's
+    // Reads 40 times. The nodes in the west respond at once. The other node in the coordinator's
     // region takes this long.
     let read_often = |c: &mut Cluster, took: Duration| {
         c.quietly(|c| {

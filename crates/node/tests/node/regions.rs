@@ -75,7 +75,7 @@ fn a_restarted_node_in_a_disconnected_region_serves_requests() {
         c.link(0, other);
     }
     let why = c.nodes[0].ready().expect_err("it has heard no node yet");
-    assert_says(&why, "its state is verifying");
+    assert_says(&why, "state is verifying");
     c.run_for(2 * SECOND);
     assert_eq!(c.nodes[0].ready(), Ok(()));
     assert_eq!(c.read(0, get(KEY)), ["v"]);

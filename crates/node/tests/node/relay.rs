@@ -189,8 +189,8 @@ fn a_relayed_merge_is_served_to_its_coordinator() {
     );
 }
 
-/// The coordinator answered the client before the relay failed, so no node sends the write again.
-/// An anti-entropy exchange transfers it.
+/// The coordinator responded to the client before the relay failed, so no node sends the write
+/// again. An anti-entropy exchange transfers it.
 #[test]
 fn an_exchange_delivers_a_write_that_a_lost_relay_dropped() {
     let mut c = Cluster::with_spares(&REGIONS, REGIONS.len(), Limits::default());

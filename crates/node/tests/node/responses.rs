@@ -1,4 +1,4 @@
-//! What clients are told while nodes are slow, lost or full, and what is stored then.
+//! Client responses and stored data while nodes are slow, unreachable or full.
 
 use quorate_causal::Record;
 use quorate_node::Input;

@@ -96,7 +96,7 @@ fn an_unresponsive_replica_delays_only_the_first_read() {
     let mut waited = 0;
     for _ in 0..20 {
         let read = c.submit(0, get("k"));
-        // n1 never responds, and n2 answers at once.
+        // n1 never responds, and n2 responds at once.
         c.lose(0, 1);
         c.settle();
         if c.response_to(read).is_none() {

@@ -78,7 +78,7 @@ fn a_rejected_write_leaves_no_trace() {
     assert_matches!(reply, Message::Reply(_, reply) if reply == overloaded);
 
     // The node forwards the writes of its clients to other replicas. If it reaches none, it rejects
-    // them. Reads go on.
+    // them. Reads continue.
     c.disconnect(SLOW);
     let rejected = c.submit(SLOW, put("k", "new").with(w(1)));
     let read = c.submit(SLOW, get("k").with(r(1)));

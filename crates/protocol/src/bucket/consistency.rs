@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 
-/// What a bucket gives up during a network partition. It is fixed when the bucket is created.
+/// The consistency model of a bucket, fixed at creation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -43,7 +43,9 @@ impl std::str::FromStr for Consistency {
     fn from_str(text: &str) -> Result<Self, String> {
         let all = [Consistency::Eventual, Consistency::Linearizable];
         let known = all.into_iter().find(|one| one.name() == text);
-        known.ok_or_else(|| format!("'{text}' is not a consistency: give eventual or linearizable"))
+        known.ok_or_else(|| {
+            format!("invalid consistency '{text}': expected eventual or linearizable")
+        })
     }
 }
 

@@ -77,7 +77,7 @@ pub enum BucketKind {
     MultiValue,
     /// Bytes. The last write wins, by the clocks of the coordinators.
     Lww,
-    /// A number that clients add to.
+    /// An integer counter.
     Counter,
     /// A set of strings.
     Set,
@@ -139,7 +139,7 @@ impl std::str::FromStr for BucketKind {
         let known = BucketKind::ALL.into_iter().find(|kind| kind.name() == text);
         known.ok_or_else(|| {
             let names = BucketKind::ALL.map(BucketKind::name).join(", ");
-            format!("'{text}' is not a bucket kind: give one of {names}")
+            format!("invalid bucket kind '{text}': expected one of {names}")
         })
     }
 }
@@ -181,7 +181,7 @@ pub struct Properties {
     /// Whether conditions hold within a region, and not in the whole cluster. See
     /// [`BucketDescription::local_conditions`].
     pub local_conditions: bool,
-    /// The separator after the group in each key. Fixed at creation.
+    /// The key group separator. Fixed at creation.
     pub group_by: Option<String>,
     /// The consistency model. Fixed at creation.
     pub consistency: Consistency,
@@ -223,8 +223,8 @@ pub struct BucketEntry {
     /// The generation: starts at 0. A drop increases it, and a creation may. The greater
     /// generation wins in a merge. It is part of every record's key (rule R11).
     pub generation: u32,
-    /// How often this generation was changed. Its first change creates the bucket, or is the first
-    /// write to it. 0 for the entry that begins a generation.
+    /// The number of changes to this generation. Its first change creates the bucket, or is the
+    /// first write to it. 0 for the entry that begins a generation.
     pub version: u64,
     /// The properties. `None` if no client created the bucket in this generation, so that it has
     /// the defaults.
@@ -295,7 +295,7 @@ impl BucketEntry {
     /// # Errors
     /// A sentence, if the bytes are not an entry.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        codec::from_bytes(bytes).map_err(|e| format!("not an entry of the bucket table: {e}"))
+        codec::from_bytes(bytes).map_err(|e| format!("invalid bucket table entry: {e}"))
     }
 }
 
@@ -305,7 +305,7 @@ impl BucketEntry {
 pub struct PropertyChanges {
     /// The data type of its values. For an existing bucket, it must be the current one.
     pub kind: Option<BucketKind>,
-    /// The number of replicas in each region. For an existing bucket, it must be the current one.
+    /// The replication factor per region. For an existing bucket, it must be the current one.
     pub n: Option<u8>,
     /// The regions that have replicas. For an existing bucket, they must be the current ones.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
@@ -329,7 +329,7 @@ pub struct PropertyChanges {
     pub sloppy: Option<bool>,
     /// Whether conditions hold within a region.
     pub local_conditions: Option<bool>,
-    /// The separator after the group in each key. Empty for a bucket without groups. For an
+    /// The key group separator. Empty for a bucket without groups. For an
     /// existing bucket, it must be the current one.
     pub group_by: Option<String>,
     /// The consistency model. For an existing bucket, it must be the current one.
@@ -368,7 +368,7 @@ impl PropertyChanges {
         let number = |least: u32, most: u32| match text.parse::<u32>() {
             Ok(number) if (least..=most).contains(&number) => Ok(number),
             _ => Err(format!(
-                "{name}={text} is not a number from {least} to {most}"
+                "invalid {name}={text}: expected a number from {least} to {most}"
             )),
         };
         let quorum = || {
@@ -378,14 +378,14 @@ impl PropertyChanges {
         let truth = || match text {
             "true" => Ok(true),
             "false" => Ok(false),
-            _ => Err(format!("{name}={text} is neither true nor false")),
+            _ => Err(format!("invalid {name}={text}: expected true or false")),
         };
         match name {
             "kind" => self.kind = Some(text.parse()?),
             "consistency" => self.consistency = Some(text.parse()?),
             "group_by" if text.len() > GROUP_BY_BYTES_MAX => {
                 return Err(format!(
-                    "group_by has {} bytes, and the limit is {GROUP_BY_BYTES_MAX}",
+                    "group_by separator too long: {} bytes (limit {GROUP_BY_BYTES_MAX})",
                     text.len()
                 ));
             }
@@ -407,13 +407,13 @@ impl PropertyChanges {
             "local_conditions" => self.local_conditions = Some(truth()?),
             "ttl" => {
                 self.ttl = Some(Lifetime::parse(text).map_err(|why| match why {
-                    TtlError::Malformed => format!("ttl={text} is not {why}"),
-                    TtlError::OutOfBounds => format!("ttl={text} is not possible: {why}"),
+                    TtlError::Malformed => format!("invalid ttl={text}: expected {why}"),
+                    TtlError::OutOfBounds => format!("invalid ttl={text}: {why}"),
                 })?);
             }
             _ => {
                 return Err(format!(
-                    "version {} has no property '{name}': a bucket has {}",
+                    "unknown bucket property '{name}': version {} supports {}",
                     env!("CARGO_PKG_VERSION"),
                     PROPERTIES.join(", ")
                 ));
@@ -485,33 +485,32 @@ impl BucketDescription {
     }
 }
 
-/// A bucket as a JSON document. Quorums that are numbers are written as numbers, the others as
-/// words.
+/// A bucket as a JSON document. Numeric quorums are numbers, and named quorums are strings.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = Bucket))]
 pub struct BucketDocument<'a> {
-    /// Its name.
+    /// The bucket name.
     name: &'a str,
     /// Whether a client created it explicitly. If not, it has the default properties, except for
     /// the kind of a Redis database.
     created: bool,
     /// The generation: starts at 0. A drop increases it, and a creation may.
     generation: u32,
-    /// How often this generation was changed, including its first use.
+    /// The number of changes to this generation, including its first use.
     version: u64,
     /// The data type of its values.
     #[cfg_attr(feature = "openapi", schema(value_type = BucketKind))]
     kind: &'a str,
     /// The consistency model.
     consistency: Consistency,
-    /// The separator after the group in each key. Absent if the bucket has no groups.
+    /// The key group separator. Absent if the bucket has no groups.
     #[serde(skip_serializing_if = "Option::is_none")]
     group_by: Option<&'a str>,
-    /// The name of its keyspace. All buckets of a set have the same `n`, regions and home.
+    /// The keyspace name. All buckets in a keyspace share `n`, regions and home.
     keyspace: &'a str,
-    /// The number of replicas in each region.
+    /// The replication factor per region.
     n: u8,
-    /// The regions that have replicas. Absent if all have.
+    /// The regions with replicas. Absent if replicated to all regions.
     #[serde(skip_serializing_if = "Option::is_none")]
     regions: Option<&'a [String]>,
     /// The home region, which has the write owners. Absent if the bucket has no replicas.
@@ -532,7 +531,7 @@ pub struct BucketDocument<'a> {
     /// The number of replicas that must have synced a write to disk.
     #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::OptionalQuorum))]
     dw: JsonQuorum<'a>,
-    /// The time to live of values whose put does not set one. Absent if they never expire.
+    /// The default TTL. Absent if values never expire by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl: Option<String>,
     /// The maximum number of siblings that a key may have after a put. Only eventually consistent
@@ -624,7 +623,7 @@ impl BucketAction {
 pub struct BucketRequest {
     /// The bucket's name.
     pub bucket: String,
-    /// What to do.
+    /// The action.
     pub action: BucketAction,
 }
 
@@ -636,7 +635,7 @@ pub struct BucketDescription {
     pub name: String,
     /// The generation: starts at 0. A drop increases it, and a creation may.
     pub generation: u32,
-    /// How often this generation was changed, including its first use.
+    /// The number of changes to this generation, including its first use.
     pub version: u64,
     /// Whether a client created it explicitly. If not, it has the default properties, except for
     /// the kind of a Redis database.
@@ -644,7 +643,7 @@ pub struct BucketDescription {
     /// The name of its [`BucketKind`]. It is a text, so that clients can also read the buckets of
     /// later versions, which may have more kinds.
     pub kind: String,
-    /// The number of replicas in each region.
+    /// The replication factor per region.
     pub n: u8,
     /// The regions that have replicas. `None` means all.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
@@ -671,7 +670,7 @@ pub struct BucketDescription {
     /// with the same condition, one succeeds in each region. The first replica of each region then
     /// checks them, so that no request has to wait for another region.
     pub local_conditions: bool,
-    /// The separator after the group in each key. `None` if the bucket has no
+    /// The key group separator. `None` if the bucket has no
     /// groups.
     pub group_by: Option<String>,
     /// The consistency model.

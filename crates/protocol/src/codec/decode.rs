@@ -8,7 +8,7 @@ use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, IntoDeserialize
 const RESERVED_ELEMENTS_MAX: usize = 1024;
 
 /// Stands for an unexpected text in an error. A quotation could take six times the text's size.
-const A_TEXT: de::Unexpected<'_> = de::Unexpected::Other("a text");
+const A_TEXT: de::Unexpected<'_> = de::Unexpected::Other("a string");
 
 type Name = &'static str;
 type Names = &'static [Name];

@@ -103,7 +103,7 @@ impl<'a> Serializer for &'a mut Encoder {
 }
 
 fn known(length: Option<usize>) -> Result<usize, Error> {
-    length.ok_or_else(|| Error::custom("a list or map must know its length"))
+    length.ok_or_else(|| Error::custom("list or map length must be known"))
 }
 
 macro_rules! elements {

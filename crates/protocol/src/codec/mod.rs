@@ -43,10 +43,10 @@ pub(crate) fn from_bytes<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T
     let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
     decoder.set_max_depth(DEPTH_MAX);
     let value = T::deserialize(Adapter(&mut decoder)).map_err(|error| error.to_string())?;
-    // The decoder does not tell its position. But it finds no further marker only at the end.
+    // The decoder does not expose its position, but only fails to find a marker at the end.
     match bool::deserialize(&mut decoder) {
         Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) => Ok(value),
-        _ => Err("bytes are left over".to_owned()),
+        _ => Err("trailing bytes".to_owned()),
     }
 }
 

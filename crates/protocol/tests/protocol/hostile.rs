@@ -47,7 +47,10 @@ fn lists_in_a_request_are_bounded() {
     for (what, message) in [("dots", delete_if(REQUEST_VALUES_MAX)), ("metadata", put)] {
         match Message::decode_request(&message.encode()) {
             Err(DecodeError::Body { why, .. }) => {
-                assert_eq!(why, "more than 32768 values in one request", "{what}");
+                assert_eq!(
+                    why, "too many values in one request (limit 32768)",
+                    "{what}"
+                );
             }
             other => panic!("{what}: {other:?}"),
         }
@@ -90,5 +93,5 @@ fn messages_about_certificates_are_small() {
     assert_eq!(read.unwrap(), small);
     let large = CertificateMessage::decode(&install(CERTIFICATE_BYTES_MAX).encode());
     let error = large.unwrap().unwrap_err().to_string();
-    assert!(error.ends_with("at most 32768 are allowed"), "{error}");
+    assert!(error.ends_with("bytes (limit 32768)"), "{error}");
 }

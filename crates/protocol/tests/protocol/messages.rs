@@ -46,11 +46,7 @@ fn any_single_trailing_byte_is_rejected() {
             frame.push(byte);
             match Message::decode(&frame) {
                 Err(DecodeError::Body { kind, why }) => {
-                    assert_eq!(
-                        (kind, &why[..]),
-                        (frame[0], "bytes are left over"),
-                        "{name}"
-                    );
+                    assert_eq!((kind, &why[..]), (frame[0], "trailing bytes"), "{name}");
                 }
                 other => panic!("{name} and {byte:02x}: {other:?}"),
             }
@@ -62,7 +58,7 @@ fn any_single_trailing_byte_is_rejected() {
         assert!(
             decode_value(&longer)
                 .unwrap_err()
-                .contains("bytes are left over"),
+                .contains("trailing bytes"),
             "{byte:02x}"
         );
     }

@@ -167,7 +167,7 @@ fn restore(
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     let encoded = arguments.bytes()?;
-    let unreadable = |_| Error::invalid("the value to restore cannot be read");
+    let unreadable = |_| Error::invalid("invalid restore payload");
     let items = RedisValue::items_in(encoded.clone()).map_err(unreadable)?;
     let items_max = draft.limits.items_max.saturating_mul(RESTORE_FACTOR);
     check_limit("items", items, items_max, 0)?;

@@ -30,7 +30,7 @@ impl IndexRange {
     }
 }
 
-/// What the bounds of a range mean.
+/// How range bounds are interpreted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RangeKind {
     Rank,

@@ -115,8 +115,8 @@ fn config(mut arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Er
                 let is_same = SETTINGS.contains(&(&name, &value));
                 if !is_same && !HARMLESS.iter().any(|known| name.starts_with(known)) {
                     let why = format!(
-                        "CONFIG SET failed - '{name}' cannot be changed here: see the \
-                         configuration of the node, and the properties of the bucket"
+                        "CONFIG SET failed - can't set '{name}'; use the node configuration or \
+                         bucket properties"
                     );
                     return Err(Error::Unsupported(why.into()));
                 }

@@ -34,8 +34,8 @@ impl Default for Limits {
     }
 }
 
-/// What is wrong with the bytes of a client. The connection cannot go on, because it is unclear
-/// where the next command begins. The texts are those of Redis.
+/// A protocol error. It closes the connection, because the start of the next command is unknown.
+/// The messages match those of Redis.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ProtocolError {
     /// The number of arguments is no number, or above the limit.
@@ -82,7 +82,7 @@ pub struct CommandReader {
     missing: usize,
     /// The length of the next argument, if it is known.
     length: Option<usize>,
-    /// What has arrived of the next line or argument.
+    /// The partially received next line or argument.
     unfinished: Vec<u8>,
 }
 

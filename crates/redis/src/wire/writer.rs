@@ -26,8 +26,8 @@ pub struct ReplyWriter {
     version: Version,
     /// Whether the lists are messages of subscriptions.
     is_push: bool,
-    /// What is left of the replies, and of the lists that are being written. The innermost is last.
-    /// The flag says whether each pair in the list is written as a list of its own.
+    /// The unwritten replies and open lists, innermost last. The flag indicates whether each pair
+    /// in the list is written as a nested list.
     lists: Vec<(std::vec::IntoIter<Reply>, bool)>,
     /// A long text, which follows the last piece.
     text: Option<Bytes>,

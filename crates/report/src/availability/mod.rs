@@ -1,7 +1,7 @@
 //! Availability: which reads and writes fail now, and whether the next layout can be chosen.
 //!
-//! A replica counts only if it may serve or vote (`permissions`). The result is about plain gets
-//! and puts with the default quorums of their buckets, as the answering node sees the cluster.
+//! A replica counts only if it may serve or vote (`permissions`). The result covers plain gets and
+//! puts with default bucket quorums, as seen by the queried node.
 
 mod partition;
 mod permissions;
@@ -18,13 +18,13 @@ use serde::{Deserialize, Serialize};
 use partition::PartitionReplicas;
 use permissions::NodeCapabilities;
 
-/// Which requests fail now.
+/// Current read and write availability.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Availability {
     /// The number of partitions.
     pub partitions: u16,
-    /// The buckets whose reads or writes fail. Empty if all have their quorums.
+    /// Buckets with failing reads or writes. Empty if all quorums are available.
     pub outages: Vec<Outage>,
     /// Whether a majority of the nodes may vote on a layout change.
     pub can_change_layout: bool,
@@ -34,7 +34,7 @@ pub struct Availability {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Outage {
-    /// The name of the keyspace.
+    /// Keyspace name.
     pub keyspace: String,
     /// Whether the buckets are linearizable.
     pub linearizable: bool,
@@ -42,7 +42,7 @@ pub struct Outage {
     pub buckets: Vec<String>,
     /// The number of buckets. 0 if only buckets that do not exist yet are affected.
     pub bucket_count: u64,
-    /// The regions whose clients are affected. Regions without a running node are left out.
+    /// Regions with affected clients, excluding regions without a running node.
     pub regions: Vec<String>,
     /// The number of partitions in which gets fail.
     pub failing_reads: u16,
@@ -73,7 +73,7 @@ impl Availability {
     ) -> Self {
         let (live, permissions) = (&known.live, NodeCapabilities::new(status, cut_off));
         let mut outages = Vec::new();
-        // A set without replicas has a warning of its own.
+        // A keyspace without replicas has its own warning.
         let sets = known.keyspaces.iter();
         for named in sets.filter(|named| live.coverage(&named.keyspace) != Coverage::NoReplicas) {
             outages.extend(outages_of(named, &status.bucket_groups, live, &permissions));

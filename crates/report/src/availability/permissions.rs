@@ -1,4 +1,4 @@
-//! What each node and vnode may do now, according to the status that the node reports.
+//! The operations that each node and vnode may perform, according to its reported status.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,7 +48,7 @@ pub(super) fn is_unrestricted(node: &NodeStatus) -> bool {
 
 // ---- Vnodes ----
 
-/// What a request needs of a replica.
+/// The capability that a request requires of a replica.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Capability {
     /// To serve a read with `r=1`.

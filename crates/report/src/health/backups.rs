@@ -23,7 +23,7 @@ fn latest(nodes: &[NodeOverview]) -> Option<(&BackupStatus, u64)> {
     backups.min_by_key(|(backup, age)| (backup.last_s == 0, *age))
 }
 
-/// What the nodes say about the backups that they make on schedule.
+/// Health checks for scheduled backups.
 fn backups(nodes: &[NodeOverview]) -> impl Iterator<Item = (&str, &BackupStatus)> {
     nodes.iter().filter_map(|node| {
         let reported = node.reported.as_ref()?;
@@ -93,8 +93,8 @@ pub(super) fn late(nodes: &[NodeOverview]) -> Option<Warning> {
     ))
 }
 
-/// What is wrong with the backups although the nodes make them. All nodes see the same backups, so
-/// one report is enough.
+/// Problems with backups that otherwise succeed. All nodes see the same backups, so one report is
+/// enough.
 pub(super) fn degraded(nodes: &[NodeOverview]) -> Option<Warning> {
     let mut warnings = backups(nodes).filter_map(|(_, backup)| backup.warning.as_ref());
     let warning = warnings.next()?;

@@ -100,15 +100,15 @@ fn a_tampered_layout_is_rejected_with_the_reason() {
         assert!(error.contains(reason), "{error:?} lacks {reason:?}");
     };
     expect(|f| f["version"] = json!(0), "layout version 0");
-    expect(|f| f["partitions"] = json!(15), "15 partitions");
+    expect(|f| f["partitions"] = json!(15), "partition count 15");
     expect(
         |f| f["partitions"] = json!(32),
-        "replicas for 16 partitions: 32 expected",
+        "replicas for 16 partitions, expected 32",
     );
     expect(|f| f["nodes"] = json!([]), "at least one node");
     expect(
         |f| f["nodes"][1]["id"] = f["nodes"][0]["id"].clone(),
-        "two nodes have the id",
+        "duplicate node id",
     );
     expect(
         |f| f["nodes"][0]["id"] = json!("beef"),
@@ -120,12 +120,12 @@ fn a_tampered_layout_is_rejected_with_the_reason() {
     );
     expect(
         |f| f["nodes"][0]["region"] = json!("us"),
-        "of another region",
+        "in a different region",
     );
     expect(|f| f["replica_lists"]["mars"] = json!([]), "\"mars\"");
     expect(
         |f| drop(f["replica_lists"].as_object_mut().unwrap().remove("us")),
-        "regions [\"eu\"]",
+        "assigned to [\"eu\"]",
     );
     expect(
         |f| f["replica_lists"]["eu"] = json!([]),
@@ -137,11 +137,11 @@ fn a_tampered_layout_is_rejected_with_the_reason() {
     );
     expect(
         |f| f["replica_lists"]["eu"][7][0] = json!("00000000000000ff"),
-        "partition 7 in region \"eu\" has a replica on the unknown node 00000000000000ff",
+        "partition 7 in region \"eu\" has a replica on unknown node 00000000000000ff",
     );
     expect(
         |f| f["replica_lists"]["eu"][7][0] = json!("0000000000000040"),
-        "a replica on node 0000000000000040 of another region",
+        "a replica on node 0000000000000040 in a different region",
     );
     expect(
         |f| f["replica_lists"]["eu"][7][0] = f["replica_lists"]["eu"][7][1].clone(),

@@ -276,7 +276,7 @@ fn a_rejected_open_changes_nothing() {
     assert!(
         error
             .to_string()
-            .contains("is not a Quorate data directory: it holds \"notes.txt\""),
+            .contains("is not a Quorate data directory: found \"notes.txt\""),
         "{error}"
     );
     assert_eq!(content(dir.path()).len(), 1);
@@ -472,7 +472,7 @@ const ENOUGH: DiskSpace = DiskSpace {
     is_nearly_full: false,
 };
 
-/// What happens to the directory of an open database.
+/// A fault injected into the directory of an open database.
 type Damage<'a> = &'a dyn Fn(&Path);
 
 /// A deleted file exists until the process closes it, so writes into it succeed.

@@ -13,7 +13,7 @@ pub(super) fn field(lua: &Lua, name: &str, value: impl IntoLua) -> mlua::Result<
     lua.create_table_from([(name, value)]).map(Value::Table)
 }
 
-/// What a script sees of a reply. `is_resp3` is true after `redis.setresp(3)`.
+/// Converts a reply to a Lua value. `is_resp3` is true after `redis.setresp(3)`.
 pub(super) fn value_of(lua: &Lua, reply: &Reply, is_resp3: bool) -> mlua::Result<Value> {
     let inner = |reply| value_of(lua, reply, is_resp3);
     match reply {

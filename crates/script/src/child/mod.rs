@@ -129,7 +129,7 @@ fn frame_of(failure: &Failure) -> Writer {
     frame
 }
 
-/// Tells the parent, and ends. So a script cannot catch the failure.
+/// Notifies the parent and exits, so a script cannot catch the failure.
 fn fail(failure: &Failure) -> ! {
     send(frame_of(failure));
     process::exit(1)

@@ -74,7 +74,7 @@ pub struct Pool {
 struct PoolState {
     /// The child that has been idle for the longest time is the first.
     idle: Mutex<Vec<IdleChild>>,
-    /// Each child holds a clone, from before its start until it is told to end.
+    /// Each child holds a clone from before it starts until it is signalled to exit.
     census: Arc<()>,
 }
 
@@ -154,8 +154,8 @@ impl Pool {
 /// Responds to each `redis.call` and `redis.pcall` of a script. A function from arguments to a
 /// reply is a host, too.
 pub trait Host: Send {
-    /// Gets at least one argument, and must check the arguments as if the client had sent them. The
-    /// time of the script goes on meanwhile.
+    /// Receives at least one argument, and must validate the arguments as client input. The call
+    /// counts towards the script's time limit.
     fn call(&mut self, argv: Vec<Bytes>) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>>;
 }
 
@@ -196,7 +196,7 @@ impl<'a> Runner<'a> {
     ///
     /// # Errors
     /// If the script does not compile, reaches a limit or crashes its child. The caller must
-    /// discard its writes. The runner can go on with other scripts.
+    /// discard its writes. The runner remains usable.
     pub async fn run(
         &mut self,
         script: &Script,

@@ -35,7 +35,7 @@ const KEPT_BYTES_MAX: usize = 1 << 20;
 /// A frame up to this size takes one system call to read.
 const FIRST_READ_BYTES: usize = 4096;
 
-/// What a script runs with.
+/// The inputs of a script run.
 pub(super) struct Call<'a> {
     pub(super) keys: &'a [Bytes],
     pub(super) arguments: &'a [Bytes],
@@ -135,7 +135,7 @@ impl Process {
         let why = match timeout(START_MAX, process.link.receive(settings)).await {
             Ok(Ok(ChildMessage::Ready)) => return Ok(process),
             Ok(Err(Failure::CannotConfine(why))) => why,
-            Err(_) => format!("it has not started within {} s", START_MAX.as_secs()),
+            Err(_) => format!("worker did not start within {} s", START_MAX.as_secs()),
             Ok(_) => {
                 drop(process);
                 why_ended(ended.await.ok().flatten())
@@ -193,12 +193,12 @@ impl Process {
 fn why_ended(status: Option<ExitStatus>) -> String {
     match status {
         Some(status) if status.signal() == Some(Signal::SYS.as_raw()) => {
-            "a filter of system calls has killed it. With systemd, add `seccomp` to \
+            "worker killed by a syscall filter; under systemd, add `seccomp` to \
              `SystemCallFilter`"
                 .to_owned()
         }
-        Some(status) => format!("it has ended at its start ({status})"),
-        None => "it has ended at its start".to_owned(),
+        Some(status) => format!("worker exited during startup ({status})"),
+        None => "worker exited during startup".to_owned(),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-const WHY: &str = "it needs Linux";
+const WHY: &str = "only supported on Linux";
 
 pub(crate) fn check() -> Result<(), String> {
     Err(WHY.to_owned())

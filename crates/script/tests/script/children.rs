@@ -1,4 +1,4 @@
-//! What a child can do, and when it starts and ends.
+//! Child process privileges and lifecycle.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -144,7 +144,7 @@ async fn a_busy_child_ends_with_its_parent() {
 async fn scripts_are_rejected_if_no_child_starts() {
     for (program, expected) in [
         ("/absent", "No such file"),
-        ("/bin/false", "ended at its start"),
+        ("/bin/false", "exited during startup"),
     ] {
         let pool = Pool::new(Settings {
             program: program.into(),

@@ -67,7 +67,7 @@ async fn a_script_ends_at_its_deadline() {
     });
     futures_util::future::join_all(checks).await;
     let text = Failure::Timeout(time_max).to_string();
-    assert!(text.starts_with("the script has run for 1 s"), "{text}");
+    assert!(text.starts_with("script timed out after 1 s"), "{text}");
 }
 
 #[tokio::test]

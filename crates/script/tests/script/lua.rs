@@ -1,4 +1,4 @@
-//! What ordinary scripts see.
+//! The Lua environment of ordinary scripts.
 
 use quorate_redis::Reply;
 use quorate_script::{Failure, Pool, Script};

@@ -1,4 +1,4 @@
-//! The configuration of backups.
+//! Backup configuration.
 
 use std::path::PathBuf;
 use std::time::Duration;

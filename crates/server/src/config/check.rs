@@ -41,24 +41,24 @@ pub(super) fn check(config: &NodeConfig) -> Result<ValidatedConfig, ConfigError>
         path: path.to_owned(),
         reason,
     };
-    let text = read(config, "layout", "the layout", &config.layout)?;
+    let text = read(config, "layout", "layout file", &config.layout)?;
     let layout: Layout = serde_json::from_str(&text)
-        .map_err(|error| unusable("layout", &config.layout, format!("not a layout: {error}")))?;
+        .map_err(|error| unusable("layout", &config.layout, format!("invalid layout: {error}")))?;
     let own = match layout.node_by_name(&config.name) {
         Some(node) => node.clone(),
         None => read_non_member(config, &layout)?,
     };
     let id = own.id;
 
-    let text = read(config, "secret", "the context secret", &config.secret)?;
+    let text = read(config, "secret", "context secret", &config.secret)?;
     let secret = parse_secret(&text).map_err(|why| unusable("secret", &config.secret, why))?;
 
     let credentials = Credentials::load(&config.ca, &config.certificate, &config.key)?;
     let name = credentials.name();
     if name.cluster != layout.cluster().0 {
         let reason = format!(
-            "it belongs to cluster {:032x}, but the layout {} belongs to cluster {}: use the \
-             certificate that was issued for this cluster",
+            "cluster mismatch: certificate is for cluster {:032x}, but layout {} is for cluster \
+             {}; use a certificate issued for this cluster",
             name.cluster,
             config.layout.display(),
             layout.cluster()
@@ -67,7 +67,7 @@ pub(super) fn check(config: &NodeConfig) -> Result<ValidatedConfig, ConfigError>
     }
     if name.identity != Identity::Node(id.0) {
         let reason = format!(
-            "it was issued to {}, but '{}' is node {}: use the certificate of this node",
+            "wrong certificate: issued to {}, but '{}' is node {}; use this node's certificate",
             name.identity, config.name, id.0
         );
         return Err(unusable("certificate", &config.certificate, reason));
@@ -104,10 +104,12 @@ fn check_ca_dir(config: &NodeConfig, dir: &Path, cluster: u128) -> Result<(), Co
     };
     let authority = CertificateAuthority::load(dir).map_err(|error| unusable(error.to_string()))?;
     if authority.cluster() != cluster {
-        return Err(unusable("it is the CA of another cluster".to_owned()));
+        return Err(unusable("CA belongs to a different cluster".to_owned()));
     }
     if authority.is_external() {
-        return Err(unusable("the CA is external, and has no key".to_owned()));
+        return Err(unusable(
+            "CA key not available: the CA is external".to_owned(),
+        ));
     }
     Ok(())
 }
@@ -124,32 +126,26 @@ fn read_non_member(config: &NodeConfig, layout: &Layout) -> Result<NodeSpec, Con
         let names: Vec<&str> = layout.nodes().iter().map(|n| n.name.as_str()).collect();
         let names = names.join(", ");
         let reason = format!(
-            "it has no node named '{}' (it has {names}): correct `name`, use the layout of this \
-             node's cluster, or set `node` to the file that `quorate enroll` wrote for a joining \
-             node",
+            "node '{}' not found in layout (nodes: {names}); check `name` and `layout`, or set \
+             `node` to the file from `quorate enroll` if the node is joining",
             config.name
         );
         return Err(unusable("layout", &config.layout, reason));
     };
-    let text = read(config, "node", "the description of this node", path)?;
-    let own: NodeSpec = serde_json::from_str(&text).map_err(|error| {
-        unusable(
-            "node",
-            path,
-            format!("not the description of a node: {error}"),
-        )
-    })?;
+    let text = read(config, "node", "node file", path)?;
+    let own: NodeSpec = serde_json::from_str(&text)
+        .map_err(|error| unusable("node", path, format!("invalid node file: {error}")))?;
     if own.name != config.name {
         let reason = format!(
-            "it describes '{}', but `name` is '{}': use the file of this node",
+            "node name mismatch: file is for '{}', but `name` is '{}'",
             own.name, config.name
         );
         return Err(unusable("node", path, reason));
     }
     if let Some(other) = layout.node(own.id) {
         let reason = format!(
-            "it says that '{}' is node {}, but in the layout that id belongs to '{}': create new \
-             files for this node with `quorate enroll`",
+            "node id conflict: '{}' has id {}, which the layout assigns to '{}'; re-enroll this \
+             node with `quorate enroll`",
             own.name, own.id.0, other.name
         );
         return Err(unusable("node", path, reason));
@@ -168,7 +164,7 @@ fn read(
         path: PathBuf::from(path),
         source,
         fix: format!(
-            "`quorate init` writes this file; correct `{key}` in {} if it is elsewhere",
+            "set `{key}` in {} to the file generated by `quorate init`",
             config.file.display()
         ),
     })
@@ -176,7 +172,8 @@ fn read(
 
 /// Parses 32 bytes in hexadecimal. Lines that begin with `#` are comments.
 fn parse_secret(text: &str) -> Result<[u8; 32], String> {
-    let wrong = "64 hexadecimal digits are expected: copy the file from a node of this cluster";
+    let wrong = "invalid secret: expected 64 hexadecimal digits; copy the file from another node \
+        in this cluster";
     let mut lines = text
         .lines()
         .map(str::trim)
@@ -202,10 +199,9 @@ impl fmt::Display for ValidatedConfig {
             ..
         } = self;
         let durability = match config.durability {
-            Durability::Fsync => "fsync: a write is acknowledged when the disk has it",
+            Durability::Fsync => "fsync: writes are acknowledged after they are synced to disk",
             Durability::Os => {
-                "os: a write is acknowledged when the operating system has it; a power failure may \
-                 lose it"
+                "os: writes are acknowledged without fsync and may be lost on power failure"
             }
         };
         writeln!(f, "{} is valid.", config.file.display())?;
@@ -227,31 +223,31 @@ impl fmt::Display for ValidatedConfig {
         )?;
         writeln!(
             f,
-            "  QUIC         listens on {} (UDP); others reach it at {}",
+            "  QUIC         listens on {} (UDP), advertised as {}",
             config.quic_listen,
             config.advertise.as_ref().unwrap_or(&node.quic)
         )?;
         let auto = Network::auto(node, [layout].into_iter());
         let network = match config.network.unwrap_or(auto) {
             Network::Lan if config.network.is_none() => {
-                "lan: nodes within one region; wan while the cluster has several"
+                "lan: single region; switches to wan if a region is added"
             }
-            Network::Lan => "lan: nodes within one region",
+            Network::Lan => "lan: single region",
             Network::Wan => "wan: round trips up to 400 ms",
         };
         writeln!(f, "  network      {network}")?;
         let scheme = if self.tls.is_some() { "HTTPS" } else { "HTTP" };
         let clients = if config.frontends.access.requires_token {
-            "clients need a token"
+            "token required"
         } else {
-            "clients need no token"
+            "no authentication"
         };
         let listen = config.frontends.listen;
         writeln!(f, "  {scheme:<12} listens on {listen} (TCP); {clients}")?;
         let admin = config.frontends.admin_listen.unwrap_or(listen);
         writeln!(
             f,
-            "  metrics      and the routes of administrators are at {admin} (TCP)"
+            "  metrics      served with the admin API on {admin} (TCP)"
         )?;
         if let Some(redis) = config.frontends.redis_listen {
             let tls = if self.tls.is_some() && !redis.ip().is_loopback() {
@@ -268,7 +264,7 @@ impl fmt::Display for ValidatedConfig {
             let every = span_text(backups.interval.as_secs());
             match backups.open() {
                 Ok(_) => writeln!(f, "  backups      every {every} to {}", backups.to)?,
-                Err(error) => writeln!(f, "  backups      cannot be made: {error}")?,
+                Err(error) => writeln!(f, "  backups      unavailable: {error}")?,
             }
         }
         writeln!(f, "  data         {}", config.data_dir.display())?;
@@ -276,7 +272,7 @@ impl fmt::Display for ValidatedConfig {
         writeln!(f, "{}", self.sizes)?;
         writeln!(
             f,
-            "  queues       HTTP bodies {} MiB, responses {} MiB, writes for the disk {} MiB",
+            "  queues       HTTP bodies {} MiB, responses {} MiB, disk writes {} MiB",
             config.frontends.limits.body_bytes_max >> 20,
             config.frontends.limits.response_memory_max() >> 20,
             self.sizes.disk_backlog >> 20
@@ -290,24 +286,19 @@ impl fmt::Display for ValidatedConfig {
         let until = times.until_text();
         let renewed = match &config.ca_dir {
             None => "",
-            Some(_) => "; this node has the CA's key and renews those of all nodes",
+            Some(_) => "; CA node (renews all node certificates)",
         };
         writeln!(f, "  certificate  valid until {until}{renewed}")?;
         writeln!(
             f,
-            "  disk         {}: with less, the node rejects new values but still serves reads and \
-             deletes",
+            "  disk         {}; below this, only reads and deletes are accepted",
             config.disk_reserve
         )?;
+        writeln!(f, "  reads        up to {}% hedged", config.hedge_percent)?;
         writeln!(
             f,
-            "  reads        at most {} of 100 hedged",
-            config.hedge_percent
-        )?;
-        writeln!(
-            f,
-            "  background   at most {} bytes per second on the disk for each kind of work, {} \
-             for anti-entropy, and {} for copies within the region",
+            "  background   disk I/O {} bytes/s per task type, anti-entropy {} bytes/s, \
+             intra-region streaming {} bytes/s",
             config.background_bytes_per_second,
             config.anti_entropy_bytes_per_second,
             config.stream_bytes_per_second
@@ -315,14 +306,14 @@ impl fmt::Display for ValidatedConfig {
         if let Some(endpoint) = &config.otlp_endpoint {
             writeln!(
                 f,
-                "  telemetry    metrics go to {endpoint}, and the traces of {}% of the requests \
-                 without a traceparent",
+                "  telemetry    exported to {endpoint}, sampling {}% of requests without a \
+                 traceparent",
                 config.otlp_sample_percent
             )?;
         }
         write!(
             f,
-            "  limits       values of {} bytes, {} siblings, {} requests",
+            "  limits       {} bytes per value, {} siblings, {} concurrent requests",
             config.value_bytes_max, config.max_siblings, config.requests_max
         )
     }
@@ -331,7 +322,7 @@ impl fmt::Display for ValidatedConfig {
 impl fmt::Debug for ValidatedConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The secret must not appear in a log.
-        f.debug_struct("Checked")
+        f.debug_struct("ValidatedConfig")
             .field("config", &self.config)
             .finish_non_exhaustive()
     }

@@ -21,8 +21,8 @@ impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Origin::File(path) => write!(f, "{}", path.display()),
-            Origin::Environment => f.write_str("the environment"),
-            Origin::Flag => f.write_str("the command line"),
+            Origin::Environment => f.write_str("environment"),
+            Origin::Flag => f.write_str("command line"),
         }
     }
 }
@@ -31,7 +31,7 @@ impl fmt::Display for Origin {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("cannot read {what} {}: {source}. {fix}", .path.display())]
+    #[error("failed to read {what} {}: {source}; {fix}", .path.display())]
     Read {
         /// The purpose of the file.
         what: &'static str,
@@ -52,8 +52,8 @@ pub enum ConfigError {
     },
     /// The file is a client's configuration.
     #[error(
-        "{} is the configuration of a client, but a server needs that of a node: use the file that \
-         `quorate init` wrote for the node, such as node-1.toml",
+        "{} is a client configuration; use a node configuration from `quorate init`, such as \
+         node-1.toml",
         .path.display()
     )]
     ClientConfig {
@@ -61,7 +61,7 @@ pub enum ConfigError {
         path: PathBuf,
     },
     /// The key does not exist.
-    #[error("{origin}: there is no key '{key}'{}", suggestion(.nearest.as_deref()))]
+    #[error("{origin}: unknown key '{key}'{}", suggestion(.nearest.as_deref()))]
     UnknownKey {
         /// Where the key was given.
         origin: Origin,
@@ -71,7 +71,7 @@ pub enum ConfigError {
         nearest: Option<String>,
     },
     /// A required key is missing.
-    #[error("{}: the key '{key}' is missing: {meaning}", .path.display())]
+    #[error("{}: missing required key '{key}' ({meaning})", .path.display())]
     Missing {
         /// The file.
         path: PathBuf,
@@ -89,7 +89,7 @@ pub enum ConfigError {
         key: String,
         /// The given value.
         value: String,
-        /// What is wrong, and what to write instead.
+        /// The problem and the expected value.
         reason: String,
     },
     /// A file can be read, but its contents are not usable.
@@ -101,7 +101,7 @@ pub enum ConfigError {
         config: PathBuf,
         /// The file.
         path: PathBuf,
-        /// What is wrong, and how to fix it.
+        /// The problem and a hint.
         reason: String,
     },
     /// The certificate, the key or the CA is not usable.
@@ -111,9 +111,9 @@ pub enum ConfigError {
 
 fn suggestion(nearest: Option<&str>) -> String {
     match nearest {
-        Some(nearest) => format!(": did you mean '{nearest}'?"),
+        Some(nearest) => format!("; did you mean '{nearest}'?"),
         None => format!(
-            "; the keys are {}",
+            "; valid keys: {}",
             Vec::from_iter(super::KEYS.iter().map(|key| key.name)).join(", ")
         ),
     }

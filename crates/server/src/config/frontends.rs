@@ -87,7 +87,7 @@ impl MergedSettings<'_> {
         let key = self.http_key()?;
         if certificate.is_some() != key.is_some() {
             let setting = self.setting("http_certificate")?;
-            return Err(setting.wrong("set both http_certificate and http_key, or neither"));
+            return Err(setting.wrong("http_certificate and http_key must be set together"));
         }
         let access = AccessRules {
             requires_token: self.http_authentication()?,
@@ -151,10 +151,9 @@ impl MergedSettings<'_> {
             return Ok(());
         }
         Err(self.setting(name)?.wrong(
-            "other machines can reach this address, and HTTP is not protected. Set \
-             http_authentication = \"token\", http_certificate and http_key. Or listen on \
-             127.0.0.1. Or set http_insecure = true, if something else protects the address, such \
-             as a proxy or a private network",
+            "insecure HTTP on a non-loopback address; set http_authentication = \"token\", \
+             http_certificate and http_key, or set http_insecure = true behind a proxy or on a \
+             private network",
         ))
     }
 }

@@ -25,7 +25,7 @@ pub(super) enum Scope {
     Unique,
 }
 
-/// What a file may have for a key, besides a text or a whole number.
+/// The TOML type that a key accepts in addition to strings and integers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ValueKind {
     Text,

@@ -91,10 +91,7 @@ impl std::str::FromStr for LogFormat {
         match text {
             "text" => Ok(LogFormat::Text),
             "json" => Ok(LogFormat::Json),
-            _ => Err(
-                "write \"text\" (for people) or \"json\" (one document per line, for programs)"
-                    .to_owned(),
-            ),
+            _ => Err("expected \"text\" or \"json\"".to_owned()),
         }
     }
 }

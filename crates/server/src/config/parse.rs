@@ -1,4 +1,4 @@
-//! Parses the text of a setting. An error says what to write instead.
+//! Parses the text of a setting. Errors name the expected value.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -56,25 +56,23 @@ fn either<T>(setting: &Setting, words: [(&str, T); 2], fix: &str) -> Result<T, S
 }
 
 pub(super) fn flag(setting: &Setting) -> Result<bool, String> {
-    let fix = "write true or false";
+    let fix = "expected true or false";
     either(setting, [("true", true), ("false", false)], fix)
 }
 
 pub(super) fn requires_token(setting: &Setting) -> Result<bool, String> {
-    let fix = "write \"token\" (clients need a token) or \"none\" (they need nothing)";
+    let fix = "expected \"token\" or \"none\"";
     either(setting, [("token", true), ("none", false)], fix)
 }
 
 pub(super) fn network(setting: &Setting) -> Result<Network, String> {
-    let fix = "write \"auto\", \"lan\" (nodes within one region) or \"wan\" (nodes in several \
-               regions)";
+    let fix = "expected \"auto\", \"lan\" (single region) or \"wan\" (multi-region)";
     either(setting, [("lan", Network::Lan), ("wan", Network::Wan)], fix)
 }
 
 pub(super) fn durability(setting: &Setting) -> Result<Durability, String> {
-    let fix = "write \"fsync\" (a write is acknowledged when it is on disk) or \"os\" (when the \
-               operating system has it: it survives a crash of the process, but not a power \
-               failure)";
+    let fix =
+        "expected \"fsync\" (survives power failure) or \"os\" (survives process crashes only)";
     let words = [("fsync", Durability::Fsync), ("os", Durability::Os)];
     either(setting, words, fix)
 }
@@ -101,7 +99,7 @@ fn outside_etc(dir: PathBuf) -> PathBuf {
 }
 
 pub(super) fn address(setting: &Setting) -> Result<SocketAddr, String> {
-    let fix = "write an IP address and a port, such as 127.0.0.1:7401, 0.0.0.0:7401 or [::]:7401";
+    let fix = "expected an IP address and port, such as 127.0.0.1:7401, 0.0.0.0:7401 or [::]:7401";
     setting.text.parse().map_err(|_| fix.to_owned())
 }
 
@@ -109,40 +107,41 @@ pub(super) fn address(setting: &Setting) -> Result<SocketAddr, String> {
 pub(super) fn public_address(setting: &Setting) -> Result<String, String> {
     check_reachable(&setting.text).map_err(|error| error.to_string())?;
     if setting.text.len() > ADDRESS_BYTES_MAX {
-        return Err(format!("at most {ADDRESS_BYTES_MAX} bytes are expected"));
+        return Err(format!(
+            "address too long (limit {ADDRESS_BYTES_MAX} bytes)"
+        ));
     }
     text(setting)
 }
 
 /// Parses a host name without a port.
 pub(super) fn host_name(setting: &Setting) -> Result<String, String> {
-    let (host, fix) = (&setting.text, "leave out the scheme and the port");
+    let (host, fix) = (&setting.text, "omit the scheme and port");
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
     if !host.is_empty() && host.chars().all(is_allowed) {
         text(setting)
     } else {
-        Err(format!("'{host}' is not a host name: {fix}"))
+        Err(format!("invalid host name '{host}'; {fix}"))
     }
 }
 
 /// Parses the origin of a web page, exactly as browsers send it.
 pub(super) fn web_origin(setting: &Setting) -> Result<String, String> {
-    let fix = "write it as https://shop.example.org, without a path";
+    let fix = "expected a URL without a path, such as https://shop.example.org";
     let is_host = |host: &str| {
         !host.is_empty() && !host.contains(|c: char| c == '/' || c == '*' || !c.is_ascii_graphic())
     };
     match setting.text.split_once("://") {
         Some(("http" | "https", host)) if is_host(host) => text(setting),
-        _ => Err(format!("'{}' is not an origin: {fix}", setting.text)),
+        _ => Err(format!("invalid origin '{}': {fix}", setting.text)),
     }
 }
 
 /// Parses the URL of an OpenTelemetry collector. Each signal has a path below it, so the result has
 /// no `/` at the end.
 pub(super) fn collector(setting: &Setting) -> Result<String, String> {
-    let fix = "write the URL of a collector that accepts OTLP over HTTP, such as \
-               http://127.0.0.1:4318. Nodes do not send it over HTTPS. If the traces must leave \
-               this machine encrypted, run an OpenTelemetry Collector here that forwards them";
+    let fix = "expected an OTLP/HTTP URL, such as http://127.0.0.1:4318 (HTTPS is not supported); \
+        for TLS, forward through a local OpenTelemetry Collector";
     let url = setting.text.parse::<ureq::http::Uri>();
     if url.is_ok_and(|url| url.scheme_str() == Some("http") && url.query().is_none()) {
         Ok(setting.text.trim_end_matches('/').to_owned())
@@ -158,7 +157,7 @@ pub(super) fn duration(setting: &Setting) -> Result<Option<Duration>, String> {
     }
     match humantime::parse_duration(&setting.text) {
         Ok(duration) => Ok((!duration.is_zero()).then_some(duration)),
-        Err(_) => Err("write a duration, such as 250ms, 2s or 1h30m; or 0".to_owned()),
+        Err(_) => Err("expected a duration, such as 250ms, 2s, 1h30m or 0".to_owned()),
     }
 }
 
@@ -166,7 +165,7 @@ pub(super) fn duration(setting: &Setting) -> Result<Option<Duration>, String> {
 /// run.
 pub(super) fn interval(setting: &Setting) -> Result<Duration, String> {
     let interval = duration(setting)?.filter(|interval| INTERVAL_RANGE.contains(interval));
-    interval.ok_or_else(|| "it must be from 10ms to 1 year; it cannot be turned off".to_owned())
+    interval.ok_or_else(|| "must be between 10ms and 1 year".to_owned())
 }
 
 pub(super) fn disk_reserve(setting: &Setting) -> Result<DiskReserve, String> {
@@ -182,8 +181,8 @@ pub(super) fn keep_rule(setting: &Setting) -> Result<Option<RetentionPolicy>, St
 pub(super) fn size(setting: &Setting, min: usize, max: usize) -> Result<usize, String> {
     match super::size::parse(&setting.text)? {
         size if (min..=max).contains(&size) => Ok(size),
-        _ if max == usize::MAX => Err(format!("it must be at least {min}")),
-        _ => Err(format!("it must be from {min} to {max}")),
+        _ if max == usize::MAX => Err(format!("must be at least {min}")),
+        _ => Err(format!("must be between {min} and {max}")),
     }
 }
 

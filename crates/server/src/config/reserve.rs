@@ -47,16 +47,16 @@ impl DiskReserve {
 impl fmt::Display for DiskReserve {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            DiskReserve::Auto => write!(f, "5% of it stays free, from 1 to 4 GiB"),
-            DiskReserve::Bytes(bytes) => write!(f, "{bytes} bytes of it stay free"),
-            DiskReserve::Percent(percent) => write!(f, "{percent}% of it stays free"),
+            DiskReserve::Auto => write!(f, "5% reserved (1 to 4 GiB)"),
+            DiskReserve::Bytes(bytes) => write!(f, "{bytes} bytes reserved"),
+            DiskReserve::Percent(percent) => write!(f, "{percent}% reserved"),
         }
     }
 }
 
 /// Parses `auto`, a size, or a percentage.
 pub(super) fn parse(text: &str) -> Result<DiskReserve, String> {
-    let fix = "write \"auto\", a size such as \"2 GiB\", a part of the disk such as \"5%\", or 0";
+    let fix = "expected \"auto\", a size such as \"2 GiB\", a percentage such as \"5%\", or 0";
     if text == "auto" {
         return Ok(DiskReserve::Auto);
     }

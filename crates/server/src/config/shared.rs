@@ -1,4 +1,4 @@
-//! The settings that a new node takes over from the other nodes. Without them, it could be more
+//! The settings that a new node inherits from the other nodes. Without them, it could be more
 //! open than the others, for example respond to requests without a token.
 
 use std::path::PathBuf;

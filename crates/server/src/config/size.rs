@@ -8,8 +8,8 @@ const UNITS: [&str; 11] = [
 
 /// Parses `8388608`, `8 MiB`, `1.5GiB`, `1 GB`. Rounds to whole bytes.
 pub(crate) fn parse(text: &str) -> Result<usize, String> {
-    let fix = "write a whole number of bytes, or a number with one of the units KiB, MiB, GiB, \
-               TiB, kB, MB, GB, TB, such as \"1.5 GiB\"";
+    let fix = "expected a byte count or a size such as \"1.5 GiB\" (units: KiB, MiB, GiB, TiB, kB, \
+         MB, GB, TB)";
     let text = text.trim();
     let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || "._".contains(c));
     let (number, unit) = (

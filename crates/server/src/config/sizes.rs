@@ -43,7 +43,7 @@ const COMPACTIONS_MAX: usize = 4;
 const MEMORY_PER_QUIC_CONNECTION: usize = 2 * MIB;
 const QUIC_CONNECTIONS_MIN: usize = 256;
 
-/// What a node has chosen. All sizes are in bytes.
+/// A node's resource sizes, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ResourceSizes {
     machine: HostResources,
@@ -76,7 +76,7 @@ pub(crate) struct ResourceSizes {
     pub(crate) quic_windows: usize,
 }
 
-/// What the sizes follow from, besides the machine.
+/// The sizing inputs other than host resources.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SizingInputs {
     nodes_on_machine: usize,
@@ -163,7 +163,7 @@ impl fmt::Display for ResourceSizes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "  machine      {} MiB of memory and {} cores; nodes that share them: {}",
+            "  machine      memory {} MiB, cores {}, nodes {}",
             self.machine.memory_bytes >> 20,
             self.machine.cores,
             self.nodes_on_machine
@@ -177,7 +177,7 @@ impl fmt::Display for ResourceSizes {
         )?;
         write!(
             f,
-            "  database     files of {} MiB, at most {} open; compactions at one time: {}",
+            "  database     file size {} MiB, max open files {}, concurrent compactions {}",
             self.file / MIB,
             self.open_files,
             self.compactions

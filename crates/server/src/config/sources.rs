@@ -94,7 +94,7 @@ fn test_interval(env: &[(String, String)]) -> Result<Option<Duration>, ConfigErr
     let interval = humantime::parse_duration(text);
     interval
         .map(Some)
-        .map_err(|_| setting.wrong("write a duration, such as 2s"))
+        .map_err(|_| setting.wrong("expected a duration, such as 2s"))
 }
 
 /// Checks that the nodes of a machine do not share a setting of which each node needs its own.
@@ -104,10 +104,9 @@ fn check_unique_settings(nodes: &[Settings]) -> Result<(), ConfigError> {
         let given = nodes.iter().filter_map(|settings| settings.get(key.name));
         for setting in given.filter(|setting| setting.text != "none") {
             if !seen.insert(&setting.text) {
-                return Err(setting.wrong(
-                    "two nodes of this machine have this value, but each needs its own: set it in \
-                     each table [nodes.NAME]",
-                ));
+                return Err(
+                    setting.wrong("must be unique per node; set it in each [nodes.NAME] table")
+                );
             }
         }
     }
@@ -194,10 +193,10 @@ fn nearest(name: &str) -> Option<&'static Key> {
 /// Reads the settings of each node in a file. Settings outside of `[nodes.NAME]` are for all nodes.
 pub(super) fn from_file(path: &Path) -> Result<Vec<Settings>, ConfigError> {
     let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
-        what: "the configuration",
+        what: "configuration file",
         path: path.to_owned(),
         source,
-        fix: "`quorate init DIR` creates a cluster with a configuration file for each node".into(),
+        fix: "run `quorate init DIR` to generate one".into(),
     })?;
     let mut table: toml::Table = toml::from_str(&text).map_err(|error| ConfigError::Syntax {
         path: path.to_owned(),
@@ -217,7 +216,7 @@ pub(super) fn from_file(path: &Path) -> Result<Vec<Settings>, ConfigError> {
         toml::Value::Table(nodes) if !nodes.is_empty() => nodes,
         other => {
             let wrong = Setting::new("nodes", other, &origin);
-            return Err(wrong.wrong("a table for each node is expected, such as [nodes.node-1]"));
+            return Err(wrong.wrong("expected one table per node, such as [nodes.node-1]"));
         }
     };
     let mut all = Vec::new();
@@ -225,13 +224,13 @@ pub(super) fn from_file(path: &Path) -> Result<Vec<Settings>, ConfigError> {
         let place = format!("nodes.{name}");
         let toml::Value::Table(own) = own else {
             let wrong = Setting::new(&place, own, &origin);
-            return Err(wrong.wrong(format!("a table is expected: write [{place}]")));
+            return Err(wrong.wrong(format!("expected a table [{place}]")));
         };
         let mut settings = for_all.clone();
         settings.extend(settings_in(own, &format!("{place}."), &origin)?);
         if let Some(second) = settings.insert("name", Setting::new(&place, name, &origin)) {
             return Err(second.wrong(format!(
-                "remove it, because [{place}] already names the node"
+                "node name is already set by [{place}]; remove this key"
             )));
         }
         all.push(settings);
@@ -261,12 +260,12 @@ fn text_of(key: &Key, value: &toml::Value) -> Result<String, &'static str> {
         toml::Value::Array(list) if key.form == ValueKind::List => {
             let texts = list.iter().map(toml::Value::as_str);
             let texts: Option<Vec<&str>> = texts.collect();
-            match texts.ok_or("a list of texts is expected")?.join(",") {
+            match texts.ok_or("expected a list of strings")?.join(",") {
                 none if none.is_empty() => Ok("none".to_owned()),
                 texts => Ok(texts),
             }
         }
-        _ => Err("a text or a whole number is expected"),
+        _ => Err("expected a string or an integer"),
     }
 }
 
@@ -282,10 +281,10 @@ impl MergedSettings<'_> {
         let key = KEYS
             .iter()
             .find(|key| key.name == name)
-            .expect("a key of the table");
+            .expect("key is in the settings table");
         if let Some(setting) = self.settings.get(name) {
             if setting.text.is_empty() {
-                return Err(setting.wrong(format!("it must not be empty: {}", key.meaning)));
+                return Err(setting.wrong(format!("must not be empty ({})", key.meaning)));
             }
             return Ok(setting.clone());
         }

@@ -32,9 +32,7 @@ pub(crate) fn of_all(
     let reject = |why: String| Err(DevError::Options(why));
     if regions.len() < 2 {
         return reject(
-            "latency is simulated between regions, but there is only one region: name several, \
-             such as --regions eu,us,ap"
-                .into(),
+            "latency simulation requires multiple regions; try --regions eu,us,ap".into(),
         );
     }
     for RegionLatency { between, delay } in given {
@@ -42,19 +40,19 @@ pub(crate) fn of_all(
         if let Some(unknown) = between.iter().find(|name| !regions.contains(name)) {
             let names: Vec<&str> = regions.iter().map(|name| name.as_str()).collect();
             return reject(format!(
-                "cannot set a latency for the unknown region \"{unknown}\": name two of {}",
+                "invalid latency: unknown region \"{unknown}\" (regions: {})",
                 names.join(", ")
             ));
         }
         if one == other {
             return reject(format!(
-                "\"{one}\" has no latency to itself: name two regions"
+                "invalid latency from \"{one}\" to itself; specify two different regions"
             ));
         }
         if *delay > DELAY_MAX {
             return reject(format!(
-                "{delay:?} between {one} and {other} is too long: the maximum is {DELAY_MAX:?} one \
-                 way"
+                "latency too high: {delay:?} between {one} and {other} (limit {DELAY_MAX:?} one \
+                 way)"
             ));
         }
     }
@@ -83,7 +81,7 @@ pub(crate) fn simulate(
     for (spec, port) in layout.nodes().iter().zip(ports) {
         let public_address = spec.quic.parse().map_err(|error| {
             DevError::Options(format!(
-                "{} has the invalid address {}: {error}",
+                "{}: invalid address {}: {error}",
                 spec.name, spec.quic
             ))
         })?;
@@ -103,8 +101,9 @@ pub(crate) fn simulate(
             listen_address: SocketAddr::from(([127, 0, 0, 1], *port)),
         });
     }
-    let network = Network::start(&nodes, 0)
-        .map_err(|error| DevError::Options(format!("cannot simulate latency: {error}")))?;
+    let network = Network::start(&nodes, 0).map_err(|error| {
+        DevError::Options(format!("failed to start latency simulation: {error}"))
+    })?;
     for RegionLatency { between, delay } in distances {
         let link = Link {
             delay: *delay,
@@ -142,8 +141,12 @@ mod tests {
         let regions = ["eu", "us"].map(str::to_owned);
         for (regions, given, words) in [
             (&regions[..1], None, "--regions"),
-            (&regions, Some(distance("eu", "uk", 5)), "two of eu, us"),
-            (&regions, Some(distance("eu", "eu", 5)), "two regions"),
+            (&regions, Some(distance("eu", "uk", 5)), "regions: eu, us"),
+            (
+                &regions,
+                Some(distance("eu", "eu", 5)),
+                "two different regions",
+            ),
             (&regions, Some(distance("eu", "us", 900)), "200ms"),
         ] {
             let given: Vec<RegionLatency> = given.into_iter().collect();

@@ -1,4 +1,4 @@
-//! Stops and starts the nodes of a running [`DevCluster`], and cuts off its regions.
+//! Stops and starts the nodes of a running [`DevCluster`], and partitions its regions.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,10 @@ impl DevCluster {
         for (given, known) in [(&wanted.stopped, nodes), (&wanted.partitioned, regions)] {
             if let Some(unknown) = given.iter().find(|name| !known.contains(name.as_str())) {
                 let known: Vec<&str> = known.into_iter().collect();
-                return Err(format!("there is no '{unknown}': use {}", known.join(", ")));
+                return Err(format!(
+                    "unknown name '{unknown}': expected one of {}",
+                    known.join(", ")
+                ));
             }
         }
         match &self.network {
@@ -35,8 +38,8 @@ impl DevCluster {
             None if wanted.partitioned.is_empty() => {}
             None => {
                 return Err(
-                    "regions can be cut off only if the links between them are simulated: start \
-                     the cluster with `quorate dev --regions eu,us --latency`"
+                    "partitioning a region requires simulated links; start the cluster with \
+                     `quorate dev --regions eu,us --latency`"
                         .to_owned(),
                 );
             }

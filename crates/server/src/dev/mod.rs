@@ -100,7 +100,7 @@ pub enum DevError {
     #[error("{0}")]
     Options(String),
     /// An operation on the file system failed.
-    #[error("cannot {action} {}: {source}", .path.display())]
+    #[error("failed to {action} {}: {source}", .path.display())]
     Io {
         /// The failed operation.
         action: &'static str,
@@ -111,8 +111,8 @@ pub enum DevError {
     },
     /// A port for clients is in use.
     #[error(
-        "{node}: TCP {address} is in use already: stop the process that holds it (`ss -tlpn` names \
-         it), or give another with --http-port or --redis-port"
+        "{node}: TCP {address} is already in use; choose another port with --http-port or \
+         --redis-port"
     )]
     TcpPort {
         /// The node's name.
@@ -173,9 +173,7 @@ impl DevCluster {
     /// Any [`DevError`].
     pub fn start(options: DevOptions) -> Result<DevCluster, DevError> {
         if options.nodes == 0 {
-            return Err(DevError::Options(
-                "0 nodes: a cluster has at least one".into(),
-            ));
+            return Err(DevError::Options("node count must be at least 1".into()));
         }
         let redis_port = first_redis_port(&options)?;
         let distances = match &options.latency {
@@ -189,7 +187,8 @@ impl DevCluster {
             ),
             None => {
                 let made = tempfile::Builder::new().prefix("quorate-dev-").tempdir();
-                let made = made.map_err(io_error("make a directory in", &std::env::temp_dir()))?;
+                let made =
+                    made.map_err(io_error("create a directory in", &std::env::temp_dir()))?;
                 (made.path().to_owned(), Some(made))
             }
         };
@@ -198,7 +197,10 @@ impl DevCluster {
         let layout_file = dir.join("layout.json");
         let layout = fs::read_to_string(&layout_file).map_err(io_error("read", &layout_file))?;
         let layout: Layout = serde_json::from_str(&layout).map_err(|error| {
-            DevError::Options(format!("{}: not a layout: {error}", layout_file.display()))
+            DevError::Options(format!(
+                "{}: invalid layout: {error}",
+                layout_file.display()
+            ))
         })?;
         // The simulated links listen at the addresses in the layout, and the nodes listen
         // elsewhere.
@@ -360,15 +362,15 @@ fn first_redis_port(options: &DevOptions) -> Result<u16, DevError> {
     let last = |port: u16| {
         port.checked_add(nodes - 1).ok_or_else(|| {
             DevError::Options(format!(
-                "port {port} leaves no room for {nodes} nodes: ports end at 65535"
+                "base port {port} too high for {nodes} nodes (maximum port 65535)"
             ))
         })
     };
     let (last_http, last_redis) = (last(http)?, last(redis)?);
     if overlaps(redis) {
         return Err(DevError::Options(format!(
-            "the HTTP ports {http} to {last_http} and the Redis ports {redis} to {last_redis} \
-             overlap, because each node has its own: choose another --http-port or --redis-port"
+            "HTTP ports {http} to {last_http} and Redis ports {redis} to {last_redis} overlap \
+             (one port per node); change --http-port or --redis-port"
         )));
     }
     Ok(redis)
@@ -407,8 +409,8 @@ fn prepare(dir: &Path, options: &DevOptions) -> Result<(), DevError> {
                 return Ok(());
             }
             return Err(DevError::Options(format!(
-                "{} holds a cluster of {} nodes in regions [{}], but the options ask for {} in \
-                 [{}]: use the same options, or choose another directory",
+                "{} already contains a cluster of {} nodes in regions [{}] (requested {} in \
+                 [{}]); use the same options or another directory",
                 dir.display(),
                 found.nodes,
                 found.regions.join(", "),
@@ -442,7 +444,7 @@ fn prepare(dir: &Path, options: &DevOptions) -> Result<(), DevError> {
         })
         .collect();
     init_at(dir, nodes)?;
-    let text = serde_json::to_string(&wanted).expect("the options serialise");
+    let text = serde_json::to_string(&wanted).expect("options are serializable");
     fs::write(&options_file, text).map_err(io_error("write", &options_file))
 }
 
@@ -464,7 +466,7 @@ fn free_udp_ports(count: u16) -> Result<Vec<u16>, DevError> {
         }
         let tried = u32::from(TRIED.fetch_add(1, Ordering::Relaxed));
         let offset = (start % room + tried) % room;
-        let port = PORTS.start + u16::try_from(offset).expect("less than the room");
+        let port = PORTS.start + u16::try_from(offset).expect("offset is within the port range");
         if let Ok(socket) = UdpSocket::bind(("127.0.0.1", port)) {
             sockets.push(socket);
             ports.push(port);
@@ -472,7 +474,7 @@ fn free_udp_ports(count: u16) -> Result<Vec<u16>, DevError> {
     }
     if ports.len() < usize::from(count) {
         return Err(DevError::Options(format!(
-            "{count} free UDP ports from {} to {} are needed, and there are {}",
+            "not enough free UDP ports between {} and {}: {count} required, {} available",
             PORTS.start,
             PORTS.end - 1,
             ports.len()
@@ -522,7 +524,7 @@ mod tests {
         let address = &layout.nodes()[1].quic;
         let _taken = UdpSocket::bind(address).unwrap();
         let error = DevCluster::start(options).unwrap_err().to_string();
-        let expected = format!("node-2: UDP {address} is in use already: stop the process");
+        let expected = format!("node-2: UDP {address} is already in use; stop the process");
         assert!(error.starts_with(&expected), "{error}");
     }
 }

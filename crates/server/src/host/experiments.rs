@@ -47,7 +47,7 @@ impl ExperimentClient {
         // A node cannot stop itself, because its shutdown waits for this request.
         if wanted.stopped.contains(&self.node) {
             return Err(impossible(format!(
-                "{} responds to this request: ask another node to stop it",
+                "{} cannot stop itself; send the request to another node",
                 self.node
             )));
         }

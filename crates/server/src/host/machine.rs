@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::addresses::{host_of, is_loopback};
 use super::open_files;
 
-/// The memory of a machine that does not tell its size.
+/// The assumed memory size if detection fails.
 const MEMORY_BYTES_UNKNOWN: u64 = 2 << 30;
 
 /// This file in the data directory has the number of nodes on the machine. The current layout is
@@ -132,12 +132,11 @@ pub(crate) async fn save_nodes(
                 tracing::info!(
                     node,
                     nodes,
-                    "the number of nodes on this machine has changed: this node adapts its share \
-                     of the memory at its next start"
+                    "machine node count changed; restart this node to resize its memory budget"
                 );
             }
             Ok(Err(error)) => {
-                tracing::warn!(node, %error, "cannot save the number of nodes on this machine");
+                tracing::warn!(node, %error, "failed to save machine node count");
             }
             // The node is about to end.
             Err(_) => return,

@@ -59,8 +59,8 @@ pub(crate) fn raise() -> Result<u64, u64> {
     if now < LIMIT_RECOMMENDED {
         tracing::warn!(
             limit = now,
-            "the limit of open files is low, so some HTTP clients may be rejected: raise it with \
-             `ulimit -n` or LimitNOFILE="
+            "open file limit is low, HTTP connections may be rejected; raise it with `ulimit \
+             -n` or LimitNOFILE="
         );
     }
     Ok(now)

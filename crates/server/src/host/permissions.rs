@@ -17,7 +17,7 @@ pub(crate) fn warn_if_shared(node: &str, dir: &Path) {
             node,
             data_dir = %dir.display(),
             mode = format!("{mode:04o}"),
-            "other users of this machine may have access to the data directory: chmod 700 closes it"
+            "data directory may be accessible to other users; restrict it with chmod 700"
         );
     }
 }

@@ -14,7 +14,7 @@ use quorate_rocks::START_FILE;
 
 const REJECTED_PREFIX: &str = "rejected: ";
 
-/// What a node has done with a [`StartMarker`].
+/// The result of processing a [`StartMarker`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StartOutcome {
     /// Nothing yet. The node may be stopped.

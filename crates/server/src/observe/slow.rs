@@ -37,10 +37,10 @@ impl SlowLog {
         let silent: Vec<&str> = slow.silent.iter().map(name).collect();
         let reason = match (&silent[..], slow.replicas.last()) {
             ([], Some((last, after))) => {
-                format!("{} answered after {} ms", name(last), after.as_millis())
+                format!("{} responded after {} ms", name(last), after.as_millis())
             }
-            ([], None) => "no other node was asked".to_owned(),
-            (silent, _) => format!("{} had not responded", silent.join(", ")),
+            ([], None) => "no peers contacted".to_owned(),
+            (silent, _) => format!("no response from {}", silent.join(", ")),
         };
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let duration_us = slow.took.as_micros() as u64;
@@ -72,7 +72,7 @@ impl SlowLog {
             forwarded = slow.forwarded,
             replicas = replicas.join(" "),
             suppressed,
-            "a slow request"
+            "slow request"
         );
     }
 

@@ -30,14 +30,14 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// tokens cannot keep the node busy with reads.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 
-/// The pause after a read that no quorum answered.
+/// The retry delay after a read fails to reach quorum.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a node that has started accepts no credentials except those that a quorum returned. It
 /// connects with the other nodes within a second, even if the machine is busy.
 const ALONE_AFTER: Duration = Duration::from_secs(5);
 
-/// If a read takes longer than this, newer credentials may be missing until it is answered.
+/// If a read takes longer than this, the cache counts as stale until it completes.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
 /// How long a client with an unknown credential waits for the next read: for the current read, the
@@ -54,7 +54,7 @@ const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 struct KnownCredentials {
     table: Arc<AccessTable>,
-    /// When the last read began. `None` if no quorum answered it: newer credentials may be missing.
+    /// Start time of the last read. `None` if it missed its quorum, so the cache may be stale.
     current_since: Option<Instant>,
 }
 
@@ -207,7 +207,7 @@ impl CredentialCache {
                 Ok(())
             } else {
                 Err(Rejection::NotAllowed(format!(
-                    "the certificate '{name}' does not have the role 'operator'"
+                    "certificate '{name}' does not have the role 'operator'"
                 )))
             }
         })
@@ -227,7 +227,7 @@ impl CredentialCache {
                 Err(Rejection::Recovering(AuthError::NotLoaded.to_string()))
             }
             Err(denied) => Err(Rejection::NotAllowed(format!(
-                "the client certificate '{name}' is not accepted: {denied}"
+                "client certificate '{name}' rejected: {denied}"
             ))),
         }
     }
@@ -239,8 +239,8 @@ fn check_enrollment(credential: &Credential, enrollment: u64) -> Result<(), Reje
         return Ok(());
     }
     Err(Rejection::NotAllowed(format!(
-        "the client certificate '{}' is not accepted: it has enrollment {enrollment}, and the \
-         access table has {}; create a new one with `quorate certificates issue`",
+        "client certificate '{}' rejected: enrollment mismatch (got {enrollment}, expected {}); \
+         reissue it with `quorate certificates issue`",
         credential.name, credential.enrollment
     )))
 }
@@ -251,10 +251,9 @@ fn now_s() -> u64 {
 }
 
 impl CredentialRefresher {
-    /// Keeps the credentials current, with those of the cluster that answers `send_request`. Never
-    /// returns.
+    /// Refreshes the credentials from the cluster through `send_request`. Never returns.
     pub(crate) async fn run(mut self, send_request: impl AsyncFn(Header, Request) -> Response) {
-        // What a quorum returned last, and the table in it, if that is valid.
+        // The last quorum read result, and its decoded table if valid.
         let mut last: Option<Vec<Bytes>> = None;
         let mut table: Option<Arc<AccessTable>> = None;
         let mut has_copy = false;
@@ -286,13 +285,13 @@ impl CredentialRefresher {
                         None => self.mark_outdated(),
                     }
                 }
-                // This happens to a gateway whose certificate lacks a role. It must not go on with
-                // old credentials, because it would not notice when one is revoked.
+                // This happens to a gateway whose certificate lacks a role. It must not keep using
+                // stale credentials, because it would miss revocations.
                 Err(response) if is_denied => {
                     last = None;
                     self.known.send_replace(None);
                     if !was_denied {
-                        tracing::warn!(?response, "the credentials cannot be read");
+                        tracing::warn!(?response, "failed to read credentials: permission denied");
                     }
                 }
                 Err(_) => {
@@ -364,7 +363,7 @@ pub(crate) fn load(dir: &Path, is_restored: bool) -> Option<AccessTable> {
     };
     let warn = |why: &String| {
         let file = path.display();
-        tracing::warn!(%file, why, "the saved credentials cannot be used");
+        tracing::warn!(%file, why, "failed to load cached credentials");
     };
     loaded.inspect_err(warn).ok()
 }
@@ -401,7 +400,7 @@ pub(crate) fn save_changes(access: CredentialCache, dir: PathBuf) -> impl Future
 fn save(file: &Path, text: &[u8]) -> bool {
     let saved = replace_file(file, text, 0o600);
     if let Err(error) = &saved {
-        tracing::warn!(%error, "the credentials could not be saved for the next start");
+        tracing::warn!(%error, "failed to cache credentials on disk");
         // Delete the old file, because credentials in it may have been revoked since. This works
         // even if the disk is full.
         delete(file);
@@ -413,7 +412,7 @@ fn delete(file: &Path) {
     match fs::remove_file(file) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             let file = file.display();
-            tracing::warn!(%file, %error, "old credentials could not be deleted");
+            tracing::warn!(%file, %error, "failed to delete stale credentials");
         }
         _ => {}
     }
@@ -434,7 +433,7 @@ async fn read(
         ACCESS_KEY,
         Options {
             r,
-            // A fallback without a hint would answer that there is no table.
+            // A fallback without a hint would report the table as missing.
             sloppy: Some(false),
             ..Options::default()
         },
@@ -445,7 +444,7 @@ async fn read(
         }
         Ok(_) => Ok(Vec::new()),
         Err(other) => {
-            tracing::debug!(response = other.name(), "the credentials could not be read");
+            tracing::debug!(response = other.name(), "failed to read credentials");
             Err(other)
         }
     }
@@ -459,7 +458,7 @@ fn decode(versions: &[Bytes]) -> Option<AccessTable> {
         match AccessTable::decode(version) {
             Ok(version) => table.merge(version),
             Err(why) => {
-                tracing::warn!(why, "the credentials stay as they were");
+                tracing::warn!(why, "invalid access table; keeping previous credentials");
                 return None;
             }
         }
@@ -532,7 +531,7 @@ mod tests {
         assert!(load(dir.path(), false).is_none());
     }
 
-    /// The only replica that answers does not know the saved token, but knows that another one was
+    /// The only reachable replica does not know the saved token, but knows that another one was
     /// revoked.
     #[tokio::test]
     async fn one_replica_adds_to_the_saved_credentials() {

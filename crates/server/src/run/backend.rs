@@ -24,15 +24,15 @@ impl Readiness {
     }
 
     pub(crate) fn set(&self, ready: Result<(), String>) {
-        *self.0.lock().expect("no panic under this lock") = ready;
+        *self.0.lock().expect("lock poisoned") = ready;
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        self.0.lock().expect("no panic under this lock").is_ok()
+        self.0.lock().expect("lock poisoned").is_ok()
     }
 
     pub(crate) fn get(&self) -> Result<(), String> {
-        self.0.lock().expect("no panic under this lock").clone()
+        self.0.lock().expect("lock poisoned").clone()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Makes backups on schedule.
+//! Scheduled backups.
 //!
 //! Every node with the setting `backup_location` takes part. [`Schedule`] decides when a node makes
 //! a backup. The first node of the layout begins first, and the next one half a minute later. If
@@ -45,7 +45,7 @@ impl BackupConfig {
     }
 }
 
-/// What a node reports about its backups. `None` if it makes none.
+/// A node's backup status. `None` if backups are disabled.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BackupReport(Arc<Mutex<Option<TimestampedStatus>>>);
 
@@ -117,7 +117,7 @@ pub(crate) async fn run(
     let body = move || {
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_all().build();
-        let runtime = runtime.expect("the system can create another runtime");
+        let runtime = runtime.expect("failed to create backup runtime");
         runtime.block_on(async {
             tokio::select! {
                 _ = stopped => {}
@@ -126,9 +126,7 @@ pub(crate) async fn run(
         });
     };
     let thread = std::thread::Builder::new().name("backups".to_owned());
-    thread
-        .spawn(body)
-        .expect("the system can start another thread");
+    thread.spawn(body).expect("failed to spawn backup thread");
     // `_running` is dropped together with this future, and ends the thread.
     std::future::pending().await
 }
@@ -156,7 +154,7 @@ async fn back_up_on_schedule(
         let pause = match back_up_if_due(config, &mut schedule, &client, me, report).await {
             Ok(pause) => pause,
             Err(error) => {
-                tracing::warn!(to = config.to, %error, "a backup has failed");
+                tracing::warn!(to = config.to, %error, "backup failed");
                 report.update(|status| {
                     status.failures += 1;
                     status.error = Some(error.to_string());
@@ -205,18 +203,18 @@ async fn back_up_if_due(
     let backup = &created.manifest;
     let (keys, uploaded) = (backup.keys(), backup.uploaded);
     let partial = backup.is_partial();
-    tracing::info!(to = config.to, keys, uploaded, partial, "made a backup");
+    tracing::info!(to = config.to, keys, uploaded, partial, "backup completed");
     if created.is_first {
-        tracing::warn!(to = config.to, "no earlier backup was found there");
+        tracing::warn!(to = config.to, "no previous backup found");
     }
     if backup.lacks_region {
-        tracing::warn!("a region could not be reached: the backup may lack its latest writes");
+        tracing::warn!("region unreachable; backup may be missing its latest writes");
     }
     for (bucket, error) in &created.failures {
-        tracing::warn!(bucket, %error, "bucket could not be backed up");
+        tracing::warn!(bucket, %error, "failed to back up bucket");
     }
     if let Some(warning) = schedule.warning(&repository) {
-        tracing::warn!(to = config.to, warning, "look at the backups");
+        tracing::warn!(to = config.to, warning, "backups need attention");
     }
     Ok(POLL_INTERVAL_MAX)
 }
@@ -257,7 +255,7 @@ impl InProcess for LocalClient {
         response: oneshot::Sender<Response>,
     ) -> Result<(), String> {
         if node != self.me {
-            return Err("only this process's own node is used".to_owned());
+            return Err("only the local node is used".to_owned());
         }
         let node = self.node.clone();
         tokio::spawn(async move {

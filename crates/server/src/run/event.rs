@@ -26,9 +26,9 @@ pub(crate) struct ConnectionId(pub(crate) u64);
 /// Which side dialled a connection, and the identity of the peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Direction {
-    /// This node dialled the peer: requests go out, and answers come in.
+    /// This node dialled the peer: requests go out, and responses come in.
     Dialled(NodeId),
-    /// The peer dialled this node: requests come in, and answers go out.
+    /// The peer dialled this node: requests come in, and responses go out.
     Accepted(Identity),
 }
 

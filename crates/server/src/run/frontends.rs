@@ -77,10 +77,10 @@ fn listen(address: SocketAddr, config: &FrontendConfig) -> Result<Listener, Star
             Ok(socket) => listener.add(socket),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => tracing::warn!(
                 %address,
-                "another process has this address, and may get the clients of `localhost`: use \
-                 127.0.0.1"
+                "address in use by another process, which may receive `localhost` connections; \
+                 connect to 127.0.0.1"
             ),
-            Err(error) => tracing::debug!(%address, %error, "this machine has no IPv6"),
+            Err(error) => tracing::debug!(%address, %error, "IPv6 not available"),
         }
     }
     Ok(listener)
@@ -180,14 +180,14 @@ pub(crate) async fn keep_certificate_current(
         let reloaded =
             reloaded.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         if let Ok(true) = reloaded {
-            tracing::info!(node, "a new HTTPS certificate is in use");
+            tracing::info!(node, "reloaded HTTPS certificate");
         }
         let error = reloaded.err();
         if let Some(why) = error.as_ref().filter(|_| error != last_error) {
             tracing::warn!(
                 node,
                 why,
-                "the HTTPS certificate files are not usable: the previous certificate stays in use"
+                "failed to reload HTTPS certificate; keeping the previous one"
             );
         }
         last_error = error;

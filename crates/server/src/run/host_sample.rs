@@ -35,7 +35,7 @@ pub(crate) fn take(dir: &Path, reserve: DiskReserve, used_bytes: u64) -> HostSam
             reserve.bytes_of(found.f_blocks.saturating_mul(found.f_frsize)),
         ),
         Err(error) => {
-            tracing::debug!(dir = %dir.display(), %error, "cannot determine the free disk space");
+            tracing::debug!(dir = %dir.display(), %error, "failed to read free disk space");
             (None, 0)
         }
     };

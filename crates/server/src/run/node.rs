@@ -72,7 +72,7 @@ pub struct RunningNode {
     events: EventSender,
     thread: Option<JoinHandle<()>>,
     ended: watch::Receiver<Option<Result<(), NodeFailure>>>,
-    /// Why the node did not start, if it tries again because it has neighbours in its process.
+    /// The startup error, if the node is retrying because it has colocated nodes.
     pub(crate) start_error: Option<StartError>,
 }
 
@@ -129,7 +129,7 @@ impl RunningNode {
         let reported = started.recv();
         let reported = reported.unwrap_or_else(|_| {
             Err(StartError::Internal(
-                "the node's thread ended at once".into(),
+                "node thread exited during startup".into(),
             ))
         });
         let (addresses, start_error) = match reported {
@@ -182,8 +182,8 @@ impl RunningNode {
         self.events.push(Event::Stop);
     }
 
-    /// Tells the node to check now whether its certificate files were replaced. The node also
-    /// checks every minute.
+    /// Triggers an immediate check for replaced certificate files. The node also checks every
+    /// minute.
     pub fn reload(&self) {
         self.events.push(Event::Reload);
     }
@@ -208,7 +208,7 @@ impl RunningNode {
     pub async fn wait(&mut self) -> Result<(), NodeFailure> {
         match self.ended.wait_for(Option::is_some).await {
             Ok(result) => result.clone().unwrap_or(Ok(())),
-            Err(_) => Err(NodeFailure("the node's thread is gone".into())),
+            Err(_) => Err(NodeFailure("node thread exited".into())),
         }
     }
 
@@ -258,7 +258,7 @@ fn run(
             Ok(_) => {}
             Err(error) if should_retry(&error, is_first, colocated_nodes.is_some()) => {
                 let (node, wait) = (&config.name, backoff.delay());
-                tracing::error!(node, %error, ?wait, "the node cannot run now, and tries again");
+                tracing::error!(node, %error, ?wait, "node failed; retrying");
                 if let Some(colocated_nodes) = &colocated_nodes {
                     colocated_nodes.failed(node, error.to_string());
                 }
@@ -281,17 +281,15 @@ fn run(
     }
 }
 
-/// Reads the files that the configuration names. They may have changed since the last start: for
-/// example, the certificate may have been renewed. If they are not usable any more, the node goes
-/// on with what it has read before.
+/// Reloads the files named in the configuration, which may have changed since the last start, for
+/// example by a certificate renewal. On failure, the node keeps the previous contents.
 fn check(
     config: &NodeConfig,
     before: Option<ValidatedConfig>,
 ) -> Result<ValidatedConfig, StartError> {
     match (config.check(), before) {
         (Err(error), Some(before)) => {
-            tracing::warn!(%error, "the configuration is not usable any more: the node continues \
-                                    with the previous one");
+            tracing::warn!(%error, "failed to reload configuration; keeping the previous one");
             // It has the ports of the first start.
             let mut config = config.clone();
             config.frontends.set_default_memory(before.sizes.http);
@@ -303,9 +301,8 @@ fn check(
 
 /// Whether the node tries to start again after this error. If not, its process ends.
 ///
-/// If the process has other nodes, they go on in any case: a node with a corrupt file must not end
-/// its neighbours. But if the first start shows a mistake in how the process was started, that is
-/// reported to whoever starts it.
+/// Colocated nodes keep running: a node with a corrupt file must not stop them. But an invocation
+/// error on the first start is reported to the caller.
 fn should_retry(error: &StartError, is_first: bool, has_neighbours: bool) -> bool {
     use StartError::{Internal, Open, OpenFiles, Quic, Tcp};
     // For example, a port is occupied.
@@ -700,9 +697,9 @@ async fn serve(
     });
     tokio::select! {
         () = run => {}
-        () = &mut gossip_task => unreachable!("gossip was not told to leave"),
-        () = propagate_panics(&mut tasks) => unreachable!("it ends only by a panic"),
-        () = supervise(&mut new_readers, &mut reading) => unreachable!("it ends only by a panic"),
+        () = &mut gossip_task => unreachable!("gossip task exited unexpectedly"),
+        () = propagate_panics(&mut tasks) => unreachable!("supervisor never returns"),
+        () = supervise(&mut new_readers, &mut reading) => unreachable!("supervisor never returns"),
     }
     let mut reopens = driver.reopens();
     tokio::select! {
@@ -714,7 +711,7 @@ async fn serve(
     let _ = leave.send(());
     gossip_task.await;
     driver.finish(CLOSE_TIME_MAX).await;
-    endpoint.close("the node is closing");
+    endpoint.close("node is shutting down");
     endpoint.wait_idle(CLOSE_TIME_MAX).await;
     let node = &checked.config.name;
     let unsupported_feature_level = driver.unsupported_feature_level();
@@ -724,13 +721,12 @@ async fn serve(
         Ok(()) if recorded.is_ok() => tracing::info!(node, "closed"),
         Ok(()) => {
             let error = recorded.expect_err("the guard of the previous arm was false");
-            tracing::warn!(node, %error, "closed, but could not record in the data directory that \
-                                          it was closed");
+            tracing::warn!(node, %error, "closed, but failed to write shutdown marker");
         }
         Err(error) if reopens => {
-            tracing::info!(node, %error, "closed in order to reopen the database");
+            tracing::info!(node, %error, "closed database for reopening");
         }
-        Err(error) => tracing::error!(node, %error, "some writes did not reach the disk"),
+        Err(error) => tracing::error!(node, %error, "failed to flush some writes to disk"),
     }
     if let Some(exporter) = exporter {
         exporter.finish(CLOSE_TIME_MAX);
@@ -761,6 +757,6 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
     match (panic.downcast_ref::<&str>(), panic.downcast_ref::<String>()) {
         (Some(message), _) => (*message).to_owned(),
         (_, Some(message)) => message.clone(),
-        _ => "a panic without a message".to_owned(),
+        _ => "unknown panic".to_owned(),
     }
 }

@@ -52,7 +52,7 @@ impl RunningNodes {
                 .collect();
             threads
                 .into_iter()
-                .map(|thread| thread.join().expect("a start reports its failures"))
+                .map(|thread| thread.join().expect("startup reports its failures"))
                 .collect()
         });
         let mut nodes: Vec<_> = started.into_iter().collect::<Result<_, _>>()?;
@@ -113,7 +113,7 @@ impl RunningNodes {
     ///
     /// # Errors
     ///
-    /// [`StartError`]. The other nodes go on.
+    /// [`StartError`]. The other nodes keep running.
     pub(crate) fn start_node(&mut self, mut config: NodeConfig) -> Result<(), StartError> {
         config.colocated_nodes = self.colocated_nodes.clone();
         self.nodes.push(RunningNode::start(config)?);

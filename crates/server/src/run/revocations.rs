@@ -29,7 +29,7 @@ pub fn saved_revocations(data_dir: &Path) -> Revocations {
     loaded.unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
             let file = path.display();
-            tracing::error!(%file, %error, "cannot read the revocation list; peers will resend it");
+            tracing::error!(%file, %error, "failed to read revocation list; peers will resend it");
         }
         Revocations::default()
     })
@@ -39,7 +39,7 @@ pub fn saved_revocations(data_dir: &Path) -> Revocations {
 pub(crate) fn save(data_dir: &Path, all: &Revocations) -> Result<(), String> {
     let text = serde_json::to_vec(all).expect("strings and numbers always serialise");
     let saved = replace_file(&data_dir.join(FILE), &text, 0o600);
-    saved.map_err(|error| format!("cannot save the revocation list: {error}"))
+    saved.map_err(|error| format!("failed to save revocation list: {error}"))
 }
 
 /// Checks that a request may add `new` to the `known` list. `layouts` is `None` if this node does
@@ -53,10 +53,10 @@ pub(crate) fn validate(
         below.saturating_sub(known.client(name)) > ENROLLMENTS_PER_REQUEST_MAX
     });
     for (id, below) in new.nodes() {
-        let layouts = layouts.ok_or("this node does not know the current layout yet")?;
+        let layouts = layouts.ok_or("current layout not yet available on this node")?;
         if let Some(member) = layouts.node(id) {
             return Err(format!(
-                "{} is a member: remove it with `quorate cluster leave`",
+                "{} is a member of the cluster; remove it with `quorate cluster leave`",
                 member.name
             ));
         }
@@ -68,7 +68,7 @@ pub(crate) fn validate(
     let is_long = |key: &str| key.len() > KEY_BYTES_MAX;
     let tokens = new.tokens().read();
     if new.clients().any(|(name, _)| is_long(name)) || tokens.iter().any(|hash| is_long(hash)) {
-        return Err(format!("name too long: the limit is {KEY_BYTES_MAX} bytes"));
+        return Err(format!("name too long (limit {KEY_BYTES_MAX} bytes)"));
     }
     Ok(())
 }
@@ -92,7 +92,7 @@ pub(crate) fn check_capacity(new: &Revocations, known: &Revocations) -> Result<(
     let exceeds = |known: usize, added: usize| added > 0 && known + added > ENTRIES_MAX;
     if exceeds(known_nodes, new_nodes) || exceeds(known.len() - known_nodes, others) {
         return Err(format!(
-            "revocation list full: the limit is {ENTRIES_MAX} entries; let credentials expire"
+            "revocation list full (limit {ENTRIES_MAX} entries); let credentials expire instead"
         ));
     }
     Ok(())

@@ -19,6 +19,6 @@ impl SaturatedFlows {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Flow>> {
-        self.0.lock().expect("no panic under this lock")
+        self.0.lock().expect("lock poisoned")
     }
 }

@@ -1,7 +1,7 @@
 //! A stateless gateway: it serves the HTTP API for a cluster that it reaches over QUIC.
 //!
 //! It stores nothing, so any number of them can run behind a load balancer. The client crate routes
-//! each request to a replica of its key, and asks another node if that one fails.
+//! each request to a replica of its key, and retries on another node if that one fails.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -50,7 +50,7 @@ impl StandaloneGateway {
     ///
     /// [`StartError`] if the certificate for HTTPS cannot be used, or an address is in use.
     pub async fn start(mut config: FrontendConfig) -> Result<Self, StartError> {
-        let tls = config.load_tls("the flags of `quorate gateway`".as_ref())?;
+        let tls = config.load_tls("`quorate gateway` flags".as_ref())?;
         let tls = tls.map(Arc::new);
         let limit = open_files::raise().map_err(|limit| StartError::OpenFiles { limit })?;
         let connections_max = &mut config.limits.connections_max;
@@ -161,7 +161,7 @@ async fn check_cluster(client: Client, readiness: Readiness) {
         let checked = match tokio::time::timeout(CHECK_TIME_MAX, &mut check).await {
             Ok(checked) => checked,
             Err(_) => {
-                report(&readiness, Err("no node responds".to_owned()));
+                report(&readiness, Err("no response from any node".to_owned()));
                 check.await
             }
         };
@@ -215,13 +215,13 @@ impl Backend for RemoteCluster {
 
     fn ready(&self) -> Result<(), String> {
         if *self.closing.borrow() {
-            return Err("closing".to_owned());
+            return Err("shutting down".to_owned());
         }
         self.readiness.get()?;
         if self.requires_token && !self.access.is_loaded() {
             Err(
-                "the gateway has not read the cluster's credentials yet: if this lasts, check that \
-                 its certificate has the role 'metrics'"
+                "gateway has not loaded credentials yet; if this persists, check that its \
+                 certificate has the role 'metrics'"
                     .to_owned(),
             )
         } else {

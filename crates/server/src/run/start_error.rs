@@ -16,8 +16,8 @@ pub enum StartError {
     Config(#[from] ConfigError),
     /// The limit of open files is too low.
     #[error(
-        "this process may have {limit} files open, but a node needs 1024: raise the limit with \
-         `ulimit -n` or LimitNOFILE="
+        "open file limit too low: {limit} (minimum 1024); raise it with `ulimit -n` or \
+         LimitNOFILE="
     )]
     OpenFiles {
         /// The limit.
@@ -53,19 +53,19 @@ pub enum StartError {
         source: io::Error,
     },
     /// The operating system could not provide a thread or an event queue.
-    #[error("the node could not be started: {0}")]
+    #[error("failed to start node: {0}")]
     Internal(String),
     /// The node has a bug.
-    #[error("a bug ended the node: {0}")]
+    #[error("node panicked: {0}")]
     Panic(String),
 }
 
 pub(crate) fn tcp_error(address: &SocketAddr, source: &io::Error) -> String {
     match source.kind() {
         io::ErrorKind::AddrInUse => format!(
-            "TCP {address} is in use already: stop the process that holds it (`ss -tlpn` names \
-             it), or configure another address"
+            "TCP {address} is already in use; stop the process using it (see `ss -tlpn`) or \
+             configure another address"
         ),
-        _ => format!("cannot listen on TCP {address}: {source}"),
+        _ => format!("failed to listen on TCP {address}: {source}"),
     }
 }

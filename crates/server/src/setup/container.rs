@@ -38,7 +38,7 @@ impl Container {
         let files = ClusterFiles::read(cluster)?;
         if files.authority.is_external() {
             return Err(InitError::Options(
-                "no CA key: this cluster's certificates are signed elsewhere; mount the files of \
+                "CA key not available: the cluster uses an external CA; mount the files from \
                  `quorate init` or `quorate enroll` instead"
                     .to_owned(),
             ));
@@ -113,7 +113,7 @@ impl Container {
         // Otherwise the owner of the volume could choose an enrollment that is not revoked.
         if !old.is_issued_by(authority.certificate_pem()) {
             return Err(InitError::Options(format!(
-                "untrusted certificate: no CA of this cluster has issued {}; create a new one with \
+                "untrusted certificate: {} was not issued by a cluster CA; reissue it with \
                  `quorate certificates issue`",
                 files.certificate.display()
             )));
@@ -145,7 +145,7 @@ fn numbered(
     let is_free = |id: &NodeId| id.0 > 0 && layout.node(*id).is_none();
     let id = number.map(NodeId).filter(is_free).ok_or_else(|| {
         InitError::Options(format!(
-            "the name {name:?} does not end with the id of a new node: write a name such as node-4"
+            "invalid node name {name:?}: must end with a new node id, such as node-4"
         ))
     })?;
     // `init` uses the same rule: the base port + the number of the node.
@@ -154,12 +154,8 @@ fn numbered(
         let port = port.parse::<u64>().ok()? + id.0;
         u16::try_from(port.checked_sub(first.id.0)?).ok()
     });
-    let port = port.ok_or_else(|| {
-        InitError::Options(format!(
-            "there is no port for node {}: ports end at 65535",
-            id.0
-        ))
-    })?;
+    let port =
+        port.ok_or_else(|| InitError::Options(format!("port for node {} exceeds 65535", id.0)))?;
     let (quic, http) = addresses(host, port)?;
     Ok(NodeSpec {
         id,

@@ -90,7 +90,7 @@ pub fn enroll_machine(
 ) -> Result<MachineFiles, InitError> {
     if usize::from(count.get()) > MAX_NODES {
         return Err(InitError::Options(format!(
-            "a cluster has at most {MAX_NODES} nodes, and not {count}: enroll one for each core"
+            "too many nodes: {count} (limit {MAX_NODES}); enroll one node per core"
         )));
     }
     let dir = std::path::absolute(dir).map_err(io_error("use", dir))?;
@@ -102,8 +102,7 @@ pub fn enroll_machine(
     let name = free_name(&dir, &nodes, options.machine.as_deref(), "machine", 1)?;
     let known = nodes.len();
     for offset in 0..count.get() {
-        let no_room =
-            || InitError::Options(format!("no room for {count} nodes: ports end at 65535"));
+        let no_room = || InitError::Options(format!("port range for {count} nodes exceeds 65535"));
         let port = options
             .port
             .map(|port| port.checked_add(offset).ok_or_else(no_room));
@@ -155,12 +154,12 @@ fn free_name(
         None => (first..)
             .map(|number| format!("{prefix}-{number}"))
             .find(|name| !is_taken(name))
-            .expect("there is always another number"),
+            .expect("an unused number exists"),
     };
     check_name(&name)?;
     if is_taken(&name) {
         return Err(InitError::Options(format!(
-            "the name {name:?} is taken in {}: choose another",
+            "node name {name:?} is already taken in {}",
             dir.display()
         )));
     }
@@ -173,20 +172,14 @@ fn plan(dir: &Path, options: &EnrollOptions, nodes: &[NodeSpec]) -> Result<NodeS
     let port_of = |node: &NodeSpec| node.quic.rsplit_once(':')?.1.parse::<u16>().ok();
     let greatest = nodes.iter().filter_map(port_of).max().unwrap_or(7400);
     let port = options.port.or(greatest.checked_add(1)).ok_or_else(|| {
-        InitError::Options(
-            "the next port after those of the other nodes is above 65535: choose a port with \
-             --port"
-                .to_owned(),
-        )
+        InitError::Options("next available port exceeds 65535; specify one with --port".to_owned())
     })?;
     let host = match &options.host {
         Some(host) => host.as_str(),
         None if nodes.iter().all(|node| is_loopback(&node.quic)) => "127.0.0.1",
         None => {
             return Err(InitError::Options(
-                "the other nodes are not all on this machine: name the host at which nodes and \
-                 clients reach the new node, with --host"
-                    .to_owned(),
+                "--host is required because the cluster has nodes on other machines".to_owned(),
             ));
         }
     };
@@ -212,14 +205,14 @@ fn settings_of(dir: &Path, nodes: &[NodeSpec]) -> Result<String, InitError> {
     let files: Vec<PathBuf> = files.filter(|file| file.exists()).collect();
     if files.is_empty() {
         return Err(InitError::Options(format!(
-            "cannot find the settings of the cluster, because {} no longer contains the \
-             configuration of any node: copy one there, such as node-1.toml",
+            "cluster settings not found: no node configuration in {}; copy one there, such as \
+             node-1.toml",
             dir.display()
         )));
     }
     let settings = settings_of_nodes(&files);
     let settings = settings.map_err(|error| InitError::Options(error.to_string()))?;
-    Ok(format!("# Taken over from the other nodes.\n{settings}"))
+    Ok(format!("# Inherited from the existing nodes.\n{settings}"))
 }
 
 /// Creates a new certificate and key for a node that has lost them: `node.pem` and `node.key` in
@@ -251,8 +244,8 @@ pub fn enrolled_identity(ca: &Path, node: &str) -> Result<Identity, InitError> {
     let Some(found) = nodes.iter().find(|found| found.name == node) else {
         let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
         return Err(InitError::Options(format!(
-            "this CA has enrolled no node named {node:?}, but only {}; for a client, add \
-             --role",
+            "node {node:?} is not enrolled with this CA (enrolled: {}); use --role for a client \
+             certificate",
             names.join(", ")
         )));
     };
@@ -314,8 +307,8 @@ fn recorded(ca: &Path) -> Result<Vec<NodeSpec>, InitError> {
     let dir = ca.join(RECORD);
     let entries = fs::read_dir(&dir).map_err(|error| {
         InitError::Options(format!(
-            "cannot read {}, which records the assigned ids ({error}): copy it from the directory \
-             where the cluster was created",
+            "failed to read node registry {}: {error}; copy it from the original cluster \
+             directory",
             dir.display()
         ))
     })?;

@@ -42,8 +42,8 @@ pub(crate) const VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 /// The settings of a new cluster that its nodes share.
 pub(crate) const FIRST_SETTINGS: &str = r#"# When a write is acknowledged:
-# "fsync": when the disk has it.
-# "os": when the operating system has it.
+# "fsync": after syncing to disk.
+# "os": after writing to the page cache.
 durability = "fsync"
 "#;
 
@@ -51,8 +51,9 @@ durability = "fsync"
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
     /// The directory already contains a cluster.
-    #[error("{} already holds a cluster ({} exists); nothing was changed: choose another \
-             directory, or start its nodes with `quorate server --config`", .dir.display(), .found)]
+    #[error("{} already contains a cluster (found {}), nothing was changed; \
+             choose another directory, or start it with `quorate server --config`",
+            .dir.display(), .found)]
     Exists {
         /// The directory.
         dir: PathBuf,
@@ -63,13 +64,13 @@ pub enum InitError {
     #[error("{0}")]
     Options(String),
     /// The nodes do not form a valid layout.
-    #[error("these nodes do not form a valid layout: {0}")]
+    #[error("invalid layout: {0}")]
     Layout(#[from] LayoutError),
     /// A certificate could not be created.
     #[error(transparent)]
     Ca(#[from] CaError),
     /// An operation on the file system failed.
-    #[error("cannot {action} {}: {source}", .path.display())]
+    #[error("failed to {action} {}: {source}", .path.display())]
     Io {
         /// The failed operation.
         action: &'static str,
@@ -121,7 +122,7 @@ impl NodeFiles {
     }
 }
 
-/// What the files of all nodes of a cluster contain.
+/// The file contents shared by all nodes of a cluster.
 pub(crate) struct ClusterFiles {
     pub(crate) authority: CertificateAuthority,
     /// The first layout.
@@ -204,15 +205,12 @@ fn node_toml(nodes: &[&NodeSpec], settings: &str) -> String {
     let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
     let scope = match names.len() {
         1 => "",
-        _ => {
-            "# One process runs all of these nodes. The keys above the first table are for all of \
-             them.\n"
-        }
+        _ => "# These nodes run in one process. Top-level keys apply to all of them.\n",
     };
     let mut text = format!(
-        r#"# {} of a Quorate cluster. Relative paths are relative to this file.
-# Every key can also be given as an environment variable, such as QUORATE_DURABILITY.
-# `quorate server --config FILE --check-config` checks and explains this file.
+        r#"# Quorate configuration for {}. Paths are relative to this file.
+# Every key can also be set by an environment variable, such as QUORATE_DURABILITY.
+# `quorate server --config FILE --check-config` validates and summarizes this file.
 {scope}
 {settings}"#,
         names.join(", ")
@@ -228,11 +226,10 @@ fn node_toml(nodes: &[&NodeSpec], settings: &str) -> String {
 {heading}
 data_dir = "{name}/data"
 quic_listen = "{}"
-# Only this machine reaches this address. Others need http_authentication, http_certificate and
-# http_key.
+# Loopback only. Remote access requires http_authentication, http_certificate and http_key.
 http_listen = "{}"
 layout = "{name}/layout.json"
-# Describes this node until a layout contains it.
+# Node description, used until the node joins a layout.
 node = "{name}/node.json"
 secret = "{name}/secret"
 ca = "{name}/ca.pem"
@@ -317,12 +314,11 @@ pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]
     let region = match regions.len() {
         0 | 1 => String::new(),
         _ => format!(
-            "\n# The region of this client: one of {}. Its requests go there, and to the nearest \
-             other region\n# while that is down. Without this line, the client uses the region \
-             with the shortest round\n# trip, and commands use that of the first endpoint. \
-             QUORATE_REGION=REGION replaces this line.\n{line}\n\n# With false, the client never \
-             moves to another region. Set this for Redis locks and INCR.\n# It needs the line \
-             above.\n#region_failover = false\n",
+            "\n# Preferred region: one of {}. Requests fail over to the nearest region while it \
+             is down.\n# By default, the client uses the region with the lowest round-trip \
+             time, and the CLI uses\n# that of the first endpoint. QUORATE_REGION overrides \
+             this setting.\n{line}\n\n# Set to false to disable failover, as Redis locks and \
+             INCR require.\n# Requires `region`.\n#region_failover = false\n",
             regions.join(", ")
         ),
     };
@@ -331,25 +327,21 @@ pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]
         urls => format!("urls = {urls:?}"),
     };
     format!(
-        "# How clients find this cluster: `quorate get --config FILE ...`, or \
+        "# Client configuration. Use with `quorate get --config FILE ...` or \
          QUORATE_CONFIG=FILE.\n\nendpoints = [\n{lines}]\nca = \"client/ca.pem\"\ncertificate = \
-         \"client/client.pem\"\nkey = \"client/client.key\"\n\n# Where the Python client finds the \
-         HTTP API. List only nodes of one region.\n{urls}\n{region}"
+         \"client/client.pem\"\nkey = \"client/client.key\"\n\n# HTTP API URLs for the Python \
+         client. List nodes from a single region.\n{urls}\n{region}"
     )
 }
 
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, InitError> {
     let text = fs::read_to_string(path).map_err(io_error("read", path))?;
-    serde_json::from_str(&text).map_err(|error| {
-        InitError::Options(format!(
-            "{} is damaged, or of another kind: {error}",
-            path.display()
-        ))
-    })
+    serde_json::from_str(&text)
+        .map_err(|error| InitError::Options(format!("failed to parse {}: {error}", path.display())))
 }
 
 pub(crate) fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), InitError> {
-    let json = serde_json::to_string(value).expect("layouts and nodes serialise");
+    let json = serde_json::to_string(value).expect("layouts and nodes are serializable");
     write(path, &format!("{json}\n"), 0o644)
 }
 
@@ -379,7 +371,7 @@ pub(crate) fn staging_in(dir: &Path) -> Result<TempDir, InitError> {
     tempfile::Builder::new()
         .prefix(".quorate-new-")
         .tempdir_in(dir)
-        .map_err(io_error("make a directory in", dir))
+        .map_err(io_error("create a directory in", dir))
 }
 
 /// Moves new files into a directory: all of them or none. The layout goes last, because its

@@ -162,27 +162,25 @@ fn create(
 
 fn plan(options: &InitOptions) -> Result<Vec<NodeSpec>, InitError> {
     if options.nodes == 0 {
-        return Err(InitError::Options(
-            "0 nodes: a cluster has at least one".into(),
-        ));
+        return Err(InitError::Options("node count must be at least 1".into()));
     }
     if options.base_port.checked_add(options.nodes).is_none() {
         return Err(InitError::Options(format!(
-            "base port {} leaves no room for {} nodes: ports end at 65535",
+            "base port {} too high for {} nodes (maximum port 65535)",
             options.base_port, options.nodes
         )));
     }
     let per_machine = options.nodes_per_machine;
     if per_machine == 0 || !options.nodes.is_multiple_of(per_machine) {
         return Err(InitError::Options(format!(
-            "{} nodes cannot be divided into machines with {per_machine} nodes each",
+            "node count ({}) must be a multiple of nodes per machine ({per_machine})",
             options.nodes
         )));
     }
     let (hosts, machines) = (&options.hosts, options.nodes / per_machine);
     if hosts.len() != 1 && hosts.len() != usize::from(machines) {
         return Err(InitError::Options(format!(
-            "{} hosts for {machines} {}: name one host for all of them, or one for each",
+            "host count mismatch: {} hosts for {machines} {}; specify a single host or one each",
             hosts.len(),
             if per_machine == 1 {
                 "nodes"
@@ -217,7 +215,7 @@ pub(crate) fn addresses(host: &str, port: u16) -> Result<(String, String), InitE
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
     if ip.is_none() && (host.is_empty() || !host.chars().all(is_allowed)) {
         return Err(InitError::Options(format!(
-            "{host:?} is no host: write a name or an address, without a port"
+            "invalid host {host:?}: expected a host name or IP address without a port"
         )));
     }
     let quic = match ip {
@@ -245,8 +243,8 @@ pub(crate) fn check_name(name: &str) -> Result<(), InitError> {
     let is_reserved = matches!(name, "ca" | "client" | "layout");
     if name.is_empty() || name.starts_with('.') || !name.chars().all(is_allowed) || is_reserved {
         return Err(InitError::Options(format!(
-            "{name:?} is no name for a node: use letters, digits, '-', '_' and '.', but not \
-             \"ca\", \"client\" or \"layout\""
+            "invalid node name {name:?}: expected letters, digits, '-', '_' or '.' (\"ca\", \
+             \"client\" and \"layout\" are reserved)"
         )));
     }
     Ok(())
@@ -275,7 +273,7 @@ fn new_secret(rng: &mut impl RngCore) -> String {
     rng.fill_bytes(&mut secret);
     let digits: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
     format!(
-        "# The secret with which the nodes of this cluster authenticate contexts.\n# It is the \
-         same on every node. Anyone who can read it can forge contexts.\n{digits}\n"
+        "# Cluster secret for authenticating causal contexts. Must be identical on all \
+         nodes.\n# Keep it private: anyone who can read it can forge contexts.\n{digits}\n"
     )
 }

@@ -48,7 +48,7 @@ impl Membership {
         let recorded: Membership = read_json(&path)?;
         if recorded.current.cluster() != first.cluster() {
             return Err(InitError::Options(format!(
-                "{} belongs to another cluster than layout.json: delete it",
+                "cluster id in {} does not match layout.json; delete the stale file",
                 path.display()
             )));
         }
@@ -78,7 +78,8 @@ impl Membership {
         membership.merge(responses);
         let client = dir.join("client.toml");
         if membership != before {
-            let json = serde_json::to_string(&membership).expect("layouts and nodes serialise");
+            let json =
+                serde_json::to_string(&membership).expect("layouts and nodes are serializable");
             replace(&dir.join(FILE), &format!("{json}\n"), &client)?;
         }
         let client = fs::canonicalize(&client).map_err(io_error("read", &client))?;

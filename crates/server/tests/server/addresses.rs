@@ -105,8 +105,8 @@ fn a_copy_of_a_node_is_rejected_while_the_node_runs() {
         send_request("GET", &format!("http://{http}/healthz"), &[], "").status == 200
     });
     // Send requests to both nodes at the same time, so that both send requests to the others. If
-    // answers went to the wrong process, they would be lost, and the request would fail after five
-    // seconds.
+    // responses went to the wrong process, they would be lost, and the request would fail after
+    // five seconds.
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let (over, http) = (&is_over, &http);

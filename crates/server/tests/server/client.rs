@@ -88,8 +88,8 @@ fn content_type_and_metadata_are_stored() {
 fn one_endpoint_that_answers_is_enough() {
     let cluster = Cluster::start(3);
     run(async {
-        // A socket that never answers simulates hosts that are down. If the client waited for each
-        // of them, connecting would time out.
+        // A silent socket simulates hosts that are down. If the client waited for each of them,
+        // connecting would time out.
         let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
         let silent = silent.local_addr().unwrap().to_string();
         let mut config = cluster.client_config();

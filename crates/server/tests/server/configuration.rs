@@ -56,7 +56,7 @@ fn sizes_follow_the_memory_unless_they_are_set() {
         config.unwrap().check().unwrap().to_string()
     };
     // Each node has a process of its own, but all have the same host.
-    says(&explained(&[]), &["nodes that share them: 3"]);
+    says(&explained(&[]), &[", nodes 3"]);
     let memory = ("memory_bytes", "512 MiB");
     says(
         &explained(&[memory]),
@@ -108,13 +108,16 @@ fn a_file_may_have_all_nodes_of_a_machine() {
     }
 
     let mistake = |flags: &[(&str, &str)]| load(flags).unwrap_err().to_string();
-    says(&mistake(&[("name", "node-3")]), &["name", "its own"]);
+    says(
+        &mistake(&[("name", "node-3")]),
+        &["name", "unique per node"],
+    );
     edit(file, "\"node-3/data\"", "\"node-4/data\"");
-    says(&mistake(&[]), &["nodes.node-4.data_dir", "its own"]);
+    says(&mistake(&[]), &["nodes.node-4.data_dir", "unique per node"]);
     edit(file, "[nodes.node-3]", "[nodes.node-3]\nname = \"a\"");
-    says(&mistake(&[]), &["nodes.node-3.name", "remove it"]);
+    says(&mistake(&[]), &["nodes.node-3.name", "remove this key"]);
     edit(file, "name = \"a\"", "colour = 1");
-    says(&mistake(&[]), &["no key 'colour'"]);
+    says(&mistake(&[]), &["unknown key 'colour'"]);
     std::fs::write(file, "nodes = 2").unwrap();
     says(&mistake(&[]), &["[nodes.node-1]"]);
 }
@@ -147,20 +150,20 @@ fn a_mistyped_key_names_the_nearest() {
     edit(file, "durablity =", "xyzzy =");
     says(
         &complaint(file, &[], &[]),
-        &["'xyzzy'", "the keys are name, data_dir"],
+        &["'xyzzy'", "valid keys: name, data_dir"],
     );
     edit(file, "xyzzy =", "durability =");
     says(
         &complaint(file, &[("QUORATE_DURABLITY", "os")], &[]),
         &[
-            "the environment",
+            "environment: ",
             "'QUORATE_DURABLITY'",
             "did you mean 'QUORATE_DURABILITY'?",
         ],
     );
     says(
         &complaint(file, &[], &[("http-listen", "127.0.0.1:1")]),
-        &["the command line", "'http_listen'"],
+        &["command line: ", "'http_listen'"],
     );
 }
 
@@ -175,19 +178,19 @@ fn a_bad_value_says_what_to_write() {
     );
     says(
         &complaint(file, &[("QUORATE_DURABILITY", "never")], &[]),
-        &["the environment", "QUORATE_DURABILITY"],
+        &["environment: ", "QUORATE_DURABILITY"],
     );
     let os = [("QUORATE_DURABILITY", "os")];
     says(
         &complaint(file, &os, &[("quic_listen", "localhost")]),
-        &["the command line", "quic_listen", "127.0.0.1:7401"],
+        &["command line: ", "quic_listen", "127.0.0.1:7401"],
     );
     for (key, value, parts) in [
         ("value_bytes_max", "8 mb", &["value_bytes_max", "MiB"][..]),
         (
             "value_bytes_max",
             "1 GiB",
-            &["value_bytes_max", "from 1 to"],
+            &["value_bytes_max", "between 1 and"],
         ),
         ("memory_bytes", "1,5GiB", &["1.5 GiB"]),
         ("memory_bytes", "1 MiB", &["must be at least"]),
@@ -284,7 +287,7 @@ fn addresses_may_be_host_names_ipv4_or_ipv6() {
     assert_eq!(config.seeds, ["[::1]:7402", "localhost:7403"]);
     assert_eq!(config.network, Some(Network::Wan));
     let explained = config.check().unwrap().to_string();
-    says(&explained, &["others reach it at db1.example.org:7401"]);
+    says(&explained, &["advertised as db1.example.org:7401"]);
     let config = load("none", "none").unwrap();
     assert_eq!((config.advertise, config.seeds), (None, Vec::new()));
 
@@ -345,7 +348,7 @@ fn errors_name_missing_files_and_keys() {
     );
     says(
         &complaint(file, &[], &[("name", "node-9"), ("node", "none")]),
-        &["no node named 'node-9'", "node-1, node-2"],
+        &["node 'node-9' not found", "node-1, node-2"],
     );
     let own = load(file);
     let certificate = load(&report.nodes[1].config)
@@ -354,7 +357,7 @@ fn errors_name_missing_files_and_keys() {
         .to_string();
     says(
         &complaint(file, &[], &[("certificate", &certificate)]),
-        &["private key", "does not belong"],
+        &["private key", "does not match"],
     );
     let key = load(&report.nodes[1].config).key.display().to_string();
     let both = [("certificate", certificate.as_str()), ("key", &key)];
@@ -370,7 +373,7 @@ fn errors_name_missing_files_and_keys() {
     edit(file, "secret =", "# secret =");
     says(
         &complaint(file, &[], &[]),
-        &["node-1.toml", "'secret' is missing"],
+        &["node-1.toml", "missing required key 'secret'"],
     );
     std::fs::write(file, "name = \n").unwrap();
     says(&complaint(file, &[], &[]), &["node-1.toml", "line 1"]);
@@ -395,7 +398,10 @@ fn files_of_two_clusters_do_not_mix() {
 fn the_error_recognises_a_client_configuration() {
     let (_dir, report) = made(1);
     let complaint = complaint(&report.client, &[], &[]);
-    says(&complaint, &["client.toml", "of a client", "node-1.toml"]);
+    says(
+        &complaint,
+        &["client.toml", "is a client configuration", "node-1.toml"],
+    );
 }
 
 #[test]
@@ -420,5 +426,5 @@ fn seeds_may_be_a_list() {
     );
     assert!(seeds("seeds = []").unwrap().is_empty());
     let error = seeds("seeds = [7401]").unwrap_err().to_string();
-    says(&error, &["seeds", "a list of texts"]);
+    says(&error, &["seeds", "a list of strings"]);
 }

@@ -64,7 +64,7 @@ fn a_directory_is_used_again() {
     })
     .unwrap_err();
     assert!(
-        error.to_string().contains("holds a cluster of 3 nodes"),
+        error.to_string().contains("contains a cluster of 3 nodes"),
         "{error}"
     );
 
@@ -123,7 +123,10 @@ fn a_taken_http_port_names_the_flag() {
     })
     .unwrap_err();
     let words = error.to_string();
-    assert!(words.contains("give another with --http-port"), "{words}");
+    assert!(
+        words.contains("choose another port with --http-port"),
+        "{words}"
+    );
 }
 
 #[test]
@@ -136,7 +139,7 @@ fn ports_that_overlap_are_named() {
         });
         let words = error.unwrap_err().to_string();
         let last = redis_port + 2;
-        let ports = format!("9000 to 9002 and the Redis ports {redis_port} to {last} overlap");
+        let ports = format!("9000 to 9002 and Redis ports {redis_port} to {last} overlap");
         assert!(words.contains(&ports), "{words}");
     }
 }

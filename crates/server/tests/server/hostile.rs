@@ -135,7 +135,7 @@ fn requests_that_are_costly_to_decode_are_rejected() {
         }));
         let dots = Message::Request(RequestId(1), Header::default(), dots);
         connection.send(dots.encode()).unwrap();
-        is_rejected(&response(&mut connection).await, 1, "more than");
+        is_rejected(&response(&mut connection).await, 1, "too many values");
 
         let certificate = CertificateRequest::Install("x".repeat(VALUE_BYTES_MAX));
         let certificate = CertificateMessage::Request(RequestId(1), certificate);
@@ -256,7 +256,7 @@ fn a_client_certificate_without_an_entry_allows_nothing() {
         let mut client = endpoint.dial(address, ExpectedPeer::Node(1)).await.unwrap();
         let is_rejected = |response: &Message| match response {
             Message::Response(_, Response::Rejected(Rejection::NotAllowed(why))) => {
-                why.contains("'stranger' is not accepted")
+                why.contains("'stranger' rejected")
             }
             // The node has just started, and has not read the table yet.
             Message::Response(_, Response::Rejected(Rejection::Recovering(_))) => false,
@@ -277,7 +277,7 @@ fn a_client_certificate_without_an_entry_allows_nothing() {
         let CertificateMessage::Response(_, CertificateResponse::Rejected(why)) = responded else {
             panic!("{responded:?}");
         };
-        assert!(why.contains("not accepted"), "{why}");
+        assert!(why.contains("' rejected: "), "{why}");
     });
 }
 

@@ -33,16 +33,16 @@ fn enroll_assigns_each_id_and_name_once() {
         "node-5"
     );
     for (wrong, says) in [
-        ("attic", "is taken"),
-        ("node-3", "is taken"),
-        ("../up", "is no name for a node"),
+        ("attic", "is already taken"),
+        ("node-3", "is already taken"),
+        ("../up", "invalid node name"),
     ] {
         let why = rejected(&named(wrong));
         assert!(why.contains(says), "{why}");
     }
     for (host, says) in [
         ("db1:7401", "without a port"),
-        ("0.0.0.0", "every address of a machine"),
+        ("0.0.0.0", "wildcard address"),
     ] {
         let why = rejected(&EnrollOptions {
             host: Some(host.to_owned()),
@@ -57,7 +57,7 @@ fn enroll_assigns_each_id_and_name_once() {
     assert!(why.contains("node-1, node-2, node-3, attic"), "{why}");
     std::fs::remove_dir_all(ca.join("nodes")).unwrap();
     let why = rejected(&EnrollOptions::default());
-    assert!(why.contains("records the assigned ids"), "{why}");
+    assert!(why.contains("failed to read node registry"), "{why}");
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn the_id_of_a_node_in_a_container_is_the_number_in_its_name() {
     };
     for wrong in ["attic", "pod-2", "node-0"] {
         let why = prepare(wrong).unwrap_err().to_string();
-        assert!(why.contains("does not end with the id"), "{why}");
+        assert!(why.contains("must end with a new node id"), "{why}");
     }
     let (node, is_first, to) = prepare("node-7").unwrap();
     assert_eq!((node.id, &*node.zone, is_first), (NodeId(7), "a", false));
@@ -135,9 +135,12 @@ fn an_invalid_ca_is_rejected_before_the_start() {
     says(dir.path(), "ca.pem does not exist");
     says(
         &other.path().join("cluster/ca"),
-        "the CA of another cluster",
+        "CA belongs to a different cluster",
     );
-    says(&dir.path().join("cluster/ca"), "renews those of all nodes");
+    says(
+        &dir.path().join("cluster/ca"),
+        "renews all node certificates",
+    );
 }
 
 #[test]

@@ -56,7 +56,7 @@ fn a_second_cluster_is_rejected_and_changes_nothing() {
     let before = std::fs::read(dir.path().join("ca/ca.key")).unwrap();
     let error = init(dir.path(), &InitOptions::default()).unwrap_err();
     assert!(
-        error.to_string().contains("already holds a cluster"),
+        error.to_string().contains("already contains a cluster"),
         "{error}"
     );
     assert_eq!(std::fs::read(dir.path().join("ca/ca.key")).unwrap(), before);
@@ -160,11 +160,11 @@ fn each_node_may_have_a_host_of_its_own() {
     for (wrong, says) in [
         (&["a", "b"][..], "2 hosts for 3 nodes"),
         (&[], "0 hosts"),
-        (&["a", "b:7000", "c"], "\"b:7000\" is no host"),
-        (&["a", "", "c"], "\"\" is no host"),
-        (&["0.0.0.0"], "stands for every address of a machine"),
-        (&["a", "::", "c"], "stands for every address of a machine"),
-        (&["224.0.0.1"], "stands for many machines"),
+        (&["a", "b:7000", "c"], "invalid host \"b:7000\""),
+        (&["a", "", "c"], "invalid host \"\""),
+        (&["0.0.0.0"], "wildcard address"),
+        (&["a", "::", "c"], "wildcard address"),
+        (&["224.0.0.1"], "multicast or broadcast address"),
     ] {
         let error = init(&dir.path().join("d"), &hosts(wrong)).unwrap_err();
         assert!(error.to_string().contains(says), "{error}");

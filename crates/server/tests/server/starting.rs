@@ -40,10 +40,7 @@ fn the_data_of_another_node_or_cluster_is_rejected() {
     config.data_dir = ours.nodes[0].data_dir.clone();
     let error = RunningNode::start(config).unwrap_err();
     assert!(matches!(error, StartError::NotThisNode { .. }), "{error}");
-    assert!(
-        error.to_string().contains("it holds the data of node-1"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("belongs to node-1"), "{error}");
 
     let mut config = load(&theirs.nodes[0].config);
     config.data_dir = ours.nodes[0].data_dir.clone();
@@ -100,14 +97,14 @@ fn a_port_in_use_is_named() {
     let taken = TcpListener::bind(&report.nodes[0].http).unwrap();
     let words = rejection(&report.nodes[0].config);
     assert!(
-        words.contains(&format!("TCP {} is in use", report.nodes[0].http)),
+        words.contains(&format!("TCP {} is already in use", report.nodes[0].http)),
         "{words}"
     );
     drop(taken);
     let taken = std::net::UdpSocket::bind(&report.nodes[0].quic).unwrap();
     let words = rejection(&report.nodes[0].config);
     assert!(
-        words.contains(&format!("UDP {} is in use", report.nodes[0].quic)),
+        words.contains(&format!("UDP {} is already in use", report.nodes[0].quic)),
         "{words}"
     );
     drop(taken);
@@ -127,7 +124,7 @@ fn a_client_of_another_cluster_is_rejected() {
         let stranger = theirs.with(ours.endpoints.clone(), None);
         let error = Client::connect(stranger).await.unwrap_err();
         assert!(!error.is_outcome_unknown());
-        assert!(error.to_string().contains("another CA"), "{error}");
+        assert!(error.to_string().contains("unknown CA"), "{error}");
 
         let client = Client::connect(ours).await.unwrap();
         client.bucket("b").put("k", "x").await.unwrap();

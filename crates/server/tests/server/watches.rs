@@ -122,7 +122,7 @@ fn a_watch_ends_if_its_values_exceed_the_budget_of_its_client() {
     stream.until("event: problem");
     assert!(stream.until("data: {").contains(r#""status":503"#));
     assert_eq!(metric(&cluster, 0, "quorate_http_watches_failed_total "), 1);
-    // Other requests of the client go on, and so do smaller watches.
+    // The client's other requests and smaller watches are unaffected.
     assert_eq!(cluster.get(0, "b/keys/1").status, 200);
     Stream::open(&cluster, 0, "b/keys?prefix=1", "").until("event: ready");
 }

@@ -1,4 +1,4 @@
-//! Checks the stored Merkle sums at startup, and the bytes that nodes read per input.
+//! Checks the stored Merkle hashes at startup, and the bytes that nodes read per input.
 
 use quorate_node::Node;
 

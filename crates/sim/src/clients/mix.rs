@@ -45,7 +45,7 @@ pub(crate) struct OperationMix {
     pub(crate) is_local: bool,
     /// Whether the number of replicas changes. See [`OperationMix::quorum`].
     pub(crate) has_named_quorums: bool,
-    /// Chance that an operation needs answers from some primaries (`pw` and `pr`).
+    /// Chance that an operation needs responses from some primaries (`pw` and `pr`).
     pub(crate) primaries: f64,
     /// Chance that an operation specifies whether fallbacks may take part, and chance that it then
     /// allows them.
@@ -150,8 +150,8 @@ impl OperationMix {
         (self.think_us, self.lists, self.batches) = (5_000, 0.3, 0.7);
     }
 
-    /// Lets clients use `local_quorum`. They are so many that some go on while others wait for
-    /// paused nodes.
+    /// Enables `local_quorum`, with enough clients that some progress while others wait for paused
+    /// nodes.
     pub(crate) fn use_local_quorums(&mut self) {
         (self.is_local, self.clients, self.think_us) = (true, 16, 150_000);
     }

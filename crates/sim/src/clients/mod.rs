@@ -51,7 +51,7 @@ struct ReadContext {
 }
 
 impl ReadContext {
-    /// What a response with these siblings shows.
+    /// The values visible in a response with these siblings.
     fn of(siblings: &[FoundValue], context: Bytes) -> Self {
         let number = |s: &FoundValue| std::str::from_utf8(&s.value.data).ok()?.parse().ok();
         ReadContext {
@@ -61,8 +61,8 @@ impl ReadContext {
         }
     }
 
-    /// What the client knows of a key after this response, if it names any value. `own` are the
-    /// values that the client wrote.
+    /// The client's view of a key after this response, if it names any value. `own` are the values
+    /// that the client wrote.
     fn after(response: &KeyResponse, own: Vec<u64>) -> Option<Self> {
         match response {
             KeyResponse::Written { context } if !context.is_empty() => Some(ReadContext {
@@ -556,9 +556,9 @@ impl Client {
         gets
     }
 
-    /// The latest context of a key, if the client has a session but cannot tell which values that
-    /// session has seen. A put then needs this context, because the oracle must know which values
-    /// it replaces.
+    /// The latest context of a key, if the client has a session but cannot determine which values
+    /// that session has seen. A put then needs this context, because the oracle must know which
+    /// values it replaces.
     fn context_instead_of_session(&self, key: &str) -> Option<ReadContext> {
         let session = self.session.as_ref()?;
         let last = self.contexts.get(key).and_then(|known| known.last());

@@ -24,7 +24,7 @@ use crate::losses::DataLossEvent;
 use crate::world::World;
 use crate::world::host::Host;
 
-/// When a scripted fault begins if no workload cues it. All nodes are connected by then.
+/// The start time of a scripted fault if no workload triggers it. All nodes are connected by then.
 pub(crate) const SCRIPT_START_US: u64 = 2_000_000;
 /// The longest time until all nodes know a layout that was applied.
 const APPLY_US_MAX: u64 = 1_000_000;

@@ -199,7 +199,7 @@ fn has_ended(put: &Operation, at: u64) -> bool {
     put.ends.is_some_and(|(_, hidden)| hidden < at)
 }
 
-/// What a session had seen up to some operation.
+/// A session's observations up to some operation.
 #[derive(Default)]
 struct Session {
     /// The values that the session had put or been shown.

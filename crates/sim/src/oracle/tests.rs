@@ -79,7 +79,7 @@ fn an_expired_value_must_disappear_within_the_clock_skew() {
     assert_eq!(rest(&[ending(), get(&[], 8..10)]), Vec::<String>::new());
     assert_eq!(rest(&[ending(), get(&[0], 20..21)]), Vec::<String>::new());
     assert!(rest(&[ending(), get(&[0], 21..22)])[0].contains("expired before it began"));
-    // What the expired value replaced stays replaced.
+    // Values overwritten by the expired value do not reappear.
     let over = Operation {
         seen: Some(vec![1]),
         ..ending()

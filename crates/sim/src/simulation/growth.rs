@@ -36,7 +36,7 @@ pub struct Stage {
     pub bytes: u64,
 }
 
-/// What the average node does in a second.
+/// The average work per node and second.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeLoad {
     /// The messages that it sends.

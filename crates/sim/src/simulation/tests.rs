@@ -18,7 +18,7 @@ use crate::world::actors::Fault;
 const SEED: u64 = 0;
 
 /// Runs register and Redis clients under one fault, which must count `injected`. Linearizable
-/// clients cue scripted faults, which otherwise start by themselves.
+/// clients trigger scripted faults, which otherwise start by themselves.
 fn assert_composes(fault: impl Fault, injected: &str, has_linearizable: bool) {
     let profile = Profile {
         nodes: (3, 3),

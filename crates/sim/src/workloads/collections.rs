@@ -33,12 +33,12 @@ const CALLERS: u64 = 7 << CALLER_BITS;
 const BUCKET_NAME: &str = "clients-collections";
 /// How long the clients use a key, in microseconds.
 const KEY_US: u64 = 6_000_000;
-/// How long the clients go on after the faults, in microseconds.
+/// How long the clients continue after the faults, in microseconds.
 const AFTER_FAULTS_US: u64 = 3_000_000;
 /// The longest pause between two requests, in microseconds.
 const GAP_US_MAX: u64 = 100_000;
 
-/// What a request does to its key.
+/// An operation on a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Effect {
     CreateBucket,

@@ -1,4 +1,4 @@
-//! Checks that the cluster routes around a degraded node. The workload cues the fault.
+//! Checks that the cluster routes around a degraded node. The workload triggers the fault.
 //!
 //! Clients of the other nodes create keys with a condition and an absolute expiry time, in a
 //! linearizable bucket and in an eventually consistent one. From ten seconds after the start of the

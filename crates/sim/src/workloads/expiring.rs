@@ -41,7 +41,7 @@ const LIMITER: &str = "limiter-";
 const TTL_MS: u64 = 1_000;
 /// How long the client uses a key, in microseconds.
 const KEY_US: u64 = 8_000_000;
-/// How long the client goes on after the faults, in microseconds.
+/// How long the client continues after the faults, in microseconds.
 const AFTER_FAULTS_US: u64 = 10_000_000;
 /// The same two times in a long seed. Nodes also keep expired values for so long in such a seed.
 pub(crate) const LONG_US: u64 = 3_600_000_000;
@@ -52,7 +52,7 @@ pub(crate) fn is_long(seed: u64) -> bool {
     seed % 200 == 17
 }
 
-/// What a request does, and what its response showed.
+/// An operation and its observed result.
 #[derive(Debug, Default)]
 struct Op {
     kind: BucketKind,
@@ -74,7 +74,7 @@ pub(crate) struct ExpiryWorkload {
     gap_us: u64,
     /// How long the client uses a key, in microseconds.
     key_us: u64,
-    /// How long the client goes on after the faults, in microseconds.
+    /// How long the client continues after the faults, in microseconds.
     after_faults_us: u64,
     log: Log<Op>,
     /// The highest timestamp that nodes have replicated for each `lww` key. The dot breaks ties.

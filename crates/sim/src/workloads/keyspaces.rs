@@ -1,4 +1,4 @@
-//! A client that creates buckets in several keyspaces, while operators alter these sets. It puts
+//! A client that creates buckets in several keyspaces, while operators alter them. It puts
 //! new keys into its buckets. It runs only in seeds that lose no disk, because a set may have a
 //! single replica.
 //!
@@ -46,7 +46,7 @@ struct Bucket {
     has_w: bool,
 }
 
-/// What a request does.
+/// A client operation.
 #[derive(Debug)]
 enum Op {
     /// `version` is that of the latest layout that the asked node knew.

@@ -56,10 +56,10 @@ const CACHE_MS: u64 = 1_500;
 const CACHE_FIELD_BYTES: usize = 200;
 /// How long the clients use a key, in microseconds.
 const KEY_US: u64 = 6_000_000;
-/// How long the clients go on after the faults, in microseconds.
+/// How long the clients continue after the faults, in microseconds.
 const AFTER_FAULTS_US: u64 = 5_000_000;
 
-/// What a request does to its key.
+/// An operation on a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Effect {
     CreateBucket,
@@ -74,7 +74,7 @@ enum Effect {
     Delete,
 }
 
-/// What a request does, where it went, and what its response showed.
+/// An operation, its destination and its observed result.
 #[derive(Debug)]
 struct Op {
     /// The number of the request.

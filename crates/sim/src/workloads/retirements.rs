@@ -51,7 +51,7 @@ struct Race {
     is_dropped: bool,
 }
 
-/// What a request does.
+/// A client operation.
 #[derive(Clone, Copy, Debug)]
 enum Op {
     Put {

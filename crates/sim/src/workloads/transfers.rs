@@ -38,10 +38,10 @@ const BUCKET_NAME: &str = "transfers-redis";
 const KEYS: [&str; 3] = ["count", "from", "to"];
 /// How long the clients use a hash tag, in microseconds.
 const TAG_US: u64 = 6_000_000;
-/// How long the clients go on after the faults, in microseconds.
+/// How long the clients continue after the faults, in microseconds.
 const AFTER_FAULTS_US: u64 = 3_000_000;
 
-/// What a client does.
+/// A client operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Task {
     CreateBucket,

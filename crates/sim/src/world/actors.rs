@@ -144,12 +144,12 @@ pub(crate) enum SyncPoint {
     Deadline,
 }
 
-/// What an actor needs from the run, or from other actors.
+/// An actor's requirements on the run or on other actors.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ActorRequirement {
     /// The clock of only one node jumps.
     OneWrongClock,
-    /// The faults go on, because the clients have not ended.
+    /// Faults continue, because the clients have not finished.
     TimeToWork,
     /// The faults continue, because the history is too short.
     MoreOperations,

@@ -20,7 +20,7 @@ pub(crate) struct FaultScope {
     pub(crate) kinds: Vec<FaultKind>,
     /// Whether this seed has no faults, so that every message arrives soon.
     pub(crate) is_calm: bool,
-    /// Whether a read before a write may fail, or take so long that the write goes on without it.
+    /// Whether a read before a write may fail, or take so long that the write continues without it.
     pub(crate) reads_may_fail: bool,
     /// Whether operators may declare nodes dead.
     pub(crate) may_declare_dead: bool,
@@ -114,7 +114,7 @@ impl FaultLog {
         self.restarted.is_some_and(|restarted| restarted != node)
     }
 
-    /// The node that goes on during the present region pause of its region.
+    /// The node that keeps running during the current pause of its region.
     pub(crate) fn spared_by_region_pause(&self, now: u64) -> Option<usize> {
         let (spared, until) = self.region_pause?;
         (now < until).then_some(spared)

@@ -29,7 +29,7 @@ pub(crate) fn new_backlogs(node: usize, epoch: u64) -> Backlogs<u64> {
 pub(crate) struct Host {
     /// The running process, if there is one.
     pub(crate) node: Option<Node>,
-    /// The notifications of this process. Answers go to caller ids.
+    /// The notifications of this process. Responses go to caller ids.
     pub(super) backlogs: Backlogs<u64>,
     pub(crate) disk: MemoryDisk,
     /// The levels that its version of Quorate knows.

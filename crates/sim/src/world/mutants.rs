@@ -1,5 +1,5 @@
-//! Mutation testing: deliberate defects that the checks must detect. They change requests, answers,
-//! messages and disks, but not the code of the nodes.
+//! Mutation testing: deliberate defects that the checks must detect. They change requests,
+//! responses, messages and disks, but not the code of the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

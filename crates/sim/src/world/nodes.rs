@@ -377,7 +377,7 @@ impl World {
         has_failed
     }
 
-    /// Tells a node that its disk is nearly full, or that it has room again.
+    /// Notifies a node that its disk is nearly full, or that it has space again.
     pub(crate) fn fill_disk(&mut self, i: usize, full: bool) {
         self.note(b"disk full", i, u64::from(full));
         self.cluster.hosts[i].full = full;

@@ -228,7 +228,7 @@ impl World {
         }
     }
 
-    /// Tells a node that the client of a request is gone.
+    /// Notifies a node that the client of a request is gone.
     pub(super) fn leave(&mut self, i: usize, epoch: u64, caller: Caller) {
         if self.cluster.running_epoch(i) == Some(epoch) {
             self.count("client left");

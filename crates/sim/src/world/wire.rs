@@ -191,7 +191,7 @@ impl World {
         self.publish(Observation::AfterDelivery(to));
     }
 
-    /// Lets each node's transport check its connections, and tells the node about changes.
+    /// Lets each node's transport check its connections, and notifies the node of changes.
     pub(super) fn check_connections(&mut self) {
         self.schedule(CONNECTION_CHECK_US, Event::CheckConnections);
         self.publish(Observation::Tick);

@@ -157,15 +157,15 @@ impl MemoryDisk {
         }
     }
 
-    /// Sets whether reads of rows that were evicted lately do not count as cold. A real cache keeps
-    /// a row for seconds, so a request may read it again after a round trip.
+    /// Sets whether reads of recently evicted rows count as warm. A real cache keeps a row for
+    /// seconds, so a request may read it again after a round trip.
     pub fn allow_rereads(&self, is_allowed: bool) {
         if let Some(mut cache) = self.state.borrow().cache() {
             cache.allows_rereads = is_allowed;
         }
     }
 
-    /// After two of these calls, a row no longer counts as evicted lately.
+    /// After two of these calls, a row no longer counts as recently evicted.
     pub fn age(&self) {
         if let Some(mut cache) = self.state.borrow().cache() {
             cache.evicted[1] = std::mem::take(&mut cache.evicted[0]);

@@ -113,7 +113,7 @@ struct State {
     accesses: RefCell<Option<Vec<(Access, Row)>>>,
 }
 
-/// What was done with a row.
+/// The kind of access to a row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
     /// A lookup has asked for the row, which need not exist. Or a scan has visited it.

@@ -24,8 +24,8 @@ use crate::identity::{Identity, IdentityError, PeerName};
 pub enum CredentialsError {
     /// The file cannot be read.
     #[error(
-        "cannot read {what} {}: {source}. `quorate init` makes these files; correct the path in \
-         the configuration if they lie elsewhere",
+        "failed to read {what} {}: {source}; check the configured path, or generate the file \
+         with `quorate init`",
         .path.display()
     )]
     Read {
@@ -37,18 +37,15 @@ pub enum CredentialsError {
         source: io::Error,
     },
     /// The file does not contain what it should.
-    #[error("{file} is not usable: {reason}")]
+    #[error("failed to load {file}: {reason}")]
     Unusable {
         /// The file.
         file: String,
-        /// What is wrong.
+        /// The cause.
         reason: String,
     },
     /// The private key does not belong to the certificate.
-    #[error(
-        "the private key {key} does not belong to the certificate {certificate}: use the pair \
-         that was issued together"
-    )]
+    #[error("private key {key} does not match certificate {certificate}")]
     KeyMismatch {
         /// The key's file.
         key: String,
@@ -57,8 +54,8 @@ pub enum CredentialsError {
     },
     /// Another CA issued the certificate, or it is not valid for this purpose.
     #[error(
-        "the certificate {certificate} was not issued by the CA in {ca} ({reason}): use the CA \
-         certificate of the cluster that enrolled this party"
+        "certificate {certificate} was not issued by the CA in {ca} ({reason}); use the issuing \
+         cluster's CA certificate"
     )]
     NotIssued {
         /// The certificate's file.
@@ -70,8 +67,8 @@ pub enum CredentialsError {
     },
     /// The certificate has expired.
     #[error(
-        "the certificate {file} expired on {until}: issue a new one where the CA's key is, with \
-         `quorate certificates renew --offline`, or correct this machine's clock"
+        "certificate {file} expired on {until}; run `quorate certificates renew --offline` on \
+         the machine with the CA key, or check the system clock"
     )]
     Expired {
         /// The certificate's file.
@@ -80,7 +77,7 @@ pub enum CredentialsError {
         until: String,
     },
     /// The certificate is not valid yet.
-    #[error("the certificate {file} is not valid before {from}: correct this machine's clock")]
+    #[error("certificate {file} is not valid before {from}; check the system clock")]
     NotYetValid {
         /// The certificate's file.
         file: String,
@@ -88,11 +85,11 @@ pub enum CredentialsError {
         from: String,
     },
     /// The certificate contains no Quorate name, or several.
-    #[error("the certificate {file} cannot be used: {source}")]
+    #[error("invalid certificate {file}: {source}")]
     Identity {
         /// The certificate's file.
         file: String,
-        /// What is wrong with the name.
+        /// Why the name is invalid.
         source: IdentityError,
     },
 }
@@ -210,7 +207,7 @@ impl PemText {
     pub fn new(pem: impl AsRef<[u8]>, what: &str) -> Self {
         PemText {
             pem: pem.as_ref().to_vec(),
-            name: format!("({what}, given as text)"),
+            name: format!("({what}, inline PEM)"),
         }
     }
 
@@ -297,7 +294,7 @@ impl Credentials {
                 .map_err(|error| unusable(ca, error))?;
         }
         if let Some(until) = expired.filter(|_| roots.is_empty()) {
-            let reason = format!("the CA expired on {until}: rotate it, or correct the clock");
+            let reason = format!("CA expired on {until}; rotate it or check the system clock");
             return Err(unusable(ca, reason));
         }
         let roots = Arc::new(roots);
@@ -333,7 +330,8 @@ impl Credentials {
         if matches!(name.identity, Identity::Node(_))
             && !verify::is_trusted(&roots, &chain, SystemTime::now(), KeyUsage::server_auth())
         {
-            let reason = "a node needs the extended key usages serverAuth and clientAuth";
+            let reason =
+                "node certificates require the extended key usages serverAuth and clientAuth";
             return Err(unusable(certificate, reason));
         }
         Ok(Credentials {
@@ -385,7 +383,7 @@ fn pair_of(
     key: &PemText,
 ) -> Result<CertifiedKey, CredentialsError> {
     let none =
-        |error: &dyn fmt::Display| unusable(key, format!("no PEM private key in it ({error})"));
+        |error: &dyn fmt::Display| unusable(key, format!("no PEM private key found ({error})"));
     let mut mismatch = None;
     for private in PrivateKeyDer::pem_slice_iter(&key.pem) {
         let private = private.map_err(|error| none(&error))?;
@@ -398,16 +396,16 @@ fn pair_of(
             Err(error) => return Err(unusable(key, error)),
         }
     }
-    Err(mismatch.unwrap_or_else(|| none(&"nothing of the kind")))
+    Err(mismatch.unwrap_or_else(|| none(&"missing PRIVATE KEY section")))
 }
 
 /// Reads at least one certificate, or returns an error that names the file.
 fn certificates(source: &PemText) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(&source.pem)
         .collect::<Result<_, _>>()
-        .map_err(|error| unusable(source, format!("broken PEM ({error})")))?;
+        .map_err(|error| unusable(source, format!("malformed PEM ({error})")))?;
     if certificates.is_empty() {
-        return Err(unusable(source, "no PEM certificate in it"));
+        return Err(unusable(source, "no PEM certificate found"));
     }
     Ok(certificates)
 }
@@ -416,7 +414,7 @@ fn certificates(source: &PemText) -> Result<Vec<CertificateDer<'static>>, Creden
 fn check_dates(certificate: &CertificateDer<'_>, file: &str) -> Result<Validity, CredentialsError> {
     let (from, until) = dates(certificate).map_err(|error| CredentialsError::Unusable {
         file: file.to_owned(),
-        reason: format!("not a readable certificate ({error})"),
+        reason: format!("malformed certificate ({error})"),
     })?;
     let now = SystemTime::now();
     let text = |at| humantime::format_rfc3339_seconds(at).to_string();

@@ -117,7 +117,8 @@ impl ServerCertVerifier for DialVerifier {
             ExpectedPeer::AnyNode => "any node".into(),
         };
         Err(reject(format!(
-            "the certificate names {found}, where {wanted} of cluster {:032x} was expected",
+            "identity mismatch: certificate belongs to {found}, expected {wanted} of cluster \
+             {:032x}",
             self.cluster
         )))
     }
@@ -186,7 +187,7 @@ impl ClientCertVerifier for AcceptVerifier {
         if name.cluster != self.cluster {
             let ours = self.cluster;
             return Err(reject(format!(
-                "the certificate names {name}, and this is cluster {ours:032x}"
+                "cluster id mismatch: certificate belongs to {name}, expected cluster {ours:032x}"
             )));
         }
         Ok(verified)

@@ -28,9 +28,7 @@ fn a_ca_is_saved_loaded_and_never_overwritten() {
         .unwrap_err();
     assert!(matches!(error, CaError::Exists(_)), "{error}");
     assert!(
-        error
-            .to_string()
-            .contains("ca.pem exists already and is not overwritten"),
+        error.to_string().contains("ca.pem already exists"),
         "{error}"
     );
 
@@ -82,9 +80,9 @@ fn errors_name_the_broken_ca_file() {
         .save(other.path())
         .unwrap();
     fs::copy(other.path().join("ca.key"), dir.path().join("ca.key")).unwrap();
-    says("ca.key is not usable: it is not the key of");
+    says("ca.key: key does not match any certificate");
     fs::write(dir.path().join("ca.key"), "nonsense").unwrap();
-    says("ca.key is not usable: no PEM private key in it");
+    says("ca.key: no PEM private key found");
     fs::remove_file(dir.path().join("ca.key")).unwrap();
     says("ca.key does not exist");
     let node = CertificateAuthority::create(CLUSTER)
@@ -93,7 +91,7 @@ fn errors_name_the_broken_ca_file() {
         .unwrap();
     fs::write(dir.path().join("ca.pem"), node.certificate_pem).unwrap();
     fs::write(dir.path().join("ca.key"), node.key_pem).unwrap();
-    says("ca.pem is not usable: not a CA certificate");
+    says("ca.pem: not a CA certificate");
 }
 
 #[test]
@@ -115,7 +113,7 @@ fn a_certificate_does_not_outlive_its_ca_and_names_are_checked() {
     assert!(
         error
             .to_string()
-            .contains("\"No Spaces\" is no client name"),
+            .contains("invalid client name \"No Spaces\""),
         "{error}"
     );
 }
@@ -161,24 +159,24 @@ fn missing_and_empty_files_are_named() {
     home.load().unwrap();
     fs::remove_file(home.dir.path().join("node.key")).unwrap();
     home.says(&[
-        "cannot read the private key",
+        "failed to read the private key",
         "node.key",
-        "correct the path",
+        "check the configured path",
     ]);
     home.write("node.key", "");
-    home.says(&["node.key is not usable: no PEM private key in it"]);
+    home.says(&["node.key: no PEM private key found"]);
     home.write("node.pem", "hello");
-    home.says(&["node.pem is not usable: no PEM certificate in it"]);
+    home.says(&["node.pem: no PEM certificate found"]);
     home.write(
         "node.pem",
         "-----BEGIN CERTIFICATE-----\n!!!!\n-----END CERTIFICATE-----\n",
     );
-    home.says(&["node.pem is not usable: broken PEM"]);
+    home.says(&["node.pem: malformed PEM"]);
     home.write(
         "node.pem",
         "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
     );
-    home.says(&["node.pem is not usable: not a readable certificate"]);
+    home.says(&["node.pem: malformed certificate"]);
 }
 
 #[test]
@@ -187,10 +185,9 @@ fn files_that_do_not_belong_together_are_named() {
     let second = home.authority.issue(&Identity::Node(2), DAY).unwrap();
     home.write("node.key", &second.key_pem);
     home.says(&[
-        "the private key",
-        "node.key does not belong to the certificate",
+        "private key",
+        "node.key does not match certificate",
         "node.pem",
-        "issued together",
     ]);
 
     let home = CertificateDir::new();
@@ -227,17 +224,14 @@ fn dates_and_names_are_checked_at_load() {
     home.says(&[
         "node.pem expired on",
         &until.date().to_string(),
-        "issue a new one",
+        "certificates renew --offline",
     ]);
     spoil(std::slice::from_ref(&name), hours(24), hours(48));
-    home.says(&[
-        "node.pem is not valid before",
-        "correct this machine's clock",
-    ]);
+    home.says(&["node.pem is not valid before", "check the system clock"]);
     spoil(&[name, node_name(2, CLUSTER)], hours(-1), hours(1));
-    home.says(&["node.pem cannot be used", "carries 2 Quorate names"]);
+    home.says(&["node.pem: certificate contains 2 Quorate names"]);
     spoil(&[], hours(-1), hours(1));
-    home.says(&["node.pem cannot be used", "carries no Quorate name"]);
+    home.says(&["node.pem: certificate contains no Quorate name"]);
 }
 
 #[test]

@@ -257,7 +257,7 @@ fn closing_and_dropping_end_the_connection_at_both_ends() {
         drop(near);
         assert_eq!(
             sender.closed().await,
-            CloseReason::Local("the receiver was dropped".into())
+            CloseReason::Local("receiver dropped".into())
         );
         assert!(sender.is_closed());
         assert_eq!(far.recv().await, None);
@@ -362,7 +362,7 @@ fn addresses_are_resolved() {
         ] {
             let error = resolve(bad).await.unwrap_err();
             assert!(
-                error.to_string().contains("write host:port"),
+                error.to_string().contains("expected host:port"),
                 "{bad}: {error}"
             );
         }

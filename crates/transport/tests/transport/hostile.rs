@@ -215,7 +215,10 @@ fn a_silent_dialler_is_disconnected_and_delays_no_other() {
         let (mut near, mut far) = pair.connect().await;
         EndpointPair::works(&mut near, &mut far).await;
         let (code, words) = closed_with(mute.closed().await);
-        assert_eq!((code, words.as_str()), (2, "no preamble came in time"));
+        assert_eq!(
+            (code, words.as_str()),
+            (2, "timed out waiting for preamble")
+        );
     });
 }
 
@@ -233,10 +236,7 @@ fn a_stream_without_the_preamble_is_rejected() {
         let (mut send, _recv) = connection.open_bi().await.unwrap();
         send.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
         let (code, words) = closed_with(connection.closed().await);
-        assert_eq!(
-            (code, words.as_str()),
-            (2, "the stream does not begin with the preamble")
-        );
+        assert_eq!((code, words.as_str()), (2, "invalid stream preamble"));
     });
 }
 

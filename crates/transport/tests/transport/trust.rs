@@ -28,7 +28,7 @@ fn another_ca_is_rejected_by_both_sides() {
             matches!(error, DialError::PeerCertificate { .. }),
             "{error:?}"
         );
-        assert!(error.to_string().contains("another CA"), "{error}");
+        assert!(error.to_string().contains("unknown CA"), "{error}");
 
         let issued = stranger.issue(&client(), DAY).unwrap();
         let words = rejected(
@@ -218,7 +218,7 @@ fn another_cluster_under_the_same_ca_is_rejected_by_both_sides() {
             &alpn(),
         )
         .await;
-        assert!(words.contains("and this is cluster"), "{words}");
+        assert!(words.contains("cluster id mismatch"), "{words}");
     });
 }
 
@@ -228,8 +228,8 @@ fn certificates_with_no_name_or_several_are_rejected() {
         let pair = pair(calm());
         let several = [node_name(1, CLUSTER), node_name(2, CLUSTER)];
         for (names, words) in [
-            (&several[..], "carries 2 Quorate names"),
-            (&[], "carries no Quorate name"),
+            (&several[..], "contains 2 Quorate names"),
+            (&[], "contains no Quorate name"),
         ] {
             let forged = forge(&pair.authority, names, hours(-1), hours(1));
             let said = rejected(

@@ -1,9 +1,9 @@
 //! When a node that starts empty may vote for a vnode that it is bootstrapping (L12). The node
-//! cannot tell whether it is new or wiped, so its peers record its data directories.
+//! cannot determine whether it is new or wiped, so its peers record its data directories.
 
 use super::{Bounds, Defect, Nodes, Stage, is_subset};
 
-/// What the peers have recorded about the joining node.
+/// The peers' record of the joining node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct PeerRecords {
     /// The peers that have responded to its current data directory.

@@ -2,7 +2,7 @@
 //!
 //! - `acceptor`: what a replica stores, and how it votes.
 //! - `proposer`: the terms and rounds of an owner.
-//! - `history`: the deltas and answers, and the properties that they must have.
+//! - `hiscenario`: the deltas and responses, and the properties that they must have.
 //! - `joiner`: when a node that starts empty may vote.
 //! - `world`: the replicas, the faults and the layout change.
 //!
@@ -53,7 +53,7 @@ pub enum Defect {
     ReadsBeforePromise,
     /// L6: an owner computes while its log has entries that are not chosen.
     ComputesBeforeChosen,
-    /// L7: a get is answered without an `Accept` round.
+    /// L7: a get is served without an `Accept` round.
     UnconfirmedRead,
     /// L8: an owner merges a delta when it proposes it.
     MergeBeforeChosen,
@@ -123,8 +123,8 @@ pub struct Bounds {
     pub new: Option<Nodes>,
     /// The nodes that the second layout declares dead. They still run.
     pub dead: Nodes,
-    /// A replica of only the second layout that cannot tell whether it is new or wiped. If there is
-    /// one, only it loses disks, and it then forgets the layout change too.
+    /// A replica of only the second layout that cannot determine whether it is new or wiped. If
+    /// there is one, only it loses disks, and it then forgets the layout change too.
     pub joiner: Option<usize>,
     /// The two nodes that may propose, at any time and without each other's permission.
     pub proposers: [usize; 2],
@@ -140,7 +140,7 @@ pub struct Bounds {
     pub without: Option<Defect>,
 }
 
-/// What a node knows of the layout change (decision 20).
+/// A node's view of the layout change (decision 20).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Stage {
     #[default]

@@ -86,7 +86,7 @@ pub struct Bounds {
     pub without: Option<Defect>,
 }
 
-/// What a node knows of the layout change (decision 20).
+/// A node's view of the layout change (decision 20).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Stage {
     #[default]

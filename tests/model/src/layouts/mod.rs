@@ -7,7 +7,7 @@
 //!   every order of steps.
 //! - [`home`]: the move of a home region, while its write owners use local quorums (A9).
 //!
-//! Except in [`amnesia`], nodes never forget what they have learnt. So a crash is only a pause.
+//! Except in [`amnesia`], nodes never forget what they have learned. So a crash is only a pause.
 //! `docs/decisions/0020-changing-the-layout.md` lists the assumptions.
 
 pub mod agreement;

@@ -229,7 +229,7 @@ impl Bounds {
         if self.has(Defect::KeptCountsAsBootstrapped) && has(self.layouts[newest - 1], node) {
             return true;
         }
-        // The node has compared bucket tables with each node of those layouts. It has also learnt
+        // The node has compared bucket tables with each node of those layouts. It has also learned
         // what each had reported before it was fenced.
         let older = LayoutView {
             newest: knows.newest - 1,
@@ -369,7 +369,7 @@ impl Bounds {
                 }) & !world.gone,
             );
             let mut reads = coordinators.flat_map(|at| self.read_by(world, world.knows[at]));
-            // A read misses the write if enough replicas answer that do not hold it.
+            // A read misses the write if enough replicas without it respond.
             reads.all(|(response, needed)| (response & !holders).count_ones() < needed)
         })
     }

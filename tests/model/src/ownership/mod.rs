@@ -25,7 +25,7 @@ pub enum CheckedProperty {
     OneOwner,
     /// Each conflict has one of three causes:
     ///
-    /// 1. The node goes on without the other one, which is down, overdue or no replica for it.
+    /// 1. The node continues without the other one, which is down, overdue or no replica for it.
     /// 2. The other node has gone on without this one, and this one has had no sign of it since.
     /// 3. A write with an unknown outcome is still in flight.
     ///
@@ -98,7 +98,7 @@ pub enum Defect {
     IgnoresLayouts,
     /// A node keeps the permission of a peer when their connection ends or opens.
     IgnoresConnections,
-    /// A node that goes on after a timeout stops reading from a quorum.
+    /// A node that continues after a timeout stops reading from a quorum.
     HeldAfterTimeout,
     /// A node keeps the permissions of its idle peers when it loses a monitored peer.
     IgnoresLostMonitoredPeer,

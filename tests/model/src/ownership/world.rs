@@ -191,7 +191,7 @@ impl Bounds {
             let node = &world.nodes[at];
             let is_leaving = !self.is_reader(stage + 1, at);
             if stage % 3 == 1 {
-                // A joining replica has copied from all others, after they had learnt the layout.
+                // A joining replica has copied from all others, after they had learned the layout.
                 let is_joining = !self.is_reader(stage, at);
                 let is_connected = node.peers.iter().all(|peer| peer.link == Link::Up);
                 let is_ready = node.stage == stage && (is_connected || !is_joining);

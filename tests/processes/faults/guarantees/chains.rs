@@ -141,7 +141,7 @@ fn values_read(event: &Event) -> &[i64] {
     }
 }
 
-/// The answered operations, and the pending compare-and-sets whose values were read.
+/// The completed operations, and the pending compare-and-sets whose values were read.
 fn points(kind: Kind, events: &[Event]) -> Vec<OrderedOp<'_>> {
     let unit = if kind == Kind::Redis { 1 } else { IDS };
     let mut read: Vec<i64> = events.iter().flat_map(values_read).copied().collect();

@@ -1,7 +1,7 @@
 //! Checks with `stateright` that locks, numbers, pops and transfers are linearizable.
 //!
 //! This is promised only for a healthy cluster, and a busy machine can stall a node at any time. So
-//! a history counts only if all its operations were answered quickly, and no fallback took part.
+//! a hiscenario counts only if all its operations completed quickly, and no fallback took part.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,9 +19,9 @@ use super::rules::Violation;
 /// The search is exponential. Three clients with four operations have at most 34,650 orders.
 const CLIENTS: usize = 3;
 const OPERATIONS: usize = 4;
-/// A replica waits at least so long for another one, before it goes on without it.
+/// The minimum time a replica waits for a peer before proceeding without it.
 pub(super) const LATENCY_MAX: Duration = Duration::from_millis(500);
-/// These counters grow if a request goes on without a primary.
+/// These counters grow if a request continues without a primary.
 const FAILOVERS: [&str; 5] = [
     "quorate_hints_requested_total",
     "quorate_hints_skipped_total",

@@ -1,12 +1,12 @@
-//! Checks what the guarantees promise within a healthy region, while its nodes have hiccups.
+//! Checks what the guarantees promise within a healthy region, while its nodes have short pauses.
 //!
 //! Two regions have four nodes each, so each key has a node in each region that must forward. The
 //! clients use the nodes of `eu`, a gateway, and the Rust client. The nodes of `eu` pause for a
 //! tenth of a second, either all of them or all but one. A request that `us` serves meanwhile
 //! misses writes, or decides a second time. Some gets also ask directly for their coordinator.
 //!
-//! A busy machine can turn a hiccup into a stall, after which the guarantees promise less. So a
-//! round counts only until the first stall, and the next round waits for a healthy cluster. The
+//! A busy machine can turn a short pause into a stall, after which the guarantees promise less. So
+//! a round counts only until the first stall, and the next round waits for a healthy cluster. The
 //! number of clients adapts, so that the test does not cause the stalls itself.
 
 use std::fs;
@@ -47,10 +47,10 @@ const PAUSES_PER_ROUND: usize = 8;
 const NODE_1: Option<usize> = Some(0);
 const GATEWAY: Option<usize> = Some(EU.len());
 const RUST: Option<usize> = None;
-/// The gets before a hiccup. They bring the expected response times down again, so that the hiccup
-/// makes answers overdue.
+/// The gets before a short pause. They bring the expected response times down again, so that the
+/// short pause makes responses overdue.
 const WARM_UP_GETS: usize = 60;
-/// The gets that begin during a hiccup.
+/// The gets that begin during a short pause.
 const GETS_PER_PAUSE: u32 = 8;
 /// The bounds of the number of clients that write and read. A stall halves it.
 const CLIENTS_MIN: usize = 2;

@@ -1,4 +1,4 @@
-//! What clients do during the faults of one round.
+//! The client workload during one round of faults.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -32,10 +32,10 @@ const KEY_NAME: &str = "backup.key";
 /// How often the progress is shown.
 const SHOW_EVERY: Duration = Duration::from_millis(100);
 
-/// Make backups of the cluster, and restore them
+/// Create and restore backups
 ///
-/// A backup has one merged copy of all buckets, with siblings, expiry times and properties. It is
-/// made while requests go on. A later backup at the same place uploads only what has changed.
+/// A backup contains one merged copy of all buckets, including siblings, expiry times and
+/// properties. The cluster stays online. Subsequent backups to the same location are incremental.
 ///
 /// Backups are stored in a directory or in object storage: s3://BUCKET/PATH, gs://BUCKET/PATH or
 /// azure://CONTAINER/PATH. Credentials are read from the usual variables, such as
@@ -60,8 +60,8 @@ enum BackupCommand {
 
 #[derive(Args)]
 struct KeyArgs {
-    /// The file with the key of the backups [default: backup.key beside client.toml, or in the
-    /// current directory for `quorate dev`]
+    /// Backup encryption key file [default: backup.key next to client.toml, or in the current
+    /// directory for `quorate dev`]
     #[arg(long, value_name = "FILE", env = "QUORATE_BACKUP_KEY")]
     key: Option<PathBuf>,
 
@@ -71,19 +71,19 @@ struct KeyArgs {
 
 /// Back up all buckets
 ///
-/// If the last backup was interrupted, this one continues it. A bucket that cannot be read is left
-/// out: the backup is then partial, and the exit code is 1.
+/// Resumes the previous backup if it was interrupted. Unreadable buckets are skipped, which results
+/// in a partial backup and exit code 1.
 #[derive(Args)]
 struct CreateArgs {
-    /// Where to store the backup: a directory that exists, or a URL
+    /// Backup location: an existing directory or a URL
     #[arg(long, value_name = "LOCATION")]
     to: String,
 
-    /// Upload everything, and share no files with earlier backups
+    /// Create a full backup that shares no files with earlier backups
     #[arg(long)]
     full: bool,
 
-    /// The maximum rate at which values are read; 0: no limit
+    /// Read rate limit (0 for unlimited)
     #[arg(long, value_name = "BYTES", default_value_t = CreateOptions::DEFAULT_BYTES_PER_SECOND)]
     bytes_per_second: u64,
 
@@ -94,7 +94,7 @@ struct CreateArgs {
 /// List the backups
 #[derive(Args)]
 struct ListArgs {
-    /// The place of the backups
+    /// Backup location
     #[arg(long, value_name = "LOCATION")]
     from: String,
 
@@ -102,19 +102,20 @@ struct ListArgs {
     key: KeyArgs,
 }
 
-/// Delete old backups, and free their space at once
+/// Delete old backups and reclaim their space immediately
 ///
 /// Partial backups never displace a complete one, or the latest copy of a bucket that they lack.
 ///
-/// Do not delete a backup while somebody restores it. The nodes leave its files for another day.
+/// Do not prune a backup that is being restored. Automatic pruning by the nodes has a grace period
+/// of one day.
 #[derive(Args)]
 struct PruneArgs {
-    /// The place of the backups
+    /// Backup location
     #[arg(long, value_name = "LOCATION")]
     from: String,
 
-    /// Which backups to keep: 24h,7d,4w keeps all of the last 24 hours that have any, and the last
-    /// one of each of the last 7 days and 4 weeks that have any; the latest backup always stays
+    /// Retention policy: 24h,7d,4w keeps all backups from the last 24 hours, plus 7 daily and 4
+    /// weekly backups. Periods without backups do not count, and the latest backup is always kept
     #[arg(long, value_name = "POLICY")]
     keep: RetentionPolicy,
 
@@ -164,15 +165,15 @@ impl KeyArgs {
         let repository = Repository::open(place, key.clone()).map_err(failure)?;
         if let Some(others) = repository.others().await.map_err(failure)? {
             return Err(Failure::new(format!(
-                "look at {place} first: {others}. Name the file of their key with --key, or store \
-                 the backup elsewhere (there is no {})",
+                "backup key {} not found, but {place} is not empty: {others}; pass the existing \
+                 key with --key, or use another location",
                 path.display()
             )));
         }
         key.save(&path).map_err(failure)?;
         remark(&format!(
-            "created the key of the backups, {}: keep a copy elsewhere, because no backup can be \
-             restored without it",
+            "created backup key {}; keep a copy elsewhere, as backups cannot be restored \
+             without it",
             path.display()
         ));
         act_as_owner(place)?;
@@ -190,7 +191,7 @@ fn act_as_owner(place: &str) -> Result<(), Failure> {
     };
     let failed = |error: std::io::Error| {
         Failure::new(format!(
-            "cannot act as the owner of {place}: {error}. Run the command as that user"
+            "failed to switch to the owner of {place}: {error}; run the command as that user"
         ))
     };
     let owner = directory.metadata().map_err(failed)?;
@@ -232,7 +233,7 @@ async fn watch<T>(
             }
             signal = &mut stopped => {
                 shown.finish();
-                return Err(Failure::new(format!("interrupted by {signal}: {how_to_continue}")));
+                return Err(Failure::new(format!("interrupted by {signal}; {how_to_continue}")));
             }
             () = tokio::time::sleep(SHOW_EVERY) => {
                 shown.show(progress.keys(), progress.bytes(), progress.keys_expected());
@@ -287,7 +288,7 @@ impl CreateArgs {
             watch(
                 "keys",
                 &progress,
-                "the next backup continues this one",
+                "rerun the command to resume the backup",
                 create,
             )
             .await
@@ -301,20 +302,18 @@ impl CreateArgs {
         if is_first {
             let to = &self.to;
             remark(&format!(
-                "no earlier backup of this cluster was found at {to}: everything was uploaded. If \
-                 there should be one, check whether the right file system is mounted"
+                "no earlier backup of this cluster found at {to}, so a full backup was \
+                 uploaded; if this is unexpected, check that the file system is mounted"
             ));
         }
         if is_continued {
-            remark("continued the backup that was interrupted");
+            remark("resumed interrupted backup");
         }
         if manifest.lacks_region {
-            remark(
-                "a region cannot be reached: the backup may lack the latest writes of its clients",
-            );
+            remark("region unreachable: the backup may be missing its latest writes");
         }
         for (bucket, error) in &failures {
-            remark(&format!("left out bucket '{bucket}': {error}"));
+            remark(&format!("skipped bucket '{bucket}': {error}"));
         }
         let partial = if manifest.is_partial() {
             "partial "
@@ -341,8 +340,8 @@ fn state(backup: &Manifest) -> String {
     const NAMED_MAX: usize = 3;
     match backup.missing.len() {
         0 => "complete".to_owned(),
-        1..=NAMED_MAX => format!("partial, lacks {}", backup.missing.join(", ")),
-        missing => format!("partial, lacks {missing} buckets"),
+        1..=NAMED_MAX => format!("partial, missing {}", backup.missing.join(", ")),
+        missing => format!("partial, missing {missing} buckets"),
     }
 }
 
@@ -368,14 +367,14 @@ async fn load(repository: &Repository, place: &str) -> Result<BackupCatalog, Fai
     let backups = BackupCatalog::load(repository).await.map_err(failure)?;
     for path in &backups.damaged {
         remark(&format!(
-            "{path} is no backup: it is damaged, or somebody else has written it"
+            "invalid backup {path}: corrupt or unrecognized file"
         ));
     }
     if backups.all.is_empty()
         && let Some(others) = repository.others().await.map_err(failure)?
     {
         return Err(Failure::NotFound(format!(
-            "there is no backup at {place} with this key: {others}"
+            "no backup found at {place} for this key: {others}"
         )));
     }
     Ok(backups)
@@ -400,23 +399,23 @@ fn choose(
         });
         let clusters: Vec<String> = clusters.collect();
         return Err(Failure::new(format!(
-            "{place} has backups of several clusters. Choose one:\n{}",
+            "{place} contains backups of multiple clusters; select one:\n{}",
             clusters.join("\n")
         )));
     }
     latest.pop().cloned().ok_or_else(|| {
         Failure::NotFound(match at {
-            None => format!("there is no such backup at {place}"),
+            None => format!("no matching backup found at {place}"),
             Some(at) => format!(
-                "there is no backup at {place} that began at {} or earlier: `quorate backup list` \
-                 shows their times",
+                "no backup found at {place} that started at or before {}; see `quorate backup \
+                 list`",
                 timestamp_text(at)
             ),
         })
     })
 }
 
-/// The first digits of a cluster's id, which tell it from others.
+/// The abbreviated cluster id.
 fn short(manifest: &Manifest) -> &str {
     manifest.cluster.get(..8).unwrap_or(&manifest.cluster)
 }
@@ -424,7 +423,7 @@ fn short(manifest: &Manifest) -> &str {
 fn print_damage(damage: &[CorruptFile]) {
     for CorruptFile { file, buckets } in damage {
         remark(&format!(
-            "{file} is damaged or missing: it has keys of {}",
+            "{file} is damaged or missing (affects {})",
             buckets.join(", ")
         ));
     }
@@ -448,11 +447,11 @@ impl ListArgs {
             return output::json(&json!({ "backups": backups }));
         }
         if backups.is_empty() {
-            remark(&format!("there is no backup at {}", self.from));
+            remark(&format!("no backup found at {}", self.from));
             return Ok(());
         }
         let headings = [
-            "CLUSTER", "TIME", "TOOK", "BUCKETS", "KEYS", "UPLOADED", "SIZE", "STATE",
+            "CLUSTER", "TIME", "DURATION", "BUCKETS", "KEYS", "UPLOADED", "SIZE", "STATE",
         ];
         let mut table = output::table(&headings);
         for backup in &backups {
@@ -483,7 +482,7 @@ impl PruneArgs {
             let pruned = quorate_backup::prune(&repository, &self.keep, options).await;
             pruned.map_err(|error| match error {
                 Error::UnsupportedVersion { .. } => {
-                    Failure::new(format!("nothing was deleted: {error}"))
+                    Failure::new(format!("prune failed: {error}; nothing was deleted"))
                 }
                 error => failure(error),
             })
@@ -502,7 +501,7 @@ impl PruneArgs {
         }
         for path in &pruned.unreadable {
             remark(&format!(
-                "{path} is no backup: it is damaged, or somebody else has written it"
+                "invalid backup {path}: corrupt or unrecognized file"
             ));
         }
         let would = if self.dry_run { "would be " } else { "" };

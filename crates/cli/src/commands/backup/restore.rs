@@ -15,43 +15,43 @@ use crate::runtime;
 
 /// Restore a backup into this cluster
 ///
-/// The cluster may have any number of nodes. Buckets that have keys already are not touched:
-/// restore them under another name, with --bucket and --as. A bucket is also left out if it exists
-/// with another consistency, if this cluster cannot create or write it, or if the backup is partial
-/// and lacks it. All other buckets are restored, and the exit code is then 1.
+/// The target cluster may have any number of nodes. Non-empty buckets are skipped; use --bucket and
+/// --as to restore them under another name. A bucket is also skipped if it exists with a different
+/// consistency, cannot be created or written, or is missing from a partial backup. The remaining
+/// buckets are still restored, but the exit code is 1.
 #[derive(Args)]
 pub(super) struct RestoreArgs {
-    /// The place of the backups
+    /// Backup location
     #[arg(long, value_name = "LOCATION")]
     from: String,
 
-    /// Restore the latest backup that began at this time or earlier, such as 2030-01-31T12:00:00Z
-    /// [default: the latest]
+    /// Restore the latest backup started at or before this time, such as 2030-01-31T12:00:00Z
+    /// [default: latest]
     #[arg(long, value_name = "TIME", value_parser = parse_timestamp, overrides_with = "at")]
     at: Option<u64>,
 
-    /// Restore a backup of the cluster whose id begins with this, if there are several
+    /// Source cluster id or id prefix, if the location contains backups of several clusters
     #[arg(long = "cluster", value_name = "ID", overrides_with = "from_cluster")]
     from_cluster: Option<String>,
 
-    /// Only this bucket; separate several by commas [default: all]
+    /// Buckets to restore, comma-separated [default: all]
     #[arg(long = "bucket", value_name = "BUCKET", value_delimiter = ',')]
     buckets: Vec<String>,
 
-    /// The new name of the bucket, if only one is restored
+    /// Restore a single bucket under this name
     #[arg(long = "as", value_name = "NAME", requires = "buckets")]
     new_name: Option<String>,
 
-    /// Continue an interrupted restore: it replaces no value that a key has
+    /// Resume an interrupted restore without overwriting existing values
     #[arg(long = "continue")]
     continues: bool,
 
-    /// Also restore the tokens and certificates of clients, from the latest backup; those of this
-    /// cluster stay. Tokens that were revoked after that backup are valid again
+    /// Also restore client credentials from the latest backup, keeping existing ones. Tokens
+    /// revoked after that backup become valid again
     #[arg(long)]
     credentials: bool,
 
-    /// The maximum rate at which values are written; 0: no limit
+    /// Write rate limit (0 for unlimited)
     #[arg(long, value_name = "BYTES", default_value_t = 0)]
     bytes_per_second: u64,
 
@@ -69,7 +69,7 @@ impl RestoreArgs {
         if let Some(name) = &self.new_name {
             let [bucket] = &self.buckets[..] else {
                 return Err(Failure::Usage(
-                    "--as gives one bucket another name: name only one with --bucket".to_owned(),
+                    "--as requires exactly one --bucket".to_owned(),
                 ));
             };
             buckets.insert(bucket.clone(), name.clone());
@@ -86,7 +86,7 @@ impl RestoreArgs {
             let backups = load(&repository, &self.from).await?;
             let manifest = choose(&backups, self.from_cluster.as_deref(), self.at, &self.from)?;
             let time = timestamp_text(manifest.started_ms);
-            remark(&format!("restoring the backup of {time}"));
+            remark(&format!("restoring backup from {time}"));
             let progress = Progress::default();
             let restore =
                 quorate_backup::restore(&client, &repository, &manifest, &options, &progress);
@@ -94,7 +94,7 @@ impl RestoreArgs {
             if restored.is_err() && progress.keys() > 0 {
                 let cluster = short(&manifest);
                 remark(&format!(
-                    "to continue, add to the command: --at {time} --cluster {cluster} --continue"
+                    "to resume, rerun with: --at {time} --cluster {cluster} --continue"
                 ));
             }
             let restored = restored?;
@@ -106,13 +106,13 @@ impl RestoreArgs {
         if let Some(ms) = restored.credentials_ms {
             let time = timestamp_text(ms);
             remark(&format!(
-                "restored the credentials of {time}: tokens and certificates that were revoked \
-                 later are valid again. Look at `quorate access list`, and revoke them"
+                "restored credentials from {time}: tokens and certificates revoked since then \
+                 are valid again; review `quorate access list` and revoke them"
             ));
         }
         print_damage(&restored.damage);
         for (bucket, why) in &restored.left_out {
-            remark(&format!("left out bucket '{bucket}': {why}"));
+            remark(&format!("skipped bucket '{bucket}': {why}"));
         }
         let mut missing = Vec::new();
         for bucket in &restored.missing {
@@ -120,15 +120,15 @@ impl RestoreArgs {
             let time = latest.map(|latest| timestamp_text(latest.started_ms));
             let hint = match &time {
                 Some(time) if bucket == quorate_protocol::CLUSTER_BUCKET => {
-                    format!("It holds the credentials. The latest backup that has it is of {time}")
+                    format!("this bucket stores the credentials and was last backed up at {time}")
                 }
-                Some(time) => format!(
-                    "Restore it from the latest backup that has it: --at {time} --bucket '{bucket}'"
-                ),
-                None => "No backup has it".to_owned(),
+                Some(time) => {
+                    format!("restore its latest copy with --at {time} --bucket '{bucket}'")
+                }
+                None => "no backup contains it".to_owned(),
             };
             remark(&format!(
-                "the backup is partial, and lacks bucket '{bucket}'. {hint}"
+                "partial backup is missing bucket '{bucket}'; {hint}"
             ));
             missing.push(json!({ "bucket": bucket, "latest_backup": time }));
         }
@@ -150,8 +150,8 @@ impl RestoreArgs {
                 "seconds": seconds,
             }))?,
             Format::Table => output::line(&format!(
-                "{} restored in {seconds:.1} s, {} were there already, {} have expired, {} \
-                 rejected, {} lost",
+                "{} restored in {seconds:.1} s, {} already present, {} expired, {} rejected, {} \
+                 lost",
                 count(restored.keys, "key"),
                 restored.present,
                 restored.expired,

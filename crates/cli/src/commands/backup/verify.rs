@@ -12,21 +12,21 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// Read backups completely, and check that they can be restored
+/// Verify backup integrity by reading all data
 ///
 /// The exit code is 1 if the latest backup of a cluster is damaged or partial, or a backup cannot
 /// be read.
 #[derive(Args)]
 pub(super) struct VerifyArgs {
-    /// The place of the backups
+    /// Backup location
     #[arg(long, value_name = "LOCATION")]
     from: String,
 
-    /// Only the latest backup that began at this time or earlier [default: all backups]
+    /// Verify only the latest backup started at or before this time [default: all backups]
     #[arg(long, value_name = "TIME", value_parser = parse_timestamp)]
     at: Option<u64>,
 
-    /// Only backups of the cluster whose id begins with this
+    /// Filter by cluster id or id prefix
     #[arg(long = "cluster", value_name = "ID")]
     of_cluster: Option<String>,
 
@@ -49,7 +49,7 @@ impl VerifyArgs {
             };
             let damaged = found.damaged;
             if backups.is_empty() {
-                let what = format!("there is no such backup at {}", self.from);
+                let what = format!("no matching backup found at {}", self.from);
                 return Err(Failure::NotFound(what));
             }
             let progress = Progress::default();

@@ -9,28 +9,24 @@ use quorate_protocol::{Options, VALUE_BYTES_MAX};
 use super::cpu;
 use crate::options::{self, ClusterArgs, ReadArgs, TimeoutArgs, WriteArgs};
 
-/// Put load on a cluster and measure it
+/// Benchmark a cluster
 ///
-/// A closed loop (--in-flight) keeps a fixed number of requests in flight, and starts a new one
-/// when another is answered. While the cluster stalls, it sends nothing, so only the requests in
-/// flight are slow.
+/// A closed loop (--in-flight) keeps a fixed number of requests in flight. It sends nothing while
+/// the cluster stalls, so a stall affects only those requests.
 ///
-/// In an open loop (--rate), requests are due at random times, as from independent clients. Latency
-/// counts from the time when a request was due. So a stall counts for every request that was due
-/// during it.
+/// An open loop (--rate) schedules requests at random times to model independent clients. Latency
+/// is measured from the scheduled time, which avoids coordinated omission.
 ///
-/// Puts write new keys with random values. Gets read the key space, which is written before the
-/// measurement if needed. With --overwrite, puts replace the values of these keys. The written data
-/// stays in the bucket.
+/// Puts write new keys with random values. Gets read a working set, which is preloaded if needed.
+/// With --overwrite, puts update the working set. Data is not cleaned up afterwards.
 ///
-/// During a run, standard error gets a line for the requests that ended in each interval.
+/// Per-interval statistics are printed to standard error.
 ///
 /// Latencies include only requests that succeeded. The exit code is 1 if no request succeeded, or
 /// if more failed than --max-errors allows.
 #[derive(clap::Args)]
 pub(crate) struct BenchArgs {
-    /// Closed loop: the number of requests in flight; each of several numbers makes a separate run
-    /// [default: 64]
+    /// Closed loop: concurrent requests; one run per value [default: 64]
     #[arg(
         long,
         value_name = "N,…",
@@ -40,7 +36,7 @@ pub(crate) struct BenchArgs {
     )]
     pub(super) in_flight: Vec<usize>,
 
-    /// Open loop: the number of requests per second; each of several numbers makes a separate run
+    /// Open loop: requests per second; one run per value
     #[arg(
         long,
         value_name = "R,…",
@@ -50,7 +46,7 @@ pub(crate) struct BenchArgs {
     )]
     pub(super) rate: Vec<f64>,
 
-    /// How long to measure, in seconds
+    /// Measurement duration in seconds
     #[arg(
         long,
         value_name = "S",
@@ -60,7 +56,7 @@ pub(crate) struct BenchArgs {
     )]
     pub(super) seconds: Duration,
 
-    /// How long the load runs before it is measured, in seconds
+    /// Warm-up duration in seconds
     #[arg(
         long,
         value_name = "S",
@@ -70,7 +66,7 @@ pub(crate) struct BenchArgs {
     )]
     pub(super) warmup: Duration,
 
-    /// Ratio of puts to gets, such as 1:9, or put or get alone
+    /// Operation mix: a put:get ratio such as 1:9, `put` or `get`
     #[arg(
         long,
         value_name = "PUT:GET",
@@ -79,7 +75,7 @@ pub(crate) struct BenchArgs {
     )]
     pub(super) mix: OperationMix,
 
-    /// A core workload of YCSB, with Zipfian keys, instead of --mix
+    /// Run a YCSB core workload with Zipfian keys instead of --mix
     #[arg(
         long,
         ignore_case = true,
@@ -88,7 +84,7 @@ pub(crate) struct BenchArgs {
     )]
     pub(super) workload: Option<YcsbWorkload>,
 
-    /// Size of a value in bytes
+    /// Value size in bytes
     #[arg(
         long,
         value_name = "BYTES",
@@ -98,7 +94,7 @@ pub(crate) struct BenchArgs {
     )]
     pub(super) size: usize,
 
-    /// Number of keys in the key space, which gets read
+    /// Number of keys in the working set
     #[arg(
         long,
         value_name = "N",
@@ -108,11 +104,11 @@ pub(crate) struct BenchArgs {
     )]
     pub(super) keys: u64,
 
-    /// Puts replace values of the key space instead of writing new keys
+    /// Overwrite keys in the working set instead of writing new keys
     #[arg(long, help_heading = "Data")]
     pub(super) overwrite: bool,
 
-    /// The bucket
+    /// Bucket name
     #[arg(
         long,
         value_name = "BUCKET",
@@ -121,7 +117,7 @@ pub(crate) struct BenchArgs {
     )]
     pub(super) bucket: String,
 
-    /// The time between two lines of progress, in seconds
+    /// Progress reporting interval in seconds
     #[arg(
         long,
         value_name = "S",
@@ -131,7 +127,7 @@ pub(crate) struct BenchArgs {
     )]
     pub(super) interval: Duration,
 
-    /// Processes on this machine whose CPU time counts as the cost of the requests: the servers
+    /// PIDs of local server processes, for measuring CPU time per request
     #[arg(
         long,
         value_name = "PID,…",
@@ -141,7 +137,7 @@ pub(crate) struct BenchArgs {
     )]
     pub(super) pids: Vec<i32>,
 
-    /// Exit 1 if more requests than this fail
+    /// Exit with code 1 if the number of failed requests exceeds this limit
     #[arg(long, value_name = "N", help_heading = "Report")]
     pub(super) max_errors: Option<u64>,
 
@@ -212,7 +208,7 @@ impl FromStr for OperationMix {
             Some((put, get)) if (1..=1_000_000).contains(&u32::max(put, get)) => {
                 Ok(OperationMix { put, get })
             }
-            _ => Err("write PUT:GET, as in 1:9, or put or get alone"),
+            _ => Err("expected PUT:GET (such as 1:9), 'put' or 'get'"),
         }
     }
 }
@@ -222,14 +218,14 @@ impl FromStr for OperationMix {
 fn rate(text: &str) -> Result<f64, &'static str> {
     match text.parse() {
         Ok(rate) if (0.001..=1e6).contains(&rate) => Ok(rate),
-        _ => Err("write requests per second, from 0.001 to 1000000"),
+        _ => Err("expected a rate between 0.001 and 1000000 requests per second"),
     }
 }
 
 /// Parses how long a run or an interval is measured.
 fn measured_seconds(text: &str) -> Result<Duration, String> {
     match seconds(text)? {
-        Duration::ZERO => Err("the time must be longer than 0 seconds".to_owned()),
+        Duration::ZERO => Err("duration must be greater than 0".to_owned()),
         duration => Ok(duration),
     }
 }
@@ -238,7 +234,7 @@ fn measured_seconds(text: &str) -> Result<Duration, String> {
 fn seconds(text: &str) -> Result<Duration, String> {
     match options::duration(text)? {
         duration if duration > Duration::from_secs(7 * 24 * 3600) => {
-            Err("each part of a run can last a week at most".to_owned())
+            Err("duration must not exceed one week".to_owned())
         }
         duration => Ok(duration),
     }

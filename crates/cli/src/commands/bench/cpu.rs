@@ -50,7 +50,7 @@ pub(super) fn parse_pid(text: &str) -> Result<i32, String> {
     match text.parse() {
         // For the clock, 0 would be this process.
         Ok(pid) if pid > 0 && used(pid).is_some() => Ok(pid),
-        _ => Err("there is no such process on this machine".to_owned()),
+        _ => Err("no such process".to_owned()),
     }
 }
 

@@ -1,5 +1,5 @@
-//! The load generator. In a closed loop, a request starts when another is answered. In an open
-//! loop, requests start on a schedule.
+//! The load generator. In a closed loop, a request starts when another completes. In an open loop,
+//! requests start on a schedule.
 
 use std::fmt;
 use std::thread;
@@ -31,13 +31,13 @@ impl fmt::Display for LoadMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             LoadMode::Closed(in_flight) => write!(f, "{in_flight} in flight"),
-            LoadMode::Open(rate) => write!(f, "{rate} a second"),
+            LoadMode::Open(rate) => write!(f, "{rate} req/s"),
         }
     }
 }
 
-/// Starts requests until `end`, and waits until all are answered. `request` gets the time from
-/// which its latency counts: in an open loop, the time when it was due.
+/// Starts requests until `end`, and waits for all to complete. `request` receives the start time
+/// for its latency: in an open loop, the scheduled time.
 pub(super) async fn run(load: LoadMode, end: Instant, request: impl AsyncFn(Instant)) {
     let (in_flight, schedule) = match load {
         LoadMode::Closed(in_flight) => (in_flight, None),

@@ -48,7 +48,7 @@ impl BenchArgs {
         }
         match self.max_errors {
             Some(max) if failed > max => Err(Failure::new(format!(
-                "{failed} requests failed, and --max-errors allows {max}"
+                "{failed} requests failed (--max-errors is {max})"
             ))),
             _ => Ok(()),
         }
@@ -59,9 +59,10 @@ impl BenchArgs {
         let client = self.cluster.connect().await?;
         let workload = Workload::new(self, client.bucket(&self.bucket));
         if !self.mix.is_put_only() || self.overwrite || self.workload.is_some() {
-            workload.prepare().await.map_err(|error| {
-                Failure::new(format!("cannot write the keys before the run: {error}"))
-            })?;
+            workload
+                .prepare()
+                .await
+                .map_err(|error| Failure::new(format!("failed to preload keys: {error}")))?;
         }
         let closed = self.in_flight.iter().copied().map(LoadMode::Closed);
         let open = self.rate.iter().copied().map(LoadMode::Open);
@@ -94,9 +95,9 @@ impl BenchArgs {
         let timeout = self.timeout.timeout.unwrap_or(TIMEOUT_DEFAULT);
         let requests = load::run(load, end, async |due| {
             let kind = workload.choose();
-            // In an open loop, a request may wait until earlier ones are answered.
+            // In an open loop, a request may wait for earlier ones to complete.
             if due.elapsed() >= timeout {
-                let why = "not sent within its timeout, because too many requests were waiting";
+                let why = "request timed out in the client queue and was not sent";
                 return recorder.borrow_mut().record(kind, due, Err(why.to_owned()));
             }
             let result = workload.send(kind).await;
@@ -123,7 +124,7 @@ impl BenchArgs {
         end_interval(end);
         let cpu = cpu.await.map_err(Failure::new)?;
         if cpu.servers.is_none() && !self.pids.is_empty() {
-            output::remark("a process of --pids has ended, so the servers' CPU time is unknown");
+            output::remark("server CPU time unavailable: a process in --pids exited");
         }
         Ok(recorder.into_inner().into_run(load, cpu))
     }

@@ -1,7 +1,7 @@
 //! Counts requests, and presents the results as JSON and as a table.
 //!
-//! A request belongs to a run if it was due within the measured time, whenever it is answered.
-//! Throughput and CPU time are per request that was answered within that time.
+//! A request belongs to a run if it was scheduled within the measurement window. Throughput and CPU
+//! time are based on the requests that completed within that window.
 
 use std::collections::BTreeMap;
 use std::mem::replace;
@@ -19,7 +19,7 @@ use crate::output;
 /// The longest latency that is recorded, in nanoseconds: the longest timeout, and the wait before a
 /// request was sent. Longer ones are recorded with this value.
 const LATENCY_NS_MAX: u64 = 1_000_000_000_000;
-/// The number of messages that are told apart. Failures with further messages are counted together.
+/// The maximum number of distinct error messages. Further failures are counted together.
 const MESSAGES_MAX: usize = 20;
 
 /// Counts the requests of one run.
@@ -91,7 +91,7 @@ impl Stats {
     fn new() -> Stats {
         Stats {
             latency: Histogram::new_with_max(LATENCY_NS_MAX, 3)
-                .expect("three digits are allowed, and the maximum is at least 2"),
+                .expect("histogram bounds and precision are valid"),
             responded: 0,
             failures: BTreeMap::new(),
         }
@@ -156,7 +156,7 @@ impl Recorder {
         let results = replace(&mut self.interval, Stats::new()).into_results(seconds);
         let ms = |of: fn(&Latency) -> f64| number(results.latency_ms.as_ref().map(of));
         let mut line = format!(
-            "{:.1} s: {:.0} per s, p50 {} ms, p99 {}, p99.9 {}, {} failed",
+            "{:.1} s: {:.0} req/s, p50 {} ms, p99 {}, p99.9 {}, {} failed",
             (end - self.measured.start).as_secs_f64(),
             results.per_second,
             ms(|latency| latency.p50),
@@ -215,7 +215,7 @@ impl Report {
             "LOAD",
             "REQUESTS",
             "COUNT",
-            "PER S",
+            "REQ/S",
             "P50 MS",
             "P90",
             "P99",
@@ -223,7 +223,7 @@ impl Report {
             "MAX",
             "FAILED",
             "CLIENT µS/REQ",
-            "SERVERS",
+            "SERVER µS/REQ",
         ]);
         table.align_right(2);
         for run in &self.runs {
@@ -262,7 +262,7 @@ impl Report {
     }
 }
 
-/// Formats a number. A cost per request is not finite if no request was answered.
+/// Formats a number. A cost per request is not finite if no request completed.
 fn number(number: Option<f64>) -> String {
     let number = number.filter(|number| number.is_finite());
     number.map_or("-".to_owned(), |number| format!("{number:.2}"))
@@ -281,14 +281,14 @@ mod tests {
             recorder.record(RequestKind::Get, start, Ok(()));
         }
         let line = recorder.end_interval(at(2));
-        assert!(line.starts_with("2.0 s: 3 per s, p50 "), "{line}");
+        assert!(line.starts_with("2.0 s: 3 req/s, p50 "), "{line}");
         assert!(line.ends_with(", 0 failed"), "{line}");
         for why in ["late", "rejected", "late"] {
             recorder.record(RequestKind::Put, start, Err(why.to_owned()));
         }
         assert_eq!(
             recorder.end_interval(at(4)),
-            "4.0 s: 0 per s, p50 - ms, p99 -, p99.9 -, 3 failed [2: late] [1: rejected]"
+            "4.0 s: 0 req/s, p50 - ms, p99 -, p99.9 -, 3 failed [2: late] [1: rejected]"
         );
     }
 
@@ -313,7 +313,7 @@ mod tests {
             (&json["in_flight"], &json["total"]["count"]),
             (&64.into(), &1.into())
         );
-        // Both gets were answered in that time.
+        // Both gets completed in that time.
         assert_eq!(json["cpu"]["client_us_per_request"], 12.5);
         assert!(
             json["operations"]["get"]["latency_ms"]["p50"].as_f64() >= Some(99.0),

@@ -130,7 +130,7 @@ impl<'a> Workload<'a> {
         let get = self.bucket.get(key).options(self.args.read_options());
         match get.timeout(self.args.timeout.timeout).await {
             Ok(Some(found)) => Ok(found.context),
-            Ok(None) => Err("the key has no value".to_owned()),
+            Ok(None) => Err("key not found".to_owned()),
             Err(error) => Err(error.message(None)),
         }
     }
@@ -140,8 +140,8 @@ impl<'a> Workload<'a> {
         let (number, context) = {
             let mut idle = self.idle.borrow_mut();
             if idle.is_empty() {
-                let reason = "each key has a write in flight, or one with an unknown outcome";
-                return Err(format!("{reason}: --keys must be larger"));
+                let reason = "all keys have writes in flight or with an unknown outcome";
+                return Err(format!("{reason}; increase --keys"));
             }
             let chosen = rand::rng().random_range(0..idle.len());
             idle.swap_remove(chosen)

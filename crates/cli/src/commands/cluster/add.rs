@@ -32,7 +32,7 @@ pub(crate) async fn add(cluster: &ClusterArgs, node: &NodeSpec) -> Result<(), Fa
     check_is_new(&known, node)?;
     if !known.live.changes.is_empty() {
         return Err(Failure::new(format!(
-            "the change to layout version {} is in progress",
+            "layout change to version {} is in progress",
             newest.version()
         )));
     }

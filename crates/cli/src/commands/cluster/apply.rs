@@ -14,7 +14,7 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// Apply the staged changes as the next layout, and begin to move data
+/// Apply the staged changes and start rebalancing
 ///
 /// A majority of the nodes of the previous layout must accept the new layout. If too many of them
 /// are dead for a majority, all nodes that are not declared dead must accept it. If another layout
@@ -22,20 +22,19 @@ use crate::runtime;
 #[derive(clap::Args)]
 #[command(disable_version_flag = true)]
 pub(crate) struct ApplyArgs {
-    /// The layout version that the plan showed
+    /// Layout version shown by `plan`
     #[arg(long, value_name = "V")]
     version: u64,
 
-    /// The id that the plan showed; if the staged changes are different now, nothing is applied
+    /// Plan id shown by `plan`; fail if the staged changes no longer match
     #[arg(long, value_name = "ID")]
     plan: Option<String>,
 
-    /// Apply the layout even if the change could not finish on its own, as the plan says
+    /// Apply even if the plan warns that the change would stall
     #[arg(long)]
     force: bool,
 
-    /// Apply the layout even if acknowledged writes may be lost with the dead nodes, as the plan
-    /// says. Never start these nodes again
+    /// Apply even if acknowledged writes on the dead nodes may be lost. Never restart these nodes
     #[arg(long)]
     accept_loss: bool,
 
@@ -48,7 +47,7 @@ pub(crate) struct ApplyArgs {
     #[command(flatten)]
     direct: DirectChangeArgs,
 
-    /// Wait until the change is done, as `progress --follow` does
+    /// Wait for the change to complete, like `progress --follow`
     #[arg(long)]
     follow: bool,
 
@@ -66,19 +65,19 @@ impl ApplyArgs {
             apply.override_buckets = self.override_buckets;
             if planned.is_empty() {
                 return Err(Failure::new(
-                    "nothing is staged: see quorate cluster --help",
+                    "no staged changes; see `quorate cluster --help`",
                 ));
             }
             if planned.effect.version != self.version {
                 return Err(Failure::new(format!(
-                    "the next layout has version {}, not {}: the cluster has changed since, so \
-                     look at the plan again",
+                    "layout version conflict: the next version is {}, not {}; run `quorate \
+                     cluster plan` again",
                     planned.effect.version, self.version
                 )));
             }
             if self.plan.as_ref().is_some_and(|plan| *plan != planned.plan) {
                 return Err(Failure::new(
-                    "the staged changes differ from the plan: look at the plan again",
+                    "staged changes differ from the plan; run `quorate cluster plan` again",
                 ));
             }
             if !self.force && !planned.blockers.is_empty() {
@@ -94,8 +93,8 @@ impl ApplyArgs {
             }
             if !pending_cleanup.is_empty() && self.plan.is_none() {
                 return Err(Failure::new(format!(
-                    "this change would drop the buckets '{}' with their data. Review `quorate \
-                     cluster plan`, and pass its id with --plan",
+                    "this change would drop the buckets '{}' and their data; review `quorate \
+                     cluster plan` and pass its id with --plan",
                     pending_cleanup.join("', '")
                 )));
             }
@@ -108,12 +107,12 @@ impl ApplyArgs {
                 Format::Table => planned
                     .show_changes()
                     .and_then(|()| output::warnings(&planned.keyspace_warnings))
-                    .and_then(|()| output::line(&format!("Layout version {version} is chosen."))),
+                    .and_then(|()| output::line(&format!("Layout version {version} committed."))),
             };
             if let Err(failure) = staged.remove_applied(&client).await {
                 output::remark(&format!(
-                    "the staged changes were applied but are still listed as staged ({failure}): \
-                     remove them with quorate cluster revert"
+                    "layout applied, but failed to clear the staged changes: {failure}; run \
+                     `quorate cluster revert`"
                 ));
             }
             dropped?;
@@ -124,7 +123,7 @@ impl ApplyArgs {
             match format {
                 Format::Json => output::json(&json!({ "version": version })),
                 Format::Table => {
-                    output::remark("Watch it with: quorate cluster progress --follow");
+                    output::remark("To monitor progress, run: quorate cluster progress --follow");
                     Ok(())
                 }
             }
@@ -142,8 +141,8 @@ async fn drop_buckets(client: &Client, names: &[String]) -> Result<(), Failure> 
         });
         client.call(request, None).await.map_err(|error| {
             Failure::new(format!(
-                "the layout is applied, but dropping bucket '{name}' failed: {error}. Drop the \
-                 buckets that `quorate cluster progress` names"
+                "layout applied, but failed to drop bucket '{name}': {error}; drop the buckets \
+                 listed by `quorate cluster progress`"
             ))
         })?;
         output::remark(&format!("Dropped bucket '{name}'."));

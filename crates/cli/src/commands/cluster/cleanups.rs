@@ -8,8 +8,8 @@ use quorate_report::{Warning, WarningCode};
 use quorate_ring::{Layout, NodeId, Partition};
 
 /// One warning for each node that gains vnodes in `next` while it deletes others, or is about to.
-/// Such a node counts if it joins, or if `next` alters a set. An alteration can give a partition
-/// back to a majority of its replicas at once.
+/// Such a node counts if it joins, or if `next` alters a keyspace. An alteration can give a
+/// partition back to a majority of its replicas at once.
 pub(super) fn unfinished_cleanups(
     known: &KnownLayouts,
     next: &Layout,

@@ -18,20 +18,18 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// Declare nodes dead during a layout change, so that the change continues without them
+/// Declare nodes dead to unblock a layout change
 ///
-/// A layout change waits for every node that it concerns. If a node is only down, bring it back.
-/// This command is for nodes that will never return. It replaces the change in progress by a change
-/// to the same layout without these nodes. If no change is in progress, stage the removal instead:
-/// `leave NODE --dead`, or `replace OLD NEW --dead`.
+/// A layout change waits for all affected nodes. Use this command only for permanently lost nodes.
+/// It replaces the change in progress with one that excludes them. If no change is in progress,
+/// stage the removal instead: `leave NODE --dead` or `replace OLD NEW --dead`.
 #[derive(clap::Args)]
 pub(crate) struct DeclareDeadArgs {
-    /// The names of the dead nodes or machines
+    /// Dead nodes or machines
     #[arg(required = true)]
     nodes: Vec<String>,
 
-    /// Continue even if acknowledged writes may be lost with these nodes. Never start these nodes
-    /// again
+    /// Proceed even if acknowledged writes on these nodes may be lost. Never restart these nodes
     #[arg(long)]
     accept_loss: bool,
 
@@ -51,8 +49,8 @@ impl DeclareDeadArgs {
             let live = known.live.clone();
             if live.changes.is_empty() {
                 return Err(Failure::new(
-                    "no change is in progress: stage one with quorate cluster leave NODE --dead, \
-                     or replace OLD NEW --dead",
+                    "no layout change in progress; use `quorate cluster leave NODE --dead` or \
+                     `quorate cluster replace OLD NEW --dead`",
                 ));
             }
             let status = client.status().await.map_err(Failure::new)?;
@@ -62,13 +60,13 @@ impl DeclareDeadArgs {
                 let nodes = named_now(&known, &all, name);
                 if nodes.is_empty() {
                     return Err(Failure::NotFound(format!(
-                        "there is no node or machine named {name} in this change"
+                        "node or machine not found in this layout change: {name}"
                     )));
                 }
                 for node in nodes {
                     if status.nodes.iter().any(|told| told.id == node.id.0) {
                         return Err(Failure::new(format!(
-                            "{} answers, so it is not dead: nothing was changed",
+                            "cannot declare {} dead: still reachable; nothing was changed",
                             node.name
                         )));
                     }
@@ -106,7 +104,7 @@ impl DeclareDeadArgs {
             }
             output::warnings(&reverted)?;
             output::line(&format!(
-                "The change goes on without {}, to layout version {version}.",
+                "Layout change continues without {} (target version {version}).",
                 self.nodes.join(", ")
             ))
         })

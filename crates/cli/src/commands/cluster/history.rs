@@ -14,10 +14,9 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// Show past layouts, since when each was in force, and what changed with it
+/// Show the layout history
 ///
-/// The answering node remembers up to a hundred layouts. A node that joined later does not know the
-/// earlier ones.
+/// Each node retains up to 100 layouts, and has no history from before it joined.
 #[derive(clap::Args)]
 pub(crate) struct HistoryArgs {
     #[command(flatten)]
@@ -64,7 +63,7 @@ impl HistoryArgs {
                 }))
             }
             Format::Table => {
-                let mut table = output::table(&["VERSION", "SINCE", "NODES", "WHAT CHANGED"]);
+                let mut table = output::table(&["VERSION", "SINCE", "NODES", "CHANGES"]);
                 for (past, what) in rows {
                     table.add_row([
                         past.version.to_string(),
@@ -89,7 +88,7 @@ fn since(seconds: u64) -> String {
     }
 }
 
-/// Describes the keyspaces whose replication differs between two layouts. A set that has no
+/// Describes the keyspaces whose replication differs between two layouts. A keyspace that has no
 /// buckets any more is shown by its id.
 fn describe_alterations(
     before: &LayoutHistoryEntry,
@@ -138,7 +137,7 @@ fn describe_changes<'a>(
                     what.push(format!("zone {}", node.zone));
                 }
                 if (&old.quic, &old.http) != (&node.quic, &node.http) {
-                    what.push("other addresses".to_owned());
+                    what.push("addresses changed".to_owned());
                 }
                 words.push(format!("{}: {}", node.name, what.join(", ")));
             }

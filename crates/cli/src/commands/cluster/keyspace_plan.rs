@@ -1,4 +1,4 @@
-//! What a layout change does to keyspaces and their buckets.
+//! The effects of a layout change on keyspaces and their buckets.
 
 use quorate_protocol::{BucketDescription, ClusterStatus, KnownLayouts, NamedKeyspace, Quorum};
 use quorate_report::{KeyspaceDiff, Warning, WarningCode, group_in_order};
@@ -48,7 +48,7 @@ impl LayoutTransition<'_> {
         self.alterations.iter().any(|one| one.keyspace == *set)
     }
 
-    /// The effect on a set. `buckets` has all buckets of the cluster.
+    /// The effect on a keyspace. `buckets` has all buckets of the cluster.
     pub(super) fn plan(
         &self,
         named: &NamedKeyspace,
@@ -111,9 +111,9 @@ impl KeyspacePlan {
         if self.after.name != DEFAULT_KEYSPACE_NAME {
             names
         } else if names.is_empty() {
-            "all buckets that were never created".to_owned()
+            "all implicitly created buckets".to_owned()
         } else {
-            format!("{names}, and all buckets that were never created")
+            format!("{names}, and all implicitly created buckets")
         }
     }
 
@@ -121,7 +121,7 @@ impl KeyspacePlan {
     fn lost_overlap(&self, bucket: &BucketDescription) -> Option<Warning> {
         let (r, w): (Quorum, Quorum) = (bucket.r.parse().ok()?, bucket.w.parse().ok()?);
         let (before, after) = (&self.before.replicas, &self.after.replicas);
-        // `last_regions` warns about a set without copies.
+        // `last_regions` warns about a keyspace without copies.
         let is_lost = after.total() > 0 && overlap(r, w, before) && !overlap(r, w, after);
         // `effects_on_clients` warns about local quorums, once for the whole set.
         let is_local = matches!((r, w), (Quorum::Local, Quorum::Local));
@@ -144,7 +144,7 @@ impl KeyspacePlan {
         })
     }
 
-    /// Warns if the set goes down to one copy in total.
+    /// Warns if the keyspace goes down to one copy in total.
     fn single_copy(&self) -> Option<Warning> {
         let locks = if self.after.consistency.is_linearizable() {
             " and may grant a lock twice"
@@ -163,7 +163,7 @@ impl KeyspacePlan {
         })
     }
 
-    /// Says what goes to each region that the set gains.
+    /// Says what goes to each region that the keyspace gains.
     fn added_regions(&self, next: &Layout, moves: &KeyspaceDiff) -> Vec<Warning> {
         let (name, mut warnings) = (&self.after.name, Vec::new());
         let (before, after) = (
@@ -192,7 +192,7 @@ impl KeyspacePlan {
         warnings
     }
 
-    /// What an added region means for clients. Each text follows the words "In keyspace NAME,".
+    /// The effects of an added region on clients. Each text follows "In keyspace NAME,".
     fn effects_on_clients(&self) -> Vec<(WarningCode, String)> {
         let (before, after) = (
             self.before.replicas.regions(),
@@ -217,7 +217,7 @@ impl KeyspacePlan {
         effects
     }
 
-    /// Names each region that leaves the set, but stays in the cluster.
+    /// Names each region that leaves the keyspace, but stays in the cluster.
     fn removed_regions(&self, next: &Layout) -> Vec<Warning> {
         let mut regions = self.before.replicas.regions();
         regions.retain(|r| next.machines(r) > 0 && !self.after.replication.covers(r));
@@ -257,7 +257,8 @@ impl KeyspacePlan {
         })
     }
 
-    /// Warns if the set keeps none of its regions, so that joint quorums span the old and new ones.
+    /// Warns if the keyspace keeps none of its regions, so that joint quorums span the old and new
+    /// ones.
     fn joint_quorums(&self, next: &Layout) -> Option<Warning> {
         let (before, after) = (
             self.before.replicas.regions(),
@@ -327,8 +328,8 @@ fn overlap(r: Quorum, w: Quorum, copies: &RegionReplicaCounts) -> bool {
     share_a_region || size(r) + size(w) > copies.total()
 }
 
-/// Why nodes refuse to alter a set, if one of its buckets has a numeric quorum that the next layout
-/// can never meet. The text is a part of a sentence.
+/// Why nodes refuse to alter a keyspace, if one of its buckets has a numeric quorum that the next
+/// layout can never meet. The text is a part of a sentence.
 pub(super) fn impossible_quorum(
     set: &Keyspace,
     next: &Layout,
@@ -341,8 +342,8 @@ pub(super) fn impossible_quorum(
                 && text.parse::<usize>().is_ok_and(|count| count > replicas)
             {
                 return Some(format!(
-                    "bucket '{}' has {property}={text}, and the keyspace '{}' would have \
-                     {replicas} replicas of each key",
+                    "bucket '{}' has {property}={text}, but keyspace '{}' would have only \
+                     {replicas} replicas",
                     bucket.name, bucket.keyspace
                 ));
             }
@@ -383,7 +384,7 @@ pub(super) mod tests {
         }
     }
 
-    /// The plan if `us` joins `eu`. The set has 1 MiB, in a bucket with `r=2` and `w=2`.
+    /// The plan if `us` joins `eu`. The keyspace has 1 MiB, in a bucket with `r=2` and `w=2`.
     fn plan_text(named: NamedKeyspace, to: Option<Replication>) -> String {
         let current = Layout::first(ClusterId(1), LayoutSpec::new(1, nodes(&["eu"]))).unwrap();
         let set = named.keyspace.clone();

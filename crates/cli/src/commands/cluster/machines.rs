@@ -75,7 +75,7 @@ pub(super) fn describe<'a>(
     let machines = MachineMap::of(members.iter().chain(joining));
     let machine_summary = |change: &StagedChange| match change {
         StagedChange::Join { node } => format!(
-            "joins in region {}, zone {}, weight {} for each node",
+            "joins in region {}, zone {}, weight {} per node",
             node.region, node.zone, node.weight
         ),
         change => change.describe(),

@@ -29,11 +29,11 @@ pub(crate) use stage::stage_with;
 use crate::failure::Failure;
 use crate::output::Format;
 
-/// Change the nodes of the cluster, and follow the change
+/// Manage cluster membership and topology
 ///
-/// Stage one or more changes (join, leave, replace, weight, place, or `quorate keyspace alter`),
-/// look at the plan (plan), and apply them (apply). Nothing moves before that, and staged changes
-/// can be removed (revert). While data moves, the cluster keeps serving requests.
+/// Stage one or more changes (join, leave, replace, weight, relocate, or `quorate keyspace alter`),
+/// review them (plan), then commit (apply) or discard them (revert). No data moves until they are
+/// applied. The cluster stays online while it rebalances.
 #[derive(clap::Args)]
 pub(crate) struct ClusterAdminArgs {
     #[command(subcommand)]

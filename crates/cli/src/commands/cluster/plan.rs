@@ -34,7 +34,7 @@ use crate::runtime;
 /// come first, and the table has one line per machine. This command changes nothing.
 #[derive(clap::Args)]
 pub(crate) struct PlanArgs {
-    /// Show a line for each node, even if machines have several nodes
+    /// Show one row per node instead of per machine
     #[arg(long)]
     nodes: bool,
 
@@ -144,8 +144,8 @@ pub(super) async fn planned(
     let next = next_layout(&current, &apply).await;
     let next = next.map_err(|error| {
         Failure::new(format!(
-            "the staged changes do not result in a valid layout: {error}. Remove some of them with \
-             `quorate cluster revert`"
+            "staged changes produce an invalid layout: {error}; discard changes with `quorate \
+             cluster revert`"
         ))
     })?;
     warnings.extend(node_warnings(&current, &next, &apply));
@@ -254,7 +254,7 @@ fn as_bytes(apply: &ApplyLayoutRequest) -> Result<Vec<u8>, Failure> {
     serde_json::to_vec(&parts).map_err(Failure::new)
 }
 
-/// Lists the nodes that the change would wait for, and nodes that are declared dead but answer.
+/// Lists the nodes that the change would wait for, and reachable nodes that are declared dead.
 pub(super) fn missing_nodes(
     live: &LiveLayouts,
     apply: &ApplyLayoutRequest,
@@ -439,9 +439,9 @@ fn table(nodes: &[PlannedNode], by_machine: bool) -> String {
         "ZONE",
         "WEIGHT",
         "PARTITIONS",
-        "THEN",
-        "GAINS",
-        "LOSES",
+        "AFTER",
+        "ADDED",
+        "REMOVED",
         "BYTES",
     ]);
     let name = |node: &PlannedNode| {
@@ -498,10 +498,10 @@ impl StagedPlan {
 
     fn show(&self, each_node: bool) -> Result<(), Failure> {
         if self.is_empty() {
-            output::line("Nothing is staged.")?;
+            output::line("No staged changes.")?;
             output::remark(
-                "Stage something with: quorate cluster join|leave|replace|weight|place, or quorate \
-                 keyspace alter",
+                "To stage a change, run: quorate cluster join|leave|replace|weight|relocate, or \
+                 quorate keyspace alter",
             );
             return Ok(());
         }
@@ -516,10 +516,10 @@ impl StagedPlan {
         output::line("")?;
         output::lines(&table(nodes, is_grouped && !each_node))?;
         if !self.keyspaces.is_empty() {
-            output::line("A partition counts once on a node, for all keyspaces together.")?;
+            output::line("Partitions are counted once per node, across all keyspaces.")?;
         }
         output::lines(&format!(
-            "\n{} copies of partitions move, about {}: {} or more at the rate limits of the nodes.",
+            "\n{} partition replicas to move, about {} (at least {} at the current rate limits).",
             self.effect.partitions_moved,
             human_bytes(self.effect.bytes_moved),
             humantime::format_duration(Duration::from_secs(self.effect.seconds.max(1)))
@@ -528,11 +528,11 @@ impl StagedPlan {
             output::warnings(&self.warnings)?;
         }
         output::remark(&format!(
-            "\nDo it with: quorate cluster apply {}",
+            "\nTo apply, run: quorate cluster apply {}",
             self.apply_args
         ));
         if !self.is_direct {
-            output::remark("Take it back with: quorate cluster revert");
+            output::remark("To discard, run: quorate cluster revert");
         }
         Ok(())
     }

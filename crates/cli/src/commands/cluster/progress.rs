@@ -21,11 +21,11 @@ const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Show the progress of a layout change
 ///
-/// After the change, a line for each region that has left a keyspace says whether the database
-/// files and hints of its nodes still have records of it.
+/// After the change, shows the purge status (database files and hints) of each region that was
+/// removed from a keyspace.
 #[derive(clap::Args)]
 pub(crate) struct ProgressArgs {
-    /// Wait until the change is done, and regions have purged the keyspaces that they have left
+    /// Wait for the change and any keyspace purges to complete
     #[arg(long)]
     follow: bool,
 
@@ -66,9 +66,9 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
         "NAME",
         "CHANGE",
         "DONE",
-        "OF",
+        "TOTAL",
         "BOOTSTRAPPED",
-        "TO DROP",
+        "CLEANUP",
         "HINTS",
     ]);
     for row in rows(&progress.nodes) {
@@ -86,8 +86,8 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
         ));
     } else if !silent.is_empty() {
         remark(&format!(
-            "Start it again, with an empty data directory if its disk is gone. If it is \
-             permanently lost, let the change go on without it: quorate cluster declare-dead {}",
+            "Restart the node, with an empty data directory if its disk was lost. If the node \
+             is permanently lost, run: quorate cluster declare-dead {}",
             silent.join(" ")
         ));
     } else if let Some(unfinished) = progress.describe_unfinished() {
@@ -101,7 +101,7 @@ fn show_keyspace_purges(progress: &LayoutProgress) -> Result<(), Failure> {
     lines.iter().try_for_each(|line| output::line(line))
 }
 
-/// What `follow` waits for, in one line.
+/// A one-line summary of the work that `follow` waits for.
 fn describe_wait(progress: &LayoutProgress) -> String {
     let mut keyspace_purges = progress
         .keyspace_purges
@@ -115,8 +115,8 @@ fn describe_wait(progress: &LayoutProgress) -> String {
     }
 }
 
-/// The rows of the table. A machine has one row, unless its nodes have different parts in the
-/// change, or only some of them answer.
+/// The table rows: one per machine, unless its nodes differ in their role in the change or in
+/// reachability.
 fn rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
     let machines = MachineMap::new(nodes.iter().map(|node| (&*node.name, &*node.machine)));
     let row = |group: &[&NodeProgress]| {
@@ -168,7 +168,7 @@ pub(super) async fn follow(
         match read_progress(client).await {
             Ok(progress) => {
                 lost_since = None;
-                // The node that answers may not know the new version yet.
+                // The responding node may not know the new version yet.
                 let is_known = progress.version >= version;
                 let is_over = matches!(progress.stage, LayoutStage::Done | LayoutStage::Dropping);
                 if is_known
@@ -186,7 +186,7 @@ pub(super) async fn follow(
                         return output::json(&progress);
                     }
                     output::line(&format!(
-                        "Layout version {} is in force; this command waited {:.0} s.",
+                        "Layout version {} is active (waited {:.0} s).",
                         progress.version,
                         began.elapsed().as_secs_f64()
                     ))?;
@@ -208,7 +208,7 @@ pub(super) async fn follow(
             // A single failure is ignored, because nodes start and stop during a layout change.
             Err(failure) => {
                 if lost_since.is_none() {
-                    let line = format!("    cannot read the progress, retrying: {failure}");
+                    let line = format!("    failed to fetch progress, retrying: {failure}");
                     match &bar {
                         Some(bar) => bar.suspend(|| remark(&line)),
                         None => remark(&line),

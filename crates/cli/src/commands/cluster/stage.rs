@@ -17,20 +17,20 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
-const NEXT: &str = "Nothing has moved yet. See what it means with: quorate cluster plan";
+const NEXT: &str = "To review the staged changes, run: quorate cluster plan";
 
-/// Stage that nodes or machines join
+/// Stage the addition of nodes or machines
 ///
-/// `quorate enroll` wrote FILE: NAME/node.json for a node, or NAME.json for all nodes of a machine.
-/// NAME is enough if that file is next to client.toml. The nodes should run already, so that they
-/// can receive data as soon as the change is applied.
+/// FILE is created by `quorate enroll`: NAME/node.json for a node, or NAME.json for a machine. NAME
+/// is enough if that file is next to client.toml. Start the nodes first, so that they can receive
+/// data as soon as the change is applied.
 #[derive(clap::Args)]
 pub(crate) struct JoinArgs {
-    /// The names or description files of the nodes or machines
+    /// Nodes or machines to add, by name or description file
     #[arg(value_name = "NAME|FILE", required = true)]
     files: Vec<PathBuf>,
 
-    /// The capacity of each node relative to the others, instead of the value in the file
+    /// Relative capacity per node; overrides the value in the file
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     weight: Option<u32>,
 
@@ -55,16 +55,15 @@ impl JoinArgs {
     }
 }
 
-/// Stage that nodes or machines leave
+/// Stage the removal of nodes or machines
 #[derive(clap::Args)]
 pub(crate) struct LeaveArgs {
-    /// The names of the nodes or machines
+    /// Nodes or machines to remove
     #[arg(value_name = "NODE", required = true)]
     names: Vec<String>,
 
-    /// The node and its data are permanently lost: the change does not wait for it. Never use
-    /// this for a node that may come back with its data; if such a node starts again, it learns
-    /// that it has left
+    /// Treat the node as permanently lost and do not wait for it. Never use this for a node that
+    /// may return with its data: it will no longer be a member
     #[arg(long)]
     dead: bool,
 
@@ -86,17 +85,17 @@ impl LeaveArgs {
     }
 }
 
-/// Stage that a new node or machine replaces another
+/// Stage the replacement of a node or machine
 #[derive(clap::Args)]
 pub(crate) struct ReplaceArgs {
-    /// The name of the node or machine that leaves
+    /// Node or machine to replace
     old: String,
 
-    /// The name or description file of the new node or machine, as for `join`
+    /// Replacement node or machine, by name or description file
     #[arg(value_name = "NAME|FILE")]
     new: PathBuf,
 
-    /// The old node is permanently lost, as for `leave`
+    /// Treat the old node as permanently lost, like `leave --dead`
     #[arg(long)]
     dead: bool,
 
@@ -124,7 +123,7 @@ impl ReplaceArgs {
                 node.weight = old.weight;
                 if node.name == old.name {
                     return Err(Failure::new(format!(
-                        "{} cannot replace itself: enroll the new node under another name",
+                        "{} cannot replace itself; enroll the new node under another name",
                         old.name
                     )));
                 }
@@ -139,13 +138,13 @@ impl ReplaceArgs {
     }
 }
 
-/// Stage another weight for a node, or for each node of a machine
+/// Stage a weight change for a node, or for all nodes on a machine
 #[derive(clap::Args)]
 pub(crate) struct WeightArgs {
-    /// The name of the node or machine
+    /// Node or machine name
     node: String,
 
-    /// Its capacity relative to the others, at least 1
+    /// Relative capacity (at least 1)
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     weight: u32,
 
@@ -169,26 +168,25 @@ impl WeightArgs {
     }
 }
 
-/// Stage another region, zone or machine for a node
+/// Stage a move to another region, zone or machine
 ///
-/// All nodes of a machine are in the same zone. So without --machine, the change is staged for all
-/// nodes on the node's machine.
+/// All nodes on a machine share a zone, so without --machine the change applies to all of them.
 #[derive(clap::Args)]
 #[group(required = true, multiple = true, id = "where", args = ["region", "zone", "machine"])]
 pub(crate) struct PlacementArgs {
-    /// The name of the node or machine
+    /// Node or machine name
     node: String,
 
-    /// The new region
+    /// New region
     #[arg(long)]
     region: Option<String>,
 
-    /// The new zone: the node's failure domain within the region
+    /// New zone (failure domain within the region)
     #[arg(long)]
     zone: Option<String>,
 
-    /// The machine on which the node runs: copies of a key never share a machine. A machine with
-    /// only one node has the name of this node, unless you give it another one
+    /// New machine; replicas of a key never share a machine. A single-node machine is named after
+    /// its node by default
     #[arg(long)]
     machine: Option<String>,
 
@@ -219,10 +217,10 @@ impl PlacementArgs {
     }
 }
 
-/// Remove staged changes, all of them or those of some nodes or keyspaces
+/// Discard staged changes
 #[derive(clap::Args)]
 pub(crate) struct RevertArgs {
-    /// The names of the nodes, machines or keyspaces [default: all]
+    /// Nodes, machines or keyspaces whose changes to discard [default: all]
     names: Vec<String>,
 
     #[command(flatten)]
@@ -245,14 +243,14 @@ impl RevertArgs {
                 if StagedChanges::revert(&client, &name).await? {
                     reverted.push(name);
                 } else if !is_all {
-                    return Err(Failure::NotFound(format!("nothing is staged for {name}")));
+                    return Err(Failure::NotFound(format!("no staged changes for {name}")));
                 }
             }
             Ok(reverted)
         })?;
         match format {
             Format::Json => output::json(&json!({ "reverted": reverted })),
-            Format::Table if reverted.is_empty() => output::line("Nothing was staged."),
+            Format::Table if reverted.is_empty() => output::line("No staged changes."),
             Format::Table => output::line(&format!("Removed: {}.", reverted.join(", "))),
         }
     }
@@ -304,21 +302,21 @@ pub(super) fn check_is_new(known: &KnownLayouts, node: &NodeSpec) -> Result<(), 
     let newest = known.live.newest();
     if let Some(other) = newest.node(node.id) {
         return Err(Failure::new(format!(
-            "node {} is in the layout already, as {}",
+            "node {} is already in the layout as {}",
             node.id.0, other.name
         )));
     }
     if newest.node_by_name(&node.name).is_some() {
         return Err(Failure::new(format!(
-            "a node named {} is in the layout already: enroll this one under another name",
+            "node name {} is already in use; enroll the node under another name",
             node.name
         )));
     }
     let mut past = known.history.iter().flat_map(|past| &past.nodes);
     if let Some(other) = past.find(|old| old.id == node.id && old.name != node.name) {
         return Err(Failure::new(format!(
-            "{} was node {} of this cluster, and ids are never reused: enroll this node again to \
-             get a new id",
+            "{} has retired node id {}, which cannot be reused; re-enroll the node to get a new \
+             id",
             other.name, node.id.0
         )));
     }
@@ -334,7 +332,7 @@ async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Fail
     if found.is_empty() {
         let names: Vec<&str> = newest.nodes().iter().map(|n| n.name.as_str()).collect();
         return Err(Failure::NotFound(format!(
-            "there is no node or machine named {name} in the layout: it has {}",
+            "node or machine not found: {name} (available: {})",
             MachineMap::of(newest.nodes()).names(&names).join(", ")
         )));
     }
@@ -342,8 +340,8 @@ async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Fail
     let members: Vec<NodeSpec> = members.cloned().collect();
     if members.is_empty() {
         return Err(Failure::new(format!(
-            "{name} is leaving already. If it is permanently lost, let the change continue without \
-             it: quorate cluster declare-dead {name}"
+            "{name} is already leaving; if it is permanently lost, run `quorate cluster \
+             declare-dead {name}`"
         )));
     }
     Ok(members)

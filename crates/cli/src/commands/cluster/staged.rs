@@ -56,7 +56,7 @@ impl DirectChangeArgs {
             let nodes = named_now(known, known.live.newest().nodes(), name);
             if nodes.is_empty() {
                 return Err(Failure::NotFound(format!(
-                    "there is no node or machine named {name} in the layout"
+                    "node or machine not found: {name}"
                 )));
             }
             for node in nodes {
@@ -117,8 +117,8 @@ pub(super) fn read_nodes(path: &Path) -> Result<Vec<NodeSpec>, Failure> {
     };
     let nodes = nodes.map_err(|error| {
         Failure::new(format!(
-            "{} does not describe a node ({error}): pass the path of the node.json or MACHINE.json \
-             that `quorate enroll` wrote",
+            "invalid node description {}: {error}; pass the node.json or MACHINE.json generated \
+             by `quorate enroll`",
             path.display()
         ))
     })?;
@@ -153,7 +153,7 @@ impl StagedChanges {
         Ok(staged)
     }
 
-    /// Fails if an alteration is staged for a set that no longer has buckets.
+    /// Fails if an alteration is staged for a keyspace that no longer has buckets.
     pub(super) fn check_keyspaces_exist(&self, sets: &[NamedKeyspace]) -> Result<(), Failure> {
         for (name, change) in &self.changes {
             if let StagedChange::Alter(alteration) = change
@@ -161,8 +161,8 @@ impl StagedChanges {
             {
                 let name = name.strip_prefix(STAGED_KEYSPACE_PREFIX).unwrap_or(name);
                 return Err(Failure::new(format!(
-                    "cannot apply the staged change of keyspace {name}: the set no longer has \
-                     buckets. Remove the change with `quorate cluster revert {name}`"
+                    "cannot apply staged change: keyspace {name} no longer has buckets; run \
+                     `quorate cluster revert {name}`"
                 )));
             }
         }
@@ -185,12 +185,13 @@ impl StagedChanges {
         let argument = name.strip_prefix(STAGED_KEYSPACE_PREFIX).unwrap_or(&name);
         let mut changes = Vec::new();
         for sibling in &found.siblings {
-            let change: StagedChange = serde_json::from_slice(&sibling.value.data).map_err(|error| {
-                Failure::new(format!(
-                    "the staged data for {name} is not a valid change ({error}): remove it with \
-                     `quorate cluster revert {argument}`"
-                ))
-            })?;
+            let change: StagedChange =
+                serde_json::from_slice(&sibling.value.data).map_err(|error| {
+                    Failure::new(format!(
+                        "invalid staged change for {name}: {error}; run `quorate cluster revert \
+                     {argument}`"
+                    ))
+                })?;
             changes.push(change);
         }
         self.contexts.insert(name.clone(), found.context);
@@ -198,8 +199,8 @@ impl StagedChanges {
         let [change] = &changes[..] else {
             let all: Vec<String> = changes.iter().map(StagedChange::describe).collect();
             return Err(Failure::new(format!(
-                "two operators have staged different changes of {name} at the same time ({}): \
-                 stage one of them again, or remove both with `quorate cluster revert {argument}`",
+                "conflicting staged changes for {name} ({}); restage one, or discard both with \
+                 `quorate cluster revert {argument}`",
                 all.join("; ")
             )));
         };
@@ -226,7 +227,10 @@ impl StagedChanges {
             if let Some(before) =
                 before.filter(|before| *before != change && !change.includes(before))
             {
-                replaced.push(format!("instead of: {name} {}", before.describe()));
+                replaced.push(format!(
+                    "replaces staged change: {name} {}",
+                    before.describe()
+                ));
             }
             staged.changes.insert(name.clone(), change.clone());
             merged.push((name, change));
@@ -234,17 +238,15 @@ impl StagedChanges {
         let apply = apply_staged(&staged.changes, current).map_err(Failure::new)?;
         let next = next_layout(current, &apply).await;
         let next = next.map_err(|error| {
-            Failure::new(format!(
-                "the result is not a valid layout: {error}; nothing was staged"
-            ))
+            Failure::new(format!("invalid layout: {error}; nothing was staged"))
         })?;
         for (_, change) in &merged {
             if !override_buckets && let StagedChange::Alter(alteration) = change {
                 let buckets = all_buckets(client).await?;
                 if let Some(why) = impossible_quorum(&alteration.set, &next, &buckets) {
                     return Err(Failure::new(format!(
-                        "{why}: lower the quorum first, or use --override-buckets; nothing was \
-                         staged"
+                        "{why} (nothing was staged); lower the quorum first, or use \
+                         --override-buckets"
                     )));
                 }
             }
@@ -260,8 +262,8 @@ impl StagedChanges {
             put.await.map_err(|error| match at {
                 0 => Failure::of_request(&error),
                 _ => Failure::new(format!(
-                    "staged {at} of {} changes, but not that {name} {}: {error}. Repeat the \
-                     command, or remove the changes with `quorate cluster revert`",
+                    "staged {at} of {} changes, failed at '{name} {}': {error}; retry, or run \
+                     `quorate cluster revert`",
                     merged.len(),
                     change.describe(),
                 )),

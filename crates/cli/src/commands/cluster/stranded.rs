@@ -10,9 +10,9 @@ use quorate_ring::{Alteration, NodeSpec, Replication};
 
 use crate::commands::keyspace::description::regions_text;
 
-/// If `apply` declares nodes dead and leaves a set without nodes, adds an alteration back to the
-/// latest live replication that has nodes. Returns a warning for each such set. Sets that `apply`
-/// already alters are left as they are.
+/// If `apply` declares nodes dead and leaves a keyspace without nodes, adds an alteration back to
+/// the latest live replication that has nodes. Returns a warning for each such set. Sets that
+/// `apply` already alters are left as they are.
 pub(super) fn revert_stranded_keyspaces(
     known: &KnownLayouts,
     apply: &mut ApplyLayoutRequest,

@@ -15,21 +15,21 @@ use crate::runtime;
 /// setting to each other at once, and repeat it within seconds if a message is lost.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Stop moving data during layout changes, until `resume`
+/// Pause rebalancing
 ///
-/// Both layouts stay live, so no data is lost. The change only takes longer. The pause also applies
-/// to later changes.
+/// Both layouts stay live, so no data is lost. The pause also applies to later layout changes,
+/// until `resume`.
 #[derive(clap::Args)]
 pub(crate) struct PauseArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
 }
 
-/// Continue to move data, or change the rate
+/// Resume rebalancing, or change its rate limit
 #[derive(clap::Args)]
 pub(crate) struct ResumeArgs {
-    /// Maximum rate at which each node receives data, in bytes per second, such as 5000000
-    /// [default: stream_bytes_per_second or anti_entropy_bytes_per_second of each node]
+    /// Inbound rate limit per node, in bytes per second [default: each node's
+    /// stream_bytes_per_second or anti_entropy_bytes_per_second]
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
     bytes_per_second: Option<u64>,
 
@@ -72,8 +72,8 @@ fn set(cluster: &ClusterArgs, bytes: Option<u64>, format: Format) -> Result<(), 
             }
             if began.elapsed() > TIMEOUT {
                 return Err(Failure::new(
-                    "the setting was changed, but not all nodes use it yet: check with quorate \
-                     cluster progress",
+                    "setting changed, but not yet applied on all nodes; check `quorate cluster \
+                     progress`",
                 ));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -90,11 +90,11 @@ fn set(cluster: &ClusterArgs, bytes: Option<u64>, format: Format) -> Result<(), 
 
 fn describe(throttle: BootstrapThrottle) -> String {
     match throttle.bytes_per_second {
-        Some(0) => "Paused: no data moves until quorate cluster resume.".to_owned(),
+        Some(0) => "Paused rebalancing. To resume, run: quorate cluster resume".to_owned(),
         Some(bytes) => format!(
-            "Resumed: each node receives up to {} per second.",
+            "Resumed rebalancing at up to {}/s per node.",
             human_bytes(bytes)
         ),
-        None => "Resumed: each node uses the rate of its configuration.".to_owned(),
+        None => "Resumed rebalancing at each node's configured rate.".to_owned(),
     }
 }

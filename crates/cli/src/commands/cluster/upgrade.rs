@@ -13,11 +13,10 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// Turn on what the new version adds, as the last step of an update
+/// Finalize a rolling upgrade by raising the feature level
 ///
-/// Nodes of the previous version cannot read what this turns on. So the command is rejected until
-/// all nodes run the new version. After it, the previous version cannot be installed again. No data
-/// moves.
+/// Enables features that the previous version does not support, so all nodes must run the new
+/// version. Downgrading is not possible afterwards. No data moves.
 #[derive(clap::Args)]
 pub(crate) struct UpgradeArgs {
     #[command(flatten)]
@@ -39,8 +38,8 @@ impl UpgradeArgs {
                         output::json(&json!({ "feature_level": newest.feature_level() }))
                     }
                     Format::Table => output::line(&format!(
-                        "Nothing to do: the cluster has feature level {}, the newest that its \
-                         nodes know. If you have just installed a new version, restart the nodes \
+                        "Nothing to do: the cluster is at feature level {}, the highest its \
+                         nodes support. If you just installed a new version, restart the nodes \
                          first.",
                         newest.feature_level()
                     )),
@@ -63,7 +62,7 @@ impl UpgradeArgs {
             progress::follow(&self.cluster, &client, version, format).await?;
             match format {
                 Format::Json => Ok(()),
-                Format::Table => output::line(&format!("The cluster has feature level {level}.")),
+                Format::Table => output::line(&format!("Cluster is now at feature level {level}.")),
             }
         })
     }
@@ -76,7 +75,7 @@ fn common_feature_level(newest: &Layout, status: &ClusterStatus) -> Result<u32, 
         let told = status.nodes.iter().find(|told| told.id == spec.id.0);
         nodes.push(told.ok_or_else(|| {
             Failure::new(format!(
-                "{} does not respond, so it is not known which version it runs: start it first",
+                "cannot determine the version of {}: node unreachable; start it first",
                 spec.name
             ))
         })?);
@@ -89,7 +88,7 @@ fn common_feature_level(newest: &Layout, status: &ClusterStatus) -> Result<u32, 
     match new.first().filter(|_| !old.is_empty()) {
         None => Ok(level),
         Some(new) => Err(Failure::new(format!(
-            "an earlier version still runs on {}: install version {} there, and restart it",
+            "an older version is still running on {}; install version {} and restart",
             old.join(", "),
             new.release
         ))),

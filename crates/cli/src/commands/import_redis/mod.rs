@@ -36,10 +36,10 @@ const FOR_FILES: [&str; 4] = ["from", "dirs", "bucket", "skip_invalid"];
 
 /// The options of an import from Redis.
 #[derive(clap::Args)]
-#[command(next_help_heading = "From Redis or Valkey")]
+#[command(next_help_heading = "Redis and Valkey options")]
 pub(crate) struct RedisImportArgs {
-    /// The server: redis://[USER@]HOST[:PORT][/DATABASE], or rediss:// for TLS. Without a database,
-    /// all are copied. The variable REDISCLI_AUTH has the password, unless the URL has one
+    /// Source URL: redis://[USER@]HOST[:PORT][/DATABASE], or rediss:// for TLS. Imports all
+    /// databases unless one is specified. The password is read from the URL or REDISCLI_AUTH
     #[allow(rustdoc::broken_intra_doc_links, reason = "a help text")]
     #[arg(
         id = "url",
@@ -49,16 +49,15 @@ pub(crate) struct RedisImportArgs {
     )]
     pub(crate) url: Option<String>,
 
-    /// Write nothing. List the keys that do not fit, and the commands of the server's clients that
-    /// Quorate would reject. This needs no cluster
+    /// Dry run: list incompatible keys and unsupported commands in use. Does not require a cluster
     #[arg(long, requires = "url", conflicts_with_all = FOR_FILES, conflicts_with = "overwrite")]
     check: bool,
 
-    /// Allow buckets that have keys, and replace the keys that differ
+    /// Allow non-empty buckets and overwrite keys that differ
     #[arg(long, requires = "url", conflicts_with_all = FOR_FILES)]
     overwrite: bool,
 
-    /// Also delete the keys that the server lacks: in the database of the URL, or else in all 16
+    /// Delete keys missing from the source, in the URL's database or else in all 16
     #[arg(long, requires = "overwrite", conflicts_with_all = FOR_FILES, conflicts_with = "check")]
     delete: bool,
 
@@ -105,8 +104,8 @@ impl RedisImportArgs {
         let beyond = databases.split_off(&DATABASES.into());
         if self.delete && databases.is_empty() {
             return Err(Failure::new(
-                "the server has no keys to copy, so --delete would only delete: check its address \
-                 and the database. Nothing was written",
+                "source has no keys, so --delete would remove all data (nothing was written); \
+                 check the address and database",
             ));
         }
         let commands = self.check.then(|| source.commands()).transpose()?;
@@ -159,21 +158,25 @@ impl RedisImportArgs {
             let first = bucket.keys().r(Quorum::Majority).limit(1);
             let has_keys = !first.await.map_err(failed)?.is_empty();
             let why = if shown.kind != kind && (shown.created || has_keys) {
-                "has another kind than redis: drop it first"
+                "is not a Redis bucket; drop it first"
             } else if has_keys && !self.overwrite {
-                "has keys already: --overwrite replaces the ones that differ"
+                "is not empty; use --overwrite to replace keys that differ"
             } else {
                 let is_missing = shown.kind != kind || !shown.accepts_writes;
                 missing.extend(is_missing.then_some(name));
                 continue;
             };
-            let why = format!("bucket '{name}' {why}. Nothing was written");
+            let why = format!("import not started: bucket '{name}' {why}");
             return Err(Failure::new(why));
         }
         for name in missing {
             let created = create_bucket(client, &name, &[("kind".into(), kind.into())]).await;
-            let failed =
-                |error| Failure::new(format!("cannot create '{name}': {}", error_message(&error)));
+            let failed = |error| {
+                Failure::new(format!(
+                    "failed to create bucket '{name}': {}",
+                    error_message(&error)
+                ))
+            };
             if let Some(remark) = created.map_err(failed)? {
                 output::remark(&remark);
             }
@@ -245,7 +248,9 @@ impl Target {
             if !retries.wait_to_write(&error, client, bucket).await {
                 let key = output::escape(key);
                 let error = error_message(&error);
-                return Err(Failure::new(format!("'{key}' of '{bucket}': {error}")));
+                return Err(Failure::new(format!(
+                    "key '{key}' in bucket '{bucket}': {error}"
+                )));
             }
         }
     }
@@ -262,7 +267,7 @@ impl Target {
                 continue;
             }
             let name = bucket_of(number);
-            let failed = |error| Failure::new(format!("cannot list '{name}': {error}"));
+            let failed = |error| Failure::new(format!("failed to list bucket '{name}': {error}"));
             let bucket = self.client.bucket(&name);
             let shown = runtime.block_on(bucket.manage(BucketAction::Show));
             if shown.map_err(failed)?.kind != BucketKind::Redis.name() {

@@ -22,7 +22,7 @@ const PAGE_KEYS: usize = 1_000;
 /// The size of the values that are read together, in bytes. A larger value is read alone.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
-/// The assumed size of a value if the server does not tell it, in bytes.
+/// The assumed value size in bytes, if the server does not report it.
 const UNKNOWN_BYTES: usize = 64 << 10;
 
 /// The server needs less memory for an item than this many bytes plus twice its size.
@@ -36,7 +36,7 @@ struct TypeReader {
     length: &'static str,
     /// The command that returns all of the value, and its arguments after the key.
     read: (&'static str, &'static [&'static str]),
-    /// Turns the elements of that answer into a value.
+    /// Converts the elements of that reply to a value.
     build: fn(Vec<Bytes>) -> Option<RedisValue>,
 }
 
@@ -91,7 +91,7 @@ pub(super) struct Reader<'a> {
     /// Its number.
     database: u32,
     value_bytes_max: usize,
-    /// Redis 6 has no `PEXPIRETIME`, and tells only how much time is left.
+    /// Redis 6 has no `PEXPIRETIME`, and reports only the remaining TTL.
     has_absolute_times: bool,
     /// Some hosted servers reject `MEMORY USAGE`.
     tells_memory: bool,
@@ -159,14 +159,14 @@ impl Reader<'_> {
                 _ if to_text(&name).len() > KEY_BYTES_MAX => {
                     let (size, half) = (name.len(), KEY_BYTES_MAX / 2 - 1);
                     let why = format!(
-                        "the key has {size} bytes, and the limit is {KEY_BYTES_MAX}, or {half} if \
-                         it is not UTF-8 or begins with \\x"
+                        "key too long: {size} bytes (limit {KEY_BYTES_MAX}, or {half} if it is \
+                         not UTF-8 or starts with \\x)"
                     );
                     self.add(&name, ImportAction::Skip(why));
                 }
                 None => self.add(
                     &name,
-                    ImportAction::Skip(format!("Quorate has no type {named}")),
+                    ImportAction::Skip(format!("unsupported type: {named}")),
                 ),
                 Some(of_type) => keys.push(Key {
                     name,
@@ -208,7 +208,7 @@ impl Reader<'_> {
             let overhead = items * ITEM_OVERHEAD_BYTES_MAX + UNKNOWN_BYTES;
             let bytes_min = used.saturating_sub(overhead) / 2;
             if bytes_min > max {
-                let why = format!("the value takes {used} bytes of memory, and the limit is {max}");
+                let why = format!("value too large: {used} bytes in memory (limit {max})");
                 self.add(&key.name, ImportAction::Skip(why));
             } else {
                 fitting.push(key);
@@ -246,9 +246,9 @@ impl Reader<'_> {
                         let expires_ms = u64::try_from(*ms).ok().map(|ms| since_ms + ms);
                         self.work_for(key, value, expires_ms, checks_fields)?
                     }
-                    None => ImportAction::Skip("its type changed while it was read".to_owned()),
+                    None => ImportAction::Skip("key type changed during the read".to_owned()),
                 },
-                _ => ImportAction::Skip("the server has not returned its value".to_owned()),
+                _ => ImportAction::Skip("source returned no value".to_owned()),
             };
             self.add(&key.name, work);
         }
@@ -280,7 +280,7 @@ impl Reader<'_> {
             // -1 stands for a field without an expiry time, and -2 for one that was just deleted.
             let left_ms: Vec<i64> = self.source.query(&ask)?;
             if left_ms.iter().any(|ms| *ms >= 0) {
-                let why = "its fields have expiry times, and in Quorate only a whole key has one";
+                let why = "per-field TTLs are not supported";
                 return Ok(ImportAction::Skip(why.to_owned()));
             }
         }
@@ -305,9 +305,7 @@ fn check(unit: &str, size: usize, max: usize) -> Result<(), String> {
     if size <= max {
         Ok(())
     } else {
-        Err(format!(
-            "the value has {size} {unit}, and the limit is {max}"
-        ))
+        Err(format!("value too large: {size} {unit} (limit {max})"))
     }
 }
 

@@ -32,7 +32,7 @@ const LISTED_MAX: usize = 1_000;
 /// How much of a key the text shows.
 const KEY_CHARS_MAX: usize = 200;
 
-/// What has become of a key. The numbers are its size in bytes.
+/// The import outcome for a key. The numbers are its size in bytes.
 pub(super) enum Outcome {
     Stored(usize),
     Unchanged(usize),
@@ -90,8 +90,7 @@ impl Report {
         if !for_one_hash_tag.is_empty() {
             let names = for_one_hash_tag.join(", ").to_uppercase();
             report.print(&format!(
-                "note: clients use {names}. Try your application, because the keys of each such \
-                 call need the same hash tag in braces"
+                "note: clients use {names}; check that all keys in each call share a hash tag"
             ))?;
         }
         let mut rejected = Vec::new();
@@ -157,7 +156,7 @@ impl Report {
     }
 
     pub(super) fn leave_out_database(&mut self, database: u32, keys: u64) -> Result<(), Failure> {
-        let why = format!("Quorate has only the databases 0 to {}", DATABASES - 1);
+        let why = format!("only databases 0 to {} are supported", DATABASES - 1);
         self.print(&format!("database {database} (keys: {keys}): {why}"))?;
         self.leave_out(keys, json!({ "database": database, "reason": why }));
         Ok(())
@@ -186,16 +185,18 @@ impl Report {
         ended.map_err(|why| match rejected {
             Some(_) => why,
             None => Failure::new(format!(
-                "{why}\nThe import is incomplete. Run it again with --overwrite."
+                "{why}\nThe import is incomplete; rerun it with --overwrite."
             )),
         })?;
         let (keys, stored, skipped) = (counts.keys, counts.stored, counts.skipped);
         let result = match rejected {
             Some(rejected) => {
-                format!("{keys} fit, {skipped} do not; {rejected} rejected commands")
+                format!(
+                    "{keys} compatible, {skipped} incompatible; {rejected} unsupported commands"
+                )
             }
             None => format!(
-                "{stored} stored, {} unchanged, {} deleted, {skipped} left out",
+                "{stored} stored, {} unchanged, {} deleted, {skipped} skipped",
                 keys - stored,
                 counts.deleted
             ),

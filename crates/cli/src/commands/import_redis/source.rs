@@ -19,20 +19,20 @@ const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 /// The files for a connection with TLS.
 #[derive(clap::Args)]
 pub(super) struct TlsArgs {
-    /// Trust this CA for rediss://, instead of those of the system
+    /// CA certificate for rediss://, instead of the system trust store
     #[arg(long, value_name = "FILE", requires = "url")]
     from_ca: Option<PathBuf>,
 
-    /// The certificate of the client, if the server asks for one
+    /// Client certificate for mutual TLS
     #[arg(long, value_name = "FILE", requires_all = ["url", "from_key"])]
     from_certificate: Option<PathBuf>,
 
-    /// The private key of that certificate
+    /// Client private key for mutual TLS
     #[arg(long, value_name = "FILE", requires = "from_certificate")]
     from_key: Option<PathBuf>,
 }
 
-/// What `INFO` says about a database that has keys.
+/// The `INFO` statistics of a non-empty database.
 #[derive(Clone, Copy)]
 pub(super) struct Database {
     pub(super) keys: u64,
@@ -80,8 +80,9 @@ impl Source {
         let only_database = url.as_ref().and_then(|url| database_in(url.path()));
         let Some(mut info) = url.and_then(|url| url.into_connection_info().ok()) else {
             return Err(Failure::Usage(format!(
-                "--from must be redis://[USER[:PASSWORD]@]HOST[:PORT][/DATABASE], or rediss:// for \
-                 TLS. Put a password with special characters into {PASSWORD_VARIABLE}"
+                "invalid --from URL: expected redis://[USER[:PASSWORD]@]HOST[:PORT][/DATABASE], \
+                 or rediss:// for TLS; use {PASSWORD_VARIABLE} for passwords with special \
+                 characters"
             )));
         };
         let login = info.redis_settings().clone();
@@ -168,12 +169,14 @@ impl Source {
             }
             let why = match (name, text) {
                 ("cluster_enabled", "1") => {
-                    "is a node of a Redis Cluster, which cannot be imported"
+                    "is a Redis Cluster node, which is not supported as an import source"
                 }
-                ("redis_mode" | "server_mode", "sentinel") => "is a Sentinel: name its master",
-                ("server_name", "quorate") => "is Quorate itself: name the port of Redis",
-                ("loading", "1") => "is still loading its data: try again later",
-                ("master_link_status", "down") => "is a replica that has lost its master",
+                ("redis_mode" | "server_mode", "sentinel") => {
+                    "is a Sentinel; use the master's address"
+                }
+                ("server_name", "quorate") => "is a Quorate server; use the Redis server's address",
+                ("loading", "1") => "is still loading its dataset; retry later",
+                ("master_link_status", "down") => "is a replica whose master link is down",
                 _ => continue,
             };
             return Err(Failure::new(format!("{} {why}", self.address)));
@@ -203,17 +206,20 @@ fn count(text: &str, name: &str) -> u64 {
 fn failure(address: &str, error: &RedisError) -> Failure {
     let text = error.to_string();
     let why = if error.kind() == ErrorKind::AuthenticationFailed {
-        "the user name or the password is wrong".to_owned()
+        "invalid username or password".to_owned()
     } else if error.code() == Some("NOAUTH") {
-        format!("it needs a password: put it into {PASSWORD_VARIABLE}")
+        format!("authentication required; set {PASSWORD_VARIABLE}")
     } else if error.is_timeout() {
         format!("no response within {TIMEOUT:?}")
     } else if text.contains("UnknownIssuer") {
-        format!("{text}: name its CA with --from-ca")
+        format!("{text}; specify the server's CA with --from-ca")
     } else if error.is_connection_dropped() && !error.is_connection_refusal() {
-        format!("{text}. If the server has TLS, use rediss://, and perhaps --from-certificate")
+        format!(
+            "{text}; if the server requires TLS, use rediss:// (and --from-certificate for \
+             mutual TLS)"
+        )
     } else {
         text
     };
-    Failure::new(format!("cannot read from {address}: {why}"))
+    Failure::new(format!("failed to read from {address}: {why}"))
 }

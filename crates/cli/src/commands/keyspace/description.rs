@@ -20,7 +20,7 @@ pub(crate) struct KeyspaceDescription {
 }
 
 impl KeyspaceDescription {
-    /// Describes a set. `buckets` has all buckets of the cluster.
+    /// Describes a keyspace. `buckets` has all buckets of the cluster.
     pub(crate) fn new(
         named: &NamedKeyspace,
         layout: &Layout,
@@ -46,7 +46,7 @@ impl KeyspaceDescription {
         }
     }
 
-    /// The replication in words. A set without a list of regions names its present regions.
+    /// The replication in words. A keyspace without a list of regions names its present regions.
     pub(crate) fn replication_text(&self) -> String {
         if self.replication.regions.is_some() {
             return replication_text(&self.replication);
@@ -72,7 +72,7 @@ impl KeyspaceDescription {
     }
 }
 
-/// The number of copies of a key in each region that has any.
+/// The replica count per region, omitting regions without replicas.
 #[derive(Debug, Serialize)]
 pub(crate) struct RegionReplicaCounts(pub(crate) BTreeMap<String, usize>);
 
@@ -92,7 +92,7 @@ impl RegionReplicaCounts {
         self.0.values().sum()
     }
 
-    /// What `quorum` means, such as `4 of 6`.
+    /// The size of `quorum`, such as `4 of 6`.
     pub(crate) fn quorum_text(&self) -> String {
         format!("{} of {}", self.total() / 2 + 1, self.total())
     }
@@ -104,8 +104,8 @@ impl RegionReplicaCounts {
         needed.retain(|region| 2 * self.0[*region] >= self.total());
         (self.0.len() > 1 && !needed.is_empty()).then(|| {
             format!(
-                "without region {}, because that has half or more of its copies. To survive the \
-                 loss of any region, use three regions or more",
+                "without region {}, which holds at least half of its replicas. Use three or \
+                 more regions to tolerate a region failure",
                 needed.join(" or ")
             )
         })

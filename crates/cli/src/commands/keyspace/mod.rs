@@ -15,11 +15,11 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// Show and change the replication of buckets
+/// Manage keyspaces and their replication
 ///
-/// A keyspace is a group of buckets with the same n, regions and home region, like a keyspace in
-/// Cassandra. `quorate bucket create --keyspace NAME` creates one. Buckets that were never
-/// created are in the set `default`.
+/// A keyspace is a group of buckets with the same replication factor (n), regions and home region.
+/// `quorate bucket create --keyspace NAME` creates one. Implicitly created buckets belong to the
+/// keyspace `default`.
 #[derive(Args)]
 pub(crate) struct KeyspaceArgs {
     #[command(subcommand)]
@@ -33,11 +33,11 @@ enum KeyspaceCommand {
     /// Show a keyspace
     #[command(alias = "show")]
     Describe(DescribeArgs),
-    /// Stage another n, other regions or another home region for all buckets of a set
+    /// Stage a change to the replication factor, regions or home region
     ///
-    /// Nothing moves before `quorate cluster apply`, and the buckets stay online. Several
-    /// alterations of one set combine. To undo one that was applied, alter the set back. You need
-    /// not wait for the end of the first change.
+    /// No data moves until `quorate cluster apply`, and the buckets stay online. Multiple changes
+    /// to a keyspace are merged. To undo an applied change, alter the keyspace back, even while the
+    /// change is in progress.
     Alter(AlterArgs),
 }
 
@@ -49,7 +49,7 @@ struct ListArgs {
 
 #[derive(Args)]
 struct DescribeArgs {
-    /// The name or the id of the keyspace
+    /// Keyspace name or id
     name: String,
 
     #[command(flatten)]
@@ -58,7 +58,7 @@ struct DescribeArgs {
 
 #[derive(Args)]
 struct AlterArgs {
-    /// The name or the id of the keyspace
+    /// Keyspace name or id
     name: String,
 
     #[command(flatten)]
@@ -76,19 +76,19 @@ struct AlterArgs {
 #[derive(Args)]
 #[group(required = true, multiple = true)]
 struct ReplicationArgs {
-    /// Copies in each region
+    /// Replication factor per region
     #[arg(long)]
     n: Option<u8>,
 
-    /// The regions that hold copies, separated by commas. Their nodes may be staged to join
+    /// Regions to replicate to, comma-separated; may include regions that are staged to join
     #[arg(long, value_delimiter = ',', conflicts_with = "all_regions")]
     regions: Option<Vec<String>>,
 
-    /// Hold copies in every present and future region
+    /// Replicate to all current and future regions
     #[arg(long)]
     all_regions: bool,
 
-    /// The home region, which has the write owners
+    /// Home region, which hosts the write owners
     #[arg(long, value_name = "REGION")]
     home: Option<String>,
 }
@@ -121,7 +121,7 @@ impl AlterArgs {
         let client = self.cluster.connect().await?;
         let (known, buckets) = read(&client).await?;
         let named = find(&self.name, &known.keyspaces, &buckets)?;
-        // The name and the id of a set must lead to the same staged change.
+        // The name and the id of a keyspace must lead to the same staged change.
         let is_ambiguous = find(&named.name, &known.keyspaces, &buckets).is_err();
         let name = if is_ambiguous {
             &self.name
@@ -160,7 +160,7 @@ fn find<'a>(
         _ => {
             let ids = found.iter().map(|named| named.keyspace.id().to_string());
             Err(Failure::new(format!(
-                "several keyspaces have the name '{name}': give one of their ids, {}",
+                "ambiguous keyspace name '{name}'; use one of these ids: {}",
                 Vec::from_iter(ids).join(", ")
             )))
         }
@@ -169,7 +169,7 @@ fn find<'a>(
 
 fn no_such_keyspace(name: &str, buckets: &[BucketDescription]) -> String {
     let Some(bucket) = buckets.iter().find(|bucket| bucket.name == name) else {
-        return format!("there is no keyspace '{name}': see `quorate keyspace list`");
+        return format!("keyspace not found: '{name}'; see `quorate keyspace list`");
     };
     let others = buckets
         .iter()
@@ -178,12 +178,11 @@ fn no_such_keyspace(name: &str, buckets: &[BucketDescription]) -> String {
     let others = if others.is_empty() {
         String::new()
     } else {
-        format!(", which also has: {}", others.join(", "))
+        format!(" (other buckets: {})", others.join(", "))
     };
     format!(
-        "'{name}' is a bucket of the keyspace '{}'{others}. All buckets of a set change \
-         together: give the name of the set. To move one bucket to another set, export it and \
-         import it into a new bucket",
+        "expected a keyspace, but '{name}' is a bucket in keyspace '{}'{others}; use the \
+         keyspace name to change all its buckets, or export and import the bucket to move it",
         bucket.keyspace
     )
 }
@@ -243,7 +242,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A set named `shop` that began with `n` copies in all regions.
+    /// A keyspace named `shop` that began with `n` copies in all regions.
     pub(crate) fn shop(n: u8) -> NamedKeyspace {
         let set = quorate_ring::Keyspace::new(n, None).unwrap();
         NamedKeyspace {
@@ -252,7 +251,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// A bucket of a set, with this quorum as `r` and `w`.
+    /// A bucket of a keyspace, with this quorum as `r` and `w`.
     pub(crate) fn bucket(name: &str, named: &NamedKeyspace, quorum: &str) -> BucketDescription {
         BucketDescription {
             name: name.to_owned(),
@@ -295,7 +294,7 @@ pub(crate) mod tests {
         let sets = [shop(3)];
         let buckets = ["carts", "orders"].map(|name| bucket(name, &sets[0], "quorum"));
         let error = find("orders", &sets, &buckets).unwrap_err().to_string();
-        assert!(error.contains("'shop', which also has: carts."), "{error}");
-        assert!(error.contains("export it and import it"), "{error}");
+        assert!(error.contains("'shop' (other buckets: carts);"), "{error}");
+        assert!(error.contains("export and import the bucket"), "{error}");
     }
 }

@@ -44,17 +44,17 @@ const LEAVE_TIME: Duration = Duration::from_millis(250);
 /// client holds the lock until the timeout, and 5 if the lease was lost.
 #[derive(clap::Args)]
 pub(crate) struct LockArgs {
-    /// The bucket
+    /// Bucket name
     bucket: String,
 
-    /// The key of the lock
+    /// Lock key
     key: String,
 
     /// The command and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     words: Vec<OsString>,
 
-    /// How long others wait if this holder fails, from 1s to 1d [default: 15s]
+    /// Lease duration, from 1s to 1d; bounds the wait after a holder fails [default: 15s]
     #[arg(long, value_name = "DURATION", value_parser = options::duration)]
     lease: Option<Duration>,
 
@@ -62,7 +62,7 @@ pub(crate) struct LockArgs {
     #[arg(long, value_name = "DURATION", value_parser = options::duration)]
     timeout: Option<Duration>,
 
-    /// The holder name that other clients see [default: the host name and process id]
+    /// Holder name shown to other clients [default: host name and process id]
     #[arg(long)]
     name: Option<String>,
 
@@ -100,7 +100,7 @@ impl LockArgs {
                     remark(&format!("error: {error}"));
                     return Err(Failure::Exit(LEASE_LOST));
                 }
-                Err(error) => remark(&format!("warning: cannot release the lock: {error}")),
+                Err(error) => remark(&format!("warning: failed to release the lock: {error}")),
             }
             result
         })
@@ -116,7 +116,7 @@ impl LockArgs {
     ) -> Result<(), Failure> {
         signals.listen(&[Signal::QUIT, Signal::USR1, Signal::USR2, Signal::TSTP])?;
         let child = supervisor::spawn(&self.words, lock.fencing_token())
-            .map_err(|error| Failure::io("start the command's supervisor", &error))?;
+            .map_err(|error| Failure::io("start the supervisor process", &error))?;
         let pid = Pid::from_child(&child);
         // A handler that exists earlier would undo `nohup` for the command.
         signals.listen(&[Signal::HUP])?;
@@ -150,7 +150,7 @@ impl LockArgs {
         }
         let key = &self.key;
         remark(&format!(
-            "error: the lease of '{key}' was lost, so the command was stopped"
+            "error: lease on '{key}' was lost; command terminated"
         ));
         Err(Failure::Exit(LEASE_LOST))
     }
@@ -174,7 +174,7 @@ impl Signals {
     fn listen(&mut self, signals: &[Signal]) -> Result<(), Failure> {
         for &signal in signals {
             let stream = unix::signal(SignalKind::from_raw(signal.as_raw()));
-            let stream = stream.map_err(|error| Failure::io("listen for signals", &error))?;
+            let stream = stream.map_err(|error| Failure::io("install signal handlers", &error))?;
             self.0.push((signal, stream));
         }
         Ok(())

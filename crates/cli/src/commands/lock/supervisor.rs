@@ -143,7 +143,8 @@ fn kill_and_reap(group: Pid) {
                     has_warned = true;
                     let pid = process.pid.as_raw_pid();
                     remark(&format!(
-                        "warning: no permission to kill process {pid}; waiting for it"
+                        "warning: failed to kill process {pid}: permission denied; waiting for \
+                         it to exit"
                     ));
                 }
                 thread::sleep(POLL_INTERVAL);

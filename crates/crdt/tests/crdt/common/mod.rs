@@ -155,7 +155,7 @@ impl Write {
     }
 }
 
-/// What a vnode knows that has only this record.
+/// The view of a vnode that has only this record.
 pub fn inputs(own: &Record, now_ms: u64) -> WriteInputs<'_> {
     static NOTHING: LazyLock<(Record, DotSet)> = LazyLock::new(Default::default);
     WriteInputs {

@@ -69,7 +69,7 @@ pub(crate) async fn read(
         if data.len() > limit - buffer.len() {
             return Err(Problem::new(
                 ProblemKind::TooLarge,
-                format!("The value is larger than the limit of {limit} bytes; nothing was stored."),
+                format!("value too large (limit {limit} bytes); the write was not applied."),
             )
             .with("limit", limit));
         }
@@ -82,7 +82,7 @@ pub(crate) async fn read(
         return Err(ended_early(
             buffer.len(),
             announced,
-            "it is shorter than announced",
+            "shorter than Content-Length",
         ));
     }
     share.shrink(decoder_bytes);
@@ -173,7 +173,9 @@ fn ended_early(read: usize, announced: Option<u64>, why: &str) -> Problem {
     let of = announced.map_or_else(String::new, |size| format!(" of {size}"));
     Problem::new(
         ProblemKind::BadBody,
-        format!("The body ended after {read}{of} bytes ({why}); nothing was stored."),
+        format!(
+            "incomplete request body: read {read}{of} bytes ({why}); the write was not applied."
+        ),
     )
 }
 
@@ -181,8 +183,8 @@ fn stalled(received: usize, limits: &Limits) -> Problem {
     Problem::new(
         ProblemKind::BodyStalled,
         format!(
-            "{received} bytes of the body arrived in {}, but the minimum is {} bytes per second; \
-             nothing was stored.",
+            "request body timeout: received {received} bytes in {} (minimum {} bytes per \
+             second); the write was not applied.",
             humantime::format_duration(limits.rate_window),
             limits.bytes_per_second_min
         ),
@@ -278,7 +280,7 @@ mod tests {
         // Enough bytes came in the first window to get a second one. Nothing came in that.
         let detail = problem.detail();
         assert!(
-            detail.starts_with("0 bytes of the body arrived in 20ms"),
+            detail.starts_with("request body timeout: received 0 bytes in 20ms"),
             "{detail}"
         );
     }

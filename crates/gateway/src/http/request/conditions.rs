@@ -60,17 +60,17 @@ pub(crate) fn of_context(
     };
     match (&tags[..], context) {
         ([tag], None) => {
-            let context = headers::open_context("text in 'if-match'", tag.as_bytes())?;
+            let context = headers::open_context("ETag in 'if-match'", tag.as_bytes())?;
             Ok((Some(Condition::Unchanged), Some(context)))
         }
         ([_], Some(_)) => Err(Problem::new(
             ProblemKind::Impossible,
-            "The write has a context, and 'if-match' has one, too. Send one of them.",
+            "conflicting contexts: both the write and 'if-match' specify one; send only one.",
         )),
         _ => Err(Problem::new(
             ProblemKind::NotYet,
-            "For a counter, set or map, 'if-match' supports only '*' or a single ETag that is not \
-             weak.",
+            "unsupported 'if-match' for a counter, set or map: expected '*' or a single strong \
+             ETag.",
         )),
     }
 }
@@ -83,8 +83,7 @@ fn combine(
         (None, None) => Ok(None),
         (Some(_), Some(_)) => Err(Problem::new(
             ProblemKind::Impossible,
-            "'if-match' requires a value and 'if-none-match' requires none, so both never hold. \
-             Send one of them.",
+            "'if-match' and 'if-none-match' are mutually exclusive on writes.",
         )),
         (Some(EntityTagMatch::Any), None) => Ok(Some(Condition::Present)),
         (Some(EntityTagMatch::List(tags)), None) => {
@@ -96,9 +95,8 @@ fn combine(
         (None, Some(EntityTagMatch::Any)) => Ok(Some(Condition::Absent)),
         (None, Some(EntityTagMatch::List(_))) => Err(Problem::new(
             ProblemKind::NotYet,
-            "'if-none-match' with entity tags is supported only for GET and HEAD. With a write, \
-             send 'if-none-match: *' if the key must be absent, or 'if-match' with the ETag of the \
-             value to replace.",
+            "'if-none-match' with ETags is supported only for GET and HEAD; for writes, use \
+             'if-none-match: *' or 'if-match' with the current ETag.",
         )),
     }
 }
@@ -136,15 +134,15 @@ impl EntityTagMatch {
         }
         let malformed = |why: &str| {
             Problem::malformed(format!(
-                "The header '{name}' cannot be read: {why}. Send '*', or the ETag of a response \
-                 unchanged, with its quotation marks; separate several ETags with commas."
+                "invalid header '{name}': {why}; expected '*' or a comma-separated list of \
+                 quoted ETags."
             ))
         };
         let (mut any, mut tags) = (false, Vec::new());
         for line in lines {
             let text = line
                 .to_str()
-                .map_err(|_| malformed("it has bytes that are not printable ASCII"))?;
+                .map_err(|_| malformed("contains non-printable or non-ASCII bytes"))?;
             let mut rest = text;
             loop {
                 rest = rest.trim_start_matches([' ', '\t', ',']);
@@ -155,20 +153,20 @@ impl EntityTagMatch {
                     any = true;
                     rest = after;
                 } else {
-                    let (tag, after) = EntityTag::read(rest)
-                        .ok_or_else(|| malformed("an entity tag must be in quotation marks"))?;
+                    let (tag, after) =
+                        EntityTag::read(rest).ok_or_else(|| malformed("unquoted ETag"))?;
                     tags.push(tag);
                     rest = after;
                 }
                 if !rest.is_empty() && !rest.starts_with([' ', '\t', ',']) {
-                    return Err(malformed("a comma is missing between entity tags"));
+                    return Err(malformed("missing comma between ETags"));
                 }
             }
         }
         match (any, tags.is_empty()) {
             (true, true) => Ok(Some(EntityTagMatch::Any)),
-            (true, false) => Err(malformed("'*' cannot be combined with entity tags")),
-            (false, true) => Err(malformed("it is empty")),
+            (true, false) => Err(malformed("'*' cannot be combined with ETags")),
+            (false, true) => Err(malformed("empty value")),
             (false, false) => Ok(Some(EntityTagMatch::List(tags))),
         }
     }

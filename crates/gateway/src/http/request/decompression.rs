@@ -76,8 +76,7 @@ impl<'a> BodyReader<'a> {
                 return Err(Problem::new(
                     ProblemKind::UnsupportedEncoding,
                     format!(
-                        "The content encoding '{codings}' is not supported. Send the value as it \
-                         is, or in gzip or zstd. It is stored and returned uncompressed."
+                        "unsupported content encoding '{codings}'; use gzip, zstd or no encoding."
                     ),
                 ));
             }
@@ -115,7 +114,7 @@ impl<'a> BodyReader<'a> {
                 match decoder.read(piece).await {
                     Ok(0) => None,
                     Ok(length) => Some(Ok(Bytes::copy_from_slice(&piece[..length]))),
-                    Err(error) => Some(Err(format!("it cannot be decompressed: {error}"))),
+                    Err(error) => Some(Err(format!("decompression failed: {error}"))),
                 }
             }
         }
@@ -189,7 +188,7 @@ mod tests {
             ] {
                 let error = read(coding, damaged.clone()).await.unwrap_err();
                 assert!(
-                    error.contains("decompressed"),
+                    error.contains("decompression failed"),
                     "{coding} {damaged:?}: {error}"
                 );
             }
@@ -210,6 +209,6 @@ mod tests {
         // The magic number, a descriptor without content size, and a window of 2^31 bytes.
         let frame = [0x28, 0xb5, 0x2f, 0xfd, 0x00, 21 << 3, 0x01, 0x00, 0x00];
         let error = read("zstd", frame.to_vec()).await.unwrap_err();
-        assert!(error.contains("decompressed"), "{error}");
+        assert!(error.contains("decompression failed"), "{error}");
     }
 }

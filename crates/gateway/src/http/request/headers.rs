@@ -37,12 +37,12 @@ pub(crate) fn metadata(headers: &HeaderMap) -> Result<ValueMetadata, Problem> {
         };
         if meta.is_empty() {
             return Err(Problem::malformed(format!(
-                "The header '{name}' has no metadata name after its last hyphen."
+                "invalid header '{name}': empty metadata name."
             )));
         }
         let text = std::str::from_utf8(value.as_bytes()).map_err(|_| {
             Problem::malformed(format!(
-                "The header '{name}' is not UTF-8; encode other bytes, for example in base64."
+                "invalid header '{name}': not UTF-8; encode binary data, for example as base64."
             ))
         })?;
         size += meta.len() + text.len();
@@ -55,7 +55,7 @@ pub(crate) fn metadata(headers: &HeaderMap) -> Result<ValueMetadata, Problem> {
         };
         return Err(Problem::new(
             ProblemKind::TooLarge,
-            format!("Content type and metadata together: {rejection}."),
+            format!("invalid content type or metadata: {rejection}."),
         )
         .with("size", size)
         .with("limit", META_BYTES_MAX));
@@ -71,7 +71,7 @@ pub(crate) fn context(headers: &HeaderMap) -> Result<Option<Bytes>, Problem> {
 
 /// Reads the context in a JSON document.
 pub(crate) fn decode_context(text: &str) -> Result<Bytes, Problem> {
-    open_context("member 'context'", text.as_bytes())
+    open_context("field 'context'", text.as_bytes())
 }
 
 /// Decodes a context. `what` names its place in the request.
@@ -81,8 +81,8 @@ pub(crate) fn open_context(what: &str, text: &[u8]) -> Result<Bytes, Problem> {
         return Err(Problem::new(
             ProblemKind::BadContext,
             format!(
-                "The {what} is empty. Leave it out to write without a context, or send 'none' if \
-                 you have read no value."
+                "{what} is empty; omit it to write without a context, or send 'none' if the key \
+                 was not found."
             ),
         ));
     }
@@ -102,8 +102,8 @@ pub(crate) fn decode(what: &str, text: &[u8]) -> Result<Bytes, Problem> {
             Problem::new(
                 ProblemKind::BadContext,
                 format!(
-                    "The {what} is not base64url without padding: {error}. Send the text of an \
-                     earlier response unchanged."
+                    "invalid {what}: expected unpadded base64url ({error}); pass the value from \
+                     a previous response unchanged."
                 ),
             )
         })
@@ -117,8 +117,7 @@ pub(crate) fn encode_context(context: &[u8]) -> String {
 fn printable<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, Problem> {
     value.to_str().map_err(|_| {
         Problem::malformed(format!(
-            "The header '{name}' has bytes that are not printable ASCII; encode other text, in \
-             percent-encoding or base64."
+            "invalid header '{name}': expected printable ASCII; use percent-encoding or base64."
         ))
     })
 }
@@ -134,7 +133,7 @@ pub(crate) fn require_json(headers: &HeaderMap) -> Result<(), Problem> {
     }
     Err(Problem::new(
         ProblemKind::WrongMediaType,
-        "The body must be JSON: send the header 'Content-Type: application/json'.",
+        "unsupported content type: expected 'Content-Type: application/json'.",
     ))
 }
 

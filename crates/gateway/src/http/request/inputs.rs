@@ -78,36 +78,40 @@ impl Header {
         let (kind, remedy) = match self {
             Header::IfMatch | Header::IfNoneMatch => (
                 NotYet,
-                "Gets, puts, deletes and changes of a key have conditions. In a batch, they are \
-                 the members 'if_match' and 'if_none_match'",
+                "conditions apply to single-key requests; in a batch, use the 'if_match' and \
+                 'if_none_match' fields",
             ),
-            Header::IfModifiedSince | Header::IfUnmodifiedSince => {
-                (NotYet, "Values have no dates: use 'if-match' with an ETag")
-            }
+            Header::IfModifiedSince | Header::IfUnmodifiedSince => (
+                NotYet,
+                "modification times are not tracked; use 'if-match' with an ETag",
+            ),
             Header::Session => (
                 NotYet,
-                "Listings, batches, locks and watches have no sessions",
+                "sessions do not apply to listings, batches, locks or watches",
             ),
             Header::Context => (
                 Malformed,
-                "Puts and deletes take it. A change of a set or map, and an operation in a batch, \
-                 have the member 'context'",
+                "only valid for puts and deletes; in set, map and batch operations, use the \
+                 'context' field",
             ),
-            Header::Meta => (Malformed, "Only the put of a value takes it"),
-            Header::Range | Header::IfRange => (Malformed, "Only the get of a value has ranges"),
-            Header::LastEventId => (Malformed, "Only a watch takes it"),
-            Header::ContentEncoding => (Malformed, "This request has no body"),
+            Header::Meta => (Malformed, "only valid when writing a value with PUT"),
+            Header::Range | Header::IfRange => {
+                (Malformed, "only valid when reading a value with GET")
+            }
+            Header::LastEventId => (Malformed, "only valid for watches"),
+            Header::ContentEncoding => (Malformed, "no request body is expected"),
             Header::IdempotencyKey => {
                 return Problem::malformed(format!(
-                    "Unsupported header '{name}': it would not deduplicate retries; the request \
-                     was not applied. Remove it, and use the body member 'op_id' for an increment, \
-                     or a condition such as 'if-match' for other writes."
+                    "unsupported header '{name}': retries would not be deduplicated, so the \
+                     request was not applied; for an increment, send 'op_id' in the body and \
+                     add \"retry\": true on retries, and for other writes use a condition such \
+                     as 'if-match'."
                 ));
             }
-            Header::Common | Header::Unknown => (Malformed, "No request has this header"),
+            Header::Common | Header::Unknown => (Malformed, "unknown request header"),
         };
         let name = params::shorten(name.as_str());
-        let detail = format!("The header '{name}' does not apply here: leave it out. {remedy}.");
+        let detail = format!("header '{name}' does not apply to this request: {remedy}.");
         Problem::new(kind, detail)
     }
 }
@@ -123,7 +127,7 @@ enum QueryPolicy {
     Parsed,
 }
 
-/// What a route takes. The default is nothing.
+/// The inputs that a route accepts. The default is none.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct InputSpec {
     headers: &'static [Header],
@@ -171,7 +175,7 @@ impl InputSpec {
             }
             if !header.is_list() && parts.headers.get_all(name).iter().nth(1).is_some() {
                 return Err(Problem::malformed(format!(
-                    "The header '{name}' is given more than once; give it once."
+                    "header '{name}' specified more than once."
                 )));
             }
         }
@@ -183,7 +187,7 @@ impl InputSpec {
         }
         if !self.has_body && !body::is_empty(body, patience).await {
             return Err(Problem::malformed(
-                "This request has no body: leave it out. Its options are parameters and headers.",
+                "unexpected request body; pass options as query parameters or headers.",
             ));
         }
         Ok(())
@@ -214,8 +218,8 @@ pub(crate) fn check_read_quorums(
     options: &Options,
     reads: impl FnOnce() -> bool,
 ) -> Result<(), ParamError> {
-    let why = "this request reads nothing. A write begins with a read if it has a condition or a \
-               bound, or if it removes something without a context";
+    let why = "this write performs no read (only conditional writes, bounded increments and \
+        removals without a context do)";
     let given = [("r", options.r), ("pr", options.pr)];
     match given.into_iter().find(|(_, quorum)| quorum.is_some()) {
         Some((name, _)) if !reads() => Err(ParamError::NoEffect { name, why }),
@@ -228,8 +232,8 @@ pub(crate) fn check_context(write: &KeyWrite) -> Result<(), Problem> {
     if write.overrides_context() {
         return Err(Problem::new(
             ProblemKind::Impossible,
-            "With 'if-match: *', a put or delete removes all values. With a context, it removes \
-             only those that were read. Send one of them.",
+            "'if-match: *' cannot be combined with a context: it replaces all values, while a \
+             context replaces only those that were read.",
         ));
     }
     Ok(())

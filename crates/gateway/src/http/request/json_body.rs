@@ -39,10 +39,10 @@ pub(crate) async fn parse<T: Send + 'static>(
     tokio::task::spawn_blocking(parse)
         .await
         .unwrap_or_else(|error| {
-            tracing::error!(%error, "the task that parses a body failed");
+            tracing::error!(%error, "body parsing task failed");
             Err(Problem::new(
                 ProblemKind::Internal,
-                "The body could not be parsed. This is a defect; nothing was changed.",
+                "internal error: failed to parse request body; the request was not applied.",
             ))
         })
 }
@@ -54,7 +54,7 @@ pub(crate) async fn parse<T: Send + 'static>(
 pub(crate) fn object(document: &[u8], example: &str) -> Result<Json, Problem> {
     let not = |what: &str| {
         Problem::malformed(format!(
-            "The body is not {what}. Send an object such as {example}."
+            "request body is not {what}; expected an object such as {example}."
         ))
     };
     let mut parser = serde_json::Deserializer::from_slice(document);
@@ -112,7 +112,7 @@ impl<'de> Visitor<'de> for StrictVisitor {
 
     fn visit_unit<E: de::Error>(self) -> Result<Json, E> {
         Err(E::custom(
-            "give a value, or leave the member out: found null",
+            "null is not allowed; set a value or omit the field",
         ))
     }
 
@@ -128,7 +128,7 @@ impl<'de> Visitor<'de> for StrictVisitor {
         let mut members = Map::new();
         while let Some(name) = given.next_key::<String>()? {
             if members.contains_key(&name) {
-                let why = format!("the member '{}' is given more than once", shorten(&name));
+                let why = format!("field '{}' specified more than once", shorten(&name));
                 return Err(de::Error::custom(why));
             }
             members.insert(name, given.next_value::<StrictJson>()?.0);
@@ -139,7 +139,7 @@ impl<'de> Visitor<'de> for StrictVisitor {
 
 fn too_many() -> Problem {
     Problem::malformed(format!(
-        "The body names more than {NAMED_MAX} elements and fields: send several requests."
+        "too many elements and fields in request body (limit {NAMED_MAX}); split the request."
     ))
     .with("limit", NAMED_MAX)
 }

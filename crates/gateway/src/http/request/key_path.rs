@@ -80,7 +80,7 @@ pub(crate) fn bucket_of_keys(path: &str) -> Option<&str> {
 
 fn undecodable(what: &str, error: PercentError) -> Problem {
     Problem::malformed(format!(
-        "The {what} cannot be read from the path: {error}. It is UTF-8, percent-encoded once."
+        "invalid {what} in path: {error}; expected percent-encoded UTF-8."
     ))
 }
 
@@ -96,9 +96,7 @@ fn check_length(what: &str, text: &str, limit: usize) -> Result<(), Problem> {
     };
     Err(Problem::new(
         ProblemKind::Impossible,
-        format!(
-            "The {what} is {found}; it has 1 to {limit} bytes of UTF-8, without percent-encoding."
-        ),
+        format!("{what} is {found}; expected 1 to {limit} bytes of UTF-8 after percent-decoding."),
     ))
 }
 

@@ -7,13 +7,10 @@ use thiserror::Error;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub(crate) enum PercentError {
     /// A percent sign without two hexadecimal digits after it.
-    #[error(
-        "a percent sign at byte {0} is not followed by two hexadecimal digits; write a percent \
-         sign itself as %25"
-    )]
+    #[error("invalid percent-encoding at byte {0} (encode a literal '%' as %25)")]
     Incomplete(usize),
     /// The decoded bytes are not UTF-8.
-    #[error("the decoded bytes are not UTF-8 at byte {0}")]
+    #[error("invalid UTF-8 at byte {0} after percent-decoding")]
     NotUtf8(usize),
 }
 

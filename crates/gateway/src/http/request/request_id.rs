@@ -44,8 +44,8 @@ pub(crate) fn of(headers: &HeaderMap) -> (HeaderValue, Trace) {
 pub(crate) fn check(headers: &HeaderMap) -> Result<(), Problem> {
     match headers.get(REQUEST_ID) {
         Some(id) if !is_valid(id.as_bytes()) => Err(Problem::malformed(format!(
-            "The header '{REQUEST_ID}' must have 1 to {LENGTH_MAX} letters, digits, dots, \
-             underscores and hyphens."
+            "invalid header '{REQUEST_ID}': expected 1 to {LENGTH_MAX} letters, digits, dots, \
+             underscores or hyphens."
         ))),
         _ => Ok(()),
     }

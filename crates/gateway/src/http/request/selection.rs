@@ -10,7 +10,7 @@ use super::conditions;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::tags::uncompressed;
 
-/// What a get returns of a value.
+/// The part of a value that a get returns.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum ContentSelection<'a> {
     /// Nothing: the client has the value already, under this entity tag.
@@ -39,7 +39,7 @@ pub(crate) fn check(headers: &HeaderMap) -> Result<(), Problem> {
     let range = headers.get(RANGE).map(|range| range.to_str().unwrap_or(""));
     if range.is_some_and(|range| !is_unsupported(range)) && ByteRange::of(headers).is_none() {
         return Err(Problem::malformed(
-            "The header 'range' must have a range of bytes, such as bytes=0-99.",
+            "invalid header 'range': expected a byte range such as bytes=0-99.",
         ));
     }
     Ok(())
@@ -57,7 +57,7 @@ pub(crate) fn check_siblings(headers: &HeaderMap) -> Result<(), Problem> {
     if given(headers, IF_MATCH).any(|given| given != "*") {
         return Err(Problem::new(
             ProblemKind::ConditionFailed,
-            "The condition 'if-match' does not hold: the key has siblings.",
+            "precondition 'if-match' failed: key has siblings.",
         ));
     }
     Ok(())
@@ -73,7 +73,7 @@ pub(crate) fn known<'a>(headers: &'a HeaderMap, tag: &'a str) -> Result<Option<&
     if headers.contains_key(IF_MATCH) && !required.any(|given| is_tag_of(given, tag)) {
         return Err(Problem::new(
             ProblemKind::ConditionFailed,
-            format!("The condition 'if-match' does not hold: the key's value has the ETag {tag}."),
+            format!("precondition 'if-match' failed: current ETag is {tag}."),
         ));
     }
     // The weak comparison is enough here.

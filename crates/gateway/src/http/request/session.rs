@@ -37,8 +37,8 @@ pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Vec<Bytes>>, Problem> {
                 return Err(Problem::new(
                     ProblemKind::BadContext,
                     format!(
-                        "The header '{SESSION}' is empty, or has an empty part. A session begins \
-                         with '{NEW}'."
+                        "invalid header '{SESSION}': empty token; send '{NEW}' to start a \
+                         session."
                     ),
                 ));
             }

@@ -37,7 +37,7 @@ pub(crate) fn change(
     lifetime: Option<Lifetime>,
 ) -> Result<(Change, Option<Bytes>), Problem> {
     let asked = Document::from_json(json).map_err(|error| {
-        Problem::malformed(format!("The operation cannot be read: {error}.")).with("at", error.at)
+        Problem::malformed(format!("invalid operation: {error}.")).with("at", error.at)
     })?;
     let context = asked.context.as_deref().map(headers::decode_context);
     let change = Change {
@@ -89,10 +89,10 @@ pub(crate) fn respond(
 /// A value as a JSON document.
 pub(crate) fn show(crdt: &TypedValue) -> Result<Json, Problem> {
     let value = Value::decode(&crdt.value).map_err(|error| {
-        tracing::error!(%error, "a CRDT cannot be decoded");
+        tracing::error!(%error, "failed to decode CRDT");
         Problem::new(
             ProblemKind::Internal,
-            "The value cannot be read. This is a defect.",
+            "internal error: failed to decode value.",
         )
     })?;
     let mut document = json!({

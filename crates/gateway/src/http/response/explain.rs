@@ -58,8 +58,8 @@ pub(crate) fn header(explanation: &Explanation) -> HeaderValue {
         text = ascii(&TruncatedExplanation {
             explanation: Some(&shorten(explanation, list_length)),
             truncated: format!(
-                "Lists are cut to {list_length} entries and texts to {TEXT_CHARS_MAX} characters: \
-                 the whole explanation has {} bytes, and a header carries {HEADER_BYTES_MAX}.",
+                "Lists truncated to {list_length} entries and strings to {TEXT_CHARS_MAX} \
+                 characters: the full explanation is {} bytes (header limit {HEADER_BYTES_MAX}).",
                 whole.len()
             ),
         });
@@ -68,7 +68,7 @@ pub(crate) fn header(explanation: &Explanation) -> HeaderValue {
         text = ascii(&TruncatedExplanation {
             explanation: None,
             truncated: format!(
-                "The explanation has {} bytes, and a header carries {HEADER_BYTES_MAX}.",
+                "Explanation too large: {} bytes (header limit {HEADER_BYTES_MAX}).",
                 whole.len()
             ),
         });
@@ -194,7 +194,7 @@ mod tests {
             let said = cut["truncated"]
                 .as_str()
                 .expect("a sentence about the truncation");
-            assert!(said.contains("header carries 2048"), "{said}");
+            assert!(said.contains("header limit 2048"), "{said}");
             assert_eq!(cut["coordinator"], "node-1");
             let shown = cut["replicas"].as_array().expect("a list");
             assert!(shown.len() >= 3, "{cut}");

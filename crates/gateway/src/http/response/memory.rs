@@ -106,8 +106,8 @@ impl ResponseMemory {
         if !share.grow(size) {
             return Err(Problem::new(
                 ProblemKind::Overloaded,
-                "Responses that were not read yet use the memory for responses, or this client's \
-                 share of it. Read them, or try again later.",
+                "response memory limit reached for this node or client; read pending responses \
+                 or retry later.",
             ));
         }
         Ok(self.reserved(share, size))

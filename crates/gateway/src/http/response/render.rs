@@ -1,4 +1,4 @@
-//! Turns answers into HTTP responses.
+//! Renders backend responses as HTTP responses.
 
 use axum::body::Body;
 use axum::http::header::{
@@ -37,7 +37,7 @@ pub(crate) const NDJSON: HeaderValue = HeaderValue::from_static("application/x-n
 pub(crate) const EVENT_STREAM: HeaderValue = HeaderValue::from_static("text/event-stream");
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
-/// What the backend has answered about a key.
+/// The backend's response for a key.
 ///
 /// # Errors
 /// A problem, if the request failed, or if there is no value to return.
@@ -131,17 +131,16 @@ fn unexpected_response(operation: Operation, response: &Response) -> Problem {
     tracing::error!(
         ?operation,
         response = response.name(),
-        "the response of the backend does not fit the request"
+        "unexpected backend response"
     );
     Problem::new(
         ProblemKind::Internal,
-        "The response does not fit the request. This is a defect; whether anything was changed is \
-         unknown.",
+        "internal error: unexpected backend response; outcome unknown.",
     )
 }
 
 fn absent() -> Problem {
-    Problem::new(ProblemKind::Absent, "The key has no value.")
+    Problem::new(ProblemKind::Absent, "key not found.")
 }
 
 /// A response with the status 200.
@@ -186,7 +185,7 @@ fn one(operation: Operation, parts: &Parts, found: FoundValue) -> Result<HttpRes
         ContentSelection::Unsatisfiable => {
             let problem = Problem::new(
                 ProblemKind::RangeNotSatisfiable,
-                format!("The value has {size} bytes, and the range begins after them."),
+                format!("range starts beyond the end of the value ({size} bytes)."),
             );
             let mut response = problem.with("size", size).into_response();
             put_content_range(&mut response, "*", size);

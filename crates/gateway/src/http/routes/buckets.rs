@@ -23,7 +23,7 @@ const PREFIX: &str = "/v1/buckets";
 /// The maximum size of a document with properties, in bytes.
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
 
-/// What a path of these routes refers to.
+/// The resource that a bucket path refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum BucketPath<'a> {
     /// All buckets that were created or written to.
@@ -100,8 +100,8 @@ pub(crate) async fn delete(
     if given.as_ref() != Some(&bucket) {
         return Err(Problem::new(
             ProblemKind::BadParameter,
-            "Dropping a bucket removes everything in it. Repeat its name to confirm: \
-             ?confirm=NAME.",
+            "confirmation required: dropping a bucket deletes all its data; pass the bucket \
+             name as ?confirm=NAME.",
         )
         .with("parameter", "confirm"));
     }
@@ -138,7 +138,7 @@ async fn send_request(
         other => Err(Problem::new(
             ProblemKind::Internal,
             format!(
-                "The response ({}) does not fit the request. This is a defect.",
+                "internal error: unexpected backend response ({}).",
                 other.name()
             ),
         )),
@@ -153,8 +153,8 @@ fn condition(headers: &HeaderMap) -> Result<fn(PropertyChanges) -> BucketAction,
         Ok(Some(Condition::Absent)) => Ok(BucketAction::Create),
         Ok(Some(Condition::Present)) => Ok(BucketAction::Update),
         _ => Err(Problem::malformed(
-            "A bucket has no entity tags: send If-None-Match: * to create it only if it is new, \
-             or If-Match: * to change it only if it exists.",
+            "ETags are not supported for buckets; use If-None-Match: * (create only) or \
+             If-Match: * (update only).",
         )),
     }
 }
@@ -180,7 +180,7 @@ fn changes(document: &[u8]) -> Result<PropertyChanges, Problem> {
                 let names: Vec<&str> = items.iter().filter_map(Json::as_str).collect();
                 names.join(",")
             }
-            _ => return Err(bad(format!("{name} cannot be {value}"))),
+            _ => return Err(bad(format!("invalid value for {name}: {value}"))),
         };
         changes.set(name, &text).map_err(bad)?;
     }

@@ -55,7 +55,7 @@ pub(crate) async fn overview(
             Ok(known) => overview.check_availability(&status, &known),
             Err(_) => overview.warnings.push(Warning::new(
                 WarningCode::AvailabilityUnknown,
-                "Availability unknown: cannot read the layouts.",
+                "Availability unknown: failed to read layouts.",
             )),
         }
     }
@@ -123,7 +123,7 @@ fn compute_plan(
     let apply = apply_staged(staged, current)?;
     let next = current
         .next_altered(apply.nodes, &apply.alterations)
-        .map_err(|error| format!("The staged changes do not result in a valid layout: {error}."))?;
+        .map_err(|error| format!("staged changes produce an invalid layout: {error}."))?;
     Ok(LayoutPlan::new(known, &next, staged, status))
 }
 
@@ -168,8 +168,8 @@ async fn staged_changes(
                 return Err(Problem::new(
                     ProblemKind::Impossible,
                     format!(
-                        "Different changes of {name} are staged, or one that cannot be read: see \
-                         `quorate cluster plan`."
+                        "conflicting or unreadable staged changes for {name}; run `quorate \
+                         cluster plan`."
                     ),
                 ));
             };
@@ -218,13 +218,10 @@ pub(crate) fn unexpected_response(response: Response) -> Problem {
         Response::Rejected(rejection) => rejection.into(),
         Response::QuorumTimeout(timeout) => timeout.into(),
         other => {
-            tracing::error!(
-                response = other.name(),
-                "the response of the backend does not fit the request"
-            );
+            tracing::error!(response = other.name(), "unexpected backend response");
             Problem::new(
                 ProblemKind::Internal,
-                "The response does not fit the request. This is a defect in Quorate.",
+                "internal error: unexpected backend response.",
             )
         }
     }

@@ -20,7 +20,7 @@ pub(crate) async fn put(
     let parsed = json_body::parse(document, |document| {
         let json = json_body::object(document, r#"{"stopped": ["node-2"]}"#)?;
         serde_json::from_value(json)
-            .map_err(|error| Problem::malformed(format!("The experiment cannot be read: {error}.")))
+            .map_err(|error| Problem::malformed(format!("invalid experiment: {error}.")))
     });
     let wanted = parsed.await?;
     Ok(ok_json(&gateway.backend.experiment(Some(wanted)).await?))

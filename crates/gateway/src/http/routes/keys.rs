@@ -100,7 +100,7 @@ pub(crate) async fn on_key(
             };
             // A touch fails here only if it has raced with the creation of its bucket.
             check_route(path, crdt).map_err(|problem| match lifetime {
-                Some(_) => problem.within("The time to live was changed, but the route is wrong"),
+                Some(_) => problem.within("TTL updated, but the read failed"),
                 None => problem,
             })?;
         }
@@ -182,8 +182,7 @@ impl KeyRequest {
         if operation == Operation::Get && params.lifetime.is_some() && may_fail {
             return Err(Problem::new(
                 ProblemKind::NotYet,
-                "A get with 'touch' supports neither 'if-match' nor 'range', because they could \
-                 fail after the time to live was changed. Send two requests.",
+                "'touch' cannot be combined with 'if-match' or 'range'; send separate requests.",
             ));
         }
         if operation == Operation::Expire && params.lifetime.is_none() {

@@ -91,13 +91,10 @@ impl ListingRequest {
     ) -> Result<Self, Problem> {
         let no_effect = |name, why| Err(ParamError::NoEffect { name, why }.into());
         if params.max_bytes > 0 && !params.values {
-            return no_effect(
-                "max_bytes",
-                "it limits the values of a listing with values=true",
-            );
+            return no_effect("max_bytes", "requires values=true");
         }
         if params.options.sloppy == Some(true) {
-            return no_effect("sloppy", "a listing reads only primaries");
+            return no_effect("sloppy", "listings read only from primaries");
         }
         let left = match params.limit {
             None if is_stream => u64::MAX,
@@ -107,8 +104,8 @@ impl ListingRequest {
                     name: "limit",
                     value: limit.to_string(),
                     why: format!(
-                        "a page has at most {LIST_KEYS_MAX} keys; go on with after=, or ask for \
-                         application/x-ndjson"
+                        "maximum page size is {LIST_KEYS_MAX} keys; paginate with after= or \
+                         stream with Accept: application/x-ndjson"
                     ),
                 }
                 .into());
@@ -159,11 +156,11 @@ impl ListingRequest {
             response => {
                 tracing::error!(
                     response = response.name(),
-                    "the response of the backend does not fit a listing"
+                    "unexpected backend response to list request"
                 );
                 Err(Problem::new(
                     ProblemKind::Internal,
-                    "The response does not fit the request. This is a defect; nothing was changed.",
+                    "internal error: unexpected backend response.",
                 ))
             }
         }
@@ -213,13 +210,13 @@ async fn page(
     Ok(response)
 }
 
-/// What each key of a listing holds, as a JSON document.
+/// The contents of each listed key, as JSON.
 fn items(listing: Listing) -> Result<Vec<Document>, Problem> {
     let contents = listing.keys.into_iter().zip(listing.contents);
     contents.map(|(key, content)| item(key, content)).collect()
 }
 
-/// What a key holds, as a JSON document of one line.
+/// The contents of a key, as single-line JSON.
 pub(super) fn item(key: String, content: KeyContent) -> Result<Document, Problem> {
     match content {
         KeyContent::Values { siblings, context } => {
@@ -307,12 +304,12 @@ async fn lines(
 
 /// Ends a stream: sends an error line, and then breaks the response off.
 fn abort(problem: &Problem) -> impl futures_util::Stream<Item = io::Result<Bytes>> + use<> {
-    tracing::warn!("a listing was aborted");
+    tracing::warn!("listing aborted");
     stream::iter([Ok(error_line(problem))]).chain(stream::once(async {
         // Gives the server time to send the error line. Otherwise, it would be lost.
         tokio::task::yield_now().await;
         Err(io::Error::other(
-            "the listing was aborted: its last line says why",
+            "listing aborted; see the last line of the response",
         ))
     }))
 }

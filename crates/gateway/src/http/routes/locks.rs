@@ -28,7 +28,7 @@ pub(crate) async fn on_lock(
     let Target { bucket, key } = path.decode()?;
     let params = params::parse(operation, parts.uri.query())?;
     let Some(id) = &params.lock_id else {
-        let why = "The parameter 'id' is missing. Use a new random id for each acquisition.";
+        let why = "missing parameter 'id'; use a new random id per acquisition.";
         return Err(Problem::new(ProblemKind::BadParameter, why).with("parameter", "id"));
     };
     let action = Action::Lock(lock_operation(operation, id, &params)?);
@@ -86,11 +86,11 @@ fn respond(operation: Operation, key: &str, response: Response) -> Result<HttpRe
         Response::Lock(LockOutcome::Acquired { token }) => Some(token),
         Response::Lock(LockOutcome::Done) => None,
         Response::Lock(LockOutcome::Busy(busy)) => {
-            let why = format!("The lock '{key}' is held by {}.", busy.holder);
+            let why = format!("lock '{key}' is held by {}.", busy.holder);
             return Err(Problem::new(ProblemKind::Locked, why).with("holder", busy.holder));
         }
         Response::Lock(LockOutcome::NotHeld) => {
-            let why = format!("The lock '{key}' is not held by this id.");
+            let why = format!("lock '{key}' is not held by this id.");
             return Err(Problem::new(ProblemKind::LockNotHeld, why));
         }
         Response::QuorumTimeout(missed) => {

@@ -22,11 +22,11 @@ use crate::http::request::trace;
 use crate::http::response::render::{NDJSON, ok, ok_json};
 use crate::shared::access::RestrictedBackend;
 
-/// The result of a partition's exchanges.
+/// Repair result for one partition.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct RepairedPartition {
-    /// The partition's number.
+    /// Partition number.
     partition: u16,
     #[serde(flatten)]
     result: RepairSummary,
@@ -87,8 +87,8 @@ fn partition(query: Option<&str>) -> Result<Option<u16>, Problem> {
         Some(partition) => Ok(Some(partition)),
         None => Err(Problem::new(
             ProblemKind::BadParameter,
-            "The only parameter of this route is partition=P, with a partition's number; leave it \
-             out for all partitions.",
+            "invalid query: expected partition=P with a partition number; omit it to repair all \
+             partitions.",
         )),
     }
 }

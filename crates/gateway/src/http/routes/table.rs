@@ -107,14 +107,14 @@ impl<'a> Route<'a> {
             (openapi::PATH, _) => only_get(Route::OpenApi),
             _ => Err(Problem::new(
                 ProblemKind::NoSuchRoute,
-                "There is no such route. Keys are at /v1/buckets/BUCKET/keys/KEY, and listed at \
-                 /v1/buckets/BUCKET/keys; counters, sets and maps are at \
-                 /v1/buckets/BUCKET/crdt/KEY.",
+                "route not found; use /v1/buckets/BUCKET/keys/KEY for values, \
+                 /v1/buckets/BUCKET/keys for listings, or /v1/buckets/BUCKET/crdt/KEY for \
+                 counters, sets and maps.",
             )),
         }
     }
 
-    /// What the route takes. `None` for the console, which is not a part of the API.
+    /// The inputs that the route accepts. `None` for the console, which is not part of the API.
     pub(crate) fn inputs(self) -> Option<InputSpec> {
         use Header::{Context, IfMatch, IfNoneMatch, IfRange, LastEventId, Meta, Range, Session};
 

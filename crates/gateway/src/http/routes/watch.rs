@@ -80,7 +80,7 @@ pub(crate) async fn on_keys(
     let bucket = bounded("bucket name", bucket, BUCKET_BYTES_MAX)?;
     let prefix = prefix_in(parts, &["prefix"])?;
     if prefix.len() > KEY_BYTES_MAX {
-        let why = format!("A prefix has at most {KEY_BYTES_MAX} bytes.");
+        let why = format!("prefix too long (limit {KEY_BYTES_MAX} bytes).");
         return Err(Problem::new(ProblemKind::BadParameter, why));
     }
     respond(gateway, parts, bucket, Target::Prefix(prefix)).await
@@ -89,7 +89,8 @@ pub(crate) async fn on_keys(
 /// Reads the query. It may have only these parameters, although the route has others.
 fn prefix_in(parts: &Parts, known: &[&'static str]) -> Result<String, Problem> {
     let prefix = params::at_most_one(parts.uri.query(), known);
-    let prefix = prefix.map_err(|problem| problem.within("In a watch (text/event-stream)"))?;
+    let prefix =
+        prefix.map_err(|problem| problem.within("invalid watch request (text/event-stream)"))?;
     Ok(prefix.unwrap_or_default())
 }
 
@@ -122,8 +123,8 @@ async fn respond(
     };
     let chunks = stream::unfold(Some(Box::new(events)), async |events| {
         let mut events = events?;
-        // A client can keep the server from polling this body. A task is always polled, so the
-        // streams that wait for its throttle or its encoding go on.
+        // A client can keep the server from polling this body. A task is always polled, so streams
+        // waiting on its throttle or encoding still make progress.
         let task = tokio::spawn(async move { (events.next_chunk().await, events) });
         let (chunk, events) = AbortOnDropHandle::new(task).await.ok()?;
         Some(match chunk? {
@@ -156,7 +157,7 @@ async fn respond(
 }
 
 fn not_ready(why: String) -> Problem {
-    let why = format!("This node is not ready: {why}. Watch at another node.");
+    let why = format!("node is not ready: {why}; retry the watch on another node.");
     Problem::new(ProblemKind::NotReady, why)
 }
 
@@ -189,7 +190,7 @@ fn sessions_of(headers: &HeaderMap) -> Result<Option<Vec<(String, Bytes)>>, Prob
     let sessions: Option<Vec<_>> = parts.map(parse).collect();
     sessions.map(Some).ok_or_else(|| {
         Problem::malformed(
-            "The header 'last-event-id' cannot be read. Send the id of an event unchanged.",
+            "invalid header 'last-event-id'; pass the id of a previous event unchanged.",
         )
     })
 }

@@ -230,7 +230,7 @@ impl Connection {
                 .iter()
                 .any(|argument| argv[0].eq_ignore_ascii_case(argument))
             {
-                let why = "a web browser or another HTTP client has used the Redis frontend";
+                let why = "received HTTP request on the Redis port";
                 let actor = self.session.caller.backend.actor();
                 actor.authorization_failed("request", &why);
                 self.frontend.context.stats.count("http", Outcome::Denied);
@@ -319,7 +319,7 @@ impl Connection {
         }
         if name == "unknown" {
             // The error shows arguments, which do not belong in the log.
-            let why = format!("Redis has no command '{}'", shown(&argv[0]).escape_debug());
+            let why = format!("unknown command '{}'", shown(&argv[0]).escape_debug());
             self.frontend
                 .context
                 .stats
@@ -365,7 +365,7 @@ impl Connection {
         let multi = self.multi.take();
         let multi = multi.ok_or(Error::invalid("EXEC without MULTI"))?;
         let why = match (self.unwatch(), multi.finish()) {
-            (Some(watch), _) if watch.has_failed => "WATCH has failed before it",
+            (Some(watch), _) if watch.has_failed => "a previous WATCH failed",
             (_, None) => "of previous errors.",
             (watch, Some(commands)) => {
                 pipeline.begin_multi(&commands, watch).await?;
@@ -518,7 +518,7 @@ impl Connection {
                 Ok(Reply::ok())
             }
             P::Exec | P::Eval | P::EvalSha | P::Publish | P::Subscribe => {
-                unreachable!("the callers carry it out")
+                unreachable!("handled by the caller")
             }
         }
     }

@@ -13,7 +13,7 @@ use crate::shared::backend::Backend;
 use crate::shared::notify::cluster_of;
 use crate::shared::shares::ResourcePool;
 
-/// What all connections of a frontend share.
+/// State shared by a frontend's connections.
 pub(super) struct Frontend {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) context: Arc<StoreContext>,

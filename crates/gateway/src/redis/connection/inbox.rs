@@ -47,7 +47,7 @@ pub(super) struct ReceiveBuffer<R> {
     yield_budget: YieldBudget,
     /// Until when an unfinished command must make progress, and how much it has made.
     progress: Option<(Instant, usize)>,
-    /// The memory of the commands that were taken, and are not answered yet.
+    /// Memory held by dequeued commands that await a reply.
     pub(super) taken_bytes: usize,
     /// Whether the client must send a token first. It then gets only a few kilobytes.
     pub(super) needs_token: bool,
@@ -99,7 +99,7 @@ impl<R: AsyncRead + Unpin> ReceiveBuffer<R> {
         }
         loop {
             if !self.reserve_memory() {
-                let why = "too many bytes of unfinished commands are in memory";
+                let why = "memory limit for pending commands reached";
                 return Err(Error::OutOfMemory(why.into()));
             }
             // If the connection has ended or failed, `wait` reports that later.

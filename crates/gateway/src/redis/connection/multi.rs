@@ -87,14 +87,14 @@ impl MultiQueue {
             }
             _ if self.has_watch && !can_wait(command, &argv[1..]) => {
                 let why = format!(
-                    "after WATCH, a transaction cannot contain this {}, because it does not belong \
-                     to one hash tag: send it before WATCH or after EXEC",
+                    "{} is not allowed in a transaction after WATCH: not confined to one hash \
+                     tag; send it before WATCH or after EXEC",
                     command.name.to_uppercase()
                 );
                 Err(Error::Unsupported(why.into()))
             }
             _ if count > limits.arguments_max || bytes > limits.bytes_max => Err(Error::TooLarge(
-                "the transaction is too large: send several".into(),
+                "transaction too large; split it into smaller ones".into(),
             )),
             _ => Ok(command),
         });

@@ -70,7 +70,7 @@ pub async fn serve_redis<F>(
         .await
         .is_err()
     {
-        tracing::warn!("commands were still under way {DRAIN_TIME_MAX:?} after the shutdown began");
+        tracing::warn!("shutdown drain timed out after {DRAIN_TIME_MAX:?} with commands in flight");
     }
 }
 
@@ -88,7 +88,7 @@ async fn serve_one(
     };
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_AFTER);
     if let Err(error) = SockRef::from(&stream).set_tcp_keepalive(&keepalive) {
-        tracing::debug!(%error, "TCP keep-alive could not be set");
+        tracing::debug!(%error, "failed to enable TCP keepalive");
     }
     let limits = &frontend.context.limits;
     let stream = MinRateStream::new(stream, limits.rate_window, limits.bytes_per_second_min);
@@ -102,6 +102,6 @@ async fn serve_one(
         },
     };
     if let Err(error) = served {
-        tracing::trace!(%error, "a connection of a Redis client failed");
+        tracing::trace!(%error, "Redis client connection failed");
     }
 }

@@ -59,7 +59,7 @@ impl Session {
         match self.caller.backend.denied() {
             None | Some(AuthError::NotLoaded) => Ok(()),
             Some(why) => Err(Error::NoAuth(
-                format!("the token is not accepted: {why}").into(),
+                format!("authentication failed: {why}").into(),
             )),
         }
     }
@@ -135,8 +135,8 @@ impl Session {
             Err(why) => {
                 self.caller.backend.actor().credential_denied(&why);
                 let why = format!(
-                    "the token is not accepted: {why}. Send a token of `quorate access create` as \
-                     the password, with any user name"
+                    "authentication failed: {why}; use a token from `quorate access create` as \
+                     the password, with any username"
                 );
                 return Err(Error::WrongPass(why.into()));
             }
@@ -202,7 +202,7 @@ impl Session {
 
     fn set_name(&mut self, name: &Bytes) -> Result<Reply, Error> {
         if name.len() > TEXT_BYTES_MAX {
-            let why = format!("the name of a client may have {TEXT_BYTES_MAX} bytes");
+            let why = format!("client name too long (limit {TEXT_BYTES_MAX} bytes)");
             return Err(Error::TooLarge(why.into()));
         }
         if !name.iter().all(u8::is_ascii_graphic) {

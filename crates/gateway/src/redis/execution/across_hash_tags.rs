@@ -21,7 +21,7 @@ pub(super) fn check(command: &Command) -> Result<(), Error> {
     }
     let name = command.name.to_uppercase();
     let why = format!(
-        "{name} works for the keys of one hash tag: nothing was changed. {USE_ONE_HASH_TAG}"
+        "{name} requires keys with one hash tag: no changes were applied; {USE_ONE_HASH_TAG}"
     );
     Err(Error::Unsupported(why.into()))
 }
@@ -87,10 +87,12 @@ async fn rename(
             }
             (_, Ok(CommitOutcome::Done)) => return Ok(Reply::ok()),
             _ if Instant::now() < until => {}
-            _ => break Error::Unavailable("other clients keep changing the key".into()),
+            _ => break Error::Unavailable("too many concurrent updates to the key".into()),
         }
     };
-    let why = format!("the key was copied, and may still exist under its old name: {error}");
+    let why = format!(
+        "rename incomplete: the key was copied and may still exist under its old name: {error}"
+    );
     if is_copied {
         Err(Error::Unconfirmed(why.into()))
     } else {

@@ -29,7 +29,7 @@ const TRANSACTIONS_MAX: usize = 1_000;
 /// The pause before a batch is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// What has become of a transaction.
+/// The outcome of a transaction.
 pub(super) type TransactionResult = Result<Replies, Error>;
 
 struct QueuedTransaction {

@@ -47,7 +47,7 @@ const SCRIPT_BYTES: usize = 4 << 10;
 pub(crate) struct Pipeline {
     executor: Arc<Executor>,
     slots: Vec<ReplySlot>,
-    /// What has not run yet.
+    /// Pending commands.
     waiting: Option<PendingTasks>,
     /// The `MULTI` whose commands are being added.
     multi: Option<OpenMulti>,
@@ -227,7 +227,7 @@ impl Pipeline {
             Box::pin(self.run()).await;
             let slots = &mut self.slots[first_slot..];
             if slots.iter().any(ReplySlot::is_rejected) {
-                let why = "the message was not published, because its transaction has failed";
+                let why = "message not published: transaction failed";
                 let error = || Reply::Error(Error::Unavailable(why.into()));
                 let messages = slots.iter_mut().filter(|slot| is_message(slot));
                 messages.for_each(|slot| *slot = ReplySlot::Ready(Some("publish"), error()));

@@ -21,7 +21,7 @@ use crate::redis::store::errors::{error_of, is_too_large, too_large_together, to
 use crate::redis::store::keys::Snapshot;
 
 /// How the error for a key with a second hash tag begins.
-pub(super) const SECOND_HASH_TAG: &str = "a script can use the keys of one hash tag";
+pub(super) const SECOND_HASH_TAG: &str = "script keys must share one hash tag";
 /// So many keys are read at the same time, before a command needs them.
 pub(super) const AHEAD_MAX: usize = 16;
 
@@ -29,15 +29,15 @@ pub(super) const AHEAD_MAX: usize = 16;
 const PADDING_FREE_BYTES: usize = 4 << 10;
 
 /// The advice for a client that uses several hash tags together.
-pub(super) const USE_ONE_HASH_TAG: &str = "Give the keys a common part in braces, such as the \
-                                           prefix {shop}: in the settings of your library";
+pub(super) const USE_ONE_HASH_TAG: &str =
+    "add a common hash tag, such as the key prefix {shop}: in your client library";
 
 /// The snapshots of the keys that were read, and the buffered writes to them.
 pub(super) struct ReadSet<'a> {
     caller: &'a Arc<Caller>,
     /// The memory for the snapshots.
     memory: &'a MemoryBudget,
-    /// What the snapshots have grown by, in bytes.
+    /// Snapshot growth in bytes.
     grown_bytes: usize,
     /// `None` until the first key decides it.
     hash_tag: Option<Bytes>,
@@ -60,10 +60,10 @@ pub(super) struct ReadSet<'a> {
     yield_budget: YieldBudget,
 }
 
-/// Commands cannot go on, and their writes must be discarded. A script cannot catch this.
+/// Execution is aborted, and its writes must be discarded. A script cannot catch this.
 pub(super) struct AbortError(pub(super) Error);
 
-/// What has become of the changes.
+/// The outcome of committing the changes.
 pub(super) enum CommitOutcome {
     Done,
     /// Nothing was stored, because another client has changed a key.
@@ -180,7 +180,9 @@ impl<'a> ReadSet<'a> {
             for key in some {
                 self.snapshot(key)?;
                 if self.used.len() == WRITE_KEYS_MAX && !self.used.contains(*key) {
-                    let why = format!("at most {WRITE_KEYS_MAX} keys can be used together");
+                    let why = format!(
+                        "too many keys in one transaction or script (limit {WRITE_KEYS_MAX})"
+                    );
                     return Err(AbortError(Error::TooLarge(why.into())));
                 }
                 self.used.insert((*key).clone());
@@ -202,8 +204,8 @@ impl<'a> ReadSet<'a> {
             let hash_tag = hash_tag.get_or_insert_with(|| key.slice_ref(hash_tag_of(key)));
             if hash_tag != hash_tag_of(key) {
                 let why = format!(
-                    "{SECOND_HASH_TAG}, and '{}' does not have the hash tag '{}': \
-                     nothing was changed. {USE_ONE_HASH_TAG}",
+                    "{SECOND_HASH_TAG}: '{}' does not have the hash tag '{}'; no changes were \
+                     applied; {USE_ONE_HASH_TAG}",
                     shown(key),
                     shown(hash_tag)
                 );

@@ -31,7 +31,7 @@ const PARTITIONS_MAX: usize = 32;
 /// How many cursors a frontend remembers.
 const CURSORS_MAX: usize = 256;
 
-/// What a frontend knows for scans.
+/// A frontend's scan state.
 #[derive(Default)]
 pub(crate) struct ScanCache {
     /// The number of partitions, which never changes.
@@ -199,7 +199,7 @@ impl Scanner<'_> {
             let keys = matching(keys, Some(&pattern))?;
             let bytes = keys.iter().map(Reply::size).sum();
             let too_many =
-                |_| Error::OutOfMemory("too many keys match for one reply: use SCAN".into());
+                |_| Error::OutOfMemory("too many matching keys for one reply; use SCAN".into());
             memory.take(bytes).map_err(too_many)?;
             taken += bytes;
             found.extend(keys);

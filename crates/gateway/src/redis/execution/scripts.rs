@@ -45,8 +45,8 @@ pub(crate) struct ScriptCall {
 /// The error for a transaction that has waited too long.
 pub(super) fn deadline_exceeded() -> Error {
     let why = format!(
-        "the script or the transaction has waited {} s for a process or for its keys, and has \
-         changed nothing",
+        "script or transaction timed out after {} s waiting for a worker or its keys; no \
+         changes were applied",
         TIMEOUT.as_secs()
     );
     Error::Unavailable(why.into())
@@ -69,7 +69,7 @@ pub(super) fn owner_of(caller: &Caller) -> Owner {
 /// Checks that the caller may use scripts.
 fn check_scripts(caller: &Caller) -> Result<(), Error> {
     if caller.context.rules.rejects_scripts {
-        let why = "scripts are turned off on this node: see the setting redis_scripts";
+        let why = "scripting is disabled on this node; see the redis_scripts setting";
         return Err(Error::Unsupported(why.into()));
     }
     caller.check_reads()
@@ -92,7 +92,7 @@ pub(super) fn error_of_failure(failure: &Failure) -> Error {
 fn script_of(text: &Bytes) -> Result<Script, Error> {
     if text.len() > TEXT_BYTES_MAX {
         let why = format!(
-            "the script has {} bytes, and the limit is {TEXT_BYTES_MAX}",
+            "script too large: {} bytes (limit {TEXT_BYTES_MAX})",
             text.len()
         );
         return Err(Error::TooLarge(why.into()));
@@ -170,7 +170,7 @@ impl ScriptEngine {
         })
     }
 
-    /// `SCRIPT`. It concerns only the scripts of the caller's credential.
+    /// `SCRIPT`, scoped to the caller's credential.
     pub(crate) async fn script(
         &self,
         caller: &Caller,

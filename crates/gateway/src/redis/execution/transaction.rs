@@ -26,7 +26,7 @@ use crate::redis::store::watched::Watch;
 /// between two steps. So a batch fits into a reservation, and other credentials get a child.
 pub(super) const SLICE_MAX: Duration = Duration::from_millis(50);
 
-/// What a command does to the keys of one hash tag. It has one reply.
+/// The part of a command that applies to one hash tag. It has one reply.
 pub(super) enum TransactionStep {
     SingleKey(Bytes, KeyCommand),
     /// A command with its arguments.
@@ -288,7 +288,8 @@ impl ScriptHost<'_, '_> {
             || matches!(command.run, ExecutionMode::Keyless(_))
         {
             let why = format!(
-                "a script cannot call '{}': it can call the commands on keys, and TIME",
+                "command '{}' is not allowed from scripts: only key commands and TIME are \
+                 supported",
                 command.name
             );
             return Err(Error::Unsupported(why.into()));

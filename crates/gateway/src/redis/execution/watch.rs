@@ -101,7 +101,7 @@ pub(crate) async fn watch_keys(
     memory: &MemoryBudget,
 ) -> Result<(), Error> {
     if watch.keys().len() + keys.len() > WRITE_KEYS_MAX {
-        let why = format!("a connection can watch at most {WRITE_KEYS_MAX} keys");
+        let why = format!("too many watched keys (limit {WRITE_KEYS_MAX} per connection)");
         return Err(Error::TooLarge(why.into()));
     }
     if let Some(key) = keys
@@ -109,8 +109,8 @@ pub(crate) async fn watch_keys(
         .find(|key| !watch.covers(caller.database, hash_tag_of(key)))
     {
         let why = format!(
-            "WATCH works for the keys of one hash tag in one database, and '{}' is not stored \
-                 with '{}'. {USE_ONE_HASH_TAG}",
+            "WATCH keys must share one hash tag and database: '{}' is not colocated with '{}'; \
+             {USE_ONE_HASH_TAG}",
             shown(key),
             shown(&watch.hash_tag)
         );

@@ -58,7 +58,7 @@ pub(crate) struct ChannelRegistry {
     /// Lock order: this lock comes before that of a subscriber's queue.
     table: Mutex<ChannelTable>,
     askers: Semaphore,
-    /// Limits the time for answering questions.
+    /// Limits the time spent serving queries.
     responding: Throttle,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct ChannelTable {
 /// A copy of the name of a channel. An argument of a command may be a part of a large buffer.
 pub(super) fn channel_of(name: &[u8]) -> Result<Bytes, Error> {
     if name.len() > NAME_BYTES_MAX {
-        let why = format!("a channel or a pattern may have {NAME_BYTES_MAX} bytes");
+        let why = format!("channel name or pattern too long (limit {NAME_BYTES_MAX} bytes)");
         return Err(Error::TooLarge(why.into()));
     }
     Ok(Bytes::copy_from_slice(name))
@@ -203,10 +203,10 @@ async fn forward(channels: Weak<ChannelRegistry>, mut reports: mpsc::Receiver<Fe
                 let (table, database) = (channels.table(), database_of(&bucket));
                 let all = table.tenants.subscribers();
                 let all = all.filter(|one| database.is_some_and(|database| one.reads(database)));
-                let why = "messages may be lost, because a node has crashed or was unreachable";
+                let why = "messages may be lost: a node crashed or was unreachable";
                 let closed = all.map(|one| one.close(Error::Unavailable, why));
                 if let subscribers @ 1.. = closed.count() {
-                    tracing::warn!(bucket, subscribers, "{why}: subscribers were closed");
+                    tracing::warn!(bucket, subscribers, "disconnected subscribers: {why}");
                 }
             }
             Ok(FeedEvent::ClusterChanged) | Err(_) => {}
@@ -272,7 +272,7 @@ impl ChannelRegistry {
             Err(Response::Rejected(why)) if why == Rejection::NO_NODE => Err(no_node()),
             Err(Response::Rejected(why)) => Err(error_of_rejection(&why, false)),
             Err(_) => Err(Error::Unconfirmed(
-                "outcome unknown: the node has not confirmed the message".into(),
+                "outcome unknown: publish not acknowledged by the node".into(),
             )),
         }
     }

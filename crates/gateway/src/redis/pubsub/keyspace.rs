@@ -51,7 +51,7 @@ pub(super) fn keys_of(name: &[u8], is_pattern: bool) -> Result<Option<(Vec<u16>,
         return Ok(Some((databases, target)));
     }
     if name.starts_with(KEYEVENT) || has(b"keyevent@") {
-        let why = "Quorate has no channels for events: subscribe to __keyspace@0__:KEY";
+        let why = "keyevent notifications are not supported; subscribe to __keyspace@0__:KEY";
         return Err(Error::Unsupported(why.into()));
     }
     // A star may also stand for the colon and the beginning of any key.
@@ -65,7 +65,7 @@ pub(super) fn keys_of(name: &[u8], is_pattern: bool) -> Result<Option<(Vec<u16>,
     let is_reserved = KEYSPACE.starts_with(start) || KEYEVENT.starts_with(start);
     if name.starts_with(KEYSPACE) || (is_pattern && is_reserved && start.len() > COMMON.len()) {
         let why = format!(
-            "this would report no key: subscribe to __keyspace@0__:KEY, or to the pattern \
+            "keyspace subscription cannot match any key; use __keyspace@0__:KEY or the pattern \
              __keyspace@0__:PREFIX*, with a database from 0 to {}",
             DATABASES - 1
         );

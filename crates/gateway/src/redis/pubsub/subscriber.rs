@@ -26,7 +26,7 @@ const OWN_BYTES: usize = 64 << 10;
 /// The subscribers of one tenant pay together for a payload above this size, because they share it.
 const SMALL_PAYLOAD_BYTES: usize = 1 << 10;
 
-/// What a tenant has paid for one payload. `None` if it has no room.
+/// A tenant's memory charge for one payload. `None` if it is over its limit.
 pub(super) type Paid = OnceCell<Option<Arc<ResourcePermit>>>;
 
 /// A connection, as the senders of messages see it.
@@ -110,7 +110,7 @@ impl Subscriber {
         let (push, mut queue) = (Reply::Array(elements), self.queue());
         let bytes = push.size() - paid_bytes;
         if self.memory.take(bytes).is_err() {
-            return self.close(Error::OutOfMemory, "its client has no memory left");
+            return self.close(Error::OutOfMemory, "client memory limit exceeded");
         }
         queue.taken_bytes += bytes;
         queue.pushes.push(push);
@@ -120,7 +120,7 @@ impl Subscriber {
     /// Closes the connection. Operators see this as a rejected `SUBSCRIBE` of this kind.
     pub(crate) fn close(&self, kind: fn(Cow<'static, str>) -> Error, why: &str) {
         if self.mute() {
-            let why = format!("a subscriber at {} was closed: {why}", self.client);
+            let why = format!("disconnected subscriber {}: {why}", self.client);
             self.stats
                 .count_reply("subscribe", &Reply::Error(kind(why.into())));
         }
@@ -140,7 +140,7 @@ impl Subscription {
         let visited = budget.spend_steps(Budget::STEPS_PER_NAME);
         let matches = visited.and_then(|()| pattern.matches(channel, budget));
         matches.unwrap_or_else(|_| {
-            let why = "the patterns of its client need too much work";
+            let why = "client pattern matching budget exceeded";
             self.subscriber.close(Error::TooLarge, why);
             false
         })
@@ -151,7 +151,7 @@ impl Subscription {
         let (subscriber, mut paid_bytes) = (&self.subscriber, 0);
         let mut queue = subscriber.queue();
         if queue.message_bytes > WAITING_BYTES_MAX {
-            return subscriber.close(Error::OutOfMemory, "it reads its messages too slowly");
+            return subscriber.close(Error::OutOfMemory, "slow consumer");
         }
         queue.message_bytes += 4 * Reply::BYTES + channel.len() + payload.len();
         let pay = || {

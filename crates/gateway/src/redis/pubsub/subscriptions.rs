@@ -70,7 +70,7 @@ async fn discard(pending: &mut BTreeMap<Bytes, Pending>) {
 
 /// Waits until a new watch has reported the present values.
 async fn skip_present(subscriber: &Subscriber, watch: &mut Watch) -> Result<(), Error> {
-    let late = |_| Error::Loading("the keys could not be read in time".into());
+    let late = |_| Error::Loading("timed out reading keys".into());
     let ended = |error| error_of_rejection(&Rejection::from(error), false);
     loop {
         admit(subscriber, 0).await;
@@ -142,11 +142,11 @@ impl Subscriptions {
         if self.watches == 0 {
             self.watch_tokens.clear();
         } else if self.watch_tokens.values().any(|one| one.denied().is_some()) {
-            let why = "the token with which it has subscribed is no longer valid";
+            let why = "subscription token is no longer valid";
             self.subscriber.close(Error::NoAuth, why);
         }
         if let (Err(why), 1..) = (self.readiness.check(&caller.backend), self.watches) {
-            let why = format!("it watches keys, and this node is not ready: {why}");
+            let why = format!("keyspace notifications unavailable: node is not ready: {why}");
             self.subscriber.close(Error::Unavailable, &why);
         }
     }
@@ -168,7 +168,7 @@ impl Subscriptions {
         names: &[Bytes],
     ) -> Result<(), Error> {
         if self.keys.len() + names.len() > NAMES_MAX {
-            let why = format!("a connection can have at most {NAMES_MAX} subscriptions");
+            let why = format!("too many subscriptions (limit {NAMES_MAX} per connection)");
             return Err(Error::TooLarge(why.into()));
         }
         self.authorize(caller);
@@ -224,7 +224,7 @@ impl Subscriptions {
             }
             let mut memory = account.share();
             if !memory.grow(bytes) {
-                let why = "the subscriptions of this client need too much memory";
+                let why = "client subscription memory limit exceeded";
                 return Err(Error::OutOfMemory(why.into()));
             }
             let (databases, target) = keys_of(&name, is_pattern)?.unzip();
@@ -232,7 +232,7 @@ impl Subscriptions {
             databases.retain(|database| subscriber.reads(*database));
             let selected = databases.iter().find(|n| **n == caller.database);
             let Some(&database) = selected.or(databases.first()) else {
-                let why = "the token may not read the database of this channel";
+                let why = "permission denied: no read access to this channel's database";
                 return Err(Error::NoPermission(why.into()));
             };
             let pattern = is_pattern.then(|| Pattern::new(&name, &mut Budget::new(0)));

@@ -125,7 +125,7 @@ impl Tenant {
     fn drop_queue(&mut self) {
         (self.queue, self.queue_bytes, self.readable) = (VecDeque::new(), 0, 0);
         for one in self.subscriptions.values() {
-            let why = "the subscriptions of its client need too much work for so many messages";
+            let why = "client message delivery budget exceeded";
             one.subscriber.close(Error::OutOfMemory, why);
         }
     }

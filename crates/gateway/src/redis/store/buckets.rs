@@ -64,8 +64,8 @@ impl Store {
     /// The error for a database whose bucket is not for Redis clients.
     pub(super) fn kind_mismatch(&self) -> Error {
         let why = format!(
-            "bucket '{}' has another kind, and Redis clients need kind redis: SELECT another \
-             number, or drop the bucket",
+            "wrong bucket kind: '{}' is not a Redis bucket; SELECT another database or drop the \
+             bucket",
             self.caller.bucket()
         );
         Error::Unavailable(why.into())
@@ -136,8 +136,8 @@ impl Store {
             }
             Response::Rejected(Rejection::NotAllowed(why)) => {
                 let why = format!(
-                    "bucket '{bucket}' does not exist, and the client may not create it (`quorate \
-                     bucket create {bucket} --kind redis` does): {why}"
+                    "bucket '{bucket}' does not exist and this client cannot create it: {why}; \
+                     run `quorate bucket create {bucket} --kind redis`"
                 );
                 Error::NoPermission(why.into())
             }
@@ -182,7 +182,7 @@ impl Store {
                 }
                 response => error_of(response, true),
             };
-            let why = format!("{emptied} databases were emptied. The next one got: {error}");
+            let why = format!("flush failed after {emptied} databases: {error}");
             return Err(if emptied > 0 {
                 Error::Unconfirmed(why.into())
             } else {

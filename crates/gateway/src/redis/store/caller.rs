@@ -22,7 +22,7 @@ pub(crate) struct Caller {
     pub(crate) credential: Option<Arc<str>>,
     /// The number of `SELECT`.
     pub(crate) database: u16,
-    /// What the client watches.
+    /// The client's watched keys.
     pub(crate) watch: Option<Arc<Watch>>,
     /// Only one request of a connection waits for a permit. So connections get permits in turn.
     pub(super) gate: Arc<Mutex<()>>,

@@ -17,7 +17,7 @@ use super::encoding::{EXISTS, RequestSize, decoded, encoded, name_of};
 use super::errors::{error_of, is_too_large, too_large_together, too_much};
 use crate::redis::budget::{MemoryBudget, PaddingBudget, SMALL_REPLY_BYTES};
 
-/// What a command does to one key.
+/// The part of a command that applies to one key.
 #[derive(Clone)]
 pub(crate) struct KeyOperation {
     pub(crate) key: Bytes,
@@ -37,7 +37,7 @@ impl KeyOperation {
     }
 }
 
-/// What has become of a request.
+/// The outcome of a request.
 enum SendOutcome {
     /// The replies to the first parts, at least one.
     Responded(Vec<Reply>),
@@ -291,7 +291,7 @@ fn kept(mut replies: Vec<Reply>, parts: &[KeyOperation], memory: &MemoryBudget) 
     let Err(error) = memory.take(sizes.filter(|bytes| *bytes > SMALL_REPLY_BYTES).sum()) else {
         return replies;
     };
-    let done = "the command was carried out, but too many replies are in memory to return its own";
+    let done = "reply memory limit reached: the command was applied, but its reply was dropped";
     for (reply, part) in replies.iter_mut().zip(parts) {
         if reply.size() > Reply::BYTES && !matches!(reply, Reply::Simple(_) | Reply::Error(_)) {
             let command = &part.command;

@@ -15,7 +15,7 @@ use crate::shared::quotas::Quotas;
 /// some.
 const REQUESTS_MAX: usize = 1_024;
 
-/// What the store requests of all connections share.
+/// State shared by the store requests of all connections.
 pub(crate) struct StoreContext {
     pub(super) restricted: RestrictedBackend,
     pub(crate) rules: AccessRules,

@@ -11,7 +11,7 @@ pub(super) const BUCKET_MAX: Duration = Duration::from_secs(3);
 /// The pause before the frontend asks again whether a bucket exists.
 pub(super) const BUCKET_PAUSE: Duration = Duration::from_millis(100);
 
-/// What a frontend knows about the buckets.
+/// A frontend's cached bucket state.
 #[derive(Default)]
 pub(super) struct DatabaseCache {
     /// For each database, whether its bucket exists and has the kind `redis`.

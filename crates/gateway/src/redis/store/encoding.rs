@@ -34,8 +34,7 @@ impl RequestSize {
             (bytes, "bytes", bytes_max)
         };
         if size > limit {
-            let why =
-                format!("the request for one key has {size} {unit}, and the limit is {limit}");
+            let why = format!("request too large: {size} {unit} for one key (limit {limit})");
             return Err(Error::TooLarge(why.into()));
         }
         *self = RequestSize { named, bytes };
@@ -50,8 +49,8 @@ pub(crate) fn check_key(key: &[u8]) -> Result<(), Error> {
         return Ok(());
     }
     let why = format!(
-        "the key has {size} bytes, and the limit is {KEY_BYTES_MAX}, or {half} if it is not UTF-8 \
-         or begins with \\x"
+        "key too long: {size} bytes (limit {KEY_BYTES_MAX}, or {half} if it is not UTF-8 or \
+         starts with \\x)"
     );
     Err(Error::TooLarge(why.into()))
 }
@@ -67,6 +66,6 @@ pub(super) fn encoded<'a>(commands: impl IntoIterator<Item = &'a KeyCommand>) ->
 }
 
 pub(crate) fn decoded(replies: &Bytes) -> Result<Vec<Reply>, Error> {
-    let unreadable = |why| Error::Unconfirmed(format!("unreadable replies: {why}").into());
+    let unreadable = |why| Error::Unconfirmed(format!("failed to decode replies: {why}").into());
     Reply::decode(replies).map_err(unreadable)
 }

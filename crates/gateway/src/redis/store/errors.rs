@@ -26,8 +26,8 @@ pub(crate) fn too_large_together(rejection: &Rejection) -> Error {
 
 /// The error for a transaction or a script whose commands do not fit into one request.
 pub(crate) fn too_much() -> Error {
-    let why = "transaction not applied: too many keys, arguments or bytes for one hash tag, or too \
-               much work; split it into smaller ones";
+    let why = "transaction not applied: key, argument, size or work limit exceeded for one hash \
+        tag; split it into smaller ones";
     Error::TooLarge(why.into())
 }
 

@@ -37,7 +37,7 @@ impl Snapshot {
             });
         };
         let Ok(Value::Redis(value)) = Value::decode(&crdt.value) else {
-            return Err(Error::Unavailable("the value cannot be read".into()));
+            return Err(Error::Unavailable("failed to decode value".into()));
         };
         let bytes = crdt.value.len() + crdt.context.len() + value.items() * Reply::BYTES;
         let read_ms = crdt.read_ms.unwrap_or_else(now_ms);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_redis::{ARGUMENT_BYTES, KeyCommand, hash_tag_of};
 use tokio::time::Instant;
 
-/// What a connection watches.
+/// A connection's watched keys.
 #[derive(Clone)]
 pub(crate) struct Watch {
     pub(crate) database: u16,
@@ -24,8 +24,8 @@ pub(crate) struct Watch {
     since: Instant,
     /// Whether a transaction has found another version of a key.
     has_changed: Arc<AtomicBool>,
-    /// Whether a `WATCH` has failed. Some clients go on with `MULTI`, and would take the
-    /// transaction for a success.
+    /// Whether a `WATCH` has failed. Some clients continue with `MULTI` and would treat the
+    /// transaction as successful.
     pub(crate) has_failed: bool,
 }
 

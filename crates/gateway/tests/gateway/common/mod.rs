@@ -386,7 +386,8 @@ impl State {
 impl Backend for Store {
     fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
         Box::pin(async move {
-            // A real backend answers later, so the handler must not rely on an immediate response.
+            // A real backend is asynchronous, so the handler must not rely on an immediate
+            // response.
             tokio::task::yield_now().await;
             let mut state = self.state();
             state.calls.push((header, request.clone()));

@@ -129,6 +129,7 @@ async fn a_missed_quorum_names_full_disks() {
         detail.contains("nearly full") && !detail.contains("lost"),
         "{detail}"
     );
+    assert!(detail.contains("same Quorate-Context"), "{detail}");
 }
 
 #[tokio::test]

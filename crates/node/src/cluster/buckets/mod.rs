@@ -63,7 +63,7 @@ const NAMED_MAX: usize = 16;
 pub(crate) struct BucketPolicy {
     /// The kind of its values.
     pub(crate) kind: BucketKind,
-    /// What this kind needs of a node.
+    /// The node requirements of this kind.
     pub(crate) values: KindProperties,
     /// The replicas of its keys.
     pub(crate) placement: Arc<Placement>,
@@ -463,7 +463,7 @@ impl BucketCatalog {
         let given = entry.properties.clone().unwrap_or_default();
         let defaults = quorums(&given, &self.defaults);
         let keyspace = entry.keyspace(self.defaults.n);
-        let keyspace = keyspace.expect("the set of an entry was checked");
+        let keyspace = keyspace.expect("the entry's keyspace was validated");
         let present = layouts.newest().replication(&keyspace);
         BucketDescription {
             name: entry.name.clone(),
@@ -586,7 +586,7 @@ fn part(entry: &BucketEntry) -> u128 {
     u128::from_be_bytes(first)
 }
 
-/// What a new entry has changed.
+/// The effect of a new entry.
 #[derive(Debug)]
 pub(crate) struct BucketMergeResult {
     /// The entry of the table afterwards. The caller stores it.

@@ -295,7 +295,7 @@ impl BucketCatalog {
         let before = self.resolve(name).1.placement.clone();
         let generation = after.generation;
         let keyspace = after.keyspace(self.defaults.n);
-        let keyspace = keyspace.expect("the set was checked or is the default");
+        let keyspace = keyspace.expect("the keyspace is validated or the default");
         let after = Placement::new(layouts, &keyspace, self.me);
         let is_restricted = after.names_regions() && keyspace != *self.default_keyspace();
         for placement in [&*before, &after] {

@@ -17,7 +17,7 @@ use crate::cluster::layouts::LayoutView;
 /// A creation chooses one of this number of generations. With fewer, two different creations would
 /// share one more often. With more, a name could be created less than 460,000 times.
 const CHOICES: u32 = 8_192;
-/// What an automatic creation adds to the generation. A concurrent drop adds 1 or 2.
+/// The generation increment of an automatic creation. A concurrent drop adds 1 or 2.
 const AUTOMATIC_STEP: u32 = 64;
 /// The least that an explicit creation adds. So it wins a merge with an automatic creation, even
 /// one that was followed by hundreds of `FLUSHDB`s.

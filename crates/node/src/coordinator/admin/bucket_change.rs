@@ -1,12 +1,11 @@
 //! Schema changes: coordinates requests that show, create, change or drop a bucket.
 //!
-//! A bucket can be created with another kind or placement than the default only if it has no keys.
-//! So the coordinator lists it first. Then it proposes the new entry to every node, and answers
-//! once enough nodes have it on disk. If a node has a greater entry, the coordinator applies the
-//! change to that entry, and proposes the result.
+//! Only an empty bucket can be created with a non-default kind or placement, so the coordinator
+//! lists it first. It then proposes the new entry to every node, and responds once enough nodes
+//! have persisted it. If a node has a greater entry, the coordinator rebases the change on that
+//! entry and proposes the result.
 //!
-//! `bucket_proposal` has the state of a proposal, and `cluster::buckets` decides what a change does
-//! to an entry.
+//! `bucket_proposal` tracks a proposal, and `cluster::buckets` applies a change to an entry.
 //!
 //! This module also restarts reads that meet a later generation of their bucket.
 
@@ -31,7 +30,7 @@ use crate::feature_levels::level_of;
 use crate::kinds::DATABASE_KIND;
 
 impl Coordinator {
-    /// Handles a client's request about a bucket.
+    /// Handles a client's bucket request.
     pub(crate) fn on_bucket_request(
         &mut self,
         cx: &mut NodeContext,
@@ -122,7 +121,7 @@ impl Coordinator {
             after,
             limit: 1,
             options: Options {
-                // Ask a majority in each region. So the listing finds every acknowledged write,
+                // Query a majority per region, so that the listing finds every acknowledged write,
                 // even one with a local quorum in another region.
                 r: Some(Quorum::Each),
                 ..Options::default()
@@ -132,8 +131,8 @@ impl Coordinator {
         self.begin_list(cx, request_cx, list, Some((request, generation)))
     }
 
-    /// The listing has shown whether the bucket has keys. Now the bucket may be created. A put may
-    /// still arrive before all nodes know of that. It stays in the superseded generation.
+    /// Continues a bucket creation after the emptiness check. A put that arrives before all nodes
+    /// know the new bucket stays in the superseded generation.
     pub(crate) fn on_bucket_checked(&mut self, cx: &mut NodeContext, check: BucketCheck) {
         let BucketCheck {
             mut request_cx,
@@ -200,8 +199,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends a proposal again to a node that rejected it because the two nodes knew different
-    /// layouts.
+    /// Resends a proposal to a node that rejected it because of a layout mismatch.
     pub(crate) fn propose_to(&mut self, cx: &mut NodeContext, id: RequestId, node: NodeId) {
         let Some(change) = self.change_state(id) else {
             return;
@@ -211,8 +209,7 @@ impl Coordinator {
         cx.send(node, Message::Replica(id, header, request));
     }
 
-    /// The layouts have changed, and with them the nodes that must know of the change. Sends the
-    /// proposal again.
+    /// Resends a proposal after a layout change, which may require other nodes to confirm it.
     ///
     /// A creation ends if the bucket has lost its last region meanwhile. Its outcome is unknown,
     /// because this node has stored the proposal.
@@ -275,11 +272,10 @@ impl Coordinator {
         };
         let response = change.quorum_failure(QuorumFailure::Unreachable);
         let begins_generation = change.proposed.version == 0;
-        // There are two reasons not to propose again. Either this was the last attempt. Or this
-        // change wanted to begin a generation with another keyspace or kind, and another change
-        // has begun one in the meantime. That generation may contain data, which this change must
-        // not end. In both cases, the outcome is unknown, because some nodes may have accepted the
-        // last proposal.
+        // Give up after the last attempt, or if this change would start a generation with another
+        // keyspace or kind and a concurrent change has already started one. That generation may
+        // contain data, and must not be superseded. Either way the outcome is unknown, because some
+        // nodes may have accepted the last proposal.
         if change.is_last() || (begins_generation && !change.action.drops_data()) {
             return self.finish(cx, id, response);
         }
@@ -359,7 +355,7 @@ impl Coordinator {
 
     // ---- Requests that meet a later generation of their bucket ----
 
-    /// A replica rejected a request, because it knows a later generation of the bucket.
+    /// Handles a rejection from a replica that knows a later bucket generation.
     pub(crate) fn on_bucket_changed(
         &mut self,
         cx: &mut NodeContext,
@@ -368,9 +364,9 @@ impl Coordinator {
     ) {
         match self.requests.get_mut(&id).map(|c| &mut c.kind) {
             Some(RequestKind::Read(read)) => read.dropped_bucket = Some(entry.name.clone()),
-            // A write is not repeated in the new generation, so its outcome is unknown. Another
-            // client may have read the value in the old generation and deleted it. A repeated write
-            // would bring the value back.
+            // A write is not retried in the new generation, so its outcome is unknown. Another
+            // client may have read and deleted the value in the old generation, and a retry would
+            // resurrect it.
             Some(RequestKind::Write(_)) => {}
             _ => return,
         }
@@ -409,7 +405,7 @@ impl Coordinator {
         let RequestKind::Read(mut read) = state.kind else {
             return false;
         };
-        // Forget what the client's session has seen, because that belongs to the old generation.
+        // Reset the session history, which belongs to the old generation.
         if let Some(session) = &mut read.requirements.session {
             *session = Arc::default();
         }
@@ -428,7 +424,7 @@ impl Coordinator {
     }
 }
 
-/// Checks whether the cluster has the level for buckets of this kind.
+/// Checks that the cluster's feature level supports this bucket kind.
 fn check_feature_level(cx: &NodeContext, kind: BucketKind) -> Result<(), Rejection> {
     let (needed, now) = (
         level_of(cx.config.feature_levels, kind),

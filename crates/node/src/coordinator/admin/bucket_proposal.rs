@@ -7,12 +7,11 @@ use quorate_ring::NodeId;
 use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState};
 use crate::small_map::SmallMap;
 
-/// How often a change is proposed. It is proposed again if another change of the same bucket has
-/// succeeded in the meantime. So all attempts fail only if clients change one bucket all the time.
+/// The maximum number of proposals per change. A proposal is retried when a concurrent change to
+/// the bucket wins, so only sustained contention exhausts the attempts.
 const ATTEMPTS_MAX: u32 = 8;
 
-/// The state of one bucket change. It owns no timer and sends nothing. The coordinator tells it
-/// what arrived. It returns whether enough nodes have the change.
+/// The sans-I/O quorum tally of one bucket change.
 #[derive(Debug)]
 pub(crate) struct BucketChangeState {
     pub(crate) bucket: String,
@@ -23,7 +22,7 @@ pub(crate) struct BucketChangeState {
     /// `true` for each node that has the change on disk, and `false` for each that will never
     /// confirm it.
     replies: SmallMap<NodeId, bool>,
-    /// The nodes that rejected because they know other layouts, and how often each of them did.
+    /// The number of layout-mismatch rejections per node.
     wrong_layout: SmallMap<NodeId, u32>,
     attempts: u32,
 }
@@ -66,8 +65,8 @@ impl BucketChangeState {
         self.needed = needed;
     }
 
-    /// A node rejected because it knows other layouts. It may accept the change once both nodes
-    /// know the same layouts. After more than `most` rejections, the node counts as lost.
+    /// Records a layout-mismatch rejection. The node may accept the change once the layouts
+    /// converge, but counts as lost after more than `most` rejections.
     pub(crate) fn on_wrong_layout(&mut self, node: NodeId, most: u32) {
         let times = self.wrong_layout.entry(node).or_default();
         *times += 1;
@@ -76,17 +75,17 @@ impl BucketChangeState {
         }
     }
 
-    /// Whether to ask the node again, because it rejected only because of its layouts.
+    /// Whether to retry a node that rejected only because of a layout mismatch.
     pub(crate) fn had_wrong_layout(&self, node: NodeId) -> bool {
         self.wrong_layout.contains_key(&node) && !self.replies.contains_key(&node)
     }
 
-    /// A node has the proposal on disk.
+    /// Records that a node has persisted the proposal.
     pub(crate) fn mark_stored(&mut self, node: NodeId) {
         self.replies.insert(node, true);
     }
 
-    /// A node rejected, or was lost before it responded.
+    /// Records that a node rejected the proposal or disconnected before responding.
     pub(crate) fn lost(&mut self, node: NodeId) {
         self.replies.entry(node).or_insert(false);
     }

@@ -1,8 +1,8 @@
-//! Coordinates the requests of operators, which concern many keys or nodes.
+//! Coordinates admin requests, which span many keys or nodes.
 //!
 //! - `bucket_change` shows, creates, changes and drops buckets.
-//! - `bucket_proposal` has the state of one such change.
-//! - `partition_repair` lets the replicas of one partition exchange their data.
+//! - `bucket_proposal` tracks one such change.
+//! - `partition_repair` runs anti-entropy between the replicas of one partition.
 //! - `status` collects the status of all nodes.
 
 pub(crate) mod bucket_change;

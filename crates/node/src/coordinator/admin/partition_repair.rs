@@ -1,9 +1,8 @@
 //! Coordinates a manual repair: the replicas of one partition run anti-entropy exchanges. The
 //! response says what differed, and what the exchanges cost.
 //!
-//! For each vnode of the partition, the coordinator chooses one replica, which makes the exchanges
-//! (`anti_entropy::demand`). It chooses itself if it is a replica. Read repair is something else,
-//! see `steps` and `read::read_repair`.
+//! For each vnode of the partition, the coordinator picks one replica, preferably itself, to run
+//! the exchanges (`anti_entropy::on_demand`). For read repair, see `read::read_repair`.
 
 use quorate_protocol::{
     MaintenanceReply, MaintenanceRequest, Rejection, RepairRequest, RepairSummary, RequestId,
@@ -71,7 +70,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// A replica has reported the result of its exchanges. `reply` is `None` if it was lost.
+    /// Handles a replica's exchange results. `reply` is `None` if the replica disconnected.
     pub(crate) fn on_repaired(
         &mut self,
         cx: &mut NodeContext,
@@ -132,7 +131,7 @@ impl Coordinator {
 /// The state of one repair.
 #[derive(Debug)]
 pub(crate) struct RepairState {
-    /// The vnodes whose exchanges are not finished, and the replicas that make them.
+    /// The vnodes with unfinished exchanges, and the replicas that run them.
     awaited: SmallMap<VnodeId, NodeId>,
     /// The sum of all results so far.
     result: RepairSummary,

@@ -1,9 +1,7 @@
-//! Coordinates a status request. The node asks every reachable node for its status, and lists the
-//! nodes that do not respond.
+//! Coordinates a status request: queries every reachable node, and lists those that do not respond.
 //!
-//! Operators need the status when something is wrong, so the request needs no quorum. A node also
-//! answers while it shuts down, while nodes disagree about the ring, and while only a minority is
-//! up.
+//! Operators need the status most during failures, so it requires no quorum. A node responds even
+//! during shutdown, while nodes disagree about the ring, or while only a minority is up.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,11 +16,10 @@ use crate::coordinator::validation::RESERVED_REQUESTS;
 use crate::coordinator::{Coordinator, RequestContext, RequestKind, validation};
 use crate::small_map::SmallMap;
 
-/// How long the other nodes have to respond. This is much longer than a healthy node needs, and
-/// short enough for a person who waits.
+/// The peer response timeout: ample for a healthy node, but short enough for interactive use.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The state of one status request. It owns no timer and sends nothing.
+/// The sans-I/O state of one status request.
 #[derive(Debug)]
 pub(crate) struct StatusRequestState {
     statuses: SmallMap<NodeId, NodeStatus>,
@@ -30,8 +27,7 @@ pub(crate) struct StatusRequestState {
 }
 
 impl StatusRequestState {
-    /// The state of a request that has asked the nodes in `asked`. `own` is the status of this
-    /// node.
+    /// Starts waiting for the nodes in `asked`. `own` is the local status.
     fn new(me: NodeId, own: NodeStatus, asked: impl IntoIterator<Item = NodeId>) -> Self {
         StatusRequestState {
             statuses: SmallMap::from_iter([(me, own)]),
@@ -39,8 +35,7 @@ impl StatusRequestState {
         }
     }
 
-    /// A node has sent its status. The id in the status is replaced by that of the node, so that a
-    /// node cannot pretend to be another one.
+    /// Records a node's status. Overwrites its id with the sender's, to prevent impersonation.
     pub(crate) fn on_status(&mut self, node: NodeId, mut status: NodeStatus) {
         if self.awaited.remove(&node) {
             status.id = node.0;
@@ -48,7 +43,7 @@ impl StatusRequestState {
         }
     }
 
-    /// A node refused to respond, or became unreachable.
+    /// Records that a node rejected the request or became unreachable.
     pub(crate) fn lost(&mut self, node: NodeId) {
         self.awaited.remove(&node);
     }
@@ -60,7 +55,7 @@ impl StatusRequestState {
 }
 
 impl Coordinator {
-    /// Asks every reachable node for its status.
+    /// Requests the status of every reachable node.
     pub(crate) fn begin_status(
         &mut self,
         cx: &mut NodeContext,
@@ -106,7 +101,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Ends a status request if no more responses are expected.
+    /// Completes a status request if no more responses are expected.
     pub(crate) fn advance_status(&mut self, cx: &mut NodeContext, id: RequestId) {
         if let Some(state) = self.requests.get(&id)
             && let RequestKind::Status(status) = &state.kind

@@ -26,11 +26,11 @@ use crate::replica::rows::corrupt;
 use crate::replica::session::Session;
 use crate::replica::units::{BatchSize, value_bytes};
 
-/// The most requests in one round. Other work of the node waits while they are executed.
+/// The maximum number of requests per round. Executing them blocks the event loop.
 const REQUESTS_MAX: usize = 128;
 
-/// A round takes no further requests once they have read so many bytes. This bounds the memory of
-/// the views, and of the responses that wait for the round.
+/// The maximum number of bytes that a round reads before it stops taking requests. This bounds the
+/// memory for views and pending responses.
 const READ_BYTES_MAX: usize = 4 << 20;
 
 /// The requests of one round.
@@ -121,7 +121,7 @@ impl Batch<'_> {
                 Action::Lock(operation) => self.lock(cx, requests, target, operation, write, views),
                 _ => self.write(cx, requests, target, session, write, views),
             },
-            other => unreachable!("{} is not about a key", other.name()),
+            other => unreachable!("{} is not a key request", other.name()),
         }
     }
 
@@ -145,8 +145,8 @@ impl Batch<'_> {
             cx.replica.load_record(vnode, bucket, &key)?
         };
         self.read_bytes += value_bytes(&view);
-        // The removal of an expired value is logged, so that no later owner shows the value again,
-        // whatever its clock says (rule L13).
+        // Log the removal of an expired value, so that no later owner can return it, regardless of
+        // its clock (rule L13).
         let now_ms = cx.replica.wall_clock().now_ms;
         if let Some(removal) = removal_of_expired(target, &view, now_ms)? {
             view.merge(&removal);

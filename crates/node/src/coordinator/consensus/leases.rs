@@ -1,6 +1,6 @@
-//! The ages of lock leases, by the owner's monotonic clock. They are only in memory.
+//! In-memory ages of lock leases, measured by the owner's monotonic clock.
 //!
-//! *Invariant:* an age is a lower bound. So a failover or an eviction may extend a lease, but never
+//! *Invariant:* an age is a lower bound, so a failover or eviction may extend a lease but never
 //! shortens it.
 
 use std::collections::{BTreeMap, BTreeSet};

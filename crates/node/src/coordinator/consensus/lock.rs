@@ -18,7 +18,7 @@ use crate::time::Time;
 
 /// A waiter's lease is capped, so that a dead waiter with a long lease does not block the queue.
 const WAITER_LEASE_MAX: Duration = Duration::from_secs(15);
-/// How often a waiter repeats its request within its lease.
+/// The number of times that a waiter polls per lease period.
 const HEARTBEATS_PER_LEASE: u32 = 3;
 
 /// One lock, while the owner executes an operation on it.
@@ -174,12 +174,13 @@ impl Lock<'_> {
         self.leases.remove(LeaseId::new(self.target, id));
     }
 
-    /// The write of the record. It has no TTL, because no wall clock may end a lease.
+    /// The write that stores the lock. It has no TTL, because leases must not depend on wall
+    /// clocks.
     fn write(&self) -> Action {
         if self.record.clients().next().is_none() {
             return Action::Delete;
         }
-        let json = serde_json::to_vec(&self.record).expect("a record has only texts and numbers");
+        let json = serde_json::to_vec(&self.record).expect("a lock record is serializable");
         let value = Value {
             content_type: Some("application/json".to_owned()),
             ..Value::new(json)

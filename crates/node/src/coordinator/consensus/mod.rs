@@ -1,13 +1,13 @@
 //! Linearizable buckets: the write owner of each vnode is a Multi-Paxos proposer (Lamport, 2001).
 //! `docs/design/linearizable.md` has the rules L1 to L14, and `replica::acceptor` the acceptor.
 //!
-//! - `request` has the state of a client's request, its quorum reads, and its response.
-//! - `proposer` decides when a vnode runs which round, and what a failure does to its requests.
-//! - `term` has the log, and `round` counts the votes of one round.
+//! - `request` tracks a client request, its quorum reads and its response.
+//! - `proposer` schedules a vnode's rounds and handles their failures.
+//! - `term` holds the log, and `round` counts the votes of one round.
 //! - `execute` computes the responses and deltas of requests.
-//! - `lock` executes operations on locks, and `leases` has the ages of their leases.
+//! - `lock` executes lock operations, and `leases` tracks lease ages.
 //!
-//! This file passes events to the proposers of all vnodes, and has their timers.
+//! This file dispatches events to the per-vnode proposers and owns their timers.
 
 mod execute;
 mod leases;
@@ -33,7 +33,7 @@ use crate::time::Time;
 #[derive(Default)]
 pub(crate) struct ProposerTable {
     all: BTreeMap<VnodeId, Box<Proposer>>,
-    /// The proposers in which something has happened since they were last advanced.
+    /// The proposers with unprocessed events.
     due: BTreeSet<VnodeId>,
     /// The vnode of each round in flight.
     rounds: BTreeMap<RequestId, VnodeId>,
@@ -42,7 +42,7 @@ pub(crate) struct ProposerTable {
 }
 
 impl ProposerTable {
-    /// When [`Coordinator::advance_proposers`] has something to do, unless an input comes before.
+    /// When [`Coordinator::advance_proposers`] must next run, absent other input.
     pub(crate) fn wake_at(&self) -> Option<Time> {
         self.timers.first().map(|(at, _)| *at)
     }
@@ -68,14 +68,15 @@ impl ProposerTable {
         }
     }
 
-    /// This node has gained the ownership of a vnode. Another node may have proposed since.
+    /// Called when this node acquires a vnode's ownership. Another node may have proposed
+    /// meanwhile.
     pub(crate) fn on_ownership_acquired(&mut self, vnode: VnodeId) {
         if let Some(proposer) = self.all.get_mut(&vnode) {
             proposer.drop_ballot();
         }
     }
 
-    /// The records of a vnode's adopted log are in memory, or their prefetch has timed out.
+    /// Called when the prefetch for a vnode's adopted log completes or times out.
     pub(crate) fn on_log_prefetched(&mut self, vnode: VnodeId) {
         if let Some(proposer) = self.all.get_mut(&vnode) {
             proposer.on_log_prefetched();
@@ -83,7 +84,7 @@ impl ProposerTable {
         }
     }
 
-    /// A connection was opened or lost. That may have ended a duel, or the quorum of a round.
+    /// Handles a connect or disconnect, which may end a proposer duel or break a round's quorum.
     pub(crate) fn on_connection_changed(&mut self, cx: &mut NodeContext, node: NodeId) {
         let mut backoffs = std::mem::take(&mut cx.proposer_backoffs);
         backoffs.retain(|vnode, _| !cx.primaries(*vnode).contains(&node));
@@ -96,7 +97,7 @@ impl ProposerTable {
         }
     }
 
-    /// The layouts have changed. The votes of the rounds in flight do not count (rule L11).
+    /// Handles a layout change, which invalidates the votes of in-flight rounds (rule L11).
     pub(crate) fn on_layouts_changed(&mut self) {
         self.rounds.clear();
         for (vnode, proposer) in &mut self.all {
@@ -105,14 +106,14 @@ impl ProposerTable {
         }
     }
 
-    /// Queues a request that has begun, or has ended its quorum reads.
+    /// Queues a request that is new or has finished its quorum reads.
     fn enqueue(&mut self, vnode: VnodeId, request: RequestId) {
         let new = || Box::new(Proposer::new(vnode));
         self.all.entry(vnode).or_insert_with(new).enqueue(request);
         self.due.insert(vnode);
     }
 
-    /// Takes out the next proposer that has something to do, with its round and its timer.
+    /// Removes the next proposer with pending work, along with its round and timer.
     fn take_due(&mut self, now: Time) -> Option<Box<Proposer>> {
         let timer = self.timers.first().filter(|(at, _)| *at <= now);
         let vnode = self.due.pop_first().or(timer.map(|(_, vnode)| *vnode))?;
@@ -147,8 +148,8 @@ impl Coordinator {
         requests.map(ConsensusState::vnode).chain(rounds).any(which)
     }
 
-    /// Advances the proposers in which something has happened. `None` if there was nothing to do.
-    /// Otherwise returns the vnodes with a new term. This node's replica of them must catch up.
+    /// Advances the proposers with pending work, or returns `None` if there are none. Returns the
+    /// vnodes that started a new term, whose local replicas must catch up.
     pub(crate) fn advance_proposers(&mut self, cx: &mut NodeContext) -> Option<Vec<VnodeId>> {
         let mut new_terms = None;
         while let Some(mut proposer) = self.proposers.take_due(cx.now) {

@@ -1,10 +1,10 @@
 //! The Multi-Paxos proposer of one vnode.
 //!
-//! A request *arrives*, reads a quorum if the replica may be behind, and is then *ready*. When no
-//! round is in flight, the proposer executes the ready requests and begins the next `Accept` round.
-//! So each entry in the log has been proposed.
+//! A request *arrives*, reads a quorum if the replica may be stale, and is then *ready*. When no
+//! round is in flight, the proposer executes the ready requests and starts the next `Accept` round,
+//! so every log entry has been proposed.
 //!
-//! The queues have only the ids of requests. A request may have ended since.
+//! The queues hold only request ids, which may refer to completed requests.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -23,11 +23,11 @@ use crate::coordinator::consensus::round::{Round, RoundFailure};
 use crate::coordinator::consensus::term::Term;
 use crate::time::Time;
 
-/// A round for which no request waits is given up after this time.
+/// The timeout after which a round without waiting requests is abandoned.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// The shortest random pause after a rejection. The longest one is the time of the rejected round
-/// times [`PAUSE_ROUNDS_MAX`], so that the rival can finish its requests.
+/// The minimum random backoff after a rejection. The maximum is the rejected round's duration times
+/// [`PAUSE_ROUNDS_MAX`], so that the competing proposer can finish its requests.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_ROUNDS_MAX: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ pub(super) struct Proposer {
     /// Whether the term waits until the records of its adopted log are in memory.
     awaits_prefetch: bool,
     round: Option<Round>,
-    /// The retransmission backoff that the last successful round has left for the next one.
+    /// The retransmission backoff carried over from the last successful round.
     silences: u32,
     /// The highest ballot that an acceptor has reported.
     highest: Ballot,
@@ -52,7 +52,7 @@ pub(super) struct Proposer {
     prepare_at: Time,
     arrived: Vec<RequestId>,
     ready: VecDeque<RequestId>,
-    /// The time of its entry in the timers of all proposers.
+    /// This proposer's deadline in the shared timer queue.
     pub(super) timer: Option<Time>,
 }
 
@@ -87,7 +87,7 @@ impl Proposer {
         self.round.as_ref().map(Round::id)
     }
 
-    /// When [`Proposer::advance`] has something to do, unless an event comes before.
+    /// When [`Proposer::advance`] must next run, absent other events.
     pub(super) fn wake_at(&self) -> Option<Time> {
         match (&self.round, &self.term) {
             (Some(round), _) => Some(round.wake_at()),
@@ -116,7 +116,7 @@ impl Proposer {
         self.awaits_prefetch = false;
     }
 
-    /// Makes a `Prepare` the next round. The round in flight goes on.
+    /// Schedules a `Prepare` as the next round. The in-flight round continues.
     pub(super) fn drop_ballot(&mut self) {
         self.has_ballot = false;
     }
@@ -132,7 +132,7 @@ impl Proposer {
         queued.chain(self.term.iter().flat_map(Term::waiting))
     }
 
-    /// Ends the round in flight if it has its votes, and begins the next one.
+    /// Completes the in-flight round if it has a quorum, and starts the next one.
     pub(super) fn advance(&mut self, cx: &mut NodeContext, requests: &mut Coordinator) {
         match self.try_advance(cx, requests) {
             Ok(()) => {}
@@ -202,7 +202,7 @@ impl Proposer {
         Ok(())
     }
 
-    /// A round was sent again. Tells its requests why, and gives up a round that none waits for.
+    /// Records the cause of a retransmission in waiting requests. Abandons a round without any.
     fn on_round_overdue(&mut self, cx: &mut NodeContext, requests: &mut Coordinator) {
         self.forget_ended(requests);
         let Some(round) = &self.round else { return };
@@ -219,8 +219,8 @@ impl Proposer {
         }
     }
 
-    /// Forgets the requests that have ended. This node may have passed on the ownership since, so
-    /// they must not make it preempt the new owner.
+    /// Drops completed requests. Ownership may have moved since, and they must not cause this node
+    /// to preempt the new owner.
     fn forget_ended(&mut self, requests: &Coordinator) {
         let is_alive = |id: &RequestId| requests.deadline_of(*id).is_some();
         self.arrived.retain(is_alive);
@@ -247,7 +247,7 @@ impl Proposer {
         Ok(())
     }
 
-    /// A majority has promised the ballot of this round (rule L3).
+    /// Handles a majority of promises for this round's ballot (rule L3).
     fn on_promised(&mut self, cx: &mut NodeContext, requests: &mut Coordinator, round: Round) {
         for id in self.requests() {
             requests.explain_round(id, &round);
@@ -262,7 +262,7 @@ impl Proposer {
         (self.has_ballot, self.was_rejected) = (true, false);
     }
 
-    /// Begins the quorum reads of the requests that have arrived, unless they need none (rule L5).
+    /// Starts quorum reads for the newly arrived requests that need them (rule L5).
     fn catch_up(&mut self, cx: &mut NodeContext, requests: &mut Coordinator) {
         let Some(term) = self.term.as_ref().filter(|_| !self.arrived.is_empty()) else {
             return;
@@ -305,7 +305,7 @@ impl Proposer {
         Ok(())
     }
 
-    /// Another proposer has a higher ballot.
+    /// Handles preemption by a higher ballot.
     fn on_rejected(&mut self, cx: &mut NodeContext, requests: &mut Coordinator, promised: Ballot) {
         cx.emit(Event::BallotRejected);
         self.highest = self.highest.max(promised);
@@ -341,7 +341,7 @@ impl Proposer {
         }
     }
 
-    /// Forgets the log. Its writes have unknown outcomes, and all other requests arrive again.
+    /// Discards the log. Its writes have unknown outcomes, and all other requests are requeued.
     fn end_term(&mut self, cx: &mut NodeContext, requests: &mut Coordinator) {
         self.is_caught_up = false;
         let Some(term) = self.term.take() else {

@@ -25,17 +25,17 @@ use crate::small_map::SmallMap;
 /// The state of a get or write that waits for the proposer of its vnode.
 pub(crate) struct ConsensusState {
     pub(crate) request: Request,
-    /// One for each key, as of the arrival of the request.
+    /// One per key, resolved when the request arrived.
     pub(super) targets: Vec<KeyTarget>,
     /// Whether the response needs a session token. The guarantees of a session hold anyway.
     pub(super) is_in_session: bool,
     /// The term in which the latest quorum reads began.
     read_in: Option<Ballot>,
-    /// The quorum reads under way, with the index of the key of each.
+    /// The in-flight quorum reads, each with its key index.
     reads: SmallMap<RequestId, usize>,
     /// The index of the next key to read.
     next_read: usize,
-    /// Why acceptors have left a round without a majority while the request waited.
+    /// The acceptor rejection that denied a round its majority while the request waited.
     pub(super) rejected_for: Option<QuorumCause>,
     /// `None` until the request is executed.
     pub(super) outcome: Option<ExecutionResult>,
@@ -53,12 +53,12 @@ pub(super) enum ExecutionResult {
 }
 
 impl ConsensusState {
-    /// The quorum reads under way.
+    /// The in-flight quorum reads.
     pub(crate) fn reads(&self) -> impl Iterator<Item = RequestId> + '_ {
         self.reads.keys().copied()
     }
 
-    /// A read was replaced by another one, because the layouts have changed.
+    /// Replaces a read that was restarted after a layout change.
     pub(crate) fn replace_read(&mut self, from: RequestId, to: RequestId) {
         if let Some(at) = self.reads.remove(&from) {
             self.reads.insert(to, at);
@@ -162,8 +162,8 @@ impl Coordinator {
         }
     }
 
-    /// The quorum read of a key has ended. This node's replica merges its result, because records
-    /// have only chosen deltas.
+    /// Merges a completed quorum read into the local replica. This is safe because records contain
+    /// only chosen deltas.
     pub(crate) fn on_catch_up_read(&mut self, cx: &mut NodeContext, read: KeyRead) {
         let id = read.of;
         if let Some(state) = self.requests.get_mut(&id).filter(|_| read.log.is_some()) {
@@ -188,8 +188,8 @@ impl Coordinator {
         }
     }
 
-    /// The term in which a request was executed has ended. A write in its log has an unknown
-    /// outcome. Returns whether the request must be executed again.
+    /// Handles the end of the term that executed a request. A write in its log has an unknown
+    /// outcome. Returns whether the request must be re-executed.
     pub(super) fn restart(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
         let Some(state) = self.consensus_state_mut(id) else {
             return false;
@@ -203,7 +203,7 @@ impl Coordinator {
         true
     }
 
-    /// Ends a request that was executed on a bucket generation that is over.
+    /// Fails a request that was executed on an outdated bucket generation.
     pub(super) fn end_if_stale(&mut self, cx: &mut NodeContext, id: RequestId) {
         let stale = |target: &KeyTarget| cx.buckets.reject_stale(target.id, target.vnode.keyspace);
         if let Some(state) = self.consensus_state_mut(id)
@@ -240,8 +240,8 @@ impl Coordinator {
         }
     }
 
-    /// Responds to a request whose last round has succeeded. A write that asks for more than a
-    /// majority goes on as an ordinary write, because its deltas are chosen.
+    /// Responds to a request whose last round has succeeded. A write that requires more than a
+    /// majority continues as an ordinary write, because its deltas are chosen.
     pub(super) fn respond_to_confirmed(
         &mut self,
         cx: &mut NodeContext,
@@ -277,8 +277,8 @@ impl Coordinator {
 /// Merges the result of a quorum read into this node's record.
 ///
 /// # Errors
-/// A rejection, if the replica rejects a value because it has had it before. A missing-value check
-/// then decides whether the value was deleted or lost.
+/// If the replica rejects a value that it stored before. A missing-value check then determines
+/// whether the value was deleted or lost.
 fn merge_read(cx: &mut NodeContext, target: &KeyTarget, read: &Record) -> Result<(), Rejection> {
     let (vnode, bucket, key) = (target.vnode, target.id, target.key_bytes());
     // The execution rejects a request whose vnode has moved, or whose bucket was dropped.

@@ -1,4 +1,4 @@
-//! One round of Paxos: sends a `Prepare` or an `Accept`, repeats it, and counts the votes.
+//! One Paxos round: sends and retransmits a `Prepare` or `Accept`, and counts the votes.
 
 use std::time::Duration;
 
@@ -14,19 +14,19 @@ use crate::replica::acceptor::SMALL_LOG_BYTES_MAX;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// When a round is sent again to acceptors that have not voted. A message may have been lost.
+/// The retransmission timeout for acceptors that have not voted.
 const AFTER_SILENCE: Backoff = Backoff::from_millis(400, 1_000);
 
-/// The further wait for each byte of the log, which suits a link of 100 KB/s. For a large log, it
-/// grows with each retransmission, so that the copies do not congest a slower link either.
+/// The additional timeout per log byte, sized for a 100 KB/s link. For a large log it grows with
+/// each retransmission, to avoid congesting slower links.
 const SILENCE_PER_BYTE: Duration = Duration::from_micros(10);
 
-/// The factor by which the wait for a large log grows, and how often. The longest wait suits a link
-/// of 1 KB/s. With a factor of 2, one round would send five copies at 5 KB/s.
+/// The backoff factor and step limit for large logs. The longest timeout suits a 1 KB/s link. With
+/// a factor of 2, one round would send five copies at 5 KB/s.
 const SILENCE_FACTOR: u32 = 10;
 const SILENCES_MAX: u32 = 2;
 
-/// When a round is sent again to acceptors that have rejected, if no majority is left without them.
+/// The retry delay for acceptors that rejected the round but are needed for a majority.
 const AFTER_REJECTION: Backoff = Backoff::from_millis(10, 400);
 
 /// Why a round has failed.
@@ -61,7 +61,7 @@ pub(super) struct Round {
     asked: SmallMap<NodeId, u32>,
     /// When the request was last sent.
     sent_at: Time,
-    /// When the replies count as lost, and how often that has happened to a large log.
+    /// The reply deadline, and the number of timeouts so far with a large log.
     silent_at: Time,
     silences: u32,
     /// Why acceptors have rejected, if any has.
@@ -76,7 +76,7 @@ pub(super) struct Round {
 }
 
 impl Round {
-    /// Begins a `Prepare` round. Acceptors send their logs only if this node lacks them.
+    /// Starts a `Prepare` round. Acceptors send their logs only if this node lacks them.
     pub(super) fn prepare(
         cx: &mut NodeContext,
         vnode: VnodeId,
@@ -94,7 +94,7 @@ impl Round {
         Ok(Round { greatest, ..round })
     }
 
-    /// Begins a round. This node votes before it sends anything (rule L4). It has merged the chosen
+    /// Starts a round. This node votes before it sends anything (rule L4). It has merged the chosen
     /// entries already. `silences` is [`Round::silences_to_keep`] of the previous round.
     pub(super) fn begin(
         cx: &mut NodeContext,
@@ -133,7 +133,7 @@ impl Round {
         Ok(round)
     }
 
-    /// Sends the request to the reachable acceptors that have not voted, and owe no reply.
+    /// Sends the request to reachable acceptors with neither a vote nor an outstanding reply.
     fn send(&mut self, cx: &mut NodeContext) {
         if self.silent_at <= cx.now {
             self.silences += u32::from(self.has_large_log() && !self.asked.is_empty());
@@ -173,7 +173,7 @@ impl Round {
         if is_prompt { 0 } else { self.silences }
     }
 
-    /// Asks an acceptor for its large log, with a timer that allows for the transfer.
+    /// Fetches a large log from an acceptor, with a timeout that allows for the transfer.
     fn request_large_log(&mut self, cx: &mut NodeContext, from: NodeId, bytes: u32) {
         // A report about an earlier copy of the request must not cause a second transfer.
         if self
@@ -206,7 +206,7 @@ impl Round {
         &self.request.phase
     }
 
-    /// When [`Round::advance`] has something to do, unless a reply arrives before.
+    /// When [`Round::advance`] must next run, absent replies.
     pub(super) fn wake_at(&self) -> Time {
         self.resend_at
     }
@@ -276,14 +276,13 @@ impl Round {
         std::mem::take(&mut self.has_stale_bucket)
     }
 
-    /// An acceptor may have lost the request with its connection, so it is asked again.
+    /// Resends the request to an acceptor that may have lost it with its connection.
     pub(super) fn on_connection_changed(&mut self, now: Time, node: NodeId) {
         self.asked.remove(&node);
         self.resend_at = now;
     }
 
-    /// Returns whether the round has the votes of its quorum and of this node. Sends the request
-    /// again if it is time.
+    /// Returns whether both a quorum and this node have voted. Retransmits the request when due.
     pub(super) fn advance(&mut self, cx: &mut NodeContext) -> Result<bool, RoundFailure> {
         let has_voted = |node| self.votes.contains_key(&node);
         let has_failed = |node| node != cx.config.me && !self.asked.contains_key(&node);

@@ -1,7 +1,7 @@
 //! A term: the replicated log of one vnode, for as long as one proposer knows all of it.
 //!
-//! Each `Accept` round merges the entries that the round before has chosen, and proposes new ones.
-//! So the log has at most two rounds of entries, and a request waits for at most two rounds.
+//! Each `Accept` round merges the entries chosen by the previous round and proposes new ones. The
+//! log therefore holds at most two rounds of entries, and a request waits at most two rounds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::time::Time;
 /// comes sooner, and its round does that.
 const TRUNCATE_AFTER: Duration = Duration::from_millis(250);
 
-/// A round takes no further requests once the log has so many bytes.
+/// The log size, in bytes, at which a round stops taking requests.
 const LOG_BYTES_MAX: usize = 256 << 10;
 
 /// The state of a proposer from its `Prepare` round on.
@@ -33,12 +33,12 @@ pub(super) struct Term {
     waiting: [Vec<RequestId>; 2],
     /// The bucket generations that requests have used since the last successful round.
     used_buckets: BTreeSet<BucketId>,
-    /// When to tell the acceptors of the last truncation. `None` if they were told.
+    /// When to announce the last truncation to the acceptors. `None` if already announced.
     truncate_at: Option<Time>,
 }
 
 impl Term {
-    /// Begins a term with the greatest proposal that the acceptors have returned for `ballot`. Its
+    /// Starts a term with the greatest proposal that the acceptors have returned for `ballot`. Its
     /// entries do not count as chosen (rule L8).
     pub(super) fn new(now: Time, ballot: Ballot, adopted: Proposal) -> Self {
         Term {
@@ -122,7 +122,7 @@ impl Term {
         self.waiting.iter().flatten().copied()
     }
 
-    /// Forgets the waiting requests that have ended.
+    /// Drops waiting requests that have completed.
     pub(super) fn retain_waiting(&mut self, is_alive: impl Fn(&RequestId) -> bool) {
         for waiting in &mut self.waiting {
             waiting.retain(&is_alive);
@@ -152,8 +152,8 @@ impl Term {
         }
     }
 
-    /// A round has succeeded. The chosen entries are merged, and leave the log (rule L9). All other
-    /// entries are chosen now. Returns the requests that may be answered.
+    /// Handles a successful round: previously chosen entries are now merged and leave the log (rule
+    /// L9), and the rest become chosen. Returns the requests that can be completed.
     pub(super) fn on_accepted(&mut self, now: Time) -> Vec<RequestId> {
         if self.chosen > 0 {
             self.proposal.log.drain(..self.chosen);

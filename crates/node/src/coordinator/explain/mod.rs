@@ -1,8 +1,7 @@
 //! Query tracing, like Cassandra's `TRACING ON`: the *explanation* lists the steps of one request.
 //!
-//! A request has an [`ExplainLog`] only if its client asked for an explanation. Request states such
-//! as `ReadState` do not know the log. Whenever the coordinator tells such a state what happened,
-//! it also tells the log.
+//! A request has an [`ExplainLog`] only if its client requested an explanation. State machines such
+//! as `ReadState` are unaware of the log: the coordinator feeds each event to both.
 
 mod hooks;
 
@@ -25,12 +24,12 @@ use crate::time::Time;
 /// siblings than a put may.
 const DOTS_MAX: usize = 256;
 
-/// What has happened so far in one request.
+/// The events of one request so far.
 #[derive(Clone, Debug)]
 pub(crate) struct ExplainLog {
     began: Time,
     explanation: Explanation,
-    /// For each replica of `explanation`, in the same order: its node, and what it has returned.
+    /// The node and reply of each replica in `explanation`, in the same order.
     observations: Vec<ReplicaObservation>,
 }
 
@@ -42,7 +41,7 @@ struct ReplicaObservation {
 }
 
 impl ExplainLog {
-    /// Begins the explanation of a request for which nothing was done yet.
+    /// Starts the explanation of a new request.
     pub(crate) fn of_request(
         cx: &NodeContext,
         began: Time,
@@ -78,8 +77,8 @@ impl ExplainLog {
         ExplainLog::new(began, explanation, &nodes)
     }
 
-    /// Starts the log of a request for which nothing was done yet. `explanation` contains what is
-    /// known beforehand. Its replicas are those of `nodes`, in the same order.
+    /// Starts the log of a new request. `explanation` holds the facts known up front, and its
+    /// replicas correspond to `nodes`.
     pub(crate) fn new(began: Time, explanation: Explanation, nodes: &[NodeId]) -> Self {
         assert_eq!(explanation.replicas.len(), nodes.len());
         let observations = nodes.iter().map(|&node| ReplicaObservation {
@@ -94,27 +93,27 @@ impl ExplainLog {
         }
     }
 
-    /// These replicas were asked for what they have.
+    /// Records the queries sent to replicas.
     pub(crate) fn queried(&mut self, now: Time, queries: &[ReplicaQuery]) {
         for query in queries {
             let what = match (query.in_place_of, query.digest_only) {
-                _ if query.repeats > 0 => "asked again, because a fallback has other values",
-                (Some(_), _) => "asked for what it keeps",
-                (None, true) => "asked for a digest",
-                (None, false) => "asked for the record",
+                _ if query.repeats > 0 => "read retried: fallback has different values",
+                (Some(_), _) => "hint requested",
+                (None, true) => "digest requested",
+                (None, false) => "record requested",
             };
             self.note(now, query.node, StepKind::ReadSent, what);
         }
     }
 
-    /// A replica has responded.
+    /// Records a replica's reply.
     pub(crate) fn replied(&mut self, now: Time, from: NodeId, reply: &ReplicaReply) {
         match reply {
             ReplicaReply::Merged { synced: true } => {
-                self.note(now, from, StepKind::Acknowledged, "taken and synced")
+                self.note(now, from, StepKind::Acknowledged, "stored and synced")
             }
             ReplicaReply::Merged { synced: false } => {
-                self.note(now, from, StepKind::Acknowledged, "taken")
+                self.note(now, from, StepKind::Acknowledged, "stored")
             }
             ReplicaReply::Digest(digest) => {
                 self.note(now, from, StepKind::Digest, "digest");
@@ -133,7 +132,7 @@ impl ExplainLog {
                         now,
                         from,
                         StepKind::Rejected,
-                        "rejected: its record cannot be decoded",
+                        "rejected: failed to decode record",
                     );
                 };
                 self.note_record(now, from, StepKind::Record, "record", &record);
@@ -153,18 +152,18 @@ impl ExplainLog {
         }
     }
 
-    /// The rows of the request were not in this node's memory, and have been read now.
+    /// Records the time spent waiting for uncached rows.
     pub(crate) fn waited_for_disk(&mut self, now: Time, me: NodeId, waited: Duration) {
         let ms = waited.as_secs_f64() * 1e3;
         self.note(
             now,
             me,
             StepKind::DiskWait,
-            &format!("waited for the disk for {ms:.1} ms"),
+            &format!("disk wait: {ms:.1} ms"),
         );
     }
 
-    /// From now on, `node` is a fallback for a primary.
+    /// Registers `node` as a fallback for `primary`.
     pub(crate) fn add_fallback(&mut self, layouts: &LayoutView, node: NodeId, primary: NodeId) {
         let name = |node: NodeId| layouts.node(node).map_or("", |n| n.name.as_str());
         let region = layouts.node(node).map_or("", |n| n.region.as_str());
@@ -181,53 +180,47 @@ impl ExplainLog {
         }
     }
 
-    /// A fallback was sent the write, to keep it as a hint.
+    /// Records a hint sent to a fallback.
     pub(crate) fn sent_hint(&mut self, now: Time, to: NodeId) {
-        self.note(now, to, StepKind::WriteSent, "sent the write to keep");
+        self.note(now, to, StepKind::WriteSent, "hint sent");
     }
 
-    /// A replica was sent the write, or the coordinator's own vnode has made it.
+    /// Records a write sent to a replica or applied locally.
     pub(crate) fn sent(&mut self, now: Time, to: NodeId, delta: &Record) {
-        self.note_record(now, to, StepKind::WriteSent, "sent the write", delta);
+        self.note_record(now, to, StepKind::WriteSent, "write sent", delta);
     }
 
-    /// A replica gets the write through another replica, the relay.
+    /// Records a write sent through a relay.
     pub(crate) fn sent_through(&mut self, now: Time, to: NodeId, relay: NodeId, delta: &Record) {
         let relay = self.observations.iter().position(|s| s.node == relay);
-        let relay = relay.map_or("another", |at| &self.explanation.replicas[at].node);
-        let what = format!("sent the write through {relay}");
+        let relay = relay.map_or("a relay", |at| &self.explanation.replicas[at].node);
+        let what = format!("write sent via {relay}");
         self.note_record(now, to, StepKind::WriteSent, &what, delta);
     }
 
-    /// The request was forwarded to this replica, which is to coordinate it.
+    /// Records that the request was forwarded to another coordinator.
     pub(crate) fn forwarded(&mut self, now: Time, to: NodeId) {
-        self.note(now, to, StepKind::Forwarded, "passed on");
+        self.note(now, to, StepKind::Forwarded, "forwarded");
     }
 
-    /// A node became unreachable. The log mentions this only if the node still owes a response.
+    /// Records a disconnect, if the node has a response outstanding.
     pub(crate) fn lost(&mut self, now: Time, node: NodeId) {
         let at = self.observations.iter().position(|s| s.node == node);
         let replica = at.map(|at| &self.explanation.replicas[at]);
         let last = replica.and_then(|r| r.steps.last());
         if last.is_some_and(|step| step.kind.awaits_response()) {
-            self.note(now, node, StepKind::Unreachable, "lost");
+            self.note(now, node, StepKind::Unreachable, "unreachable");
         }
     }
 
-    /// A node was unreachable, so it was not sent the write.
+    /// Records that the write skipped an unreachable node.
     pub(crate) fn unreachable(&mut self, now: Time, node: NodeId) {
-        self.note(now, node, StepKind::Unreachable, "lost");
+        self.note(now, node, StepKind::Unreachable, "unreachable");
     }
 
-    /// A stale replica was sent what it lacked.
+    /// Records a read repair.
     pub(crate) fn repaired(&mut self, now: Time, to: NodeId, missing: &Record) {
-        self.note_record(
-            now,
-            to,
-            StepKind::ReadRepair,
-            "sent what it lacked",
-            missing,
-        );
+        self.note_record(now, to, StepKind::ReadRepair, "read repair sent", missing);
     }
 
     /// Explains the merged result of a read: why there are several values, and which values are
@@ -244,8 +237,8 @@ impl ExplainLog {
             let end = timestamp_text(sibling.expiry.at_ms().unwrap_or_default());
             let dot = sibling.range.dot;
             self.explanation.siblings.push(format!(
-                "{dot} is not shown: it expired at {end}; replicas delete it an hour later, when \
-                 all are reachable"
+                "{dot} is hidden: expired at {end}; it is purged after one hour, once all \
+                 replicas are reachable"
             ));
         }
     }
@@ -275,7 +268,7 @@ impl ExplainLog {
         };
     }
 
-    /// Ends the log, and returns the explanation of a request that is answered now.
+    /// Finishes the log and returns the explanation.
     pub(crate) fn finish(mut self, now: Time, up: impl Fn(NodeId) -> bool) -> Explanation {
         for (observed, replica) in self.observations.iter().zip(&mut self.explanation.replicas) {
             replica.up = up(observed.node);
@@ -292,7 +285,7 @@ impl ExplainLog {
         self.observations.iter_mut().find(|s| s.node == node)
     }
 
-    /// A replica has voted in a Paxos round.
+    /// Records a Paxos vote.
     pub(crate) fn voted(&mut self, now: Time, node: NodeId, what: &str) {
         self.note(now, node, StepKind::Voted, what);
     }
@@ -343,7 +336,7 @@ impl ExplainLog {
     }
 }
 
-/// A replica that was not asked for anything yet.
+/// A replica that has not been contacted yet.
 pub(crate) fn replica(node: &str, region: &str) -> ReplicaTrace {
     ReplicaTrace {
         node: node.to_owned(),
@@ -375,14 +368,14 @@ fn read_sibling_reasons(record: &Record, showing: &[(&str, Option<&Record>)]) ->
         });
         let name = |(name, _): &(&str, Option<&Record>)| (*name).to_owned();
         let mut text = format!(
-            "{dot} is live: no write that these replicas know of replaced it, and its own writer \
-             had not read {}; {} returned it",
+            "{dot} is live: not superseded on these replicas, and concurrent with {}; returned \
+             by {}",
             list(live().filter(|other| *other != dot).map(|d| d.to_string())),
             list(with.into_iter().map(name)),
         );
         if !without.is_empty() {
             text.push_str(&format!(
-                ", {} did not",
+                ", missing on {}",
                 list(without.into_iter().map(name))
             ));
         }
@@ -405,7 +398,7 @@ fn put_sibling_reasons(record: &Record, delta: &Record) -> Vec<String> {
     let blind = delta.tombstones().is_empty();
     let sentence = |dot: Dot| match (Some(dot) == own, blind) {
         (true, true) => {
-            format!("{dot} is this put: its context names no value, so it replaced nothing")
+            format!("{dot} is this put: empty context, nothing superseded")
         }
         (true, false) => {
             let removed = delta.tombstones().iter().flat_map(|(actor, intervals)| {
@@ -414,13 +407,13 @@ fn put_sibling_reasons(record: &Record, delta: &Record) -> Vec<String> {
                     .map(move |(first, last)| format!("{actor}:{}", interval(first, last)))
             });
             let what = if delta.is_self_contained() {
-                "it carries all tombstones that its coordinator had for this key, which are"
+                "includes all of the coordinator's tombstones for this key:"
             } else {
-                "it replaced only what its client had read, which is"
+                "supersedes only the versions in its context:"
             };
             format!("{dot} is this put: {what} {}", list(removed))
         }
-        (false, _) => format!("{dot} is still live: this write's context does not name it"),
+        (false, _) => format!("{dot} is still live: not covered by this write's context"),
     };
     let live = record.live().iter().take(DOTS_MAX).map(|s| s.range.dot);
     live.map(sentence).collect()
@@ -434,8 +427,7 @@ fn interval(first: u64, last: u64) -> String {
     }
 }
 
-/// Returns `a`, `a and b`, or `a, b and c`. Of a long list, it names the first items and counts the
-/// others.
+/// Formats `a`, `a and b`, or `a, b and c`. Long lists are truncated, with a count of the rest.
 fn list(items: impl Iterator<Item = String>) -> String {
     const NAMED_MAX: usize = 8;
     let mut named: Vec<String> = Vec::new();

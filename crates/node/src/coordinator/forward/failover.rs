@@ -1,4 +1,4 @@
-//! Request forwarding with failover: tries one candidate for the coordinator after the other.
+//! Request forwarding with failover: tries candidate coordinators in order.
 
 use quorate_protocol::{Header, Message, Rejection, RequestId, Response};
 use quorate_ring::NodeId;
@@ -85,8 +85,8 @@ impl Coordinator {
         false
     }
 
-    /// No candidate is left for a forwarded request. It waits for a newer layout or for a lost
-    /// node, if that may help. Otherwise it fails.
+    /// Handles a request that has exhausted its candidates. It waits for a newer layout or a
+    /// reconnect if that may help, and fails otherwise.
     fn on_no_candidate(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(forward) = self.forward_state_mut(id) else {
             return;
@@ -96,7 +96,7 @@ impl Coordinator {
             rejection,
             Some(Response::Rejected(Rejection::WrongLayout { .. }))
         );
-        // In the other layout, there may be candidates that are reachable.
+        // The other layout may have reachable candidates.
         if let Some(node) = forward.has_other_layout
             && (is_wrong_layout || cx.is_up(node))
         {
@@ -124,8 +124,7 @@ impl Coordinator {
         self.finish(cx, id, Response::Rejected(rejection));
     }
 
-    /// The better candidates have rejected a request or were lost, and this node is the next one.
-    /// So it coordinates the request itself.
+    /// Coordinates a request locally after all better candidates rejected it or disconnected.
     fn coordinate_forwarded(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(state) = self.remove_request(cx, id) else {
             return;
@@ -138,7 +137,7 @@ impl Coordinator {
         cx.enqueue(LocalMessage::Resume(id));
     }
 
-    /// Another node has responded to a request that this one had forwarded to it.
+    /// Handles the response to a forwarded request.
     pub(crate) fn on_response(
         &mut self,
         cx: &mut NodeContext,
@@ -172,7 +171,7 @@ impl Coordinator {
         }
     }
 
-    /// Does the next step of a forwarded request.
+    /// Executes the next step of a forwarded request.
     pub(crate) fn advance_forward(
         &mut self,
         cx: &mut NodeContext,
@@ -190,7 +189,7 @@ impl Coordinator {
         }
     }
 
-    /// A node went down. Sends the requests that were forwarded to it elsewhere.
+    /// Fails over the requests that were forwarded to a node that went down.
     pub(crate) fn on_coordinator_lost(&mut self, cx: &mut NodeContext, node: NodeId) {
         let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {

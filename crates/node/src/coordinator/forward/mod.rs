@@ -1,6 +1,6 @@
 //! Forwards requests that another node should coordinate.
 //!
-//! - `state` has the state of one forwarded request, and `failover` sends it.
+//! - `state` tracks one forwarded request, and `failover` sends it.
 //! - `shutdown` lets a node stop without losing the responses to forwarded writes.
 
 pub(crate) mod failover;

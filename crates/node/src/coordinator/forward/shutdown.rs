@@ -1,7 +1,6 @@
-//! Graceful shutdown: drains forwarded requests. If a node stopped while a write is forwarded to
-//! it, the outcome of the write would be unknown. So the node first tells all others, and they
-//! forward no more requests to it. Each of them confirms this when it has the responses to its
-//! earlier requests.
+//! Graceful shutdown: drains forwarded requests. Stopping with a forwarded write in flight would
+//! leave its outcome unknown, so a node first announces its shutdown. Each peer stops forwarding to
+//! it, and confirms once all earlier requests have completed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,24 +12,23 @@ use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
 use crate::small_map::SmallMap;
 
-/// How long a node counts as stopping, unless it reconnects. Drivers end a node much sooner. So a
-/// message that arrives after the restart has no lasting effect.
+/// How long a node counts as stopping, unless it reconnects. Drivers stop a node much sooner. The
+/// limit keeps an announcement that arrives after the restart from having a lasting effect.
 const STOPPING_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The planned stops of this node and of others.
+/// The announced shutdowns of this node and its peers.
 #[derive(Default)]
 pub(crate) struct ShutdownState {
     is_draining: bool,
-    /// The nodes that have not confirmed yet that this node may stop, and the ids of the messages
-    /// to them.
+    /// The peers that have yet to confirm this node's shutdown, with the announcement ids.
     unconfirmed: SmallMap<NodeId, RequestId>,
-    /// The nodes that wait for this node's confirmation. For each: the id of its message, and the
-    /// requests that this node has forwarded to it.
+    /// The peers that await this node's confirmation, each with its announcement id and the
+    /// requests forwarded to it.
     stopping: Vec<(NodeId, RequestId, BTreeSet<RequestId>)>,
 }
 
 impl ShutdownState {
-    /// Tells a node that this one is about to stop, if it is.
+    /// Announces the shutdown to a peer, if this node is stopping.
     pub(crate) fn announce(&mut self, cx: &mut NodeContext, node: NodeId) {
         if self.is_draining {
             let id = cx.call(node, ReplicaRequest::Stopping);
@@ -38,21 +36,21 @@ impl ShutdownState {
         }
     }
 
-    /// Takes [`ReplicaReply::Done`] as a confirmation, if this node waits for one to this message.
+    /// Treats [`ReplicaReply::Done`] as a confirmation if it matches a pending announcement.
     pub(crate) fn on_reply(&mut self, from: NodeId, id: RequestId) {
         if self.unconfirmed.get(&from) == Some(&id) {
             self.unconfirmed.remove(&from);
         }
     }
 
-    /// A node went down, and will confirm nothing.
+    /// Stops waiting for confirmation from a node that went down.
     pub(crate) fn on_down(&mut self, node: NodeId) {
         self.unconfirmed.remove(&node);
     }
 }
 
 impl Coordinator {
-    /// The node shuts down: it accepts no more requests, and tells the other nodes.
+    /// Starts draining: stops accepting requests and notifies the peers.
     pub(crate) fn drain(&mut self, cx: &mut NodeContext) {
         self.shutdown.is_draining = true;
         for node in cx.reachable.clone() {
@@ -64,13 +62,13 @@ impl Coordinator {
         self.shutdown.is_draining
     }
 
-    /// Whether the node shuts down, and no request depends on it any more.
+    /// Whether the node is shutting down and no request still depends on it.
     pub(crate) fn is_drained(&self) -> bool {
         let has_responded = self.requests.is_empty() && self.reservations.is_empty();
         self.is_draining() && self.shutdown.unconfirmed.is_empty() && has_responded
     }
 
-    /// Another node is about to stop.
+    /// Handles a peer's shutdown announcement.
     pub(crate) fn on_stopping(&mut self, cx: &mut NodeContext, from: NodeId, id: RequestId) {
         let until = cx.now.after(STOPPING_TIME_MAX);
         if let Some(peer) = cx.peers.get_mut(&from) {
@@ -81,7 +79,7 @@ impl Coordinator {
         self.shutdown.stopping.push((from, id, forwarded));
     }
 
-    /// Confirms the stops of the nodes that have responded to all forwarded requests.
+    /// Confirms the shutdown of each peer that has responded to all forwarded requests.
     pub(crate) fn confirm_shutdowns(&mut self, cx: &mut NodeContext) {
         for (node, id, mut forwarded) in std::mem::take(&mut self.shutdown.stopping) {
             while let Some(first) = forwarded.first()

@@ -15,7 +15,7 @@ pub(crate) struct ForwardState {
     pub(crate) header: Header,
     pub(crate) request: Request,
     pub(crate) routing: RoutingConstraints,
-    /// The nodes that can coordinate the request and were not asked yet, the best first.
+    /// The untried candidate coordinators, best first.
     candidates: Vec<NodeId>,
     /// The nodes that have rejected the request, and have not reconnected since.
     rejected: Vec<NodeId>,
@@ -23,35 +23,35 @@ pub(crate) struct ForwardState {
     pub(crate) rejection: Option<Box<Response>>,
     /// The node that coordinates the request now.
     at: Option<NodeId>,
-    /// The second coordinator of a read. It was asked because the first one was overdue.
+    /// The second coordinator of a hedged read.
     hedge: Option<NodeId>,
     /// Whether the request was hedged, or must not be hedged any more.
     hedged: bool,
     /// When the request was sent to `at`.
     pub(crate) sent_at: Time,
-    /// The timer for the hedge, if it is set.
+    /// The hedge timer, if set.
     pub(crate) timer: Option<(Time, Timer)>,
-    /// The nodes whose connections ended. If one of them reconnects, a read may be sent to it.
+    /// The disconnected nodes. A read may be retried on one that reconnects.
     disconnected: Vec<NodeId>,
-    /// Until when a read waits for one of them to reconnect. Set once no other candidate is left.
+    /// The deadline for such a reconnect. Set once no other candidate is left.
     pub(crate) reconnect_deadline: Option<Time>,
     /// Whether the request waits for newer layouts. No candidate is left then, and one of them has
     /// rejected with [`Rejection::WrongLayout`].
     pub(crate) wrong_layout: bool,
     /// The latest candidate that has rejected the request because of the layout.
     pub(crate) has_other_layout: Option<NodeId>,
-    /// How often the request was forwarded again because of layouts.
+    /// The number of retries caused by layout mismatches.
     attempts: u32,
 }
 
-/// What to do after an event.
+/// The action to take after an event.
 #[derive(Debug)]
 pub(crate) enum ForwardAction {
     /// Send the request to the next candidate, if there is one.
     TryNext,
-    /// Give this response.
+    /// Send this response.
     Respond(Response),
-    /// Do nothing for now, because another node still has the request.
+    /// Wait, because another node is still handling the request.
     KeepWaiting,
 }
 
@@ -130,7 +130,7 @@ impl ForwardState {
         self.at.into_iter().chain(self.hedge)
     }
 
-    /// What the coordinators are asked to do.
+    /// The forwarded request.
     pub(crate) fn rpc_kind(&self) -> RpcKind {
         if self.request.is_write() {
             RpcKind::ForwardedWrite
@@ -163,7 +163,7 @@ impl ForwardState {
         self.hedge == Some(node) && self.at.is_some()
     }
 
-    /// A node no longer coordinates the request. Returns whether another node does.
+    /// Removes one of the request's coordinators. Returns whether another remains.
     fn leave(&mut self, node: NodeId) -> bool {
         self.hedge.take_if(|hedge| *hedge == node);
         if self.at == Some(node) {
@@ -172,13 +172,13 @@ impl ForwardState {
         self.at.is_some()
     }
 
-    /// A coordinator has responded. If it rejected before it did anything, the next candidate is
-    /// tried. If two nodes coordinate a read and one of them has lost its replicas, the read goes
-    /// on, because the other one may still respond.
+    /// Handles a coordinator's response. A rejection without side effects fails over to the next
+    /// candidate. If one coordinator of a hedged read has lost its replicas, the read keeps waiting
+    /// for the other.
     pub(crate) fn responded(&mut self, node: NodeId, response: Response) -> ForwardAction {
         let is_double = self.at.is_some() && self.hedge.is_some();
-        // If a node is overloaded, it rejects only some of the exclusive writes. So another node
-        // must not coordinate the others, because both could succeed.
+        // An overloaded node sheds only some exclusive writes. Failing these over would let
+        // conflicting writes succeed on two nodes.
         let is_final = is_overloaded(&response) && self.routing.needs_owner;
         let may_continue =
             !is_final && (response.may_succeed_elsewhere() || (is_double && is_cut_off(&response)));
@@ -196,8 +196,8 @@ impl ForwardState {
         ForwardAction::TryNext
     }
 
-    /// The connection to a coordinator was lost. A read is sent to another node, or to the same one
-    /// if it reconnects. The outcome of a write is unknown.
+    /// Handles a lost connection to a coordinator. A read is retried on another node, or on the
+    /// same one if it reconnects. The outcome of a write is unknown.
     pub(crate) fn lost(&mut self, node: NodeId) -> ForwardAction {
         self.disconnected.push(node);
         let is_elsewhere = self.leave(node);
@@ -210,7 +210,7 @@ impl ForwardState {
         }
     }
 
-    /// The next candidate is unreachable.
+    /// Records that the next candidate is unreachable.
     pub(crate) fn skipped(&mut self, node: NodeId) {
         self.at = None;
         self.disconnected.push(node);
@@ -221,8 +221,7 @@ impl ForwardState {
         !self.request.is_write() && !self.disconnected.is_empty()
     }
 
-    /// A node is reachable again, so it may be a candidate again. Returns whether the request is
-    /// waiting for one.
+    /// Makes a reconnected node eligible again. Returns whether the request awaits a candidate.
     pub(crate) fn on_reconnect(&mut self, node: NodeId) -> bool {
         self.rejected.retain(|n| *n != node);
         self.disconnected.retain(|n| *n != node);
@@ -242,7 +241,7 @@ impl ForwardState {
     }
 }
 
-/// Whether a coordinator has rejected because it has too many requests.
+/// Whether a coordinator rejected the request as overloaded.
 fn is_overloaded(response: &Response) -> bool {
     match response {
         Response::Rejected(rejection) => *rejection == Rejection::Overloaded,

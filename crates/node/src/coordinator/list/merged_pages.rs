@@ -1,7 +1,7 @@
 //! Merges the pages that the replicas of a partition have sent for a listing.
 //!
-//! Each page has the state of its replica at one moment. So if one of them has a batch, the merged
-//! page has all writes of the batch, because a merge loses nothing.
+//! Each page is a point-in-time snapshot of its replica, and merging loses nothing. If any page
+//! contains a batch, the merged page therefore contains all of its writes.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,7 @@ impl MergedPages {
         entries.sort_unstable_by(|a, b| range.order(&a.key, &b.key));
         let mut items = 0;
         let last = entries.into_iter().find(|entry| {
-            // The limit of keys bounds the work for plain values.
+            // The key limit bounds the work for plain values.
             items += Record::count_of(&entry.record).saturating_sub(1);
             items > STEP_ITEMS_MAX
         });
@@ -48,10 +48,10 @@ impl MergedPages {
         }
     }
 
-    /// Merges the pages of one partition. Returns what each replica lacks.
+    /// Merges the pages of one partition. Returns the repair for each replica.
     ///
     /// # Errors
-    /// A rejection, if a record cannot be decoded.
+    /// If a record cannot be decoded.
     pub(crate) fn add(
         &mut self,
         query: &ListQuery,
@@ -122,9 +122,9 @@ impl MergedPages {
     }
 }
 
-/// Merges the copies of one key. `None` stands for a replica that has sent none. Adds what each
-/// replica lacks to `missing`. As after gets, replicas that show the same values lack nothing, even
-/// if their tombstones differ.
+/// Merges the records of one key, where `None` means that a replica sent none, and adds each
+/// replica's repair to `missing`. As with gets, replicas with equal values need no repair, even if
+/// their tombstones differ.
 fn merge(
     bucket: BucketId,
     key: &Bytes,

@@ -1,7 +1,7 @@
 //! Coordinates listings: paginated range scans over the keys of a bucket.
 //!
-//! - `scans` begins, continues and ends a listing.
-//! - `state` has the state of one listing.
+//! - `scans` drives a listing.
+//! - `state` tracks one listing.
 //! - `merged_pages` merges the pages that the replicas of a partition have sent.
 
 pub(crate) mod merged_pages;

@@ -36,7 +36,7 @@ const BUSY_PAGE_BYTES_MAX: usize = 512 << 10;
 impl Coordinator {
     // ---- The coordinator ----
 
-    /// Begins a listing. It is never forwarded, because no node has all keys of a bucket. `change`
+    /// Starts a listing. It is never forwarded, because no node has all keys of a bucket. `change`
     /// is the bucket change that needs to know whether the bucket has keys. `None` for a client's
     /// listing.
     pub(crate) fn begin_list(
@@ -84,7 +84,7 @@ impl Coordinator {
             };
             let read = requirements.read()?;
             is_strict |= read.is_strict();
-            // Only primaries answer scans.
+            // Only primaries serve scans.
             let needed = read.r.and(read.pr);
             if needed.quorum_state(|n| cx.is_up(n) || n == cx.config.me, |_| false)
                 != QuorumState::Reached
@@ -152,8 +152,8 @@ impl Coordinator {
         }
     }
 
-    /// Enough replicas have responded. Repairs stale replicas, and responds to the client. If
-    /// replicas disagree, this scans the partitions in question again instead.
+    /// Completes a listing that has its quorum: repairs stale replicas and responds. If replicas
+    /// disagree, rescans the affected partitions instead.
     fn build_page(&mut self, cx: &mut NodeContext, id: RequestId) {
         let now_ms = cx.replica.wall_clock().now_ms;
         let Some(state) = self.requests.get_mut(&id) else {
@@ -217,7 +217,7 @@ impl Coordinator {
         }
     }
 
-    /// Forgets scans that are not needed any more. Their replies will be ignored.
+    /// Abandons scans that are no longer needed. Their replies are ignored.
     pub(crate) fn forget_scans(
         &mut self,
         cx: &mut NodeContext,
@@ -231,8 +231,7 @@ impl Coordinator {
         }
     }
 
-    /// The replicas that were asked first are slow. Asks all other replicas of the partitions that
-    /// lack answers.
+    /// Escalates a slow listing to all remaining replicas of the partitions that lack a quorum.
     pub(crate) fn escalate_list(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(list) = self.list_state_mut(id) else {
             return;
@@ -294,7 +293,7 @@ impl Coordinator {
         }
     }
 
-    /// A scan has ended. Continues its listing. `reply` is `None` if the node was lost.
+    /// Continues a listing after a scan. `reply` is `None` if the node disconnected.
     pub(crate) fn on_scanned(
         &mut self,
         cx: &mut NodeContext,
@@ -313,7 +312,7 @@ impl Coordinator {
         }
     }
 
-    /// Builds the response of a listing. With `values`, it shows what each record holds.
+    /// Builds a listing response. With `values`, it includes the contents of each record.
     fn listing(
         &self,
         cx: &NodeContext,
@@ -358,7 +357,7 @@ impl Coordinator {
         scan: &ScanRequest,
     ) {
         let begun = self.scan_job(cx, scan).and_then(|mut job| {
-            // A page of one group is little work, so begin at once, unless its rows must be
+            // A single-group page is cheap, so it runs immediately unless its rows must be
             // prefetched. Other scans are queued.
             let units = cx.config.limits.slice_units;
             if job.may_begin_immediately()
@@ -406,7 +405,7 @@ impl Coordinator {
                 )));
             }
             // Keys that are marked as corrupt do not matter in the first scan. If `r` is above 1,
-            // other replicas are asked too. If they disagree, the second scan rejects such keys.
+            // other replicas are queried too. If they disagree, the second scan rejects such keys.
             // With `r=1`, a listing may miss keys anyway.
             cx.replica.check(Permission::to_read(scan.strict), vnode)?;
             if !scan.listed.is_empty() {

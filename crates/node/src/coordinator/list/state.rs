@@ -1,15 +1,14 @@
 //! The coordinator's state of one listing, a scatter-gather range scan.
 //!
-//! A listing needs the same read quorum as a get, for every partition. The coordinator sends one
-//! *scan* to each node, for all partitions that this node is asked about. The replies have the keys
-//! with digests of their values. If the client also wants the values, one replica of each partition
-//! returns its records as well. Usually all replicas of a partition agree, and the page is done.
+//! A listing needs a read quorum for every partition. The coordinator sends each node one *scan*
+//! that covers all partitions assigned to it, and gets back keys with value digests. If the client
+//! requested values, one replica per partition also returns its records. Usually the replicas
+//! agree, and the page is complete.
 //!
-//! If they disagree about a key, the coordinator scans its partition again, and all replicas return
-//! their records. It merges these pages, and repairs stale replicas. Each replica reads its page of
-//! one partition at one moment, and stores a batch in one commit. So the merged page has all writes
-//! of a batch or none. If the coordinator read single keys instead, it could show a part of a later
-//! batch.
+//! On a digest mismatch, the coordinator rescans the partition for full records, merges the pages
+//! and repairs stale replicas. Each replica reads a partition's page atomically and stores a batch
+//! in one commit, so the merged page contains either all writes of a batch or none. Reading
+//! individual keys instead could expose part of a later batch.
 //!
 //! In the second scan, a replica also returns the tombstones of the keys that the first scans have
 //! found. If another key has appeared since, a replica may know that it was deleted. The partition
@@ -34,8 +33,8 @@ use crate::replica::read::scan::{KeyRange, NO_VALUE};
 use crate::replica::units::page_bytes;
 use crate::small_map::SmallMap;
 
-/// How often a partition is scanned again at most. If new keys appear all the time, the page shows
-/// them although one may have been deleted.
+/// The maximum number of rescans per partition. If new keys keep appearing, the page includes them
+/// even though one may have been deleted.
 const RESCANS_MAX: u32 = 4;
 
 /// One partition of a listing.
@@ -43,24 +42,24 @@ const RESCANS_MAX: u32 = 4;
 struct PartitionScan {
     partition: Partition,
     needed: QuorumSpec,
-    /// The replicas that count, the best one first.
+    /// The replicas that count, best first.
     replicas: Vec<NodeId>,
-    /// The nodes that were not asked yet.
+    /// The nodes that were not queried yet.
     candidates: Vec<NodeId>,
     progress: SmallMap<NodeId, ScanProgress>,
-    /// The replica that was asked for its records, unless it was lost.
+    /// The replica that was queried for its records, unless it was lost.
     sends_records: Option<NodeId>,
     /// If the replicas disagreed: the keys of the page in this partition. The partition is scanned
     /// again, and all replicas return their records.
     disputed: Option<Vec<Bytes>>,
-    /// How often the partition was scanned again.
+    /// The number of rescans so far.
     rescans: u32,
 }
 
-/// How far the scan of a partition at one replica has come.
+/// The progress of a partition's scan on one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ScanProgress {
-    /// It was asked, and has not responded.
+    /// The response is outstanding.
     Pending,
     Scanned,
     /// The replica rejected, or the connection to it was lost.
@@ -88,7 +87,7 @@ impl PartitionScan {
         }
     }
 
-    /// The quorum state if every replica that was asked and has not failed responses.
+    /// The quorum state if all outstanding scans succeed.
     fn state_if_all_respond(&self) -> QuorumState {
         self.needed.quorum_state(
             |n| {
@@ -145,13 +144,13 @@ pub(crate) struct ListedKey {
 /// The result of the scans so far.
 #[derive(Debug)]
 pub(crate) enum Page {
-    /// The keys of the page, in order, and where the next one begins.
+    /// The keys of the page, in order, and where the next one starts.
     Complete(Vec<ListedKey>, Option<String>),
-    /// Replicas disagree about this number of keys. Their partitions must be scanned again.
+    /// Replicas disagree about this many keys, whose partitions must be rescanned.
     Disputed(usize),
 }
 
-/// What a replica of a partition lacks of the merged page.
+/// The part of the merged page that a replica is missing.
 #[derive(Debug)]
 pub(crate) struct PageRepair {
     pub(crate) partition: Partition,
@@ -159,8 +158,8 @@ pub(crate) struct PageRepair {
     pub(crate) changes: Vec<KeyChange>,
 }
 
-/// The state of one page of a listing. It owns no timer and sends nothing. The coordinator tells it
-/// what arrived. It returns which nodes to ask next, and whether the page is done.
+/// The sans-I/O state of one listing page. It consumes replies, and reports which nodes to query
+/// next and whether the page is complete.
 #[derive(Debug)]
 pub(crate) struct ListState {
     pub(crate) query: ListQuery,
@@ -171,17 +170,17 @@ pub(crate) struct ListState {
     responses: Vec<ScanResponse>,
     /// The responses to the scans of disputed parts, each with the index of its part.
     pages: Vec<(usize, ReplicaPage)>,
-    /// The scans under way, by the ids of their messages.
+    /// The in-flight scans, by message id.
     scans: BTreeMap<RequestId, NodeScan>,
     /// Whether a node rejected because it was overloaded.
     overloaded: bool,
-    /// The bucket's current entry, if a node rejected because the listed generation is over.
+    /// The bucket's current entry, if a node rejected because the listed generation is outdated.
     newer_entry: Option<Box<BucketEntry>>,
     /// The last key of the page, if it was found before disputed partitions were scanned again.
     ends_at: Option<Bytes>,
 }
 
-/// What to list.
+/// The listing parameters.
 #[derive(Debug)]
 pub(crate) struct ListQuery {
     pub(crate) list: ListRequest,
@@ -200,8 +199,7 @@ pub(crate) struct ListQuery {
 }
 
 impl ListState {
-    /// A listing over these partitions. Each comes with the quorum that it needs and the replicas
-    /// to ask, the best one first.
+    /// A listing over these partitions, each with its quorum and its replicas, best first.
     pub(crate) fn new(
         query: ListQuery,
         parts: impl Iterator<Item = (Partition, QuorumSpec, Vec<NodeId>)>,
@@ -237,14 +235,14 @@ impl ListState {
         self.plan_scans(|part| part.state_if_all_respond() != QuorumState::Reached)
     }
 
-    /// Scans to request from all other replicas of the partitions that lack answers, because some
-    /// of the replicas that were asked are slow.
+    /// The scans that escalate a slow listing to all remaining replicas of the partitions that lack
+    /// a quorum.
     pub(crate) fn escalate(&mut self) -> Vec<NodeScan> {
         self.plan_scans(|part| part.quorum_state() != QuorumState::Reached)
     }
 
-    /// Asks further replicas of each partition while `needs_more` says so. Combines all partitions
-    /// for which one node is asked into one scan, except for disputed ones.
+    /// Queries more replicas of each partition while `needs_more` holds. Batches a node's
+    /// partitions into one scan, except for disputed ones.
     fn plan_scans(&mut self, needs_more: impl Fn(&PartitionScan) -> bool) -> Vec<NodeScan> {
         let values = self.query.list.values;
         let mut asks: SmallMap<(NodeId, bool, Option<usize>), Vec<usize>> = SmallMap::new();
@@ -281,7 +279,7 @@ impl ListState {
         }
     }
 
-    /// A scan was requested.
+    /// Registers an in-flight scan.
     pub(crate) fn note_scan(&mut self, id: RequestId, scan: NodeScan) {
         self.scans.insert(id, scan);
     }
@@ -294,8 +292,8 @@ impl ListState {
         parts.iter().map(|at| self.parts[*at].partition)
     }
 
-    /// A scan has ended. `reply` is `None` if the node was lost. Returns whether the listing was
-    /// waiting for this scan.
+    /// Records a scan result. `reply` is `None` if the node disconnected. Returns whether the
+    /// listing was waiting for this scan.
     pub(crate) fn scan_ended(&mut self, scan: RequestId, reply: Option<ReplicaReply>) -> bool {
         let Some(scan) = self.scans.remove(&scan) else {
             return false;
@@ -446,8 +444,8 @@ impl ListState {
         Page::Disputed(mismatches)
     }
 
-    /// Forgets what was heard about these parts, and prepares to scan them again. `listed` has the
-    /// keys of the page there.
+    /// Discards the responses for these parts and prepares to rescan them. `listed` holds their
+    /// keys in the page.
     fn rescan(
         &mut self,
         disputed: &BTreeSet<usize>,
@@ -456,7 +454,7 @@ impl ListState {
     ) {
         for at in disputed {
             let part = &mut self.parts[*at];
-            // The replicas that have just answered come first.
+            // Prefer the replicas that have just responded.
             let has_responded = |node: &NodeId| part.has_progress(*node, ScanProgress::Scanned);
             let (mut first, others): (Vec<_>, Vec<_>) =
                 part.replicas.iter().copied().partition(has_responded);
@@ -483,12 +481,12 @@ impl ListState {
         self.responses.retain(|response| !response.parts.is_empty());
     }
 
-    /// Merges the pages of each disputed part, and notes the results as responses. Call this once
-    /// the quorum is reached. Returns what replicas lack. If the pages of a part differ in new
-    /// keys, they become answers without a merge, so that [`ListState::page`] finds the difference.
+    /// Merges the pages of each disputed part into a response, and returns the repairs. Call this
+    /// once the quorum is reached. Pages that differ in new keys are recorded unmerged, so that
+    /// [`ListState::page`] detects the mismatch.
     ///
     /// # Errors
-    /// A rejection, if a record cannot be decoded.
+    /// If a record cannot be decoded.
     pub(crate) fn merge_pages(&mut self, now_ms: u64) -> Result<Vec<PageRepair>, Rejection> {
         let mut parts: BTreeMap<usize, Vec<ReplicaPage>> = BTreeMap::new();
         for (at, page) in std::mem::take(&mut self.pages) {
@@ -533,12 +531,12 @@ impl ListState {
         Ok(repairs)
     }
 
-    /// Ends all scans that are under way, because they are not needed any more, and returns them.
+    /// Removes and returns all in-flight scans.
     pub(crate) fn take_scans(&mut self) -> BTreeMap<RequestId, NodeScan> {
         std::mem::take(&mut self.scans)
     }
 
-    /// The scans that are under way at a node.
+    /// The scans that are in flight at a node.
     pub(crate) fn scans_at(&self, node: NodeId) -> Vec<RequestId> {
         let scans = self.scans.iter().filter(|(_, scan)| scan.node == node);
         scans.map(|(id, _)| *id).collect()

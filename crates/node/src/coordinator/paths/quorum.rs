@@ -64,7 +64,7 @@ impl Coordinator {
                 let plan = WritePlan::new(cx, req.target, req.session, write, req.operations)?;
                 this.begin_write(cx, req.request_cx, plan, read_rule)
             }
-            other => unreachable!("{} is not about a key", other.name()),
+            other => unreachable!("{} is not a key request", other.name()),
         })
     }
 

@@ -23,7 +23,7 @@ use crate::coordinator::{
 use crate::time::Time;
 
 impl Coordinator {
-    /// Begins a read of a key's replicas.
+    /// Starts a read of a key's replicas.
     pub(crate) fn read(
         &mut self,
         cx: &mut NodeContext,
@@ -96,10 +96,9 @@ impl Coordinator {
         }
     }
 
-    /// Whether a fallback may replace a recovering primary in the read before a write. A recovery
-    /// can take hours, and increments and additions must go on. Conditions and pops are rejected
-    /// instead. A coordinator that has just started rejects too, because it will soon reach more
-    /// primaries.
+    /// Whether a fallback may replace a recovering primary in a pre-read. Recovery can take hours,
+    /// and increments and additions must stay available. Conditions and pops are rejected instead.
+    /// A newly started coordinator also rejects, because it will soon reach more primaries.
     fn replaces_recovering(&self, cx: &NodeContext, id: RequestId) -> bool {
         let rejected = self.read_state(id).filter(|read| read.rejection.is_some());
         let write = rejected.and_then(|read| self.pre_read_state(read.purpose.parent_write()?));
@@ -192,7 +191,7 @@ impl Coordinator {
                     Err(_) => read.lost(from),
                 }
             }
-            // The read starts again once this node knows the layouts of the other node.
+            // The read restarts once this node has the peer's layouts.
             ReplicaReply::Rejected(Rejection::WrongLayout { .. }) => {
                 read.on_disconnect(from);
                 cx.on_wrong_layout(from);
@@ -224,8 +223,8 @@ impl Coordinator {
         self.advance_read(cx, id);
     }
 
-    /// Enough replicas have replied to a read. Repairs stale replicas. Then it responds to the
-    /// client, or continues with the write that waited for the read.
+    /// Completes a read that has its quorum: repairs stale replicas, then responds to the client or
+    /// resumes the parent write.
     fn on_read_quorum(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(state) = self.remove_request(cx, id) else {
             return;
@@ -285,7 +284,7 @@ impl Coordinator {
     }
 }
 
-/// Lets the reachable fallbacks take the place of primaries that do not respond to a read.
+/// Lets reachable fallbacks replace primaries that do not respond to a read.
 fn allow_fallbacks(cx: &NodeContext, read: &mut ReadState) {
     let (placement, partition) = (
         read.target.policy.placement.clone(),
@@ -318,7 +317,7 @@ fn check_readable(
     }
 }
 
-/// Decodes the record in a replica's reply. No bytes mean an empty record.
+/// Decodes the record in a replica's reply. An empty payload is an empty record.
 fn decode_reply(bytes: &Bytes) -> Result<Record, DecodeError> {
     if bytes.is_empty() {
         Ok(Record::new())

@@ -1,19 +1,17 @@
-//! Hedged reads (speculative retries): if a replica is overdue, the read asks one more replica.
+//! Hedged reads (speculative retries): if a replica is overdue, the read queries one more.
 //!
-//! A replica is *overdue* if it takes longer than nearly all its earlier responses (`latency`). The
-//! read then asks the best of the replicas that can take its place, and uses the first response.
-//! See Dean and Barroso, "The tail at scale" (2013). A read is hedged only once.
+//! A replica is *overdue* once it exceeds its usual tail latency (`latency`). The read then queries
+//! the best substitute and uses the first response. See Dean and Barroso, "The tail at scale"
+//! (2013). A read is hedged at most once.
 //!
-//! If the cluster is slow because it is overloaded, hedges would make it even slower. So hedges are
-//! paid from a budget, a token bucket that holds enough for a small burst. Every read adds a share
-//! of one hedge to the budget. So does every write that waits for a relay, because `relay` spends
-//! the same budget. If the budget is empty, the read waits for its escalation timeout
-//! (`read_escalation_timeout`), and then asks all replicas.
+//! Hedging would worsen an overload, so it is limited by a token bucket that allows a small burst.
+//! Every read deposits a fraction of a hedge, as does every write that waits for a relay, because
+//! `relay` shares the budget. When the budget is empty, a read waits for `read_escalation_timeout`
+//! and then queries all replicas.
 //!
-//! A replica that was slow gets no more reads, so no node would notice when it is fast again. So a
-//! small share of reads also *probes* such a replica: this node asks it for the digest of the same
-//! key, and measures its response. The read itself does not use the response, and does not wait for
-//! it.
+//! A slow replica receives no reads, so its recovery would go unnoticed. A small fraction of reads
+//! therefore also *probe* it with a digest request for the same key. The probe only measures
+//! latency: the read neither uses nor waits for the response.
 
 use std::time::Duration;
 
@@ -31,11 +29,10 @@ use crate::time::Time;
 
 /// The price of one hedge. Each deposit adds `hedge_percent` to the budget.
 const PRICE: u64 = 100;
-/// A replica that got no read for this long may be probed. So a replica that is fast again gets
-/// reads after about a second, and no replica gets more than one probe a second from each node.
+/// The idle time after which a replica may be probed. A recovered replica receives reads again
+/// after about a second, and each node probes it at most once per second.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
-/// At most one read in this many sends a probe. With few reads, a good order of the replicas gains
-/// little.
+/// At most one read in this many sends a probe. Replica ranking matters little at low load.
 const PROBE_SHARE: u32 = 32;
 
 /// The budget for hedges, and the number of reads since the last probe.
@@ -62,13 +59,13 @@ impl HedgeBudget {
         }
     }
 
-    /// Adds the share of one request to the budget.
+    /// Deposits one request's contribution.
     pub(crate) fn deposit(&mut self, limits: &Limits) {
         let paid = self.budget.saturating_add(limits.hedge_percent.into());
         self.budget = paid.min(HedgeBudget::burst(limits));
     }
 
-    /// Takes the price of a hedge from the budget. Returns false if the budget is too low.
+    /// Withdraws the cost of a hedge. Returns false if the budget is too low.
     pub(crate) fn try_spend(&mut self) -> bool {
         let left = self.budget.checked_sub(PRICE);
         self.budget = left.unwrap_or(self.budget);
@@ -77,8 +74,8 @@ impl HedgeBudget {
 }
 
 impl Coordinator {
-    /// Sets the first timer of a read that has asked its replicas. Sometimes also probes a replica
-    /// that the read did not ask.
+    /// Sets a read's first timer after its initial queries, and occasionally probes another
+    /// replica.
     pub(crate) fn watch_read(&mut self, cx: &mut NodeContext, id: RequestId) {
         self.hedging.deposit(&cx.config.limits);
         self.hedging.unprobed = self.hedging.unprobed.saturating_add(1);
@@ -150,7 +147,7 @@ impl Coordinator {
         waits
     }
 
-    /// The hedge timer of a read has fired. Asks one more replica, if one is still overdue.
+    /// Handles the hedge timer: queries one more replica if one is still overdue.
     pub(crate) fn on_hedge(&mut self, cx: &mut NodeContext, id: RequestId) {
         self.hedge_read(cx, id);
         self.set_read_timer(cx, id);
@@ -212,7 +209,7 @@ impl Coordinator {
         self.timers.insert((timer.0, id, timer.1));
     }
 
-    /// The coordinator of a forwarded read may be overdue. If so, asks another node too.
+    /// Hedges a forwarded read to a second coordinator if the first is overdue.
     pub(crate) fn hedge_forward(&mut self, cx: &mut NodeContext, id: RequestId) {
         let now = cx.now;
         let Some(state) = self.requests.get_mut(&id) else {

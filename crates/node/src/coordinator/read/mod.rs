@@ -1,9 +1,9 @@
-//! Coordinates the reads of single keys.
+//! Coordinates single-key reads.
 //!
-//! - `get` has the quorum read from beginning to end, and `state` counts its replies.
-//! - `hedging` asks one more replica if one is overdue. It does the same for forwarded reads.
-//! - `reconnect` lets a read wait for a moment if it has lost its replicas.
-//! - `read_repair` updates the replicas that a read has found to be behind.
+//! - `get` runs the quorum read from start to finish, and `state` counts its replies.
+//! - `hedging` queries one more replica or coordinator if one is overdue.
+//! - `reconnect` gives a read a grace period after it loses its replicas.
+//! - `read_repair` updates the stale replicas that a read finds.
 
 pub(crate) mod get;
 pub(crate) mod hedging;

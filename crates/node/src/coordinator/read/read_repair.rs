@@ -1,20 +1,17 @@
 //! Read repair, and its throttling.
 //!
-//! After a node was away, many reads find stale records on it. If all of them were repaired at
-//! once, the repairs would keep its disk busy just when the node has to catch up. So there are two
-//! limits:
+//! After an outage, many reads find stale records on the returning node. Repairing them all at once
+//! would saturate its disk just when it has to catch up, so two limits apply:
 //!
-//! - The number of repairs on their way to one replica. This protects a replica that is slow or
-//!   unresponsive.
+//! - The number of in-flight repairs per replica, which protects slow or unresponsive replicas.
 //! - The rate at which this node sends repairs, in bytes per second.
 //!
 //! Repairs beyond either limit are dropped. No client waits for a repair, and a later read or
 //! exchange finds the stale record again.
 //!
-//! In buckets with key groups, which allow atomic batches, each repair waits for a second before it
-//! is sent. A replica may look stale only because a batch is still on its way to it. The repair has
-//! just the keys that were read. If it arrived before the batch, other reads would find a part of
-//! the batch there.
+//! In buckets with key groups, which allow atomic batches, repairs are delayed by one second. A
+//! replica may look stale only because a batch is still in flight. A repair covers just the keys
+//! that were read, so overtaking the batch would expose part of it to other reads.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,14 +32,13 @@ use crate::time::Time;
 /// A repair without a reply no longer counts after this time. The reply was lost, or the replica is
 /// overloaded.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How far repairs may be ahead of the configured rate. So a burst may have about as many bytes as
-/// the rate allows in this time.
+/// The burst allowance, expressed as a duration at the configured rate.
 const BURST: Duration = Duration::from_secs(1);
 
-/// How long a repair waits if the bucket has groups. Messages that take longer are lost as a rule.
+/// The repair delay in buckets with key groups. Messages that take longer are usually lost.
 const GROUP_DELAY: Duration = Duration::from_secs(1);
 
-/// A repair that waits before it is sent.
+/// A delayed repair.
 #[derive(Debug)]
 struct PendingRepair {
     to: NodeId,
@@ -57,11 +53,10 @@ impl PendingRepair {
     }
 }
 
-/// The repairs that are on their way.
+/// The in-flight repairs.
 #[derive(Debug, Default)]
 pub(crate) struct ReadRepairQueue {
-    /// The repairs to each replica, in the order in which they were sent, and until when each
-    /// counts.
+    /// The repairs per replica in send order, each with its expiry time.
     sent: SmallMap<NodeId, BTreeMap<RequestId, Time>>,
     /// When the configured rate has allowed all bytes that were sent so far.
     paid_at: Time,
@@ -128,7 +123,7 @@ impl Coordinator {
         true
     }
 
-    /// Sends a repair that has waited long enough.
+    /// Sends a delayed repair that is due.
     pub(crate) fn send_waiting_repair(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(PendingRepair { to, merge, trace }) = self.repairs.waiting.remove(&id) else {
             return;
@@ -148,7 +143,7 @@ impl Coordinator {
 }
 
 impl ReadRepairQueue {
-    /// Returns whether a repair of this size may be sent now. If so, it counts as being on its way.
+    /// Returns whether a repair of this size may be sent now, and if so counts it as in flight.
     pub(crate) fn begin(
         &mut self,
         now: Time,
@@ -171,13 +166,13 @@ impl ReadRepairQueue {
         true
     }
 
-    /// A replica has replied. Returns whether this was the reply to a repair.
+    /// Handles a reply. Returns whether it belongs to a repair.
     pub(crate) fn responded(&mut self, id: RequestId, from: NodeId) -> bool {
         let sent = self.sent.get_mut(&from);
         sent.is_some_and(|sent| sent.remove(&id).is_some())
     }
 
-    /// A replica became unreachable. The repairs on their way to it are lost.
+    /// Drops the in-flight repairs to an unreachable replica.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.sent.remove(&node);
     }

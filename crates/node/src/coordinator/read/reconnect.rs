@@ -1,12 +1,12 @@
 //! A grace period for reads that have lost the connections to their replicas.
 //!
-//! Suppose that a node was stopped for a while, for example by a debugger, or because its virtual
-//! machine moved. Its peers have closed their connections in the meantime, so it loses all of them
-//! when it wakes. About 50 ms later, it has new ones. A read that it accepts in between would fail,
-//! although all nodes are healthy. So the read waits for a node to reconnect, and asks it again.
+//! When a node is paused, for example by a debugger or a VM migration, its peers close their
+//! connections. It loses all of them on resuming, and reconnects about 50 ms later. A read accepted
+//! in that window would fail although every node is healthy, so it waits for a reconnect and
+//! retries.
 //!
-//! Only reads wait, because they change nothing and can be sent twice. If a write has lost its
-//! replicas, its outcome is unknown, and the client is told so at once.
+//! Only reads wait, because they are idempotent. A write that loses its replicas fails immediately
+//! with an unknown outcome.
 
 use quorate_protocol::RequestId;
 use quorate_ring::NodeId;
@@ -18,7 +18,7 @@ use crate::coordinator::{Coordinator, RequestKind, Timer};
 use crate::time::Time;
 
 impl RequestKind {
-    /// Until when the request waits for a lost node to reconnect, if it waits.
+    /// The end of the request's grace period, if it is waiting for a reconnect.
     pub(crate) fn reconnect_deadline(&self) -> Option<Time> {
         match self {
             RequestKind::Read(read) => read.reconnect_deadline,
@@ -29,8 +29,8 @@ impl RequestKind {
 }
 
 impl Coordinator {
-    /// Whether a request that cannot go on waits for a lost node to reconnect. The waiting time
-    /// begins when a request needs it for the first time, and is not extended.
+    /// Whether a blocked request waits for a reconnect. The grace period starts when first needed,
+    /// and is never extended.
     pub(crate) fn awaits_reconnect(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
         let now = cx.now;
         let Some(state) = self.requests.get_mut(&id) else {
@@ -49,8 +49,7 @@ impl Coordinator {
         let at = *reconnect_deadline.get_or_insert(now.after(cx.config.limits.reconnect_grace));
         let waits = may_wait && at > now;
         if waits {
-            // The timer may be later than the deadline of the request. The end of the request
-            // removes it.
+            // The timer may be past the request deadline. Completion cancels it.
             self.timers.insert((at, id, Timer::Reconnect));
         }
         waits
@@ -70,8 +69,8 @@ impl Coordinator {
         self.finish(cx, id, response);
     }
 
-    /// A node is reachable again. Reads that still need replies ask it. Forwarded requests that
-    /// wait for a candidate look for one again.
+    /// Handles a reconnect: reads that still need replies query the node, and forwarded requests
+    /// without a candidate look for one again.
     pub(crate) fn on_reconnect(&mut self, cx: &mut NodeContext, node: NodeId) {
         let waits =
             |kind: &RequestKind| matches!(kind, RequestKind::Read(_) | RequestKind::Forward(_));

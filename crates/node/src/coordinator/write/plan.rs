@@ -1,4 +1,4 @@
-//! Decides what a client's write does to each of its keys, before anything is read or written.
+//! Write planning: determines the change to each key before anything is read or written.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use crate::replica::session::Session;
 use crate::replica::write::change::KeyPlan;
 use crate::replica::write::extensions::ExpiryReadState;
 
-/// What a write does to one of its keys.
+/// The planned change to one key.
 #[derive(Debug)]
 pub(crate) struct PlannedKey {
     pub(crate) target: KeyTarget,
     /// The write to apply to the local replica.
     pub(crate) plan: KeyPlan,
     pub(crate) read_before_write: ReadBeforeWrite,
-    /// Whether all replicas that were asked before the write had the same values.
+    /// Whether all replicas in the pre-read had the same values.
     pub(crate) replicas_agree: bool,
 }
 
@@ -112,7 +112,7 @@ fn implied_condition(target: &KeyTarget, write: &quorate_crdt::Write) -> Option<
 pub(crate) struct WritePlan {
     pub(crate) keys: Vec<PlannedKey>,
     pub(crate) options: Options,
-    /// What the client's session has seen of the key, if the write belongs to a session.
+    /// The session history of the key, if the write belongs to a session.
     pub(crate) session: Option<Arc<Session>>,
     /// The name of the operation, for logs.
     pub(crate) operation: &'static str,
@@ -164,7 +164,7 @@ impl WritePlan {
         self.keys.iter().all(|key| key.plan.write.only_reads())
     }
 
-    /// What the write requires of its replicas.
+    /// The write's quorum requirements.
     pub(crate) fn requirements(&self) -> Result<WriteRequirements, Rejection> {
         let targets = self.keys.iter().map(|key| &key.target);
         write_requirements(targets, &self.options, self.session.as_ref())
@@ -208,7 +208,7 @@ impl WritePlan {
 /// The targets of all keys of a write. `first` is that of its first key.
 ///
 /// # Errors
-/// A rejection, if a write to several keys is part of a session.
+/// If a write to several keys is part of a session.
 pub(crate) fn targets_of(
     cx: &NodeContext,
     first: KeyTarget,
@@ -339,7 +339,7 @@ pub(crate) fn check_group<'a>(
         }
         let what_decides = |target: &KeyTarget| {
             let policy = &target.policy;
-            // The name of the bucket is a part of the place of a hash tag.
+            // The placement of a hash tag also depends on the bucket name.
             let bucket = policy.grouping.placed_by(&target.bucket, "").0.to_owned();
             let grouping = policy.grouping.clone();
             (

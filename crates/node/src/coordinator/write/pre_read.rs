@@ -4,8 +4,8 @@
 //! Each module in `paths` has the rule that selects these writes. The local replica also requests a
 //! read if a write would remove or restart an expired value (`replica/write/extensions.rs`).
 //!
-//! Other clients may write between the read and the write. So this node's own replica checks the
-//! conditions in the same step in which it writes (`replica/write/condition.rs`).
+//! Other clients may write between the read and the write, so the local replica checks conditions
+//! atomically with the write (`replica/write/condition.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,42 +26,40 @@ use crate::replica::{VnodeWrite, corrupt};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The maximum number of keys of one write that are read at the same time. This number is enough to
-/// hide the latency of the network.
+/// The maximum number of concurrent pre-reads per write, enough to hide network latency.
 pub(crate) const READS_MAX: usize = 16;
 
-/// The longest time that a write waits for a read on which it does not depend. Healthy replicas
-/// answer much sooner.
+/// The timeout for optional pre-reads. Healthy replicas respond much sooner.
 const OPTIONAL_READ_MAX: Duration = Duration::from_millis(500);
 
 /// The state of a write that reads some of its keys first.
 #[derive(Debug)]
 pub(crate) struct PreReadState {
     pub(crate) write_plan: WritePlan,
-    /// When the write begins, even if optional reads are still under way.
+    /// When the write starts, even if optional reads are still in flight.
     reads_until: Time,
     /// The size of the values that the reads have found.
     found: BatchSize,
-    /// The first key that was not looked at yet.
+    /// The first unprocessed key.
     next: usize,
-    /// The reads under way, and the index of the key to which each belongs.
+    /// The in-flight reads, each with its key index.
     reads: SmallMap<RequestId, usize>,
 }
 
 impl PreReadState {
-    /// The reads that are under way for this write.
+    /// The reads that are in flight for this write.
     pub(crate) fn reads(&self) -> impl Iterator<Item = RequestId> + '_ {
         self.reads.keys().copied()
     }
 
-    /// A read was replaced by another one, because the layouts have changed.
+    /// Replaces a read that was restarted after a layout change.
     pub(crate) fn replace_read(&mut self, from: RequestId, to: RequestId) {
         if let Some(at) = self.reads.remove(&from) {
             self.reads.insert(to, at);
         }
     }
 
-    /// The next key to read. `None` if no key is left, or enough reads are under way.
+    /// The next key to read. `None` if no key is left, or enough reads are in flight.
     fn next_read(&mut self) -> Option<usize> {
         if self.reads.len() >= READS_MAX {
             return None;
@@ -75,7 +73,7 @@ impl PreReadState {
 }
 
 impl Coordinator {
-    /// Begins to read the keys of a write.
+    /// Starts to read the keys of a write.
     pub(crate) fn begin_pre_read(
         &mut self,
         cx: &mut NodeContext,
@@ -105,8 +103,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// This node's replica has not made a write, because the keys with the indexes in `expired`
-    /// have expired values. Reads these keys, and then begins the write again.
+    /// Handles a write that the local replica deferred because the keys at the indexes in `expired`
+    /// have expired values. Reads these keys, then restarts the write.
     pub(crate) fn read_expired(
         &mut self,
         cx: &mut NodeContext,
@@ -143,7 +141,7 @@ impl Coordinator {
         }
     }
 
-    /// Begins the reads that a write needs now. Begins the write once all keys are read.
+    /// Starts the reads that a write needs now. Starts the write once all keys are read.
     fn read_keys(&mut self, cx: &mut NodeContext, id: RequestId) {
         loop {
             let Some(state) = self.pre_read_state_mut(id) else {
@@ -218,7 +216,7 @@ impl Coordinator {
         }
     }
 
-    /// The read of a key has ended.
+    /// Handles a completed pre-read.
     pub(crate) fn on_key_read(&mut self, cx: &mut NodeContext, read: KeyRead) {
         let KeyRead {
             of: id,
@@ -267,8 +265,7 @@ impl Coordinator {
         self.read_keys(cx, id);
     }
 
-    /// The response to a write that has nothing to do, as its reads have shown. `None` if it has to
-    /// write something.
+    /// The response to a write that its pre-reads show to be a no-op. `None` otherwise.
     ///
     /// # Errors
     /// If a condition is false already. A write creates its bucket, and a rejected one must not.
@@ -322,7 +319,7 @@ impl Coordinator {
         )))
     }
 
-    /// The response to a write that has nothing to do for this key.
+    /// The response to a write that is a no-op for this key.
     fn unwritten_response(
         &self,
         cx: &NodeContext,

@@ -3,17 +3,17 @@
 //!
 //! The coordinator sends the write to one replica of the region, the *relay*, and names the other
 //! replicas there. The relay stores the write itself, and sends it to the others. All of them
-//! acknowledge it to the coordinator, not to the relay. So the coordinator counts acknowledgements
+//! acknowledge it to the coordinator, not to the relay, so the coordinator counts acknowledgements
 //! as if it had sent every copy itself.
 //!
-//! The coordinator sends a copy directly in two cases: the relay cannot reach a replica, or the
-//! relay is lost or overdue and the replica has not acknowledged. A second copy does no harm,
-//! because merges are idempotent. Copies because of overdue relays are paid from the budget for
-//! hedges, so that a slow link does not get twice the traffic.
+//! The coordinator sends directly to a replica if the relay cannot reach it, or if the relay is
+//! lost or overdue and the replica has not acknowledged. Merges are idempotent, so duplicates are
+//! harmless. Bypassing an overdue relay draws on the hedge budget, to avoid doubling the traffic on
+//! a slow link.
 //!
-//! Once the client has its response, the coordinator no longer watches the relay. If the relay is
-//! lost later, anti-entropy exchanges bring the region what it lacks. They begin about a second
-//! after a node outside the region has noticed the loss.
+//! The coordinator stops watching the relay once it has responded. If the relay fails later,
+//! anti-entropy repairs the region, starting about a second after a node outside the region detects
+//! the failure.
 //!
 //! *Invariant:* a replica treats a relayed write as if it came from the coordinator. It checks the
 //! layout version that the coordinator sent, and asks the coordinator for unknown buckets.
@@ -138,15 +138,14 @@ impl Coordinator {
         }
     }
 
-    /// After which time a relay that has not responded is overdue.
+    /// The timeout after which a relay is overdue.
     fn relay_timeout(&self, cx: &NodeContext, relay: NodeId) -> Duration {
         let link = cx.host_stats.links.get(&relay);
         let round_trip = link.map_or(Duration::ZERO, |link| link.round_trip);
         cx.expected(relay, RpcKind::Write).max(2 * round_trip)
     }
 
-    /// Relays are overdue. Sends the write directly to the replicas behind them, if the budget
-    /// allows it.
+    /// Bypasses overdue relays, if the budget allows.
     pub(crate) fn bypass_relays(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(write) = self.write_state(id) else {
             return;

@@ -12,7 +12,7 @@ use crate::coordinator::write::messages::send_to_primary;
 use crate::coordinator::write::sloppy::needs_hint;
 use crate::coordinator::{ATTEMPTS_MAX, Coordinator, Timer};
 
-/// The pause before a write is sent again to a replica that is being bootstrapped.
+/// The retry delay for a write to a bootstrapping replica.
 const RESEND_PAUSE: Duration = Duration::from_millis(200);
 
 impl Coordinator {
@@ -93,9 +93,8 @@ impl Coordinator {
         }
     }
 
-    /// A replica that is being bootstrapped has rejected a write. The write has read first, and
-    /// contains values that the replica is about to copy. The replica checks them, and then accepts
-    /// the same write.
+    /// Schedules a retry after a bootstrapping replica rejects a write. The write includes pre-read
+    /// values that the replica is about to copy, and is accepted once it has checked them.
     fn resend_write_later(&mut self, cx: &NodeContext, id: RequestId, node: NodeId) {
         if let Some(write) = self.write_state_mut(id) {
             write.on_wrong_layout(node);
@@ -104,7 +103,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends a write again to the replicas that have rejected it for now.
+    /// Retries a write on the replicas that rejected it temporarily.
     pub(crate) fn resend_write(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(write) = self.write_state_mut(id) else {
             return;

@@ -1,11 +1,11 @@
 //! Sloppy quorums (Dynamo, section 4.6): *fallback* nodes replace unreachable primary replicas.
 //!
-//! Suppose that a primary is down, or is lost before it acknowledges a write. The coordinator then
-//! asks the next node of the preference list to store a *hint* for it. Suppose that too few
-//! primaries are reachable for a read. The coordinator then asks fallbacks for their hints.
+//! If a primary is down, or disconnects before acknowledging a write, the next node in the
+//! preference list stores a *hint* for it. If too few primaries are reachable for a read, the
+//! coordinator also queries fallbacks for their hints.
 //!
-//! Each fallback takes the place of one primary. If both answer, they count as one. So a key never
-//! has more acknowledgements than replicas.
+//! Each fallback replaces one primary. If both respond, they count once, so a key never has more
+//! acknowledgements than replicas.
 
 use std::time::Duration;
 
@@ -21,8 +21,7 @@ use crate::coordinator::{Coordinator, RequestContext, Timer};
 /// How long an exclusive write waits for a slow primary, although a fallback could take its place.
 pub(crate) const PRIMARIES_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Whether a fallback should store a hint after a replica has rejected a write for this reason. If
-/// the replica was only overloaded, no fallback should, because hints would add even more work.
+/// Whether this rejection warrants a hint. Overload does not, because hints would add more load.
 pub(super) fn needs_hint(rejection: &Rejection) -> bool {
     matches!(
         rejection,

@@ -21,7 +21,7 @@ use crate::replica::WriteResult;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// What a node has done with a write.
+/// A node's acknowledgement state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum AckState {
     /// It has the write, but may not have synced it.
@@ -31,16 +31,14 @@ enum AckState {
     Failed,
 }
 
-/// The state of one write. It owns no timer and sends nothing. The coordinator tells it what
-/// arrived. It returns whether the write has enough acknowledgements.
+/// The sans-I/O quorum tally of one write.
 #[derive(Debug)]
 pub(crate) struct WriteState {
     /// Its first key. All keys have the same replicas.
     pub(crate) target: KeyTarget,
     pub(crate) requirements: WriteRequirements,
     pub(crate) keys: Vec<KeyState>,
-    /// When this node's own replica has made the write, in milliseconds since the Unix epoch. 0
-    /// until then.
+    /// When the local replica applied the write, in Unix milliseconds. 0 until then.
     pub(crate) written_ms: u64,
     /// The name of the operation, for logs.
     pub(crate) operation: &'static str,
@@ -64,9 +62,9 @@ pub(crate) struct WriteState {
     pub(crate) lock_outcome: Option<Box<LockOutcome>>,
     /// Why nodes have rejected the write, if any has.
     pub(crate) rejected_for: Option<QuorumCause>,
-    /// What each node has reported. Nodes that have not reported anything are missing.
+    /// The acknowledgement state of each node that has reported.
     acks: SmallMap<NodeId, AckState>,
-    /// The nodes that were asked as replicas, and how often.
+    /// The number of attempts per contacted replica.
     contacted: SmallMap<NodeId, u32>,
     /// The nodes of `contacted` that rejected because they know other layouts, or are being
     /// bootstrapped for one. They may still accept the write.
@@ -74,12 +72,12 @@ pub(crate) struct WriteState {
     /// The nodes of `contacted` that send no acknowledgement, because no quorum counts them.
     quiet: BTreeSet<NodeId>,
     pub(crate) relays: RelayAssignments,
-    /// When to send the write again to the replicas that rejected it for now.
+    /// When to retry the replicas that rejected the write temporarily.
     pub(crate) resend_at: Option<Time>,
     /// Nodes that became replicas during this write, after they had been fallbacks or had stopped
     /// being replicas. Their acknowledgements do not count. See [`WriteState::promote`].
     promoted: BTreeSet<NodeId>,
-    /// Nodes that were asked as replicas, and then stopped being replicas.
+    /// Nodes that were contacted as replicas, and then stopped being replicas.
     left: BTreeSet<NodeId>,
 }
 
@@ -91,14 +89,14 @@ pub(crate) struct KeyState {
     pub(crate) is_delete: bool,
     /// Whether the write only changes the expiry time of the value.
     pub(crate) is_expire: bool,
-    /// What this node's own replica has made of the write. `None` until then.
+    /// The local replica's result. `None` until the write is applied.
     pub(crate) applied: Option<AppliedChange>,
 }
 
 /// The change of one key.
 #[derive(Debug)]
 pub(crate) struct AppliedChange {
-    /// The change, encoded, for nodes that are asked later.
+    /// The encoded change, for nodes that are contacted later.
     pub(crate) delta: Bytes,
     /// The context that names exactly the values that a put has stored (rule R8).
     pub(crate) stored: CausalContext,
@@ -185,7 +183,7 @@ impl WriteState {
         }
     }
 
-    /// The replicas that were asked for an acknowledgement.
+    /// The replicas from which an acknowledgement was requested.
     pub(crate) fn contacted(&self) -> Vec<NodeId> {
         let contacted = self.contacted.keys().copied();
         contacted
@@ -200,34 +198,31 @@ impl WriteState {
         self.relays.serving(is_awaited).filter(is_pending).collect()
     }
 
-    /// Notes that no relay passes the write on to this replica any more. Returns whether the
-    /// replica may still lack the write.
+    /// Detaches a replica from its relay. Returns whether it may still be missing the write.
     pub(crate) fn leave_relay(&mut self, node: NodeId) -> bool {
         self.relays.remove(node) && !self.acks.contains_key(&node)
     }
 
-    /// Whether a replica was asked, and need not be asked again. It must be asked again in two
-    /// cases: it has rejected because of its layouts, or it was asked to send no acknowledgement
-    /// and one is needed now.
+    /// Whether a replica was contacted and needs no retry. It needs one after a layout mismatch, or
+    /// if its copy was asynchronous and an acknowledgement is now required.
     pub(crate) fn was_sent_to(&self, node: NodeId) -> bool {
         let is_silent = self.quiet.contains(&node) && self.requirements.needs_ack_from(node);
         self.contacted.contains_key(&node) && !self.wrong_layout.contains(&node) && !is_silent
     }
 
-    /// Notes that a replica rejected because it knows other layouts. It may accept the write once
-    /// both nodes know the same layouts.
+    /// Records a layout-mismatch rejection. The replica may accept the write once layouts converge.
     pub(crate) fn on_wrong_layout(&mut self, node: NodeId) {
         if self.contacted.contains_key(&node) && !self.acks.contains_key(&node) {
             self.wrong_layout.insert(node);
         }
     }
 
-    /// Whether the replica rejected because of its layouts, and is to be asked again.
+    /// Whether the replica awaits a retry after a layout mismatch.
     pub(crate) fn had_wrong_layout(&self, node: NodeId) -> bool {
         self.wrong_layout.contains(&node)
     }
 
-    /// Whether a replica was asked so often that it is not asked again.
+    /// Whether a replica has exhausted its attempts.
     pub(crate) fn has_exhausted_attempts(&self, node: NodeId, most: u32) -> bool {
         self.contacted
             .get(&node)
@@ -236,9 +231,9 @@ impl WriteState {
 
     /// Updates the state after a layout change. `replicas` are the replicas now.
     ///
-    /// A node may have been a fallback, and be a replica now. It must be asked again, because a
-    /// hint is not part of its own data. But its acknowledgements do not count any more, because
-    /// this node could not tell whether they are for the hint or for the write.
+    /// A fallback that has become a replica must receive the write again, because a hint is not
+    /// part of its own data. Its acknowledgements no longer count, because those for the hint and
+    /// for the write are indistinguishable.
     ///
     /// The same holds for a node that stopped being a replica and is one again. It has deleted the
     /// write in the meantime.
@@ -255,16 +250,15 @@ impl WriteState {
         }
     }
 
-    /// Whether a node may be asked as a fallback. It may not if it was asked as a replica, because
-    /// this node could not tell whether an acknowledgement is for the write or for the hint.
+    /// Whether a node may serve as a fallback. A node contacted as a replica may not, because its
+    /// acknowledgements for the write and for the hint would be indistinguishable.
     pub(crate) fn may_be_fallback(&self, node: NodeId) -> bool {
         !self.fallbacks.has(node)
             && !self.contacted.contains_key(&node)
             && !self.promoted.contains(&node)
     }
 
-    /// Notes that this node's own replica has made the write at the time `now_ms`, with these
-    /// results.
+    /// Records the local replica's results, applied at `now_ms`.
     pub(crate) fn mark_written(&mut self, written: Vec<WriteResult>, now_ms: u64) {
         self.written_ms = now_ms;
         for (key, written) in self.keys.iter_mut().zip(written) {
@@ -278,7 +272,7 @@ impl WriteState {
         }
     }
 
-    /// Whether this node's own replica has made the write.
+    /// Whether the local replica has applied the write.
     pub(crate) fn is_written(&self) -> bool {
         self.keys.iter().all(|key| key.applied.is_some())
     }
@@ -305,7 +299,7 @@ impl WriteState {
         }
     }
 
-    /// Notes that a node has acknowledged the write.
+    /// Records that a node has acknowledged the write.
     pub(crate) fn mark_acknowledged(&mut self, node: NodeId, synced: bool) {
         if self.promoted.contains(&node) {
             return;
@@ -318,13 +312,13 @@ impl WriteState {
         }
     }
 
-    /// Notes that a node rejected, or was lost before it responded. An earlier acknowledgement
+    /// Records that a node rejected, or was lost before it responded. An earlier acknowledgement
     /// still counts.
     pub(crate) fn mark_failed(&mut self, node: NodeId) {
         self.acks.entry(node).or_insert(AckState::Failed);
     }
 
-    /// Marks the dead replicas as failed, because they are not asked.
+    /// Marks the dead replicas as failed, because they are not contacted.
     pub(crate) fn mark_dead_as_failed(&mut self) {
         let placement = &self.target.policy.placement;
         for node in placement.dead(self.target.vnode.partition) {
@@ -342,7 +336,7 @@ impl WriteState {
         let w = self
             .fallbacks
             .quorum_state(&self.requirements.w, has, failed);
-        // The replica that takes ownership next reads from primaries. So fallbacks count for an
+        // The replica that takes ownership next reads from primaries, so fallbacks count for an
         // exclusive write only if the primaries cannot meet its quorum.
         let awaits_primaries = self.prefers_primaries
             && self.requirements.w.quorum_state(has, failed) == QuorumState::Pending;
@@ -391,7 +385,7 @@ impl WriteState {
         })
     }
 
-    /// What the write still lacks: copies, copies on primaries, or synced copies.
+    /// The write's shortfall against `w`, `pw` or `dw`.
     pub(crate) fn shortfall(&self) -> Option<QuorumShortfall> {
         let has = |n| self.has_acknowledged(n);
         let stored = |n, regional| has(n) || self.fallbacks.of(n, regional).any(has);
@@ -409,7 +403,7 @@ impl WriteState {
         all.any(|n| !self.has_failed(n))
     }
 
-    /// How many fallbacks were asked to store a hint and have not responded.
+    /// The number of fallbacks with an outstanding hint acknowledgement.
     pub(crate) fn hints_outstanding(&self) -> usize {
         let contacted = self.fallbacks.nodes();
         contacted.filter(|n| !self.acks.contains_key(n)).count()

@@ -77,7 +77,7 @@ impl BucketPurgeJob {
         self.partitions.len() + leaves.count()
     }
 
-    /// What the next slice reads, with [`Replica::delete_index_rows`] and
+    /// The rows that the next slice reads, with [`Replica::delete_index_rows`] and
     /// [`Replica::delete_leaves`].
     pub(crate) fn prefetch_targets<W>(
         &self,
@@ -154,8 +154,8 @@ impl BucketPurgeJob {
         });
         let hashes = vnodes.clone().filter_map(|id| replica.hashes(id));
         let leaves: usize = hashes.map(|hashes| hashes.tree.count() as usize).sum();
-        // The size of the bucket is unknown. So point deletes go on until they have cost as much as
-        // the scan of the leaves will (the ski rental problem).
+        // The size of the bucket is unknown. So point deletes continue until they have cost as much
+        // as the scan of the leaves will (the ski rental problem).
         let points_max = limits.range_delete_rows_min.max(leaves / LEAVES_PER_KEY);
         let (storage, units) = (replica.storage(), limits.slice_units);
         let deleted = self
@@ -214,7 +214,7 @@ impl BucketPurgeJob {
                 self.indexes.pop_if(|index| index.is_done());
             }
             Err(error) if error.is_transient() => return Err(error),
-            // The other scans go on. The sweep deletes the rest of the expiry index in time.
+            // The other scans continue. The sweep deletes the rest of the expiry index in time.
             Err(error) => {
                 if has_leaves {
                     self.corruption = Some(error);

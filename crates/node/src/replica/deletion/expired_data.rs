@@ -41,7 +41,7 @@ pub(crate) struct ExpiredValueBatch {
     pub(crate) next: Option<Vec<u8>>,
 }
 
-/// An estimate of the values that have expired too lately for the garbage collection.
+/// An estimate of the expired values that are still in their grace period.
 #[derive(Debug, Default)]
 pub(crate) struct GracePeriodEstimate {
     /// The next row in the expiry index.
@@ -117,13 +117,12 @@ impl<W> Replica<W> {
         Some(size(&smaller, &dots))
     }
 
-    /// The estimated size of the values that have expired too lately for the garbage collection, in
-    /// bytes.
+    /// The estimated size of the expired values in their grace period, in bytes.
     pub(crate) fn grace_period_bytes(&self) -> u64 {
         self.in_grace_period.bytes.values().sum()
     }
 
-    /// What the next [`Replica::measure_expired`] reads, if it runs within `within_ms`.
+    /// The rows that the next [`Replica::measure_expired`] reads, if it runs within `within_ms`.
     pub(crate) fn measure_prefetch_targets(
         &self,
         kept_ms: u64,

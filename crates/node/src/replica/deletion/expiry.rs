@@ -85,8 +85,8 @@ pub(crate) struct SweepCursor {
 }
 
 impl SweepCursor {
-    /// Notes that a record with these expiry times was stored. If the clock was set back, they may
-    /// lie before the position of the sweep. The sweep then goes back to them.
+    /// Records that a record with these expiry times was stored. If the clock was set back, they
+    /// may lie before the position of the sweep. The sweep then goes back to them.
     pub(crate) fn noticed(&mut self, expiries: &[u64]) {
         if let Some(first) = expiries.iter().min()
             && position_at(*first)[..] < self.from[..]
@@ -112,7 +112,7 @@ impl<W> Replica<W> {
         IndexDeletion::of_expiries(self.sweep.from.clone())
     }
 
-    /// What the next [`Replica::sweep`] reads, if it runs within `within_ms`.
+    /// The rows that the next [`Replica::sweep`] reads, if it runs within `within_ms`.
     pub(crate) fn sweep_prefetch_targets(&self, units: usize, within_ms: u64) -> PrefetchTarget {
         let to = self.wall_clock.expired_up_to_ms.saturating_add(within_ms);
         let bounds = expiry_index::bounds(self.sweep.from.clone(), to);

@@ -41,7 +41,7 @@ use crate::replica::rows::{KeyRef, OwnedKey, prefetch, residual, unreadable};
 /// The maximum number of keys that are trimmed at a time.
 const TRIM_BATCH_MAX: usize = 128;
 
-/// What a vnode has in memory about its residual tombstones.
+/// A vnode's in-memory residual tombstone state.
 #[derive(Debug, Default)]
 pub(crate) struct ResidualTombstones {
     /// The number of keys that have some.
@@ -186,7 +186,7 @@ impl<W> Replica<W> {
         comparison.is_some_and(|comparison| !comparison.equal_to.contains(&other))
     }
 
-    /// Notes that this vnode had every live value of another replica, which had seen the dots
+    /// Records that this vnode had every live value of another replica, which had seen the dots
     /// `theirs`. Once this is so for all `others`, adopts the residual counters that two of them
     /// had seen, or the only other replica. One of several is not enough, because it may have lost
     /// the value silently. All are too many, because a whole region may have missed the writes.
@@ -219,7 +219,7 @@ impl<W> Replica<W> {
         }
     }
 
-    /// What the next [`Replica::trim_residual_tombstones`] reads.
+    /// The rows that the next [`Replica::trim_residual_tombstones`] reads.
     pub(crate) fn trim_prefetch_targets(&self) -> PrefetchTarget {
         let bounds = residual::all().resumed_at(self.trimmed.as_deref());
         residual::prefetch_targets(bounds, TRIM_BATCH_MAX)
@@ -259,7 +259,7 @@ impl<W> Replica<W> {
         self.trimmed.is_some()
     }
 
-    /// What [`Replica::all_tombstones_of`] reads.
+    /// The rows that [`Replica::all_tombstones_of`] reads.
     pub(crate) fn tombstone_prefetch_targets(
         &self,
         vnode: VnodeId,

@@ -36,7 +36,7 @@ pub(crate) struct IndexPage {
     pub(crate) keys: Vec<(KeyTombstones, Bytes)>,
     /// The row at which to continue. `None` at the end of the vnode.
     pub(crate) next: Option<Vec<u8>>,
-    /// What was read, see [`rate_limit_bytes`].
+    /// The amount read. See [`rate_limit_bytes`].
     pub(crate) bytes: u64,
 }
 

@@ -32,7 +32,7 @@ pub(crate) struct CleanupSlice {
 }
 
 impl CleanupJob {
-    /// What the next slice reads.
+    /// The rows that the next slice reads.
     pub(crate) fn prefetch_targets(&self, units: usize) -> Vec<PrefetchTarget> {
         if let Some(from) = self.records.position() {
             return vec![prefetch::records(self.vnode.partition, from, units)];

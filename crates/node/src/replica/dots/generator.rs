@@ -51,20 +51,20 @@ impl DotGenerator {
         self.counted_as = Some(role);
     }
 
-    /// Notes that a lost value was restored to this vnode. If this actor wrote the value, it may be
-    /// one of its earlier totals.
+    /// Records that a lost value was restored to this vnode. If this actor wrote the value, it may
+    /// be one of its earlier totals.
     pub(crate) fn value_restored(&mut self, dot: Dot) {
         self.has_old_total |= self.counted_as.is_some() && self.actor == Some(dot.actor);
     }
 
-    /// Notes that a record is corrupt or lost. It may have contained the latest total of this
+    /// Records that a record is corrupt or lost. It may have contained the latest total of this
     /// actor.
     pub(crate) fn record_lost(&mut self) {
         self.has_old_total |= self.counted_as.is_some();
     }
 
-    /// Notes that the hints on this node may no longer contain the latest total of this actor. This
-    /// happens when a hint is deleted, or when a write is stored only on the primaries.
+    /// Records that the hints on this node may no longer contain the latest total of this actor.
+    /// This happens when a hint is deleted, or when a write is stored only on the primaries.
     pub(crate) fn hints_outdated(&mut self) {
         self.has_old_total |= self.counted_as == Some(Role::Fallback);
     }

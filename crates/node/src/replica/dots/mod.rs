@@ -88,13 +88,13 @@ impl VnodeDots {
         }
     }
 
-    /// Notes that the hints on this node may no longer contain the latest totals that this vnode
+    /// Records that the hints on this node may no longer contain the latest totals that this vnode
     /// has counted.
     pub(crate) fn hints_outdated(&mut self) {
         self.generator.hints_outdated();
     }
 
-    /// Notes that a record of this vnode is corrupt or lost.
+    /// Records that a record of this vnode is corrupt or lost.
     pub(crate) fn record_lost(&mut self) {
         self.generator.record_lost();
     }

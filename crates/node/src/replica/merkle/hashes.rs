@@ -193,7 +193,7 @@ impl<W> Replica<W> {
         Ok(self.hashes(id).map(|hashes| hashes.tree.root()))
     }
 
-    /// What the next [`Replica::load_hashes`] reads.
+    /// The rows that the next [`Replica::load_hashes`] reads.
     pub(crate) fn hash_prefetch_targets(&self, id: VnodeId, units: usize) -> PrefetchTarget {
         let loading = self
             .vnodes
@@ -203,7 +203,7 @@ impl<W> Replica<W> {
         leaves::prefetch_targets(leaves::of_vnode(id).resumed_at(from), units)
     }
 
-    /// What the next [`Replica::load_root`] reads, if anything.
+    /// The rows that the next [`Replica::load_root`] reads, if anything.
     pub(crate) fn root_prefetch_targets(
         &self,
         id: VnodeId,

@@ -31,7 +31,8 @@ impl RootsJob {
         self.vnodes.iter().copied().flatten()
     }
 
-    /// What the next slice reads: leaves of one tree, and the clocks that are not loaded yet.
+    /// The rows that the next slice reads: leaves of one tree, and the clocks that are not loaded
+    /// yet.
     pub(crate) fn prefetch_targets<W>(
         &self,
         now: Time,

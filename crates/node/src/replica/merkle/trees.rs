@@ -182,7 +182,7 @@ impl RangeHashJob {
         }
     }
 
-    /// What the next slice reads.
+    /// The rows that the next slice reads.
     pub(crate) fn prefetch_targets<W>(
         &self,
         replica: &Replica<W>,

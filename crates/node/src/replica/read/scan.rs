@@ -250,7 +250,7 @@ struct Cursor {
 enum StopReason {
     /// The partition has used up its share, or the reply is full.
     Truncate,
-    /// The scan goes on later, because the slice has done enough work, or behind a range without
+    /// The scan continues later, because the slice has done enough work, or behind a range without
     /// values.
     Pause,
 }
@@ -370,7 +370,7 @@ impl ScanJob {
             match self.read(replica, &mut cursor, &mut units) {
                 Ok(true) => {
                     self.reading = Some(cursor);
-                    // The scan may go on beyond an empty range, and so beyond the cached rows.
+                    // The scan may continue beyond an empty range, and so beyond the cached rows.
                     if prefetched.is_some() {
                         break;
                     }
@@ -385,7 +385,7 @@ impl ScanJob {
         None
     }
 
-    /// What the next slice reads. That slice begins no other partitions.
+    /// The rows that the next slice reads. That slice begins no other partitions.
     pub(crate) fn prefetch_targets<W>(
         &mut self,
         replica: &Replica<W>,

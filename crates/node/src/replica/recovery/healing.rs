@@ -311,7 +311,7 @@ impl<W> Replica<W> {
             .insert(at.row().into(), missing.to_vec());
     }
 
-    /// Notes that a record has arrived for this storage key. Its tombstones count as a removal,
+    /// Records that a record has arrived for this storage key. Its tombstones count as a removal,
     /// unless it has all missing values. Otherwise, each further copy of a self-contained record
     /// would cancel the restore of its value.
     pub(crate) fn note_removals(&mut self, row: &Bytes, incoming: &Record) {

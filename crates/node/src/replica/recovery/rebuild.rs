@@ -42,7 +42,7 @@ impl RebuildJob {
         }
     }
 
-    /// What the next [`RebuildJob::read`] reads.
+    /// The rows that the next [`RebuildJob::read`] reads.
     pub(crate) fn prefetch_targets(&self, units: usize) -> PrefetchTarget {
         prefetch::records(self.vnode.partition, &self.from, units)
     }
@@ -103,7 +103,7 @@ impl<W> Replica<W> {
         self.awaiting_rebuild.iter().copied().collect()
     }
 
-    /// Notes that a job rebuilds the clock of a vnode.
+    /// Records that a job rebuilds the clock of a vnode.
     pub(crate) fn begin_rebuild(&mut self, id: VnodeId) {
         self.awaiting_rebuild.remove(&id);
     }

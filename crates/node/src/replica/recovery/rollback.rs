@@ -8,8 +8,8 @@
 //!
 //! A node reports its number to its *witnesses* once a second, and to all nodes when they connect
 //! and when a layout retires. After a start, a node is *unverified* until half of its witnesses and
-//! half of all other nodes, rounded up, have told what they remember of it. If it had to wait for
-//! all of them, it could not respond to reads while one is down.
+//! half of all other nodes, rounded up, have reported what they remember of it. If it had to wait
+//! for all of them, it could not respond to reads while one is down.
 //!
 //! A receiver adds reports to its next commit of data, or else commits them together.
 //!
@@ -49,7 +49,7 @@ pub(crate) struct VerifierSet {
 }
 
 /// The numbers of this node's commits, and what this node remembers of the commits of other nodes.
-/// Also the nodes that have told what they remember of this node's commits.
+/// Also the nodes that have reported what they remember of this node's commits.
 #[derive(Debug)]
 pub(crate) struct RollbackDetector {
     /// A random number that identifies this start.
@@ -67,7 +67,7 @@ pub(crate) struct RollbackDetector {
     losses: u64,
     /// The nodes that are asked what they remember. `None` if no node is asked.
     verifiers: Option<VerifierSet>,
-    /// The nodes that have told what they remember.
+    /// The nodes that have reported what they remember.
     heard: BTreeSet<NodeId>,
     /// See [`RollbackDetector::state`]. It never falls, because nodes that join later know nothing
     /// about the time before.
@@ -121,7 +121,7 @@ impl RollbackDetector {
         self.not_durable.push_back((seq, self.last));
     }
 
-    /// Notes that everything up to this commit is durable enough to be acknowledged.
+    /// Records that everything up to this commit is durable enough to be acknowledged.
     pub(crate) fn advance(&mut self, written: CommitSeq) {
         while let Some((seq, number)) = self.not_durable.front()
             && *seq <= written
@@ -225,9 +225,9 @@ impl RollbackDetector {
 
     /// Stops waiting for all witnesses. Call this once the running nodes had time to respond.
     ///
-    /// It also lets a node of a region that is cut off respond to reads. This requires answers from
-    /// half of the region's other nodes, from half of its witnesses there, and from all nodes in
-    /// reach.
+    /// It also lets a node of a region that is cut off respond to reads. This requires responses
+    /// from half of the region's other nodes, from half of its witnesses there, and from all
+    /// reachable nodes.
     pub(crate) fn verify_without_the_rest(&mut self, reachable: &BTreeSet<NodeId>) {
         self.verify(false);
         if let Some(all) = self

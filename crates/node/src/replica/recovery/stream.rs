@@ -17,7 +17,7 @@ impl<W> Replica<W> {
         vnode.is_some_and(|vnode| vnode.is_incomplete && !vnode.is_filled)
     }
 
-    /// Notes that the vnode needs no stream, or has finished one.
+    /// Records that the vnode needs no stream, or has finished one.
     pub(crate) fn mark_filled(&mut self, id: VnodeId) {
         self.vnode_state(id).is_filled = true;
     }

@@ -80,8 +80,8 @@ impl RecordDeletion {
         self.rest.as_ref().map(|rest| &rest.from[..])
     }
 
-    /// What the next slice reads, with the rows of its records in the tombstone indexes of the
-    /// vnodes `with_tombstones`, and their leaves in the vnodes `with_leaves`.
+    /// The rows that the next slice reads, with the rows of its records in the tombstone indexes of
+    /// the vnodes `with_tombstones`, and their leaves in the vnodes `with_leaves`.
     pub(crate) fn prefetch_targets(
         &self,
         with_tombstones: Vec<VnodeId>,
@@ -223,7 +223,7 @@ impl IndexDeletion {
         self.rest.is_none()
     }
 
-    /// What the next slice reads.
+    /// The rows that the next slice reads.
     pub(crate) fn prefetch_targets(&self, units: usize) -> Option<PrefetchTarget> {
         let count = units * INDEX_ROWS_PER_UNIT;
         Some(prefetch::first_rows(self.family, self.rest.clone()?, count))

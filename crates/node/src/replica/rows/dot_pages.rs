@@ -40,7 +40,7 @@ pub(crate) fn load(
             if !keys::of_dots_page(row).is_some_and(|(kind, id)| load_page(kind, id, page)) {
                 corrupt.push(CorruptPage {
                     row: Bytes::copy_from_slice(row),
-                    reason: "not a row of a vnode".to_owned(),
+                    reason: "invalid vnode row".to_owned(),
                 });
             }
             ControlFlow::Continue(())

@@ -106,7 +106,7 @@ pub(crate) fn load_usage(
     })?;
     match corrupt {
         None => Ok(held),
-        Some(row) => Err(malformed(Family::Meta, &row, "not a count of hints")),
+        Some(row) => Err(malformed(Family::Meta, &row, "invalid hint count")),
     }
 }
 
@@ -146,7 +146,7 @@ pub(crate) fn page(
     Ok((found, next))
 }
 
-/// What [`page`] reads.
+/// The rows that [`page`] reads.
 pub(crate) fn hint_prefetch_targets(
     target: NodeId,
     from: Option<&[u8]>,
@@ -170,7 +170,7 @@ pub(crate) fn visit_all(
     storage.visit(Family::Hints, from, None, &mut visitor)
 }
 
-/// What [`visit_all`] reads in `units` units.
+/// The rows that [`visit_all`] reads in `units` units.
 pub(crate) fn all_prefetch_targets(from: Vec<u8>, units: usize) -> PrefetchTarget {
     let bounds = Bounds { from, to: None };
     prefetch::range(Family::Hints, bounds, units, |_, record, _| cost(record))

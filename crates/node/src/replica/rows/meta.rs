@@ -18,7 +18,7 @@ const PAGE: usize = 1024;
 
 // ---- Layouts ----
 
-/// What this node knows about layouts. `None` at its first start.
+/// The stored layout state. `None` on first start.
 ///
 /// # Errors
 /// A sentence, if the row cannot be read or decoded.
@@ -175,7 +175,7 @@ pub(crate) fn lifecycle(storage: &dyn Storage) -> Result<Option<LifecycleRow>, S
         })
     };
     let row = storage.get(Family::Meta, keys::LIFECYCLE)?;
-    let invalid = || malformed(Family::Meta, keys::LIFECYCLE, "not a valid lifecycle row");
+    let invalid = || malformed(Family::Meta, keys::LIFECYCLE, "invalid lifecycle row");
     row.map(|row| decode(&row).ok_or_else(invalid)).transpose()
 }
 
@@ -298,7 +298,7 @@ pub(crate) fn put_peer_commits(node: NodeId, commits: PeerCommits, batch: &mut B
     batch.put(Family::Meta, keys::witness(node), commits.encode());
 }
 
-const NOT_ABOUT_COMMITS: &str = "not a valid row about commits or losses";
+const NOT_ABOUT_COMMITS: &str = "invalid rollback detection row";
 
 /// The number in a row, or 0 if there is no row.
 fn number(storage: &dyn Storage, key: &[u8]) -> Result<u64, StorageError> {
@@ -322,7 +322,7 @@ pub(crate) fn incomplete_vnodes(storage: &dyn Storage) -> Result<Vec<VnodeId>, S
     let rows = storage.scan(Family::Meta, keys::INCOMPLETE, end.as_deref(), usize::MAX)?;
     let vnodes = rows.into_iter().map(|(key, _)| {
         let vnode = keys::vnode_of(&key[keys::INCOMPLETE.len()..]);
-        vnode.ok_or_else(|| malformed(Family::Meta, &key, "not the mark of an incomplete vnode"))
+        vnode.ok_or_else(|| malformed(Family::Meta, &key, "invalid incomplete-vnode marker"))
     });
     vnodes.collect()
 }
@@ -344,7 +344,7 @@ pub(crate) fn acceptor_rows(
         rows.push(keys::vnode_of(key).zip(AcceptorRow::decode(row).ok()));
     })?;
     let rows: Option<Vec<_>> = rows.into_iter().collect();
-    rows.ok_or_else(|| malformed(Family::Meta, keys::ACCEPTOR, "not the row of an acceptor"))
+    rows.ok_or_else(|| malformed(Family::Meta, keys::ACCEPTOR, "invalid acceptor row"))
 }
 
 pub(crate) fn put_acceptor_row(vnode: VnodeId, row: &AcceptorRow, batch: &mut Batch) {

@@ -95,11 +95,11 @@ pub(crate) fn page(
     Ok(Page { rows, next })
 }
 
-/// What [`page`] reads.
+/// The rows that [`page`] reads.
 pub(crate) fn prefetch_targets(bounds: Bounds, count: usize) -> PrefetchTarget {
     prefetch::first_rows(Family::Purged, bounds, count)
 }
 
 fn not_a_row(row: &[u8]) -> StorageError {
-    malformed(Family::Purged, row, "not a row of residual tombstones")
+    malformed(Family::Purged, row, "invalid residual tombstone row")
 }

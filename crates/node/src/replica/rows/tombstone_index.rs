@@ -151,7 +151,7 @@ pub(crate) fn find_vnodes(
             break;
         };
         let Some(vnode) = keys::vnode_of(&row) else {
-            let reason = "not a row of the tombstone index";
+            let reason = "invalid tombstone index row";
             return Err(malformed(Family::Tombstones, &row, reason));
         };
         vnodes.insert(vnode);

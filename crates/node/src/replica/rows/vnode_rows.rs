@@ -65,7 +65,7 @@ impl VnodeDeletion {
         }
     }
 
-    /// What the next slice reads.
+    /// The rows that the next slice reads.
     pub(crate) fn prefetch_targets(&self, units: usize) -> Vec<PrefetchTarget> {
         let (left, count) = (self.left.iter(), units.div_ceil(REMOVAL_UNITS));
         left.map(|(family, bounds)| prefetch::first_rows(*family, bounds.clone(), count))

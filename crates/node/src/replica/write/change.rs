@@ -23,7 +23,7 @@ use crate::replica::units::value_bytes;
 use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
 use crate::replica::write::{VnodeWrite, WriteResult};
 
-/// What a client's write does to one key.
+/// The change that a client write makes to one key.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyPlan {
     pub(crate) bucket: BucketId,
@@ -32,13 +32,13 @@ pub(crate) struct KeyPlan {
     pub(crate) key: Bytes,
     pub(crate) rules: &'static dyn ValueSemantics,
     pub(crate) write: quorate_crdt::Write,
-    /// What a read quorum has returned, if it was asked first.
+    /// The result of the pre-read, if any.
     pub(crate) read: Option<Record>,
     pub(crate) expiry_read: ExpiryReadState,
     /// Whether the write is rejected unless a complete primary supplies the present value.
     pub(crate) needs_primary: bool,
-    /// What must be true for the key. This replica checks it in the same step in which it makes the
-    /// write. So of several conditional writes with the same coordinator, only one succeeds.
+    /// The precondition, checked atomically with the write. Of several conflicting conditional
+    /// writes with the same coordinator, only one succeeds.
     pub(crate) condition: Option<Condition>,
     /// The maximum number of siblings after a put.
     pub(crate) max_siblings: usize,
@@ -58,7 +58,7 @@ impl KeyPlan {
         }
     }
 
-    /// Whether the write may go on although its read has found only these hints, and no primary.
+    /// Whether the write may continue although its read has found only these hints, and no primary.
     pub(crate) fn accepts_hints(&self, hints: &Record, now_ms: u64) -> bool {
         let has_commands = self.rules.properties().runs_commands(&self.write.action);
         let is_present = || self.rules.has_value(hints, now_ms).unwrap_or(false);
@@ -132,7 +132,7 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Tells the dot cache the last dot of each key of a write.
+    /// Caches the last dot of each key of a write.
     fn cache_dots(
         &mut self,
         write: &VnodeWrite,

@@ -36,7 +36,7 @@ pub(crate) struct VnodeWrite {
     pub(crate) hint_for: Option<Vec<NodeId>>,
     pub(crate) vnode: VnodeId,
     pub(crate) keys: Vec<KeyPlan>,
-    /// What the client's session has seen of the key, if the request belongs to a session.
+    /// The session history of the key, if the request belongs to a session.
     pub(crate) session: Option<Arc<Session>>,
     /// Whether the acknowledgement must wait for a sync.
     pub(crate) durable: bool,

@@ -47,7 +47,7 @@ impl Cluster {
 
     // ---- Requests with their responses ----
 
-    /// A client sends a request, which must be answered while no time passes.
+    /// A client sends a request, which must complete while no time passes.
     #[track_caller]
     pub(crate) fn call(&mut self, at: usize, request: Request) -> Response {
         self.call_as(at, Header::default(), request)
@@ -177,7 +177,7 @@ impl Cluster {
         self.response_to(caller).expect("the client has a response")
     }
 
-    /// Whether the client was told that its write of one key has succeeded.
+    /// Whether a single-key write was acknowledged.
     pub(crate) fn is_written(&self, caller: Caller) -> bool {
         self.response_to(caller).is_some_and(Response::is_written)
     }

@@ -187,7 +187,7 @@ impl Cluster {
         }
     }
 
-    /// A node gets a message from a peer and syncs its disk. No reply and no log tell of it.
+    /// A node gets a message from a peer and syncs its disk, without a reply or log entry.
     pub(crate) fn receive_earlier(&mut self, at: usize, message: Message) {
         let from = NodeId(((at + 1) % self.nodes.len()) as u64);
         let sent = self.wire.len();

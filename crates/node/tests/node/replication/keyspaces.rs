@@ -1,4 +1,4 @@
-//! What users see of keyspaces, and which set a new bucket gets.
+//! User-visible keyspace behaviour, and keyspace selection for new buckets.
 
 use quorate_protocol::{BucketAction, ChangeBlocker, KEYSPACES_MAX, Rejection, Request, Response};
 

@@ -37,7 +37,7 @@ fn default_keyspace() -> Keyspace {
     Keyspace::new(3, None).expect("a sound keyspace")
 }
 
-/// This number of copies in every region.
+/// This replication factor in every region.
 fn with_n(n: u8) -> Replication {
     Replication {
         n,

@@ -1,4 +1,4 @@
-//! The number of copies and the regions of a keyspace change while it has data.
+//! Changing the replication factor and regions of a keyspace that has data.
 
 use quorate_node::Caller;
 use quorate_protocol::{
@@ -168,7 +168,10 @@ fn a2_losses_are_counted_with_the_replication_of_each_live_layout() {
     let [asked, dead @ ..] = c.primaries(KEY);
     let removal = layout_of(3, (0..5).filter(|node| !dead.contains(node)), &dead);
     begin_alter(&mut c, &default_keyspace(), with_n(5));
-    assert_says(&c.rejected(asked, removal.clone()), "no majority");
+    assert_says(
+        &c.rejected(asked, removal.clone()),
+        "a majority of replicas is lost",
+    );
     finish(&mut c);
     dead.into_iter().for_each(|node| c.disconnect(node));
     c.apply(asked, removal);

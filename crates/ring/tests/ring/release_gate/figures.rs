@@ -1,7 +1,7 @@
 //! Measures balance and movement at the default size: 256 partitions, 3 to 12 nodes, 1 to 3
 //! zones.
 //!
-//! These tests do not run by default, because the judge is slow. Run them with
+//! These tests do not run by default, because the oracle is slow. Run them with
 //! `cargo test --profile checked --test ring figures -- --ignored --nocapture`
 
 use crate::clusters::{first, histories, nodes};

@@ -1,4 +1,4 @@
-//! The metrics of a gateway without a node.
+//! Standalone gateway metrics.
 
 use std::sync::{Arc, OnceLock};
 
@@ -26,13 +26,13 @@ impl GatewayMetrics {
         };
         scraped!(registry, client, {
             client_region_failovers: Counter = stats(&client).failovers,
-                "Failovers from a region that was down";
+                "Failovers from an unavailable region";
             client_region_failbacks: Counter = stats(&client).failbacks,
                 "Failbacks to the gateway's local region";
             client_cross_region_retries: Counter = stats(&client).cross_region_retries,
-                "Requests that one region rejected, and that were then sent to another one";
+                "Rejected requests retried in another region";
             client_region_failed_over: Gauge = stats(&client).is_failed_over,
-                "1 while requests go to another region than the gateway's own";
+                "1 if the gateway has failed over to a remote region";
         });
         process::register(&mut registry);
         GatewayMetrics { registry, http }

@@ -1,4 +1,4 @@
-//! The metrics of gossip.
+//! SWIM gossip metrics.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -17,7 +17,7 @@ metrics! {
     /// The states of the other nodes.
     Members {
         gossip_members: Labelled<Gauge>,
-            "Other nodes of the cluster, including nodes in no layout, by their gossip state";
+            "Peers by gossip state, including nodes outside the layout";
     }
 }
 
@@ -32,15 +32,15 @@ impl Members {
 }
 
 metrics! {
-    /// What gossip has done.
+    /// Gossip metrics.
     Gossip(counts: &GossipStats) {
-        gossip_sent_bytes: Counter = counts.bytes_sent, "Bytes of gossip sent";
-        gossip_received_bytes: Counter = counts.bytes_received, "Bytes of gossip received";
+        gossip_sent_bytes: Counter = counts.bytes_sent, "Gossip bytes sent";
+        gossip_received_bytes: Counter = counts.bytes_received, "Gossip bytes received";
         gossip_suspicions: Counter = counts.suspicions,
-            "SWIM suspicions: both the direct and the indirect probes of a node failed";
+            "SWIM suspicions raised after direct and indirect probes failed";
         gossip_rejoins: Counter = counts.rejoins,
-            "Times that this node was declared down while it was running, and rejoined";
+            "Rejoins after this node was falsely declared down";
         gossip_stalls: Counter = counts.stalls,
-            "Local process pauses after which the failure detector extended its timeouts";
+            "Local process pauses that extended failure detector timeouts";
     }
 }

@@ -8,7 +8,7 @@ use quorate_gateway::{ConnectionStats, RedisStats};
 
 use super::table::{Labelled, by_label, metrics, scraped};
 
-/// What the HTTP and Redis frontends count.
+/// HTTP and Redis frontend counters.
 #[derive(Debug, Default)]
 pub(crate) struct FrontendStats {
     pub(crate) http: Arc<ConnectionStats>,
@@ -21,9 +21,9 @@ const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 metrics! {
     /// The responses of the HTTP API.
     Responses {
-        http_responses: Labelled<Counter>, "HTTP responses, by the class of their status";
+        http_responses: Labelled<Counter>, "HTTP responses, by status class";
         http_requests_throttled: Counter,
-            "HTTP requests that were rejected because their token had exceeded a rate limit";
+            "HTTP requests rejected by per-token rate limits";
     }
 }
 
@@ -58,15 +58,13 @@ fn register_connections(registry: &mut Registry, stats: &Arc<ConnectionStats>) {
     scraped!(registry, stats, {
         http_connections: Gauge = stats.open(), "Open HTTP connections";
         http_response_bytes: Gauge = stats.response_bytes(),
-            "Bytes of HTTP responses that clients have not read yet";
-        http_watches: Gauge = stats.watches(), "Open watches of HTTP clients";
+            "Buffered HTTP response bytes";
+        http_watches: Gauge = stats.watches(), "Active HTTP watches";
         http_watches_failed: Counter = stats.watches_failed(),
-            "Watches that ended with a problem: too many keys, no memory, or a revoked token";
+            "Watches terminated by the key limit, the memory limit or token revocation";
         http_connections_rejected: Counter = stats.rejected(),
-            "HTTP connections that were closed at once, because the limit for this node or for the \
-             client was reached";
+            "HTTP connections rejected by the per-node or per-client limit";
         http_connections_timed_out: Counter = stats.timed_out(),
-            "HTTP connections that were closed because the client was idle, or read its response \
-             too slowly";
+            "HTTP connections closed because the client was idle or too slow";
     });
 }

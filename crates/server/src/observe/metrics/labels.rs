@@ -33,7 +33,7 @@ impl Operation {
     pub(crate) fn of(request: &Request) -> Self {
         let name = request.name();
         let at = OPERATIONS.iter().position(|operation| *operation == name);
-        Operation(at.expect("the list has the names of all requests"))
+        Operation(at.expect("every request name is listed"))
     }
 }
 

@@ -87,7 +87,7 @@ impl Metrics {
             ("region", own.region.clone()),
             ("zone", own.zone.clone()),
         ]);
-        registry.register("node", "Which node this is", info);
+        registry.register("node", "Node identity", info);
         let work = node::Work::register(&mut registry);
         let requests = OPERATIONS.map(|operation| {
             OUTCOMES.map(|outcome| {

@@ -18,37 +18,37 @@ metrics! {
     /// The requests and messages of a node.
     Work {
         requests: Labelled<Counter, 2>,
-            "Answered requests of this node's own clients, by operation and outcome";
+            "Completed client requests, by operation and outcome";
         request_duration_seconds: Labelled<DurationHistogram>,
-            "Latency of the requests of this node's clients, including queueing, by operation";
+            "Client request latency including queueing, by operation";
         queueing_delay_seconds: DurationHistogram,
-            "Time from the arrival of a message until the event loop had handled it; the oldest \
-             message of each iteration counts";
-        admission_delay_seconds: DurationHistogram, "Time that admitted requests waited in \
-            admission control";
+            "Time from message arrival to completion, for the oldest message per event loop \
+             iteration";
+        admission_delay_seconds: DurationHistogram, "Admission queue wait time of admitted \
+            requests";
         concurrency_limit: Gauge,
-            "Light requests that admission control allows in flight; 0 unless latency is high";
+            "Admission concurrency limit for lightweight requests; 0 unless latency is high";
         background_seconds: Labelled<Counter<f64, AtomicU64>>,
-            "Time of the event loop that background work took, by class";
+            "Event loop time spent on background work, by class";
         background_share_percent: Gauge,
-            "Share of the event loop that background work may take while requests arrive";
+            "Share of event loop time available to background work under load";
         event_loop_lag_seconds: DurationHistogram,
-            "Event loop lag: time that the loop was busy without a pause, while new events waited";
+            "Event loop lag: continuous busy time while new events were waiting";
         hints_pending: ByPeer, "Hints stored for other nodes, by target node";
         hints_pending_bytes: ByPeer, "Bytes of hints stored for other nodes, by target node";
         rejected: Labelled<Counter>,
-            "Rejected requests of this node's clients, by reason; they had no effect";
+            "Client requests rejected (not applied), by reason";
         replica_requests: Labelled<Counter>,
-            "Requests from other nodes to this node as a replica, by kind";
-        requests_in_flight: Gauge, "Requests that this node currently coordinates or has forwarded";
-        put_bytes: Counter, "Bytes of the values that this node's clients wrote";
-        get_bytes: Counter, "Bytes of the values that this node's clients read";
-        reads_with_siblings: Counter, "Answers to this node's clients that contained siblings";
-        quic_received_bytes: Counter, "Bytes of messages received from nodes and native clients";
-        quic_sent_bytes: Counter, "Bytes of messages sent to nodes and native clients";
+            "Replica requests received from peers, by kind";
+        requests_in_flight: Gauge, "In-flight requests coordinated or forwarded by this node";
+        put_bytes: Counter, "Value bytes written by clients";
+        get_bytes: Counter, "Value bytes read by clients";
+        reads_with_siblings: Counter, "Client responses containing siblings";
+        quic_received_bytes: Counter, "Message bytes received from peers and native clients";
+        quic_sent_bytes: Counter, "Message bytes sent to peers and native clients";
         background_dropped: Counter,
-            "Background messages that were shed because 16 MiB were queued for their node; \
-             anti-entropy delivers their data later";
+            "Background messages dropped because the peer's send queue reached 16 MiB; repaired \
+             by anti-entropy";
         background_dropped_bytes: Counter, "Bytes of dropped background messages";
     }
 }
@@ -56,10 +56,10 @@ metrics! {
 metrics! {
     /// The spans of traces that this node has recorded.
     Spans {
-        spans_exported: Counter, "Spans of traces that the OpenTelemetry collector accepted";
+        spans_exported: Counter, "Spans exported to the OpenTelemetry collector";
         spans_dropped: Counter,
-            "Spans of traces that were lost, because the OpenTelemetry collector was unreachable, \
-             too slow, or rejected them";
+            "Spans dropped because the OpenTelemetry collector was unreachable, was too slow or \
+             rejected them";
     }
 }
 
@@ -67,10 +67,10 @@ metrics! {
     /// The requests that took too long.
     Delays {
         slow_requests: Counter,
-            "Requests that took longer than slow_request_threshold, whether logged or not";
-        requests_shed: Counter, "Requests that admission control rejected; they had no effect";
+            "Requests exceeding slow_request_threshold, including those not logged";
+        requests_shed: Counter, "Requests rejected by admission control (not applied)";
         replica_requests_expired: Counter,
-            "Requests from other nodes that were shed, because they timed out in the queue";
+            "Peer requests shed after timing out in the queue";
     }
 }
 
@@ -78,12 +78,12 @@ metrics! {
     /// The scheduled backups.
     Backups(status: &BackupStatus, missing_buckets: u64) {
         backup_failures: Counter = status.failures,
-            "Scheduled backups of this node that failed";
+            "Failed scheduled backups on this node";
         backup_last_timestamp_seconds: Gauge = status.last_s,
-            "When the latest scheduled backup of any node began, in seconds since the Unix epoch; \
-             0 if there is none";
+            "Start time of the cluster's latest scheduled backup, in seconds since the Unix \
+             epoch; 0 if none";
         backup_missing_buckets: Gauge = missing_buckets,
-            "Buckets that the latest backup lacks, because they could not be read";
+            "Buckets missing from the latest backup because of read failures";
     }
 }
 
@@ -91,15 +91,15 @@ metrics! {
     /// The largest partition of the node.
     Partitions(largest: &LargestPartition) {
         partition_max_bytes: Gauge = largest.bytes,
-            "Size of this node's largest partition when it was last scrubbed";
+            "Size of the largest local partition at its last scrub";
         partition_average_bytes: Gauge = largest.average_bytes,
             "Average size of the partitions with the same replication factor and regions";
         group_max_bytes: Gauge = largest.group.as_ref().map_or(0, |group| group.bytes),
-            "Size of the largest group of keys in the largest partition";
+            "Size of the largest key group in the largest partition";
     }
 }
 
-/// What the driver knows about its node, once a second.
+/// A snapshot of the node's state, taken once a second.
 pub(crate) struct NodeSample<'a> {
     pub(crate) node: &'a Node,
     pub(crate) host: &'a HostStats,
@@ -115,55 +115,55 @@ metrics! {
     /// The state of the node and of its disk.
     Health(now: &NodeSample<'_>) {
         ready: Gauge = now.node.ready().is_ok(),
-            "1 if the node can serve requests with the quorums of its region";
+            "1 if the node is ready to serve quorum requests in its region";
         unhealthy: Gauge = now.node.symptom().is_some(),
-            "1 if the node is a latency outlier, is flapping, or has a disk that hangs";
+            "1 if the node is a latency outlier, is flapping or has a stalled disk";
         avoided_nodes: Gauge = now.node.avoided().len(),
-            "Nodes that this node avoids as coordinators because of their health, itself included";
+            "Unhealthy nodes avoided as coordinators, including this node";
         uptime_seconds: Gauge = now.host.uptime_s,
-            "Time since this node started";
+            "Node uptime";
         layout_version: Gauge = now.layout_version,
-            "Version of the latest ring layout that this node knows";
+            "Latest known ring layout version";
         certificate_expiration_timestamp_seconds: Gauge = now.host.certificate.until_s,
-            "When this node's certificate expires, since the Unix epoch";
+            "Node certificate expiry time, in seconds since the Unix epoch";
         certificate_renewal_timestamp_seconds: Gauge = now.host.certificate.renew_s,
-            "When this node's certificate is due for renewal, since the Unix epoch";
+            "Node certificate renewal time, in seconds since the Unix epoch";
         peers: Gauge = now.peers,
-            "Other nodes in the ring, including joining and leaving ones";
+            "Peers in the ring, including joining and leaving nodes";
         peers_up: Gauge = now.peers_up,
-            "Other nodes that this node is connected to";
+            "Connected peers";
         node_connections: Gauge = now.node_connections,
-            "Open connections with other nodes, in both directions";
+            "Open peer connections, inbound and outbound";
         client_connections: Gauge = now.client_connections,
-            "Open connections of native clients";
+            "Open native client connections";
         records: Gauge = now.host.records,
             "Approximate number of stored records; overwritten and deleted records count until \
              compaction";
         disk_bytes: Gauge = now.host.disk_bytes,
-            "Disk space that this node's data uses";
+            "Disk space used by stored data";
         disk_free_bytes: Gauge = or_unknown(now.host.disk_free_bytes),
-            "Free bytes on the file system of the data directory; -1 if unknown";
+            "Free bytes on the data file system; -1 if unknown";
         disk_reserve_bytes: Gauge = now.host.disk_reserve_bytes,
-            "Bytes that must stay free on the disk; with less, new values are rejected";
+            "Free disk space threshold below which new values are rejected";
         disk_backlog_bytes: Gauge = now.node.disk_backlog_bytes(),
-            "Bytes in the write queue of this node's disk; backpressure begins at 64 to 128 MiB";
+            "Bytes in the disk write queue; backpressure starts at 64 to 128 MiB";
         disk_lag_seconds: Gauge = now.node.disk_lag().as_secs(),
-            "Age of the oldest commit that waits for a write or a sync of the disk";
+            "Age of the oldest commit waiting for a disk write or sync";
         storage_write_buffer_bytes: Gauge = now.storage.write_buffer_bytes,
-            "Memory of the memtables";
+            "Memtable memory usage";
         storage_level0_files: Gauge = now.storage.level0_files,
-            "Most files in level 0 of any column family; writes slow down from 12 on";
+            "Maximum L0 file count across column families; writes are throttled at 12";
         storage_compaction_debt_bytes: Gauge = now.storage.compaction_debt_bytes,
-            "Estimate of the bytes that pending compactions have to rewrite";
+            "Estimated pending compaction bytes";
         storage_write_stall: Gauge = now.storage.has_write_stall,
-            "1 while RocksDB slows down or stops writes, because flushes or compactions are behind";
+            "1 if RocksDB is stalling writes because of a flush or compaction backlog";
         storage_block_cache_bytes: Gauge = now.storage.block_cache_bytes,
-            "Memory of the block cache";
+            "Block cache memory usage";
         storage_reads_slow: Gauge = now.node.storage().is_slow(),
-            "1 while disk reads are slow, so that prefetch is on";
+            "1 if prefetching is active because of slow disk reads";
         requests_parked: Gauge = now.node.parked(),
-            "Requests that wait for a prefetch from disk";
+            "Requests waiting for a disk prefetch";
         failed_colocated_nodes: Gauge = now.host.failed_colocated_nodes.len(),
-            "Nodes of the same process that cannot run; `quorate status` says why";
+            "Failed nodes in this process; see `quorate status` for details";
     }
 }

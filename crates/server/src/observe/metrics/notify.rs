@@ -7,22 +7,22 @@ use quorate_notify::BacklogStats;
 use super::table::metrics;
 
 metrics! {
-    /// What the backlogs of the node hold and have done.
+    /// Notification backlog metrics.
     Notifications(stats: &BacklogStats) {
-        notify_backlog_bytes: Gauge = stats.bytes, "Memory that the notification backlogs use";
+        notify_backlog_bytes: Gauge = stats.bytes, "Notification backlog memory usage";
         notify_long_polls: Gauge = stats.waiting, "Open long polls for notifications";
-        notify_changes: Counter = stats.changes, "Changes of keys that were recorded for watchers";
-        notify_messages: Counter = stats.messages, "Messages that were published at this node";
+        notify_changes: Counter = stats.changes, "Key changes recorded for watchers";
+        notify_messages: Counter = stats.messages, "Messages published on this node";
         notify_gaps: Counter = stats.gaps,
-            "Long polls that reported lost pub/sub messages, which closes subscribers";
+            "Long polls that reported pub/sub message loss, disconnecting subscribers";
     }
 }
 
 metrics! {
-    /// What the driver counts itself.
+    /// Counters maintained by the driver.
     Rejections {
         notify_rejected: Counter,
-            "Notification requests rejected because too many buckets have listeners; their \
-             watches wait for timers";
+            "Notification requests rejected by the watched bucket limit; affected watches fall \
+             back to polling";
     }
 }

@@ -14,9 +14,9 @@ pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>)
         storage_commit_bytes: Counter = storage.commit_bytes.load(Relaxed),
             "Bytes of keys and values committed";
         storage_syncs: Counter = storage.syncs.load(Relaxed),
-            "Synced writes, and syncs without a write";
+            "Disk syncs, with or without a write";
         storage_block_reads: Counter = storage.block_reads.load(Relaxed),
-            "Block cache misses of lookups; each large value counts as one";
+            "Block cache misses on lookups; each large value counts as one miss";
     });
     registry.register(
         "storage_batches_per_write",
@@ -25,18 +25,17 @@ pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>)
     );
     registry.register(
         "storage_sync_duration_seconds",
-        "Duration of a write with its sync, or of a sync alone",
+        "Disk sync duration, including any associated write",
         StorageHistogram(storage.clone(), |c| &c.synced_us, MICRO),
     );
     registry.register(
         "storage_write_duration_seconds",
-        "Duration of a write without a sync",
+        "Unsynced write duration",
         StorageHistogram(storage.clone(), |c| &c.unsynced_us, MICRO),
     );
     registry.register(
         "storage_read_wait_seconds",
-        "Time for which a request waited for reads of this node's disk; requests whose data was in \
-         memory do not count",
+        "Disk read wait time per request, excluding requests served from memory",
         StorageHistogram(storage.clone(), |c| &c.read_wait_us, MICRO),
     );
 }
@@ -46,11 +45,11 @@ pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>)
 pub(super) fn register(registry: &mut Registry) {
     scraped!(registry, {
         process_cpu_seconds: Counter = cpu_seconds(),
-            "CPU time of the whole process, in user and system mode";
+            "Total user and system CPU time of the process";
         process_resident_memory_bytes: Gauge = or_unknown(resident_bytes()),
-            "Resident memory of the whole process; -1 if unknown";
+            "Process resident memory size; -1 if unknown";
         process_open_fds: Gauge = or_unknown(open_files()),
-            "Open files and sockets of the process; -1 if unknown";
+            "Open file descriptors; -1 if unknown";
     });
 }
 

@@ -20,20 +20,19 @@ const REJECTION_AGE_S_MAX: u64 = 3_600;
 const REJECTIONS_MAX: usize = 20;
 
 pub(super) fn register(registry: &mut Registry, stats: &Arc<RedisStats>) {
-    let help = "Commands of Redis clients, by name and outcome";
+    let help = "Redis commands, by name and outcome";
     registry.register("redis_commands", help, CommandCounters(Arc::clone(stats)));
     scraped!(registry, stats, {
         redis_connections_accepted: Counter = stats.connections().accepted(),
-            "Connections that Redis clients have opened";
+            "Redis connections opened";
         redis_connections_rejected: Counter = stats.connections().rejected(),
-            "Connections of Redis clients that were closed at once, because the limit for this \
-             node or for the client was reached";
+            "Redis connections rejected by the per-node or per-client limit";
         redis_received_bytes: Counter = stats.received_bytes(),
-            "Bytes that Redis clients have sent";
-        redis_sent_bytes: Counter = stats.sent_bytes(), "Bytes of replies to Redis clients";
-        redis_hits: Counter = stats.hits(), "Keyspace hits of Redis reads";
-        redis_misses: Counter = stats.misses(), "Keyspace misses of Redis reads";
-        redis_connections: Gauge = stats.connections().open(), "Open connections of Redis clients";
+            "Bytes received from Redis clients";
+        redis_sent_bytes: Counter = stats.sent_bytes(), "Bytes sent to Redis clients";
+        redis_hits: Counter = stats.hits(), "Redis keyspace hits";
+        redis_misses: Counter = stats.misses(), "Redis keyspace misses";
+        redis_connections: Gauge = stats.connections().open(), "Open Redis connections";
     });
 }
 
@@ -60,7 +59,7 @@ impl EncodeMetric for CommandCounters {
     }
 }
 
-/// What the frontend had counted in earlier seconds.
+/// Earlier samples of the frontend counters.
 #[derive(Debug, Default)]
 pub(super) struct SampleHistory {
     /// The number of samples so far.

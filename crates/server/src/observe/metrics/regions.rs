@@ -19,14 +19,14 @@ metrics! {
     /// The links to other regions.
     Regions {
         region_reachable: Family<Pair, Gauge>,
-            "1 if this node is connected to a node of the other region";
+            "1 if connected to at least one node in the remote region";
         region_round_trip_seconds: SecondsByPair,
-            "Round trip to the nearest node of the other region; -1 if unknown";
+            "Round-trip time to the nearest node in the remote region; -1 if unknown";
         region_replication_lag_seconds: SecondsByPair,
-            "Replication lag to the other region. Usually the 99th percentile of recent writes; \
-             after an outage, the time since its start, until anti-entropy has caught up";
+            "Replication lag to the remote region: p99 of recent writes, or time since the \
+             start of an outage until anti-entropy catches up";
         region_sent_bytes: Family<Pair, Counter>,
-            "Bytes sent to nodes of the other region, in UDP packets";
+            "UDP bytes sent to the remote region";
     }
 }
 

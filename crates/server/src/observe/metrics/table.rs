@@ -100,7 +100,7 @@ pub(super) use {by_variant, metrics, scraped};
 pub(super) fn new_registry() -> Registry {
     let mut registry = Registry::with_prefix("quorate");
     let info = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
-    registry.register("build", "The running release", info);
+    registry.register("build", "Build information", info);
     registry
 }
 
@@ -156,7 +156,7 @@ pub(super) struct CallbackMetric<F>(pub(super) F);
 
 impl<F> fmt::Debug for CallbackMetric<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("AtScrape")
+        f.write_str("CallbackMetric")
     }
 }
 

@@ -28,7 +28,7 @@ struct Sample {
 }
 
 impl Sample {
-    /// What the node has done since an earlier sample.
+    /// The node's activity since an earlier sample.
     fn since(&self, before: &Sample) -> Sample {
         let durations = self.durations.iter().enumerate();
         let durations = durations.map(|(at, (bound, count))| {

@@ -198,14 +198,14 @@ impl Signal {
         } = &*self;
         match &result {
             Err(error) if !self.is_failing => {
-                tracing::warn!(node, url, %error, "the OpenTelemetry collector does not accept \
-                                                   {name}: dropping them until it does");
+                tracing::warn!(node, url, %error, "failed to export {name} to OpenTelemetry \
+                    collector; dropping until it recovers");
             }
             Ok(()) if self.is_failing => {
                 tracing::info!(
                     node,
                     url,
-                    "the OpenTelemetry collector accepts {name} again"
+                    "resumed exporting {name} to OpenTelemetry collector"
                 );
             }
             _ => {}

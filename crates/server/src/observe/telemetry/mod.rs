@@ -35,7 +35,7 @@ pub(crate) fn start(
         started
             .inspect_err(|error| {
                 let node = &own.name;
-                tracing::error!(node, %error, "cannot start the thread for traces and metrics");
+                tracing::error!(node, %error, "failed to start telemetry thread");
             })
             .ok()
     });

@@ -48,7 +48,7 @@ impl Span {
             outcome = attribute("quorate.outcome"),
             reason = attribute("quorate.reason"),
             duration_us = self.took.as_micros() as u64,
-            "a step of a request"
+            "span finished"
         );
     }
 }

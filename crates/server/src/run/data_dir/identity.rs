@@ -55,8 +55,8 @@ fn check_feature_level(checked: &ValidatedConfig) -> Result<(), IdentityError> {
         return Ok(());
     }
     Err(IdentityError::FeatureLevel(format!(
-        "{}: {}. If a build from before the first release has created the cluster, create a new \
-         one (`quorate init`), and move the data there with a backup or an export",
+        "{}: {}. To migrate from a pre-release build, run `quorate init` and restore a backup \
+         or export into the new cluster",
         checked.config.layout.display(),
         unsupported_feature_level(feature_levels(), level)
     )))
@@ -76,9 +76,9 @@ pub(crate) fn check(
     let Some(found) = storage.get(Family::Meta, IDENTITY)? else {
         check_feature_level(checked)?;
         let mut batch = Batch::new();
-        let json = serde_json::to_vec(&own).expect("an identity serialises");
+        let json = serde_json::to_vec(&own).expect("identity is serializable");
         batch.put(Family::Meta, IDENTITY, json);
-        let json = serde_json::to_vec(&checked.layout).expect("a layout serialises");
+        let json = serde_json::to_vec(&checked.layout).expect("layout is serializable");
         batch.put(Family::Meta, LAYOUT, json);
         let seq = storage.commit(batch, DurabilityLevel::Synced);
         // The result of a sync arrives as an event. Only a failed disk is reported here at once.
@@ -90,39 +90,34 @@ pub(crate) fn check(
             created: Some(seq),
         });
     };
-    let found: Identity = serde_json::from_slice(&found).map_err(|error| {
-        rejected(format!(
-            "its identity is unreadable ({error}): it was not written by this program"
-        ))
-    })?;
+    let found: Identity = serde_json::from_slice(&found)
+        .map_err(|error| rejected(format!("invalid node identity record: {error}")))?;
     if found.cluster != own.cluster {
         return Err(rejected(format!(
-            "it holds data of cluster {} ({}), but this is cluster {}: use this node's own \
-             directory, or an empty one",
+            "belongs to cluster {} ({}), expected cluster {}; use this node's directory or an \
+             empty one",
             found.cluster, found.name, own.cluster
         )));
     }
     if found.node != own.node {
         return Err(rejected(format!(
-            "it holds the data of {} (node {}), but this is {} (node {}): use this node's own \
-             directory, or an empty one",
+            "belongs to {} (node {}), expected {} (node {}); use this node's directory or an \
+             empty one",
             found.name, found.node.0, own.name, own.node.0
         )));
     }
     let Some(layout) = storage.get(Family::Meta, LAYOUT)? else {
         return Err(rejected(
-            "it contains the identity of a node but no layout: it was not written by this program"
-                .into(),
+            "node identity found, but the stored layout is missing".into(),
         ));
     };
     let layout: Layout = serde_json::from_slice(&layout)
-        .map_err(|error| rejected(format!("its layout is unreadable: {error}")))?;
+        .map_err(|error| rejected(format!("invalid stored layout: {error}")))?;
     let (first, given) = (layout.version(), checked.layout.version());
     if first == given && layout.digest() != checked.layout.digest() {
         return Err(rejected(format!(
-            "it was used with a different layout of version {first} than {}, so that file was \
-             edited: restore the original layout of the cluster (another node has a copy), and \
-             change the layout with `quorate cluster`",
+            "stored layout version {first} does not match {}, which was edited; restore the \
+             file from another node and use `quorate cluster` for layout changes",
             checked.config.layout.display()
         )));
     }
@@ -132,8 +127,7 @@ pub(crate) fn check(
             file = %checked.config.layout.display(),
             given,
             first,
-            "the layout in this file differs from the one of this node's first start, and is \
-             ignored: the node gets its layouts from the cluster"
+            "layout file changed since first start; ignoring it and using the cluster's layout"
         );
     }
     Ok(IdentityRecord {

@@ -106,7 +106,7 @@ fn open_writable(
     // this data could go unnoticed.
     let marker = ShutdownMarker::open(&config.data_dir, config.durability, created.is_some());
     let marker = marker.map_err(|source| OpenError::Io {
-        doing: "read or write the record of the last use of",
+        doing: "access the shutdown marker in",
         path: config.data_dir.clone(),
         source,
     })?;
@@ -125,7 +125,7 @@ fn open_writable(
                 return Err(StorageError::DiskFailed { reason }.into());
             }
             Some(event) => early.push(event),
-            None => unreachable!("this function has a sender of the queue"),
+            None => unreachable!("a sender is still in scope"),
         }
     }
     for event in early {
@@ -141,14 +141,13 @@ pub(crate) fn log_loss(checked: &ValidatedConfig, marker: &ShutdownMarker) {
         None => {}
         Some(LossCause::Unsynced) => tracing::warn!(
             node,
-            "the machine went down while this node ran with durability \"os\", so acknowledged \
-             writes may be lost: the node recovers its data from the other replicas before it \
-             responds to reads"
+            "unclean host shutdown with durability \"os\", acknowledged writes may be lost; \
+             recovering from replicas before serving reads"
         ),
         Some(LossCause::Restored) => tracing::warn!(
             node,
-            "the data directory was restored from a backup, according to the file RESTORED: the \
-             node recovers its data from the other replicas before it responds to reads"
+            "found RESTORED marker in data directory; recovering from replicas before serving \
+             reads"
         ),
     }
 }

@@ -100,9 +100,8 @@ pub(crate) async fn watch(
                 events.push(Event::Reopen);
                 return;
             }
-            Ok(Err(error)) => tracing::debug!(%error, "the data directory is not writable yet"),
-            Err(error) => tracing::debug!(%error, "could not start a thread to test the data \
-                                                   directory"),
+            Ok(Err(error)) => tracing::debug!(%error, "data directory still not writable"),
+            Err(error) => tracing::debug!(%error, "failed to start disk probe thread"),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }

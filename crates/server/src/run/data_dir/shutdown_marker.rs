@@ -41,7 +41,7 @@ struct OpenRecord {
     generation: u64,
 }
 
-/// Records how a data directory is used, and tells whether its last use may have lost writes.
+/// Records how a data directory is used, and detects whether the last run may have lost writes.
 #[derive(Debug)]
 pub(crate) struct ShutdownMarker {
     dir: PathBuf,

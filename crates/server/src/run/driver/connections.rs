@@ -1,7 +1,6 @@
 //! The open connections of a node: with other nodes, and with clients.
 //!
-//! Requests to a node leave on the connection that this node dialled. Answers to a node leave on a
-//! connection that this node accepted from it.
+//! Requests to a peer use the outbound connection. Responses use an inbound connection.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,8 +33,8 @@ pub(super) struct Connections {
     /// The connections that this node dialled, by peer. The core considers exactly these peers to
     /// be up.
     dialled: SmallMap<NodeId, ConnectionId>,
-    /// The connection that each node last sent a request on, or its first connection if it sent
-    /// none. Answers to the node go there.
+    /// The connection for responses to each peer: the one that carried its last request, or its
+    /// first connection if it sent none.
     accepted: SmallMap<NodeId, ConnectionId>,
 }
 
@@ -110,8 +109,8 @@ impl Connections {
             // The peer need not be in a layout. Its certificate is not revoked, so it may be about
             // to join, or have hints to deliver.
             //
-            // Do not replace an older connection, because answers go where the peer last sent a
-            // request. The new connection may be a short one for discovery.
+            // Do not replace an older connection, because responses go where the peer last sent a
+            // request. The new one may be a short-lived discovery connection.
             Direction::Accepted(Identity::Node(node)) => {
                 self.accepted.entry(NodeId(*node)).or_insert(id);
             }
@@ -200,7 +199,7 @@ impl Driver {
         };
         // The node was removed from the roster while it was being dialled.
         if !self.peers.contains_key(&node) {
-            sender.close("this node is in no layout any more");
+            sender.close("node removed from layout");
             return;
         }
         let address = sender.remote_address();
@@ -266,7 +265,7 @@ impl Driver {
                 peer,
                 %address,
                 reason = quorate_access::audit::bounded(what),
-                "closed the connection of a peer that violated the protocol"
+                "closed peer connection: protocol violation"
             );
         }
         self.close_connection(id, what);
@@ -281,16 +280,16 @@ impl Driver {
         tracing::warn!(
             node,
             ?stopped,
-            "this process was suspended for longer than the peers' timeout: reconnecting"
+            "process paused for longer than the peer timeout; reconnecting"
         );
         for node in self.node.monitored().clone() {
             if let Some(id) = self.connections.dialled(node) {
-                self.close_connection(id, "this node was suspended");
+                self.close_connection(id, "node was suspended");
             }
         }
     }
 
-    /// Closes and removes a connection, and tells the peer why.
+    /// Closes and removes a connection, and sends the reason to the peer.
     pub(super) fn close_connection(&mut self, id: ConnectionId, why: &str) {
         if let Some(link) = self.connections.get(id) {
             link.sender.close(why);

@@ -44,7 +44,7 @@ impl DecommissionState {
         match self {
             DecommissionState::Enrolled => None,
             DecommissionState::Removed(reason) => Some(reason.clone()),
-            _ => Some("it has left the cluster".to_owned()),
+            _ => Some("node has left the cluster".to_owned()),
         }
     }
 
@@ -131,14 +131,14 @@ impl Driver {
     fn enter(&mut self, next: DecommissionState) {
         let node = &self.config.name;
         match &next {
-            DecommissionState::Enrolled => tracing::info!(node, "this node is enrolled again"),
+            DecommissionState::Enrolled => tracing::info!(node, "node re-enrolled"),
             DecommissionState::Forwarding { .. } => {
-                tracing::info!(node, "this node has left the cluster")
+                tracing::info!(node, "node has left the cluster")
             }
             DecommissionState::Draining { .. } => {
                 tracing::info!(
                     node,
-                    "this node will be revoked once its hints are delivered"
+                    "delivering remaining hints before certificate revocation"
                 );
             }
             DecommissionState::Removed(reason) => tracing::warn!(node, "{reason}"),

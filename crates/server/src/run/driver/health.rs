@@ -48,11 +48,10 @@ impl HealthLog {
                 node,
                 free,
                 reserved,
-                "the disk is nearly full: new values are rejected until there is free space; reads \
-                 and deletes still work"
+                "disk nearly full; rejecting new values, still serving reads and deletes"
             );
         } else {
-            tracing::info!(node, free, reserved, "the disk has enough free space again");
+            tracing::info!(node, free, reserved, "disk space recovered");
         }
     }
 
@@ -62,8 +61,8 @@ impl HealthLog {
             return;
         }
         match symptom {
-            Some(symptom) => tracing::warn!(node, "this node is unhealthy: {}", symptom.text()),
-            None => tracing::info!(node, "this node is healthy again"),
+            Some(symptom) => tracing::warn!(node, "node unhealthy: {}", symptom.text()),
+            None => tracing::info!(node, "node health restored"),
         }
     }
 
@@ -84,10 +83,7 @@ impl HealthLog {
             tracing::warn!(node, "{fault}");
         }
         if faults.is_empty() {
-            tracing::info!(
-                node,
-                "this node's clock and secret agree with those of the others"
-            );
+            tracing::info!(node, "clock and secret are consistent with peers");
         }
         self.faults = faults.len();
     }
@@ -102,8 +98,8 @@ impl Driver {
                 tracing::error!(
                     node,
                     reason,
-                    "the disk takes no writes: this node acknowledges none, and reopens its \
-                     database once there is free space"
+                    "disk not writable; writes suspended until space is available and the \
+                     database reopens"
                 );
                 if let Some(failed) = self.config.failed.take() {
                     let _ = failed.send(());
@@ -115,8 +111,7 @@ impl Driver {
                 tracing::error!(
                     node,
                     reason,
-                    "the disk failed: this node acknowledges no writes until it is restarted on a \
-                     working disk"
+                    "disk failed, writes disabled; restart the node on a healthy disk"
                 );
                 true
             }
@@ -126,8 +121,7 @@ impl Driver {
         if failed {
             if let Err(error) = self.config.marker.on_disk_failed() {
                 let node = &self.config.name;
-                tracing::warn!(node, %error, "could not record the disk failure in the data \
-                                              directory");
+                tracing::warn!(node, %error, "failed to record disk failure in data directory");
             }
             self.update_readiness();
         }
@@ -196,8 +190,7 @@ impl Driver {
             && let Err(error) = marker.on_loss_recorded()
         {
             let node = &self.config.name;
-            tracing::warn!(node, %error, "recorded the data loss in the database, but could not \
-                                          delete the marker file");
+            tracing::warn!(node, %error, "failed to delete marker file after recording data loss");
         }
     }
 

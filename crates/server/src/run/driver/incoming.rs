@@ -45,7 +45,7 @@ impl Driver {
                     let certificates = &self.config.certificates;
                     certificates.submit(request, asked, &link.sender);
                 }
-                (_, Ok(_)) => self.close_violator(id, "unexpected response about certificates"),
+                (_, Ok(_)) => self.close_violator(id, "unexpected certificate response"),
                 (_, Err(error)) => self.close_violator(id, &error.to_string()),
             };
         }
@@ -58,7 +58,7 @@ impl Driver {
         let message = match decoded {
             Ok(message) => message,
             Err(error) => match (&link.direction, Message::failure(frame, &error)) {
-                // A later version has sent it. Other requests on this connection go on.
+                // Sent by a newer version. Other requests on this connection continue.
                 (Direction::Dialled(_), Some(failure)) => failure,
                 (Direction::Accepted(_), Some(failure)) => {
                     let _ = self.send_frame(id, failure.encode());
@@ -196,10 +196,10 @@ impl Driver {
                 self.close_violator(id, "only nodes may forward requests");
             }
             (Direction::Accepted(_), _) => {
-                self.close_violator(id, "only requests are allowed in this direction")
+                self.close_violator(id, "unexpected message: expected a request")
             }
             (Direction::Dialled(_), _) => {
-                self.close_violator(id, "only answers are allowed in this direction")
+                self.close_violator(id, "unexpected message: expected a response")
             }
         }
     }

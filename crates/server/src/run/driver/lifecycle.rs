@@ -12,7 +12,7 @@ use crate::setup::founding;
 /// A normal start passes through several states within this time, so they are not logged.
 const START_TIME: Duration = Duration::from_secs(2);
 
-/// What the driver has done about the lifecycle so far.
+/// The driver's lifecycle bookkeeping.
 #[derive(Default)]
 pub(super) struct LifecycleLog {
     /// The last line about the state.
@@ -40,7 +40,7 @@ impl Driver {
         if state.serves_quorum_reads() {
             tracing::info!(node, "{line}");
         } else {
-            tracing::warn!(node, "this node is not ready; {line}");
+            tracing::warn!(node, "node not ready; {line}");
         }
         self.lifecycle.logged = line;
     }
@@ -54,7 +54,7 @@ impl Driver {
         // A read-only configuration directory is valid, so this is no warning.
         if let Err(error) = founding::record(&self.config.layout_file, cluster) {
             let node = &self.config.name;
-            tracing::info!(node, %error, "cannot write FOUNDED beside the layout file");
+            tracing::info!(node, %error, "failed to write FOUNDED marker in layout directory");
         }
     }
 
@@ -73,16 +73,16 @@ impl Driver {
                 // The node got this marker with its configuration.
                 (StartMarker::Init, _) => {}
                 (StartMarker::Found, Some(StartCommand::FoundCluster)) => {
-                    tracing::info!(node, "founding a new cluster");
+                    tracing::info!(node, "bootstrapping a new cluster");
                     self.input(Input::FoundCluster);
                 }
                 (StartMarker::ForceStart, Some(StartCommand::ForceStart)) => {
-                    tracing::warn!(node, "starting without an intact peer");
+                    tracing::warn!(node, "force-starting without an intact peer");
                     self.input(Input::ForceStart);
                 }
                 _ => {
                     let state = self.node.describe_state();
-                    tracing::warn!(node, command = ?marker, "rejecting the command; {state}");
+                    tracing::warn!(node, command = ?marker, "start command rejected; {state}");
                     self.lifecycle.rejection = Some(state);
                 }
             }

@@ -115,7 +115,7 @@ impl Driver {
         if timers != self.timers {
             self.timers = timers;
             self.config.endpoint.set_timers(timers);
-            tracing::info!(node = self.config.name, "using the timeouts of a {network}");
+            tracing::info!(node = self.config.name, "using {network} timeouts");
         }
     }
 
@@ -221,7 +221,7 @@ impl Driver {
             let timeout_at = tracker.last_seen + max_idle.max(link.sender.rtt() * ROUND_TRIPS_MAX);
             if timeout_at <= now {
                 silent.push(*id);
-                link.sender.close("this peer stopped responding");
+                link.sender.close("peer stopped responding");
                 return false;
             }
             liveness.check_at = liveness.check_at.min(timeout_at);

@@ -228,8 +228,8 @@ pub(crate) struct Driver {
     decommission: DecommissionState,
     /// When the requests of frontend clients that are gone were last ended.
     swept: Instant,
-    /// Whether storage has finished tickets in this iteration. The core is told once, because it
-    /// then looks at all parked requests.
+    /// Whether storage has finished tickets in this iteration. The core is notified only once,
+    /// because it then scans all parked requests.
     has_prefetched: bool,
 }
 
@@ -323,7 +323,7 @@ impl Driver {
                 }
                 count = events.recv_many(&mut batch, EVENTS_PER_ITERATION_MAX), if needs_events => {
                     // The gateway and the links hold senders of this channel while the driver runs.
-                    assert!(count > 0, "the event queue is closed while the node runs");
+                    assert!(count > 0, "event queue closed unexpectedly");
                 }
                 // The core wants to be woken now. Let all other tasks run once before that. Do not
                 // wait for the timer below, because it would fire up to a millisecond late.
@@ -393,12 +393,12 @@ impl Driver {
         if !self.pending.is_empty() {
             tracing::warn!(
                 requests = self.pending.len(),
-                "the node closes while requests are pending"
+                "shutting down with pending requests"
             );
         }
     }
 
-    /// Writes what the core has committed, and sends its messages and answers.
+    /// Writes the core's commits, and sends its messages and responses.
     fn execute(&mut self) {
         loop {
             self.admit();
@@ -585,8 +585,8 @@ impl Driver {
         }
     }
 
-    /// Stops accepting requests, and tells nodes and clients to send no more. The loop ends when
-    /// they have all their responses.
+    /// Stops accepting requests, and sends a shutdown notice to peers and clients. The loop exits
+    /// once pending requests have drained.
     fn drain(&mut self) {
         tracing::info!(
             node = self.config.name,

@@ -113,7 +113,7 @@ impl Driver {
         self.backlogs.changed(self.uptime(), bucket, key);
     }
 
-    /// Queues the responses of the backlogs, and tells the core which buckets have listeners.
+    /// Queues backlog responses, and reports the buckets with listeners to the core.
     pub(super) fn respond_to_notify_requests(&mut self) {
         let (now, node) = (self.uptime(), &mut self.node);
         let layout = node.described_layout();

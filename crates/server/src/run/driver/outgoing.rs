@@ -11,8 +11,8 @@ use super::urgency::background_priority;
 use super::warnings::PeerWarning;
 use crate::run::event::ConnectionId;
 
-/// Replaces the response to a write if that answer is too large. "Rejected" would wrongly say that
-/// nothing was written.
+/// Replaces an oversized write response. A rejection would wrongly imply that the write was not
+/// applied.
 pub(super) const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout::unanswered(false, true);
 
 /// If not even a response of this size fits into a client's memory, its connection is closed.
@@ -72,33 +72,25 @@ impl Driver {
         let version = self.layout_version();
         match event {
             NodeEvent::LayoutChangeStarted => {
-                tracing::info!(node, version, "a layout change has begun");
+                tracing::info!(node, version, "layout change started");
             }
             NodeEvent::LayoutComplete => tracing::info!(
                 node,
                 version,
-                "every node of the newer layout has its data: reads now use this layout"
+                "bootstrap complete; reads switched to new layout"
             ),
             NodeEvent::LayoutSuperseded => {
-                tracing::info!(
-                    node,
-                    version,
-                    "a newer layout replaced one whose change was still in progress"
-                );
+                tracing::info!(node, version, "layout change superseded by a newer layout");
             }
             NodeEvent::LayoutRetired => {
                 tracing::info!(
                     node,
                     version,
-                    "the old layout is retired: the layout change is over"
+                    "layout change complete; previous layout retired"
                 );
             }
             NodeEvent::LayoutConflictDetected => {
-                tracing::error!(
-                    node,
-                    version,
-                    "another node sent layouts that contradict those of this node: ignored them"
-                );
+                tracing::error!(node, version, "ignoring conflicting layouts from peer");
                 return;
             }
             _ => return,
@@ -239,9 +231,9 @@ impl Driver {
         };
         let peer = link.sender.peer().to_string();
         if self.warnings.should_log(PeerWarning::TooFarBehind, &peer) {
-            tracing::warn!(peer, %error, "closed the connection of a peer that reads too slowly");
+            tracing::warn!(peer, %error, "closed peer connection: slow consumer");
         }
-        link.sender.close("this peer reads too slowly");
+        link.sender.close("slow consumer");
         self.remove_connection(id, error);
     }
 }

@@ -1,7 +1,7 @@
 //! Detects duplicate node identities: two processes that run with the files of one node.
 //!
 //! A copy of a node's files includes the node's certificate, so both processes connect to the
-//! others as the same node. Answers then go to either process, and their reports about their stores
+//! others as the same node. Responses then go to either process, and their storage reports
 //! contradict each other. Each open store has a random number, which the node sends on each
 //! connection (`CommitReport`). If a second number arrives from another address while the first
 //! process is still connected, one of the two is rejected. It is the second process, unless this
@@ -146,7 +146,7 @@ impl Driver {
             ProcessAdmission::Rejected(at) => (id, at, from),
         };
         let name = self.peers.get(&node).cloned().unwrap_or_default();
-        let why = format!("another process runs as {name}, at {stays}");
+        let why = format!("duplicate node identity: {name} is already running at {stays}");
         self.close_connection(rejected, &why);
         if stays == rejected_at {
             // The node has restarted. If this node had dialled the new process before the last
@@ -155,7 +155,7 @@ impl Driver {
                 && let Some(link) = self.connections.get(id)
                 && link.opened_at.elapsed() > self.timers.max_idle
             {
-                self.close_connection(id, "the peer was restarted");
+                self.close_connection(id, "peer restarted");
             }
         } else {
             self.processes.reject(node, rejected_at, Instant::now());
@@ -169,8 +169,8 @@ impl Driver {
                     node = name,
                     at = %stays,
                     rejected = %rejected_at,
-                    "two processes run with the files of one node, and the second is rejected: \
-                     stop it, and create files of its own for it with `quorate enroll`"
+                    "duplicate node identity, second process rejected; stop it and enroll it \
+                     separately with `quorate enroll`"
                 );
             }
         }

@@ -1,4 +1,4 @@
-//! Logs the beginning, the progress and the end of a recovery after a loss of state.
+//! Logs the start, progress and completion of recovery after data loss.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(super) struct RecoveryLog {
     logged: Duration,
 }
 
-/// What to log.
+/// A recovery event to log.
 #[derive(PartialEq, Eq, Debug)]
 enum RecoveryEvent {
     Started { partitions: u64 },
@@ -41,8 +41,7 @@ impl RecoveryLog {
                 RecoveryEvent::Started { partitions } => tracing::warn!(
                     node,
                     partitions,
-                    "recovery started: this node may have lost data, and copies it from the other \
-                     replicas"
+                    "recovery started: possible data loss, syncing from replicas"
                 ),
                 RecoveryEvent::Progress { recovered } => {
                     let copy = status

@@ -60,7 +60,7 @@ struct PendingRequest {
     /// When it arrived.
     since: Instant,
     permit: Option<Permit>,
-    /// What it has added to [`ReadUsage`].
+    /// Its contribution to [`ReadUsage`].
     read: Option<(Flow, usize)>,
     reads_access_table: bool,
     /// Whether it counts against the request limit of its connection.
@@ -323,8 +323,8 @@ impl Driver {
         self.admit();
     }
 
-    /// Tells admission control the latency without queues, and reports its limit. A write waits for
-    /// the sync under way, and then for its own.
+    /// Passes the baseline latency to admission control, and reports its limit. A write waits for
+    /// the sync in progress, and then for its own.
     pub(super) fn update_admission(&mut self, sync_time: Duration) {
         let base = self.node.network_latency() + 2 * sync_time.min(SYNC_TIME_MAX);
         self.pending.admission.set_base_latency(base);

@@ -77,8 +77,8 @@ impl Driver {
             earlier.revoke_client(name, peer.enrollment);
             self.try_revoke(&earlier).map_err(|_| {
                 format!(
-                    "enrollment too high: the certificate '{name}' has {}, and this node expects \
-                     {}; create a new one with `quorate certificates issue`",
+                    "enrollment too high: certificate '{name}' has {}, expected {}; reissue it \
+                     with `quorate certificates issue`",
                     peer.enrollment,
                     self.config.endpoint.revocations().client(name)
                 )
@@ -116,8 +116,8 @@ impl Driver {
         }
     }
 
-    /// After a layout change, tells the endpoint the live members, and requests the ignored
-    /// announcements again.
+    /// After a layout change, updates the endpoint's live members and re-requests ignored
+    /// announcements.
     pub(super) fn sync_revocation_sources(&mut self) {
         let nodes = self.node.layouts().all().flat_map(|layout| layout.nodes());
         let live = nodes.filter(|node| self.is_live_member(node.id));
@@ -151,7 +151,7 @@ impl Driver {
             action = "revocation.add",
             resource = audit::bounded(&new),
             outcome = "ok",
-            "recorded a revocation; later enrollments remain valid"
+            "revocation recorded; later enrollments remain valid"
         );
         self.config.endpoint.revoke(&new);
         self.config.access.revoke(&new);
@@ -163,7 +163,7 @@ impl Driver {
         for (id, is_revoked) in links {
             if is_revoked {
                 // This also discards the frames that have already arrived.
-                self.remove_connection(id, &"its certificate was revoked");
+                self.remove_connection(id, &"certificate was revoked");
             } else if !self.connections.is_client(id) {
                 let _ = self.send_frame(id, for_nodes.clone());
             } else if let Some(frame) = &for_clients {

@@ -8,8 +8,8 @@ use quorate_ring::{NodeId, NodeSpec};
 use super::Driver;
 use crate::run::peers::gossip::{self, LocalInfo};
 
-/// How long this node keeps connections to nodes that left the layout, so that they can finish and
-/// answer forwarded requests. The same time applies to nodes that may be about to join.
+/// How long to keep connections to nodes that left the layout, so that they can complete forwarded
+/// requests. Also applies to nodes that may be about to join.
 pub(super) const EXTRA_PEER_TIME: Duration = Duration::from_secs(30);
 
 /// After its start, a node waits up to this long for connections with all other nodes, in both
@@ -60,10 +60,7 @@ impl Driver {
         let is_gone = |spec: &&NodeSpec| all.get(&spec.id).is_none_or(|now| now.quic != spec.quic);
         for gone in before.iter().filter(is_gone) {
             if let Some(id) = self.connections.dialled(gone.id) {
-                self.close_connection(
-                    id,
-                    "this node is in no layout any more, or its address has changed",
-                );
+                self.close_connection(id, "node removed from layout or address changed");
             }
         }
         self.peers = all
@@ -99,10 +96,10 @@ impl Driver {
         self.node.layouts().newest().version()
     }
 
-    /// What this node still waits for after its start, apart from what the core knows.
+    /// The pending startup step, excluding those that the core tracks.
     fn awaited(&self) -> Option<String> {
         if self.config.frontends.access.requires_token && !self.config.access.is_loaded() {
-            return Some("reading the credentials of the clients".to_owned());
+            return Some("loading client credentials".to_owned());
         }
         if !self.is_starting {
             return None;
@@ -115,7 +112,7 @@ impl Driver {
             })
             .map(|(_, name)| name.as_str())
             .collect();
-        (!missing.is_empty()).then(|| format!("connecting with {}", missing.join(", ")))
+        (!missing.is_empty()).then(|| format!("connecting to {}", missing.join(", ")))
     }
 
     /// Updates the readiness that the core and the gateway report. Once a node has been connected

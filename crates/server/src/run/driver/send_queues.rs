@@ -79,7 +79,7 @@ impl Driver {
             .into_iter()
             .filter(|_| since.elapsed() > BURST_TIME_MAX)
         {
-            self.close_backlogged(id, &"the send queues to all nodes together are full");
+            self.close_backlogged(id, &"total send queue limit exceeded");
         }
     }
 }

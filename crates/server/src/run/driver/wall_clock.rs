@@ -18,7 +18,7 @@ pub(super) fn read(
 ) -> (Time, u64) {
     let readings = (0..READINGS).map(|_| (monotonic(), wall(), monotonic()));
     let fastest = readings.min_by_key(|(before, _, after)| after.since(*before));
-    let (_, wall, now) = fastest.expect("there is a reading");
+    let (_, wall, now) = fastest.expect("at least one clock reading");
     // The offset is rounded by itself, so that it does not change from reading to reading.
     let offset = wall.and_then(|wall| wall.checked_sub(Duration::from_micros(now.0)));
     let clock_ms = offset.map_or(0, |offset| offset.as_millis() as u64 + now.0 / 1_000);

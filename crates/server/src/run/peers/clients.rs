@@ -49,7 +49,7 @@ const FRAME_OVERHEAD: usize = 256;
 /// oldest, so commands work even if an application uses the same certificate.
 const OPERATOR_CONNECTIONS: usize = 16;
 
-const TOO_MANY: &str = "too many client connections; reuse clients, or raise quic_connections_max";
+const TOO_MANY: &str = "too many client connections; reuse clients or raise quic_connections_max";
 
 /// The limits on requests, which the driver applies.
 pub(crate) struct RequestLimits {
@@ -187,7 +187,7 @@ struct BufferAccount {
     share: ResourcePermit,
     /// The used part of the allowance.
     own_bytes: usize,
-    /// What was reserved at the last check of the transfer rate, less what was released since.
+    /// The amount reserved at the last transfer rate check, minus later releases.
     old_bytes: usize,
     /// The transferred bytes at that check.
     transferred: u64,

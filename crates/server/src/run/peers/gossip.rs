@@ -111,7 +111,7 @@ impl GossipTransport {
         if let Some((_, sender)) = open
             && let Err(error) = sender.send_datagram(packet.clone())
         {
-            tracing::debug!(%node, %error, "could not send a gossip packet");
+            tracing::debug!(%node, %error, "failed to send gossip packet");
         }
     }
 }
@@ -203,7 +203,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Dials the seeds periodically. A reachable seed tells this node the addresses of all others.
+/// Dials the seeds periodically. Any reachable seed supplies all peer addresses.
 pub(crate) async fn dial_seeds(
     endpoint: Endpoint,
     seeds: Vec<String>,
@@ -218,7 +218,7 @@ pub(crate) async fn dial_seeds(
             if let Err(reason) =
                 exchange_with_seed(&endpoint, seed, &mut own, &transport, &events).await
             {
-                tracing::debug!(seed, reason, "could not reach a seed");
+                tracing::debug!(seed, reason, "failed to connect to seed");
             }
         }
         let pause = if is_alone {

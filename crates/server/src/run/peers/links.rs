@@ -196,9 +196,13 @@ async fn keep_dialled(
             }
             Err(reason) => {
                 let reason = reason.to_string();
-                tracing::debug!(node = peer.name, reason, "a dial failed");
+                tracing::debug!(node = peer.name, reason, "dial failed");
                 if away_since.elapsed() > WARN_AFTER && logged.as_ref() != Some(&reason) {
-                    tracing::warn!(node = peer.name, reason, "cannot reach a node; retrying");
+                    tracing::warn!(
+                        node = peer.name,
+                        reason,
+                        "failed to connect to peer; retrying"
+                    );
                     logged = Some(reason);
                 }
             }
@@ -235,8 +239,7 @@ enum ConnectError {
     #[error(transparent)]
     Find(#[from] FindError),
     #[error(
-        "{source}. The node connects from {seen}, but does not answer there either: set its \
-         address with `advertise` in its configuration"
+        "{source} (also unreachable at its source address {seen}); set `advertise` on that node"
     )]
     WrongAddress { seen: SocketAddr, source: FindError },
 }
@@ -271,9 +274,8 @@ async fn dial(
                 node = peer.name,
                 configured = peer.quic,
                 found = %seen,
-                "a node does not respond at its configured address, but was reached at the address \
-                 it connects from: clients cannot find it, so set its address with `advertise` in \
-                 its configuration"
+                "peer reachable only at its source address, so clients cannot connect to it; \
+                 set `advertise` on that node"
             );
             Ok(connection)
         }
@@ -350,7 +352,7 @@ async fn read(
     };
     let is_queued = tokio::select! {
         is_queued = frames => is_queued,
-        () = gossip => unreachable!("it lasts until it is dropped"),
+        () = gossip => unreachable!("runs until dropped"),
     };
     if !is_queued {
         return;

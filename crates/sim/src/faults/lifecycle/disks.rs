@@ -29,7 +29,7 @@ const FIRST_LOSS_US: Range<u64> = 2_000_000..20_000_000;
 /// The duration of each stage of a [`LayoutRace`], in microseconds.
 const STAGE_US: u64 = 1_500_000;
 
-/// What happens to the disks of a seed.
+/// The disk faults of a seed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
     Intact,

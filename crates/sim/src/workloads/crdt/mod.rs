@@ -232,7 +232,8 @@ impl CrdtWorkload {
         let has_lost_data =
             !world.fault_log.losses.is_empty() || !world.fault_log.lost_disks.is_empty();
         // With several regions, only two replicas hold these buckets. If one of them has lost a
-        // record and the other one its latest state, no vote can tell whether the data was deleted.
+        // record and the other one its latest state, no vote can determine whether the data was
+        // deleted.
         let may_lose_both =
             restricts_crdts(world) && world.stats.events.contains_key(&NodeEvent::LossDetected);
         for done in &mut self.done {

@@ -61,11 +61,11 @@ const MOVE_TIMEOUT_MS: u32 = 700;
 /// How often a client sends an increment with an operation id.
 const ATTEMPTS_MAX: u32 = 3;
 const CLIENTS: usize = 4;
-/// The client number of the operator, who creates the buckets and cues the faults.
+/// The client number of the operator, who creates the buckets and triggers the faults.
 const OPERATOR: usize = CLIENTS;
 const GROUP_BY: &str = "/";
 
-/// What a client tries to get done. In the profile `linearizable-cuts`, it tries until it succeeds.
+/// A client's task. In the `linearizable-cuts` profile, it is retried until it succeeds.
 #[derive(Clone, Copy)]
 struct Task {
     /// The position of its object in [`LinearizableWorkload::current`].
@@ -98,7 +98,7 @@ pub(crate) struct LinearizableWorkload {
     objects: Vec<Object>,
     /// The objects on which the clients work now.
     current: [usize; 2],
-    /// The task with which each client goes on, if it does not draw a new one.
+    /// The task with which each client continues, if it does not draw a new one.
     tasks: [Option<Task>; CLIENTS],
     pending: BTreeMap<u64, PendingRequest>,
     next_caller: u64,

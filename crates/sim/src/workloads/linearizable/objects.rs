@@ -1,4 +1,4 @@
-//! The objects on which the clients work: their requests, and the states that answers show.
+//! The objects on which the clients work: their requests, and the states that responses show.
 //!
 //! An object is one key, or two keys of a group that all writes change together. Each write stores
 //! its [`bit`] as a number, so that the sum of the numbers in a value is the state.
@@ -24,7 +24,7 @@ const LEASE_MS: u64 = 1_000;
 /// How often the read at rest is tried.
 const READS_AT_REST_MAX: usize = 3;
 
-/// What clients do with an object.
+/// The access pattern of an object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ObjectKind {
     /// Blind puts, compare-and-set, create-if-absent and deletes.
@@ -185,7 +185,7 @@ impl Object {
         }
     }
 
-    /// Whether clients must go on with a new object.
+    /// Whether clients must continue with a new object.
     pub(super) fn is_full(&self) -> bool {
         let pending = self.history.iter().filter(|op| op.is_pending_write());
         self.history.len() >= REQUESTS_MAX || pending.count() >= PENDING_MAX

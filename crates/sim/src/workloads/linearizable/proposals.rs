@@ -22,7 +22,7 @@ struct UnchosenValue {
     dot: Dot,
 }
 
-/// What the network has carried.
+/// The traffic observed on the network.
 #[derive(Default)]
 pub(super) struct ProposalTracker {
     /// The nodes that have sent or received each value in an `Accept`. No other node has voted for

@@ -232,8 +232,7 @@ impl DurabilityChecker<'_> {
         }
     }
 
-    /// The number of copies that a quorum of a client of registers needs, in the live layout with
-    /// the fewest replicas.
+    /// The quorum size of a register client, in the live layout with the fewest replicas.
     fn replicas_for(&self, world: &World, count: usize) -> usize {
         let replicas = || {
             let layouts = world.cluster.layouts().into_iter();
@@ -261,8 +260,8 @@ fn latest_generation(world: &World) -> u32 {
     entries.map(|entry| entry.generation).max().unwrap_or(0)
 }
 
-/// What would be left of a key on a node's disk if the power failed now: its record, including
-/// hints, and the dots that the clock of its vnode contains.
+/// The state of a key on a node that would survive a power loss now: its record, including hints,
+/// and the dots in its vnode's clock.
 fn on_disk(world: &World, i: usize, generation: u32, key: &str) -> Option<(Record, DotSet)> {
     let node = world.cluster.peek(i, &world.cluster.hosts[i].disk);
     let mut all = Record::new();

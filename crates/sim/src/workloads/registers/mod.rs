@@ -253,7 +253,7 @@ impl Workload for RegisterWorkload {
     }
 }
 
-/// Applies the defects that concern answers to clients.
+/// Applies the defects that affect client responses.
 fn mutate_response(world: &World, client: &Client, response: Response) -> Response {
     let putting = client.busy.as_ref().is_some_and(|op| op.kind == Kind::Put);
     match (world.profile.mutant, response) {

@@ -1,4 +1,4 @@
-//! Tells the oracle which guarantees the faults of a run have voided.
+//! Reports to the oracle which guarantees the faults of a run have voided.
 
 use crate::fault_model::FaultKind;
 use crate::focus::TargetScenario;

@@ -77,7 +77,7 @@ fn has_no_shortening(world: &World, bucket: &str, key: &str) -> bool {
     }
 }
 
-/// What a client has got of one key.
+/// The data a client has received for one key.
 #[derive(Default)]
 struct KeyState {
     /// The time of the latest event.

@@ -39,7 +39,7 @@ struct PendingRequest {
     until: u64,
 }
 
-/// What the listener knows of the notifications of one node.
+/// The listener's view of one node's notifications.
 #[derive(Default)]
 struct Source {
     position: Option<NotifyCursor>,

@@ -14,7 +14,7 @@ use super::percent::{self, PercentError};
 use crate::http::problem::{Problem, ProblemKind};
 use Operation::{Acquire, Batch, Change, Delete, Expire, Get, List, Put, Release, Renew};
 
-/// What a request does.
+/// The operation that a request performs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Operation {
     /// `GET` and `HEAD`.
@@ -45,13 +45,13 @@ impl Operation {
             Get => "GET",
             Put => "PUT",
             Delete => "DELETE",
-            List => "GET of keys",
+            List => "key listing",
             Change => "POST",
-            Expire => "PUT of a ttl",
-            Batch => "POST of a batch",
-            Acquire => "POST of a lock",
-            Renew => "PUT of a lock",
-            Release => "DELETE of a lock",
+            Expire => "TTL update",
+            Batch => "batch requests",
+            Acquire => "lock acquisition",
+            Renew => "lock renewal",
+            Release => "lock release",
         }
     }
 }
@@ -178,9 +178,13 @@ parameters! {
 /// Why a query is rejected.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub(crate) enum ParamError {
-    #[error("The query cannot be decoded: {0}.")]
+    #[error("invalid query string: {0}.")]
     Undecodable(PercentError),
-    #[error("There is no parameter '{name}'{}. {method} has {}.", hint(*nearest), list(valid))]
+    #[error(
+        "unknown parameter '{name}'{}; valid parameters for {method}: {}.",
+        hint(*nearest),
+        list(valid)
+    )]
     Unknown {
         name: String,
         nearest: Option<&'static str>,
@@ -188,7 +192,7 @@ pub(crate) enum ParamError {
         valid: Vec<&'static str>,
     },
     #[error(
-        "The parameter '{name}' does not apply to {method}, which has {}.",
+        "parameter '{name}' does not apply to {method}; valid parameters: {}.",
         list(valid)
     )]
     NotApplicable {
@@ -196,27 +200,26 @@ pub(crate) enum ParamError {
         method: &'static str,
         valid: Vec<&'static str>,
     },
-    #[error("The parameter '{name}' would do nothing: {why}. Leave it out.")]
+    #[error("parameter '{name}' has no effect: {why}; remove it.")]
     NoEffect {
         name: &'static str,
         why: &'static str,
     },
-    #[error("The parameter '{name}' is given more than once; give it once.")]
+    #[error("parameter '{name}' specified more than once.")]
     Repeated { name: &'static str },
-    #[error("Both 'ttl' and 'ttl_if_new' are given; give one of them.")]
+    #[error("parameters 'ttl' and 'ttl_if_new' are mutually exclusive.")]
     ConflictingTtls,
     #[error(
-        "The parameter 'ttl' is missing. Send a duration such as ttl=30m, or ttl=none if the value \
-         should not expire."
+        "missing parameter 'ttl'; use a duration such as ttl=30m, or ttl=none to disable expiry."
     )]
     NoTtl,
-    #[error("The parameter '{name}' cannot be read: '{value}' is not {expected}.")]
+    #[error("invalid value '{value}' for parameter '{name}': expected {expected}.")]
     Malformed {
         name: &'static str,
         value: String,
         expected: String,
     },
-    #[error("{name}={value} can never succeed: {why}.")]
+    #[error("invalid parameter {name}={value}: {why}.")]
     Impossible {
         name: &'static str,
         value: String,
@@ -324,17 +327,17 @@ pub(crate) fn at_most_one(
         let (name, value) = pair?;
         if !known.contains(&name.as_str()) {
             let valid = match known {
-                [] => "This route has none".to_owned(),
-                known => format!("This route has {}", known.join(", ")),
+                [] => "this route takes no parameters".to_owned(),
+                known => format!("valid parameters: {}", known.join(", ")),
             };
             let name = shorten(&name);
-            let problem = format!("There is no parameter '{name}' here. {valid}.");
+            let problem = format!("unknown parameter '{name}'; {valid}.");
             return Err(Problem::new(ProblemKind::BadParameter, problem).with("parameter", name));
         }
         if found.replace(value).is_some() {
             return Err(Problem::new(
                 ProblemKind::BadParameter,
-                format!("The parameter '{name}' is given more than once; give it once."),
+                format!("parameter '{name}' specified more than once."),
             )
             .with("parameter", name));
         }
@@ -436,13 +439,13 @@ impl<'a> ParamValue<'a> {
     fn cursor(self) -> Result<String, ParamError> {
         match cursor::decode(self.value) {
             Some(key) => ParamValue::new(self.name, &key).part_of_key(),
-            None => Err(self.malformed("a key, or what a response had as 'next'")),
+            None => Err(self.malformed("a key or the 'next' cursor of a previous response")),
         }
     }
 
     fn part_of_key(self) -> Result<String, ParamError> {
         if self.value.len() > KEY_BYTES_MAX {
-            return Err(self.impossible(format!("no key has more than {KEY_BYTES_MAX} bytes")));
+            return Err(self.impossible(format!("maximum key length is {KEY_BYTES_MAX} bytes")));
         }
         Ok(self.value.to_owned())
     }
@@ -451,7 +454,7 @@ impl<'a> ParamValue<'a> {
     /// response's format.
     fn limit(self) -> Result<u64, ParamError> {
         match self.value.parse() {
-            Ok(0) => Err(self.impossible("a listing has at least 1 key")),
+            Ok(0) => Err(self.impossible("must be at least 1")),
             Ok(limit) if self.is_number() => Ok(limit),
             _ => Err(self.malformed("a number of keys")),
         }
@@ -476,15 +479,14 @@ impl<'a> ParamValue<'a> {
         let has_sign = self.value.starts_with('+');
         match self.value.parse::<Quorum>().ok().filter(|_| !has_sign) {
             Some(Quorum::Count(count)) if count < least => {
-                Err(self.impossible(format!("at least {least} replica has to take part")))
+                Err(self.impossible(format!("must be at least {least}")))
             }
             Some(quorum) => Ok(quorum),
             None if self.is_number() => {
-                Err(self.impossible(format!("no key has more than {QUORUM_COUNT_MAX} replicas")))
+                Err(self.impossible(format!("must be at most {QUORUM_COUNT_MAX}")))
             }
             None => Err(self.malformed(format!(
-                "a quorum: a number up to {QUORUM_COUNT_MAX}, one, quorum, all, local_quorum or \
-                 each_quorum"
+                "a number up to {QUORUM_COUNT_MAX}, one, quorum, all, local_quorum or each_quorum"
             ))),
         }
     }
@@ -526,11 +528,11 @@ impl<'a> ParamValue<'a> {
     fn timeout_ms(self) -> Result<u32, ParamError> {
         let ms = self.duration_ms()?;
         if ms == 0 {
-            return Err(self.impossible("it must be greater than 0"));
+            return Err(self.impossible("must be greater than 0"));
         }
         if u128::from(ms) > TIMEOUT_MAX.as_millis() {
             let longest = humantime::format_duration(TIMEOUT_MAX);
-            return Err(self.impossible(format!("the longest is {longest}")));
+            return Err(self.impossible(format!("must be at most {longest}")));
         }
         Ok(ms)
     }

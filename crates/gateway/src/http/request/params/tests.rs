@@ -218,21 +218,18 @@ fn messages_name_the_parameter_and_the_valid_ones() {
     let text = |query: &str| parse(Operation::Get, Some(query)).unwrap_err().to_string();
     assert_eq!(
         text("timout=1s"),
-        "There is no parameter 'timout' (did you mean 'timeout'?). GET has r, pr, timeout, \
-         sloppy, explain, degraded, touch, reservation."
+        "unknown parameter 'timout' (did you mean 'timeout'?); valid parameters for GET: r, pr, \
+         timeout, sloppy, explain, degraded, touch, reservation."
     );
     assert_eq!(
         text("w=1"),
-        "The parameter 'w' does not apply to GET, which has r, pr, timeout, sloppy, explain, \
+        "parameter 'w' does not apply to GET; valid parameters: r, pr, timeout, sloppy, explain, \
          degraded, touch, reservation."
     );
-    assert_eq!(
-        text("r=0"),
-        "r=0 can never succeed: at least 1 replica has to take part."
-    );
+    assert_eq!(text("r=0"), "invalid parameter r=0: must be at least 1.");
     assert_eq!(
         text("timeout=1h30m"),
-        "timeout=1h30m can never succeed: the longest is 5m."
+        "invalid parameter timeout=1h30m: must be at most 5m."
     );
 }
 

@@ -13,8 +13,8 @@ use crate::http::request::params::Params;
 /// cause. It must be shorter than the half second that the Python client waits.
 const GRACE: Duration = Duration::from_millis(200);
 
-/// No operation begins in the last fiftieth of the timeout. It would hardly finish, and "not begun"
-/// tells the client more than "unknown".
+/// No operation starts in the last 2% of the timeout. It would rarely finish, and "not applied" is
+/// more useful to the client than "outcome unknown".
 const LAST_PART: u32 = 50;
 
 /// The time that a batch has left. It passes only through [`Deadline::spend`], so the time that the

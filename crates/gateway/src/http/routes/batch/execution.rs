@@ -41,7 +41,7 @@ const BATCHES_PER_CLIENT: usize = 4;
 /// doubles within 11 small results after a large one, or after a rejection.
 const DECAY_DIVISOR: usize = 16;
 
-/// What all operations of a batch share.
+/// State shared by all operations in a batch.
 pub(super) struct Batch {
     pub(super) gateway: Gateway,
     pub(super) parts: Parts,
@@ -181,8 +181,8 @@ impl Execution {
         }
         let problem = Problem::new(
             ProblemKind::NotBegun,
-            "The timeout of the batch ended before this operation began, so it changed nothing. \
-             Send it again, or allow more time with timeout=.",
+            "batch deadline exceeded: the operation was not started and not applied; retry it \
+             or increase ?timeout=.",
         );
         let writer = ResultWriter {
             index: self.next,

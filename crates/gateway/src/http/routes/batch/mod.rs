@@ -109,7 +109,7 @@ async fn together(
         let Request::Write(write) = request else {
             return Err(Problem::new(
                 ProblemKind::Impossible,
-                "An atomic batch has only writes.",
+                "atomic batches support only writes.",
             ));
         };
         keys.extend(write.keys);
@@ -175,11 +175,11 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
     }
     let json = json_body::object(document, r#"{"ops": [...]}"#)?;
     let sent: RawBatch = serde_json::from_value(json).map_err(|error| {
-        let detail = format!("The body is not a batch: {error}. Send {{\"ops\": [...]}}.");
+        let detail = format!("invalid batch: {error}; expected {{\"ops\": [...]}}.");
         Problem::malformed(detail)
     })?;
     if sent.ops.len() > OPERATIONS_MAX {
-        let detail = format!("The batch has more than {OPERATIONS_MAX} operations. Divide it.");
+        let detail = format!("batch too large: more than {OPERATIONS_MAX} operations; split it.");
         return Err(Problem::new(ProblemKind::Impossible, detail).with("limit", OPERATIONS_MAX));
     }
     let operations = sent.ops.into_iter().enumerate().map(|(index, sent)| {
@@ -197,8 +197,8 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
             return Err(Problem::new(
                 ProblemKind::Impossible,
                 format!(
-                    "ops[{first}] and ops[{index}] have the same key. Operations of a batch run at \
-                     the same time, so their order would be undefined. Send them in two requests."
+                    "duplicate key in ops[{first}] and ops[{index}]: batch operations run \
+                     concurrently; send them in separate requests."
                 ),
             )
             .with("index", index));

@@ -65,7 +65,9 @@ struct RawChange {
 /// Reads an operation, and checks everything that can be checked without the backend.
 pub(crate) fn read(sent: Json, options: Options) -> Result<(Operation, Request), Problem> {
     let Json::Object(mut members) = sent else {
-        return Err(Problem::malformed("An operation is a JSON object."));
+        return Err(Problem::malformed(
+            "invalid operation: expected a JSON object.",
+        ));
     };
     let op = members.remove("op").unwrap_or_default();
     let (operation, write) = match op.as_str().unwrap_or_default() {
@@ -80,7 +82,7 @@ pub(crate) fn read(sent: Json, options: Options) -> Result<(Operation, Request),
         "change" => (Operation::Change, change(parse(members)?)?),
         _ => {
             return Err(Problem::malformed(format!(
-                "'op' is get, put, delete or change, and not {}.",
+                "invalid 'op' {}: expected get, put, delete or change.",
                 params::shorten(&op.to_string())
             )));
         }
@@ -112,7 +114,7 @@ pub(crate) fn check_options(
         ("return_body", options.return_body && !has_values),
     ] {
         if is_unused {
-            let why = "it applies to no operation of this batch";
+            let why = "no operation in this batch uses it";
             return Err(ParamError::NoEffect { name, why });
         }
     }
@@ -204,11 +206,11 @@ fn data(value: Option<String>, value_base64: Option<String>) -> Result<Bytes, Pr
         (None, Some(text)) => match STANDARD.decode(text) {
             Ok(data) => Ok(data.into()),
             Err(error) => Err(Problem::malformed(format!(
-                "'value_base64' is not base64: {error}."
+                "invalid 'value_base64': {error}."
             ))),
         },
         _ => Err(Problem::malformed(
-            "A put needs either 'value', which is text, or 'value_base64'.",
+            "put requires either 'value' (text) or 'value_base64'.",
         )),
     }
 }

@@ -11,12 +11,12 @@ use crate::time::Time;
 pub(crate) struct Hedge {
     /// Whether the read was hedged, or must not be hedged any more.
     done: bool,
-    /// The replica that was asked in addition.
+    /// The replica that received the hedge.
     node: Option<NodeId>,
 }
 
 impl ReadState {
-    /// The nodes whose replies are outstanding, and when each was asked.
+    /// The nodes whose replies are outstanding, and when each was queried.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = (NodeId, Time)> {
         let attempts = self
             .attempts
@@ -25,7 +25,7 @@ impl ReadState {
         attempts.filter(|(node, _)| self.awaits(*node))
     }
 
-    /// The primaries that were not asked.
+    /// The primaries that were not queried.
     pub(crate) fn untried(&self) -> &[NodeId] {
         if self.awaits_hint_holders() {
             &[]
@@ -39,7 +39,7 @@ impl ReadState {
         self.hedge.done
     }
 
-    /// Notes that the read could not be hedged when it was time. It is not tried again.
+    /// Records that the read could not be hedged when due. There is no second attempt.
     pub(crate) fn give_up_hedging(&mut self) {
         self.hedge.done = true;
     }
@@ -60,8 +60,7 @@ impl ReadState {
         overdue.iter().any(|out| without(*out))
     }
 
-    /// Asks `node` in addition. Asks it for a digest only if a record has arrived that the digest
-    /// can confirm.
+    /// Hedges to `node`. Requests only a digest if there is already a record to compare it with.
     pub(crate) fn hedge(&mut self, now: Time, node: NodeId) -> ReplicaQuery {
         self.hedge = Hedge {
             done: true,
@@ -74,7 +73,7 @@ impl ReadState {
         self.query(now, node, !is_write && !in_doubt)
     }
 
-    /// Whether the additional replica has replied before one that was asked earlier.
+    /// Whether the additional replica has replied before one that was queried earlier.
     pub(crate) fn hedge_won(&self) -> bool {
         let responded = |node: &NodeId| {
             matches!(

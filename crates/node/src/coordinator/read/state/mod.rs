@@ -21,7 +21,7 @@ use crate::coordinator::requirements::ReadRequirements;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// What a replica has responded.
+/// A replica's reply.
 #[derive(Debug)]
 enum ReadReply {
     Digest(Digest),
@@ -30,29 +30,28 @@ enum ReadReply {
     Lost,
 }
 
-/// A replica that was asked for its record or digest.
+/// A replica that was queried for its record or digest.
 #[derive(Clone, Debug)]
 struct ReadAttempt {
-    /// Whether it was last asked for the whole record.
+    /// Whether it was last queried for the whole record.
     whole: bool,
-    /// When it was last asked. A read may first ask for a digest and later for the record. Then
-    /// this is the time of the second message.
+    /// The time of the latest query, which may be a record request that followed a digest request.
     at: Time,
-    /// The values of the hints that had arrived when it was last asked. See `stale_hints`.
+    /// The values of the hints that had arrived when it was last queried. See `stale_hints`.
     hinted_dots: DotSet,
-    /// How often it was asked again because of a hint.
+    /// The number of repeated queries caused by hints.
     repeats: u32,
 }
 
-/// What the record is read for.
+/// The purpose of a read.
 #[derive(Clone, Debug)]
 pub(crate) enum ReadPurpose {
     /// To respond to the client.
     Response,
     /// To respond to the client with the replies to these commands.
     Commands(Arc<[KeyCommand]>),
-    /// To continue with this write. Such a read asks for records only, not for digests. The write
-    /// must also store the tombstones that the read finds, and digests do not cover them.
+    /// To continue with this write. A pre-read requests full records, because the write must also
+    /// store the tombstones that it finds, and digests do not cover them.
     Write(RequestId),
 }
 
@@ -74,61 +73,59 @@ impl ReadPurpose {
     }
 }
 
-/// The state of one read. It owns no timer and sends nothing. The coordinator tells it what
-/// arrived. It returns which replicas to ask next, and whether the read is done.
+/// The sans-I/O state of one read. It consumes replies, and reports which replicas to query next
+/// and whether the read is complete.
 #[derive(Debug)]
 pub(crate) struct ReadState {
     pub(crate) target: KeyTarget,
     pub(crate) purpose: ReadPurpose,
     pub(crate) requirements: ReadRequirements,
-    /// The bucket's name, if a replica has reported that this generation of the bucket is over.
+    /// The bucket's name, if a replica has reported that this generation of the bucket is outdated.
     pub(crate) dropped_bucket: Option<String>,
     /// The latest rejection of a replica.
     pub(crate) rejection: Option<Rejection>,
-    /// The replicas that were not asked yet, the best first.
+    /// The replicas that were not queried yet, best first.
     candidates: Vec<NodeId>,
-    /// All primaries, in the order of the preference list.
+    /// All primaries, in preference list order.
     primaries: Vec<ReplicaNode>,
-    /// The reachable fallbacks, in the order of the preference list.
+    /// The reachable fallbacks, in preference list order.
     reachable_fallbacks: Vec<ReplicaNode>,
-    /// The fallbacks that were asked.
+    /// The fallbacks that were queried.
     fallbacks: FallbackAssignments,
     attempts: SmallMap<NodeId, ReadAttempt>,
     replies: SmallMap<NodeId, ReadReply>,
-    /// The digests of the records in `replies`. That of a large record takes long to compute.
+    /// Cached digests of the records in `replies`, which are expensive for large records.
     record_digests: SmallMap<NodeId, Digest>,
     /// For each replica: the values that the session has seen, or that are in hints, and that the
     /// replica once had and lacks now.
     removed: SmallMap<NodeId, DotSet>,
-    /// The primaries whose connections ended. If they reconnect, they can be asked again, because a
-    /// read changes nothing.
+    /// The disconnected primaries. Reads are idempotent, so they can be retried after a reconnect.
     disconnected: BTreeSet<NodeId>,
     hedge: hedge::Hedge,
-    /// What the client's session has seen.
+    /// The client's session history.
     guarantees: session_guarantees::SessionGuarantees,
-    /// The timer that is set: for the hedge, or for asking all other replicas.
+    /// The pending hedge or escalation timer.
     pub(crate) timer: Option<(Time, Timer)>,
-    /// Until when the read waits for a lost replica to reconnect. Set once the read cannot go on
-    /// without one.
+    /// The deadline for a lost replica to reconnect. Set once the read is blocked without one.
     pub(crate) reconnect_deadline: Option<Time>,
 }
 
-/// A message that the read wants to send to a replica.
+/// A query to send to a replica.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReplicaQuery {
     pub(crate) node: NodeId,
     pub(crate) digest_only: bool,
-    /// For a fallback: the primary in whose place it is asked for its hints.
+    /// For a fallback: the primary that it replaces.
     pub(crate) in_place_of: Option<NodeId>,
     /// The values of all hints that have arrived. The replica reports which of them it once had and
     /// lacks now.
     pub(crate) hinted_dots: DotSet,
-    /// How often the replica was asked again because of a hint. If this is not 0, the message gets
-    /// an id of its own, so that a late copy of an earlier reply is not mistaken for the new one.
+    /// The number of repeated queries caused by hints. A repeated query gets its own message id, so
+    /// that a late duplicate of an earlier reply is not mistaken for the new one.
     pub(crate) repeats: u32,
 }
 
-/// The result of a read: the merged record of all replies, and what each replica lacks of it.
+/// The result of a read: the merged record, and the repair for each replica.
 #[derive(Debug)]
 pub(crate) struct ReadResult<'a> {
     pub(crate) record: Cow<'a, Record>,
@@ -136,14 +133,14 @@ pub(crate) struct ReadResult<'a> {
 }
 
 impl ReadState {
-    /// A read of these replicas, the best first.
+    /// A read of these replicas, best first.
     pub(crate) fn new(
         target: KeyTarget,
         requirements: ReadRequirements,
         candidates: Vec<NodeId>,
         purpose: ReadPurpose,
     ) -> Self {
-        // A local quorum neither asks replicas in other regions nor waits for them.
+        // A local quorum neither queries replicas in other regions nor waits for them.
         let (candidates, elsewhere): (Vec<_>, Vec<_>) = candidates
             .into_iter()
             .partition(|node| requirements.r.counts(*node) || requirements.pr.counts(*node));
@@ -171,14 +168,13 @@ impl ReadState {
         }
     }
 
-    /// Lets these fallbacks, all of them reachable, take the place of primaries that do not
-    /// respond.
+    /// Lets these reachable fallbacks replace primaries that do not respond.
     pub(crate) fn set_fallbacks(&mut self, primaries: &[ReplicaNode], fallbacks: Vec<ReplicaNode>) {
         self.primaries = primaries.to_vec();
         self.reachable_fallbacks = fallbacks;
     }
 
-    /// Whether a sloppy read has asked only primaries so far, and now needs fallbacks.
+    /// Whether a sloppy read has queried only primaries so far, and now needs fallbacks.
     pub(crate) fn should_enable_fallbacks(&self, replaces_recovering: bool) -> bool {
         let is_lasting =
             |why: &Rejection| replaces_recovering || !matches!(why, Rejection::Recovering(_));
@@ -187,12 +183,12 @@ impl ReadState {
             && self.rejection.as_ref().is_some_and(is_lasting)
     }
 
-    /// The replicas that were asked.
+    /// The replicas that were queried.
     pub(crate) fn contacted(&self) -> Vec<NodeId> {
         self.attempts.keys().copied().collect()
     }
 
-    /// A replica has sent the digest of its record.
+    /// Handles a replica's digest.
     pub(crate) fn on_digest(&mut self, node: NodeId, digest: Digest) {
         if self.attempts.contains_key(&node) {
             self.replies
@@ -201,8 +197,8 @@ impl ReadState {
         }
     }
 
-    /// A replica has sent its whole record, in reply to the message with this number of repeats.
-    /// `removed` contains those of the requested values that it once had and lacks now.
+    /// Handles a replica's full record, sent in reply to the query with this repeat count.
+    /// `removed` lists the requested values that it no longer stores.
     pub(crate) fn on_record(
         &mut self,
         node: NodeId,
@@ -222,7 +218,7 @@ impl ReadState {
         }
     }
 
-    /// This node has lost the connection to a replica.
+    /// Handles a lost connection to a replica.
     pub(crate) fn on_disconnect(&mut self, node: NodeId) {
         self.lost(node);
         if self.is_lost(node) && !self.fallbacks.has(node) {
@@ -230,7 +226,7 @@ impl ReadState {
         }
     }
 
-    /// A node is reachable again. It can be asked, unless it has replied or rejected before.
+    /// Makes a reconnected node eligible again, unless it has already replied or rejected.
     pub(crate) fn on_reconnect(&mut self, node: NodeId) {
         if self.disconnected.remove(&node) && self.is_lost(node) {
             self.replies.remove(&node);
@@ -256,9 +252,8 @@ impl ReadState {
         matches!(self.replies.get(&node), Some(ReadReply::Lost))
     }
 
-    /// A replica rejected, or became unreachable. If it has sent a record, the record still counts,
-    /// unless it was asked again because of a hint. If it has sent a digest and was then asked for
-    /// its record, the digest does not count any more.
+    /// Handles a rejection or disconnect. A record that the replica has sent still counts, unless a
+    /// hint caused a repeated query. A digest no longer counts once the record was requested.
     pub(crate) fn lost(&mut self, node: NodeId) {
         let entry = self.replies.entry(node).or_insert(ReadReply::Lost);
         let whole = self.attempts.get(&node).is_some_and(|a| a.whole);
@@ -267,7 +262,7 @@ impl ReadState {
         }
     }
 
-    /// Asks all other replicas for their records, because some replicas are slow to respond.
+    /// Escalates a slow read: requests records from all remaining replicas.
     pub(crate) fn escalate(&mut self, now: Time) -> Vec<ReplicaQuery> {
         if self.awaits_hint_holders() {
             return Vec::new();
@@ -277,7 +272,7 @@ impl ReadState {
         queries.collect()
     }
 
-    /// Returns which replicas to ask now. Call this after every change, before
+    /// Returns which replicas to query now. Call this after every change, before
     /// [`ReadState::quorum_state`].
     pub(crate) fn next(&mut self, now: Time) -> Vec<ReplicaQuery> {
         if self.awaits_hint_holders() {
@@ -302,7 +297,7 @@ impl ReadState {
             }
         }
         queries.extend(self.query_about_hints(now));
-        // Ask more replicas, until the quorum would be met if all of them replied.
+        // Query more replicas, until the quorum would be met if all of them replied.
         while self.state_if_all_respond() != QuorumState::Reached {
             if self.candidates.is_empty() {
                 match self.query_fallback(now) {
@@ -349,7 +344,7 @@ impl ReadState {
         })
     }
 
-    /// Notes that a replica is asked, and returns the message for it.
+    /// Marks a replica as queried, and returns the query.
     fn query(&mut self, now: Time, node: NodeId, digest_only: bool) -> ReplicaQuery {
         let repeats = self
             .attempts
@@ -376,9 +371,8 @@ impl ReadState {
         }
     }
 
-    /// The next fallback to ask, if the primaries alone are too few for `r`. It is asked for its
-    /// whole hint, not for a digest. The hint contains only what was written while a primary was
-    /// away, so its digest would differ from all others.
+    /// The next fallback to query if the primaries cannot meet `r`. It returns its full hint: a
+    /// hint contains only the writes that a primary missed, so its digest would never match.
     fn query_fallback(&mut self, now: Time) -> Option<ReplicaQuery> {
         if self.r_state_if_all_respond() == QuorumState::Reached {
             return None;
@@ -442,7 +436,7 @@ impl ReadState {
         }
     }
 
-    /// The quorum state if every replica that was asked replies with its data.
+    /// The quorum state if every replica that was queried replies with its data.
     fn state_if_all_respond(&self) -> QuorumState {
         let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
         let may_respond = |n: NodeId| self.attempts.contains_key(&n) && !lost(n);
@@ -464,8 +458,7 @@ impl ReadState {
         self.has_record() && self.digests().len() == 1
     }
 
-    /// Whether the read must ask for more records. It must if the replies differ, or if no record
-    /// has arrived and none is on its way.
+    /// Whether more records are needed: the replies differ, or no record is received or in flight.
     fn needs_records(&self) -> bool {
         let outstanding_record = self
             .attempts
@@ -475,8 +468,8 @@ impl ReadState {
             || (!self.has_record() && !outstanding_record && !self.replies.is_empty())
     }
 
-    /// Whether a record has arrived from which the client can be answered. The empty record of a
-    /// fallback does not count, because a fallback without a hint knows nothing about the key.
+    /// Whether a received record can serve as the response. A fallback's empty record cannot,
+    /// because a fallback without a hint knows nothing about the key.
     fn has_record(&self) -> bool {
         let replies = self.replies.iter();
         let mut records = replies.filter_map(|(node, replies)| match replies {
@@ -486,7 +479,7 @@ impl ReadState {
         records.any(|(node, record)| !record.is_empty() || !self.fallbacks.has(*node))
     }
 
-    /// The different digests of all replies.
+    /// The distinct digests of all replies.
     fn digests(&self) -> BTreeSet<Digest> {
         let replies = self.replies.iter();
         replies
@@ -526,10 +519,10 @@ impl ReadState {
             }
         }
         let mut repairs = Vec::new();
-        // If all replicas show the same values, repair nothing, even if their tombstones differ. So
-        // reads of a healthy key write nothing. Also repair nothing if the read ignores a part of a
-        // hint. Otherwise a replica could get a value without the tombstones of what it replaced.
-        // The fallback will hand over both.
+        // Skip repair if all replicas have the same values, even if their tombstones differ, so
+        // that reading a healthy key writes nothing. Also skip it if the read ignores part of a
+        // hint, or a replica could get a value without the tombstones of what it replaced. Hinted
+        // handoff delivers both.
         if self.digests().len() > 1 && !ignores_part {
             for (node, replies) in &self.replies {
                 // Fallbacks are not repaired, because a hint is not their own data.
@@ -549,7 +542,7 @@ impl ReadState {
         }
     }
 
-    /// What the read still lacks: replies, or replies of primaries.
+    /// The read's shortfall, in replies or in primary replies.
     pub(crate) fn shortfall(&self) -> Option<QuorumShortfall> {
         let has = |n: NodeId| !matches!(self.replies.get(&n), None | Some(ReadReply::Lost));
         let replies = |n, regional| has(n) || self.fallbacks.of(n, regional).any(has);

@@ -1,10 +1,10 @@
 //! Session guarantees for reads. The result contains every value that the session has already seen,
 //! unless it was deleted since.
 //!
-//! The read tells the replicas which values the session has seen. Each replica reports which of
-//! these values it once had and lacks now. If the replies of the quorum do not account for all
-//! values, the read asks the other replicas, and then the fallbacks. It does the same if they have
-//! an older expiry time than the session has seen.
+//! Each query carries the values that the session has seen, and the replica reports which of them
+//! it no longer stores. If the quorum's replies do not account for all values, or have an older
+//! expiry time than the session has seen, the read escalates to the remaining replicas and then to
+//! the fallbacks.
 //!
 //! If the session cannot tell whether it has seen a later state (`replica::session`), the read
 //! needs the replies of all primaries.
@@ -18,7 +18,7 @@ use crate::cluster::target::KeyTarget;
 use crate::replica::session::{Session, live_dots};
 use crate::time::Time;
 
-/// What the session has seen, and what the replicas have reported about it.
+/// The session history, and the replicas' reports about it.
 #[derive(Debug, Default)]
 pub(super) struct SessionGuarantees {
     /// Replicas that do not count for the quorum of the read, such as those in other regions if the
@@ -26,7 +26,7 @@ pub(super) struct SessionGuarantees {
     elsewhere: Vec<NodeId>,
     /// The fallbacks whose hints a truncated session needs.
     hint_holders: Vec<ReplicaNode>,
-    /// Whether further replicas were asked because of the session.
+    /// Whether further replicas were queried because of the session.
     has_escalated: bool,
 }
 
@@ -84,8 +84,8 @@ impl ReadState {
         if session.shown.is_empty() {
             return DotSet::new();
         }
-        // A replica that lacks one of the values sends its record, even if it was asked for a
-        // digest. So if all replies agree and one of them is a digest, no value is missing. If they
+        // A replica that lacks one of the values sends its record, even if it was queried for a
+        // digest, so if all replies agree and one of them is a digest, no value is missing. If they
         // differ, a digest proves nothing.
         let has_digest = self
             .replies
@@ -103,10 +103,9 @@ impl ReadState {
             unaccounted.subtract(shown.tombstones());
             unaccounted.subtract(&current);
         }
-        // If a primary once had a value and lacks it now, there are two possible reasons. The value
-        // was deleted and its tombstone purged, or this primary has lost it. So the value counts as
-        // deleted only if a majority of the primaries has replied, or if no other replica can be
-        // asked.
+        // A primary that no longer stores a value has either purged its tombstone after a delete,
+        // or lost it. The value therefore counts as deleted only once a majority of the primaries
+        // has replied, or no other replica is available.
         let primaries = self.primary_records();
         let primaries: Vec<NodeId> = primaries.map(|(node, _)| node).collect();
         let placement = &self.target.policy.placement;
@@ -116,10 +115,10 @@ impl ReadState {
                 let report = self.removed.get(node);
                 report.cloned().unwrap_or_default()
             });
-            // A tombstone is not purged before every replica has seen the delete (rule R15). So if
+            // A tombstone is not purged before every replica has seen the delete (rule R15), so if
             // one of these replicas never had the value, the value was not deleted, and a replica
             // that has not replied may still have it. If all replicas have replied, one report is
-            // enough, because no other replica can be asked.
+            // enough, because no other replica can be queried.
             let deleted = if primaries.len() < all {
                 reports.reduce(|one, other| one.intersection(&other))
             } else {
@@ -138,8 +137,7 @@ impl ReadState {
         unaccounted
     }
 
-    /// Returns which further replicas to ask for the missing values. Asks none until the quorum has
-    /// replied.
+    /// Returns further replicas to query for the missing values, once the quorum has replied.
     pub(super) fn query_for_session(&mut self, now: Time) -> Vec<ReplicaQuery> {
         if self.reply_state() != QuorumState::Reached || !self.is_behind_session() {
             return Vec::new();
@@ -166,8 +164,8 @@ impl ReadState {
         queries
     }
 
-    /// Whether a fallback whose hints the session needs has not returned them. No primary is asked
-    /// before, because a hint could be handed off between the two replies.
+    /// Whether hints that the session needs are outstanding. Primaries are queried only afterwards,
+    /// because a hint could be handed off between the two replies.
     pub(super) fn awaits_hint_holders(&self) -> bool {
         let has_replied = |node| matches!(self.replies.get(&node), Some(ReadReply::Record(_)));
         !self
@@ -177,7 +175,7 @@ impl ReadState {
             .all(|holder| has_replied(holder.node))
     }
 
-    /// Asks the fallbacks whose hints the session needs, unless that was done before.
+    /// Queries the fallbacks whose hints the session needs, unless that was done before.
     pub(super) fn query_hint_holders(&mut self, now: Time) -> Vec<ReplicaQuery> {
         let placement = &self.target.policy.placement;
         let Some(place) = placement
@@ -228,7 +226,7 @@ impl ReadState {
         session.read(rules, record, now_ms)
     }
 
-    /// Whether the read asked more replicas than it needed, because of its client's session.
+    /// Whether the read queried more replicas than it needed, because of its client's session.
     pub(crate) fn escalated_for_session(&self) -> bool {
         self.guarantees.has_escalated
     }

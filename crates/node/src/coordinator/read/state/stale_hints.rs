@@ -1,10 +1,10 @@
 //! Keeps stale hints from resurrecting deleted values in a sloppy read (rule R9).
 //!
-//! Primaries purge tombstones without waiting for fallbacks. So a fallback may still have a value
-//! that was deleted long ago. If a primary lacks a value of a hint, the read asks this primary for
-//! its record again, and whether it once had the value. If it had, and no primary has the value
-//! now, the read ignores the value in the hint, because it was probably deleted. If the primary has
-//! lost it instead, the value comes back when the hint is handed over.
+//! Primaries purge tombstones without waiting for fallbacks, so a hint may hold a value that was
+//! deleted long ago. If a primary lacks a hinted value, the read queries it again, for its record
+//! and for whether it ever stored the value. If it did, and no primary has the value now, the read
+//! ignores the value as probably deleted. If the primary lost it instead, hinted handoff restores
+//! it.
 //!
 //! The first record of this primary no longer counts. It may be older than the hint. *Example:* the
 //! primary sends value 1. Then value 2 replaces value 1 there, and value 3 replaces value 2. The
@@ -30,7 +30,7 @@ impl ReadState {
         hinted
     }
 
-    /// Returns which primaries to ask again because of the hints that have arrived.
+    /// Returns which primaries to query again because of the hints that have arrived.
     pub(super) fn query_about_hints(&mut self, now: Time) -> Vec<ReplicaQuery> {
         let hinted = self.hinted_dots();
         if hinted.is_empty() {

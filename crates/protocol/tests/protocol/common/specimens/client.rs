@@ -1,4 +1,4 @@
-//! Requests of clients, and answers to them.
+//! Client requests and their responses.
 
 use bytes::Bytes;
 use quorate_protocol::*;

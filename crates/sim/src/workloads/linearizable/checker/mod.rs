@@ -11,7 +11,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-/// What a request does to the state.
+/// A request's effect on the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Effect {
     #[default]
@@ -35,7 +35,7 @@ pub(super) enum Precondition {
     AtMost(u64),
 }
 
-/// What the client knows about its request.
+/// The outcome observed by the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Status {
     #[default]

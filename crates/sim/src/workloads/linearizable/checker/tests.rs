@@ -1,4 +1,4 @@
-//! Right and wrong histories. In each state, bit `i` stands for request number `i`.
+//! Valid and invalid histories. In each state, bit `i` stands for request number `i`.
 
 use std::ops::Range;
 

@@ -10,7 +10,7 @@ use super::parameters::{self, Ttl};
 use super::problems::{self, ProblemDocument};
 use super::typed;
 
-/// Several operations. All of them have different keys.
+/// A batch of operations on distinct keys.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Batch {
@@ -23,12 +23,12 @@ struct Batch {
     atomic: bool,
 }
 
-/// One operation. `change` also has the members of a change of a counter, set or map.
+/// A batch operation. `change` also accepts the fields of a counter, set or map operation.
 #[derive(ToSchema)]
 struct BatchOperation {
-    /// What to do.
+    /// Operation type.
     op: BatchOperationKind,
-    /// The bucket's name.
+    /// Bucket name.
     #[schema(min_length = 1, max_length = 128)]
     bucket: String,
     /// The key.
@@ -46,21 +46,21 @@ struct BatchOperation {
     /// For `put`: metadata to store with the value.
     #[schema(required = false)]
     meta: BTreeMap<String, String>,
-    /// The context of an earlier response for the same key, or `none`.
+    /// Causal context from a previous response for the same key, or `none`.
     #[schema(required = false)]
     context: String,
-    /// For `put` and `change`: how long the value lives from now on: a number of seconds, a
-    /// duration such as `1h`, or `none`.
+    /// For `put` and `change`: time to live, as a number of seconds, a duration such as `1h`, or
+    /// `none`.
     #[schema(required = false)]
     ttl: Ttl,
     /// Like `ttl`, but only if the operation creates the value.
     #[schema(required = false)]
     ttl_if_new: Ttl,
-    /// For `put`, `delete` and `change`: write only if this is still true of the key. It is `*` if
-    /// the key has a value, the `dot` of its only value, or the `context` of all that it has.
+    /// Precondition for `put`, `delete` and `change`: `*` (the key exists), the `dot` of its only
+    /// value, or the `context` of all its current values.
     #[schema(required = false)]
     if_match: String,
-    /// For `put` and `change`: write only if the key has no value. The member is `*`.
+    /// For `put` and `change`: set to `*` to write only if the key does not exist.
     #[schema(required = false)]
     if_none_match: String,
     /// For `change`: see `CounterOperation`.
@@ -81,7 +81,7 @@ struct BatchOperation {
     /// For `change`: see `MapOperation`.
     #[schema(required = false, schema_with = typed::fields)]
     update: (),
-    /// For `change`: an id for retries.
+    /// For `change`: operation id for deduplicating retries.
     #[schema(required = false, min_length = 1, max_length = 128)]
     op_id: String,
     /// For `change`: whether this is a retry.
@@ -98,7 +98,7 @@ enum BatchOperationKind {
     Change,
 }
 
-/// The results, in the order of the operations.
+/// Results in request order.
 #[derive(ToSchema)]
 struct BatchResults {
     results: Vec<BatchResult>,
@@ -107,52 +107,51 @@ struct BatchResults {
 /// The result of one operation.
 #[derive(ToSchema)]
 struct BatchResult {
-    /// The status that the same request has alone.
+    /// HTTP status of the equivalent standalone request.
     status: u16,
-    /// Covers exactly the values in this result, or the value that was put. `none` if the key that
-    /// was read has no value.
+    /// Causal context of the returned or written values. `none` if the key was not found.
     #[schema(required = false)]
     context: String,
     /// The values of the key.
     #[schema(required = false)]
     siblings: Vec<Sibling>,
-    /// For a counter, set or map: its kind.
+    /// CRDT type (counter, set or map).
     #[schema(required = false)]
     r#type: quorate_protocol::BucketKind,
-    /// For a counter, set or map: its value.
+    /// CRDT value.
     #[schema(required = false, schema_with = typed::any_value)]
     value: (),
-    /// For a counter, set or map: when it expires, in UTC. Absent if it does not.
+    /// CRDT expiry time in UTC. Absent without a TTL.
     #[schema(required = false, format = DateTime)]
     expires: String,
     /// The fencing token, for a write to a linearizable bucket.
     #[schema(required = false)]
     fencing_token: u64,
-    /// What went wrong.
+    /// Error details.
     #[schema(required = false)]
     error: ProblemDocument,
-    /// `one` if the response is that of a single replica.
+    /// `one` if the response came from a single replica.
     #[schema(required = false)]
     degraded: String,
-    /// How the operation was handled, if the client asked for it.
+    /// Execution trace, if requested.
     #[schema(required = false)]
     explain: Explanation,
 }
 
-/// Execute several operations
+/// Execute a batch
 ///
-/// The operations run at the same time, and each of them succeeds or fails alone. With `atomic`,
-/// they succeed or fail together, and a failure is the response to the whole request. A malformed
-/// batch is rejected as a whole. Each parameter applies to all operations that can use it, and is
-/// rejected if there is none. `timeout` is for the whole batch. An operation that has not begun by
-/// then has the error `batch-deadline-exceeded`.
+/// Operations run concurrently and succeed or fail independently. With `atomic`, they succeed or
+/// fail together, and any error is returned for the whole request. A malformed batch is rejected
+/// entirely. Each parameter applies to all operations that support it, and is rejected if none
+/// does. `timeout` covers the whole batch; operations not started by then fail with
+/// `batch-deadline-exceeded`.
 #[utoipa::path(
     post,
     path = "/v1/batch",
     params(parameters::Batch),
     request_body = Batch,
     responses(
-        (status = 200, description = "A result for each operation.", body = BatchResults),
+        (status = 200, description = "One result per operation.", body = BatchResults),
         problems::ExecuteBatch,
     ),
 )]

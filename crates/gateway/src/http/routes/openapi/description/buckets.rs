@@ -6,36 +6,33 @@ use utoipa::ToSchema;
 use super::parameters::{BucketConditions, BucketPath, Ttl};
 use super::problems;
 
-/// Every bucket that was created or written to.
+/// All explicitly or implicitly created buckets.
 #[derive(ToSchema)]
 struct BucketList {
     /// Sorted by name.
     buckets: Vec<BucketDocument<'static>>,
 }
 
-/// The properties to set. All others stay as they are, or have the defaults of the cluster.
+/// Properties to set. Omitted properties keep their current values or use cluster defaults.
 #[derive(ToSchema)]
 struct BucketProperties {
-    /// The data type of its values. Fixed at creation.
+    /// Value data type. Fixed at creation.
     #[schema(required = false)]
     kind: BucketKind,
     /// The consistency model. Fixed at creation.
     #[schema(required = false)]
     consistency: Consistency,
-    /// The separator after the group in each key, for example `/`. Empty for no groups. Fixed at
-    /// creation.
+    /// Separator that ends the group prefix of a key, such as `/`. Empty disables key groups. Fixed
+    /// at creation.
     #[schema(required = false, max_length = 16)]
     group_by: String,
-    /// The name of the keyspace. The first bucket with a name creates that set. Fixed at
-    /// creation.
+    /// Keyspace name. The keyspace is created on first use. Fixed at creation.
     #[schema(required = false, min_length = 1, max_length = 63)]
     keyspace: String,
-    /// The number of replicas in each region. After the creation, only `quorate keyspace alter`
-    /// changes it.
+    /// Replication factor per region. Use `quorate keyspace alter` to change it after creation.
     #[schema(required = false, minimum = 1)]
     n: u8,
-    /// The regions that have replicas. After the creation, only `quorate keyspace alter` changes
-    /// them.
+    /// Regions that store replicas. Use `quorate keyspace alter` to change them after creation.
     #[schema(required = false)]
     regions: Vec<String>,
     /// The number of replicas that must respond to a read.
@@ -44,17 +41,16 @@ struct BucketProperties {
     /// The number of replicas that must accept a write.
     #[schema(required = false)]
     w: Quorum,
-    /// The number of primaries that must be among the replicas that respond to a read.
+    /// Minimum number of primaries in the read quorum.
     #[schema(required = false)]
     pr: OptionalQuorum,
-    /// The number of primaries that must be among the replicas that accept a write.
+    /// Minimum number of primaries in the write quorum.
     #[schema(required = false)]
     pw: OptionalQuorum,
     /// The number of replicas that must have synced a write to disk.
     #[schema(required = false)]
     dw: OptionalQuorum,
-    /// The time to live of values that are put or created without one: a number of seconds, a
-    /// duration such as `12h`, or `none`.
+    /// Default time to live: a number of seconds, a duration such as `12h`, or `none`.
     #[schema(required = false)]
     ttl: Ttl,
     /// The maximum number of siblings that a key may have after a put.
@@ -63,19 +59,19 @@ struct BucketProperties {
     /// Whether fallbacks may replace unreachable primaries (sloppy quorum).
     #[schema(required = false)]
     sloppy: bool,
-    /// Whether conditions hold within a region, and not in the whole cluster.
+    /// Whether write conditions are enforced per region instead of cluster-wide.
     #[schema(required = false)]
     local_conditions: bool,
 }
 
-/// List the buckets
+/// List buckets
 #[utoipa::path(
     get,
     path = "/v1/buckets",
     responses(
         (
             status = 200,
-            description = "Every bucket that was created or written to, by name.",
+            description = "All explicitly or implicitly created buckets, sorted by name.",
             body = BucketList,
         ),
         problems::ListBuckets,
@@ -83,26 +79,26 @@ struct BucketProperties {
 )]
 pub(super) fn list_buckets() {}
 
-/// Get the properties of a bucket
+/// Get bucket properties
 #[utoipa::path(
     get,
     path = "/v1/buckets/{bucket}",
     params(BucketPath),
     responses(
-        (status = 200, description = "Its properties.", body = BucketDocument<'static>),
+        (status = 200, description = "The bucket properties.", body = BucketDocument<'static>),
         problems::GetBucket,
     ),
 )]
 pub(super) fn get_bucket() {}
 
-/// Create a bucket, or change its properties
+/// Create or update a bucket
 #[utoipa::path(
     put,
     path = "/v1/buckets/{bucket}",
     params(BucketPath, BucketConditions),
     request_body = BucketProperties,
     responses(
-        (status = 200, description = "Its properties now.", body = BucketDocument<'static>),
+        (status = 200, description = "The updated bucket.", body = BucketDocument<'static>),
         problems::PutBucket,
     ),
 )]
@@ -110,16 +106,16 @@ pub(super) fn put_bucket() {}
 
 /// Drop a bucket
 ///
-/// This deletes the bucket and everything in it.
+/// Deletes the bucket and all its data.
 #[utoipa::path(
     delete,
     path = "/v1/buckets/{bucket}",
     params(
         BucketPath,
-        ("confirm" = String, Query, description = "The bucket's name again."),
+        ("confirm" = String, Query, description = "The bucket name, as confirmation."),
     ),
     responses(
-        (status = 204, description = "The bucket is dropped."),
+        (status = 204, description = "Bucket dropped."),
         problems::DropBucket,
     ),
 )]

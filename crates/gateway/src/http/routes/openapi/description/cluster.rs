@@ -9,69 +9,69 @@ use super::problems;
 use crate::http::routes::repair::RepairedPartition;
 use crate::shared::backend::Experiment;
 
-/// Which node holds which partitions.
+/// Assignment of partitions to nodes.
 #[derive(ToSchema)]
 struct Layout {
-    /// Its version, from 1.
+    /// Layout version, starting at 1.
     version: u64,
-    /// The feature level of the cluster. It says which versions of Quorate can join it.
+    /// Cluster feature level, which determines the Quorate versions that can join.
     feature_level: u32,
-    /// The cluster's id, in 32 hexadecimal digits.
+    /// Cluster id (32 hex digits).
     cluster: String,
     /// The number of partitions.
     partitions: u16,
-    /// The number of replicas in each region for which the lists are balanced.
+    /// Per-region replication factor for which the preference lists are balanced.
     replicas: u8,
     /// The nodes, sorted by id.
     nodes: Vec<LayoutNode>,
-    /// For each region, the ids of the nodes that hold each partition, in the order of preference.
+    /// Preference list (node ids) of each partition, per region.
     replica_lists: BTreeMap<String, Vec<Vec<String>>>,
-    /// The regions that have nodes, the oldest first.
+    /// Regions with nodes, oldest first.
     regions_by_age: Vec<String>,
-    /// The replication of each keyspace that was altered, by the id of the set.
+    /// Replication settings of altered keyspaces, by keyspace id.
     altered_sets: BTreeMap<String, Replication>,
 }
 
-/// Where the copies of a keyspace are.
+/// Keyspace replication settings.
 #[derive(ToSchema)]
 struct Replication {
-    /// The number of copies in each region.
+    /// Replication factor per region.
     n: u8,
     /// The regions. `null` means all regions.
     regions: Option<Vec<String>>,
-    /// The home region, which has the write owners. `null` if no region of the set has nodes.
+    /// Home region, which hosts the write owners. `null` if none of the regions has nodes.
     home: Option<String>,
 }
 
 /// A node in a layout.
 #[derive(ToSchema)]
 struct LayoutNode {
-    /// Its id, in 16 hexadecimal digits.
+    /// Node id (16 hex digits).
     id: String,
-    /// Its name.
+    /// Node name.
     name: String,
-    /// Its region.
+    /// Region name.
     region: String,
-    /// Its zone.
+    /// Zone name.
     zone: String,
-    /// Its capacity relative to the others.
+    /// Relative capacity.
     weight: u32,
-    /// The address at which nodes and clients reach it, `host:port`.
+    /// QUIC address for peers and clients (`host:port`).
     quic: String,
-    /// Its HTTP address, `host:port`.
+    /// HTTP address (`host:port`).
     http: String,
-    /// The machine on which it runs. Absent if no other node does.
+    /// Machine name. Absent on single-node machines.
     machine: Option<String>,
 }
 
-/// Get an overview of the cluster
+/// Get cluster status
 #[utoipa::path(
     get,
     path = "/v1/cluster",
     responses(
         (
             status = 200,
-            description = "The nodes, their status, and current problems.",
+            description = "Node status and health warnings.",
             body = Overview,
         ),
         problems::GetStatus,
@@ -84,38 +84,38 @@ pub(super) fn get_cluster() {}
     get,
     path = "/v1/cluster/layout",
     responses(
-        (status = 200, description = "The latest layout that the node knows.", body = Layout),
+        (status = 200, description = "The latest layout known to this node.", body = Layout),
         problems::GetStatus,
     ),
 )]
 pub(super) fn get_layout() {}
 
-/// Get the plan of the next layout
+/// Get the layout plan
 ///
-/// The plan has the staged changes, and how much data they would move. They are staged and applied
-/// on the command line.
+/// Returns the staged changes and how much data they would move. Use the CLI to stage and apply
+/// changes.
 #[utoipa::path(
     get,
     path = "/v1/cluster/plan",
     responses(
-        (status = 200, description = "The plan.", body = LayoutPlan),
+        (status = 200, description = "The layout plan.", body = LayoutPlan),
         problems::GetPlan,
     ),
 )]
 pub(super) fn get_layout_plan() {}
 
-/// Get the progress of a layout change
+/// Get layout change progress
 #[utoipa::path(
     get,
     path = "/v1/cluster/progress",
     responses(
-        (status = 200, description = "The latest change.", body = LayoutProgress),
+        (status = 200, description = "Layout change progress.", body = LayoutProgress),
         problems::GetStatus,
     ),
 )]
 pub(super) fn get_layout_progress() {}
 
-/// Get the experiment under way
+/// Get the current experiment
 #[utoipa::path(
     get,
     path = "/v1/cluster/experiment",
@@ -126,16 +126,16 @@ pub(super) fn get_layout_progress() {}
 )]
 pub(super) fn get_experiment() {}
 
-/// Begin an experiment
+/// Start an experiment
 ///
-/// Only a cluster of `quorate dev` can do this. It stops the nodes in the request, starts all
-/// others, and cuts off the regions. Cutting off a region needs `quorate dev --latency`.
+/// Available only in a `quorate dev` cluster. Stops the listed nodes, starts all others, and
+/// isolates the listed regions. Isolating a region requires `quorate dev --latency`.
 #[utoipa::path(
     put,
     path = "/v1/cluster/experiment",
     request_body = Experiment,
     responses(
-        (status = 200, description = "The experiment is under way.", body = Experiment),
+        (status = 200, description = "Experiment started.", body = Experiment),
         problems::PutExperiment,
     ),
 )]
@@ -143,12 +143,12 @@ pub(super) fn put_experiment() {}
 
 /// Repair partitions
 ///
-/// All replicas of a partition compare their data now. Without `partition`, all partitions are
-/// repaired one after the other, and the response is a stream with a line for each.
+/// Runs anti-entropy between all replicas of a partition. Without `partition`, repairs all
+/// partitions sequentially and streams one line per partition.
 #[utoipa::path(
     post,
     path = "/v1/cluster/repair",
-    params(("partition" = inline(Option<u16>), Query, description = "The partition's number.")),
+    params(("partition" = inline(Option<u16>), Query, description = "Partition number.")),
     responses(
         (
             status = 200,
@@ -160,9 +160,9 @@ pub(super) fn put_experiment() {}
 )]
 pub(super) fn repair() {}
 
-/// Get the metrics of the node
+/// Get node metrics
 ///
-/// They are in the text format of Prometheus, or in OpenMetrics if `Accept` asks for it.
+/// Returns the Prometheus text format, or OpenMetrics if requested with `Accept`.
 #[utoipa::path(
     get,
     path = "/metrics",

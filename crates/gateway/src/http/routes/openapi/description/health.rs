@@ -2,28 +2,28 @@
 
 use super::{PATH, problems};
 
-/// Check whether the process is alive
+/// Liveness check
 #[utoipa::path(
     get,
     path = "/healthz",
     security(),
-    responses((status = 200, description = "It is.", body = String)),
+    responses((status = 200, description = "The process is alive.", body = String)),
 )]
 pub(super) fn get_health() {}
 
-/// Check whether the node can serve requests
+/// Readiness check
 ///
-/// It can if it responds to reads, reaches a majority of the nodes in its region, and its disk
-/// works.
+/// A node is ready if it serves reads, reaches a majority of the nodes in its region, and has a
+/// working disk.
 #[utoipa::path(
     get,
     path = "/readyz",
     security(),
-    responses((status = 200, description = "It can.", body = String), problems::GetReadiness),
+    responses((status = 200, description = "Ready.", body = String), problems::GetReadiness),
 )]
 pub(super) fn get_readiness() {}
 
-/// Get this document
+/// Get the OpenAPI document
 #[utoipa::path(
     get,
     path = PATH,

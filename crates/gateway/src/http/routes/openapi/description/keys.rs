@@ -14,19 +14,19 @@ use super::{problems, typed};
 #[schema(value_type = String, format = Binary)]
 struct ValueBytes(Vec<u8>);
 
-/// The values of a key that were written without knowing of each other.
+/// Concurrently written values of a key.
 #[derive(ToSchema)]
 struct Siblings {
-    /// Covers exactly these values. A put with it replaces all of them.
+    /// Causal context covering all siblings. A put with this context replaces them.
     context: String,
     /// At least two values.
     siblings: Vec<Sibling>,
-    /// How the request was handled, if the client asked for it.
+    /// Execution trace, if requested.
     #[schema(required = false)]
     explain: Explanation,
 }
 
-/// One of several values.
+/// A sibling value.
 #[derive(ToSchema)]
 pub(super) struct Sibling {
     /// The value, if it is text.
@@ -35,22 +35,21 @@ pub(super) struct Sibling {
     /// The value in base64, if it is not text.
     #[schema(required = false, content_encoding = "base64")]
     value_base64: String,
-    /// The content type with which it was stored.
+    /// Stored content type.
     content_type: Option<String>,
-    /// The metadata with which it was stored.
+    /// User metadata.
     meta: BTreeMap<String, String>,
-    /// The id of the write that stored it.
+    /// Id of the write that created this value.
     dot: String,
-    /// When it expires, in UTC. Absent if it does not.
+    /// Expiry time in UTC. Absent without a TTL.
     #[schema(required = false, format = DateTime)]
     expires: String,
 }
 
 /// Get a key
 ///
-/// The response has status `200` if the key has one value, and `300` if it has siblings. With
-/// `Accept: text/event-stream` and without parameters, the response is a watch: a stream of the
-/// events `value`, `absent`, `ready` and `problem`.
+/// Returns `200` for a single value and `300` for siblings. With `Accept: text/event-stream` and no
+/// parameters, watches the key and streams `value`, `absent`, `ready` and `problem` events.
 #[utoipa::path(
     get,
     path = "/v1/buckets/{bucket}/keys/{key}",
@@ -58,18 +57,18 @@ pub(super) struct Sibling {
     responses(
         (
             status = 200,
-            description = "The value, with its content type. Its metadata is in headers \
-                           `Quorate-Meta-NAME`.",
+            description = "The value with its stored content type. Metadata is returned in \
+                 `Quorate-Meta-NAME` headers.",
             content((inline(ValueBytes) = "application/octet-stream"), ("*/*")),
             headers(
-                ("Quorate-Context", description = "Covers exactly this value."),
-                ("ETag", description = "Identifies this value, for conditions."),
-                ("Quorate-Expires", description = "When the value expires, if it does."),
-                ("Quorate-Missing-Meta", description = "How many metadata entries are left out."),
+                ("Quorate-Context", description = "Causal context of this value."),
+                ("ETag", description = "Entity tag for conditional requests."),
+                ("Quorate-Expires", description = "Expiry time, if the value has a TTL."),
+                ("Quorate-Missing-Meta", description = "Number of omitted metadata entries."),
             ),
             links(("replace" = (
                 operation_id = "put_key",
-                description = "Replaces what was read.",
+                description = "Causal context for overwriting the value.",
                 parameters(
                     ("bucket" = "$request.path.bucket"),
                     ("key" = "$request.path.key"),
@@ -79,13 +78,13 @@ pub(super) struct Sibling {
         ),
         (
             status = 206,
-            description = "The part of the value that `Range` asks for.",
+            description = "The requested byte range.",
             content((inline(ValueBytes) = "application/octet-stream"), ("*/*")),
             headers(
-                ("Quorate-Context", description = "Covers exactly this value."),
-                ("Content-Range", description = "Which part this is, and the size of the value."),
-                ("ETag", description = "Identifies this value."),
-                ("Quorate-Expires", description = "When the value expires, if it does."),
+                ("Quorate-Context", description = "Causal context of this value."),
+                ("Content-Range", description = "Returned byte range and total value size."),
+                ("ETag", description = "Entity tag of the value."),
+                ("Quorate-Expires", description = "Expiry time, if the value has a TTL."),
             ),
         ),
         (
@@ -93,12 +92,12 @@ pub(super) struct Sibling {
             description = "The siblings, as JSON or as `multipart/mixed`.",
             content((Siblings = "application/json"), ("multipart/mixed")),
             headers(
-                ("Quorate-Context", description = "Covers exactly these values."),
-                ("Quorate-Siblings", description = "How many values there are."),
+                ("Quorate-Context", description = "Causal context covering all siblings."),
+                ("Quorate-Siblings", description = "Number of siblings."),
             ),
             links(("replace" = (
                 operation_id = "put_key",
-                description = "Replaces what was read.",
+                description = "Causal context for overwriting the value.",
                 parameters(
                     ("bucket" = "$request.path.bucket"),
                     ("key" = "$request.path.key"),
@@ -108,11 +107,11 @@ pub(super) struct Sibling {
         ),
         (
             status = 304,
-            description = "The client has the only value already.",
+            description = "Not modified.",
             headers(
-                ("Quorate-Context", description = "Covers exactly this value."),
-                ("ETag", description = "Identifies this value."),
-                ("Quorate-Expires", description = "When the value expires, if it does."),
+                ("Quorate-Context", description = "Causal context of this value."),
+                ("ETag", description = "Entity tag of the value."),
+                ("Quorate-Expires", description = "Expiry time, if the value has a TTL."),
             ),
         ),
         problems::GetKey,
@@ -122,9 +121,9 @@ pub(super) fn get_key() {}
 
 /// Put a value
 ///
-/// With a context, the value replaces exactly what the context covers. Without one, it replaces the
-/// values that the coordinating replica has. Its content type and all headers `Quorate-Meta-NAME`
-/// are stored with it. A context cannot be combined with `If-Match: *`.
+/// Replaces the values covered by the context or, without a context, the values on the coordinating
+/// replica. The content type and all `Quorate-Meta-NAME` headers are stored with the value. A
+/// context cannot be combined with `If-Match: *`.
 #[utoipa::path(
     put,
     path = "/v1/buckets/{bucket}/keys/{key}",
@@ -132,28 +131,27 @@ pub(super) fn get_key() {}
         BucketPath, KeyPath, parameters::Put, ContextHeader, WriteConditions, SessionHeader,
     ),
     request_body(
-        description = "The value. Any other `Content-Type` is accepted too, and is stored with the \
-                       value.",
+        description = "The value. Any `Content-Type` is accepted and stored with it.",
         // The second type has no schema. So generated clients in TypeScript accept any body.
         content((inline(ValueBytes) = "application/octet-stream"), ("text/plain")),
     ),
     responses(
         (
             status = 204,
-            description = "The value is stored.",
-            headers(("Quorate-Context", description = "Covers only this write.")),
+            description = "Value stored.",
+            headers(("Quorate-Context", description = "Causal context covering only this write.")),
         ),
         (
             status = 200,
-            description = "With `return_body=true`: the value is stored, and this is what the key \
-                           has now. Several values are returned as by a get.",
+            description = "Value stored (`return_body=true`). Returns the current value or \
+                siblings in the same format as a get.",
             content((inline(ValueBytes) = "application/octet-stream"), ("*/*")),
             headers(
-                ("Quorate-Context", description = "Covers exactly these values."),
-                ("Quorate-Siblings", description = "How many values there are, if several."),
-                ("ETag", description = "Identifies the value, if there is one."),
-                ("Quorate-Expires", description = "When the value expires, if it does."),
-                ("Quorate-Missing-Meta", description = "How many metadata entries are left out."),
+                ("Quorate-Context", description = "Causal context covering all siblings."),
+                ("Quorate-Siblings", description = "Number of siblings, if any."),
+                ("ETag", description = "Entity tag, if the key has a single value."),
+                ("Quorate-Expires", description = "Expiry time, if the value has a TTL."),
+                ("Quorate-Missing-Meta", description = "Number of omitted metadata entries."),
             ),
         ),
         problems::PutKey,
@@ -163,8 +161,8 @@ pub(super) fn put_key() {}
 
 /// Delete a key
 ///
-/// With a context, this deletes the values that the context covers. Without one, it deletes what a
-/// read returns.
+/// Deletes the values covered by the context. Without a context, reads the key and deletes the
+/// values found.
 #[utoipa::path(
     delete,
     path = "/v1/buckets/{bucket}/keys/{key}",
@@ -172,21 +170,21 @@ pub(super) fn put_key() {}
         BucketPath, KeyPath, parameters::Delete, ContextHeader, WriteConditions, SessionHeader,
     ),
     responses(
-        (status = 204, description = "The values are deleted, or there were none."),
+        (status = 204, description = "The values were deleted, or the key did not exist."),
         problems::DeleteKey,
     ),
 )]
 pub(super) fn delete_key() {}
 
-/// Set the time to live of a value
+/// Set a TTL
 ///
-/// This changes when a value of any kind expires, and leaves the value as it is. `ttl` is required.
+/// Updates the expiry time without modifying the value, in any bucket kind. `ttl` is required.
 #[utoipa::path(
     put,
     path = "/v1/buckets/{bucket}/ttl/{key}",
     params(BucketPath, KeyPath, parameters::Expire, SessionHeader),
     responses(
-        (status = 204, description = "The time to live is set."),
+        (status = 204, description = "TTL updated."),
         problems::SetTtl,
     ),
 )]
@@ -198,42 +196,41 @@ struct KeyPage {
     /// The keys, in order. Absent with `values=true`.
     #[schema(required = false)]
     keys: Vec<String>,
-    /// With `values=true`: the keys, and what they hold.
+    /// Keys and their values, with `values=true`.
     #[schema(required = false)]
     items: Vec<Item>,
-    /// The `after` of the next page. `null` on the last page.
+    /// Cursor to pass as `after` for the next page. `null` on the last page.
     #[schema(required = true)]
     next: Option<String>,
 }
 
-/// A key, and what it holds.
+/// A key and its values.
 #[derive(ToSchema)]
 struct Item {
     /// The key.
     key: String,
-    /// Covers exactly what was read. A put or delete with it replaces that.
+    /// Causal context for overwriting or deleting the returned values.
     context: String,
     /// The values. Absent for a counter, set or map.
     #[schema(required = false)]
     siblings: Vec<Sibling>,
-    /// For a counter, set or map: its kind.
+    /// CRDT type (counter, set or map).
     #[schema(required = false)]
     r#type: quorate_protocol::BucketKind,
-    /// For a counter, set or map: its value.
+    /// CRDT value.
     #[schema(required = false, schema_with = typed::any_value)]
     value: (),
-    /// For a counter, set or map: when it expires, in UTC. Absent if it does not.
+    /// CRDT expiry time in UTC. Absent without a TTL.
     #[schema(required = false, format = DateTime)]
     expires: String,
 }
 
-/// List the keys of a bucket
+/// List keys
 ///
-/// The keys are sorted by their bytes. With `values=true`, the response has their values, too. With
-/// `Accept: application/x-ndjson`, the response is a stream with a line for each key:
-/// `{"key": "…"}`, or an item. If its last line is `{"error": …}`, keys are missing. With
-/// `Accept: text/event-stream`, the response is a watch of up to 10,000 keys, as for a get. A watch
-/// has only the parameter `prefix`.
+/// Returns keys in byte order, with their values if `values=true`. With `Accept:
+/// application/x-ndjson`, streams one line per key: `{"key": "…"}` or an item. A final `{"error":
+/// …}` line means that the listing is incomplete. With `Accept: text/event-stream`, watches up to
+/// 10,000 keys, with the same events as a get. Watches accept only `prefix`.
 #[utoipa::path(
     get,
     path = "/v1/buckets/{bucket}/keys",

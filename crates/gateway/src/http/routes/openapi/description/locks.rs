@@ -5,9 +5,9 @@ use super::problems;
 
 /// Acquire a lock
 ///
-/// The bucket must be linearizable. Status `423` names the `holder`. With `wait`, the client joins
-/// a FIFO queue, and repeats the same request immediately after each `423` to keep its position.
-/// The lease counts from before the client sent the successful request.
+/// Requires a linearizable bucket. A `423` response includes the `holder`. With `wait`, the client
+/// joins a FIFO queue and must retry immediately after each `423` to keep its position. Clients
+/// should measure the lease from just before sending the successful request.
 #[utoipa::path(
     post,
     path = "/v1/buckets/{bucket}/locks/{key}",
@@ -15,9 +15,10 @@ use super::problems;
     responses(
         (
             status = 204,
-            description = "The client holds the lock.",
+            description = "Lock acquired.",
             headers(
-                ("Quorate-Fencing-Token", description = "Greater than that of earlier holders."),
+                ("Quorate-Fencing-Token", description = "Fencing token, greater than that of any \
+                    previous holder."),
             ),
         ),
         problems::AcquireLock,
@@ -25,14 +26,14 @@ use super::problems;
 )]
 pub(super) fn acquire_lock() {}
 
-/// Renew the lease of a lock
+/// Renew a lock lease
 ///
 /// Status `409` means that the client has lost the lock.
 #[utoipa::path(
     put,
     path = "/v1/buckets/{bucket}/locks/{key}",
     params(BucketPath, KeyPath, parameters::Renew),
-    responses((status = 204, description = "The lease has restarted."), problems::UpdateLock),
+    responses((status = 204, description = "Lease renewed."), problems::UpdateLock),
 )]
 pub(super) fn renew_lock() {}
 
@@ -43,6 +44,7 @@ pub(super) fn renew_lock() {}
     delete,
     path = "/v1/buckets/{bucket}/locks/{key}",
     params(BucketPath, KeyPath, parameters::Release),
-    responses((status = 204, description = "The client is removed."), problems::UpdateLock),
+    responses((status = 204, description = "Lock released, or waiter removed from the \
+        queue."), problems::UpdateLock),
 )]
 pub(super) fn release_lock() {}

@@ -55,43 +55,39 @@ const HEADERS: [(&str, Option<&str>, &str); 5] = [
     (
         "Quorate-Request-Id",
         None,
-        "The id by which the request is found in the logs of the nodes.",
+        "Request ID for correlation with node logs.",
     ),
     (
         "Quorate-Session",
         Some("Quorate-Session"),
-        "The session's new token, for the next request on the same key.",
+        "Updated session token for the next request on the same key.",
     ),
     (
         "Quorate-Explain",
         Some("explain"),
-        "How the request was handled, as JSON. It is shortened if it is too long for a header.",
+        "Execution trace as JSON, truncated to fit the header.",
     ),
     (
         "Quorate-Degraded",
         Some("degraded"),
-        "`one` if the response is that of a single replica.",
+        "`one` if the response came from a single replica.",
     ),
     (
         FENCING_TOKEN,
         // All requests for keys have this parameter, and listings do not.
         Some("degraded"),
-        "For a write to a linearizable bucket: a number that is greater than that of each earlier \
-         write to the key.",
+        "Fencing token for a write to a linearizable bucket. Strictly increasing per key.",
     ),
 ];
 
-const DESCRIPTION: &str = "\
-Any node responds to these requests.
-
-- Errors are problem documents (RFC 9457). Their `type` is stable, so programs can rely on it.
-- Status `500` means a defect in Quorate. No operation lists it.
-- An input has its effect, or is rejected. This holds for parameters, bodies and their members,
-  conditions, ranges, and all headers `Quorate-…`. `null` and repeated inputs are rejected, too.
-- A client can choose the `Quorate-Request-Id` of a response: it sends the same header. Nodes also
-  read `traceparent` (W3C Trace Context).
-- The defaults of the quorums, `sloppy` and `ttl` are properties of the bucket.
-- Every `GET` also exists as `HEAD`, which is answered without the body.";
+const DESCRIPTION: &str = "Any node can serve any request.\n\n- Errors are problem documents (RFC \
+    9457) with a stable, machine-readable `type`.\n- Status `500` indicates a bug in Quorate and \
+    is not listed per operation.\n- Unsupported input is rejected, never ignored. This applies to \
+     parameters, bodies, fields,\n  conditions, ranges and all `Quorate-…` headers. `null` and \
+     duplicate inputs are also rejected.\n- Clients can supply their own `Quorate-Request-Id`, \
+     which the response echoes. Nodes also\n  accept `traceparent` (W3C Trace Context).\n- \
+     Quorums, `sloppy` and `ttl` default to the bucket properties.\n- Every `GET` route also \
+     supports `HEAD`.";
 
 #[derive(OpenApi)]
 #[openapi(
@@ -155,8 +151,8 @@ Any node responds to these requests.
         (name = "typed", description = "Counters, sets and maps"),
         (name = "locks", description = "Locks"),
         (name = "buckets", description = "Buckets"),
-        (name = "cluster", description = "The cluster"),
-        (name = "health", description = "Health, and this document"),
+        (name = "cluster", description = "Cluster"),
+        (name = "health", description = "Health checks and OpenAPI"),
     ),
     // A node that needs no token accepts requests without one.
     security((), ("token" = [])),

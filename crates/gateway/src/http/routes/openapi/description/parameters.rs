@@ -11,7 +11,7 @@ use crate::http::request::params::{self, Operation, ParamName};
 #[derive(IntoParams)]
 #[into_params(parameter_in = Path)]
 pub(super) struct BucketPath {
-    /// The bucket's name: 1 to 128 bytes of UTF-8.
+    /// Bucket name: 1 to 128 bytes of UTF-8.
     #[param(min_length = 1, max_length = 128)]
     bucket: String,
 }
@@ -20,7 +20,7 @@ pub(super) struct BucketPath {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Path)]
 pub(super) struct KeyPath {
-    /// The key: 1 to 1,024 bytes of UTF-8. It may contain slashes, encoded as `%2F` or not.
+    /// Key: 1 to 1,024 bytes of UTF-8. Slashes may be literal or encoded as `%2F`.
     #[param(min_length = 1, max_length = 1024)]
     key: String,
 }
@@ -29,8 +29,8 @@ pub(super) struct KeyPath {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(super) struct SessionHeader {
-    /// Begins a session with `new`, or continues it with the token of an earlier response for the
-    /// same key. Separate several tokens with commas.
+    /// `new` to start a session, or the token from a previous response for the same key. Separate
+    /// multiple tokens with commas.
     #[param(rename = "Quorate-Session", required = false, example = "new")]
     session: String,
 }
@@ -39,8 +39,8 @@ pub(super) struct SessionHeader {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(super) struct ContextHeader {
-    /// The context of an earlier response for the same key. The write replaces or deletes exactly
-    /// the values that this response had. With `none`, it replaces nothing.
+    /// Causal context from a previous response for the same key. The write replaces or deletes
+    /// exactly the values in that response. With `none`, it replaces nothing.
     #[param(rename = "Quorate-Context", required = false)]
     context: String,
 }
@@ -49,12 +49,10 @@ pub(super) struct ContextHeader {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(super) struct ReadConditions {
-    /// The `ETag` of a value that the client has. If it is still the only value, the response is
-    /// `304`.
+    /// `ETag` of a cached value. Returns `304` if it is still the only value.
     #[param(rename = "If-None-Match", required = false)]
     if_none_match: String,
-    /// Return the value only if it has this `ETag`, or with `*`, if there is one. Otherwise the
-    /// response is `412`.
+    /// Return the value only if its `ETag` matches (`*` matches any value); otherwise `412`.
     #[param(rename = "If-Match", required = false)]
     if_match: String,
 }
@@ -63,7 +61,7 @@ pub(super) struct ReadConditions {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(super) struct ValueRange {
-    /// The part of the value to return, such as `bytes=0-99`.
+    /// Byte range to return, such as `bytes=0-99`.
     #[param(rename = "Range", required = false, example = "bytes=0-99")]
     range: String,
     /// Use `Range` only if the value still has this `ETag`. Otherwise the whole value is returned.
@@ -75,10 +73,10 @@ pub(super) struct ValueRange {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(super) struct WriteConditions {
-    /// Write only if the key has exactly the value with this `ETag`, or with `*`, if it has any.
+    /// Write only if the key's only value has this `ETag`. `*` matches any existing key.
     #[param(rename = "If-Match", required = false, example = "*")]
     if_match: String,
-    /// Write only if the key does not exist. The value is `*`.
+    /// Set to `*` to write only if the key does not exist.
     #[param(rename = "If-None-Match", required = false, example = "*")]
     if_none_match: String,
 }
@@ -87,10 +85,10 @@ pub(super) struct WriteConditions {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(super) struct BucketConditions {
-    /// Change the bucket only if it exists. The value is `*`.
+    /// Set to `*` to update the bucket only if it exists.
     #[param(rename = "If-Match", required = false, example = "*")]
     if_match: String,
-    /// Create the bucket only if it is new. The value is `*`.
+    /// Set to `*` to create the bucket only if it does not exist.
     #[param(rename = "If-None-Match", required = false, example = "*")]
     if_none_match: String,
 }
@@ -141,7 +139,7 @@ impl PartialSchema for Ttl {
             .minimum(Some(1));
         OneOfBuilder::new()
             .description(Some(
-                "How long a value lives: a number of seconds, a duration such as `12h`, or `none`.",
+                "Time to live: a number of seconds, a duration such as `12h`, or `none`.",
             ))
             .item(seconds)
             .item(text)
@@ -162,109 +160,105 @@ fn describe(name: ParamName) -> (RefOr<Schema>, &'static str) {
     match name {
         ParamName::R => (
             quorum(),
-            "How many replicas must respond to a read. A write takes it only if it begins with a \
-             read: if it has a condition or a bound, removes something without a context, only \
-             sets a time to live, or is a put with `ttl_if_new`.",
+            "Read quorum. Valid on a write only if it reads first: conditional writes, bounded \
+             increments, removals without a context, TTL updates, and puts with `ttl_if_new`.",
         ),
-        ParamName::W => (quorum(), "How many replicas must have stored the write."),
+        ParamName::W => (
+            quorum(),
+            "Write quorum: the number of replicas that must store the write.",
+        ),
         ParamName::Pr => (
             optional_quorum(),
-            "How many of the replicas for `r` must be primaries.",
+            "Minimum number of primaries in the read quorum.",
         ),
         ParamName::Pw => (
             optional_quorum(),
-            "How many of the replicas for `w` must be primaries.",
+            "Minimum number of primaries in the write quorum.",
         ),
         ParamName::Dw => (
             optional_quorum(),
-            "How many nodes must have synced the write to disk.",
+            "Durable write quorum: the number of nodes that must sync the write to disk.",
         ),
         ParamName::Timeout => (
             text(r"^([1-9][0-9]*|([1-9][0-9]*(s|m|ms))+)$"),
-            "How long the request may take: a number of seconds, or a duration such as `250ms`. \
-             Default `5s`, at most `5m`.",
+            "Request timeout: a number of seconds or a duration such as `250ms`. Default `5s`, \
+             maximum `5m`.",
         ),
         ParamName::Sloppy => (
             boolean(),
-            "Whether other nodes may replace unreachable primaries. A listing takes only `false`.",
+            "Allow fallback nodes to replace unreachable primaries. Listings accept only `false`.",
         ),
-        ParamName::ReturnBody => (
-            boolean(),
-            "Whether to return what the key has after the write.",
-        ),
-        ParamName::Explain => (boolean(), "Whether to explain how the request was handled."),
+        ParamName::ReturnBody => (boolean(), "Return the resulting value after the write."),
+        ParamName::Explain => (boolean(), "Include an execution trace in the response."),
         ParamName::Degraded => (
             text("^one$"),
-            "With `one`, a single replica is enough if the quorum cannot be had. A linearizable \
-             bucket raises this and weaker quorums to a majority.",
+            "Set to `one` to fall back to a single replica if the quorum is unavailable. \
+             Linearizable buckets always require a majority, regardless of this or \
+             weaker quorums.",
         ),
         ParamName::Ttl => (
             text(r"^(none|[1-9][0-9]*|([1-9][0-9]*(s|m|h|d))+)$"),
-            "How long the value lives from now on: a number of seconds, a duration such as `12h`, \
-             or `none`. It is from `1s` to `3650d`.",
+            "Time to live from now: a number of seconds, a duration such as `12h`, or `none`. \
+             Range: `1s` to `3650d`.",
         ),
         ParamName::TtlIfNew => (
             ttl(),
-            "Like `ttl`, but only if the request creates the value. A value that exists keeps its \
-             expiry time.",
+            "Like `ttl`, but applies only if the request creates the value. An existing value \
+             keeps its expiry time.",
         ),
         ParamName::Touch => (
             ttl(),
-            "Also keep the value for at least this time from now on. This needs the role `write`, \
-             and excludes `If-Match` and `Range`.",
+            "Extend the TTL to at least this duration. Requires the `write` role. Cannot be \
+             combined with `If-Match` or `Range`.",
         ),
         ParamName::Reservation => (
             of_type(Type::Integer)
                 .minimum(Some(0))
                 .maximum(Some(i32::MAX))
                 .into(),
-            "A random number, the same for a get and the conditional write after it. Other \
-             conditional writes of the key wait briefly between the two. Send it after a `412`. \
-             This needs the role `write`.",
+            "Random number shared by a get and the following conditional write. Competing \
+             conditional writes to the key are briefly delayed in between. Use it when retrying \
+             after a `412`. Requires the `write` role.",
         ),
-        ParamName::ExtendOnly => (
-            boolean(),
-            "Whether to change nothing if the value would expire earlier than before.",
-        ),
-        ParamName::Prefix => (part_of_key(), "List only keys that begin with this text."),
-        ParamName::Start => (part_of_key(), "List only this key and greater ones."),
-        ParamName::End => (part_of_key(), "List only keys less than this one."),
-        ParamName::Reverse => (boolean(), "Whether to begin with the greatest key."),
-        ParamName::Values => (boolean(), "Whether to return what the keys hold."),
+        ParamName::ExtendOnly => (boolean(), "Only extend the TTL; never shorten it."),
+        ParamName::Prefix => (part_of_key(), "List only keys with this prefix."),
+        ParamName::Start => (part_of_key(), "Start of the key range (inclusive)."),
+        ParamName::End => (part_of_key(), "End of the key range (exclusive)."),
+        ParamName::Reverse => (boolean(), "List keys in descending order."),
+        ParamName::Values => (boolean(), "Include values in the response."),
         ParamName::MaxBytes => (
             of_type(Type::Integer)
                 .minimum(Some(1))
                 .maximum(Some(4_194_304))
                 .into(),
-            "With `values=true`: the size at which a page ends, in bytes. A page has at least one \
-             key.",
+            "Page size limit in bytes, with `values=true`. A page contains at least one key.",
         ),
         ParamName::After => (
             of_type(Type::String).into(),
-            "List only keys after this one: the `next` of the previous page, or any key.",
+            "Pagination cursor (exclusive): `next` from the previous page, or any key.",
         ),
         ParamName::LockId => (
             text("^.{1,128}$"),
-            "A random id of up to 128 bytes. Use a new one for each acquisition, and keep it for \
-             retries, renewals and the release.",
+            "Random id of up to 128 bytes. Generate one per acquisition and reuse it for \
+             retries, renewals and release.",
         ),
         ParamName::Holder => (
             text("^.{1,128}$"),
-            "The name that other clients see as `holder`, of up to 128 bytes. Default: the `id`.",
+            "Name reported to other clients as `holder`, up to 128 bytes. Defaults to `id`.",
         ),
         ParamName::Lease => (
             text(r"^([1-9][0-9]*|([1-9][0-9]*(ms|s|m|h|d))+)$"),
-            "How long the client keeps the lock without a renewal: `1s` to `1d`. Default `15s`.",
+            "Lease duration: `1s` to `1d`. Default `15s`.",
         ),
         ParamName::Wait => (
             text(r"^([0-9]+|([0-9]+(ms|s|m|h|d))+)$"),
-            "The maximum wait in the queue. One request waits for at most `5s` and a third of the \
-             lease, and `timeout` applies to the attempts before and after. The default `0` is a \
-             try-lock, which does not join the queue.",
+            "Maximum time to wait in the queue, capped per request at `5s` and at one third of \
+             the lease. `timeout` applies to the attempts before and after the wait. The \
+             default `0` is a try-lock, which does not queue.",
         ),
         ParamName::Limit => (
             of_type(Type::Integer).minimum(Some(1)).into(),
-            "The maximum number of keys. A page has at most 10,000.",
+            "Maximum number of keys to return, up to 10,000 per page.",
         ),
     }
 }

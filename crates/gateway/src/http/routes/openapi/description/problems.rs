@@ -50,30 +50,29 @@ problems! {
     GetReadiness: 503;
 }
 
-/// What went wrong, and what to do about it, as in RFC 9457. Only `type`, `title`, `status` and
-/// `detail` are always present.
+/// Problem details (RFC 9457). Only `type`, `title`, `status` and `detail` are always present.
 #[derive(ToSchema)]
 #[schema(as = Problem)]
 pub(super) struct ProblemDocument {
-    /// The kind of problem.
+    /// Problem type.
     #[schema(schema_with = kinds)]
     r#type: String,
-    /// The kind of problem, for people.
+    /// Human-readable summary of the problem type.
     title: String,
     /// The HTTP status.
     status: u16,
-    /// What happened, and what to do.
+    /// Human-readable error message.
     detail: String,
-    /// After a write that timed out: whether it may take effect.
+    /// For a timed-out write: true if the outcome is unknown and the write may still take effect.
     #[schema(required = false)]
     may_have_written: bool,
-    /// How many replicas the request needs.
+    /// Number of replicas required.
     #[schema(required = false)]
     needed: u32,
-    /// How many replicas are reachable, or have responded.
+    /// Number of replicas that were reachable or responded.
     #[schema(required = false)]
     responded: u32,
-    /// Whether the time was up. If not, the quorum had become impossible.
+    /// True if the deadline expired; false if the quorum became unreachable before that.
     #[schema(required = false)]
     timed_out: bool,
     /// Why a quorum was missed: timed-out, node-lost, disks-full, bucket-dropped or rejected.
@@ -82,19 +81,19 @@ pub(super) struct ProblemDocument {
     /// The regions where replicas are missing.
     #[schema(required = false)]
     regions: Vec<RegionReplicas>,
-    /// The name of the lock's holder.
+    /// Name of the lock holder.
     #[schema(required = false)]
     holder: String,
-    /// The query parameter that is wrong.
+    /// The invalid query parameter.
     #[schema(required = false)]
     parameter: String,
-    /// The names that are valid instead.
+    /// Valid alternatives.
     #[schema(required = false)]
     valid: Vec<String>,
-    /// The valid name that was probably meant.
+    /// The closest valid name.
     #[schema(required = false)]
     nearest: String,
-    /// The place in the body that is wrong.
+    /// Path to the invalid field in the request body.
     #[schema(required = false)]
     at: String,
     /// The size that exceeds `limit`, in bytes.
@@ -103,16 +102,16 @@ pub(super) struct ProblemDocument {
     /// The number that exceeds `limit`.
     #[schema(required = false)]
     count: u64,
-    /// In a batch: the operation that is wrong, counted from 0.
+    /// Zero-based index of the invalid batch operation.
     #[schema(required = false)]
     index: u64,
     /// The limit that was exceeded.
     #[schema(required = false)]
     limit: u64,
-    /// The version of the layout that the node has.
+    /// The node's layout version.
     #[schema(required = false)]
     layout_version: u64,
-    /// How the request was handled, if the client asked for it.
+    /// Execution trace, if requested.
     #[schema(required = false)]
     explain: Explanation,
 }
@@ -121,7 +120,7 @@ fn kinds() -> Object {
     let urn = |kind: ProblemKind| format!("urn:quorate:problem:{}", kind.describe().1);
     ObjectBuilder::new()
         .schema_type(Type::String)
-        .description(Some("The kind of problem."))
+        .description(Some("Problem type."))
         .enum_values(Some(ProblemKind::ALL.iter().copied().map(urn)))
         .build()
 }
@@ -170,19 +169,19 @@ pub(super) fn responses() -> BTreeMap<String, RefOr<Response>> {
             StatusCode::UNAUTHORIZED => &[("WWW-Authenticate", "`Bearer`")],
             StatusCode::NOT_FOUND => &[(
                 "Quorate-Context",
-                "`none` if the key has no value. A put with it replaces nothing.",
+                "`none` if the key was not found. A put with this context overwrites nothing.",
             )],
             StatusCode::RANGE_NOT_SATISFIABLE => &[
-                ("Content-Range", "The size of the value."),
-                ("ETag", "Identifies this value."),
-                ("Quorate-Context", "Covers exactly this value."),
-                ("Quorate-Expires", "When the value expires, if it does."),
+                ("Content-Range", "Total value size."),
+                ("ETag", "Entity tag of the value."),
+                ("Quorate-Context", "Causal context of this value."),
+                ("Quorate-Expires", "Expiry time, if the value has a TTL."),
             ],
             StatusCode::TOO_MANY_REQUESTS
             | StatusCode::SERVICE_UNAVAILABLE
             | StatusCode::GATEWAY_TIMEOUT
             | StatusCode::INSUFFICIENT_STORAGE => {
-                &[("Retry-After", "The seconds after which to try again.")]
+                &[("Retry-After", "Seconds to wait before retrying.")]
             }
             _ => &[],
         };

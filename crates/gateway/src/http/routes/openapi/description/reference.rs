@@ -18,7 +18,7 @@ pub(crate) fn render(document: &Json) -> Vec<(&'static str, String)> {
     let mut pages = vec![
         ("http.md", requests),
         ("http-data.md", introduction("keys and buckets")),
-        ("http-cluster.md", introduction("the cluster")),
+        ("http-cluster.md", introduction("cluster")),
         ("http-layouts.md", introduction("layouts")),
         ("http-locks.md", locks),
     ];
@@ -46,8 +46,8 @@ pub(crate) fn render(document: &Json) -> Vec<(&'static str, String)> {
 
 fn introduction(topic: &str) -> String {
     format!(
-        "# HTTP documents about {topic}\n\n\
-         This page is generated. It lists JSON documents of the [HTTP reference](http.md).\n"
+        "# HTTP schemas: {topic}\n\nThis generated page lists JSON schemas used in the [HTTP \
+         reference](http.md).\n"
     )
 }
 
@@ -64,19 +64,18 @@ fn collect_references<'a>(document: &'a Json, value: &'a Json, found: &mut BTree
 
 /// The main page, and the page about locks.
 fn requests(document: &Json) -> (String, String) {
-    let mut locks = "# HTTP requests for locks\n\n\
-        This page is generated. It is a part of the [HTTP reference](http.md).\n\n## Locks\n"
-        .to_owned();
+    let mut locks =
+        "# HTTP lock API\n\nThis generated page is part of the [HTTP reference](http.md).\n\n## \
+         Locks\n"
+            .to_owned();
     let mut page = format!(
-        "# HTTP reference\n\n\
-         This page is generated from the [OpenAPI document](openapi.json), which every node \
-         returns at\n`/openapi.json`. [The guides](../using/keys.md) explain the \
-         requests. More pages list the\nJSON documents: about [keys and \
-         buckets](http-data.md), [the cluster](http-cluster.md) and\n\
-         [layouts](http-layouts.md).\n\n{}\n",
+        "# HTTP reference\n\nThis page is generated from the [OpenAPI document](openapi.json), \
+         which every node serves at\n`/openapi.json`. See [the guides](../using/keys.md) for \
+         usage. JSON schemas are listed\nseparately for [keys and buckets](http-data.md), [the \
+         cluster](http-cluster.md) and\n[layouts](http-layouts.md).\n\n{}\n",
         text(&document["info"]["description"])
     );
-    page += "\nAny answer may have these headers:\n\n| header | meaning |\n|---|---|\n";
+    page += "\nCommon response headers:\n\n| header | description |\n|---|---|\n";
     for (name, header) in object(&document["components"]["headers"]) {
         page += &row([&code(name), &about(header)]);
     }
@@ -85,7 +84,7 @@ fn requests(document: &Json) -> (String, String) {
     for tag in document["tags"].as_array().unwrap() {
         page += &format!("\n## {}\n", text(&tag["description"]));
         let section = if tag["name"] == "locks" {
-            page += "\nSee [HTTP requests for locks](http-locks.md).\n";
+            page += "\nSee the [HTTP lock API](http-locks.md).\n";
             &mut locks
         } else {
             &mut page
@@ -101,8 +100,8 @@ fn requests(document: &Json) -> (String, String) {
             }
         }
     }
-    page += "\n## Problems\n\nThe `type` of a problem begins with `urn:quorate:problem:`.\n\n\
-             | status | kinds |\n|---|---|\n";
+    page += "\n## Problems\n\nEvery problem `type` has the prefix `urn:quorate:problem:`.\n\n| \
+         status | types |\n|---|---|\n";
     for (status, problem) in problems {
         page += &row([status, &about(problem).replace(". `", ".<br>`")]);
     }
@@ -116,7 +115,7 @@ fn describe_schema(document: &Json, schema: &Json) -> String {
     }
     let content = match members.as_str() {
         "" => format!("Type: {}.\n", type_of(schema)),
-        members => format!("| member | type | meaning |\n|---|---|---|\n{members}"),
+        members => format!("| field | type | description |\n|---|---|---|\n{members}"),
     };
     format!("{}\n\n{content}", text(&schema["description"]))
 }
@@ -131,7 +130,7 @@ fn describe<'a>(
         part += &format!("\n{description}\n");
     }
     if let Some(parameters) = operation["parameters"].as_array() {
-        part += "\n| parameter | in | type | meaning |\n|---|---|---|---|\n";
+        part += "\n| parameter | in | type | description |\n|---|---|---|---|\n";
         for parameter in parameters.iter().map(|given| resolve(document, given)) {
             let [name, place] = [&parameter["name"], &parameter["in"]].map(text);
             let kind = type_of(&parameter["schema"]);
@@ -141,7 +140,7 @@ fn describe<'a>(
     if let Some(body) = media_types(&operation["requestBody"]) {
         part += &format!("\n{body}\n");
     }
-    part += "\n| status | answer |\n|---|---|\n";
+    part += "\n| status | response |\n|---|---|\n";
     let mut problem_statuses = Vec::new();
     for (status, response) in object(&operation["responses"]) {
         if response["$ref"].is_string() {

@@ -12,7 +12,7 @@ use super::parameters::{self, BucketPath, ContextHeader, KeyPath, SessionHeader}
 use super::parameters::{ReadConditions, WriteConditions};
 use super::problems;
 
-/// A counter, set or map, or the value of a Redis client. Its `type` says which.
+/// A counter, set, map or Redis value, discriminated by `type`.
 #[derive(ToSchema)]
 #[serde(untagged)]
 enum TypedValue {
@@ -25,7 +25,7 @@ enum TypedValue {
 /// Declares the response for each kind of value.
 macro_rules! values {
     ($($(#[$doc:meta])* $name:ident $kind:ident::$variant:ident $value:ident)*) => {$(
-        /// The kind of its bucket.
+        /// Bucket kind.
         #[derive(ToSchema)]
         #[schema(rename_all = "lowercase")]
         enum $kind {
@@ -39,12 +39,12 @@ macro_rules! values {
             r#type: $kind,
             #[schema(schema_with = $value)]
             value: (),
-            /// Covers exactly this value, for an operation that removes something.
+            /// Causal context of this value, for use in removals.
             context: String,
-            /// When it expires, in UTC. Absent if it does not.
+            /// Expiry time in UTC. Absent without a TTL.
             #[schema(required = false, format = DateTime)]
             expires: String,
-            /// How the request was handled, if the client asked for it.
+            /// Execution trace, if requested.
             #[schema(required = false)]
             explain: Explanation,
         }
@@ -58,14 +58,14 @@ values! {
     SetValue SetKind::Set elements
     /// A map.
     MapValue MapKind::Map fields
-    /// The value of a Redis client. Only Redis clients can change it.
+    /// A Redis value. Only Redis clients can modify it.
     RedisValue RedisKind::Redis redis
 }
 
 fn number() -> OneOfBuilder {
     OneOfBuilder::new()
         .description(Some(
-            "The number, or a string of its digits if it exceeds 64 bits.",
+            "Counter value, encoded as a decimal string if it exceeds 64 bits.",
         ))
         .item(ObjectBuilder::new().schema_type(Type::Integer))
         .item(ObjectBuilder::new().schema_type(Type::String))
@@ -73,16 +73,16 @@ fn number() -> OneOfBuilder {
 
 fn elements() -> ArrayBuilder {
     ArrayBuilder::new()
-        .description(Some("The elements, sorted."))
+        .description(Some("Set elements, sorted."))
         .items(ObjectBuilder::new().schema_type(Type::String))
 }
 
-/// An object with any members.
+/// An arbitrary JSON object.
 pub(super) fn fields() -> ObjectBuilder {
     ObjectBuilder::new()
         .schema_type(Type::Object)
         .description(Some(
-            "The fields. The name of each ends with its kind, such as `visits_counter`.",
+            "Map fields. Each name has a type suffix, as in `visits_counter`.",
         ))
         .additional_properties(Some(AdditionalProperties::FreeForm(true)))
 }
@@ -93,9 +93,9 @@ fn redis() -> ObjectBuilder {
     let by_name = || ObjectBuilder::new().additional_properties(Some(text()));
     ObjectBuilder::new()
         .description(Some(
-            "One of `string`, `hash`, `set`, `list` and `zset`. A `zset` has a text with the score \
-             of each member, such as `1.5` or `inf`. Bytes that are not UTF-8, are empty or begin \
-             with `\\x` are written as `\\x` and hexadecimal digits.",
+            "One of `string`, `hash`, `set`, `list` or `zset`. `zset` scores are strings such \
+             as `1.5` or `inf`. Byte strings that are empty, are not UTF-8 or start with `\\x` \
+             are hex-encoded with a `\\x` prefix.",
         ))
         .property("string", text())
         .property("hash", by_name())
@@ -107,14 +107,12 @@ fn redis() -> ObjectBuilder {
 /// The value of a counter, set or map.
 pub(super) fn any_value() -> OneOfBuilder {
     number()
-        .description(Some(
-            "For a counter, set or map, or a key of Redis clients: its value.",
-        ))
+        .description(Some("Value of a counter, set, map or Redis key."))
         .item(elements())
         .item(fields())
 }
 
-/// A change of a value. It must fit the kind of the bucket.
+/// A CRDT operation. Must match the bucket kind.
 #[derive(ToSchema)]
 #[serde(untagged)]
 enum TypedOperation {
@@ -123,19 +121,20 @@ enum TypedOperation {
     Map(MapOperation),
 }
 
-/// A change of a counter.
+/// A counter operation.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 struct CounterOperation {
     /// The number to add.
     increment: i64,
-    /// If the result would be less than this number, the response is `412`, and nothing changes.
+    /// Lower bound. If the result would be below it, the request fails with `412` and is not
+    /// applied.
     #[schema(required = false)]
     min: i64,
-    /// The same, if the result would be more than this number. Only one of the two can be given.
+    /// Upper bound, enforced in the same way. The two bounds are mutually exclusive.
     #[schema(required = false)]
     max: i64,
-    /// An id for retries, such as a UUID of version 7.
+    /// Operation id for deduplicating retries, such as a UUIDv7.
     #[schema(required = false, min_length = 1, max_length = 128)]
     op_id: String,
     /// Whether this is a retry. With the same `op_id`, an increment counts once.
@@ -143,7 +142,7 @@ struct CounterOperation {
     retry: bool,
 }
 
-/// A change of a set. It has `add`, `remove` or both.
+/// A set operation. Requires `add`, `remove` or both.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 struct SetOperation {
@@ -153,12 +152,12 @@ struct SetOperation {
     /// The elements to remove.
     #[schema(required = false)]
     remove: Vec<String>,
-    /// The context of an earlier response. Only elements that this response had are removed.
+    /// Causal context from a previous response. Only elements observed in it are removed.
     #[schema(required = false)]
     context: String,
 }
 
-/// A change of a map.
+/// A map operation.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(examples(json!({
@@ -166,17 +165,17 @@ struct SetOperation {
     "remove": ["old_set"],
 })))]
 struct MapOperation {
-    /// The change of each field. The name of a field ends with its kind: `_counter`, `_set`,
-    /// `_map`, `_flag` or `_register`.
+    /// Updates by field name. Each name has a type suffix: `_counter`, `_set`, `_map`, `_flag` or
+    /// `_register`.
     #[schema(schema_with = fields)]
     update: (),
     /// The names of the fields to remove.
     #[schema(required = false)]
     remove: Vec<String>,
-    /// The context of an earlier response. Only what this response had is removed.
+    /// Causal context from a previous response. Only data observed in it is removed.
     #[schema(required = false)]
     context: String,
-    /// If the update has an increment: an id for retries, such as a UUID of version 7.
+    /// Operation id for deduplicating retried increments, such as a UUIDv7.
     #[schema(required = false, min_length = 1, max_length = 128)]
     op_id: String,
     /// Whether this is a retry. With the same `op_id`, an increment counts once.
@@ -186,7 +185,7 @@ struct MapOperation {
 
 /// Get a counter, set or map
 ///
-/// With `Accept: text/event-stream`, the response is a watch, as for other keys.
+/// With `Accept: text/event-stream`, watches the key.
 #[utoipa::path(
     get,
     path = "/v1/buckets/{bucket}/crdt/{key}",
@@ -197,17 +196,17 @@ struct MapOperation {
             description = "The value.",
             body = TypedValue,
             headers(
-                ("ETag", description = "The context of this value, for conditions. It is left out \
-                                        if it has more than 2 KiB."),
-                ("Quorate-Expires", description = "When the value expires, if it does."),
+                ("ETag", description = "Causal context for conditional requests. Omitted if larger \
+                    than 2 KiB."),
+                ("Quorate-Expires", description = "Expiry time, if the value has a TTL."),
             ),
         ),
         (
             status = 304,
-            description = "The client has the value already.",
+            description = "Not modified.",
             headers(
-                ("ETag", description = "The context of this value."),
-                ("Quorate-Expires", description = "When the value expires, if it does."),
+                ("ETag", description = "Causal context of this value."),
+                ("Quorate-Expires", description = "Expiry time, if the value has a TTL."),
             ),
         ),
         problems::GetTypedValue,
@@ -215,21 +214,22 @@ struct MapOperation {
 )]
 pub(super) fn get_typed_value() {}
 
-/// Change a counter, set or map
+/// Update a counter, set or map
 #[utoipa::path(
     post,
     path = "/v1/buckets/{bucket}/crdt/{key}",
     params(BucketPath, KeyPath, parameters::Change, WriteConditions, SessionHeader),
     request_body = TypedOperation,
     responses(
-        (status = 204, description = "The operation is done."),
+        (status = 204, description = "Operation applied."),
         (
             status = 200,
-            description = "With `return_body=true`: the operation is done, and this is the value.",
+            description = "Operation applied (`return_body=true`). Returns the resulting value.",
             body = TypedValue,
             headers(
-                ("ETag", description = "The context of this value, if it has at most 2 KiB."),
-                ("Quorate-Expires", description = "When the value expires, if it does."),
+                ("ETag", description = "Causal context of this value. Omitted if larger than 2 \
+                    KiB."),
+                ("Quorate-Expires", description = "Expiry time, if the value has a TTL."),
             ),
         ),
         problems::ChangeTypedValue,
@@ -239,7 +239,8 @@ pub(super) fn change_typed_value() {}
 
 /// Delete a counter, set or map
 ///
-/// This deletes what the context covers. Without a context, it deletes what a read returns.
+/// Deletes the data covered by the context. Without a context, reads the key and deletes the data
+/// found.
 #[utoipa::path(
     delete,
     path = "/v1/buckets/{bucket}/crdt/{key}",
@@ -247,7 +248,7 @@ pub(super) fn change_typed_value() {}
         BucketPath, KeyPath, parameters::Delete, ContextHeader, WriteConditions, SessionHeader,
     ),
     responses(
-        (status = 204, description = "The value is deleted, or there was none."),
+        (status = 204, description = "The value was deleted, or the key did not exist."),
         problems::DeleteTypedValue,
     ),
 )]
