@@ -158,7 +158,7 @@ fn the_outcome_is_unknown_if_the_client_disconnects_first() {
         let found = lines(&gateway, &unknown);
         found
             .iter()
-            .any(|line| line["reason"].to_string().contains("disconnected"))
+            .any(|line| line["reason"].to_string().contains("client disconnect"))
     }));
 }
 

@@ -105,7 +105,7 @@ fn a_changed_watch_lets_exec_write_no_hash_tag_at_all() {
     assert_eq!(pipeline(&mut client, &elsewhere), "*-1");
 
     let rejected = call(&mut client, "WATCH a b");
-    assert!(rejected.contains("add a common hash tag"), "{rejected}");
+    assert!(rejected.contains("use a common hash tag"), "{rejected}");
     assert!(pipeline(&mut client, &elsewhere).starts_with("-EXECABORT"));
     let lines = ["WATCH w", "MULTI", "INCR elsewhere", "FLUSHDB", "EXEC"];
     assert!(pipeline(&mut client, &lines).starts_with("-EXECABORT"));
@@ -197,7 +197,7 @@ fn what_reaches_a_second_hash_tag_stores_nothing() {
     for line in [script, "MSETNX a 1 b 2", "SUNIONSTORE a b"] {
         let rejected = call(&mut client, line);
         assert!(
-            rejected.contains("add a common hash tag"),
+            rejected.contains("use a common hash tag"),
             "{line}: {rejected}"
         );
         assert_eq!(call(&mut client, "EXISTS a b"), ":0");

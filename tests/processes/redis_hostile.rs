@@ -97,7 +97,7 @@ fn a_transaction_keeps_only_its_arguments_and_has_a_limit() {
     );
     assert_eq!(
         replies[3],
-        "-ERR transaction too large; split it into smaller ones"
+        "-ERR transaction too large; use smaller transactions"
     );
     assert!(replies[4].starts_with("-EXECABORT"));
 }

@@ -41,7 +41,7 @@ fn rejected_commands_are_in_the_metrics_the_log_and_the_status() {
     let log = cluster.node(1).log();
     let logged = log.matches("rejected Redis command;");
     assert_eq!(logged.count(), 2, "{log}");
-    assert!(log.contains("keep job queues"), "{log}");
+    assert!(log.contains("server for job queues"), "{log}");
     assert!(!log.contains("'secret'"), "a value is in the log: {log}");
 }
 

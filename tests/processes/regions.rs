@@ -129,7 +129,10 @@ fn a_gateway_reports_its_moves_or_stays_in_its_region() {
     assert!(wait_until(TIMEOUT, || puts(&staying)));
     assert!(wait_until(TIMEOUT, || !is_failed_over(&moving)));
     let log = gateway.log();
-    for words in ["failover to remote region", "failback to local region"] {
+    for words in [
+        "failing over to a remote region",
+        "failing back to the local region",
+    ] {
         assert!(log.contains(words), "{log}");
     }
 }

@@ -134,7 +134,7 @@ fn reject_and_move(preview: &str) {
     let before = contents(old.dir());
     let rejected = run(&mut old.server(1)).expect(1);
     for words in [
-        "incompatible build",
+        "incompatible data directory",
         "quorate backup create",
         "quorate import",
     ] {

@@ -138,7 +138,7 @@ fn an_operator_revokes_a_node_unless_it_is_a_member() {
     future.revoke_client("cli", u64::MAX);
     for (revoked, words) in [
         (member, "is a cluster member"),
-        (future, "future enrollments"),
+        (future, "enrollment number out of range"),
     ] {
         let outcomes = runtime.block_on(client.revoke(client.layout().nodes(), &revoked));
         assert_says(outcomes[0].failure.as_ref().unwrap(), words);

@@ -31,7 +31,11 @@ fn start_on_volume(cluster: &mut Cluster, number: u16, size: &str) {
     let (server, mut command) = (cluster.server(number), on_volume());
     if number == 1 {
         // The founding marker of `quorate init` is not on this volume.
-        command.args(["sh", "-c", r#""$0" found "$2" "$3" && exec "$0" "$@""#]);
+        command.args([
+            "sh",
+            "-c",
+            r#""$0" create-cluster "$2" "$3" && exec "$0" "$@""#,
+        ]);
     }
     command.arg(server.get_program()).args(server.get_args());
     cluster.start_node_as(number, command.env("QUORATE_DATA_DIR", volume.join("data")));

@@ -95,7 +95,7 @@ fn a_prefix_with_too_many_keys_ends_its_watch() {
     fs::write(&file, lines.join("\n")).unwrap();
     cluster.ok(&["import", file.to_str().unwrap(), "--timeout", "30s"]);
 
-    let advice = "(limit 10000); watch a longer prefix";
+    let advice = "(limit 10000); use a longer prefix";
     let follower = Follower::over_http(prefix_url(&cluster.address(1), "many", "k"), None);
     let (status, detail) = problem(&follower.end(3 * BOUND));
     assert!(

@@ -149,7 +149,7 @@ def test_a_bucket_with_keys_needs_overwrite_and_loses_keys_only_with_delete(node
     redis.Redis(port=valkey.port).set("first", 1)
     redis.Redis(port=port, db=3).set(b"surplus\xff", 1)
     redis.Redis(port=port, db=9).set("first", 1)
-    assert "'redis-3' is not empty" in run(nodes, valkey.url, code=1)
+    assert "'redis-3': bucket is not empty" in run(nodes, valkey.url, code=1)
     assert content(port, 0) == {}
 
     assert "12 stored, 0 unchanged, 0 deleted" in run(nodes, valkey.url, "--overwrite")

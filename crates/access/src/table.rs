@@ -357,14 +357,13 @@ impl AccessTable {
             .is_some_and(|old| old.revoked_s.is_some())
         {
             return Err(format!(
-                "name '{name}' belongs to a revoked certificate, which would become valid \
-                 again; choose another name"
+                "cannot reuse name '{name}' of a revoked certificate; choose another name"
             ));
         }
         if self.credentials.len() >= CREDENTIALS_MAX && !self.credentials.contains_key(&key) {
             return Err(format!(
-                "too many credentials (limit {CREDENTIALS_MAX}); revoke unused ones, which are \
-                 removed after 30 days"
+                "too many credentials (limit {CREDENTIALS_MAX}); revoke unused credentials \
+                 (purged after 30 days)"
             ));
         }
         // An older certificate with this name may expire later than the new one.
@@ -610,7 +609,7 @@ mod tests {
             .add_token("other", grant(Role::Read), years, None, [2; 32])
             .unwrap();
         let again = add(&mut table, Role::Write, years);
-        assert!(again.unwrap_err().contains("valid again"));
+        assert!(again.unwrap_err().contains("cannot reuse name"));
         let revoked = table.clone();
         table
             .enroll_certificate("ci", 1, grant(Role::Read), 6, None)

@@ -126,7 +126,7 @@ impl CrdtRestore {
         } else if present.is_some() {
             Outcome::Present
         } else {
-            rejected("deleted after a previous restore of this backup; restore into a new bucket")
+            rejected("key was deleted after a previous restore; restore into a new bucket")
         })
     }
 }

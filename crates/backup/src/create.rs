@@ -201,8 +201,8 @@ async fn write_backup(
     let latest = Manifest::latest(repository, &manifest.cluster).await?;
     if latest.is_some_and(|latest| latest.number >= manifest.number) {
         return Err(Error::Rejected(
-            "backup discarded: a concurrent backup completed first; create a new backup to \
-             include later writes"
+            "backup aborted: conflict with a concurrent backup; retry to include the latest \
+             writes"
                 .to_owned(),
         ));
     }

@@ -65,10 +65,7 @@ pub enum Error {
         path: String,
     },
     /// A file is gone that was stored a short time ago.
-    #[error(
-        "{path} is missing after a successful upload: lost by the storage, or pruned after a \
-         concurrent backup"
-    )]
+    #[error("uploaded file {path} is missing; check for storage data loss or a concurrent prune")]
     Lost {
         /// Its path at the destination.
         path: String,
@@ -108,8 +105,7 @@ impl Error {
         } else {
             match io_kind(&source) {
                 Some(ErrorKind::PermissionDenied) => format!(
-                    "{text}; the backup directory must be owned by the user that runs backups \
-                     (chown -R)"
+                    "{text}; check the backup directory ownership (chown -R to the backup user)"
                 ),
                 Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
                     format!("{text}; run `quorate backup prune` to delete old backups")

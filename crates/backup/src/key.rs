@@ -52,7 +52,7 @@ impl Key {
         };
         let text = std::fs::read_to_string(path).map_err(|error| match error.kind() {
             ErrorKind::PermissionDenied => failed(format!(
-                "{error}; the file must be owned by the user that runs the nodes (chown)"
+                "{error}; check the file ownership (chown to the service user)"
             )),
             _ => failed(error.to_string()),
         })?;

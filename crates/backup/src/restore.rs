@@ -254,8 +254,8 @@ pub async fn restore(
         };
         if now_ms < crdts.merges_until_ms && crdts.merges_until_ms <= ended_ms {
             tally.restored.remarks.push(format!(
-                "restore of bucket '{name}' took more than 23 hours; existing keys were skipped \
-                 after that point"
+                "restore of bucket '{name}' exceeded the 23-hour limit; skipped the remaining \
+                 existing keys"
             ));
         }
         // An incomplete restore keeps its markers, so that it can be continued after a repair.
@@ -410,7 +410,9 @@ async fn restore_credentials(
     let latest = Manifest::latest_where(repository, &manifest.cluster, has_them).await?;
     let latest = latest.as_ref().unwrap_or(manifest);
     if !has_them(latest) {
-        return Err(Error::NotFound("no backup contains credentials".to_owned()));
+        return Err(Error::NotFound(
+            "no credentials found in any backup".to_owned(),
+        ));
     }
     let mut keys = latest
         .merged(repository, true)

@@ -73,8 +73,8 @@ impl RestoreTarget {
         )))?;
         if crdts.as_ref().is_some_and(|c| c.merges_until_ms <= now_ms) {
             remarks.push(format!(
-                "bucket '{name}' has no unfinished restore of this backup from the last 23 \
-                 hours; skipping existing keys"
+                "no resumable restore found for bucket '{name}' (maximum age 23 hours); \
+                 skipping existing keys"
             ));
         }
         Ok(RestoreTarget {
@@ -105,8 +105,8 @@ async fn check_consistency(
         return Ok(());
     }
     Err(Error::Rejected(format!(
-        "consistency mismatch: '{name}' is {} in the cluster but {wanted} in the backup; drop \
-         it first, or restore under another name with --bucket '{}' --as NEW",
+        "consistency mismatch for bucket '{name}' (cluster: {}, backup: {wanted}); drop the \
+         bucket or restore with --bucket '{}' --as NEW",
         existing.consistency, bucket.name
     )))
 }

@@ -265,7 +265,7 @@ pub async fn change_crdt(
             Err(error) => return Ok(Err(error)),
         }
     }
-    Err("key deleted and restored too many times in one day; retry in 24 hours".to_owned())
+    Err("daily restore limit exceeded for a deleted key; retry in 24 hours".to_owned())
 }
 
 /// Checks the response to the command that replaces the value of a Redis client. If the value
@@ -318,8 +318,8 @@ pub fn missing_regions_hint(name: &str, properties: &[(String, String)]) -> Stri
     let set = property(properties, "keyspace");
     let set = set.map_or(String::new(), |set| format!(" --keyspace '{set}'"));
     format!(
-        "Add a node in one of its regions, or allow other regions with `quorate bucket create \
-         {name} --regions REGIONS{set}{}`",
+        "Add a node in one of the bucket's regions, or allow other regions with `quorate bucket \
+         create {name} --regions REGIONS{set}{}`",
         flags_of(properties)
     )
 }
@@ -400,11 +400,11 @@ pub async fn create_bucket(
     let own = existing.regions.as_ref().map(|regions| regions.join(","));
     if let Some((_, regions)) = regions.filter(|(_, regions)| Some(*regions) != own.as_deref()) {
         let place = match &own {
-            Some(own) => format!("is stored in {own} instead of {regions}"),
-            None => format!("may be stored in all regions, not only in {regions}"),
+            Some(own) => format!("expected '{regions}', found '{own}'"),
+            None => format!("expected '{regions}', found all regions"),
         };
         return Ok(Some(format!(
-            "bucket '{name}' already exists and {place}; properties unchanged"
+            "region mismatch for existing bucket '{name}': {place}; properties unchanged"
         )));
     }
     let is_same = existing

@@ -281,7 +281,7 @@ async fn a_restore_merges_with_the_crdts_that_clients_change() {
     assert_eq!(contents(&old, &buckets).await, before);
     let remarks = restored.remarks.join("\n");
     assert!(
-        remarks.contains("'likes' has no unfinished restore"),
+        remarks.contains("no resumable restore found for bucket 'likes'"),
         "{remarks}"
     );
 }
@@ -331,7 +331,7 @@ async fn overlapping_restores_count_a_total_once() {
             clock.0.store(23 * 3_600_000, Ordering::Relaxed);
         }
         let remarks = running.await.unwrap().remarks.join("\n");
-        assert_eq!(remarks.contains("more than 23 hours"), is_late, "{remarks}");
+        assert_eq!(remarks.contains("23-hour limit"), is_late, "{remarks}");
         let found = contents(&new, &["likes"]).await;
         assert_eq!(found["likes/page"], "41 until None");
     }
@@ -635,7 +635,10 @@ async fn of_two_backups_at_the_same_time_the_first_complete_one_counts() {
     // This could delete files of the other backup.
     destination.prune("1d", false).await;
     let error = slow.await.unwrap_err();
-    assert!(error.to_string().contains("completed first"), "{error}");
+    assert!(
+        error.to_string().contains("backup aborted: conflict"),
+        "{error}"
+    );
     let backups = destination.backups().await;
     let verified = verify(&destination.repository, &backups, &progress).await;
     assert!(verified.unwrap().damage.is_empty());

@@ -64,19 +64,20 @@ pub struct ContextKey {
 pub enum ContextError {
     /// The bytes are not a context.
     #[error(
-        "invalid context: malformed or truncated; pass the context of a previous response unchanged"
+        "invalid causal context: malformed or truncated; pass the context of a previous \
+         response unchanged"
     )]
     Malformed,
     /// The context was sealed with a secret that this cluster does not have.
     #[error(
-        "invalid context: issued by another cluster; read the key again and use the returned \
-         context"
+        "invalid causal context: issued by another cluster; read the key again and use the \
+         returned context"
     )]
     Foreign,
     /// The context was altered, or was given out for another key.
     #[error(
-        "invalid context: altered or issued for another key; read the key again and use the \
-         returned context"
+        "invalid causal context: altered or issued for another key; read the key again and use \
+         the returned context"
     )]
     Forged,
 }

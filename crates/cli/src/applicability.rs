@@ -27,7 +27,7 @@ pub(crate) fn check(mut matches: &ArgMatches) -> Result<(), Failure> {
         ["server"] if !flags.has("check_config") => {
             flags.reject_json("the log format is set by --log-format")
         }
-        ["man"] if !flags.has("dir") => flags.reject_json("a manual page has no JSON format"),
+        ["man"] if !flags.has("dir") => flags.reject_json("man pages do not support JSON output"),
         ["get"] if flags.has("file") => flags.reject_json("--file writes the raw value"),
         ["backup", "list" | "prune" | "verify"] | ["certificates", "create-ca"] => {
             flags.reject_connection()
@@ -35,14 +35,14 @@ pub(crate) fn check(mut matches: &ArgMatches) -> Result<(), Failure> {
         ["certificates", "renew"] if flags.has("offline") => flags.reject_connection(),
         ["import"] if flags.has("check") => {
             flags.reject_connection()?;
-            flags.reject(&["w", "pw", "dw", "timeout"], "--check writes nothing")
+            flags.reject(&["w", "pw", "dw", "timeout"], "--check is a dry run")
         }
         ["import"] if !flags.has("url") => {
-            flags.reject(&["from_ca", "from_certificate"], "it requires --from")?;
+            flags.reject(&["from_ca", "from_certificate"], "requires --from")?;
             if flags.has("dirs") {
                 return Ok(());
             }
-            flags.reject(&["value_bytes_max"], "it requires --dir or --from")
+            flags.reject(&["value_bytes_max"], "requires --dir or --from")
         }
         ["bench"]
             if !flags.has("overwrite")

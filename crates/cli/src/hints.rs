@@ -60,7 +60,9 @@ fn for_mismatch(mismatch: &BucketMismatch) -> String {
 fn for_blocker(blocker: &ChangeBlocker) -> String {
     let hint = match blocker {
         ChangeBlocker::InheritedReplication(set) => {
-            return format!("run `quorate keyspace alter {set}`, which affects all its buckets");
+            return format!(
+                "run `quorate keyspace alter {set}` (affects all buckets in the keyspace)"
+            );
         }
         ChangeBlocker::StaleLayout => "run `quorate cluster plan` again",
         ChangeBlocker::ChangeInProgress => "retry when `quorate cluster progress` completes",
@@ -70,12 +72,12 @@ fn for_blocker(blocker: &ChangeBlocker) -> String {
              may discard an earlier layout change"
         }
         ChangeBlocker::DataLoss => {
-            "bring the nodes back, or use --accept-loss if they are permanently lost"
+            "restart the nodes, or use --accept-loss for permanently lost nodes"
         }
         ChangeBlocker::BucketQuorum => "lower the quorum first, or use --override-buckets",
         ChangeBlocker::LastRegion => {
-            "keep a node there, or drop these buckets with `quorate cluster apply \
-             --override-buckets --accept-loss`"
+            "keep at least one node in the region, or drop the affected buckets with `quorate \
+             cluster apply --override-buckets --accept-loss`"
         }
     };
     hint.to_owned()

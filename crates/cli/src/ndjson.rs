@@ -326,10 +326,7 @@ impl Entry {
 /// An error about something that this version does not know, but a later one may.
 fn unknown(why: &str) -> String {
     let version = env!("CARGO_PKG_VERSION");
-    format!(
-        "{why}; if this line was exported by a version newer than {version}, import it with \
-         that version"
-    )
+    format!("{why}; the export may require a version newer than {version}")
 }
 
 fn read_crdt(kind: &str, value: Option<&Json>) -> Result<TypedValue, String> {
@@ -545,15 +542,15 @@ mod tests {
             ),
             (
                 "{\"bucket\":\"b\",\"key\":\"k\",\"value\":\"v\",\"tier\":1}",
-                "import it with that version",
+                "may require a version newer",
             ),
             (
                 "{\"bucket\":\"b\",\"key\":\"k\",\"type\":\"queue\",\"value\":[]}",
-                "import it with that version",
+                "may require a version newer",
             ),
             (
                 "{\"bucket\":\"b\",\"properties\":{\"tier\":1}}",
-                "import it with that version",
+                "may require a version newer",
             ),
             (
                 "{\"bucket\":\"b\",\"key\":\"k\",\"value\":\"v\",\"value_base64\":\"\"}",

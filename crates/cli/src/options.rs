@@ -111,8 +111,8 @@ pub(crate) struct ConditionArgs {
     #[arg(long)]
     if_present: bool,
 
-    /// Only if the key has a single value matching one of these comma-separated dots (see `get -o
-    /// json`)
+    /// Only if the key has a single value with one of these versions (comma-separated dots from
+    /// `get -o json`)
     #[arg(long, value_name = "DOT", value_delimiter = ',')]
     if_match: Vec<String>,
 }
@@ -192,9 +192,8 @@ impl WriteArgs {
 /// How long certificates are valid.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct ValidityArgs {
-    /// Certificate lifetime, such as 90d; requires regular renewal by a CA node (`ca_dir`) or a
-    /// scheduled `quorate certificates renew` [default: the cluster's certificate lifetime, which
-    /// `init` sets to this value or to ten years]
+    /// Certificate lifetime, such as 90d; renew with a CA node (`ca_dir`) or a scheduled `quorate
+    /// certificates renew` [default: the lifetime set at `init`, or ten years]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     validity: Option<Duration>,
 
@@ -220,9 +219,8 @@ impl ValidityArgs {
                 let whole = units.into_iter().find(|(unit, _)| s % unit == 0);
                 let (unit, name) = whole.unwrap_or((1, "s"));
                 Err(Failure::Usage(format!(
-                    "--validity is only {} {name}, and nodes become unreachable when their \
-                     certificates expire; use a value such as 90d or 3months, or confirm with \
-                     --short-lived",
+                    "--validity is only {} {name}: expired certificates make nodes unreachable; \
+                     use a value such as 90d or 3months, or confirm with --short-lived",
                     s / unit
                 )))
             }

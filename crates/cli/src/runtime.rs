@@ -12,7 +12,7 @@ use crate::failure::Failure;
 pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let mut result = None;
     run(pin!(async { result = Some(work.await) }))?;
-    result.expect("the task ran to completion")
+    result.expect("task panicked or was cancelled")
 }
 
 /// This function is not generic, so that the compiler generates the code of the runtime once, and

@@ -28,6 +28,6 @@ pub async fn run(client: &Client) -> Result<Duration, Error> {
 #[tokio::main]
 async fn main() -> Result<(), Error> {
     let age = run(&Client::from_env().await?).await?;
-    println!("the new checkout is on, and the flags are at most {age:?} old");
+    println!("new checkout enabled (maximum staleness {age:?})");
     Ok(())
 }

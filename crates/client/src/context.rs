@@ -66,7 +66,7 @@ impl fmt::Debug for Context {
 
 /// The error returned when a string is not a valid [`Context`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("invalid context: expected unpadded base64url or 'none'; copy it from an earlier response")]
+#[error("invalid causal context: expected unpadded base64url or 'none'")]
 #[non_exhaustive]
 pub struct ParseContextError;
 

@@ -110,7 +110,9 @@ pub(crate) async fn dial_endpoint(
             }
         };
         let Identity::Node(id) = *connection.peer() else {
-            return Err(DispatchError::permanent(format!("{address} is not a node")));
+            return Err(DispatchError::permanent(format!(
+                "peer {address} is not a cluster node"
+            )));
         };
         let open = NodeConnection::new(connection, endpoint);
         let described = describe(&address.to_string(), &open).await?;

@@ -69,7 +69,7 @@ impl Entry {
         let Content::Values(siblings) = &self.content else {
             return Err(decode_error(
                 &self.key,
-                "found a counter, set or map; use `json`",
+                "type mismatch: value is a counter, set or map; use `json`",
             ));
         };
         match only_value(siblings) {
@@ -267,9 +267,10 @@ impl TryFrom<Entry> for CrdtValue {
 }
 
 /// The reasons for a read that does not match the bucket kind.
-pub(crate) const FOUND_CRDT: &str = "found a counter, set or map; read it with `get_crdt`, or \
-                                     through a `counter`, `set` or `map` handle";
-pub(crate) const FOUND_OBJECT: &str = "not a counter, set or map; read it with `get`";
+pub(crate) const FOUND_CRDT: &str =
+    "type mismatch: value is a counter, set or map; use `get_crdt` or a typed handle";
+pub(crate) const FOUND_OBJECT: &str =
+    "type mismatch: value is not a counter, set or map; use `get`";
 
 pub(crate) fn decode_error(key: &str, reason: impl fmt::Display) -> Error {
     Error::Decode {

@@ -70,12 +70,12 @@ impl Client {
                     from,
                     to,
                     reason,
-                    "failover to remote region; reads may be stale"
+                    "failing over to a remote region; reads may be stale"
                 );
             }
             EventKind::Failback => {
                 self.shared.metrics.failbacks.increment();
-                tracing::info!(from, to, "failback to local region");
+                tracing::info!(from, to, "failing back to the local region");
             }
             EventKind::NewLocalRegion => {
                 tracing::warn!(from, to, "local region changed");

@@ -16,7 +16,7 @@ use crate::explain::ExplainOutput;
 /// # Ok(())
 /// # }
 /// ```
-#[must_use = "a fencing token protects nothing unless the resource checks it"]
+#[must_use = "fencing tokens must be checked by the protected resource"]
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FencedOutput<T> {
     /// The regular result of the write.

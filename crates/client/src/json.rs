@@ -179,7 +179,7 @@ impl<T> fmt::Debug for GetJsonRequest<'_, T> {
 
 /// A return type for the closure of [`Bucket::update_json`].
 #[diagnostic::on_unimplemented(
-    message = "the update closure receives `Vec<{T}>` but returns `{Self}`",
+    message = "invalid return type `{Self}` for an update closure over `Vec<{T}>`",
     note = "return `T`, `Option<T>`, `Result<T, E>` or `Result<Option<T>, E>`"
 )]
 pub trait UpdateOutput<T> {

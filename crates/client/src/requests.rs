@@ -159,11 +159,13 @@ impl RequestBuilder<Write> {
         };
         let reads = || keys.is_empty() || keys.iter().any(|key| key.begins_with_read(needs_read));
         if keys.iter().any(KeyWrite::overrides_context) {
-            self.invalidate("context has no effect: if_present replaces all siblings; remove one");
+            self.invalidate(
+                "causal context has no effect with if_present; remove one of the options",
+            );
         } else if keys.iter().any(has_unused_context) {
-            self.invalidate("context has no effect: this update removes nothing; omit it");
+            self.invalidate("causal context has no effect on an update without removals");
         } else if (options.r.is_some() || options.pr.is_some()) && !reads() {
-            self.invalidate("r and pr have no effect: this write does not read first; remove them");
+            self.invalidate("r and pr have no effect on a blind write; remove the options");
         }
     }
 

@@ -177,7 +177,7 @@ async fn a_set_is_read_with_its_expiry() -> Result<(), Error> {
         .expect("it exists");
     assert_eq!((shown.typed(), shown.expires_ms), (&value, Some(5)));
     let error = bucket.get("k").await.unwrap_err().to_string();
-    assert!(error.contains("read it with `get_crdt`"), "{error}");
+    assert!(error.contains("use `get_crdt`"), "{error}");
     let sent = expire(Lifetime::MsAtLeast(60_000), true);
     assert_eq!(node.asked()[1], sent);
     Ok(())
@@ -261,12 +261,12 @@ async fn a_touch_for_another_kind_of_value_is_not_sent() {
     let value = TypedValue::Set(["a".to_owned()].into());
     let (node, sets) = MockNode::bucket(found(BucketKind::Set, &value));
     let error = sets.get("k").touch(MINUTE).await.unwrap_err().to_string();
-    assert!(error.contains("read it with `get_crdt`"), "{error}");
+    assert!(error.contains("use `get_crdt`"), "{error}");
     assert_eq!(node.asked(), []);
 
     let (node, registers) = MockNode::bucket(written());
     let error = registers.get_crdt("k").touch(MINUTE).await.unwrap_err();
-    assert!(error.to_string().contains("read it with `get`"), "{error}");
+    assert!(error.to_string().contains("use `get`"), "{error}");
     assert_eq!(node.asked(), []);
 }
 

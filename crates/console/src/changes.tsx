@@ -9,7 +9,7 @@ import { bytes, count, span } from "./words";
 const STAGES = {
   bootstrapping: "Bootstrapping: nodes are streaming their new partitions.",
   retiring: "Streaming complete. Nodes are switching to the new layout.",
-  dropping: "The new layout is active. Nodes are cleaning up partitions they no longer own.",
+  dropping: "The new layout is active. Cleaning up transferred partitions.",
   done: "No layout change in progress.",
 };
 
@@ -44,12 +44,12 @@ export function Changes() {
       </section>
       <Staged />
       <section class="card" aria-labelledby="commands">
-        <h2 id="commands">Change the cluster</h2>
+        <h2 id="commands">Cluster operations</h2>
         <p>
-          Layout changes require the CLI. They are staged first, and no data moves until you apply them.
+          Layout changes require the CLI. No data moves until the staged changes are applied.
         </p>
         <Command
-          what="Add a node: generate its configuration, then run the printed commands"
+          what="Add a node (generates the configuration and setup commands)"
           text="quorate enroll DIR --host HOST"
         />
         <Command what="Decommission a node" text="quorate cluster leave node-3" />

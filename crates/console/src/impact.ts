@@ -1,6 +1,6 @@
 // What the state of the nodes means for requests with the default settings.
 
-import type { Layout, NodeOverview, Overview } from "./api";
+import { type Layout, type NodeOverview, type Overview, stateText } from "./api";
 import { byMachine } from "./machines";
 import { count, list } from "./words";
 
@@ -30,11 +30,11 @@ export function impactOf(overview: Overview, layout: Layout | undefined): Impact
 function impactOfNodes(overview: Overview, layout: Layout | undefined): Impact {
   const cutOff = overview.regions.filter((region) => region.state === "unreachable").map((region) => region.name);
   if (cutOff.length > 0) {
-    const [regions, it] = cutOff.length === 1 ? ["Region", "It"] : ["Regions", "They"];
+    const regions = cutOff.length === 1 ? "Region" : "Regions";
     return {
       level: "bad",
       headline: `${regions} ${list(cutOff)} unreachable`,
-      detail: `${it} may still be serving local clients. Replication resumes when connectivity is restored.`,
+      detail: "Unreachable regions may still be serving local clients. Replication resumes on reconnection.",
     };
   }
   const notUp = overview.nodes.filter((node) => node.state !== "up");
@@ -50,7 +50,7 @@ function impactOfNodes(overview: Overview, layout: Layout | undefined): Impact {
     };
   }
   const names = machinesOf(missing, overview.nodes);
-  const state = down.length > 0 ? "down" : "not ready";
+  const state = [...new Set(missing.map(stateText))].sort().join(" or ");
   const headline = `${list(names)} ${names.length === 1 ? "is" : "are"} ${state}`;
   if (!layout) return { level: "warn", headline, detail: "" };
   const lines = Object.keys(layout.replica_lists).flatMap((region) =>

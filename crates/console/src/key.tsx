@@ -69,7 +69,7 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
         </p>
       )}
       {lost !== undefined && <p class="error">Live updates interrupted; the value may be stale. {reasonOf(lost)}</p>}
-      {isEmpty && <p class="muted">This key has no value.</p>}
+      {isEmpty && <p class="muted">Key not found.</p>}
       {expires && (
         <p class="muted">
           Expires in {span(Math.max(0, Date.parse(expires) - now()) / 1000)}, at {expires}.
@@ -105,7 +105,7 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
         <p role="status">
           The key was modified while you were editing.{" "}
           <button type="button" onClick={() => setEdited(undefined)}>
-            Discard my edit
+            Discard changes
           </button>
         </p>
       )}
@@ -190,7 +190,7 @@ function Bytes({ name, value }: { name: string; value: Value }) {
         </a>
       </p>
       {image ? (
-        <img class="value" src={image} alt="The stored image" />
+        <img class="value" src={image} alt="Image preview" />
       ) : (
         <pre tabIndex={0}>{rows.join("\n")}</pre>
       )}
@@ -206,7 +206,7 @@ function Siblings({ name, values, store, isBusy }: StoreProps & { values: Value[
       <p>
         <strong>Concurrent writes created {values.length} siblings.</strong> Keeping one discards the others.{" "}
         {merged
-          ? "A merge stores their union, which restores any item that only some of the writers removed."
+          ? "Merging stores the union, so removed items may reappear."
           : `Cannot merge automatically: ${reason}.`}
       </p>
       <div class="siblings">
@@ -218,7 +218,7 @@ function Siblings({ name, values, store, isBusy }: StoreProps & { values: Value[
               <Difference from={texts[at ? 0 : 1]} to={texts[at]} />
             )}
             <button type="button" disabled={isBusy} onClick={() => store(value)}>
-              Keep this one
+              Keep this sibling
             </button>
           </article>
         ))}
@@ -321,7 +321,7 @@ function Where({
     if (versionOf(response) === "") return "not found";
     if (versionOf(response) && versionOf(response) !== first) return "different version";
     if (response?.kind === "record" || response?.kind === "digest") return "in sync";
-    return replica?.up ? (response?.description ?? "not queried") : "unreachable";
+    return replica?.up ? (response?.description ?? "not queried") : "down";
   };
   return (
     <section class="where" aria-labelledby="where">

@@ -100,7 +100,7 @@ function Buckets({ current, changes }: { current: string; changes: number }) {
         ))}
       </ul>
       {found.length > SHOWN_MAX && <p class="muted">{found.length - SHOWN_MAX} more; refine the search.</p>}
-      <p class="muted">Enter a name to open a new bucket. It is listed after its first write.</p>
+      <p class="muted">Enter a bucket name. New buckets appear after the first write.</p>
     </section>
   );
 }
@@ -173,7 +173,7 @@ function KeyList({ bucket, current, changes }: KeyListProps) {
         ))}
       </ul>
       {!isBusy && error === undefined && keys.length === 0 && !prefix && (
-        <p class="muted">No keys yet. Enter a key above to create it.</p>
+        <p class="muted">No keys yet. Enter a key name above to create one.</p>
       )}
       {next && (
         <button type="button" disabled={isBusy} onClick={() => load(() => page(next))}>

@@ -147,7 +147,7 @@ function SignIn({ why }: { why: unknown }) {
         />
         <button type="submit">Sign in</button>
         <p class="muted">
-          Create a token with <code>quorate access create</code>. It is stored until you close this tab.
+          Create a token with <code>quorate access create</code>. The token is stored until you close this tab.
         </p>
       </form>
     </main>

@@ -36,7 +36,7 @@ function union(values: Value[]): Value {
   const texts = values.map(decode).filter((text) => text !== undefined);
   const kinds = new Set(values.map((value) => isJson(value.type)));
   if (texts.length < values.length) throw new MergeError("a value is binary or too large");
-  if (kinds.size > 1) throw new MergeError("the content types differ");
+  if (kinds.size > 1) throw new MergeError("content type mismatch");
   const text = kinds.has(true) ? mergeJsonTexts(texts) : mergeTexts(texts);
   const expiries = values.map((value) => value.expires);
   return {
@@ -62,7 +62,7 @@ function mergeTexts([first = "", ...others]: string[]): string {
 function mergeJsonTexts(texts: string[]): string {
   // Numbers of more than 53 bits would lose digits.
   const isExact = (token: string) => !/^[-\d]/.test(token) || String(Number(token)) === token;
-  if (!texts.every((text) => tokensOf(text).every(isExact))) throw new MergeError("a number would be altered");
+  if (!texts.every((text) => tokensOf(text).every(isExact))) throw new MergeError("numeric precision would be lost");
   return JSON.stringify(texts.map((text) => JSON.parse(text) as Json).reduce((a, b) => mergeJson(a, b, [])));
 }
 

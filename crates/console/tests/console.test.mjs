@@ -208,7 +208,7 @@ test("a bucket shows its keyspace, and a staged alteration is listed", async () 
 test("siblings stand side by side, and one button merges them", async () => {
   const page = await open("keys/carts/ada");
   await page.getByText("Concurrent writes created 2 siblings").waitFor();
-  assert.equal(await page.getByRole("button", { name: "Keep this one" }).count(), 2);
+  assert.equal(await page.getByRole("button", { name: "Keep this sibling" }).count(), 2);
   await page.getByRole("button", { name: "Save merged value" }).click();
   await page.getByLabel("Value (application/json)").waitFor();
   await acknowledgement(page);
@@ -226,8 +226,8 @@ test("siblings that do not fit together are not merged", async () => {
     await fetch(url, { method: "PUT", body, headers: { "content-type": type, "quorate-context": "none" } });
   }
   const page = await open("keys/carts/mixed");
-  await page.getByRole("button", { name: "Keep this one" }).last().waitFor();
-  await page.getByText("Cannot merge automatically: the content types differ.").waitFor();
+  await page.getByRole("button", { name: "Keep this sibling" }).last().waitFor();
+  await page.getByText("Cannot merge automatically: content type mismatch.").waitFor();
   assert.equal(await page.getByRole("button", { name: "Save merged value" }).count(), 0);
   assert.deepEqual(page.errors, []);
   await page.close();
@@ -261,7 +261,7 @@ test("values are stored, changed and deleted", async () => {
   assert.equal(await (await fetch(`${cluster.urls[2]}/v1/buckets/notes/keys/first`)).text(), "good morning");
   page.on("dialog", (dialog) => dialog.accept());
   await page.getByRole("button", { name: "Delete" }).click();
-  await page.getByText("This key has no value.").waitFor();
+  await page.getByText("Key not found.").waitFor();
   await acknowledgement(page);
   assert.equal((await fetch(`${cluster.urls[2]}/v1/buckets/notes/keys/first`)).status, 404);
 
@@ -315,7 +315,7 @@ test("a stored value runs no script, even in a tab of its own", async () => {
   const window = await browser.newContext();
   const page = await window.newPage();
   await page.goto(`${cluster.urls[0]}/#/keys/files/image`);
-  const shown = await page.getByAltText("The stored image").getAttribute("src");
+  const shown = await page.getByAltText("Image preview").getAttribute("src");
   const link = await page.getByRole("link", { name: "Download" }).getAttribute("href");
   for (const address of [image, markup, shown, link]) {
     const tab = await window.newPage();
@@ -371,7 +371,7 @@ test("counters are exact, and can have every key", async () => {
     await page.getByText("in sync").first().waitFor();
     page.on("dialog", (dialog) => dialog.accept());
     await page.getByRole("button", { name: "Delete" }).click();
-    await page.getByText("This key has no value.").waitFor();
+    await page.getByText("Key not found.").waitFor();
     assert.deepEqual(page.errors, []);
     await page.close();
   }
@@ -490,7 +490,7 @@ test("a newcomer stops a node, and lets two clients write at the same time", asy
     await page.getByRole("link", { name: "Try it" }).click();
     await page.getByRole("button", { name: "Write both" }).click();
     await page.getByText("Concurrent writes created 2 siblings").waitFor();
-    await page.getByRole("cell", { name: "unreachable" }).waitFor();
+    await page.getByRole("cell", { name: "down" }).waitFor();
     assert.equal(await page.getByText("in sync").count(), 2);
     await page.getByRole("link", { name: "Try it" }).click();
     await page.getByRole("switch", { name: "node-2 is stopped" }).click();

@@ -79,12 +79,12 @@ function shows(page, text) {
 
 test("the console follows a key, and keeps a stream only while it shows the key", async () => {
   const page = await openKey("notes/..");
-  await page.getByText("This key has no value.").waitFor();
+  await page.getByText("Key not found.").waitFor();
   await put("notes", "..", "one\n\ntwo\u2028".repeat(10_000));
   await put("notes", "..other", "another key");
   await shows(page, "one\n\ntwo\u2028".repeat(10_000));
   await write("delete", "notes", "..");
-  await page.getByText("This key has no value.").waitFor();
+  await page.getByText("Key not found.").waitFor();
 
   await page.goto(`${cluster.urls[0]}/#/keys/likes/home`);
   await page.getByRole("heading", { name: "home" }).waitFor();
@@ -123,7 +123,7 @@ test("the console keeps an edit, and storing it keeps the write of another clien
     assert.equal(await editor.inputValue(), "mine");
   };
   await editWhile(() => put("notes", "draft", "second"));
-  await page.getByRole("button", { name: "Discard my edit" }).click();
+  await page.getByRole("button", { name: "Discard changes" }).click();
   await shows(page, "second");
 
   await editWhile(() => put("notes", "draft", "third"));

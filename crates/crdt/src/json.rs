@@ -94,7 +94,7 @@ impl Request {
             (
                 "context",
                 context.is_some() && is_increment,
-                "increments do not accept a context",
+                "increments do not accept a causal context",
             ),
             (
                 "op_id",

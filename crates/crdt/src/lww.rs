@@ -50,7 +50,7 @@ impl ValueSemantics for Lww {
             },
             Action::Delete => put(None, write.context.as_ref(), inputs, next_dot),
             Action::Expire(new) => whole::expire(self, *new, inputs),
-            Action::Change(_) => panic!("operations in a bucket of kind lww"),
+            Action::Change(_) => panic!("unexpected CRDT operation in lww bucket"),
         }
     }
 
@@ -261,7 +261,7 @@ fn encode(timestamp: Timestamp, value: Option<&[u8]>) -> Bytes {
 }
 
 fn decode(payload: &[u8]) -> Result<(Timestamp, Option<&[u8]>), DecodeError> {
-    let other = DecodeError::NotCanonical("a value of another kind in a bucket of kind lww");
+    let other = DecodeError::NotCanonical("value kind mismatch in lww bucket");
     let mut reader = Reader::new(payload.strip_prefix(&PREFIX).ok_or(other)?);
     let timestamp = Timestamp::read(&mut reader)?;
     match reader.bytes(reader.remaining() as u64)? {

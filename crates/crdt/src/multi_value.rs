@@ -45,7 +45,7 @@ impl ValueSemantics for MultiValue {
             Action::Put(values) => put(values, write.context.as_ref(), inputs, next_dot),
             Action::Delete => put(&[], write.context.as_ref(), inputs, next_dot),
             Action::Expire(new) => whole::expire(self, *new, inputs),
-            Action::Change(_) => panic!("operations in a bucket of kind multi-value"),
+            Action::Change(_) => panic!("unexpected CRDT operation in multi-value bucket"),
         }
     }
 

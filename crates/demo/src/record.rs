@@ -234,7 +234,9 @@ impl WriteHistory {
                 if (least..=greatest).contains(sum) {
                     return Vec::new();
                 }
-                vec![format!("is {sum}, expected {least} to {greatest}")]
+                vec![format!(
+                    "counter out of range: got {sum}, expected {least} to {greatest}"
+                )]
             }
             Value::Texts(texts) => {
                 let must = expected.texts.iter().filter(|(text, written)| {

@@ -32,7 +32,7 @@ impl Scenario {
     /// Starts the cluster.
     pub(crate) fn new(view: View, is_fast: bool) -> Scenario {
         let began = Instant::now();
-        view.print_paragraph("Starting nine nodes: three each in eu, us and ap.");
+        view.print_paragraph("Starting 9 nodes in 3 regions (eu, us, ap).");
         Scenario {
             regions: MultiRegionCluster::start(),
             clients: Clients::new(),

@@ -144,7 +144,10 @@ impl Range {
     /// If the range is a single position.
     #[must_use]
     pub fn part(self, position: u64) -> u8 {
-        assert!(self.depth < DEPTH_MAX, "a single position has no parts");
+        assert!(
+            self.depth < DEPTH_MAX,
+            "cannot split a single-position range"
+        );
         (position >> (56 - 8 * self.depth)) as u8
     }
 
@@ -154,7 +157,10 @@ impl Range {
     /// If the range is a single position.
     #[must_use]
     pub fn child(self, part: u8) -> Range {
-        assert!(self.depth < DEPTH_MAX, "a single position has no parts");
+        assert!(
+            self.depth < DEPTH_MAX,
+            "cannot split a single-position range"
+        );
         Range {
             first: self.first | u64::from(part) << (56 - 8 * self.depth),
             depth: self.depth + 1,

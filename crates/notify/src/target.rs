@@ -32,10 +32,10 @@ pub enum WatchError {
     #[error("{0}")]
     Rejected(Rejection),
     /// The prefix has more than [`WATCH_KEYS_MAX`] keys.
-    #[error("too many keys under the prefix (limit {WATCH_KEYS_MAX}); watch a longer prefix")]
+    #[error("too many keys match the watch prefix (limit {WATCH_KEYS_MAX}); use a longer prefix")]
     TooManyKeys,
     /// The watch exceeds its [`Budget`](crate::Budget). It may work when other watches have ended.
-    #[error("watch memory limit reached (http_response_bytes_max); watch fewer or smaller values")]
+    #[error("watch memory limit reached; watch fewer keys or increase http_response_bytes_max")]
     NoMemory,
 }
 

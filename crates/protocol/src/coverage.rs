@@ -41,8 +41,8 @@ impl LiveLayouts {
 pub fn last_region_text(buckets: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let quoted = buckets.into_iter().map(|b| format!("'{}'", b.as_ref()));
     format!(
-        "the new layout has no node in the regions of {}: add a node there, add another region \
-         to their keyspaces, or export and drop these buckets",
+        "the new layout has no node in the regions of {}: add a node, alter the keyspaces, or \
+         export and drop the buckets",
         Vec::from_iter(quoted).join(", ")
     )
 }

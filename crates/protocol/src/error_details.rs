@@ -154,9 +154,9 @@ impl ChangeBlocker {
             Self::StaleLayout => "plan the change again",
             Self::ChangeInProgress => "retry when the layout change is complete",
             Self::FeatureLevel => "upgrade the cluster first",
-            Self::MissingVoters | Self::DataLoss => "bring the missing nodes back",
+            Self::MissingVoters | Self::DataLoss => "restart the unreachable nodes",
             Self::BucketQuorum => "lower the bucket's quorum first",
-            Self::LastRegion => "keep a node in one of their regions",
+            Self::LastRegion => "keep at least one node in each bucket's regions",
         }
     }
 }

@@ -44,13 +44,12 @@ impl LifecycleState {
     #[must_use]
     pub fn reason(self) -> &'static str {
         match self {
-            LifecycleState::Waiting => "waiting for an intact peer to confirm the layout",
+            LifecycleState::Waiting => "waiting for a healthy peer to confirm the layout",
             LifecycleState::Syncing => "synchronizing the bucket table with peers",
             LifecycleState::Verifying => "waiting for peers to confirm that no data was lost",
             LifecycleState::Isolated => "rollback check confirmed by the local region only",
             LifecycleState::Learner => {
-                "node is new or has lost state, and cannot vote on layouts until all peers \
-                 respond"
+                "new or recovering node cannot vote on layouts until all peers respond"
             }
             LifecycleState::Active => "state confirmed by peers",
         }

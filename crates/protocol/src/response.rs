@@ -127,7 +127,7 @@ impl NestedResponse {
         match codec::from_bytes(&self.0) {
             Ok(response) if allowed(&response) => Ok(response),
             Ok(response) => Err(format!(
-                "{what} must not contain the response {}",
+                "invalid nested response in {what}: {}",
                 response.name()
             )),
             Err(error) => Err(format!("failed to decode {what}: {error}")),
@@ -472,7 +472,7 @@ impl Rejection {
             }
             Rejection::NodeRemoved => "connect to another node",
             Rejection::DiskFull { .. } => DISK_FULL_HINT,
-            Rejection::HintsFull { .. } => "bring the unreachable node back",
+            Rejection::HintsFull { .. } => "restart the unreachable node",
             Rejection::ClockOff(_) => "check NTP",
             Rejection::BucketMismatch(mismatch) if mismatch.actual.is_some() => {
                 "use another bucket"

@@ -12,14 +12,14 @@ use crate::{Error, shown};
 const REJECTED: &[(&str, &str)] = &[
     (
         "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin",
-        "blocking commands are not supported; keep job queues (Sidekiq, Celery's broker, RQ, \
-         BullMQ) on a separate Redis",
+        "blocking commands are not supported; use a separate Redis server for job queues \
+         (Sidekiq, Celery, RQ, BullMQ)",
     ),
     (
         "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup \
          xrevrange xsetid xtrim",
-        "streams are not supported; keep job queues (Sidekiq, Celery's broker, RQ, BullMQ) on a \
-         separate Redis",
+        "streams are not supported; use a separate Redis server for job queues (Sidekiq, \
+         Celery, RQ, BullMQ)",
     ),
     (
         "linsert lset",
@@ -28,7 +28,7 @@ const REJECTED: &[(&str, &str)] = &[
     (
         "lmove rpoplpush lmpop zmpop zdiff zdiffstore zinter zintercard zinterstore zrangestore \
          zunion zunionstore",
-        "use single-key list or sorted set commands, or a script on keys with one hash tag",
+        "use single-key commands, or a Lua script on keys that share a hash tag",
     ),
     (
         "spublish ssubscribe sunsubscribe",
@@ -46,7 +46,7 @@ const REJECTED: &[(&str, &str)] = &[
     ("fcall fcall_ro", "functions are not supported; use EVAL"),
     (
         "acl",
-        "access control uses tokens; see `quorate access list`",
+        "Redis ACLs are not supported; use access tokens (`quorate access list`)",
     ),
     (
         "bgrewriteaof bgsave lastsave save",
@@ -62,8 +62,8 @@ const REJECTED: &[(&str, &str)] = &[
     ),
     (
         "debug memory object",
-        "values are stored on disk; use `quorate get BUCKET KEY --explain` to inspect replicas, \
-         or `quorate status` for disk usage",
+        "use `quorate get BUCKET KEY --explain` to inspect replicas, or `quorate status` for \
+         disk usage",
     ),
     ("shutdown", "send SIGTERM to stop a node"),
     (
@@ -76,11 +76,11 @@ const REJECTED: &[(&str, &str)] = &[
     ),
     (
         "pfadd pfcount pfmerge",
-        "HyperLogLog is not supported; use a set or a separate Redis",
+        "HyperLogLog is not supported; use a set or a separate Redis server",
     ),
     (
         "sintercard smove renamenx copy sort sort_ro",
-        "use a script on keys with one hash tag",
+        "use a Lua script on keys that share a hash tag",
     ),
     (
         "randomkey",

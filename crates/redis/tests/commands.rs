@@ -63,7 +63,7 @@ fn what_is_rejected_has_a_reason() {
         ),
         (
             "MEMORY USAGE k",
-            "ERR unknown command 'MEMORY': values are stored on disk",
+            "ERR unknown command 'MEMORY': use `quorate get BUCKET KEY --explain`",
         ),
         ("GET", "ERR wrong number of arguments for 'get' command"),
         (

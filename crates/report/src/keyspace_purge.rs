@@ -163,8 +163,8 @@ pub(crate) fn notes(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
         Warning::new(
             WarningCode::RegionCleanup,
             format!(
-                "Region {region} is purging a keyspace that it no longer replicates. Run \
-                 `quorate cluster progress` for details."
+                "Region {region} is purging a keyspace after a replication change. Run `quorate \
+                 cluster progress` for details."
             ),
         )
     };

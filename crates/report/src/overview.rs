@@ -212,8 +212,8 @@ fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
         Warning::new(
             WarningCode::UpgradeReady,
             format!(
-                "Upgrade ready: all nodes support feature level {newest}, and the cluster is at \
-                 level {}. Run `quorate cluster upgrade` to enable it; this rules out a downgrade.",
+                "Upgrade ready: all nodes support feature level {newest} (current: {}). Run \
+                 `quorate cluster upgrade` to finalize (irreversible).",
                 layout.feature_level()
             ),
         )
@@ -252,9 +252,9 @@ fn note(non_member: &NonMember) -> Warning {
             WarningCode::NodeRemoved,
             name,
             format!(
-                "{name} has left the cluster but is still running at {quic}. Stop it after \
-                 hinted handoff completes, which revokes it, or run `quorate access revoke` if \
-                 handoff is stuck."
+                "{name} has left the cluster but is still running at {quic}. Stop the node \
+                 after hinted handoff completes, or run `quorate access revoke` if handoff is \
+                 stuck."
             ),
         )
     } else {
@@ -262,9 +262,8 @@ fn note(non_member: &NonMember) -> Warning {
             WarningCode::NodeNotJoined,
             name,
             format!(
-                "{name} is running at {quic} but has not joined the cluster. Unless `quorate \
-                 cluster plan` lists it, run `quorate cluster join` with the JSON file from \
-                 `quorate enroll`."
+                "{name} is running at {quic} but has not joined the cluster. If no join is \
+                 staged, run `quorate cluster join` with the JSON file from `quorate enroll`."
             ),
         )
     }

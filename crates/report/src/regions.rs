@@ -128,8 +128,8 @@ pub(crate) fn warnings(
     });
     let unreachable = unreachable.map(|region| {
         let whose = match region.nodes {
-            1 => "its node does not respond".to_owned(),
-            nodes => format!("none of its {nodes} nodes respond"),
+            1 => "no response from 1 node".to_owned(),
+            nodes => format!("no response from {nodes} nodes"),
         };
         let nodes = Vec::from_iter(region.unavailable_nodes.iter().map(String::as_str));
         let how = match region.unreachable_s {
@@ -139,8 +139,8 @@ pub(crate) fn warnings(
         Warning::new(
             WarningCode::RegionUnreachable,
             format!(
-                "Region {} {how}: {whose} to {asked}. Check its nodes and the inter-region \
-                 network.",
+                "Region {} {how}: {whose} (reported by {asked}). Check the nodes and the \
+                 inter-region network.",
                 region.name
             ),
         )

@@ -92,10 +92,7 @@ fn stall_of_ready(told: &NodeStatus, known: &KnownLayouts) -> Option<Warning> {
     } else if work.recovering > 0 {
         (WarningCode::NodeRecovering, "is recovering lost data")
     } else if work.missing_value_checks_active > 0 {
-        (
-            WarningCode::RepairPending,
-            "is checking whether missing values were deleted or lost",
-        )
+        (WarningCode::RepairPending, "is verifying missing values")
     } else {
         return None;
     };

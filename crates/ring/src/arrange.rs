@@ -118,7 +118,11 @@ impl<'a> ReplicaOrdering<'a> {
             lists: Vec::with_capacity(lists.len()),
         };
         for list in &lists {
-            assert_eq!(list.len(), copies, "partitions differ in their copies");
+            assert_eq!(
+                list.len(),
+                copies,
+                "replica count differs between partitions"
+            );
             for replica in list {
                 arrangement.total[replica.member] += 1;
             }

@@ -134,7 +134,10 @@ impl Region {
         }
 
         let sent = network.run(SOURCE, SINK);
-        assert_eq!(sent, total as u64, "no placement exists for these shares");
+        assert_eq!(
+            sent, total as u64,
+            "no placement satisfies the ownership targets"
+        );
         let mut sets = vec![Vec::with_capacity(self.copies); self.partitions];
         for (p, v, arc) in possible {
             if network.flow(arc) == 1 {

@@ -86,7 +86,7 @@ pub enum LayoutError {
     ZeroWeight(String),
     /// Two nodes of one machine are in different regions or zones.
     #[error(
-        "nodes {:?} and {:?} run on machine {machine:?}, but are in different regions or zones",
+        "region or zone mismatch between nodes {:?} and {:?} on machine {machine:?}",
         .nodes[0],
         .nodes[1]
     )]

@@ -38,7 +38,7 @@ impl Network {
     /// Adds an arc and returns its index. `cost` is per unit. It must not be negative, because
     /// potentials start at zero.
     pub(crate) fn arc(&mut self, from: usize, to: usize, capacity: u32, cost: i64) -> usize {
-        assert!(cost >= 0, "a negative cost needs other initial potentials");
+        assert!(cost >= 0, "edge cost must not be negative");
         let name = self.arcs.len();
         self.arcs.push(Arc {
             to,

@@ -55,7 +55,7 @@ impl ZoneBounds {
     /// The most even spread of `copies` over the zones of these nodes. There must be at least as
     /// many nodes as replicas.
     pub(crate) fn of(members: &[Member], copies: usize) -> ZoneBounds {
-        assert!(copies <= members.len(), "more copies than nodes");
+        assert!(copies <= members.len(), "replica count exceeds node count");
         let zones = members.iter().map(|member| member.zone + 1).max();
         let mut nodes = vec![0; zones.unwrap_or(0)];
         for member in members {

@@ -82,10 +82,9 @@ pub enum OpenError {
     },
     /// The directory has another format than this build. Nothing was changed.
     #[error(
-        "data directory {} was written by an incompatible build ({found}, expected format \
-         {format}); back up or export with the old binary (`quorate backup create`, `quorate \
-         export`), and restore or import into a new cluster (`quorate backup restore`, `quorate \
-         import`)",
+        "incompatible data directory {} ({found}, expected format {format}); migrate to a new \
+         cluster with `quorate backup create` or `quorate export` (old binary), then `quorate \
+         backup restore` or `quorate import`",
         dir.display()
     )]
     Format {

@@ -281,7 +281,7 @@ impl Rocks {
     fn finish(&mut self) -> Result<(), String> {
         if self.failed || self.read_only.is_some() {
             let _ = self.committer.close();
-            return Err("an earlier write failed".to_owned());
+            return Err("previous write failed".to_owned());
         }
         // The committer does not know about the writes of `write_directly`. An empty batch that
         // requests a sync makes it sync them, too.

@@ -386,7 +386,7 @@ impl ReaderPool {
 impl Drop for ReaderPool {
     fn drop(&mut self) {
         if self.has_hanging_read() {
-            tracing::warn!("disk read stalled; deferring database close until it completes");
+            tracing::warn!("disk read stalled; deferring database close");
         }
         let mut state = self.shared.state();
         state.is_closing = true;

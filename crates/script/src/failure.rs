@@ -25,7 +25,7 @@ pub enum Failure {
     #[error("script exceeded its memory limit; no changes were applied")]
     Memory,
     /// The text, the keys and arguments, or the arguments of one `redis.call` are too large.
-    #[error("script, arguments or commands too large; no changes were applied")]
+    #[error("script source, arguments or commands too large; no changes were applied")]
     CallTooLarge,
     /// The return value is too large or nested too deeply.
     #[error("script reply too large; no changes were applied")]

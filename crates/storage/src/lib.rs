@@ -296,7 +296,7 @@ pub trait Storage {
     ///
     /// If no batch needs a sync, the engine may write them during this call. It then returns the
     /// event, and does not report it a second time.
-    #[must_use = "an event returned here is not reported again"]
+    #[must_use = "the returned event must be handled"]
     fn submit(&mut self) -> Option<CommitEvent> {
         None
     }

@@ -280,7 +280,7 @@ async fn a_method_for_another_kind_of_bucket_is_rejected_with_the_right_one() ->
     assert!(error.contains("use `Bucket::counter`"), "{error}");
     hits.counter("home").add(1).await?;
     let error = hits.get("home").await.unwrap_err().to_string();
-    assert!(error.contains("read it with `get_crdt`"), "{error}");
+    assert!(error.contains("use `get_crdt`"), "{error}");
 
     let texts = client.bucket("b");
     let error = texts.counter("home").add(1).await;
@@ -288,7 +288,7 @@ async fn a_method_for_another_kind_of_bucket_is_rejected_with_the_right_one() ->
     assert!(error.contains("was not created"), "{error}");
     texts.put("home", "5").await?;
     let error = texts.get_crdt("home").await.unwrap_err().to_string();
-    assert!(error.contains("read it with `get`"), "{error}");
+    assert!(error.contains("use `get`"), "{error}");
     Ok(())
 }
 

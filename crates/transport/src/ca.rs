@@ -45,7 +45,7 @@ const PEM_END: &str = "-----END CERTIFICATE-----";
 pub enum CaError {
     /// The file exists, and is not overwritten. Nothing was written.
     #[error(
-        "{} already exists; choose another directory, or move it if that CA is no longer needed",
+        "{} already exists; choose another directory or move the existing CA",
         .0.display()
     )]
     Exists(PathBuf),
@@ -185,7 +185,7 @@ impl Signer {
             return Err(unusable(&bundle_path, "not a CA certificate"));
         }
         if expires < OffsetDateTime::now_utc() {
-            let reason = format!("CA expired on {}; rotate it", expires.date());
+            let reason = format!("CA expired on {}; rotate the CA", expires.date());
             return Err(unusable(&bundle_path, reason));
         }
         let certificate_pem = format!("{pem}\n");

@@ -620,7 +620,7 @@ impl Drop for Receiver {
         self.link.close(
             code::DONE,
             CloseReason::Local("receiver dropped".into()),
-            "no longer needed",
+            "normal closure",
         );
     }
 }

@@ -64,8 +64,7 @@ pub enum DialError {
     /// The peer uses another [format](quorate_protocol::FORMAT), or another protocol.
     #[error(
         "incompatible protocol: {address} does not support {ours}; use the same build on both \
-         sides (to migrate data, back up or export with the old binary, and restore or import \
-         into a new cluster)"
+         sides, or migrate the data to a new cluster (backup or export)"
     )]
     Version {
         /// The dialled address.

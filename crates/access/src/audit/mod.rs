@@ -276,7 +276,7 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        let reason = "no response: client disconnected or timed out, or server stopped";
+        let reason = "request aborted (client disconnect, timeout or server shutdown)";
         self.log(Outcome::Unknown, Some(&reason));
     }
 }

@@ -104,7 +104,7 @@ struct PropertyArgs {
     #[arg(long)]
     consistency: Option<String>,
 
-    /// Key group separator, such as /, or none. Keys that share the prefix before it are colocated
+    /// Key group separator, such as /, or none. Keys with the same group prefix are colocated
     #[arg(long, alias = "group_by")]
     group_by: Option<String>,
 
@@ -117,8 +117,8 @@ struct PropertyArgs {
     #[arg(long)]
     n: Option<String>,
 
-    /// Regions to replicate to, comma-separated [default: as for --n; for a new linearizable
-    /// keyspace, the coordinator's region]
+    /// Regions to replicate to, comma-separated [default: inherited like --n; the coordinator's
+    /// region for a new linearizable keyspace]
     #[arg(long)]
     regions: Option<String>,
 
@@ -288,7 +288,7 @@ async fn describe_existing(client: &Client, name: &str) -> Result<BucketDescript
         Ok(_) => return Ok(bucket),
         Err(error) if matches!(rejection(&error), Some(Rejection::NotAllowed(_))) => {
             return Err(Failure::new(format!(
-                "bucket '{name}' is unknown to the node, and its keys could not be checked: {}",
+                "failed to check whether bucket '{name}' exists: {}",
                 error_message(&error)
             )));
         }
@@ -337,7 +337,7 @@ fn linearizable_warnings(bucket: &BucketDescription, layout: &Layout) -> Vec<Str
         warnings.push(warning.to_owned());
     }
     if let Some(text) = copies.needed_regions_text() {
-        warnings.push(format!("warning: the bucket is unavailable {text}"));
+        warnings.push(format!("warning: the bucket will be unavailable {text}"));
     }
     warnings
 }

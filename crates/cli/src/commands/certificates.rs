@@ -72,13 +72,12 @@ struct RenewArgs {
     #[arg(long, conflicts_with = "nodes")]
     all: bool,
 
-    /// The current address of NODE, if the layout still has its old address; see `advertise` in the
-    /// node's configuration
+    /// Connect to NODE at this address instead of the address in the layout (see `advertise`)
     #[arg(long, value_name = "HOST:PORT", requires = "nodes")]
     at: Option<String>,
 
-    /// Renew the files of the node or client in each DIR, even if they have expired, without
-    /// contacting the cluster [default: those of client.toml]
+    /// Renew the certificates in each DIR offline, even if expired [default: the certificate in
+    /// client.toml]
     #[arg(long, value_name = "DIR", num_args = 0.., conflicts_with_all = ["nodes", "all", "at"])]
     offline: Option<Vec<PathBuf>>,
 
@@ -111,9 +110,9 @@ struct IssueArgs {
     /// Output directory
     dir: PathBuf,
 
-    /// Enrollment number of a node or `cli`; the REVOKED file in a node's data directory records
-    /// the lowest valid one. For `cli`, a higher number supersedes all earlier certificates on
-    /// first use [default: query the cluster]
+    /// Enrollment number for a node or `cli` (minimum: see REVOKED in a node's data directory). For
+    /// `cli`, a higher number supersedes earlier certificates on first use [default: query the
+    /// cluster]
     #[arg(long, value_name = "N", conflicts_with = "roles")]
     enrollment: Option<u64>,
 
@@ -467,12 +466,13 @@ impl IssueArgs {
         if let (Some(enrollment), Identity::Client(_)) = (self.enrollment, identity) {
             if enrollment > CLIENT_ENROLLMENT_MAX {
                 return Err(Failure::Usage(format!(
-                    "enrollment too high: the limit is {CLIENT_ENROLLMENT_MAX}; omit --enrollment"
+                    "enrollment number out of range (maximum {CLIENT_ENROLLMENT_MAX}); omit \
+                     --enrollment"
                 )));
             }
             output::remark(
                 "On first use, this certificate supersedes those with lower enrollment numbers. \
-                 Nodes reject it if its number is far above the one in their REVOKED file.",
+                 Nodes reject numbers far above the value in their REVOKED file.",
             );
             return Ok(enrollment);
         }
@@ -509,8 +509,8 @@ impl IssueArgs {
     fn offline_enrollment(&self, ca: &Path) -> Result<u64, Failure> {
         let Some(enrollment) = self.enrollment else {
             output::remark(&format!(
-                "Using enrollment 0: failed to query the cluster. If {} was ever revoked, rerun \
-                 with --enrollment.",
+                "Failed to query the cluster; defaulting to enrollment number 0. If {} was \
+                 previously revoked, rerun with --enrollment.",
                 self.name
             ));
             return Ok(0);
@@ -519,7 +519,7 @@ impl IssueArgs {
         let version = membership(ca)?.version;
         if enrollment >= Revocations::enrollment_at(version + 1) {
             return Err(Failure::Usage(format!(
-                "enrollment too high for the recorded layout version {version}; start another \
+                "enrollment number out of range for layout version {version}; start another \
                  node and omit --enrollment"
             )));
         }
@@ -576,7 +576,8 @@ impl IssueArgs {
             Format::Json => output::json(&serde_json::json!({ "config": config })),
             Format::Table => {
                 output::line(&format!(
-                    "Wrote {} for {}. Keep its directory secret: it includes the private key.",
+                    "Wrote {} for {}. Restrict access to this directory, which contains the \
+                     private key.",
                     config.display(),
                     self.name
                 ))?;

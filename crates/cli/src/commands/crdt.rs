@@ -71,7 +71,7 @@ enum SetCommand {
     Add {
         #[command(flatten)]
         key: KeyArgs,
-        /// The elements to add
+        /// Elements to add
         #[arg(required = true, value_name = "ELEMENT")]
         elements: Vec<String>,
         #[command(flatten)]
@@ -81,7 +81,7 @@ enum SetCommand {
     Remove {
         #[command(flatten)]
         key: KeyArgs,
-        /// The elements to remove
+        /// Elements to remove
         #[arg(required = true, value_name = "ELEMENT")]
         elements: Vec<String>,
         #[command(flatten)]
@@ -120,7 +120,7 @@ enum MapCommand {
     Remove {
         #[command(flatten)]
         key: KeyArgs,
-        /// The fields to remove
+        /// Fields to remove
         #[arg(required = true, value_name = "FIELD")]
         fields: Vec<Field>,
         #[command(flatten)]

@@ -25,7 +25,7 @@ pub(crate) struct DevArgs {
     #[arg(long, default_value_t = 3)]
     nodes: u16,
 
-    /// Allow more than 16 nodes, despite the memory and disk usage
+    /// Allow more than 16 nodes (high memory and disk usage)
     #[arg(long)]
     no_node_limit: bool,
 
@@ -153,8 +153,8 @@ impl DevArgs {
             let redis = cluster.nodes()[0].redis.as_str();
             if chooses_port && !redis.ends_with(&format!(":{REDIS_PORT}")) {
                 output::remark(&format!(
-                    "port {REDIS_PORT} is in use, so Redis is served on the ports listed above; \
-                     override with --redis-port"
+                    "port {REDIS_PORT} is in use; using the Redis ports listed above (override \
+                     with --redis-port)"
                 ));
             }
             let ended = tokio::select! {

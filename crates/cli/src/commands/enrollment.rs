@@ -79,7 +79,7 @@ pub(crate) async fn for_node(
     let valid = revoked.node(node).max(previous.node(node));
     if expected.is_some_and(|number| number != valid) {
         return Err(Failure::Usage(format!(
-            "wrong enrollment: the cluster expects {valid}; omit --enrollment"
+            "enrollment number mismatch: expected {valid}; omit --enrollment"
         )));
     }
     if !previous.is_empty() {
@@ -110,8 +110,8 @@ pub(crate) async fn check_can_join(
     // The client does not connect to a revoked node.
     if keeps_old || (valid > 0 && client.probe(node, PROBE_TIMEOUT).await.is_err()) {
         return Err(Failure::new(format!(
-            "{0} was removed or revoked and has not presented a new certificate; start it with \
-             the files from `quorate certificates issue {0} DIR`",
+            "{0} was removed or revoked and requires a new certificate; run `quorate \
+             certificates issue {0} DIR` and start the node with the new files",
             node.name
         )));
     }

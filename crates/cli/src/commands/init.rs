@@ -50,7 +50,7 @@ pub(crate) struct InitArgs {
     )]
     host: Vec<String>,
 
-    /// Node I listens on this port + I
+    /// Base port; each node listens on this port plus its node number
     #[arg(long, value_name = "PORT", default_value_t = 7400)]
     base_port: u16,
 

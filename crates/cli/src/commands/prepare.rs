@@ -48,7 +48,7 @@ pub(crate) struct PrepareArgs {
     #[arg(long)]
     zone: Option<String>,
 
-    /// Also write a client.toml with all roles to this directory, which should be in memory
+    /// Also write a client.toml with all roles to this directory (tmpfs recommended)
     #[arg(long, value_name = "DIR")]
     client_dir: Option<PathBuf>,
 }
@@ -105,8 +105,8 @@ impl PrepareArgs {
             // It cannot wait, because no node responds in a new cluster.
             current.unwrap_or_else(|why| {
                 output::remark(&format!(
-                    "Using enrollment 0 (assuming a new cluster): {why}. If {} was ever \
-                     revoked, recreate its volume while another node is running.",
+                    "Defaulting to enrollment number 0 (assuming a new cluster): {why}. If {} \
+                     was previously revoked, recreate its volume while another node is running.",
                     self.name
                 ));
                 0

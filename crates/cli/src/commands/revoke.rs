@@ -73,8 +73,8 @@ impl RevokeArgs {
                 output::line(&format!("Revoked {name}. All nodes have confirmed."))
             }
             Format::Table => output::line(&format!(
-                "Revoked {name}. Not confirmed by {}, where it remains valid until the next \
-                 contact with a peer.",
+                "Revoked {name}. Not confirmed by {}; access remains possible on these nodes \
+                 until the revocation propagates.",
                 unconfirmed.join(", ")
             )),
         }
@@ -179,8 +179,8 @@ impl RevokeArgs {
         for id in nodes {
             if known.live.node(id).is_some() {
                 return Err(Failure::new(format!(
-                    "{name} is a cluster member; remove it with `quorate cluster leave {name}` \
-                     (add --dead if it is lost or compromised)"
+                    "{name} is a cluster member; run `quorate cluster leave {name}` (add --dead \
+                     for a lost or compromised node)"
                 )));
             }
             is_repeated |= before.node(id) > 0;
@@ -194,7 +194,7 @@ impl RevokeArgs {
         }
         if is_repeated {
             output::remark(&format!(
-                "{name} was already revoked. This also revokes any replacement issued since then."
+                "{name} was already revoked. Also revoking any reissued credentials."
             ));
         }
         Ok(revoked)
@@ -214,7 +214,7 @@ impl RevokeArgs {
             }
             Ok(_) => format!("certificate not found: {name}; check the spelling"),
             Err(_) => {
-                format!("failed to read the access table; if {name} is a token, it remains valid")
+                format!("failed to read the access table; any token named {name} remains valid")
             }
         };
         output::remark(&format!("Warning: {warning}."));

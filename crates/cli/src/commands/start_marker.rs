@@ -31,8 +31,7 @@ pub(crate) struct CreateClusterArgs {
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 
-    /// Recreate the cluster even if local files show that it exists. Use only if all nodes have
-    /// lost their data
+    /// Recreate an existing cluster. Use only if all nodes have lost their data
     #[arg(long)]
     force: bool,
 }
@@ -57,8 +56,8 @@ impl CreateClusterArgs {
             && let Some(file) = founding_evidence(&node).map_err(Failure::new)?
         {
             return Err(Failure::new(format!(
-                "cluster already exists according to {}, and recreating it risks split brain; \
-                 start the other nodes, or use --force only if all nodes have lost their data",
+                "cluster already exists (see {}); start the other nodes, or use --force only if \
+                 all nodes have lost their data (risks split brain)",
                 file.display()
             )));
         }
@@ -69,7 +68,7 @@ impl CreateClusterArgs {
 impl ForceStartArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let node = first_node(&self.config)?;
-        let success = "started without an intact peer";
+        let success = "was force-started";
         submit(&node, StartMarker::ForceStart, success, format)
     }
 }
@@ -100,8 +99,7 @@ fn submit(
         StartOutcome::Accepted => ("accepted", success),
         StartOutcome::Pending => (
             "pending",
-            "did not respond; the command is pending, and the result will appear in the node's \
-             log",
+            "did not respond (command still pending); check the node log for the result",
         ),
         StartOutcome::Rejected(reason) => {
             let message = format!("{name} rejected the command: {reason}");

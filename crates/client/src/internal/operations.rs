@@ -238,7 +238,9 @@ impl Client {
         match tokio::time::timeout(within, dial).await {
             Err(_) => Err(format!("no response from {} within {within:?}", node.quic)),
             Ok(Err(why)) => Err(why.reason),
-            Ok(Ok((id, ..))) if id != node.id => Err(format!("{} is node {}", node.quic, id.0)),
+            Ok(Ok((id, ..))) if id != node.id => {
+                Err(format!("node id mismatch at {}: found {}", node.quic, id.0))
+            }
             Ok(Ok(_)) => Ok(()),
         }
     }

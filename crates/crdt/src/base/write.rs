@@ -257,8 +257,8 @@ pub enum WriteError {
     },
     /// The operation may have been counted already, too long ago to be remembered.
     #[error(
-        "op_id expired: {age_s} s old by the client's timestamp (retry window {} s); read the \
-         value to check whether the operation was applied",
+        "op_id expired: client timestamp is {age_s} s old (retry window {} s); read the value \
+         to check whether the operation was applied",
         RETRY_MS / 1000
     )]
     TooOld {
@@ -269,7 +269,7 @@ pub enum WriteError {
     #[error("{0}")]
     Command(quorate_redis::Error),
     /// The key may have been written since a `WATCH` read its version.
-    #[error("key may have changed since WATCH")]
+    #[error("WATCH conflict: key may have changed")]
     VersionChanged,
     /// The stored record is invalid.
     #[error("the stored value is {0}")]

@@ -69,7 +69,7 @@ impl ValueSemantics for DataType {
                 apply(kind, &operations, context, inputs, next_dot)
             }
             Action::Expire(new) => expiry::expire(kind, *new, inputs, next_dot),
-            Action::Put(_) => panic!("a put in a bucket of kind {kind}"),
+            Action::Put(_) => panic!("unexpected put in {kind} bucket"),
         }
     }
 

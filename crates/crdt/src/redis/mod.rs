@@ -109,7 +109,7 @@ impl ValueSemantics for Redis {
             }
             Action::Delete => run(&[&delete()], None, inputs, next_dot),
             Action::Expire(expiry) => run(&[&expire(*expiry)], None, inputs, next_dot),
-            Action::Put(_) => panic!("a put in a bucket of kind redis"),
+            Action::Put(_) => panic!("unexpected put in redis bucket"),
         }
     }
 

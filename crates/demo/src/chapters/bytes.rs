@@ -41,8 +41,9 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let each = (all - idle * began.elapsed().as_secs_f64()) / PUTS as f64;
     let times = each / VALUE_BYTES as f64;
     scenario.view.print_paragraph(&format!(
-        "{PUTS} puts of {VALUE_BYTES} random bytes in eu: {each:.0} cross-region bytes per put \
-         ({times:.1} times the value size) for two remote regions. Idle traffic: {:.1} kB/s.",
+        "{PUTS} puts of {VALUE_BYTES} random bytes in region eu: {each:.0} cross-region bytes \
+         per put ({times:.1} times the value size) for two remote regions. Idle traffic: {:.1} \
+         kB/s.",
         idle / 1000.0
     ));
     scenario.report.add(

@@ -59,11 +59,11 @@ pub(super) async fn part(scenario: &mut Scenario) -> Result<(), String> {
         );
         if eu == ap {
             return Err(format!(
-                "expected divergence while ap is isolated, but both sides report {} lamps",
+                "expected counters to diverge during the partition, but both equal {}",
                 plain(&eu)
             ));
         }
-        let line = format!("lamps in stock: {} in eu, {} in ap", plain(&eu), plain(&ap));
+        let line = format!("lamps in stock: eu={}, ap={}", plain(&eu), plain(&ap));
         scenario.view.print_line(line);
     }
     for region in [Region::Eu, Region::Ap] {
@@ -78,7 +78,9 @@ pub(super) async fn part(scenario: &mut Scenario) -> Result<(), String> {
 pub(super) async fn heal(scenario: &mut Scenario) -> Result<(), String> {
     scenario.regions.heal();
     scenario.view.set_state(Region::Ap, RegionState::CatchingUp);
-    scenario.converge(Instant::now(), "the link healed").await?;
+    scenario
+        .converge(Instant::now(), "partition recovery")
+        .await?;
     scenario.view.set_state(Region::Ap, RegionState::Connected);
     let sold: i64 = SOLD.iter().map(|(_, by)| by * ROUNDS).sum();
     for region in [Region::Eu, Region::Ap] {

@@ -20,7 +20,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let client = scenario.client(Region::Us).in_session(&session);
     let item = scenario.shop.text(Region::Us, "book");
     let added = scenario.shop.add(&client, &key, &item).await;
-    added.map_err(|error| format!("write in us failed: {error}"))?;
+    added.map_err(|error| format!("write failed in region 'us': {error}"))?;
     // Wait until the write has reached another region. Otherwise it would be unavailable until the
     // killed region returns.
     let cart = Value::Texts([item.clone()].into());
@@ -30,17 +30,18 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     scenario.view.set_state(Region::Us, RegionState::Down);
     let killed = Instant::now();
     let cart = client.bucket(key.bucket).set(&key.name).get().await;
-    let cart = cart.map_err(|error| format!("read after failover from us failed: {error}"))?;
+    let cart =
+        cart.map_err(|error| format!("read failed after failover from region 'us': {error}"))?;
     if !cart.contains(&item) {
         return Err(format!(
-            "a session in us wrote '{item}', but its read returned {cart:?}"
+            "read-your-writes violation in region 'us': wrote '{item}', read {cart:?}"
         ));
     }
     let after = format_ms(ms(killed.elapsed()));
     scenario.view.print_paragraph(&format!(
-        "Killed all processes in us. Its client read its cart from another region {after} later."
+        "Killed all nodes in region 'us'. Client failover completed in {after}."
     ));
-    scenario.report.add("client failover time from us", after);
+    scenario.report.add("client failover time", after);
     let before = scenario.shop.record.totals();
     let samples = &scenario.shop.samples;
     let written = Region::ALL.map(|region| (region, samples.writes(region)));
@@ -51,7 +52,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
         while samples.writes(region) == before {
             if Instant::now() > until {
                 return Err(format!(
-                    "no writes acknowledged for clients in {} while us was down",
+                    "no writes acknowledged for clients in region '{}' during the outage",
                     region.name()
                 ));
             }
@@ -75,7 +76,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     scenario.regions.restart(Region::Us);
     scenario.view.set_state(Region::Us, RegionState::CatchingUp);
     scenario.regions.ready(&[Region::Us]).await?;
-    scenario.converge(Instant::now(), "us returned").await?;
+    scenario.converge(Instant::now(), "region recovery").await?;
     scenario.view.set_state(Region::Us, RegionState::Connected);
     Ok(())
 }

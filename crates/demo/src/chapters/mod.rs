@@ -23,10 +23,10 @@ const CHAPTERS: [(&str, &str); LAST as usize] = [
     ),
     (
         "Replication lag",
-        "Replication adds little to the link latency.",
+        "Replication lag stays close to the network latency.",
     ),
     (
-        "Region ap isolated",
+        "Region 'ap' isolated",
         "Both sides keep accepting writes, and their values diverge.",
     ),
     (
@@ -35,10 +35,10 @@ const CHAPTERS: [(&str, &str); LAST as usize] = [
     ),
     (
         "Data residency",
-        "Restricted data stays in eu, even while a node there is down.",
+        "Restricted data stays in region 'eu', even during a node failure.",
     ),
     (
-        "Region us down",
+        "Region 'us' down",
         "Clients fail over to another region and still read their own writes.",
     ),
     (

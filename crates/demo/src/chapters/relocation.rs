@@ -50,12 +50,12 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     tokio::try_join!(change, load)?;
     let (took, written) = (began.elapsed().as_secs_f64(), orders.count.get() - before);
     orders.scenario.view.print_paragraph(&format!(
-        "Keyspace moved out of eu in {took:.1} s. {written} orders were written during the \
-         move, with no failures."
+        "Keyspace moved out of region 'eu' in {took:.1} s ({written} concurrent writes, 0 \
+         failed)."
     ));
 
     orders.measure(Region::Us).await?;
-    let name = "seconds to move a keyspace and purge it from eu";
+    let name = "keyspace relocation time, including purge (s)";
     scenario.report.add(name, format!("{took:.1}"));
     Ok(())
 }
@@ -79,9 +79,7 @@ async fn move_to_us(scenario: &Scenario) -> Result<(), String> {
             return Ok(());
         }
         if Instant::now() > until {
-            return Err(format!(
-                "timed out moving the keyspace out of eu:\n{progress}"
-            ));
+            return Err(format!("keyspace relocation timed out:\n{progress}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -125,11 +123,13 @@ impl OrderWorkload<'_> {
         let elsewhere: usize = home.others().map(files_in).iter().sum();
         let (home, latencies) = (home.name(), latencies.join(", and "));
         self.scenario.view.print_paragraph(&format!(
-            "The keyspace is in {home}. A conditional write takes {latencies}. Files containing \
+            "Home region: {home}. Conditional write latency: {latencies}. Files containing \
              orders: {at_home} in {home}, {elsewhere} elsewhere."
         ));
         if at_home == 0 || elsewhere > 0 {
-            return Err(format!("expected orders in {home} only"));
+            return Err(format!(
+                "data placement check failed: expected orders only in region '{home}'"
+            ));
         }
         Ok(())
     }

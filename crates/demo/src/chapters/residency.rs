@@ -49,21 +49,21 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
 
     let [eu, us, ap] = Region::ALL.map(|region| scenario.regions.files_with(region, &mark));
     scenario.view.print_paragraph(&format!(
-        "Wrote {PATIENTS} patient records while node-{down} in eu was down. Files containing \
-         them: {eu} in eu, {us} in us, {ap} in ap."
+        "Wrote {PATIENTS} patient records with node-{down} (region 'eu') down. Matching data \
+         files per region: eu={eu}, us={us}, ap={ap}."
     ));
     scenario
         .report
-        .add("files with eu-only data outside eu", (us + ap).to_string());
+        .add("data residency violations (files)", (us + ap).to_string());
     scenario.regions.start_node(down);
     scenario.regions.ready(&[Region::Eu]).await?;
     scenario.view.set_state(Region::Eu, RegionState::Connected);
     if eu == 0 {
-        return Err("eu-only data not found in eu".into());
+        return Err("region-restricted data not found in region 'eu'".into());
     }
     if us + ap > 0 {
         return Err(format!(
-            "eu-only data found in {} files in other regions",
+            "data residency violation: {} files outside region 'eu' contain restricted data",
             us + ap
         ));
     }

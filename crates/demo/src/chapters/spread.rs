@@ -20,7 +20,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
             .shop
             .put(&client, &key, text.as_bytes(), Quorum::Local);
         let done = done.await.map(|()| began.elapsed());
-        done.map_err(|error| format!("write in eu failed: {error}"))
+        done.map_err(|error| format!("write failed in region 'eu': {error}"))
     };
     let appears = |region| {
         let (scenario, key, value) = (&*scenario, &key, &value);

@@ -154,7 +154,7 @@ fn check_exempt(connection: &OpenConnection, parts: &Parts) -> Result<(), Proble
     }
     Err(Problem::new(
         ProblemKind::Overloaded,
-        "too many connections to this node or from this client; reuse existing connections.",
+        "too many connections (node or per-client limit); reuse existing connections.",
     ))
 }
 

@@ -7,7 +7,7 @@ pub(super) fn for_rejection(rejection: &Rejection) -> Option<String> {
     Some(match rejection {
         Rejection::BucketMismatch(mismatch) => for_mismatch(mismatch),
         Rejection::NotFound(MissingResource::Bucket(name, _)) => {
-            format!("create it with PUT /v1/buckets/{name}")
+            format!("create the bucket with PUT /v1/buckets/{name}")
         }
         Rejection::TooManySiblings { .. } | Rejection::SiblingsTooLarge { .. } => {
             "GET the key and PUT a merged value with the returned Quorate-Context".to_owned()
@@ -23,7 +23,7 @@ fn for_mismatch(mismatch: &BucketMismatch) -> String {
         BucketRequirement::Locks => r#"{"consistency": "linearizable"}"#.to_owned(),
     };
     match (mismatch.actual, mismatch.required) {
-        (None, _) => format!("create it with PUT {path} and the body {properties}"),
+        (None, _) => format!("create the bucket with PUT {path} and the body {properties}"),
         (Some(BucketKind::MultiValue | BucketKind::Lww), _) | (_, BucketRequirement::Locks) => {
             format!("use a bucket created with {properties}")
         }

@@ -289,8 +289,7 @@ impl From<Rejection> for Problem {
 
 impl From<QuorumTimeout> for Problem {
     fn from(timeout: QuorumTimeout) -> Self {
-        let hint = "in a multi-value bucket, retry a put with the same Quorate-Context (this may \
-            add a sibling)";
+        let hint = "retry multi-value puts with the same Quorate-Context (may create a sibling)";
         Problem::quorum_timeout(timeout, hint)
     }
 }
@@ -299,8 +298,8 @@ impl Problem {
     /// The problem for an operation on a CRDT that missed its quorum. The outcome may be
     /// unknown.
     pub(crate) fn of_change(timeout: QuorumTimeout) -> Self {
-        let hint = "retry an increment without ttl with the same op_id and \"retry\": true, so \
-                    that it counts once";
+        let hint = "retry increments with the same op_id and \"retry\": true to avoid double \
+            counting (not supported with ttl)";
         Problem::quorum_timeout(timeout, hint)
     }
 

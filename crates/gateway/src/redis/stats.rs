@@ -178,8 +178,7 @@ impl RedisStats {
                 command = name,
                 outcome = outcome.name(),
                 error,
-                "rejected Redis command; further occurrences are only counted in \
-                 quorate_redis_commands_total"
+                "rejected Redis command; suppressing repeats (see quorate_redis_commands_total)"
             );
         }
         !was_logged

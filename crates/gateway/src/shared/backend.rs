@@ -113,7 +113,7 @@ pub struct Experiment {
 #[must_use]
 pub fn no_experiments() -> Rejection {
     Rejection::NotFound(MissingResource::Other(
-        "experiments are available only in a `quorate dev` cluster".to_owned(),
+        "failure simulation requires a `quorate dev` cluster".to_owned(),
     ))
 }
 

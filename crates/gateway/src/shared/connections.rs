@@ -369,6 +369,6 @@ fn reject(stream: TcpStream, reason: Option<&str>) {
         stream.read(&mut [0; 4096])
     };
     if let Err(error) = say() {
-        tracing::trace!(%error, "failed to send connection rejection to client");
+        tracing::trace!(%error, "failed to send connection limit error to client");
     }
 }

@@ -348,6 +348,6 @@ async fn a_key_that_is_too_long_is_rejected_with_its_own_length() {
         replies.starts_with("$-1\r\n-ERR key too long: 512 bytes"),
         "{replies}"
     );
-    assert!(replies.contains("or 511 if it is not UTF-8"), "{replies}");
+    assert!(replies.contains("or 511 for non-UTF-8"), "{replies}");
     assert!(matches!(frontend.store.calls()[..], [(_, Request::Get(_))]));
 }

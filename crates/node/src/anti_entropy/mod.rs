@@ -176,7 +176,10 @@ impl AntiEntropy {
     pub(crate) fn keep(&mut self, exchange: Exchange) {
         // A vnode that recovers adopts the dots of one other replica at a time.
         let other = self.in_progress.insert(exchange.vnode, exchange);
-        assert!(other.is_none(), "a vnode has one exchange at a time");
+        assert!(
+            other.is_none(),
+            "exchange already in progress for this vnode"
+        );
     }
 
     /// Looks again at once for an exchange that can begin.

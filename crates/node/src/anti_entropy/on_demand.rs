@@ -56,7 +56,7 @@ impl OnDemandRepair {
             if *attempts >= ATTEMPTS_MAX {
                 self.left.pop_front();
                 self.total.unfinished.push(format!(
-                    "exchange of partition {} with {peer} was interrupted {ATTEMPTS_MAX} times",
+                    "repair of partition {} with {peer} was interrupted {ATTEMPTS_MAX} times",
                     self.vnode.partition.0
                 ));
             }
@@ -175,7 +175,7 @@ impl AntiEntropy {
                 .is_some_and(|peer| peer.full.is_some());
             if is_full && cost.keys > 0 && cx.layouts.change().is_some() {
                 demand.total.unfinished.push(format!(
-                    "{name} may be missing records of partition {}: disk nearly full",
+                    "repair may be incomplete on {name} for partition {}: disk nearly full",
                     exchange.vnode.partition.0
                 ));
             }

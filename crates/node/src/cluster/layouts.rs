@@ -341,8 +341,7 @@ pub(crate) fn load(
         if is_later {
             return Err(format!(
                 "data directory is empty, but layout version {version} assigns data to this \
-                 node; start it with the cluster's initial layout, or one without this node, to \
-                 fetch the current layout from its peers"
+                 node; restart with the initial layout or a layout without this node"
             ));
         }
         return Ok(given);

@@ -82,12 +82,9 @@ impl NodeContext {
         let name = self.name_of(self.config.me);
         match self.clock_state() {
             ClockState::Unknown | ClockState::Synchronized => None,
-            ClockState::Unchecked => Some(format!(
-                "{name} has not compared its clock with a peer since startup"
-            )),
+            ClockState::Unchecked => Some(format!("initial clock skew check pending on {name}")),
             ClockState::OutvotedBeforeRestart => Some(format!(
-                "{name}'s clock disagreed with the majority before its restart and has not been \
-                 checked since"
+                "clock skew detected on {name} before restart; recheck pending"
             )),
             ClockState::Skewed(ahead_ms) => {
                 let way = if ahead_ms > 0 { "ahead of" } else { "behind" };
@@ -105,21 +102,21 @@ impl NodeContext {
             if disagreeing_peers.iter().all(|node| self.is_up(*node)) {
                 return "the clocks of the other nodes".to_owned();
             }
-            return "the clocks of the other nodes, some of which are down".to_owned();
+            return "the peer clocks (some peers are down)".to_owned();
         }
         let regions =
             BTreeSet::from_iter(disagreeing_peers.iter().map(|node| self.region_of(*node)));
         match disagreeing_peers {
-            [] => "the last time confirmed by its peers".to_owned(),
+            [] => "the last peer-confirmed time".to_owned(),
             [other] => format!(
-                "that of {}, its only reference, so either may be wrong",
+                "{}'s clock (no third node to break the tie)",
                 self.name_of(*other)
             ),
             _ if regions.contains(self.region_of(self.config.me)) => {
                 "the clocks of at least half of the live nodes".to_owned()
             }
             _ => format!(
-                "the clocks in region {}, and neither side has a majority",
+                "the clocks in region {} (no majority)",
                 Vec::from_iter(regions).join(" and ")
             ),
         }

@@ -52,7 +52,7 @@ impl NodeContext {
         self.replica.check(Permission::ProposeInVnode, vnode)?;
         let backoff = self.proposer_backoffs.get(&vnode);
         let why = if backoff.is_some_and(|(until, _)| *until > self.now) {
-            "an unreachable replica has taken ownership of the key"
+            "key owner is unreachable"
         } else if self.clock_state() == ClockState::Unknown {
             "clock not yet initialized"
         } else {

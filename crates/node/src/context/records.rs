@@ -145,7 +145,7 @@ impl NodeContext {
         };
         if expires_ms <= now_ms {
             return Err(Rejection::Impossible(
-                "invalid expiry time: the value has already expired".to_owned(),
+                "invalid expiry time: already expired".to_owned(),
             ));
         }
         if expires_ms > most {

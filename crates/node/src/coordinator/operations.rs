@@ -58,7 +58,7 @@ pub(crate) fn purpose_of(get: &Get, target: &KeyTarget) -> Result<ReadPurpose, R
     let read_only = |operation: Operation| match operation.into_command() {
         Some(command) if command.only_reads() => Ok(command),
         _ => Err(Rejection::Malformed(
-            "a get accepts only read-only commands".to_owned(),
+            "only read-only commands are allowed in a get request".to_owned(),
         )),
     };
     let commands = decode_all(commands, &mut 0)?.into_iter().map(read_only);

@@ -257,8 +257,8 @@ fn check_lock_request(header: &Header, write: &Write) -> Result<(), Rejection> {
     if is_plain && write.keys.len() == 1 && write.options == Options::default() {
         return Ok(());
     }
-    let why = "invalid lock request: additional keys, options, contexts, conditions and sessions \
-               are not supported";
+    let why = "invalid lock request: additional keys, options, causal contexts, conditions and \
+         sessions are not supported";
     Err(Rejection::Malformed(why.to_owned()))
 }
 

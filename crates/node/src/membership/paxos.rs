@@ -246,8 +246,8 @@ impl Proposer {
         Response::Rejected(Rejection::blocked(
             ChangeBlocker::MissingVoters,
             format!(
-                "layout quorum unavailable: {} votes required; {} may have lost state and cannot \
-                 vote until the other nodes have responded",
+                "layout quorum unavailable: {} votes required; {} cannot vote until all peers \
+                 respond (possible state loss)",
                 self.needed,
                 names.join(", ")
             ),
@@ -384,8 +384,8 @@ impl Membership {
             return Err(Rejection::blocked(
                 ChangeBlocker::DataLoss,
                 format!(
-                    "no majority would remain: {left} of {all} nodes, so the others may have \
-                     chosen a different layout"
+                    "no majority would remain ({left} of {all} nodes): risk of conflicting \
+                     layouts"
                 ),
             ));
         }
@@ -402,7 +402,7 @@ impl Membership {
     ) -> Result<(), Rejection> {
         if dead.contains(&cx.config.me) {
             return Err(Rejection::Impossible(format!(
-                "cannot declare {} dead: it is serving this request",
+                "cannot declare {} dead: node is serving this request",
                 cx.name_of(cx.config.me)
             )));
         }

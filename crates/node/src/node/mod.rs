@@ -349,7 +349,7 @@ impl Node {
     /// Hands the disk thread all batches that were committed since the last call. The driver calls
     /// this once it has passed on all waiting inputs. It passes the returned input to
     /// [`Node::handle`], and repeats both until nothing is returned.
-    #[must_use = "it has to come back as an input"]
+    #[must_use = "the result must be passed back as an input"]
     pub fn submit(&mut self) -> Option<Input> {
         self.cx.replica.submit().map(|event| match event {
             CommitEvent::Durable(durable_up_to) => Input::Durable(durable_up_to),

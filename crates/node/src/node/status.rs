@@ -296,7 +296,7 @@ impl Node {
         let others = others.filter(|(_, peer)| peer.secret.is_some_and(|secret| secret != own));
         let secrets = others.map(|(node, _)| {
             format!(
-                "{} and {} have different `secret` files and reject each other's contexts",
+                "cluster secret mismatch between {} and {}",
                 self.cx.name_of(self.cx.config.me),
                 self.cx.name_of(*node)
             )

@@ -82,7 +82,7 @@ impl BatchSize {
             return Ok(());
         };
         Err(Rejection::Impossible(format!(
-            "batch too large: its keys hold more than {limit}; split the batch"
+            "batch too large: stored data exceeds {limit}; split the batch"
         )))
     }
 }

@@ -113,9 +113,9 @@ fn two_nodes_with_different_clocks_both_reject_lww_writes() {
     let mut c = with_compared_clocks(2, BucketKind::Lww);
     c.set_clock(1, YEAR_MS);
     c.quietly(|c| c.run_for(2 * SECOND));
-    let fault = "behind that of n1, its only reference";
+    let fault = "behind n1's clock (no third node";
     rejected(&mut c, 0, put(KEY, "v"), fault);
-    let fault = "ahead of that of n0, its only reference";
+    let fault = "ahead of n0's clock (no third node";
     rejected(&mut c, 1, put(KEY, "v"), fault);
 }
 
@@ -125,7 +125,12 @@ fn lww_writes_are_rejected_until_clocks_were_compared() {
     c.disconnect(2);
     c.restart(2, usize::MAX);
     c.set_clock(2, YEAR_MS);
-    rejected(&mut c, 2, put(KEY, "v").with(w(1)), "compared its clock");
+    rejected(
+        &mut c,
+        2,
+        put(KEY, "v").with(w(1)),
+        "initial clock skew check pending",
+    );
     c.reconnect(2);
     c.settle();
     rejected(&mut c, 2, put(KEY, "v").with(w(1)), "365d ahead");
@@ -195,7 +200,7 @@ fn rejecting(c: &Cluster) -> Vec<usize> {
 fn a_region_goes_on_once_the_region_with_other_clocks_has_stopped() {
     let mut c = Cluster::for_redis(&EU_AND_US);
     set_ahead(&mut c, 3..6, HOUR_MS);
-    let fault = "behind the clocks in region us, and neither side has a majority";
+    let fault = "behind the clocks in region us (no majority)";
     assert_eq!(rejecting(&c), [0, 1, 2, 3, 4, 5]);
     (3..6).for_each(|at| c.disconnect(at));
     assert_eq!(c.redis(0, KEY, "INCR"), Reply::Int(1));
@@ -287,7 +292,7 @@ fn an_outvoted_region_stays_outvoted_after_a_restart() {
         restart_us(&mut c, HOUR_MS);
         assert_eq!(rejecting(&c), [3, 4]);
     }
-    rejected(&mut c, 3, run(KEY, "INCR"), "before its restart");
+    rejected(&mut c, 3, run(KEY, "INCR"), "before restart");
 
     // One node of the majority is enough to confirm the corrected clocks.
     set_ahead(&mut c, 3..5, 0);

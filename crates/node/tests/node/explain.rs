@@ -124,14 +124,14 @@ fn a_put_explains_why_it_has_siblings() {
     assert!((0..3).all(|at| steps(&explanation, at) == written));
     let text = explanation.siblings.join("\n");
     assert_eq!(explanation.siblings.len(), 2);
-    assert_says(&text, "is this put: empty context");
-    assert_says(&text, "not covered by this write's context");
+    assert_says(&text, "written by this put: empty causal context");
+    assert_says(&text, "not covered by this write's causal context");
 
     let half = c.call(0, put("k", "half").having_seen(&seen).explained());
     let (_, explanation) = half.explained();
     let text = explanation.siblings.join("\n");
     assert_says(&text, "supersedes only the versions in its context: ");
-    assert_says(&text, "not covered by this write's context");
+    assert_says(&text, "not covered by this write's causal context");
 }
 
 #[test]

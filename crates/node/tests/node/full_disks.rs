@@ -304,7 +304,10 @@ fn a_repair_names_a_full_replica_that_has_stored_nothing() {
         panic!("the repair has not ended: {response:?}");
     };
     assert_eq!(count_on(&c, 2, &keys), 0);
-    assert_says(&done.unfinished.join("\n"), "n2 may be missing records");
+    assert_says(
+        &done.unfinished.join("\n"),
+        "repair may be incomplete on n2",
+    );
 }
 
 #[test]

@@ -141,7 +141,7 @@ fn with_a_forgotten_vote() -> Cluster {
 fn a_wiped_acceptor_does_not_help_to_choose_a_second_layout() {
     let mut c = with_a_forgotten_vote();
     let response = c.call_and_wait(2, layout_of(2, [0, 1, 2, 4], &[]));
-    assert_says(&response.rejection(), "n1 may have lost state");
+    assert_says(&response.rejection(), "n1 cannot vote");
     assert_eq!(c.versions(2), (1, None));
 }
 

@@ -65,7 +65,7 @@ fn l1_a_node_with_an_empty_disk_does_not_answer_that_a_linearizable_key_is_missi
     let mut c = c.rested();
     c.start_empty(2);
     let rejected = c.rejected(2, get(KEY).with(alone()));
-    assert_says(&rejected, "waiting for an intact peer");
+    assert_says(&rejected, "waiting for a healthy peer");
 
     c.link(0, 2);
     c.deliver_all(|e| !is_table(e));

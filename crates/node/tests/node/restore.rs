@@ -79,7 +79,7 @@ fn invalid_restores_are_rejected_and_change_nothing() {
     for (request, is_rejected) in [
         (restore(&[]), "must be 1 to 1024"),
         (restore(&[""; PUT_VALUES_MAX + 1]), "must be 1 to 1024"),
-        (ended, "has already expired"),
+        (ended, "already expired"),
         (
             restore(&["a", "b"]).having_seen(&Bytes::from_static(b"no context")),
             "malformed",

@@ -26,7 +26,7 @@ pub(super) fn uncovered(status: &ClusterStatus) -> Vec<Warning> {
         warnings.push(Warning::new(
             WarningCode::LastRegionLeaving,
             format!(
-                "Layout change blocked: {}. These buckets reject writes until then.",
+                "Layout change blocked: {}. Affected buckets are read-only.",
                 last_region_text(leaving)
             ),
         ));
@@ -42,9 +42,9 @@ pub(crate) fn superseded(status: &ClusterStatus) -> impl Iterator<Item = Warning
         Warning::new(
             WarningCode::BucketSuperseded,
             format!(
-                "Bucket '{}' was created while in use: any writes that raced with its creation are \
-                 in '{name}'. When all nodes are up, save them with `quorate export --r all`, then \
-                 remove that name with `quorate bucket drop`.",
+                "Writes may have raced with the creation of bucket '{}' and are retained in \
+                 '{name}'. When all nodes are up, run `quorate export --r all` and then \
+                 `quorate bucket drop` on that generation.",
                 SupersededGenerations::bucket_of(name)
             ),
         )

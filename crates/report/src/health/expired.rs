@@ -31,8 +31,8 @@ pub(crate) fn notes(status: &ClusterStatus) -> Vec<Warning> {
             WarningCode::ExpiredDataBlocked,
             name,
             format!(
-                "Purge of expired Redis values is blocked on {name}: {} MiB retained until it \
-                 reaches {}, where their TTLs may have been extended.",
+                "Purge of expired Redis values is blocked on {name}: {} MiB retained. \
+                 Waiting for {}.",
                 space.blocked_bytes >> 20,
                 space.waits_for.join(" and ")
             ),

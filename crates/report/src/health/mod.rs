@@ -118,8 +118,8 @@ pub(crate) fn warnings(
         if !unseen.is_empty() {
             let (name, peers) = (&node.name, machines.names(&unseen).join(", "));
             let message = format!(
-                "{name} cannot reach {peers}, but other nodes can. Check the network \
-                 between them."
+                "Partial network partition: {name} cannot reach {peers}. Check network \
+                 connectivity."
             );
             let warning = Warning::for_node(WarningCode::PeerUnreachable, name, message);
             warnings.push(warning.with_cause(&peers));
@@ -132,8 +132,8 @@ pub(crate) fn warnings(
                 &node.name,
                 format!(
                     "{} has an outdated layout: version {}, while {} has had version {} for {}. \
-                     They reject each other's requests. Check the log, network and disk space of \
-                     {}.",
+                     Requests between these nodes fail. Check the log, network and disk space \
+                     of {}.",
                     node.name,
                     reported.layout_version,
                     newest.name,
@@ -161,8 +161,8 @@ pub(crate) fn warnings(
             WarningCode::DuplicateNode,
             name,
             format!(
-                "Duplicate node: a second process at {quic} uses the identity of {name} and is \
-                 rejected by its peers. Stop it, and use `quorate enroll` to add that host."
+                "Duplicate node: a second process at {quic} uses the identity of {name}. Stop \
+                 the process and add the host with `quorate enroll`."
             ),
         )
     }));
@@ -180,7 +180,7 @@ fn unavailable(
     let mut neighbours = status.nodes.iter();
     let failure = neighbours.find_map(|other| other.failed_colocated_nodes.get(&node.name));
     if let (NodeState::Down, Some(reason)) = (node.state, failure) {
-        let message = format!("{name} has failed: {reason}. A restart is attempted every minute.");
+        let message = format!("{name} has failed: {reason}. Attempting a restart every minute.");
         return Some(Warning::for_node(WarningCode::NodeFailed, name, message).with_cause(reason));
     }
     // An unhealthy node may not respond in time, so the other nodes report it too.
@@ -199,7 +199,8 @@ fn unavailable(
             let is_lost = on_machine.iter().all(|node| node.state == NodeState::Down);
             let names: Vec<&str> = on_machine.iter().map(|node| &*node.name).collect();
             let details = format!(
-                "no response to {asked}. Check that it is running and that UDP {} is reachable.",
+                "no response to {asked}. Check that the process is running and UDP {} is \
+                 reachable.",
                 node.quic
             );
             if !is_lost || names.len() == 1 {
@@ -237,8 +238,8 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<Warning> {
             WarningCode::NodeRecovering,
             name,
             format!(
-                "{name} is recovering lost data: {} partitions remaining. It serves no reads for \
-                 them until they are recovered.",
+                "{name} is recovering lost data: {} partitions remaining. Reads of these \
+                 partitions are disabled on this node.",
                 maintenance.recovering
             ),
         ));
@@ -408,8 +409,8 @@ fn secrets(status: &ClusterStatus) -> Option<Warning> {
         Warning::new(
             WarningCode::SecretMismatch,
             format!(
-                "Cluster secret mismatch on {}: nodes reject each other's contexts. Copy the \
-                 correct `secret` file to the affected nodes and restart them.",
+                "Cluster secret mismatch on {}. Copy the correct `secret` file to the affected \
+                 nodes and restart them.",
                 suspects.join(", ")
             ),
         )

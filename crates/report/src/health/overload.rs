@@ -34,8 +34,8 @@ pub(super) fn warnings(overload: &OverloadStatus, node: &str) -> impl Iterator<I
             WarningCode::MaintenanceOverdue,
             node,
             format!(
-                "Maintenance overdue on {node}: garbage collection and other deferred work now \
-                 run despite overload, because of their age or low disk space. Add nodes."
+                "Maintenance overdue on {node}: forcing garbage collection and other deferred \
+                 work despite overload. Add nodes."
             ),
         )
     });

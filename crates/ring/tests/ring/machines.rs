@@ -183,7 +183,6 @@ fn a_machine_is_in_one_zone() {
     assert!(matches!(error, LayoutError::SplitMachine { .. }));
     assert_eq!(
         error.to_string(),
-        "nodes \"node-1\" and \"node-2\" run on machine \"host-0\", but are in different regions \
-         or zones"
+        "region or zone mismatch between nodes \"node-1\" and \"node-2\" on machine \"host-0\""
     );
 }

@@ -67,7 +67,7 @@ pub(super) fn check(config: &NodeConfig) -> Result<ValidatedConfig, ConfigError>
     }
     if name.identity != Identity::Node(id.0) {
         let reason = format!(
-            "wrong certificate: issued to {}, but '{}' is node {}; use this node's certificate",
+            "certificate identity mismatch: issued to {}, expected '{}' (node {})",
             name.identity, config.name, id.0
         );
         return Err(unusable("certificate", &config.certificate, reason));
@@ -107,9 +107,7 @@ fn check_ca_dir(config: &NodeConfig, dir: &Path, cluster: u128) -> Result<(), Co
         return Err(unusable("CA belongs to a different cluster".to_owned()));
     }
     if authority.is_external() {
-        return Err(unusable(
-            "CA key not available: the CA is external".to_owned(),
-        ));
+        return Err(unusable("CA key not available (external CA)".to_owned()));
     }
     Ok(())
 }
@@ -127,7 +125,7 @@ fn read_non_member(config: &NodeConfig, layout: &Layout) -> Result<NodeSpec, Con
         let names = names.join(", ");
         let reason = format!(
             "node '{}' not found in layout (nodes: {names}); check `name` and `layout`, or set \
-             `node` to the file from `quorate enroll` if the node is joining",
+             `node` for a joining node (see `quorate enroll`)",
             config.name
         );
         return Err(unusable("layout", &config.layout, reason));
@@ -144,8 +142,8 @@ fn read_non_member(config: &NodeConfig, layout: &Layout) -> Result<NodeSpec, Con
     }
     if let Some(other) = layout.node(own.id) {
         let reason = format!(
-            "node id conflict: '{}' has id {}, which the layout assigns to '{}'; re-enroll this \
-             node with `quorate enroll`",
+            "node id conflict: '{}' has id {}, already assigned to '{}'; re-enroll this node \
+             with `quorate enroll`",
             own.name, own.id.0, other.name
         );
         return Err(unusable("node", path, reason));

@@ -46,7 +46,7 @@ pub(crate) fn of_all(
         }
         if one == other {
             return reject(format!(
-                "invalid latency from \"{one}\" to itself; specify two different regions"
+                "invalid latency: source and destination are both \"{one}\""
             ));
         }
         if *delay > DELAY_MAX {
@@ -145,7 +145,7 @@ mod tests {
             (
                 &regions,
                 Some(distance("eu", "eu", 5)),
-                "two different regions",
+                "source and destination are both",
             ),
             (&regions, Some(distance("eu", "us", 900)), "200ms"),
         ] {

@@ -409,8 +409,8 @@ fn prepare(dir: &Path, options: &DevOptions) -> Result<(), DevError> {
                 return Ok(());
             }
             return Err(DevError::Options(format!(
-                "{} already contains a cluster of {} nodes in regions [{}] (requested {} in \
-                 [{}]); use the same options or another directory",
+                "cluster topology mismatch in {}: found {} nodes in regions [{}], requested {} \
+                 in [{}]; use the original options or another directory",
                 dir.display(),
                 found.nodes,
                 found.regions.join(", "),

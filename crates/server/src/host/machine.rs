@@ -132,11 +132,11 @@ pub(crate) async fn save_nodes(
                 tracing::info!(
                     node,
                     nodes,
-                    "machine node count changed; restart this node to resize its memory budget"
+                    "colocated node count changed; restart required to resize the memory budget"
                 );
             }
             Ok(Err(error)) => {
-                tracing::warn!(node, %error, "failed to save machine node count");
+                tracing::warn!(node, %error, "failed to save colocated node count");
             }
             // The node is about to end.
             Err(_) => return,

@@ -214,7 +214,7 @@ async fn back_up_if_due(
         tracing::warn!(bucket, %error, "failed to back up bucket");
     }
     if let Some(warning) = schedule.warning(&repository) {
-        tracing::warn!(to = config.to, warning, "backups need attention");
+        tracing::warn!(to = config.to, warning, "backup health check failed");
     }
     Ok(POLL_INTERVAL_MAX)
 }
@@ -255,7 +255,7 @@ impl InProcess for LocalClient {
         response: oneshot::Sender<Response>,
     ) -> Result<(), String> {
         if node != self.me {
-            return Err("only the local node is used".to_owned());
+            return Err("remote requests are not supported".to_owned());
         }
         let node = self.node.clone();
         tokio::spawn(async move {

@@ -77,8 +77,7 @@ fn listen(address: SocketAddr, config: &FrontendConfig) -> Result<Listener, Star
             Ok(socket) => listener.add(socket),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => tracing::warn!(
                 %address,
-                "address in use by another process, which may receive `localhost` connections; \
-                 connect to 127.0.0.1"
+                "`localhost` address in use by another process; connect to 127.0.0.1 instead"
             ),
             Err(error) => tracing::debug!(%address, %error, "IPv6 not available"),
         }

@@ -720,8 +720,8 @@ async fn serve(
     match storage.close_with(&mut || recorded = marker.on_closed()) {
         Ok(()) if recorded.is_ok() => tracing::info!(node, "closed"),
         Ok(()) => {
-            let error = recorded.expect_err("the guard of the previous arm was false");
-            tracing::warn!(node, %error, "closed, but failed to write shutdown marker");
+            let error = recorded.expect_err("expected a shutdown marker error");
+            tracing::warn!(node, %error, "failed to write shutdown marker");
         }
         Err(error) if reopens => {
             tracing::info!(node, %error, "closed database for reopening");

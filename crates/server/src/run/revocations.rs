@@ -29,7 +29,7 @@ pub fn saved_revocations(data_dir: &Path) -> Revocations {
     loaded.unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
             let file = path.display();
-            tracing::error!(%file, %error, "failed to read revocation list; peers will resend it");
+            tracing::error!(%file, %error, "failed to read revocation list; resyncing from peers");
         }
         Revocations::default()
     })
@@ -63,7 +63,7 @@ pub(crate) fn validate(
         is_future |= below >= Revocations::enrollment_at(layouts.newest().version() + 1);
     }
     if is_future {
-        return Err("future enrollments cannot be revoked".to_owned());
+        return Err("invalid revocation: enrollment number out of range".to_owned());
     }
     let is_long = |key: &str| key.len() > KEY_BYTES_MAX;
     let tokens = new.tokens().read();

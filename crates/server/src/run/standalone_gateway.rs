@@ -220,8 +220,8 @@ impl Backend for RemoteCluster {
         self.readiness.get()?;
         if self.requires_token && !self.access.is_loaded() {
             Err(
-                "gateway has not loaded credentials yet; if this persists, check that its \
-                 certificate has the role 'metrics'"
+                "gateway has not loaded credentials yet; check that the gateway certificate has \
+                 the role 'metrics'"
                     .to_owned(),
             )
         } else {

@@ -106,7 +106,7 @@ impl Container {
         let name = &old.name;
         if name.cluster != authority.cluster() || name.identity != Identity::Node(self.node.id.0) {
             return Err(InitError::Options(format!(
-                "wrong certificate: {} belongs to {name}; mount this node's volume",
+                "certificate identity mismatch: {} belongs to {name}; check the volume mount",
                 files.certificate.display()
             )));
         }

@@ -179,7 +179,7 @@ fn plan(dir: &Path, options: &EnrollOptions, nodes: &[NodeSpec]) -> Result<NodeS
         None if nodes.iter().all(|node| is_loopback(&node.quic)) => "127.0.0.1",
         None => {
             return Err(InitError::Options(
-                "--host is required because the cluster has nodes on other machines".to_owned(),
+                "--host is required for a multi-machine cluster".to_owned(),
             ));
         }
     };
@@ -205,7 +205,7 @@ fn settings_of(dir: &Path, nodes: &[NodeSpec]) -> Result<String, InitError> {
     let files: Vec<PathBuf> = files.filter(|file| file.exists()).collect();
     if files.is_empty() {
         return Err(InitError::Options(format!(
-            "cluster settings not found: no node configuration in {}; copy one there, such as \
+            "no node configuration found in {}; copy an existing node's configuration, such as \
              node-1.toml",
             dir.display()
         )));

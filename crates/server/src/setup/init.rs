@@ -180,7 +180,8 @@ fn plan(options: &InitOptions) -> Result<Vec<NodeSpec>, InitError> {
     let (hosts, machines) = (&options.hosts, options.nodes / per_machine);
     if hosts.len() != 1 && hosts.len() != usize::from(machines) {
         return Err(InitError::Options(format!(
-            "host count mismatch: {} hosts for {machines} {}; specify a single host or one each",
+            "host count mismatch: {} hosts for {machines} {}; specify one host or a matching \
+             number",
             hosts.len(),
             if per_machine == 1 {
                 "nodes"

@@ -63,10 +63,7 @@ fn a_directory_is_used_again() {
         ..kept.clone()
     })
     .unwrap_err();
-    assert!(
-        error.to_string().contains("contains a cluster of 3 nodes"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("found 3 nodes"), "{error}");
 
     let mut cluster = DevCluster::start(kept).unwrap();
     let url = format!("{}{path}", cluster.nodes()[2].url);

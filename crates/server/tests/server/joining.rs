@@ -116,7 +116,10 @@ fn a_new_node_is_not_more_open_than_the_others() {
         std::fs::remove_file(cluster.join(format!("{node}.toml"))).unwrap();
     }
     let rejected = enroll(&cluster, &EnrollOptions::default()).unwrap_err();
-    assert!(rejected.to_string().contains("settings"), "{rejected}");
+    assert!(
+        rejected.to_string().contains("no node configuration"),
+        "{rejected}"
+    );
 }
 
 #[test]

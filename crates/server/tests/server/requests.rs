@@ -228,7 +228,10 @@ fn altered_and_foreign_contexts_are_rejected() {
                 rejected.body.contains("urn:quorate:problem:bad-context"),
                 "{rejected:?}"
             );
-            assert!(rejected.body.contains("invalid context"), "{rejected:?}");
+            assert!(
+                rejected.body.contains("invalid causal context"),
+                "{rejected:?}"
+            );
         }
         let read = ours.get(0, "b/keys/k");
         assert_eq!(

@@ -63,7 +63,7 @@ fn a_layout_that_was_edited_is_rejected() {
     RunningNode::start(config.clone()).unwrap().stop().unwrap();
     edit(&layout, "\"weight\":1", "\"weight\":2");
     let words = rejection(&report.nodes[0].config);
-    assert!(words.contains("edited"), "{words}");
+    assert!(words.contains("layout mismatch"), "{words}");
     edit(&layout, "\"weight\":2", "\"weight\":1");
     // A file with another layout version does not change the cluster's layout either, because the
     // other nodes provide that.

@@ -366,7 +366,7 @@ impl MemoryDisk {
         let target = seq.min(state.last);
         if target > state.durable_up_to.synced {
             if std::mem::take(&mut state.fail_next_sync) {
-                return state.fail("the sync failed: input/output error");
+                return state.fail("sync failed: input/output error");
             }
             let count = target.0 - state.durable_up_to.synced.0;
             state.sync_first(count as usize);

@@ -302,8 +302,8 @@ impl CreateArgs {
         if is_first {
             let to = &self.to;
             remark(&format!(
-                "no earlier backup of this cluster found at {to}, so a full backup was \
-                 uploaded; if this is unexpected, check that the file system is mounted"
+                "no previous backup of this cluster found at {to}; uploaded a full backup (if \
+                 unexpected, check that the file system is mounted)"
             ));
         }
         if is_continued {

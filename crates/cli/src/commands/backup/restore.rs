@@ -120,12 +120,14 @@ impl RestoreArgs {
             let time = latest.map(|latest| timestamp_text(latest.started_ms));
             let hint = match &time {
                 Some(time) if bucket == quorate_protocol::CLUSTER_BUCKET => {
-                    format!("this bucket stores the credentials and was last backed up at {time}")
+                    format!("credentials were last backed up at {time}")
                 }
                 Some(time) => {
-                    format!("restore its latest copy with --at {time} --bucket '{bucket}'")
+                    format!(
+                        "restore the bucket's latest backup with --at {time} --bucket '{bucket}'"
+                    )
                 }
-                None => "no backup contains it".to_owned(),
+                None => "bucket not found in any backup".to_owned(),
             };
             remark(&format!(
                 "partial backup is missing bucket '{bucket}'; {hint}"

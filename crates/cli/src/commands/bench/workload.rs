@@ -140,7 +140,7 @@ impl<'a> Workload<'a> {
         let (number, context) = {
             let mut idle = self.idle.borrow_mut();
             if idle.is_empty() {
-                let reason = "all keys have writes in flight or with an unknown outcome";
+                let reason = "no idle key available (writes in flight or outcome unknown)";
                 return Err(format!("{reason}; increase --keys"));
             }
             let chosen = rand::rng().random_range(0..idle.len());
@@ -194,7 +194,7 @@ fn choose(workload: Option<YcsbWorkload>, mix: OperationMix, rng: &mut impl Rng)
 /// The Zipfian distribution of key numbers. [`name`] scatters the popular keys.
 fn zipfian(keys: u64) -> WeightedIndex<f64> {
     let weights = (1..=keys).map(|rank| (rank as f64).powf(-ZIPFIAN_EXPONENT));
-    WeightedIndex::new(weights).expect("there is at least one key")
+    WeightedIndex::new(weights).expect("key count must be nonzero")
 }
 
 #[cfg(test)]

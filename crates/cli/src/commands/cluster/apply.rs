@@ -38,9 +38,8 @@ pub(crate) struct ApplyArgs {
     #[arg(long)]
     accept_loss: bool,
 
-    /// Apply the layout even if buckets block it. A numeric quorum above the new number of replicas
-    /// then means all replicas. With --accept-loss and --plan, buckets that lose their last region
-    /// are dropped
+    /// Override bucket checks and cap numeric quorums at the new replica count. With --accept-loss
+    /// and --plan, also drop buckets that lose their last region
     #[arg(long)]
     override_buckets: bool,
 

@@ -33,8 +33,8 @@ pub(super) fn unfinished_cleanups(
             WarningCode::CleanupPending,
             &told.name,
             format!(
-                "{} is still deleting data after an earlier layout change. Retry when `quorate \
-                 cluster progress` shows that it has finished.",
+                "Cleanup from a previous layout change is still running on {}. Check `quorate \
+                 cluster progress` and retry later.",
                 told.name
             ),
         )

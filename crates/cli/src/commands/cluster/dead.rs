@@ -33,7 +33,7 @@ pub(crate) struct DeclareDeadArgs {
     #[arg(long)]
     accept_loss: bool,
 
-    /// Proceed even if the numeric quorum of a bucket exceeds its new number of replicas
+    /// Proceed even if a bucket's numeric quorum exceeds the new replica count
     #[arg(long)]
     override_buckets: bool,
 

@@ -225,7 +225,10 @@ impl KeyspacePlan {
         let say = |region: &str| {
             Warning::new(
                 WarningCode::ReplicationRegionRemoved,
-                format!("Region {region} leaves keyspace {name} and will purge its data."),
+                format!(
+                    "Region {region} will be removed from keyspace {name}, and its replicas \
+                     purged."
+                ),
             )
         };
         regions.into_iter().map(say).collect()
@@ -474,14 +477,14 @@ pub(super) mod tests {
             &[
                 "[home_region_changed]",
                 "from eu to us",
-                "without region eu or us",
+                "if region eu or us fails",
             ],
         );
         assert!(!text.contains("Redis"), "{text}");
         assert!(!text.contains("[joint_quorums]"), "{text}");
         let moved = plan_text(shop(3), Some(to(3, &["us"], "us")));
         let parts = [
-            "Region eu leaves keyspace shop",
+            "Region eu will be removed from keyspace shop",
             "[joint_quorums]",
             "old regions (eu) and the new regions (us)",
         ];

@@ -83,8 +83,8 @@ pub(super) async fn last_regions(
         warnings.push(Warning::new(
             WarningCode::LastRegionLeaving,
             format!(
-                "The change will be rejected: {}. --override-buckets --accept-loss drops them, \
-                 except in keyspace default.",
+                "The change will be rejected: {}. Use --override-buckets --accept-loss to drop \
+                 these buckets (not supported in the default keyspace).",
                 last_region_text(&leaving)
             ),
         ));
@@ -115,9 +115,9 @@ pub(super) fn unrecovered_voters(
         Warning::new(
             WarningCode::ForcedLayoutChange,
             format!(
-                "Too few nodes can vote on the layout: {} may have lost state. The change requires \
-                 --accept-loss, which may discard an earlier layout change. Never restart the dead \
-                 nodes.",
+                "Layout quorum unavailable: {} may have lost state. The change requires \
+                 --accept-loss, which may discard an earlier layout change. Never restart the \
+                 dead nodes.",
                 MachineMap::of(members).names(&names).join(", ")
             ),
         )
@@ -160,9 +160,8 @@ pub(super) fn describe_losses(
         "replica"
     };
     let message = format!(
-        "The change requires --accept-loss: no {quorum} quorum without {names}. \
-         Recover as many of these nodes as possible first. Never restart them \
-         afterwards, because their data and layout may have diverged."
+        "The change requires --accept-loss: no {quorum} quorum without {names}. Try to recover \
+         these nodes first. Restarting them after the change is unsafe."
     );
     warnings.push(Warning::new(WarningCode::ForcedLayoutChange, message).with_nodes(&dead));
     warnings

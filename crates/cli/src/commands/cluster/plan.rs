@@ -187,8 +187,8 @@ pub(super) async fn planned(
                 WarningCode::LoopbackAddress,
                 &spec.name,
                 format!(
-                    "{} has a loopback address: other machines cannot reach {}. Enroll it again \
-                     with --host.",
+                    "{} has a loopback address: other machines cannot reach {}. Re-enroll with \
+                     --host.",
                     spec.name, spec.quic
                 ),
             ));
@@ -270,8 +270,8 @@ pub(super) fn missing_nodes(
                 WarningCode::NodeDown,
                 &spec.name,
                 format!(
-                    "{} is not responding: the change needs its data and will wait for it. If it \
-                     is permanently lost, stage it with --dead.",
+                    "{} is not responding and will block the change. If the node is permanently \
+                     lost, use --dead.",
                     spec.name
                 ),
             ));
@@ -281,8 +281,8 @@ pub(super) fn missing_nodes(
                 WarningCode::DeadNodeReachable,
                 &spec.name,
                 format!(
-                    "{} is staged as dead but is reachable. Stage it without --dead to preserve \
-                     its unreplicated data.",
+                    "{} is staged as dead but is reachable. Omit --dead to preserve \
+                     unreplicated data.",
                     spec.name
                 ),
             ));
@@ -304,8 +304,9 @@ fn too_few_partitions(nodes: &[PlannedNode], partitions: u16) -> Option<Warning>
             WarningCode::TooFewPartitions,
             &node.name,
             format!(
-                "Too few partitions: {} will own {} of {partitions}, so the imbalance may exceed \
-                 10%. Restore a backup into a new cluster with more (`quorate init --partitions`).",
+                "Too few partitions: {} will own {} of {partitions}; imbalance may exceed 10%. \
+                 To repartition, restore a backup into a new cluster (`quorate init \
+                 --partitions`).",
                 node.name, node.partitions_after
             ),
         )
@@ -322,7 +323,7 @@ fn node_warnings(current: &Layout, next: &Layout, apply: &ApplyLayoutRequest) ->
                 WarningCode::NodeChangesRegion,
                 &spec.name,
                 format!(
-                    "{} moves to another region, along with all its data.",
+                    "{} will move to another region with all its data.",
                     spec.name
                 ),
             ));
@@ -341,8 +342,8 @@ fn node_warnings(current: &Layout, next: &Layout, apply: &ApplyLayoutRequest) ->
                 WarningCode::SharedHost,
                 name,
                 format!(
-                    "{name} shares a host with {}: both may store replicas of the same keys. If \
-                     they run on one machine, enroll {name} again with --machine {machine}.",
+                    "{name} shares a host with {}: replicas may be colocated. If this is the \
+                     same machine, re-enroll {name} with --machine {machine}.",
                     other.name
                 ),
             ));
@@ -404,7 +405,7 @@ fn region_warnings(current: &Layout, next: &Layout, sets: &[NamedKeyspace]) -> V
         let Some((name, copies)) = here.into_iter().max_by_key(|(_, n)| *n) else {
             warnings.push(Warning::new(
                 WarningCode::RegionUnused,
-                format!("Region {region} will store no data: no keyspace replicates to it."),
+                format!("Region {region} will store no data: not used by any keyspace."),
             ));
             continue;
         };

@@ -80,8 +80,8 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
     let silent = progress.waits_for();
     if silent.len() > 1 {
         remark(&format!(
-            "Restart these nodes, or repair the network. Declare the nodes dead only if they are \
-             permanently lost: quorate cluster declare-dead {}",
+            "Restart the nodes or restore connectivity. For permanently lost nodes only, run: \
+             quorate cluster declare-dead {}",
             silent.join(" ")
         ));
     } else if !silent.is_empty() {

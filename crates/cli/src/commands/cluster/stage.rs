@@ -62,8 +62,7 @@ pub(crate) struct LeaveArgs {
     #[arg(value_name = "NODE", required = true)]
     names: Vec<String>,
 
-    /// Treat the node as permanently lost and do not wait for it. Never use this for a node that
-    /// may return with its data: it will no longer be a member
+    /// Remove a permanently lost node without waiting for it. Do not use for temporary outages
     #[arg(long)]
     dead: bool,
 
@@ -340,7 +339,7 @@ async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Fail
     let members: Vec<NodeSpec> = members.cloned().collect();
     if members.is_empty() {
         return Err(Failure::new(format!(
-            "{name} is already leaving; if it is permanently lost, run `quorate cluster \
+            "{name} is already leaving; if the node is permanently lost, run `quorate cluster \
              declare-dead {name}`"
         )));
     }

@@ -43,8 +43,8 @@ pub(super) fn revert_stranded_keyspaces(
         warnings.push(Warning::new(
             WarningCode::ReplicationReverted,
             format!(
-                "Keyspace {} reverts to n={} and regions {}: its new regions have no nodes \
-                 left.",
+                "Keyspace {} reverts to n={} and regions {}: no nodes remain in the target \
+                 regions.",
                 named.name,
                 to.n,
                 regions_text(to.regions.as_deref())

@@ -38,9 +38,8 @@ impl UpgradeArgs {
                         output::json(&json!({ "feature_level": newest.feature_level() }))
                     }
                     Format::Table => output::line(&format!(
-                        "Nothing to do: the cluster is at feature level {}, the highest its \
-                         nodes support. If you just installed a new version, restart the nodes \
-                         first.",
+                        "Nothing to do: the cluster is at feature level {} (highest supported). \
+                         After installing a new version, restart the nodes first.",
                         newest.feature_level()
                     )),
                 };
@@ -75,7 +74,7 @@ fn common_feature_level(newest: &Layout, status: &ClusterStatus) -> Result<u32, 
         let told = status.nodes.iter().find(|told| told.id == spec.id.0);
         nodes.push(told.ok_or_else(|| {
             Failure::new(format!(
-                "cannot determine the version of {}: node unreachable; start it first",
+                "cannot determine the version of {}: node unreachable; start the node and retry",
                 spec.name
             ))
         })?);

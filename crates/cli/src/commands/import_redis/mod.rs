@@ -40,7 +40,7 @@ const FOR_FILES: [&str; 4] = ["from", "dirs", "bucket", "skip_invalid"];
 pub(crate) struct RedisImportArgs {
     /// Source URL: redis://[USER@]HOST[:PORT][/DATABASE], or rediss:// for TLS. Imports all
     /// databases unless one is specified. The password is read from the URL or REDISCLI_AUTH
-    #[allow(rustdoc::broken_intra_doc_links, reason = "a help text")]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "missing help text")]
     #[arg(
         id = "url",
         long = "from",
@@ -57,7 +57,7 @@ pub(crate) struct RedisImportArgs {
     #[arg(long, requires = "url", conflicts_with_all = FOR_FILES)]
     overwrite: bool,
 
-    /// Delete keys missing from the source, in the URL's database or else in all 16
+    /// Delete keys missing from the source (in all 16 databases, unless the URL selects one)
     #[arg(long, requires = "overwrite", conflicts_with_all = FOR_FILES, conflicts_with = "check")]
     delete: bool,
 
@@ -104,7 +104,7 @@ impl RedisImportArgs {
         let beyond = databases.split_off(&DATABASES.into());
         if self.delete && databases.is_empty() {
             return Err(Failure::new(
-                "source has no keys, so --delete would remove all data (nothing was written); \
+                "source has no keys: --delete would remove all data (nothing was written); \
                  check the address and database",
             ));
         }
@@ -158,15 +158,15 @@ impl RedisImportArgs {
             let first = bucket.keys().r(Quorum::Majority).limit(1);
             let has_keys = !first.await.map_err(failed)?.is_empty();
             let why = if shown.kind != kind && (shown.created || has_keys) {
-                "is not a Redis bucket; drop it first"
+                "not a Redis bucket; drop the bucket first"
             } else if has_keys && !self.overwrite {
-                "is not empty; use --overwrite to replace keys that differ"
+                "bucket is not empty; use --overwrite to replace keys that differ"
             } else {
                 let is_missing = shown.kind != kind || !shown.accepts_writes;
                 missing.extend(is_missing.then_some(name));
                 continue;
             };
-            let why = format!("import not started: bucket '{name}' {why}");
+            let why = format!("cannot import into bucket '{name}': {why}");
             return Err(Failure::new(why));
         }
         for name in missing {

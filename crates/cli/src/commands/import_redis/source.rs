@@ -168,18 +168,18 @@ impl Source {
                 databases.insert(number, database);
             }
             let why = match (name, text) {
-                ("cluster_enabled", "1") => {
-                    "is a Redis Cluster node, which is not supported as an import source"
-                }
+                ("cluster_enabled", "1") => "Redis Cluster is not supported as an import source",
                 ("redis_mode" | "server_mode", "sentinel") => {
-                    "is a Sentinel; use the master's address"
+                    "source is a Sentinel; use the master's address"
                 }
-                ("server_name", "quorate") => "is a Quorate server; use the Redis server's address",
-                ("loading", "1") => "is still loading its dataset; retry later",
-                ("master_link_status", "down") => "is a replica whose master link is down",
+                ("server_name", "quorate") => {
+                    "source is a Quorate server; use the Redis server's address"
+                }
+                ("loading", "1") => "source is still loading its dataset; retry later",
+                ("master_link_status", "down") => "source is a replica whose master link is down",
                 _ => continue,
             };
-            return Err(Failure::new(format!("{} {why}", self.address)));
+            return Err(Failure::new(format!("{}: {why}", self.address)));
         }
         databases.retain(|number, _| self.includes(*number));
         Ok(databases)

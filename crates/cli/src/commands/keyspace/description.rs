@@ -104,8 +104,8 @@ impl RegionReplicaCounts {
         needed.retain(|region| 2 * self.0[*region] >= self.total());
         (self.0.len() > 1 && !needed.is_empty()).then(|| {
             format!(
-                "without region {}, which holds at least half of its replicas. Use three or \
-                 more regions to tolerate a region failure",
+                "if region {} fails (quorum loss). Use three or more regions to tolerate a \
+                 region failure",
                 needed.join(" or ")
             )
         })

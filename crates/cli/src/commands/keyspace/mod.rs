@@ -64,8 +64,8 @@ struct AlterArgs {
     #[command(flatten)]
     replication: ReplicationArgs,
 
-    /// Stage the change even if the numeric quorum of a bucket exceeds its new number of replicas.
-    /// `quorate cluster apply` needs the same flag
+    /// Stage the change even if a bucket's numeric quorum exceeds the new replica count. Also pass
+    /// this flag to `quorate cluster apply`
     #[arg(long)]
     override_buckets: bool,
 
@@ -88,7 +88,7 @@ struct ReplicationArgs {
     #[arg(long)]
     all_regions: bool,
 
-    /// Home region, which hosts the write owners
+    /// Home region, where conditional writes are coordinated
     #[arg(long, value_name = "REGION")]
     home: Option<String>,
 }
@@ -181,8 +181,8 @@ fn no_such_keyspace(name: &str, buckets: &[BucketDescription]) -> String {
         format!(" (other buckets: {})", others.join(", "))
     };
     format!(
-        "expected a keyspace, but '{name}' is a bucket in keyspace '{}'{others}; use the \
-         keyspace name to change all its buckets, or export and import the bucket to move it",
+        "expected a keyspace, but '{name}' is a bucket in keyspace '{}'{others}; specify the \
+         keyspace, or move the bucket with export and import",
         bucket.keyspace
     )
 }
@@ -295,6 +295,6 @@ pub(crate) mod tests {
         let buckets = ["carts", "orders"].map(|name| bucket(name, &sets[0], "quorum"));
         let error = find("orders", &sets, &buckets).unwrap_err().to_string();
         assert!(error.contains("'shop' (other buckets: carts);"), "{error}");
-        assert!(error.contains("export and import the bucket"), "{error}");
+        assert!(error.contains("with export and import"), "{error}");
     }
 }

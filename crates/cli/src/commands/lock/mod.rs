@@ -54,7 +54,7 @@ pub(crate) struct LockArgs {
     #[arg(last = true, required = true, value_name = "COMMAND")]
     words: Vec<OsString>,
 
-    /// Lease duration, from 1s to 1d; bounds the wait after a holder fails [default: 15s]
+    /// Lease duration, from 1s to 1d; a failed holder's lock expires after this time [default: 15s]
     #[arg(long, value_name = "DURATION", value_parser = options::duration)]
     lease: Option<Duration>,
 

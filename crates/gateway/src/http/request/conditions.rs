@@ -65,7 +65,7 @@ pub(crate) fn of_context(
         }
         ([_], Some(_)) => Err(Problem::new(
             ProblemKind::Impossible,
-            "conflicting contexts: both the write and 'if-match' specify one; send only one.",
+            "causal context specified twice; send either an explicit context or 'if-match'.",
         )),
         _ => Err(Problem::new(
             ProblemKind::NotYet,

@@ -81,8 +81,7 @@ pub(crate) fn open_context(what: &str, text: &[u8]) -> Result<Bytes, Problem> {
         return Err(Problem::new(
             ProblemKind::BadContext,
             format!(
-                "{what} is empty; omit it to write without a context, or send 'none' if the key \
-                 was not found."
+                "{what} is empty; expected a causal context or 'none' (omit for a blind write)."
             ),
         ));
     }

@@ -78,7 +78,7 @@ impl Header {
         let (kind, remedy) = match self {
             Header::IfMatch | Header::IfNoneMatch => (
                 NotYet,
-                "conditions apply to single-key requests; in a batch, use the 'if_match' and \
+                "only valid for single-key requests; in a batch, use the 'if_match' and \
                  'if_none_match' fields",
             ),
             Header::IfModifiedSince | Header::IfUnmodifiedSince => (
@@ -87,7 +87,7 @@ impl Header {
             ),
             Header::Session => (
                 NotYet,
-                "sessions do not apply to listings, batches, locks or watches",
+                "sessions are not supported for listings, batches, locks or watches",
             ),
             Header::Context => (
                 Malformed,
@@ -102,10 +102,9 @@ impl Header {
             Header::ContentEncoding => (Malformed, "no request body is expected"),
             Header::IdempotencyKey => {
                 return Problem::malformed(format!(
-                    "unsupported header '{name}': retries would not be deduplicated, so the \
-                     request was not applied; for an increment, send 'op_id' in the body and \
-                     add \"retry\": true on retries, and for other writes use a condition such \
-                     as 'if-match'."
+                    "unsupported header '{name}': the request was not applied; for idempotent \
+                     retries, use 'op_id' with \"retry\": true (increments) or 'if-match' \
+                     (other writes)."
                 ));
             }
             Header::Common | Header::Unknown => (Malformed, "unknown request header"),
@@ -218,8 +217,8 @@ pub(crate) fn check_read_quorums(
     options: &Options,
     reads: impl FnOnce() -> bool,
 ) -> Result<(), ParamError> {
-    let why = "this write performs no read (only conditional writes, bounded increments and \
-        removals without a context do)";
+    let why = "only valid for reads, conditional writes, bounded increments and removals without a \
+         causal context";
     let given = [("r", options.r), ("pr", options.pr)];
     match given.into_iter().find(|(_, quorum)| quorum.is_some()) {
         Some((name, _)) if !reads() => Err(ParamError::NoEffect { name, why }),
@@ -232,8 +231,7 @@ pub(crate) fn check_context(write: &KeyWrite) -> Result<(), Problem> {
     if write.overrides_context() {
         return Err(Problem::new(
             ProblemKind::Impossible,
-            "'if-match: *' cannot be combined with a context: it replaces all values, while a \
-             context replaces only those that were read.",
+            "'if-match: *' cannot be combined with a causal context.",
         ));
     }
     Ok(())

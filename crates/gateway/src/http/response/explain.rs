@@ -58,8 +58,8 @@ pub(crate) fn header(explanation: &Explanation) -> HeaderValue {
         text = ascii(&TruncatedExplanation {
             explanation: Some(&shorten(explanation, list_length)),
             truncated: format!(
-                "Lists truncated to {list_length} entries and strings to {TEXT_CHARS_MAX} \
-                 characters: the full explanation is {} bytes (header limit {HEADER_BYTES_MAX}).",
+                "Trace truncated to {list_length} entries per list and {TEXT_CHARS_MAX} \
+                 characters per string (full size {} bytes, header limit {HEADER_BYTES_MAX}).",
                 whole.len()
             ),
         });
@@ -68,7 +68,7 @@ pub(crate) fn header(explanation: &Explanation) -> HeaderValue {
         text = ascii(&TruncatedExplanation {
             explanation: None,
             truncated: format!(
-                "Explanation too large: {} bytes (header limit {HEADER_BYTES_MAX}).",
+                "Trace too large: {} bytes (header limit {HEADER_BYTES_MAX}).",
                 whole.len()
             ),
         });

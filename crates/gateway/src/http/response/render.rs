@@ -185,7 +185,7 @@ fn one(operation: Operation, parts: &Parts, found: FoundValue) -> Result<HttpRes
         ContentSelection::Unsatisfiable => {
             let problem = Problem::new(
                 ProblemKind::RangeNotSatisfiable,
-                format!("range starts beyond the end of the value ({size} bytes)."),
+                format!("range start out of bounds (value size {size} bytes)."),
             );
             let mut response = problem.with("size", size).into_response();
             put_content_range(&mut response, "*", size);

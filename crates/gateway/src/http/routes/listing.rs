@@ -94,7 +94,7 @@ impl ListingRequest {
             return no_effect("max_bytes", "requires values=true");
         }
         if params.options.sloppy == Some(true) {
-            return no_effect("sloppy", "listings read only from primaries");
+            return no_effect("sloppy", "sloppy quorums are not supported for listings");
         }
         let left = match params.limit {
             None if is_stream => u64::MAX,

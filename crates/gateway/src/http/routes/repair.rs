@@ -87,8 +87,7 @@ fn partition(query: Option<&str>) -> Result<Option<u16>, Problem> {
         Some(partition) => Ok(Some(partition)),
         None => Err(Problem::new(
             ProblemKind::BadParameter,
-            "invalid query: expected partition=P with a partition number; omit it to repair all \
-             partitions.",
+            "invalid query: expected partition=NUMBER, or no parameters to repair all partitions.",
         )),
     }
 }

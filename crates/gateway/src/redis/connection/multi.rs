@@ -87,14 +87,14 @@ impl MultiQueue {
             }
             _ if self.has_watch && !can_wait(command, &argv[1..]) => {
                 let why = format!(
-                    "{} is not allowed in a transaction after WATCH: not confined to one hash \
-                     tag; send it before WATCH or after EXEC",
+                    "{} is not allowed in a transaction after WATCH; send the command before \
+                     WATCH or after EXEC",
                     command.name.to_uppercase()
                 );
                 Err(Error::Unsupported(why.into()))
             }
             _ if count > limits.arguments_max || bytes > limits.bytes_max => Err(Error::TooLarge(
-                "transaction too large; split it into smaller ones".into(),
+                "transaction too large; use smaller transactions".into(),
             )),
             _ => Ok(command),
         });

@@ -20,9 +20,8 @@ pub(super) fn check(command: &Command) -> Result<(), Error> {
         return Ok(());
     }
     let name = command.name.to_uppercase();
-    let why = format!(
-        "{name} requires keys with one hash tag: no changes were applied; {USE_ONE_HASH_TAG}"
-    );
+    let why =
+        format!("{name} keys must share one hash tag: no changes were applied; {USE_ONE_HASH_TAG}");
     Err(Error::Unsupported(why.into()))
 }
 
@@ -91,7 +90,7 @@ async fn rename(
         }
     };
     let why = format!(
-        "rename incomplete: the key was copied and may still exist under its old name: {error}"
+        "rename incomplete: destination written, but the source key may still exist: {error}"
     );
     if is_copied {
         Err(Error::Unconfirmed(why.into()))

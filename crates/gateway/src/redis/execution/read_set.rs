@@ -29,8 +29,7 @@ pub(super) const AHEAD_MAX: usize = 16;
 const PADDING_FREE_BYTES: usize = 4 << 10;
 
 /// The advice for a client that uses several hash tags together.
-pub(super) const USE_ONE_HASH_TAG: &str =
-    "add a common hash tag, such as the key prefix {shop}: in your client library";
+pub(super) const USE_ONE_HASH_TAG: &str = "use a common hash tag, such as the key prefix '{shop}:'";
 
 /// The snapshots of the keys that were read, and the buffered writes to them.
 pub(super) struct ReadSet<'a> {

@@ -45,7 +45,7 @@ pub(crate) struct ScriptCall {
 /// The error for a transaction that has waited too long.
 pub(super) fn deadline_exceeded() -> Error {
     let why = format!(
-        "script or transaction timed out after {} s waiting for a worker or its keys; no \
+        "script or transaction timed out after {} s waiting for a worker or key access; no \
          changes were applied",
         TIMEOUT.as_secs()
     );

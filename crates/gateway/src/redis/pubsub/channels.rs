@@ -203,7 +203,7 @@ async fn forward(channels: Weak<ChannelRegistry>, mut reports: mpsc::Receiver<Fe
                 let (table, database) = (channels.table(), database_of(&bucket));
                 let all = table.tenants.subscribers();
                 let all = all.filter(|one| database.is_some_and(|database| one.reads(database)));
-                let why = "messages may be lost: a node crashed or was unreachable";
+                let why = "possible message loss: node crashed or unreachable";
                 let closed = all.map(|one| one.close(Error::Unavailable, why));
                 if let subscribers @ 1.. = closed.count() {
                     tracing::warn!(bucket, subscribers, "disconnected subscribers: {why}");

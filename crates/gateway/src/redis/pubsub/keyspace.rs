@@ -65,8 +65,8 @@ pub(super) fn keys_of(name: &[u8], is_pattern: bool) -> Result<Option<(Vec<u16>,
     let is_reserved = KEYSPACE.starts_with(start) || KEYEVENT.starts_with(start);
     if name.starts_with(KEYSPACE) || (is_pattern && is_reserved && start.len() > COMMON.len()) {
         let why = format!(
-            "keyspace subscription cannot match any key; use __keyspace@0__:KEY or the pattern \
-             __keyspace@0__:PREFIX*, with a database from 0 to {}",
+            "invalid keyspace notification channel: expected __keyspace@0__:KEY or the pattern \
+             __keyspace@0__:PREFIX* (database 0 to {})",
             DATABASES - 1
         );
         return Err(Error::Unsupported(why.into()));

@@ -140,7 +140,7 @@ impl Subscription {
         let visited = budget.spend_steps(Budget::STEPS_PER_NAME);
         let matches = visited.and_then(|()| pattern.matches(channel, budget));
         matches.unwrap_or_else(|_| {
-            let why = "client pattern matching budget exceeded";
+            let why = "per-client pattern matching limit exceeded";
             self.subscriber.close(Error::TooLarge, why);
             false
         })

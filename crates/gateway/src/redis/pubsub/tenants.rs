@@ -125,7 +125,7 @@ impl Tenant {
     fn drop_queue(&mut self) {
         (self.queue, self.queue_bytes, self.readable) = (VecDeque::new(), 0, 0);
         for one in self.subscriptions.values() {
-            let why = "client message delivery budget exceeded";
+            let why = "per-client message delivery limit exceeded";
             one.subscriber.close(Error::OutOfMemory, why);
         }
     }

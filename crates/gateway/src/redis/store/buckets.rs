@@ -85,7 +85,7 @@ impl Store {
         match self.send_request(BucketAction::Show).await {
             Response::Bucket(shown) if !shown.accepts_writes => {
                 let why = format!(
-                    "bucket not found: '{bucket}' was dropped, or auto_create_buckets is false; \
+                    "bucket not found: '{bucket}' (dropped, or auto_create_buckets is false); \
                      run `quorate bucket create {bucket} --kind redis`"
                 );
                 return Err(Error::Unavailable(why.into()));
@@ -136,8 +136,8 @@ impl Store {
             }
             Response::Rejected(Rejection::NotAllowed(why)) => {
                 let why = format!(
-                    "bucket '{bucket}' does not exist and this client cannot create it: {why}; \
-                     run `quorate bucket create {bucket} --kind redis`"
+                    "failed to auto-create bucket '{bucket}': {why}; run `quorate bucket create \
+                     {bucket} --kind redis`"
                 );
                 Error::NoPermission(why.into())
             }

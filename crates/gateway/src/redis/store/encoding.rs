@@ -49,8 +49,8 @@ pub(crate) fn check_key(key: &[u8]) -> Result<(), Error> {
         return Ok(());
     }
     let why = format!(
-        "key too long: {size} bytes (limit {KEY_BYTES_MAX}, or {half} if it is not UTF-8 or \
-         starts with \\x)"
+        "key too long: {size} bytes (limit {KEY_BYTES_MAX}, or {half} for non-UTF-8 or \
+         \\x-prefixed keys)"
     );
     Err(Error::TooLarge(why.into()))
 }

@@ -26,8 +26,8 @@ pub(crate) fn too_large_together(rejection: &Rejection) -> Error {
 
 /// The error for a transaction or a script whose commands do not fit into one request.
 pub(crate) fn too_much() -> Error {
-    let why = "transaction not applied: key, argument, size or work limit exceeded for one hash \
-        tag; split it into smaller ones";
+    let why = "transaction not applied: size or complexity limit exceeded for one hash tag; use \
+         smaller transactions";
     Error::TooLarge(why.into())
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn error_of_rejection(rejection: &Rejection, is_write: bool) -> Error
     let hint = match rejection {
         // No Redis command creates a database.
         Rejection::NotFound(MissingResource::Bucket(name, _)) => Some(format!(
-            "create it with `quorate bucket create {name} --kind redis`"
+            "create the bucket with `quorate bucket create {name} --kind redis`"
         )),
         Rejection::DiskFull { .. } => Some("free space with DEL or add nodes".to_owned()),
         other => other.default_hint().map(str::to_owned),

@@ -185,7 +185,7 @@ impl BucketCatalog {
         let facts = format!("bucket '{name}' already has keys");
         if is_database_name(name) {
             return Rejection::Conflict(format!(
-                "{facts}: it cannot be created under a Redis database name; use another name"
+                "{facts}: conflicts with a Redis database name; use another name"
             ));
         }
         let changes_only_replication = proposed.properties.as_ref().is_some_and(|new| {
@@ -196,12 +196,11 @@ impl BucketCatalog {
         });
         if changes_only_replication {
             let keyspace = self.keyspace_name(self.default_keyspace());
-            let message = format!("{facts}: they use the replication of keyspace '{keyspace}'");
+            let message = format!("{facts} in keyspace '{keyspace}': replication must match");
             return Rejection::blocked(ChangeBlocker::InheritedReplication(keyspace), message);
         }
         Rejection::Conflict(format!(
-            "{facts}: its kind, consistency, group_by and keyspace cannot be changed; use \
-             another name"
+            "{facts}: cannot change kind, consistency, group_by or keyspace; use another name"
         ))
     }
 

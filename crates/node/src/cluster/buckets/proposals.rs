@@ -60,7 +60,7 @@ impl BucketCatalog {
                 });
             }
             BucketAction::Drop if !is_known => {
-                let message = format!("bucket not found: '{name}' was never created or written to");
+                let message = format!("bucket not found: '{name}'");
                 return Err(Rejection::NotFound(MissingResource::Other(message)));
             }
             BucketAction::Update(_) | BucketAction::Clear if !is_created => {
@@ -69,8 +69,8 @@ impl BucketCatalog {
             }
             BucketAction::Clear if !accepts_writes(&now, &self.defaults) => {
                 return Err(Rejection::Impossible(format!(
-                    "bucket '{name}' is read-only: it was created automatically and \
-                     auto_create_buckets is false; create it explicitly"
+                    "auto-created bucket '{name}' is read-only: auto_create_buckets is false; \
+                     create the bucket explicitly"
                 )));
             }
             BucketAction::Drop | BucketAction::Clear => {
@@ -215,7 +215,7 @@ impl BucketCatalog {
         let (kind, properties) = (given.kind, rules_of(given.kind).properties());
         if !properties.has_siblings && given.max_siblings.is_some() {
             return impossible(format!(
-                "max_siblings is not supported for bucket kind {kind}, which has no siblings"
+                "max_siblings is not supported for bucket kind {kind}"
             ));
         }
         if let Some(ms) = given.ttl_ms {
@@ -400,7 +400,7 @@ fn check_regions(
         return Ok(());
     };
     if regions.len() > REGIONS_MAX {
-        let why = format!("too many regions: a bucket can have at most {REGIONS_MAX}");
+        let why = format!("too many regions for one bucket (limit {REGIONS_MAX})");
         return Err(Rejection::Impossible(why));
     }
     let have: Vec<&str> = layouts.newest().regions().collect();

@@ -107,8 +107,7 @@ impl BucketCatalog {
             let creators = &self.keyspace_creators;
             let used_by = |one: &Principal| creators.iter().filter(|b| may_use(one, b)).count();
             KEYSPACES.check(principals, creators.len(), used_by, || {
-                "including those of buckets dropped since the last restart; use the n, regions and \
-                 consistency of an existing keyspace"
+                "including those dropped since the last restart; reuse an existing keyspace"
                     .to_owned()
             })?;
         }

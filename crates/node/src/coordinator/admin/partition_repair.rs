@@ -92,7 +92,7 @@ impl Coordinator {
         if let Some(node) = lost {
             let name = cx.name_of(node);
             let words = format!(
-                "{name} rejected the exchange of partition {} or became unreachable",
+                "repair failed on {name} for partition {}: request rejected or node unreachable",
                 vnode.partition.0
             );
             repair.result.unfinished.push(words);

@@ -296,7 +296,7 @@ fn merge_read(cx: &mut NodeContext, target: &KeyTarget, read: &Record) -> Result
     let unexpired = read.live().iter().filter(|value| !value.is_expired(now_ms));
     let is_missing = |dot| own.find(dot).is_none() && !own.tombstones().contains(dot);
     if unexpired.map(|value| value.range.dot).any(is_missing) {
-        let why = "checking whether a missing value was deleted";
+        let why = "deletion check in progress for a missing value";
         return Err(Rejection::Recovering(why.to_owned()));
     }
     Ok(())

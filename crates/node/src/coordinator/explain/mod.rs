@@ -237,8 +237,8 @@ impl ExplainLog {
             let end = timestamp_text(sibling.expiry.at_ms().unwrap_or_default());
             let dot = sibling.range.dot;
             self.explanation.siblings.push(format!(
-                "{dot} is hidden: expired at {end}; it is purged after one hour, once all \
-                 replicas are reachable"
+                "{dot} is hidden: expired at {end}; purged after one hour, once all replicas \
+                 are reachable"
             ));
         }
     }
@@ -398,7 +398,7 @@ fn put_sibling_reasons(record: &Record, delta: &Record) -> Vec<String> {
     let blind = delta.tombstones().is_empty();
     let sentence = |dot: Dot| match (Some(dot) == own, blind) {
         (true, true) => {
-            format!("{dot} is this put: empty context, nothing superseded")
+            format!("{dot} written by this put: empty causal context, nothing superseded")
         }
         (true, false) => {
             let removed = delta.tombstones().iter().flat_map(|(actor, intervals)| {
@@ -411,9 +411,9 @@ fn put_sibling_reasons(record: &Record, delta: &Record) -> Vec<String> {
             } else {
                 "supersedes only the versions in its context:"
             };
-            format!("{dot} is this put: {what} {}", list(removed))
+            format!("{dot} written by this put: {what} {}", list(removed))
         }
-        (false, _) => format!("{dot} is still live: not covered by this write's context"),
+        (false, _) => format!("{dot} is still live: not covered by this write's causal context"),
     };
     let live = record.live().iter().take(DOTS_MAX).map(|s| s.range.dot);
     live.map(sentence).collect()

@@ -280,7 +280,7 @@ fn action_of(
         }
         Action::Expire(Lifetime::MsIfNew(_)) => {
             return Err(Rejection::Malformed(
-                "invalid ttl: a ttl for new values requires a write".to_owned(),
+                "invalid ttl: request does not write a value".to_owned(),
             ));
         }
         Action::Expire(lifetime) => {
@@ -308,7 +308,7 @@ fn open_context(
     let body = secret.open(target.id.0, target.key.as_bytes(), sealed);
     let body = body.map_err(|e| Rejection::BadContext(e.to_string()))?;
     let context = CausalContext::decode(body).map(Some);
-    context.map_err(|e| Rejection::BadContext(format!("cannot decode the context: {e}")))
+    context.map_err(|e| Rejection::BadContext(format!("cannot decode the causal context: {e}")))
 }
 
 /// Rejects a write to several keys unless they are different and belong to one group.

@@ -229,7 +229,7 @@ impl<W> Replica<W> {
     /// also names the values among them that were here before.
     pub(crate) fn reply_with_removed(&mut self, read: &ReadRequest, bytes: Bytes) -> ReplicaReply {
         let Ok(mut missing) = DotSet::decode(&read.known_dots) else {
-            let why = "cannot decode the known dots of a read".to_owned();
+            let why = "cannot decode the dot set in a read request".to_owned();
             return ReplicaReply::Rejected(Rejection::Malformed(why));
         };
         let record = if bytes.is_empty() {

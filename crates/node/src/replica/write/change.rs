@@ -336,7 +336,7 @@ impl<W> Replica<W> {
         }
         self.queue_check(vnode, plan.bucket, &plan.key, &late);
         Err(Rejection::Recovering(
-            "checking whether part of the value was deleted".to_owned(),
+            "deletion check in progress for part of the value".to_owned(),
         ))
     }
 }

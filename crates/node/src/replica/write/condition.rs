@@ -98,7 +98,7 @@ fn holds(condition: &Condition, live: &[Dot]) -> Result<(), String> {
             "version mismatch: current version is {only}; read the key again and retry"
         )),
         (Condition::Dots(_), current) => Err(format!(
-            "version mismatch: key has {}; read it again and write with the returned context",
+            "version mismatch: key has {}; read the key again and write with the returned context",
             values(current)
         )),
     }

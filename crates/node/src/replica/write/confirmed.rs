@@ -54,7 +54,7 @@ impl<W> Replica<W> {
         let confirmed = self.confirmed(vnode, plan.read.as_ref().unwrap_or(&Record::new()), own);
         let is_in_doubt = plan.read.is_none() || confirmed.live().len() < own.live().len();
         if is_in_doubt && plan.needs_primary && plan.depends_on_all_values() {
-            let why = "local state may be incomplete and is not confirmed by other replicas";
+            let why = "local state may be incomplete; awaiting confirmation from other replicas";
             return Err(Rejection::Recovering(why.to_owned()));
         }
         Ok(confirmed)

@@ -83,8 +83,7 @@ impl<W> Replica<W> {
         let dots = self.dots(merge.vnode);
         if dots.is_some_and(|d| incoming.iter().any(|record| d.has_uncreated_dot(record))) {
             return Err(Rejection::Malformed(
-                "invalid merge: the record contains a dot that this replica never issued"
-                    .to_owned(),
+                "invalid merge: record contains a dot not issued by this replica".to_owned(),
             ));
         }
         if incoming.len() > 1 && source != MergeSource::Chosen {
@@ -103,7 +102,7 @@ impl<W> Replica<W> {
             match merged {
                 Ok(merged) if merged.awaits_check => {
                     rejected = Some(Rejection::Recovering(
-                        "checking whether the value was deleted".to_owned(),
+                        "deletion check in progress".to_owned(),
                     ));
                 }
                 Ok(_) => {}

@@ -18,11 +18,11 @@ by_variant! {
     BallotPrepared => "ballots_prepared",
         "Paxos ballots prepared for linearizable partitions";
     BallotRejected => "ballots_rejected",
-        "Paxos ballots rejected by an acceptor that promised a higher ballot";
+        "Paxos ballots preempted by a higher ballot";
     ProposerBackedOff => "proposer_backoffs",
-        "Linearizable partitions yielded because of duelling proposers";
+        "Paxos proposer backoffs due to contention";
     StalledLogResumed => "stalled_logs_resumed",
-        "Log completion requests sent to owners of linearizable partitions";
+        "Recovery requests sent for stalled Paxos logs";
     DigestMismatch => "digest_mismatches",
         "Reads with a digest mismatch between replicas";
     ReadRepair => "read_repairs",
@@ -56,19 +56,19 @@ by_variant! {
     ParkedRejected => "disk_read_rejections",
         "Requests shed because of slow disk reads or a full prefetch queue";
     BucketChangeRetried => "bucket_change_retries",
-        "Bucket changes retried after a conflict";
+        "Bucket metadata updates retried after a conflict";
     BucketLearned => "bucket_changes_synced",
-        "Missed bucket changes received through schema synchronization";
+        "Bucket metadata updates received through schema synchronization";
     BucketChanged => "bucket_generation_mismatches",
         "Requests that used a stale bucket generation";
     ConditionMet => "conditions_passed",
-        "Conditional writes whose precondition passed on a quorum read";
+        "Successful precondition checks for conditional writes (quorum reads)";
     ConditionFailed => "conditions_failed",
         "Conditional writes rejected because the precondition failed";
     ExpiredHidden => "expired_values_filtered",
         "Reads that filtered out an expired value";
     ExpiredDropped => "expired_values_purged",
-        "Values deleted after expiring on all clocks";
+        "Expired values purged";
     ExpiredDataDeleted => "expired_data_deleted",
         "Expired Redis values reclaimed while another replica was unreachable";
     Explained => "query_traces",
@@ -80,25 +80,25 @@ by_variant! {
     BucketPurged => "dropped_buckets_purged",
         "Dropped buckets fully purged from this node";
     HintRequested => "hints_requested",
-        "Hints sent to fallbacks for unreachable primaries";
+        "Hints sent to fallback nodes for unreachable primaries";
     HintSkipped => "hints_skipped",
         "Hints skipped because too many hint requests were pending";
     HintStored => "hints_stored",
-        "Hints stored as a fallback for other coordinators";
+        "Hints stored on behalf of other coordinators";
     HintRejected => "hints_rejected",
-        "Hints rejected by a fallback because of its per-target limit";
+        "Hints rejected by a fallback node (per-target limit exceeded)";
     HandedOff => "hints_handed_off",
         "Hints durably delivered and deleted locally";
     HandoffRetried => "hints_changed_in_handoff",
-        "Hints resent because they changed during handoff";
+        "Hints resent after a concurrent update during handoff";
     HandoffRejected => "hint_handoffs_rejected",
         "Hints temporarily rejected by the target node";
     HintDropped => "hints_dropped",
-        "Hints discarded because their bucket was dropped";
+        "Hints discarded for dropped buckets";
     FallbackCoordinated => "fallback_coordinated",
         "Requests coordinated as a fallback because no primary was reachable";
     FallbackRead => "fallback_reads",
-        "Hint reads sent to fallbacks";
+        "Hint reads sent to fallback nodes";
     ListEscalated => "lists_escalated",
         "Listings escalated to additional replicas because of slow responses";
     LayoutChangeStarted => "layout_changes",
@@ -116,7 +116,7 @@ by_variant! {
     WrongLayout => "layout_mismatches",
         "Requests rejected by a peer because of a layout mismatch";
     ReadRerouted => "layout_read_restarts",
-        "Reads restarted because the read layout changed";
+        "Reads restarted after a ring layout change";
     VnodeDropped => "partitions_dropped",
         "Partitions deleted by cleanup after a rebalance";
     HintRerouted => "hints_rerouted",
@@ -134,17 +134,17 @@ by_variant! {
     PageStreamed => "stream_pages",
         "Record pages received through partition streaming";
     LossDetected => "data_loss_detected",
-        "Detected losses of acknowledged data on this node";
+        "Data loss events detected on this node";
     Recovered => "partitions_recovered",
         "Partitions recovered from other replicas after data loss";
     MissingValueChecked => "missing_value_checks",
-        "Checks started to determine whether a locally missing value was deleted or lost";
+        "Data loss checks started for locally missing values";
     MissingValueDeleted => "missing_value_checks_deleted",
-        "Missing-value checks that confirmed a deletion";
+        "Data loss checks that confirmed a deletion";
     MissingValueInconclusive => "missing_value_checks_inconclusive",
-        "Inconclusive missing-value checks";
+        "Inconclusive data loss checks";
     ValueRestored => "values_restored",
-        "Missing-value checks that restored a lost value";
+        "Data loss checks that restored a lost value";
     CorruptionDetected => "corrupt_records_found",
         "Corrupt or missing records found on this node's disk";
     CorruptionRepaired => "corrupt_records_repaired",
@@ -156,12 +156,11 @@ by_variant! {
     TombstonesConfirmed => "tombstone_gc_rounds",
         "Tombstone garbage collection rounds confirmed by all replicas";
     TombstoneGcFailed => "tombstone_gc_rounds_failed",
-        "Tombstone garbage collection rounds that failed because of a rejection or an \
-         unreachable replica";
+        "Failed tombstone garbage collection rounds (rejected or replica unreachable)";
     TombstonesPurged => "tombstones_purged",
         "Tombstones purged after confirmation by all replicas";
     StaleHintChecked => "read_retries",
-        "Replica reads retried because a fallback returned a value missing from the replica";
+        "Replica reads retried after a mismatch with a fallback node";
 }
 
 /// One counter for each row of [`METRICS`].

@@ -22,8 +22,7 @@ metrics! {
         request_duration_seconds: Labelled<DurationHistogram>,
             "Client request latency including queueing, by operation";
         queueing_delay_seconds: DurationHistogram,
-            "Time from message arrival to completion, for the oldest message per event loop \
-             iteration";
+            "Maximum message processing latency per event loop iteration, including queueing";
         admission_delay_seconds: DurationHistogram, "Admission queue wait time of admitted \
             requests";
         concurrency_limit: Gauge,
@@ -47,8 +46,7 @@ metrics! {
         quic_received_bytes: Counter, "Message bytes received from peers and native clients";
         quic_sent_bytes: Counter, "Message bytes sent to peers and native clients";
         background_dropped: Counter,
-            "Background messages dropped because the peer's send queue reached 16 MiB; repaired \
-             by anti-entropy";
+            "Background messages dropped on peer send queue overflow (16 MiB)";
         background_dropped_bytes: Counter, "Bytes of dropped background messages";
     }
 }
@@ -58,8 +56,7 @@ metrics! {
     Spans {
         spans_exported: Counter, "Spans exported to the OpenTelemetry collector";
         spans_dropped: Counter,
-            "Spans dropped because the OpenTelemetry collector was unreachable, was too slow or \
-             rejected them";
+            "Spans dropped on export failure or OpenTelemetry collector backpressure";
     }
 }
 
@@ -93,7 +90,7 @@ metrics! {
         partition_max_bytes: Gauge = largest.bytes,
             "Size of the largest local partition at its last scrub";
         partition_average_bytes: Gauge = largest.average_bytes,
-            "Average size of the partitions with the same replication factor and regions";
+            "Average partition size in the keyspace of the largest local partition";
         group_max_bytes: Gauge = largest.group.as_ref().map_or(0, |group| group.bytes),
             "Size of the largest key group in the largest partition";
     }
@@ -119,7 +116,7 @@ metrics! {
         unhealthy: Gauge = now.node.symptom().is_some(),
             "1 if the node is a latency outlier, is flapping or has a stalled disk";
         avoided_nodes: Gauge = now.node.avoided().len(),
-            "Unhealthy nodes avoided as coordinators, including this node";
+            "Unhealthy nodes deprioritized as coordinators, including the local node";
         uptime_seconds: Gauge = now.host.uptime_s,
             "Node uptime";
         layout_version: Gauge = now.layout_version,

@@ -14,7 +14,7 @@ metrics! {
         notify_changes: Counter = stats.changes, "Key changes recorded for watchers";
         notify_messages: Counter = stats.messages, "Messages published on this node";
         notify_gaps: Counter = stats.gaps,
-            "Long polls that reported pub/sub message loss, disconnecting subscribers";
+            "Pub/sub message loss events reported to long polls";
     }
 }
 

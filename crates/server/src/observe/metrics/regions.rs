@@ -23,8 +23,8 @@ metrics! {
         region_round_trip_seconds: SecondsByPair,
             "Round-trip time to the nearest node in the remote region; -1 if unknown";
         region_replication_lag_seconds: SecondsByPair,
-            "Replication lag to the remote region: p99 of recent writes, or time since the \
-             start of an outage until anti-entropy catches up";
+            "Replication lag to the remote region (p99 of recent writes, or age of the \
+             unrepaired outage)";
         region_sent_bytes: Family<Pair, Counter>,
             "UDP bytes sent to the remote region";
     }

@@ -199,7 +199,7 @@ impl Signal {
         match &result {
             Err(error) if !self.is_failing => {
                 tracing::warn!(node, url, %error, "failed to export {name} to OpenTelemetry \
-                    collector; dropping until it recovers");
+                    collector; dropping data");
             }
             Ok(()) if self.is_failing => {
                 tracing::info!(

@@ -16,7 +16,7 @@ pub(super) struct SpanOutcome {
 
 impl SpanOutcome {
     /// The request needs no reply.
-    pub(super) const UNCONFIRMED: Self = SpanOutcome::new("no reply needed", false);
+    pub(super) const UNCONFIRMED: Self = SpanOutcome::new("no response expected", false);
     /// The connection to the other node broke.
     pub(super) const LOST: Self = SpanOutcome::new("lost", true);
     /// No response arrived in time.

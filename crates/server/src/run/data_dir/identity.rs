@@ -94,15 +94,15 @@ pub(crate) fn check(
         .map_err(|error| rejected(format!("invalid node identity record: {error}")))?;
     if found.cluster != own.cluster {
         return Err(rejected(format!(
-            "belongs to cluster {} ({}), expected cluster {}; use this node's directory or an \
-             empty one",
+            "cluster id mismatch: belongs to cluster {} ({}), expected cluster {}; check \
+             `data_dir`",
             found.cluster, found.name, own.cluster
         )));
     }
     if found.node != own.node {
         return Err(rejected(format!(
-            "belongs to {} (node {}), expected {} (node {}); use this node's directory or an \
-             empty one",
+            "node identity mismatch: belongs to {} (node {}), expected {} (node {}); check \
+             `data_dir`",
             found.name, found.node.0, own.name, own.node.0
         )));
     }
@@ -116,8 +116,8 @@ pub(crate) fn check(
     let (first, given) = (layout.version(), checked.layout.version());
     if first == given && layout.digest() != checked.layout.digest() {
         return Err(rejected(format!(
-            "stored layout version {first} does not match {}, which was edited; restore the \
-             file from another node and use `quorate cluster` for layout changes",
+            "layout mismatch: stored version {first} differs from {}; restore the file from \
+             another node and use `quorate cluster` for layout changes",
             checked.config.layout.display()
         )));
     }
@@ -127,7 +127,7 @@ pub(crate) fn check(
             file = %checked.config.layout.display(),
             given,
             first,
-            "layout file changed since first start; ignoring it and using the cluster's layout"
+            "ignoring modified layout file; using the stored cluster layout"
         );
     }
     Ok(IdentityRecord {

@@ -83,7 +83,7 @@ impl HealthLog {
             tracing::warn!(node, "{fault}");
         }
         if faults.is_empty() {
-            tracing::info!(node, "clock and secret are consistent with peers");
+            tracing::info!(node, "clock skew and cluster secret checks passed");
         }
         self.faults = faults.len();
     }

@@ -77,7 +77,7 @@ impl Driver {
                     self.input(Input::FoundCluster);
                 }
                 (StartMarker::ForceStart, Some(StartCommand::ForceStart)) => {
-                    tracing::warn!(node, "force-starting without an intact peer");
+                    tracing::warn!(node, "force-starting from local cluster metadata");
                     self.input(Input::ForceStart);
                 }
                 _ => {

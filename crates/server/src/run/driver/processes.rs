@@ -169,7 +169,7 @@ impl Driver {
                     node = name,
                     at = %stays,
                     rejected = %rejected_at,
-                    "duplicate node identity, second process rejected; stop it and enroll it \
+                    "duplicate node identity, second process rejected; enroll each node \
                      separately with `quorate enroll`"
                 );
             }

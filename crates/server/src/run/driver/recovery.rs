@@ -54,7 +54,7 @@ impl RecoveryLog {
                         recovered,
                         remaining,
                         remaining_seconds,
-                        "recovery in progress; if it stalls, run `quorate status`"
+                        "recovery in progress; see `quorate status`"
                     );
                 }
                 RecoveryEvent::Finished { recovered, seconds } => {

@@ -77,8 +77,8 @@ impl Driver {
             earlier.revoke_client(name, peer.enrollment);
             self.try_revoke(&earlier).map_err(|_| {
                 format!(
-                    "enrollment too high: certificate '{name}' has {}, expected {}; reissue it \
-                     with `quorate certificates issue`",
+                    "invalid enrollment number in certificate '{name}': got {}, expected {}; \
+                     reissue it with `quorate certificates issue`",
                     peer.enrollment,
                     self.config.endpoint.revocations().client(name)
                 )
@@ -151,7 +151,7 @@ impl Driver {
             action = "revocation.add",
             resource = audit::bounded(&new),
             outcome = "ok",
-            "revocation recorded; later enrollments remain valid"
+            "certificate revocation recorded"
         );
         self.config.endpoint.revoke(&new);
         self.config.access.revoke(&new);

@@ -238,9 +238,7 @@ async fn late_redial(redial: &Notify) {
 enum ConnectError {
     #[error(transparent)]
     Find(#[from] FindError),
-    #[error(
-        "{source} (also unreachable at its source address {seen}); set `advertise` on that node"
-    )]
+    #[error("{source} (observed address {seen} also unreachable); set `advertise` on the peer")]
     WrongAddress { seen: SocketAddr, source: FindError },
 }
 
@@ -274,8 +272,8 @@ async fn dial(
                 node = peer.name,
                 configured = peer.quic,
                 found = %seen,
-                "peer reachable only at its source address, so clients cannot connect to it; \
-                 set `advertise` on that node"
+                "advertised peer address unreachable, using observed address; set `advertise` \
+                 on the peer to allow client connections"
             );
             Ok(connection)
         }

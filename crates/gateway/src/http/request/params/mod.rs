@@ -200,7 +200,7 @@ pub(crate) enum ParamError {
         method: &'static str,
         valid: Vec<&'static str>,
     },
-    #[error("parameter '{name}' has no effect: {why}; remove it.")]
+    #[error("parameter '{name}' has no effect: {why}.")]
     NoEffect {
         name: &'static str,
         why: &'static str,

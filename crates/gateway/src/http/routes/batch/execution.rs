@@ -181,8 +181,7 @@ impl Execution {
         }
         let problem = Problem::new(
             ProblemKind::NotBegun,
-            "batch deadline exceeded: the operation was not started and not applied; retry it \
-             or increase ?timeout=.",
+            "batch deadline exceeded: the operation was not applied; retry or increase ?timeout=.",
         );
         let writer = ResultWriter {
             index: self.next,

@@ -179,7 +179,7 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
         Problem::malformed(detail)
     })?;
     if sent.ops.len() > OPERATIONS_MAX {
-        let detail = format!("batch too large: more than {OPERATIONS_MAX} operations; split it.");
+        let detail = format!("batch too large (limit {OPERATIONS_MAX} operations).");
         return Err(Problem::new(ProblemKind::Impossible, detail).with("limit", OPERATIONS_MAX));
     }
     let operations = sent.ops.into_iter().enumerate().map(|(index, sent)| {
@@ -196,10 +196,7 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
         if let Some(first) = indexes.insert(request.target(), index) {
             return Err(Problem::new(
                 ProblemKind::Impossible,
-                format!(
-                    "duplicate key in ops[{first}] and ops[{index}]: batch operations run \
-                     concurrently; send them in separate requests."
-                ),
+                format!("duplicate key in ops[{first}] and ops[{index}]; use separate requests."),
             )
             .with("index", index));
         }

@@ -114,7 +114,7 @@ pub(crate) fn check_options(
         ("return_body", options.return_body && !has_values),
     ] {
         if is_unused {
-            let why = "no operation in this batch uses it";
+            let why = "not used by any operation in this batch";
             return Err(ParamError::NoEffect { name, why });
         }
     }

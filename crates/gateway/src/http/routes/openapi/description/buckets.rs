@@ -71,7 +71,7 @@ struct BucketProperties {
     responses(
         (
             status = 200,
-            description = "All explicitly or implicitly created buckets, sorted by name.",
+            description = "All buckets, including auto-created ones, sorted by name.",
             body = BucketList,
         ),
         problems::ListBuckets,
@@ -112,7 +112,7 @@ pub(super) fn put_bucket() {}
     path = "/v1/buckets/{bucket}",
     params(
         BucketPath,
-        ("confirm" = String, Query, description = "The bucket name, as confirmation."),
+        ("confirm" = String, Query, description = "Bucket name, repeated to confirm deletion."),
     ),
     responses(
         (status = 204, description = "Bucket dropped."),

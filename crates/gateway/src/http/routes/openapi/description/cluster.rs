@@ -120,7 +120,7 @@ pub(super) fn get_layout_progress() {}
     get,
     path = "/v1/cluster/experiment",
     responses(
-        (status = 200, description = "The simulated failures.", body = Experiment),
+        (status = 200, description = "Active simulated failures.", body = Experiment),
         problems::GetExperiment,
     ),
 )]
@@ -152,7 +152,7 @@ pub(super) fn put_experiment() {}
     responses(
         (
             status = 200,
-            description = "The result for the partition, or a stream of results.",
+            description = "Repair result for one partition, or a stream of per-partition results.",
             content((RepairedPartition = "application/json"), ("application/x-ndjson")),
         ),
         problems::Repair,

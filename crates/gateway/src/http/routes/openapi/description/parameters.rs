@@ -160,8 +160,9 @@ fn describe(name: ParamName) -> (RefOr<Schema>, &'static str) {
     match name {
         ParamName::R => (
             quorum(),
-            "Read quorum. Valid on a write only if it reads first: conditional writes, bounded \
-             increments, removals without a context, TTL updates, and puts with `ttl_if_new`.",
+            "Read quorum. Also applies to conditional writes, bounded increments, removals \
+             without a causal context, TTL updates, and puts with `ttl_if_new`. Invalid for \
+             other writes.",
         ),
         ParamName::W => (
             quorum(),
@@ -193,8 +194,7 @@ fn describe(name: ParamName) -> (RefOr<Schema>, &'static str) {
         ParamName::Degraded => (
             text("^one$"),
             "Set to `one` to fall back to a single replica if the quorum is unavailable. \
-             Linearizable buckets always require a majority, regardless of this or \
-             weaker quorums.",
+             Linearizable buckets always require a majority.",
         ),
         ParamName::Ttl => (
             text(r"^(none|[1-9][0-9]*|([1-9][0-9]*(s|m|h|d))+)$"),
@@ -216,11 +216,14 @@ fn describe(name: ParamName) -> (RefOr<Schema>, &'static str) {
                 .minimum(Some(0))
                 .maximum(Some(i32::MAX))
                 .into(),
-            "Random number shared by a get and the following conditional write. Competing \
-             conditional writes to the key are briefly delayed in between. Use it when retrying \
-             after a `412`. Requires the `write` role.",
+            "Random reservation id for a read-modify-write retry after a `412`. Send the same \
+             number with the read and the conditional write to briefly delay competing \
+             conditional writes. Requires the `write` role.",
         ),
-        ParamName::ExtendOnly => (boolean(), "Only extend the TTL; never shorten it."),
+        ParamName::ExtendOnly => (
+            boolean(),
+            "Update the TTL only if the new expiry time is later.",
+        ),
         ParamName::Prefix => (part_of_key(), "List only keys with this prefix."),
         ParamName::Start => (part_of_key(), "Start of the key range (inclusive)."),
         ParamName::End => (part_of_key(), "End of the key range (exclusive)."),
@@ -252,9 +255,8 @@ fn describe(name: ParamName) -> (RefOr<Schema>, &'static str) {
         ),
         ParamName::Wait => (
             text(r"^([0-9]+|([0-9]+(ms|s|m|h|d))+)$"),
-            "Maximum time to wait in the queue, capped per request at `5s` and at one third of \
-             the lease. `timeout` applies to the attempts before and after the wait. The \
-             default `0` is a try-lock, which does not queue.",
+            "Maximum time to wait for the lock, capped per request at `5s` and one third of the \
+             lease. Not counted toward `timeout`. Default `0` (try-lock).",
         ),
         ParamName::Limit => (
             of_type(Type::Integer).minimum(Some(1)).into(),

@@ -169,7 +169,7 @@ pub(super) fn responses() -> BTreeMap<String, RefOr<Response>> {
             StatusCode::UNAUTHORIZED => &[("WWW-Authenticate", "`Bearer`")],
             StatusCode::NOT_FOUND => &[(
                 "Quorate-Context",
-                "`none` if the key was not found. A put with this context overwrites nothing.",
+                "Empty causal context (`none`), returned if the key was not found.",
             )],
             StatusCode::RANGE_NOT_SATISFIABLE => &[
                 ("Content-Range", "Total value size."),
