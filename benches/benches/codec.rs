@@ -6,7 +6,7 @@ use std::hint::black_box;
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use quorate_protocol::{
-    Action, BucketId, FoundValue, Get, Header, KeyContent, KeyResponse, KeyWrite, MergeRequest,
+    Action, BucketId, Get, Header, KeyContent, KeyResponse, KeyWrite, LiveValue, MergeRequest,
     Message, Options, ReadRequest, ReplicaReply, ReplicaRequest, Request, RequestId, Value,
     VnodeId, Write, decode_value, encode_value,
 };
@@ -48,7 +48,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         known_dots: Bytes::new(),
     };
     let found = KeyResponse::Found(KeyContent::Values {
-        siblings: vec![FoundValue {
+        siblings: vec![LiveValue {
             value,
             dot: "0123456789abcdef0123456789abcdef:42".to_owned(),
             expires_ms: None,

@@ -9,7 +9,7 @@ use std::hint::black_box;
 
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
 use quorate_crdt::{
-    Action, Limits, OpId, Operation, OperationBatch, ValueKind, Write, WriteInputs,
+    Action, Limits, OpId, Operation, OperationBatch, ValueKind, Write, WriteContext,
 };
 use rustix::time::{ClockId, clock_gettime};
 
@@ -34,7 +34,7 @@ impl Vnode {
                 counter: *last_counter,
             })
         };
-        let inputs = WriteInputs {
+        let inputs = WriteContext {
             own: &self.record,
             read: &Record::new(),
             was_read: false,

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use criterion::{Criterion, criterion_group, criterion_main};
 use quorate_access::{AccessTable, AuthError, Credential, Grant, Role};
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
-use quorate_protocol::{FoundValue, Header, KeyContent, KeyResponse, Request, Response, Value};
+use quorate_protocol::{Header, KeyContent, KeyResponse, LiveValue, Request, Response, Value};
 use tower::ServiceExt as _;
 
 const VALUE_BYTES: usize = 1024;
@@ -26,7 +26,7 @@ struct FixedBackend(Arc<AccessTable>);
 impl Backend for FixedBackend {
     fn call(&self, _header: Header, _request: Request) -> BoxFuture<'_, Response> {
         Box::pin(async move {
-            let found = FoundValue {
+            let found = LiveValue {
                 dot: "0a1b2c3d:1".to_owned(),
                 value: Value::new(Bytes::from_static(&[7; VALUE_BYTES])),
                 expires_ms: None,

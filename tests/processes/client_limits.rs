@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_client::ClientConfig;
 use quorate_protocol::{Get, Header, Message, Options, Rejection, Request, RequestId, Response};
 use quorate_tests::{Cluster, RedisClient, START_MAX, is_ok, quorate_command, run, wait_until};
-use quorate_transport::{Connection, Endpoint, ExpectedPeer, Tuning};
+use quorate_transport::{Connection, Endpoint, ExpectedPeer, TransportSettings};
 use tokio::runtime::Runtime;
 
 /// A QUIC client that makes progress only during calls.
@@ -22,11 +22,11 @@ impl RawClient {
     /// Connects to node 1, or returns `None` if it is rejected. It accepts no large responses.
     pub(crate) fn connect(cluster: &Cluster, config: &str) -> Option<RawClient> {
         let credentials = ClientConfig::load(config).unwrap().credentials().unwrap();
-        let tuning = Tuning {
+        let tuning = TransportSettings {
             max_idle: 10 * START_MAX,
             handshake_timeout: START_MAX,
             max_large_frames: 0,
-            ..Tuning::default()
+            ..TransportSettings::default()
         };
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_all().build().unwrap();

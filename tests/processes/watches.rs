@@ -23,7 +23,7 @@ fn problem(text: &str) -> (u64, String) {
 
 #[test]
 #[ignore = "slow"]
-fn a_mirror_answers_while_the_cluster_is_down() {
+fn a_mirror_serves_reads_while_the_cluster_is_down() {
     let mut cluster = Cluster::start(3);
     cluster.ok(&["put", "flags", "shop/a", "on", "--w", "all"]);
     let (runtime, client) = connect(cluster.client_config());
@@ -157,7 +157,7 @@ fn a_client_gets_notifications_only_of_buckets_that_it_may_read() {
     let (runtime, reader) = connect(&config);
     let rejected = runtime.block_on(poll(&reader, 1, &["users"], None));
     assert!(
-        matches!(rejected, Response::Rejected(Rejection::NotAllowed(_))),
+        matches!(rejected, Response::Rejected(Rejection::PermissionDenied(_))),
         "{rejected:?}"
     );
     let denied = Follower::of_watch(&runtime, || reader.bucket("users").watch("ada"));

@@ -219,7 +219,7 @@ fn crdt() {
 fn gateway() {
     assert_layers("gateway", &[], &["shared", "http redis"]);
     let shared = &[
-        "backend listener min_rate run_queue shares tls",
+        "backend listener min_rate resource_pool run_queue tls",
         "access limits",
         "connections quotas",
         "notify",

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use quorate_protocol::{BUCKET_BYTES_MAX, matches_bucket_pattern};
 use serde::{Deserialize, Serialize};
 
-use crate::needs::{RequiredPermission, Scope};
+use crate::permissions::{RequiredPermission, Scope};
 use crate::role::Role;
 
 /// The roles of a credential, and the buckets for which it has them.

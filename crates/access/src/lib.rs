@@ -26,7 +26,7 @@
 
 pub mod audit;
 mod grant;
-mod needs;
+mod permissions;
 mod principals;
 mod role;
 mod table;

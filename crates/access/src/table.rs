@@ -13,7 +13,7 @@ use serde_json::{Value as Json, json};
 
 use crate::grant::Grant;
 use crate::has_all_roles;
-use crate::needs::{RequiredPermission, Scope, needs};
+use crate::permissions::{RequiredPermission, Scope, required_permissions};
 use crate::role::Role;
 
 /// The prefix of bearer tokens. Programs that look for secrets in source code can recognise it.
@@ -83,9 +83,9 @@ impl Credential {
     /// Checks that the credential allows a request.
     ///
     /// # Errors
-    /// [`Rejection::NotAllowed`], which names the missing role.
+    /// [`Rejection::PermissionDenied`], which names the missing role.
     pub fn check(&self, request: &Request) -> Result<(), Rejection> {
-        let mut needs = needs(request).into_iter();
+        let mut needs = required_permissions(request).into_iter();
         needs.try_for_each(|need| self.check_need(need))
     }
 
@@ -119,7 +119,7 @@ impl Credential {
             CredentialKind::Token => "quorate access create",
             CredentialKind::Certificate => "quorate certificates issue",
         };
-        Err(Rejection::NotAllowed(format!(
+        Err(Rejection::PermissionDenied(format!(
             "{} '{}' does not have the role '{}'{scope}; create a credential with that role \
              using `{command}`",
             self.kind.name(),
@@ -181,7 +181,7 @@ pub struct AccessTable {
 
 /// The stored form of the table.
 #[derive(Serialize, Deserialize)]
-struct StoredTable {
+struct AccessTableRecord {
     credentials: BTreeMap<String, Json>,
 }
 
@@ -191,7 +191,7 @@ impl AccessTable {
     /// # Errors
     /// A sentence, if the bytes are not a table.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let stored: StoredTable = serde_json::from_slice(bytes)
+        let stored: AccessTableRecord = serde_json::from_slice(bytes)
             .map_err(|error| format!("invalid stored access table: {error}"))?;
         let mut table = AccessTable::default();
         for (key, entry) in stored.credentials {
@@ -209,7 +209,7 @@ impl AccessTable {
         let known = self.credentials.iter();
         let known = known.map(|(key, credential)| (key.clone(), json!(**credential)));
         let credentials = known.chain(self.unknown.clone()).collect();
-        serde_json::to_vec(&StoredTable { credentials })
+        serde_json::to_vec(&AccessTableRecord { credentials })
             .expect("strings and numbers always serialise")
     }
 

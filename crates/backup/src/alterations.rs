@@ -7,7 +7,7 @@ use std::time::Duration;
 use object_store::memory::InMemory;
 use quorate_client::Client;
 use quorate_protocol::{ApplyLayoutRequest, BucketAction, BucketDescription};
-use quorate_ring::{Alteration, Replication};
+use quorate_ring::{Replication, ReplicationChange};
 use quorate_testing::Cluster;
 
 use crate::{
@@ -35,7 +35,7 @@ async fn alter(client: &Client, name: &str, regions: &[&str]) {
         accept_loss: false,
         override_buckets: false,
         feature_level: None,
-        alterations: vec![Alteration { keyspace: set, to }],
+        alterations: vec![ReplicationChange { keyspace: set, to }],
     };
     let version = client.apply_layout(apply).await.unwrap();
     let ended = async {

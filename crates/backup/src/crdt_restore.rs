@@ -28,7 +28,7 @@ const FAILED_CONDITIONS_MAX: u32 = 3;
 
 /// The restore of one bucket of counters, sets or maps.
 #[derive(Clone, Debug)]
-pub(crate) struct CrdtRestore {
+pub(crate) struct CrdtRestorer {
     /// The key of its marker in the cluster's own bucket.
     marker: String,
     /// The operation id of its increments.
@@ -37,7 +37,7 @@ pub(crate) struct CrdtRestore {
     pub(crate) merges_until_ms: u64,
 }
 
-impl CrdtRestore {
+impl CrdtRestorer {
     /// Begins or continues the restore of a bucket. `None` if the bucket has another kind.
     pub(crate) async fn begin(
         client: &Client,
@@ -45,7 +45,7 @@ impl CrdtRestore {
         name: &str,
         continues: bool,
         now_ms: u64,
-    ) -> Result<Option<CrdtRestore>, Error> {
+    ) -> Result<Option<CrdtRestorer>, Error> {
         let bucket = client.bucket(name).manage(BucketAction::Show).await?;
         let kinds = [BucketKind::Counter, BucketKind::Set, BucketKind::Map];
         if !kinds.iter().any(|kind| kind.name() == bucket.kind) {
@@ -55,7 +55,7 @@ impl CrdtRestore {
         let backup = format!("{}-{}", manifest.number, manifest.started_ms);
         let op_id = format!("restore/{backup}/{}", bucket.generation);
         let lifetime_ms = MARKER_LIFETIME.as_millis() as u64;
-        let mut restore = CrdtRestore {
+        let mut restore = CrdtRestorer {
             marker: format!("{op_id}/{name}"),
             op_id,
             merges_until_ms: 0,
@@ -134,7 +134,7 @@ impl CrdtRestore {
 /// `None` if the client may not use the cluster's own bucket. It can restore without a marker.
 fn if_allowed<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
-        Err(error) if error.rejection() == Some(RejectionKind::NotAllowed) => Ok(None),
+        Err(error) if error.rejection() == Some(RejectionKind::PermissionDenied) => Ok(None),
         other => other.map(Some),
     }
 }

@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::key::{Cipher, new_salt};
 use crate::manifest::{FileInfo, Position, encode};
 use crate::repository::{Repository, damaged};
-use crate::write::StoredContent;
+use crate::write::BackupPayload;
 
 /// The size of the values at which a block ends.
 const BLOCK_BYTES: usize = 1 << 20;
@@ -49,7 +49,7 @@ pub(crate) struct Change {
     pub(crate) key: String,
     pub(crate) version: u64,
     /// `None` if the key was deleted.
-    pub(crate) content: Option<StoredContent>,
+    pub(crate) content: Option<BackupPayload>,
 }
 
 /// Writes the files of a run.
@@ -72,7 +72,7 @@ struct OpenFile {
     blocks: Vec<Block>,
     keys: usize,
     /// The contents of the last block, which is not written yet.
-    contents: Vec<StoredContent>,
+    contents: Vec<BackupPayload>,
     contents_bytes: usize,
 }
 
@@ -253,7 +253,7 @@ impl FileReader {
     }
 
     /// Reads the contents of a block: those of its keys that were not deleted, in their order.
-    pub(crate) async fn contents(&mut self, number: usize) -> Result<Vec<StoredContent>, Error> {
+    pub(crate) async fn contents(&mut self, number: usize) -> Result<Vec<BackupPayload>, Error> {
         let Block { at, bytes, .. } = self.blocks[number];
         let (from, read) = &self.buffer;
         let is_read = *from <= at && at + bytes <= from + read.len() as u64;
@@ -266,7 +266,7 @@ impl FileReader {
         let sealed = self.buffer.1.get(start..start + bytes as usize);
         let plain = sealed.and_then(|sealed| self.cipher.open(number as u64, sealed));
         let contents =
-            plain.and_then(|plain| rmp_serde::from_slice::<Vec<StoredContent>>(&plain).ok());
+            plain.and_then(|plain| rmp_serde::from_slice::<Vec<BackupPayload>>(&plain).ok());
         contents.ok_or_else(|| damaged(&self.info.path))
     }
 }
@@ -303,7 +303,7 @@ mod tests {
             bytes: 512,
             entries: vec![entry.clone()],
         };
-        let content = StoredContent::Values(vec![StoredValue {
+        let content = BackupPayload::Values(vec![StoredValue {
             value: Value::new("milk"),
             expires_ms: Some(1),
         }]);
@@ -313,7 +313,7 @@ mod tests {
         later["content"]["Values"][0]["more"] = json!(null);
         let block: Block = rmp_serde::from_slice(&encode(&later["block"])).unwrap();
         assert_eq!((&*block.bucket, block.entries), ("carts", vec![entry]));
-        let read: StoredContent = rmp_serde::from_slice(&encode(&later["content"])).unwrap();
+        let read: BackupPayload = rmp_serde::from_slice(&encode(&later["content"])).unwrap();
         assert_eq!(read, content);
     }
 }

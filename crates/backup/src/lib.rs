@@ -106,6 +106,6 @@ pub use retries::RetryState;
 pub use schedule::{Schedule, ScheduleDecision};
 pub use verify::{CorruptFile, VerifyReport, verify};
 pub use write::{
-    StoredContent, StoredCrdt, StoredValue, change_crdt, create_bucket, has_exactly,
+    BackupPayload, StoredCrdt, StoredValue, change_crdt, create_bucket, has_exactly,
     missing_regions_hint, replace_values,
 };

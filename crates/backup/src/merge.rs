@@ -4,7 +4,7 @@ use crate::error::Error;
 use crate::file::{Entry, FileReader};
 use crate::manifest::{FileInfo, Manifest, Position, Run};
 use crate::repository::Repository;
-use crate::write::StoredContent;
+use crate::write::BackupPayload;
 
 /// The keys of one run, in the order of their positions.
 struct RunReader {
@@ -16,7 +16,7 @@ struct RunReader {
     /// The number of entries before the current one in its block that have a content.
     contents_before: usize,
     /// The contents of one block, and its number.
-    contents: Option<(usize, Vec<StoredContent>)>,
+    contents: Option<(usize, Vec<BackupPayload>)>,
 }
 
 impl RunReader {
@@ -71,7 +71,7 @@ impl RunReader {
     }
 
     /// The content of the current key.
-    async fn content(&mut self) -> Result<StoredContent, Error> {
+    async fn content(&mut self) -> Result<BackupPayload, Error> {
         let file = self.open.as_mut().expect("there is a current key");
         if self
             .contents
@@ -93,7 +93,7 @@ pub(crate) struct BackupRecord {
     pub(crate) at: Position,
     pub(crate) version: u64,
     /// The content, if it was asked for. `None` if it cannot be read.
-    pub(crate) content: Option<StoredContent>,
+    pub(crate) content: Option<BackupPayload>,
 }
 
 /// Reads the keys of a backup in the order of their positions.

@@ -23,7 +23,7 @@ use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use crate::manifest::{COMPLETE, DATA, DELETED, UNFINISHED};
-use crate::write::StoredContent;
+use crate::write::BackupPayload;
 use crate::{
     BackupCatalog, Clock, CreateOptions, CreateSummary, Error, Key, Manifest, Progress,
     PruneOptions, Repository, RetentionPolicy, Schedule, ScheduleDecision, create, prune,
@@ -318,7 +318,7 @@ impl Model {
         let mut keys = backup.merged(repository, true).only(|bucket| bucket == "b");
         let mut found = Contents::new();
         while let Some(key) = keys.next(|bucket| bucket == "b").await.unwrap() {
-            let Some(StoredContent::Values(values)) = key.content else {
+            let Some(BackupPayload::Values(values)) = key.content else {
                 panic!("{:?} cannot be read", key.at);
             };
             let value = String::from_utf8(values[0].value.data.to_vec()).unwrap();

@@ -9,7 +9,7 @@ use quorate_protocol::{
 
 use crate::error::Error;
 use crate::retries::RetryState;
-use crate::write::StoredContent;
+use crate::write::BackupPayload;
 
 /// The number of keys in the first page. It is small, because the values may be large.
 const FIRST_PAGE_KEYS: u32 = 64;
@@ -22,7 +22,7 @@ pub struct ScanEntry {
     /// A hash of the writes whose values the content shows.
     pub version: u64,
     /// The key's contents.
-    pub content: StoredContent,
+    pub content: BackupPayload,
 }
 
 /// The pages of a listing with values.
@@ -86,7 +86,7 @@ impl Paginator {
         let limit = u32::try_from(bytes_max / size).unwrap_or(u32::MAX);
         let keys = page.keys.into_iter().zip(page.versions).zip(page.contents);
         let keys = keys.map(
-            |((key, version), content)| match StoredContent::listed(content) {
+            |((key, version), content)| match BackupPayload::listed(content) {
                 Some(content) => Ok(ScanEntry {
                     key,
                     version,

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 use quorate_client::{Client, Error as ClientError, internal};
-use quorate_crdt::Grouping;
+use quorate_crdt::KeyGrouping;
 use quorate_protocol::{
     BucketDescription, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, ListRequest, Listing, Options, Quorum,
     Rejection,
@@ -19,7 +19,7 @@ use crate::file::Change;
 use crate::pages::{Paginator, ScanEntry, request};
 use crate::rate_limit::RateLimit;
 use crate::retries::RetryState;
-use crate::write::StoredContent;
+use crate::write::BackupPayload;
 
 /// A bucket with fewer keys is read as a whole, because a request for each partition would cost
 /// more.
@@ -48,7 +48,7 @@ pub(crate) enum KeyUpdate {
 impl KeyUpdate {
     fn bytes(&self) -> usize {
         match self {
-            KeyUpdate::Changed(change) => change.content.as_ref().map_or(0, StoredContent::bytes),
+            KeyUpdate::Changed(change) => change.content.as_ref().map_or(0, BackupPayload::bytes),
             KeyUpdate::Unchanged => 0,
         }
     }
@@ -121,13 +121,13 @@ impl ClusterReader {
     }
 
     /// The current content of a key. `None` if it was deleted meanwhile.
-    async fn get(&self, bucket: &str, key: &str) -> Result<Option<StoredContent>, Error> {
+    async fn get(&self, bucket: &str, key: &str) -> Result<Option<BackupPayload>, Error> {
         let mut retries = RetryState::new(self.attempts);
         loop {
             let options = self.options();
             let read = self.client.bucket(bucket).get_entry(key).options(options);
             match read.await {
-                Ok(entry) => return Ok(entry.map(StoredContent::from)),
+                Ok(entry) => return Ok(entry.map(BackupPayload::from)),
                 Err(error) if retries.wait(&error).await => {}
                 Err(error) if self.continue_without_region(&error, options.r) => {
                     retries = RetryState::new(self.attempts);
@@ -145,7 +145,7 @@ impl ClusterReader {
         &self,
         bucket: &BucketDescription,
     ) -> Result<Option<Vec<KeyVersion>>, Error> {
-        let grouping = Grouping::new(&bucket.kind, bucket.group_by.as_deref());
+        let grouping = KeyGrouping::new(&bucket.kind, bucket.group_by.as_deref());
         let partition = |key: &str| {
             let (bucket, key) = grouping.placed_by(&bucket.name, key);
             self.layout.partition_of(bucket, &key).0

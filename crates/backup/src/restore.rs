@@ -17,7 +17,7 @@ use crate::repository::Repository;
 use crate::retries::RetryState;
 use crate::target::RestoreTarget;
 use crate::verify::CorruptFile;
-use crate::write::{StoredContent, change_crdt, restored};
+use crate::write::{BackupPayload, change_crdt, restored};
 
 /// The maximum number of keys that are written at the same time.
 const IN_FLIGHT_MAX: usize = 1024;
@@ -310,7 +310,7 @@ async fn write(
     clock: &dyn Clock,
     target: &RestoreTarget,
     key: String,
-    content: StoredContent,
+    content: BackupPayload,
     continues: bool,
 ) -> Result<Outcome, Error> {
     let (bucket, crdts) = (target.name.as_str(), target.crdts.as_ref());
@@ -320,13 +320,13 @@ async fn write(
         if !drop_expired(&mut content, clock.now_ms()) {
             return Ok(Outcome::Expired);
         }
-        let written = if let (StoredContent::Crdt(stored), Some(crdts)) = (&content, crdts) {
+        let written = if let (BackupPayload::Crdt(stored), Some(crdts)) = (&content, crdts) {
             let now_ms = clock.now_ms();
             let merged = crdts.write(client, bucket, &key, stored, failed_conditions, now_ms);
             merged.await
         } else {
             // An earlier attempt may have succeeded.
-            let reads_first = continues || attempt > 0 || matches!(content, StoredContent::Crdt(_));
+            let reads_first = continues || attempt > 0 || matches!(content, BackupPayload::Crdt(_));
             write_once(client, bucket, &key, &content, reads_first).await
         };
         let error = match written {
@@ -363,7 +363,7 @@ async fn write_once(
     client: &Client,
     bucket: &str,
     key: &str,
-    content: &StoredContent,
+    content: &BackupPayload,
     reads_first: bool,
 ) -> Result<Outcome, ClientError> {
     let target = client.bucket(bucket);
@@ -371,11 +371,11 @@ async fn write_once(
         return Ok(Outcome::Present);
     }
     match content {
-        StoredContent::Values(values) => {
+        BackupPayload::Values(values) => {
             let restore = target.restore(key, restored(values));
             restore.context(None).await.map(|_| Outcome::Written)
         }
-        StoredContent::Crdt(stored) => {
+        BackupPayload::Crdt(stored) => {
             match change_crdt(client, bucket, key, stored, Options::default(), None).await {
                 Ok(changed) => changed.map(|_| Outcome::Written),
                 Err(why) => Ok(Outcome::Rejected(format!(
@@ -387,14 +387,14 @@ async fn write_once(
 }
 
 /// Drops the siblings that expire until this time. Returns whether the key still has a value then.
-fn drop_expired(content: &mut StoredContent, until_ms: u64) -> bool {
+fn drop_expired(content: &mut BackupPayload, until_ms: u64) -> bool {
     let remains = |expires_ms: Option<u64>| expires_ms.is_none_or(|end| end > until_ms);
     match content {
-        StoredContent::Values(values) => {
+        BackupPayload::Values(values) => {
             values.retain(|stored| remains(stored.expires_ms));
             !values.is_empty()
         }
-        StoredContent::Crdt(stored) => remains(stored.expires_ms),
+        BackupPayload::Crdt(stored) => remains(stored.expires_ms),
     }
 }
 
@@ -426,7 +426,7 @@ async fn restore_credentials(
     if let Some(damaged) = keys.damaged.first() {
         return Err(crate::repository::damaged(&damaged.path));
     }
-    let Some(StoredContent::Values(saved)) = saved else {
+    let Some(BackupPayload::Values(saved)) = saved else {
         return Ok(None);
     };
     let invalid = |why: String| Error::Rejected(format!("failed to restore credentials: {why}"));

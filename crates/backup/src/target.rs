@@ -3,7 +3,7 @@
 use quorate_client::{Client, Quorum};
 use quorate_protocol::Consistency;
 
-use crate::crdt_restore::CrdtRestore;
+use crate::crdt_restore::CrdtRestorer;
 use crate::error::Error;
 use crate::manifest::{BucketManifest, Manifest};
 use crate::write::{
@@ -19,7 +19,7 @@ pub(crate) struct RestoreTarget {
     /// The number of its keys in the backup.
     pub(crate) keys: u64,
     /// `None` unless it holds counters, sets or maps.
-    pub(crate) crdts: Option<CrdtRestore>,
+    pub(crate) crdts: Option<CrdtRestorer>,
 }
 
 impl RestoreTarget {
@@ -67,7 +67,7 @@ impl RestoreTarget {
                 created.map_err(Error::cluster(format!("failed to create bucket '{name}'")))?,
             );
         }
-        let crdts = CrdtRestore::begin(client, manifest, name, continues, now_ms).await;
+        let crdts = CrdtRestorer::begin(client, manifest, name, continues, now_ms).await;
         let crdts = crdts.map_err(Error::cluster(format!(
             "failed to start restoring bucket '{name}'"
         )))?;

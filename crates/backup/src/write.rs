@@ -6,8 +6,8 @@ use quorate_client::{Client, CrdtValue, Entry, Error, Sibling, internal};
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value as TypedValue};
 use quorate_protocol::{
-    Action, BucketAction, BucketDescription, Change, Consistency, FoundValue, KeyContent,
-    KeyResponse, KeyWrite, Lifetime, NewValue, Options, PropertyChanges, Quorum, Rejection,
+    Action, BucketAction, BucketDescription, Change, Consistency, ExpirySpec, KeyContent,
+    KeyResponse, KeyWrite, LiveValue, NewValue, Options, PropertyChanges, Quorum, Rejection,
     Request, Response, Value, Write, decode_value, encode_value,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -17,7 +17,7 @@ const ROUNDS_MAX: u8 = 100;
 
 /// A key's contents.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum StoredContent {
+pub enum BackupPayload {
     /// Plain values, at least one.
     Values(Vec<StoredValue>),
     /// A counter, set or map.
@@ -47,12 +47,12 @@ pub struct StoredCrdt {
 
 impl From<Sibling> for StoredValue {
     fn from(sibling: Sibling) -> Self {
-        StoredValue::from(FoundValue::from(sibling))
+        StoredValue::from(LiveValue::from(sibling))
     }
 }
 
-impl From<FoundValue> for StoredValue {
-    fn from(found: FoundValue) -> Self {
+impl From<LiveValue> for StoredValue {
+    fn from(found: LiveValue) -> Self {
         StoredValue {
             value: found.value,
             expires_ms: found.expires_ms,
@@ -78,27 +78,27 @@ fn decode_crdt<'de, D: Deserializer<'de>>(deserializer: D) -> Result<TypedValue,
     TypedValue::decode(&encoded).map_err(serde::de::Error::custom)
 }
 
-impl From<Entry> for StoredContent {
+impl From<Entry> for BackupPayload {
     fn from(entry: Entry) -> Self {
         match internal::Content::from(entry) {
             internal::Content::Values(siblings) => {
-                StoredContent::Values(siblings.into_iter().map(StoredValue::from).collect())
+                BackupPayload::Values(siblings.into_iter().map(StoredValue::from).collect())
             }
             internal::Content::Crdt { value, expires_ms } => {
-                StoredContent::Crdt(StoredCrdt { value, expires_ms })
+                BackupPayload::Crdt(StoredCrdt { value, expires_ms })
             }
         }
     }
 }
 
-impl StoredContent {
+impl BackupPayload {
     /// The content of a key in a listing. `None` if it cannot be decoded.
-    pub(crate) fn listed(content: KeyContent) -> Option<StoredContent> {
+    pub(crate) fn listed(content: KeyContent) -> Option<BackupPayload> {
         Some(match content {
             KeyContent::Values { siblings, .. } => {
-                StoredContent::Values(siblings.into_iter().map(StoredValue::from).collect())
+                BackupPayload::Values(siblings.into_iter().map(StoredValue::from).collect())
             }
-            KeyContent::Crdt(crdt) => StoredContent::Crdt(StoredCrdt {
+            KeyContent::Crdt(crdt) => BackupPayload::Crdt(StoredCrdt {
                 value: TypedValue::decode(&crdt.value).ok()?,
                 expires_ms: crdt.expires_ms,
             }),
@@ -109,8 +109,8 @@ impl StoredContent {
     #[must_use]
     pub fn siblings(&self) -> usize {
         match self {
-            StoredContent::Values(values) => values.len(),
-            StoredContent::Crdt(_) => 1,
+            BackupPayload::Values(values) => values.len(),
+            BackupPayload::Crdt(_) => 1,
         }
     }
 
@@ -118,8 +118,8 @@ impl StoredContent {
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
-            StoredContent::Values(values) => values.iter().map(|v| v.value.data.len()).sum(),
-            StoredContent::Crdt(stored) => stored.value.encode().len(),
+            BackupPayload::Values(values) => values.iter().map(|v| v.value.data.len()).sum(),
+            BackupPayload::Crdt(stored) => stored.value.encode().len(),
         }
     }
 }
@@ -139,8 +139,8 @@ pub fn has_exactly(expected: &[StoredValue], stored: impl Iterator<Item = Stored
 
 /// The lifetime of a stored value. A value without an expiry never expires, even if its bucket has
 /// a `ttl`.
-pub(crate) fn lifetime(expires_ms: Option<u64>) -> Lifetime {
-    expires_ms.map_or(Lifetime::Unlimited, Lifetime::Until)
+pub(crate) fn lifetime(expires_ms: Option<u64>) -> ExpirySpec {
+    expires_ms.map_or(ExpirySpec::Unlimited, ExpirySpec::Until)
 }
 
 /// The values, as a request to restore them.
@@ -492,7 +492,7 @@ async fn create_reduced(
     let is_final = |error: &Error| {
         matches!(
             internal::rejection(error),
-            Some(Rejection::Impossible(_) | Rejection::NotAllowed(_))
+            Some(Rejection::InvalidArgument(_) | Rejection::PermissionDenied(_))
         )
     };
     if !is_final(&error) {

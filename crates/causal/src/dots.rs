@@ -230,7 +230,7 @@ impl fmt::Debug for IntervalSet {
 }
 
 /// A set of dots: intervals of counters for each actor. The tombstones of a record are such a
-/// set. For the clock of a vnode, see [`PagedDots`](crate::PagedDots).
+/// set. For the clock of a vnode, see [`PagedDotSet`](crate::PagedDotSet).
 #[derive(Clone, PartialEq, Eq, Default, Hash)]
 pub struct DotSet {
     /// Invariant: every actor in the map has at least one interval.

@@ -52,6 +52,6 @@ pub use dot_cache::DotCache;
 pub use dots::{DotSet, IntervalSet};
 pub use encoding::{DecodeError, Reader, put_expiry_time, put_varint};
 pub use expiry::{Expiry, ExpiryTime};
-pub use pages::{PAGE_BYTES_MAX, PageId, PagedDots};
+pub use pages::{PAGE_BYTES_MAX, PageId, PagedDotSet};
 pub use record::{Digest, MergeOutcome, NO_DATA, Record, Sibling};
 pub use view::{DotView, Union};

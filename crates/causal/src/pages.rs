@@ -21,10 +21,10 @@ pub type PageId = (Actor, u64);
 /// however many dots it has.
 ///
 /// ```
-/// use quorate_causal::{Actor, Dot, DotView, PagedDots};
+/// use quorate_causal::{Actor, Dot, DotView, PagedDotSet};
 ///
 /// let dot = |counter| Dot { actor: Actor(7), counter };
-/// let mut clock = PagedDots::default();
+/// let mut clock = PagedDotSet::default();
 /// for counter in (1..10_000).step_by(2) {
 ///     clock.insert(dot(counter));
 /// }
@@ -34,16 +34,16 @@ pub type PageId = (Actor, u64);
 /// assert!(clock.take_changed().len() <= 3);
 /// ```
 #[derive(Clone, Debug)]
-pub struct PagedDots {
+pub struct PagedDotSet {
     /// Invariant: no page is empty, and there is a hole between any two pages.
     actors: BTreeMap<Actor, Pages>,
     changed: BTreeSet<PageId>,
     page_bytes_max: usize,
 }
 
-impl Default for PagedDots {
+impl Default for PagedDotSet {
     fn default() -> Self {
-        PagedDots {
+        PagedDotSet {
             actors: BTreeMap::new(),
             changed: BTreeSet::new(),
             page_bytes_max: PAGE_BYTES_MAX,
@@ -53,7 +53,7 @@ impl Default for PagedDots {
 
 type Pages = BTreeMap<u64, Box<[u8]>>;
 
-impl PagedDots {
+impl PagedDotSet {
     /// From now on, a page that changes is split above this size, and not above
     /// [`PAGE_BYTES_MAX`]. A page always has room for one interval.
     pub fn split_above(&mut self, page_bytes: usize) {
@@ -184,7 +184,7 @@ impl PagedDots {
     }
 }
 
-impl DotView for PagedDots {
+impl DotView for PagedDotSet {
     fn next_interval(&self, actor: Actor, from: u64) -> Option<(u64, u64)> {
         let pages = self.actors.get(&actor)?;
         let later = pages.range(start_of(pages, from)..);

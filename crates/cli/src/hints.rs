@@ -2,8 +2,8 @@
 
 use quorate_client::Error;
 use quorate_protocol::{
-    BucketKind, BucketMismatch, BucketRequirement, ChangeBlocker, MissingResource, QuorumCause,
-    Rejection,
+    BucketKind, BucketMismatch, BucketRequirement, ChangeBlocker, MissingResource,
+    QuorumFailureCause, Rejection,
 };
 
 /// The hint for a request that has missed its quorum.
@@ -13,7 +13,9 @@ pub(crate) const STATUS_HINT: &str = "run `quorate status` to see which replicas
 pub(crate) fn error_message(error: &Error) -> String {
     let hint = match error {
         Error::Rejected { rejection, .. } => for_rejection(rejection),
-        Error::QuorumTimeout { timeout, .. } if timeout.cause() != QuorumCause::DisksFull => {
+        Error::QuorumTimeout { timeout, .. }
+            if timeout.cause() != QuorumFailureCause::DisksFull =>
+        {
             Some(STATUS_HINT.to_owned())
         }
         _ => None,

@@ -46,12 +46,12 @@ pub(crate) struct Entry {
     pub(crate) bucket: String,
     /// Empty if the line describes the bucket.
     pub(crate) key: String,
-    pub(crate) content: LineContent,
+    pub(crate) content: RecordPayload,
 }
 
 /// The content of a key, or the properties of a bucket.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum LineContent {
+pub(crate) enum RecordPayload {
     /// Plain values, at least one.
     Values(Vec<StoredValue>),
     /// A counter, set or map.
@@ -60,11 +60,11 @@ pub(crate) enum LineContent {
     Properties(Properties),
 }
 
-impl From<quorate_backup::StoredContent> for LineContent {
-    fn from(content: quorate_backup::StoredContent) -> Self {
+impl From<quorate_backup::BackupPayload> for RecordPayload {
+    fn from(content: quorate_backup::BackupPayload) -> Self {
         match content {
-            quorate_backup::StoredContent::Values(values) => LineContent::Values(values),
-            quorate_backup::StoredContent::Crdt(stored) => LineContent::Crdt(stored),
+            quorate_backup::BackupPayload::Values(values) => RecordPayload::Values(values),
+            quorate_backup::BackupPayload::Crdt(stored) => RecordPayload::Crdt(stored),
         }
     }
 }
@@ -182,18 +182,18 @@ impl Entry {
             properties: None,
         };
         match &self.content {
-            LineContent::Crdt(StoredCrdt { value, expires_ms }) => {
+            RecordPayload::Crdt(StoredCrdt { value, expires_ms }) => {
                 written.crdt = Some(ExportCrdt {
                     r#type: value.kind_name(),
                     value: value.to_json(),
                     expires: expires_ms.map(timestamp_text),
                 });
             }
-            LineContent::Values(values) => match &values[..] {
+            RecordPayload::Values(values) => match &values[..] {
                 [only] => written.only = Some(ExportValue::of(only)),
                 several => written.siblings = Some(several.iter().map(ExportValue::of).collect()),
             },
-            LineContent::Properties(properties) => {
+            RecordPayload::Properties(properties) => {
                 let json = |text: &String| match serde_json::from_str(text) {
                     Ok(json @ (Json::Number(_) | Json::Bool(_))) => json,
                     _ => text.as_str().into(),
@@ -257,7 +257,7 @@ impl Entry {
             return Ok(Entry {
                 bucket,
                 key: String::new(),
-                content: LineContent::Properties(properties),
+                content: RecordPayload::Properties(properties),
             });
         }
         let key = key.ok_or("missing field `key`")?;
@@ -295,7 +295,7 @@ impl Entry {
                     value.kind_name()
                 ));
             }
-            let content = LineContent::Crdt(StoredCrdt { value, expires_ms });
+            let content = RecordPayload::Crdt(StoredCrdt { value, expires_ms });
             return Ok(Entry {
                 bucket,
                 key,
@@ -318,7 +318,7 @@ impl Entry {
         Ok(Entry {
             bucket,
             key,
-            content: LineContent::Values(values),
+            content: RecordPayload::Values(values),
         })
     }
 }
@@ -469,7 +469,7 @@ mod tests {
         Entry {
             bucket: "b".to_owned(),
             key: "k/ü\n\"".to_owned(),
-            content: LineContent::Values(values.into_iter().map(without_expiry).collect()),
+            content: RecordPayload::Values(values.into_iter().map(without_expiry).collect()),
         }
     }
 
@@ -511,7 +511,7 @@ mod tests {
         let mut values = vec![without_expiry(value(b"v")), without_expiry(value(b"w"))];
         values[1].expires_ms = Some(1_900_000_000_000);
         let ending = Entry {
-            content: LineContent::Values(values),
+            content: RecordPayload::Values(values),
             ..entry(Vec::new())
         };
         let written = line(&ending);
@@ -651,7 +651,7 @@ mod tests {
                     \"regions\":\"eu,us\",\"sloppy\":false,\"ttl\":\"30m\"}}\n";
         let entry = Entry::parse(text.as_bytes(), None).unwrap();
         assert_eq!(line(&entry), text);
-        let LineContent::Properties(properties) = &entry.content else {
+        let RecordPayload::Properties(properties) = &entry.content else {
             panic!("{entry:?}");
         };
         assert_eq!(changes(properties).unwrap().n, Some(2));

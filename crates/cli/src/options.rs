@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_protocol::{
-    Condition, Lifetime, Options, Quorum, TIMEOUT_MAX, TtlError, parse_duration,
+    Condition, ExpirySpec, Options, Quorum, TIMEOUT_MAX, TtlError, parse_duration,
 };
 
 use crate::failure::Failure;
@@ -138,7 +138,7 @@ impl ConditionArgs {
 pub(crate) struct TtlArgs {
     /// TTL, from 1s to 10 years, or none for no expiry [default for new values: the bucket's ttl]
     #[arg(long, value_name = "DURATION", value_parser = lifetime)]
-    ttl: Option<Lifetime>,
+    ttl: Option<ExpirySpec>,
 
     /// Like --ttl, but existing values keep their expiry time
     #[arg(long, value_name = "DURATION", value_parser = ttl)]
@@ -147,8 +147,8 @@ pub(crate) struct TtlArgs {
 
 impl TtlArgs {
     /// The time to live, if one was given.
-    pub(crate) fn lifetime(self) -> Option<Lifetime> {
-        let if_new = |ttl: Duration| Lifetime::MsIfNew(ttl.as_millis() as u64);
+    pub(crate) fn lifetime(self) -> Option<ExpirySpec> {
+        let if_new = |ttl: Duration| ExpirySpec::MsIfNew(ttl.as_millis() as u64);
         self.ttl.or(self.ttl_if_new.map(if_new))
     }
 }
@@ -244,8 +244,8 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a time to live: a duration, or `none`.
-pub(crate) fn lifetime(text: &str) -> Result<Lifetime, String> {
-    Lifetime::parse(text).map_err(|why| match why {
+pub(crate) fn lifetime(text: &str) -> Result<ExpirySpec, String> {
+    ExpirySpec::parse(text).map_err(|why| match why {
         TtlError::Malformed => format!("expected {why}"),
         TtlError::OutOfBounds => why.to_string(),
     })
@@ -253,7 +253,7 @@ pub(crate) fn lifetime(text: &str) -> Result<Lifetime, String> {
 
 /// Parses a time to live that cannot be `none`.
 fn ttl(text: &str) -> Result<Duration, String> {
-    let ms = Lifetime::parse_ms(text).map_err(|why| match why {
+    let ms = ExpirySpec::parse_ms(text).map_err(|why| match why {
         TtlError::Malformed => "expected a duration such as 90s, 12h or 30d".to_owned(),
         TtlError::OutOfBounds => why.to_string(),
     });

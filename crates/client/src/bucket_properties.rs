@@ -252,7 +252,7 @@ impl IntoFuture for EnsureBucketRequest {
 
 /// Whether a bucket was created and has these properties.
 fn has(known: &quorate_protocol::BucketDescription, wanted: &PropertyChanges) -> bool {
-    use quorate_protocol::Lifetime::{Ms, Unlimited};
+    use quorate_protocol::ExpirySpec::{Ms, Unlimited};
 
     fn is<T: PartialEq>(known: T, wanted: &Option<T>) -> bool {
         wanted.as_ref().is_none_or(|wanted| *wanted == known)

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use quorate_crdt::Grouping;
+use quorate_crdt::KeyGrouping;
 use quorate_notify::WatchRegistry;
 use quorate_protocol::{BucketDescription, BucketKind, Request, TIMEOUT_DEFAULT, Trace};
 use quorate_ring::{Layout, NodeId, NodeSpec};
@@ -74,7 +74,7 @@ pub(crate) struct Shared {
     op_ids: OpIdGenerator,
     /// Cached key groupings per bucket, used to route requests directly to a replica. If a grouping
     /// is unknown, a node forwards the request.
-    groupings: Mutex<BTreeMap<String, Grouping>>,
+    groupings: Mutex<BTreeMap<String, KeyGrouping>>,
     /// The last known kind of each bucket that was read with `touch`.
     pub(crate) bucket_kinds: Mutex<BTreeMap<String, BucketKind>>,
     /// The limits on hedged requests and on retries.
@@ -104,14 +104,14 @@ impl Shared {
     pub(crate) fn learn_groups(&self, bucket: &BucketDescription) {
         let groupings = self.groupings.lock();
         let mut known = groupings.unwrap_or_else(PoisonError::into_inner);
-        match Grouping::new(&bucket.kind, bucket.group_by.as_deref()) {
-            Grouping::None => _ = known.remove(&bucket.name),
+        match KeyGrouping::new(&bucket.kind, bucket.group_by.as_deref()) {
+            KeyGrouping::None => _ = known.remove(&bucket.name),
             grouping => _ = known.insert(bucket.name.clone(), grouping),
         }
     }
 
     /// The grouping of the bucket of a request, as far as the client knows it.
-    pub(crate) fn grouping(&self, request: &Request) -> Grouping {
+    pub(crate) fn grouping(&self, request: &Request) -> KeyGrouping {
         let groupings = self.groupings.lock();
         let known = groupings.unwrap_or_else(PoisonError::into_inner);
         let grouping = request.buckets().next().and_then(|name| known.get(name));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_transport::{Endpoint, Reloader, Tuning};
+use quorate_transport::{Endpoint, Reloader, TransportSettings};
 
 use crate::client::{Client, ClusterView, deadline};
 use crate::config::{ClientConfig, ConfigError};
@@ -131,11 +131,11 @@ pub(crate) fn transport(config: &ClientConfig) -> Result<Transport, Error> {
     let credentials = credentials.map_err(|error| Error::Credentials {
         reason: error.to_string(),
     })?;
-    let tuning = Tuning {
+    let tuning = TransportSettings {
         max_frame: FRAME_BYTES_MAX,
         max_queued: QUEUED_BYTES_MAX,
         idle_timeout: Some(IDLE_TIMEOUT),
-        ..Tuning::default()
+        ..TransportSettings::default()
     };
     let endpoint = Endpoint::dialler(&credentials, tuning);
     let endpoint = endpoint.map_err(|error| Error::Socket {

@@ -95,7 +95,7 @@ impl<'de> MapAccess<'de> for FieldAccess<'_> {
                 seed.deserialize(Json::from(field.name()))
             }
             Some(_) => seed.deserialize(Json::from(stored_name)),
-            None => seed.deserialize(DynamicKey(stored_name)),
+            None => seed.deserialize(MapKeyDeserializer(stored_name)),
         };
         key.map(Some)
     }
@@ -106,9 +106,9 @@ impl<'de> MapAccess<'de> for FieldAccess<'_> {
 }
 
 /// A map key for a target that declares no field names.
-struct DynamicKey(String);
+struct MapKeyDeserializer(String);
 
-impl<'de> Deserializer<'de> for DynamicKey {
+impl<'de> Deserializer<'de> for MapKeyDeserializer {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {

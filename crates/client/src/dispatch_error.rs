@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_transport::{DialError, FindError, ResolveError, SendError};
+use quorate_transport::{DialError, DiscoveryError, ResolveError, SendError};
 
 /// Why a request was not sent to a node.
 #[derive(Clone, Debug)]
@@ -86,11 +86,11 @@ impl From<ResolveError> for DispatchError {
     }
 }
 
-impl From<FindError> for DispatchError {
-    fn from(error: FindError) -> Self {
+impl From<DiscoveryError> for DispatchError {
+    fn from(error: DiscoveryError) -> Self {
         match error {
-            FindError::Resolve(error) => error.into(),
-            FindError::Dial(error) => error.into(),
+            DiscoveryError::Resolve(error) => error.into(),
+            DiscoveryError::Dial(error) => error.into(),
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::value::Object;
 /// | `Rejected`: `Unavailable`, `SessionNotSatisfied` | yes | no | Retry |
 /// | `Rejected`: `ConditionFailed`, `Conflict`, `NotFound` | no | no | Read the current state |
 /// | `Rejected`: `TooManySiblings` | no | no | Merge the siblings, for example with `update_json` |
-/// | `Rejected`: `Invalid`, `TooLarge`, `NotAllowed` | no | no | Fix the request or the client's roles |
+/// | `Rejected`: `Invalid`, `TooLarge`, `PermissionDenied` | no | no | Fix the request or the client's roles |
 /// | `Rejected`: `DiskFull` | no | no | Free disk space, or add nodes |
 /// | `Rejected`: `NoReplicas` | no | no | Add a node in a region of the bucket, or drop it |
 /// | `QuorumTimeout` | yes | if it is a write that a replica may have | See below |
@@ -370,7 +370,7 @@ mod tests {
             Rejection::Malformed(why()),
             Rejection::BadContext(why()),
             Rejection::TooLarge { size, limit },
-            Rejection::Impossible(why()),
+            Rejection::InvalidArgument(why()),
             Rejection::TooManySiblings { count: 2, limit: 1 },
             Rejection::SiblingsTooLarge { size, limit },
             Rejection::Unavailable {
@@ -381,10 +381,10 @@ mod tests {
             Rejection::Overloaded,
             Rejection::Draining,
             Rejection::DiskFailed(why()),
-            Rejection::WrongLayout { version: 2 },
+            Rejection::LayoutMismatch { version: 2 },
             Rejection::Corrupt(why()),
             Rejection::Recovering(why()),
-            Rejection::NotAllowed(why()),
+            Rejection::PermissionDenied(why()),
             Rejection::ConditionFailed(why()),
             Rejection::Conflict(why()),
             Rejection::NotFound(MissingResource::Other(why())),
@@ -400,7 +400,7 @@ mod tests {
             Rejection::HintsFull { held: 2, limit: 1 },
             Rejection::SessionNotSatisfied,
             Rejection::ReadFailed(why()),
-            Rejection::ClockOff(why()),
+            Rejection::ClockSkew(why()),
             Rejection::NoReplicas(why()),
             Rejection::blocked(ChangeBlocker::StaleLayout, why()),
             Rejection::NodeRemoved,

@@ -198,7 +198,7 @@ impl Client {
             };
             let is_outdated = match &result {
                 Err(Error::Rejected {
-                    rejection: Rejection::WrongLayout { .. },
+                    rejection: Rejection::LayoutMismatch { .. },
                     ..
                 }) => true,
                 // All the nodes of this layout may have left the cluster.

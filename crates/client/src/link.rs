@@ -265,7 +265,7 @@ impl NodeConnection {
                 let frame = Message::Request(RequestId(id), header, request).encode();
                 if let Err(why) = Message::check_request(&frame) {
                     // A node would close the connection.
-                    let rejection = Rejection::Impossible(format!("{why}; split the request"));
+                    let rejection = Rejection::InvalidArgument(format!("{why}; split the request"));
                     connected.complete(id, Response::Rejected(rejection));
                     return Ok(sent);
                 }

@@ -377,7 +377,7 @@ impl LockContender {
                 rejection:
                     Rejection::Conflict(_)
                     | Rejection::NotFound(_)
-                    | Rejection::Impossible(_)
+                    | Rejection::InvalidArgument(_)
                     | Rejection::BucketMismatch(_),
                 ..
             }) => Ok(false),

@@ -171,7 +171,9 @@ macro_rules! ttl_options {
 
         /// Sets the TTL only if the write creates the key. An existing key keeps its expiry time.
         pub fn ttl_if_new(self, ttl: std::time::Duration) -> Self {
-            self.ttl(quorate_protocol::Lifetime::MsIfNew(crate::ttl::millis(ttl)))
+            self.ttl(quorate_protocol::ExpirySpec::MsIfNew(crate::ttl::millis(
+                ttl,
+            )))
         }
     };
 }

@@ -6,7 +6,8 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::{
-    Action, BucketAction, BucketKind, Get, KeyResponse, KeyWrite, Lifetime, Options, Request, Write,
+    Action, BucketAction, BucketKind, ExpirySpec, Get, KeyResponse, KeyWrite, Options, Request,
+    Write,
 };
 use tokio::task::JoinSet;
 
@@ -256,7 +257,7 @@ impl KeyRead {
         let Some(ttl) = self.touch else {
             return Request::Get(Get::new(self.bucket, self.key, self.options));
         };
-        let action = Action::Expire(Lifetime::MsAtLeast(millis(ttl)));
+        let action = Action::Expire(ExpirySpec::MsAtLeast(millis(ttl)));
         Request::Write(Write {
             keys: vec![KeyWrite::new(self.bucket, self.key, action)],
             options: Options {

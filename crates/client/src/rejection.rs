@@ -18,7 +18,7 @@ pub enum RejectionKind {
     /// The value or its metadata is too large.
     TooLarge,
     /// The client certificate lacks the required role.
-    NotAllowed,
+    PermissionDenied,
     /// The request can never succeed, for example because `w` is greater than the number of
     /// replicas.
     Invalid,
@@ -43,10 +43,10 @@ impl RejectionKind {
                 RejectionKind::TooManySiblings
             }
             Rejection::TooLarge { .. } => RejectionKind::TooLarge,
-            Rejection::NotAllowed(_) => RejectionKind::NotAllowed,
+            Rejection::PermissionDenied(_) => RejectionKind::PermissionDenied,
             Rejection::Malformed(_)
             | Rejection::BadContext(_)
-            | Rejection::Impossible(_)
+            | Rejection::InvalidArgument(_)
             | Rejection::BucketMismatch(_)
             | Rejection::ChangeBlocked(_) => RejectionKind::Invalid,
             // Somebody has to free disk space.
@@ -57,14 +57,14 @@ impl RejectionKind {
             | Rejection::Overloaded
             | Rejection::Draining
             | Rejection::NodeRemoved
-            | Rejection::WrongLayout { .. }
+            | Rejection::LayoutMismatch { .. }
             | Rejection::BucketChanged(_)
             | Rejection::HintsFull { .. }
             | Rejection::Recovering(_)
             | Rejection::ReadFailed(_) => RejectionKind::Unavailable,
             // These concern one node. A little later, other nodes may be back, or the record may be
             // repaired.
-            Rejection::DiskFailed(_) | Rejection::Corrupt(_) | Rejection::ClockOff(_) => {
+            Rejection::DiskFailed(_) | Rejection::Corrupt(_) | Rejection::ClockSkew(_) => {
                 RejectionKind::Unavailable
             }
         }

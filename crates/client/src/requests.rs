@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_crdt::Operation;
 use quorate_protocol::{
-    Action, Backoff, Change, Condition, KeyResponse, KeyWrite, Lifetime, Quorum, Request, Response,
-    Value, Write,
+    Action, Backoff, Change, Condition, ExpirySpec, KeyResponse, KeyWrite, Quorum, Request,
+    Response, Value, Write,
 };
 use tokio::time::Instant;
 
@@ -133,7 +133,7 @@ impl RequestBuilder<Write> {
         self.key().context = Some(context.unwrap_or_default().into());
     }
 
-    pub(crate) fn set_ttl(&mut self, lifetime: Lifetime) {
+    pub(crate) fn set_ttl(&mut self, lifetime: ExpirySpec) {
         self.mark_set("ttl");
         match &mut self.key().action {
             Action::Put(new) => new.iter_mut().for_each(|new| new.lifetime = Some(lifetime)),

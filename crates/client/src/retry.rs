@@ -342,7 +342,7 @@ async fn first(pending: &mut [Attempt<'_>]) -> (usize, Outcome) {
 }
 
 fn knows_newer_layout(view: &ClusterView, rejection: &Rejection) -> bool {
-    matches!(rejection, Rejection::WrongLayout { version } if *version > view.layout.version())
+    matches!(rejection, Rejection::LayoutMismatch { version } if *version > view.layout.version())
 }
 
 /// Whether the error says that a node could not reach the replicas that the request needs: either

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use quorate_crdt::Grouping;
+use quorate_crdt::KeyGrouping;
 use quorate_protocol::{Explanation, Rejection, Request, Response};
 use quorate_ring::{Keyspace, Layout, NodeId, Partition, PreferenceList};
 
@@ -82,7 +82,7 @@ impl Router {
     pub(crate) fn candidates(
         &self,
         request: &Request,
-        grouping: &Grouping,
+        grouping: &KeyGrouping,
         region: &str,
         contact: Option<NodeId>,
         status: impl Fn(NodeId) -> LinkStatus,
@@ -133,7 +133,7 @@ impl Router {
     pub(crate) fn preferred(
         &self,
         request: &Request,
-        grouping: &Grouping,
+        grouping: &KeyGrouping,
         region: &str,
     ) -> Option<NodeId> {
         self.candidates(request, grouping, region, None, |_| LinkStatus::Open)
@@ -355,7 +355,9 @@ mod tests {
         let routes = Router::new(layout);
 
         let all: Vec<NodeId> = routes
-            .candidates(&get(), &Grouping::None, "eu", None, |_| LinkStatus::Untried)
+            .candidates(&get(), &KeyGrouping::None, "eu", None, |_| {
+                LinkStatus::Untried
+            })
             .into();
         assert_eq!(all[..3], preference.primaries);
         assert_eq!(all[3..], preference.fallbacks);
@@ -367,14 +369,14 @@ mod tests {
             n if n == failing => LinkStatus::Failing,
             _ => LinkStatus::Untried,
         };
-        let some = routes.candidates(&get(), &Grouping::None, "eu", None, status);
+        let some = routes.candidates(&get(), &KeyGrouping::None, "eu", None, status);
         assert_eq!((some[0], some[4], some.len()), (open, failing, 5));
         assert_eq!(
-            routes.preferred(&get(), &Grouping::None, "eu"),
+            routes.preferred(&get(), &KeyGrouping::None, "eu"),
             Some(failing)
         );
         assert_eq!(
-            routes.candidates(&Request::Describe, &Grouping::None, "eu", None, status)[0],
+            routes.candidates(&Request::Describe, &KeyGrouping::None, "eu", None, status)[0],
             open
         );
     }
@@ -394,7 +396,7 @@ mod tests {
         for request in [get(), put(), Request::Describe] {
             // The second contact belongs to a newer layout.
             for contact in [6, 11].map(|id| Some(NodeId(id))) {
-                let all = routes.candidates(&request, &Grouping::None, "eu", contact, status);
+                let all = routes.candidates(&request, &KeyGrouping::None, "eu", contact, status);
                 assert_eq!(BTreeSet::from_iter(all), (1..=5).map(NodeId).collect());
             }
         }
@@ -420,8 +422,8 @@ mod tests {
                     lookups.set(lookups.get() + 1);
                     LinkStatus::Failing
                 };
-                let all = routes.candidates(&request, &Grouping::None, "eu", None, status);
-                routes.preferred(&request, &Grouping::None, "eu");
+                let all = routes.candidates(&request, &KeyGrouping::None, "eu", None, status);
+                routes.preferred(&request, &KeyGrouping::None, "eu");
                 (all.len(), lookups.get())
             })
         };
@@ -441,7 +443,8 @@ mod tests {
                         LinkStatus::Failing
                     }
                 };
-                let all = routes.candidates(&request, &Grouping::None, "eu", Some(contact), status);
+                let all =
+                    routes.candidates(&request, &KeyGrouping::None, "eu", Some(contact), status);
                 assert_eq!(all.iter().rposition(|node| *node == contact), Some(0));
                 let machines: BTreeSet<u64> = all.iter().map(|node| (node.0 - 1) / 16).collect();
                 assert_eq!(machines, (0..6).collect());
@@ -508,8 +511,9 @@ mod tests {
 
         let mut progress =
             RequestProgress::new(&put(), "eu".into(), VecDeque::from([NodeId(1), NodeId(2)]));
-        let rejected =
-            Outcome::Responded(Response::Rejected(Rejection::Impossible("w > n".into())));
+        let rejected = Outcome::Responded(Response::Rejected(Rejection::InvalidArgument(
+            "w > n".into(),
+        )));
         assert!(progress.on_outcome("node-1", rejected).unwrap().is_err());
         let timeout = QuorumTimeout {
             needed: 2,

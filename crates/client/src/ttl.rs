@@ -5,17 +5,17 @@ use std::time::Duration;
 /// A time to live: a [`Duration`] from 1 second to 10 years, an
 /// [absolute expiry time](Ttl::until_ms), or [`Ttl::UNLIMITED`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Ttl(pub(crate) quorate_protocol::Lifetime);
+pub struct Ttl(pub(crate) quorate_protocol::ExpirySpec);
 
 impl Ttl {
     /// Never expires, even if the bucket has a
     /// [default TTL](crate::EnsureBucketRequest::default_ttl).
-    pub const UNLIMITED: Ttl = Ttl(quorate_protocol::Lifetime::Unlimited);
+    pub const UNLIMITED: Ttl = Ttl(quorate_protocol::ExpirySpec::Unlimited);
 
     /// Expires at this time, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn until_ms(expires_ms: u64) -> Ttl {
-        Ttl(quorate_protocol::Lifetime::Until(expires_ms))
+        Ttl(quorate_protocol::ExpirySpec::Until(expires_ms))
     }
 }
 

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use quorate_protocol::FoundValue;
+use quorate_protocol::LiveValue;
 
 use crate::context::Context;
 
@@ -64,7 +64,7 @@ impl AsRef<[u8]> for Value {
 }
 
 impl Sibling {
-    pub(crate) fn new(key: &str, stored: FoundValue) -> Self {
+    pub(crate) fn new(key: &str, stored: LiveValue) -> Self {
         Sibling {
             value: Value {
                 data: stored.value.data,
@@ -81,7 +81,7 @@ impl Sibling {
 #[cfg(test)]
 impl Object {
     pub(crate) fn of(key: &str, values: &[&'static str]) -> Self {
-        let stored = values.iter().map(|text| FoundValue {
+        let stored = values.iter().map(|text| LiveValue {
             value: quorate_protocol::Value::new(*text),
             dot: String::new(),
             expires_ms: None,

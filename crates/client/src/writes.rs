@@ -1,6 +1,6 @@
 //! Puts, deletes and TTL changes.
 
-use quorate_protocol::{Action, KeyResponse, KeyWrite, Lifetime, Value, Write};
+use quorate_protocol::{Action, ExpirySpec, KeyResponse, KeyWrite, Value, Write};
 use serde::Serialize;
 
 use crate::bucket::Bucket;
@@ -144,8 +144,8 @@ impl ExpireRequest {
     pub fn extend_only(mut self) -> Self {
         self.builder.mark_set("extend_only");
         match self.builder.key().action {
-            Action::Expire(Lifetime::Ms(ms)) => self.builder.set_ttl(Lifetime::MsAtLeast(ms)),
-            Action::Expire(Lifetime::Until(_)) => {
+            Action::Expire(ExpirySpec::Ms(ms)) => self.builder.set_ttl(ExpirySpec::MsAtLeast(ms)),
+            Action::Expire(ExpirySpec::Until(_)) => {
                 self.builder
                     .invalidate("extend_only requires a duration, not a timestamp");
             }

@@ -205,7 +205,7 @@ async fn a_request_moves_with_its_client_which_returns_when_its_region_is_up() {
         State::Stopped,
         State::RejectingWrites(quorum_unavailable("eu", 1)),
         State::RejectingWrites(Rejection::DiskFull { free: 0, needed: 1 }),
-        State::RejectingWrites(Rejection::ClockOff("it is ahead".to_owned())),
+        State::RejectingWrites(Rejection::ClockSkew("it is ahead".to_owned())),
     ];
     for outage in outages {
         nodes.set_eu(outage.clone());

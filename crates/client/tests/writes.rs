@@ -7,8 +7,8 @@ use quorate_client::internal::InProcess;
 use quorate_client::{Bucket, Bytes, Client, Error, Session};
 use quorate_crdt::{Operation, Value as TypedValue};
 use quorate_protocol::{
-    Action, BucketDescription, BucketKind, Condition, Consistency, Header, KeyContent, KeyResponse,
-    KeyWrite, Lifetime, Options, Rejection, Request, Response, TypedValue as Encoded, Write,
+    Action, BucketDescription, BucketKind, Condition, Consistency, ExpirySpec, Header, KeyContent,
+    KeyResponse, KeyWrite, Options, Rejection, Request, Response, TypedValue as Encoded, Write,
 };
 use quorate_ring::{ClusterId, KeyspaceId, Layout, LayoutSpec, NodeId, NodeSpec};
 use tokio::sync::oneshot;
@@ -107,7 +107,7 @@ impl InProcess for MockNode {
     }
 }
 
-fn expire(lifetime: Lifetime, return_body: bool) -> Request {
+fn expire(lifetime: ExpirySpec, return_body: bool) -> Request {
     Request::Write(Write {
         keys: vec![KeyWrite::new("b", "k", Action::Expire(lifetime))],
         options: Options {
@@ -143,11 +143,11 @@ async fn a_write_whose_duplicate_could_undo_a_later_one_is_sent_once() {
         request
     };
     let sent = sent_once(bucket.expire("k", MINUTE).extend_only().await.err());
-    assert_eq!(sent, expire(Lifetime::MsAtLeast(60_000), false));
+    assert_eq!(sent, expire(ExpirySpec::MsAtLeast(60_000), false));
     let sent = sent_once(bucket.persist("k").await.err());
-    assert_eq!(sent, expire(Lifetime::Unlimited, false));
+    assert_eq!(sent, expire(ExpirySpec::Unlimited, false));
     let sent = sent_once(bucket.get("k").touch(MINUTE).await.err());
-    assert_eq!(sent, expire(Lifetime::MsAtLeast(60_000), true));
+    assert_eq!(sent, expire(ExpirySpec::MsAtLeast(60_000), true));
     sent_once(bucket.put("k", "v").await.err());
     sent_once(bucket.delete("k").await.err());
     sent_once(bucket.set("k").add("a").await.err());
@@ -178,7 +178,7 @@ async fn a_set_is_read_with_its_expiry() -> Result<(), Error> {
     assert_eq!((shown.typed(), shown.expires_ms), (&value, Some(5)));
     let error = bucket.get("k").await.unwrap_err().to_string();
     assert!(error.contains("use `get_crdt`"), "{error}");
-    let sent = expire(Lifetime::MsAtLeast(60_000), true);
+    let sent = expire(ExpirySpec::MsAtLeast(60_000), true);
     assert_eq!(node.asked()[1], sent);
     Ok(())
 }
@@ -194,7 +194,7 @@ async fn only_operations_with_an_id_are_sent_again() -> Result<(), Error> {
         },
         other => panic!("{other:?}"),
     });
-    let lifetime = Some(Lifetime::MsIfNew(60_000));
+    let lifetime = Some(ExpirySpec::MsIfNew(60_000));
     assert_eq!(
         changes.collect::<Vec<_>>(),
         [(false, lifetime), (true, lifetime)]

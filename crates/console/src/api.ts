@@ -105,7 +105,7 @@ export interface Layout {
   /** For each region and each partition, the ids of its replicas. A keyspace uses the first `n` of a list. */
   replica_lists: Record<string, string[][]>;
   /** The replication of each keyspace that was altered, by its id. Without `regions`, it is in all regions. */
-  altered_sets?: Record<string, { n: number; regions: string[] | null }>;
+  altered_keyspaces?: Record<string, { n: number; regions: string[] | null }>;
 }
 
 export interface NodeProgress {

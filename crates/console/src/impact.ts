@@ -70,11 +70,11 @@ function machinesOf(nodes: NodeOverview[], all: NodeOverview[]): string[] {
   });
 }
 
-const alteredSets = (layout: Layout) => Object.values(layout.altered_sets ?? {});
+const alteredKeyspaces = (layout: Layout) => Object.values(layout.altered_keyspaces ?? {});
 
 /** The numbers of copies in a region: the cluster's initial number, and that of each altered keyspace there. */
 function copiesIn(layout: Layout, region: string): number[] {
-  const sets = alteredSets(layout).filter((set) => set.regions?.includes(region) ?? true);
+  const sets = alteredKeyspaces(layout).filter((set) => set.regions?.includes(region) ?? true);
   const length = layout.replica_lists[region]?.[0]?.length ?? 0;
   return [...new Set([...sets.map((set) => set.n), layout.replicas].map((n) => Math.min(n, length)))];
 }
@@ -82,7 +82,7 @@ function copiesIn(layout: Layout, region: string): number[] {
 function copiesText(layout: Layout): string {
   const regions = Object.keys(layout.replica_lists);
   const [copies, ...others] = new Set(regions.flatMap((region) => copiesIn(layout, region)));
-  if (!copies || others.length > 0 || alteredSets(layout).length > 0) {
+  if (!copies || others.length > 0 || alteredKeyspaces(layout).length > 0) {
     return "The replication factor varies by keyspace and region.";
   }
   return `Default replication factor: ${copies}${regions.length > 1 ? " per region" : ""}.`;
@@ -94,7 +94,7 @@ function regionImpact(overview: Overview, layout: Layout, region: string, copies
   if (up.size === here.length) return { level: "warn", detail: "" };
   const where = overview.regions.length > 1 ? ` in ${region}` : "";
   // The layout does not say which of the altered sets is `default`, so name the buckets by their number of copies.
-  const scope = alteredSets(layout).length > 0 ? `Buckets with ${count(copies, "replica")}${where}: ` : "";
+  const scope = alteredKeyspaces(layout).length > 0 ? `Buckets with ${count(copies, "replica")}${where}: ` : "";
   const partitions = (layout.replica_lists[region] ?? []).map((ids) => ids.slice(0, copies));
   const majority = Math.floor(copies / 2) + 1;
   // A quorum needs different machines.

@@ -180,9 +180,9 @@ test("each altered keyspace counts only its own copies", async () => {
   const ids = ["1", "2", "3", "4", "5"];
   const nodes = ids.map((id) => ({ ...real.nodes[0], id, name: `node-${id}`, machine: `node-${id}` }));
   const layout = { version: 1, partitions: 1, replicas: 3, nodes, replica_lists: { local: [ids] } };
-  const altered_sets = { a: { n: 5, regions: null }, b: { n: 1, regions: ["us"] } };
+  const altered_keyspaces = { a: { n: 5, regions: null }, b: { n: 1, regions: ["us"] } };
   const page = await open("cluster");
-  await page.route("**/v1/cluster/layout", (to) => to.fulfill({ json: { ...layout, altered_sets } }));
+  await page.route("**/v1/cluster/layout", (to) => to.fulfill({ json: { ...layout, altered_keyspaces } }));
   await page.route("**/v1/cluster", (to) => to.fulfill({ json: { ...real, nodes } }));
   await page.reload();
   await page.getByText("The replication factor varies by keyspace").waitFor();

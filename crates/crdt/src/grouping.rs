@@ -16,15 +16,15 @@ const ALL_BUCKETS: &str = "";
 /// write can change several of them.
 ///
 /// ```
-/// use quorate_crdt::Grouping;
+/// use quorate_crdt::KeyGrouping;
 ///
-/// let orders = Grouping::new("multi-value", Some("/"));
+/// let orders = KeyGrouping::new("multi-value", Some("/"));
 /// assert_eq!(*orders.group_of("ada/17"), *b"ada");
-/// let cache = Grouping::new("redis", None);
+/// let cache = KeyGrouping::new("redis", None);
 /// assert_eq!(cache.placed_by("redis-0", "{ada}:cart"), cache.placed_by("redis-0", "ada"));
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub enum Grouping {
+pub enum KeyGrouping {
     /// Each key is alone.
     #[default]
     None,
@@ -35,14 +35,14 @@ pub enum Grouping {
     HashTags,
 }
 
-impl Grouping {
+impl KeyGrouping {
     /// The grouping of a bucket, from the name of its kind and its property `group_by`.
     #[must_use]
-    pub fn new(kind: &str, group_by: Option<&str>) -> Grouping {
+    pub fn new(kind: &str, group_by: Option<&str>) -> KeyGrouping {
         match group_by {
-            _ if kind == Redis.properties().name => Grouping::HashTags,
-            None | Some("") => Grouping::None,
-            Some(separator) => Grouping::Separator(separator.into()),
+            _ if kind == Redis.properties().name => KeyGrouping::HashTags,
+            None | Some("") => KeyGrouping::None,
+            Some(separator) => KeyGrouping::Separator(separator.into()),
         }
     }
 
@@ -50,8 +50,8 @@ impl Grouping {
     #[must_use]
     pub fn separator(&self) -> Option<&str> {
         match self {
-            Grouping::Separator(separator) => Some(separator),
-            Grouping::None | Grouping::HashTags => None,
+            KeyGrouping::Separator(separator) => Some(separator),
+            KeyGrouping::None | KeyGrouping::HashTags => None,
         }
     }
 
@@ -60,9 +60,9 @@ impl Grouping {
     #[must_use]
     pub fn group_prefix<'a>(&self, key: &'a str) -> Option<&'a str> {
         let length = match self {
-            Grouping::None => return None,
-            Grouping::Separator(separator) => key.find(&**separator)? + separator.len(),
-            Grouping::HashTags => {
+            KeyGrouping::None => return None,
+            KeyGrouping::Separator(separator) => key.find(&**separator)? + separator.len(),
+            KeyGrouping::HashTags => {
                 let (before, rest) = key.split_once('{')?;
                 let tag_length = rest.find('}').filter(|length| *length > 0)?;
                 before.len() + tag_length + 2
@@ -75,11 +75,11 @@ impl Grouping {
     #[must_use]
     pub fn group_of<'a>(&self, key: &'a str) -> Cow<'a, [u8]> {
         match self {
-            Grouping::None => key.as_bytes().into(),
-            Grouping::Separator(separator) => {
+            KeyGrouping::None => key.as_bytes().into(),
+            KeyGrouping::Separator(separator) => {
                 key.as_bytes()[..key.find(&**separator).unwrap_or(key.len())].into()
             }
-            Grouping::HashTags => match bytes_of(key) {
+            KeyGrouping::HashTags => match bytes_of(key) {
                 Cow::Borrowed(bytes) => hash_tag_of(bytes).into(),
                 Cow::Owned(bytes) => hash_tag_of(&bytes).to_vec().into(),
             },
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_whole_hash_tag_decides_the_group_of_all_longer_keys() {
-        let start = |key| Grouping::HashTags.group_prefix(key);
+        let start = |key| KeyGrouping::HashTags.group_prefix(key);
         assert_eq!(start("x{a}{b}:1"), Some("x{a}"));
         assert_eq!(start("}{{a}}"), Some("}{{a}"));
         assert_eq!(["a", "{a", "{}{a}"].map(start), [None; 3]);
@@ -123,7 +123,7 @@ mod tests {
             (b"{\\x61}", b"\\x61"),
             (b"", b""),
         ] {
-            assert_eq!(*Grouping::HashTags.group_of(&to_text(key)), *tag);
+            assert_eq!(*KeyGrouping::HashTags.group_of(&to_text(key)), *tag);
         }
     }
 }

@@ -16,7 +16,7 @@
 //! use quorate_crdt::{
 //!     Action, CrdtExpiry, Limits, Operation, OperationBatch, VisibleValue, Value, ValueKind,
 //!     Write,
-//!     WriteInputs,
+//!     WriteContext,
 //! };
 //!
 //! let (rules, now_ms) = (ValueKind::Set.rules(), 1_800_000_000_000);
@@ -31,7 +31,7 @@
 //!     let add = Operation::Change { add: vec![element.to_owned()], remove: vec![] };
 //!     let operations = OperationBatch { operations: vec![add], ..OperationBatch::default() };
 //!     let write = Write { action: Action::Change(operations), context: None };
-//!     let inputs = WriteInputs {
+//!     let inputs = WriteContext {
 //!         own: &here,
 //!         read: &Record::new(),
 //!         was_read: false,
@@ -63,7 +63,7 @@
 //! checks that could reject the write.
 //!
 //! If [`Write::needs_read`], the coordinator first reads the whole records of a read quorum and
-//! passes them in [`WriteInputs::read`]. The change then includes the tombstones of these records.
+//! passes them in [`WriteContext::read`]. The change then includes the tombstones of these records.
 //! Otherwise a removal could be acknowledged although only one replica has it. An empty change
 //! means that the write had no effect. The context of a client never removes anything by itself
 //! (rule R7), so `change` takes it as a [`CausalContext`].
@@ -117,9 +117,9 @@ pub use base::rules::{OpaqueValue, RecordView, ValueSemantics, VisibleValue};
 pub use base::timestamp::{DRIFT_MAX_MS, Timestamp};
 pub use base::value::Value;
 pub use base::write::{
-    Action, Change, Limits, NewValue, NextDot, OperationBatch, Write, WriteError, WriteInputs,
+    Action, Change, Limits, NewValue, NextDot, OperationBatch, Write, WriteContext, WriteError,
 };
-pub use grouping::Grouping;
+pub use grouping::KeyGrouping;
 pub use multi_value::SIBLINGS_SHOWN_MAX;
 pub use quorate_redis::{Budget, KeyCommand, Reply};
 

@@ -16,7 +16,7 @@ use crate::base::retention::DEFERRED_RETENTION_MS;
 use crate::base::rules::{OpaqueValue, RecordView, ValueSemantics, VisibleValue};
 use crate::base::timestamp::Timestamp;
 use crate::base::whole;
-use crate::base::write::{Action, Change, NewValue, NextDot, Write, WriteError, WriteInputs};
+use crate::base::write::{Action, Change, NewValue, NextDot, Write, WriteContext, WriteError};
 
 /// The first bytes of each payload: the format of CRDT items, and a type that none of them has.
 pub(crate) const PREFIX: [u8; 2] = [1, 22];
@@ -40,7 +40,7 @@ impl ValueSemantics for Lww {
     fn change(
         &self,
         write: &Write,
-        inputs: WriteInputs<'_>,
+        inputs: WriteContext<'_>,
         next_dot: NextDot<'_>,
     ) -> Result<Change, WriteError> {
         match &write.action {
@@ -112,7 +112,7 @@ impl Format for Lww {
 
 /// The value that is shown.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WinningValue {
+pub struct LwwWinner {
     /// The dot of its write.
     pub dot: Dot,
     /// When it was written.
@@ -128,14 +128,14 @@ pub struct WinningValue {
 ///
 /// # Errors
 /// If the record does not belong to such a bucket.
-pub fn latest(record: &Record) -> Result<Option<WinningValue>, DecodeError> {
-    let mut latest: Option<WinningValue> = None;
+pub fn latest(record: &Record) -> Result<Option<LwwWinner>, DecodeError> {
+    let mut latest: Option<LwwWinner> = None;
     for sibling in record.live() {
         let (timestamp, value) = decode(&sibling.payload)?;
         let dot = sibling.range.dot;
-        let is_later = |last: &WinningValue| (timestamp, dot) > (last.timestamp, last.dot);
+        let is_later = |last: &LwwWinner| (timestamp, dot) > (last.timestamp, last.dot);
         if latest.as_ref().is_none_or(is_later) {
-            latest = Some(WinningValue {
+            latest = Some(LwwWinner {
                 dot,
                 timestamp,
                 value: value.map(|value| sibling.payload.slice_ref(value)),
@@ -166,7 +166,7 @@ fn shown(record: &Record, now_ms: u64) -> Result<Option<OpaqueValue>, DecodeErro
 fn put(
     new: Option<&NewValue>,
     context: Option<&CausalContext>,
-    inputs: WriteInputs<'_>,
+    inputs: WriteContext<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, WriteError> {
     let all = inputs.merged();

@@ -12,7 +12,7 @@ use crate::base::properties::KindProperties;
 use crate::base::rules::{OpaqueValue, RecordView, ValueSemantics, VisibleValue};
 use crate::base::whole;
 use crate::base::write::{
-    Action, Change, Limits, NewValue, NextDot, Write, WriteError, WriteInputs,
+    Action, Change, Limits, NewValue, NextDot, Write, WriteContext, WriteError,
 };
 
 /// The maximum number of siblings that a response shows. After merges, a record may have more. A
@@ -38,7 +38,7 @@ impl ValueSemantics for MultiValue {
     fn change(
         &self,
         write: &Write,
-        inputs: WriteInputs<'_>,
+        inputs: WriteContext<'_>,
         next_dot: NextDot<'_>,
     ) -> Result<Change, WriteError> {
         match &write.action {
@@ -114,10 +114,10 @@ fn unexpired(record: &Record, now_ms: u64) -> impl Iterator<Item = &Sibling> + C
 fn put(
     values: &[NewValue],
     context: Option<&CausalContext>,
-    inputs: WriteInputs<'_>,
+    inputs: WriteContext<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, WriteError> {
-    let WriteInputs {
+    let WriteContext {
         own, read, now_ms, ..
     } = inputs;
     let mut removed = context

@@ -85,5 +85,5 @@ pub use shared::connections::{ConnectionStats, DRAIN_TIME_MAX};
 pub use shared::limits::Limits;
 pub use shared::listener::Listener;
 pub use shared::quotas::{QuotaExceeded, Quotas};
-pub use shared::shares::{ResourcePermit, ResourcePool};
+pub use shared::resource_pool::{ResourcePermit, ResourcePool};
 pub use shared::tls::ServerTls;

@@ -13,12 +13,12 @@ use crate::wire::{WireError, u64_of};
 
 /// The version of a layout, and a node that has this layout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct KnownLayout {
+pub(crate) struct LayoutAnnouncement {
     pub(crate) version: u64,
     pub(crate) node: NodeId,
 }
 
-impl KnownLayout {
+impl LayoutAnnouncement {
     pub(crate) fn encode(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(16);
         bytes.put_u64(self.version);
@@ -26,8 +26,8 @@ impl KnownLayout {
         bytes
     }
 
-    fn decode(mut bytes: &[u8]) -> Result<KnownLayout, WireError> {
-        let layout = KnownLayout {
+    fn decode(mut bytes: &[u8]) -> Result<LayoutAnnouncement, WireError> {
+        let layout = LayoutAnnouncement {
             version: u64_of(&mut bytes)?,
             node: NodeId(u64_of(&mut bytes)?),
         };
@@ -41,9 +41,9 @@ impl KnownLayout {
 
 /// The subject of every broadcast. A later broadcast replaces an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct LatestLayout;
+pub(crate) struct LayoutBroadcastKey;
 
-impl Invalidates for LatestLayout {
+impl Invalidates for LayoutBroadcastKey {
     fn invalidates(&self, _other: &Self) -> bool {
         true
     }
@@ -53,7 +53,7 @@ impl Invalidates for LatestLayout {
 #[derive(Debug, Default)]
 pub(crate) struct BroadcastState {
     /// The latest known layout.
-    pub(crate) layout: Option<KnownLayout>,
+    pub(crate) layout: Option<LayoutAnnouncement>,
     /// Whether the node that knows it was a member when `retain_members` was last called. The
     /// broadcast may arrive before the node is known as a member.
     is_source_member: bool,
@@ -61,7 +61,7 @@ pub(crate) struct BroadcastState {
 
 impl BroadcastState {
     /// Records a layout. Returns whether it must be passed on.
-    fn record(&mut self, layout: KnownLayout) -> bool {
+    fn record(&mut self, layout: LayoutAnnouncement) -> bool {
         let is_new = self
             .layout
             .is_none_or(|known| known.version < layout.version);
@@ -74,7 +74,7 @@ impl BroadcastState {
 
     /// Forgets the layout if the node that knows it is no longer in `known`.
     pub(crate) fn retain_members(&mut self, known: &BTreeSet<NodeId>) {
-        if let Some(KnownLayout { node, .. }) = self.layout {
+        if let Some(LayoutAnnouncement { node, .. }) = self.layout {
             let is_member = known.contains(&node);
             // A member is forgotten only a day after it went down. By then, this node has received
             // the layout, or has asked all other nodes for it many times.
@@ -89,25 +89,25 @@ impl BroadcastState {
 /// The broadcasts, shared by foca and this crate. foca owns its broadcast handler and gives no
 /// access to it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SharedBroadcasts(Arc<Mutex<BroadcastState>>);
+pub(crate) struct BroadcastHandle(Arc<Mutex<BroadcastState>>);
 
-impl SharedBroadcasts {
+impl BroadcastHandle {
     pub(crate) fn get(&self) -> MutexGuard<'_, BroadcastState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl BroadcastHandler<Identity> for SharedBroadcasts {
-    type Key = LatestLayout;
+impl BroadcastHandler<Identity> for BroadcastHandle {
+    type Key = LayoutBroadcastKey;
     type Error = WireError;
 
     fn receive_item(
         &mut self,
         data: &[u8],
         _sender: Option<&Identity>,
-    ) -> Result<Option<LatestLayout>, WireError> {
-        let layout = KnownLayout::decode(data)?;
-        Ok(self.get().record(layout).then_some(LatestLayout))
+    ) -> Result<Option<LayoutBroadcastKey>, WireError> {
+        let layout = LayoutAnnouncement::decode(data)?;
+        Ok(self.get().record(layout).then_some(LayoutBroadcastKey))
     }
 }
 
@@ -115,8 +115,8 @@ impl BroadcastHandler<Identity> for SharedBroadcasts {
 mod tests {
     use super::*;
 
-    fn layout(version: u64) -> KnownLayout {
-        KnownLayout {
+    fn layout(version: u64) -> LayoutAnnouncement {
+        LayoutAnnouncement {
             version,
             node: NodeId(1),
         }
@@ -138,8 +138,8 @@ mod tests {
     #[test]
     fn known_layouts_round_trip() {
         let bytes = layout(5).encode();
-        assert_eq!(KnownLayout::decode(&bytes), Ok(layout(5)));
-        assert!(KnownLayout::decode(&bytes[1..]).is_err());
-        assert!(KnownLayout::decode(&[&bytes[..], &[0]].concat()).is_err());
+        assert_eq!(LayoutAnnouncement::decode(&bytes), Ok(layout(5)));
+        assert!(LayoutAnnouncement::decode(&bytes[1..]).is_err());
+        assert!(LayoutAnnouncement::decode(&[&bytes[..], &[0]].concat()).is_err());
     }
 }

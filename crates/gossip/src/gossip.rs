@@ -9,7 +9,7 @@ use quorate_ring::NodeId;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-use crate::broadcasts::{KnownLayout, SharedBroadcasts};
+use crate::broadcasts::{BroadcastHandle, LayoutAnnouncement};
 use crate::config::{PROBE_INTERVAL, PROBE_TIMEOUT, config};
 use crate::member::{Identity, Member, State};
 use crate::wire::{Codec, StaleGenerationNotice};
@@ -70,10 +70,10 @@ pub struct GossipStats {
 /// One member of the gossip. Times are durations since an origin of the driver's choice, and never
 /// run backwards.
 pub struct Gossip {
-    foca: Foca<Identity, Codec, SmallRng, SharedBroadcasts>,
+    foca: Foca<Identity, Codec, SmallRng, BroadcastHandle>,
     /// foca's outputs that are not handled yet.
     runtime: AccumulatingRuntime<Identity>,
-    broadcasts: SharedBroadcasts,
+    broadcasts: BroadcastHandle,
     /// foca's timers, by time and by the order in which they were set.
     timers: BTreeMap<(Duration, u64), Timer<Identity>>,
     timer_count: u64,
@@ -95,7 +95,7 @@ impl Gossip {
     /// sent are cleared.
     #[must_use]
     pub fn new(identity: Identity, seed: u64) -> Gossip {
-        let broadcasts = SharedBroadcasts::default();
+        let broadcasts = BroadcastHandle::default();
         let foca = Foca::with_custom_broadcast(
             identity.bounded(),
             config(),
@@ -150,7 +150,7 @@ impl Gossip {
             Input::Layout(version) => {
                 self.layout = version;
                 let node = self.foca.identity().node;
-                let known = KnownLayout { version, node };
+                let known = LayoutAnnouncement { version, node };
                 // This cannot fail, because the broadcast is short and was encoded here.
                 let _ = self.foca.add_broadcast(&known.encode());
             }
@@ -346,7 +346,7 @@ impl Gossip {
         }
         self.handle_runtime(now, out);
         let layout = self.broadcasts.get().layout;
-        if let Some(KnownLayout { version, node }) = layout
+        if let Some(LayoutAnnouncement { version, node }) = layout
             && version > self.layout
             && has_contacts
         {

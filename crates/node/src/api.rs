@@ -299,7 +299,7 @@ pub enum Event {
     /// [`crate::Node::unsupported_feature_level`].
     UnsupportedFeatureLevel,
     /// Another node rejected a request, because the two nodes know different layouts.
-    WrongLayout,
+    LayoutMismatch,
     /// A read was restarted with the replicas of another layout.
     ReadRerouted,
     /// This node has deleted all data of a vnode that it no longer holds.

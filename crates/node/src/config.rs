@@ -33,12 +33,12 @@ pub struct Config {
     /// driver must never set this for a directory that replaces another one.
     pub is_founder: bool,
     /// Why acknowledged writes may be missing from the data directory, if the driver knows a cause.
-    pub loss: Option<LossCause>,
+    pub loss: Option<DataLossCause>,
 }
 
 /// Why acknowledged writes may be missing from a data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LossCause {
+pub enum DataLossCause {
     /// The machine went down, or may have, while writes were only in its memory. Layouts and
     /// Paxos votes are always synced, so they have survived.
     Unsynced,

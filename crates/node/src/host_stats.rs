@@ -67,7 +67,7 @@ impl PeerLink {
 
 /// The free bytes of a disk that is too full for new values, and how many must be free.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct DiskShortfall {
+pub(crate) struct LowDiskSpace {
     pub(crate) free: u64,
     pub(crate) needed: u64,
 }
@@ -80,9 +80,9 @@ impl HostStats {
     }
 
     /// Whether the disk is too full to accept values.
-    pub(crate) fn full(&self) -> Option<DiskShortfall> {
+    pub(crate) fn full(&self) -> Option<LowDiskSpace> {
         let free = self.disk_free_bytes?;
-        (free < self.disk_reserve_bytes).then_some(DiskShortfall {
+        (free < self.disk_reserve_bytes).then_some(LowDiskSpace {
             free,
             needed: self.disk_reserve_bytes,
         })

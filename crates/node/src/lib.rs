@@ -67,7 +67,7 @@ pub use api::{
     Caller, Event, Input, LocalReplicaEvent, Output, Overwrite, RequestLogConfig, SlowRequest,
     StartCommand, WorkClass,
 };
-pub use config::{BucketDefaults, Config, Limits, LossCause};
+pub use config::{BucketDefaults, Config, DataLossCause, Limits};
 pub use coordinator::request_log::reply_label;
 #[doc(hidden)]
 pub use feature_levels::{
@@ -75,7 +75,7 @@ pub use feature_levels::{
     newest as max_feature_level, unknown as unsupported_feature_level,
 };
 pub use host_stats::{HostStats, PeerLink};
-pub use membership::next_layout::{ComputedLayout, LayoutJob};
+pub use membership::next_layout::{LayoutJob, LayoutJobResult};
 pub use node::{Inspector, Node};
 pub use small_map::SmallMap;
 pub use time::Time;

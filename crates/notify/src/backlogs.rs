@@ -16,7 +16,7 @@ use quorate_protocol::{
     POLL_BUCKETS_MAX, Rejection, Response, Topic,
 };
 
-use crate::shares::{Account, CredentialQuotas, Reservation, Resource};
+use crate::quotas::{Account, CredentialQuotas, Reservation, Resource};
 
 /// The default memory for the notifications of a node, in bytes.
 pub const BACKLOG_BYTES_DEFAULT: usize = 32 << 20;
@@ -36,7 +36,7 @@ const MESSAGE_AGE_MAX: Duration = Duration::from_secs(60);
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// A response ends once its items have this size, in bytes: for changes, and for messages.
 const RESPONSE_BYTES: [usize; 2] = [128 << 10, 1 << 20];
-/// [`Backlogs::responses`] stops serving polls once its responses reach this size, in bytes.
+/// [`BacklogTable::responses`] stops serving polls once its responses reach this size, in bytes.
 const ITERATION_BYTES: usize = 8 << 20;
 /// The largest item that is not a message, in bytes.
 const COUNTS_BYTES_MAX: usize = 1 << 20;
@@ -99,9 +99,9 @@ pub struct BacklogStats {
 /// The backlogs of one node. `W` says where a response goes.
 ///
 /// The driver passes on requests and changed keys. After each iteration, and a few times a second,
-/// it calls [`Backlogs::responses`] and [`Backlogs::take_listened`].
+/// it calls [`BacklogTable::responses`] and [`BacklogTable::take_listened`].
 #[derive(Debug)]
-pub struct Backlogs<W> {
+pub struct BacklogTable<W> {
     run: u64,
     bytes_max: usize,
     /// The number of the next item.
@@ -124,12 +124,12 @@ pub struct Backlogs<W> {
     stats: BacklogStats,
 }
 
-impl<W> Backlogs<W> {
+impl<W> BacklogTable<W> {
     /// Creates empty backlogs. `run` must be a fresh random number at every start of the node.
     /// `bytes_max` is the memory for all items. With 0, the node rejects all requests.
     #[must_use]
     pub fn new(run: u64, bytes_max: usize) -> Self {
-        Backlogs {
+        BacklogTable {
             run,
             bytes_max,
             next: 0,
@@ -147,13 +147,13 @@ impl<W> Backlogs<W> {
         }
     }
 
-    /// Takes a request. [`Backlogs::responses`] returns its response, now or later.
+    /// Takes a request. [`BacklogTable::responses`] returns its response, now or later.
     pub fn submit(&mut self, now: Duration, waiter: W, action: NotifyAction) {
         self.submit_as(now, None, waiter, action);
     }
 
-    /// Like [`Backlogs::submit`], within the share of a credential. Returns whether the request is
-    /// rejected because that share is exhausted.
+    /// Like [`BacklogTable::submit`], within the share of a credential. Returns whether the request
+    /// is rejected because that share is exhausted.
     pub fn submit_as(
         &mut self,
         now: Duration,
@@ -265,7 +265,7 @@ impl<W> Backlogs<W> {
     ) -> Result<&mut Backlog, Rejection> {
         if self.bytes_max == 0 {
             let why = "notifications are disabled on this node (notify_backlog_bytes is 0)";
-            return Err(Rejection::Impossible(why.to_owned()));
+            return Err(Rejection::InvalidArgument(why.to_owned()));
         }
         if bucket.len() > BUCKET_BYTES_MAX {
             let why = format!("bucket name too long (limit {BUCKET_BYTES_MAX} bytes)");

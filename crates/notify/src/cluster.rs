@@ -76,7 +76,7 @@ impl ClusterClient {
         action: NotifyAction,
     ) -> Response {
         let request = Request::Notify(NotifyRequest { node, action });
-        let unknown = Response::QuorumTimeout(QuorumTimeout::unanswered(true, request.is_write()));
+        let unknown = Response::QuorumTimeout(QuorumTimeout::no_response(true, request.is_write()));
         let asking = self.send_request(header, request);
         timeout(REQUEST_TIMEOUT, asking).await.unwrap_or(unknown)
     }
@@ -110,7 +110,7 @@ impl ClusterClient {
                     return Ok(());
                 }
                 // This node keeps no notifications, but another one may.
-                Response::Rejected(why @ Rejection::Impossible(_)) => why,
+                Response::Rejected(why @ Rejection::InvalidArgument(_)) => why,
                 Response::Rejected(why) if why.may_succeed_elsewhere() => why,
                 response => return Err(response),
             };

@@ -8,7 +8,7 @@
 //!
 //! | type | runs in | purpose |
 //! |---|---|---|
-//! | [`Backlogs`] | each node | Keeps the notifications, and answers long polls. |
+//! | [`BacklogTable`] | each node | Keeps the notifications, and answers long polls. |
 //! | [`ClusterClient`] | each listener | Finds the nodes, and publishes messages. |
 //! | [`Feed`] | each listener | Polls all nodes. |
 //! | [`Watcher`] | each listener | Decides when to read a key or to list a prefix. |
@@ -16,7 +16,7 @@
 //! | [`WatchRegistry`] | each listener | Runs one watcher for all clients of the same key or prefix. |
 //! | [`Throttle`] | each listener | Limits the time and the requests of one credential. |
 //!
-//! `Backlogs`, `Watcher` and `Cursor` are state machines without I/O, which the simulator runs.
+//! `BacklogTable`, `Watcher` and `Cursor` are state machines without I/O, which the simulator runs.
 //! Their times are durations since any fixed moment. The other types need a tokio runtime.
 //!
 //! *Invariant:* a notification only causes a read. So a watcher that loses notifications is late,
@@ -30,8 +30,8 @@ mod cluster;
 mod cursor;
 mod feed;
 mod lock;
+mod quotas;
 mod reads;
-mod shares;
 mod target;
 mod throttle;
 mod watcher;
@@ -39,7 +39,7 @@ mod watches;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use backlogs::{BACKLOG_BYTES_DEFAULT, BacklogStats, Backlogs};
+pub use backlogs::{BACKLOG_BYTES_DEFAULT, BacklogStats, BacklogTable};
 pub use cluster::ClusterClient;
 pub use cursor::{Cursor, Event};
 pub use feed::{Feed, FeedEvent};

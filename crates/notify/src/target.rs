@@ -43,7 +43,7 @@ impl From<WatchError> for Rejection {
     fn from(error: WatchError) -> Rejection {
         match error {
             WatchError::Rejected(rejection) => rejection,
-            other => Rejection::Impossible(other.to_string()),
+            other => Rejection::InvalidArgument(other.to_string()),
         }
     }
 }

@@ -299,11 +299,11 @@ impl Watcher {
         ticket: RequestToken,
         response: Response,
     ) -> Result<(), WatchError> {
-        use Rejection::{Impossible, Malformed, NoReplicas, NotAllowed, TooLarge};
+        use Rejection::{InvalidArgument, Malformed, NoReplicas, PermissionDenied, TooLarge};
         if let Response::Rejected(
             rejection @ (Malformed(_)
-            | NotAllowed(_)
-            | Impossible(_)
+            | PermissionDenied(_)
+            | InvalidArgument(_)
             | NoReplicas(_)
             | TooLarge { .. }),
         ) = response

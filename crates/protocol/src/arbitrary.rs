@@ -11,8 +11,8 @@ pub(crate) use proptest::option::of as maybe;
 use proptest::prelude::*;
 pub(crate) use proptest_derive::Arbitrary;
 use quorate_ring::{
-    Alteration, ClusterId, Keyspace, KeyspaceId, Layout, LayoutSpec, NodeId, NodeSpec, Partition,
-    Replication,
+    ClusterId, Keyspace, KeyspaceId, Layout, LayoutSpec, NodeId, NodeSpec, Partition, Replication,
+    ReplicationChange,
 };
 
 use crate::*;
@@ -81,11 +81,11 @@ pub(crate) fn replication() -> impl Strategy<Value = Replication> {
         .prop_map(|(n, regions, home)| Replication { n, regions, home })
 }
 
-pub(crate) fn alteration() -> impl Strategy<Value = Alteration> {
-    (whole_keyspace(), replication()).prop_map(|(set, to)| Alteration { keyspace: set, to })
+pub(crate) fn alteration() -> impl Strategy<Value = ReplicationChange> {
+    (whole_keyspace(), replication()).prop_map(|(set, to)| ReplicationChange { keyspace: set, to })
 }
 
-pub(crate) fn altered_sets() -> impl Strategy<Value = BTreeMap<KeyspaceId, Replication>> {
+pub(crate) fn altered_keyspaces() -> impl Strategy<Value = BTreeMap<KeyspaceId, Replication>> {
     btree_map(keyspace(), replication(), 0..3)
 }
 

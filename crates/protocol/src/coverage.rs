@@ -7,7 +7,7 @@ use crate::layouts::LiveLayouts;
 /// Whether a keyspace has nodes in the live layouts. Only a set that names its regions can lack
 /// them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Coverage {
+pub enum KeyspaceCoverage {
     /// The latest layout has a node in one of its regions.
     Covered,
     /// Only older layouts have such nodes, and some of these are not dead. The data would be lost
@@ -20,17 +20,17 @@ pub enum Coverage {
 impl LiveLayouts {
     /// Whether these layouts have nodes in the regions of a keyspace.
     #[must_use]
-    pub fn coverage(&self, set: &Keyspace) -> Coverage {
+    pub fn coverage(&self, set: &Keyspace) -> KeyspaceCoverage {
         let has_node = |layout: &Layout| {
             let (mut nodes, present) = (layout.nodes().iter(), layout.replication(set));
             nodes.any(|node| present.covers(&node.region) && !self.is_dead(node.id))
         };
         if has_node(self.newest()) {
-            Coverage::Covered
+            KeyspaceCoverage::Covered
         } else if self.all().any(has_node) {
-            Coverage::LastRegionRetiring
+            KeyspaceCoverage::LastRegionRetiring
         } else {
-            Coverage::NoReplicas
+            KeyspaceCoverage::NoReplicas
         }
     }
 }

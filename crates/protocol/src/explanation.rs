@@ -203,7 +203,7 @@ pub struct NodeStatus {
     /// The backups that it makes on schedule. `None` if it makes none.
     pub backup: Option<BackupStatus>,
     /// Its largest partition. `None` until its first scrub after a start.
-    pub largest_partition: Option<LargestPartition>,
+    pub largest_partition: Option<LargestPartitionStats>,
     /// The nodes of the same process that cannot run, by name, each with the reason.
     #[cfg_attr(test, proptest(strategy = "texts_by_name()"))]
     pub failed_colocated_nodes: BTreeMap<String, String>,
@@ -225,10 +225,11 @@ pub struct NodeStatus {
     pub monitored: Option<Vec<u64>>,
     /// The rate limits of its bootstrap, with the operator's throttle.
     pub bootstrap_rates: Option<BootstrapRates>,
-    /// The first few buckets that [stall the layout change](crate::Coverage::LastRegionRetiring).
+    /// The first few buckets that
+    /// [stall the layout change](crate::KeyspaceCoverage::LastRegionRetiring).
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub leaving_buckets: Vec<String>,
-    /// The first few buckets [without replicas](crate::Coverage::NoReplicas).
+    /// The first few buckets [without replicas](crate::KeyspaceCoverage::NoReplicas).
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub uncovered_buckets: Vec<String>,
     /// Storage usage per keyspace.
@@ -277,21 +278,21 @@ pub struct NonExpiringKeyStats {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct LargestPartition {
+pub struct LargestPartitionStats {
     /// Size in bytes.
     pub bytes: u64,
     /// The average partition size in the same keyspace, in bytes.
     pub average_bytes: u64,
     /// The largest key group. Absent if no bucket in the partition uses groups.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub group: Option<LargestGroup>,
+    pub group: Option<LargestGroupStats>,
 }
 
 /// The largest group of a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct LargestGroup {
+pub struct LargestGroupStats {
     /// The bucket's name.
     pub bucket: String,
     /// The group's key prefix, without the separator.

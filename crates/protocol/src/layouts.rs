@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdts::CvRDT as _;
-use quorate_ring::{Alteration, KeyspaceId, Layout, NodeId, NodeSpec, Replication};
+use quorate_ring::{KeyspaceId, Layout, NodeId, NodeSpec, Replication, ReplicationChange};
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
@@ -345,13 +345,13 @@ pub struct ApplyLayoutRequest {
     pub feature_level: Option<u32>,
     /// The keyspaces whose replication changes. All others keep theirs.
     #[cfg_attr(test, proptest(strategy = "few_of(alteration())"))]
-    pub alterations: Vec<Alteration>,
+    pub alterations: Vec<ReplicationChange>,
 }
 
 /// A node's layout status, for operators.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct KnownLayouts {
+pub struct NodeLayoutStatus {
     /// The responding node's name.
     pub node: String,
     /// The live layouts.
@@ -382,9 +382,9 @@ pub struct LayoutHistoryEntry {
     pub dead: BTreeSet<NodeId>,
     /// Its level.
     pub feature_level: u32,
-    /// See [`Layout::altered_sets`].
-    #[cfg_attr(test, proptest(strategy = "altered_sets()"))]
-    pub altered_sets: BTreeMap<KeyspaceId, Replication>,
+    /// See [`Layout::altered_keyspaces`].
+    #[cfg_attr(test, proptest(strategy = "altered_keyspaces()"))]
+    pub altered_keyspaces: BTreeMap<KeyspaceId, Replication>,
 }
 
 impl LayoutHistoryEntry {

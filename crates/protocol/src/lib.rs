@@ -17,6 +17,7 @@ mod codec;
 mod consensus;
 mod coverage;
 mod error_details;
+mod expiry;
 mod explanation;
 mod fair_queue;
 mod flow;
@@ -26,7 +27,6 @@ mod key_change;
 mod keyspaces;
 mod layouts;
 mod lifecycle;
-mod lifetime;
 mod listing;
 mod lock;
 mod maintenance;
@@ -67,16 +67,20 @@ pub use certificates::{
 pub use consensus::{
     AcceptorReport, AcceptorRow, ConsensusRequest, LogEntry, Phase, Proposal, ProposalVersion, Vote,
 };
-pub use coverage::{Coverage, last_region_text};
+pub use coverage::{KeyspaceCoverage, last_region_text};
 pub use error_details::{
     BlockedChange, BucketMismatch, BucketRequirement, ChangeBlocker, MissingBucketCause,
     MissingResource, with_hint,
 };
+pub use expiry::{
+    CLOCK_SKEW_MAX, ExpirySpec, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, parse_duration,
+    parse_timestamp, span_text, timestamp_text, ttl_text,
+};
 pub use explanation::{
     BackupStatus, BootstrapRates, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN,
-    ExpiredDataUsage, Explanation, LargestGroup, LargestPartition, NodeStatus, NonExpiringKeyStats,
-    NonMember, PendingHints, ReplicaTrace, SlowRequestReport, StepKind, TraceStep, TrafficStats,
-    reserve_floor,
+    ExpiredDataUsage, Explanation, LargestGroupStats, LargestPartitionStats, NodeStatus,
+    NonExpiringKeyStats, NonMember, PendingHints, ReplicaTrace, SlowRequestReport, StepKind,
+    TraceStep, TrafficStats, reserve_floor,
 };
 pub use fair_queue::FairQueue;
 pub use flow::Flow;
@@ -87,15 +91,11 @@ pub use keyspaces::{
     KEYSPACES_MAX, KeyspacePurgeStage, KeyspaceStatus, LIMITED_KEYSPACES_MAX, NamedKeyspace,
 };
 pub use layouts::{
-    ApplyLayoutRequest, Ballot, BootstrapThrottle, KnownLayouts, LayoutChange, LayoutChangeSummary,
+    ApplyLayoutRequest, Ballot, BootstrapThrottle, LayoutChange, LayoutChangeSummary,
     LayoutHistoryEntry, LayoutId, LayoutReply, LayoutRequest, LiveLayouts, LiveLayoutsSummary,
-    Promise, ProposedLayout, VoterState,
+    NodeLayoutStatus, Promise, ProposedLayout, VoterState,
 };
 pub use lifecycle::LifecycleState;
-pub use lifetime::{
-    CLOCK_SKEW_MAX, Lifetime, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, parse_duration,
-    parse_timestamp, span_text, timestamp_text, ttl_text,
-};
 pub use listing::{
     KeyContent, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, ListRequest, Listing,
     ScanEntry, ScanPage, ScanRequest, TypedValue,
@@ -125,12 +125,12 @@ pub use options::Options;
 pub use overload::{OverloadStatus, ThrottledClient};
 pub use principal::Principal;
 pub use quorum::{QUORUM_COUNT_MAX, Quorum};
-pub use quorum_timeout::{QuorumCause, QuorumTimeout, outcome_text};
+pub use quorum_timeout::{QuorumFailureCause, QuorumTimeout, outcome_text};
 pub use redis_traffic::{RedisRejection, RedisTraffic};
 pub use regions::{BacklogTrend, RegionLink, RegionReplicas};
 pub use repair::{
     KEYS_WITH_TOMBSTONES_MAX, MaintenanceProgress, MaintenanceStatus, MaintenanceTask,
-    OldestExchange, RepairRequest, RepairSummary,
+    OldestExchangeInfo, RepairRequest, RepairSummary,
 };
 pub use request::{
     BUCKET_BYTES_MAX, Get, KEY_BYTES_MAX, META_BYTES_MAX, META_PAIRS_MAX, Request,
@@ -141,7 +141,7 @@ pub use response::{
 };
 pub use revocations::{CA_CLIENT_NAME, Revocations};
 pub use trace::Trace;
-pub use value::{FoundValue, Value};
+pub use value::{LiveValue, Value};
 pub use write::{
     Action, Change, Condition, KeyWrite, NewValue, PUT_VALUES_MAX, WRITE_KEYS_MAX, Write,
 };

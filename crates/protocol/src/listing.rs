@@ -10,7 +10,7 @@ use crate::arbitrary::*;
 use crate::bucket::BucketKind;
 use crate::ids::BucketId;
 use crate::options::Options;
-use crate::value::FoundValue;
+use crate::value::LiveValue;
 
 /// The maximum number of keys in one response. A client that wants more sends another request with
 /// `after`.
@@ -79,7 +79,7 @@ pub enum KeyContent {
     Values {
         /// At least one value, in ascending order of the dots.
         #[cfg_attr(test, proptest(strategy = "few()"))]
-        siblings: Vec<FoundValue>,
+        siblings: Vec<LiveValue>,
         /// The context that removes exactly these values.
         #[cfg_attr(test, proptest(strategy = "bytes()"))]
         context: Bytes,

@@ -505,7 +505,7 @@ impl Message {
         let (&kind, rest) = frame.split_first()?;
         let id = codec::first_number(rest).map(RequestId)?;
         let rejection = || {
-            Rejection::Impossible(format!(
+            Rejection::InvalidArgument(format!(
                 "unsupported message: version {} cannot decode it ({error}); upgrade the receiving \
                  node",
                 env!("CARGO_PKG_VERSION")
@@ -515,7 +515,7 @@ impl Message {
             // The request may have been carried out.
             kind::RESPONSE => Message::Response(
                 id,
-                Response::QuorumTimeout(QuorumTimeout::unanswered(false, true)),
+                Response::QuorumTimeout(QuorumTimeout::no_response(false, true)),
             ),
             kind if is_between_nodes(kind) => {
                 Message::Reply(id, ReplicaReply::Rejected(rejection()))

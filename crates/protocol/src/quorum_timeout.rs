@@ -25,14 +25,14 @@ pub struct QuorumTimeout {
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub regions: Vec<RegionReplicas>,
     /// Why replicas have rejected. `None` if none has.
-    pub rejected_for: Option<QuorumCause>,
+    pub rejected_for: Option<QuorumFailureCause>,
 }
 
 /// Why a request has missed its quorum. If replicas fail for different reasons, the later variant
 /// counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub enum QuorumCause {
+pub enum QuorumFailureCause {
     /// The deadline has passed.
     TimedOut,
     /// The connection to a replica or to the coordinator broke.
@@ -46,16 +46,16 @@ pub enum QuorumCause {
     BucketDropped,
 }
 
-impl QuorumCause {
+impl QuorumFailureCause {
     /// The name of the cause, for programs.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            QuorumCause::TimedOut => "timed-out",
-            QuorumCause::NodeLost => "node-lost",
-            QuorumCause::Rejected => "rejected",
-            QuorumCause::DisksFull => "disks-full",
-            QuorumCause::BucketDropped => "bucket-dropped",
+            QuorumFailureCause::TimedOut => "timed-out",
+            QuorumFailureCause::NodeLost => "node-lost",
+            QuorumFailureCause::Rejected => "rejected",
+            QuorumFailureCause::DisksFull => "disks-full",
+            QuorumFailureCause::BucketDropped => "bucket-dropped",
         }
     }
 }
@@ -63,7 +63,7 @@ impl QuorumCause {
 impl QuorumTimeout {
     /// The outcome of a request to one node that has not responded.
     #[must_use]
-    pub const fn unanswered(timed_out: bool, may_have_written: bool) -> Self {
+    pub const fn no_response(timed_out: bool, may_have_written: bool) -> Self {
         QuorumTimeout {
             needed: 1,
             responded: 0,
@@ -76,11 +76,11 @@ impl QuorumTimeout {
 
     /// Why the quorum was missed.
     #[must_use]
-    pub fn cause(&self) -> QuorumCause {
+    pub fn cause(&self) -> QuorumFailureCause {
         if self.timed_out {
-            QuorumCause::TimedOut
+            QuorumFailureCause::TimedOut
         } else {
-            self.rejected_for.unwrap_or(QuorumCause::NodeLost)
+            self.rejected_for.unwrap_or(QuorumFailureCause::NodeLost)
         }
     }
 
@@ -88,11 +88,11 @@ impl QuorumTimeout {
     #[must_use]
     pub fn summary(&self) -> String {
         let condition = match self.cause() {
-            QuorumCause::TimedOut => "quorum timeout",
-            QuorumCause::NodeLost => "quorum not reached (connection lost)",
-            QuorumCause::Rejected => "quorum not reached (rejected by replicas)",
-            QuorumCause::DisksFull => "quorum not reached (disks nearly full)",
-            QuorumCause::BucketDropped => "quorum not reached (bucket dropped or flushed)",
+            QuorumFailureCause::TimedOut => "quorum timeout",
+            QuorumFailureCause::NodeLost => "quorum not reached (connection lost)",
+            QuorumFailureCause::Rejected => "quorum not reached (rejected by replicas)",
+            QuorumFailureCause::DisksFull => "quorum not reached (disks nearly full)",
+            QuorumFailureCause::BucketDropped => "quorum not reached (bucket dropped or flushed)",
         };
         format!(
             "{condition}: {needed} replica{plural} required, {responded} responded{regions}",
@@ -108,7 +108,7 @@ impl QuorumTimeout {
     #[must_use]
     pub fn default_hint(&self) -> Option<&'static str> {
         match self.cause() {
-            QuorumCause::DisksFull => Some(DISK_FULL_HINT),
+            QuorumFailureCause::DisksFull => Some(DISK_FULL_HINT),
             _ if self.may_have_written => None,
             _ => Some("retry later"),
         }

@@ -82,7 +82,7 @@ pub struct MaintenanceStatus {
     pub state: LifecycleState,
     /// The pair of replicas whose last successful exchange is the oldest. Absent if this node
     /// shares no partition with other nodes.
-    pub oldest: Option<OldestExchange>,
+    pub oldest: Option<OldestExchangeInfo>,
     /// Long-running background tasks in progress.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub work: Vec<MaintenanceProgress>,
@@ -127,7 +127,7 @@ pub const KEYS_WITH_TOMBSTONES_MAX: u64 = 10_000;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct OldestExchange {
+pub struct OldestExchangeInfo {
     /// The partition.
     pub partition: u16,
     /// The name of the other replica's node.

@@ -11,11 +11,11 @@ use crate::bucket::{BucketDescription, BucketEntry};
 use crate::codec;
 use crate::error_details::{BlockedChange, BucketMismatch, ChangeBlocker, MissingResource};
 use crate::explanation::{ClusterStatus, Explanation};
-use crate::layouts::{BootstrapThrottle, KnownLayouts};
+use crate::layouts::{BootstrapThrottle, NodeLayoutStatus};
 use crate::listing::{KeyContent, Listing};
 use crate::lock::LockOutcome;
 use crate::notify::Notifications;
-use crate::quorum_timeout::{DISK_FULL_HINT, QuorumCause, QuorumTimeout, outcome_text};
+use crate::quorum_timeout::{DISK_FULL_HINT, QuorumFailureCause, QuorumTimeout, outcome_text};
 use crate::regions::{RegionReplicas, RegionsDisplay};
 use crate::repair::RepairSummary;
 use crate::revocations::Revocations;
@@ -79,7 +79,7 @@ pub enum Response {
     /// The layout was chosen. This is its version.
     Applied(u64),
     /// The layouts that the responding node knows.
-    Layouts(Box<KnownLayouts>),
+    Layouts(Box<NodeLayoutStatus>),
     /// The bootstrap throttle that the nodes now receive.
     Throttle(BootstrapThrottle),
     /// Any other response, with the requested explanation.
@@ -331,7 +331,7 @@ pub enum Rejection {
         limit: u64,
     },
     /// The request is valid, but can never succeed, for example because w > n.
-    Impossible(String),
+    InvalidArgument(String),
     /// The key would have more siblings than allowed.
     TooManySiblings {
         /// The number of siblings that the key would have.
@@ -364,7 +364,7 @@ pub enum Rejection {
     /// until it is restarted with a working disk.
     DiskFailed(String),
     /// The request was sent for a layout that this node does not use.
-    WrongLayout {
+    LayoutMismatch {
         /// The version of this node's layout.
         version: u64,
     },
@@ -376,7 +376,7 @@ pub enum Rejection {
     Recovering(String),
     /// The client's credential does not allow this request, or the bucket is reserved for the
     /// cluster's own data.
-    NotAllowed(String),
+    PermissionDenied(String),
     /// The request's condition does not hold.
     ConditionFailed(String),
     /// The request conflicts with the current state, for example by creating a bucket that exists.
@@ -409,7 +409,7 @@ pub enum Rejection {
     ReadFailed(String),
     /// The write would store the current time, but this node's clock is wrong or may be wrong. The
     /// text says what is wrong.
-    ClockOff(String),
+    ClockSkew(String),
     /// The cluster has no node in the regions of the bucket, or its last nodes there are leaving.
     /// An operator has to act. The text says how.
     NoReplicas(String),
@@ -445,11 +445,12 @@ impl Rejection {
         }
     }
 
-    /// Whether this is [`Rejection::Impossible`] or a structured variant with the same meaning.
+    /// Whether this is [`Rejection::InvalidArgument`] or a structured variant with the same
+    /// meaning.
     #[must_use]
     pub fn is_impossible(&self) -> bool {
         match self {
-            Rejection::Impossible(_) | Rejection::BucketMismatch(_) => true,
+            Rejection::InvalidArgument(_) | Rejection::BucketMismatch(_) => true,
             Rejection::ChangeBlocked(change) => !change.blocker.is_conflict(),
             _ => false,
         }
@@ -465,7 +466,7 @@ impl Rejection {
             Rejection::Unavailable { .. }
             | Rejection::Overloaded
             | Rejection::SessionNotSatisfied => "retry later",
-            Rejection::WrongLayout { .. } | Rejection::BucketChanged(_) => "retry the request",
+            Rejection::LayoutMismatch { .. } | Rejection::BucketChanged(_) => "retry the request",
             Rejection::Draining | Rejection::DiskFailed(_) => "retry on another node",
             Rejection::Corrupt(_) | Rejection::Recovering(_) | Rejection::ReadFailed(_) => {
                 "retry later or on another node"
@@ -473,7 +474,7 @@ impl Rejection {
             Rejection::NodeRemoved => "connect to another node",
             Rejection::DiskFull { .. } => DISK_FULL_HINT,
             Rejection::HintsFull { .. } => "restart the unreachable node",
-            Rejection::ClockOff(_) => "check NTP",
+            Rejection::ClockSkew(_) => "check NTP",
             Rejection::BucketMismatch(mismatch) if mismatch.actual.is_some() => {
                 "use another bucket"
             }
@@ -484,8 +485,8 @@ impl Rejection {
             Rejection::Malformed(_)
             | Rejection::BadContext(_)
             | Rejection::TooLarge { .. }
-            | Rejection::Impossible(_)
-            | Rejection::NotAllowed(_)
+            | Rejection::InvalidArgument(_)
+            | Rejection::PermissionDenied(_)
             | Rejection::ConditionFailed(_)
             | Rejection::Conflict(_)
             | Rejection::NotFound(_)
@@ -499,13 +500,13 @@ impl Rejection {
     pub fn of_key(mut self, bucket: &str, key: &str) -> Rejection {
         if let Rejection::Malformed(why)
         | Rejection::BadContext(why)
-        | Rejection::Impossible(why)
+        | Rejection::InvalidArgument(why)
         | Rejection::Corrupt(why)
         | Rejection::Recovering(why)
         | Rejection::ConditionFailed(why)
         | Rejection::Conflict(why)
         | Rejection::ReadFailed(why)
-        | Rejection::ClockOff(why) = &mut self
+        | Rejection::ClockSkew(why) = &mut self
         {
             *why = format!("'{bucket}/{key}': {why}");
         }
@@ -524,26 +525,26 @@ impl Rejection {
                 | Rejection::Draining
                 | Rejection::NodeRemoved
                 | Rejection::DiskFailed(_)
-                | Rejection::WrongLayout { .. }
+                | Rejection::LayoutMismatch { .. }
                 | Rejection::Corrupt(_)
                 | Rejection::Recovering(_)
                 | Rejection::BucketChanged(_)
                 | Rejection::DiskFull { .. }
                 | Rejection::HintsFull { .. }
                 | Rejection::ReadFailed(_)
-                | Rejection::ClockOff(_)
+                | Rejection::ClockSkew(_)
         )
     }
 }
 
-impl QuorumCause {
+impl QuorumFailureCause {
     /// The cause that the rejection of a replica stands for.
     #[must_use]
     pub fn of(rejection: &Rejection) -> Self {
         match rejection {
-            Rejection::DiskFull { .. } => QuorumCause::DisksFull,
-            Rejection::BucketChanged(_) => QuorumCause::BucketDropped,
-            _ => QuorumCause::Rejected,
+            Rejection::DiskFull { .. } => QuorumFailureCause::DisksFull,
+            Rejection::BucketChanged(_) => QuorumFailureCause::BucketDropped,
+            _ => QuorumFailureCause::Rejected,
         }
     }
 }
@@ -554,8 +555,8 @@ impl fmt::Display for Rejection {
         match self {
             Rejection::Malformed(message)
             | Rejection::BadContext(message)
-            | Rejection::Impossible(message)
-            | Rejection::NotAllowed(message)
+            | Rejection::InvalidArgument(message)
+            | Rejection::PermissionDenied(message)
             | Rejection::ConditionFailed(message)
             | Rejection::Conflict(message)
             | Rejection::NoReplicas(message) => f.write_str(message),
@@ -595,7 +596,7 @@ impl fmt::Display for Rejection {
             Rejection::Draining => f.write_str("node is shutting down"),
             Rejection::NodeRemoved => f.write_str("node was removed from the cluster"),
             Rejection::DiskFailed(cause) => write!(f, "disk failed or full: {cause}"),
-            Rejection::WrongLayout { version } => {
+            Rejection::LayoutMismatch { version } => {
                 write!(f, "layout version mismatch: node has version {version}")
             }
             Rejection::Corrupt(cause) => write!(f, "corrupt record: {cause}"),
@@ -616,7 +617,7 @@ impl fmt::Display for Rejection {
                 "session guarantee not met: no reachable replica has caught up with the session",
             ),
             Rejection::ReadFailed(cause) => write!(f, "disk read failed: {cause}"),
-            Rejection::ClockOff(cause) => {
+            Rejection::ClockSkew(cause) => {
                 write!(f, "clock not synchronized: {cause}; {not_applied}")
             }
         }

@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 
-use crate::lifetime::Lifetime;
+use crate::expiry::ExpirySpec;
 use crate::write::{Action, KeyWrite, Write};
 
 impl Write {
@@ -22,7 +22,7 @@ impl Write {
     pub fn retry(&self, tolerates_duplicate: fn(&Bytes, bool) -> bool) -> Option<Write> {
         let is_safe = |key: &KeyWrite| match &key.action {
             Action::Change(change) => {
-                let keeps_expiry = matches!(change.lifetime, None | Some(Lifetime::MsIfNew(_)));
+                let keeps_expiry = matches!(change.lifetime, None | Some(ExpirySpec::MsIfNew(_)));
                 let has_id = change.op_id.is_some();
                 let mut operations = change.operations.iter();
                 keeps_expiry && operations.all(|operation| tolerates_duplicate(operation, has_id))

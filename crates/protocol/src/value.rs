@@ -48,7 +48,7 @@ impl Value {
 /// One live value in a response.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct FoundValue {
+pub struct LiveValue {
     /// The dot of the write that stored it, as text.
     pub dot: String,
     /// The value.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::lifetime::Lifetime;
+use crate::expiry::ExpirySpec;
 use crate::lock::LockOperation;
 use crate::options::Options;
 use crate::value::Value;
@@ -70,7 +70,7 @@ pub enum Action {
     /// Changes only the expiry time of the value. The coordinator first reads the value from a
     /// quorum. If there is none, the response is
     /// [`KeyResponse::Absent`](crate::KeyResponse::Absent).
-    Expire(Lifetime),
+    Expire(ExpirySpec),
     /// Operates on a lock. The write must have no other key, no context, no condition and no
     /// session. The response is [`Response::Lock`](crate::Response::Lock).
     Lock(LockOperation),
@@ -83,7 +83,7 @@ pub struct NewValue {
     /// The data to store.
     pub value: Value,
     /// Its time to live. `None` for the setting of its bucket.
-    pub lifetime: Option<Lifetime>,
+    pub lifetime: Option<ExpirySpec>,
 }
 
 /// Operations on a counter, set or map.
@@ -100,7 +100,7 @@ pub struct Change {
     pub retry: bool,
     /// The time to live of the whole value from now on. `None` for the setting of its bucket, which
     /// applies only if the change creates the value.
-    pub lifetime: Option<Lifetime>,
+    pub lifetime: Option<ExpirySpec>,
 }
 
 /// The condition of a conditional write.
@@ -171,7 +171,7 @@ impl KeyWrite {
     /// `quorate_crdt::Operation::needs_read`.
     #[must_use]
     pub fn begins_with_read(&self, needs_read: fn(&Bytes, bool) -> bool) -> bool {
-        let keeps_expiry = |new: &NewValue| matches!(new.lifetime, Some(Lifetime::MsIfNew(_)));
+        let keeps_expiry = |new: &NewValue| matches!(new.lifetime, Some(ExpirySpec::MsIfNew(_)));
         let reads = |operation| needs_read(operation, self.context.is_some());
         self.condition.is_some()
             || match &self.action {

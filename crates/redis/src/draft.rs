@@ -1,4 +1,4 @@
-//! The working copy of a value, with dirty tracking. Commands run on a [`WorkingValue`] as in
+//! The working copy of a value, with dirty tracking. Commands run on a [`ValueBuffer`] as in
 //! Redis, and only its changes are stored.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -9,7 +9,7 @@ use crate::{Arguments, Budget, Decimal, Error, KeyCommand, RedisValue, Reply, Sc
 
 /// A value in memory, on which commands run one after the other.
 #[derive(Clone, Debug)]
-pub struct WorkingValue {
+pub struct ValueBuffer {
     pub(crate) value: Option<RedisValue>,
     /// When the value ends, in milliseconds since the Unix epoch.
     pub(crate) expires_ms: Option<u64>,
@@ -20,7 +20,7 @@ pub struct WorkingValue {
     pub(crate) changes: ChangeSet,
     /// Whether a value stays for now, although its new expiry time has passed.
     defers_expiry: bool,
-    /// Whether a collection may exceed its limits until [`WorkingValue::check_deferred_limits`].
+    /// Whether a collection may exceed its limits until [`ValueBuffer::check_deferred_limits`].
     defers_limits: bool,
     /// The items and the bytes of the value when it was loaded or replaced.
     initial_size: (usize, usize),
@@ -86,13 +86,13 @@ impl ChangeSet {
     }
 }
 
-impl WorkingValue {
+impl ValueBuffer {
     /// A draft that begins with this value, without limits. `expires_ms` is its expiry time and
     /// `now_ms` the time of day, both in milliseconds since the Unix epoch.
     #[must_use]
-    pub fn new(value: Option<RedisValue>, expires_ms: Option<u64>, now_ms: u64) -> WorkingValue {
+    pub fn new(value: Option<RedisValue>, expires_ms: Option<u64>, now_ms: u64) -> ValueBuffer {
         let (items, bytes) = value.as_ref().map_or((0, 0), |v| (v.items(), v.bytes()));
-        WorkingValue {
+        ValueBuffer {
             expires_ms: expires_ms.filter(|_| value.is_some()),
             bytes,
             value,
@@ -112,11 +112,11 @@ impl WorkingValue {
 
     /// The same draft with these limits.
     #[must_use]
-    pub fn with_limits(self, limits: ValueLimits) -> WorkingValue {
-        WorkingValue { limits, ..self }
+    pub fn with_limits(self, limits: ValueLimits) -> ValueBuffer {
+        ValueBuffer { limits, ..self }
     }
 
-    /// Lets collections exceed their limits until [`WorkingValue::check_deferred_limits`], so that
+    /// Lets collections exceed their limits until [`ValueBuffer::check_deferred_limits`], so that
     /// a script can push to a full list and then trim it. The size of the request bounds the
     /// excess.
     pub fn defer_limits(&mut self) {
@@ -226,7 +226,7 @@ impl WorkingValue {
     }
 
     /// Runs commands that a script has run a moment ago on the same value, with
-    /// [`WorkingValue::run_with_short_lived_reply`]. No time passes within a script. So if one of
+    /// [`ValueBuffer::run_with_short_lived_reply`]. No time passes within a script. So if one of
     /// their expiry times has passed since, the value ends only after the last command.
     ///
     /// # Errors
@@ -333,7 +333,7 @@ impl WorkingValue {
         }
     }
 
-    /// Like [`WorkingValue::check_growth`], with the lower limit of a list.
+    /// Like [`ValueBuffer::check_growth`], with the lower limit of a list.
     pub(crate) fn check_list_growth(&self, items: usize, bytes: usize) -> Result<(), Error> {
         if !self.defers_limits {
             check_limit("bytes", bytes, RedisValue::LIST_BYTES_MAX, self.bytes)?;

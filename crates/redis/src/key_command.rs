@@ -125,7 +125,7 @@ impl KeyCommand {
     }
 
     /// Sets whether the command belongs to a transaction. The replica then runs all commands for
-    /// its key with [`WorkingValue::run_all`](crate::WorkingValue::run_all), so a limit rejects the
+    /// its key with [`ValueBuffer::run_all`](crate::ValueBuffer::run_all), so a limit rejects the
     /// whole write.
     #[must_use]
     pub fn in_transaction(self, is_in_transaction: bool) -> KeyCommand {

@@ -6,7 +6,7 @@
 //!
 //! ```
 //! use bytes::Bytes;
-//! use quorate_redis::{Budget, Command, WorkingValue, Reply};
+//! use quorate_redis::{Budget, Command, ValueBuffer, Reply};
 //!
 //! let argv = ["INCRBY", "visits", "5"].map(Bytes::from);
 //! let command = Command::of(&argv)?;
@@ -14,7 +14,7 @@
 //! assert_eq!(key, "visits");
 //!
 //! // The key has no value yet.
-//! let mut draft = WorkingValue::new(None, None, 1_800_000_000_000);
+//! let mut draft = ValueBuffer::new(None, None, 1_800_000_000_000);
 //! assert_eq!(draft.run(&on_key, &mut Budget::new(1_000)), Reply::Int(5));
 //! assert_eq!(draft.changes().added, Some(5.into()));
 //! # Ok::<(), quorate_redis::Error>(())
@@ -43,7 +43,7 @@ mod wire;
 pub use arguments::{Arguments, number, shown};
 pub use budget::Budget;
 pub use commands::server::{DATABASES, REDIS_VERSION};
-pub use draft::{ChangeSet, FieldChange, ValueLimits, WorkingValue};
+pub use draft::{ChangeSet, FieldChange, ValueBuffer, ValueLimits};
 pub use encoding::DecodeError;
 pub use error::Error;
 pub use hash_tag::hash_tag_of;

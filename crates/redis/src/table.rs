@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 
 use crate::commands::{hashes, keys, lists, multi_key, server, sets, sorted_sets, strings};
-use crate::{Arguments, Budget, Error, KeyCommand, Reply, WorkingValue, rejected};
+use crate::{Arguments, Budget, Error, KeyCommand, Reply, ValueBuffer, rejected};
 
 /// The rows of all commands that clients can send.
 const ROWS: &[&[Command]] = &[
@@ -66,14 +66,14 @@ pub enum Effect {
 }
 
 /// Carries out a command on the value of its key. The arguments do not contain the key.
-pub(crate) type OnValue = fn(&mut WorkingValue, Arguments<'_>, &mut Budget) -> Result<Reply, Error>;
+pub(crate) type OnValue = fn(&mut ValueBuffer, Arguments<'_>, &mut Budget) -> Result<Reply, Error>;
 
 /// The reply of a command that needs its keys together, and its writes. Each write has the position
 /// of its key among the keys.
 pub type Outcome = (Reply, Vec<(usize, KeyCommand)>);
 
 /// Carries out a command on the values of its keys. The arguments contain the keys.
-type OnValues = fn(&[&WorkingValue], &[Bytes], &mut Budget) -> Result<Outcome, Error>;
+type OnValues = fn(&[&ValueBuffer], &[Bytes], &mut Budget) -> Result<Outcome, Error>;
 
 /// Which keys a command has, and what carries it out.
 #[derive(Clone, Copy, Debug)]
@@ -260,7 +260,7 @@ impl Command {
     /// If it is another command, or if there is not one draft for each key.
     pub fn run_together(
         &self,
-        drafts: &[&WorkingValue],
+        drafts: &[&ValueBuffer],
         arguments: &[Bytes],
         budget: &mut Budget,
     ) -> Outcome {

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use quorate_redis::{
     Budget, Command, Decimal, Error, ExecutionMode, FieldChange, KeyCommand, RedisValue, Reply,
-    ValueLimits, WorkingValue,
+    ValueBuffer, ValueLimits,
 };
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -24,15 +24,15 @@ fn split(line: &str) -> Vec<Bytes> {
     argv.map(Bytes::copy_from_slice).collect()
 }
 
-fn empty() -> WorkingValue {
-    WorkingValue::new(None, None, NOW_MS).with_limits(LIMITS)
+fn empty() -> ValueBuffer {
+    ValueBuffer::new(None, None, NOW_MS).with_limits(LIMITS)
 }
 
 fn budget() -> Budget {
     Budget::for_values(LIMITS.bytes_max)
 }
 
-fn run(draft: &mut WorkingValue, line: &str) -> Reply {
+fn run(draft: &mut ValueBuffer, line: &str) -> Reply {
     draft.run(&KeyCommand::parse(line).unwrap(), &mut budget())
 }
 
@@ -121,9 +121,9 @@ fn only_a_set_without_conditions_is_blind() {
 #[test]
 fn the_sum_of_increments_may_exceed_64_bits() {
     let (min, max) = (Bytes::from(i64::MIN.to_string()), i64::MAX);
-    let mut string = WorkingValue::new(Some(RedisValue::String(min.clone())), None, NOW_MS);
+    let mut string = ValueBuffer::new(Some(RedisValue::String(min.clone())), None, NOW_MS);
     let hash = RedisValue::Hash([("f".into(), min)].into());
-    let mut hash = WorkingValue::new(Some(hash), None, NOW_MS);
+    let mut hash = ValueBuffer::new(Some(hash), None, NOW_MS);
     for _ in 0..2 {
         run(&mut string, &format!("INCRBY {max}"));
         run(&mut hash, &format!("HINCRBY f {max}"));
@@ -165,7 +165,7 @@ fn a_restored_value_has_a_limit() {
 
 #[test]
 fn a_list_has_at_most_one_mebibyte() {
-    let mut draft = WorkingValue::new(None, None, NOW_MS);
+    let mut draft = ValueBuffer::new(None, None, NOW_MS);
     let push = format!("RPUSH {}", "x".repeat(1 << 19));
     run(&mut draft, &push);
     assert_eq!(run(&mut draft, &push), Reply::Int(2));
@@ -267,9 +267,9 @@ proptest! {
             let (_, command) = row.on_keys(&argv[1..]).next().unwrap();
             let (before, mut left) = (draft.clone(), budget());
             let reply = draft.run(&command, &mut left);
-            let state = |d: &WorkingValue|
+            let state = |d: &ValueBuffer|
                 (d.value().cloned(), d.expires_ms(), d.changes().clone());
-            let bytes = |d: &WorkingValue| d.value().map_or(0, RedisValue::bytes);
+            let bytes = |d: &ValueBuffer| d.value().map_or(0, RedisValue::bytes);
             // The budget has covered all of the reply but its frame.
             prop_assert!(reply.size() <= budget().bytes() - left.bytes() + 400, "{}", row.name);
             prop_assert!(bytes(&draft) <= LIMITS.bytes_max, "{}", row.name);
@@ -290,7 +290,7 @@ proptest! {
                     Some(RedisValue::List(elements)) => elements.clear(),
                     _ => {}
                 }
-                let mut part = WorkingValue::new(part, before.expires_ms(), NOW_MS);
+                let mut part = ValueBuffer::new(part, before.expires_ms(), NOW_MS);
                 prop_assert!(part.run(&command, &mut budget()) == reply, "{}", row.name);
             }
         }

@@ -1,6 +1,6 @@
 //! A staged change of a keyspace, like `ALTER KEYSPACE` in Cassandra.
 
-use quorate_ring::{Alteration, Keyspace, Layout};
+use quorate_ring::{Keyspace, Layout, ReplicationChange};
 use serde::{Deserialize, Serialize};
 
 /// The name under which an alteration is staged begins with this. The name of the set follows. No
@@ -9,7 +9,7 @@ pub const STAGED_KEYSPACE_PREFIX: &str = "keyspace ";
 
 /// A staged change of a keyspace. What is not given stays as it is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct StagedAlteration {
+pub struct StagedKeyspaceChange {
     /// The set.
     pub set: Keyspace,
     /// The new replication factor per region.
@@ -22,9 +22,9 @@ pub struct StagedAlteration {
     pub home: Option<String>,
 }
 
-impl StagedAlteration {
+impl StagedKeyspaceChange {
     /// Takes from an earlier alteration of the same set what this one does not give.
-    pub(crate) fn combine_with(mut self, before: &StagedAlteration) -> StagedAlteration {
+    pub(crate) fn combine_with(mut self, before: &StagedKeyspaceChange) -> StagedKeyspaceChange {
         if self.regions.is_none() && !self.all_regions {
             (self.regions, self.all_regions) = (before.regions.clone(), before.all_regions);
         }
@@ -34,7 +34,7 @@ impl StagedAlteration {
     }
 
     /// Takes from a layout what this alteration does not give.
-    pub(crate) fn complete(&self, layout: &Layout) -> Alteration {
+    pub(crate) fn complete(&self, layout: &Layout) -> ReplicationChange {
         let mut to = layout.replication(&self.set);
         to.n = self.n.unwrap_or(to.n);
         if self.regions.is_some() || self.all_regions {
@@ -42,7 +42,7 @@ impl StagedAlteration {
         }
         to.home.clone_from(&self.home);
         let set = self.set.clone();
-        Alteration { keyspace: set, to }
+        ReplicationChange { keyspace: set, to }
     }
 
     pub(crate) fn describe(&self) -> String {
@@ -66,8 +66,8 @@ mod tests {
     use crate::fixtures::{alteration, default_set, first};
     use crate::{StagedChange, apply_staged};
 
-    fn alter(edit: impl FnOnce(&mut StagedAlteration)) -> StagedChange {
-        let mut staged = StagedAlteration {
+    fn alter(edit: impl FnOnce(&mut StagedKeyspaceChange)) -> StagedChange {
+        let mut staged = StagedKeyspaceChange {
             set: default_set(),
             n: None,
             regions: None,

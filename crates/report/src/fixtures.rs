@@ -1,11 +1,11 @@
 //! Layouts and statuses for the tests of this crate.
 
 use quorate_protocol::{
-    BootstrapThrottle, ClusterStatus, KnownLayouts, LayoutHistoryEntry, LiveLayouts, NamedKeyspace,
-    NodeStatus,
+    BootstrapThrottle, ClusterStatus, LayoutHistoryEntry, LiveLayouts, NamedKeyspace,
+    NodeLayoutStatus, NodeStatus,
 };
 use quorate_ring::{
-    Alteration, ClusterId, Keyspace, Layout, LayoutSpec, NodeId, NodeSpec, Replication,
+    ClusterId, Keyspace, Layout, LayoutSpec, NodeId, NodeSpec, Replication, ReplicationChange,
 };
 
 use crate::warning::{Warning, WarningCode};
@@ -35,8 +35,8 @@ pub(crate) fn default_set() -> Keyspace {
 }
 
 /// Gives the set `default` `n` copies in one region.
-pub(crate) fn alteration(n: u8, region: &str) -> Alteration {
-    Alteration {
+pub(crate) fn alteration(n: u8, region: &str) -> ReplicationChange {
+    ReplicationChange {
         keyspace: default_set(),
         to: Replication {
             n,
@@ -47,16 +47,16 @@ pub(crate) fn alteration(n: u8, region: &str) -> Alteration {
 }
 
 /// The state of a node that has used these layouts, with only the last one live.
-pub(crate) fn known(history: &[&Layout]) -> KnownLayouts {
+pub(crate) fn known(history: &[&Layout]) -> NodeLayoutStatus {
     let past = |layout: &&Layout| LayoutHistoryEntry {
         version: layout.version(),
         since_s: 0,
         nodes: layout.nodes().to_vec(),
         dead: [].into(),
         feature_level: layout.feature_level(),
-        altered_sets: layout.altered_sets().clone(),
+        altered_keyspaces: layout.altered_keyspaces().clone(),
     };
-    KnownLayouts {
+    NodeLayoutStatus {
         node: "node-1".to_owned(),
         live: LiveLayouts {
             current: history[history.len() - 1].clone(),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ClusterStatus, KeyspacePurgeStage, KnownLayouts, LayoutHistoryEntry};
+use quorate_protocol::{ClusterStatus, KeyspacePurgeStage, LayoutHistoryEntry, NodeLayoutStatus};
 use quorate_ring::{Keyspace, KeyspaceId, Layout, NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
 
@@ -78,14 +78,14 @@ impl KeyspacePurgeState {
 
 impl KeyspacePurge {
     /// Each region with nodes that has left a keyspace. Empty during a layout change.
-    pub(crate) fn all(known: &KnownLayouts, status: &ClusterStatus) -> Vec<KeyspacePurge> {
+    pub(crate) fn all(known: &NodeLayoutStatus, status: &ClusterStatus) -> Vec<KeyspacePurge> {
         if !known.live.changes.is_empty() {
             return Vec::new();
         }
         let (layout, mut keyspace_purges) = (&known.live.current, Vec::new());
         for named in &known.keyspaces {
             let id = named.keyspace.id();
-            let Some(present) = layout.altered_sets().get(&id) else {
+            let Some(present) = layout.altered_keyspaces().get(&id) else {
                 continue;
             };
             for region in layout.regions().filter(|region| !present.covers(region)) {
@@ -142,7 +142,7 @@ impl KeyspacePurge {
 fn may_have_had_replicas(set: &Keyspace, region: &str, history: &[LayoutHistoryEntry]) -> bool {
     let id = set.id();
     let had_copies = |past: &LayoutHistoryEntry| {
-        let row = past.altered_sets.get(&id);
+        let row = past.altered_keyspaces.get(&id);
         let regions = row.map_or(&set.regions, |row| &row.regions).as_ref();
         regions.is_none_or(|names| names.iter().any(|name| name == region))
             && past.nodes.iter().any(|node| node.region == region)

@@ -24,7 +24,7 @@ mod staged;
 mod stalls;
 mod warning;
 
-pub use alteration::{STAGED_KEYSPACE_PREFIX, StagedAlteration};
+pub use alteration::{STAGED_KEYSPACE_PREFIX, StagedKeyspaceChange};
 pub use availability::{Availability, Outage};
 pub use health::availability::down_nodes_hint;
 pub use keyspace_purge::{KeyspacePurge, KeyspacePurgeState};
@@ -34,5 +34,5 @@ pub use nodes::{NodeOverview, NodeState, ReportedStatus};
 pub use overview::Overview;
 pub use progress::{LayoutProgress, LayoutRole, LayoutStage, NodeProgress};
 pub use regions::{RegionOverview, RegionState};
-pub use staged::{LayoutPlan, PlannedNode, STAGED_PREFIX, StagedChange, apply_staged};
+pub use staged::{LayoutPlan, NodePlan, STAGED_PREFIX, StagedChange, apply_staged};
 pub use warning::{Severity, Warning, WarningCode};

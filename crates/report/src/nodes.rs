@@ -1,7 +1,7 @@
 //! The state of each node, as the overview of a cluster shows it.
 
 use quorate_protocol::{
-    BackupStatus, CertificateValidity, LargestPartition, MaintenanceStatus, NodeStatus,
+    BackupStatus, CertificateValidity, LargestPartitionStats, MaintenanceStatus, NodeStatus,
     NonExpiringKeyStats, PendingHints, TrafficStats,
 };
 use quorate_ring::NodeId;
@@ -114,7 +114,7 @@ pub struct ReportedStatus {
     pub backup: Option<BackupStatus>,
     /// Largest partition. Absent until the first scrub after startup.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub largest_partition: Option<LargestPartition>,
+    pub largest_partition: Option<LargestPartitionStats>,
     /// The Redis bucket that gained the most keys without a TTL since startup, if any.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub keys_without_ttl: Option<NonExpiringKeyStats>,

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ClusterStatus, KnownLayouts, NodeStatus, NonMember, RegionLink};
+use quorate_protocol::{ClusterStatus, NodeLayoutStatus, NodeStatus, NonMember, RegionLink};
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
@@ -132,7 +132,7 @@ impl Overview {
 
     /// Computes the availability, and puts a warning for each outage before all others. Call this
     /// if [`Overview::availability`] is `None`. `status` is the one that the overview was made of.
-    pub fn check_availability(&mut self, status: &ClusterStatus, known: &KnownLayouts) {
+    pub fn check_availability(&mut self, status: &ClusterStatus, known: &NodeLayoutStatus) {
         let cut_off = self
             .nodes
             .iter()

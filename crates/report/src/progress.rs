@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_protocol::{ClusterStatus, KnownLayouts, LayoutChange};
+use quorate_protocol::{ClusterStatus, LayoutChange, NodeLayoutStatus};
 use quorate_ring::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -122,7 +122,7 @@ pub struct NodeProgress {
 impl LayoutProgress {
     /// Combines what one node knows about layouts with the status of all nodes.
     #[must_use]
-    pub fn new(known: &KnownLayouts, status: &ClusterStatus) -> LayoutProgress {
+    pub fn new(known: &NodeLayoutStatus, status: &ClusterStatus) -> LayoutProgress {
         let live = &known.live;
         let (next, newest) = (live.change(), live.newest());
         let mut ids: Vec<NodeId> = newest.nodes().iter().map(|n| n.id).collect();
@@ -300,7 +300,7 @@ fn first_few(mut items: Vec<String>) -> Option<String> {
 }
 
 /// Seconds since the queried node received the latest layout, by its own clock.
-fn since_latest(known: &KnownLayouts, status: &ClusterStatus) -> Option<u64> {
+fn since_latest(known: &NodeLayoutStatus, status: &ClusterStatus) -> Option<u64> {
     let since = known
         .history
         .last()

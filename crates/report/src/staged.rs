@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ApplyLayoutRequest, BootstrapRates, ClusterStatus, KnownLayouts};
+use quorate_protocol::{ApplyLayoutRequest, BootstrapRates, ClusterStatus, NodeLayoutStatus};
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
-use crate::alteration::StagedAlteration;
+use crate::alteration::StagedKeyspaceChange;
 use crate::moves::{Copies, KeyspaceDiff, partitions_of};
 
 /// The keys of staged changes in the [cluster's own bucket](quorate_protocol::CLUSTER_BUCKET) begin
@@ -41,7 +41,7 @@ pub enum StagedChange {
         machine: Option<String>,
     },
     /// The keyspace's replication settings change.
-    Alter(StagedAlteration),
+    Alter(StagedKeyspaceChange),
 }
 
 impl StagedChange {
@@ -197,7 +197,7 @@ pub struct LayoutPlan {
     /// is staged.
     pub changes: BTreeMap<String, String>,
     /// The effect on each node of the current and the next layout.
-    pub nodes: Vec<PlannedNode>,
+    pub nodes: Vec<NodePlan>,
     /// Number of partition replicas to move.
     pub partitions_moved: u32,
     /// Estimated bytes to move.
@@ -209,7 +209,7 @@ pub struct LayoutPlan {
 /// The effect of a layout change on one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct PlannedNode {
+pub struct NodePlan {
     /// Node name.
     pub name: String,
     /// Machine name.
@@ -236,7 +236,7 @@ impl LayoutPlan {
     /// Compares the latest layout with the next one, which results from the staged changes.
     #[must_use]
     pub fn new(
-        known: &KnownLayouts,
+        known: &NodeLayoutStatus,
         next: &Layout,
         staged: &BTreeMap<String, StagedChange>,
         status: &ClusterStatus,
@@ -277,7 +277,7 @@ impl LayoutPlan {
                 let between = u64::div_ceil(bytes_between, rates.between_regions.max(1));
                 seconds = u64::max(seconds, within + between);
             }
-            nodes.push(PlannedNode {
+            nodes.push(NodePlan {
                 name: spec.name.clone(),
                 machine: spec.machine_name().to_owned(),
                 region: spec.region.clone(),

@@ -1,7 +1,7 @@
 //! Finds out from the status of the nodes why a layout change stalls.
 
 use quorate_protocol::{
-    ClusterStatus, KnownLayouts, LayoutChange, NodeStatus, last_region_text, reserve_floor,
+    ClusterStatus, LayoutChange, NodeLayoutStatus, NodeStatus, last_region_text, reserve_floor,
 };
 use quorate_ring::{Keyspace, Layout, NodeId, Partition};
 
@@ -10,7 +10,7 @@ use crate::warning::{Warning, WarningCode};
 /// Why a node blocks the layout change. `None` if it has no known fault.
 pub(crate) fn stall_of(
     id: NodeId,
-    known: &KnownLayouts,
+    known: &NodeLayoutStatus,
     status: &ClusterStatus,
 ) -> Option<Warning> {
     let live = &known.live;
@@ -61,7 +61,7 @@ pub(crate) fn stall_of(
     not_ready(told).or_else(|| stall_of_ready(told, known))
 }
 
-fn stall_of_ready(told: &NodeStatus, known: &KnownLayouts) -> Option<Warning> {
+fn stall_of_ready(told: &NodeStatus, known: &NodeLayoutStatus) -> Option<Warning> {
     let work = &told.maintenance;
     let is_fenced = told.layout_version >= known.live.newest().version();
     let mut unhealthy = told.unhealthy.iter();
@@ -104,7 +104,7 @@ fn stall(code: WarningCode, node: &str, condition: &str) -> Warning {
 }
 
 /// Whether a node rejects data that the change may still have to give it.
-fn is_out_of_space(told: &NodeStatus, known: &KnownLayouts) -> bool {
+fn is_out_of_space(told: &NodeStatus, known: &NodeLayoutStatus) -> bool {
     let (id, work, live) = (NodeId(told.id), &told.maintenance, &known.live);
     let (free, reserve) = (told.disk_free_bytes, told.disk_reserve_bytes);
     if free >= reserve || live.newest().node(id).is_none() {

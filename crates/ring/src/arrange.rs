@@ -23,7 +23,7 @@
 //! node nor the number of moves. The search ends at a local optimum, or when its budget of trials
 //! is spent.
 
-use crate::shares::{Member, ZoneBounds};
+use crate::balance::{Member, ZoneBounds};
 
 /// A replica's place in a partition's list.
 #[derive(Clone, Copy, Debug)]

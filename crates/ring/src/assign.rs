@@ -14,8 +14,8 @@
 //! them.
 
 use crate::arrange::{self, Replica};
+use crate::balance::{Member, ReplicaQuotas, ZoneBounds};
 use crate::flow::Network;
-use crate::shares::{Member, ReplicaQuotas, ZoneBounds};
 
 /// One region whose replicas are to be assigned.
 pub(crate) struct Region {

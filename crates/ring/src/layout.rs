@@ -5,7 +5,7 @@ use crate::error::LayoutError;
 use crate::ids::{ClusterId, NodeId, Partition};
 use crate::machines::{self, Machines};
 use crate::raw_layout::RawLayout;
-use crate::replication::{Alteration, ReplicationTable};
+use crate::replication::{ReplicationChange, ReplicationTable};
 use crate::ring::Ring;
 use crate::spec::{self, LayoutSpec, NodeSpec};
 use serde::{Deserialize, Serialize};
@@ -108,7 +108,7 @@ impl Layout {
     pub fn next_altered(
         &self,
         nodes: Vec<NodeSpec>,
-        alterations: &[Alteration],
+        alterations: &[ReplicationChange],
     ) -> Result<Layout, LayoutError> {
         let version = self.next_version()?;
         let nodes = spec::sorted_nodes(nodes)?;
@@ -393,7 +393,7 @@ impl TryFrom<RawLayout> for Layout {
         }
         let table = ReplicationTable {
             regions: form.regions_by_age,
-            rows: form.altered_sets,
+            rows: form.altered_keyspaces,
         };
         let layout = Layout {
             digest: [0; 32],
@@ -499,7 +499,7 @@ impl From<Layout> for RawLayout {
             nodes: layout.nodes.to_vec(),
             replica_lists,
             regions_by_age: layout.table.regions.clone(),
-            altered_sets: layout.table.rows.clone(),
+            altered_keyspaces: layout.table.rows.clone(),
         }
     }
 }

@@ -49,7 +49,7 @@
 //! Three modules each response one question, for one region at a time. To them, a machine is one
 //! node:
 //!
-//! 1. `shares`: how many replicas does each node get? The zone rule comes first. Within it, the
+//! 1. `balance`: how many replicas does each node get? The zone rule comes first. Within it, the
 //!    highest number of replicas per weight is made as small as possible, then the next highest,
 //!    and so on.
 //! 2. `assign`: which partitions does each node hold? A minimum-cost flow keeps as many replicas
@@ -64,6 +64,7 @@
 
 mod arrange;
 mod assign;
+mod balance;
 mod diff;
 mod error;
 mod flow;
@@ -76,7 +77,6 @@ mod preference;
 mod raw_layout;
 mod replication;
 mod ring;
-mod shares;
 mod spec;
 
 pub use diff::{Diff, PartitionMove, diff};
@@ -87,9 +87,9 @@ pub use keyspace::{
     is_user_keyspace_name,
 };
 pub use layout::{Layout, NodeLoad, key_hash};
-pub use losses::PartitionLosses;
+pub use losses::PartitionLossCounts;
 pub use preference::PreferenceList;
-pub use replication::{ALTERED_KEYSPACES_MAX, Alteration, Replication};
+pub use replication::{ALTERED_KEYSPACES_MAX, Replication, ReplicationChange};
 pub use spec::{
     DEFAULT_PARTITIONS, DEFAULT_REPLICAS, LayoutSpec, MAX_NODES, MAX_PARTITIONS, NodeSpec,
 };

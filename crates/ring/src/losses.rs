@@ -11,7 +11,7 @@ use crate::{Keyspace, Layout, NodeId, Partition};
 /// region if there are several regions. As long as no such majority is lost completely, every
 /// acknowledged write is still on a remaining replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct PartitionLosses {
+pub struct PartitionLossCounts {
     /// Partitions that have no replica left. Their data is lost.
     pub gone: u32,
     /// Other partitions that may have lost a complete majority. Some of their acknowledged writes
@@ -19,15 +19,15 @@ pub struct PartitionLosses {
     pub uncertain: u32,
 }
 
-impl PartitionLosses {
+impl PartitionLossCounts {
     /// Whether every acknowledged write is still on some replica.
     #[must_use]
     pub fn is_none(self) -> bool {
-        self == PartitionLosses::default()
+        self == PartitionLossCounts::default()
     }
 }
 
-impl fmt::Display for PartitionLosses {
+impl fmt::Display for PartitionLossCounts {
     /// In words: `all replicas are lost for 2 partitions, and a majority for 5 more`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.gone, self.uncertain) {
@@ -45,8 +45,8 @@ impl fmt::Display for PartitionLosses {
 impl Layout {
     /// Computes what is lost with these nodes, for buckets with this keyspace.
     #[must_use]
-    pub fn losses(&self, set: &Keyspace, dead: &BTreeSet<NodeId>) -> PartitionLosses {
-        let mut losses = PartitionLosses::default();
+    pub fn losses(&self, set: &Keyspace, dead: &BTreeSet<NodeId>) -> PartitionLossCounts {
+        let mut losses = PartitionLossCounts::default();
         for partition in (0..self.partitions()).map(Partition) {
             let primaries = self.preference(partition, set).primaries;
             let lost = primaries.iter().filter(|n| dead.contains(n)).count();

@@ -9,8 +9,8 @@
 //! also move between these nodes, and a nearly full disk has no room for that.
 
 use crate::assign::Region;
+use crate::balance::Member;
 use crate::ids::NodeId;
-use crate::shares::Member;
 use crate::spec::NodeSpec;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -77,7 +77,7 @@ pub(crate) fn assign(
         let on_machine = |id: &NodeId| machine.iter().position(|&node| spec(node).id == *id);
         previous.get(partition)?.iter().find_map(on_machine)
     };
-    let tally = |machine: &[u16]| PositionCounts {
+    let tally = |machine: &[u16]| ReplicaRankCounts {
         weights: machine.iter().map(|&n| spec(n).weight.into()).collect(),
         counts: vec![vec![0; copies]; machine.len()],
     };
@@ -130,12 +130,12 @@ pub(crate) fn assign(
 }
 
 /// The number of replicas that each node of a machine has at each place of the lists.
-struct PositionCounts {
+struct ReplicaRankCounts {
     weights: Vec<u64>,
     counts: Vec<Vec<u64>>,
 }
 
-impl PositionCounts {
+impl ReplicaRankCounts {
     /// The replicas per weight of a node after it got `more`: at this place, and in total. They are
     /// fixed-point numbers.
     fn load(&self, node: usize, place: usize, more: u64) -> [u64; 2] {
@@ -162,7 +162,7 @@ fn spread_losses(
     region: &Region,
     lists: &mut [Vec<usize>],
     machine: usize,
-    mut tally: PositionCounts,
+    mut tally: ReplicaRankCounts,
     holder: impl Fn(usize) -> Option<usize>,
 ) {
     let had = |partition: usize, member| region.previous[partition].contains(&Some(member));

@@ -22,5 +22,5 @@ pub(crate) struct RawLayout {
     pub(crate) regions_by_age: Vec<String>,
     /// The replication of each keyspace that was altered.
     #[serde(default)]
-    pub(crate) altered_sets: BTreeMap<KeyspaceId, Replication>,
+    pub(crate) altered_keyspaces: BTreeMap<KeyspaceId, Replication>,
 }

@@ -24,8 +24,8 @@ pub struct Replication {
     /// The regions. `None` means every region of the layout.
     pub regions: Option<Vec<String>>,
     /// The *home region*. Its primaries come first in each preference list, so it has the write
-    /// owners. In an [`Alteration`], `None` keeps the home region if the set stays there. In a
-    /// layout, `None` means that no region of the set has nodes.
+    /// owners. In an [`ReplicationChange`], `None` keeps the home region if the set stays there. In
+    /// a layout, `None` means that no region of the set has nodes.
     pub home: Option<String>,
 }
 
@@ -40,7 +40,7 @@ impl Replication {
 
 /// A change of the replication of one keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Alteration {
+pub struct ReplicationChange {
     /// The set.
     pub keyspace: Keyspace,
     /// Its replication in the next layout.
@@ -123,7 +123,7 @@ impl Layout {
 
     /// The keyspaces that this or an earlier layout has altered, each with its replication.
     #[must_use]
-    pub fn altered_sets(&self) -> &BTreeMap<KeyspaceId, Replication> {
+    pub fn altered_keyspaces(&self) -> &BTreeMap<KeyspaceId, Replication> {
         &self.table().rows
     }
 
@@ -138,10 +138,10 @@ impl Layout {
     pub(crate) fn next_table(
         &self,
         nodes: &[NodeSpec],
-        alterations: &[Alteration],
+        alterations: &[ReplicationChange],
     ) -> Result<ReplicationTable, LayoutError> {
         let mut table = self.table().clone();
-        for Alteration { keyspace: set, to } in alterations {
+        for ReplicationChange { keyspace: set, to } in alterations {
             let before = self.replication(set);
             let row = Replication {
                 n: to.n,

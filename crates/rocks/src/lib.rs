@@ -32,7 +32,7 @@ mod options;
 mod overlay;
 mod physical_purge;
 mod range_tombstones;
-mod read_times;
+mod read_latency;
 mod readers;
 mod reads;
 mod space;
@@ -47,7 +47,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use quorate_storage::{
     Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableWatermark, Family,
-    FeatureLevel, Op, OpKind, PrefetchShortcut, PrefetchTarget, PrefetchTicket, Priority, Row,
+    FeatureLevel, Op, OpKind, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row,
     RowRange, Stats, Storage, StorageError, Visitor,
 };
 use rocksdb::{
@@ -61,9 +61,9 @@ use live_files::LiveFiles;
 use overlay::Overlay;
 use physical_purge::{PhysicalPurge, PurgeWatermark};
 use range_tombstones::RangeTombstones;
-use read_times::{ReadLatencyTracker, ReadTimer};
+use read_latency::{ReadLatencyTracker, ReadTimer};
 use readers::ReaderPool;
-use reads::ReadMemory;
+use reads::ReadMemoryTracker;
 use space::SpaceReclaimer;
 
 pub use counters::{Counters, Distribution};
@@ -120,7 +120,7 @@ pub struct Rocks {
     committer: Committer,
     purge_watermark: Arc<PurgeWatermark>,
     counters: Arc<Counters>,
-    reads: ReadMemory,
+    reads: ReadMemoryTracker,
     times: Arc<ReadLatencyTracker>,
     /// `None` until prefetch is enabled.
     readers: Option<ReaderPool>,
@@ -249,7 +249,7 @@ impl Rocks {
             committer,
             purge_watermark,
             counters,
-            reads: ReadMemory::default(),
+            reads: ReadMemoryTracker::default(),
             times,
             readers: None,
             db,
@@ -525,7 +525,7 @@ impl Storage for Rocks {
             PrefetchTarget::Row(row) => !is_cached(row),
             // Ranges are not probed, because that would cost as much as reading them.
             PrefetchTarget::Range(_) => true,
-            PrefetchTarget::Either(PrefetchShortcut { row, suffices }, others) => {
+            PrefetchTarget::Either(PrefetchSkipRule { row, suffices }, others) => {
                 let value = || self.get(row.0, &row.1).ok().flatten();
                 let is_enough = || value().as_deref().is_some_and(suffices);
                 !(is_cached(row) && (is_enough() || others.iter().all(is_cached)))

@@ -13,11 +13,11 @@ use std::thread::{Builder, JoinHandle};
 use std::time::Instant;
 
 use quorate_storage::{
-    Family, PrefetchShortcut, PrefetchTarget, PrefetchTicket, Priority, Row, TicketHandle,
+    Family, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row, TicketHandle,
 };
 use rocksdb::{DB, ReadOptions, ReadTier};
 
-use crate::read_times::{HANG, ReadLatencyTracker};
+use crate::read_latency::{HANG, ReadLatencyTracker};
 use crate::{Counters, column, lookup, seek};
 
 /// The most readers of one database. With 1 ms for a read, they do as many reads as a node can use.
@@ -254,7 +254,7 @@ impl Shared {
                 let found = lookup(&self.db, &self.times, family, &key);
                 return found.ok().flatten().map_or(0, |value| value.len());
             }
-            PrefetchTarget::Either(PrefetchShortcut { row, suffices }, others) => {
+            PrefetchTarget::Either(PrefetchSkipRule { row, suffices }, others) => {
                 let found = lookup(&self.db, &self.times, row.0, &row.1).ok().flatten();
                 if !found.as_deref().is_some_and(suffices) {
                     more.extend(others);

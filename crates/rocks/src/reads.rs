@@ -14,15 +14,15 @@ const COUNTED_BYTES_MIN: usize = 4 << 10;
 
 /// The number of bytes in use. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ReadMemory(Arc<AtomicUsize>);
+pub(crate) struct ReadMemoryTracker(Arc<AtomicUsize>);
 
 /// An entry, which counts until it is dropped.
 struct TrackedEntry {
     entry: Bytes,
-    memory: ReadMemory,
+    memory: ReadMemoryTracker,
 }
 
-impl ReadMemory {
+impl ReadMemoryTracker {
     pub(crate) fn bytes(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn an_entry_counts_until_its_last_slice_is_dropped() {
-        let memory = ReadMemory::default();
+        let memory = ReadMemoryTracker::default();
         let small = memory.count(vec![1; COUNTED_BYTES_MIN - 1].into());
         assert_eq!((small.len(), memory.bytes()), (COUNTED_BYTES_MIN - 1, 0));
         let large = memory.count(vec![2; 10_000].into());

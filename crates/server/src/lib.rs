@@ -2,7 +2,7 @@
 //! files around the sans-I/O core.
 //!
 //! [`init()`] creates a cluster's files. [`NodeConfig`] reads the configuration of one node.
-//! [`RunningNode`] runs the node, and [`RunningNodes`] runs several in one process, to use all
+//! [`RunningNode`] runs the node, and [`NodeGroup`] runs several in one process, to use all
 //! cores of a machine. [`DevCluster`] does all of this for a whole cluster in one process.
 //!
 //! One thread runs a node: the core (`quorate-node`), the QUIC endpoint and the HTTP listener.
@@ -49,7 +49,7 @@ pub use host::addresses::{host_of, is_loopback};
 pub use host::start_marker::{StartMarker, StartOutcome};
 pub use quorate_transport::check_reachable;
 pub use run::node::{NodeFailure, RunningNode};
-pub use run::nodes::{NodeStartError, RunningNodes};
+pub use run::nodes::{NodeGroup, NodeStartError};
 pub use run::revocations::saved_revocations;
 pub use run::standalone_gateway::StandaloneGateway;
 pub use run::start_error::StartError;

@@ -69,7 +69,7 @@ pub use batch::{Batch, Op, OpKind, remove_range};
 pub use error::StorageError;
 pub use feature_level::FeatureLevel;
 pub use prefetch::{
-    Guide, PrefetchRange, PrefetchShortcut, PrefetchTarget, PrefetchTicket, Priority, Row,
+    Guide, PrefetchRange, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row,
     TicketHandle,
 };
 

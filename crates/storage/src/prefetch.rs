@@ -27,12 +27,12 @@ pub enum PrefetchTarget {
     /// The first rows of a range.
     Range(PrefetchRange),
     /// One row, and further rows unless its value is enough.
-    Either(PrefetchShortcut, Vec<Row>),
+    Either(PrefetchSkipRule, Vec<Row>),
 }
 
 /// A row whose value may make other rows needless.
 #[derive(Debug)]
-pub struct PrefetchShortcut {
+pub struct PrefetchSkipRule {
     /// The row, which need not exist.
     pub row: Row,
     /// Whether a value of the row is enough.

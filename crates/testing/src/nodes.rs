@@ -9,7 +9,7 @@ use quorate_causal::ContextKey;
 use quorate_node::{
     BucketDefaults, Caller, Config, FEATURE_LEVELS, HostStats, Input, Limits, Node, Output, Time,
 };
-use quorate_notify::{BACKLOG_BYTES_DEFAULT, Backlogs};
+use quorate_notify::{BACKLOG_BYTES_DEFAULT, BacklogTable};
 use quorate_protocol::{Header, Request, Response};
 use quorate_ring::{Layout, NodeId};
 use quorate_storage::CommitEvent;
@@ -36,7 +36,7 @@ struct NodeSlot {
     disk: MemoryDisk,
     /// `None` while the node is stopped.
     node: Option<Node>,
-    backlogs: Backlogs<Caller>,
+    backlogs: BacklogTable<Caller>,
 }
 
 impl NodeSlot {
@@ -85,7 +85,7 @@ impl ClusterDriver {
     pub(crate) fn new(layout: &Layout) -> Self {
         let slot = |id: NodeId| {
             let disk = MemoryDisk::new();
-            let backlogs = Backlogs::new(0, 0);
+            let backlogs = BacklogTable::new(0, 0);
             (
                 id,
                 NodeSlot {
@@ -236,7 +236,7 @@ impl ClusterDriver {
             seed,
         );
         slot.node = Some(node.expect("the layout and the disk are valid"));
-        slot.backlogs = Backlogs::new(rand::random(), BACKLOG_BYTES_DEFAULT);
+        slot.backlogs = BacklogTable::new(rand::random(), BACKLOG_BYTES_DEFAULT);
         self.send_host_stats(id);
         if !self.isolated.contains(&id) {
             self.connect(id);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_client::{Client, Error, Kind, Watch, WatchEvent};
 use quorate_protocol::ApplyLayoutRequest;
-use quorate_ring::{Alteration, Replication};
+use quorate_ring::{Replication, ReplicationChange};
 use quorate_testing::Cluster;
 
 /// Less than the timer of a watcher, so that only a notification can be in time.
@@ -85,7 +85,7 @@ async fn alter(client: &Client, name: &str, regions: &[&str]) {
         accept_loss: false,
         override_buckets: false,
         feature_level: None,
-        alterations: vec![Alteration { keyspace: set, to }],
+        alterations: vec![ReplicationChange { keyspace: set, to }],
     };
     let version = client.apply_layout(apply).await.unwrap();
     let ended = async {

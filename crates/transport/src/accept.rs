@@ -17,7 +17,7 @@ use crate::handshakes::{Admission, HandshakeLimiter, KnownPeers};
 use crate::identity::PeerName;
 use crate::log_throttle::{LogThrottle, Topic};
 use crate::revocation::RevocationChecker;
-use crate::tuning::Tuning;
+use crate::tuning::TransportSettings;
 
 /// Maximum number of established connections that wait for [`Acceptor::accept`]. When this many
 /// wait, further ones keep their place among the handshakes. When those places are taken too, new
@@ -63,7 +63,7 @@ pub(crate) async fn run(
     log_throttle: Arc<LogThrottle>,
     nodes: Arc<KnownPeers>,
     revocation: RevocationChecker,
-    tuning: Tuning,
+    tuning: TransportSettings,
 ) {
     let in_progress = HandshakeLimiter::new(tuning.max_handshakes);
     let mut handshakes = JoinSet::new();
@@ -170,7 +170,7 @@ impl From<WriteError> for HandshakeError {
 async fn handshake(
     incoming: Incoming,
     revocation: &RevocationChecker,
-    tuning: &Tuning,
+    tuning: &TransportSettings,
 ) -> Result<HandshakeOutput, HandshakeError> {
     let deadline = tokio::time::Instant::now() + tuning.handshake_timeout;
     let connecting = incoming
@@ -207,7 +207,7 @@ async fn handshake(
 async fn greet(
     quic: &quinn::Connection,
     revocation: &RevocationChecker,
-    tuning: &Tuning,
+    tuning: &TransportSettings,
 ) -> Result<(quinn::SendStream, quinn::RecvStream, PeerName, u32), HandshakeError> {
     let rejected = |reason: &dyn std::fmt::Display| HandshakeError::Rejected(reason.to_string());
     let certificates = quic.peer_identity().and_then(|identity| {

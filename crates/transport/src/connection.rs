@@ -15,10 +15,10 @@ use crate::background::Priority;
 use crate::budget::Budget;
 use crate::frame::{Decoder, FramingError, INLINE_MAX};
 use crate::identity::{Identity, PeerName};
-use crate::inbox::{self, StreamFrames};
+use crate::inbox::{self, FrameBatch};
 use crate::log_throttle::{LogThrottle, Topic};
 use crate::outbox::{self, Outbox, SendError};
-use crate::tuning::{Tuning, window};
+use crate::tuning::{TransportSettings, window};
 
 /// The codes that tell the peer why this side closed the connection.
 pub(crate) mod code {
@@ -49,7 +49,8 @@ pub enum CloseReason {
         /// The reason that the peer gave.
         reason: String,
     },
-    /// The peer was silent for [`Tuning::max_idle`]: it died or hangs, or the network is down.
+    /// The peer was silent for [`TransportSettings::max_idle`]: it died or hangs, or the network is
+    /// down.
     Silent,
     /// The peer broke the framing rules, and this side closed the connection.
     Violation(FramingError),
@@ -109,7 +110,7 @@ impl Link {
         self.close(code::DONE, CloseReason::Local(reason.to_owned()), reason);
     }
 
-    /// Lifts the restrictions of [`Tuning::client_window`].
+    /// Lifts the restrictions of [`TransportSettings::client_window`].
     fn admit(&self, window_bytes: usize) {
         self.window.store(window_bytes, Ordering::Relaxed);
         self.quic.set_receive_window(window(window_bytes));
@@ -188,7 +189,7 @@ impl Connection {
     pub(crate) fn start(
         established: HandshakeOutput,
         log_throttle: Arc<LogThrottle>,
-        tuning: &Tuning,
+        tuning: &TransportSettings,
     ) -> Self {
         let HandshakeOutput {
             quic,
@@ -375,7 +376,7 @@ impl Sender {
     /// # Errors
     ///
     /// See [`SendError`]. No part of the frame was sent then. `Backlogged` is returned at
-    /// [`Tuning::max_background`] for each priority. It does not concern frames from
+    /// [`TransportSettings::max_background`] for each priority. It does not concern frames from
     /// [`send`](Sender::send).
     pub fn send_background(
         &self,
@@ -412,7 +413,7 @@ impl Sender {
     }
 
     /// Charges the frames of a client's connection to a budget, and sets its receive window. Later
-    /// calls change only the window. See [`Tuning::client_window`].
+    /// calls change only the window. See [`TransportSettings::client_window`].
     pub fn set_budget(&self, budget: Arc<dyn Budget>, window_bytes: usize) {
         let _ = self.link.outbox.budget.set(budget);
         self.link.admit(window_bytes);
@@ -455,7 +456,8 @@ impl Sender {
         self.link.quic.stats().udp_rx.datagrams
     }
 
-    /// The highest [level](Tuning::feature_level) that both sides know. `None` if one is a client.
+    /// The highest [level](TransportSettings::feature_level) that both sides know. `None` if one is
+    /// a client.
     #[must_use]
     pub fn feature_level(&self) -> Option<u32> {
         self.link.level
@@ -544,7 +546,7 @@ pub struct Receiver {
     /// The shared stream of small frames. `None` after its end.
     stream: Option<RecvStream>,
     decoder: Decoder,
-    large: mpsc::Receiver<StreamFrames>,
+    large: mpsc::Receiver<FrameBatch>,
 }
 
 impl Receiver {

@@ -13,7 +13,7 @@ use crate::identity::PeerName;
 use crate::log_throttle::LogThrottle;
 use crate::revocation::{self, RevocationChecker};
 use crate::tls::{self, Credentials, ExpectedPeer};
-use crate::tuning::{Side, Tuning};
+use crate::tuning::{Side, TransportSettings};
 
 /// Why a dial failed. No frame was sent in any case.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -121,7 +121,7 @@ impl DialError {
 pub(crate) async fn dial(
     endpoint: &quinn::Endpoint,
     credentials: &Credentials,
-    tuning: &Tuning,
+    tuning: &TransportSettings,
     log_throttle: Arc<LogThrottle>,
     address: SocketAddr,
     expected: ExpectedPeer,
@@ -237,7 +237,7 @@ fn explain(
     address: SocketAddr,
     error: &ConnectionError,
     wrong: Option<&PeerName>,
-    tuning: &Tuning,
+    tuning: &TransportSettings,
 ) -> DialError {
     let version = || DialError::Version {
         address,

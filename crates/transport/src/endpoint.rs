@@ -21,7 +21,7 @@ use crate::reload::TrustedRoots;
 use crate::revocation::{self, RevocationChecker};
 use crate::socket;
 use crate::tls::{self, Credentials, ExpectedPeer};
-use crate::tuning::{Side, Timers, Tuning};
+use crate::tuning::{Side, Timers, TransportSettings};
 
 /// Maximum number of new connections that wait for a decision. Each is one datagram, and is looked
 /// at as soon as it arrives.
@@ -71,7 +71,7 @@ pub(crate) struct Shared {
     name: PeerName,
     credentials: RwLock<Credentials>,
     pub(crate) roots: TrustedRoots,
-    tuning: Mutex<Tuning>,
+    tuning: Mutex<TransportSettings>,
     log_throttle: Arc<LogThrottle>,
     /// The addresses of nodes that it has dialled.
     nodes: Arc<KnownPeers>,
@@ -106,7 +106,7 @@ impl Endpoint {
     pub fn bind(
         address: SocketAddr,
         credentials: &Credentials,
-        tuning: Tuning,
+        tuning: TransportSettings,
     ) -> Result<(Self, Acceptor), BindError> {
         if let client @ Identity::Client(_) = &credentials.name().identity {
             return Err(BindError::NotANode(client.clone()));
@@ -152,7 +152,10 @@ impl Endpoint {
     /// # Errors
     ///
     /// See [`BindError`].
-    pub fn dialler(credentials: &Credentials, tuning: Tuning) -> Result<Self, BindError> {
+    pub fn dialler(
+        credentials: &Credentials,
+        tuning: TransportSettings,
+    ) -> Result<Self, BindError> {
         // A system without IPv6 rejects the first address. The endpoint then uses only IPv4.
         let quic = open((Ipv6Addr::UNSPECIFIED, 0).into(), None, &tuning)
             .or_else(|_| open((Ipv4Addr::UNSPECIFIED, 0).into(), None, &tuning))?;
@@ -250,7 +253,7 @@ impl Endpoint {
     }
 
     /// The tuning for new connections.
-    fn tuning(&self) -> MutexGuard<'_, Tuning> {
+    fn tuning(&self) -> MutexGuard<'_, TransportSettings> {
         let tuning = self.shared.tuning.lock();
         tuning.unwrap_or_else(PoisonError::into_inner)
     }
@@ -270,8 +273,8 @@ impl Endpoint {
 
     /// Opens a connection to a node. When this returns, the connection is established, and both
     /// sides have checked the other's certificate. It takes one round trip more than the QUIC
-    /// handshake, and at most [`Tuning::handshake_timeout`]. If there is no response, it fails
-    /// after [`Tuning::max_idle`].
+    /// handshake, and at most [`TransportSettings::handshake_timeout`]. If there is no response, it
+    /// fails after [`TransportSettings::max_idle`].
     ///
     /// # Errors
     ///
@@ -359,7 +362,7 @@ impl fmt::Debug for Endpoint {
 }
 
 /// The configuration for accepted connections.
-fn accepting(credentials: &Credentials, tuning: &Tuning) -> quinn::ServerConfig {
+fn accepting(credentials: &Credentials, tuning: &TransportSettings) -> quinn::ServerConfig {
     let mut server = tls::node_config(credentials, tuning.feature_level);
     server
         .transport_config(tuning.transport(Side::Acceptor))
@@ -372,7 +375,7 @@ fn accepting(credentials: &Credentials, tuning: &Tuning) -> quinn::ServerConfig 
 fn open(
     address: SocketAddr,
     server: Option<quinn::ServerConfig>,
-    tuning: &Tuning,
+    tuning: &TransportSettings,
 ) -> Result<quinn::Endpoint, BindError> {
     let failed = |source: io::Error| match source.kind() {
         io::ErrorKind::AddrInUse => BindError::InUse(address),

@@ -16,7 +16,7 @@ const CYCLE_MAX: usize = 16;
 
 /// Why a node was not found. It describes the failure at the node's own address.
 #[derive(Debug, thiserror::Error)]
-pub enum FindError {
+pub enum DiscoveryError {
     /// The name has no address.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
@@ -25,11 +25,11 @@ pub enum FindError {
     Dial(#[from] DialError),
 }
 
-impl FindError {
+impl DiscoveryError {
     /// The node that has responded in place of the wanted one.
     fn other_node(&self) -> Option<u64> {
         match self {
-            FindError::Dial(DialError::WrongIdentity { found, .. }) => match found.identity {
+            DiscoveryError::Dial(DialError::WrongIdentity { found, .. }) => match found.identity {
                 Identity::Node(other) => Some(other),
                 Identity::Client(_) => None,
             },
@@ -44,13 +44,13 @@ impl Endpoint {
     ///
     /// # Errors
     ///
-    /// See [`FindError`].
+    /// See [`DiscoveryError`].
     pub async fn find(
         &self,
         node: u64,
         at: &str,
         address_of: impl Fn(u64) -> Option<String>,
-    ) -> Result<Connection, FindError> {
+    ) -> Result<Connection, DiscoveryError> {
         let failure = match self.dial_name(node, at).await {
             Ok(connection) => return Ok(connection),
             Err(failure) => failure,
@@ -71,7 +71,7 @@ impl Endpoint {
 
     /// Tries all addresses of a host name in turn. The name is resolved each time, because its
     /// addresses may change.
-    async fn dial_name(&self, node: u64, at: &str) -> Result<Connection, FindError> {
+    async fn dial_name(&self, node: u64, at: &str) -> Result<Connection, DiscoveryError> {
         let mut addresses = resolve(at).await?.into_iter();
         let mut address = addresses.next().expect("a resolved name has an address");
         loop {

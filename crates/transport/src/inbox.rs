@@ -28,7 +28,7 @@ const HEAD_BYTES: usize = 32;
 
 /// The frames of one stream (a large frame or a batch), and their share of the connection's budget.
 /// The share is released when the receiver takes the frames.
-pub(crate) struct StreamFrames {
+pub(crate) struct FrameBatch {
     pub(crate) bodies: Vec<Bytes>,
     _share: Option<OwnedSemaphorePermit>,
 }
@@ -44,12 +44,13 @@ enum ReceiveError {
 /// Reads large frames until the connection is lost. Then it also closes the outbox, because no
 /// other task is certain to notice the loss.
 ///
-/// `max` is the largest frame accepted from the peer, and `unread` is [`Tuning::max_unread`].
+/// `max` is the largest frame accepted from the peer, and `unread` is
+/// [`TransportSettings::max_unread`].
 ///
-/// [`Tuning::max_unread`]: crate::Tuning::max_unread
+/// [`TransportSettings::max_unread`]: crate::TransportSettings::max_unread
 pub(crate) async fn read(
     link: Arc<Link>,
-    frames: mpsc::Sender<StreamFrames>,
+    frames: mpsc::Sender<FrameBatch>,
     max: u32,
     unread: usize,
 ) {
@@ -82,7 +83,7 @@ async fn read_one(
     max: u32,
     budget: Arc<Semaphore>,
     total: u32,
-) -> Result<StreamFrames, ReceiveError> {
+) -> Result<FrameBatch, ReceiveError> {
     let announced = read_number(&mut stream).await?;
     if announced == 0 {
         let length = read_number(&mut stream).await?;
@@ -92,7 +93,7 @@ async fn read_one(
         let share = share(budget, memory.min(total)).await?;
         let body = read_body(stream, bytes, |_| {}).await?;
         let bodies = batch::unpack(body, unpacked, max).map_err(ReceiveError::Violation)?;
-        return Ok(StreamFrames {
+        return Ok(FrameBatch {
             bodies,
             _share: Some(share),
         });
@@ -100,7 +101,7 @@ async fn read_one(
     let length = frame::check_length(announced, max).map_err(ReceiveError::Violation)?;
     let share = share(budget, announced).await?;
     let body = read_body(stream, length, |_| {}).await?;
-    Ok(StreamFrames {
+    Ok(FrameBatch {
         bodies: vec![body.freeze()],
         _share: Some(share),
     })
@@ -115,7 +116,7 @@ async fn read_within(
     link: &Link,
     mut stream: RecvStream,
     max: u32,
-) -> Result<StreamFrames, ReceiveError> {
+) -> Result<FrameBatch, ReceiveError> {
     let announced = read_number(&mut stream).await?;
     let length = frame::check_length(announced, max).map_err(ReceiveError::Violation)?;
     // A tiny frame still takes a task.
@@ -152,7 +153,7 @@ async fn read_within(
             return Err(ReceiveError::Lost);
         }
     };
-    Ok(StreamFrames {
+    Ok(FrameBatch {
         bodies: vec![attach(reservation, body.freeze())],
         _share: None,
     })

@@ -50,7 +50,7 @@
 //! ```
 //! use std::time::Duration;
 //! use quorate_transport::{
-//!     CertificateAuthority, Credentials, Endpoint, ExpectedPeer, Identity, Tuning,
+//!     CertificateAuthority, Credentials, Endpoint, ExpectedPeer, Identity, TransportSettings,
 //! };
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -72,7 +72,7 @@
 //! let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
 //! runtime.block_on(async {
 //!     let (endpoint, mut acceptor) =
-//!         Endpoint::bind("127.0.0.1:0".parse()?, &node, Tuning::default())?;
+//!         Endpoint::bind("127.0.0.1:0".parse()?, &node, TransportSettings::default())?;
 //!     let address = endpoint.local_addr();
 //!     tokio::spawn(async move {
 //!         let mut connection = acceptor.accept().await.expect("the endpoint is open");
@@ -83,7 +83,7 @@
 //!         }
 //!     });
 //!
-//!     let dialler = Endpoint::dialler(&client, Tuning::default())?;
+//!     let dialler = Endpoint::dialler(&client, TransportSettings::default())?;
 //!     let mut connection = dialler.dial(address, ExpectedPeer::AnyNode).await?;
 //!     assert_eq!(connection.peer(), &Identity::Node(1));
 //!     connection.send("hello")?;
@@ -124,11 +124,11 @@ pub use ca::{CaError, CertificateAuthority, IssuedCertificate, PendingKey};
 pub use connection::{CloseReason, Connection, DatagramError, DatagramReceiver, Receiver, Sender};
 pub use dial::DialError;
 pub use endpoint::{BindError, Endpoint, RenewError};
-pub use find::FindError;
+pub use find::DiscoveryError;
 pub use frame::{FramingError, INLINE_MAX};
 pub use identity::{Identity, IdentityError, PeerName};
 pub use outbox::SendError;
 pub use reload::Reloader;
 pub use resolve::{ResolveError, check_reachable, resolve, split_address};
 pub use tls::{Certificate, Credentials, CredentialsError, ExpectedPeer, PemText, Validity};
-pub use tuning::{Timers, Tuning};
+pub use tuning::{Timers, TransportSettings};

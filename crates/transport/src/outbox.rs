@@ -19,7 +19,7 @@ use crate::background::{self, BackgroundQueue, Priority};
 use crate::budget::{self, Budget, Buffer, Reservation};
 use crate::connection::Link;
 use crate::frame::{self, HEADER, INLINE_MAX};
-use crate::tuning::Tuning;
+use crate::tuning::TransportSettings;
 
 /// Small frames are sent before large ones.
 pub(crate) const SMALL_PRIORITY: i32 = 1;
@@ -44,8 +44,8 @@ pub enum SendError {
     Backlogged {
         /// Queued bytes, without this frame.
         queued: usize,
-        /// The limit: [`Tuning::max_queued`], or [`Tuning::max_background`] for a frame that is not
-        /// urgent. Equal to `queued` if the [`Budget`] has no room.
+        /// The limit: [`TransportSettings::max_queued`], or [`TransportSettings::max_background`]
+        /// for a frame that is not urgent. Equal to `queued` if the [`Budget`] has no room.
         max: usize,
     },
     /// The connection has ended, or [`finish`](crate::Sender::finish) was called.
@@ -291,7 +291,7 @@ impl Outbox {
 
 /// Writes everything until the outbox is finished or the connection is lost. Returns when the peer
 /// has acknowledged all of it.
-pub(crate) async fn write(link: Arc<Link>, stream: SendStream, tuning: &Tuning) {
+pub(crate) async fn write(link: Arc<Link>, stream: SendStream, tuning: &TransportSettings) {
     tokio::join!(
         write_small(&link, stream),
         write_large(&link, tuning.large_in_flight()),

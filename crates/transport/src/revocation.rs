@@ -46,13 +46,13 @@ struct RevocationNotice {
 
 /// This endpoint's revocation status, as reported by the dialled members.
 #[derive(Default)]
-struct OwnRevocationStatus {
+struct LocalRevocationStatus {
     /// `None` if all nodes count as members, as for a client.
     members: Option<BTreeSet<u64>>,
     rejection: Option<RevocationNotice>,
 }
 
-impl OwnRevocationStatus {
+impl LocalRevocationStatus {
     fn is_member(&self, peer: &PeerName) -> bool {
         let members = self.members.as_ref();
         members.is_none_or(|all| matches!(&peer.identity, Identity::Node(id) if all.contains(id)))
@@ -63,7 +63,7 @@ impl OwnRevocationStatus {
 #[derive(Clone)]
 pub(crate) struct RevocationChecker {
     revocations: watch::Sender<Arc<Revocations>>,
-    own_status: Arc<Mutex<OwnRevocationStatus>>,
+    own_status: Arc<Mutex<LocalRevocationStatus>>,
 }
 
 impl RevocationChecker {
@@ -113,7 +113,7 @@ impl RevocationChecker {
         });
     }
 
-    fn own_status(&self) -> MutexGuard<'_, OwnRevocationStatus> {
+    fn own_status(&self) -> MutexGuard<'_, LocalRevocationStatus> {
         self.own_status
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

@@ -15,14 +15,14 @@ const MIB: usize = 1024 * KIB;
 /// after a stall would first process outdated ones.
 const DATAGRAM_BUFFER: usize = 64 * KIB;
 
-/// The timers of a [`Tuning`] that depend on the distance between the peers.
+/// The timers of a [`TransportSettings`] that depend on the distance between the peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timers {
-    /// See [`Tuning::initial_rtt`].
+    /// See [`TransportSettings::initial_rtt`].
     pub initial_rtt: Duration,
-    /// See [`Tuning::keep_alive`].
+    /// See [`TransportSettings::keep_alive`].
     pub keep_alive: Duration,
-    /// See [`Tuning::max_idle`].
+    /// See [`TransportSettings::max_idle`].
     pub max_idle: Duration,
 }
 
@@ -45,7 +45,7 @@ impl Timers {
 /// Timers, flow-control windows and limits of an endpoint. The defaults suit nodes in one data
 /// centre. For longer distances, see [`Timers::WAN`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tuning {
+pub struct TransportSettings {
     /// The newest level that this node knows. Default `None`, for a client. The handshake finds the
     /// level that both sides know, see [`Sender::feature_level`](crate::Sender::feature_level).
     pub feature_level: Option<u32>,
@@ -118,9 +118,9 @@ pub struct Tuning {
     pub socket_buffer: usize,
 }
 
-impl Default for Tuning {
+impl Default for TransportSettings {
     fn default() -> Self {
-        Tuning {
+        TransportSettings {
             feature_level: None,
             initial_rtt: Timers::LAN.initial_rtt,
             keep_alive: Timers::LAN.keep_alive,
@@ -149,7 +149,7 @@ pub(crate) enum Side {
     Acceptor,
 }
 
-impl Tuning {
+impl TransportSettings {
     pub(crate) fn transport(&self, side: Side) -> Arc<TransportConfig> {
         let (keep_alive, max_idle) = match self.idle_timeout {
             Some(timeout) => (timeout / 3, timeout),

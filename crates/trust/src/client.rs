@@ -9,7 +9,7 @@ use quorate_protocol::{
 use quorate_ring::NodeSpec;
 use quorate_transport::{
     BindError, CertificateAuthority, Connection, Credentials, Endpoint, ExpectedPeer, Identity,
-    Tuning, resolve,
+    TransportSettings, resolve,
 };
 
 /// The response timeout. A node responds to `Install` only after writing to disk.
@@ -33,11 +33,11 @@ impl CertificateClient {
     /// If no socket can be opened.
     pub fn new(credentials: &Credentials) -> Result<Self, BindError> {
         // Use long timeouts, because no client waits for the result and nodes may be far away.
-        let tuning = Tuning {
+        let tuning = TransportSettings {
             initial_rtt: Duration::from_millis(100),
             keep_alive: Duration::from_millis(500),
             max_idle: Duration::from_secs(2),
-            ..Tuning::default()
+            ..TransportSettings::default()
         };
         let endpoint = Endpoint::dialler(credentials, tuning)?;
         Ok(CertificateClient { endpoint })

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use quorate_protocol::{CertificateMessage, CertificateValidity};
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::{
-    CertificateAuthority, Credentials, Endpoint, ExpectedPeer, Identity, PemText, Reloader, Tuning,
+    CertificateAuthority, Credentials, Endpoint, ExpectedPeer, Identity, PemText, Reloader,
+    TransportSettings,
 };
 use quorate_trust::{
     CertificateClient, CertificateHandle, CertificateManager, CertificatePaths, renew_all,
@@ -28,11 +29,11 @@ fn run<F: Future>(test: F) -> F::Output {
     runtime.block_on(async { tokio::time::timeout(BOUND, test).await.expect("in time") })
 }
 
-fn calm() -> Tuning {
-    Tuning {
+fn calm() -> TransportSettings {
+    TransportSettings {
         max_idle: Duration::from_secs(15),
         handshake_timeout: Duration::from_secs(15),
-        ..Tuning::default()
+        ..TransportSettings::default()
     }
 }
 

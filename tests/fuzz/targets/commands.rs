@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
 use quorate_redis::{
     Arguments, Budget, Command, ExecutionMode, KeyCommand, RedisValue, Reply, ValueLimits,
-    WorkingValue,
+    ValueBuffer,
 };
 
 const ARGS: &str = "a b c 0 1 -1 2 60 -0 01 +1 1.5 * [a-c]? \\ [^ NX XX GT LT GET EX PX EXAT PXAT \
@@ -38,8 +38,8 @@ fn arg(input: &mut Unstructured<'_>) -> Result<Bytes> {
     Ok(Bytes::copy_from_slice(input.bytes(len.into())?))
 }
 
-fn check(draft: &mut WorkingValue, command: &KeyCommand, bytes: usize) {
-    let state = |draft: &WorkingValue| {
+fn check(draft: &mut ValueBuffer, command: &KeyCommand, bytes: usize) {
+    let state = |draft: &ValueBuffer| {
         (
             draft.value().cloned(),
             draft.expires_ms(),
@@ -78,7 +78,7 @@ fn run(mut input: Unstructured<'_>) -> Result<()> {
     let all: Vec<&Command> = Command::all().collect();
     let ttl_ms = input.arbitrary::<bool>()?.then_some(5_000);
     let limits = ValueLimits { ttl_ms, ..LIMITS };
-    let mut draft = WorkingValue::new(None, None, 1_800_000_000_000).with_limits(limits);
+    let mut draft = ValueBuffer::new(None, None, 1_800_000_000_000).with_limits(limits);
     while !input.is_empty() {
         let bytes = *input.choose(&[100_000, 100_000, 300, 0])?;
         if input.ratio(1, 16)? {

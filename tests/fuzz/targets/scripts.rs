@@ -15,7 +15,7 @@ use std::time::Duration;
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use quorate_redis::{Budget, Command, Reply, WorkingValue};
+use quorate_redis::{Budget, Command, Reply, ValueBuffer};
 use quorate_script::internals::{ChildMessage, ELEMENTS_MAX};
 use quorate_script::{Failure, Owner, Pool, Script, Settings};
 use tokio::runtime::{Builder, Runtime};
@@ -97,7 +97,7 @@ fn check(reply: &Reply, depth: usize) -> usize {
 }
 
 async fn run(script: &Script) -> std::result::Result<Reply, Failure> {
-    let (mut draft, mut budget) = (WorkingValue::new(None, None, 1), Budget::new(1 << 20));
+    let (mut draft, mut budget) = (ValueBuffer::new(None, None, 1), Budget::new(1 << 20));
     let mut call = |argv: Vec<Bytes>| {
         let on_keys = Command::of(&argv).map(|command| {
             let replies = command

@@ -204,7 +204,7 @@ pub fn handshake_failed(address: SocketAddr, reason: &str) {
 
 fn outcome_of(rejection: &Rejection) -> Outcome {
     match rejection {
-        Rejection::NotAllowed(_) => Outcome::Forbidden,
+        Rejection::PermissionDenied(_) => Outcome::Forbidden,
         _ => Outcome::Rejected,
     }
 }

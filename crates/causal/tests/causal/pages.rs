@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use quorate_causal::{Actor, DotSet, DotView, PageId, PagedDots, Union};
+use quorate_causal::{Actor, DotSet, DotView, PageId, PagedDotSet, Union};
 
 type Interval = (u128, u64, u64);
 
@@ -23,7 +23,7 @@ fn set_of(intervals: &[Interval]) -> DotSet {
     set
 }
 
-fn store(paged: &mut PagedDots, rows: &mut BTreeMap<PageId, Vec<u8>>) {
+fn store(paged: &mut PagedDotSet, rows: &mut BTreeMap<PageId, Vec<u8>>) {
     for id in paged.take_changed() {
         match paged.page(id) {
             Some(page) => rows.insert(id, page.to_vec()),
@@ -32,8 +32,8 @@ fn store(paged: &mut PagedDots, rows: &mut BTreeMap<PageId, Vec<u8>>) {
     }
 }
 
-fn load(rows: &BTreeMap<PageId, Vec<u8>>) -> PagedDots {
-    let mut paged = PagedDots::default();
+fn load(rows: &BTreeMap<PageId, Vec<u8>>) -> PagedDotSet {
+    let mut paged = PagedDotSet::default();
     for (id, page) in rows {
         paged.load_page(*id, page).expect("a sound page");
     }
@@ -73,12 +73,12 @@ proptest! {
     }
 
     #[test]
-    fn a_union_answers_like_a_plain_set(
+    fn a_union_behaves_like_a_plain_set(
         a in intervals(400),
         b in intervals(100),
         asked in intervals(50),
     ) {
-        let (mut paged, plain) = (PagedDots::default(), set_of(&b));
+        let (mut paged, plain) = (PagedDotSet::default(), set_of(&b));
         paged.join(&set_of(&a));
         let (union, model) = (Union(&paged, &plain), set_of(&[a, b].concat()));
         for (actor, first, last) in asked.iter().copied() {

@@ -286,7 +286,7 @@ async fn describe_existing(client: &Client, name: &str) -> Result<BucketDescript
     match client.bucket(name).keys().limit(1).await {
         Ok(keys) if keys.is_empty() => {}
         Ok(_) => return Ok(bucket),
-        Err(error) if matches!(rejection(&error), Some(Rejection::NotAllowed(_))) => {
+        Err(error) if matches!(rejection(&error), Some(Rejection::PermissionDenied(_))) => {
             return Err(Failure::new(format!(
                 "failed to check whether bucket '{name}' exists: {}",
                 error_message(&error)

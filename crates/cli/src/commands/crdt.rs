@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use quorate_client::{Bucket, Context, CrdtUpdateRequest, CrdtValue, FencedRequest, GetRequest};
 use quorate_crdt::json::Request;
 use quorate_crdt::{Bound, Field, Operation, Value};
-use quorate_protocol::{BucketKind, Explanation, Lifetime, timestamp_text};
+use quorate_protocol::{BucketKind, ExpirySpec, Explanation, timestamp_text};
 use serde_json::{Value as Json, json};
 
 use crate::explain;
@@ -283,7 +283,7 @@ impl UpdateOptionArgs {
         format: Format,
         key: &KeyArgs,
         operation: &Operation,
-        lifetime: Option<Lifetime>,
+        lifetime: Option<ExpirySpec>,
     ) -> Result<(), Failure> {
         let is_increment = matches!(
             operation,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_access::CredentialKind;
 use quorate_client::{Client, ClientConfig};
-use quorate_protocol::{CA_CLIENT_NAME, KnownLayouts, Revocations};
+use quorate_protocol::{CA_CLIENT_NAME, NodeLayoutStatus, Revocations};
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_trust::{CertificateAuthority, Identity};
 
@@ -89,7 +89,7 @@ pub(crate) async fn for_node(
 }
 
 /// The version of a former member's last layout. `None` for other nodes.
-fn last_layout(known: &KnownLayouts, node: NodeId) -> Option<u64> {
+fn last_layout(known: &NodeLayoutStatus, node: NodeId) -> Option<u64> {
     let history = known.history.iter();
     let with_node = history.filter(|past| past.nodes.iter().any(|spec| spec.id == node));
     let last = with_node.map(|past| past.version).max();
@@ -100,7 +100,7 @@ fn last_layout(known: &KnownLayouts, node: NodeId) -> Option<u64> {
 /// the old one then cannot affect the new member.
 pub(crate) async fn check_can_join(
     client: &Client,
-    known: &KnownLayouts,
+    known: &NodeLayoutStatus,
     node: &NodeSpec,
 ) -> Result<(), Failure> {
     let revoked = client.revocations().await.map_err(Failure::new)?;
@@ -137,7 +137,7 @@ pub(crate) async fn for_client(client: &Client, name: &str) -> Result<u64, Failu
 }
 
 /// An enrollment above those of all former members.
-pub(crate) fn after_removal(known: &KnownLayouts) -> u64 {
+pub(crate) fn after_removal(known: &NodeLayoutStatus) -> u64 {
     Revocations::enrollment_at(known.live.newest().version())
 }
 

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use quorate_client::{Bucket, ExpireRequest, FencedRequest};
-use quorate_protocol::Lifetime;
+use quorate_protocol::ExpirySpec;
 use serde_json::json;
 
 use crate::explain;
@@ -22,7 +22,7 @@ pub(crate) struct ExpireArgs {
 
     /// TTL, from 1s to 10 years, or none for no expiry
     #[arg(value_name = "DURATION", value_parser = options::lifetime)]
-    ttl: Lifetime,
+    ttl: ExpirySpec,
 
     /// Never shorten the current TTL
     #[arg(long)]
@@ -56,12 +56,12 @@ impl ExpireArgs {
 
 impl PersistArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        self.target.run(format, Lifetime::Unlimited, false)
+        self.target.run(format, ExpirySpec::Unlimited, false)
     }
 }
 
 impl TargetArgs {
-    fn run(self, format: Format, lifetime: Lifetime, extend_only: bool) -> Result<(), Failure> {
+    fn run(self, format: Format, lifetime: ExpirySpec, extend_only: bool) -> Result<(), Failure> {
         let KeyArgs { bucket, key, .. } = &self.at;
         let build = |bucket: Bucket, options, timeout| {
             let expire = bucket.expire(key, lifetime);

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use crate::failure::Failure;
 use crate::hints::error_message;
 use crate::lines::{Writer, WriterClosedError};
-use crate::ndjson::{self, Entry, LineContent};
+use crate::ndjson::{self, Entry, RecordPayload};
 use crate::options::{ClusterArgs, ReadArgs, TimeoutArgs};
 use crate::output::{self, Format, human_bytes};
 use crate::progress::RunProgress;
@@ -179,7 +179,7 @@ impl ExportArgs {
             let properties = Entry {
                 bucket: name.clone(),
                 key: String::new(),
-                content: LineContent::Properties(ndjson::properties_of(bucket)),
+                content: RecordPayload::Properties(ndjson::properties_of(bucket)),
             };
             writer.write(properties.to_line(), None).await?;
         }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use quorate_client::{Context, CrdtValue, GetRequest, Object};
-use quorate_protocol::{Explanation, FoundValue, timestamp_text};
+use quorate_protocol::{Explanation, LiveValue, timestamp_text};
 use serde::Serialize;
 
 use crate::commands::crdt;
@@ -90,7 +90,7 @@ impl GetArgs {
                 }
                 (Err(_), _) => {
                     let found = Object::try_from(entry).map_err(Failure::new)?;
-                    let siblings = found.siblings.into_iter().map(FoundValue::from);
+                    let siblings = found.siblings.into_iter().map(LiveValue::from);
                     (siblings.collect(), found.context)
                 }
             },
@@ -116,7 +116,7 @@ impl GetArgs {
         }
     }
 
-    fn siblings_error(&self, siblings: &[FoundValue], context: &str) -> Failure {
+    fn siblings_error(&self, siblings: &[LiveValue], context: &str) -> Failure {
         let mut table = output::table(&["DOT", "BYTES", "CONTENT-TYPE", "VALUE"]);
         for sibling in siblings {
             let value = &sibling.value;
@@ -140,7 +140,7 @@ impl GetArgs {
 }
 
 impl<'a> SiblingOutput<'a> {
-    fn of(sibling: &'a FoundValue) -> Self {
+    fn of(sibling: &'a LiveValue) -> Self {
         let value = &sibling.value;
         SiblingOutput {
             dot: &sibling.dot,

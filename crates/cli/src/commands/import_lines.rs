@@ -19,7 +19,7 @@ use serde_json::json;
 use crate::failure::Failure;
 use crate::hints::error_message;
 use crate::lines::{self, Line, ReadError};
-use crate::ndjson::{Entry, LINE_BYTES_MAX, LineContent};
+use crate::ndjson::{Entry, LINE_BYTES_MAX, RecordPayload};
 use crate::options::{ClusterArgs, TimeoutArgs};
 use crate::output::{self, Format, human_bytes};
 use crate::progress::RunProgress;
@@ -72,7 +72,7 @@ enum LineOutcome {
 }
 
 /// A line that was processed.
-struct ProcessedLine {
+struct LineImportResult {
     place: (String, String),
     number: u64,
     size: usize,
@@ -205,14 +205,14 @@ async fn store_all(
             let free = next.take_if(|(line, entry)| {
                 let place = (entry.bucket.clone(), entry.key.clone());
                 let fits = storing.is_empty() || bytes + line.text.len() <= BYTES_IN_FLIGHT_MAX;
-                let is_bucket = matches!(entry.content, LineContent::Properties(_));
+                let is_bucket = matches!(entry.content, RecordPayload::Properties(_));
                 let may_begin = storing.is_empty() || !(is_bucket || is_creating);
                 storing.len() < IN_FLIGHT_MAX && fits && may_begin && busy.insert(place)
             });
             let Some((line, entry)) = free else {
                 break;
             };
-            is_creating = matches!(entry.content, LineContent::Properties(_));
+            is_creating = matches!(entry.content, RecordPayload::Properties(_));
             bytes += line.text.len();
             storing.push_back(store(client.clone(), line, entry, options, timeout));
         }
@@ -236,7 +236,7 @@ async fn store_all(
                 None => open = false,
             },
             Some(processed) = storing.next(), if !storing.is_empty() => {
-                let ProcessedLine { place, number, size, outcome } = processed;
+                let LineImportResult { place, number, size, outcome } = processed;
                 busy.remove(&place);
                 bytes -= size;
                 if failed.is_some() {
@@ -289,14 +289,14 @@ async fn store(
     mut entry: Entry,
     options: Options,
     timeout: TimeoutArgs,
-) -> ProcessedLine {
+) -> LineImportResult {
     let mut retries = RetryState::default();
-    let is_crdt = matches!(entry.content, LineContent::Crdt(_));
+    let is_crdt = matches!(entry.content, RecordPayload::Crdt(_));
     let outcome = loop {
         let now = now_ms();
         let has_expired = |expires_ms: Option<u64>| expires_ms.is_some_and(|end| end <= now);
         let stored = match &mut entry.content {
-            LineContent::Values(values) => {
+            RecordPayload::Values(values) => {
                 values.retain(|stored| !has_expired(stored.expires_ms));
                 if values.is_empty() {
                     break LineOutcome::Expired;
@@ -304,7 +304,7 @@ async fn store(
                 let (bucket, key) = (&*entry.bucket, &*entry.key);
                 replace_values(&client, bucket, key, values, options, timeout.timeout).await
             }
-            LineContent::Properties(properties) => {
+            RecordPayload::Properties(properties) => {
                 let properties: Vec<(String, String)> = properties.clone().into_iter().collect();
                 match create_bucket(&client, &entry.bucket, &properties).await {
                     Ok(remark) => {
@@ -330,7 +330,7 @@ async fn store(
                     Err(error) => Err(error),
                 }
             }
-            LineContent::Crdt(_)
+            RecordPayload::Crdt(_)
                 if !matches!(
                     options.w,
                     None | Some(Quorum::Majority | Quorum::Each | Quorum::All)
@@ -342,10 +342,10 @@ async fn store(
                         .to_owned(),
                 );
             }
-            LineContent::Crdt(stored) if has_expired(stored.expires_ms) => {
+            RecordPayload::Crdt(stored) if has_expired(stored.expires_ms) => {
                 break LineOutcome::Expired;
             }
-            LineContent::Crdt(stored) => {
+            RecordPayload::Crdt(stored) => {
                 let (bucket, key) = (&*entry.bucket, &*entry.key);
                 match change_crdt(&client, bucket, key, stored, options, timeout.timeout).await {
                     Ok(changed) => changed,
@@ -380,10 +380,10 @@ async fn store(
                 }
                 // The value has expired by the cluster's clock, or its expiry is too far in the
                 // future.
-                Some(rejection @ Rejection::Impossible(_))
+                Some(rejection @ Rejection::InvalidArgument(_))
                     if matches!(
                         &entry.content,
-                        LineContent::Values(values)
+                        RecordPayload::Values(values)
                             if values.iter().any(|stored| stored.expires_ms.is_some())
                     ) =>
                 {
@@ -401,7 +401,7 @@ async fn store(
             },
         }
     };
-    ProcessedLine {
+    LineImportResult {
         place: (entry.bucket, entry.key),
         number: line.number,
         size: line.text.len(),

@@ -119,7 +119,7 @@ impl ListArgs {
 /// The lines for a key with its values.
 pub(super) fn lines(bucket: &str, entry: quorate_client::Entry, format: Format) -> String {
     let key = entry.key.clone();
-    let content = ndjson::LineContent::from(quorate_backup::StoredContent::from(entry));
+    let content = ndjson::RecordPayload::from(quorate_backup::BackupPayload::from(entry));
     if format == Format::Json {
         let entry = ndjson::Entry {
             bucket: bucket.to_owned(),
@@ -133,15 +133,15 @@ pub(super) fn lines(bucket: &str, entry: quorate_client::Entry, format: Format) 
         format!("{key}\t{value}\n")
     };
     match content {
-        ndjson::LineContent::Values(values) => {
+        ndjson::RecordPayload::Values(values) => {
             let text = |stored: &StoredValue| match std::str::from_utf8(&stored.value.data) {
                 Ok(text) => line(text),
                 Err(_) => line(&format!("({} bytes, binary)", stored.value.data.len())),
             };
             values.iter().map(text).collect()
         }
-        ndjson::LineContent::Crdt(stored) => line(&stored.value.to_json().to_string()),
-        ndjson::LineContent::Properties(_) => String::new(),
+        ndjson::RecordPayload::Crdt(stored) => line(&stored.value.to_json().to_string()),
+        ndjson::RecordPayload::Properties(_) => String::new(),
     }
 }
 

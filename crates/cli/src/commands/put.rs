@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use quorate_client::{Bucket, Context, FencedRequest, PutRequest};
-use quorate_protocol::Lifetime;
+use quorate_protocol::ExpirySpec;
 use serde_json::json;
 
 use crate::explain;
@@ -67,7 +67,7 @@ pub(crate) struct PutArgs {
 impl PutArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let condition = self.condition.condition();
-        let keeps_ttl = matches!(self.ttl.lifetime(), Some(Lifetime::MsIfNew(_)));
+        let keeps_ttl = matches!(self.ttl.lifetime(), Some(ExpirySpec::MsIfNew(_)));
         if self.at.read.any() && condition.is_none() && !keeps_ttl {
             return Err(Failure::Usage(
                 "--r and --pr have no effect on an unconditional put; remove them, or add \

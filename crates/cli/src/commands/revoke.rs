@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use quorate_access::{AccessTable, CredentialKind, OPERATOR};
 use quorate_client::Client;
 use quorate_client::internal::RevokeOutcome;
-use quorate_protocol::{CA_CLIENT_NAME, KnownLayouts, NonMember, Quorum, Revocations};
+use quorate_protocol::{CA_CLIENT_NAME, NodeLayoutStatus, NonMember, Quorum, Revocations};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_trust::CertificateAuthority;
 use serde_json::json;
@@ -138,7 +138,7 @@ impl RevokeArgs {
     async fn resolve(
         &self,
         client: &Client,
-        known: &KnownLayouts,
+        known: &NodeLayoutStatus,
         running: &[NonMember],
     ) -> Result<Revocations, Failure> {
         let name = self.name.as_str();
@@ -245,7 +245,7 @@ impl RevokeArgs {
     /// The present, former and enrolled nodes with this name.
     fn nodes(
         &self,
-        known: &KnownLayouts,
+        known: &NodeLayoutStatus,
         running: &[NonMember],
     ) -> Result<BTreeSet<NodeId>, Failure> {
         let file = self.cluster.file()?;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{ArgMatches, Command};
 use quorate_server::config::{KEYS, Key};
-use quorate_server::{NodeConfig, RunningNode, RunningNodes};
+use quorate_server::{NodeConfig, NodeGroup, RunningNode};
 use tracing::{error, info};
 
 use crate::failure::Failure;
@@ -119,7 +119,7 @@ fn run_nodes(configs: Vec<NodeConfig>) -> Result<(), Failure> {
     runtime::block_on(async move {
         let stop = runtime::stop_signal()?;
         let mut reload = runtime::reload_signal()?;
-        let mut nodes = RunningNodes::start(configs).map_err(|error| match count {
+        let mut nodes = NodeGroup::start(configs).map_err(|error| match count {
             1 => Failure::new(error.source),
             _ => Failure::new(error),
         })?;

@@ -52,7 +52,7 @@ struct SourceArgs {
 }
 
 /// The result for one file.
-struct Comparison {
+struct FileComparison {
     key: String,
     bytes: u64,
     /// The mismatch, or `None` if the value is correct.
@@ -76,7 +76,7 @@ impl VerifyArgs {
                     self.timeout,
                 )
             };
-            let done = |problems: &mut ErrorReport, outcome: Comparison| match outcome.wrong {
+            let done = |problems: &mut ErrorReport, outcome: FileComparison| match outcome.wrong {
                 None => {
                     intact += 1;
                     bytes += outcome.bytes;
@@ -122,7 +122,7 @@ async fn compare(
     item: LoadedFile,
     options: Options,
     TimeoutArgs { timeout }: TimeoutArgs,
-) -> Comparison {
+) -> FileComparison {
     let mut retries = RetryState::default();
     let wrong = loop {
         match client
@@ -151,7 +151,7 @@ async fn compare(
             }
         }
     };
-    Comparison {
+    FileComparison {
         key: item.key,
         bytes: item.data.len() as u64,
         wrong,

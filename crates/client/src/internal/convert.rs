@@ -24,8 +24,8 @@ impl From<Explanation> for protocol::Explanation {
 }
 
 #[doc(hidden)]
-impl From<protocol::Lifetime> for Ttl {
-    fn from(lifetime: protocol::Lifetime) -> Self {
+impl From<protocol::ExpirySpec> for Ttl {
+    fn from(lifetime: protocol::ExpirySpec) -> Self {
         Ttl(lifetime)
     }
 }
@@ -48,9 +48,9 @@ impl From<Value> for protocol::Value {
 }
 
 #[doc(hidden)]
-impl From<Sibling> for protocol::FoundValue {
+impl From<Sibling> for protocol::LiveValue {
     fn from(sibling: Sibling) -> Self {
-        protocol::FoundValue {
+        protocol::LiveValue {
             value: sibling.value.into(),
             dot: sibling.dot,
             expires_ms: sibling.expires_ms,

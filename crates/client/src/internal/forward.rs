@@ -36,7 +36,7 @@ impl Client {
                 .own_revocation()
                 .filter(|_| !error.is_outcome_unknown())
             {
-                Some(reason) => Response::Rejected(Rejection::NotAllowed(reason)),
+                Some(reason) => Response::Rejected(Rejection::PermissionDenied(reason)),
                 None => response_of(error),
             }
         });
@@ -54,7 +54,7 @@ impl Client {
         if !view.links.contains_key(&node) {
             self.refresh(view.layout.version()).await;
         }
-        let unknown = QuorumTimeout::unanswered(false, request.is_write());
+        let unknown = QuorumTimeout::no_response(false, request.is_write());
         if let Some(link) = self.view().links.get(&node)
             // A publisher tries the next node instead of waiting for another dial.
             && !(request.is_write() && link.status() == LinkStatus::Failing)
@@ -80,7 +80,7 @@ fn response_of(error: Error) -> Response {
         error => {
             tracing::debug!(%error, "forwarded request failed");
             let timed_out = matches!(error, Error::TimedOut { .. });
-            Response::QuorumTimeout(QuorumTimeout::unanswered(timed_out, may_have_written))
+            Response::QuorumTimeout(QuorumTimeout::no_response(timed_out, may_have_written))
         }
     }
 }

@@ -19,7 +19,7 @@ pub use crate::link::InProcess;
 pub use bucket::RestoreRequest;
 pub use operations::FailoverStats;
 pub use revocations::RevokeOutcome;
-pub use single_node::SingleNode;
+pub use single_node::SingleNodeClient;
 
 use crate::error::Error;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::{
-    ApplyLayoutRequest, BootstrapThrottle, ClusterStatus, KnownLayouts, RepairRequest,
+    ApplyLayoutRequest, BootstrapThrottle, ClusterStatus, NodeLayoutStatus, RepairRequest,
     RepairSummary, Request, Response,
 };
 use quorate_ring::{Layout, MAX_NODES, NodeSpec};
@@ -181,7 +181,7 @@ impl Client {
     /// # Errors
     ///
     /// The errors of any request.
-    pub async fn layouts(&self) -> Result<KnownLayouts, Error> {
+    pub async fn layouts(&self) -> Result<NodeLayoutStatus, Error> {
         match self.call(Request::Layouts, None).await? {
             Response::Layouts(known) => Ok(*known),
             other => Err(unexpected(&other, false)),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_protocol::{Header, Request, Response, Revocations};
 use quorate_ring::NodeSpec;
-use quorate_transport::{DialError, Endpoint, FindError};
+use quorate_transport::{DialError, DiscoveryError, Endpoint};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -130,8 +130,8 @@ async fn query(
     let exchange = Box::pin(async {
         let found = endpoint.find(node.id.0, &node.quic, |_| None).await;
         let connection = found.map_err(|error| match error {
-            FindError::Dial(DialError::Revoked { reason, .. }) => Failure::Revoked(reason),
-            FindError::Dial(DialError::Handshake { reason, .. }) => Failure::Closed(reason),
+            DiscoveryError::Dial(DialError::Revoked { reason, .. }) => Failure::Revoked(reason),
+            DiscoveryError::Dial(DialError::Handshake { reason, .. }) => Failure::Closed(reason),
             other => Failure::Other(other.to_string()),
         })?;
         let connection = NodeConnection::new(connection, endpoint);

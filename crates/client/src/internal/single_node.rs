@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::{Header, KnownLayouts, PendingHints, Request, Response};
+use quorate_protocol::{Header, NodeLayoutStatus, PendingHints, Request, Response};
 use quorate_ring::NodeId;
 
 use crate::config::ClientConfig;
@@ -12,29 +12,29 @@ use crate::error::Error;
 use crate::link::{NodeConnection, Transport};
 
 /// A connection to one node, which need not be in any layout. Its methods have no timeout.
-pub struct SingleNode {
+pub struct SingleNodeClient {
     id: NodeId,
     connection: Arc<NodeConnection>,
     _transport: Transport,
 }
 
-impl std::fmt::Debug for SingleNode {
+impl std::fmt::Debug for SingleNodeClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("SingleNode").field(&self.id).finish()
+        f.debug_tuple("SingleNodeClient").field(&self.id).finish()
     }
 }
 
-impl SingleNode {
+impl SingleNodeClient {
     /// Connects to the node at a QUIC address, with the credentials in `config`.
     ///
     /// # Errors
     ///
     /// As [`Client::connect`](crate::Client::connect).
-    pub async fn connect(config: &ClientConfig, address: &str) -> Result<SingleNode, Error> {
+    pub async fn connect(config: &ClientConfig, address: &str) -> Result<SingleNodeClient, Error> {
         let transport = transport(config)?;
         let dialled = dial_endpoint(transport.clone(), address.to_owned()).await;
         let (id, connection, _) = dialled.map_err(|why| Error::unreachable(vec![why]))?;
-        Ok(SingleNode {
+        Ok(SingleNodeClient {
             id,
             connection,
             _transport: transport,
@@ -48,7 +48,7 @@ impl SingleNode {
     }
 
     /// The layouts that the node knows. `None` if the request fails.
-    pub async fn layouts(&self) -> Option<KnownLayouts> {
+    pub async fn layouts(&self) -> Option<NodeLayoutStatus> {
         match self.call(Request::Layouts).await? {
             Response::Layouts(known) => Some(*known),
             _ => None,

@@ -1,7 +1,7 @@
 //! Which rejections can mean that a region is down, and which requests they concern.
 
 use quorate_crdt::Operation;
-use quorate_protocol::{Action, Change, Lifetime, LockOperation, Quorum, Rejection, Request};
+use quorate_protocol::{Action, Change, ExpirySpec, LockOperation, Quorum, Rejection, Request};
 
 /// The reason why a region's nodes reject requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,7 +27,7 @@ impl RejectionCause {
             Rejection::DiskFull { .. } | Rejection::HintsFull { .. } | Rejection::DiskFailed(_) => {
                 Some(RejectionCause::DiskSpace)
             }
-            Rejection::ClockOff(_) => Some(RejectionCause::Clock),
+            Rejection::ClockSkew(_) => Some(RejectionCause::Clock),
             _ => None,
         };
         let first = of_one(rejections.first()?)?;
@@ -105,7 +105,8 @@ fn adds_data(action: &Action) -> bool {
 }
 
 fn stores_time(action: &Action) -> bool {
-    let expires = |lifetime: Option<Lifetime>| lifetime.is_some_and(|it| it != Lifetime::Unlimited);
+    let expires =
+        |lifetime: Option<ExpirySpec>| lifetime.is_some_and(|it| it != ExpirySpec::Unlimited);
     match action {
         Action::Put(values) => values.iter().any(|new| expires(new.lifetime)),
         Action::Change(change) => {

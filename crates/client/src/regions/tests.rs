@@ -2,7 +2,7 @@
 
 use quorate_crdt::Operation;
 use quorate_protocol::{
-    Action, Change, Get, KeyWrite, Lifetime, NewValue, Options, Quorum, RegionReplicas, Value,
+    Action, Change, ExpirySpec, Get, KeyWrite, NewValue, Options, Quorum, RegionReplicas, Value,
     Write,
 };
 use quorate_ring::{ClusterId, LayoutSpec, NodeSpec};
@@ -202,7 +202,7 @@ fn stalls_of_less_than_a_second_move_no_client() {
 }
 
 #[test]
-fn one_node_that_answers_keeps_a_client_in_its_region() {
+fn one_node_that_responds_keeps_a_client_in_its_region() {
     for alive in EU {
         let mut world = World::in_eu(true);
         let dead = Vec::from_iter(EU.into_iter().filter(|node| *node != alive));
@@ -266,7 +266,7 @@ fn a_client_moves_at_once_if_no_node_accepts_a_connection() {
 
 #[test]
 fn a_region_that_rejects_for_a_second_is_left_until_it_serves_a_half_open_request() {
-    let clock = Rejection::ClockOff(String::new());
+    let clock = Rejection::ClockSkew(String::new());
     for rejection in [quorum_unavailable("eu", 1), FULL, clock] {
         let mut world = World::rejected_with(rejection.clone());
         let mut half_open = 0;
@@ -415,9 +415,9 @@ fn only_writes_that_add_data_show_that_disks_have_space() {
 
 #[test]
 fn only_writes_that_store_a_time_show_that_clock_skew_has_ended() {
-    let skew = || Rejection::ClockOff(String::new());
+    let skew = || Rejection::ClockSkew(String::new());
     let expiring = |bucket| {
-        let (value, lifetime) = (Value::new("v"), Some(Lifetime::Ms(60_000)));
+        let (value, lifetime) = (Value::new("v"), Some(ExpirySpec::Ms(60_000)));
         write(bucket, Action::Put(vec![NewValue { value, lifetime }]))
     };
     assert!(World::fails_over(&expiring("b"), skew(), &put()));
@@ -471,7 +471,7 @@ fn a_cross_region_retry_is_reported_before_its_outcome_is_known() {
 }
 
 #[test]
-fn the_local_region_does_not_depend_on_the_endpoint_that_answers_first() {
+fn the_local_region_does_not_depend_on_the_endpoint_that_responds_first() {
     use DefaultLocalRegion::{FirstEndpoint, Nearest};
     let local = |default: DefaultLocalRegion, allows_failover, nodes: &[u64], reached| {
         let endpoints = nodes.iter().map(|id| format!("10.0.0.{id}:7400"));

@@ -16,7 +16,7 @@ pub struct KindProperties {
     /// value also hide earlier writes that arrive later.
     pub is_ordered_by_time: bool,
     /// Changes are commands with replies, and a get may have commands that only read. A write gets
-    /// a [random number](crate::WriteInputs::random).
+    /// a [random number](crate::WriteContext::random).
     pub has_commands: bool,
     /// All writes go to the first replica of their region, and so do the reads before them. They
     /// never wait for another region.

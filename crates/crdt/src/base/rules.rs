@@ -14,7 +14,7 @@ use crate::base::expiry::{CrdtExpiry, ExpiryUpdate};
 use crate::base::op_id::OpId;
 use crate::base::properties::KindProperties;
 use crate::base::value::Value;
-use crate::base::write::{Action, Change, NextDot, Write, WriteError, WriteInputs};
+use crate::base::write::{Action, Change, NextDot, Write, WriteContext, WriteError};
 
 /// How writes change the records of one kind, and what clients see of them.
 ///
@@ -34,7 +34,7 @@ pub trait ValueSemantics: Debug + Sync {
     fn change(
         &self,
         write: &Write,
-        inputs: WriteInputs<'_>,
+        inputs: WriteContext<'_>,
         next_dot: NextDot<'_>,
     ) -> Result<Change, WriteError>;
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, Expiry, ExpiryTime, Sibling};
 
 use crate::base::retention::RetentionBudget;
-use crate::base::write::{NextDot, WriteInputs};
+use crate::base::write::{NextDot, WriteContext};
 
 /// The stored expiry time of one value. Concurrent updates create siblings, and the greatest expiry
 /// time wins.
@@ -38,7 +38,7 @@ impl<'a> SharedExpiry<'a> {
     pub(crate) fn store(
         &self,
         new: ExpiryTime,
-        inputs: WriteInputs<'_>,
+        inputs: WriteContext<'_>,
         next_dot: NextDot<'_>,
     ) -> Sibling {
         let greatest = self.greatest();

@@ -5,7 +5,7 @@ use quorate_causal::Record;
 
 use crate::base::expiry::ExpiryUpdate;
 use crate::base::rules::ValueSemantics;
-use crate::base::write::{Action, Change, WriteError, WriteInputs};
+use crate::base::write::{Action, Change, WriteContext, WriteError};
 
 /// Implements [`ValueSemantics::supports`].
 pub(crate) fn supports(action: &Action) -> bool {
@@ -17,7 +17,7 @@ pub(crate) fn supports(action: &Action) -> bool {
 pub(crate) fn expire(
     rules: &dyn ValueSemantics,
     expiry: ExpiryUpdate,
-    inputs: WriteInputs<'_>,
+    inputs: WriteContext<'_>,
 ) -> Result<Change, WriteError> {
     let mut all = inputs.read.clone();
     all.merge(inputs.own);

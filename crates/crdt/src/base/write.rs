@@ -65,7 +65,7 @@ pub struct OperationBatch {
 
 /// The writing vnode's view of the key.
 #[derive(Clone, Copy, Debug)]
-pub struct WriteInputs<'a> {
+pub struct WriteContext<'a> {
     /// The record of the vnode that creates the dots.
     pub own: &'a Record,
     /// The merged records of a read quorum, if it was asked first. Otherwise empty.
@@ -97,7 +97,7 @@ pub struct WriteInputs<'a> {
     pub limits: Limits,
 }
 
-impl<'a> WriteInputs<'a> {
+impl<'a> WriteContext<'a> {
     /// The record of the vnode, merged with what the read has found.
     pub(crate) fn merged(self) -> Cow<'a, Record> {
         let mut all = Cow::Borrowed(self.own);

@@ -12,9 +12,9 @@ use crate::base::operation::{Bound, DEPTH_MAX, Operation};
 use crate::base::retention::DEFERRED_RETENTION_MS;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::ActorTotal;
-use crate::base::write::{Limits, NextDot, OperationBatch, WriteError, WriteInputs};
+use crate::base::write::{Limits, NextDot, OperationBatch, WriteContext, WriteError};
 use crate::datatypes::item::{
-    self, DeferredRemoval, IdempotencyRecord, IdempotencyRecords, ItemContent, ItemPath,
+    self, DeferredRemoval, IdempotencyRecord, IdempotencyRecords, ItemPath, ItemPayload,
 };
 use crate::datatypes::obsolete::oldest_removals;
 use crate::datatypes::targets::{covers, normalized};
@@ -28,7 +28,7 @@ const JOINED_MS: u64 = 3_600_000;
 /// of a counter that is reset again and again would never expire, and would grow each time.
 const JOINED_BYTES_MAX: usize = 4 << 10;
 
-impl<'a> WriteInputs<'a> {
+impl<'a> WriteContext<'a> {
     /// The live values of both records.
     fn shown(self) -> impl Iterator<Item = &'a Sibling> {
         let others = self.read.live().iter();
@@ -68,7 +68,7 @@ impl<'a> WriteInputs<'a> {
 pub(crate) fn change_items(
     kind: Kind,
     operations: &OperationBatch,
-    inputs: WriteInputs<'_>,
+    inputs: WriteContext<'_>,
     context: Option<&CausalContext>,
     limits: Limits,
     next_dot: NextDot<'_>,
@@ -120,7 +120,7 @@ pub(crate) fn change_items(
         for (place, text) in &plan.texts {
             live.push(item(
                 next_dot(),
-                place.payload(&ItemContent::Text(timestamp, text)),
+                place.payload(&ItemPayload::Text(timestamp, text)),
             ));
         }
     }
@@ -128,7 +128,7 @@ pub(crate) fn change_items(
         let range = next_dot();
         let mine = LocalTotal::of(&view, inputs.own, place, range);
         let total = mine.total.plus((*by).into());
-        live.push(item(range, place.payload(&ItemContent::Total(total))));
+        live.push(item(range, place.payload(&ItemPayload::Total(total))));
         removed.join(&mine.replaced);
         let entries = mine.idempotency_records(&view, inputs.own, place);
         let Some(id) = operations.id else {
@@ -164,7 +164,7 @@ pub(crate) fn change_items(
         counted.sort_by_key(|entry| entry.at);
         counted.dedup_by_key(|entry| entry.at);
         let began = total.began;
-        let entries = ItemContent::Idempotency(IdempotencyRecords { began, counted });
+        let entries = ItemPayload::Idempotency(IdempotencyRecords { began, counted });
         live.push(item(next_dot(), place.payload(&entries)));
     }
     if let Some(deferred) = deferred {
@@ -182,15 +182,15 @@ pub(crate) fn change_items(
             there
                 .clone()
                 .filter_map(|(sibling, item)| match &item.content {
-                    ItemContent::Total(total) => Some(total.first_dot(sibling.range.dot)),
+                    ItemPayload::Total(total) => Some(total.first_dot(sibling.range.dot)),
                     _ => None,
                 }),
         );
         for (sibling, item) in there {
             let dot = sibling.range.dot;
             let is_needed = match &item.content {
-                ItemContent::Total(_) => true,
-                ItemContent::Idempotency(entries) => {
+                ItemPayload::Total(_) => true,
+                ItemPayload::Idempotency(entries) => {
                     needed_totals.contains(&began_with(dot, entries.began))
                 }
                 _ => false,
@@ -199,7 +199,7 @@ pub(crate) fn change_items(
                 live.push((*sibling).clone());
             }
         }
-        let deferred = ItemContent::Deferred(Box::new(deferred));
+        let deferred = ItemPayload::Deferred(Box::new(deferred));
         live.push(item(next_dot(), ItemPath::root().payload(&deferred)));
     }
     Ok(Record::from_parts(live, removed))
@@ -229,7 +229,7 @@ impl LocalTotal {
         // same dot.
         for (sibling, item) in &view.items {
             let dot = sibling.range.dot;
-            if let ItemContent::Total(total) = item.content
+            if let ItemPayload::Total(total) = item.content
                 && dot.actor == actor
                 && own.find(dot).is_some()
                 && item.place == place.bytes()
@@ -254,7 +254,7 @@ impl LocalTotal {
     ) -> Vec<(&'v Sibling, &'v IdempotencyRecords)> {
         let items = view.items.iter();
         let entries = items.filter_map(|(sibling, item)| match &item.content {
-            ItemContent::Idempotency(entries)
+            ItemPayload::Idempotency(entries)
                 if entries.began == self.total.began
                     && sibling.range.dot.actor == self.actor
                     && own.find(sibling.range.dot).is_some()
@@ -271,7 +271,7 @@ impl LocalTotal {
 /// Whether any idempotency record contains the operation.
 pub(crate) fn was_counted(view: &View<'_>, id: OpId) -> bool {
     view.items.iter().any(|(_, item)| match &item.content {
-        ItemContent::Idempotency(entries) => entries.counted.iter().any(|r| r.id == id.key),
+        ItemPayload::Idempotency(entries) => entries.counted.iter().any(|r| r.id == id.key),
         _ => false,
     })
 }
@@ -323,7 +323,7 @@ impl<'o> ChangePlan<'o> {
                 if let Some(both) = remove.iter().find(|element| added.contains(element)) {
                     return Err(WriteError::Contradiction(both.clone()));
                 }
-                let element = |text: &String| place.payload(&ItemContent::Element(text));
+                let element = |text: &String| place.payload(&ItemPayload::Element(text));
                 self.payloads.extend(add.iter().map(element));
                 self.replaced.extend(add.iter().map(element));
                 self.removed.extend(remove.iter().map(element));
@@ -353,7 +353,7 @@ impl<'o> ChangePlan<'o> {
                 self.replaced.push(place.texts());
             }
             (Operation::Flag(is_set), Kind::Flag) => {
-                let payload = place.payload(&ItemContent::Flag);
+                let payload = place.payload(&ItemPayload::Flag);
                 if *is_set {
                     self.payloads.insert(payload.clone());
                     self.replaced.push(payload);
@@ -404,7 +404,7 @@ impl<'o> ChangePlan<'o> {
         if let Some(payload) = self.payloads.iter().find(|p| covers(&removed, p)) {
             let item = item::parse(payload)?;
             return Err(WriteError::Contradiction(match item.content {
-                ItemContent::Element(element) => element.to_owned(),
+                ItemPayload::Element(element) => element.to_owned(),
                 _ => item::named(item.place)?,
             }));
         }
@@ -432,7 +432,7 @@ impl<'o> ChangePlan<'o> {
     /// these, if there are any.
     fn remove(
         &mut self,
-        inputs: WriteInputs<'_>,
+        inputs: WriteContext<'_>,
         context: Option<&CausalContext>,
         removed: &mut DotSet,
     ) -> Result<Option<DeferredRemoval>, WriteError> {
@@ -449,8 +449,8 @@ impl<'o> ChangePlan<'o> {
         for (sibling, item) in &view.items {
             let dot = sibling.range.dot;
             let was_seen = match &item.content {
-                ItemContent::Idempotency(_) | ItemContent::Deferred(_) => continue,
-                ItemContent::Total(total) => {
+                ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) => continue,
+                ItemPayload::Total(total) => {
                     let (began, sum) = total.sum_at(dot)?;
                     let read = match context {
                         Some(_) => unmatched.sums.remove(began),

@@ -26,11 +26,11 @@ pub(crate) struct Counter {
 /// Whether the shown value includes an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum InclusionStatus {
-    Yes,
+    Included,
     /// It was counted, and then removed by a client that had seen it.
     Removed,
     /// The total that includes it has not arrived yet.
-    NotYet,
+    Pending,
 }
 
 impl Counter {
@@ -65,7 +65,9 @@ impl Counter {
     fn excess(&self) -> i128 {
         let mut excess = 0;
         for copies in self.counted_by_several() {
-            let shown = copies.iter().filter(|(_, _, c)| *c == InclusionStatus::Yes);
+            let shown = copies
+                .iter()
+                .filter(|(_, _, c)| *c == InclusionStatus::Included);
             // If one copy was seen and removed, no copy counts. Otherwise only one copy counts: of
             // those that the shown value includes, the one with the smallest dot.
             let is_removed = copies
@@ -130,8 +132,8 @@ impl Counter {
         };
         match self.totals.get(began) {
             _ if self.is_removed(began, dot.counter) => InclusionStatus::Removed,
-            Some(total) if total.through >= dot.counter => InclusionStatus::Yes,
-            Some(_) => InclusionStatus::NotYet,
+            Some(total) if total.through >= dot.counter => InclusionStatus::Included,
+            Some(_) => InclusionStatus::Pending,
             // The total is gone, so it was removed completely, and all replicas have the removal.
             None => InclusionStatus::Removed,
         }
@@ -146,7 +148,7 @@ impl Counter {
             !agreed
                 || copies
                     .iter()
-                    .any(|(_, _, counted)| *counted == InclusionStatus::Yes)
+                    .any(|(_, _, counted)| *counted == InclusionStatus::Included)
         };
         let several = self.counted_by_several().into_iter();
         let again = several.filter(is_shown).flatten().map(|(dot, ..)| dot);

@@ -9,7 +9,7 @@ use crate::base::context::CausalContext;
 use crate::base::expiry::{ExpiryRule, ExpiryUpdate, is_over};
 use crate::base::field::Kind;
 use crate::base::shared_expiry::{SharedExpiry, forget_oldest};
-use crate::base::write::{Change, Limits, NextDot, OperationBatch, WriteError, WriteInputs};
+use crate::base::write::{Change, Limits, NextDot, OperationBatch, WriteContext, WriteError};
 use crate::datatypes::change::change_items;
 use crate::datatypes::item::{is_removal, is_shown};
 use crate::datatypes::visible::{items, unexpired, value_of};
@@ -20,7 +20,7 @@ pub(crate) fn change_with_ttl(
     kind: Kind,
     operations: &OperationBatch,
     context: Option<&CausalContext>,
-    inputs: WriteInputs<'_>,
+    inputs: WriteContext<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Record, WriteError> {
     let (now_ms, new_expiry) = (inputs.now_ms, operations.expiry);
@@ -51,7 +51,7 @@ pub(crate) fn change_with_ttl(
         is_same && shown.find(item.range.dot).is_some()
     });
     let continued = Record::from_parts(continued, inputs.own.tombstones().clone());
-    let own = WriteInputs {
+    let own = WriteContext {
         own: &continued,
         read: &shown,
         ..inputs
@@ -167,7 +167,7 @@ fn expiries_of(
     items: &[&Sibling],
     all: &Record,
     expiry: Option<ExpiryUpdate>,
-    inputs: WriteInputs<'_>,
+    inputs: WriteContext<'_>,
     next_dot: NextDot<'_>,
 ) -> Record {
     // Leave out the expiry times of earlier values. Otherwise these would come back.
@@ -217,7 +217,7 @@ fn expiries_of(
 pub(crate) fn expire(
     kind: Kind,
     expiry: ExpiryUpdate,
-    inputs: WriteInputs<'_>,
+    inputs: WriteContext<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, WriteError> {
     let mut all = inputs.read.clone();

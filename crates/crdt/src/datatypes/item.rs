@@ -32,7 +32,7 @@ const DEFERRED: u8 = 21;
 
 /// The content of an item.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum ItemContent<'a> {
+pub(crate) enum ItemPayload<'a> {
     /// An element of a set.
     Element(&'a str),
     /// A flag that is set.
@@ -82,7 +82,7 @@ pub(crate) struct DeferredRemoval {
 pub(crate) struct Item<'a> {
     /// Includes the format byte.
     pub(crate) place: &'a [u8],
-    pub(crate) content: ItemContent<'a>,
+    pub(crate) content: ItemPayload<'a>,
 }
 
 /// The place of items, as the first bytes of their payloads.
@@ -112,19 +112,19 @@ impl ItemPath {
     }
 
     /// The payload of an item at this place.
-    pub(crate) fn payload(&self, content: &ItemContent<'_>) -> Bytes {
+    pub(crate) fn payload(&self, content: &ItemPayload<'_>) -> Bytes {
         match content {
-            ItemContent::Element(element) => self.with(ELEMENT, |out| put_text(out, element)),
-            ItemContent::Flag => self.with(FLAG, |_| {}),
-            ItemContent::Text(timestamp, text) => self.with(TEXT, |out| {
+            ItemPayload::Element(element) => self.with(ELEMENT, |out| put_text(out, element)),
+            ItemPayload::Flag => self.with(FLAG, |_| {}),
+            ItemPayload::Text(timestamp, text) => self.with(TEXT, |out| {
                 timestamp.put(out);
                 out.put_slice(text.as_bytes());
             }),
-            ItemContent::Total(total) => self.with(TOTAL, |out| total.put(out)),
-            ItemContent::Idempotency(entries) => {
+            ItemPayload::Total(total) => self.with(TOTAL, |out| total.put(out)),
+            ItemPayload::Idempotency(entries) => {
                 self.with(IDEMPOTENCY_RECORDS, |out| entries.put(out))
             }
-            ItemContent::Deferred(deferred) => self.with(DEFERRED, |out| deferred.put(out)),
+            ItemPayload::Deferred(deferred) => self.with(DEFERRED, |out| deferred.put(out)),
         }
     }
 
@@ -158,12 +158,12 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
         field_name(&mut reader)?;
     };
     let content = match what {
-        ELEMENT => ItemContent::Element(text(&mut reader)?),
-        FLAG => ItemContent::Flag,
-        TEXT => ItemContent::Text(Timestamp::read(&mut reader)?, as_text(rest(&mut reader)?)?),
-        TOTAL => ItemContent::Total(ActorTotal::read(&mut reader)?),
-        IDEMPOTENCY_RECORDS => ItemContent::Idempotency(IdempotencyRecords::read(&mut reader)?),
-        DEFERRED => ItemContent::Deferred(Box::new(DeferredRemoval::read(&mut reader)?)),
+        ELEMENT => ItemPayload::Element(text(&mut reader)?),
+        FLAG => ItemPayload::Flag,
+        TEXT => ItemPayload::Text(Timestamp::read(&mut reader)?, as_text(rest(&mut reader)?)?),
+        TOTAL => ItemPayload::Total(ActorTotal::read(&mut reader)?),
+        IDEMPOTENCY_RECORDS => ItemPayload::Idempotency(IdempotencyRecords::read(&mut reader)?),
+        DEFERRED => ItemPayload::Deferred(Box::new(DeferredRemoval::read(&mut reader)?)),
         _ => return Err(DecodeError::NotCanonical("unknown item type")),
     };
     if reader.is_empty() {
@@ -175,18 +175,18 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
 
 /// Whether a payload only removes other items.
 pub(crate) fn is_removal(payload: &[u8]) -> bool {
-    parse(payload).is_ok_and(|item| matches!(item.content, ItemContent::Deferred(_)))
+    parse(payload).is_ok_and(|item| matches!(item.content, ItemPayload::Deferred(_)))
 }
 
 /// Whether a payload is a part of the value that clients see. Idempotency records of counted
 /// operations are not, and may outlive the counter.
 pub(crate) fn is_shown(payload: &[u8]) -> bool {
     parse(payload).is_ok_and(|item| match item.content {
-        ItemContent::Element(_)
-        | ItemContent::Flag
-        | ItemContent::Text(..)
-        | ItemContent::Total(_) => true,
-        ItemContent::Idempotency(_) | ItemContent::Deferred(_) => false,
+        ItemPayload::Element(_)
+        | ItemPayload::Flag
+        | ItemPayload::Text(..)
+        | ItemPayload::Total(_) => true,
+        ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) => false,
     })
 }
 

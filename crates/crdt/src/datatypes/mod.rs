@@ -27,7 +27,9 @@ use crate::base::op_id::OpId;
 use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
 use crate::base::rules::{RecordView, ValueSemantics, VisibleValue};
-use crate::base::write::{Action, Change, NextDot, OperationBatch, Write, WriteError, WriteInputs};
+use crate::base::write::{
+    Action, Change, NextDot, OperationBatch, Write, WriteContext, WriteError,
+};
 use change::change_items;
 use view::View;
 use visible::{expiry_of, items, unexpired};
@@ -55,7 +57,7 @@ impl ValueSemantics for DataType {
     fn change(
         &self,
         write: &Write,
-        inputs: WriteInputs<'_>,
+        inputs: WriteContext<'_>,
         next_dot: NextDot<'_>,
     ) -> Result<Change, WriteError> {
         let (kind, context) = (self.0, write.context.as_ref());
@@ -155,7 +157,7 @@ fn apply(
     kind: Kind,
     operations: &OperationBatch,
     context: Option<&CausalContext>,
-    inputs: WriteInputs<'_>,
+    inputs: WriteContext<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, WriteError> {
     let mut live = inputs.own.live().iter().chain(inputs.read.live());

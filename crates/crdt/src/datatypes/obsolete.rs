@@ -9,7 +9,7 @@ use quorate_causal::{DecodeError, DotSet, Record};
 use crate::base::context::CausalContext;
 use crate::base::retention::RetentionBudget;
 use crate::datatypes::counter::{Counter, RetainedOperations};
-use crate::datatypes::item::{DeferredRemoval, ItemContent};
+use crate::datatypes::item::{DeferredRemoval, ItemPayload};
 use crate::datatypes::view::View;
 
 /// The dots of the items that are no longer needed, because a deferred removal has removed them.
@@ -34,16 +34,16 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
     for (sibling, item) in &view.items {
         let dot = sibling.range.dot;
         let is_obsolete = match &item.content {
-            ItemContent::Total(total) => {
+            ItemPayload::Total(total) => {
                 let (began, sum) = total.sum_at(dot)?;
                 view.counters[item.place].is_removed(began, sum.through)
             }
-            ItemContent::Idempotency(entries) => {
+            ItemPayload::Idempotency(entries) => {
                 let remembered = &remembered[item.place];
                 let mut counted = entries.counted.iter();
                 agreed && !counted.any(|entry| remembered.has(dot.actor, entry))
             }
-            ItemContent::Deferred(removal) => {
+            ItemPayload::Deferred(removal) => {
                 agreed
                     && removal.until_ms <= now_ms
                     && !view.counters.values().any(|c| is_reduced(c, removal))

@@ -7,7 +7,7 @@ use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 
 use crate::base::timestamp::Timestamp;
 use crate::datatypes::counter::Counter;
-use crate::datatypes::item::{DeferredRemoval, Item, ItemContent, parse};
+use crate::datatypes::item::{DeferredRemoval, Item, ItemPayload, parse};
 use crate::datatypes::targets::covers;
 
 pub(crate) struct View<'a> {
@@ -38,7 +38,7 @@ impl<'a> View<'a> {
     pub(crate) fn deferred(&self) -> Vec<(&'a Sibling, &DeferredRemoval)> {
         let items = self.items.iter();
         let deferred = items.filter_map(|(sibling, item)| match &item.content {
-            ItemContent::Deferred(deferred) => Some((*sibling, &**deferred)),
+            ItemPayload::Deferred(deferred) => Some((*sibling, &**deferred)),
             _ => None,
         });
         deferred.collect()
@@ -58,7 +58,7 @@ impl<'a> View<'a> {
             .items
             .iter()
             .filter_map(|(_, item)| match item.content {
-                ItemContent::Text(timestamp, _) => Some(timestamp),
+                ItemPayload::Text(timestamp, _) => Some(timestamp),
                 _ => None,
             });
         timestamps.max().unwrap_or_default()
@@ -70,13 +70,13 @@ impl<'a> View<'a> {
         for (sibling, item) in &self.items {
             let dot = sibling.range.dot;
             let (counter, began) = match &item.content {
-                ItemContent::Total(total) => {
+                ItemPayload::Total(total) => {
                     let (began, sum) = total.sum_at(dot)?;
                     let counter = counters.entry(item.place).or_default();
                     counter.totals.note(began, sum);
                     (counter, began)
                 }
-                ItemContent::Idempotency(entries) => {
+                ItemPayload::Idempotency(entries) => {
                     let counter = counters.entry(item.place).or_default();
                     counter
                         .idempotency_records

@@ -10,7 +10,7 @@ use crate::base::expiry::{CrdtExpiry, latest_end};
 use crate::base::field::{Field, Kind};
 use crate::base::timestamp::Timestamp;
 use crate::base::value::Value;
-use crate::datatypes::item::{ItemContent, fields, is_shown};
+use crate::datatypes::item::{ItemPayload, fields, is_shown};
 use crate::datatypes::obsolete::obsolete;
 use crate::datatypes::view::View;
 
@@ -29,13 +29,13 @@ pub fn value_of(kind: Kind, record: &Record) -> Result<Option<Value>, DecodeErro
     for (sibling, item) in &view.items {
         let is_shown = || !removals.take(sibling);
         match &item.content {
-            ItemContent::Element(element) if is_shown() => {
+            ItemPayload::Element(element) if is_shown() => {
                 sets.entry(item.place).or_default().push(*element);
             }
-            ItemContent::Flag if is_shown() => {
+            ItemPayload::Flag if is_shown() => {
                 at(&mut value, kind, item.place, Kind::Flag)?;
             }
-            ItemContent::Text(timestamp, text) if is_shown() => {
+            ItemPayload::Text(timestamp, text) if is_shown() => {
                 let written = (*timestamp, sibling.range.dot, *text);
                 let latest = registers.entry(item.place).or_insert(written);
                 *latest = written.max(*latest);
@@ -104,8 +104,8 @@ pub fn context(record: &Record) -> Result<CausalContext, DecodeError> {
     for (sibling, item) in &view.items {
         match &item.content {
             // These items are not visible to the client.
-            ItemContent::Idempotency(_) | ItemContent::Deferred(_) => continue,
-            ItemContent::Total(total) => {
+            ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) => continue,
+            ItemPayload::Total(total) => {
                 let (began, sum) = total.sum_at(sibling.range.dot)?;
                 if !view.counters[item.place].is_removed(began, sum.through) {
                     context.sums.note(began, sum);
@@ -113,10 +113,10 @@ pub fn context(record: &Record) -> Result<CausalContext, DecodeError> {
                 continue;
             }
             _ if removals.take(sibling) => continue,
-            ItemContent::Text(timestamp, _) => {
+            ItemPayload::Text(timestamp, _) => {
                 context.latest = context.latest.max(*timestamp);
             }
-            ItemContent::Element(_) | ItemContent::Flag => {}
+            ItemPayload::Element(_) | ItemPayload::Flag => {}
         }
         context.dots.insert_range(sibling.range);
     }

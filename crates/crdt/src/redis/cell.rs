@@ -5,7 +5,7 @@ use bytes::Bytes;
 use quorate_causal::{Dot, Sibling};
 use quorate_redis::{Decimal, Score};
 
-use super::item::{Amount, IncrementTotal, score_in};
+use super::item::{IncrementTotal, IncrementValue, score_in};
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::{TotalVersion, TotalVersions};
 
@@ -90,8 +90,8 @@ impl<'a> Cell<'a> {
             Some(assigned.sibling.payload.slice_ref(bytes))
         });
         let sums = self.totals().filter_map(|one| match one.added.amount {
-            Amount::Decimal(sum) => Some(sum),
-            Amount::Score { .. } => None,
+            IncrementValue::Decimal(sum) => Some(sum),
+            IncrementValue::Score { .. } => None,
         });
         let Some(sum) = sums.reduce(Decimal::plus) else {
             return text;
@@ -109,7 +109,7 @@ impl<'a> Cell<'a> {
         let mut score = self.assigned.and_then(|one| score_in(one.text?));
         let mut all = None;
         for one in self.totals() {
-            if let Amount::Score { sum, result, seen } = one.added.amount {
+            if let IncrementValue::Score { sum, result, seen } = one.added.amount {
                 if seen == *all.get_or_insert_with(|| fingerprint(self.dots())) {
                     return Some(result);
                 }

@@ -42,11 +42,11 @@ pub(super) struct Item<'a> {
     /// epoch. It counts if the expiry time of the epoch is not in the record any more, because the
     /// item has arrived late.
     pub(super) end_ms: Option<u64>,
-    pub(super) content: RedisContent<'a>,
+    pub(super) content: RedisItemPayload<'a>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum RedisContent<'a> {
+pub(super) enum RedisItemPayload<'a> {
     /// Nothing but the low-water mark, for example after a delete.
     DeleteMarker,
     /// The remnant of an expired item whose data was deleted.
@@ -81,12 +81,12 @@ pub(super) struct IncrementTotal<'a> {
     pub(super) base: Timestamp,
     /// The counter of the dot that began the total.
     pub(super) began: u64,
-    pub(super) amount: Amount,
+    pub(super) amount: IncrementValue,
 }
 
 /// The sum of the increments in a total.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Amount {
+pub(super) enum IncrementValue {
     /// For a string or a field.
     Decimal(Decimal),
     /// For a member. Doubles round in each step, so a score plus `sum` may differ from the `result`
@@ -113,12 +113,14 @@ fn read_score(reader: &mut Reader<'_>) -> Result<Score, DecodeError> {
     score_in(reader.bytes(8)?).ok_or(NO_SCORE)
 }
 
-impl Amount {
+impl IncrementValue {
     /// The total after a later increment.
-    pub(super) fn plus(self, mut later: Amount) -> Amount {
+    pub(super) fn plus(self, mut later: IncrementValue) -> IncrementValue {
         match (self, &mut later) {
-            (Amount::Decimal(before), Amount::Decimal(sum)) => *sum = before.plus(*sum),
-            (Amount::Score { sum: before, .. }, Amount::Score { sum, .. }) => {
+            (IncrementValue::Decimal(before), IncrementValue::Decimal(sum)) => {
+                *sum = before.plus(*sum)
+            }
+            (IncrementValue::Score { sum: before, .. }, IncrementValue::Score { sum, .. }) => {
                 *sum = before.plus(*sum)
             }
             _ => {}
@@ -129,19 +131,19 @@ impl Amount {
     /// The type of its item. Whole numbers have their own, because they take 8 bytes less.
     fn item_type(self) -> u8 {
         match self {
-            Amount::Decimal(sum) if sum.0 % Decimal::ONE == 0 => TOTAL,
-            Amount::Decimal(_) => TOTAL_WITH_FRACTION,
-            Amount::Score { .. } => TOTAL_OF_SCORE,
+            IncrementValue::Decimal(sum) if sum.0 % Decimal::ONE == 0 => TOTAL,
+            IncrementValue::Decimal(_) => TOTAL_WITH_FRACTION,
+            IncrementValue::Score { .. } => TOTAL_OF_SCORE,
         }
     }
 
     fn put(self, out: &mut BytesMut) {
         match self {
-            Amount::Decimal(sum) if self.item_type() == TOTAL => {
+            IncrementValue::Decimal(sum) if self.item_type() == TOTAL => {
                 put_wide(out, sum.0 / Decimal::ONE)
             }
-            Amount::Decimal(sum) => put_wide(out, sum.0),
-            Amount::Score { sum, result, seen } => {
+            IncrementValue::Decimal(sum) => put_wide(out, sum.0),
+            IncrementValue::Score { sum, result, seen } => {
                 out.put_slice(&score_bytes(sum));
                 out.put_slice(&score_bytes(result));
                 put_varint(out, seen);
@@ -149,11 +151,11 @@ impl Amount {
         }
     }
 
-    fn read(item_type: u8, reader: &mut Reader<'_>) -> Result<Amount, DecodeError> {
+    fn read(item_type: u8, reader: &mut Reader<'_>) -> Result<IncrementValue, DecodeError> {
         Ok(match item_type {
-            TOTAL => Amount::Decimal(Decimal(wide(reader)?.wrapping_mul(Decimal::ONE))),
-            TOTAL_WITH_FRACTION => Amount::Decimal(Decimal(wide(reader)?)),
-            _ => Amount::Score {
+            TOTAL => IncrementValue::Decimal(Decimal(wide(reader)?.wrapping_mul(Decimal::ONE))),
+            TOTAL_WITH_FRACTION => IncrementValue::Decimal(Decimal(wide(reader)?)),
+            _ => IncrementValue::Score {
                 sum: read_score(reader)?,
                 result: read_score(reader)?,
                 seen: reader.varint()?,
@@ -191,16 +193,16 @@ impl<'a> Item<'a> {
         let mut out = BytesMut::new();
         out.put_u8(FORMAT);
         out.put_u8(match self.content {
-            RedisContent::DeleteMarker => DELETE_MARKER,
-            RedisContent::NoData => NO_DATA,
-            RedisContent::String(_) => STRING,
-            RedisContent::Field(_, name, Some(_)) if name.is_member => MEMBER,
-            RedisContent::Field(_, name, None) if name.is_member => NO_MEMBER,
-            RedisContent::Field(_, _, Some(_)) => FIELD,
-            RedisContent::Field(_, _, None) => NO_FIELD,
-            RedisContent::Element(_) => ELEMENT,
-            RedisContent::ListElement(..) => LIST_ELEMENT,
-            RedisContent::Total(added) => added.amount.item_type(),
+            RedisItemPayload::DeleteMarker => DELETE_MARKER,
+            RedisItemPayload::NoData => NO_DATA,
+            RedisItemPayload::String(_) => STRING,
+            RedisItemPayload::Field(_, name, Some(_)) if name.is_member => MEMBER,
+            RedisItemPayload::Field(_, name, None) if name.is_member => NO_MEMBER,
+            RedisItemPayload::Field(_, _, Some(_)) => FIELD,
+            RedisItemPayload::Field(_, _, None) => NO_FIELD,
+            RedisItemPayload::Element(_) => ELEMENT,
+            RedisItemPayload::ListElement(..) => LIST_ELEMENT,
+            RedisItemPayload::Total(added) => added.amount.item_type(),
         });
         // Most low-water marks are 0 or the epoch itself, and take one byte.
         put_varint(
@@ -213,19 +215,21 @@ impl<'a> Item<'a> {
         let lifetime = |end_ms: u64| end_ms.saturating_sub(began_ms(self.epoch)) + 1;
         put_varint(&mut out, self.end_ms.map_or(0, lifetime));
         match self.content {
-            RedisContent::DeleteMarker | RedisContent::NoData => {}
-            RedisContent::String(bytes) | RedisContent::Element(bytes) => out.put_slice(bytes),
-            RedisContent::Field(timestamp, name, text) => {
+            RedisItemPayload::DeleteMarker | RedisItemPayload::NoData => {}
+            RedisItemPayload::String(bytes) | RedisItemPayload::Element(bytes) => {
+                out.put_slice(bytes)
+            }
+            RedisItemPayload::Field(timestamp, name, text) => {
                 self.put_timestamp(&mut out, timestamp);
                 put_varint(&mut out, name.bytes.len() as u64);
                 out.put_slice(name.bytes);
                 out.put_slice(text.unwrap_or_default());
             }
-            RedisContent::ListElement(position, element) => {
+            RedisItemPayload::ListElement(position, element) => {
                 put_signed(&mut out, position);
                 out.put_slice(element);
             }
-            RedisContent::Total(added) => {
+            RedisItemPayload::Total(added) => {
                 let field = added.field.map(|name| name.bytes);
                 put_varint(&mut out, field.map_or(0, |name| name.len() as u64 + 1));
                 out.put_slice(field.unwrap_or_default());
@@ -268,9 +272,9 @@ impl<'a> Item<'a> {
         let is_member = matches!(what, MEMBER | NO_MEMBER | TOTAL_OF_SCORE);
         let name = |bytes| FieldName { is_member, bytes };
         let content = match what {
-            DELETE_MARKER => RedisContent::DeleteMarker,
-            NO_DATA => RedisContent::NoData,
-            STRING => RedisContent::String(rest(&mut reader)?),
+            DELETE_MARKER => RedisItemPayload::DeleteMarker,
+            NO_DATA => RedisItemPayload::NoData,
+            STRING => RedisItemPayload::String(rest(&mut reader)?),
             FIELD | NO_FIELD | MEMBER | NO_MEMBER => {
                 let timestamp = timestamp(&mut reader)?;
                 let len = reader.varint()?;
@@ -282,21 +286,21 @@ impl<'a> Item<'a> {
                 if what == MEMBER && text.and_then(score_in).is_none() {
                     return Err(NO_SCORE);
                 }
-                RedisContent::Field(timestamp, name, text)
+                RedisItemPayload::Field(timestamp, name, text)
             }
-            ELEMENT => RedisContent::Element(rest(&mut reader)?),
-            LIST_ELEMENT => RedisContent::ListElement(signed(&mut reader)?, rest(&mut reader)?),
+            ELEMENT => RedisItemPayload::Element(rest(&mut reader)?),
+            LIST_ELEMENT => RedisItemPayload::ListElement(signed(&mut reader)?, rest(&mut reader)?),
             TOTAL | TOTAL_WITH_FRACTION | TOTAL_OF_SCORE => {
                 let field = match reader.varint()? {
                     0 if is_member => return Err(NO_SCORE),
                     0 => None,
                     len => Some(name(reader.bytes(len - 1)?)),
                 };
-                RedisContent::Total(IncrementTotal {
+                RedisItemPayload::Total(IncrementTotal {
                     field,
                     base: timestamp(&mut reader)?,
                     began: reader.varint()?,
-                    amount: Amount::read(what, &mut reader)?,
+                    amount: IncrementValue::read(what, &mut reader)?,
                 })
             }
             _ => return Err(DecodeError::NotCanonical("unknown item type")),
@@ -345,31 +349,31 @@ mod tests {
             field: Some(field),
             base: timestamp,
             began: 1,
-            amount: Amount::Decimal((-5).into()),
+            amount: IncrementValue::Decimal((-5).into()),
         };
         for content in [
-            RedisContent::DeleteMarker,
-            RedisContent::NoData,
-            RedisContent::String(b"text"),
-            RedisContent::Field(timestamp, field, Some(b"text")),
-            RedisContent::Field(timestamp, field, None),
-            RedisContent::Field(timestamp, member, Some(&score_bytes(sum))),
-            RedisContent::Field(timestamp, member, None),
-            RedisContent::ListElement(-3, b"text"),
-            RedisContent::Total(IncrementTotal {
+            RedisItemPayload::DeleteMarker,
+            RedisItemPayload::NoData,
+            RedisItemPayload::String(b"text"),
+            RedisItemPayload::Field(timestamp, field, Some(b"text")),
+            RedisItemPayload::Field(timestamp, field, None),
+            RedisItemPayload::Field(timestamp, member, Some(&score_bytes(sum))),
+            RedisItemPayload::Field(timestamp, member, None),
+            RedisItemPayload::ListElement(-3, b"text"),
+            RedisItemPayload::Total(IncrementTotal {
                 field: Some(member),
-                amount: Amount::Score {
+                amount: IncrementValue::Score {
                     sum,
                     result,
                     seen: u64::MAX,
                 },
                 ..total
             }),
-            RedisContent::Element(b"\xff"),
-            RedisContent::Total(total),
-            RedisContent::Total(IncrementTotal {
+            RedisItemPayload::Element(b"\xff"),
+            RedisItemPayload::Total(total),
+            RedisItemPayload::Total(IncrementTotal {
                 field: None,
-                amount: Amount::Decimal(Decimal(-5)),
+                amount: IncrementValue::Decimal(Decimal(-5)),
                 ..total
             }),
         ] {

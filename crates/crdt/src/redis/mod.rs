@@ -40,7 +40,7 @@ mod writer;
 use std::collections::BTreeSet;
 
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
-use quorate_redis::{Budget, ValueLimits, WorkingValue};
+use quorate_redis::{Budget, ValueBuffer, ValueLimits};
 
 pub(crate) use item::FORMAT;
 pub use item::{has_no_data, is_item};
@@ -57,9 +57,9 @@ use crate::base::retention::DEFERRED_RETENTION_MS;
 use crate::base::rules::{RecordView, ValueSemantics, VisibleValue};
 use crate::base::timestamp::DRIFT_MAX_MS;
 use crate::base::value::Value;
-use crate::base::write::{Action, Change, NextDot, Write, WriteError, WriteInputs};
+use crate::base::write::{Action, Change, NextDot, Write, WriteContext, WriteError};
 use epoch::began_ms;
-use item::RedisContent;
+use item::RedisItemPayload;
 use state::State;
 use writer::Writer;
 
@@ -96,7 +96,7 @@ impl ValueSemantics for Redis {
     fn change(
         &self,
         write: &Write,
-        inputs: WriteInputs<'_>,
+        inputs: WriteContext<'_>,
         next_dot: NextDot<'_>,
     ) -> Result<Change, WriteError> {
         match &write.action {
@@ -161,7 +161,7 @@ impl ValueSemantics for Redis {
         let named: Option<BTreeSet<&[u8]>> =
             named.map(|all| all.into_iter().flatten().map(|name| &name[..]).collect());
         let value = state.part_of_value(|name| named.as_ref().is_none_or(|all| all.contains(name)));
-        let mut draft = WorkingValue::new(value, state.end_ms(), now_ms);
+        let mut draft = ValueBuffer::new(value, state.end_ms(), now_ms);
         Ok(draft.run_some(commands, &mut Budget::for_values(bytes_max)))
     }
 
@@ -233,7 +233,7 @@ pub fn delete() -> KeyCommand {
 fn run(
     commands: &[&KeyCommand],
     ttl: Option<ExpiryUpdate>,
-    inputs: WriteInputs<'_>,
+    inputs: WriteContext<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, WriteError> {
     let now_ms = inputs.now_ms;
@@ -249,7 +249,7 @@ fn run(
     // The expiry time may have passed on the way here. Then the new value ends at once.
     let ttl_ms = ttl.and_then(|ttl| Some(ttl.at_ms?.saturating_sub(now_ms)));
     let mut draft =
-        WorkingValue::new(state.value(), state.end_ms(), now_ms).with_limits(ValueLimits {
+        ValueBuffer::new(state.value(), state.end_ms(), now_ms).with_limits(ValueLimits {
             items_max: inputs.limits.items_max,
             bytes_max: inputs.limits.value_bytes_max,
             ttl_ms,
@@ -297,16 +297,16 @@ fn needless(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
     let mut removed = state.hidden();
     let is_old = |ms: u64| ms.saturating_add(DEFERRED_RETENTION_MS) <= now_ms;
     let others = state.items.iter().map(|stored| stored.item);
-    let others = others.filter(|item| item.content != RedisContent::DeleteMarker);
+    let others = others.filter(|item| item.content != RedisItemPayload::DeleteMarker);
     let ends_together = state.ends_together();
     let highest_of_others = others.map(|item| item.low_water_mark).max().unwrap_or(0);
     for stored in &state.items {
         let low_water_mark = stored.item.low_water_mark;
         let is_needed = match stored.item.content {
-            RedisContent::DeleteMarker => {
+            RedisItemPayload::DeleteMarker => {
                 !is_old(began_ms(low_water_mark)) && low_water_mark > highest_of_others
             }
-            RedisContent::Field(timestamp, _, None) => !is_old(timestamp.ms) || !ends_together,
+            RedisItemPayload::Field(timestamp, _, None) => !is_old(timestamp.ms) || !ends_together,
             _ => stored.is_visible || !ends_together,
         };
         // Garbage collection finds only items whose expiry time is in the record.

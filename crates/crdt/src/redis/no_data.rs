@@ -8,7 +8,7 @@
 
 use quorate_causal::{DotSet, Record};
 
-use super::item::{Item, RedisContent, is_removal};
+use super::item::{Item, RedisItemPayload, is_removal};
 
 /// The record without the data of the items with these dots. Pass only items that have expired.
 /// `None` if this saves fewer than `saved_min` bytes, or if the record is not of kind `redis`.
@@ -20,7 +20,7 @@ pub(super) fn without_data(record: &Record, expired: &DotSet, saved_min: usize) 
         if has_data && expired.contains(sibling.range.dot) {
             let rest = Item {
                 end_ms,
-                content: RedisContent::NoData,
+                content: RedisItemPayload::NoData,
                 ..Item::of(&sibling).ok()?
             };
             let rest = rest.payload();

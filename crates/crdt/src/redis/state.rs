@@ -18,7 +18,7 @@ use quorate_redis::RedisValue;
 
 use super::cell::{Assignment, Cell, StoredTotal};
 use super::epoch::began_ms;
-use super::item::{FieldName, Item, RedisContent, epoch_of};
+use super::item::{FieldName, Item, RedisItemPayload, epoch_of};
 use crate::base::context::CausalContext;
 use crate::base::expiry::{CrdtExpiry, is_over, latest_end};
 use crate::base::timestamp::Timestamp;
@@ -52,12 +52,12 @@ pub(super) struct StoredItem<'a> {
     pub(super) is_visible: bool,
 }
 
-impl<'a> RedisContent<'a> {
+impl<'a> RedisItemPayload<'a> {
     /// The field or member to which an item belongs.
     pub(super) fn field(&self) -> Option<FieldName<'a>> {
         match self {
-            RedisContent::Field(_, name, _) => Some(*name),
-            RedisContent::Total(added) => added.field,
+            RedisItemPayload::Field(_, name, _) => Some(*name),
+            RedisItemPayload::Total(added) => added.field,
             _ => None,
         }
     }
@@ -66,7 +66,9 @@ impl<'a> RedisContent<'a> {
     pub(super) fn is_data(&self) -> bool {
         !matches!(
             self,
-            RedisContent::DeleteMarker | RedisContent::NoData | RedisContent::Field(_, _, None)
+            RedisItemPayload::DeleteMarker
+                | RedisItemPayload::NoData
+                | RedisItemPayload::Field(_, _, None)
         )
     }
 }
@@ -117,7 +119,7 @@ impl<'a> State<'a> {
             stored.is_visible = stored.is_current()
                 && content.is_data()
                 && match content {
-                    RedisContent::Element(_) | RedisContent::ListElement(..) => true,
+                    RedisItemPayload::Element(_) | RedisItemPayload::ListElement(..) => true,
                     _ => state.cells.get(&content.field()).is_some_and(is_in),
                 };
         }
@@ -126,7 +128,7 @@ impl<'a> State<'a> {
 
     fn without_data(&self) -> impl Iterator<Item = &StoredItem<'a>> {
         let items = self.items.iter();
-        items.filter(|stored| stored.item.content == RedisContent::NoData)
+        items.filter(|stored| stored.item.content == RedisItemPayload::NoData)
     }
 
     /// An epoch whose data was deleted stays expired, also if it has a later expiry time by now.
@@ -160,9 +162,9 @@ impl<'a> State<'a> {
             let (sibling, epoch) = (stored.sibling, stored.item.epoch);
             let field = stored.item.content.field();
             let (timestamp, text) = match stored.item.content {
-                RedisContent::String(text) => (start_of(epoch), Some(text)),
-                RedisContent::Field(timestamp, _, text) => (timestamp, text),
-                RedisContent::Total(added) => {
+                RedisItemPayload::String(text) => (start_of(epoch), Some(text)),
+                RedisItemPayload::Field(timestamp, _, text) => (timestamp, text),
+                RedisItemPayload::Total(added) => {
                     let sum = StoredTotal {
                         sibling,
                         epoch,
@@ -188,7 +190,8 @@ impl<'a> State<'a> {
 
     pub(super) fn delete_markers(&self) -> impl Iterator<Item = &'a Sibling> {
         let markers = self.items.iter();
-        let markers = markers.filter(|stored| stored.item.content == RedisContent::DeleteMarker);
+        let markers =
+            markers.filter(|stored| stored.item.content == RedisItemPayload::DeleteMarker);
         markers.map(|stored| stored.sibling)
     }
 
@@ -251,8 +254,8 @@ impl<'a> State<'a> {
     /// The latest time at which a field was set.
     pub(super) fn timestamp(&self) -> Timestamp {
         let timestamps = self.items.iter().map(|stored| match stored.item.content {
-            RedisContent::Field(timestamp, ..) => timestamp,
-            RedisContent::Total(added) => added.base,
+            RedisItemPayload::Field(timestamp, ..) => timestamp,
+            RedisItemPayload::Total(added) => added.base,
             _ => Timestamp::default(),
         });
         timestamps.max().unwrap_or_default()
@@ -306,7 +309,7 @@ impl<'a> State<'a> {
     pub(super) fn ends_together(&self) -> bool {
         let items = self
             .current()
-            .filter(|stored| stored.item.content != RedisContent::DeleteMarker);
+            .filter(|stored| stored.item.content != RedisItemPayload::DeleteMarker);
         let mut ends = items.map(|stored| stored.end_ms);
         let first = ends.next();
         ends.all(|end| Some(end) == first) && self.without_data().next().is_none()
@@ -347,7 +350,7 @@ impl<'a> State<'a> {
         let elements = self
             .visible()
             .filter_map(|stored| match stored.item.content {
-                RedisContent::Element(element) => Some((stored.sibling, element)),
+                RedisItemPayload::Element(element) => Some((stored.sibling, element)),
                 _ => None,
             });
         if let Some(elements) = wanted(elements, &is_wanted) {
@@ -385,7 +388,7 @@ impl<'a> State<'a> {
         let elements = self
             .visible()
             .filter_map(|stored| match stored.item.content {
-                RedisContent::ListElement(position, element) => {
+                RedisItemPayload::ListElement(position, element) => {
                     Some((position, stored.sibling, element))
                 }
                 _ => None,

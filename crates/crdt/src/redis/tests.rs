@@ -97,7 +97,7 @@ impl Replica {
                 counter: self.last_counter,
             })
         };
-        let inputs = WriteInputs {
+        let inputs = WriteContext {
             own: &self.record,
             read: &Record::new(),
             was_read: false,
@@ -132,7 +132,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn a_record_answers_like_a_value_in_memory(
+    fn a_record_behaves_like_a_value_in_memory(
         steps in vec(
             (
                 select(&[0, 1, 500, 70_000, 2 * HOUR_MS, 50 * HOUR_MS]),
@@ -155,7 +155,7 @@ proptest! {
                 (value, end_ms) = (None, None);
             }
             let commands: Vec<KeyCommand> = lines.iter().map(|line| command(line)).collect();
-            let mut memory = WorkingValue::new(value, end_ms, now_ms);
+            let mut memory = ValueBuffer::new(value, end_ms, now_ms);
             let expected: Vec<Reply> = memory.run_some(&commands, &mut Budget::for_values(0));
             (value, end_ms) = (memory.value().cloned(), memory.expires_ms());
             let commands: Vec<&KeyCommand> = commands.iter().collect();

@@ -5,21 +5,23 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotRange, DotSet, Expiry, ExpiryTime, Record, Sibling};
-use quorate_redis::{ChangeSet, FieldChange, RedisValue, Score, WorkingValue};
+use quorate_redis::{ChangeSet, FieldChange, RedisValue, Score, ValueBuffer};
 
 use super::cell::{Cell, fingerprint};
 use super::epoch;
-use super::item::{Amount, FieldName, IncrementTotal, Item, RedisContent, name_of, score_bytes};
+use super::item::{
+    FieldName, IncrementTotal, IncrementValue, Item, RedisItemPayload, name_of, score_bytes,
+};
 use super::state::{State, start_of};
 use crate::base::retention::RetentionBudget;
 use crate::base::shared_expiry::{SharedExpiry, forget_oldest};
 use crate::base::timestamp::Timestamp;
-use crate::base::write::{NextDot, WriteInputs};
+use crate::base::write::{NextDot, WriteContext};
 
 pub(super) struct Writer<'a, 'n> {
     state: &'a State<'a>,
-    draft: &'a WorkingValue,
-    inputs: WriteInputs<'a>,
+    draft: &'a ValueBuffer,
+    inputs: WriteContext<'a>,
     next_dot: NextDot<'n>,
     /// The epoch of new items, and their low-water mark.
     epoch: u64,
@@ -36,8 +38,8 @@ pub(super) struct Writer<'a, 'n> {
 impl<'a, 'n> Writer<'a, 'n> {
     pub(super) fn new(
         state: &'a State<'a>,
-        draft: &'a WorkingValue,
-        inputs: WriteInputs<'a>,
+        draft: &'a ValueBuffer,
+        inputs: WriteContext<'a>,
         next_dot: NextDot<'n>,
     ) -> Self {
         let now_ms = inputs.now_ms;
@@ -86,7 +88,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         }
         // The commands have undone their own addition. `WATCH` still needs a new dot.
         if has_added && self.live.is_empty() && self.removed.is_empty() {
-            self.put(RedisContent::DeleteMarker);
+            self.put(RedisItemPayload::DeleteMarker);
         }
         if !self.live.is_empty() {
             self.remove_hidden();
@@ -114,7 +116,7 @@ impl<'a, 'n> Writer<'a, 'n> {
     fn forget_removed_fields(&mut self) {
         let items = self.state.items.iter();
         let fields = items.filter_map(|stored| match stored.item.content {
-            RedisContent::Field(timestamp, name, None) => {
+            RedisItemPayload::Field(timestamp, name, None) => {
                 Some((timestamp, name, stored.sibling.range))
             }
             _ => None,
@@ -131,7 +133,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         }
         for stored in self.state.current().filter(|stored| !stored.is_visible) {
             let content = stored.item.content;
-            let is_replaced = !matches!(content, RedisContent::Field(_, _, None));
+            let is_replaced = !matches!(content, RedisItemPayload::Field(_, _, None));
             if is_replaced
                 && content
                     .field()
@@ -142,12 +144,12 @@ impl<'a, 'n> Writer<'a, 'n> {
         }
     }
 
-    fn put(&mut self, content: RedisContent<'_>) {
+    fn put(&mut self, content: RedisItemPayload<'_>) {
         let range = (self.next_dot)();
         self.put_at(range, content);
     }
 
-    fn put_at(&mut self, range: DotRange, content: RedisContent<'_>) {
+    fn put_at(&mut self, range: DotRange, content: RedisItemPayload<'_>) {
         let item = Item {
             epoch: self.epoch,
             low_water_mark: self.low_water_mark,
@@ -166,7 +168,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             is_member: false,
             bytes,
         };
-        self.put(RedisContent::Field(self.timestamp, name, Some(text)));
+        self.put(RedisItemPayload::Field(self.timestamp, name, Some(text)));
     }
 
     fn put_member(&mut self, bytes: &[u8], score: Score) {
@@ -174,7 +176,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             is_member: true,
             bytes,
         };
-        self.put(RedisContent::Field(
+        self.put(RedisItemPayload::Field(
             self.timestamp,
             name,
             Some(&score_bytes(score)),
@@ -183,8 +185,8 @@ impl<'a, 'n> Writer<'a, 'n> {
 
     fn write_all(&mut self) {
         match self.draft.value() {
-            None => self.put(RedisContent::DeleteMarker),
-            Some(RedisValue::String(text)) => self.put(RedisContent::String(text)),
+            None => self.put(RedisItemPayload::DeleteMarker),
+            Some(RedisValue::String(text)) => self.put(RedisItemPayload::String(text)),
             Some(RedisValue::Hash(fields)) => {
                 for (name, text) in fields {
                     self.put_field(name, text);
@@ -192,7 +194,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             }
             Some(RedisValue::Set(elements)) => {
                 for element in elements {
-                    self.put(RedisContent::Element(element));
+                    self.put(RedisItemPayload::Element(element));
                 }
             }
             Some(RedisValue::SortedSet(members)) => {
@@ -202,7 +204,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             }
             Some(RedisValue::List(elements)) => {
                 for (position, element) in (0..).zip(elements) {
-                    self.put(RedisContent::ListElement(position, element));
+                    self.put(RedisItemPayload::ListElement(position, element));
                 }
             }
         }
@@ -212,7 +214,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         let draft = self.draft;
         let mut had_totals = self.remove_changed();
         if let Some(by) = draft.changes().added {
-            self.add(None, Amount::Decimal(by));
+            self.add(None, IncrementValue::Decimal(by));
         }
         for (name, change) in &draft.changes().fields {
             if let Some(name) = self.write_field(name, *change) {
@@ -222,7 +224,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         // Another node may be adding to these fields.
         for name in had_totals {
             if self.room.take(name.bytes.len()) {
-                self.put(RedisContent::Field(self.timestamp, name, None));
+                self.put(RedisItemPayload::Field(self.timestamp, name, None));
             }
         }
         if let (Some(origins), Some(RedisValue::List(elements))) =
@@ -232,14 +234,14 @@ impl<'a, 'n> Writer<'a, 'n> {
         }
         let elements = draft.changes().elements.iter();
         let added = elements.filter(|(_, is_added)| **is_added);
-        added.for_each(|(element, _)| self.put(RedisContent::Element(element)));
+        added.for_each(|(element, _)| self.put(RedisItemPayload::Element(element)));
         let mut kept = self.state.current();
         let has_low_water_mark = kept.any(|stored| {
             stored.item.low_water_mark >= self.low_water_mark
                 && !self.removed.contains(stored.sibling.range.dot)
         });
         if self.low_water_mark > 0 && self.live.is_empty() && !has_low_water_mark {
-            self.put(RedisContent::DeleteMarker);
+            self.put(RedisItemPayload::DeleteMarker);
         }
     }
 
@@ -248,13 +250,15 @@ impl<'a, 'n> Writer<'a, 'n> {
         let is_member = matches!(self.draft.value(), Some(RedisValue::SortedSet(_)));
         let name = Some(FieldName { is_member, bytes });
         match (self.draft.value()?, change) {
-            (RedisValue::Hash(_), FieldChange::Added(by)) => self.add(name, Amount::Decimal(by)),
+            (RedisValue::Hash(_), FieldChange::Added(by)) => {
+                self.add(name, IncrementValue::Decimal(by))
+            }
             (RedisValue::Hash(fields), _) => self.put_field(bytes, fields.get(bytes)?),
             (RedisValue::SortedSet(members), FieldChange::AddedToScore(sum)) => {
                 let result = *members.get(bytes)?;
                 self.add(
                     name,
-                    Amount::Score {
+                    IncrementValue::Score {
                         sum,
                         result,
                         seen: 0,
@@ -288,7 +292,7 @@ impl<'a, 'n> Writer<'a, 'n> {
                 None => last.saturating_add(1),
             };
             last = last.max(position);
-            self.put(RedisContent::ListElement(position, element));
+            self.put(RedisItemPayload::ListElement(position, element));
         }
     }
 
@@ -301,7 +305,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         for stored in self.state.current() {
             let content = stored.item.content;
             let is_changed = match (content, content.field()) {
-                (RedisContent::Element(element), _) => changes.elements.contains_key(element),
+                (RedisItemPayload::Element(element), _) => changes.elements.contains_key(element),
                 (_, Some(name)) => {
                     let change = changes.fields.get(name.bytes);
                     matches!(change, Some(FieldChange::Assigned | FieldChange::Removed))
@@ -310,7 +314,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             };
             if is_changed || (is_over && content.is_data()) {
                 self.removed.insert_range(stored.sibling.range);
-                if let RedisContent::Total(IncrementTotal { field, .. }) = content
+                if let RedisItemPayload::Total(IncrementTotal { field, .. }) = content
                     && (is_changed || stored.is_visible)
                 {
                     had_totals.extend(field);
@@ -321,7 +325,7 @@ impl<'a, 'n> Writer<'a, 'n> {
     }
 
     /// Adds to a number: to the total of this actor (rule R7).
-    fn add(&mut self, field: Option<FieldName<'a>>, by: Amount) {
+    fn add(&mut self, field: Option<FieldName<'a>>, by: IncrementValue) {
         let range = (self.next_dot)();
         let cell = self.state.cell(field);
         let text = cell.and_then(|cell| cell.assigned);
@@ -346,12 +350,12 @@ impl<'a, 'n> Writer<'a, 'n> {
             self.removed.insert_range(own.sibling.range);
         }
         let stays = |dot: &Dot| !self.removed.contains(*dot);
-        if let Amount::Score { seen, .. } = &mut added.amount {
+        if let IncrementValue::Score { seen, .. } = &mut added.amount {
             let others = cell.into_iter().flat_map(Cell::dots).filter(stays);
             *seen = fingerprint(others.chain([range.dot]));
         }
         let text = text.filter(|text| stays(&text.sibling.range.dot));
-        self.put_at(range, RedisContent::Total(added));
+        self.put_at(range, RedisItemPayload::Total(added));
         // A replica that lacks the text would show a wrong number.
         self.live.extend(text.map(|text| text.sibling.clone()));
     }

@@ -581,7 +581,7 @@ fn windows_and_queues_do_not_grow_with_age() {
 }
 
 #[test]
-fn commands_answer_as_redis_does() {
+fn commands_reply_as_redis_does() {
     let mut region = clocks()
         .into_iter()
         .next()

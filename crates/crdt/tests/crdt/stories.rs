@@ -5,7 +5,7 @@ use quorate_causal::Record;
 use quorate_crdt::datatypes::obsolete;
 use quorate_crdt::{
     Bound, DEFERRED_RETENTION_MS, Kind, Limits, OpId, Operation, REMEMBERED_MS,
-    RETRIED_OP_ID_RETENTION_MS, RETRY_MS, Value, WriteError, WriteInputs, lww,
+    RETRIED_OP_ID_RETENTION_MS, RETRY_MS, Value, WriteContext, WriteError, lww,
 };
 
 use crate::common::{Replica, START_MS, Write, add, at, inputs, named, plain, remove, set};
@@ -318,7 +318,7 @@ fn a_deleted_counter_leaves_nothing_behind_after_a_day() {
 fn invalid_operations_are_rejected_before_a_dot_is_generated() {
     let rejected = |kind, operation: Operation, own: &Record, limits| {
         let write = plain(operation);
-        let inputs = WriteInputs {
+        let inputs = WriteContext {
             limits,
             ..inputs(own, START_MS)
         };

@@ -28,7 +28,7 @@ use super::routes::{console, openapi};
 use super::tags;
 use crate::shared::access::{AccessRules, RequestCredential, RouteScope};
 use crate::shared::backend::Backend;
-use crate::shared::shares::ClientAddress;
+use crate::shared::resource_pool::ClientAddress;
 
 /// Browsers say in this header whether the page belongs to the same site.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -97,7 +97,7 @@ impl AccessRules {
         };
         if let Some(whose) = elsewhere {
             return Err(Problem::new(
-                ProblemKind::NotAllowed,
+                ProblemKind::PermissionDenied,
                 format!("route not available on this listener; use the address for {whose}."),
             ));
         }
@@ -152,7 +152,7 @@ impl AccessRules {
             return Ok(());
         }
         Err(Problem::new(
-            ProblemKind::WrongHost,
+            ProblemKind::UnknownHost,
             format!(
                 "unknown host '{name}'; use an IP address, send a token, or add the host to \
                  http_hosts."
@@ -177,7 +177,7 @@ fn anonymous(parts: &Parts) -> Actor<'static> {
 
 fn foreign(origin: &str) -> Problem {
     Problem::new(
-        ProblemKind::ForeignOrigin,
+        ProblemKind::OriginNotAllowed,
         format!("cross-origin request from {origin} not allowed; add the origin to http_origins."),
     )
 }
@@ -243,7 +243,7 @@ mod tests {
             "",
         ] {
             let rejected = rules.check_host(Some(unknown)).unwrap_err();
-            assert_eq!(rejected.kind(), ProblemKind::WrongHost, "{unknown}");
+            assert_eq!(rejected.kind(), ProblemKind::UnknownHost, "{unknown}");
         }
     }
 
@@ -264,7 +264,7 @@ mod tests {
             "https://shop.example.evil",
         ] {
             let rejected = rules.check_origin(foreign, host).unwrap_err();
-            assert_eq!(rejected.kind(), ProblemKind::ForeignOrigin, "{foreign}");
+            assert_eq!(rejected.kind(), ProblemKind::OriginNotAllowed, "{foreign}");
         }
     }
 

@@ -32,8 +32,8 @@ use crate::shared::access::{AccessRules, RequestCredential};
 use crate::shared::backend::Backend;
 use crate::shared::connections::OpenConnection;
 use crate::shared::limits::Limits;
+use crate::shared::resource_pool::ClientAddress;
 use crate::shared::run_queue::InFlightGuard;
-use crate::shared::shares::ClientAddress;
 
 /// Values are untrusted bytes, but they have the same origin as the console. With this policy, a
 /// browser that opens one runs no script in it, loads nothing for it, and gives it an origin of its

@@ -19,9 +19,9 @@ use super::response::{degraded, explain, fencing};
 use crate::shared::access::{RequestCredential, RestrictedBackend};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
-use crate::shared::notify::{WatchAccount, WatchAccounts, cluster_of};
+use crate::shared::notify::{WatchAccount, WatchAccountTable, cluster_of};
 use crate::shared::quotas::Quotas;
-use crate::shared::shares::{ResourcePermit, ResourcePool};
+use crate::shared::resource_pool::{ResourcePermit, ResourcePool};
 
 /// The gateway as one client sees it.
 #[derive(Clone)]
@@ -36,7 +36,7 @@ pub(crate) struct Gateway {
     /// The memory for responses, over all connections.
     responses: Arc<ResourcePool>,
     watches: Arc<WatchRegistry>,
-    accounts: Arc<WatchAccounts>,
+    accounts: Arc<WatchAccountTable>,
 }
 
 /// A request extension that signals frontend shutdown to streaming responses.
@@ -58,7 +58,7 @@ pub(crate) struct QuotaChargedMarker;
 
 /// Additional information that came with a response.
 #[derive(Default)]
-pub(crate) struct ResponseExtras {
+pub(crate) struct ResponseMetadata {
     pub(crate) explanation: Option<Explanation>,
     /// The new session token, which says what the client's session has seen of the key.
     seen: Option<Bytes>,
@@ -68,7 +68,7 @@ pub(crate) struct ResponseExtras {
     pub(crate) token: Option<u64>,
 }
 
-impl ResponseExtras {
+impl ResponseMetadata {
     /// Adds all of it to the response.
     pub(crate) fn attach(
         &self,
@@ -92,7 +92,7 @@ impl Gateway {
     pub(crate) fn new(backend: Arc<dyn Backend>, limits: Limits) -> Gateway {
         Gateway {
             watches: WatchRegistry::new(cluster_of(&backend)),
-            accounts: Arc::new(WatchAccounts::new(&limits)),
+            accounts: Arc::new(WatchAccountTable::new(&limits)),
             backend: RestrictedBackend::new(backend, limits.requests()),
             in_flight: limits.bodies(),
             quotas: Quotas::new(&limits),
@@ -186,7 +186,7 @@ impl Gateway {
         parts: &Parts,
         params: &Params,
         mut request: Request,
-    ) -> Result<(Response, ResponseExtras), Problem> {
+    ) -> Result<(Response, ResponseMetadata), Problem> {
         let header = Header {
             timeout_ms: params.timeout_ms,
             trace: trace::of(parts),
@@ -216,7 +216,7 @@ impl Gateway {
         &self,
         header: Header,
         request: Request,
-    ) -> Result<(Response, ResponseExtras), Problem> {
+    ) -> Result<(Response, ResponseMetadata), Problem> {
         let opened = open(self.backend.call(header, request).await).map_err(|why| {
             tracing::error!(why, "failed to decode backend response");
             Problem::new(
@@ -250,8 +250,8 @@ fn value_bytes(response: &Response) -> usize {
 }
 
 /// Separates a response from the additional information.
-fn open(response: Response) -> Result<(Response, ResponseExtras), String> {
-    let mut extras = ResponseExtras::default();
+fn open(response: Response) -> Result<(Response, ResponseMetadata), String> {
+    let mut extras = ResponseMetadata::default();
     let response = match response {
         Response::Explained(explained) => {
             let (response, explanation) = explained.open()?;

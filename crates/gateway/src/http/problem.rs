@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response as HttpResponse};
-use quorate_protocol::{QuorumCause, QuorumTimeout, RegionReplicas, Rejection, with_hint};
+use quorate_protocol::{QuorumFailureCause, QuorumTimeout, RegionReplicas, Rejection, with_hint};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Value as Json, json};
 
@@ -53,20 +53,21 @@ kinds! {
     UnsupportedEncoding: UNSUPPORTED_MEDIA_TYPE, "unsupported-encoding",
         "Unsupported content encoding";
     Unauthenticated: UNAUTHORIZED, "unauthenticated", "Authentication required";
-    NotAllowed: FORBIDDEN, "permission-denied", "Permission denied";
-    ForeignOrigin: FORBIDDEN, "origin-not-allowed", "Origin not allowed";
-    WrongHost: MISDIRECTED_REQUEST, "unknown-host", "Unknown host";
-    WrongMediaType: UNSUPPORTED_MEDIA_TYPE, "unsupported-media-type", "Unsupported media type";
+    PermissionDenied: FORBIDDEN, "permission-denied", "Permission denied";
+    OriginNotAllowed: FORBIDDEN, "origin-not-allowed", "Origin not allowed";
+    UnknownHost: MISDIRECTED_REQUEST, "unknown-host", "Unknown host";
+    UnsupportedMediaType: UNSUPPORTED_MEDIA_TYPE, "unsupported-media-type", "Unsupported media \
+        type";
     TooManyRequests: TOO_MANY_REQUESTS, "too-many-requests", "Too many requests", retry 1;
     RangeNotSatisfiable: RANGE_NOT_SATISFIABLE, "range-not-satisfiable", "Range not satisfiable";
-    Absent: NOT_FOUND, "key-not-found", "Key not found";
+    KeyNotFound: NOT_FOUND, "key-not-found", "Key not found";
     NoSuchRoute: NOT_FOUND, "no-such-route", "Route not found";
     MethodNotAllowed: METHOD_NOT_ALLOWED, "method-not-allowed", "Method not allowed";
-    BodyStalled: REQUEST_TIMEOUT, "body-timeout", "Request body timeout";
+    BodyTimeout: REQUEST_TIMEOUT, "body-timeout", "Request body timeout";
     TooManySiblings: CONFLICT, "too-many-siblings", "Too many siblings";
     TooLarge: PAYLOAD_TOO_LARGE, "too-large", "Value too large";
-    Impossible: UNPROCESSABLE_ENTITY, "invalid-argument", "Unprocessable request";
-    NotYet: UNPROCESSABLE_ENTITY, "not-supported", "Not supported";
+    InvalidArgument: UNPROCESSABLE_ENTITY, "invalid-argument", "Unprocessable request";
+    NotSupported: UNPROCESSABLE_ENTITY, "not-supported", "Not supported";
     Internal: INTERNAL_SERVER_ERROR, "internal", "Internal error";
     Unavailable: SERVICE_UNAVAILABLE, "unavailable", "Quorum unavailable", retry 1;
     Overloaded: SERVICE_UNAVAILABLE, "overloaded", "Overloaded", retry 1;
@@ -74,7 +75,7 @@ kinds! {
     NodeRemoved: SERVICE_UNAVAILABLE, "node-removed", "Node removed", retry 1;
     // Some problems take longer to resolve. A failed disk, for example, needs an operator.
     DiskFailed: SERVICE_UNAVAILABLE, "disk-failed", "Disk failed", retry 30;
-    WrongLayout: SERVICE_UNAVAILABLE, "layout-mismatch", "Layout version mismatch", retry 1;
+    LayoutMismatch: SERVICE_UNAVAILABLE, "layout-mismatch", "Layout version mismatch", retry 1;
     Corrupt: SERVICE_UNAVAILABLE, "corrupt", "Corrupt record", retry 1;
     Recovering: SERVICE_UNAVAILABLE, "recovering", "Replica not ready", retry 1;
     NotReady: SERVICE_UNAVAILABLE, "not-ready", "Not ready", retry 1;
@@ -90,8 +91,9 @@ kinds! {
     SessionNotSatisfied: SERVICE_UNAVAILABLE, "session-not-satisfied",
         "Session guarantee not met", retry 1;
     ReadFailed: SERVICE_UNAVAILABLE, "read-failed", "Disk read failed", retry 1;
-    ClockOff: SERVICE_UNAVAILABLE, "clock-skew", "Clock not synchronized", retry 30;
-    NotBegun: SERVICE_UNAVAILABLE, "batch-deadline-exceeded", "Batch deadline exceeded", retry 1;
+    ClockSkew: SERVICE_UNAVAILABLE, "clock-skew", "Clock not synchronized", retry 30;
+    BatchDeadlineExceeded: SERVICE_UNAVAILABLE, "batch-deadline-exceeded", "Batch deadline \
+        exceeded", retry 1;
     QuorumTimeout: GATEWAY_TIMEOUT, "quorum-timeout", "Quorum timeout", retry 1;
 }
 
@@ -170,7 +172,7 @@ impl Problem {
 
     /// Whether the key that was read has no value.
     pub(crate) fn is_absent(&self) -> bool {
-        self.kind == ProblemKind::Absent
+        self.kind == ProblemKind::KeyNotFound
     }
 
     /// The status of the response.
@@ -244,9 +246,9 @@ impl From<Rejection> for Problem {
             Rejection::ChangeBlocked(_) if rejection.is_conflict() => {
                 problem(ProblemKind::Conflict)
             }
-            Rejection::Impossible(_)
+            Rejection::InvalidArgument(_)
             | Rejection::BucketMismatch(_)
-            | Rejection::ChangeBlocked(_) => problem(ProblemKind::Impossible),
+            | Rejection::ChangeBlocked(_) => problem(ProblemKind::InvalidArgument),
             Rejection::TooManySiblings { count, limit } => problem(ProblemKind::TooManySiblings)
                 .with("count", count)
                 .with("limit", limit),
@@ -268,12 +270,12 @@ impl From<Rejection> for Problem {
             Rejection::Draining => problem(ProblemKind::Draining),
             Rejection::NodeRemoved => problem(ProblemKind::NodeRemoved),
             Rejection::DiskFailed(_) => problem(ProblemKind::DiskFailed),
-            Rejection::WrongLayout { version } => {
-                problem(ProblemKind::WrongLayout).with("layout_version", version)
+            Rejection::LayoutMismatch { version } => {
+                problem(ProblemKind::LayoutMismatch).with("layout_version", version)
             }
             Rejection::Corrupt(_) => problem(ProblemKind::Corrupt),
             Rejection::Recovering(_) => problem(ProblemKind::Recovering),
-            Rejection::NotAllowed(_) => problem(ProblemKind::NotAllowed),
+            Rejection::PermissionDenied(_) => problem(ProblemKind::PermissionDenied),
             Rejection::ConditionFailed(_) => problem(ProblemKind::ConditionFailed),
             Rejection::Conflict(_) => problem(ProblemKind::Conflict),
             Rejection::NotFound(_) => problem(ProblemKind::NotFound),
@@ -282,7 +284,7 @@ impl From<Rejection> for Problem {
             Rejection::HintsFull { .. } => problem(ProblemKind::HintsFull),
             Rejection::SessionNotSatisfied => problem(ProblemKind::SessionNotSatisfied),
             Rejection::ReadFailed(_) => problem(ProblemKind::ReadFailed),
-            Rejection::ClockOff(_) => problem(ProblemKind::ClockOff),
+            Rejection::ClockSkew(_) => problem(ProblemKind::ClockSkew),
         }
     }
 }
@@ -307,7 +309,7 @@ impl Problem {
     pub(crate) fn quorum_timeout(timeout: QuorumTimeout, if_unknown: &str) -> Self {
         let hint = match timeout.cause() {
             _ if timeout.may_have_written => Some(if_unknown),
-            QuorumCause::TimedOut => Some("retry with a longer ?timeout="),
+            QuorumFailureCause::TimedOut => Some("retry with a longer ?timeout="),
             _ => timeout.default_hint(),
         };
         Problem::new(
@@ -339,7 +341,7 @@ mod tests {
 
     #[test]
     fn the_standard_members_come_first() {
-        let problem = Problem::new(ProblemKind::Absent, "Nothing here.").with("count", 3);
+        let problem = Problem::new(ProblemKind::KeyNotFound, "Nothing here.").with("count", 3);
         assert_eq!(
             serde_json::to_string(&problem).unwrap(),
             "{\"type\":\"urn:quorate:problem:key-not-found\",\"title\":\"Key not found\",\

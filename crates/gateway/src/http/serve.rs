@@ -29,7 +29,7 @@ use crate::shared::connections::{
 use crate::shared::limits::Limits;
 use crate::shared::listener::Listener;
 use crate::shared::min_rate::MinRateStream;
-use crate::shared::shares::ClientAddress;
+use crate::shared::resource_pool::ClientAddress;
 use crate::shared::tls::{self, ServerTls};
 
 /// How long idle connections stay open after a shutdown begins. A client may be sending its next

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use quorate_redis::{ARGUMENT_BYTES, Error, KeyCommand};
 
-use crate::shared::shares::ResourcePermit;
+use crate::shared::resource_pool::ResourcePermit;
 
 /// After handling so many bytes, a connection lets other tasks run. They take about a millisecond.
 const SLICE_BYTES: usize = 256 << 10;

@@ -8,8 +8,8 @@ use quorate_access::{AuthError, Credential};
 use quorate_protocol::{Flow, Get, Header, Options, Rejection, Request, Response};
 
 use super::backend::{Backend, Experiment, Origin};
+use super::resource_pool::{ClientAddress, QuotaKey, ResourcePermit, ResourcePool};
 use super::run_queue::{self, InFlightGuard};
-use super::shares::{ClientAddress, QuotaKey, ResourcePermit, ResourcePool};
 
 /// Response delay for a request that is shed without queueing. Without it, clients that retry
 /// immediately would keep the thread busy with rejections.
@@ -191,7 +191,7 @@ impl RestrictedBackend {
             .map(|sender| self.backend.credential(&sender.token));
         found.transpose().map_err(|denied| {
             self.actor().credential_denied(&denied);
-            Rejection::NotAllowed(format!("authentication failed: {denied}"))
+            Rejection::PermissionDenied(format!("authentication failed: {denied}"))
         })
     }
 
@@ -230,7 +230,7 @@ impl RestrictedBackend {
         let response = self.backend.call_for(origin, header, request).await;
         if let Some(entry) = audit {
             entry.finish(&response);
-        } else if let Response::Rejected(Rejection::NotAllowed(reason)) = &response {
+        } else if let Response::Rejected(Rejection::PermissionDenied(reason)) = &response {
             self.actor().authorization_failed("request", reason);
         }
         response

@@ -20,8 +20,8 @@ use tokio::sync::Notify;
 
 use super::limits::Limits;
 use super::listener::Listener;
+use super::resource_pool::{ClientAddress, ResourcePermit};
 use super::run_queue::RunQueue;
-use super::shares::{ClientAddress, ResourcePermit};
 
 /// How long current requests may continue after a shutdown begins. This is longer than the default
 /// timeout of a request, so that ordinary requests can end. It is limited, because a client that

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_access::ThrottledClients;
 use quorate_protocol::{SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX};
 
-use super::shares::{self, ResourcePool};
+use super::resource_pool::{self, ResourcePool};
 
 /// A credential gets at most this share of the memory for watches, because they last.
 const WATCH_PERCENT_MAX: usize = 50;
@@ -90,7 +90,7 @@ impl Limits {
     #[must_use]
     pub fn shares(&self, resource: &'static str, max: usize, min: usize) -> Arc<ResourcePool> {
         let [address_max, credential_max] = [self.client_percent, self.credential_percent]
-            .map(|percent| shares::part(max, percent).max(min));
+            .map(|percent| resource_pool::part(max, percent).max(min));
         let throttled_clients = Some((self.throttled_clients.clone(), resource));
         ResourcePool::new(max.max(min), address_max, credential_max, throttled_clients)
     }
@@ -108,8 +108,8 @@ impl Limits {
     /// The memory for the encoded events that watches share. A full cache rejects no request.
     pub(crate) fn event_cache(&self) -> Arc<ResourcePool> {
         let max = self.response_memory_max() / 4;
-        let [address_max, credential_max] =
-            [self.client_percent, self.watch_percent()].map(|percent| shares::part(max, percent));
+        let [address_max, credential_max] = [self.client_percent, self.watch_percent()]
+            .map(|percent| resource_pool::part(max, percent));
         ResourcePool::new(max, address_max, credential_max, None)
     }
 
@@ -146,7 +146,7 @@ impl Limits {
     /// How many requests the backend handles for one client at the same time.
     #[must_use]
     pub fn client_requests_max(&self) -> usize {
-        shares::part(self.requests_max, self.client_percent).max(1)
+        resource_pool::part(self.requests_max, self.client_percent).max(1)
     }
 
     /// The requests that the backend handles at the same time, shared by all clients.

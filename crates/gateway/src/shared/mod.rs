@@ -2,8 +2,8 @@
 //!
 //! - `backend` is the interface to the store, and `access` authorizes each request.
 //! - `listener`, `connections`, `tls` and `min_rate` accept connections and watch them.
-//! - `limits` has the limits of a frontend. `shares` divides them among clients, and `quotas`
-//!   limits the rates of credentials.
+//! - `limits` has the limits of a frontend. `resource_pool` divides them among clients, and
+//!   `quotas` limits the rates of credentials.
 //! - `run_queue` divides the time of the thread.
 
 pub(crate) mod access;
@@ -14,6 +14,6 @@ pub(crate) mod listener;
 pub(crate) mod min_rate;
 pub(crate) mod notify;
 pub(crate) mod quotas;
+pub(crate) mod resource_pool;
 pub(crate) mod run_queue;
-pub(crate) mod shares;
 pub(crate) mod tls;

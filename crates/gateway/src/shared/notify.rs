@@ -12,7 +12,7 @@ use super::access::RestrictedBackend;
 use super::backend::Backend;
 use super::limits::Limits;
 use super::quotas::Quotas;
-use super::shares::{QuotaKey, ResourcePermit, ResourcePool};
+use super::resource_pool::{QuotaKey, ResourcePermit, ResourcePool};
 
 /// How often a stream checks that its token is still accepted, and that its node is ready.
 pub(crate) const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -52,7 +52,7 @@ impl ReadinessCheck {
 
 /// The memory and the time for the watches and subscriptions of a frontend. The memory is separate
 /// from that for responses, because they last and must not crowd out responses.
-pub(crate) struct WatchAccounts {
+pub(crate) struct WatchAccountTable {
     memory: Arc<ResourcePool>,
     cache_memory: Arc<ResourcePool>,
     throttles: Mutex<HashMap<QuotaKey, Weak<Throttle>>>,
@@ -67,9 +67,9 @@ pub(crate) struct WatchAccount {
     cache_memory: Arc<ResourcePool>,
 }
 
-impl WatchAccounts {
-    pub(crate) fn new(limits: &Limits) -> WatchAccounts {
-        WatchAccounts {
+impl WatchAccountTable {
+    pub(crate) fn new(limits: &Limits) -> WatchAccountTable {
+        WatchAccountTable {
             memory: limits.watches(),
             cache_memory: limits.event_cache(),
             throttles: Mutex::default(),

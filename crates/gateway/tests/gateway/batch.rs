@@ -6,7 +6,7 @@ use futures_util::StreamExt as _;
 use quorate_access::{Grant, Role};
 use quorate_crdt::Operation;
 use quorate_gateway::Limits;
-use quorate_protocol::{Action, Condition, KeyResponse, Lifetime, Quorum, Request};
+use quorate_protocol::{Action, Condition, ExpirySpec, KeyResponse, Quorum, Request};
 use serde_json::{Value as Json, json};
 use tower::ServiceExt as _;
 
@@ -172,7 +172,7 @@ async fn operations_have_contexts_conditions_and_options() {
     let Action::Put(new) = put.action else {
         panic!("not a put");
     };
-    assert_eq!(new[0].lifetime, Some(Lifetime::Ms(3_600_000)));
+    assert_eq!(new[0].lifetime, Some(ExpirySpec::Ms(3_600_000)));
 }
 
 #[tokio::test]
@@ -188,7 +188,7 @@ async fn a_change_returns_the_new_value() {
         panic!("not a change");
     };
     assert_eq!(change.operations, [Operation::Increment(5).encode()]);
-    assert_eq!(change.lifetime, Some(Lifetime::MsIfNew(60_000)));
+    assert_eq!(change.lifetime, Some(ExpirySpec::MsIfNew(60_000)));
 }
 
 #[tokio::test]

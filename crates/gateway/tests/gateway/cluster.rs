@@ -1,8 +1,8 @@
 //! Tests the routes about the cluster and the node.
 
 use quorate_protocol::{
-    ClusterStatus, DescribeResponse, KeyResponse, KnownLayouts, LayoutChange, LiveLayouts,
-    MaintenanceStatus, NodeStatus, ProposedLayout, Rejection, RepairRequest, Request, Response,
+    ClusterStatus, DescribeResponse, KeyResponse, LayoutChange, LiveLayouts, MaintenanceStatus,
+    NodeLayoutStatus, NodeStatus, ProposedLayout, Rejection, RepairRequest, Request, Response,
 };
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 
@@ -118,7 +118,9 @@ async fn malformed_and_rejected_repairs_return_problems() {
             .problem(400, "bad-parameter");
     }
     http.store
-        .script(Response::Rejected(Rejection::Impossible("none".into())));
+        .script(Response::Rejected(Rejection::InvalidArgument(
+            "none".into(),
+        )));
     http.post(&format!("{path}?partition=9"), "")
         .await
         .problem(422, "invalid-argument");
@@ -171,12 +173,13 @@ async fn the_progress_of_a_layout_change_is_returned() {
         throttle: Default::default(),
     };
     let script = |live: &LiveLayouts| {
-        http.store.script(Response::Layouts(Box::new(KnownLayouts {
-            node: "node-1".into(),
-            live: live.clone(),
-            history: Vec::new(),
-            keyspaces: Vec::new(),
-        })));
+        http.store
+            .script(Response::Layouts(Box::new(NodeLayoutStatus {
+                node: "node-1".into(),
+                live: live.clone(),
+                history: Vec::new(),
+                keyspaces: Vec::new(),
+            })));
         let asked = http.store.calls().len();
         let status = Response::Status(ClusterStatus {
             node: "node-1".into(),

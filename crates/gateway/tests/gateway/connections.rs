@@ -488,7 +488,7 @@ async fn a_client_that_does_not_read_its_response_is_disconnected() {
 /// write.
 #[tokio::test]
 #[ignore = "asserts latency"]
-async fn an_http2_client_that_holds_back_answers_is_disconnected() {
+async fn an_http2_client_that_holds_back_responses_is_disconnected() {
     let dir = tempfile::tempdir().unwrap();
     let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
     let (certificate, key) = (dir.path().join("c.pem"), dir.path().join("c.key"));

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_crdt::{NAMED_MAX, Operation};
 use quorate_gateway::Limits;
 use quorate_protocol::{
-    Action, Change, Condition, Get, KeyResponse, KeyWrite, Lifetime, Options, Rejection, Request,
+    Action, Change, Condition, ExpirySpec, Get, KeyResponse, KeyWrite, Options, Rejection, Request,
     Response, TypedValue,
 };
 use serde_json::json;
@@ -71,9 +71,9 @@ async fn a_change_can_set_the_time_to_live() {
     let http = TestGateway::new();
     for (query, lifetime) in [
         ("", None),
-        ("?ttl=30m", Some(Lifetime::Ms(1_800_000))),
-        ("?ttl=none", Some(Lifetime::Unlimited)),
-        ("?ttl_if_new=1m", Some(Lifetime::MsIfNew(60_000))),
+        ("?ttl=30m", Some(ExpirySpec::Ms(1_800_000))),
+        ("?ttl=none", Some(ExpirySpec::Unlimited)),
+        ("?ttl_if_new=1m", Some(ExpirySpec::MsIfNew(60_000))),
     ] {
         let path = format!("{KEY}{query}");
         let changed = http.post(&path, r#"{"increment": 5}"#);

@@ -236,7 +236,7 @@ async fn an_error_before_the_stream_has_a_status() {
 #[tokio::test]
 async fn an_aborted_stream_ends_with_an_error_line() {
     let http = with_keys(1_500).await;
-    let fails = Response::Rejected(Rejection::NotAllowed("no more".to_owned()));
+    let fails = Response::Rejected(Rejection::PermissionDenied("no more".to_owned()));
     http.store.script_after(1_501, fails);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -106,7 +106,7 @@ async fn a_set_with_an_unknown_outcome_is_not_sent_again() {
     };
     (bucket.created, bucket.kind) = (true, "redis".to_owned());
     frontend.store.script(Response::Bucket(bucket));
-    let lost = Response::QuorumTimeout(QuorumTimeout::unanswered(false, true));
+    let lost = Response::QuorumTimeout(QuorumTimeout::no_response(false, true));
     frontend.store.script_after(2, lost);
 
     let replies = frontend.send_request("SET k old\r\nQUIT\r\n").await;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
 use quorate_protocol::{
-    FoundValue, Header, KeyContent, KeyResponse, Rejection, Request, Response, SessionResponse,
+    Header, KeyContent, KeyResponse, LiveValue, Rejection, Request, Response, SessionResponse,
     Value,
 };
 use tokio::task::JoinSet;
@@ -23,7 +23,7 @@ struct ConstantStore;
 
 impl Backend for ConstantStore {
     fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        let value = FoundValue {
+        let value = LiveValue {
             dot: "1".to_owned(),
             value: Value::new(vec![0; VALUE_BYTES]),
             expires_ms: None,

@@ -27,7 +27,7 @@ const ALL_AFTER: Duration = Duration::from_secs(8);
 
 /// A catch-up with other regions that is planned or under way.
 #[derive(Clone, Debug)]
-pub(crate) struct RegionCatchUp {
+pub(crate) struct RegionCatchUpState {
     /// Nodes of the regions to catch up with: those that came back or were lost.
     nodes: BTreeSet<NodeId>,
     /// When the chosen replicas begin. `None` once they have begun.
@@ -36,7 +36,7 @@ pub(crate) struct RegionCatchUp {
     all_at: Time,
 }
 
-impl RegionCatchUp {
+impl RegionCatchUpState {
     /// When the next step is due.
     pub(crate) fn next_at(&self) -> Time {
         self.chosen_at.map_or(self.all_at, |at| at.min(self.all_at))
@@ -63,7 +63,7 @@ impl AntiEntropy {
     pub(crate) fn catch_up_soon(&mut self, cx: &mut NodeContext, node: NodeId) {
         let now = cx.now;
         let catch_up = &mut self.catch_up;
-        let catch_up = catch_up.get_or_insert_with(|| RegionCatchUp {
+        let catch_up = catch_up.get_or_insert_with(|| RegionCatchUpState {
             nodes: BTreeSet::new(),
             chosen_at: None,
             all_at: now.after(ALL_AFTER),

@@ -33,11 +33,11 @@ use quorate_protocol::{KeyRecord, MaintenanceRequest, RepairSummary, RootRequest
 use quorate_ring::NodeId;
 use rand::Rng;
 
-use crate::anti_entropy::catch_up::RegionCatchUp;
+use crate::anti_entropy::catch_up::RegionCatchUpState;
 use crate::anti_entropy::exchange::{Exchange, ExchangePhase};
 use crate::anti_entropy::on_demand::OnDemandRepair;
 use crate::anti_entropy::queue::ExchangeQueue;
-use crate::anti_entropy::roots::RootComparisons;
+use crate::anti_entropy::roots::RootComparisonTable;
 use crate::anti_entropy::routine::{RecheckSchedule, VnodePeer};
 use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
@@ -77,7 +77,7 @@ const PAGES_AWAITED_MAX: u32 = 2;
 #[derive(Debug, Default)]
 pub(crate) struct AntiEntropy {
     in_progress: SmallMap<VnodeId, Exchange>,
-    roots: RootComparisons,
+    roots: RootComparisonTable,
     routine: RecheckSchedule,
     /// Exchanges to begin as soon as possible. The flag says whether the roots are known to differ.
     urgent: ExchangeQueue<bool>,
@@ -94,14 +94,14 @@ pub(crate) struct AntiEntropy {
     last_peer: Option<NodeId>,
     next_peer_at: Time,
     /// The catch-up with other regions, after connections to them were lost.
-    catch_up: Option<RegionCatchUp>,
+    catch_up: Option<RegionCatchUpState>,
     /// The average size of the records that this node lacked and received recently. `None` before
     /// the first one.
     missing_bytes: Option<u64>,
     /// When the budget has recovered from what was spent. If this time is past, some of the budget
     /// is left.
     paid_until: Time,
-    copied: stream::StreamTotals,
+    copied: stream::StreamingStats,
     /// The budget that is reserved for the awaited responses of each node, as the time in which it
     /// recovers.
     awaited: SmallMap<NodeId, Duration>,
@@ -124,7 +124,7 @@ impl Worker for AntiEntropy {
             let retries = retry.into_iter().chain(self.roots.retry_at());
             let soon = self.next_check_at.into_iter().chain(retries);
             let soon = soon.chain(self.routine.next_at());
-            let soon = soon.chain(self.catch_up.as_ref().map(RegionCatchUp::next_at));
+            let soon = soon.chain(self.catch_up.as_ref().map(RegionCatchUpState::next_at));
             let next = soon.fold(self.next_peer_at, Time::min);
             next.max(self.paid_until.before(BEGIN_EARLIER))
         });

@@ -77,7 +77,7 @@ impl AntiEntropy {
     /// Accepts the request of a node to exchange a vnode with all its other replicas.
     pub(crate) fn on_demand(&mut self, cx: &mut NodeContext, waiter: Waiter, vnode: VnodeId) {
         let rejection = if !cx.config.maintenance {
-            Some(Rejection::Impossible(
+            Some(Rejection::InvalidArgument(
                 "anti-entropy is disabled on this node".to_owned(),
             ))
         } else if self.demands.len() >= DEMANDS_MAX {

@@ -24,7 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The comparisons of this node, at most one with each other node.
 #[derive(Debug, Default)]
-pub(crate) struct RootComparisons {
+pub(crate) struct RootComparisonTable {
     /// The vnodes to compare as soon as possible, by node.
     due: SmallMap<NodeId, BTreeSet<VnodeId>>,
     /// The comparisons under way, by node.
@@ -41,7 +41,7 @@ struct RootComparison {
     responses: SmallMap<NodeId, Vec<Option<u128>>>,
 }
 
-impl RootComparisons {
+impl RootComparisonTable {
     /// Schedules the pairs in `all` that `which` selects. Pairs that were due before stay due if
     /// `all` contains them.
     pub(crate) fn queue_all(

@@ -60,7 +60,7 @@ impl StreamState {
 
 /// The totals of all streams since the vnodes of this node began to wait for them.
 #[derive(Debug, Default)]
-pub(crate) struct StreamTotals {
+pub(crate) struct StreamingStats {
     streams: u64,
     /// How many keys the senders had.
     sender_keys: u64,
@@ -144,7 +144,7 @@ impl AntiEntropy {
         let mut waiting = cx.vnodes_in_use();
         waiting.retain(|vnode| self.awaits_stream(cx, *vnode));
         if waiting.is_empty() {
-            self.copied = StreamTotals::default();
+            self.copied = StreamingStats::default();
         }
         let average = self.copied.sender_keys.checked_div(self.copied.streams)?;
         let left = |vnode: VnodeId| {

@@ -88,7 +88,7 @@ impl Distance {
 
 /// How well a node responds now, the best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Responsiveness {
+pub(crate) enum PeerResponsiveness {
     Responsive,
     /// Much slower than the best node.
     Slow,
@@ -306,13 +306,13 @@ impl PeerStats {
         kind: RpcKind,
         best_us: u64,
         limits: &Limits,
-    ) -> Responsiveness {
+    ) -> PeerResponsiveness {
         if self.is_unresponsive(now, limits) {
-            return Responsiveness::Unresponsive;
+            return PeerResponsiveness::Unresponsive;
         }
         match self.mean_us(now, kind) {
-            Some(mean) if mean > SLOW_FACTOR * best_us + SLOW_SLACK_US => Responsiveness::Slow,
-            _ => Responsiveness::Responsive,
+            Some(mean) if mean > SLOW_FACTOR * best_us + SLOW_SLACK_US => PeerResponsiveness::Slow,
+            _ => PeerResponsiveness::Responsive,
         }
     }
 }
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_out_of_order_leave_no_request_pending() {
+    fn responses_out_of_order_leave_no_request_pending() {
         let (mut stats, mut now) = with_history(10, 300);
         stats.on_request(now, RequestId(11), READ);
         stats.on_request(now, RequestId(12), READ);
@@ -426,7 +426,7 @@ mod tests {
     fn a_rejection_does_not_change_the_latency_estimate() {
         let (mut stats, mut now) = with_history(10, 9_000);
         let disk_failure = ReplicaReply::Rejected(Rejection::DiskFailed("sync".to_owned()));
-        let wrong = ReplicaReply::Rejected(Rejection::WrongLayout { version: 2 });
+        let wrong = ReplicaReply::Rejected(Rejection::LayoutMismatch { version: 2 });
         let mean = stats.mean_us(now, READ);
         stats.on_request(now, RequestId(11), READ);
         now.0 += 10;

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
-use quorate_protocol::{Coverage, Rejection, VnodeId};
+use quorate_protocol::{KeyspaceCoverage, Rejection, VnodeId};
 use quorate_ring::{
-    Keyspace, KeyspaceId, Layout, NodeId, NodeSpec, Partition, PartitionLosses, Replication,
+    Keyspace, KeyspaceId, Layout, NodeId, NodeSpec, Partition, PartitionLossCounts, Replication,
 };
 
 use crate::cluster::layouts::LayoutView;
@@ -27,7 +27,7 @@ pub(crate) struct Placement {
     region: u16,
     /// See [`Placement::may_store`].
     may_store: bool,
-    coverage: Coverage,
+    coverage: KeyspaceCoverage,
 }
 
 /// The replicas of one partition.
@@ -327,13 +327,13 @@ impl Placement {
     }
 
     /// Whether the live layouts have nodes in the regions of the keyspace.
-    pub(crate) fn coverage(&self) -> Coverage {
+    pub(crate) fn coverage(&self) -> KeyspaceCoverage {
         self.coverage
     }
 
     /// Rejects a request for a bucket without replicas. Its quorum would need no response.
     pub(crate) fn check_readable(&self, bucket: &str) -> Result<(), Rejection> {
-        if self.coverage == Coverage::NoReplicas {
+        if self.coverage == KeyspaceCoverage::NoReplicas {
             return Err(Rejection::NoReplicas(format!(
                 "bucket '{bucket}' has no replicas: the cluster has no node in its regions ({}); \
                  add a node there or alter its keyspace",
@@ -346,7 +346,7 @@ impl Placement {
     /// Like [`Placement::check_readable`], and also rejects if the last replicas are leaving. They
     /// may have agreed to the retirement of their layout before they heard of the bucket.
     pub(crate) fn check_writable(&self, bucket: &str) -> Result<(), Rejection> {
-        if self.coverage == Coverage::LastRegionRetiring {
+        if self.coverage == KeyspaceCoverage::LastRegionRetiring {
             return Err(Rejection::NoReplicas(format!(
                 "bucket '{bucket}' is read-only: the new layout has no node in its regions ({}); \
                  add a node there or alter its keyspace",
@@ -362,7 +362,7 @@ impl Placement {
     }
 
     /// What this keyspace loses if these nodes of a layout are permanently lost.
-    pub(crate) fn losses(&self, layout: &Layout, dead: &BTreeSet<NodeId>) -> PartitionLosses {
+    pub(crate) fn losses(&self, layout: &Layout, dead: &BTreeSet<NodeId>) -> PartitionLossCounts {
         layout.losses(&self.keyspace, dead)
     }
 

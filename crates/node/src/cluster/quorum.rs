@@ -133,12 +133,12 @@ impl QuorumSpec {
         let groups = match quorum {
             Quorum::Count(0) if may_be_zero => Vec::new(),
             Quorum::Count(0) => {
-                return Err(Rejection::Impossible(format!(
+                return Err(Rejection::InvalidArgument(format!(
                     "invalid quorum {name}=0: must be at least 1"
                 )));
             }
             Quorum::Count(count) if usize::from(count) > replicas.len() => {
-                return Err(Rejection::Impossible(format!(
+                return Err(Rejection::InvalidArgument(format!(
                     "invalid quorum {name}={count}: the key has only {} replicas",
                     replicas.len()
                 )));
@@ -379,7 +379,7 @@ mod tests {
     #[test]
     fn an_impossible_quorum_is_rejected_with_the_reason() {
         let rejected = |q| match QuorumSpec::new("w", q, &replicas(&[2, 2, 2]), 1, false) {
-            Err(Rejection::Impossible(why)) => why,
+            Err(Rejection::InvalidArgument(why)) => why,
             other => panic!("{other:?}"),
         };
         assert!(rejected(Quorum::Count(4)).contains("w=4"));

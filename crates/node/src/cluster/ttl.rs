@@ -8,7 +8,7 @@ pub(crate) fn ttl(ms: u64) -> Result<(), Rejection> {
     if (least..=most).contains(&ms) {
         return Ok(());
     }
-    Err(Rejection::Impossible(format!(
+    Err(Rejection::InvalidArgument(format!(
         "invalid ttl {}: must be between 1s and 10 years (3650d)",
         ttl_text(ms)
     )))

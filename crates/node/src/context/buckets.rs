@@ -58,7 +58,7 @@ impl NodeContext {
         if let Some(payer) = Principal::quota_owner(principals).filter(|_| exceeded.is_share) {
             self.output(Output::LimitReached(payer.to_owned(), exceeded.resource));
         }
-        Err(Rejection::Impossible(exceeded.message))
+        Err(Rejection::InvalidArgument(exceeded.message))
     }
 
     /// Adds a bucket to the table if this is the first write to it, and notifies all other nodes.
@@ -98,7 +98,7 @@ impl NodeContext {
             |cx: &Self| Vec::from_iter(cx.buckets.placements().map(|p| p.keyspace_id()));
         let sets_before = keyspaces(self);
         let merged = self.buckets.merge(entry, &self.layouts);
-        let Some(merged) = merged.map_err(Rejection::Impossible)? else {
+        let Some(merged) = merged.map_err(Rejection::InvalidArgument)? else {
             return Ok(());
         };
         for keyspace in keyspaces(self) {

@@ -126,7 +126,7 @@ impl NodeContext {
     pub(crate) fn check_clock(&self) -> Result<(), Rejection> {
         match (self.clock_state(), self.clock_fault()) {
             (ClockState::Unknown, _) => Err(Rejection::Overloaded),
-            (_, Some(fault)) => Err(Rejection::ClockOff(fault)),
+            (_, Some(fault)) => Err(Rejection::ClockSkew(fault)),
             (_, None) => Ok(()),
         }
     }

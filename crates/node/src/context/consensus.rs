@@ -47,7 +47,7 @@ impl NodeContext {
     pub(crate) fn check_may_propose(&self, vnode: VnodeId) -> Result<(), Rejection> {
         if !self.is_replica(vnode) {
             let version = self.layouts.version();
-            return Err(Rejection::WrongLayout { version });
+            return Err(Rejection::LayoutMismatch { version });
         }
         self.replica.check(Permission::ProposeInVnode, vnode)?;
         let backoff = self.proposer_backoffs.get(&vnode);

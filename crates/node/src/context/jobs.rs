@@ -20,7 +20,7 @@ use crate::context::tombstone_count::TombstoneCount;
 use crate::context::{NodeContext, Waiter};
 use crate::replica::deletion::bucket_purge::BucketPurgeJob;
 use crate::replica::deletion::vnode_cleanup::CleanupJob;
-use crate::replica::merkle::roots::RootsJob;
+use crate::replica::merkle::roots::RootHashJob;
 use crate::replica::merkle::trees::RangeHashJob;
 use crate::replica::prefetch::Prefetch;
 use crate::replica::read::scan::ScanJob;
@@ -53,7 +53,7 @@ pub(crate) enum Job {
     /// Returns the root hash of a vnode's Merkle tree, after loading the tree.
     Root(RootRequest),
     /// Returns the root hashes of the Merkle trees of several vnodes, after loading the trees.
-    Roots(RootsJob),
+    Roots(RootHashJob),
     /// Returns parts of a vnode's Merkle tree.
     Parts(WorkClass, RangeHashJob),
     /// Merges records that another replica has sent.

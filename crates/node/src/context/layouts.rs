@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_protocol::{
-    KnownLayouts, LayoutHistoryEntry, LayoutReply, LayoutRequest, LiveLayouts, Rejection,
+    LayoutHistoryEntry, LayoutReply, LayoutRequest, LiveLayouts, NodeLayoutStatus, Rejection,
     ReplicaReply, ReplicaRequest,
 };
 use quorate_ring::{Layout, NodeId, NodeSpec};
@@ -88,7 +88,7 @@ impl NodeContext {
                 nodes: layout.nodes().to_vec(),
                 dead,
                 feature_level: layout.feature_level(),
-                altered_sets: layout.altered_sets().clone(),
+                altered_keyspaces: layout.altered_keyspaces().clone(),
             });
         };
         let first = before.newest();
@@ -114,7 +114,7 @@ impl NodeContext {
     }
 
     /// The layout status for operators.
-    pub(crate) fn known_layouts(&self) -> Result<KnownLayouts, Rejection> {
+    pub(crate) fn known_layouts(&self) -> Result<NodeLayoutStatus, Rejection> {
         let history = self.replica.layout_history();
         let mut history = history.map_err(|e| crate::replica::unreadable(&e))?;
         if history.is_empty() {
@@ -125,10 +125,10 @@ impl NodeContext {
                 nodes: first.nodes().to_vec(),
                 dead: BTreeSet::new(),
                 feature_level: first.feature_level(),
-                altered_sets: first.altered_sets().clone(),
+                altered_keyspaces: first.altered_keyspaces().clone(),
             });
         }
-        Ok(KnownLayouts {
+        Ok(NodeLayoutStatus {
             node: self.name_of(self.config.me),
             live: self.layouts.known().clone(),
             history,
@@ -192,7 +192,7 @@ impl NodeContext {
         if from == self.config.me {
             return; // This node has nothing new to tell itself.
         }
-        self.emit(Event::WrongLayout);
+        self.emit(Event::LayoutMismatch);
         // One message is enough, even if the node rejects many requests at the same time.
         let since = self.layouts_sent_at.get(&from);
         if since.is_none_or(|at| self.now.since(*at) >= RESEND_INTERVAL) {

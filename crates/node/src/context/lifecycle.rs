@@ -21,7 +21,7 @@ use quorate_ring::NodeId;
 use quorate_storage::CommitSeq;
 
 use crate::api::{Event, StartCommand};
-use crate::config::LossCause;
+use crate::config::DataLossCause;
 use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
 use crate::permissions::{MemberState, Permission, Role};
@@ -178,7 +178,7 @@ impl NodeContext {
     /// Applies what the driver knows about the data directory. Returns whether state was lost.
     pub(crate) fn begin_lifecycle(&mut self) -> bool {
         let is_empty = self.lifecycle.row.origin == DataDirOrigin::Empty;
-        if self.config.loss == Some(LossCause::Restored) {
+        if self.config.loss == Some(DataLossCause::Restored) {
             self.update_lifecycle_row(|row| row.origin = DataDirOrigin::Restored);
         } else if is_empty && self.config.is_founder {
             self.become_founder(DataDirOrigin::Intact);

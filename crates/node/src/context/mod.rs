@@ -61,7 +61,7 @@ use crate::context::pending_requests::PendingRequest;
 use crate::context::regions::RegionTracker;
 use crate::context::scheduler::Scheduler;
 use crate::context::timeouts::AdaptiveTimeouts;
-use crate::host_stats::{DiskShortfall, HostStats};
+use crate::host_stats::{HostStats, LowDiskSpace};
 use crate::replica::{Replica, VnodeWrite, WriteResult};
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -159,7 +159,7 @@ pub(crate) struct Peer {
     /// The id of the secret with which it authenticates contexts, once it has reported it.
     pub(crate) secret: Option<u32>,
     /// Set if it has reported that its disk is nearly full.
-    pub(crate) full: Option<DiskShortfall>,
+    pub(crate) full: Option<LowDiskSpace>,
 }
 
 impl Peer {

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_protocol::{Header, Rejection, ReplicaRequest, RequestId, VnodeId};
-use quorate_storage::{PrefetchShortcut, PrefetchTarget, PrefetchTicket, Priority, Row};
+use quorate_storage::{PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row};
 
 use crate::context::{NodeContext, Waiter};
 use crate::replica::rows::prefetch;
@@ -138,7 +138,7 @@ impl NodeContext {
     pub(crate) fn wait_for_rows(
         &self,
         keys: usize,
-        shortcut: impl FnOnce() -> Option<PrefetchShortcut>,
+        shortcut: impl FnOnce() -> Option<PrefetchSkipRule>,
         rows: impl FnOnce() -> Vec<Row>,
     ) -> Option<WaitCondition> {
         let is_prefetched = self.replica.has_slow_reads() || keys > KEYS_WITHOUT_PREFETCH_MAX;

@@ -10,11 +10,11 @@ use quorate_protocol::{RegionReplicas, Rejection, RequestId};
 use quorate_ring::NodeId;
 
 use crate::cluster::fallbacks::{FallbackAssignments, choose};
-use crate::cluster::latency::{PeerStats, Responsiveness, RpcKind};
+use crate::cluster::latency::{PeerResponsiveness, PeerStats, RpcKind};
 use crate::cluster::quorum::{QuorumShortfall, QuorumSpec, ReplicaNode};
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
-use crate::host_stats::DiskShortfall;
+use crate::host_stats::LowDiskSpace;
 use crate::replica::merkle::hashes::is_own_bucket;
 use crate::small_map::SmallMap;
 
@@ -107,7 +107,7 @@ impl NodeContext {
         &self,
         nodes: impl Iterator<Item = NodeId>,
         kind: RpcKind,
-    ) -> Vec<(Responsiveness, NodeId)> {
+    ) -> Vec<(PeerResponsiveness, NodeId)> {
         let (now, limits) = (self.now, &self.config.limits);
         let up = nodes.filter_map(|node| {
             let peer = self.peers.get(&node).filter(|peer| peer.up)?;
@@ -119,7 +119,7 @@ impl NodeContext {
         let rank = |(node, stats): (NodeId, &PeerStats)| {
             let is_avoided = self.health.avoids(node);
             let class = if is_avoided {
-                Responsiveness::Unresponsive
+                PeerResponsiveness::Unresponsive
             } else {
                 stats.responsiveness(now, kind, best.unwrap_or(0), limits)
             };
@@ -191,7 +191,7 @@ impl NodeContext {
         let primaries = placement.primaries(target.vnode.partition).iter();
         let fallbacks = placement.fallbacks(target.vnode.partition).iter();
         let mut nodes = primaries.chain(fallbacks);
-        let Some(DiskShortfall { free, needed: room }) =
+        let Some(LowDiskSpace { free, needed: room }) =
             nodes.find_map(|replica| full(replica.node))
         else {
             return Ok(());

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_crdt::{ExpiryRule, ExpiryUpdate};
 use quorate_protocol::{
-    KEYS_WITH_TOMBSTONES_MAX, KeyChange, Lifetime, MergeRequest, Rejection, TTL_MAX, VnodeId,
+    ExpirySpec, KEYS_WITH_TOMBSTONES_MAX, KeyChange, MergeRequest, Rejection, TTL_MAX, VnodeId,
 };
 use quorate_storage::StorageError;
 
@@ -99,23 +99,23 @@ impl NodeContext {
     pub(crate) fn new_expiry(
         &self,
         target: &KeyTarget,
-        lifetime: Option<Lifetime>,
+        lifetime: Option<ExpirySpec>,
     ) -> Result<Option<ExpiryUpdate>, Rejection> {
         // Operations on a CRDT change a part of it. So only the first one begins a new
         // value, and each put does.
         let default = target.policy.ttl_ms.map(if target.policy.values.has_items {
-            Lifetime::MsIfNew
+            ExpirySpec::MsIfNew
         } else {
-            Lifetime::Ms
+            ExpirySpec::Ms
         });
         let lifetime = lifetime.or(default);
         let rule = match lifetime {
-            Some(Lifetime::MsIfNew(_)) => ExpiryRule::IfNew,
-            Some(Lifetime::MsAtLeast(_)) => ExpiryRule::AtLeast,
+            Some(ExpirySpec::MsIfNew(_)) => ExpiryRule::IfNew,
+            Some(ExpirySpec::MsAtLeast(_)) => ExpiryRule::AtLeast,
             _ => ExpiryRule::Set,
         };
         let new = |at_ms| ExpiryUpdate { at_ms, rule };
-        if let Some(Lifetime::Until(at)) = lifetime
+        if let Some(ExpirySpec::Until(at)) = lifetime
             && target.policy.values.allows_any_expiry
         {
             self.check_clock()?;
@@ -128,28 +128,28 @@ impl NodeContext {
 
     /// When a value with this lifetime expires, in milliseconds since the Unix epoch. `None` if it
     /// does not expire.
-    pub(crate) fn expiry_ms(&self, lifetime: Lifetime) -> Result<Option<u64>, Rejection> {
-        if lifetime == Lifetime::Unlimited {
+    pub(crate) fn expiry_ms(&self, lifetime: ExpirySpec) -> Result<Option<u64>, Rejection> {
+        if lifetime == ExpirySpec::Unlimited {
             return Ok(None);
         }
         self.check_clock()?;
         let now_ms = self.replica.wall_clock().now_ms;
         let most = now_ms.saturating_add(TTL_MAX.as_millis() as u64);
         let expires_ms = match lifetime {
-            Lifetime::Unlimited => return Ok(None),
-            Lifetime::Ms(ms) | Lifetime::MsIfNew(ms) | Lifetime::MsAtLeast(ms) => {
+            ExpirySpec::Unlimited => return Ok(None),
+            ExpirySpec::Ms(ms) | ExpirySpec::MsIfNew(ms) | ExpirySpec::MsAtLeast(ms) => {
                 ttl(ms)?;
                 now_ms.saturating_add(ms)
             }
-            Lifetime::Until(at) => at,
+            ExpirySpec::Until(at) => at,
         };
         if expires_ms <= now_ms {
-            return Err(Rejection::Impossible(
+            return Err(Rejection::InvalidArgument(
                 "invalid expiry time: already expired".to_owned(),
             ));
         }
         if expires_ms > most {
-            return Err(Rejection::Impossible(
+            return Err(Rejection::InvalidArgument(
                 "invalid expiry time: more than 10 years in the future".to_owned(),
             ));
         }

@@ -270,7 +270,7 @@ impl NodeContext {
                 probe.record_ack(self.now, region, return_trip.unwrap_or_default());
             }
             // The replica is asked again.
-            ReplicaReply::Rejected(Rejection::WrongLayout { .. }) => return,
+            ReplicaReply::Rejected(Rejection::LayoutMismatch { .. }) => return,
             _ => {}
         }
         probe.remove(from);

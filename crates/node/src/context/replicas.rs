@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
-    BucketId, Header, MaintenanceRequest, Message, OldestExchange, Rejection, ReplicaReply,
+    BucketId, Header, MaintenanceRequest, Message, OldestExchangeInfo, Rejection, ReplicaReply,
     ReplicaRequest, RequestId, VnodeId, VnodeTombstones,
 };
 use quorate_ring::{KeyspaceId, NodeId};
@@ -86,7 +86,7 @@ impl NodeContext {
     }
 
     /// The pair of replicas that was compared longest ago, for `quorate status`.
-    pub(crate) fn oldest_exchange(&self) -> Option<OldestExchange> {
+    pub(crate) fn oldest_exchange(&self) -> Option<OldestExchangeInfo> {
         if !self.config.maintenance {
             return None;
         }
@@ -107,7 +107,7 @@ impl NodeContext {
             .into_iter()
             .map(|((vnode, ..), (at, peer))| (at, vnode, peer));
         let (at, vnode, peer) = latest.min()?;
-        Some(OldestExchange {
+        Some(OldestExchangeInfo {
             partition: vnode.partition.0,
             node: self.name_of(peer),
             seconds: self.now.since(at.unwrap_or(Time::default())).as_secs(),
@@ -303,7 +303,7 @@ impl NodeContext {
     /// contains the version of its latest layout.
     pub(crate) fn reject_wrong_layout(&mut self, from: NodeId, id: RequestId) {
         let version = self.layouts.version();
-        let rejected = ReplicaReply::Rejected(Rejection::WrongLayout { version });
+        let rejected = ReplicaReply::Rejected(Rejection::LayoutMismatch { version });
         self.send(from, Message::Reply(id, rejected));
     }
 

@@ -68,7 +68,7 @@ pub(crate) fn destination(
         // The sender must choose again. For its own clients, this node is the sender.
         if req.forwarded_by().is_some() {
             let version = cx.layouts.version();
-            return Err(Rejection::WrongLayout { version });
+            return Err(Rejection::LayoutMismatch { version });
         }
     }
     let nodes = candidates();

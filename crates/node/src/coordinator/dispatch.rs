@@ -46,7 +46,7 @@ impl Coordinator {
             RequestKind::Read(_) => self.on_read_reply(cx, id, from, reply, repeats),
             RequestKind::Change(_) => self.on_change_reply(cx, from, id, reply),
             RequestKind::List(_) => {
-                if let ReplicaReply::Rejected(Rejection::WrongLayout { .. }) = reply {
+                if let ReplicaReply::Rejected(Rejection::LayoutMismatch { .. }) = reply {
                     cx.on_wrong_layout(from);
                 }
                 self.on_scanned(cx, id, message_id, Some(reply));

@@ -215,7 +215,7 @@ impl Coordinator {
             cx.emit(Event::ForwardRetried);
             self.send_to_next_coordinator(cx, id);
         } else {
-            let rejected = Rejection::WrongLayout {
+            let rejected = Rejection::LayoutMismatch {
                 version: cx.layouts.version(),
             };
             self.finish(cx, id, quorate_protocol::Response::Rejected(rejected));

@@ -38,7 +38,7 @@ fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>,
             .map_err(|e| Rejection::Malformed(format!("cannot decode the operation: {e}")))?;
         *named += operation.named();
         if *named > NAMED_MAX {
-            Err(Rejection::Impossible(format!(
+            Err(Rejection::InvalidArgument(format!(
                 "too many elements and fields (limit {NAMED_MAX}); split the request"
             )))
         } else {

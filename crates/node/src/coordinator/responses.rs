@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_crdt::{CausalContext, OpaqueValue, RecordView, Reply, VisibleValue};
 use quorate_protocol::{
-    FoundValue, KeyContent, KeyResponse, Options, Rejection, Response, TypedValue, decode_value,
+    KeyContent, KeyResponse, LiveValue, Options, Rejection, Response, TypedValue, decode_value,
 };
 
 use crate::cluster::target::KeyTarget;
@@ -36,7 +36,7 @@ impl Coordinator {
         Ok(KeyResponse::Found(match content {
             VisibleValue::Whole(values) => {
                 let found = |value: OpaqueValue| {
-                    Ok(FoundValue {
+                    Ok(LiveValue {
                         dot: value.dot.to_string(),
                         value: decode_value(&value.payload).map_err(Rejection::Corrupt)?,
                         expires_ms: value.expires_ms,

@@ -58,7 +58,7 @@ impl Coordinator {
         // matter, because this node checks itself whether it is a replica.
         let is_known = header.layout_version == 0 || cx.layouts.is_live(header.layout_version);
         if !is_known && !header.forwarded {
-            return Err(Rejection::WrongLayout {
+            return Err(Rejection::LayoutMismatch {
                 version: cx.layouts.version(),
             });
         }
@@ -140,7 +140,7 @@ pub(crate) fn bucket_name(bucket: &str) -> Result<(), Rejection> {
         return Err(Rejection::Malformed("bucket name is empty".to_owned()));
     }
     if bucket.len() > BUCKET_BYTES_MAX {
-        return Err(Rejection::Impossible(format!(
+        return Err(Rejection::InvalidArgument(format!(
             "bucket name too long: {} bytes (limit {BUCKET_BYTES_MAX})",
             bucket.len()
         )));
@@ -162,14 +162,14 @@ pub(crate) fn reserved(header: &Header, request: &Request) -> Result<(), Rejecti
             {
                 Ok(())
             }
-            _ => Err(Rejection::NotAllowed(format!(
+            _ => Err(Rejection::PermissionDenied(format!(
                 "'{name}' is a superseded generation: only list, export and drop are supported"
             ))),
         };
     }
     let mut reserved = request.buckets().filter(|b| b.starts_with(RESERVED_PREFIX));
     match reserved.next() {
-        Some(bucket) if !header.is_admin => Err(Rejection::NotAllowed(format!(
+        Some(bucket) if !header.is_admin => Err(Rejection::PermissionDenied(format!(
             "bucket name '{bucket}' is reserved: the prefix '{RESERVED_PREFIX}' is for system \
              buckets; use another name"
         ))),
@@ -186,7 +186,7 @@ pub(crate) fn names(bucket: &str, key: &str) -> Result<(), Rejection> {
         ));
     }
     if key.len() > KEY_BYTES_MAX {
-        return Err(Rejection::Impossible(format!(
+        return Err(Rejection::InvalidArgument(format!(
             "key too long: {} bytes (limit {KEY_BYTES_MAX})",
             key.len()
         )));
@@ -198,7 +198,7 @@ pub(crate) fn names(bucket: &str, key: &str) -> Result<(), Rejection> {
 pub(crate) fn list(list: &ListRequest) -> Result<(), Rejection> {
     bucket_name(&list.bucket)?;
     if list.limit == 0 || list.limit > LIST_KEYS_MAX {
-        return Err(Rejection::Impossible(format!(
+        return Err(Rejection::InvalidArgument(format!(
             "invalid limit {}: must be from 1 to {LIST_KEYS_MAX}",
             list.limit
         )));
@@ -211,7 +211,7 @@ pub(crate) fn list(list: &ListRequest) -> Result<(), Rejection> {
         ("after", given(&list.after)),
     ] {
         if bytes > KEY_BYTES_MAX {
-            return Err(Rejection::Impossible(format!(
+            return Err(Rejection::InvalidArgument(format!(
                 "{name} too long: {bytes} bytes (limit {KEY_BYTES_MAX})"
             )));
         }
@@ -223,7 +223,7 @@ pub(crate) fn list(list: &ListRequest) -> Result<(), Rejection> {
 pub(crate) fn write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
     let count = write.keys.len();
     if !(1..=WRITE_KEYS_MAX).contains(&count) {
-        return Err(Rejection::Impossible(format!(
+        return Err(Rejection::InvalidArgument(format!(
             "invalid batch size: {count} keys (must be 1 to {WRITE_KEYS_MAX})"
         )));
     }
@@ -315,7 +315,7 @@ fn value(value: &Value, limits: &Limits) -> Result<(), Rejection> {
     size(value.data.len(), limits)?;
     // The number of pairs is limited too, because even an empty pair takes memory and time.
     if value.meta.len() > META_PAIRS_MAX {
-        return Err(Rejection::Impossible(format!(
+        return Err(Rejection::InvalidArgument(format!(
             "too many metadata entries: {} (limit {META_PAIRS_MAX})",
             value.meta.len()
         )));

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{Coverage, KeyspacePurgeStage};
+use quorate_protocol::{KeyspaceCoverage, KeyspacePurgeStage};
 use quorate_ring::{Keyspace, KeyspaceId, NodeId};
 use quorate_storage::{CommitSeq, StorageError};
 
@@ -19,7 +19,7 @@ use crate::cluster::layouts::LayoutView;
 use crate::cluster::placement::has_replicas_in;
 use crate::context::NodeContext;
 use crate::membership::Membership;
-use crate::replica::metadata::KeyspacePurgeChange;
+use crate::replica::metadata::PurgeMarkerUpdate;
 
 /// The stage of a set with a marker.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +43,7 @@ fn stores_on(layouts: &LayoutView, keyspace: &Keyspace, node: NodeId) -> bool {
 impl Membership {
     /// Loads the markers after a start.
     pub(crate) fn load_keyspace_purges(&mut self, cx: &NodeContext) -> Result<(), StorageError> {
-        if cx.layouts.newest().altered_sets().is_empty() {
+        if cx.layouts.newest().altered_keyspaces().is_empty() {
             return Ok(());
         }
         let keyspaces = cx.replica.pending_keyspace_purges()?.into_iter();
@@ -59,23 +59,23 @@ impl Membership {
         &mut self,
         cx: &NodeContext,
         next: &LayoutView,
-    ) -> Vec<KeyspacePurgeChange> {
+    ) -> Vec<PurgeMarkerUpdate> {
         let me = cx.config.me;
         let mut changes = Vec::new();
         if next.node(me).is_none() {
             return changes;
         }
-        for id in next.newest().altered_sets().keys() {
+        for id in next.newest().altered_keyspaces().keys() {
             let Some(keyspace) = cx.buckets.placement(*id).map(|p| p.keyspace()) else {
                 continue;
             };
             if stores_on(next, keyspace, me) {
                 if self.keyspace_purges.remove(id).is_some() {
-                    changes.push(KeyspacePurgeChange::Cancel(*id));
+                    changes.push(PurgeMarkerUpdate::Cancel(*id));
                 }
             } else if stores_on(self.latest_layouts(cx), keyspace, me) {
                 self.keyspace_purges.insert(*id, KeyspacePurge::Cleanup);
-                changes.push(KeyspacePurgeChange::Start(*id));
+                changes.push(PurgeMarkerUpdate::Start(*id));
             }
         }
         changes
@@ -117,7 +117,7 @@ impl Membership {
     fn has_cleaned_up(&self, cx: &NodeContext, keyspace: KeyspaceId) -> bool {
         let placement = cx.buckets.placement(keyspace);
         // No cleanup deletes the last copies of a set.
-        let is_kept = placement.is_some_and(|p| p.coverage() == Coverage::NoReplicas);
+        let is_kept = placement.is_some_and(|p| p.coverage() == KeyspaceCoverage::NoReplicas);
         let has_searched = self.found_on_disk.is_some() && !self.retry_cleanups;
         has_searched && self.cleanups.is_empty() && !cx.jobs.is_purging() && !is_kept
     }

@@ -31,9 +31,9 @@
 //! `anti_entropy::final_sync`). The old layouts retire after that.
 //!
 //! A node reports neither step while it knows a bucket whose last region is leaving
-//! ([`Coverage::LastRegionRetiring`]). The creation of such a bucket has raced with the vote. A
-//! node that has stored a write of it had its entry before it was fenced, so all others learn of it
-//! in time.
+//! ([`KeyspaceCoverage::LastRegionRetiring`]). The creation of such a bucket has raced with the
+//! vote. A node that has stored a write of it had its entry before it was fenced, so all others
+//! learn of it in time.
 //!
 //! Nodes that an operator has declared dead are not sources, and the node does not wait for them.
 //! If another layout is chosen before a change is over, "the previous layout" means all older live
@@ -52,7 +52,7 @@ pub(crate) mod paxos;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
-    BootstrapThrottle, Coverage, LiveLayouts, Promise, RequestId, Response, VnodeId,
+    BootstrapThrottle, KeyspaceCoverage, LiveLayouts, Promise, RequestId, Response, VnodeId,
 };
 use quorate_ring::{KeyspaceId, Layout, NodeId};
 use quorate_storage::CommitSeq;
@@ -61,7 +61,7 @@ use crate::api::Event;
 use crate::cluster::layouts::LayoutView;
 use crate::context::NodeContext;
 use crate::membership::keyspace_purge::KeyspacePurge;
-use crate::membership::next_layout::ComputedLayout;
+use crate::membership::next_layout::LayoutJobResult;
 use crate::membership::paxos::Proposer;
 use crate::permissions::Permission;
 use crate::small_map::SmallMap;
@@ -92,7 +92,7 @@ pub(crate) struct Membership {
     /// The keyspaces that have a marker for purge, in the latest layouts.
     keyspace_purges: BTreeMap<KeyspaceId, KeyspacePurge>,
     /// The latest layout that the driver has computed.
-    computed: Option<ComputedLayout>,
+    computed: Option<LayoutJobResult>,
     /// This node's promise in the vote on the next layout.
     promised: Option<Promise>,
     /// The layouts that this node proposes, by the id of the client's request.
@@ -205,7 +205,7 @@ impl Membership {
         }
         // An alteration may copy no data, so the throttle alone would not pause it.
         let is_alteration =
-            cx.layouts.current().altered_sets() != cx.layouts.newest().altered_sets();
+            cx.layouts.current().altered_keyspaces() != cx.layouts.newest().altered_keyspaces();
         if is_alteration && cx.layouts.throttle().is_paused() {
             return false;
         }
@@ -242,7 +242,7 @@ impl Membership {
         }
         if !cx
             .buckets
-            .names_with(Coverage::LastRegionRetiring)
+            .names_with(KeyspaceCoverage::LastRegionRetiring)
             .is_empty()
         {
             return;

@@ -5,7 +5,7 @@
 //! The computation is deterministic, so the node decides the same in both cases.
 
 use quorate_protocol::ApplyLayoutRequest;
-use quorate_ring::{Alteration, Layout, NodeSpec};
+use quorate_ring::{Layout, NodeSpec, ReplicationChange};
 
 use crate::membership::Membership;
 
@@ -14,12 +14,12 @@ use crate::membership::Membership;
 pub struct LayoutJob {
     previous: Layout,
     nodes: Vec<NodeSpec>,
-    alterations: Vec<Alteration>,
+    alterations: Vec<ReplicationChange>,
 }
 
 /// The result of a [`LayoutJob`], for [`Node::cache_layout`](crate::Node::cache_layout).
 #[derive(Debug)]
-pub struct ComputedLayout {
+pub struct LayoutJobResult {
     job: LayoutJob,
     /// The error says why the inputs have no valid layout.
     layout: Result<Layout, String>,
@@ -36,11 +36,11 @@ impl LayoutJob {
 
     /// Computes the layout. The time grows with the partitions, the regions and their machines.
     #[must_use]
-    pub fn run(self) -> ComputedLayout {
+    pub fn run(self) -> LayoutJobResult {
         let layout = self
             .previous
             .next_altered(self.nodes.clone(), &self.alterations);
-        ComputedLayout {
+        LayoutJobResult {
             job: self,
             layout: layout.map_err(|error| error.to_string()),
         }
@@ -48,7 +48,7 @@ impl LayoutJob {
 }
 
 impl Membership {
-    pub(crate) fn cache_layout(&mut self, computed: ComputedLayout) {
+    pub(crate) fn cache_layout(&mut self, computed: LayoutJobResult) {
         self.computed = Some(computed);
     }
 

@@ -26,11 +26,11 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    ApplyLayoutRequest, Ballot, ChangeBlocker, Coverage, LayoutReply, LayoutRequest, Message,
-    ProposedLayout, QuorumTimeout, Rejection, ReplicaRequest, RequestId, Response, VoterState,
-    last_region_text,
+    ApplyLayoutRequest, Ballot, ChangeBlocker, KeyspaceCoverage, LayoutReply, LayoutRequest,
+    Message, ProposedLayout, QuorumTimeout, Rejection, ReplicaRequest, RequestId, Response,
+    VoterState, last_region_text,
 };
-use quorate_ring::{Layout, NodeId, PartitionLosses};
+use quorate_ring::{Layout, NodeId, PartitionLossCounts};
 
 use crate::cluster::layouts::LayoutView;
 use crate::cluster::placement::Placement;
@@ -334,7 +334,7 @@ impl Membership {
         let ends_stall = !apply.dead.is_empty()
             || !cx
                 .buckets
-                .names_with(Coverage::LastRegionRetiring)
+                .names_with(KeyspaceCoverage::LastRegionRetiring)
                 .is_empty();
         if known.known().changes.len() >= CHANGES_MAX && !ends_stall {
             return Err(Rejection::blocked(
@@ -351,17 +351,17 @@ impl Membership {
                     .map_err(|error| error.to_string())
             }
         };
-        let layout = layout.map_err(Rejection::Impossible)?;
+        let layout = layout.map_err(Rejection::InvalidArgument)?;
         cx.buckets.check_alterations(apply, &layout)?;
         let dead = apply.dead.clone();
         if let Some(node) = dead.iter().find(|n| known.node(**n).is_none()) {
-            return Err(Rejection::Impossible(format!(
+            return Err(Rejection::InvalidArgument(format!(
                 "cannot declare node {node} dead: not in the layout"
             )));
         }
         let is_gone = |n: &NodeId| dead.contains(n) || known.is_dead(*n);
         if let Some(node) = layout.nodes().iter().find(|n| is_gone(&n.id)) {
-            return Err(Rejection::Impossible(format!(
+            return Err(Rejection::InvalidArgument(format!(
                 "dead node {} cannot be in the new layout; add it again after the change completes",
                 node.id
             )));
@@ -375,7 +375,7 @@ impl Membership {
         let proposer = Proposer::new(cx.config.me, wanted, known, apply.accept_loss, attempt);
         let (acceptors, all) = (proposer.acceptors.len(), proposer.previous_nodes.len());
         if acceptors == 0 {
-            return Err(Rejection::Impossible(
+            return Err(Rejection::InvalidArgument(
                 "cannot remove every node: all data would be lost; create a new cluster".to_owned(),
             ));
         }
@@ -401,7 +401,7 @@ impl Membership {
         dead: &BTreeSet<NodeId>,
     ) -> Result<(), Rejection> {
         if dead.contains(&cx.config.me) {
-            return Err(Rejection::Impossible(format!(
+            return Err(Rejection::InvalidArgument(format!(
                 "cannot declare {} dead: node is serving this request",
                 cx.name_of(cx.config.me)
             )));
@@ -418,7 +418,7 @@ impl Membership {
             .into_iter()
             .filter(|n| dead.contains(n) || known.is_dead(*n));
         let gone = gone.collect();
-        let mut most = PartitionLosses::default();
+        let mut most = PartitionLossCounts::default();
         for placement in cx.buckets.placements_in_use() {
             for layout in known.writing() {
                 let losses = placement.losses(layout, &gone);
@@ -450,10 +450,10 @@ impl Membership {
     ) -> Result<(), Rejection> {
         let live = self.latest_layouts(cx).with_next(wanted.clone());
         let is_leaving =
-            |of: &Placement| live.coverage(of.keyspace()) == Coverage::LastRegionRetiring;
+            |of: &Placement| live.coverage(of.keyspace()) == KeyspaceCoverage::LastRegionRetiring;
         let buckets = cx.buckets.names_where(is_leaving);
-        if live.coverage(cx.buckets.default_keyspace()) == Coverage::LastRegionRetiring {
-            return Err(Rejection::Impossible(last_region_text(buckets)));
+        if live.coverage(cx.buckets.default_keyspace()) == KeyspaceCoverage::LastRegionRetiring {
+            return Err(Rejection::InvalidArgument(last_region_text(buckets)));
         }
         if !buckets.is_empty() && !is_overridden {
             return Err(Rejection::blocked(
@@ -715,13 +715,13 @@ fn check_upgrade(
         )));
     }
     if level > newest(cx.config.feature_levels) {
-        return Err(Rejection::Impossible(format!(
+        return Err(Rejection::InvalidArgument(format!(
             "unsupported feature level: {} does not support level {level}; upgrade that node first",
             cx.name_of(cx.config.me)
         )));
     }
     if apply.nodes != latest.nodes() || !apply.dead.is_empty() || !apply.alterations.is_empty() {
-        return Err(Rejection::Impossible(
+        return Err(Rejection::InvalidArgument(
             "a feature level upgrade cannot change nodes or replication".to_owned(),
         ));
     }

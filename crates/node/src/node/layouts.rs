@@ -19,7 +19,7 @@ use crate::cluster::layouts::LayoutView;
 use crate::context::{ReplyTo, Waiter};
 use crate::coordinator::RequestKind;
 use crate::feature_levels::newest;
-use crate::membership::next_layout::{ComputedLayout, LayoutJob};
+use crate::membership::next_layout::{LayoutJob, LayoutJobResult};
 use crate::node::Node;
 
 impl Node {
@@ -33,7 +33,7 @@ impl Node {
                 message,
                 Message::Replica(_, _, ReplicaRequest::Layout(_))
                     | Message::Reply(_, ReplicaReply::Layout(_))
-                    | Message::Reply(_, ReplicaReply::Rejected(Rejection::WrongLayout { .. }))
+                    | Message::Reply(_, ReplicaReply::Rejected(Rejection::LayoutMismatch { .. }))
             )
     }
 
@@ -238,7 +238,7 @@ impl Node {
     }
 
     /// Caches the result of a [`LayoutJob`]. It replaces the previous result.
-    pub fn cache_layout(&mut self, computed: ComputedLayout) {
+    pub fn cache_layout(&mut self, computed: LayoutJobResult) {
         self.membership.cache_layout(computed);
     }
 

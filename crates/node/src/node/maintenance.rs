@@ -24,9 +24,9 @@ use crate::context::jobs::Job;
 use crate::context::pending_requests::{PendingRequest, RESPONSE_TIMEOUT, RequestPurpose};
 use crate::context::reconcile::ReconcileJob;
 use crate::gc::tombstone_gc::sync_period;
-use crate::host_stats::DiskShortfall;
+use crate::host_stats::LowDiskSpace;
 use crate::node::Node;
-use crate::replica::merkle::roots::RootsJob;
+use crate::replica::merkle::roots::RootHashJob;
 use crate::replica::merkle::trees::RangeHashJob;
 use crate::time::Time;
 
@@ -142,7 +142,10 @@ impl Node {
             other => {
                 // The other node may know a newer layout, in which it has left the cluster. No node
                 // connects to a node that has left. So this node has to ask it for its layouts.
-                if matches!(other, ReplicaReply::Rejected(Rejection::WrongLayout { .. })) {
+                if matches!(
+                    other,
+                    ReplicaReply::Rejected(Rejection::LayoutMismatch { .. })
+                ) {
                     self.cx.on_wrong_layout(from);
                 }
                 None
@@ -217,7 +220,7 @@ impl Node {
             let has_restarted = !is_first && self.cx.replica.start_of(from) != report.open;
             peer.full = report
                 .full
-                .map(|(free, needed)| DiskShortfall { free, needed });
+                .map(|(free, needed)| LowDiskSpace { free, needed });
             let before = std::mem::replace(&mut peer.reported_disconnects, report.disconnects);
             let health = report.health.take().unwrap_or_default();
             if peer.health.on_report(health, self.cx.now) {
@@ -287,7 +290,7 @@ impl Node {
                     .into_iter()
                     .map(|v| self.cx.is_replica(v).then_some(v));
                 let until = self.cx.now.after(RESPONSE_TIMEOUT / 2);
-                let job = Job::Roots(RootsJob::new(vnodes.collect(), until));
+                let job = Job::Roots(RootHashJob::new(vnodes.collect(), until));
                 return self.cx.add_maintenance_job(waiter, job);
             }
             MaintenanceRequest::Stream(asked) => {

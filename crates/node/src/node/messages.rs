@@ -132,7 +132,7 @@ impl Node {
         // The partition has moved to other nodes. So this node rejects its own request, as it would
         // reject one of another node.
         if !self.cx.owns_request_target(&request) {
-            let rejected = ReplicaReply::Rejected(Rejection::WrongLayout { version });
+            let rejected = ReplicaReply::Rejected(Rejection::LayoutMismatch { version });
             return self.cx.enqueue(LocalMessage::Reply(id, rejected));
         }
         let header = Header {

@@ -4,7 +4,8 @@
 //! readiness, the bootstrap throttle or a new layout, because they also need other components.
 
 use quorate_protocol::{
-    Coverage, DescribeResponse, Header, MaintenanceStatus, NodeStatus, Rejection, Request, Response,
+    DescribeResponse, Header, KeyspaceCoverage, MaintenanceStatus, NodeStatus, Rejection, Request,
+    Response,
 };
 
 use crate::api::Event;
@@ -41,11 +42,11 @@ impl Node {
             }
             Request::Notify(_) => {
                 let why = "notifications are not supported by this node";
-                Err(Rejection::Impossible(why.to_owned()))
+                Err(Rejection::InvalidArgument(why.to_owned()))
             }
             Request::Revocations | Request::Revoke(_) => {
                 let why = "revocations are not supported by this node";
-                Err(Rejection::Impossible(why.to_owned()))
+                Err(Rejection::InvalidArgument(why.to_owned()))
             }
             Request::Apply(_) => self.begin_apply(reply_to, &header, &request),
             request => self
@@ -147,8 +148,11 @@ impl Node {
             unhealthy,
             monitored,
             bootstrap_rates: Some(self.cx.bootstrap_rates()),
-            leaving_buckets: self.cx.buckets.names_with(Coverage::LastRegionRetiring),
-            uncovered_buckets: self.cx.buckets.names_with(Coverage::NoReplicas),
+            leaving_buckets: self
+                .cx
+                .buckets
+                .names_with(KeyspaceCoverage::LastRegionRetiring),
+            uncovered_buckets: self.cx.buckets.names_with(KeyspaceCoverage::NoReplicas),
             keyspaces,
             has_failed_disk: self.cx.replica.disk_failure().is_some(),
         }

@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_protocol::{
-    BucketId, ExpiredDataUsage, LargestGroup, LargestPartition, LayoutHistoryEntry, LayoutReply,
-    LayoutRequest, LifecycleState, LiveLayouts, MaintenanceStatus, Message, NonExpiringKeyStats,
-    PendingHints, RegionLink, ReplicaReply, ReplicaRequest, Request, Symptom, VnodeId,
+    BucketId, ExpiredDataUsage, LargestGroupStats, LargestPartitionStats, LayoutHistoryEntry,
+    LayoutReply, LayoutRequest, LifecycleState, LiveLayouts, MaintenanceStatus, Message,
+    NonExpiringKeyStats, PendingHints, RegionLink, ReplicaReply, ReplicaRequest, Request, Symptom,
+    VnodeId,
 };
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::Storage;
@@ -246,16 +247,16 @@ impl Node {
 
     /// This node's largest partition, as the scrubs since its start found it.
     #[must_use]
-    pub fn largest_partition(&self) -> Option<LargestPartition> {
+    pub fn largest_partition(&self) -> Option<LargestPartitionStats> {
         let (largest, average_bytes) = self.cx.replica.largest_partition()?;
         let group = largest.largest_group().and_then(|group| {
-            Some(LargestGroup {
+            Some(LargestGroupStats {
                 bucket: self.cx.buckets.name_of(group.bucket)?.to_owned(),
                 group: group.group.clone(),
                 bytes: group.bytes(),
             })
         });
-        Some(LargestPartition {
+        Some(LargestPartitionStats {
             bytes: largest.bytes,
             average_bytes,
             group,

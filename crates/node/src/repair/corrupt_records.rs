@@ -43,7 +43,7 @@ const NEVER_GENERATED: (u128, u64) = (0, 1);
 /// The repairs under way.
 #[derive(Debug, Default)]
 pub(crate) struct RecordRepairer {
-    in_progress: BTreeMap<OwnedKey, Repair>,
+    in_progress: BTreeMap<OwnedKey, RecordRepairTask>,
     next_at: Time,
     /// The last key that had its turn. Some records cannot be repaired for a long time, for example
     /// while another replica is down. So the keys take turns.
@@ -51,7 +51,7 @@ pub(crate) struct RecordRepairer {
 }
 
 #[derive(Debug)]
-struct Repair {
+struct RecordRepairTask {
     awaited: BTreeSet<NodeId>,
     /// Whether every fallback has sent its hints.
     knows_hints: bool,
@@ -62,7 +62,7 @@ struct Repair {
     votes: SmallMap<NodeId, DotStatuses>,
 }
 
-impl Repair {
+impl RecordRepairTask {
     /// The record to merge into the corrupt one. `None` if too few nodes have responded.
     fn outcome(&self, me: NodeId, replicas: &[NodeId]) -> Option<Record> {
         let others = replicas.iter().filter(|node| **node != me);
@@ -156,7 +156,7 @@ impl RecordRepairer {
         let is_altered = cx
             .layouts
             .newest()
-            .altered_sets()
+            .altered_keyspaces()
             .contains_key(&vnode.keyspace);
         let may_have_hints = |node: &NodeId| {
             placement.is_some_and(|p| {
@@ -165,7 +165,7 @@ impl RecordRepairer {
         };
         let holders = cx.layouts.nodes().into_iter().filter(may_have_hints);
         let (up, down): (BTreeSet<_>, BTreeSet<_>) = holders.partition(|n| cx.is_up(*n));
-        let repair = Repair {
+        let repair = RecordRepairTask {
             awaited: up.clone(),
             knows_hints: down.is_empty(),
             hints: Record::new(),

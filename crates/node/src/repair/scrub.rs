@@ -91,7 +91,7 @@ enum ScrubPhase {
 }
 
 /// The result of a slice.
-enum SliceOutcome {
+enum ScrubStepResult {
     /// It has read this many bytes.
     Read(usize),
     /// The scrub cannot work at the moment.
@@ -196,16 +196,16 @@ impl Scrubber {
         }
         let sliced = match &pass.step {
             // The leaves of a dropped bucket stay until they are purged, and the sums would differ.
-            _ if cx.jobs.is_purging() => SliceOutcome::Blocked,
+            _ if cx.jobs.is_purging() => ScrubStepResult::Blocked,
             ScrubPhase::Records => pass.add_records(cx, visit),
             ScrubPhase::Leaves => pass.add_leaves(cx),
             ScrubPhase::Lookups { .. } => pass.look_up(cx),
             ScrubPhase::LostLeaves { .. } => pass.restore_leaves(cx),
         };
         let next = match sliced {
-            SliceOutcome::Read(bytes) => cx.charge_bytes(WorkClass::Scrub, bytes as u64),
-            SliceOutcome::Blocked => cx.now.after(RETRY_AFTER),
-            SliceOutcome::Finished => {
+            ScrubStepResult::Read(bytes) => cx.charge_bytes(WorkClass::Scrub, bytes as u64),
+            ScrubStepResult::Blocked => cx.now.after(RETRY_AFTER),
+            ScrubStepResult::Finished => {
                 cx.replica.finish_scrub(vnode, &pass.size);
                 return cx.emit(Event::VnodeScrubbed);
             }
@@ -220,11 +220,11 @@ impl ScrubPass {
         &mut self,
         cx: &mut NodeContext,
         mut visit: impl FnMut(&mut NodeContext, &OwnedKey, &Record),
-    ) -> SliceOutcome {
+    ) -> ScrubStepResult {
         let vnode = self.vnode;
         let from = cx.replica.scrub_position(vnode).unwrap_or_default();
         let Some(page) = next_page(cx, vnode, from) else {
-            return SliceOutcome::Blocked;
+            return ScrubStepResult::Blocked;
         };
         let mut leaves = Vec::with_capacity(page.records.len());
         for KeyRecord {
@@ -253,15 +253,15 @@ impl ScrubPass {
             self.step = ScrubPhase::Leaves;
         }
         cx.replica.add_scrubbed(vnode, &leaves, page.next);
-        SliceOutcome::Read(page.bytes)
+        ScrubStepResult::Read(page.bytes)
     }
 
-    fn add_leaves(&mut self, cx: &mut NodeContext) -> SliceOutcome {
+    fn add_leaves(&mut self, cx: &mut NodeContext) -> ScrubStepResult {
         let units = cx.config.limits.slice_units;
         match cx.replica.load_hashes(self.vnode, units) {
-            Ok(true) => return SliceOutcome::Read(units * LEAF_BYTES),
+            Ok(true) => return ScrubStepResult::Read(units * LEAF_BYTES),
             Ok(false) => {}
-            Err(error) if error.is_transient() => return SliceOutcome::Blocked,
+            Err(error) if error.is_transient() => return ScrubStepResult::Blocked,
             Err(_) => self.has_gap = true,
         }
         let ranges = match cx.replica.scrub_differences(self.vnode) {
@@ -272,19 +272,19 @@ impl ScrubPass {
             _ => vec![Range::ALL],
         };
         if ranges.is_empty() {
-            return SliceOutcome::Finished;
+            return ScrubStepResult::Finished;
         }
         self.step = ScrubPhase::Lookups { ranges, from: None };
-        SliceOutcome::Read(0)
+        ScrubStepResult::Read(0)
     }
 
-    fn look_up(&mut self, cx: &mut NodeContext) -> SliceOutcome {
+    fn look_up(&mut self, cx: &mut NodeContext) -> ScrubStepResult {
         let vnode = self.vnode;
         let ScrubPhase::Lookups { ranges, from } = &mut self.step else {
-            return SliceOutcome::Finished;
+            return ScrubStepResult::Finished;
         };
         let Some(range) = ranges.last().copied() else {
-            return SliceOutcome::Finished;
+            return ScrubStepResult::Finished;
         };
         let bounds = leaves::in_range(vnode, range).resumed_at(from.as_deref());
         let mut units = cx.config.limits.slice_units.max(1);
@@ -292,17 +292,17 @@ impl ScrubPass {
         let mut bytes = 0;
         for row in &page.rows {
             let Ok(cost) = check_leaf(cx, vnode, row) else {
-                return SliceOutcome::Blocked;
+                return ScrubStepResult::Blocked;
             };
             *from = Some([row, &[0][..]].concat());
             bytes += LOOKUP_BYTES * cost;
             units = units.saturating_sub(SEEK_UNITS - 1 + cost);
             if units == 0 {
-                return SliceOutcome::Read(bytes);
+                return ScrubStepResult::Read(bytes);
             }
         }
         match page.error {
-            Some(error) if error.is_transient() => return SliceOutcome::Blocked,
+            Some(error) if error.is_transient() => return ScrubStepResult::Blocked,
             Some(error) if cx.replica.repair_leaf(vnode, &error) => {}
             _ => {
                 ranges.pop();
@@ -312,16 +312,16 @@ impl ScrubPass {
                 }
             }
         }
-        SliceOutcome::Read(bytes)
+        ScrubStepResult::Read(bytes)
     }
 
-    fn restore_leaves(&mut self, cx: &mut NodeContext) -> SliceOutcome {
+    fn restore_leaves(&mut self, cx: &mut NodeContext) -> ScrubStepResult {
         let vnode = self.vnode;
         let ScrubPhase::LostLeaves { from } = &mut self.step else {
-            return SliceOutcome::Finished;
+            return ScrubStepResult::Finished;
         };
         let Some(page) = next_page(cx, vnode, from) else {
-            return SliceOutcome::Blocked;
+            return ScrubStepResult::Blocked;
         };
         let mut next = page.next;
         let is_suspect = |one: &&KeyRecord| {
@@ -342,14 +342,14 @@ impl ScrubPass {
                     .correct_leaf(vnode, one.bucket, &one.key, &record)
                     .is_err()
             {
-                return SliceOutcome::Blocked;
+                return ScrubStepResult::Blocked;
             }
         }
         match next {
             Some(next) => *from = next,
-            None => return SliceOutcome::Finished,
+            None => return ScrubStepResult::Finished,
         }
-        SliceOutcome::Read(page.bytes)
+        ScrubStepResult::Read(page.bytes)
     }
 }
 

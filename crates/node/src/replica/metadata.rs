@@ -19,7 +19,7 @@ pub(crate) use crate::replica::rows::meta::{DataDirOrigin, LifecycleRow};
 
 /// A change to the purge marker of a keyspace (rule A11).
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum KeyspacePurgeChange {
+pub(crate) enum PurgeMarkerUpdate {
     Start(KeyspaceId),
     Cancel(KeyspaceId),
 }
@@ -39,17 +39,17 @@ impl<W> Replica<W> {
     pub(crate) fn store_layouts(
         &mut self,
         layouts: &LiveLayouts,
-        keyspace_purges: &[KeyspacePurgeChange],
+        keyspace_purges: &[PurgeMarkerUpdate],
         retires: bool,
     ) -> Result<CommitSeq, Rejection> {
         let mut batch = Batch::new();
         meta::put_layouts(layouts, &mut batch);
         for change in keyspace_purges {
             match *change {
-                KeyspacePurgeChange::Start(keyspace) => {
+                PurgeMarkerUpdate::Start(keyspace) => {
                     meta::put_keyspace_purge(keyspace, &mut batch)
                 }
-                KeyspacePurgeChange::Cancel(keyspace) => {
+                PurgeMarkerUpdate::Cancel(keyspace) => {
                     meta::delete_keyspace_purge(keyspace, &mut batch)
                 }
             }

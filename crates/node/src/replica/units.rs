@@ -81,7 +81,7 @@ impl BatchSize {
         } else {
             return Ok(());
         };
-        Err(Rejection::Impossible(format!(
+        Err(Rejection::InvalidArgument(format!(
             "batch too large: stored data exceeds {limit}; split the batch"
         )))
     }

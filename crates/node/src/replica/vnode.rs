@@ -2,7 +2,7 @@
 
 use quorate_causal::DotSet;
 
-use crate::replica::deletion::residual_tombstones::ResidualTombstones;
+use crate::replica::deletion::residual_tombstones::ResidualTombstoneState;
 use crate::replica::dots::VnodeDots;
 use crate::replica::merkle::hashes::{TreeHashBuilder, VnodeHashes};
 use crate::replica::merkle::sizes::PartitionSize;
@@ -25,7 +25,7 @@ pub(super) struct Vnode {
     pub(super) record_hashes: Option<TreeHashBuilder>,
     /// The size of the vnode, if it was scrubbed since the start.
     pub(super) size: Option<PartitionSize>,
-    pub(super) residual: ResidualTombstones,
+    pub(super) residual: ResidualTombstoneState,
     /// The dots that the other replica of an exchange had seen when the exchange began. Only for a
     /// vnode that recovers or is bootstrapped. See [`Replica::peer_seen`].
     ///

@@ -1,6 +1,6 @@
 //! The availability that the status reports is the one that requests meet.
 
-use quorate_node::LossCause;
+use quorate_node::DataLossCause;
 use quorate_protocol::{BucketKind, LifecycleState, Request, Response};
 use quorate_report::{Availability, Overview};
 
@@ -103,7 +103,7 @@ fn the_status_predicts_that_writes_fail_while_all_nodes_are_waiting() {
     };
     for at in 0..3 {
         c.close_links(at);
-        c.restart_with(at, |config| config.loss = Some(LossCause::Restored));
+        c.restart_with(at, |config| config.loss = Some(DataLossCause::Restored));
         c.set_clock_to(at, c.now_ms());
     }
     (0..3).for_each(|at| c.open_links(at));

@@ -32,7 +32,7 @@ fn internal_buckets_are_reserved_for_cluster_commands() {
         // forward it.
         for at in 0..4 {
             let rejection = c.rejected(at, request.clone());
-            assert_matches!(rejection, Rejection::NotAllowed(_));
+            assert_matches!(rejection, Rejection::PermissionDenied(_));
             assert_says(&rejection, "is reserved");
         }
     }
@@ -102,7 +102,10 @@ fn a_limited_client_leaves_room_in_the_bucket_table() {
     // The limits of a token and of its gateway both apply.
     for credentials in [["junk*", "junk-b"], ["junk-b", "junk*"], ["junk*", ""]] {
         let rejected = create(&mut c, "junk-b", &credentials);
-        assert_says(&rejected.why(Rejection::Impossible), "limit of 1000 bucket");
+        assert_says(
+            &rejected.why(Rejection::InvalidArgument),
+            "limit of 1000 bucket",
+        );
     }
     for (name, credentials) in [
         ("junk-1", &["junk*"][..]),
@@ -145,7 +148,10 @@ fn a_full_bucket_table_rejects_writes_to_new_buckets() {
     let mut c = Cluster::of(1);
     c.call(0, put_into("old"));
     learn(&mut c, (0..BUCKETS_MAX).map(dropped));
-    assert_matches!(c.rejected(0, put_into("new")), Rejection::Impossible(_));
+    assert_matches!(
+        c.rejected(0, put_into("new")),
+        Rejection::InvalidArgument(_)
+    );
     c.store(0, put_into("old"));
     let dropped = c.call(0, bucket("old", BucketAction::Drop));
     assert_matches!(dropped, Response::Bucket(_));

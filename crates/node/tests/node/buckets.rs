@@ -67,7 +67,10 @@ fn invalid_bucket_changes_are_rejected_and_change_nothing() {
         (with_r(0), "r=0"),
         (properties(|p| p.max_siblings = Some(0)), "max_siblings=0"),
     ] {
-        assert_says(&c.call(2, update(changes)).why(Rejection::Impossible), says);
+        assert_says(
+            &c.call(2, update(changes)).why(Rejection::InvalidArgument),
+            says,
+        );
     }
     let elsewhere = properties(|p| p.regions = Some(vec!["mars".to_owned()]));
     let moved = c.call(2, update(elsewhere.clone()));
@@ -75,7 +78,7 @@ fn invalid_bucket_changes_are_rejected_and_change_nothing() {
     let wide = properties(|p| p.n = Some(4));
     for (changes, says) in [(elsewhere, "unknown region 'mars'"), (wide, "n=4")] {
         let request = bucket("other", BucketAction::Create(changes));
-        assert_says(&c.call(0, request).why(Rejection::Impossible), says);
+        assert_says(&c.call(0, request).why(Rejection::InvalidArgument), says);
     }
     for at in 0..3 {
         assert_eq!(c.manage(at, BucketAction::Show), created.bucket());

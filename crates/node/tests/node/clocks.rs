@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value};
-use quorate_protocol::{BucketKind, Lifetime, Rejection, Request, Response};
+use quorate_protocol::{BucketKind, ExpirySpec, Rejection, Request, Response};
 use quorate_report::Overview;
 use quorate_report::WarningCode::{ClockFault, ClockSkew, RegionClockConflict};
 
@@ -27,7 +27,7 @@ fn with_compared_clocks(nodes: usize, kind: BucketKind) -> Cluster {
 #[track_caller]
 fn rejected(c: &mut Cluster, at: usize, request: Request, fault: &str) {
     let rejection = c.rejected(at, request);
-    assert_matches!(rejection, Rejection::ClockOff(_));
+    assert_matches!(rejection, Rejection::ClockSkew(_));
     assert!(rejection.may_succeed_elsewhere());
     assert_says(&rejection, fault);
     assert_eq!(rejection.default_hint(), Some("check NTP"));
@@ -437,7 +437,7 @@ fn a_fallback_stores_a_hint_after_a_corrected_jump() {
 fn lww_values_can_be_changed_after_a_corrected_jump() {
     let mut c = with_compared_clocks(3, BucketKind::Lww);
     during_a_jump(&mut c, |c| _ = c.store(0, lasting_ttl(put(KEY, "ahead"))));
-    let response = c.call(1, expire(Lifetime::Ms(ms(TTL))).with(w(3)));
+    let response = c.call(1, expire(ExpirySpec::Ms(ms(TTL))).with(w(3)));
     assert_matches!(response, Response::Keys(_));
     assert_eq!(c.expiry(2, 3), Some(Some(c.now_ms() + ms(TTL))));
     c.store(2, put(KEY, "right").with(w(3)));

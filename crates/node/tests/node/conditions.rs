@@ -170,7 +170,7 @@ fn a_conditional_write_without_a_write_quorum_is_not_started() {
     let rejected = c.submit(0, if_absent(put("k", "v")).with(w(1).r(1).dw(2)));
     assert!(c.response(rejected).nothing_happened());
     let rejected = c.rejected_immediately(0, if_absent(put("k", "v")).with(r(4)));
-    assert_matches!(rejected, Rejection::Impossible(_));
+    assert_matches!(rejected, Rejection::InvalidArgument(_));
     assert!(c.wire.is_empty());
 }
 

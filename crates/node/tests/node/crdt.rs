@@ -3,7 +3,7 @@
 use quorate_causal::Record;
 use quorate_crdt::{Operation, Value};
 use quorate_node::HostStats;
-use quorate_protocol::{BucketAction, BucketKind, Lifetime, Quorum, Rejection, Response};
+use quorate_protocol::{BucketAction, BucketKind, ExpirySpec, Quorum, Rejection, Response};
 
 use crate::harness::*;
 
@@ -116,7 +116,7 @@ fn a_map_has_fields_of_every_kind() {
 #[test]
 fn requests_must_match_the_kind_of_the_bucket() {
     let mut c = Cluster::of_kind(3, BucketKind::Counter);
-    let mut why = |request| c.call(0, request).why(Rejection::Impossible);
+    let mut why = |request| c.call(0, request).why(Rejection::InvalidArgument);
     let put_in_counters = why(put(KEY, "v"));
     assert_says(&put_in_counters, "kind counter");
     let why = why(elements(&["a"], &[]));
@@ -124,10 +124,10 @@ fn requests_must_match_the_kind_of_the_bucket() {
 
     let mut c = Cluster::of(3);
     let caller = c.submit(0, increment(1));
-    let why = c.response(caller).why(Rejection::Impossible);
+    let why = c.response(caller).why(Rejection::InvalidArgument);
     assert_says(&why, "was not created: the operation requires kind counter");
     c.store(0, put(KEY, "v"));
-    let why = c.call(0, increment(1)).why(Rejection::Impossible);
+    let why = c.call(0, increment(1)).why(Rejection::InvalidArgument);
     assert_says(&why, "kind multi-value");
 }
 
@@ -140,7 +140,7 @@ fn a_bucket_with_keys_does_not_change_its_kind() {
     assert_matches!(c.call_and_wait(1, set.clone()), Response::Rejected(_));
     c.store(0, delete(KEY));
     assert_matches!(c.call_and_wait(1, set), Response::Bucket(_));
-    let ttl = properties(|p| p.ttl = Some(Lifetime::Ms(60_000)));
+    let ttl = properties(|p| p.ttl = Some(ExpirySpec::Ms(60_000)));
     let ttl = bucket(BUCKET, BucketAction::Update(ttl));
     let updated = c.call(1, ttl);
     assert_matches!(&updated, Response::Bucket(b) if b.ttl_ms == Some(60_000));

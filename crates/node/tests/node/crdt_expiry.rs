@@ -3,7 +3,7 @@
 
 use quorate_crdt::Value;
 use quorate_node::Limits;
-use quorate_protocol::{BucketKind, Lifetime};
+use quorate_protocol::{BucketKind, ExpirySpec};
 
 use crate::harness::*;
 
@@ -28,7 +28,7 @@ fn a_change_of_an_expiry_is_confirmed_by_a_node_without_the_value() {
         repairs_max: 0,
         ..Limits::default()
     };
-    for change in [touch(5 * HOUR), expire(Lifetime::Ms(ms(HOUR)))] {
+    for change in [touch(5 * HOUR), expire(ExpirySpec::Ms(ms(HOUR)))] {
         let mut c = Cluster::expiring_with(3, BucketKind::Set, limits.clone());
         c.disconnect(2);
         c.change(0, elements(&["a"], &[]));
@@ -44,7 +44,7 @@ fn an_expiry_does_not_apply_to_concurrent_elements_without_one() {
     c.disconnect(2);
     c.change(0, elements(&["a"], &[]));
     c.change(0, touch(5 * HOUR));
-    let limited = lasting(elements(&["b"], &[]), Lifetime::MsIfNew(ms(TTL)));
+    let limited = lasting(elements(&["b"], &[]), ExpirySpec::MsIfNew(ms(TTL)));
     c.change(2, limited.with(alone()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
@@ -77,9 +77,9 @@ fn of_two_first_expiries_the_extended_one_stays() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.change(0, elements(&["a"], &[]).with(w(3)));
     c.disconnect(2);
-    c.change(0, expire(Lifetime::Ms(ms(HOUR))));
+    c.change(0, expire(ExpirySpec::Ms(ms(HOUR))));
     c.change(0, touch(5 * HOUR));
-    c.change(2, expire(Lifetime::Ms(ms(2 * HOUR))).with(alone()));
+    c.change(2, expire(ExpirySpec::Ms(ms(2 * HOUR))).with(alone()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
     let end = c.expiry(0, 3).flatten();
@@ -93,8 +93,8 @@ fn of_two_first_expiries_the_later_one_counts() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.change(0, elements(&["a"], &[]).with(w(3)));
     c.disconnect(2);
-    c.change(0, expire(Lifetime::Ms(ms(TTL))));
-    c.change(2, expire(Lifetime::Ms(ms(HOUR))).with(alone()));
+    c.change(0, expire(ExpirySpec::Ms(ms(TTL))));
+    c.change(2, expire(ExpirySpec::Ms(ms(HOUR))).with(alone()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
     c.advance_clocks(TTL + SKEW);
@@ -112,7 +112,7 @@ fn an_expiry_is_deleted_together_with_all_elements() {
     for missed_by_one in [true, false] {
         let mut c = Cluster::expiring(3, BucketKind::Set);
         c.change(0, elements(&["a"], &[]).with(w(3)));
-        c.change(0, expire(Lifetime::Ms(ms(TTL))).with(w(3)));
+        c.change(0, expire(ExpirySpec::Ms(ms(TTL))).with(w(3)));
         c.disconnect(2);
         let at = if missed_by_one { 0 } else { 2 };
         let alone = if missed_by_one { w(2) } else { alone() };
@@ -132,7 +132,7 @@ fn an_expiry_is_deleted_together_with_all_elements() {
 #[test]
 fn a_counter_that_is_always_in_use_expires() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
-    let count = lasting(increment(1), Lifetime::MsIfNew(ms(TTL)));
+    let count = lasting(increment(1), ExpirySpec::MsIfNew(ms(TTL)));
     for _ in 0..10 {
         c.change(1, count.clone().with(w(3)));
     }
@@ -150,7 +150,7 @@ fn a_counter_that_is_always_in_use_expires() {
 #[ignore = "slow"]
 fn the_parts_of_a_counter_that_is_always_in_use_are_deleted() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
-    let count = lasting(increment(1), Lifetime::MsIfNew(ms(TTL)));
+    let count = lasting(increment(1), ExpirySpec::MsIfNew(ms(TTL)));
     let mut sizes = Vec::new();
     for period in 0..40 {
         c.advance_clocks(TTL);
@@ -169,9 +169,9 @@ fn the_parts_of_a_counter_that_is_always_in_use_are_deleted() {
 #[test]
 fn an_expired_set_does_not_return_with_the_expiry_of_the_next_one() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
-    let until = Lifetime::Until(c.now_ms() + ms(5 * HOUR));
+    let until = ExpirySpec::Until(c.now_ms() + ms(5 * HOUR));
     c.change(0, lasting(elements(&["a"], &[]), until));
-    c.change(0, expire(Lifetime::Ms(ms(TTL))));
+    c.change(0, expire(ExpirySpec::Ms(ms(TTL))));
     c.advance_clocks(TTL);
     c.change(0, lasting(elements(&["b"], &[]), until));
     assert_eq!(c.value(0), set(&["b"]));
@@ -185,7 +185,7 @@ fn a_retry_after_a_change_of_the_expiry_is_not_counted() {
     c.change(0, increment_with_id(1, "x", false));
     c.reconnect(2);
     c.run_without(SECOND, is_exchange);
-    c.change(0, expire(Lifetime::Ms(ms(HOUR))).with(w(3)));
+    c.change(0, expire(ExpirySpec::Ms(ms(HOUR))).with(w(3)));
     c.change(2, increment_with_id(1, "x", true).with(alone()));
     assert_eq!(c.value(2), Some(Value::Counter(1)));
     c.change(0, increment(1));
@@ -203,7 +203,7 @@ fn a_new_counter_expires_although_parts_of_a_deleted_one_are_left() {
     c.reconnect(2);
     let delete = delete(KEY).having_seen(&shown.context);
     c.change(2, delete.with(w(3)));
-    let count = lasting(increment(1), Lifetime::MsIfNew(ms(TTL)));
+    let count = lasting(increment(1), ExpirySpec::MsIfNew(ms(TTL)));
     c.change(0, count.clone());
     c.change(0, count);
     let end = c.expiry(0, 3).flatten();
@@ -217,12 +217,12 @@ fn a_new_counter_expires_although_parts_of_a_deleted_one_are_left() {
 fn a_new_set_does_not_get_the_expiry_of_a_deleted_one() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.change(0, elements(&["a"], &[]).with(w(3)));
-    c.change(0, expire(Lifetime::Ms(ms(HOUR))).with(w(3)));
+    c.change(0, expire(ExpirySpec::Ms(ms(HOUR))).with(w(3)));
     c.disconnect(2);
     c.change(2, touch(9 * HOUR).with(alone()));
     c.change(0, delete(KEY));
     c.change(0, elements(&["b"], &[]));
-    c.change(0, expire(Lifetime::Ms(ms(TTL))));
+    c.change(0, expire(ExpirySpec::Ms(ms(TTL))));
     c.reconnect(2);
     c.run_for(5 * SECOND);
     assert_eq!(c.value(2), set(&["b"]));
@@ -240,7 +240,7 @@ fn a_removal_does_not_expire() {
     c.change(2, increment(1).with(alone()));
     c.change(0, delete(KEY));
     c.change(0, increment(1));
-    c.change(0, expire(Lifetime::Ms(ms(TTL))));
+    c.change(0, expire(ExpirySpec::Ms(ms(TTL))));
     c.advance_clocks(TTL + SKEW);
     c.run_for(5 * SECOND);
     c.reconnect(2);
@@ -252,7 +252,7 @@ fn a_removal_does_not_expire() {
 #[test]
 fn a_write_that_is_confirmed_after_the_expiry_shows_the_value_that_it_has_made() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
-    let count = lasting(increment(1), Lifetime::Ms(1_000));
+    let count = lasting(increment(1), ExpirySpec::Ms(1_000));
     let write = c.submit(0, count.with(with_body()));
     c.advance_clocks(1_100 * MS);
     assert_eq!(c.response_to(write), None);
@@ -270,7 +270,10 @@ fn a_removal_with_a_ttl_sets_the_expiry_time_of_the_rest() {
     let end = c.expiry(1, 3).flatten().expect("the set expires");
     assert!(end.abs_diff(NOON + ms(TTL)) < 1_000, "{end}");
     assert_eq!(c.value(1), set(&["b", "c"]));
-    c.change(1, lasting(elements(&[], &["absent"]), Lifetime::Unlimited));
+    c.change(
+        1,
+        lasting(elements(&[], &["absent"]), ExpirySpec::Unlimited),
+    );
     assert_eq!(c.expiry(2, 3), Some(None));
     c.change(2, lasting_ttl(elements(&[], &["b", "c"])));
     assert_eq!(c.expiry(0, 3), None);

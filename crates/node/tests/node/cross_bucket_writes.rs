@@ -156,7 +156,7 @@ fn keys_on_other_replicas_are_rejected() {
         let delete = write_key(key, Action::Delete).in_bucket(bucket);
         let order = put(ORDER, "tea").in_bucket(ORDERS);
         let rejection = c.rejected(0, batch(&[order, delete]));
-        assert_matches!(rejection, Rejection::Impossible(_));
+        assert_matches!(rejection, Rejection::InvalidArgument(_));
         assert_says(&rejection, why);
     }
     assert_eq!(c.call(1, get(ORDER).in_bucket(ORDERS)), absent());

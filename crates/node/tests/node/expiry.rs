@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_crdt::{Operation, Value};
-use quorate_protocol::{BucketKind, Lifetime, Rejection, Request};
+use quorate_protocol::{BucketKind, ExpirySpec, Rejection, Request};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -45,16 +45,16 @@ fn clients_can_change_the_expiry_of_every_kind_of_value() {
         let touched = c.call(2, touch(4 * TTL).with(with_body()));
         assert_eq!(expiry_in(&touched), after(4 * TTL), "{kind}");
 
-        c.change(0, expire(Lifetime::Unlimited));
+        c.change(0, expire(ExpirySpec::Unlimited));
         assert_eq!(c.expiry(1, 3), Some(None), "{kind}");
         c.change(1, touch(TTL));
         assert_eq!(c.expiry(1, 3), Some(None), "{kind}");
-        c.change(1, expire(Lifetime::Ms(ms(TTL))));
+        c.change(1, expire(ExpirySpec::Ms(ms(TTL))));
         assert_eq!(c.expiry(2, 3), after(TTL), "{kind}");
 
         c.advance_clocks(TTL);
         assert_eq!(c.expiry(0, 3), None, "{kind}");
-        assert_eq!(c.call(0, expire(Lifetime::Unlimited)), absent(), "{kind}");
+        assert_eq!(c.call(0, expire(ExpirySpec::Unlimited)), absent(), "{kind}");
         c.advance_clocks(SKEW);
         c.run_for(3 * SECOND);
         // An `lww` value still hides earlier ones.
@@ -67,13 +67,13 @@ fn a_write_can_extend_an_expiry_without_shortening_it() {
     for kind in KINDS {
         let mut c = Cluster::expiring(3, kind);
         let began = c.now_ms();
-        let at_least = |time| lasting(write(kind), Lifetime::MsAtLeast(ms(time))).with(w(3));
+        let at_least = |time| lasting(write(kind), ExpirySpec::MsAtLeast(ms(time))).with(w(3));
         for (asked, kept) in [(2 * TTL, 2 * TTL), (TTL, 2 * TTL), (3 * TTL, 3 * TTL)] {
             c.call(0, at_least(asked));
             let found = c.expiry(1, 3);
             assert_eq!(found, Some(Some(began + ms(kept))), "{kind}");
         }
-        c.change(0, expire(Lifetime::Unlimited));
+        c.change(0, expire(ExpirySpec::Unlimited));
         c.call(0, at_least(TTL));
         assert_eq!(c.expiry(1, 3), Some(None), "{kind}");
     }
@@ -88,7 +88,7 @@ fn extend_on_a_disconnected_node(kind: BucketKind, both_extend: bool) {
     c.disconnect(2);
     c.change(2, touch(5 * HOUR).with(alone()));
     if both_extend {
-        c.change(0, expire(Lifetime::Ms(ms(2 * TTL))));
+        c.change(0, expire(ExpirySpec::Ms(ms(2 * TTL))));
     }
     c.advance_clocks(3 * HOUR);
     c.run_for(5 * SECOND);
@@ -131,7 +131,7 @@ fn a_shortening_counts_before_a_concurrent_extension() {
         c.call(0, lasting_ttl(write(kind)).with(w(3)));
         c.disconnect(2);
         c.change(2, touch(5 * HOUR).with(alone()));
-        c.change(0, expire(Lifetime::Ms(1_000)));
+        c.change(0, expire(ExpirySpec::Ms(1_000)));
         c.reconnect(2);
         c.run_for(5 * SECOND);
         c.advance_clocks(SECOND);
@@ -156,7 +156,7 @@ fn a_slightly_earlier_expiry_is_no_shortening() {
         c.disconnect(1);
         let extended = c.now_ms() + ms(5 * HOUR);
         c.change(1, touch(5 * HOUR).with(alone()));
-        c.change(2, expire(Lifetime::Ms(ms(TTL))));
+        c.change(2, expire(ExpirySpec::Ms(ms(TTL))));
         c.reconnect(1);
         c.run_for(5 * SECOND);
         let found = c.expiry(0, 3);
@@ -171,7 +171,7 @@ fn a_value_whose_expiry_was_shortened_does_not_return() {
         let mut c = Cluster::expiring(3, kind);
         c.call(0, write(kind).with(w(3)));
         c.disconnect(2);
-        c.change(0, expire(Lifetime::Ms(1_000)));
+        c.change(0, expire(ExpirySpec::Ms(1_000)));
         c.advance_clocks(HOUR);
         c.run_for(5 * SECOND);
         assert_eq!(c.expiry(2, 1), Some(None), "{kind}");
@@ -210,7 +210,7 @@ fn the_next_write_after_the_expiry_begins_a_new_value() {
 fn a_counter_with_a_ttl_if_new_limits_a_rate() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     let count = |c: &mut Cluster, at: usize| {
-        let request = lasting(increment(1), Lifetime::MsIfNew(ms(TTL)));
+        let request = lasting(increment(1), ExpirySpec::MsIfNew(ms(TTL)));
         let crdt = c.call(at, request.with(with_body())).crdt();
         (Value::decode(&crdt.value).unwrap(), crdt.expires_ms)
     };
@@ -227,13 +227,13 @@ fn a_counter_with_a_ttl_if_new_limits_a_rate() {
 /// Replicas remember for a while which operations the deleted counter has counted.
 #[test]
 fn a_new_counter_does_not_get_the_expiry_of_a_deleted_one() {
-    for old in [Lifetime::Unlimited, Lifetime::Ms(ms(20 * HOUR))] {
+    for old in [ExpirySpec::Unlimited, ExpirySpec::Ms(ms(20 * HOUR))] {
         let mut c = Cluster::expiring(3, BucketKind::Counter);
         c.change(0, lasting(increment_with_id(5, "a", false), old));
         c.change(0, delete(KEY));
         let end = c.now_ms() + ms(TTL);
         for id in ["b", "c"] {
-            let if_new = Lifetime::MsIfNew(ms(TTL));
+            let if_new = ExpirySpec::MsIfNew(ms(TTL));
             c.change(0, lasting(increment_with_id(1, id, false), if_new));
         }
         assert_eq!(c.value(1), Some(Value::Counter(2)));
@@ -380,8 +380,8 @@ fn an_increment_keeps_the_latest_expiry() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     c.disconnect(2);
     c.change(0, lasting_ttl(increment(1)));
-    c.change(0, expire(Lifetime::Unlimited));
-    let later = lasting(increment(10), Lifetime::Ms(ms(2 * TTL)));
+    c.change(0, expire(ExpirySpec::Unlimited));
+    let later = lasting(increment(10), ExpirySpec::Ms(ms(2 * TTL)));
     c.change(2, later.with(alone()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
@@ -395,7 +395,7 @@ fn an_increment_keeps_the_latest_expiry() {
 fn an_emptied_set_without_an_expiry_leaves_nothing_behind() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.change(0, lasting_ttl(elements(&["a"], &[])));
-    c.change(0, expire(Lifetime::Unlimited));
+    c.change(0, expire(ExpirySpec::Unlimited));
     c.change(0, elements(&[], &["a"]));
     c.run_for(10 * SECOND);
     assert!(c.is_gone(KEY));
@@ -426,9 +426,9 @@ fn a_crdt_write_through_a_fallback_outlives_the_old_expiry() {
         c.disconnect(fallback);
         let extended = ends.then(|| c.now_ms() + ms(5 * HOUR));
         let lifetime = if ends {
-            Lifetime::Ms(ms(5 * HOUR))
+            ExpirySpec::Ms(ms(5 * HOUR))
         } else {
-            Lifetime::Unlimited
+            ExpirySpec::Unlimited
         };
         let write = lasting(elements(&["b"], &[]), lifetime);
         c.change(fallback, write.with(alone().sloppy(true)));
@@ -496,7 +496,7 @@ fn a_new_value_through_a_replica_that_missed_the_expired_one_is_separate() {
             }
             c
         };
-        let limited = |by| lasting(increment(by), Lifetime::MsIfNew(ms(TTL)));
+        let limited = |by| lasting(increment(by), ExpirySpec::MsIfNew(ms(TTL)));
         let mut c = begin(BucketKind::Counter, limited(100), limited(1));
         assert_eq!(c.value(0), Some(Value::Counter(1)));
 
@@ -544,7 +544,7 @@ fn an_expiry_is_stored_only_if_there_is_a_value_and_a_time() {
         let mut c = Cluster::expiring(3, kind);
         c.change(0, write(kind));
         let before = c.record(0, KEY);
-        c.change(0, expire(Lifetime::Unlimited));
+        c.change(0, expire(ExpirySpec::Unlimited));
         assert_eq!(c.record(0, KEY), before, "{kind}");
     }
 }
@@ -552,8 +552,8 @@ fn an_expiry_is_stored_only_if_there_is_a_value_and_a_time() {
 /// n2 coordinates the put, and has missed the value that the put replaces.
 #[test]
 fn a_put_keeps_an_expiry_that_its_coordinator_missed() {
-    let if_new = Lifetime::MsIfNew(ms(TTL));
-    let at_least = Lifetime::MsAtLeast(ms(TTL));
+    let if_new = ExpirySpec::MsIfNew(ms(TTL));
+    let at_least = ExpirySpec::MsAtLeast(ms(TTL));
     for (lifetime, has_context) in [(if_new, false), (if_new, true), (at_least, false)] {
         let mut c = Cluster::collecting(3);
         c.disconnect(2);

@@ -7,14 +7,14 @@ use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value};
-use quorate_protocol::{BucketKind, Lifetime, Request};
+use quorate_protocol::{BucketKind, ExpirySpec, Request};
 
 use crate::harness::*;
 
 const LIFE: Duration = Duration::from_secs(2);
 
 fn short(request: Request) -> Request {
-    lasting(request, Lifetime::MsIfNew(ms(LIFE)))
+    lasting(request, ExpirySpec::MsIfNew(ms(LIFE)))
 }
 
 fn cluster(kind: BucketKind) -> Cluster {
@@ -174,7 +174,7 @@ fn a_write_that_replaces_an_expired_value_anyway_reads_nothing() {
         let mut c = cluster(kind);
         let write = match kind {
             BucketKind::Redis => run(KEY, "SET v EX 2"),
-            _ => lasting(put(KEY, "v"), Lifetime::Ms(ms(LIFE))),
+            _ => lasting(put(KEY, "v"), ExpirySpec::Ms(ms(LIFE))),
         };
         let at = c.replicas(KEY)[0];
         c.call(at, write.clone());

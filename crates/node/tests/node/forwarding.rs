@@ -66,7 +66,7 @@ fn a_write_that_waits_for_layouts_in_vain_has_stored_nothing() {
     let caller = c.submit_within(at, 1_000, put(KEY, "v"));
     while let Some(Envelope { from, to, message }) = c.wire.pop() {
         if let Message::Request(id, ..) = message {
-            let rejected = Response::Rejected(Rejection::WrongLayout { version: 2 });
+            let rejected = Response::Rejected(Rejection::LayoutMismatch { version: 2 });
             c.inject(to, from, Message::Response(id, rejected));
         }
     }

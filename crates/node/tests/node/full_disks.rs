@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use quorate_node::{HostStats, Input};
 use quorate_protocol::{
-    CLUSTER_BUCKET, ClusterStatus, NodeStatus, QuorumCause, Rejection, RepairRequest, Request,
-    Response,
+    CLUSTER_BUCKET, ClusterStatus, NodeStatus, QuorumFailureCause, Rejection, RepairRequest,
+    Request, Response,
 };
 use quorate_report::{LayoutProgress, WarningCode};
 
 use crate::harness::*;
 
 #[test]
-fn nodes_that_all_start_on_a_full_disk_answer_strict_reads() {
+fn nodes_that_all_start_on_a_full_disk_serve_strict_reads() {
     let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put("k", "v").with(w(3)));
     for at in 0..3 {
@@ -43,7 +43,7 @@ fn a_write_that_needs_a_full_disk_is_rejected_before_it_is_stored() {
 
     // The coordinator has not heard of the disks yet.
     let missed = c.call(0, put("early", "v")).timeout();
-    assert_eq!(missed.cause(), QuorumCause::DisksFull);
+    assert_eq!(missed.cause(), QuorumFailureCause::DisksFull);
     assert!(missed.may_have_written);
 
     c.pass(Duration::ZERO);

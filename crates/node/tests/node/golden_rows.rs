@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use quorate_causal::Digest;
 use quorate_crdt::Operation;
-use quorate_protocol::{BucketAction, BucketKind, FORMAT, Lifetime, Response};
+use quorate_protocol::{BucketAction, BucketKind, ExpirySpec, FORMAT, Response};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -51,7 +51,7 @@ fn scenario() -> Cluster {
             "{kind}: {response:?}"
         );
     }
-    c.store(0, lasting(put("expiring", "v"), Lifetime::Ms(ms(HOUR))));
+    c.store(0, lasting(put("expiring", "v"), ExpirySpec::Ms(ms(HOUR))));
 
     // An overwrite leaves a self-contained record. The leaf of a large value has a header.
     for (key, value) in [("small", "v".to_owned()), ("large", "v".repeat(300))] {

@@ -7,7 +7,7 @@ use quorate_protocol::{
     ApplyLayoutRequest, BucketAction, BucketKind, ChangeBlocker, LayoutReply, LayoutRequest,
     Message, PropertyChanges, ReplicaReply, Request, Response,
 };
-use quorate_ring::{Alteration, Keyspace, Replication};
+use quorate_ring::{Keyspace, Replication, ReplicationChange};
 
 use crate::harness::*;
 
@@ -197,7 +197,7 @@ fn assert_new_region_votes(mut c: Cluster, regions: &[&str]) {
         home: None,
     };
     let next = ApplyLayoutRequest {
-        alterations: vec![Alteration { keyspace: set, to }],
+        alterations: vec![ReplicationChange { keyspace: set, to }],
         ..next_layout(&c, regions, 0..6)
     };
     c.apply(0, Request::Apply(Box::new(next)));

@@ -33,7 +33,7 @@ fn the_keys_of_a_hash_tag_are_on_the_same_replicas() {
     let both = batch(&[run("{ada}:cart", "GETDEL"), run("{bob}:cart", "GETDEL")]);
     assert!(
         c.call(0, both)
-            .why(Rejection::Impossible)
+            .why(Rejection::InvalidArgument)
             .contains("the hash tag")
     );
 }
@@ -117,7 +117,7 @@ fn the_keys_of_a_write_share_one_budget() {
         let grow = |number| run(&format!("{{t}}{number}"), "SETRANGE 4000000 x");
         batch(&Vec::from_iter((0..count).map(grow)))
     };
-    let why = c.call(0, write(1_000)).why(Rejection::Impossible);
+    let why = c.call(0, write(1_000)).why(Rejection::InvalidArgument);
     assert!(why.contains("split"), "{why}");
     assert_eq!(c.redis(0, "{t}0", "EXISTS"), Reply::Int(0));
     assert_eq!(replies(c.call(0, write(2))), vec![Reply::Int(4_000_001); 2]);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_causal::Digest;
 use quorate_crdt::redis::Reply;
 use quorate_node::{Input, Limits};
-use quorate_protocol::{BucketKind, Condition, Lifetime};
+use quorate_protocol::{BucketKind, Condition, ExpirySpec};
 use quorate_storage::memory::Access;
 use quorate_storage::{Family, PrefetchTarget, Priority, Row};
 
@@ -208,11 +208,11 @@ fn puts_have_the_same_results_with_and_without_headers() {
             let writes = [
                 new("b"),
                 new("c").having_seen(&stale).with(with_body()),
-                lasting(new("d"), Lifetime::Ms(ms(HOUR))),
-                lasting(new("e"), Lifetime::MsIfNew(ms(TTL))),
-                lasting(new("f"), Lifetime::MsAtLeast(ms(TTL))).with(with_body()),
+                lasting(new("d"), ExpirySpec::Ms(ms(HOUR))),
+                lasting(new("e"), ExpirySpec::MsIfNew(ms(TTL))),
+                lasting(new("f"), ExpirySpec::MsAtLeast(ms(TTL))).with(with_body()),
                 touch(2 * HOUR),
-                lasting(new("g"), Lifetime::MsIfNew(ms(TTL))),
+                lasting(new("g"), ExpirySpec::MsIfNew(ms(TTL))),
                 new("h").keeping_all().with(with_body()),
                 new("i"),
                 new("j").on_condition(Condition::Absent),

@@ -403,7 +403,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn every_request_gets_exactly_one_correct_answer(
+    fn every_request_gets_exactly_one_correct_response(
         steps in prop::collection::vec(step(), 1..150),
         os: bool,
     ) {

@@ -5,7 +5,7 @@ use quorate_protocol::{
     ApplyLayoutRequest, BucketAction, KeyspacePurgeStage, KeyspaceStatus, Message, ReplicaRequest,
     Request,
 };
-use quorate_ring::{Alteration, Keyspace, KeyspaceId, Replication};
+use quorate_ring::{Keyspace, KeyspaceId, Replication, ReplicationChange};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -48,7 +48,7 @@ fn default_in(version: u64, regions: &[&str]) -> Request {
         nodes: (0..REGIONS.len())
             .map(|i| node_spec(i, REGIONS[i]))
             .collect(),
-        alterations: vec![Alteration { keyspace: set, to }],
+        alterations: vec![ReplicationChange { keyspace: set, to }],
         ..layout(version, [], &[])
     }))
 }

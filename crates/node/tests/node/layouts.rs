@@ -122,7 +122,7 @@ fn a_layout_must_have_replicas_for_every_bucket() {
 
     let why = c
         .call(1, layout_of(2, 0..3, &[]))
-        .why(Rejection::Impossible);
+        .why(Rejection::InvalidArgument);
     assert!(why.contains("'far'") && why.contains("region"), "{why}");
     assert!((0..5).all(|at| c.versions(at) == (1, None)));
 
@@ -144,7 +144,7 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead() {
     let asked = (0..5).find(|n| ![a, b].contains(n)).expect("one is left");
     let rest = (0..7).filter(|n| ![a, b].contains(n));
     let response = c.call(asked, layout_of(2, rest, &[a, b]));
-    assert_says(&response.why(Rejection::Impossible), "a majority");
+    assert_says(&response.why(Rejection::InvalidArgument), "a majority");
 
     // There are four replicas in two regions. The two replicas of one region may have been a local
     // quorum.
@@ -159,7 +159,7 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead() {
         }))
     };
     let response = c.call(2, apply(&[5, 2, 3, 4], &[0, 1]));
-    assert_says(&response.why(Rejection::Impossible), "a majority");
+    assert_says(&response.why(Rejection::InvalidArgument), "a majority");
     c.apply(2, apply(&[0, 5, 2, 3, 4], &[1]));
 }
 

@@ -1,6 +1,6 @@
 //! The transitions of the lifecycle state machine, and the commands of operators.
 
-use quorate_node::{Input, LossCause, StartCommand};
+use quorate_node::{DataLossCause, Input, StartCommand};
 use quorate_protocol::{BucketKind, LifecycleState, Rejection, ReplicaReply, Response};
 
 use crate::harness::*;
@@ -11,7 +11,7 @@ fn states(c: &Cluster) -> Vec<LifecycleState> {
 
 fn restore(c: &mut Cluster, at: usize) {
     c.close_links(at);
-    c.restart_with(at, |config| config.loss = Some(LossCause::Restored));
+    c.restart_with(at, |config| config.loss = Some(DataLossCause::Restored));
     c.set_clock_to(at, c.now_ms());
 }
 

@@ -28,7 +28,7 @@ fn the_number_of_metadata_pairs_is_limited() {
     let nameless = c.submit(0, put_with_meta([String::new()]));
     c.settle();
     assert!(c.is_written(most));
-    let why = c.response(more).why(Rejection::Impossible);
+    let why = c.response(more).why(Rejection::InvalidArgument);
     assert_eq!(why, "too many metadata entries: 65 (limit 64)");
     let why = c.response(nameless).why(Rejection::Malformed);
     assert_says(&why, "metadata name is empty");

@@ -261,7 +261,7 @@ fn impossible_listings_are_rejected() {
         (all().with(r(0)), "r=0"),
     ] {
         let caller = c.submit(0, request);
-        let why = c.response(caller).why(Rejection::Impossible);
+        let why = c.response(caller).why(Rejection::InvalidArgument);
         assert_says(&why, word);
     }
 }
@@ -346,7 +346,10 @@ fn a_listing_with_values_returns_what_gets_return() {
         partition: Some(Partition(9_999)),
         ..list("", 1)
     });
-    assert_matches!(c.rejected_immediately(0, beyond), Rejection::Impossible(_));
+    assert_matches!(
+        c.rejected_immediately(0, beyond),
+        Rejection::InvalidArgument(_)
+    );
 }
 
 /// The node cannot verify that it has lost no writes, which a listing with `r=1` may miss anyway.

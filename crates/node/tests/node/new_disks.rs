@@ -1,6 +1,6 @@
 //! A node with an empty or restored directory compares bucket tables before it coordinates a key.
 
-use quorate_node::LossCause;
+use quorate_node::DataLossCause;
 use quorate_protocol::{
     BucketAction, BucketKind, LifecycleState, Message, Rejection, ReplicaReply,
 };
@@ -58,7 +58,7 @@ fn other_nodes_serve_the_clients_of_a_node_with_an_empty_disk() {
 
 /// The node takes the bucket for an ordinary one, and its empty replica would be a read quorum.
 #[test]
-fn l1_a_node_with_an_empty_disk_does_not_answer_that_a_linearizable_key_is_missing() {
+fn l1_a_node_with_an_empty_disk_does_not_report_that_a_linearizable_key_is_missing() {
     let c = Cluster::at_rest_in(&["here"; 3], no_maintenance());
     let mut c = c.with_bucket(linearizable(BucketKind::MultiValue));
     c.call_and_wait(0, put(KEY, "v")).token();
@@ -81,7 +81,7 @@ fn a_cut_off_node_with_a_restored_directory_coordinates_no_write() {
     let copy = c.disks[2].copy();
     c.create_with_kind(BucketKind::Lww);
     c.roll_back(2, copy);
-    c.restart_with(2, |config| config.loss = Some(LossCause::Restored));
+    c.restart_with(2, |config| config.loss = Some(DataLossCause::Restored));
     assert_rejects_writes(&mut c, 2);
 }
 

@@ -130,10 +130,10 @@ fn a_repair_that_times_out_reports_what_was_done() {
 fn impossible_repairs_are_rejected() {
     let mut c = hourly(3);
     let asked = repair(&mut c, 0, 8);
-    assert_matches!(c.rejection(asked), Rejection::Impossible(why) if why.contains("0 to 7"));
+    assert_matches!(c.rejection(asked), Rejection::InvalidArgument(why) if why.contains("0 to 7"));
     let mut c = Cluster::of(3);
     let asked = repair(&mut c, 0, 0);
-    assert_matches!(c.rejection(asked), Rejection::Impossible(_));
+    assert_matches!(c.rejection(asked), Rejection::InvalidArgument(_));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Puts without a context, which replace the values that their coordinator has (rule R17).
 
 use quorate_node::Input;
-use quorate_protocol::Lifetime;
+use quorate_protocol::ExpirySpec;
 
 use crate::harness::*;
 
@@ -143,7 +143,7 @@ fn a_put_with_a_context_keeps_a_sibling_that_its_read_has_found() {
     c.set_clocks(0);
     let seen = c.call(0, put("k", "old")).context();
     c.store(1, put("k", "theirs").keeping_all());
-    let new = lasting(put("k", "mine"), Lifetime::MsIfNew(60_000)).having_seen(&seen);
+    let new = lasting(put("k", "mine"), ExpirySpec::MsIfNew(60_000)).having_seen(&seen);
     c.store(2, new);
     assert_eq!(c.read_all("k"), ["mine", "theirs"]);
 }

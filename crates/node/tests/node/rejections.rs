@@ -24,7 +24,7 @@ fn requests_with_another_layout_version_are_rejected() {
         }
         message
     };
-    let wrong_layout = ReplicaReply::Rejected(Rejection::WrongLayout { version });
+    let wrong_layout = ReplicaReply::Rejected(Rejection::LayoutMismatch { version });
     let old = of_version(c.merge(1, "k", &record), version - 1);
     assert_eq!(c.replies_to(1, 0, old), std::slice::from_ref(&wrong_layout));
     assert_eq!(c.record(0, "k"), Record::new());
@@ -46,7 +46,7 @@ fn requests_with_another_layout_version_are_rejected() {
     let of_client = Message::Request(RequestId(5), header, put("k", "v"));
     c.inject(1, 0, of_client);
     let sent = c.wire.pop().expect("a response").message;
-    let rejected = Response::Rejected(Rejection::WrongLayout { version });
+    let rejected = Response::Rejected(Rejection::LayoutMismatch { version });
     assert_eq!(sent, Message::Response(RequestId(5), rejected));
 }
 
@@ -62,7 +62,7 @@ fn a_forwarded_request_is_not_forwarded_again() {
     let sent = c.wire.pop().expect("a response").message;
     assert_matches!(
         sent,
-        Message::Response(_, Response::Rejected(Rejection::WrongLayout { .. }))
+        Message::Response(_, Response::Rejected(Rejection::LayoutMismatch { .. }))
     );
 }
 

@@ -184,7 +184,7 @@ fn a_relayed_merge_is_served_to_its_coordinator() {
         &rejected.message,
         Message::Reply(
             RequestId(7),
-            ReplicaReply::Rejected(Rejection::WrongLayout { .. })
+            ReplicaReply::Rejected(Rejection::LayoutMismatch { .. })
         )
     );
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_crdt::{Operation, Value};
-use quorate_protocol::{BucketKind, Lifetime};
+use quorate_protocol::{BucketKind, ExpirySpec};
 
 use crate::harness::*;
 
@@ -31,8 +31,8 @@ fn pass_with_skew(c: &mut Cluster, time: Duration) {
 #[test]
 #[ignore = "slow"]
 fn a_record_does_not_grow_with_each_value_that_expires() {
-    let add = lasting(elements(&["a"], &[]), Lifetime::Ms(1_000));
-    let count = lasting(increment(1), Lifetime::MsIfNew(1_000));
+    let add = lasting(elements(&["a"], &[]), ExpirySpec::Ms(1_000));
+    let count = lasting(increment(1), ExpirySpec::MsIfNew(1_000));
     for (kind, write) in [(BucketKind::Counter, count), (BucketKind::Set, add)] {
         for nodes in [3, 2] {
             let mut c = Cluster::expiring(3, kind);
@@ -68,7 +68,7 @@ fn expired_elements_make_room_for_others() {
             add,
             remove: vec![],
         });
-        c.quietly(|c| c.change(at, lasting(add, Lifetime::MsIfNew(1_000)).with(w(3))));
+        c.quietly(|c| c.change(at, lasting(add, ExpirySpec::MsIfNew(1_000)).with(w(3))));
         (0..3).for_each(|at| assert!(c.record(at, KEY).live().len() <= 10_003));
     };
     for at in [0, 1, 2, 0, 1] {
@@ -129,7 +129,7 @@ fn all_parts_of_the_last_value_stay() {
 #[test]
 fn a_node_whose_clock_is_behind_continues_the_present_value() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
-    let count = |by| lasting(increment(by), Lifetime::MsIfNew(ms(TTL))).with(w(3));
+    let count = |by| lasting(increment(by), ExpirySpec::MsIfNew(ms(TTL))).with(w(3));
     c.change(0, count(1));
     for by in [10, 100] {
         c.advance_clocks(TTL);
@@ -149,16 +149,16 @@ fn a_late_element_of_a_shortened_value_does_not_return() {
     let mut c = Cluster::expiring(4, BucketKind::Set);
     let (p, fallback) = (c.replicas(KEY), c.fallbacks(KEY)[0]);
     c.disconnect(p[2]);
-    let long = lasting(elements(&["a"], &[]), Lifetime::Ms(ms(5 * HOUR)));
+    let long = lasting(elements(&["a"], &[]), ExpirySpec::Ms(ms(5 * HOUR)));
     c.change(p[0], long.with(w(3)));
     c.disconnect(fallback);
     let options = alone().sloppy(true);
     c.change(fallback, elements(&["late"], &[]).with(options));
     c.reconnect(p[2]);
-    c.change(p[0], expire(Lifetime::Ms(1_000)));
+    c.change(p[0], expire(ExpirySpec::Ms(1_000)));
     for life in [SECOND, SECOND, SECOND, TTL] {
         c.advance_clocks(3 * SECOND / 2);
-        let lifetime = Lifetime::Ms(ms(life));
+        let lifetime = ExpirySpec::Ms(ms(life));
         c.change(p[0], lasting(elements(&["b"], &[]), lifetime));
     }
     assert!(c.record(p[0], KEY).live().len() <= 5);
@@ -176,7 +176,7 @@ fn a_record_keeps_a_hundred_expiries_of_deleted_values() {
     c.disconnect(2);
     for _ in 0..200 {
         c.quietly(|c| {
-            let long = Lifetime::Ms(ms(5 * HOUR));
+            let long = ExpirySpec::Ms(ms(5 * HOUR));
             c.change(0, lasting(elements(&["a"], &[]), long));
             c.change(1, elements(&[], &["a"]));
         });
@@ -218,7 +218,7 @@ fn an_increment_that_is_under_way_at_the_expiry_returns_the_count() {
     let by = 1;
     for operation in [Operation::Increment(by), bounded(by)] {
         let mut c = Cluster::expiring(3, BucketKind::Counter);
-        let count = lasting(change(&operation), Lifetime::MsIfNew(1_000));
+        let count = lasting(change(&operation), ExpirySpec::MsIfNew(1_000));
         let with_body = w(3).return_body();
         let at = c.replicas(KEY)[0];
         let caller = c.submit(at, count.with(with_body));

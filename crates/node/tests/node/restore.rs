@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quorate_crdt::SIBLINGS_SHOWN_MAX;
 use quorate_protocol::{
-    Action, BucketKind, Lifetime, NewValue, PUT_VALUES_MAX, Rejection, Request, Value,
+    Action, BucketKind, ExpirySpec, NewValue, PUT_VALUES_MAX, Rejection, Request, Value,
 };
 
 use crate::harness::*;
@@ -75,7 +75,7 @@ fn invalid_restores_are_rejected_and_change_nothing() {
     let mut c = Cluster::limited(3, |l| l.max_siblings = 64);
     c.set_clock(0, 0);
     c.store(0, put(KEY, "old"));
-    let ended = lasting(restore(&["a", "b"]), Lifetime::Until(1));
+    let ended = lasting(restore(&["a", "b"]), ExpirySpec::Until(1));
     for (request, is_rejected) in [
         (restore(&[]), "must be 1 to 1024"),
         (restore(&[""; PUT_VALUES_MAX + 1]), "must be 1 to 1024"),

@@ -2,7 +2,7 @@
 //! nothing.
 
 use quorate_protocol::{
-    ApplyLayoutRequest, BucketAction, BucketKind, ChangeBlocker, Lifetime, ListRequest, Message,
+    ApplyLayoutRequest, BucketAction, BucketKind, ChangeBlocker, ExpirySpec, ListRequest, Message,
     PropertyChanges, Quorum, ReplicaRequest, Request, Response,
 };
 use quorate_report::{LayoutProgress, LayoutStage, Overview, WarningCode};
@@ -226,7 +226,7 @@ fn a_creation_that_spreads_after_the_retirement_is_named() {
 
 #[test]
 fn all_requests_of_a_bucket_without_replicas_are_rejected() {
-    let ttl = properties(|p| p.ttl = Some(Lifetime::Ms(60_000)));
+    let ttl = properties(|p| p.ttl = Some(ExpirySpec::Ms(60_000)));
     let multi_value_writes = vec![
         get(KEY),
         get(KEY).with(r(1)),
@@ -326,7 +326,7 @@ fn a_bucket_keeps_its_regions_while_one_of_them_retires_and_returns() {
 
     // An update may repeat properties that the remaining nodes could not meet.
     let update = |c: &mut Cluster| {
-        let ttl = properties(|p| p.ttl = Some(Lifetime::Ms(3_600_000)));
+        let ttl = properties(|p| p.ttl = Some(ExpirySpec::Ms(3_600_000)));
         for action in [BucketAction::Update(ttl), BucketAction::Set(both.clone())] {
             let updated = c.manage(0, action);
             assert_eq!(updated.regions, created.regions);

@@ -1,7 +1,7 @@
 //! Disks that have lost state: rolled back to an old copy, with a missing record, or with a corrupt
 //! one. A replica never reports lost data as absent, and recovers it from the others.
 
-use quorate_protocol::{DotStatus, Header, Lifetime, Response};
+use quorate_protocol::{DotStatus, ExpirySpec, Header, Response};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -12,7 +12,7 @@ fn await_commit_reports(c: &mut Cluster) {
 }
 
 #[test]
-fn a_rolled_back_replica_answers_no_reads_until_recovered() {
+fn a_rolled_back_replica_serves_no_reads_until_recovered() {
     let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put("early", "v").with(w(3)));
     let copy = c.disks[2].copy();
@@ -92,7 +92,7 @@ fn a_new_expiry_shows_no_deleted_value_of_a_rolled_back_coordinator() {
     let caller = c.submit_as(
         2,
         forwarded,
-        expire(Lifetime::Ms(ms(HOUR))).with(r(2).return_body()),
+        expire(ExpirySpec::Ms(ms(HOUR))).with(r(2).return_body()),
     );
     c.settle_without(is_exchange);
     assert_eq!(c.shown(caller), ["new"]);

@@ -255,7 +255,7 @@ fn a_replica_counts_once_however_often_it_responds() {
 }
 
 #[test]
-fn answers_from_before_a_restart_are_ignored() {
+fn responses_from_before_a_restart_are_ignored() {
     let mut c = Cluster::of(3);
     let lost = c.submit(0, put("k", "v").with(w(3)));
     let former = c.request_id(0, 1);

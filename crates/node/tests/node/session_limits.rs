@@ -1,7 +1,7 @@
 //! A session is exact or its read is rejected, also if its token cannot hold all that it has seen.
 
 use quorate_crdt::Value;
-use quorate_protocol::{BucketKind, Lifetime, Options, Rejection, Request, Response};
+use quorate_protocol::{BucketKind, ExpirySpec, Options, Rejection, Request, Response};
 
 use crate::harness::*;
 
@@ -97,9 +97,9 @@ fn an_older_token_does_not_undo_removals() {
 fn a_session_keeps_the_expiry_times_that_it_has_set() {
     let kinds = [BucketKind::MultiValue, BucketKind::Lww, BucketKind::Set];
     let changes = [
-        Lifetime::Ms(ms(HOUR)),
-        Lifetime::Unlimited,
-        Lifetime::Ms(1_000),
+        ExpirySpec::Ms(ms(HOUR)),
+        ExpirySpec::Unlimited,
+        ExpirySpec::Ms(1_000),
     ];
     for (kind, lifetime) in kinds.into_iter().flat_map(|k| changes.map(|to| (k, to))) {
         let mut c = two_regions(kind);

@@ -200,7 +200,7 @@ fn a_superseded_generation_is_dropped_alone_or_with_its_bucket() {
         let name = named(&mut c).pop_first().expect("a name");
         assert_matches!(
             c.rejected(1, put("k", "v").in_bucket(&name)),
-            Rejection::NotAllowed(_)
+            Rejection::PermissionDenied(_)
         );
         let dropped = if is_alone { &name } else { NEW };
         c.call(1, bucket(dropped, BucketAction::Drop)).bucket();

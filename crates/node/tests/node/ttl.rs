@@ -2,7 +2,7 @@
 //! (rule R16). `expiry` tests changes of an expiry time, and the other kinds of values.
 
 use quorate_node::{BucketDefaults, Limits};
-use quorate_protocol::{BucketAction, Condition, Lifetime, Rejection};
+use quorate_protocol::{BucketAction, Condition, ExpirySpec, Rejection};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -285,31 +285,34 @@ fn puts_without_a_ttl_get_that_of_the_bucket() {
         bucket(BUCKET, BucketAction::Set(changes))
     };
     let expires = |c: &mut Cluster, key: &str| c.call(1, get(key)).siblings()[0].expires_ms;
-    let made = c.call(0, set(Lifetime::Ms(30_000)));
+    let made = c.call(0, set(ExpirySpec::Ms(30_000)));
     assert_eq!(made.bucket().ttl_ms, Some(30_000));
     c.store(0, put("bucket-s", "v"));
     c.store(0, lasting_ttl(put("own", "v")));
-    c.store(0, lasting(put("none", "v"), Lifetime::Unlimited));
-    let until = Lifetime::Until(NOON + 5_000);
+    c.store(0, lasting(put("none", "v"), ExpirySpec::Unlimited));
+    let until = ExpirySpec::Until(NOON + 5_000);
     c.store(0, lasting(put("until", "v"), until));
     assert_eq!(expires(&mut c, "bucket-s"), Some(NOON + 30_000));
     assert_eq!(expires(&mut c, "own"), Some(NOON + 60_000));
     assert_eq!(expires(&mut c, "none"), None);
     assert_eq!(expires(&mut c, "until"), Some(NOON + 5_000));
     for impossible in [
-        Lifetime::Ms(999),
-        Lifetime::Ms(u64::MAX),
-        Lifetime::Until(NOON),
-        Lifetime::Until(u64::MAX),
+        ExpirySpec::Ms(999),
+        ExpirySpec::Ms(u64::MAX),
+        ExpirySpec::Until(NOON),
+        ExpirySpec::Until(u64::MAX),
     ] {
         let rejected = c.rejected(0, lasting(put("k", "v"), impossible));
-        assert_matches!(rejected, Rejection::Impossible(_));
+        assert_matches!(rejected, Rejection::InvalidArgument(_));
     }
-    for impossible in [Lifetime::Ms(999), Lifetime::Until(NOON + 30_000)] {
-        assert_matches!(c.rejected(0, set(impossible)), Rejection::Impossible(_));
+    for impossible in [ExpirySpec::Ms(999), ExpirySpec::Until(NOON + 30_000)] {
+        assert_matches!(
+            c.rejected(0, set(impossible)),
+            Rejection::InvalidArgument(_)
+        );
     }
     // Existing values keep their expiry times.
-    c.call(0, set(Lifetime::Unlimited));
+    c.call(0, set(ExpirySpec::Unlimited));
     c.store(0, put("later", "v"));
     assert_eq!(expires(&mut c, "later"), None);
     assert_eq!(expires(&mut c, "bucket-s"), Some(NOON + 30_000));

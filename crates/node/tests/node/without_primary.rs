@@ -3,7 +3,7 @@
 
 use quorate_crdt::Value;
 use quorate_crdt::redis::Reply;
-use quorate_protocol::{BucketKind, Condition, Header, Lifetime, Rejection, Request, Response};
+use quorate_protocol::{BucketKind, Condition, ExpirySpec, Header, Rejection, Request, Response};
 
 use crate::harness::*;
 
@@ -50,7 +50,7 @@ fn fallbacks_alone_decide_no_condition_and_delete_nothing() {
             assert_unavailable(&c.rejected(at, write), 1, 0);
         }
         assert_unavailable(&c.rejected(at, delete(KEY)), 1, 0);
-        assert_unavailable(&c.rejected(at, expire(Lifetime::Unlimited)), 1, 0);
+        assert_unavailable(&c.rejected(at, expire(ExpirySpec::Unlimited)), 1, 0);
     }
     bring_back_primaries(&mut c);
     assert_eq!(sorted(c.read_all(KEY)), ["new", "old"]);
@@ -178,7 +178,7 @@ fn a_restored_replica_sends_no_tombstone_of_an_unconfirmed_value() {
     let unconfirmed = record_with(&[(foreign(2), "unconfirmed")], &[foreign(1)]);
     c.store_record(at, KEY, &unconfirmed);
     assert!(c.record(at, KEY).tombstones().contains(foreign(1)));
-    call_during_recovery(&mut c, at, true, expire(Lifetime::Ms(ms(HOUR))));
+    call_during_recovery(&mut c, at, true, expire(ExpirySpec::Ms(ms(HOUR))));
     let other = c.record((at + 1) % 3, KEY);
     assert!(other.ends().any(|(_, end)| end.is_some()));
     assert!(other.find(foreign(2)).is_some() || !other.tombstones().contains(foreign(1)));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_notify::Backlogs;
+use quorate_notify::BacklogTable;
 use quorate_protocol::{
     LongPoll, Notification, Notifications, NotifyAction, NotifyCursor, Rejection, Response, Topic,
 };
@@ -12,7 +12,7 @@ const MEMORY: usize = 1 << 20;
 
 /// A node with a clock. Waiters are names.
 struct Node {
-    backlogs: Backlogs<&'static str>,
+    backlogs: BacklogTable<&'static str>,
     now: Duration,
 }
 
@@ -21,7 +21,7 @@ struct Listener(LongPoll);
 
 impl Node {
     fn new(run: u64) -> Node {
-        let (backlogs, now) = (Backlogs::new(run, MEMORY), Duration::ZERO);
+        let (backlogs, now) = (BacklogTable::new(run, MEMORY), Duration::ZERO);
         Node { backlogs, now }
     }
 
@@ -137,7 +137,7 @@ fn messages_of_several_buckets_keep_their_order() {
 #[test]
 fn a_large_backlog_comes_in_several_responses_and_each_message_once() {
     let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
-    node.backlogs = Backlogs::new(1, 8 * MEMORY);
+    node.backlogs = BacklogTable::new(1, 8 * MEMORY);
     listener.poll(&mut node);
     let sent: Vec<String> = (0..30).map(|n| format!("{n:0>50000}").repeat(2)).collect();
     for text in &sent {

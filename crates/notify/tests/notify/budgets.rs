@@ -9,7 +9,7 @@ use quorate_notify::{
     Budget, ClusterClient, Event, Target, Throttle, Watch, WatchError, WatchRegistry,
 };
 use quorate_protocol::{
-    FoundValue, Header, KeyContent, KeyResponse, Rejection, Request, Response, SessionResponse,
+    Header, KeyContent, KeyResponse, LiveValue, Rejection, Request, Response, SessionResponse,
     Value,
 };
 use tokio::time::timeout;
@@ -56,7 +56,7 @@ impl Client {
 /// The watches of a listener whose cluster responds only gets, always with the same value.
 fn watches() -> Arc<WatchRegistry> {
     WatchRegistry::new(ClusterClient::new(async |header: Header, request| {
-        let value = FoundValue {
+        let value = LiveValue {
             dot: "1".to_owned(),
             value: Value::new(vec![0; VALUE_BYTES]),
             expires_ms: None,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_notify::{Cursor, Event, RequestToken, Target, WATCH_KEYS_MAX, WatchError, Watcher};
 use quorate_protocol::{
-    BucketKind, FoundValue, Header, KeyContent, KeyResponse, Listing, Rejection, Request, Response,
+    BucketKind, Header, KeyContent, KeyResponse, Listing, LiveValue, Rejection, Request, Response,
     SessionResponse, TypedValue, Value,
 };
 
@@ -22,7 +22,7 @@ struct Store {
 
 impl Store {
     fn content(&self, number: u64) -> KeyContent {
-        let value = FoundValue {
+        let value = LiveValue {
             dot: number.to_string(),
             value: Value::new(number.to_string()),
             expires_ms: self.expires_ms,

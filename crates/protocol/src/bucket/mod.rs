@@ -22,8 +22,8 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::codec;
+use crate::expiry::{ExpirySpec, TtlError, ttl_text};
 use crate::ids::BucketId;
-use crate::lifetime::{Lifetime, TtlError, ttl_text};
 use crate::quorum::Quorum;
 
 pub use consistency::Consistency;
@@ -322,9 +322,9 @@ pub struct PropertyChanges {
     pub dw: Option<Quorum>,
     /// A new limit.
     pub max_siblings: Option<u32>,
-    /// A new time to live, for values that are put from then on. [`Lifetime::Unlimited`] removes
+    /// A new time to live, for values that are put from then on. [`ExpirySpec::Unlimited`] removes
     /// the bucket's time to live.
-    pub ttl: Option<Lifetime>,
+    pub ttl: Option<ExpirySpec>,
     /// A new default.
     pub sloppy: Option<bool>,
     /// Whether conditions hold within a region.
@@ -406,7 +406,7 @@ impl PropertyChanges {
             "sloppy" => self.sloppy = Some(truth()?),
             "local_conditions" => self.local_conditions = Some(truth()?),
             "ttl" => {
-                self.ttl = Some(Lifetime::parse(text).map_err(|why| match why {
+                self.ttl = Some(ExpirySpec::parse(text).map_err(|why| match why {
                     TtlError::Malformed => format!("invalid ttl={text}: expected {why}"),
                     TtlError::OutOfBounds => format!("invalid ttl={text}: {why}"),
                 })?);

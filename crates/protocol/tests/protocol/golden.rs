@@ -140,7 +140,10 @@ fn a_layout_in_json_may_get_new_members() {
     let json = json
         .replace('{', "{\"new\": [1],")
         .replace("\"replica_lists\":{\"new\": [1],", "\"replica_lists\":{")
-        .replace("\"altered_sets\":{\"new\": [1],", "\"altered_sets\":{");
+        .replace(
+            "\"altered_keyspaces\":{\"new\": [1],",
+            "\"altered_keyspaces\":{",
+        );
     let read: quorate_ring::Layout = serde_json::from_str(&json).unwrap();
     assert_eq!(read, layout);
 }
@@ -197,9 +200,10 @@ variants! {
     Response: Keys Described QuorumTimeout Rejected Listed Bucket Buckets Status Explained Repaired
         Applied Layouts Throttle InSession Notifications Appended FencedKeys Lock Revocations;
     KeyResponse: Written Found Absent Replies;
-    Rejection: Malformed BadContext TooLarge Impossible TooManySiblings Unavailable Overloaded
-        Draining DiskFailed WrongLayout Corrupt NotAllowed SiblingsTooLarge ConditionFailed Conflict
-        NotFound BucketChanged DiskFull HintsFull SessionNotSatisfied ReadFailed ClockOff
+    Rejection: Malformed BadContext TooLarge InvalidArgument TooManySiblings Unavailable Overloaded
+        Draining DiskFailed LayoutMismatch Corrupt PermissionDenied SiblingsTooLarge
+        ConditionFailed Conflict
+        NotFound BucketChanged DiskFull HintsFull SessionNotSatisfied ReadFailed ClockSkew
         Recovering NoReplicas BucketMismatch ChangeBlocked NodeRemoved;
     ReplicaRequest: Merge Read Scan Bucket Buckets Status Maintenance Layout Ownership Stopping
         Consensus;

@@ -65,7 +65,7 @@ fn the_largest_writes_are_accepted() {
     };
     let new = NewValue {
         value,
-        lifetime: Some(Lifetime::Ms(1_000)),
+        lifetime: Some(ExpirySpec::Ms(1_000)),
     };
     let put = |key: usize, values| KeyWrite {
         context: Some("context".into()),

@@ -83,7 +83,7 @@ const KINDS: [u8; 28] = [
 ];
 
 #[test]
-fn answers_cannot_be_nested_too_deeply() {
+fn responses_cannot_be_nested_too_deeply() {
     let absent = Response::from(KeyResponse::Absent);
     let inner = ExplainResponse::new(&absent, Explanation::default());
     assert_eq!(inner.clone().open().unwrap().0, absent);
@@ -179,7 +179,7 @@ fn values_of_every_length_class_survive() {
             payload.len()
         );
         let found = KeyResponse::Found(KeyContent::Values {
-            siblings: vec![FoundValue {
+            siblings: vec![LiveValue {
                 dot: "d".to_owned(),
                 value,
                 expires_ms: None,

@@ -83,7 +83,7 @@ fn slow_field_types_are_recognised() {
         "// not a Vec<u8>",
         "pub fn decode(frame: &[u8]) -> Result<Self, DecodeError> {",
         "Digest(#[serde(with = \"crate::ids::sixteen_bytes\")] [u8; 16]),",
-        "pub siblings: Vec<FoundValue>,",
+        "pub siblings: Vec<LiveValue>,",
         "let mut id = [0; 16];",
     ] {
         assert!(!is_slow(fine), "{fine}");

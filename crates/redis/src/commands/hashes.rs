@@ -10,8 +10,7 @@ use crate::Effect::{Adds, Counts, Reads, ReadsNamed, Removes};
 use crate::ExecutionMode::OneKey;
 use crate::table::row;
 use crate::{
-    Arguments, Budget, Command, Decimal, Error, FieldChange, RedisValue, Reply, WorkingValue,
-    number,
+    Arguments, Budget, Command, Decimal, Error, FieldChange, RedisValue, Reply, ValueBuffer, number,
 };
 
 #[rustfmt::skip]
@@ -35,7 +34,7 @@ pub(crate) const ROWS: &[Command] = &[
 ];
 
 /// The fields of a key. It has none if it has no value.
-fn fields_of(draft: &WorkingValue) -> Result<&BTreeMap<Bytes, Bytes>, Error> {
+fn fields_of(draft: &ValueBuffer) -> Result<&BTreeMap<Bytes, Bytes>, Error> {
     static NONE: BTreeMap<Bytes, Bytes> = BTreeMap::new();
     match &draft.value {
         None => Ok(&NONE),
@@ -45,7 +44,7 @@ fn fields_of(draft: &WorkingValue) -> Result<&BTreeMap<Bytes, Bytes>, Error> {
 }
 
 /// Stores texts in fields, if the hash stays within its limits. Returns how many fields are new.
-fn store(draft: &mut WorkingValue, texts: &BTreeMap<&Bytes, &Bytes>) -> Result<usize, Error> {
+fn store(draft: &mut ValueBuffer, texts: &BTreeMap<&Bytes, &Bytes>) -> Result<usize, Error> {
     let present = fields_of(draft)?;
     let (mut added, mut bytes) = (0, draft.bytes);
     for (name, text) in texts {
@@ -66,7 +65,7 @@ fn store(draft: &mut WorkingValue, texts: &BTreeMap<&Bytes, &Bytes>) -> Result<u
 }
 
 /// Sets the fields that the arguments name. Returns how many of them are new.
-fn assign(draft: &mut WorkingValue, arguments: &Arguments<'_>) -> Result<usize, Error> {
+fn assign(draft: &mut ValueBuffer, arguments: &Arguments<'_>) -> Result<usize, Error> {
     let (pairs, []) = arguments.rest().as_chunks() else {
         return Err(Error::wrong_number(arguments.name()));
     };
@@ -80,7 +79,7 @@ fn assign(draft: &mut WorkingValue, arguments: &Arguments<'_>) -> Result<usize, 
 }
 
 fn hget(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -88,7 +87,7 @@ fn hget(
 }
 
 fn hmget(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -98,7 +97,7 @@ fn hmget(
 }
 
 fn hexists(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -107,7 +106,7 @@ fn hexists(
 }
 
 fn hstrlen(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -115,25 +114,21 @@ fn hstrlen(
     Ok(Reply::count(text.map_or(0, Bytes::len)))
 }
 
-fn hgetall(
-    draft: &mut WorkingValue,
-    _: Arguments<'_>,
-    budget: &mut Budget,
-) -> Result<Reply, Error> {
+fn hgetall(draft: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
     let parts = fields_of(draft)?.iter().flat_map(<[&Bytes; 2]>::from);
     Reply::parts(parts, budget).map(Reply::Map)
 }
 
-fn hkeys(draft: &mut WorkingValue, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+fn hkeys(draft: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
     Reply::parts(fields_of(draft)?.keys(), budget).map(Reply::Array)
 }
 
-fn hvals(draft: &mut WorkingValue, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+fn hvals(draft: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
     Reply::parts(fields_of(draft)?.values(), budget).map(Reply::Array)
 }
 
 fn hscan(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -142,7 +137,7 @@ fn hscan(
 }
 
 fn hrandfield(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -155,7 +150,7 @@ fn text(text: &Bytes) -> Reply {
 }
 
 fn hsetnx(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -167,7 +162,7 @@ fn hsetnx(
 }
 
 fn hincrby(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -182,7 +177,7 @@ fn hincrby(
 }
 
 fn hincrbyfloat(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -206,11 +201,7 @@ fn hincrbyfloat(
     Ok(Reply::Bulk(sum))
 }
 
-fn hdel(
-    draft: &mut WorkingValue,
-    arguments: Arguments<'_>,
-    _: &mut Budget,
-) -> Result<Reply, Error> {
+fn hdel(draft: &mut ValueBuffer, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     let before = fields_of(draft)?.len();
     if let Some(RedisValue::Hash(fields)) = &mut draft.value {
         for name in arguments.rest() {

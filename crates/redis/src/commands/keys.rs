@@ -6,7 +6,7 @@ use crate::draft::check_limit;
 use crate::table::row;
 use crate::{
     Arguments, Budget, Command, Error, FrontendCommand, RedisValue, Reply, ReplyAggregation,
-    WorkingValue,
+    ValueBuffer,
 };
 
 #[rustfmt::skip]
@@ -65,7 +65,7 @@ impl ExpiryFormat {
         }
     }
 
-    fn start_ms(self, draft: &WorkingValue) -> u64 {
+    fn start_ms(self, draft: &ValueBuffer) -> u64 {
         if self.is_relative { draft.now_ms } else { 0 }
     }
 
@@ -73,7 +73,7 @@ impl ExpiryFormat {
     /// since the Unix epoch.
     pub(crate) fn take(
         self,
-        draft: &WorkingValue,
+        draft: &ValueBuffer,
         arguments: &mut Arguments<'_>,
         min: i64,
     ) -> Result<u64, Error> {
@@ -88,22 +88,22 @@ impl ExpiryFormat {
     }
 }
 
-fn del(draft: &mut WorkingValue, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn del(draft: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     let was_there = draft.value.is_some();
     draft.delete();
     Ok(Reply::flag(was_there))
 }
 
-fn exists(draft: &mut WorkingValue, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn exists(draft: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     Ok(Reply::flag(draft.value.is_some()))
 }
 
-fn type_name(draft: &mut WorkingValue, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn type_name(draft: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     let name = draft.value.as_ref().map_or("none", RedisValue::type_name);
     Ok(Reply::Simple(name.to_owned()))
 }
 
-fn ttl(draft: &WorkingValue, time: ExpiryFormat) -> Result<Reply, Error> {
+fn ttl(draft: &ValueBuffer, time: ExpiryFormat) -> Result<Reply, Error> {
     Ok(Reply::Int(match (&draft.value, draft.expires_ms) {
         (None, _) => -2,
         (_, None) => -1,
@@ -117,7 +117,7 @@ fn ttl(draft: &WorkingValue, time: ExpiryFormat) -> Result<Reply, Error> {
 }
 
 fn expire(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     time: ExpiryFormat,
 ) -> Result<Reply, Error> {
@@ -155,14 +155,14 @@ fn expire(
     Ok(Reply::flag(is_set))
 }
 
-fn persist(draft: &mut WorkingValue, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn persist(draft: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     let had_end = draft.expires_ms.is_some();
     draft.set_end(None);
     Ok(Reply::flag(had_end))
 }
 
 fn restore(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {

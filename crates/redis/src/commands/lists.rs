@@ -9,7 +9,7 @@ use super::ranges::IndexRange;
 use crate::Effect::{Adds, Reads, Removes};
 use crate::ExecutionMode::OneKey;
 use crate::table::row;
-use crate::{Arguments, Budget, Command, Error, RedisValue, Reply, WorkingValue};
+use crate::{Arguments, Budget, Command, Error, RedisValue, Reply, ValueBuffer};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
@@ -63,7 +63,7 @@ impl ListEnd {
 }
 
 /// The elements of a key. It has none if it has no value.
-fn elements_of(draft: &WorkingValue) -> Result<&VecDeque<Bytes>, Error> {
+fn elements_of(draft: &ValueBuffer) -> Result<&VecDeque<Bytes>, Error> {
     static NONE: VecDeque<Bytes> = VecDeque::new();
     match &draft.value {
         None => Ok(&NONE),
@@ -75,7 +75,7 @@ fn elements_of(draft: &WorkingValue) -> Result<&VecDeque<Bytes>, Error> {
 /// Changes a list. `change` gets the elements, their origins, and the size of the value in bytes,
 /// and must keep all three in step.
 fn edit(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     change: impl FnOnce(&mut VecDeque<Bytes>, &mut VecDeque<Option<usize>>, &mut usize),
 ) {
     if let Some(RedisValue::List(elements)) = &mut draft.value {
@@ -87,7 +87,7 @@ fn edit(
 }
 
 /// Removes so many elements at one end.
-fn shorten(draft: &mut WorkingValue, end: ListEnd, count: usize) {
+fn shorten(draft: &mut ValueBuffer, end: ListEnd, count: usize) {
     if count == 0 {
         return;
     }
@@ -100,7 +100,7 @@ fn shorten(draft: &mut WorkingValue, end: ListEnd, count: usize) {
 }
 
 fn lindex(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -114,7 +114,7 @@ fn lindex(
 }
 
 fn lrange(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -123,7 +123,7 @@ fn lrange(
 }
 
 fn lpos(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -164,7 +164,7 @@ fn all_if_zero(count: usize) -> usize {
     if count == 0 { usize::MAX } else { count }
 }
 
-fn push(draft: &mut WorkingValue, new: &[Bytes], end: ListEnd) -> Result<Reply, Error> {
+fn push(draft: &mut ValueBuffer, new: &[Bytes], end: ListEnd) -> Result<Reply, Error> {
     let len = elements_of(draft)?.len() + new.len();
     let size = draft.bytes + new.iter().map(Bytes::len).sum::<usize>();
     draft.check_list_growth(len, size)?;
@@ -179,7 +179,7 @@ fn push(draft: &mut WorkingValue, new: &[Bytes], end: ListEnd) -> Result<Reply, 
     Ok(Reply::count(len))
 }
 
-fn push_if_present(draft: &mut WorkingValue, new: &[Bytes], end: ListEnd) -> Result<Reply, Error> {
+fn push_if_present(draft: &mut ValueBuffer, new: &[Bytes], end: ListEnd) -> Result<Reply, Error> {
     match draft.value {
         None => Ok(Reply::Int(0)),
         Some(_) => push(draft, new, end),
@@ -187,7 +187,7 @@ fn push_if_present(draft: &mut WorkingValue, new: &[Bytes], end: ListEnd) -> Res
 }
 
 fn pop(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     end: ListEnd,
@@ -209,7 +209,7 @@ fn pop(
 }
 
 fn ltrim(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -221,7 +221,7 @@ fn ltrim(
 }
 
 fn lrem(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {

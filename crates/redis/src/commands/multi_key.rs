@@ -9,7 +9,7 @@ use crate::Effect::{Adds, Reads};
 use crate::ExecutionMode::MultiKey;
 use crate::KeyScope::{AnyHashTags, OneHashTag, PairsOfOneHashTag};
 use crate::table::{Outcome, row};
-use crate::{Budget, Command, Error, KeyCommand, RedisValue, Reply, WorkingValue};
+use crate::{Budget, Command, Error, KeyCommand, RedisValue, Reply, ValueBuffer};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
@@ -27,7 +27,7 @@ fn command(line: &str) -> KeyCommand {
     KeyCommand::parse(line).expect("the table has this command")
 }
 
-fn rename(drafts: &[&WorkingValue], keys: &[Bytes], _: &mut Budget) -> Result<Outcome, Error> {
+fn rename(drafts: &[&ValueBuffer], keys: &[Bytes], _: &mut Budget) -> Result<Outcome, Error> {
     let value = drafts[0].value().ok_or(Error::invalid("no such key"))?;
     if keys[0] == keys[1] {
         return Ok((Reply::ok(), Vec::new()));
@@ -38,7 +38,7 @@ fn rename(drafts: &[&WorkingValue], keys: &[Bytes], _: &mut Budget) -> Result<Ou
     Ok((Reply::ok(), vec![(1, copy), (0, command("DEL"))]))
 }
 
-fn msetnx(drafts: &[&WorkingValue], pairs: &[Bytes], _: &mut Budget) -> Result<Outcome, Error> {
+fn msetnx(drafts: &[&ValueBuffer], pairs: &[Bytes], _: &mut Budget) -> Result<Outcome, Error> {
     if drafts.iter().any(|draft| draft.value().is_some()) {
         return Ok((Reply::Int(0), Vec::new()));
     }
@@ -51,8 +51,8 @@ fn msetnx(drafts: &[&WorkingValue], pairs: &[Bytes], _: &mut Budget) -> Result<O
 type Sets<'a> = [&'a BTreeSet<Bytes>];
 
 /// The sets of these keys, of which there is at least one. Pays for handling each element once.
-fn sets<'a>(drafts: &[&'a WorkingValue], budget: &mut Budget) -> Result<Box<Sets<'a>>, Error> {
-    let set = |draft: &&'a WorkingValue| {
+fn sets<'a>(drafts: &[&'a ValueBuffer], budget: &mut Budget) -> Result<Box<Sets<'a>>, Error> {
+    let set = |draft: &&'a ValueBuffer| {
         let steps = draft.items() * Budget::STEPS_PER_ITEM + draft.bytes() / Budget::BYTES_PER_STEP;
         budget.spend_steps(Budget::STEPS_PER_ITEM + steps)?;
         elements_of(draft)
@@ -87,7 +87,7 @@ fn show(elements: BTreeSet<&Bytes>, budget: &mut Budget) -> Result<Outcome, Erro
 
 /// Combines the sets of all keys but the first one, and stores the result under the first one.
 fn store<'a>(
-    drafts: &[&'a WorkingValue],
+    drafts: &[&'a ValueBuffer],
     combine: fn(&Sets<'a>) -> BTreeSet<&'a Bytes>,
     budget: &mut Budget,
 ) -> Result<Outcome, Error> {

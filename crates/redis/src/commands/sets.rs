@@ -9,7 +9,7 @@ use super::scan::scan;
 use crate::Effect::{Adds, Reads, ReadsNamed, Removes};
 use crate::ExecutionMode::OneKey;
 use crate::table::row;
-use crate::{Arguments, Budget, Command, Error, RedisValue, Reply, WorkingValue};
+use crate::{Arguments, Budget, Command, Error, RedisValue, Reply, ValueBuffer};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
@@ -25,7 +25,7 @@ pub(crate) const ROWS: &[Command] = &[
 ];
 
 /// The elements of a key. It has none if it has no value.
-pub(super) fn elements_of(draft: &WorkingValue) -> Result<&BTreeSet<Bytes>, Error> {
+pub(super) fn elements_of(draft: &ValueBuffer) -> Result<&BTreeSet<Bytes>, Error> {
     static NONE: BTreeSet<Bytes> = BTreeSet::new();
     match &draft.value {
         None => Ok(&NONE),
@@ -35,7 +35,7 @@ pub(super) fn elements_of(draft: &WorkingValue) -> Result<&BTreeSet<Bytes>, Erro
 }
 
 fn sismember(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -45,7 +45,7 @@ fn sismember(
 }
 
 fn smismember(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -56,7 +56,7 @@ fn smismember(
 }
 
 fn smembers(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     _: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -64,7 +64,7 @@ fn smembers(
 }
 
 fn sscan(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -74,7 +74,7 @@ fn sscan(
 }
 
 fn srandmember(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -86,11 +86,7 @@ fn srandmember(
     sample.reply(elements, |()| Reply::Nil, budget)
 }
 
-fn sadd(
-    draft: &mut WorkingValue,
-    arguments: Arguments<'_>,
-    _: &mut Budget,
-) -> Result<Reply, Error> {
+fn sadd(draft: &mut ValueBuffer, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     let (present, all) = (elements_of(draft)?, arguments.rest().iter());
     let new: BTreeSet<&Bytes> = all.clone().filter(|e| !present.contains(*e)).collect();
     let bytes = draft.bytes + new.iter().map(|element| element.len()).sum::<usize>();
@@ -106,7 +102,7 @@ fn sadd(
 }
 
 /// Removes elements. The reply says how many of them were there.
-fn remove(draft: &mut WorkingValue, unwanted: &[Bytes]) -> Result<Reply, Error> {
+fn remove(draft: &mut ValueBuffer, unwanted: &[Bytes]) -> Result<Reply, Error> {
     let before = elements_of(draft)?.len();
     if let Some(RedisValue::Set(elements)) = &mut draft.value {
         for element in unwanted {
@@ -121,7 +117,7 @@ fn remove(draft: &mut WorkingValue, unwanted: &[Bytes]) -> Result<Reply, Error> 
 }
 
 fn spop(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {

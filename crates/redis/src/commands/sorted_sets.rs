@@ -13,7 +13,7 @@ use crate::ExecutionMode::OneKey;
 use crate::table::row;
 use crate::value::member_bytes;
 use crate::{
-    Arguments, Budget, Command, Error, FieldChange, RedisValue, Reply, Score, WorkingValue,
+    Arguments, Budget, Command, Error, FieldChange, RedisValue, Reply, Score, ValueBuffer,
 };
 
 #[rustfmt::skip]
@@ -48,7 +48,7 @@ const UP: bool = false;
 const DOWN: bool = true;
 
 /// The members of a key. It has none if it has no value.
-fn members_of(draft: &WorkingValue) -> Result<&BTreeMap<Bytes, Score>, Error> {
+fn members_of(draft: &ValueBuffer) -> Result<&BTreeMap<Bytes, Score>, Error> {
     static NONE: BTreeMap<Bytes, Score> = BTreeMap::new();
     match &draft.value {
         None => Ok(&NONE),
@@ -62,7 +62,7 @@ fn double(score: Score) -> Reply {
 }
 
 fn zscore(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -71,7 +71,7 @@ fn zscore(
 }
 
 fn zmscore(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -81,12 +81,12 @@ fn zmscore(
     Ok(Reply::Array(scores.collect()))
 }
 
-fn zcard(draft: &mut WorkingValue, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn zcard(draft: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     Ok(Reply::count(members_of(draft)?.len()))
 }
 
 fn zcount(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     by: RangeKind,
@@ -97,7 +97,7 @@ fn zcount(
 }
 
 fn zrank(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     is_reversed: bool,
@@ -131,7 +131,7 @@ fn zrank(
 
 /// The name of the command says what the options of `ZRANGE` would say.
 fn old_zrange(
-    draft: &WorkingValue,
+    draft: &ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
     by: RangeKind,
@@ -141,7 +141,7 @@ fn old_zrange(
 }
 
 fn zrange(
-    draft: &WorkingValue,
+    draft: &ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     mut by: Option<RangeKind>,
@@ -184,7 +184,7 @@ fn zrange(
 }
 
 fn zscan(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -195,7 +195,7 @@ fn zscan(
 }
 
 fn zrandmember(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -290,7 +290,7 @@ impl AddOptions {
 }
 
 /// A score that stays the same is stored again, because the later `ZADD` wins between regions.
-fn zadd(draft: &mut WorkingValue, arguments: Arguments<'_>, incr: bool) -> Result<Reply, Error> {
+fn zadd(draft: &mut ValueBuffer, arguments: Arguments<'_>, incr: bool) -> Result<Reply, Error> {
     let (options, given) = AddOptions::read(arguments, incr)?;
     let present = members_of(draft)?;
     let mut scores = BTreeMap::new();
@@ -329,7 +329,7 @@ fn zadd(draft: &mut WorkingValue, arguments: Arguments<'_>, incr: bool) -> Resul
 }
 
 /// Removes members. The reply says how many of them were there.
-fn remove(draft: &mut WorkingValue, names: &[Bytes]) -> Result<Reply, Error> {
+fn remove(draft: &mut ValueBuffer, names: &[Bytes]) -> Result<Reply, Error> {
     let before = members_of(draft)?.len();
     if let Some(RedisValue::SortedSet(members)) = &mut draft.value {
         for name in names {
@@ -348,7 +348,7 @@ fn names_of(members: &[Member<'_>]) -> Vec<Bytes> {
 }
 
 fn zremrange(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     by: RangeKind,
@@ -359,7 +359,7 @@ fn zremrange(
 }
 
 fn zpop(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     is_reversed: bool,

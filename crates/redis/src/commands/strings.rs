@@ -7,7 +7,7 @@ use crate::Effect::{Adds, Counts, ReadsNamed, Removes, Replaces};
 use crate::ExecutionMode::{EachKey, OneKey};
 use crate::table::row;
 use crate::{
-    Arguments, Budget, Command, Decimal, Error, RedisValue, Reply, ReplyAggregation, WorkingValue,
+    Arguments, Budget, Command, Decimal, Error, RedisValue, Reply, ReplyAggregation, ValueBuffer,
     number,
 };
 
@@ -42,7 +42,7 @@ const IN_MS: ExpiryFormat = ExpiryFormat::IN_MS;
 const REDIS_STRING_BYTES_MAX: usize = 512 << 20;
 
 /// The string of a key, if it has a value.
-fn text_of(draft: &WorkingValue) -> Result<Option<&Bytes>, Error> {
+fn text_of(draft: &ValueBuffer) -> Result<Option<&Bytes>, Error> {
     match &draft.value {
         None => Ok(None),
         Some(RedisValue::String(text)) => Ok(Some(text)),
@@ -51,7 +51,7 @@ fn text_of(draft: &WorkingValue) -> Result<Option<&Bytes>, Error> {
 }
 
 /// Replaces the value by a string.
-fn store(draft: &mut WorkingValue, text: &Bytes, expires_ms: Option<u64>) -> Result<(), Error> {
+fn store(draft: &mut ValueBuffer, text: &Bytes, expires_ms: Option<u64>) -> Result<(), Error> {
     draft.check_size(1, text.len())?;
     draft.renew(RedisValue::String(text.clone()), expires_ms);
     Ok(())
@@ -60,7 +60,7 @@ fn store(draft: &mut WorkingValue, text: &Bytes, expires_ms: Option<u64>) -> Res
 /// Takes the expiry time that follows the option `EX`, `PX`, `EXAT` or `PXAT`.
 fn end_after(
     option: &str,
-    draft: &WorkingValue,
+    draft: &ValueBuffer,
     arguments: &mut Arguments<'_>,
 ) -> Result<u64, Error> {
     let time = match option {
@@ -73,17 +73,17 @@ fn end_after(
     time.take(draft, arguments, 1)
 }
 
-fn get(draft: &mut WorkingValue, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+fn get(draft: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
     Reply::part(text_of(draft)?, budget)
 }
 
-fn strlen(draft: &mut WorkingValue, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+fn strlen(draft: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     Ok(Reply::count(text_of(draft)?.map_or(0, Bytes::len)))
 }
 
 /// Negative positions count from the end.
 fn getrange(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -101,14 +101,14 @@ fn getrange(
     Reply::part(Some(&part), budget)
 }
 
-fn getdel(draft: &mut WorkingValue, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+fn getdel(draft: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
     let before = Reply::part(text_of(draft)?, budget)?;
     draft.delete();
     Ok(before)
 }
 
 fn getex(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -134,7 +134,7 @@ fn is_plain(arguments: &[Bytes]) -> bool {
 }
 
 fn set(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -171,7 +171,7 @@ fn set(
 }
 
 fn setex(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     time: ExpiryFormat,
 ) -> Result<Reply, Error> {
@@ -181,7 +181,7 @@ fn setex(
 }
 
 fn setnx(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -193,7 +193,7 @@ fn setnx(
 }
 
 fn getset(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -203,7 +203,7 @@ fn getset(
 }
 
 fn append(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -222,7 +222,7 @@ fn append(
 }
 
 fn setrange(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -251,7 +251,7 @@ fn setrange(
 }
 
 fn decrby(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -259,7 +259,7 @@ fn decrby(
     add(draft, by.ok_or(Error::invalid("decrement would overflow"))?)
 }
 
-fn add(draft: &mut WorkingValue, by: i64) -> Result<Reply, Error> {
+fn add(draft: &mut ValueBuffer, by: i64) -> Result<Reply, Error> {
     let before = text_of(draft)?.map_or(Some(0), |text| number(text));
     let sum = before.ok_or(Error::NOT_INTEGER)?.checked_add(by);
     let sum = sum.ok_or(Error::OVERFLOW)?;
@@ -268,7 +268,7 @@ fn add(draft: &mut WorkingValue, by: i64) -> Result<Reply, Error> {
 }
 
 fn incrbyfloat(
-    draft: &mut WorkingValue,
+    draft: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -283,7 +283,7 @@ fn incrbyfloat(
     Ok(Reply::Bulk(sum))
 }
 
-fn store_sum(draft: &mut WorkingValue, sum: Bytes, by: Decimal) {
+fn store_sum(draft: &mut ValueBuffer, sum: Bytes, by: Decimal) {
     draft.bytes = sum.len();
     *draft.value_or(RedisValue::String(Bytes::new())) = RedisValue::String(sum);
     draft.changes.added = Some(draft.changes.added.unwrap_or_default().plus(by));

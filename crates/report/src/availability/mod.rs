@@ -9,8 +9,8 @@ mod permissions;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
-    BucketGroup, BucketQuorums, ClusterStatus, Coverage, KnownLayouts, LiveLayouts, NamedKeyspace,
-    Quorum,
+    BucketGroup, BucketQuorums, ClusterStatus, KeyspaceCoverage, LiveLayouts, NamedKeyspace,
+    NodeLayoutStatus, Quorum,
 };
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
@@ -68,14 +68,16 @@ impl Availability {
     /// `cut_off` are the nodes without a status that other nodes still reach.
     pub(crate) fn new(
         status: &ClusterStatus,
-        known: &KnownLayouts,
+        known: &NodeLayoutStatus,
         cut_off: &BTreeSet<NodeId>,
     ) -> Self {
         let (live, permissions) = (&known.live, NodeCapabilities::new(status, cut_off));
         let mut outages = Vec::new();
         // A keyspace without replicas has its own warning.
         let sets = known.keyspaces.iter();
-        for named in sets.filter(|named| live.coverage(&named.keyspace) != Coverage::NoReplicas) {
+        for named in
+            sets.filter(|named| live.coverage(&named.keyspace) != KeyspaceCoverage::NoReplicas)
+        {
             outages.extend(outages_of(named, &status.bucket_groups, live, &permissions));
         }
         let members = live.newest().nodes();

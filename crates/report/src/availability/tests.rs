@@ -14,7 +14,7 @@ const DEFAULTS: BucketQuorums = BucketQuorums {
 
 /// A cluster with one keyspace, and one bucket in it.
 struct Cluster {
-    known: KnownLayouts,
+    known: NodeLayoutStatus,
     status: ClusterStatus,
     quorums: BucketQuorums,
     cut_off: BTreeSet<NodeId>,

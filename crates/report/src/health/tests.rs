@@ -1,5 +1,5 @@
 use quorate_protocol::{
-    BackupStatus, CertificateValidity, LargestGroup, LargestPartition, NodeStatus,
+    BackupStatus, CertificateValidity, LargestGroupStats, LargestPartitionStats, NodeStatus,
     NonExpiringKeyStats, OverloadStatus,
 };
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
@@ -91,10 +91,10 @@ fn a_partition_that_is_much_larger_than_the_others_is_a_warning() {
     let sizes = |bytes, average_bytes| {
         warnings_of(|status| {
             for node in &mut status.nodes {
-                node.largest_partition = Some(LargestPartition {
+                node.largest_partition = Some(LargestPartitionStats {
                     bytes,
                     average_bytes,
-                    group: Some(LargestGroup {
+                    group: Some(LargestGroupStats {
                         bucket: "orders".into(),
                         group: "ada".into(),
                         bytes: bytes / 2,

@@ -5,8 +5,8 @@ use crate::oracle::PlacementOracle;
 use crate::placement::band;
 use proptest::prelude::*;
 use quorate_ring::{
-    ALTERED_KEYSPACES_MAX, Alteration, Keyspace, Layout, LayoutError, NodeId, NodeSpec, Partition,
-    Replication, diff,
+    ALTERED_KEYSPACES_MAX, Keyspace, Layout, LayoutError, NodeId, NodeSpec, Partition, Replication,
+    ReplicationChange, diff,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -48,7 +48,10 @@ fn with_home(home: &str, replication: Replication) -> Replication {
 /// The next layout, with the same nodes.
 fn alter(layout: &Layout, set: &Keyspace, to: Replication) -> Result<Layout, LayoutError> {
     let set = set.clone();
-    layout.next_altered(layout.nodes().to_vec(), &[Alteration { keyspace: set, to }])
+    layout.next_altered(
+        layout.nodes().to_vec(),
+        &[ReplicationChange { keyspace: set, to }],
+    )
 }
 
 /// Five nodes in each of these regions. Their ids descend in the alphabet: `us`, `eu`, `ap`.
@@ -82,7 +85,7 @@ fn all_primaries(layout: &Layout, set: &Keyspace) -> Vec<Vec<NodeId>> {
 #[test]
 fn a1_an_alteration_changes_one_set_and_outlives_later_layouts() {
     let before = first(16, 3, in_regions(&["us", "eu"]));
-    assert!(before.altered_sets().is_empty());
+    assert!(before.altered_keyspaces().is_empty());
     let to = Replication {
         n: 5,
         ..only_in(&["eu", "eu"])
@@ -96,7 +99,7 @@ fn a1_an_alteration_changes_one_set_and_outlives_later_layouts() {
     };
     for layout in [&altered, &joined, &raised] {
         assert_eq!(layout.replication(&named("shop")), expected);
-        assert!(layout.altered_sets().keys().eq([&named("shop").id()]));
+        assert!(layout.altered_keyspaces().keys().eq([&named("shop").id()]));
         let preference = layout.preference(Partition(0), &named("shop"));
         assert_eq!(preference.primaries.len(), 5);
         assert_eq!(preference.fallbacks.len(), layout.nodes().len() - 5);
@@ -181,7 +184,7 @@ fn impossible_alterations_are_rejected_with_the_reason() {
 #[test]
 fn the_number_of_altered_sets_is_limited() {
     let layout = first(16, 3, in_regions(&["eu"]));
-    let alterations = Vec::from_iter((0..ALTERED_KEYSPACES_MAX).map(|i| Alteration {
+    let alterations = Vec::from_iter((0..ALTERED_KEYSPACES_MAX).map(|i| ReplicationChange {
         keyspace: named(&format!("set-{i}")),
         to: copies(2),
     }));
@@ -207,7 +210,7 @@ fn an_alteration_may_repeat_what_the_remaining_nodes_cannot_meet() {
 #[test]
 fn an_alteration_may_name_a_region_that_joins_in_the_same_layout() {
     let layout = first(16, 3, in_regions(&["eu"]));
-    let alterations = [Alteration {
+    let alterations = [ReplicationChange {
         keyspace: named("shop"),
         to: only_in(&["us"]),
     }];
@@ -247,7 +250,7 @@ fn a5_equal_nodes_keep_their_three_copies_while_lists_grow_and_shrink() {
 #[test]
 fn a5_nodes_that_join_while_lists_grow_get_their_share_of_the_default_set() {
     let members = |count: usize| nodes(&vec![(1, 0); count]);
-    let raise = [Alteration {
+    let raise = [ReplicationChange {
         keyspace: named("shop"),
         to: copies(5),
     }];
@@ -395,13 +398,13 @@ fn the_table_survives_json_and_messagepack() {
     for back in copies {
         assert_eq!(back.digest(), layout.digest());
         assert_eq!(back.regions_by_age(), ["eu", "us", "ap"]);
-        assert_eq!(back.altered_sets(), layout.altered_sets());
+        assert_eq!(back.altered_keyspaces(), layout.altered_keyspaces());
         assert_eq!(back, layout);
     }
 }
 
 fn row_of(form: &mut Value) -> &mut Value {
-    &mut form["altered_sets"][default_set().id().to_string()]
+    &mut form["altered_keyspaces"][default_set().id().to_string()]
 }
 
 #[test]
@@ -415,8 +418,8 @@ fn every_field_of_the_table_is_in_the_digest() {
     let changes: [fn(&mut Value); 8] = [
         |_| {},
         |f| f["regions_by_age"] = json!(["eu", "ap", "us"]),
-        |f| f["altered_sets"] = json!({}),
-        |f| f["altered_sets"] = json!({ "0000000000000001": row_of(f).clone() }),
+        |f| f["altered_keyspaces"] = json!({}),
+        |f| f["altered_keyspaces"] = json!({ "0000000000000001": row_of(f).clone() }),
         |f| row_of(f)["n"] = json!(4),
         |f| row_of(f)["regions"] = json!(null),
         |f| row_of(f)["regions"] = json!(["ap", "us"]),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_rocks::{Durability, OpenError, Rocks, RocksOptions, SupportedVersions};
 use quorate_storage::{
-    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, Family, PrefetchShortcut,
+    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, Family, PrefetchSkipRule,
     PrefetchTarget, Priority, Storage, StorageError,
 };
 use tempfile::tempdir;
@@ -348,7 +348,7 @@ fn a_prefetch_skips_other_rows_only_if_its_shortcut_suffices() {
         rocks.enable_prefetch(Box::new(move || _ = tell.send(())));
         let other = || (Family::Records, b"other".to_vec());
         let either = || {
-            let shortcut = PrefetchShortcut {
+            let shortcut = PrefetchSkipRule {
                 row: (Family::Records, first.into()),
                 suffices: |value| value == b"yes",
             };

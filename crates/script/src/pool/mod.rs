@@ -73,19 +73,19 @@ pub struct Pool {
 #[derive(Default)]
 struct PoolState {
     /// The child that has been idle for the longest time is the first.
-    idle: Mutex<Vec<IdleChild>>,
+    idle: Mutex<Vec<IdleWorker>>,
     /// Each child holds a clone from before it starts until it is signalled to exit.
     census: Arc<()>,
 }
 
-struct IdleChild {
+struct IdleWorker {
     owner: Owner,
     process: Box<Process>,
     since: Instant,
 }
 
 impl PoolState {
-    fn idle(&self) -> MutexGuard<'_, Vec<IdleChild>> {
+    fn idle(&self) -> MutexGuard<'_, Vec<IdleWorker>> {
         // Nothing panics under this lock.
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -171,11 +171,11 @@ impl<F: FnMut(Vec<Bytes>) -> Reply + Send> Host for F {
 pub struct Runner<'a> {
     pool: &'a Pool,
     owner: Owner,
-    held: Option<BorrowedChild<'a>>,
+    held: Option<WorkerLease<'a>>,
 }
 
 /// The child is dropped before the permit, so that there are never more children than permits.
-struct BorrowedChild<'a> {
+struct WorkerLease<'a> {
     process: Box<Process>,
     permit: SemaphorePermit<'a>,
 }
@@ -231,20 +231,20 @@ impl<'a> Runner<'a> {
         result
     }
 
-    async fn take(&mut self) -> Result<BorrowedChild<'a>, Failure> {
+    async fn take(&mut self) -> Result<WorkerLease<'a>, Failure> {
         if let Some(held) = self.held.take() {
             return Ok(held);
         }
         let permit = self.pool.queue.next(&self.owner.credential).await;
         let process = self.pool.process(&self.owner).await?;
-        Ok(BorrowedChild { process, permit })
+        Ok(WorkerLease { process, permit })
     }
 }
 
 impl Drop for Runner<'_> {
     fn drop(&mut self) {
-        if let Some(BorrowedChild { process, permit }) = self.held.take() {
-            self.pool.children.idle().push(IdleChild {
+        if let Some(WorkerLease { process, permit }) = self.held.take() {
+            self.pool.children.idle().push(IdleWorker {
                 owner: self.owner.clone(),
                 process,
                 since: Instant::now(),

@@ -15,7 +15,7 @@ use super::{
     BackupConfig, ConfigError, DiskReserve, Durability, FrontendConfig, LogFormat, Network,
 };
 use crate::host::colocated_nodes::ColocatedNodes;
-use crate::host::experiments::ExperimentClient;
+use crate::host::experiments::FaultInjectionClient;
 
 /// The largest `value_bytes_max` that may be configured. Several such values must fit into a
 /// connection's send queue.
@@ -68,7 +68,7 @@ macro_rules! settings {
             /// of tombstones. `None` if each has its own.
             pub(crate) test_interval: Option<Duration>,
             /// Sends experiments to the cluster, in a [`DevCluster`](crate::DevCluster).
-            pub(crate) experiments: Option<ExperimentClient>,
+            pub(crate) experiments: Option<FaultInjectionClient>,
             /// The number of nodes in its process, including this one.
             pub(crate) nodes_in_process: usize,
             /// The other nodes of its process. `None` if there are none.

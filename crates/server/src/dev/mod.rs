@@ -1,8 +1,8 @@
 //! Runs a whole cluster in one process, for trying it out and for development. The nodes are the
 //! same as in production, and talk over real sockets.
 
-mod distances;
 mod experiments;
+mod region_latency;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,13 +20,13 @@ use tempfile::TempDir;
 use tokio::sync::mpsc;
 
 use crate::config::{ConfigError, NodeConfig};
-use crate::host::experiments::{ExperimentClient, ExperimentRequest};
+use crate::host::experiments::{ExperimentRequest, FaultInjectionClient};
 use crate::run::node::NodeFailure;
-use crate::run::nodes::{NodeStartError, RunningNodes};
+use crate::run::nodes::{NodeGroup, NodeStartError};
 use crate::run::start_error::StartError;
 use crate::setup::files::{InitError, client_toml};
 use crate::setup::init::{init_at, region_of};
-pub use distances::RegionLatency;
+pub use region_latency::RegionLatency;
 
 /// The port of Redis, which clients use by default.
 pub const REDIS_PORT: u16 = 6379;
@@ -150,7 +150,7 @@ struct SavedOptions {
 pub struct DevCluster {
     // Declared before the directory, because fields drop in this order: no node may have files open
     // when the directory is removed.
-    running: RunningNodes,
+    running: NodeGroup,
     /// The configurations of all nodes, to start them again.
     configs: Vec<NodeConfig>,
     distances: Vec<RegionLatency>,
@@ -177,7 +177,7 @@ impl DevCluster {
         }
         let redis_port = first_redis_port(&options)?;
         let distances = match &options.latency {
-            Some(given) => distances::of_all(&options.regions, given)?,
+            Some(given) => region_latency::of_all(&options.regions, given)?,
             None => Vec::new(),
         };
         let (dir, temporary) = match &options.data_dir {
@@ -213,7 +213,7 @@ impl DevCluster {
             // Request twice as many ports, because the free ports may include those in the layout.
             quic_ports = free_udp_ports(2 * options.nodes)?;
             quic_ports.retain(|port| !is_named(port));
-            network = Some(distances::simulate(&distances, &layout, &quic_ports)?);
+            network = Some(region_latency::simulate(&distances, &layout, &quic_ports)?);
         }
         let (sender, requests) = mpsc::unbounded_channel();
         let experiment = Arc::default();
@@ -234,10 +234,10 @@ impl DevCluster {
             let mut config = NodeConfig::load(&file, [], overrides)?;
             config.frontends.adds_ipv6_loopback = true;
             config.auto_cache_bytes_max = BLOCK_CACHE_BYTES_MAX;
-            config.experiments = Some(ExperimentClient::new(&spec.name, &sender, &experiment));
+            config.experiments = Some(FaultInjectionClient::new(&spec.name, &sender, &experiment));
             configs.push(config);
         }
-        let running = RunningNodes::start(configs.clone()).map_err(start_error)?;
+        let running = NodeGroup::start(configs.clone()).map_err(start_error)?;
         for (config, node) in configs.iter_mut().zip(running.iter()) {
             // The system may have chosen the port.
             config.frontends.listen = node.http_addr();

@@ -11,28 +11,28 @@ pub(crate) type ExperimentRequest = (Experiment, oneshot::Sender<Result<(), Stri
 
 /// Sends the experiments that a node is asked for to its [`DevCluster`](crate::DevCluster).
 #[derive(Clone, Debug)]
-pub(crate) struct ExperimentClient {
+pub(crate) struct FaultInjectionClient {
     node: String,
     cluster: mpsc::UnboundedSender<ExperimentRequest>,
     /// The experiment under way.
     current: Arc<Mutex<Experiment>>,
 }
 
-impl PartialEq for ExperimentClient {
-    fn eq(&self, other: &ExperimentClient) -> bool {
+impl PartialEq for FaultInjectionClient {
+    fn eq(&self, other: &FaultInjectionClient) -> bool {
         self.node == other.node && self.cluster.same_channel(&other.cluster)
     }
 }
 
-impl Eq for ExperimentClient {}
+impl Eq for FaultInjectionClient {}
 
-impl ExperimentClient {
+impl FaultInjectionClient {
     pub(crate) fn new(
         node: &str,
         cluster: &mpsc::UnboundedSender<ExperimentRequest>,
         current: &Arc<Mutex<Experiment>>,
-    ) -> ExperimentClient {
-        ExperimentClient {
+    ) -> FaultInjectionClient {
+        FaultInjectionClient {
             node: node.to_owned(),
             cluster: cluster.clone(),
             current: Arc::clone(current),
@@ -43,7 +43,7 @@ impl ExperimentClient {
         let Some(wanted) = wanted else {
             return Ok(lock(&self.current).clone());
         };
-        let impossible = |why: String| Rejection::Impossible(why);
+        let impossible = |why: String| Rejection::InvalidArgument(why);
         // A node cannot stop itself, because its shutdown waits for this request.
         if wanted.stopped.contains(&self.node) {
             return Err(impossible(format!(

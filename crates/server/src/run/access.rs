@@ -52,7 +52,7 @@ const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The credentials that a node knows.
 #[derive(Clone, Debug)]
-struct KnownCredentials {
+struct CredentialSnapshot {
     table: Arc<AccessTable>,
     /// Start time of the last read. `None` if it missed its quorum, so the cache may be stale.
     current_since: Option<Instant>,
@@ -62,7 +62,7 @@ struct KnownCredentials {
 #[derive(Clone, Debug)]
 pub(crate) struct CredentialCache {
     /// `None` if no credentials were saved or read yet.
-    known: watch::Receiver<Option<KnownCredentials>>,
+    known: watch::Receiver<Option<CredentialSnapshot>>,
     /// They apply even if the stored table was overwritten.
     revocations: watch::Sender<Revocations>,
     read_now: Arc<Notify>,
@@ -71,7 +71,7 @@ pub(crate) struct CredentialCache {
 /// Reads the credentials regularly.
 #[derive(Clone, Debug)]
 pub(crate) struct CredentialRefresher {
-    known: watch::Sender<Option<KnownCredentials>>,
+    known: watch::Sender<Option<CredentialSnapshot>>,
     read_now: Arc<Notify>,
     /// The credentials that were saved before the start.
     saved: Option<AccessTable>,
@@ -115,7 +115,7 @@ impl CredentialCache {
     pub(crate) async fn refresh(&self) {
         let asked_at = Instant::now();
         self.read_now.notify_one();
-        let is_done = |known: &Option<KnownCredentials>| {
+        let is_done = |known: &Option<CredentialSnapshot>| {
             let current_since = known.as_ref().and_then(|known| known.current_since);
             current_since.is_none_or(|at| at >= asked_at)
         };
@@ -136,7 +136,7 @@ impl CredentialCache {
     /// Whether the current credentials reject the client certificate with this name.
     pub(crate) fn rejects_client(&self, name: &str) -> bool {
         let checked = self.check_certificate(name, |_| Ok(()));
-        matches!(checked, Err(Rejection::NotAllowed(_)))
+        matches!(checked, Err(Rejection::PermissionDenied(_)))
     }
 
     /// Whether the client certificate with this name has all roles, or a privilege.
@@ -206,7 +206,7 @@ impl CredentialCache {
             if credential.is_operator() {
                 Ok(())
             } else {
-                Err(Rejection::NotAllowed(format!(
+                Err(Rejection::PermissionDenied(format!(
                     "certificate '{name}' does not have the role 'operator'"
                 )))
             }
@@ -226,7 +226,7 @@ impl CredentialCache {
             Err(AuthError::NotLoaded) => {
                 Err(Rejection::Recovering(AuthError::NotLoaded.to_string()))
             }
-            Err(denied) => Err(Rejection::NotAllowed(format!(
+            Err(denied) => Err(Rejection::PermissionDenied(format!(
                 "client certificate '{name}' rejected: {denied}"
             ))),
         }
@@ -238,7 +238,7 @@ fn check_enrollment(credential: &Credential, enrollment: u64) -> Result<(), Reje
     if credential.enrollment == enrollment {
         return Ok(());
     }
-    Err(Rejection::NotAllowed(format!(
+    Err(Rejection::PermissionDenied(format!(
         "client certificate '{}' rejected: enrollment mismatch (got {enrollment}, expected {}); \
          reissue it with `quorate certificates issue`",
         credential.name, credential.enrollment
@@ -270,7 +270,10 @@ impl CredentialRefresher {
                     }
                 }
             };
-            let is_denied = matches!(&stored, Err(Response::Rejected(Rejection::NotAllowed(_))));
+            let is_denied = matches!(
+                &stored,
+                Err(Response::Rejected(Rejection::PermissionDenied(_)))
+            );
             match stored {
                 Ok(versions) => {
                     if last.as_ref() != Some(&versions) {
@@ -278,7 +281,7 @@ impl CredentialRefresher {
                         last = Some(versions);
                     }
                     match &table {
-                        Some(table) => drop(self.known.send_replace(Some(KnownCredentials {
+                        Some(table) => drop(self.known.send_replace(Some(CredentialSnapshot {
                             table: Arc::clone(table),
                             current_since: Some(began),
                         }))),
@@ -340,7 +343,7 @@ impl CredentialRefresher {
             if let Some(known) = known.take() {
                 table.merge(Arc::unwrap_or_clone(known.table));
             }
-            *known = Some(KnownCredentials {
+            *known = Some(CredentialSnapshot {
                 table: Arc::new(table),
                 current_since: None,
             });
@@ -373,7 +376,7 @@ pub(crate) fn load(dir: &Path, is_restored: bool) -> Option<AccessTable> {
 pub(crate) fn save_changes(access: CredentialCache, dir: PathBuf) -> impl Future<Output = ()> {
     let mut known = access.known;
     let table =
-        |known: &Option<KnownCredentials>| known.as_ref().map(|known| Arc::clone(&known.table));
+        |known: &Option<CredentialSnapshot>| known.as_ref().map(|known| Arc::clone(&known.table));
     let mut saved = None;
     async move {
         while known.changed().await.is_ok() {
@@ -486,7 +489,7 @@ mod tests {
     fn found(table: &AccessTable) -> Response {
         let value = quorate_protocol::Value::new(table.encode());
         let content = KeyContent::Values {
-            siblings: vec![quorate_protocol::FoundValue {
+            siblings: vec![quorate_protocol::LiveValue {
                 dot: String::new(),
                 value,
                 expires_ms: None,
@@ -504,7 +507,7 @@ mod tests {
         let (reader, access) = CredentialCache::new(None);
         assert_eq!(access.of_token(&token), Err(AuthError::NotLoaded));
         let saving = tokio::spawn(save_changes(access, dir.path().to_owned()));
-        reader.known.send_replace(Some(KnownCredentials {
+        reader.known.send_replace(Some(CredentialSnapshot {
             table: Arc::new(table),
             current_since: Some(Instant::now()),
         }));
@@ -545,7 +548,7 @@ mod tests {
             Request::Get(get) if get.options.r == Some(Quorum::Count(1)) => found(&other),
             _ => Response::Rejected(Rejection::Overloaded),
         };
-        let is_revoked = |known: &Option<KnownCredentials>| {
+        let is_revoked = |known: &Option<CredentialSnapshot>| {
             let found = known
                 .as_ref()
                 .map(|known| known.table.holder_of_token(&revoked, 2));

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use super::access::CredentialCache;
 use super::event::{Event, EventSender, FrontendRequest};
 use super::saturated_flows::SaturatedFlows;
-use crate::host::experiments::ExperimentClient;
+use crate::host::experiments::FaultInjectionClient;
 use crate::observe::metrics::Metrics;
 
 /// Whether the node can serve, as last determined by the driver. Shared with the gateway's tasks.
@@ -45,7 +45,7 @@ pub(crate) struct LocalNode {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) access: CredentialCache,
     /// Sends experiments to the [`DevCluster`](crate::DevCluster). `None` in all other clusters.
-    pub(crate) experiments: Option<ExperimentClient>,
+    pub(crate) experiments: Option<FaultInjectionClient>,
 }
 
 impl LocalNode {
@@ -75,7 +75,7 @@ impl LocalNode {
             return Response::Rejected(Rejection::Draining);
         }
         // If the node shuts down before it responds, the outcome is unknown.
-        let unknown = QuorumTimeout::unanswered(false, !read_only);
+        let unknown = QuorumTimeout::no_response(false, !read_only);
         response.await.unwrap_or(Response::QuorumTimeout(unknown))
     }
 }

@@ -11,10 +11,10 @@ use std::time::Duration;
 use quorate_causal::ContextKey;
 use quorate_gateway::ResourcePool;
 use quorate_gossip::Gossip;
-use quorate_node::{BucketDefaults, Config, Limits, LossCause, Node, max_feature_level};
+use quorate_node::{BucketDefaults, Config, DataLossCause, Limits, Node, max_feature_level};
 use quorate_protocol::{Rejection, Response, SIBLINGS_BYTES_FACTOR, request_bytes_max};
 use quorate_rocks::{Counters, OpenError};
-use quorate_transport::{Acceptor, Endpoint, Tuning};
+use quorate_transport::{Acceptor, Endpoint, TransportSettings};
 use quorate_trust::{CertificateManager, CertificatePaths};
 use rand::RngCore;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -32,7 +32,7 @@ use super::event::{Event, EventSender};
 use super::frontends::{self, Listeners};
 use super::host_sample;
 use super::peers::clients::{self, ClientLimits, RequestLimits};
-use super::peers::gossip::{self, GossipTransport, LocalInfo};
+use super::peers::gossip::{self, GossipTransport, LocalGossipState};
 use super::peers::links::{self, ReconnectPolicy};
 use super::saturated_flows::SaturatedFlows;
 use super::start_error::StartError;
@@ -379,7 +379,7 @@ fn run_once(
     })
 }
 
-fn core_config(checked: &ValidatedConfig, loss: Option<LossCause>) -> Config {
+fn core_config(checked: &ValidatedConfig, loss: Option<DataLossCause>) -> Config {
     let ValidatedConfig { config, sizes, .. } = checked;
     let responses = config.frontends.limits.response_memory_max();
     let usual = Limits::default();
@@ -440,15 +440,15 @@ fn new_gossip(checked: &ValidatedConfig, generation: u64) -> Gossip {
 /// from each other may each have accepted that much.
 fn max_frame(config: &NodeConfig) -> usize {
     let records = 4 * SIBLINGS_BYTES_FACTOR * config.value_bytes_max;
-    Tuning::default().max_frame.max(records)
+    TransportSettings::default().max_frame.max(records)
 }
 
 /// The tuning of the node's endpoint. The driver sets the timers, because they follow the layouts.
-fn tuning(checked: &ValidatedConfig) -> Tuning {
+fn tuning(checked: &ValidatedConfig) -> TransportSettings {
     let ValidatedConfig { config, sizes, .. } = checked;
-    let default = Tuning::default();
+    let default = TransportSettings::default();
     let max_frame = max_frame(config);
-    Tuning {
+    TransportSettings {
         feature_level: Some(max_feature_level(feature_levels())),
         // This only frees the connections that the driver never probes.
         idle_timeout: Some(Duration::from_secs(3_600)),
@@ -525,7 +525,7 @@ async fn serve(
     let redials = ReconnectPolicy::default();
     let (roster, roster_receiver) = watch::channel(Vec::new());
     let (layout_members, layout_members_receiver) = watch::channel(Vec::new());
-    let (local_info, local_info_updates) = watch::channel(LocalInfo::default());
+    let (local_info, local_info_updates) = watch::channel(LocalGossipState::default());
     let (transport, packets) = GossipTransport::new();
     let files = CertificatePaths {
         ca: checked.config.ca.clone(),
@@ -541,7 +541,7 @@ async fn serve(
         config.ca_dir.clone(),
     );
 
-    let is_restored = marker.loss_cause() == Some(LossCause::Restored);
+    let is_restored = marker.loss_cause() == Some(DataLossCause::Restored);
     let (access_reader, access) = CredentialCache::new(access::load(&config.data_dir, is_restored));
 
     // If one of these tasks panics, the node ends.

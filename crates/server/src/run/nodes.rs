@@ -9,7 +9,7 @@ use crate::host::colocated_nodes::ColocatedNodes;
 
 /// The running nodes of this process. Dropping them stops all of them.
 #[derive(Debug)]
-pub struct RunningNodes {
+pub struct NodeGroup {
     nodes: Vec<RunningNode>,
     colocated_nodes: Option<ColocatedNodes>,
 }
@@ -24,7 +24,7 @@ pub struct NodeStartError {
     pub source: StartError,
 }
 
-impl RunningNodes {
+impl NodeGroup {
     /// Starts all nodes in parallel, because a start mostly waits for the disk. They share the file
     /// descriptors of the process.
     ///
@@ -35,7 +35,7 @@ impl RunningNodes {
     ///
     /// [`NodeStartError`] if this is the case for all nodes, or if a node cannot start for another
     /// reason, for example because its port is in use.
-    pub fn start(mut configs: Vec<NodeConfig>) -> Result<RunningNodes, NodeStartError> {
+    pub fn start(mut configs: Vec<NodeConfig>) -> Result<NodeGroup, NodeStartError> {
         let colocated_nodes = (configs.len() > 1).then(|| ColocatedNodes::new(configs.len()));
         for config in &mut configs {
             config.colocated_nodes = colocated_nodes.clone();
@@ -63,7 +63,7 @@ impl RunningNodes {
             let node = first.name().to_owned();
             return Err(NodeStartError { node, source });
         }
-        Ok(RunningNodes {
+        Ok(NodeGroup {
             nodes,
             colocated_nodes,
         })
@@ -146,7 +146,7 @@ impl RunningNodes {
     }
 }
 
-impl Drop for RunningNodes {
+impl Drop for NodeGroup {
     fn drop(&mut self) {
         // Ask all nodes at once. Otherwise each node would be asked only after the previous one has
         // ended.

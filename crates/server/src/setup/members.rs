@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
-use quorate_protocol::KnownLayouts;
+use quorate_protocol::NodeLayoutStatus;
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
@@ -70,7 +70,7 @@ impl Membership {
     /// # Errors
     ///
     /// If a file cannot be read or written. Each file is replaced atomically.
-    pub fn update(dir: &Path, responses: &[KnownLayouts]) -> Result<Membership, InitError> {
+    pub fn update(dir: &Path, responses: &[NodeLayoutStatus]) -> Result<Membership, InitError> {
         let lock = File::open(dir).map_err(io_error("open", dir))?;
         lock.lock().map_err(io_error("lock", dir))?;
         let before = Membership::read(dir)?;
@@ -124,9 +124,10 @@ impl Membership {
 
     /// Ignores older layouts, and those of removed nodes: after a forced change, the dead nodes may
     /// have chosen layouts of their own.
-    fn merge(&mut self, responses: &[KnownLayouts]) {
-        let age =
-            |known: &KnownLayouts| (known.live.newest().version(), known.live.current.version());
+    fn merge(&mut self, responses: &[NodeLayoutStatus]) {
+        let age = |known: &NodeLayoutStatus| {
+            (known.live.newest().version(), known.live.current.version())
+        };
         let mut responses = Vec::from_iter(responses);
         responses.sort_by_key(|known| age(known));
         for known in responses {
@@ -139,7 +140,7 @@ impl Membership {
         }
     }
 
-    fn adopt(&mut self, known: &KnownLayouts) {
+    fn adopt(&mut self, known: &NodeLayoutStatus) {
         let live = &known.live;
         let in_layouts = live.all().rev().flat_map(Layout::nodes);
         let in_history = known.history.iter().rev().flat_map(|past| &past.nodes);
@@ -285,8 +286,8 @@ mod tests {
         layout.next(nodes.cloned().collect()).unwrap()
     }
 
-    fn response(node: &str, layout: &Layout) -> KnownLayouts {
-        KnownLayouts {
+    fn response(node: &str, layout: &Layout) -> NodeLayoutStatus {
+        NodeLayoutStatus {
             node: node.to_owned(),
             live: LiveLayouts {
                 current: layout.clone(),
@@ -301,7 +302,7 @@ mod tests {
     #[test]
     fn a_removed_node_returns_neither_with_an_older_layout_nor_with_its_own() {
         let (dir, first) = cluster();
-        let members = |responses: &[KnownLayouts]| {
+        let members = |responses: &[NodeLayoutStatus]| {
             Membership::update(dir.path(), responses).unwrap();
             let recorded = Membership::read(dir.path()).unwrap();
             BTreeSet::from_iter(recorded.members.iter().map(|node| node.id.0))

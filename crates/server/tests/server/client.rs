@@ -85,7 +85,7 @@ fn content_type_and_metadata_are_stored() {
 
 #[test]
 #[ignore = "slow"]
-fn one_endpoint_that_answers_is_enough() {
+fn one_endpoint_that_responds_is_enough() {
     let cluster = Cluster::start(3);
     run(async {
         // A silent socket simulates hosts that are down. If the client waited for each of them,

@@ -12,14 +12,14 @@ use quorate_protocol::{
 use quorate_ring::{Keyspace, NodeId, NodeSpec, Partition};
 use quorate_transport::{
     CertificateAuthority, Connection, Credentials, Endpoint, ExpectedPeer, Identity, SendError,
-    Tuning,
+    TransportSettings,
 };
 
 use crate::common::{Cluster, run};
 
 async fn raw(config: &ClientConfig) -> Connection {
     let credentials = config.credentials().unwrap();
-    let endpoint = Endpoint::dialler(&credentials, Tuning::default()).unwrap();
+    let endpoint = Endpoint::dialler(&credentials, TransportSettings::default()).unwrap();
     endpoint
         .dial(config.endpoints[0].parse().unwrap(), ExpectedPeer::Node(1))
         .await
@@ -88,7 +88,7 @@ fn a_violation_of_the_protocol_closes_only_that_connection() {
 }
 
 #[test]
-fn answers_go_only_to_the_connection_that_asked() {
+fn responses_go_only_to_the_connection_that_sent_the_request() {
     let cluster = Cluster::start(3);
     let config = cluster.client_config();
     run(async {
@@ -251,11 +251,11 @@ fn a_client_certificate_without_an_entry_allows_nothing() {
     let (pem, key) = (&issued.certificate_pem, &issued.key_pem);
     let credentials = Credentials::from_pem(authority.certificate_pem(), pem, key).unwrap();
     run(async {
-        let endpoint = Endpoint::dialler(&credentials, Tuning::default()).unwrap();
+        let endpoint = Endpoint::dialler(&credentials, TransportSettings::default()).unwrap();
         let address = config.endpoints[0].parse().unwrap();
         let mut client = endpoint.dial(address, ExpectedPeer::Node(1)).await.unwrap();
         let is_rejected = |response: &Message| match response {
-            Message::Response(_, Response::Rejected(Rejection::NotAllowed(why))) => {
+            Message::Response(_, Response::Rejected(Rejection::PermissionDenied(why))) => {
                 why.contains("'stranger' rejected")
             }
             // The node has just started, and has not read the table yet.
@@ -296,7 +296,7 @@ fn only_members_announce_revocations_and_only_within_known_layouts() {
             let issued = issued.unwrap();
             let (pem, key) = (&issued.certificate_pem, &issued.key_pem);
             let credentials = Credentials::from_pem(authority.certificate_pem(), pem, key).unwrap();
-            let endpoint = Endpoint::dialler(&credentials, Tuning::default()).unwrap();
+            let endpoint = Endpoint::dialler(&credentials, TransportSettings::default()).unwrap();
             let mut peer = endpoint.dial(address, ExpectedPeer::Node(1)).await.unwrap();
             let mut revoked = Revocations::default();
             revoked.revoke_node(NodeId(1), below);

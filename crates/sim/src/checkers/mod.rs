@@ -18,10 +18,10 @@ use self::repairs::RepairChecker;
 use self::responses::ResponseChecker;
 use self::status::StatusChecker;
 use self::storage::StorageChecker;
-use crate::world::actors::Actors;
+use crate::world::actors::ActorRegistry;
 
 /// Adds all checkers to a run. `keys` are the keys of the register workload.
-pub(crate) fn add_checkers(actors: &mut Actors, keys: &[String]) {
+pub(crate) fn add_checkers(actors: &mut ActorRegistry, keys: &[String]) {
     actors.add_checker(KeyspacePurgeChecker::new(keys));
     actors.add_checker(LayoutChecker::default());
     actors.add_checker(MessageChecker);

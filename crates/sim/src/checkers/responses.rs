@@ -14,7 +14,7 @@ use quorate_protocol::{
 use crate::formats::plain;
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
-use crate::world::rpc::{NodeResponse, OpenRequest};
+use crate::world::rpc::{InFlightRequest, NodeResponse};
 
 /// The shortest lifetime of a value, in microseconds. It counts from the time when a node gets the
 /// request, although the write may have to wait for a read in all regions.
@@ -127,7 +127,7 @@ impl Checker for ResponseChecker {
 }
 
 /// Checks that a response is the first one for its request, and matches it.
-fn check_response(world: &mut World, responded: &NodeResponse, request: Option<&OpenRequest>) {
+fn check_response(world: &mut World, responded: &NodeResponse, request: Option<&InFlightRequest>) {
     let (i, caller, response) = (responded.node, responded.caller, &responded.response);
     let Some(asked) = request else {
         world.violations.push(format!(

@@ -1,6 +1,6 @@
 //! Draws from a seed which operations its clients do, and how often.
 
-use quorate_crdt::Grouping;
+use quorate_crdt::KeyGrouping;
 use quorate_protocol::Quorum;
 use quorate_ring::Layout;
 use rand::Rng;
@@ -160,13 +160,13 @@ impl OperationMix {
     /// used, so that the simulator knows the replicas of a key whether or not the bucket has groups
     /// at the moment.
     fn rename_keys(&mut self, layout: &Layout) {
-        let partition = |key: &str, grouping: Grouping| {
+        let partition = |key: &str, grouping: KeyGrouping| {
             let (bucket, key) = grouping.placed_by(BUCKET, key);
             layout.partition_of(bucket, &key)
         };
-        let grouped = |key: &str| partition(key, Grouping::Separator(GROUP_BY.into()));
+        let grouped = |key: &str| partition(key, KeyGrouping::Separator(GROUP_BY.into()));
         let names = (0..).map(|number| format!("key{GROUP_BY}{number:04}"));
-        let mut names = names.filter(|key| partition(key, Grouping::None) == grouped(key));
+        let mut names = names.filter(|key| partition(key, KeyGrouping::None) == grouped(key));
         for key in &mut self.keys {
             *key = names.next().expect("there is no last number");
         }

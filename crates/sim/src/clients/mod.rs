@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::{
-    self as protocol, Action, BucketAction, BucketRequest, FoundValue, Get, Header, KeyContent,
-    KeyResponse, KeyWrite, Lifetime, ListRequest, NewValue, Options, PropertyChanges, Rejection,
+    self as protocol, Action, BucketAction, BucketRequest, ExpirySpec, Get, Header, KeyContent,
+    KeyResponse, KeyWrite, ListRequest, LiveValue, NewValue, Options, PropertyChanges, Rejection,
     Request, Response, Value, Write,
 };
 use rand::Rng;
@@ -52,8 +52,8 @@ struct ReadContext {
 
 impl ReadContext {
     /// The values visible in a response with these siblings.
-    fn of(siblings: &[FoundValue], context: Bytes) -> Self {
-        let number = |s: &FoundValue| std::str::from_utf8(&s.value.data).ok()?.parse().ok();
+    fn of(siblings: &[LiveValue], context: Bytes) -> Self {
+        let number = |s: &LiveValue| std::str::from_utf8(&s.value.data).ok()?.parse().ok();
         ReadContext {
             context,
             values: siblings.iter().filter_map(number).collect(),
@@ -253,11 +253,11 @@ impl Client {
                     extend_only,
                 });
                 let lifetime = if rng.random_bool(0.2) && ttl_ms == YEARS_MS {
-                    Lifetime::Unlimited
+                    ExpirySpec::Unlimited
                 } else if extend_only {
-                    Lifetime::MsAtLeast(ttl_ms)
+                    ExpirySpec::MsAtLeast(ttl_ms)
                 } else {
-                    Lifetime::Ms(ttl_ms)
+                    ExpirySpec::Ms(ttl_ms)
                 };
                 Request::Write(Write {
                     keys: vec![write_key(Action::Expire(lifetime))],
@@ -324,7 +324,7 @@ impl Client {
                     },
                     ..Value::new(id.to_string())
                 },
-                lifetime: ttl_ms.map(Lifetime::Ms),
+                lifetime: ttl_ms.map(ExpirySpec::Ms),
             };
             let restores = mix.restores > 0.0 && rng.random_bool(mix.restores);
             let mut unchanged = None;

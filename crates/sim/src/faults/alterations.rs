@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_ring::{Alteration, Keyspace, Layout, NodeSpec, Partition, Replication};
+use quorate_ring::{Keyspace, Layout, NodeSpec, Partition, Replication, ReplicationChange};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -47,7 +47,7 @@ pub(crate) fn draw_alterations(
     world: &mut World,
     current: &Layout,
     nodes: &[NodeSpec],
-) -> Option<Vec<Alteration>> {
+) -> Option<Vec<ReplicationChange>> {
     if !world.profile.alterations {
         return Some(Vec::new());
     }
@@ -63,7 +63,7 @@ pub(crate) fn draw_alterations(
         let mut alterations = Vec::new();
         if nodes == current.nodes() || world.rng.random_bool(0.7) {
             let (set, to) = (set.clone(), draw_replication(world, nodes));
-            alterations.push(Alteration { keyspace: set, to });
+            alterations.push(ReplicationChange { keyspace: set, to });
         }
         if let Ok(next) = current.next_altered(nodes.to_vec(), &alterations)
             && has_enough_replicas(world, &next, &sets)

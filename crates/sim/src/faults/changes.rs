@@ -14,12 +14,12 @@ use crate::topology::node_spec;
 use crate::world::actors::{ActorRequirement, Fault, Observation, SyncPoint};
 use crate::world::{CONNECTION_CHECK_US, World};
 
-pub(crate) struct LayoutChanges {
+pub(crate) struct LayoutChangeFault {
     /// The mean time between two changes, in microseconds.
     gap_us: u64,
 }
 
-impl Fault for LayoutChanges {
+impl Fault for LayoutChangeFault {
     fn start(&mut self, world: &mut World) {
         if !world.actors.needs(ActorRequirement::TimeToCreate) {
             self.schedule_next(world);
@@ -39,9 +39,9 @@ impl Fault for LayoutChanges {
     }
 }
 
-impl LayoutChanges {
+impl LayoutChangeFault {
     pub(crate) fn new(gap_us: u64) -> Self {
-        LayoutChanges { gap_us }
+        LayoutChangeFault { gap_us }
     }
 
     fn schedule_next(&self, world: &mut World) {

@@ -13,7 +13,7 @@ use crate::losses::DataLossEvent;
 use crate::topology::node_spec;
 use crate::world::World;
 use crate::world::actors::Observation;
-use crate::world::fault_log::Disaster;
+use crate::world::fault_log::MultiNodeLoss;
 
 /// How often an operator tries to force a layout without the lost nodes, in microseconds.
 pub(crate) const FORCE_EVERY_US: u64 = 1_000_000;
@@ -83,7 +83,7 @@ pub(crate) fn destroy_nodes(world: &mut World, gone: BTreeSet<usize>, without_da
         })
     });
     let (at, keys) = (world.now, keys.collect());
-    world.fault_log.disaster = Some(Disaster::new(at, keys));
+    world.fault_log.disaster = Some(MultiNodeLoss::new(at, keys));
     world.fault_log.losses.push(DataLossEvent { at, key: None });
     for node in &gone {
         world.crash(*node, !world.faults.os_durability);

@@ -34,7 +34,7 @@ struct Change {
 
 /// The state of the operator.
 #[derive(Default)]
-pub(crate) struct ReplicaMoves {
+pub(crate) struct ReplicaMoveFault {
     ends_at: Option<u64>,
     /// Whether the clients must begin no requests.
     pauses_clients: bool,
@@ -106,7 +106,7 @@ impl Change {
     }
 }
 
-impl ReplicaMoves {
+impl ReplicaMoveFault {
     /// Takes the next step, and schedules the following one.
     fn step(&mut self, world: &mut World) {
         let is_idle = !world.actors.needs(ActorRequirement::TimeToDrain);
@@ -134,7 +134,7 @@ impl ReplicaMoves {
     }
 }
 
-impl Fault for ReplicaMoves {
+impl Fault for ReplicaMoveFault {
     fn prepare(&mut self, world: &mut World) {
         skew_clocks(world);
     }

@@ -1,6 +1,6 @@
 //! Injects the fault kinds of the fault model at random times, into random nodes.
 
-use quorate_node::{Input, LossCause};
+use quorate_node::{DataLossCause, Input};
 use quorate_ring::{Layout, NodeId};
 use quorate_storage::Family;
 use rand::Rng;
@@ -210,7 +210,7 @@ impl RandomFaults {
             FaultKind::LoseUnsyncedData => {
                 if world.cluster.running_epoch(victim).is_some() && may_lose(world, victim) {
                     world.crash(victim, true);
-                    world.cluster.hosts[victim].loss = Some(LossCause::Unsynced);
+                    world.cluster.hosts[victim].loss = Some(DataLossCause::Unsynced);
                     world.fault_log.record_loss(world.now, victim);
                     world.schedule(while_us, Event::Start(victim));
                 }

@@ -12,9 +12,9 @@ const RESTART_GAP_US_MAX: u64 = 2_000_000;
 /// The longest time from the request to stop until the next start.
 const RESTART_US_MAX: u64 = 1_500_000;
 
-pub(crate) struct RollingRestarts;
+pub(crate) struct RollingRestartFault;
 
-impl Fault for RollingRestarts {
+impl Fault for RollingRestartFault {
     fn start(&mut self, world: &mut World) {
         world.set_timer::<Self>(1_000_000);
     }

@@ -39,9 +39,9 @@ const UPGRADE_US: u64 = 90_000_000;
 /// The bucket that needs the new level.
 const NEW_BUCKET: &str = "sessions";
 
-pub(crate) struct RollingUpgrades;
+pub(crate) struct RollingUpgradeFault;
 
-impl Fault for RollingUpgrades {
+impl Fault for RollingUpgradeFault {
     fn start(&mut self, world: &mut World) {
         schedule_step(world);
     }
@@ -116,7 +116,7 @@ impl Fault for RollingUpgrades {
 
 fn schedule_step(world: &mut World) {
     let gap_us = world.rng.random_range(0..STEP_US * 2);
-    world.set_timer::<RollingUpgrades>(gap_us);
+    world.set_timer::<RollingUpgradeFault>(gap_us);
 }
 
 fn new_version(world: &World) -> FeatureLevels {

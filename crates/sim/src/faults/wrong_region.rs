@@ -10,9 +10,9 @@ use crate::world::actors::Fault;
 const NOTICE_US: u64 = 4_000_000;
 
 /// Runs its whole script in [`Fault::start`], so it must be the last fault of a run.
-pub(crate) struct RegionClockJumps;
+pub(crate) struct RegionClockJumpFault;
 
-impl Fault for RegionClockJumps {
+impl Fault for RegionClockJumpFault {
     fn start(&mut self, world: &mut World) {
         for _ in 0..3 {
             run_wrong_region(world);

@@ -6,17 +6,17 @@ use rand_chacha::ChaCha12Rng;
 use crate::clients::OperationMix;
 use crate::fault_model::FaultKind;
 use crate::faults::bursts::BurstFaults;
-use crate::faults::changes::LayoutChanges;
+use crate::faults::changes::LayoutChangeFault;
 use crate::faults::completion::LayoutCompletion;
 use crate::faults::cuts::MinorityPartitionFault;
 use crate::faults::degraded::DegradedNode;
 use crate::faults::lifecycle::LifecycleOperator;
-use crate::faults::moves::ReplicaMoves;
+use crate::faults::moves::ReplicaMoveFault;
 use crate::faults::random::RandomFaults;
-use crate::faults::restarts::RollingRestarts;
+use crate::faults::restarts::RollingRestartFault;
 use crate::faults::retirements::RegionRejoinFault;
-use crate::faults::updates::RollingUpgrades;
-use crate::faults::wrong_region::RegionClockJumps;
+use crate::faults::updates::RollingUpgradeFault;
+use crate::faults::wrong_region::RegionClockJumpFault;
 use crate::focus::TargetScenario;
 use crate::profile::Profile;
 use crate::random::{SharedRng, stream};
@@ -38,7 +38,7 @@ use crate::workloads::sequences::SequenceWorkload;
 use crate::workloads::transfers::TransferWorkload;
 use crate::workloads::watchers::WatchWorkload;
 use crate::world::World;
-use crate::world::actors::{Actors, Workload};
+use crate::world::actors::{ActorRegistry, Workload};
 
 pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     let (profile, actors) = (&world.profile, &mut world.actors);
@@ -79,13 +79,13 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     add_common_faults(world);
 }
 
-fn add_drawn(actors: &mut Actors, workload: Option<impl Workload + 'static>) {
+fn add_drawn(actors: &mut ActorRegistry, workload: Option<impl Workload + 'static>) {
     if let Some(workload) = workload {
         actors.add_workload(workload);
     }
 }
 
-fn add_linearizable(actors: &mut Actors, seed: u64, profile: &Profile, rng: SharedRng) {
+fn add_linearizable(actors: &mut ActorRegistry, seed: u64, profile: &Profile, rng: SharedRng) {
     let mut clients = LinearizableWorkload::new(rng.clone());
     let has_locks = !profile.moves && !seed.is_multiple_of(2);
     let locks = has_locks.then(|| LockWorkload::beside(seed, &mut clients));
@@ -96,11 +96,11 @@ fn add_linearizable(actors: &mut Actors, seed: u64, profile: &Profile, rng: Shar
         actors.add_fault(MinorityPartitionFault::new(rng));
     }
     if profile.moves {
-        actors.add_fault(ReplicaMoves::default());
+        actors.add_fault(ReplicaMoveFault::default());
     }
 }
 
-fn add_random_workloads(actors: &mut Actors, seed: u64, profile: &Profile, is_calm: bool) {
+fn add_random_workloads(actors: &mut ActorRegistry, seed: u64, profile: &Profile, is_calm: bool) {
     // In `updates`, the kind `redis` stands for what the next level adds.
     let has_redis = !profile.updates || profile.mixed;
     add_drawn(actors, CrdtWorkload::draw(seed));
@@ -127,20 +127,20 @@ fn add_common_faults(world: &mut World) {
         let gap_us = draw_change_gap_us(profile, &mut world.rng);
         let has_own_operator = profile.retirements || profile.lifecycle || profile.moves;
         if !has_own_operator {
-            actors.add_fault(LayoutChanges::new(gap_us));
+            actors.add_fault(LayoutChangeFault::new(gap_us));
         }
         // In `lifecycle`, a node that gains no partition may still need room to recover.
         let has_full_disks = !profile.lifecycle && world.scope.kinds.contains(&FaultKind::FullDisk);
         actors.add_fault(LayoutCompletion::new(has_full_disks));
     }
     if profile.updates {
-        actors.add_fault(RollingUpgrades);
+        actors.add_fault(RollingUpgradeFault);
     }
     if profile.restarts {
-        actors.add_fault(RollingRestarts);
+        actors.add_fault(RollingRestartFault);
     }
     if profile.focus == Some(TargetScenario::WrongRegion) {
-        actors.add_fault(RegionClockJumps);
+        actors.add_fault(RegionClockJumpFault);
     }
 }
 

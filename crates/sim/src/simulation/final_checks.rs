@@ -15,7 +15,7 @@ use crate::checkers::keyspace_purge::check_keyspace_purge;
 use crate::clients::BUCKET;
 use crate::faults::completion::finish_change;
 use crate::requests::reading;
-use crate::world::actors::{ActorRequirement, Actors, Observation};
+use crate::world::actors::{ActorRegistry, ActorRequirement, Observation};
 use crate::world::{HOST_STATS_US, SETTLE_US, World};
 
 /// How long the cluster runs after convergence, to check that the replicas stay equal. Covers two
@@ -25,14 +25,14 @@ const STABLE_US: u64 = 12_000_000;
 /// then take five seconds to give up a session. The checks before have taken 18 s of this time.
 const WATCH_US: u64 = 50_000_000;
 
-pub(crate) struct FinalChecks<'a> {
+pub(crate) struct FinalStateChecker<'a> {
     /// The keys in [`BUCKET`], whose final values the oracle needs.
     keys: &'a [String],
 }
 
-impl<'a> FinalChecks<'a> {
+impl<'a> FinalStateChecker<'a> {
     pub(super) fn new(keys: &'a [String]) -> Self {
-        FinalChecks { keys }
+        FinalStateChecker { keys }
     }
 
     /// Waits until the replicas have converged, compares them, and reads each key from all
@@ -90,7 +90,7 @@ impl<'a> FinalChecks<'a> {
         if world.actors.needs(ActorRequirement::TimeToWatch) {
             world.run_for(WATCH_US);
         }
-        Actors::each_workload(world, |workload, world| workload.check(world));
+        ActorRegistry::each_workload(world, |workload, world| workload.check(world));
         let live = shown.iter().filter(|(_, values)| !values.is_empty());
         let live: Vec<String> = live.map(|(key, _)| key.clone()).collect();
         let again = list_all(world, Quorum::Majority);
@@ -158,7 +158,7 @@ impl<'a> FinalChecks<'a> {
         check_corruption_was_injected(world);
         check_keyspace_purge(world);
         let shown = self.values_at_rest(world);
-        Actors::each_workload(world, |workload, world| workload.check(world));
+        ActorRegistry::each_workload(world, |workload, world| workload.check(world));
         world.publish(Observation::Quiescent);
         shown
     }
@@ -231,7 +231,7 @@ fn check_linearizable_at_rest(world: &mut World) {
     if world.profile.alterations {
         check_keyspace_purge(world);
     }
-    Actors::each_workload(world, |workload, world| workload.check(world));
+    ActorRegistry::each_workload(world, |workload, world| workload.check(world));
     check_all_become_idle(world);
     world.publish(Observation::Quiescent);
 }

@@ -12,7 +12,7 @@ use rand::Rng;
 
 use super::{Simulation, run_faults};
 use crate::checkers::convergence::{all_differences, has_converged};
-use crate::faults::changes::LayoutChanges;
+use crate::faults::changes::LayoutChangeFault;
 use crate::faults::completion::finish_change;
 use crate::faults::set_throttle;
 use crate::requests::write_one;
@@ -90,7 +90,7 @@ fn put_new_key(world: &mut World, delay: u64, node: usize) {
 /// Runs every stage without faults. Returns the stages and all violations.
 pub(crate) fn grow(mut simulation: Simulation) -> (Vec<Stage>, Vec<String>) {
     let world = &mut simulation.world;
-    let changes = TypeId::of::<LayoutChanges>();
+    let changes = TypeId::of::<LayoutChangeFault>();
     world
         .queue
         .cancel(|event| matches!(event, Event::Timer(fault) if *fault == changes));

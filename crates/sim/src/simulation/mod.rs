@@ -14,7 +14,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use self::catalog::add_actors;
-use self::final_checks::FinalChecks;
+use self::final_checks::FinalStateChecker;
 use self::mixed::combinations;
 use self::setup::Setup;
 use crate::checkers::add_checkers;
@@ -26,7 +26,7 @@ use crate::oracle::{check_key, check_listings};
 use crate::profile::Profile;
 use crate::workloads::registers::quorum_replicas;
 use crate::workloads::{flood, retirements};
-use crate::world::actors::{ActorRequirement, Actors, Observation};
+use crate::world::actors::{ActorRegistry, ActorRequirement, Observation};
 use crate::world::{SETTLE_US, STATUS_US, World};
 use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED, Report};
 
@@ -75,7 +75,7 @@ impl Simulation {
             mix,
         } = self;
         run_healing(&mut world);
-        let at_rest = FinalChecks::new(&mix.keys).check_convergence(&mut world);
+        let at_rest = FinalStateChecker::new(&mix.keys).check_convergence(&mut world);
         world.publish(Observation::Finished);
         let history = Vec::from_iter(world.actors.history().cloned());
         let n = quorum_replicas(&world, &mix);
@@ -128,7 +128,7 @@ fn run_healing(world: &mut World) {
     world.run_until(APPLY_US_MAX, APPLY_POLL_US, |world| {
         !world.actors.needs(ActorRequirement::TimeToApply)
     });
-    Actors::each_fault(world, |fault, world| fault.heal(world));
+    ActorRegistry::each_fault(world, |fault, world| fault.heal(world));
     if has_late_merges {
         // The last merges arrive, and garbage collection is slow in these seeds.
         world.run_for(6 * LATE_MERGE_US_MAX);

@@ -6,7 +6,7 @@ use crate::REQUESTS_SUCCEEDED;
 use crate::checkers::add_checkers;
 use crate::fault_model::FaultModel;
 use crate::faults::cuts::MinorityPartitionFault;
-use crate::faults::restarts::RollingRestarts;
+use crate::faults::restarts::RollingRestartFault;
 use crate::history::Operation;
 use crate::profile::Profile;
 use crate::random::{SharedRng, stream};
@@ -77,5 +77,5 @@ fn a_scripted_fault_starts_on_cue() {
 
 #[test]
 fn restarts_compose_with_mixed_workloads() {
-    assert_composes(RollingRestarts, "restart", true);
+    assert_composes(RollingRestartFault, "restart", true);
 }

@@ -6,8 +6,8 @@
 
 use quorate_crdt::{Bound, Operation};
 use quorate_protocol::{
-    Action, BucketKind, Change, Condition, Get, KeyWrite, Lifetime, ListRequest, NewValue, Options,
-    PropertyChanges, Quorum, Request, Value, Write,
+    Action, BucketKind, Change, Condition, ExpirySpec, Get, KeyWrite, ListRequest, NewValue,
+    Options, PropertyChanges, Quorum, Request, Value, Write,
 };
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -57,13 +57,13 @@ fn quorum(rng: &mut ChaCha12Rng) -> Option<Quorum> {
         .then(|| *all.choose(rng).expect("some"))
 }
 
-fn lifetime(rng: &mut ChaCha12Rng) -> Option<Lifetime> {
+fn lifetime(rng: &mut ChaCha12Rng) -> Option<ExpirySpec> {
     let ms = rng.random_range(1_000..5_000);
     let all = [
-        Lifetime::Ms(ms),
-        Lifetime::MsIfNew(ms),
-        Lifetime::MsAtLeast(ms),
-        Lifetime::Unlimited,
+        ExpirySpec::Ms(ms),
+        ExpirySpec::MsIfNew(ms),
+        ExpirySpec::MsAtLeast(ms),
+        ExpirySpec::Unlimited,
     ];
     rng.random_bool(0.4)
         .then(|| *all.choose(rng).expect("some"))
@@ -101,7 +101,7 @@ impl Fuzzer {
             w: quorum(&mut rng),
             max_siblings: [None, Some(2)][rng.random_range(0..2)],
             ttl: lifetime(&mut rng)
-                .filter(|ttl| matches!(ttl, Lifetime::Ms(_) | Lifetime::Unlimited)),
+                .filter(|ttl| matches!(ttl, ExpirySpec::Ms(_) | ExpirySpec::Unlimited)),
             local_conditions: rng.random_bool(0.2).then_some(true),
             group_by: group_by.clone(),
             ..PropertyChanges::default()
@@ -153,7 +153,7 @@ impl Fuzzer {
         let lifetime = lifetime(&mut self.rng);
         match self.rng.random_range(0..10) {
             0 => Action::Delete,
-            1 => Action::Expire(lifetime.unwrap_or(Lifetime::Ms(2_000))),
+            1 => Action::Expire(lifetime.unwrap_or(ExpirySpec::Ms(2_000))),
             _ if kind.is_crdt() => {
                 let many = [1, 1, 2, 3][self.rng.random_range(0..4)];
                 Action::Change(Change {

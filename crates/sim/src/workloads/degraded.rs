@@ -5,7 +5,7 @@
 //! fault, each of these puts must succeed, and its value must not count as expired.
 
 use quorate_protocol::{
-    Action, Condition, Consistency, KeyResponse, KeyWrite, Lifetime, NewValue, Options,
+    Action, Condition, Consistency, ExpirySpec, KeyResponse, KeyWrite, NewValue, Options,
     PropertyChanges, Value,
 };
 use rand::Rng;
@@ -77,7 +77,7 @@ impl RecoveryWorkload {
         let (bucket, key) = (BUCKETS[step % 2], format!("key-{step}"));
         let value = NewValue {
             value: Value::new("v"),
-            lifetime: (step >= RECOVERED).then(|| Lifetime::Until(world.clock_ms(node) + TTL_MS)),
+            lifetime: (step >= RECOVERED).then(|| ExpirySpec::Until(world.clock_ms(node) + TTL_MS)),
         };
         let put = KeyWrite {
             condition: Some(Condition::Absent),

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use quorate_causal::{Dot, Record};
 use quorate_crdt::{Operation, Timestamp, Value, lww};
 use quorate_protocol::{
-    Action, BucketId, BucketKind, Change, KeyContent, KeyResponse, KeyWrite, Lifetime, Message,
+    Action, BucketId, BucketKind, Change, ExpirySpec, KeyContent, KeyResponse, KeyWrite, Message,
     NewValue, Options, Quorum, ReplicaRequest, Request, Response, decode_value,
 };
 use rand::Rng;
@@ -156,7 +156,7 @@ impl ExpiryWorkload {
         let text = format!("v{id}");
         if kind == BucketKind::Counter && !may_last {
             op.adds = Some(text);
-            let action = add(&op, Lifetime::MsIfNew(TTL_MS));
+            let action = add(&op, ExpirySpec::MsIfNew(TTL_MS));
             return write(format!("{LIMITER}{number}"), op, action, options);
         }
         // Most deletes come early, so that much happens to the next value of the key.
@@ -179,17 +179,17 @@ impl ExpiryWorkload {
             (options.r, options.w) = (alone, alone);
             let ms = if op.lasts { YEARS_MS } else { ttl_ms };
             let lifetime = if may_last || rng.random_bool(0.5) {
-                Lifetime::MsAtLeast(ms)
+                ExpirySpec::MsAtLeast(ms)
             } else {
-                Lifetime::Ms(ms)
+                ExpirySpec::Ms(ms)
             };
             return write(key, op, Action::Expire(lifetime), options);
         }
         op.adds = Some(text);
         let lifetime = match (op.lasts, rng.random_bool(0.5)) {
-            (true, _) => Lifetime::Unlimited,
-            (false, true) => Lifetime::MsIfNew(ttl_ms),
-            (false, false) => Lifetime::MsAtLeast(ttl_ms),
+            (true, _) => ExpirySpec::Unlimited,
+            (false, true) => ExpirySpec::MsIfNew(ttl_ms),
+            (false, false) => ExpirySpec::MsAtLeast(ttl_ms),
         };
         let action = add(&op, lifetime);
         write(key, op, action, options)
@@ -290,7 +290,7 @@ impl Op {
 }
 
 /// Adds an element or one to a set or counter, or puts a text.
-fn add(op: &Op, lifetime: Lifetime) -> Action {
+fn add(op: &Op, lifetime: ExpirySpec) -> Action {
     let (text, lifetime) = (op.adds.clone().unwrap_or_default(), Some(lifetime));
     let operation = match op.kind {
         BucketKind::Lww => {

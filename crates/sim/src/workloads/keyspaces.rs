@@ -12,7 +12,7 @@ use quorate_protocol::{
     Action, ApplyLayoutRequest, BucketAction, BucketDescription, BucketEntry, BucketRequest,
     KeyWrite, Options, Principal, PropertyChanges, Quorum, Request, Response, Value,
 };
-use quorate_ring::{Alteration, Replication};
+use quorate_ring::{Replication, ReplicationChange};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha12Rng;
@@ -107,7 +107,7 @@ impl Bucket {
             accept_loss: false,
             override_buckets: false,
             feature_level: None,
-            alterations: vec![Alteration { keyspace: set, to }],
+            alterations: vec![ReplicationChange { keyspace: set, to }],
         })))
     }
 }

@@ -44,7 +44,7 @@ pub(crate) const DURATION_US: u64 = START_US + RACES * STEPS * STEP_US;
 
 /// One race, and its bucket.
 #[derive(Debug, Default)]
-struct Race {
+struct RaceScenario {
     /// The keys whose puts were acknowledged, in this order.
     acknowledged: Vec<String>,
     /// Whether the operator has begun to drop the bucket.
@@ -72,7 +72,7 @@ pub(crate) struct RetirementWorkload {
     steps: u64,
     /// The steps in which the operator and the client begin the current race.
     starts: [u64; 2],
-    races: Vec<Race>,
+    races: Vec<RaceScenario>,
     log: Log<Op>,
 }
 
@@ -204,7 +204,7 @@ impl Workload for RetirementWorkload {
         self.steps += 1;
         self.check_layouts(world);
         if step == 0 {
-            self.races.push(Race::default());
+            self.races.push(RaceScenario::default());
             self.starts = [0, 1].map(|_| self.rng.random_range(0..RACE_STEPS));
         }
         if step == self.starts[0] {

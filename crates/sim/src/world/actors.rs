@@ -13,7 +13,7 @@ use quorate_protocol::{Message, Response};
 
 use super::World;
 use super::events::Event;
-use super::rpc::{CALLER_BITS, NodeResponse, OpenRequest};
+use super::rpc::{CALLER_BITS, InFlightRequest, NodeResponse};
 use crate::history::{Kind, Operation};
 
 /// A group of clients, with its own buckets and checks.
@@ -109,7 +109,7 @@ pub(crate) enum Observation<'a> {
     BeforeDelivery(usize),
     AfterDelivery(usize),
     /// A node has responded to a client. The request is `None` for a duplicate response.
-    Responded(&'a NodeResponse, Option<&'a OpenRequest>),
+    Responded(&'a NodeResponse, Option<&'a InFlightRequest>),
     /// A coordinator reports which values a put has replaced.
     Overwritten(&'a Overwrite),
     /// Published before each connection check, during the whole run.
@@ -176,7 +176,7 @@ pub(crate) const START_US: u64 = 300_000;
 
 /// The actors of a run, in the order in which they are called. A running actor is `None`.
 #[derive(Default)]
-pub(crate) struct Actors {
+pub(crate) struct ActorRegistry {
     workloads: Vec<Option<Box<dyn Workload>>>,
     faults: Vec<Option<Box<dyn Fault>>>,
     checkers: Vec<Option<Box<dyn Checker>>>,
@@ -186,7 +186,7 @@ fn owns_caller(workload: &dyn Workload, caller: u64) -> bool {
     workload.callers() >> CALLER_BITS == caller >> CALLER_BITS
 }
 
-impl Actors {
+impl ActorRegistry {
     pub(crate) fn add_workload(&mut self, workload: impl Workload + 'static) {
         let callers = workload.callers();
         assert_eq!(self.unused_callers(callers), callers, "caller ids overlap");
@@ -279,7 +279,7 @@ impl Actors {
 
     fn each<T: ?Sized>(
         world: &mut World,
-        list: impl Fn(&mut Actors) -> &mut Vec<Option<Box<T>>>,
+        list: impl Fn(&mut ActorRegistry) -> &mut Vec<Option<Box<T>>>,
         mut act: impl FnMut(&mut T, &mut World),
     ) {
         for at in 0..list(&mut world.actors).len() {

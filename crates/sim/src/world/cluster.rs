@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_causal::{ContextKey, DotCache};
-use quorate_crdt::Grouping;
+use quorate_crdt::KeyGrouping;
 use quorate_node::{BucketDefaults, Config, Limits, Node};
 use quorate_protocol::{ApplyLayoutRequest, BucketEntry, Message, Properties, Request};
 use quorate_ring::{Keyspace, Layout, NodeId, NodeSpec, Partition};
@@ -284,7 +284,7 @@ impl Cluster {
         let properties = properties.unwrap_or_default();
         let set = properties.keyspace(self.profile.copies);
         let set = set.expect("nodes have checked it");
-        let grouping = Grouping::new(properties.kind.name(), properties.group_by.as_deref());
+        let grouping = KeyGrouping::new(properties.kind.name(), properties.group_by.as_deref());
         let (bucket, key) = grouping.placed_by(bucket, key);
         let partition = self.settled_layout.partition_of(bucket, &key);
         self.replicas_of_keyspace(partition, &set)

@@ -62,7 +62,7 @@ pub(crate) struct FaultLog {
     /// The node whose disk was replaced last.
     pub(crate) replaced: Option<DiskReplacement>,
     /// The permanent loss of several nodes, if any.
-    pub(crate) disaster: Option<Disaster>,
+    pub(crate) disaster: Option<MultiNodeLoss>,
     /// Nodes that were declared dead, may still run, and do not know it yet.
     pub(crate) unaware_dead: BTreeSet<usize>,
     /// When such a node last heard of it. 0 if none has.
@@ -123,16 +123,16 @@ impl FaultLog {
 
 /// The permanent loss of several nodes, with their data.
 #[derive(Clone, Debug)]
-pub(crate) struct Disaster {
+pub(crate) struct MultiNodeLoss {
     /// The time of the loss.
     at: u64,
     /// The keys that have lost a majority of their replicas according to some layout in use.
     keys: BTreeSet<String>,
 }
 
-impl Disaster {
+impl MultiNodeLoss {
     pub(crate) fn new(at: u64, keys: BTreeSet<String>) -> Self {
-        Disaster { at, keys }
+        MultiNodeLoss { at, keys }
     }
 
     pub(crate) fn is_before(&self, time: u64) -> bool {

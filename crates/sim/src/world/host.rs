@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_node::{FEATURE_LEVELS, FeatureLevels, LossCause, Node};
-use quorate_notify::{BACKLOG_BYTES_DEFAULT, Backlogs};
+use quorate_node::{DataLossCause, FEATURE_LEVELS, FeatureLevels, Node};
+use quorate_notify::{BACKLOG_BYTES_DEFAULT, BacklogTable};
 use quorate_ring::NodeId;
 use quorate_storage::memory::MemoryDisk;
 use rand::{Rng, RngCore};
@@ -18,10 +18,10 @@ pub(crate) const EPOCH_MS: u64 = 1_700_000_000_000;
 const FEW_BYTES: usize = 450;
 
 /// The backlogs for one run of a node. Every third run has small ones.
-pub(crate) fn new_backlogs(node: usize, epoch: u64) -> Backlogs<u64> {
+pub(crate) fn new_backlogs(node: usize, epoch: u64) -> BacklogTable<u64> {
     match (node as u64 + epoch) % 3 {
-        0 => Backlogs::new(epoch, FEW_BYTES),
-        _ => Backlogs::new(epoch, BACKLOG_BYTES_DEFAULT),
+        0 => BacklogTable::new(epoch, FEW_BYTES),
+        _ => BacklogTable::new(epoch, BACKLOG_BYTES_DEFAULT),
     }
 }
 
@@ -30,7 +30,7 @@ pub(crate) struct Host {
     /// The running process, if there is one.
     pub(crate) node: Option<Node>,
     /// The notifications of this process. Responses go to caller ids.
-    pub(super) backlogs: Backlogs<u64>,
+    pub(super) backlogs: BacklogTable<u64>,
     pub(crate) disk: MemoryDisk,
     /// The levels that its version of Quorate knows.
     pub(crate) feature_levels: FeatureLevels,
@@ -59,7 +59,7 @@ pub(crate) struct Host {
     /// The random seed for all starts of this node. Only the mutant `ReuseCounter` uses it.
     pub(super) seed: [u8; 32],
     /// The loss that the next start reports.
-    pub(crate) loss: Option<LossCause>,
+    pub(crate) loss: Option<DataLossCause>,
     /// Whether its disk is no longer the one with which it first started.
     pub(crate) is_replaced: bool,
 }

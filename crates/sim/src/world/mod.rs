@@ -24,7 +24,7 @@ use quorate_protocol::{Message, ReplicaRequest};
 use quorate_storage::Family;
 use rand_chacha::ChaCha12Rng;
 
-use self::actors::{Actors, Fault, Observation};
+use self::actors::{ActorRegistry, Fault, Observation};
 use self::capacity::{EVENT_US, deduct_queue_time};
 use self::cluster::Cluster;
 use self::events::{Event, EventQueue, PendingShutdown};
@@ -70,7 +70,7 @@ pub(crate) struct World {
     pub(crate) fault_log: FaultLog,
     /// Whether the fault phase is over.
     pub(crate) healing: bool,
-    pub(crate) actors: Actors,
+    pub(crate) actors: ActorRegistry,
     mutator: Mutator,
     pub(crate) stats: Stats,
     pub(crate) violations: Vec<String>,
@@ -97,7 +97,7 @@ impl World {
             faults,
             fault_log: FaultLog::new(),
             healing: false,
-            actors: Actors::default(),
+            actors: ActorRegistry::default(),
             mutator: Mutator::default(),
             stats: Stats::default(),
             violations: Vec::new(),
@@ -113,9 +113,9 @@ impl World {
         self.schedule(CONNECTION_CHECK_US, Event::CheckConnections);
         self.schedule(STATUS_US, Event::Poll);
         self.schedule(HOST_STATS_US, Event::HostStats);
-        Actors::each_fault(self, |fault, world| fault.prepare(world));
-        Actors::each_workload(self, |workload, world| workload.start(world));
-        Actors::each_fault(self, |fault, world| fault.start(world));
+        ActorRegistry::each_fault(self, |fault, world| fault.prepare(world));
+        ActorRegistry::each_workload(self, |workload, world| workload.start(world));
+        ActorRegistry::each_fault(self, |fault, world| fault.start(world));
     }
 
     /// Ends the fault phase. Everything works again, but links between regions may stay slow.
@@ -195,9 +195,9 @@ impl World {
 
     /// Notifies all actors, except those that are running.
     pub(crate) fn publish(&mut self, observation: Observation<'_>) {
-        Actors::each_checker(self, |checker, world| checker.observe(world, observation));
-        Actors::each_workload(self, |workload, world| workload.observe(world, observation));
-        Actors::each_fault(self, |fault, world| fault.observe(world, observation));
+        ActorRegistry::each_checker(self, |checker, world| checker.observe(world, observation));
+        ActorRegistry::each_workload(self, |workload, world| workload.observe(world, observation));
+        ActorRegistry::each_fault(self, |fault, world| fault.observe(world, observation));
     }
 
     pub(crate) fn run_for(&mut self, duration: u64) {
@@ -341,12 +341,12 @@ impl World {
             }
             Event::Leave(node, epoch, caller) => self.leave(node, epoch, caller),
             Event::Begin(callers, client) => {
-                Actors::with_workload(self, callers, |workload, world| {
+                ActorRegistry::with_workload(self, callers, |workload, world| {
                     workload.begin(world, client)
                 });
             }
             Event::Return(caller, response) => {
-                Actors::with_workload(self, caller, |of, world| {
+                ActorRegistry::with_workload(self, caller, |of, world| {
                     of.on_return(world, caller, response)
                 });
             }
@@ -371,7 +371,7 @@ impl World {
                 }
             }
             Event::CheckConnections => self.check_connections(),
-            Event::Timer(fault) => Actors::fire_timer(self, fault),
+            Event::Timer(fault) => ActorRegistry::fire_timer(self, fault),
             Event::Start(node) => {
                 if self.cluster.hosts[node].node.is_none() {
                     self.start(node);

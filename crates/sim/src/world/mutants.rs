@@ -436,7 +436,7 @@ fn mutate_creation(world: &World, mutant: Mutant, changes: &mut PropertyChanges)
         && let Some(n) = changes.n
         && let Ok(set) = Keyspace::new(n, changes.regions.clone())
         && world.cluster.layouts()[0]
-            .altered_sets()
+            .altered_keyspaces()
             .contains_key(&set.id())
     {
         (changes.n, changes.regions) = (None, None);

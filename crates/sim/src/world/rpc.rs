@@ -7,7 +7,7 @@ use quorate_node::{AdmissionDecision, Caller, Input, Output, RequestCost, Time};
 use quorate_protocol::{Flow, Get, Header, Quorum, Rejection, Request, Response};
 use rand::Rng;
 
-use super::actors::{Actors, Observation};
+use super::actors::{ActorRegistry, Observation};
 use super::capacity::{ITERATION_US, WORK_US};
 use super::events::Event;
 use super::{CONNECTION_CHECK_US, SETTLE_US, World};
@@ -20,7 +20,7 @@ pub(crate) const CALLER_BITS: u32 = 44;
 pub(crate) const OWN_CALLERS: u64 = 1 << 48;
 
 /// A request that a node has not responded yet.
-pub(crate) struct OpenRequest {
+pub(crate) struct InFlightRequest {
     /// The node's epoch when it got the request.
     pub(crate) epoch: u64,
     pub(crate) at: u64,
@@ -42,7 +42,7 @@ pub(crate) struct NodeResponse {
 #[derive(Default)]
 pub(crate) struct RequestTable {
     /// The requests that nodes have not responded yet, by node and caller.
-    pub(crate) open: BTreeMap<(usize, u64), OpenRequest>,
+    pub(crate) open: BTreeMap<(usize, u64), InFlightRequest>,
     /// The responses to requests that the simulator itself makes.
     pub(crate) own_responses: BTreeMap<u64, Response>,
 }
@@ -158,7 +158,7 @@ impl World {
                 .submit(now, caller.0, notify.action);
             return self.respond_to_notify_requests(i);
         }
-        let asked = OpenRequest {
+        let asked = InFlightRequest {
             epoch: self.cluster.hosts[i].epoch,
             at: self.now,
             request: request.clone(),
@@ -262,7 +262,9 @@ impl World {
                 .own_responses
                 .insert(caller, responded.response);
         } else {
-            Actors::with_workload(self, caller, |of, world| of.on_response(world, responded));
+            ActorRegistry::with_workload(self, caller, |of, world| {
+                of.on_response(world, responded)
+            });
         }
     }
 
@@ -287,7 +289,9 @@ impl World {
                 response,
                 written_at: None,
             };
-            Actors::with_workload(self, caller, |of, world| of.on_response(world, responded));
+            ActorRegistry::with_workload(self, caller, |of, world| {
+                of.on_response(world, responded)
+            });
         }
     }
 }

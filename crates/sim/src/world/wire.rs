@@ -5,7 +5,7 @@ use quorate_protocol::{MaintenanceReply, Message, ReplicaReply, ReplicaRequest};
 use quorate_ring::NodeId;
 use rand::Rng;
 
-use super::actors::{Actors, Observation};
+use super::actors::{ActorRegistry, Observation};
 use super::events::Event;
 use super::{CONNECTION_CHECK_US, World};
 use crate::fault_model::LATE_MERGE_US_MAX;
@@ -180,7 +180,7 @@ impl World {
                 return;
             }
         };
-        Actors::each_workload(self, |workload, world| {
+        ActorRegistry::each_workload(self, |workload, world| {
             workload.on_delivery(world, from, to, &mut message);
         });
         self.publish(Observation::BeforeDelivery(to));

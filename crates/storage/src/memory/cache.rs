@@ -6,7 +6,7 @@ use std::ops::{Bound, ControlFlow};
 
 use super::{Cell, Image, MemoryDisk};
 use crate::prefetch::TicketHandle;
-use crate::{Family, PrefetchShortcut, PrefetchTarget, PrefetchTicket, Row, RowRange};
+use crate::{Family, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Row, RowRange};
 
 /// A scan reads the disk once for this many bytes.
 const BLOCK_BYTES: usize = 4096;
@@ -35,7 +35,7 @@ fn start<'a>(range: &RowRange<'a>) -> &'a [u8] {
     range.to.filter(|_| range.reverse).unwrap_or(range.from)
 }
 
-fn suffices(image: &Image, PrefetchShortcut { row, suffices }: &PrefetchShortcut) -> bool {
+fn suffices(image: &Image, PrefetchSkipRule { row, suffices }: &PrefetchSkipRule) -> bool {
     matches!(image.family(row.0).get(&row.1[..]), Some(Cell::Valid(value)) if suffices(value))
 }
 

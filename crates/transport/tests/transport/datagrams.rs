@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_transport::{DatagramError, Tuning};
+use quorate_transport::{DatagramError, TransportSettings};
 
 use crate::common::{calm, pair, run, within};
 
@@ -77,7 +77,7 @@ fn old_datagrams_make_room_for_new_ones() {
 #[ignore = "asserts latency"]
 fn large_frames_do_not_delay_datagrams() {
     run(async {
-        let mut pair = pair(Tuning {
+        let mut pair = pair(TransportSettings {
             max_unread: 256 << 20,
             ..calm()
         });

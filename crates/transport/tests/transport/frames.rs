@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_transport::{
-    CloseReason, Connection, Endpoint, ExpectedPeer, Identity, Priority, SendError, Tuning, resolve,
+    CloseReason, Connection, Endpoint, ExpectedPeer, Identity, Priority, SendError,
+    TransportSettings, resolve,
 };
 
 use crate::common::{self, EndpointPair, calm, pair, run};
@@ -111,7 +112,7 @@ fn small_frames_do_not_wait_behind_a_large_one() {
 #[test]
 fn background_frames_arrive_and_delay_no_others() {
     run(async {
-        let mut pair = pair(Tuning {
+        let mut pair = pair(TransportSettings {
             max_background: 24 * MIB,
             ..calm()
         });
@@ -149,7 +150,7 @@ fn background_frames_arrive_and_delay_no_others() {
 #[test]
 fn the_backlog_for_a_peer_that_does_not_read_is_bounded() {
     run(async {
-        let tuning = Tuning {
+        let tuning = TransportSettings {
             max_queued: 4 * MIB,
             stream_window: MIB,
             connection_window: 4 * MIB,
@@ -184,7 +185,7 @@ fn the_backlog_for_a_peer_that_does_not_read_is_bounded() {
 #[test]
 fn frames_above_the_peers_limit_are_rejected_locally() {
     run(async {
-        let mut pair = pair(Tuning {
+        let mut pair = pair(TransportSettings {
             max_frame: 100_000,
             ..calm()
         });
@@ -383,7 +384,7 @@ fn both_sides_learn_the_highest_level_that_they_share() {
         let of_nodes = of_nodes.into_iter().map(|levels| levels.map(Some));
         let of_client = [Some(2), None, None];
         for [accepting, dialling, shared] in of_nodes.chain([of_client]) {
-            let knowing = |feature_level| Tuning {
+            let knowing = |feature_level| TransportSettings {
                 feature_level,
                 ..calm()
             };

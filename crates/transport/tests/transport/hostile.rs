@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use quinn::ConnectionError;
 use quorate_transport::{
     CertificateAuthority, CloseReason, DialError, Endpoint, ExpectedPeer, FramingError, Identity,
-    Tuning,
+    TransportSettings,
 };
 
 use crate::common::{
@@ -77,7 +77,7 @@ fn a_bad_length_on_the_shared_stream_closes_that_connection_only() {
 #[test]
 fn a_bad_large_frame_closes_that_connection_only() {
     run(async {
-        let max = Tuning::default().max_client_frame as u32;
+        let max = TransportSettings::default().max_client_frame as u32;
         let mut pair = pair(calm());
         let (mut near, mut far) = pair.connect().await;
         for (bytes, violation) in [
@@ -199,7 +199,7 @@ fn garbage_datagrams_affect_no_connection() {
 #[ignore = "asserts latency"]
 fn a_silent_dialler_is_disconnected_and_delays_no_other() {
     run(async {
-        let tuning = Tuning {
+        let tuning = TransportSettings {
             handshake_timeout: Duration::from_millis(500),
             ..calm()
         };
@@ -247,8 +247,8 @@ async fn stall(raw: &quinn::Endpoint, node: SocketAddr) -> Option<quinn::Connect
 }
 
 /// In these tests, a stalled handshake never reaches its timeout.
-fn without_timeout(max_handshakes: usize) -> Tuning {
-    Tuning {
+fn without_timeout(max_handshakes: usize) -> TransportSettings {
+    TransportSettings {
         max_handshakes,
         handshake_timeout: common::DAY,
         ..calm()
@@ -327,7 +327,8 @@ fn a_silent_peer_is_detected_within_about_a_second() {
             .build()
             .unwrap();
         let held = runtime.block_on(async {
-            let (endpoint, mut acceptor) = Endpoint::bind(any(), &node, Tuning::default()).unwrap();
+            let (endpoint, mut acceptor) =
+                Endpoint::bind(any(), &node, TransportSettings::default()).unwrap();
             address_tx.send(endpoint.local_addr()).unwrap();
             let mut connection = acceptor.accept().await.unwrap();
             let frames = connection.recv().await.unwrap();
@@ -343,7 +344,7 @@ fn a_silent_peer_is_detected_within_about_a_second() {
     let took = run(async {
         let dialler = Endpoint::dialler(
             &common::credentials(&authority, client()),
-            Tuning::default(),
+            TransportSettings::default(),
         )
         .unwrap();
         let mut connection = dialler.dial(address, ExpectedPeer::Node(1)).await.unwrap();
@@ -358,7 +359,7 @@ fn a_silent_peer_is_detected_within_about_a_second() {
     over_tx.send(()).unwrap();
     peer.join().unwrap();
     // The rest is a margin for busy machines.
-    let max_idle = Tuning::default().max_idle;
+    let max_idle = TransportSettings::default().max_idle;
     assert!(max_idle < Duration::from_secs(1));
     assert!(took > max_idle / 2, "noticed after {took:?}: too hasty");
     assert!(took < 5 * max_idle, "noticed after {took:?}");
@@ -367,10 +368,10 @@ fn a_silent_peer_is_detected_within_about_a_second() {
 #[test]
 fn a_quiet_connection_stays_open() {
     run(async {
-        let mut pair = pair(Tuning::default());
+        let mut pair = pair(TransportSettings::default());
         let (mut near, mut far) = pair.connect().await;
         // No frames are sent for twice the idle timeout. Only the pings keep the connection alive.
-        let idle = Tuning::default().max_idle * 2;
+        let idle = TransportSettings::default().max_idle * 2;
         assert!(tokio::time::timeout(idle, near.recv()).await.is_err());
         EndpointPair::works(&mut near, &mut far).await;
     });

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_transport::{
     BindError, CertificateAuthority, Credentials, DialError, Endpoint, ExpectedPeer, Identity,
-    PeerName, PendingKey, Timers, Tuning,
+    PeerName, PendingKey, Timers, TransportSettings,
 };
 use rustls_pki_types::CertificateDer;
 
@@ -332,9 +332,9 @@ fn a_certificate_that_is_not_valid_yet_is_rejected_in_the_handshake() {
 #[test]
 fn a_dial_without_a_response_fails_early() {
     run(async {
-        let pair = pair(Tuning {
+        let pair = pair(TransportSettings {
             handshake_timeout: DAY,
-            ..Tuning::default()
+            ..TransportSettings::default()
         });
         // A socket that is bound and never responds.
         let deaf = std::net::UdpSocket::bind(any()).unwrap();

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{ClusterStatus, KnownLayouts, LayoutChange};
+use quorate_protocol::{ClusterStatus, LayoutChange, NodeLayoutStatus};
 use quorate_report::{Warning, WarningCode};
 use quorate_ring::{Layout, NodeId, Partition};
 
@@ -11,12 +11,12 @@ use quorate_ring::{Layout, NodeId, Partition};
 /// Such a node counts if it joins, or if `next` alters a keyspace. An alteration can give a
 /// partition back to a majority of its replicas at once.
 pub(super) fn unfinished_cleanups(
-    known: &KnownLayouts,
+    known: &NodeLayoutStatus,
     next: &Layout,
     status: &ClusterStatus,
 ) -> Vec<Warning> {
     let (oldest, current) = (&known.live.current, known.live.newest());
-    let alters = current.altered_sets() != next.altered_sets();
+    let alters = current.altered_keyspaces() != next.altered_keyspaces();
     let gaining = gaining_nodes(known, current, next);
     let mut about_to_delete = BTreeSet::new();
     if alters && known.live.change().is_some_and(LayoutChange::is_complete) {
@@ -43,7 +43,7 @@ pub(super) fn unfinished_cleanups(
 }
 
 /// The nodes that hold some vnode in `to`, but not in `from`.
-fn gaining_nodes(known: &KnownLayouts, from: &Layout, to: &Layout) -> BTreeSet<NodeId> {
+fn gaining_nodes(known: &NodeLayoutStatus, from: &Layout, to: &Layout) -> BTreeSet<NodeId> {
     let mut gaining = BTreeSet::new();
     for named in &known.keyspaces {
         for partition in (0..to.partitions()).map(Partition) {
@@ -60,7 +60,7 @@ mod tests {
     use quorate_protocol::{
         BootstrapThrottle, LiveLayouts, NamedKeyspace, NodeStatus, ProposedLayout,
     };
-    use quorate_ring::{Alteration, ClusterId, Keyspace, LayoutSpec};
+    use quorate_ring::{ClusterId, Keyspace, LayoutSpec, ReplicationChange};
 
     use super::*;
     use crate::commands::cluster::keyspace_plan::tests::{nodes, to};
@@ -70,7 +70,8 @@ mod tests {
         let (nodes, set) = (nodes(&["eu", "us"]), Keyspace::new(3, None).unwrap());
         let altered = |layout: &Layout, regions: &[&str]| {
             let (set, to) = (set.clone(), to(3, regions, "eu"));
-            let next = layout.next_altered(nodes.clone(), &[Alteration { keyspace: set, to }]);
+            let next =
+                layout.next_altered(nodes.clone(), &[ReplicationChange { keyspace: set, to }]);
             next.unwrap()
         };
         let first = Layout::first(ClusterId(1), LayoutSpec::new(1, nodes.clone())).unwrap();
@@ -78,7 +79,7 @@ mod tests {
         let back = altered(&in_eu, &["eu", "us"]);
         let in_us = nodes.iter().find(|node| node.region == "us").unwrap();
         let waits = |current: &Layout, changes: Vec<LayoutChange>, pending_cleanup| {
-            let known = KnownLayouts {
+            let known = NodeLayoutStatus {
                 node: in_us.name.clone(),
                 live: LiveLayouts {
                     current: current.clone(),

@@ -1,12 +1,12 @@
 //! Compares the data that a plan copies with the free disk space of the nodes.
 
 use quorate_protocol::ClusterStatus;
-use quorate_report::{PlannedNode, Warning, WarningCode};
+use quorate_report::{NodePlan, Warning, WarningCode};
 
 use crate::output::human_bytes;
 
 /// Warns if the data that a node has to copy does not fit above its disk reserve.
-pub(super) fn insufficient_space(node: &PlannedNode, status: &ClusterStatus) -> Option<Warning> {
+pub(super) fn insufficient_space(node: &NodePlan, status: &ClusterStatus) -> Option<Warning> {
     let reported = status.nodes.iter().find(|one| one.name == node.name)?;
     let reserve = reported.disk_reserve_bytes;
     let room = reported.disk_free_bytes.saturating_sub(reserve);
@@ -35,9 +35,9 @@ mod tests {
     #[test]
     fn a_copy_must_fit_above_the_reserve() {
         let warns = |bytes_gained, disk_free_bytes, disk_reserve_bytes| {
-            let node = PlannedNode {
+            let node = NodePlan {
                 bytes_gained,
-                ..PlannedNode::default()
+                ..NodePlan::default()
             };
             let reported = NodeStatus {
                 disk_free_bytes,

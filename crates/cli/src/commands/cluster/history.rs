@@ -53,7 +53,7 @@ impl HistoryArgs {
                         "nodes": past.nodes,
                         "dead": past.dead,
                         "feature_level": past.feature_level,
-                        "altered_sets": past.altered_sets,
+                        "altered_keyspaces": past.altered_keyspaces,
                         "changes": what,
                     })
                 });
@@ -96,8 +96,8 @@ fn describe_alterations(
     sets: &[NamedKeyspace],
 ) -> Vec<String> {
     let mut words = Vec::new();
-    for (id, replication) in &after.altered_sets {
-        if before.altered_sets.get(id) != Some(replication) {
+    for (id, replication) in &after.altered_keyspaces {
+        if before.altered_keyspaces.get(id) != Some(replication) {
             let named = sets.iter().find(|named| named.keyspace.id() == *id);
             let name = named.map_or_else(|| id.to_string(), |named| named.name.clone());
             let text = replication_text(replication);

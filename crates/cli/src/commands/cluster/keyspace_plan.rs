@@ -1,8 +1,8 @@
 //! The effects of a layout change on keyspaces and their buckets.
 
-use quorate_protocol::{BucketDescription, ClusterStatus, KnownLayouts, NamedKeyspace, Quorum};
+use quorate_protocol::{BucketDescription, ClusterStatus, NamedKeyspace, NodeLayoutStatus, Quorum};
 use quorate_report::{KeyspaceDiff, Warning, WarningCode, group_in_order};
-use quorate_ring::{Alteration, DEFAULT_KEYSPACE_NAME, Keyspace, Layout, Partition};
+use quorate_ring::{DEFAULT_KEYSPACE_NAME, Keyspace, Layout, Partition, ReplicationChange};
 use serde::Serialize;
 
 use crate::commands::keyspace::description::{KeyspaceDescription, RegionReplicaCounts};
@@ -10,9 +10,9 @@ use crate::output::human_bytes;
 
 /// The change from the latest layout to the next one.
 pub(super) struct LayoutTransition<'a> {
-    pub(super) known: &'a KnownLayouts,
+    pub(super) known: &'a NodeLayoutStatus,
     pub(super) next: &'a Layout,
-    pub(super) alterations: &'a [Alteration],
+    pub(super) alterations: &'a [ReplicationChange],
     pub(super) status: &'a ClusterStatus,
 }
 
@@ -402,10 +402,10 @@ pub(super) mod tests {
             }],
             ..NodeStatus::default()
         };
-        let alterations = Vec::from_iter(to.map(|to| Alteration { keyspace: set, to }));
+        let alterations = Vec::from_iter(to.map(|to| ReplicationChange { keyspace: set, to }));
         let next = current.next_altered(nodes(&["eu", "us"]), &alterations);
         let buckets = [bucket("orders", &named, "2")];
-        let known = KnownLayouts {
+        let known = NodeLayoutStatus {
             node: "node-1".to_owned(),
             live: LiveLayouts {
                 current,

@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 
 use quorate_client::Client;
 use quorate_protocol::{
-    ApplyLayoutRequest, ClusterStatus, Coverage, KnownLayouts, LayoutChange, LifecycleState,
-    ProposedLayout, last_region_text,
+    ApplyLayoutRequest, ClusterStatus, KeyspaceCoverage, LayoutChange, LifecycleState,
+    NodeLayoutStatus, ProposedLayout, last_region_text,
 };
 use quorate_report::{MachineMap, Warning, WarningCode};
-use quorate_ring::{Layout, NodeId, PartitionLosses};
+use quorate_ring::{Layout, NodeId, PartitionLossCounts};
 
 use crate::commands::bucket::all_buckets;
 use crate::failure::Failure;
 
 /// The losses caused by all dead nodes, in the worst case over all keyspaces and live layouts.
 /// The two numbers may come from different sets.
-pub(super) fn losses(known: &KnownLayouts, apply: &ApplyLayoutRequest) -> PartitionLosses {
-    let (live, mut most) = (&known.live, PartitionLosses::default());
+pub(super) fn losses(known: &NodeLayoutStatus, apply: &ApplyLayoutRequest) -> PartitionLossCounts {
+    let (live, mut most) = (&known.live, PartitionLossCounts::default());
     if apply.dead.is_empty() {
         return most;
     }
@@ -44,7 +44,7 @@ pub(super) struct DataLossReport {
 
 pub(super) async fn last_regions(
     client: &Client,
-    known: &KnownLayouts,
+    known: &NodeLayoutStatus,
     next: &Layout,
     apply: &ApplyLayoutRequest,
 ) -> Result<DataLossReport, Failure> {
@@ -66,8 +66,8 @@ pub(super) async fn last_regions(
         };
         let name = bucket.name;
         match then.coverage(set) {
-            Coverage::LastRegionRetiring => leaving.push(name),
-            Coverage::NoReplicas if live.coverage(set) != Coverage::NoReplicas => {
+            KeyspaceCoverage::LastRegionRetiring => leaving.push(name),
+            KeyspaceCoverage::NoReplicas if live.coverage(set) != KeyspaceCoverage::NoReplicas => {
                 warnings.push(Warning::new(
                     WarningCode::BucketDataLoss,
                     format!(
@@ -76,7 +76,7 @@ pub(super) async fn last_regions(
                     ),
                 ))
             }
-            Coverage::Covered | Coverage::NoReplicas => {}
+            KeyspaceCoverage::Covered | KeyspaceCoverage::NoReplicas => {}
         }
     }
     if !leaving.is_empty() {
@@ -129,7 +129,7 @@ pub(super) fn unrecovered_voters(
 pub(super) fn describe_losses(
     current: &Layout,
     apply: &ApplyLayoutRequest,
-    losses: PartitionLosses,
+    losses: PartitionLossCounts,
 ) -> Vec<Warning> {
     let dead = apply.dead.iter().filter_map(|id| current.node(*id));
     let dead: Vec<&str> = dead.map(|spec| spec.name.as_str()).collect();

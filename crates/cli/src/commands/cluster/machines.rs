@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use quorate_client::Client;
-use quorate_protocol::{KnownLayouts, LiveLayouts};
+use quorate_protocol::{LiveLayouts, NodeLayoutStatus};
 use quorate_report::{MachineMap, StagedChange, Warning, WarningCode, group_in_order};
 use quorate_ring::NodeSpec;
 
@@ -32,7 +32,7 @@ pub(super) fn named<'a>(nodes: &'a [NodeSpec], name: &str) -> Vec<&'a NodeSpec> 
 /// Like [`named`]. A machine may have the name of its first node. That name does not mean the other
 /// nodes of the machine once this node has left.
 pub(super) fn named_now<'a>(
-    known: &KnownLayouts,
+    known: &NodeLayoutStatus,
     nodes: &'a [NodeSpec],
     name: &str,
 ) -> Vec<&'a NodeSpec> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_protocol::{ApplyLayoutRequest, ClusterStatus, LiveLayouts, NamedKeyspace};
 use quorate_report::{
-    LayoutPlan, MachineMap, PlannedNode, Warning, WarningCode, apply_staged, group_in_order,
+    LayoutPlan, MachineMap, NodePlan, Warning, WarningCode, apply_staged, group_in_order,
 };
 use quorate_ring::{Layout, LayoutError, NodeId, NodeSpec};
 use quorate_server::{host_of, is_loopback};
@@ -292,7 +292,7 @@ pub(super) fn missing_nodes(
 }
 
 /// Warns if one partition is more than a tenth of the data of some node.
-fn too_few_partitions(nodes: &[PlannedNode], partitions: u16) -> Option<Warning> {
+fn too_few_partitions(nodes: &[NodePlan], partitions: u16) -> Option<Warning> {
     let holding = nodes.iter().filter(|node| node.partitions_after > 0);
     let regions: BTreeSet<&String> = holding.map(|node| &node.region).collect();
     let node = nodes
@@ -432,7 +432,7 @@ fn region_warnings(current: &Layout, next: &Layout, sets: &[NamedKeyspace]) -> V
 }
 
 /// The effect on each node, or the sums for each machine.
-fn table(nodes: &[PlannedNode], by_machine: bool) -> String {
+fn table(nodes: &[NodePlan], by_machine: bool) -> String {
     let first = if by_machine { "MACHINE" } else { "NODE" };
     let mut table = output::table(&[
         first,
@@ -445,7 +445,7 @@ fn table(nodes: &[PlannedNode], by_machine: bool) -> String {
         "REMOVED",
         "BYTES",
     ]);
-    let name = |node: &PlannedNode| {
+    let name = |node: &NodePlan| {
         if by_machine {
             node.machine.clone()
         } else {
@@ -453,7 +453,7 @@ fn table(nodes: &[PlannedNode], by_machine: bool) -> String {
         }
     };
     for group in group_in_order(nodes, |node| name(node)) {
-        let sum = |of: fn(&PlannedNode) -> u32| -> u64 {
+        let sum = |of: fn(&NodePlan) -> u32| -> u64 {
             group.iter().map(|node| u64::from(of(node))).sum()
         };
         let bytes: u64 = group.iter().map(|node| node.bytes_gained).sum();

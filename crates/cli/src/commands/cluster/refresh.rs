@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use quorate_client::internal::SingleNode;
+use quorate_client::internal::SingleNodeClient;
 use quorate_client::{Client, ClientConfig, Error};
-use quorate_protocol::KnownLayouts;
+use quorate_protocol::NodeLayoutStatus;
 use quorate_ring::NodeSpec;
 use quorate_server::Membership;
 use serde::Serialize;
@@ -54,8 +54,8 @@ struct Row {
 
 /// A node's response.
 struct Response {
-    node: SingleNode,
-    layouts: Option<KnownLayouts>,
+    node: SingleNodeClient,
+    layouts: Option<NodeLayoutStatus>,
 }
 
 impl RefreshArgs {
@@ -166,7 +166,12 @@ async fn refresh(dir: &Path, config: &ClientConfig) -> Result<(u64, Vec<Row>), F
 
 /// `None` if the node is unreachable.
 async fn query(config: &ClientConfig, address: String) -> Result<Option<Response>, Failure> {
-    let node = match timeout(RESPONSE_TIMEOUT, SingleNode::connect(config, &address)).await {
+    let node = match timeout(
+        RESPONSE_TIMEOUT,
+        SingleNodeClient::connect(config, &address),
+    )
+    .await
+    {
         Ok(Ok(node)) => node,
         Ok(Err(Error::Unreachable { .. })) | Err(_) => return Ok(None),
         Ok(Err(error)) => return Err(Failure::new(error)),
@@ -177,7 +182,7 @@ async fn query(config: &ClientConfig, address: String) -> Result<Option<Response
 }
 
 /// Whether a removed node may still store hints. Those for former members go to other replicas.
-async fn is_draining(node: &SingleNode) -> bool {
+async fn is_draining(node: &SingleNodeClient) -> bool {
     let Ok(Some(hints)) = timeout(RESPONSE_TIMEOUT, node.hints()).await else {
         return true;
     };

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use quorate_client::Client;
-use quorate_protocol::KnownLayouts;
+use quorate_protocol::NodeLayoutStatus;
 use quorate_report::{MachineMap, STAGED_KEYSPACE_PREFIX, StagedChange, Warning};
 use quorate_ring::NodeSpec;
 use serde_json::json;
@@ -297,7 +297,7 @@ async fn check_can_join(client: &Client, nodes: &[NodeSpec]) -> Result<(), Failu
 }
 
 /// Checks that no other node has or had the id of a joining node, and that none has its name.
-pub(super) fn check_is_new(known: &KnownLayouts, node: &NodeSpec) -> Result<(), Failure> {
+pub(super) fn check_is_new(known: &NodeLayoutStatus, node: &NodeSpec) -> Result<(), Failure> {
     let newest = known.live.newest();
     if let Some(other) = newest.node(node.id) {
         return Err(Failure::new(format!(

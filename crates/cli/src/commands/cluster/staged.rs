@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use quorate_client::{Client, Context, Object};
-use quorate_protocol::{CLUSTER_BUCKET as BUCKET, KnownLayouts, NamedKeyspace, Quorum};
+use quorate_protocol::{CLUSTER_BUCKET as BUCKET, NamedKeyspace, NodeLayoutStatus, Quorum};
 use quorate_report::{STAGED_KEYSPACE_PREFIX, STAGED_PREFIX, StagedChange, apply_staged};
 use quorate_ring::{Layout, NodeSpec};
 use quorate_server::check_reachable;
@@ -49,7 +49,10 @@ impl DirectChangeArgs {
     }
 
     /// The changes that were given, if any.
-    pub(super) fn changes(&self, known: &KnownLayouts) -> Result<Option<StagedChanges>, Failure> {
+    pub(super) fn changes(
+        &self,
+        known: &NodeLayoutStatus,
+    ) -> Result<Option<StagedChanges>, Failure> {
         let mut staged = StagedChanges::default();
         let leaving = self.leave.iter().map(|name| (name, false));
         for (name, dead) in leaving.chain(self.dead.iter().map(|name| (name, true))) {
@@ -325,14 +328,14 @@ impl StagedChanges {
 
 #[cfg(test)]
 mod tests {
-    use quorate_report::StagedAlteration;
+    use quorate_report::StagedKeyspaceChange;
 
     use super::*;
     use crate::commands::keyspace::tests::shop;
 
     #[test]
     fn an_alteration_of_a_set_without_buckets_must_be_reverted() {
-        let change = StagedChange::Alter(StagedAlteration {
+        let change = StagedChange::Alter(StagedKeyspaceChange {
             set: shop(3).keyspace,
             n: Some(2),
             regions: None,

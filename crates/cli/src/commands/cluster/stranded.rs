@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ApplyLayoutRequest, KnownLayouts};
+use quorate_protocol::{ApplyLayoutRequest, NodeLayoutStatus};
 use quorate_report::{Warning, WarningCode};
-use quorate_ring::{Alteration, NodeSpec, Replication};
+use quorate_ring::{NodeSpec, Replication, ReplicationChange};
 
 use crate::commands::keyspace::description::regions_text;
 
@@ -14,7 +14,7 @@ use crate::commands::keyspace::description::regions_text;
 /// the latest live replication that has nodes. Returns a warning for each such set. Sets that
 /// `apply` already alters are left as they are.
 pub(super) fn revert_stranded_keyspaces(
-    known: &KnownLayouts,
+    known: &NodeLayoutStatus,
     apply: &mut ApplyLayoutRequest,
 ) -> Vec<Warning> {
     let mut warnings = Vec::new();
@@ -51,7 +51,9 @@ pub(super) fn revert_stranded_keyspaces(
             ),
         ));
         let set = named.keyspace.clone();
-        apply.alterations.push(Alteration { keyspace: set, to });
+        apply
+            .alterations
+            .push(ReplicationChange { keyspace: set, to });
     }
     warnings
 }

@@ -29,7 +29,7 @@ const UNKNOWN_BYTES: usize = 64 << 10;
 const ITEM_OVERHEAD_BYTES_MAX: usize = 256;
 
 /// How to read a type of value.
-struct TypeReader {
+struct RedisTypeReader {
     /// The response of `TYPE`.
     name: &'static str,
     /// The command that returns the number of items, or the bytes of a string.
@@ -40,32 +40,32 @@ struct TypeReader {
     build: fn(Vec<Bytes>) -> Option<RedisValue>,
 }
 
-const TYPES: &[TypeReader] = &[
-    TypeReader {
+const TYPES: &[RedisTypeReader] = &[
+    RedisTypeReader {
         name: "string",
         length: "STRLEN",
         read: ("GET", &[]),
         build: |mut elements| elements.pop().map(RedisValue::String),
     },
-    TypeReader {
+    RedisTypeReader {
         name: "hash",
         length: "HLEN",
         read: ("HGETALL", &[]),
         build: |elements| Some(RedisValue::Hash(pairs(elements).collect())),
     },
-    TypeReader {
+    RedisTypeReader {
         name: "set",
         length: "SCARD",
         read: ("SMEMBERS", &[]),
         build: |elements| Some(RedisValue::Set(elements.into_iter().collect())),
     },
-    TypeReader {
+    RedisTypeReader {
         name: "list",
         length: "LLEN",
         read: ("LRANGE", &["0", "-1"]),
         build: |elements| Some(RedisValue::List(elements.into())),
     },
-    TypeReader {
+    RedisTypeReader {
         name: "zset",
         length: "ZCARD",
         read: ("ZRANGE", &["0", "-1", "WITHSCORES"]),
@@ -80,7 +80,7 @@ const TYPES: &[TypeReader] = &[
 /// A key that fits, as far as is known.
 struct Key {
     name: Vec<u8>,
-    of_type: &'static TypeReader,
+    of_type: &'static RedisTypeReader,
     /// The approximate size of its value.
     bytes: usize,
 }

@@ -4,8 +4,8 @@ pub(crate) mod description;
 
 use clap::{Args, Subcommand};
 use quorate_client::Client;
-use quorate_protocol::{BucketDescription, KnownLayouts, NamedKeyspace};
-use quorate_report::{STAGED_KEYSPACE_PREFIX, StagedAlteration, StagedChange};
+use quorate_protocol::{BucketDescription, NamedKeyspace, NodeLayoutStatus};
+use quorate_report::{STAGED_KEYSPACE_PREFIX, StagedChange, StagedKeyspaceChange};
 use serde_json::json;
 
 use self::description::{KeyspaceDescription, regions_text};
@@ -128,7 +128,7 @@ impl AlterArgs {
         } else {
             &named.name
         };
-        let change = StagedChange::Alter(StagedAlteration {
+        let change = StagedChange::Alter(StagedKeyspaceChange {
             set: named.keyspace.clone(),
             n: self.replication.n,
             regions: self.replication.regions,
@@ -140,7 +140,7 @@ impl AlterArgs {
     }
 }
 
-async fn read(client: &Client) -> Result<(KnownLayouts, Vec<BucketDescription>), Failure> {
+async fn read(client: &Client) -> Result<(NodeLayoutStatus, Vec<BucketDescription>), Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
     Ok((known, all_buckets(client).await?))
 }

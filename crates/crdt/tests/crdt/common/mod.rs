@@ -9,7 +9,7 @@ use quorate_causal::{Actor, Dot, DotCache, DotRange, DotSet, Record};
 use quorate_crdt::datatypes::{self, value_of};
 use quorate_crdt::{
     Action, CausalContext, Change, Kind, Limits, OpId, Operation, OperationBatch, Value, ValueKind,
-    WriteError, WriteInputs,
+    WriteContext, WriteError,
 };
 
 pub const START_MS: u64 = 1_800_000_000_000;
@@ -81,7 +81,7 @@ impl Replica {
             self.dot_cache.insert(b"key", range.dot);
             range
         };
-        let inputs = WriteInputs {
+        let inputs = WriteContext {
             read,
             clock: &self.seen,
             limits: self.limits,
@@ -133,7 +133,7 @@ impl Write {
     pub fn change(
         &self,
         kind: Kind,
-        inputs: WriteInputs<'_>,
+        inputs: WriteContext<'_>,
         mut next_dot: impl FnMut() -> DotRange,
     ) -> Result<Record, WriteError> {
         let change = bucket_of(kind)
@@ -156,9 +156,9 @@ impl Write {
 }
 
 /// The view of a vnode that has only this record.
-pub fn inputs(own: &Record, now_ms: u64) -> WriteInputs<'_> {
+pub fn inputs(own: &Record, now_ms: u64) -> WriteContext<'_> {
     static NOTHING: LazyLock<(Record, DotSet)> = LazyLock::new(Default::default);
-    WriteInputs {
+    WriteContext {
         own,
         read: &NOTHING.0,
         was_read: false,

@@ -14,7 +14,7 @@ use super::decompression::BodyReader;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::shared::limits::Limits;
 use crate::shared::min_rate;
-use crate::shared::shares::ResourcePermit;
+use crate::shared::resource_pool::ResourcePermit;
 
 /// How many bytes of a rejected body are read and discarded before the connection is closed. If the
 /// gateway closed a socket with unread bytes, the connection would be reset. Many clients would
@@ -181,7 +181,7 @@ fn ended_early(read: usize, announced: Option<u64>, why: &str) -> Problem {
 
 fn stalled(received: usize, limits: &Limits) -> Problem {
     Problem::new(
-        ProblemKind::BodyStalled,
+        ProblemKind::BodyTimeout,
         format!(
             "request body timeout: received {received} bytes in {} (minimum {} bytes per \
              second); the write was not applied.",
@@ -266,7 +266,7 @@ mod tests {
         let stalled = stream::pending::<Result<Bytes, std::io::Error>>();
         assert_eq!(
             kind(Body::from_stream(stalled)).await,
-            ProblemKind::BodyStalled
+            ProblemKind::BodyTimeout
         );
     }
 
@@ -276,7 +276,7 @@ mod tests {
         let body = Body::from_stream(most.chain(stream::pending()));
         let share = limits().bodies().share(None);
         let problem = read(body, share).await.unwrap_err();
-        assert_eq!(problem.kind(), ProblemKind::BodyStalled);
+        assert_eq!(problem.kind(), ProblemKind::BodyTimeout);
         // Enough bytes came in the first window to get a second one. Nothing came in that.
         let detail = problem.detail();
         assert!(

@@ -15,7 +15,7 @@ pub(crate) fn charge_body(quotas: &Arc<Quotas>, credential: &Arc<str>, body: Bod
     if !quotas.limits_bytes() {
         return body;
     }
-    Body::new(ChargedBody {
+    Body::new(MeteredBody {
         body,
         quotas: Arc::clone(quotas),
         credential: Arc::clone(credential),
@@ -23,13 +23,13 @@ pub(crate) fn charge_body(quotas: &Arc<Quotas>, credential: &Arc<str>, body: Bod
 }
 
 /// A body whose bytes are charged as they are transferred.
-struct ChargedBody {
+struct MeteredBody {
     body: Body,
     quotas: Arc<Quotas>,
     credential: Arc<str>,
 }
 
-impl HttpBody for ChargedBody {
+impl HttpBody for MeteredBody {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -64,11 +64,11 @@ pub(crate) fn of_context(
             Ok((Some(Condition::Unchanged), Some(context)))
         }
         ([_], Some(_)) => Err(Problem::new(
-            ProblemKind::Impossible,
+            ProblemKind::InvalidArgument,
             "causal context specified twice; send either an explicit context or 'if-match'.",
         )),
         _ => Err(Problem::new(
-            ProblemKind::NotYet,
+            ProblemKind::NotSupported,
             "unsupported 'if-match' for a counter, set or map: expected '*' or a single strong \
              ETag.",
         )),
@@ -82,7 +82,7 @@ fn combine(
     match (matching, none) {
         (None, None) => Ok(None),
         (Some(_), Some(_)) => Err(Problem::new(
-            ProblemKind::Impossible,
+            ProblemKind::InvalidArgument,
             "'if-match' and 'if-none-match' are mutually exclusive on writes.",
         )),
         (Some(EntityTagMatch::Any), None) => Ok(Some(Condition::Present)),
@@ -94,7 +94,7 @@ fn combine(
         }
         (None, Some(EntityTagMatch::Any)) => Ok(Some(Condition::Absent)),
         (None, Some(EntityTagMatch::List(_))) => Err(Problem::new(
-            ProblemKind::NotYet,
+            ProblemKind::NotSupported,
             "'if-none-match' with ETags is supported only for GET and HEAD; for writes, use \
              'if-none-match: *' or 'if-match' with the current ETag.",
         )),
@@ -252,10 +252,10 @@ mod tests {
             (&[("if-match", b"**")], ProblemKind::Malformed),
             (&[("if-match", b"\"\xff\"")], ProblemKind::Malformed),
             (&[("if-none-match", b"nothing")], ProblemKind::Malformed),
-            (&[("if-none-match", b"\"a:1\"")], ProblemKind::NotYet),
+            (&[("if-none-match", b"\"a:1\"")], ProblemKind::NotSupported),
             (
                 &[("if-none-match", b"*"), ("if-match", b"\"a\"")],
-                ProblemKind::Impossible,
+                ProblemKind::InvalidArgument,
             ),
         ] {
             let problem = of(&headers(pairs)).unwrap_err();

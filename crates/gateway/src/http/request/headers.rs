@@ -131,7 +131,7 @@ pub(crate) fn require_json(headers: &HeaderMap) -> Result<(), Problem> {
         return Ok(());
     }
     Err(Problem::new(
-        ProblemKind::WrongMediaType,
+        ProblemKind::UnsupportedMediaType,
         "unsupported content type: expected 'Content-Type: application/json'.",
     ))
 }

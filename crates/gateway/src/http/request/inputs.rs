@@ -74,19 +74,19 @@ impl Header {
 
     /// The problem for a route that does not take it.
     fn rejection(self, name: &HeaderName) -> Problem {
-        use ProblemKind::{Malformed, NotYet};
+        use ProblemKind::{Malformed, NotSupported};
         let (kind, remedy) = match self {
             Header::IfMatch | Header::IfNoneMatch => (
-                NotYet,
+                NotSupported,
                 "only valid for single-key requests; in a batch, use the 'if_match' and \
                  'if_none_match' fields",
             ),
             Header::IfModifiedSince | Header::IfUnmodifiedSince => (
-                NotYet,
+                NotSupported,
                 "modification times are not tracked; use 'if-match' with an ETag",
             ),
             Header::Session => (
-                NotYet,
+                NotSupported,
                 "sessions are not supported for listings, batches, locks or watches",
             ),
             Header::Context => (
@@ -230,7 +230,7 @@ pub(crate) fn check_read_quorums(
 pub(crate) fn check_context(write: &KeyWrite) -> Result<(), Problem> {
     if write.overrides_context() {
         return Err(Problem::new(
-            ProblemKind::Impossible,
+            ProblemKind::InvalidArgument,
             "'if-match: *' cannot be combined with a causal context.",
         ));
     }

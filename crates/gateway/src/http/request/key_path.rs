@@ -95,7 +95,7 @@ fn check_length(what: &str, text: &str, limit: usize) -> Result<(), Problem> {
         format!("{size} bytes long")
     };
     Err(Problem::new(
-        ProblemKind::Impossible,
+        ProblemKind::InvalidArgument,
         format!("{what} is {found}; expected 1 to {limit} bytes of UTF-8 after percent-decoding."),
     ))
 }
@@ -153,10 +153,10 @@ mod tests {
         assert_eq!(target(&long).1.len(), 1024);
         let longer = format!("{long}x");
         let rejected = KeyPath::split(&longer).unwrap().decode().unwrap_err();
-        assert_eq!(rejected.kind(), ProblemKind::Impossible);
+        assert_eq!(rejected.kind(), ProblemKind::InvalidArgument);
         for path in ["/v1/buckets//keys/x", "/v1/buckets/b/keys/"] {
             let rejected = KeyPath::split(path).unwrap().decode().unwrap_err();
-            assert_eq!(rejected.kind(), ProblemKind::Impossible, "{path}");
+            assert_eq!(rejected.kind(), ProblemKind::InvalidArgument, "{path}");
         }
     }
 }

@@ -8,7 +8,7 @@ use axum::response::Response as HttpResponse;
 use bytes::Bytes;
 use quorate_crdt::Value;
 use quorate_crdt::json::Request as Document;
-use quorate_protocol::{Change, Explanation, Lifetime, TypedValue, timestamp_text};
+use quorate_protocol::{Change, ExpirySpec, Explanation, TypedValue, timestamp_text};
 use serde_json::{Value as Json, json};
 
 use super::{explain, render};
@@ -24,7 +24,7 @@ const TAG_BYTES_MAX: usize = 2 * 1024;
 /// Parses the operation in a body. Also returns the context in it.
 pub(crate) fn parse(
     document: &[u8],
-    lifetime: Option<Lifetime>,
+    lifetime: Option<ExpirySpec>,
 ) -> Result<(Change, Option<Bytes>), Problem> {
     let json = json_body::object(document, r#"{"increment": 1}"#)?;
     change(&json, lifetime)
@@ -34,7 +34,7 @@ pub(crate) fn parse(
 /// context that the client sent with it.
 pub(crate) fn change(
     json: &Json,
-    lifetime: Option<Lifetime>,
+    lifetime: Option<ExpirySpec>,
 ) -> Result<(Change, Option<Bytes>), Problem> {
     let asked = Document::from_json(json).map_err(|error| {
         Problem::malformed(format!("invalid operation: {error}.")).with("at", error.at)

@@ -17,7 +17,7 @@ use super::render::empty;
 use super::{degraded, explain};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::shared::connections::{ConnectionStats, OpenConnection};
-use crate::shared::shares::{ClientAddress, ResourcePermit, ResourcePool};
+use crate::shared::resource_pool::{ClientAddress, ResourcePermit, ResourcePool};
 
 /// Responses up to this size are not counted. So errors and health checks reach a client even if
 /// its other responses use its whole share.

@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use quorate_protocol::{
-    Explanation, FoundValue, KeyContent, KeyResponse, Response, Value, timestamp_text,
+    Explanation, KeyContent, KeyResponse, LiveValue, Response, Value, timestamp_text,
 };
 use serde::Serialize;
 
@@ -140,7 +140,7 @@ fn unexpected_response(operation: Operation, response: &Response) -> Problem {
 }
 
 fn absent() -> Problem {
-    Problem::new(ProblemKind::Absent, "key not found.")
+    Problem::new(ProblemKind::KeyNotFound, "key not found.")
 }
 
 /// A response with the status 200.
@@ -163,7 +163,7 @@ pub(crate) fn empty(status: StatusCode) -> HttpResponse {
 }
 
 /// The response for a single value. A get may have selected only a part of it.
-fn one(operation: Operation, parts: &Parts, found: FoundValue) -> Result<HttpResponse, Problem> {
+fn one(operation: Operation, parts: &Parts, found: LiveValue) -> Result<HttpResponse, Problem> {
     let value = &found.value;
     let (tag, size) = (entity_tag(&found.dot), value.data.len());
     let selection = match operation {

@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::stream;
-use quorate_protocol::{Explanation, FoundValue, Value, timestamp_text};
+use quorate_protocol::{Explanation, LiveValue, Value, timestamp_text};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
 use super::render::{describe_value, put_expires};
@@ -87,7 +87,7 @@ impl Document {
     /// Creates the document for the siblings and their context, in the requested format.
     pub(crate) fn new(
         format: Format,
-        siblings: Vec<FoundValue>,
+        siblings: Vec<LiveValue>,
         context: &[u8],
         explanation: Option<&Explanation>,
     ) -> Self {
@@ -132,7 +132,7 @@ impl Document {
 /// member, `explain`.
 pub(crate) fn json(
     opening: &str,
-    siblings: Vec<FoundValue>,
+    siblings: Vec<LiveValue>,
     context: &[u8],
     explanation: Option<&Explanation>,
 ) -> Document {
@@ -142,7 +142,7 @@ pub(crate) fn json(
         encode_context(context)
     );
     for (at, shown) in siblings.into_iter().enumerate() {
-        let FoundValue {
+        let LiveValue {
             dot,
             value,
             expires_ms,
@@ -206,7 +206,7 @@ impl Serialize for Meta<'_> {
 /// The `multipart/mixed` document (RFC 2046). Each part has the sibling's content type, metadata
 /// and dot as headers. The boundary has 128 random bits, which are chosen after the values were
 /// stored. So no stored value contains the boundary.
-fn multipart(siblings: Vec<FoundValue>, boundary: &str) -> Document {
+fn multipart(siblings: Vec<LiveValue>, boundary: &str) -> Document {
     let mut pieces = Vec::with_capacity(siblings.len() * 2 + 1);
     let mut before = format!("--{boundary}\r\n");
     for shown in siblings {
@@ -244,8 +244,8 @@ fn multipart(siblings: Vec<FoundValue>, boundary: &str) -> Document {
 mod tests {
     use super::*;
 
-    fn shown(dot: &str, data: impl Into<Bytes>, content_type: Option<&str>) -> FoundValue {
-        FoundValue {
+    fn shown(dot: &str, data: impl Into<Bytes>, content_type: Option<&str>) -> LiveValue {
+        LiveValue {
             dot: dot.to_owned(),
             value: Value {
                 data: data.into(),
@@ -290,7 +290,7 @@ mod tests {
 
     #[test]
     fn a_sibling_has_its_expiry_time() {
-        let ending = || FoundValue {
+        let ending = || LiveValue {
             expires_ms: Some(1_900_000_000_000),
             ..shown("a:1", "one", None)
         };

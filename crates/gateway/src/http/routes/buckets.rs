@@ -197,7 +197,7 @@ fn document_of(document: &impl Serialize) -> HttpResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_protocol::{Lifetime, Quorum};
+    use quorate_protocol::{ExpirySpec, Quorum};
 
     #[test]
     fn paths() {
@@ -231,9 +231,9 @@ mod tests {
         let named = changes(br#"{"keyspace": "shop"}"#).unwrap();
         assert_eq!(named.keyspace.as_deref(), Some("shop"));
         let ttl = |document: &[u8]| changes(document).unwrap().ttl;
-        assert_eq!(ttl(br#"{"ttl": "1h"}"#), Some(Lifetime::Ms(3_600_000)));
-        assert_eq!(ttl(br#"{"ttl": 60}"#), Some(Lifetime::Ms(60_000)));
-        assert_eq!(ttl(br#"{"ttl": "none"}"#), Some(Lifetime::Unlimited));
+        assert_eq!(ttl(br#"{"ttl": "1h"}"#), Some(ExpirySpec::Ms(3_600_000)));
+        assert_eq!(ttl(br#"{"ttl": 60}"#), Some(ExpirySpec::Ms(60_000)));
+        assert_eq!(ttl(br#"{"ttl": "none"}"#), Some(ExpirySpec::Unlimited));
         assert_eq!(changes(b"").unwrap(), PropertyChanges::default());
         for (bad, kind) in [
             (&b"[]"[..], ProblemKind::BadProperties),

@@ -7,8 +7,8 @@ use axum::http::header::{HeaderValue, VARY};
 use axum::http::request::Parts;
 use axum::response::Response as HttpResponse;
 use quorate_protocol::{
-    CLUSTER_BUCKET, ClusterStatus, Get, Header, KeyContent, KeyResponse, KnownLayouts,
-    LIST_KEYS_MAX, ListRequest, Options, Request, Response,
+    CLUSTER_BUCKET, ClusterStatus, Get, Header, KeyContent, KeyResponse, LIST_KEYS_MAX,
+    ListRequest, NodeLayoutStatus, Options, Request, Response,
 };
 use quorate_report::{
     LayoutPlan, LayoutProgress, Overview, STAGED_PREFIX, StagedChange, Warning, WarningCode,
@@ -65,7 +65,7 @@ pub(crate) async fn overview(
 async fn known_layouts(
     backend: &RestrictedBackend,
     parts: &Parts,
-) -> Result<Box<KnownLayouts>, Problem> {
+) -> Result<Box<NodeLayoutStatus>, Problem> {
     match backend.call(header(parts), Request::Layouts).await {
         Response::Layouts(known) => Ok(known),
         other => Err(unexpected_response(other)),
@@ -109,13 +109,13 @@ pub(crate) async fn plan(
         let computed: Result<LayoutPlan, String> = computed
             .await
             .unwrap_or_else(|error| resume_unwind(error.into_panic()));
-        computed.map_err(|why| Problem::new(ProblemKind::Impossible, why))?
+        computed.map_err(|why| Problem::new(ProblemKind::InvalidArgument, why))?
     };
     Ok(ok_json(&plan))
 }
 
 fn compute_plan(
-    known: &KnownLayouts,
+    known: &NodeLayoutStatus,
     staged: &BTreeMap<String, StagedChange>,
     status: &ClusterStatus,
 ) -> Result<LayoutPlan, String> {
@@ -166,7 +166,7 @@ async fn staged_changes(
             changes.dedup();
             let [Some(change)] = &changes[..] else {
                 return Err(Problem::new(
-                    ProblemKind::Impossible,
+                    ProblemKind::InvalidArgument,
                     format!(
                         "conflicting or unreadable staged changes for {name}; run `quorate \
                          cluster plan`."

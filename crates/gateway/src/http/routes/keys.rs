@@ -148,7 +148,7 @@ fn check_route(path: KeyPath<'_>, crdt: Option<BucketKind>) -> Result<(), Proble
             actual: crdt,
             required: BucketRequirement::Kind(BucketKind::MultiValue),
         })),
-        None => Rejection::Impossible(format!(
+        None => Rejection::InvalidArgument(format!(
             "wrong bucket kind: '{bucket}' has kind multi-value or lww; use \
              /v1/buckets/{bucket}/keys/KEY"
         )),
@@ -181,7 +181,7 @@ impl KeyRequest {
         let may_fail = parts.headers.contains_key(IF_MATCH) || parts.headers.contains_key(RANGE);
         if operation == Operation::Get && params.lifetime.is_some() && may_fail {
             return Err(Problem::new(
-                ProblemKind::NotYet,
+                ProblemKind::NotSupported,
                 "'touch' cannot be combined with 'if-match' or 'range'; send separate requests.",
             ));
         }

@@ -100,7 +100,7 @@ impl ListingRequest {
             None if is_stream => u64::MAX,
             None => u64::from(LIST_KEYS_DEFAULT),
             Some(limit) if !is_stream && limit > u64::from(LIST_KEYS_MAX) => {
-                return Err(ParamError::Impossible {
+                return Err(ParamError::InvalidArgument {
                     name: "limit",
                     value: limit.to_string(),
                     why: format!(

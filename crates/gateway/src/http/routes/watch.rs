@@ -37,7 +37,7 @@ use crate::http::response::memory::ResponseMemory;
 use crate::http::response::render::EVENT_STREAM;
 use crate::shared::connections::WatchGuard;
 use crate::shared::notify::{ReadinessCheck, TOKEN_CHECK_INTERVAL, WatchAccount};
-use crate::shared::shares::ResourcePermit;
+use crate::shared::resource_pool::ResourcePermit;
 
 /// How long the response waits for the first event. A problem within this time gets an HTTP status.
 const FIRST_EVENT_TIME: Duration = Duration::from_secs(2);

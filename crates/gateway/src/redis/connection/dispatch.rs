@@ -30,7 +30,7 @@ use crate::redis::store::caller::Caller;
 use crate::redis::store::watched::Watch;
 use crate::shared::connections::OpenConnection;
 use crate::shared::notify::TOKEN_CHECK_INTERVAL;
-use crate::shared::shares::ClientAddress;
+use crate::shared::resource_pool::ClientAddress;
 
 /// The first words of the lines of an HTTP request.
 const BROWSER: [&[u8]; 2] = [b"post", b"host:"];

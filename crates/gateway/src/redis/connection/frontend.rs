@@ -11,7 +11,7 @@ use crate::redis::pubsub::channels::ChannelRegistry;
 use crate::redis::store::context::StoreContext;
 use crate::shared::backend::Backend;
 use crate::shared::notify::cluster_of;
-use crate::shared::shares::ResourcePool;
+use crate::shared::resource_pool::ResourcePool;
 
 /// State shared by a frontend's connections.
 pub(super) struct Frontend {

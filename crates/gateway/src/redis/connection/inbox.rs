@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::frontend::Frontend;
 use crate::redis::budget::{MemoryBudget, YieldBudget, size_of};
 use crate::shared::min_rate::bytes_in;
-use crate::shared::shares::ClientAddress;
+use crate::shared::resource_pool::ClientAddress;
 
 /// The memory for received bytes that every connection has.
 const OWN_BYTES: usize = 32 << 10;

@@ -17,7 +17,7 @@ use crate::shared::connections::{DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, 
 use crate::shared::limits::Limits;
 use crate::shared::listener::Listener;
 use crate::shared::min_rate::MinRateStream;
-use crate::shared::shares::ClientAddress;
+use crate::shared::resource_pool::ClientAddress;
 use crate::shared::tls::ServerTls;
 
 /// How long a connection may be silent before the system checks whether the client still exists.

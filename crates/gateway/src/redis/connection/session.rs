@@ -12,7 +12,7 @@ use crate::redis::pubsub::subscriber::Subscriber;
 use crate::redis::pubsub::subscriptions::Subscriptions;
 use crate::redis::store::caller::Caller;
 use crate::shared::access::RequestCredential;
-use crate::shared::shares::ClientAddress;
+use crate::shared::resource_pool::ClientAddress;
 
 /// The longest name of a client, and the longest token, in bytes.
 const TEXT_BYTES_MAX: usize = 1 << 10;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_redis::{Budget, Command, Error, ExecutionMode, KeyScope, Reply, WorkingValue};
+use quorate_redis::{Budget, Command, Error, ExecutionMode, KeyScope, Reply, ValueBuffer};
 use tokio::time::Instant;
 
 use super::read_set::{AbortError, CommitOutcome, ReadSet, USE_ONE_HASH_TAG};
@@ -64,7 +64,7 @@ async fn rename(
             source.use_keys(&[&keys[0]]).await?;
             let drafts = [
                 &source.snapshot(&keys[0])?.draft,
-                &WorkingValue::new(None, None, 0),
+                &ValueBuffer::new(None, None, 0),
             ];
             let (reply, writes) = command.run_together(&drafts, keys, &mut Budget::new(0));
             first_error(&[reply])?;

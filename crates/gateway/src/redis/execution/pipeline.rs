@@ -27,7 +27,7 @@ use crate::redis::store::client::{Store, TIMEOUT, random};
 use crate::redis::store::commands::KeyOperation;
 use crate::redis::store::encoding::check_key;
 use crate::redis::store::watched::Watch;
-use crate::shared::shares::ResourcePermit;
+use crate::shared::resource_pool::ResourcePermit;
 
 /// A pipeline takes no further command if it has so many, or if they have so many bytes.
 const COMMANDS_MAX: usize = 1_000;
@@ -50,7 +50,7 @@ pub(crate) struct Pipeline {
     /// Pending commands.
     waiting: Option<PendingTasks>,
     /// The `MULTI` whose commands are being added.
-    multi: Option<OpenMulti>,
+    multi: Option<PendingTransaction>,
     /// The size of the commands, in bytes.
     pub(crate) bytes: usize,
     /// Whether the replies are sent before the next command.
@@ -60,7 +60,7 @@ pub(crate) struct Pipeline {
     yield_budget: YieldBudget,
 }
 
-struct OpenMulti {
+struct PendingTransaction {
     first_slot: usize,
     /// With a watch, nothing runs until the `MULTI` ends.
     watch: Option<Arc<Watch>>,
@@ -204,14 +204,14 @@ impl Pipeline {
             .map(|(command, argv)| bytes_of(command, &argv[1..]));
         self.memory.take(bytes.sum())?;
         let first_slot = self.slots.len();
-        self.multi = Some(OpenMulti { first_slot, watch });
+        self.multi = Some(PendingTransaction { first_slot, watch });
         Ok(())
     }
 
     /// The replies to the commands of the `MULTI` become a list. With a watch, its hash tag is
     /// written now. If that fails, the other hash tags are not written at all.
     pub(crate) async fn end_multi(&mut self, caller: &Arc<Caller>) {
-        let Some(OpenMulti { first_slot, watch }) = self.multi.take() else {
+        let Some(PendingTransaction { first_slot, watch }) = self.multi.take() else {
             return;
         };
         if let Some(watch) = watch

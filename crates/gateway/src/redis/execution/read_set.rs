@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_crdt::redis;
 use quorate_protocol::{Condition, KeyWrite, Rejection, Response, WRITE_KEYS_MAX};
-use quorate_redis::{Budget, Command, Error, KeyCommand, Reply, WorkingValue, hash_tag_of, shown};
+use quorate_redis::{Budget, Command, Error, KeyCommand, Reply, ValueBuffer, hash_tag_of, shown};
 
 use crate::redis::budget::{MemoryBudget, PaddingBudget, YieldBudget};
 use crate::redis::store::caller::Caller;
@@ -320,7 +320,7 @@ impl<'a> ReadSet<'a> {
         keys: &[&Bytes],
     ) -> Result<quorate_redis::Outcome, AbortError> {
         let drafts = keys.iter().map(|key| Ok(&self.snapshot(key)?.draft));
-        let drafts: Vec<&WorkingValue> = drafts.collect::<Result<_, AbortError>>()?;
+        let drafts: Vec<&ValueBuffer> = drafts.collect::<Result<_, AbortError>>()?;
         let mut budget = Budget::for_values(self.caller.bytes_max());
         let outcome = command.run_together(&drafts, arguments, &mut budget);
         self.yield_budget.spend(budget.steps_spent()).await;

@@ -62,7 +62,7 @@ async fn read_vectors(
         // The bucket is created with the first write.
         Response::Rejected(Rejection::NotFound(_)) => Ok(vec![Bytes::new(); keys.len()]),
         // The certificate of this gateway may only read. The contexts protect what it reads.
-        Response::Rejected(Rejection::NotAllowed(_)) => Ok(Vec::new()),
+        Response::Rejected(Rejection::PermissionDenied(_)) => Ok(Vec::new()),
         other => Err(error_of(other, false)),
     }
 }

@@ -28,8 +28,8 @@ use crate::redis::store::client::random;
 use crate::redis::store::databases::bucket_of;
 use crate::redis::store::errors::error_of_rejection;
 use crate::shared::limits::Limits;
-use crate::shared::notify::WatchAccounts;
-use crate::shared::shares::QuotaKey;
+use crate::shared::notify::WatchAccountTable;
+use crate::shared::resource_pool::QuotaKey;
 
 /// The longest name of a channel, in bytes. The channel of the longest key fits.
 const NAME_BYTES_MAX: usize = 2 << 10;
@@ -54,7 +54,7 @@ const TOO_MANY: (Bytes, u32) = (Bytes::new(), u32::MAX);
 pub(crate) struct ChannelRegistry {
     cluster: Arc<ClusterClient>,
     pub(super) watches: Arc<WatchRegistry>,
-    pub(super) accounts: WatchAccounts,
+    pub(super) accounts: WatchAccountTable,
     /// Lock order: this lock comes before that of a subscriber's queue.
     table: Mutex<ChannelTable>,
     askers: Semaphore,
@@ -88,7 +88,7 @@ impl ChannelRegistry {
         ChannelRegistry {
             watches: WatchRegistry::new(Arc::clone(&cluster)),
             cluster,
-            accounts: WatchAccounts::new(limits),
+            accounts: WatchAccountTable::new(limits),
             table: Mutex::new(ChannelTable {
                 tenants: TenantRegistry::new(limits.response_memory_max() / 4),
                 feed: None,
@@ -365,7 +365,11 @@ impl ChannelRegistry {
             let frontends = match self.cluster.call_node(node, question).await {
                 Response::Appended(frontends) => frontends,
                 // The certificate of a gateway may allow only some databases.
-                Response::Rejected(Rejection::NotAllowed(_)) if database != caller.database => 0,
+                Response::Rejected(Rejection::PermissionDenied(_))
+                    if database != caller.database =>
+                {
+                    0
+                }
                 _ => continue,
             };
             let until = Instant::now() + COUNTS_TIME;

@@ -17,7 +17,7 @@ use crate::redis::stats::RedisStats;
 use crate::redis::store::caller::Caller;
 use crate::redis::store::databases::bucket_of;
 use crate::shared::notify::WatchAccount;
-use crate::shared::shares::{ClientAddress, ResourcePermit};
+use crate::shared::resource_pool::{ClientAddress, ResourcePermit};
 
 /// A subscriber is too slow if so many bytes wait behind the ones that are being sent.
 const WAITING_BYTES_MAX: usize = 16 << 20;

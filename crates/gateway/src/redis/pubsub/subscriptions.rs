@@ -24,7 +24,7 @@ use crate::redis::store::databases::bucket_of;
 use crate::redis::store::errors::error_of_rejection;
 use crate::shared::access::RestrictedBackend;
 use crate::shared::notify::ReadinessCheck;
-use crate::shared::shares::{ClientAddress, QuotaKey};
+use crate::shared::resource_pool::{ClientAddress, QuotaKey};
 
 /// The maximum number of subscriptions of a connection.
 const NAMES_MAX: usize = 1 << 16;

@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::keyspace::database_in;
 use super::subscriber::{Paid, Subscriber, Subscription};
-use crate::shared::shares::{QuotaKey, ResourcePermit, ResourcePool};
+use crate::shared::resource_pool::{QuotaKey, ResourcePermit, ResourcePool};
 
 /// The steps for the patterns of one tenant and one message. They take about a millisecond.
 pub(super) const TENANT_STEPS: usize = 1 << 19;

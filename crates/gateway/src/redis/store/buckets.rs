@@ -134,7 +134,7 @@ impl Store {
                 );
                 Error::NoReplicas(why.into())
             }
-            Response::Rejected(Rejection::NotAllowed(why)) => {
+            Response::Rejected(Rejection::PermissionDenied(why)) => {
                 let why = format!(
                     "failed to auto-create bucket '{bucket}': {why}; run `quorate bucket create \
                      {bucket} --kind redis`"

@@ -11,7 +11,7 @@ use super::databases::bucket_of;
 use super::errors::error_of_rejection;
 use super::watched::Watch;
 use crate::shared::access::RestrictedBackend;
-use crate::shared::shares::ClientAddress;
+use crate::shared::resource_pool::ClientAddress;
 
 /// A client of the frontend, with its token and its database.
 #[derive(Clone)]

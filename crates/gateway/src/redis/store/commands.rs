@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::{Get, KeyResponse, Options, Rejection, Request, Response, WRITE_KEYS_MAX};
-use quorate_redis::{Budget, Error, KeyCommand, Reply, WorkingValue};
+use quorate_redis::{Budget, Error, KeyCommand, Reply, ValueBuffer};
 
 use super::client::{Store, now_ms};
 use super::encoding::{EXISTS, RequestSize, decoded, encoded, name_of};
@@ -211,7 +211,7 @@ impl Store {
             Ok(KeyResponse::Replies(replies)) => decoded(&replies)?,
             // The bucket was not created yet.
             Ok(KeyResponse::Absent) => {
-                WorkingValue::new(None, None, now_ms()).run_some(all(), &mut Budget::for_values(0))
+                ValueBuffer::new(None, None, now_ms()).run_some(all(), &mut Budget::for_values(0))
             }
             Ok(_) => return Err(self.kind_mismatch()),
             Err(response) => return Err(error_of(response, false)),
@@ -262,7 +262,7 @@ fn after_failure(
     response: Response,
     has_writes: bool,
 ) -> Result<SendOutcome, Error> {
-    use Rejection::{DiskFull, NotAllowed, NotFound};
+    use Rejection::{DiskFull, NotFound, PermissionDenied};
     let has_units = has_units(parts);
     match response {
         Response::Rejected(why) if is_too_large(&why) => {
@@ -277,7 +277,7 @@ fn after_failure(
         // Any replica can respond to a unit with one key.
         _ if has_units && !has_writes => Ok(SendOutcome::MustSplitReads(|a, b| a.unit == b.unit)),
         // The bucket does not exist yet, or the certificate of this gateway may only read.
-        Response::Rejected(NotFound(_) | NotAllowed(_)) if !has_writes => {
+        Response::Rejected(NotFound(_) | PermissionDenied(_)) if !has_writes => {
             Ok(SendOutcome::MustSplitReads(|a, b| a.key == b.key))
         }
         other => Err(error_of(other, has_writes)),

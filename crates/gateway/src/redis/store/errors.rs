@@ -1,21 +1,25 @@
 //! Maps rejections and missed quorums to Redis error replies.
 
 use quorate_protocol::{
-    MissingResource, QuorumCause, QuorumTimeout, Rejection, Response, with_hint,
+    MissingResource, QuorumFailureCause, QuorumTimeout, Rejection, Response, with_hint,
 };
 use quorate_redis::Error;
 
 /// Whether a write may have been made, and the node that would confirm it was lost.
 pub(super) fn is_lost(response: &Response) -> bool {
-    let is_lost =
-        |missed: &QuorumTimeout| missed.may_have_written && missed.cause() == QuorumCause::NodeLost;
+    let is_lost = |missed: &QuorumTimeout| {
+        missed.may_have_written && missed.cause() == QuorumFailureCause::NodeLost
+    };
     matches!(response, Response::QuorumTimeout(missed) if is_lost(missed))
 }
 
 /// Whether a request with fewer keys or commands may be accepted.
 pub(crate) fn is_too_large(rejection: &Rejection) -> bool {
-    use Rejection::{Conflict, Impossible, TooLarge};
-    matches!(rejection, Impossible(_) | TooLarge { .. } | Conflict(_))
+    use Rejection::{Conflict, InvalidArgument, TooLarge};
+    matches!(
+        rejection,
+        InvalidArgument(_) | TooLarge { .. } | Conflict(_)
+    )
 }
 
 /// The error for a transaction or a script whose request [is too large](is_too_large).
@@ -48,7 +52,7 @@ fn error_of_quorum(missed: &QuorumTimeout, is_write: bool) -> Error {
     let hint = missed.default_hint();
     if !missed.may_have_written || !is_write {
         Error::Loading(with_hint(missed, hint).into())
-    } else if missed.cause() == QuorumCause::BucketDropped {
+    } else if missed.cause() == QuorumFailureCause::BucketDropped {
         Error::Unavailable("database flushed concurrently: the write was discarded".into())
     } else {
         // Redis has no error code for this, so applications match on the documented prefix.
@@ -72,7 +76,7 @@ pub(crate) fn error_of_rejection(rejection: &Rejection, is_write: bool) -> Error
         Rejection::Unavailable { .. } if is_write => Error::NoReplicas,
         Rejection::NoReplicas(_) => Error::NoReplicas,
         Rejection::DiskFull { .. } => Error::OutOfMemory,
-        Rejection::NotAllowed(_) => Error::NoPermission,
+        Rejection::PermissionDenied(_) => Error::NoPermission,
         rejection if is_too_large(rejection) => Error::TooLarge,
         Rejection::Malformed(_) => Error::Invalid,
         // A client may repeat the command. Some do so after this code.

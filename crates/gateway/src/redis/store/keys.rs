@@ -6,7 +6,7 @@ use quorate_protocol::{
     Action, BucketKind, Change, Get, KeyContent, KeyResponse, KeyWrite, Options, Rejection,
     Request, Response, TypedValue, Write,
 };
-use quorate_redis::{Error, KeyCommand, Reply, ValueLimits, WorkingValue};
+use quorate_redis::{Error, KeyCommand, Reply, ValueBuffer, ValueLimits};
 use tokio::time::Instant;
 
 use super::client::{Store, now_ms};
@@ -20,7 +20,7 @@ use crate::shared::access::RestrictedBackend;
 pub(crate) struct Snapshot {
     /// The value, with the limits that the store has for it. Its time of day is that of the clock
     /// which decides whether it has expired.
-    pub(crate) draft: WorkingValue,
+    pub(crate) draft: ValueBuffer,
     /// Empty if the key has no value.
     pub(crate) context: Bytes,
     /// The memory that was taken for it, in bytes.
@@ -31,7 +31,7 @@ impl Snapshot {
     fn of(found: Option<TypedValue>, limits: ValueLimits) -> Result<Snapshot, Error> {
         let Some(crdt) = found else {
             return Ok(Snapshot {
-                draft: WorkingValue::new(None, None, now_ms()).with_limits(limits),
+                draft: ValueBuffer::new(None, None, now_ms()).with_limits(limits),
                 context: Bytes::new(),
                 bytes: 0,
             });
@@ -42,7 +42,7 @@ impl Snapshot {
         let bytes = crdt.value.len() + crdt.context.len() + value.items() * Reply::BYTES;
         let read_ms = crdt.read_ms.unwrap_or_else(now_ms);
         Ok(Snapshot {
-            draft: WorkingValue::new(Some(value), crdt.expires_ms, read_ms).with_limits(limits),
+            draft: ValueBuffer::new(Some(value), crdt.expires_ms, read_ms).with_limits(limits),
             context: crdt.context,
             bytes,
         })

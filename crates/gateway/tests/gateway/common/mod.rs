@@ -15,8 +15,8 @@ use quorate_access::{AccessTable, AuthError, Credential, Grant};
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
 use quorate_protocol::{
     Action, BucketAction, BucketDescription, BucketKind, BucketRequest, Condition, Consistency,
-    DescribeResponse, ExplainResponse, Explanation, FoundValue, Header, KeyContent, KeyResponse,
-    KeyWrite, Listing, LockOutcome, Options, Quorum, QuorumTimeout, Rejection, RepairRequest,
+    DescribeResponse, ExplainResponse, Explanation, Header, KeyContent, KeyResponse, KeyWrite,
+    Listing, LiveValue, LockOutcome, Options, Quorum, QuorumTimeout, Rejection, RepairRequest,
     RepairSummary, ReplicaTrace, Request, Response, TypedValue, Value,
 };
 use serde_json::Value as Json;
@@ -154,7 +154,7 @@ fn show(bucket: &str, key: &str, values: &[(u64, Value)]) -> KeyResponse {
     KeyResponse::Found(KeyContent::Values {
         siblings: values
             .iter()
-            .map(|(dot, value)| FoundValue {
+            .map(|(dot, value)| LiveValue {
                 dot: format!("00000001:{dot}"),
                 value: value.clone(),
                 expires_ms: None,

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::{HeaderValue, Request as HttpRequest};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_protocol::{Action, Lifetime, Options, Quorum, Rejection, Request, Response, Trace};
+use quorate_protocol::{Action, ExpirySpec, Options, Quorum, Rejection, Request, Response, Trace};
 use serde_json::json;
 
 use super::KEY;
@@ -15,9 +15,9 @@ async fn the_ttl_of_a_put_reaches_the_backend() {
     let http = TestGateway::new();
     for (query, lifetime) in [
         ("", None),
-        ("?ttl=1h30m", Some(Lifetime::Ms(5_400_000))),
-        ("?ttl=none", Some(Lifetime::Unlimited)),
-        ("?ttl_if_new=1m", Some(Lifetime::MsIfNew(60_000))),
+        ("?ttl=1h30m", Some(ExpirySpec::Ms(5_400_000))),
+        ("?ttl=none", Some(ExpirySpec::Unlimited)),
+        ("?ttl_if_new=1m", Some(ExpirySpec::MsIfNew(60_000))),
     ] {
         http.put(&format!("{KEY}{query}"), "x").await;
         match http.store.last_write().0.action {

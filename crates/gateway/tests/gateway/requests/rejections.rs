@@ -23,7 +23,7 @@ async fn every_rejection_has_its_status() {
             json!({"size": 9, "limit": 8}),
         ),
         (
-            Rejection::Impossible(why()),
+            Rejection::InvalidArgument(why()),
             422,
             "invalid-argument",
             json!({}),
@@ -44,7 +44,7 @@ async fn every_rejection_has_its_status() {
             json!({"size": 9, "limit": 8}),
         ),
         (
-            Rejection::NotAllowed(why()),
+            Rejection::PermissionDenied(why()),
             403,
             "permission-denied",
             json!({}),
@@ -70,7 +70,7 @@ async fn every_rejection_has_its_status() {
         ),
         (Rejection::DiskFailed(why()), 503, "disk-failed", json!({})),
         (
-            Rejection::WrongLayout { version: 7 },
+            Rejection::LayoutMismatch { version: 7 },
             503,
             "layout-mismatch",
             json!({"layout_version": 7}),
@@ -78,7 +78,7 @@ async fn every_rejection_has_its_status() {
         (Rejection::Corrupt(why()), 503, "corrupt", json!({})),
         (Rejection::Recovering(why()), 503, "recovering", json!({})),
         (Rejection::ReadFailed(why()), 503, "read-failed", json!({})),
-        (Rejection::ClockOff(why()), 503, "clock-skew", json!({})),
+        (Rejection::ClockSkew(why()), 503, "clock-skew", json!({})),
     ] {
         let http = TestGateway::new();
         http.store.script(Response::Rejected(rejection.clone()));
@@ -119,7 +119,7 @@ async fn a_missed_quorum_names_full_disks() {
     let http = TestGateway::new();
     http.store.script(Response::QuorumTimeout(QuorumTimeout {
         timed_out: false,
-        rejected_for: Some(quorate_protocol::QuorumCause::DisksFull),
+        rejected_for: Some(quorate_protocol::QuorumFailureCause::DisksFull),
         ..quorum_timeout(true)
     }));
     let problem = http.put(KEY, "x").await.problem(504, "quorum-timeout");

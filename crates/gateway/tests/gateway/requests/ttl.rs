@@ -1,6 +1,6 @@
 //! Changes of the time to live, without the value.
 
-use quorate_protocol::{Action, KeyWrite, Lifetime, Options, Quorum};
+use quorate_protocol::{Action, ExpirySpec, KeyWrite, Options, Quorum};
 
 use super::KEY;
 use crate::common::{TestGateway, counter, found};
@@ -21,13 +21,13 @@ async fn a_put_without_the_value_changes_when_it_expires() {
         w: Some(Quorum::Count(2)),
         ..Options::default()
     };
-    let right = (expire(Lifetime::MsAtLeast(1_800_000)), options);
+    let right = (expire(ExpirySpec::MsAtLeast(1_800_000)), options);
     assert_eq!(http.store.last_write(), right);
     for (query, lifetime) in [
-        ("ttl=30m", Lifetime::Ms(1_800_000)),
-        ("extend_only=true&ttl=30m", Lifetime::MsAtLeast(1_800_000)),
-        ("ttl=none", Lifetime::Unlimited),
-        ("ttl=none&extend_only=true", Lifetime::Unlimited),
+        ("ttl=30m", ExpirySpec::Ms(1_800_000)),
+        ("extend_only=true&ttl=30m", ExpirySpec::MsAtLeast(1_800_000)),
+        ("ttl=none", ExpirySpec::Unlimited),
+        ("ttl=none&extend_only=true", ExpirySpec::Unlimited),
     ] {
         http.put(&format!("{path}?{query}"), "").await.is(204);
         assert_eq!(http.store.last_write().0, expire(lifetime), "{query}");
@@ -59,7 +59,10 @@ async fn a_touch_returns_the_value() {
     let touched = http.get(&path).await;
     assert_eq!(touched.is(200).body, "x");
     let (asked, options) = http.store.last_write();
-    assert_eq!(asked.action, Action::Expire(Lifetime::MsAtLeast(1_800_000)));
+    assert_eq!(
+        asked.action,
+        Action::Expire(ExpirySpec::MsAtLeast(1_800_000))
+    );
     assert!(options.return_body);
     assert_eq!(options.r, Some(Quorum::Count(1)));
 

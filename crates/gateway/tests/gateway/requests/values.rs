@@ -3,7 +3,7 @@
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use bytes::Bytes;
-use quorate_protocol::{FoundValue, KeyContent, KeyResponse, Value};
+use quorate_protocol::{KeyContent, KeyResponse, LiveValue, Value};
 use serde_json::json;
 
 use super::KEY;
@@ -211,7 +211,7 @@ async fn values_beyond_the_limit() {
 async fn metadata_that_no_header_can_hold_is_left_out() {
     let http = TestGateway::new();
     let content = KeyContent::Values {
-        siblings: vec![FoundValue {
+        siblings: vec![LiveValue {
             dot: "odd dot \"\r\n".to_owned(),
             value: Value {
                 data: Bytes::from_static(b"x"),

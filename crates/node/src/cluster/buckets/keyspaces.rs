@@ -11,7 +11,7 @@ use quorate_protocol::{
     MissingResource, NamedKeyspace, Principal, Properties, PropertyChanges, Quorum,
     RESERVED_PREFIX, Rejection,
 };
-use quorate_ring::{Alteration, Keyspace, Layout, Partition, is_user_keyspace_name};
+use quorate_ring::{Keyspace, Layout, Partition, ReplicationChange, is_user_keyspace_name};
 
 use super::BucketCatalog;
 use crate::cluster::layouts::LayoutView;
@@ -103,7 +103,7 @@ impl BucketCatalog {
         let regions = wanted.regions.get_or_insert(own_region.or(default.regions));
         let new =
             Keyspace::new(n, regions.clone()).and_then(|keyspace| keyspace.named(wanted.name));
-        let mut new = new.map_err(|e| Rejection::Impossible(e.to_string()))?;
+        let mut new = new.map_err(|e| Rejection::InvalidArgument(e.to_string()))?;
         new.is_linearizable = is_linearizable;
         let is_shared = |keyspace: &&Keyspace| {
             keyspace.name == new.name && wanted.is_met_always_by(keyspace, layouts)
@@ -130,7 +130,7 @@ impl BucketCatalog {
         {
             return Ok(());
         }
-        Err(Rejection::Impossible(format!(
+        Err(Rejection::InvalidArgument(format!(
             "cannot create keyspace '{keyspace}': the credential is limited to specific buckets; \
              use an existing keyspace"
         )))
@@ -213,7 +213,7 @@ impl BucketCatalog {
         apply: &ApplyLayoutRequest,
         next: &Layout,
     ) -> Result<(), Rejection> {
-        for Alteration { keyspace, .. } in &apply.alterations {
+        for ReplicationChange { keyspace, .. } in &apply.alterations {
             let (id, name) = (keyspace.id(), self.keyspace_name(keyspace));
             if self.placement(id).is_none() {
                 return Err(Rejection::NotFound(MissingResource::Keyspace(name)));
@@ -252,7 +252,7 @@ fn check_new_name(name: &str) -> Result<(), Rejection> {
     if is_user_keyspace_name(name) {
         return Ok(());
     }
-    Err(Rejection::Impossible(format!(
+    Err(Rejection::InvalidArgument(format!(
         "invalid keyspace name '{name}': the prefixes 'auto-' and '{RESERVED_PREFIX}' are \
          reserved"
     )))

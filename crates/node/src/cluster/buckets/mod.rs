@@ -41,10 +41,10 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_crdt::{Action, Grouping, KindProperties, ValueSemantics};
+use quorate_crdt::{Action, KeyGrouping, KindProperties, ValueSemantics};
 use quorate_protocol::{
     BucketDescription, BucketEntry, BucketId, BucketKind, BucketMismatch, BucketRequirement,
-    CLUSTER_BUCKET, Coverage, MissingBucketCause, MissingResource, Properties, Quorum,
+    CLUSTER_BUCKET, KeyspaceCoverage, MissingBucketCause, MissingResource, Properties, Quorum,
     RESERVED_PREFIX, Rejection, SupersededGenerations,
 };
 use quorate_ring::{DEFAULT_KEYSPACE_NAME, KeyspaceId, NodeId};
@@ -78,7 +78,7 @@ pub(crate) struct BucketPolicy {
     /// Whether it was created explicitly, or may be created automatically.
     pub(crate) accepts_writes: bool,
     /// Which of its keys are stored together.
-    pub(crate) grouping: Grouping,
+    pub(crate) grouping: KeyGrouping,
     /// Whether conditions hold within a region, and not in the whole cluster.
     pub(crate) local_conditions: bool,
 }
@@ -101,7 +101,9 @@ impl BucketPolicy {
         let mut kinds = BucketKind::ALL.into_iter();
         Err(match kinds.find(|kind| rules_of(*kind).supports(action)) {
             Some(kind) => self.mismatch(bucket, BucketRequirement::Kind(kind)),
-            None => Rejection::Impossible("no bucket kind supports these operations".to_owned()),
+            None => {
+                Rejection::InvalidArgument("no bucket kind supports these operations".to_owned())
+            }
         })
     }
 
@@ -212,7 +214,7 @@ impl BucketCatalog {
                 ttl_ms: None,
                 is_in_use: false,
                 accepts_writes: accepts_writes(&entry, &config.defaults),
-                grouping: Grouping::None,
+                grouping: KeyGrouping::None,
                 local_conditions: false,
             }))
         };
@@ -375,7 +377,7 @@ impl BucketCatalog {
     }
 
     /// The names of the first few buckets with this coverage.
-    pub(crate) fn names_with(&self, coverage: Coverage) -> Vec<String> {
+    pub(crate) fn names_with(&self, coverage: KeyspaceCoverage) -> Vec<String> {
         self.names_where(|placement| placement.coverage() == coverage)
     }
 
@@ -430,9 +432,9 @@ impl BucketCatalog {
     }
 
     /// The grouping of a bucket. `None` if it has no groups, or if this generation is over.
-    pub(crate) fn grouping(&self, id: BucketId) -> Option<&Grouping> {
+    pub(crate) fn grouping(&self, id: BucketId) -> Option<&KeyGrouping> {
         let known = self.by_id(id)?;
-        Some(&known.policy.grouping).filter(|grouping| **grouping != Grouping::None)
+        Some(&known.policy.grouping).filter(|grouping| **grouping != KeyGrouping::None)
     }
 
     /// The name of a bucket in the table. `None` unless this is its latest generation.
@@ -567,7 +569,7 @@ impl BucketCatalog {
             ttl_ms: given.ttl_ms,
             is_in_use: entry.is_in_use(),
             accepts_writes: accepts_writes(&entry, &self.defaults),
-            grouping: Grouping::new(given.kind.name(), given.group_by.as_deref()),
+            grouping: KeyGrouping::new(given.kind.name(), given.group_by.as_deref()),
             local_conditions: has_local_conditions(&given),
         };
         Ok(CatalogEntry {

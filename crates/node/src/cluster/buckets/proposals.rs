@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use quorate_crdt::Grouping;
+use quorate_crdt::KeyGrouping;
 use quorate_protocol::{
-    BucketAction, BucketEntry, GROUP_BY_BYTES_MAX, Lifetime, MissingBucketCause, MissingResource,
+    BucketAction, BucketEntry, ExpirySpec, GROUP_BY_BYTES_MAX, MissingBucketCause, MissingResource,
     Properties, PropertyChanges, Quorum, REGIONS_MAX, Rejection, SIBLINGS_SETTING_MAX,
 };
 use quorate_ring::{Keyspace, NodeId};
@@ -68,7 +68,7 @@ impl BucketCatalog {
                 return Err(Rejection::NotFound(bucket));
             }
             BucketAction::Clear if !accepts_writes(&now, &self.defaults) => {
-                return Err(Rejection::Impossible(format!(
+                return Err(Rejection::InvalidArgument(format!(
                     "auto-created bucket '{name}' is read-only: auto_create_buckets is false; \
                      create the bucket explicitly"
                 )));
@@ -78,7 +78,7 @@ impl BucketCatalog {
                 let is_database = now.properties.as_ref().map(|p| p.kind) == Some(DATABASE_KIND);
                 let step = 1 + u32::from(is_database && *action == BucketAction::Drop);
                 let Some(generation) = now.generation.checked_add(step) else {
-                    return Err(Rejection::Impossible(format!(
+                    return Err(Rejection::InvalidArgument(format!(
                         "generation limit reached: bucket '{name}' cannot be dropped again; use \
                          another name"
                     )));
@@ -97,7 +97,7 @@ impl BucketCatalog {
                 });
             }
             BucketAction::AutoCreateDatabase if !is_database_name(name) => {
-                return Err(Rejection::Impossible(format!(
+                return Err(Rejection::InvalidArgument(format!(
                     "invalid Redis database name '{name}'; create the bucket explicitly"
                 )));
             }
@@ -148,10 +148,10 @@ impl BucketCatalog {
         next.max_siblings = changes.max_siblings.or(next.max_siblings);
         match changes.ttl {
             None => {}
-            Some(Lifetime::Unlimited) => next.ttl_ms = None,
-            Some(Lifetime::Ms(ms)) => next.ttl_ms = Some(ms),
-            Some(Lifetime::MsIfNew(_) | Lifetime::MsAtLeast(_) | Lifetime::Until(_)) => {
-                return Err(Rejection::Impossible(
+            Some(ExpirySpec::Unlimited) => next.ttl_ms = None,
+            Some(ExpirySpec::Ms(ms)) => next.ttl_ms = Some(ms),
+            Some(ExpirySpec::MsIfNew(_) | ExpirySpec::MsAtLeast(_) | ExpirySpec::Until(_)) => {
+                return Err(Rejection::InvalidArgument(
                     "invalid bucket ttl: expected a duration, got a timestamp".to_owned(),
                 ));
             }
@@ -206,11 +206,11 @@ impl BucketCatalog {
         given: &Properties,
         layouts: &LayoutView,
     ) -> Result<Placement, Rejection> {
-        let impossible = |why: String| Err(Rejection::Impossible(why));
+        let impossible = |why: String| Err(Rejection::InvalidArgument(why));
         let keyspace = given.keyspace(self.defaults.n);
-        let keyspace = keyspace.map_err(|e| Rejection::Impossible(e.to_string()))?;
+        let keyspace = keyspace.map_err(|e| Rejection::InvalidArgument(e.to_string()))?;
         if given.consistency.is_linearizable() {
-            check_linearizable(given).map_err(Rejection::Impossible)?;
+            check_linearizable(given).map_err(Rejection::InvalidArgument)?;
         }
         let (kind, properties) = (given.kind, rules_of(given.kind).properties());
         if !properties.has_siblings && given.max_siblings.is_some() {
@@ -221,7 +221,8 @@ impl BucketCatalog {
         if let Some(ms) = given.ttl_ms {
             ttl::ttl(ms)?;
         }
-        if given.group_by.is_some() && Grouping::new(kind.name(), None) == Grouping::HashTags {
+        if given.group_by.is_some() && KeyGrouping::new(kind.name(), None) == KeyGrouping::HashTags
+        {
             return impossible(format!(
                 "group_by is not supported for bucket kind {kind}; group keys with a hash tag"
             ));
@@ -379,7 +380,7 @@ fn check_machines(
             .n
             .filter(|n| *n == present.n && usize::from(*n) > count)
         {
-            return Err(Rejection::Impossible(format!(
+            return Err(Rejection::InvalidArgument(format!(
                 "replication factor too high: n={n} exceeds the number of machines in region \
                  '{region}' ({count})"
             )));
@@ -401,7 +402,7 @@ fn check_regions(
     };
     if regions.len() > REGIONS_MAX {
         let why = format!("too many regions for one bucket (limit {REGIONS_MAX})");
-        return Err(Rejection::Impossible(why));
+        return Err(Rejection::InvalidArgument(why));
     }
     let have: Vec<&str> = layouts.newest().regions().collect();
     let exists = |region: &String| have.contains(&region.as_str());
@@ -411,7 +412,7 @@ fn check_regions(
     let present = have.join(", ");
     if !matches!(action, BucketAction::Restore(_)) {
         let why = format!("unknown region '{missing}' (available: {present})");
-        return Err(Rejection::Impossible(why));
+        return Err(Rejection::InvalidArgument(why));
     }
     if !regions.iter().any(exists) {
         return Err(Rejection::NoReplicas(format!(

@@ -44,7 +44,7 @@ pub(super) fn create(
         AUTOMATIC_STEP
     };
     let Some(generation) = now.generation.checked_add(step) else {
-        return Err(Rejection::Impossible(format!(
+        return Err(Rejection::InvalidArgument(format!(
             "generation limit reached: bucket '{}' cannot be created again; use another name",
             now.name
         )));

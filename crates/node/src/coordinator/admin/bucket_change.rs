@@ -12,9 +12,9 @@
 use std::sync::Arc;
 
 use quorate_protocol::{
-    BucketAction, BucketEntry, BucketKind, BucketRequest, ChangeBlocker, Coverage, ListRequest,
-    Listing, Message, Options, PropertyChanges, Quorum, Rejection, ReplicaReply, ReplicaRequest,
-    RequestId, Response, SupersededGenerations,
+    BucketAction, BucketEntry, BucketKind, BucketRequest, ChangeBlocker, KeyspaceCoverage,
+    ListRequest, Listing, Message, Options, PropertyChanges, Quorum, Rejection, ReplicaReply,
+    ReplicaRequest, RequestId, Response, SupersededGenerations,
 };
 use quorate_ring::NodeId;
 
@@ -218,7 +218,7 @@ impl Coordinator {
             return;
         };
         let placement = cx.buckets.resolve(&change.bucket).1.placement.clone();
-        if change.proposed.version == 0 && placement.coverage() != Coverage::Covered {
+        if change.proposed.version == 0 && placement.coverage() != KeyspaceCoverage::Covered {
             let response = change.quorum_failure(QuorumFailure::Unreachable);
             return self.finish(cx, id, response);
         }
@@ -254,7 +254,7 @@ impl Coordinator {
         };
         match reply {
             ReplicaReply::Merged { synced: true } => change.mark_stored(from),
-            ReplicaReply::Rejected(Rejection::WrongLayout { .. }) => {
+            ReplicaReply::Rejected(Rejection::LayoutMismatch { .. }) => {
                 change.on_wrong_layout(from, ATTEMPTS_MAX);
                 cx.on_wrong_layout(from);
             }

@@ -24,13 +24,13 @@ impl Coordinator {
         repair: RepairRequest,
     ) -> Result<(), Rejection> {
         if !cx.config.maintenance {
-            return Err(Rejection::Impossible(
+            return Err(Rejection::InvalidArgument(
                 "anti-entropy is disabled on this node".to_owned(),
             ));
         }
         let partitions = cx.layouts.partitions();
         if repair.partition >= partitions {
-            return Err(Rejection::Impossible(format!(
+            return Err(Rejection::InvalidArgument(format!(
                 "invalid partition {}: must be from 0 to {}",
                 repair.partition,
                 partitions - 1

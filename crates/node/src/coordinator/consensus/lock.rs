@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_causal::Record;
 use quorate_crdt::VisibleValue;
 use quorate_protocol::{
-    Action, LOCK_WAITERS_MAX, Lifetime, LockClient, LockContention, LockOperation, LockOutcome,
+    Action, ExpirySpec, LOCK_WAITERS_MAX, LockClient, LockContention, LockOperation, LockOutcome,
     LockRecord, NewValue, Rejection, Value, decode_value,
 };
 
@@ -185,7 +185,7 @@ impl Lock<'_> {
             content_type: Some("application/json".to_owned()),
             ..Value::new(json)
         };
-        let lifetime = Some(Lifetime::Unlimited);
+        let lifetime = Some(ExpirySpec::Unlimited);
         Action::Put(vec![NewValue { value, lifetime }])
     }
 }

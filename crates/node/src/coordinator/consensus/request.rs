@@ -3,7 +3,7 @@
 
 use quorate_causal::Record;
 use quorate_protocol::{
-    Ballot, MergeRequest, Phase, QuorumCause, QuorumTimeout, Rejection, Request, RequestId,
+    Ballot, MergeRequest, Phase, QuorumFailureCause, QuorumTimeout, Rejection, Request, RequestId,
     Response, VnodeId,
 };
 
@@ -36,7 +36,7 @@ pub(crate) struct ConsensusState {
     /// The index of the next key to read.
     next_read: usize,
     /// The acceptor rejection that denied a round its majority while the request waited.
-    pub(super) rejected_for: Option<QuorumCause>,
+    pub(super) rejected_for: Option<QuorumFailureCause>,
     /// `None` until the request is executed.
     pub(super) outcome: Option<ExecutionResult>,
 }
@@ -72,7 +72,7 @@ impl ConsensusState {
         Response::QuorumTimeout(QuorumTimeout {
             needed: replicas.len() as u32 / 2 + 1,
             rejected_for: self.rejected_for,
-            ..QuorumTimeout::unanswered(failure == QuorumFailure::TimedOut, self.is_logged())
+            ..QuorumTimeout::no_response(failure == QuorumFailure::TimedOut, self.is_logged())
         })
     }
 
@@ -209,7 +209,7 @@ impl Coordinator {
         if let Some(state) = self.consensus_state_mut(id)
             && let Some(rejection) = state.targets.iter().find_map(stale)
         {
-            state.rejected_for = Some(QuorumCause::BucketDropped);
+            state.rejected_for = Some(QuorumFailureCause::BucketDropped);
             if self.restart(cx, id) {
                 self.finish(cx, id, Response::Rejected(rejection));
             }

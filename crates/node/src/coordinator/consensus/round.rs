@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_protocol::{
-    Backoff, Ballot, ConsensusRequest, Header, Message, Phase, Proposal, QuorumCause, Rejection,
-    ReplicaReply, ReplicaRequest, RequestId, VnodeId, Vote,
+    Backoff, Ballot, ConsensusRequest, Header, Message, Phase, Proposal, QuorumFailureCause,
+    Rejection, ReplicaReply, ReplicaRequest, RequestId, VnodeId, Vote,
 };
 use quorate_ring::NodeId;
 
@@ -65,7 +65,7 @@ pub(super) struct Round {
     silent_at: Time,
     silences: u32,
     /// Why acceptors have rejected, if any has.
-    rejected_for: Option<QuorumCause>,
+    rejected_for: Option<QuorumFailureCause>,
     /// Whether an acceptor has reported that a bucket of the round was dropped or flushed.
     has_stale_bucket: bool,
     /// The greatest proposal in the promises.
@@ -240,7 +240,7 @@ impl Round {
                 self.failure = Some(RoundFailure::Rejected(rejection));
             }
             ReplicaReply::Rejected(rejection) => {
-                if let Rejection::WrongLayout { .. } = rejection {
+                if let Rejection::LayoutMismatch { .. } = rejection {
                     cx.on_wrong_layout(from);
                 }
                 if let Rejection::BucketChanged(entry) = &rejection {
@@ -248,7 +248,9 @@ impl Round {
                     let _ = cx.merge_entry((**entry).clone());
                     self.has_stale_bucket = true;
                 } else {
-                    self.rejected_for = self.rejected_for.max(Some(QuorumCause::of(&rejection)));
+                    self.rejected_for = self
+                        .rejected_for
+                        .max(Some(QuorumFailureCause::of(&rejection)));
                 }
                 self.asked.remove(&from);
             }
@@ -257,7 +259,7 @@ impl Round {
     }
 
     /// Why acceptors have rejected, if any has.
-    pub(super) fn rejected_for(&self) -> Option<QuorumCause> {
+    pub(super) fn rejected_for(&self) -> Option<QuorumFailureCause> {
         self.rejected_for
     }
 
@@ -304,7 +306,7 @@ impl Round {
         }
         if self.resend_at <= cx.now {
             if let Phase::Accept { uses_reserve, .. } = &mut self.request.phase {
-                *uses_reserve = self.rejected_for == Some(QuorumCause::DisksFull);
+                *uses_reserve = self.rejected_for == Some(QuorumFailureCause::DisksFull);
             }
             self.resends = self.resends.saturating_add(1);
             self.send(cx);

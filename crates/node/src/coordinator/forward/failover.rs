@@ -94,7 +94,7 @@ impl Coordinator {
         let rejection = forward.rejection.take().map(|response| *response);
         let is_wrong_layout = matches!(
             rejection,
-            Some(Response::Rejected(Rejection::WrongLayout { .. }))
+            Some(Response::Rejected(Rejection::LayoutMismatch { .. }))
         );
         // The other layout may have reachable candidates.
         if let Some(node) = forward.has_other_layout

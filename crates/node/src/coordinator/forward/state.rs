@@ -36,7 +36,7 @@ pub(crate) struct ForwardState {
     /// The deadline for such a reconnect. Set once no other candidate is left.
     pub(crate) reconnect_deadline: Option<Time>,
     /// Whether the request waits for newer layouts. No candidate is left then, and one of them has
-    /// rejected with [`Rejection::WrongLayout`].
+    /// rejected with [`Rejection::LayoutMismatch`].
     pub(crate) wrong_layout: bool,
     /// The latest candidate that has rejected the request because of the layout.
     pub(crate) has_other_layout: Option<NodeId>,
@@ -185,7 +185,10 @@ impl ForwardState {
         if !may_continue {
             return ForwardAction::Respond(response);
         }
-        if matches!(response, Response::Rejected(Rejection::WrongLayout { .. })) {
+        if matches!(
+            response,
+            Response::Rejected(Rejection::LayoutMismatch { .. })
+        ) {
             self.has_other_layout = Some(node);
         }
         self.rejected.push(node);

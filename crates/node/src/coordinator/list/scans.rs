@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_crdt::Grouping;
+use quorate_crdt::KeyGrouping;
 use quorate_protocol::{
     BucketRequest, Header, KeyResponse, LIST_KEYS_DEFAULT, LIST_VALUE_BYTES_MAX, ListRequest,
     Listing, MergeRequest, Message, Rejection, ReplicaReply, ReplicaRequest, RequestId, Response,
@@ -17,7 +17,7 @@ use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::context::jobs::Job;
 use crate::context::{LocalMessage, NodeContext, Waiter};
 use crate::coordinator::list::state::{
-    ListQuery, ListState, ListedKey, NodeScan, Page, PageRepair,
+    ListPageEntry, ListQuery, ListState, NodeScan, Page, PageRepair,
 };
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::{Coordinator, RequestContext, RequestKind, Timer, validation};
@@ -63,7 +63,7 @@ impl Coordinator {
             None => 0..all,
             Some(Partition(one)) if one < all => one..one + 1,
             Some(Partition(one)) => {
-                return Err(Rejection::Impossible(format!(
+                return Err(Rejection::InvalidArgument(format!(
                     "invalid partition {one}: must be from 0 to {}",
                     all - 1
                 )));
@@ -186,7 +186,7 @@ impl Coordinator {
         if let Some(rejection) = stale {
             return self.finish(cx, id, Response::Rejected(rejection));
         }
-        let is_grouped = grouping != Grouping::None;
+        let is_grouped = grouping != KeyGrouping::None;
         for PageRepair {
             partition,
             node,
@@ -317,7 +317,7 @@ impl Coordinator {
         &self,
         cx: &NodeContext,
         bucket: &str,
-        found: Vec<ListedKey>,
+        found: Vec<ListPageEntry>,
         next: Option<String>,
         values: bool,
     ) -> Response {
@@ -442,7 +442,7 @@ fn range_of(list: &ListRequest) -> KeyRange {
 }
 
 /// The start of a range whose keys all belong to one group. `None` if they may belong to several.
-fn first_key_in_one_group<'a>(range: &'a KeyRange, grouping: &Grouping) -> Option<&'a str> {
+fn first_key_in_one_group<'a>(range: &'a KeyRange, grouping: &KeyGrouping) -> Option<&'a str> {
     let from = str::from_utf8(&range.from).ok()?;
     let end = end_of(grouping.group_prefix(from)?.as_bytes())?;
     let is_within = range.to.as_ref().is_some_and(|to| **to <= *end);

@@ -20,7 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_crdt::Grouping;
+use quorate_crdt::KeyGrouping;
 use quorate_protocol::{
     BucketEntry, BucketId, BucketKind, BucketRequest, KeyChange, ListRequest, QuorumTimeout,
     Rejection, ReplicaReply, RequestId, Response, ScanEntry, ScanPage,
@@ -133,7 +133,7 @@ pub(crate) struct NodeScan {
 
 /// A key of a page.
 #[derive(Debug)]
-pub(crate) struct ListedKey {
+pub(crate) struct ListPageEntry {
     pub(crate) key: String,
     /// The first half of the digest of its live dots.
     pub(crate) version: u64,
@@ -145,7 +145,7 @@ pub(crate) struct ListedKey {
 #[derive(Debug)]
 pub(crate) enum Page {
     /// The keys of the page, in order, and where the next one starts.
-    Complete(Vec<ListedKey>, Option<String>),
+    Complete(Vec<ListPageEntry>, Option<String>),
     /// Replicas disagree about this many keys, whose partitions must be rescanned.
     Disputed(usize),
 }
@@ -193,7 +193,7 @@ pub(crate) struct ListQuery {
     pub(crate) kind: BucketKind,
     pub(crate) keyspace: KeyspaceId,
     /// The grouping of the bucket when the listing began.
-    pub(crate) grouping: Grouping,
+    pub(crate) grouping: KeyGrouping,
     /// Whether replicas that may have lost acknowledged writes must reject the scans.
     pub(crate) is_strict: bool,
 }
@@ -382,7 +382,7 @@ impl ListState {
         let part_of = |key: &str| part_at.get(&partition_of(key)).copied();
         let mut rests: Vec<std::slice::Iter<'_, ScanEntry>> =
             self.responses.iter().map(|t| t.entries.iter()).collect();
-        let (mut keys, mut bytes) = (Vec::<ListedKey>::new(), 0);
+        let (mut keys, mut bytes) = (Vec::<ListPageEntry>::new(), 0);
         let (mut disputed, mut mismatches) = (BTreeSet::new(), 0);
         let next = loop {
             let heads = rests.iter().filter_map(|rest| rest.as_slice().first());
@@ -424,7 +424,7 @@ impl ListState {
                 mismatches += 1;
             }
             bytes += page_bytes(&record);
-            keys.push(ListedKey {
+            keys.push(ListPageEntry {
                 key: text,
                 version: first.unwrap_or_default(),
                 record,

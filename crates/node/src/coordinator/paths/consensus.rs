@@ -15,7 +15,7 @@ use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::locality::Locality;
 use crate::coordinator::ownership::ownership_of;
 use crate::coordinator::paths::owner;
-use crate::coordinator::paths::owner::OwnerCriteria;
+use crate::coordinator::paths::owner::OwnerSelectionCriteria;
 use crate::coordinator::prefetch::wait_for_records;
 use crate::coordinator::requirements::QuorumRequirements;
 
@@ -28,7 +28,7 @@ impl Coordinator {
     ) -> Result<(), Rejection> {
         if req.options().sloppy == Some(true) {
             let why = "sloppy=true is not supported in a linearizable bucket; remove the option";
-            return Err(Rejection::Impossible(why.to_owned()));
+            return Err(Rejection::InvalidArgument(why.to_owned()));
         }
         req.target.origin = owner::origin(&req);
         let locality = owner::locality(cx, &req);
@@ -72,7 +72,7 @@ pub(crate) fn needs_quorum_read(request: &Request, target: &KeyTarget, is_caught
 /// The reachable replicas that can be the proposer, best first.
 pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Locality) -> Vec<NodeId> {
     let may_propose = cx.check_may_propose(target.vnode).is_ok();
-    let criteria = OwnerCriteria {
+    let criteria = OwnerSelectionCriteria {
         is_self_eligible: may_propose && owner::is_eligible(cx, target),
         // A Paxos majority may span regions.
         needs_regional_quorum: false,

@@ -24,7 +24,7 @@ use crate::coordinator::reservations::ReservationDecision;
 use crate::coordinator::waiting::Stage;
 use crate::coordinator::write::plan::ReadBeforeWrite;
 use crate::permissions::Permission;
-use crate::replica::write::change::KeyPlan;
+use crate::replica::write::change::KeyMutation;
 
 impl Coordinator {
     /// Forwards, queues or coordinates an owner-serialized request.
@@ -104,7 +104,7 @@ impl Coordinator {
 
 /// The read-before-write rule: that of the quorum path, except in two cases in which the owner can
 /// rely on its own copy.
-fn read_before_write(cx: &NodeContext, target: &KeyTarget, key: &KeyPlan) -> ReadBeforeWrite {
+fn read_before_write(cx: &NodeContext, target: &KeyTarget, key: &KeyMutation) -> ReadBeforeWrite {
     let kind = target.policy.values;
     match key.condition {
         _ if key.write.needs_read() => ReadBeforeWrite::Required,
@@ -117,7 +117,11 @@ fn read_before_write(cx: &NodeContext, target: &KeyTarget, key: &KeyPlan) -> Rea
 }
 
 /// Redis commands run on the owner's copy, unless it is missing or may be stale.
-fn read_before_commands(cx: &NodeContext, target: &KeyTarget, key: &KeyPlan) -> ReadBeforeWrite {
+fn read_before_commands(
+    cx: &NodeContext,
+    target: &KeyTarget,
+    key: &KeyMutation,
+) -> ReadBeforeWrite {
     // Read-only commands are not replicated, so nothing else would notice a second owner.
     let may_be_stale = cx.may_miss_exclusive_writes(target)
         || (key.write.only_reads() && has_unreachable_replica_in_region(cx, target));
@@ -144,7 +148,7 @@ fn read_before_compare_and_set(cx: &NodeContext, target: &KeyTarget) -> ReadBefo
 }
 
 /// Whether the commands of a write have the same effect whatever the key holds.
-fn is_blind(key: &KeyPlan) -> bool {
+fn is_blind(key: &KeyMutation) -> bool {
     let quorate_crdt::Action::Change(change) = &key.write.action else {
         return false;
     };
@@ -185,7 +189,7 @@ pub(super) fn origin(req: &KeyRequest) -> Option<RemoteOrigin> {
 
 /// The reachable replicas that can be the owner, best first.
 pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Locality) -> Vec<NodeId> {
-    let criteria = OwnerCriteria {
+    let criteria = OwnerSelectionCriteria {
         is_self_eligible: is_eligible(cx, target),
         needs_regional_quorum: true,
     };
@@ -202,14 +206,14 @@ pub(super) fn is_eligible(cx: &NodeContext, target: &KeyTarget) -> bool {
 }
 
 /// The path-specific inputs to the choice of an owner.
-pub(super) struct OwnerCriteria {
+pub(super) struct OwnerSelectionCriteria {
     /// If false, this node ranks itself behind the other replicas of equal health.
     pub(super) is_self_eligible: bool,
     /// Whether to avoid regions in which degraded replicas leave no working majority.
     pub(super) needs_regional_quorum: bool,
 }
 
-impl OwnerCriteria {
+impl OwnerSelectionCriteria {
     /// The reachable replicas in preference list order, so that all nodes choose the same owner.
     /// Stopping and degraded nodes come last.
     pub(super) fn rank(

@@ -18,7 +18,7 @@ use crate::coordinator::prefetch::wait_for_write;
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::write::plan::{ReadBeforeWrite, ReadRule, WritePlan};
 use crate::permissions::Permission;
-use crate::replica::write::change::KeyPlan;
+use crate::replica::write::change::KeyMutation;
 
 impl Coordinator {
     /// Forwards, parks or coordinates a quorum request.
@@ -98,7 +98,7 @@ impl Coordinator {
 pub(super) fn read_before_write(
     cx: &NodeContext,
     target: &KeyTarget,
-    key: &KeyPlan,
+    key: &KeyMutation,
 ) -> ReadBeforeWrite {
     if key.condition.is_some() || key.write.needs_read() {
         ReadBeforeWrite::Required
@@ -109,7 +109,7 @@ pub(super) fn read_before_write(
     }
 }
 
-fn overwrites_siblings(target: &KeyTarget, key: &KeyPlan) -> bool {
+fn overwrites_siblings(target: &KeyTarget, key: &KeyMutation) -> bool {
     matches!(key.write.action, quorate_crdt::Action::Put(_))
         && key.write.context.is_none()
         && target.policy.values.has_siblings

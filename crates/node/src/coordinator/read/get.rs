@@ -192,7 +192,7 @@ impl Coordinator {
                 }
             }
             // The read restarts once this node has the peer's layouts.
-            ReplicaReply::Rejected(Rejection::WrongLayout { .. }) => {
+            ReplicaReply::Rejected(Rejection::LayoutMismatch { .. }) => {
                 read.on_disconnect(from);
                 cx.on_wrong_layout(from);
             }

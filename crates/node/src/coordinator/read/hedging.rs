@@ -20,7 +20,7 @@ use quorate_protocol::{Header, Message, ReadRequest, ReplicaRequest, RequestId};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
-use crate::cluster::latency::{Responsiveness, RpcKind};
+use crate::cluster::latency::{PeerResponsiveness, RpcKind};
 use crate::cluster::target::KeyTarget;
 use crate::config::Limits;
 use crate::context::{NodeContext, remaining_ms};
@@ -173,7 +173,7 @@ impl Coordinator {
         // An unresponsive replica would not help.
         let mut others = others
             .into_iter()
-            .filter(|(class, _)| *class != Responsiveness::Unresponsive);
+            .filter(|(class, _)| *class != PeerResponsiveness::Unresponsive);
         let other = others.find(|(_, node)| read.can_replace(*node, &overdue));
         let is_affordable = other.is_none() || self.hedging.try_spend();
         let Some((_, node)) = other.filter(|_| is_affordable) else {
@@ -228,7 +228,7 @@ impl Coordinator {
         let others = cx.ranked_nodes(forward.untried().iter().copied(), kind);
         let best = others
             .first()
-            .filter(|(class, _)| *class != Responsiveness::Unresponsive);
+            .filter(|(class, _)| *class != PeerResponsiveness::Unresponsive);
         let best = best.map(|(_, node)| *node);
         let affordable = best.is_none() || self.hedging.try_spend();
         forward.hedge(best.filter(|_| affordable));

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_causal::Record;
-use quorate_crdt::Grouping;
+use quorate_crdt::KeyGrouping;
 use quorate_protocol::{Header, MergeRequest, Message, ReplicaRequest, RequestId, Trace};
 use quorate_ring::NodeId;
 
@@ -76,7 +76,7 @@ impl Coordinator {
         if !repairs.is_empty() {
             cx.emit(Event::DigestMismatch);
         }
-        let is_grouped = target.policy.grouping != Grouping::None;
+        let is_grouped = target.policy.grouping != KeyGrouping::None;
         for (node, missing) in repairs {
             let key = target.key_bytes();
             let merge = MergeRequest::new(target.vnode, target.id, key, missing.encode());

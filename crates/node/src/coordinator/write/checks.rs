@@ -6,7 +6,7 @@ use quorate_protocol::Rejection;
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::requirements::WriteRequirements;
-use crate::coordinator::write::plan::{PlannedKey, WritePlan};
+use crate::coordinator::write::plan::{KeyWritePlan, WritePlan};
 
 /// Rejects a write whose bucket was dropped or recreated after it was planned.
 pub(crate) fn check_generation(cx: &NodeContext, plan: &WritePlan) -> Result<(), Rejection> {
@@ -39,7 +39,7 @@ pub(crate) fn check_space_and_clock(
     write_plan: &WritePlan,
     requirements: &WriteRequirements,
 ) -> Result<(), Rejection> {
-    for PlannedKey { target, plan, .. } in &write_plan.keys {
+    for KeyWritePlan { target, plan, .. } in &write_plan.keys {
         if plan.write.adds() {
             cx.replica.check_space_in(target.id)?;
             cx.check_peer_space(target, &requirements.pw, false)?;

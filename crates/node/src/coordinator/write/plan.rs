@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_crdt::{CausalContext, Grouping, NewValue, OpId, Operation, OperationBatch};
+use quorate_crdt::{CausalContext, KeyGrouping, NewValue, OpId, Operation, OperationBatch};
 use quorate_protocol::{
-    Action, Condition, KeyWrite, Lifetime, MissingResource, Options, Rejection, Write, encode_value,
+    Action, Condition, ExpirySpec, KeyWrite, MissingResource, Options, Rejection, Write,
+    encode_value,
 };
 
 use crate::cluster::buckets::not_found;
@@ -16,15 +17,15 @@ use crate::coordinator::requirements::{WriteRequirements, write_requirements};
 use crate::kinds::only_reads;
 use crate::replica::VnodeWrite;
 use crate::replica::session::Session;
-use crate::replica::write::change::KeyPlan;
+use crate::replica::write::change::KeyMutation;
 use crate::replica::write::extensions::ExpiryReadState;
 
 /// The planned change to one key.
 #[derive(Debug)]
-pub(crate) struct PlannedKey {
+pub(crate) struct KeyWritePlan {
     pub(crate) target: KeyTarget,
     /// The write to apply to the local replica.
-    pub(crate) plan: KeyPlan,
+    pub(crate) plan: KeyMutation,
     pub(crate) read_before_write: ReadBeforeWrite,
     /// Whether all replicas in the pre-read had the same values.
     pub(crate) replicas_agree: bool,
@@ -41,9 +42,9 @@ pub(crate) enum ReadBeforeWrite {
 }
 
 /// The read-before-write rule of a request path (`paths`).
-pub(crate) type ReadRule = fn(&NodeContext, &KeyTarget, &KeyPlan) -> ReadBeforeWrite;
+pub(crate) type ReadRule = fn(&NodeContext, &KeyTarget, &KeyMutation) -> ReadBeforeWrite;
 
-impl PlannedKey {
+impl KeyWritePlan {
     /// Validates and decodes the write to one key. It schedules no read.
     fn new(
         cx: &NodeContext,
@@ -79,8 +80,8 @@ impl PlannedKey {
         let needs_value = condition.is_some() || write.needs_value(false);
         let replicas = target.policy.placement.primaries(target.vnode.partition);
         let has_several_regions = replicas.iter().any(|r| r.region != replicas[0].region);
-        Ok(PlannedKey {
-            plan: KeyPlan {
+        Ok(KeyWritePlan {
+            plan: KeyMutation {
                 bucket: target.id,
                 bucket_name: target.bucket.clone(),
                 key: target.key_bytes(),
@@ -110,7 +111,7 @@ fn implied_condition(target: &KeyTarget, write: &quorate_crdt::Write) -> Option<
 /// A write that was planned and not sent yet.
 #[derive(Debug)]
 pub(crate) struct WritePlan {
-    pub(crate) keys: Vec<PlannedKey>,
+    pub(crate) keys: Vec<KeyWritePlan>,
     pub(crate) options: Options,
     /// The session history of the key, if the write belongs to a session.
     pub(crate) session: Option<Arc<Session>>,
@@ -138,7 +139,7 @@ impl WritePlan {
         {
             let name = (!is_one).then(|| (target.bucket.clone(), key_write.key.clone()));
             let (options, session) = (&write.options, session.as_deref());
-            let planned = PlannedKey::new(cx, target, options, session, key_write, operations);
+            let planned = KeyWritePlan::new(cx, target, options, session, key_write, operations);
             keys.push(planned.map_err(|rejection| match &name {
                 Some((bucket, key)) => rejection.of_key(bucket, key),
                 None => rejection,
@@ -216,7 +217,7 @@ pub(crate) fn targets_of(
     write: &Write,
 ) -> Result<Vec<KeyTarget>, Rejection> {
     if is_in_session && write.keys.len() > 1 {
-        return Err(Rejection::Impossible(
+        return Err(Rejection::InvalidArgument(
             "multi-key writes are not supported in a session".to_owned(),
         ));
     }
@@ -278,7 +279,7 @@ fn action_of(
                 expiry: cx.new_expiry(target, change.lifetime)?,
             })
         }
-        Action::Expire(Lifetime::MsIfNew(_)) => {
+        Action::Expire(ExpirySpec::MsIfNew(_)) => {
             return Err(Rejection::Malformed(
                 "invalid ttl: request does not write a value".to_owned(),
             ));
@@ -329,8 +330,8 @@ pub(crate) fn check_group<'a>(
             )));
         }
         for target in [first, target] {
-            if target.policy.grouping == Grouping::None {
-                return Err(Rejection::Impossible(format!(
+            if target.policy.grouping == KeyGrouping::None {
+                return Err(Rejection::InvalidArgument(format!(
                     "atomic batch requires key groups: bucket '{}' has no group_by; use a bucket \
                      with group_by",
                     target.bucket
@@ -350,7 +351,7 @@ pub(crate) fn check_group<'a>(
             )
         };
         if what_decides(target) != what_decides(first) {
-            return Err(Rejection::Impossible(format!(
+            return Err(Rejection::InvalidArgument(format!(
                 "incompatible buckets in atomic batch: '{}' and '{}' must have the same group_by, \
                  consistency, n, regions and local_conditions",
                 first.bucket, target.bucket
@@ -361,7 +362,7 @@ pub(crate) fn check_group<'a>(
                 Some(separator) => format!("the prefix before the first '{separator}'"),
                 None => "the hash tag".to_owned(),
             };
-            return Err(Rejection::Impossible(format!(
+            return Err(Rejection::InvalidArgument(format!(
                 "atomic batch spans different groups: '{}' and '{}' differ in {part}; write them \
                  separately",
                 first.key, target.key,

@@ -18,7 +18,7 @@ use crate::context::NodeContext;
 use crate::coordinator::read::state::ReadPurpose;
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::write::checks::check_writable;
-use crate::coordinator::write::plan::{PlannedKey, ReadBeforeWrite, WritePlan};
+use crate::coordinator::write::plan::{KeyWritePlan, ReadBeforeWrite, WritePlan};
 use crate::coordinator::{Coordinator, KeyRead, KeyReadResult, RequestContext, RequestKind};
 use crate::replica::units::BatchSize;
 use crate::replica::write::extensions::ExpiryReadState;
@@ -119,7 +119,7 @@ impl Coordinator {
             unreachable!("only a write is passed to the replica");
         };
         let keys = begun.keys.into_iter().zip(write.keys);
-        let mut keys = Vec::from_iter(keys.map(|(key, plan)| PlannedKey {
+        let mut keys = Vec::from_iter(keys.map(|(key, plan)| KeyWritePlan {
             target: key.target,
             plan,
             read_before_write: ReadBeforeWrite::Skip,
@@ -151,7 +151,7 @@ impl Coordinator {
                 break;
             };
             let (reads_until, write_plan) = (state.reads_until, &state.write_plan);
-            let PlannedKey {
+            let KeyWritePlan {
                 target,
                 read_before_write,
                 ..
@@ -277,7 +277,7 @@ impl Coordinator {
         let now_ms = cx.replica.wall_clock().now_ms;
         let session = write_plan.session.as_deref();
         let mut is_done = true;
-        for PlannedKey {
+        for KeyWritePlan {
             target,
             plan,
             replicas_agree,
@@ -307,7 +307,7 @@ impl Coordinator {
         let Some(session) = &write_plan.session else {
             return Ok(Some(response));
         };
-        let PlannedKey { target, plan, .. } = &write_plan.keys[0];
+        let KeyWritePlan { target, plan, .. } = &write_plan.keys[0];
         let read = plan.read.as_ref().expect("the key was read");
         let session = session.read(plan.rules, &session.without_removed(read), now_ms);
         Ok(Some(self.wrap_in_session(
@@ -324,7 +324,7 @@ impl Coordinator {
         &self,
         cx: &NodeContext,
         write_plan: &WritePlan,
-        key: &PlannedKey,
+        key: &KeyWritePlan,
     ) -> Result<KeyResponse, Rejection> {
         let is_delete = key.plan.write.action == quorate_crdt::Action::Delete;
         let read = key.plan.read.as_ref().expect("the key was read");

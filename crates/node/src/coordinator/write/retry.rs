@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{QuorumCause, Rejection, RequestId, Route};
+use quorate_protocol::{QuorumFailureCause, Rejection, RequestId, Route};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
@@ -30,7 +30,7 @@ impl Coordinator {
         let is_primary = !write.fallbacks.has(from);
         match rejection {
             // The write is retried once both nodes have the same layouts.
-            Rejection::WrongLayout { .. } if is_primary => {
+            Rejection::LayoutMismatch { .. } if is_primary => {
                 write.on_wrong_layout(from);
                 return cx.on_wrong_layout(from);
             }
@@ -44,7 +44,9 @@ impl Coordinator {
             Rejection::HintsFull { .. } => cx.emit(Event::HintRejected),
             _ => {}
         }
-        write.rejected_for = write.rejected_for.max(Some(QuorumCause::of(rejection)));
+        write.rejected_for = write
+            .rejected_for
+            .max(Some(QuorumFailureCause::of(rejection)));
         self.mark_write_failed(id, from);
         if needs_hint(rejection) {
             self.request_hint(cx, id, from);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_crdt::{Action, CausalContext};
 use quorate_protocol::{
-    KeyChange, LockOutcome, MergeRequest, QuorumCause, QuorumTimeout, Response, Route,
+    KeyChange, LockOutcome, MergeRequest, QuorumFailureCause, QuorumTimeout, Response, Route,
 };
 use quorate_ring::NodeId;
 
@@ -15,7 +15,7 @@ use crate::cluster::fallbacks::FallbackAssignments;
 use crate::cluster::quorum::{QuorumFailure, QuorumShortfall, QuorumState, ReplicaNode};
 use crate::cluster::target::KeyTarget;
 use crate::coordinator::requirements::WriteRequirements;
-use crate::coordinator::write::plan::{PlannedKey, WritePlan};
+use crate::coordinator::write::plan::{KeyWritePlan, WritePlan};
 use crate::coordinator::write::relay::RelayAssignments;
 use crate::replica::WriteResult;
 use crate::small_map::SmallMap;
@@ -61,7 +61,7 @@ pub(crate) struct WriteState {
     /// The result for the client, if this write stores a lock.
     pub(crate) lock_outcome: Option<Box<LockOutcome>>,
     /// Why nodes have rejected the write, if any has.
-    pub(crate) rejected_for: Option<QuorumCause>,
+    pub(crate) rejected_for: Option<QuorumFailureCause>,
     /// The acknowledgement state of each node that has reported.
     acks: SmallMap<NodeId, AckState>,
     /// The number of attempts per contacted replica.
@@ -107,7 +107,7 @@ pub(crate) struct AppliedChange {
 }
 
 impl KeyState {
-    fn new(planned: &PlannedKey) -> Self {
+    fn new(planned: &KeyWritePlan) -> Self {
         let action = &planned.plan.write.action;
         KeyState {
             target: planned.target.clone(),
@@ -429,7 +429,7 @@ impl WriteState {
             timed_out: false,
             may_have_written: true,
             regions: Vec::new(),
-            rejected_for: Some(QuorumCause::BucketDropped),
+            rejected_for: Some(QuorumFailureCause::BucketDropped),
         })
     }
 

@@ -30,7 +30,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use quorate_causal::{DotSet, DotView as _, PagedDots, Record};
+use quorate_causal::{DotSet, DotView as _, PagedDotSet, Record};
 use quorate_protocol::{BucketId, KeyTombstones, Rejection, VnodeId};
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
@@ -43,17 +43,17 @@ const TRIM_BATCH_MAX: usize = 128;
 
 /// A vnode's in-memory residual tombstone state.
 #[derive(Debug, Default)]
-pub(crate) struct ResidualTombstones {
+pub(crate) struct ResidualTombstoneState {
     /// The number of keys that have some.
     keys: u64,
     /// The counters of all residual tombstones, and other holes to close. They stay until `keys` is
     /// 0 and the comparison is done.
-    counters: PagedDots,
+    counters: PagedDotSet,
     /// The exchanges with all other replicas to forget these tombstones. `None` once they are done.
     comparison: Option<ResidualSyncState>,
 }
 
-impl ResidualTombstones {
+impl ResidualTombstoneState {
     /// Exchanges with all other replicas again, because this vnode may lack data.
     pub(crate) fn reset_comparison(&mut self) {
         if let Some(comparison) = &mut self.comparison {
@@ -76,7 +76,7 @@ impl ResidualTombstones {
 
     fn forget_if_done(&mut self) {
         if self.keys == 0 && self.comparison.is_none() {
-            self.counters = PagedDots::default();
+            self.counters = PagedDotSet::default();
         }
     }
 }
@@ -104,7 +104,7 @@ impl<W> Replica<W> {
     }
 
     /// `None` if the vnode has no residual tombstones, as usual.
-    pub(crate) fn residual(&self, vnode: VnodeId) -> Option<&ResidualTombstones> {
+    pub(crate) fn residual(&self, vnode: VnodeId) -> Option<&ResidualTombstoneState> {
         let residual = &self.vnodes.get(&vnode)?.residual;
         (residual.keys > 0).then_some(residual)
     }

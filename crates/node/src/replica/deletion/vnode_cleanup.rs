@@ -26,7 +26,7 @@ pub(crate) struct CleanupJob {
 
 /// The deletes of one time slice, for [`Replica::apply_cleanup`].
 #[derive(Debug)]
-pub(crate) struct CleanupSlice {
+pub(crate) struct CleanupBatch {
     batch: Batch,
     pub(crate) has_more: bool,
 }
@@ -65,7 +65,7 @@ impl CleanupJob {
         units: usize,
         is_of_vnode: impl Fn(BucketId) -> bool,
         is_gone: impl Fn(VnodeId) -> bool,
-    ) -> Result<CleanupSlice, StorageError> {
+    ) -> Result<CleanupBatch, StorageError> {
         let storage = replica.storage();
         let units = units.max(SEEK_UNITS + 1);
         let mut batch = Batch::new();
@@ -90,7 +90,7 @@ impl CleanupJob {
         } else {
             has_more = self.rows.slice(storage, units, &mut batch)?;
         }
-        Ok(CleanupSlice { batch, has_more })
+        Ok(CleanupBatch { batch, has_more })
     }
 }
 
@@ -101,7 +101,7 @@ impl<W> Replica<W> {
     }
 
     /// Commits the deletes of a cleanup slice. Fails if the disk has failed.
-    pub(crate) fn apply_cleanup(&mut self, slice: CleanupSlice) -> Result<(), Rejection> {
+    pub(crate) fn apply_cleanup(&mut self, slice: CleanupBatch) -> Result<(), Rejection> {
         self.commit(slice.batch)
     }
 }

@@ -8,7 +8,7 @@
 
 pub(crate) mod generator;
 
-use quorate_causal::{Dot, DotSet, DotView, MergeOutcome, PagedDots, Record, Union};
+use quorate_causal::{Dot, DotSet, DotView, MergeOutcome, PagedDotSet, Record, Union};
 use quorate_protocol::VnodeId;
 use quorate_storage::{Batch, Storage, StorageError};
 
@@ -17,7 +17,7 @@ use crate::replica::rows::DotKind;
 use crate::replica::rows::dot_pages::{self, CorruptPage};
 
 /// The dots whose values a vnode rejects if they arrive again: its clock, and the adopted dots.
-pub(crate) type SeenDots<'a> = Union<&'a PagedDots, &'a PagedDots>;
+pub(crate) type SeenDots<'a> = Union<&'a PagedDotSet, &'a PagedDotSet>;
 
 /// The dots that a vnode has seen, and the generator of the dots that it creates.
 #[derive(Debug)]
@@ -25,11 +25,11 @@ pub(crate) struct VnodeDots {
     id: VnodeId,
     /// Every dot that was committed here, live or removed. Invariant: the clock contains all live
     /// dots of this vnode's records. A dot is added in one batch with its record.
-    clock: PagedDots,
+    clock: PagedDotSet,
     /// The dots that this vnode has *adopted* from other replicas after a complete exchange (rule
     /// R3). Some are also in the clock. The values of the others were never stored here, so their
     /// absence proves nothing.
-    adopted: PagedDots,
+    adopted: PagedDotSet,
     generator: DotGenerator,
     /// How often a key has got other values since the vnode was loaded.
     changes: u64,
@@ -49,8 +49,8 @@ impl VnodeDots {
     ) -> Result<(Self, Vec<CorruptPage>), StorageError> {
         let mut vnode = VnodeDots {
             id,
-            clock: PagedDots::default(),
-            adopted: PagedDots::default(),
+            clock: PagedDotSet::default(),
+            adopted: PagedDotSet::default(),
             generator: DotGenerator::default(),
             changes: 0,
         };
@@ -61,7 +61,7 @@ impl VnodeDots {
         Ok((vnode, corrupt))
     }
 
-    /// See [`PagedDots::split_above`].
+    /// See [`PagedDotSet::split_above`].
     pub(crate) fn split_above(mut self, page_bytes: usize) -> Self {
         self.clock.split_above(page_bytes);
         self.adopted.split_above(page_bytes);
@@ -70,7 +70,7 @@ impl VnodeDots {
 
     /// Rebuilds a clock that could not be read completely. `found` contains the dots that were
     /// found in the vnode's records. All rows have to be written again.
-    pub(crate) fn rebuild(&mut self, found: &PagedDots) {
+    pub(crate) fn rebuild(&mut self, found: &PagedDotSet) {
         self.clock.join(&found.to_set());
         self.clock.change_all();
         self.adopted.change_all();
@@ -197,7 +197,7 @@ impl VnodeDots {
     }
 
     /// The dots that were committed here.
-    pub(crate) fn clock(&self) -> &PagedDots {
+    pub(crate) fn clock(&self) -> &PagedDotSet {
         &self.clock
     }
 }

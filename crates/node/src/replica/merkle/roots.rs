@@ -9,7 +9,7 @@ use crate::time::Time;
 
 /// Loads the Merkle trees of some vnodes, and returns their root hashes.
 #[derive(Debug)]
-pub(crate) struct RootsJob {
+pub(crate) struct RootHashJob {
     /// `None` for a vnode that this node does not hold.
     vnodes: Vec<Option<VnodeId>>,
     /// The roots so far, in the order of `vnodes`. `None` if there is no root to return.
@@ -18,9 +18,9 @@ pub(crate) struct RootsJob {
     load_until: Time,
 }
 
-impl RootsJob {
+impl RootHashJob {
     pub(crate) fn new(vnodes: Vec<Option<VnodeId>>, load_until: Time) -> Self {
-        RootsJob {
+        RootHashJob {
             vnodes,
             roots: Vec::new(),
             load_until,

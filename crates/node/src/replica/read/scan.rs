@@ -23,7 +23,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{Digest, Record};
-use quorate_crdt::{Grouping, ValueSemantics};
+use quorate_crdt::{KeyGrouping, ValueSemantics};
 use quorate_protocol::{
     BucketId, KEY_BYTES_MAX, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, Rejection,
     ReplicaReply, ScanEntry, ScanPage, ScanRequest, VnodeId,
@@ -34,7 +34,7 @@ use quorate_storage::{PrefetchTarget, RowRange, Storage};
 use crate::kinds::rules_of;
 use crate::replica::Replica;
 use crate::replica::read::empty_ranges::RECORDS_MIN;
-use crate::replica::rows::records::{self, BucketRecords};
+use crate::replica::rows::records::{self, BucketRecordRange};
 use crate::replica::rows::{Bounds, KeyRef, decode, prefetch, unreadable};
 use crate::replica::units::{SEEK_UNITS, cost, page_bytes, rejected};
 
@@ -137,7 +137,7 @@ impl KeyRange {
     }
 
     /// The rows of these keys among the records of a bucket.
-    fn rows(&self, bucket: &BucketRecords) -> Bounds {
+    fn rows(&self, bucket: &BucketRecordRange) -> Bounds {
         bucket.bounds(&self.from, self.to.as_deref())
     }
 
@@ -212,7 +212,7 @@ struct PartitionBudget {
     records: usize,
     /// How many further keys the last group may have.
     extension: usize,
-    grouping: Grouping,
+    grouping: KeyGrouping,
     /// The common prefix of the last group, once `keys` is 0.
     last_group: Option<String>,
 }
@@ -278,7 +278,7 @@ impl ScanJob {
     pub(crate) fn new(
         scan: &ScanRequest,
         partitions_all: u16,
-        grouping: Grouping,
+        grouping: KeyGrouping,
     ) -> Result<Self, Rejection> {
         let bound = |key: &Bytes| key.len() <= KEY_BYTES_MAX + 1;
         if scan.limit == 0
@@ -397,7 +397,7 @@ impl ScanJob {
         let next: Vec<Cursor> = next.map(|partition| self.cursor_of(*partition)).collect();
         let (rules, now_ms, mut wanted) = (self.rules, replica.wall_clock.now_ms, Vec::new());
         for cursor in self.reading.iter().chain(&next) {
-            let bucket = BucketRecords::new(cursor.partition, self.bucket);
+            let bucket = BucketRecordRange::new(cursor.partition, self.bucket);
             let range = self.range_of(cursor);
             let rows = replica
                 .empty_ranges
@@ -489,11 +489,11 @@ impl ScanJob {
             wall_clock,
             ..
         } = replica;
-        let bucket = BucketRecords::new(cursor.partition, self.bucket);
+        let bucket = BucketRecordRange::new(cursor.partition, self.bucket);
         let range = self.range_of(cursor);
         let rows = empty_ranges.skip(range.rows(&bucket), range.reverse);
         let is_hot = self.is_single && self.limit <= HOT_KEYS_MAX;
-        let mut run = EmptyRun::default();
+        let mut run = TombstoneRun::default();
         let (mut entries, mut found_empty) = (Vec::new(), Vec::new());
         let (mut corrupt, mut stop) = (None, None);
         let visitor = |row: &[u8], record: &[u8]| {
@@ -611,7 +611,7 @@ impl ScanJob {
     fn add_listed(
         &mut self,
         storage: &dyn Storage,
-        bucket: &BucketRecords,
+        bucket: &BucketRecordRange,
         passed: &KeyRange,
         entries: &mut Vec<ScanEntry>,
     ) -> Result<(), Rejection> {
@@ -658,13 +658,13 @@ impl ScanJob {
 
 /// The records without values that a scan has passed since the last record with one.
 #[derive(Default)]
-struct EmptyRun {
+struct TombstoneRun {
     records: usize,
     /// The key of the last record with a value. `None` if the scan has met none yet.
     after: Option<Bytes>,
 }
 
-impl EmptyRun {
+impl TombstoneRun {
     /// Ends the run, because the next record has a value, or because the scan stops. `range` is
     /// what the scan has covered. Returns the part of it that the run covers, if the run is long
     /// enough to be remembered.

@@ -13,7 +13,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_causal::{Dot, PagedDots, Record};
+use quorate_causal::{Dot, PagedDotSet, Record};
 use quorate_protocol::VnodeId;
 use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
 
@@ -30,7 +30,7 @@ pub(crate) struct RebuildJob {
     /// Where to continue with the vnode's records.
     from: Vec<u8>,
     /// The dots found so far.
-    pub(crate) found: PagedDots,
+    pub(crate) found: PagedDotSet,
 }
 
 impl RebuildJob {
@@ -38,7 +38,7 @@ impl RebuildJob {
         RebuildJob {
             vnode,
             from: records::of_partition(vnode.partition).from,
-            found: PagedDots::default(),
+            found: PagedDotSet::default(),
         }
     }
 
@@ -82,7 +82,7 @@ impl RebuildJob {
 
 /// Adds the dots that certainly belong to the key of this record: those of live values, and the
 /// last one of each interval of tombstones. The clock gets the same dots when a record arrives.
-fn add_dots(record: &Record, found: &mut PagedDots) {
+fn add_dots(record: &Record, found: &mut PagedDotSet) {
     for sibling in record.live() {
         found.insert(sibling.range.dot);
     }
@@ -115,7 +115,7 @@ impl<W> Replica<W> {
 
     /// Gives a vnode a new clock, made of the readable rows of the old one and the dots that were
     /// found in its records. Mark the vnode as incomplete before.
-    pub(crate) fn rebuild(&mut self, id: VnodeId, found: &PagedDots) -> Result<(), StorageError> {
+    pub(crate) fn rebuild(&mut self, id: VnodeId, found: &PagedDotSet) -> Result<(), StorageError> {
         let (mut dots, corrupt) = VnodeDots::salvage(&*self.storage, id)?;
         let mut batch = Batch::new();
         for page in corrupt {

@@ -29,7 +29,7 @@ use quorate_storage::{Batch, CommitSeq, Storage, StorageError};
 use rand::RngCore;
 
 use crate::replica::Replica;
-use crate::replica::rows::meta::{self, PeerCommits};
+use crate::replica::rows::meta::{self, PeerCommitState};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -72,7 +72,7 @@ pub(crate) struct RollbackDetector {
     /// See [`RollbackDetector::state`]. It never falls, because nodes that join later know nothing
     /// about the time before.
     state: LifecycleState,
-    peer_commits: SmallMap<NodeId, PeerCommits>,
+    peer_commits: SmallMap<NodeId, PeerCommitState>,
     /// The nodes whose latest reports are not committed yet.
     unstored: BTreeSet<NodeId>,
     store_at: Option<Time>,

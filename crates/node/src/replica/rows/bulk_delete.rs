@@ -41,7 +41,7 @@ pub(crate) struct RecordDeletion {
 
 /// What a slice of a [`RecordDeletion`] has deleted.
 #[derive(Debug, Default)]
-pub(crate) struct DeletedRecords {
+pub(crate) struct DeletionBatch {
     /// The records of the point deletes.
     pub(crate) records: Vec<DeletedRecord>,
     /// The bucket of a range delete. The expiry index still has the rows of these records.
@@ -120,8 +120,8 @@ impl RecordDeletion {
         points_max: usize,
         is_selected: impl Fn(BucketId) -> bool,
         batch: &mut Batch,
-    ) -> Result<DeletedRecords, StorageError> {
-        let mut found = DeletedRecords::default();
+    ) -> Result<DeletionBatch, StorageError> {
+        let mut found = DeletionBatch::default();
         let Some(Bounds { from, to }) = &self.rest else {
             return Ok(found);
         };

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_causal::{Digest, Record};
 use quorate_merkle::{Range, position};
 use quorate_protocol::VnodeId;
-use quorate_storage::{Batch, Family, PrefetchShortcut, PrefetchTarget, Storage, StorageError};
+use quorate_storage::{Batch, Family, PrefetchSkipRule, PrefetchTarget, Storage, StorageError};
 
 use crate::replica::rows::{Bounds, KeyRef, keys, prefetch};
 use crate::replica::units::SEEK_UNITS;
@@ -67,8 +67,8 @@ fn has_header(value: &[u8]) -> bool {
 }
 
 /// The leaf to prefetch instead of a record, if it has a header.
-pub(crate) fn shortcut(at: KeyRef<'_>) -> PrefetchShortcut {
-    PrefetchShortcut {
+pub(crate) fn shortcut(at: KeyRef<'_>) -> PrefetchSkipRule {
+    PrefetchSkipRule {
         row: prefetch::leaf(at),
         suffices: has_header,
     }

@@ -233,7 +233,7 @@ pub(crate) fn put_outvoted_by(majority: &BTreeSet<NodeId>, batch: &mut Batch) {
 
 /// What this node remembers of another node's commits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct PeerCommits {
+pub(crate) struct PeerCommitState {
     /// Identifies the latest known start of the other node.
     pub(crate) open: u128,
     /// The highest commit number from any earlier start.
@@ -242,7 +242,7 @@ pub(crate) struct PeerCommits {
     pub(crate) number: u64,
 }
 
-impl PeerCommits {
+impl PeerCommitState {
     fn encode(self) -> Vec<u8> {
         let mut out = self.open.to_be_bytes().to_vec();
         out.extend_from_slice(&self.before.to_be_bytes());
@@ -250,10 +250,10 @@ impl PeerCommits {
         out
     }
 
-    fn decode(bytes: &[u8]) -> Option<PeerCommits> {
+    fn decode(bytes: &[u8]) -> Option<PeerCommitState> {
         let (open, rest) = bytes.split_first_chunk()?;
         let (before, rest) = rest.split_first_chunk()?;
-        Some(PeerCommits {
+        Some(PeerCommitState {
             open: u128::from_be_bytes(*open),
             before: u64::from_be_bytes(*before),
             number: u64::from_be_bytes(rest.try_into().ok()?),
@@ -282,11 +282,11 @@ pub(crate) fn put_losses(losses: u64, batch: &mut Batch) {
 /// What this node remembers of the commits of each other node.
 pub(crate) fn peer_commits(
     storage: &dyn Storage,
-) -> Result<SmallMap<NodeId, PeerCommits>, StorageError> {
+) -> Result<SmallMap<NodeId, PeerCommitState>, StorageError> {
     let (mut all, end) = (SmallMap::new(), end_of(keys::WITNESS));
     for (key, row) in storage.scan(Family::Meta, keys::WITNESS, end.as_deref(), usize::MAX)? {
         let node = key[keys::WITNESS.len()..].try_into().ok();
-        let (Some(node), Some(told)) = (node, PeerCommits::decode(&row)) else {
+        let (Some(node), Some(told)) = (node, PeerCommitState::decode(&row)) else {
             return Err(malformed(Family::Meta, &key, NOT_ABOUT_COMMITS));
         };
         all.insert(NodeId(u64::from_be_bytes(node)), told);
@@ -294,7 +294,7 @@ pub(crate) fn peer_commits(
     Ok(all)
 }
 
-pub(crate) fn put_peer_commits(node: NodeId, commits: PeerCommits, batch: &mut Batch) {
+pub(crate) fn put_peer_commits(node: NodeId, commits: PeerCommitState, batch: &mut Batch) {
     batch.put(Family::Meta, keys::witness(node), commits.encode());
 }
 

@@ -227,14 +227,14 @@ pub(crate) fn decode_error(row: &[u8], error: impl Display) -> StorageError {
 
 /// The records of one bucket generation in one partition.
 #[derive(Clone, Debug)]
-pub(crate) struct BucketRecords {
+pub(crate) struct BucketRecordRange {
     prefix: Vec<u8>,
 }
 
-impl BucketRecords {
+impl BucketRecordRange {
     pub(crate) fn new(partition: Partition, bucket: BucketId) -> Self {
         let prefix = keys::records_of(partition, bucket);
-        BucketRecords { prefix }
+        BucketRecordRange { prefix }
     }
 
     /// The rows of the keys that are at least `from`, and less than `to`.

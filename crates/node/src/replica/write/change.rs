@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_causal::{Dot, DotRange, DotSet, DotView, Record, Union};
 use quorate_crdt::{
-    Action, Budget, CausalContext, Change, Limits, Reply, ValueSemantics, WriteInputs,
+    Action, Budget, CausalContext, Change, Limits, Reply, ValueSemantics, WriteContext,
 };
 use quorate_protocol::{BucketId, Condition, Rejection, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::Rng as _;
@@ -25,7 +25,7 @@ use crate::replica::write::{VnodeWrite, WriteResult};
 
 /// The change that a client write makes to one key.
 #[derive(Clone, Debug)]
-pub(crate) struct KeyPlan {
+pub(crate) struct KeyMutation {
     pub(crate) bucket: BucketId,
     /// For errors.
     pub(crate) bucket_name: Arc<str>,
@@ -48,7 +48,7 @@ pub(crate) struct KeyPlan {
     pub(crate) tries_header: bool,
 }
 
-impl KeyPlan {
+impl KeyMutation {
     /// Makes a rejection name this key, unless it `is_only` key of its write.
     pub(super) fn rejection_of_key(&self, rejection: Rejection, is_only: bool) -> Rejection {
         if is_only {
@@ -69,7 +69,7 @@ impl KeyPlan {
 
 impl WriteResult {
     /// The result of this change, after which the key has this record.
-    pub(in crate::replica) fn new(plan: &KeyPlan, change: Change, record: Record) -> Self {
+    pub(in crate::replica) fn new(plan: &KeyMutation, change: Change, record: Record) -> Self {
         let stored = match plan.write.action {
             Action::Put(_) => plan.rules.context(&change.record).unwrap_or_default(),
             _ => CausalContext::default(),
@@ -192,7 +192,7 @@ impl<W> Replica<W> {
                 steps > Budget::STEPS || reply_bytes.max(change_bytes) > write.siblings_bytes_max;
             if is_too_much && !is_one {
                 let why = "batch exceeds the work or memory limit; split the batch";
-                return Err(Rejection::Impossible(why.to_owned()).into());
+                return Err(Rejection::InvalidArgument(why.to_owned()).into());
             }
             changes.push((change, last_dot));
         }
@@ -216,7 +216,7 @@ impl<W> Replica<W> {
     fn change(
         &mut self,
         write: &VnodeWrite,
-        plan: &KeyPlan,
+        plan: &KeyMutation,
         record: &Record,
         role: Role,
     ) -> Result<(Change, Option<Dot>), Rejection> {
@@ -268,7 +268,7 @@ impl<W> Replica<W> {
             && plan.write.context.is_some()
             && !kind.stores_time(&plan.write)
             && !self.wall_clock.has_majority();
-        let inputs = WriteInputs {
+        let inputs = WriteContext {
             own: record,
             read,
             was_read,
@@ -309,7 +309,7 @@ impl<W> Replica<W> {
     fn reject_late(
         &mut self,
         vnode: VnodeId,
-        plan: &KeyPlan,
+        plan: &KeyMutation,
         role: Role,
         record: &Record,
         read: &Record,
@@ -393,6 +393,6 @@ fn rejected(rejection: quorate_crdt::WriteError) -> Rejection {
         | Why::Contradiction(_)
         | Why::TooDeep
         | Why::Overflow { .. }
-        | Why::TooOld { .. } => Rejection::Impossible(rejection.to_string()),
+        | Why::TooOld { .. } => Rejection::InvalidArgument(rejection.to_string()),
     }
 }

@@ -7,12 +7,12 @@ use quorate_protocol::{Condition, Rejection, VnodeId};
 use crate::replica::Replica;
 use crate::replica::dots::generator::{DotGenerator, Role};
 use crate::replica::rows::corrupt;
-use crate::replica::write::change::KeyPlan;
+use crate::replica::write::change::KeyMutation;
 use crate::replica::write::condition::key_changed;
 use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
 use crate::replica::write::{VnodeWrite, WriteResult};
 
-impl KeyPlan {
+impl KeyMutation {
     /// Adapts the plan to a view that has all earlier writes of the key. A put or delete of a whole
     /// value then replaces the view, and its context is a condition.
     fn rely_on(&mut self, view: &Record, now_ms: u64) -> Result<(), Rejection> {

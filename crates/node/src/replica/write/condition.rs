@@ -11,9 +11,9 @@ use quorate_protocol::{Condition, Rejection};
 
 use crate::replica::rows::corrupt;
 use crate::replica::session::Session;
-use crate::replica::write::change::KeyPlan;
+use crate::replica::write::change::KeyMutation;
 
-impl KeyPlan {
+impl KeyMutation {
     /// Checks the condition of the write, if it has one. `own` is the record of the replica that
     /// makes the write.
     ///

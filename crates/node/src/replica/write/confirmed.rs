@@ -14,9 +14,9 @@ use quorate_protocol::{Rejection, VnodeId};
 use crate::permissions::Permission;
 use crate::replica::Replica;
 use crate::replica::write::WriteResult;
-use crate::replica::write::change::KeyPlan;
+use crate::replica::write::change::KeyMutation;
 
-impl KeyPlan {
+impl KeyMutation {
     /// Whether the change is computed from confirmed values, because its result reaches the client.
     /// All other changes use the whole record, so that they also replace unconfirmed values.
     pub(super) fn builds_on_confirmed(&self) -> bool {
@@ -48,7 +48,7 @@ impl<W> Replica<W> {
     pub(super) fn confirmed_for_write<'a>(
         &mut self,
         vnode: VnodeId,
-        plan: &KeyPlan,
+        plan: &KeyMutation,
         own: &'a Record,
     ) -> Result<Cow<'a, Record>, Rejection> {
         let confirmed = self.confirmed(vnode, plan.read.as_ref().unwrap_or(&Record::new()), own);
@@ -64,7 +64,7 @@ impl<W> Replica<W> {
     pub(super) fn written(
         &mut self,
         vnode: VnodeId,
-        plan: &KeyPlan,
+        plan: &KeyMutation,
         change: Change,
         own: Record,
     ) -> WriteResult {

@@ -8,7 +8,7 @@ use quorate_causal::Record;
 use quorate_crdt::{Action, Operation};
 use quorate_protocol::Rejection;
 
-use crate::replica::write::change::KeyPlan;
+use crate::replica::write::change::KeyMutation;
 
 /// Why a replica has not made a write. Nothing was changed, and no dot was created.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(crate) enum ExpiryReadState {
     Tried,
 }
 
-impl KeyPlan {
+impl KeyMutation {
     /// Whether `own` has expired values that matter to the write, and that no read has confirmed.
     pub(super) fn has_unconfirmed_expiry(&self, own: &Record, now_ms: u64) -> bool {
         let kind = self.rules.properties();

@@ -24,7 +24,7 @@ use crate::replica::durability::CommitBarrier;
 use crate::replica::rows::KeyRef;
 use crate::replica::session::Session;
 use crate::replica::units::BatchSize;
-use crate::replica::write::change::KeyPlan;
+use crate::replica::write::change::KeyMutation;
 use crate::replica::write::extensions::LocalWriteError;
 use crate::replica::write::merge::{MergeBatch, MergeSource};
 
@@ -35,7 +35,7 @@ pub(crate) struct VnodeWrite {
     /// is itself a replica of the key.
     pub(crate) hint_for: Option<Vec<NodeId>>,
     pub(crate) vnode: VnodeId,
-    pub(crate) keys: Vec<KeyPlan>,
+    pub(crate) keys: Vec<KeyMutation>,
     /// The session history of the key, if the request belongs to a session.
     pub(crate) session: Option<Arc<Session>>,
     /// Whether the acknowledgement must wait for a sync.
@@ -80,7 +80,7 @@ impl VnodeWrite {
     /// [`BatchSize`].
     pub(in crate::replica) fn load(
         &self,
-        mut load: impl FnMut(&KeyPlan) -> Result<Record, Rejection>,
+        mut load: impl FnMut(&KeyMutation) -> Result<Record, Rejection>,
     ) -> Result<Vec<Record>, Rejection> {
         let mut size = BatchSize::default();
         let mut records = Vec::with_capacity(self.keys.len());

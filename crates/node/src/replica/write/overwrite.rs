@@ -10,13 +10,13 @@
 use quorate_causal::{DotView as _, Record};
 use quorate_crdt::sole_value;
 use quorate_protocol::MergeRequest;
-use quorate_storage::PrefetchShortcut;
+use quorate_storage::PrefetchSkipRule;
 
 use crate::replica::Replica;
 use crate::replica::rows::KeyRef;
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::write::VnodeWrite;
-use crate::replica::write::change::KeyPlan;
+use crate::replica::write::change::KeyMutation;
 
 /// An overwrite may exceed the usual limit of tombstones if its value is this many times larger.
 const VALUE_RATIO_MIN: usize = 16;
@@ -29,7 +29,7 @@ impl<W> Replica<W> {
     /// plain overwrite, and the tombstones are small.
     pub(super) fn self_contained(
         &self,
-        plan: &KeyPlan,
+        plan: &KeyMutation,
         own: &Record,
         change: &Record,
     ) -> Option<Record> {
@@ -73,7 +73,7 @@ impl<W> Replica<W> {
     }
 
     /// The leaf to prefetch for a merge, if its header is probably enough.
-    pub(crate) fn shortcut_to_merge(&self, merge: &MergeRequest) -> Option<PrefetchShortcut> {
+    pub(crate) fn shortcut_to_merge(&self, merge: &MergeRequest) -> Option<PrefetchSkipRule> {
         let incoming = Record::decode(&merge.changes.first()?.record).ok()?;
         self.overwritten_key(merge, &incoming).map(leaves::shortcut)
     }

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use quorate_causal::{Record, Sibling};
 use quorate_protocol::{BucketId, KeyRecord, MergeRequest, Rejection, VnodeId, reserve_floor};
 
-use crate::host_stats::DiskShortfall;
+use crate::host_stats::LowDiskSpace;
 use crate::replica::Replica;
 use crate::replica::merkle::hashes::is_own_bucket;
 use crate::replica::rows::{KeyRef, decode};
@@ -27,7 +27,7 @@ const RECORD_OVERHEAD_BYTES: usize = 128;
 pub(crate) struct DiskReserve {
     /// Set if the disk is nearly full. Between two reports of the driver, the replica subtracts its
     /// use of the reserve from the free bytes.
-    full: Option<DiskShortfall>,
+    full: Option<LowDiskSpace>,
     /// During a layout change: the vnodes that stay on this node.
     staying: Option<BTreeSet<VnodeId>>,
 }
@@ -39,7 +39,7 @@ pub(super) fn needs_space(new: &Sibling) -> bool {
 
 impl<W> Replica<W> {
     /// Sets whether the disk is too full from now on.
-    pub(crate) fn set_full(&mut self, full: Option<DiskShortfall>) {
+    pub(crate) fn set_full(&mut self, full: Option<LowDiskSpace>) {
         self.reserve.full = full;
     }
 
@@ -57,7 +57,7 @@ impl<W> Replica<W> {
     pub(crate) fn check_space(&self) -> Result<(), Rejection> {
         self.check_backlog()?;
         match self.reserve.full {
-            Some(DiskShortfall { free, needed }) => Err(Rejection::DiskFull { free, needed }),
+            Some(LowDiskSpace { free, needed }) => Err(Rejection::DiskFull { free, needed }),
             None => Ok(()),
         }
     }

@@ -1,7 +1,7 @@
 //! What happens to disks: syncs, corruption, lack of space, cold rows, and restarts of their nodes.
 
 use bytes::Bytes;
-use quorate_node::{Config, HostStats, Input, LossCause};
+use quorate_node::{Config, DataLossCause, HostStats, Input};
 use quorate_storage::memory::{Access, MemoryDisk};
 use quorate_storage::{CommitEvent, Family};
 
@@ -96,7 +96,7 @@ impl Cluster {
     /// Like [`Cluster::restart`]. The node is also told that it may have lost acknowledged commits.
     pub(crate) fn restart_unclean(&mut self, at: usize) {
         self.note(format!("n{at} loses power, and starts again after a loss"));
-        self.restart_with(at, |config| config.loss = Some(LossCause::Unsynced));
+        self.restart_with(at, |config| config.loss = Some(DataLossCause::Unsynced));
     }
 
     /// A node loses power, and restarts without connections and with a changed configuration.

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_protocol::{
-    BucketDescription, ChangeBlocker, ClusterStatus, Explanation, FoundValue, KeyContent,
-    KeyResponse, Listing, QuorumTimeout, Rejection, Response, TypedValue,
+    BucketDescription, ChangeBlocker, ClusterStatus, Explanation, KeyContent, KeyResponse, Listing,
+    LiveValue, QuorumTimeout, Rejection, Response, TypedValue,
 };
 
 /// Asserts that a value matches a pattern, and shows the value if it does not.
@@ -59,7 +59,7 @@ pub(crate) trait ResponseExt {
     /// Asserts that a write of several keys has succeeded. Returns the context of each key.
     fn all_written(&self) -> Vec<Bytes>;
     /// The values of a multi-value key. An absent key has none.
-    fn siblings(&self) -> Vec<FoundValue>;
+    fn siblings(&self) -> Vec<LiveValue>;
     /// The context in the response about one key.
     fn context(&self) -> Bytes;
     /// The fencing token of a write to a linearizable bucket.
@@ -77,7 +77,7 @@ pub(crate) trait ResponseExt {
     /// The values of a multi-value key, as text.
     #[track_caller]
     fn values(&self) -> Vec<String> {
-        let text = |s: &FoundValue| String::from_utf8_lossy(&s.value.data).into_owned();
+        let text = |s: &LiveValue| String::from_utf8_lossy(&s.value.data).into_owned();
         self.siblings().iter().map(text).collect()
     }
 
@@ -96,14 +96,14 @@ pub(crate) trait ResponseExt {
         }
     }
 
-    /// The reason of a rejection of this kind, such as `Rejection::Impossible`.
+    /// The reason of a rejection of this kind, such as `Rejection::InvalidArgument`.
     #[track_caller]
     fn why(&self, kind: fn(String) -> Rejection) -> String {
         let rejection = self.rejection();
         let message = rejection.to_string();
         match kind(message.clone()) {
             Rejection::Conflict(_) => assert!(rejection.is_conflict(), "{rejection:?}"),
-            Rejection::Impossible(_) => assert!(rejection.is_impossible(), "{rejection:?}"),
+            Rejection::InvalidArgument(_) => assert!(rejection.is_impossible(), "{rejection:?}"),
             expected => assert_eq!(rejection, expected),
         }
         for syntax in ["`", " --", "/v1/"] {
@@ -148,7 +148,7 @@ impl ResponseExt for Response {
     }
 
     #[track_caller]
-    fn siblings(&self) -> Vec<FoundValue> {
+    fn siblings(&self) -> Vec<LiveValue> {
         match self.clone().of_key() {
             Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) => siblings,
             Ok(KeyResponse::Absent) => Vec::new(),

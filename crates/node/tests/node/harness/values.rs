@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_crdt::redis::{KeyCommand, Reply};
 use quorate_crdt::{Bound, Operation, Value};
 use quorate_protocol::{
-    Action, BucketKind, Change, KeyContent, KeyResponse, Lifetime, Options, Request, Response,
+    Action, BucketKind, Change, ExpirySpec, KeyContent, KeyResponse, Options, Request, Response,
 };
 
 use super::*;
@@ -68,7 +68,7 @@ pub(crate) fn set(elements: &[&str]) -> Option<Value> {
 
 // ---- Expiry times ----
 
-pub(crate) fn lasting(request: Request, lifetime: Lifetime) -> Request {
+pub(crate) fn lasting(request: Request, lifetime: ExpirySpec) -> Request {
     request.with_keys(|key| match &mut key.action {
         Action::Put(values) => {
             for new in values {
@@ -81,16 +81,16 @@ pub(crate) fn lasting(request: Request, lifetime: Lifetime) -> Request {
 }
 
 pub(crate) fn lasting_ttl(request: Request) -> Request {
-    lasting(request, Lifetime::Ms(ms(TTL)))
+    lasting(request, ExpirySpec::Ms(ms(TTL)))
 }
 
-pub(crate) fn expire(lifetime: Lifetime) -> Request {
+pub(crate) fn expire(lifetime: ExpirySpec) -> Request {
     write_key(KEY, Action::Expire(lifetime))
 }
 
 /// Extends a value to at least this time from now on.
 pub(crate) fn touch(time: Duration) -> Request {
-    expire(Lifetime::MsAtLeast(ms(time)))
+    expire(ExpirySpec::MsAtLeast(ms(time)))
 }
 
 /// The expiry time of the value in a response. The outer `None` says that there is no value.
@@ -138,7 +138,7 @@ pub(crate) fn overwrite(
         (BucketKind::Redis, None) => run(key, &format!("SET {value}")),
         (BucketKind::Redis, Some(ttl)) => run(key, &format!("SET {value} PX {}", ms(ttl))),
         (_, None) => put(key, value),
-        (_, Some(ttl)) => lasting(put(key, value), Lifetime::Ms(ms(ttl))),
+        (_, Some(ttl)) => lasting(put(key, value), ExpirySpec::Ms(ms(ttl))),
     }
 }
 

@@ -95,7 +95,7 @@ fn l1_no_batch_mixes_linearizable_and_ordinary_buckets() {
     let mut writes = [put("g/1", "v"), put("g/2", "v").in_bucket("ordinary")];
     for _ in 0..2 {
         let response = c.call_and_wait(0, batch(&writes));
-        assert_says(&response.why(Rejection::Impossible), "consistency");
+        assert_says(&response.why(Rejection::InvalidArgument), "consistency");
         writes.reverse();
     }
     assert!(c.is_gone("g/1"));
@@ -117,7 +117,7 @@ fn l2_properties_that_would_weaken_the_bucket_are_rejected() {
         let mut weak = linearizable(BucketKind::MultiValue);
         weak.set(name, value).unwrap();
         let response = c.call_and_wait(0, bucket(BUCKET, BucketAction::Create(weak)));
-        let why = response.why(Rejection::Impossible);
+        let why = response.why(Rejection::InvalidArgument);
         assert!(why.starts_with(name), "{why}");
         assert_says(&why, "not supported in a linearizable bucket");
     }

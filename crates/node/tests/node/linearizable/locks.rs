@@ -2,7 +2,7 @@
 
 use quorate_protocol::LockOutcome::{Acquired, Busy, Done, NotHeld};
 use quorate_protocol::{
-    Action, BucketKind, Condition, LOCK_WAITERS_MAX, Lifetime, LockClient, LockContention,
+    Action, BucketKind, Condition, ExpirySpec, LOCK_WAITERS_MAX, LockClient, LockContention,
     LockOperation, LockOutcome, PropertyChanges, Request, Response,
 };
 use quorate_storage::memory::MemoryDisk;
@@ -174,7 +174,7 @@ fn the_queue_is_bounded_and_dead_waiters_expire_together() {
 #[test]
 fn no_wall_clock_or_default_ttl_ends_a_lease() {
     let mut c = Cluster::of(3).with_bucket(PropertyChanges {
-        ttl: Some(Lifetime::Ms(1_000)),
+        ttl: Some(ExpirySpec::Ms(1_000)),
         ..linearizable(BucketKind::MultiValue)
     });
     token(&mut c, 0, try_lock("a"));

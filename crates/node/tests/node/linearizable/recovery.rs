@@ -34,7 +34,10 @@ fn l11_a_layout_change_discards_the_round_in_flight() {
     assert!(c.counted(owner, "BallotPrepared") > prepared);
 
     let reply = c.reply_to_proposer(late);
-    assert_matches!(reply, ReplicaReply::Rejected(Rejection::WrongLayout { .. }));
+    assert_matches!(
+        reply,
+        ReplicaReply::Rejected(Rejection::LayoutMismatch { .. })
+    );
     assert!(c.wait_for(caller).is_written());
 }
 

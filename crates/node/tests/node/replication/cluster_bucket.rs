@@ -38,7 +38,7 @@ fn a10_the_set_cannot_be_altered() {
     let mut c = two_regions();
     let own = Keyspace::of_cluster(3).expect("a sound keyspace");
     let request = alteration(&c, &own, only_in(&["eu"]));
-    let why = c.call(0, request).why(Rejection::Impossible);
+    let why = c.call(0, request).why(Rejection::InvalidArgument);
     assert_says(&why, "cannot be altered");
 }
 

@@ -173,23 +173,23 @@ fn a4_names_of_sets_are_checked_and_limited() {
         ("a/b", "only letters"),
     ] {
         let response = try_create(&mut c, &format!("keyspace={name}"));
-        assert_says(&response.why(Rejection::Impossible), says);
+        assert_says(&response.why(Rejection::InvalidArgument), says);
     }
     for i in 0..KEYSPACES_MAX {
         create(&mut c, &format!("b{i}"), &format!("keyspace=set-{i}"));
     }
     let response = try_create(&mut c, "keyspace=one-more");
-    assert_says(&response.why(Rejection::Impossible), "limit");
+    assert_says(&response.why(Rejection::InvalidArgument), "limit");
 
     // The vnodes of a set without buckets stay in memory.
     c.call_and_wait(0, bucket("b1", BucketAction::Drop))
         .bucket();
     let response = try_create(&mut c, "keyspace=one-more");
-    assert_says(&response.why(Rejection::Impossible), "limit");
+    assert_says(&response.why(Rejection::InvalidArgument), "limit");
 
     // The limit applies to unnamed sets too, but not to existing ones.
     assert_says(
-        &try_create(&mut c, "n=2").why(Rejection::Impossible),
+        &try_create(&mut c, "n=2").why(Rejection::InvalidArgument),
         "limit",
     );
     for name in ["set-0", "default"] {
@@ -238,5 +238,5 @@ fn a4_a_limited_credential_joins_named_sets_but_creates_none() {
     let joined = create_limited("cart1", "keyspace=shop").bucket();
     assert_eq!(joined.keyspace, "shop");
     let rejected = create_limited("cart2", "keyspace=mine");
-    assert_says(&rejected.why(Rejection::Impossible), "limited");
+    assert_says(&rejected.why(Rejection::InvalidArgument), "limited");
 }

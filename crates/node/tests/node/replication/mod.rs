@@ -17,7 +17,7 @@ use std::ops::Range;
 use quorate_protocol::{
     ApplyLayoutRequest, BucketAction, BucketDescription, PropertyChanges, Request, Response,
 };
-use quorate_ring::{Alteration, Keyspace, Replication};
+use quorate_ring::{Keyspace, Replication, ReplicationChange};
 
 use crate::harness::*;
 
@@ -91,7 +91,7 @@ fn altered_layout(c: &Cluster, set: &Keyspace, to: Replication) -> ApplyLayoutRe
     let (newest, set) = (c.nodes[0].layouts().newest(), set.clone());
     ApplyLayoutRequest {
         nodes: newest.nodes().to_vec(),
-        alterations: vec![Alteration { keyspace: set, to }],
+        alterations: vec![ReplicationChange { keyspace: set, to }],
         ..layout(newest.version() + 1, [], &[])
     }
 }

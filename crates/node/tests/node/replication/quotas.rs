@@ -33,7 +33,7 @@ fn a_tenant_exceeds_its_share_of_sets_neither_concurrently_nor_by_drops() {
     assert_eq!(created.len(), LIMITED_KEYSPACES_MAX);
     let request = bucket(&created[0], BucketAction::Drop);
     c.call_and_wait(0, request).bucket();
-    let why = restore_as(&mut c, "t*", "t-more").why(Rejection::Impossible);
+    let why = restore_as(&mut c, "t*", "t-more").why(Rejection::InvalidArgument);
     assert_says(&why, "limit of 4 keyspaces");
     restore_as(&mut c, "shop*", "shop").bucket();
 }
@@ -44,7 +44,7 @@ fn a_credential_for_all_buckets_leaves_a_share_of_sets() {
     for i in LIMITED_KEYSPACES_MAX..KEYSPACES_MAX {
         restore_as(&mut c, "", &format!("b{i}")).bucket();
     }
-    let why = restore_as(&mut c, "", "more").why(Rejection::Impossible);
+    let why = restore_as(&mut c, "", "more").why(Rejection::InvalidArgument);
     assert_says(&why, "limit of 28 keyspaces");
     restore_as(&mut c, "shop*", "shop").bucket();
 }
@@ -87,7 +87,7 @@ fn nodes_reject_properties_that_a_restore_could_not_read() {
     ] {
         for action in [BucketAction::Set, BucketAction::Restore] {
             let rejection = c.rejected(0, bucket("new", action(changes.clone())));
-            assert_matches!(rejection, Rejection::Impossible(_));
+            assert_matches!(rejection, Rejection::InvalidArgument(_));
         }
     }
 }

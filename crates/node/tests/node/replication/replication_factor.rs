@@ -227,7 +227,7 @@ fn a6_an_alteration_keeps_the_numeric_quorums_of_all_buckets_possible() {
     create(&mut c, BUCKET, "w=5");
     for to in [with_n(2), only_in(&["eu"])] {
         let request = alteration(&c, &default_keyspace(), to);
-        let why = c.call(0, request).why(Rejection::Impossible);
+        let why = c.call(0, request).why(Rejection::InvalidArgument);
         assert_says(&why, "bucket 'b' has w=5");
         assert_eq!(c.versions(0), (1, None));
     }

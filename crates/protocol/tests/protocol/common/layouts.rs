@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    ApplyLayoutRequest, Ballot, BootstrapThrottle, KnownLayouts, LayoutChange, LayoutChangeSummary,
+    ApplyLayoutRequest, Ballot, BootstrapThrottle, LayoutChange, LayoutChangeSummary,
     LayoutHistoryEntry, LayoutId, LayoutReply, LayoutRequest, LiveLayouts, LiveLayoutsSummary,
-    NamedKeyspace, Promise, ProposedLayout, VoterState,
+    NamedKeyspace, NodeLayoutStatus, Promise, ProposedLayout, VoterState,
 };
 use quorate_ring::{
-    Alteration, ClusterId, Keyspace, Layout, LayoutSpec, NodeId, NodeSpec, Replication,
+    ClusterId, Keyspace, Layout, LayoutSpec, NodeId, NodeSpec, Replication, ReplicationChange,
 };
 
 fn spec(id: u64) -> NodeSpec {
@@ -33,7 +33,7 @@ pub(crate) fn layout(nodes: u64) -> Layout {
     Layout::first(ClusterId(7), spec).expect("a valid layout")
 }
 
-fn some_alteration() -> Alteration {
+fn some_alteration() -> ReplicationChange {
     let set = Keyspace::new(1, None).and_then(|set| set.named(Some("shop")));
     let mut set = set.expect("a valid set");
     set.salt = 1;
@@ -42,7 +42,7 @@ fn some_alteration() -> Alteration {
         regions: Some(vec!["eu".to_owned()]),
         home: Some("eu".to_owned()),
     };
-    Alteration { keyspace: set, to }
+    ReplicationChange { keyspace: set, to }
 }
 
 fn following(nodes: u64) -> Layout {
@@ -58,8 +58,8 @@ pub(crate) fn some_throttle() -> BootstrapThrottle {
     }
 }
 
-pub(crate) fn some_known_layouts() -> KnownLayouts {
-    KnownLayouts {
+pub(crate) fn some_known_layouts() -> NodeLayoutStatus {
+    NodeLayoutStatus {
         node: "n1".to_owned(),
         live: LiveLayouts {
             current: layout(1),
@@ -76,7 +76,7 @@ pub(crate) fn some_known_layouts() -> KnownLayouts {
             nodes: vec![spec(1)],
             dead: BTreeSet::new(),
             feature_level: 1,
-            altered_sets: following(2).altered_sets().clone(),
+            altered_keyspaces: following(2).altered_keyspaces().clone(),
         }],
         keyspaces: vec![NamedKeyspace {
             name: "shop".to_owned(),

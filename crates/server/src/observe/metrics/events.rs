@@ -113,7 +113,7 @@ by_variant! {
         "Conflicting layouts received from peers; indicates a bug or a peer from another cluster";
     UnsupportedFeatureLevel => "feature_level_unsupported",
         "Messages received with an unsupported feature level";
-    WrongLayout => "layout_mismatches",
+    LayoutMismatch => "layout_mismatches",
         "Requests rejected by a peer because of a layout mismatch";
     ReadRerouted => "layout_read_restarts",
         "Reads restarted after a ring layout change";

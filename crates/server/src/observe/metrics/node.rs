@@ -6,7 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use quorate_node::{HostStats, Node};
-use quorate_protocol::{BackupStatus, LargestPartition};
+use quorate_protocol::{BackupStatus, LargestPartitionStats};
 use quorate_storage::Stats;
 
 use super::table::{DurationHistogram, Labelled, metrics, or_unknown};
@@ -86,7 +86,7 @@ metrics! {
 
 metrics! {
     /// The largest partition of the node.
-    Partitions(largest: &LargestPartition) {
+    Partitions(largest: &LargestPartitionStats) {
         partition_max_bytes: Gauge = largest.bytes,
             "Size of the largest local partition at its last scrub";
         partition_average_bytes: Gauge = largest.average_bytes,

@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_without_an_answer_end_as_lost_or_unanswered() {
+    fn requests_without_a_response_still_end_their_spans() {
         let mut node = TracerFixture::new(0);
         let send = |node: &mut TracerFixture| {
             node.output(Output::Send(NodeId(2), status(header(Some(CLIENT)))));

@@ -1,6 +1,6 @@
 //! Opens the data directory of a node, and detects data loss.
 
-use quorate_node::{LossCause, max_feature_level};
+use quorate_node::{DataLossCause, max_feature_level};
 use quorate_protocol::FORMAT;
 use quorate_ring::Layout;
 use quorate_rocks::{OpenError, Rocks, RocksOptions, SupportedVersions};
@@ -139,12 +139,12 @@ pub(crate) fn log_loss(checked: &ValidatedConfig, marker: &ShutdownMarker) {
     let node = &checked.config.name;
     match marker.loss_cause() {
         None => {}
-        Some(LossCause::Unsynced) => tracing::warn!(
+        Some(DataLossCause::Unsynced) => tracing::warn!(
             node,
             "unclean host shutdown with durability \"os\", acknowledged writes may be lost; \
              recovering from replicas before serving reads"
         ),
-        Some(LossCause::Restored) => tracing::warn!(
+        Some(DataLossCause::Restored) => tracing::warn!(
             node,
             "found RESTORED marker in data directory; recovering from replicas before serving \
              reads"

@@ -17,7 +17,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use quorate_node::LossCause;
+use quorate_node::DataLossCause;
 use quorate_trust::replace_file;
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +30,7 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// How a directory is used, or was last used.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct OpenRecord {
+struct DataDirUsageRecord {
     /// `None` if the system does not provide it.
     boot_id: Option<String>,
     /// Whether the durability was "os".
@@ -45,8 +45,8 @@ struct OpenRecord {
 #[derive(Debug)]
 pub(crate) struct ShutdownMarker {
     dir: PathBuf,
-    now: OpenRecord,
-    loss_cause: Option<LossCause>,
+    now: DataDirUsageRecord,
+    loss_cause: Option<DataLossCause>,
     /// Whether the loss must still be recorded in the database.
     has_unrecorded_loss: bool,
     /// Whether the database was opened read-only. `LAST_OPEN` then stays unchanged.
@@ -108,7 +108,7 @@ impl ShutdownMarker {
         let clock_ms = clock.map_or(0, |since| since.as_millis() as u64);
         let generation = last.as_ref().map_or(0, |last| last.generation + 1);
         let loss_cause = if dir.join(RESTORED).try_exists()? {
-            Some(LossCause::Restored)
+            Some(DataLossCause::Restored)
         } else {
             let unsynced = match last {
                 Some(last) => {
@@ -119,11 +119,11 @@ impl ShutdownMarker {
                 // this start does not matter.
                 None => !new,
             };
-            unsynced.then_some(LossCause::Unsynced)
+            unsynced.then_some(DataLossCause::Unsynced)
         };
         Ok(ShutdownMarker {
             dir: dir.to_owned(),
-            now: OpenRecord {
+            now: DataDirUsageRecord {
                 boot_id,
                 os,
                 closed: false,
@@ -136,7 +136,7 @@ impl ShutdownMarker {
     }
 
     /// Why acknowledged writes may be missing. `None` if none are.
-    pub(crate) fn loss_cause(&self) -> Option<LossCause> {
+    pub(crate) fn loss_cause(&self) -> Option<DataLossCause> {
         self.loss_cause
     }
 
@@ -210,14 +210,16 @@ fn boot_id() -> Option<String> {
 
 /// Reads how a directory was last used. An unreadable record counts as one with durability "os"
 /// that was not closed.
-fn read(dir: &Path) -> io::Result<Option<OpenRecord>> {
+fn read(dir: &Path) -> io::Result<Option<DataDirUsageRecord>> {
     match fs::read(dir.join(LAST_OPEN)) {
-        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes).unwrap_or(OpenRecord {
-            boot_id: None,
-            os: true,
-            closed: false,
-            generation: 0,
-        }))),
+        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes).unwrap_or(
+            DataDirUsageRecord {
+                boot_id: None,
+                os: true,
+                closed: false,
+                generation: 0,
+            },
+        ))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
@@ -247,7 +249,7 @@ mod tests {
         // The machine went down while the node was running. The durability at that time is
         // relevant.
         let mut marker = open(dir, Durability::Fsync, false, "c");
-        assert_eq!(marker.loss_cause(), Some(LossCause::Unsynced));
+        assert_eq!(marker.loss_cause(), Some(DataLossCause::Unsynced));
         assert!(marker.has_unrecorded_loss());
         // The process was killed before the loss was recorded, and started again. The loss is still
         // known, even if the directory is closed properly this time.
@@ -256,7 +258,7 @@ mod tests {
             .expect("the directory is writable");
         assert_eq!(
             open(dir, Durability::Fsync, false, "c").loss_cause(),
-            Some(LossCause::Unsynced)
+            Some(DataLossCause::Unsynced)
         );
         marker
             .on_loss_recorded()
@@ -286,7 +288,7 @@ mod tests {
     #[test]
     fn a_failed_disk_may_lose_unsynced_writes_without_a_reboot() {
         for (durability, loss_cause) in [
-            (Durability::Os, Some(LossCause::Unsynced)),
+            (Durability::Os, Some(DataLossCause::Unsynced)),
             (Durability::Fsync, None),
         ] {
             let dir = tempfile::tempdir().expect("a directory");
@@ -306,7 +308,7 @@ mod tests {
         assert_eq!(open(true).expect("a directory").loss_cause(), None);
         assert_eq!(
             open(false).expect("a directory").loss_cause(),
-            Some(LossCause::Unsynced)
+            Some(DataLossCause::Unsynced)
         );
     }
 
@@ -316,10 +318,10 @@ mod tests {
             let dir = tempfile::tempdir().expect("a directory");
             // On a full disk, the node has deleted the record when a write failed.
             let missing = open(dir.path(), durability, false, "a");
-            assert_eq!(missing.loss_cause(), Some(LossCause::Unsynced));
+            assert_eq!(missing.loss_cause(), Some(DataLossCause::Unsynced));
             fs::write(dir.path().join(LAST_OPEN), "{").expect("written");
             let torn = open(dir.path(), durability, false, "a");
-            assert_eq!(torn.loss_cause(), Some(LossCause::Unsynced));
+            assert_eq!(torn.loss_cause(), Some(DataLossCause::Unsynced));
         }
     }
 
@@ -333,7 +335,7 @@ mod tests {
         fs::write(dir.join(RESTORED), "").expect("written");
         for _ in 0..2 {
             let mut marker = open(dir, Durability::Fsync, false, "a");
-            assert_eq!(marker.loss_cause(), Some(LossCause::Restored));
+            assert_eq!(marker.loss_cause(), Some(DataLossCause::Restored));
             marker.on_closed().expect("the directory is writable");
         }
         let mut marker = open(dir, Durability::Fsync, false, "a");

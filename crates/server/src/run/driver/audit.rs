@@ -52,7 +52,7 @@ impl Driver {
     pub(super) fn finish_audit(&self, id: ConnectionId, entry: Option<Entry>, response: &Response) {
         if let Some(entry) = entry {
             entry.finish(response);
-        } else if let Response::Rejected(Rejection::NotAllowed(reason)) = response
+        } else if let Response::Rejected(Rejection::PermissionDenied(reason)) = response
             && let Some(link) = self.connections.get(id)
             && let Identity::Client(name) = link.sender.peer()
         {

@@ -22,13 +22,13 @@ pub(super) const RESERVE_READ_BYTES_MIN: usize = 256 << 10;
 /// The values that pending reads hold, per flow. Light flows may read beyond the response memory,
 /// up to the core's limit.
 #[derive(Default)]
-pub(super) struct ReadUsage {
+pub(super) struct ReadMemoryUsage {
     bytes: BTreeMap<Flow, usize>,
     /// The latest flow that had no room, since the last status.
     pub(super) rejected: Option<Flow>,
 }
 
-impl ReadUsage {
+impl ReadMemoryUsage {
     pub(super) fn is_light(&self, flow: Flow) -> bool {
         self.bytes.get(&flow).is_none_or(|b| *b < LIGHT_BYTES_MAX)
     }

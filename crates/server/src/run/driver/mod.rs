@@ -20,10 +20,10 @@ use std::time::{Duration, Instant};
 use quorate_access::ThrottledClients;
 use quorate_gossip::Member;
 use quorate_node::{
-    Caller, ComputedLayout, Input, Node, Output, RequestLogConfig, SmallMap, Time,
+    Caller, Input, LayoutJobResult, Node, Output, RequestLogConfig, SmallMap, Time,
     unsupported_feature_level,
 };
-use quorate_notify::Backlogs;
+use quorate_notify::BacklogTable;
 use quorate_protocol::Message;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::{CommitEvent, Storage};
@@ -40,7 +40,7 @@ use super::backups::BackupReport;
 use super::data_dir::shutdown_marker::ShutdownMarker;
 use super::event::{Event, FrontendRequest};
 use super::peers::clients::RequestLimits;
-use super::peers::gossip::LocalInfo;
+use super::peers::gossip::LocalGossipState;
 use super::saturated_flows::SaturatedFlows;
 use crate::config::{FrontendConfig, Network};
 use crate::feature_levels::feature_levels;
@@ -125,7 +125,7 @@ pub(crate) struct DriverConfig {
     pub(crate) layout_members: watch::Sender<Vec<NodeSpec>>,
     /// The version of the latest layout, and this node's address in it. The gossip task subscribes
     /// to them.
-    pub(crate) local_info: watch::Sender<LocalInfo>,
+    pub(crate) local_info: watch::Sender<LocalGossipState>,
     /// The settings of the frontends. Their limit on the requests of a client also applies to QUIC.
     pub(crate) frontends: FrontendConfig,
     /// Requests that take longer than this are logged.
@@ -190,7 +190,7 @@ pub(crate) struct Driver {
     /// The other nodes of the cluster according to gossip, including nodes in no layout.
     gossip_members: Vec<Member>,
     /// The computation of a layout, if one runs.
-    layout_task: JoinSet<ComputedLayout>,
+    layout_task: JoinSet<LayoutJobResult>,
     /// Requests that apply a layout, and since when they wait for that computation.
     held_applies: Vec<(Instant, Input)>,
     /// Messages with a new layout, held back until the nodes in the first field are connected, or
@@ -206,7 +206,7 @@ pub(crate) struct Driver {
     /// The events that the last iteration had no time for.
     unhandled: VecDeque<Event>,
     /// The notifications of this node.
-    backlogs: Backlogs<Caller>,
+    backlogs: BacklogTable<Caller>,
     relayed: ForwardedRequests,
     outputs: Vec<Output>,
     /// Inputs for the core that result from messages that could not be sent.
@@ -246,7 +246,7 @@ impl Driver {
             overwrites: false,
         });
         let mut driver = Driver {
-            backlogs: Backlogs::new(rand::random(), config.notify_backlog_bytes),
+            backlogs: BacklogTable::new(rand::random(), config.notify_backlog_bytes),
             relayed: ForwardedRequests::default(),
             is_stopping: false,
             node,

@@ -13,7 +13,7 @@ use crate::run::event::ConnectionId;
 
 /// Replaces an oversized write response. A rejection would wrongly imply that the write was not
 /// applied.
-pub(super) const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout::unanswered(false, true);
+pub(super) const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout::no_response(false, true);
 
 /// If not even a response of this size fits into a client's memory, its connection is closed.
 const REJECTION_BYTES_MAX: usize = 128;

@@ -35,11 +35,11 @@ struct PeerProcess {
 pub(super) struct PeerProcessTable {
     known: SmallMap<ConnectionId, PeerProcess>,
     /// Rejections of a second process, by node.
-    rejected: SmallMap<NodeId, DuplicateProcessIncident>,
+    rejected: SmallMap<NodeId, NodeIdConflictState>,
 }
 
 /// The first and the last rejection of a node's second process, and the address of that process.
-struct DuplicateProcessIncident {
+struct NodeIdConflictState {
     first: Instant,
     last: Instant,
     at: SocketAddr,
@@ -91,7 +91,7 @@ impl PeerProcessTable {
     /// Records the rejection of a node's second process at this address.
     fn reject(&mut self, node: NodeId, at: SocketAddr, now: Instant) {
         let rejections = self.rejected.entry(node);
-        let rejections = rejections.or_insert(DuplicateProcessIncident {
+        let rejections = rejections.or_insert(NodeIdConflictState {
             first: now,
             last: now,
             at,

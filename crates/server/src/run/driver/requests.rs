@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use super::audit::AccessTableSnapshot;
-use super::client_limits::{RESERVE_READ_BYTES_MIN, ReadUsage};
+use super::client_limits::{RESERVE_READ_BYTES_MIN, ReadMemoryUsage};
 use super::incoming::deduct_queue_time;
 use super::outgoing::OUTCOME_UNKNOWN;
 use crate::observe::metrics::{Operation, SetMetric as _};
@@ -60,7 +60,7 @@ struct PendingRequest {
     /// When it arrived.
     since: Instant,
     permit: Option<Permit>,
-    /// Its contribution to [`ReadUsage`].
+    /// Its contribution to [`ReadMemoryUsage`].
     read: Option<(Flow, usize)>,
     reads_access_table: bool,
     /// Whether it counts against the request limit of its connection.
@@ -79,7 +79,7 @@ impl PendingRequest {
 }
 
 /// A request that the core does not know yet.
-pub(super) struct NewRequest {
+pub(super) struct IncomingRequest {
     caller: Caller,
     header: Header,
     request: Request,
@@ -96,10 +96,10 @@ pub(super) struct PendingRequests {
     /// How many of them each QUIC client has.
     by_connection: HashMap<ConnectionId, usize>,
     last_caller: u64,
-    pub(super) reads: ReadUsage,
+    pub(super) reads: ReadMemoryUsage,
     pub(super) last_access_table: AccessTableSnapshot,
     /// Each request has the time at which it was queued there.
-    pub(super) admission: AdmissionController<(Time, NewRequest)>,
+    pub(super) admission: AdmissionController<(Time, IncomingRequest)>,
 }
 
 impl PendingRequests {
@@ -244,7 +244,7 @@ impl Driver {
             header.timeout_ms = self.node.default_timeout().as_millis() as u32;
         }
         let flow = (!is_own && !header.is_admin).then_some(origin.flow);
-        let new = NewRequest {
+        let new = IncomingRequest {
             caller,
             header,
             request,
@@ -346,8 +346,8 @@ impl Driver {
     }
 
     /// Passes a request to the core, unless its timeout has expired or the response memory is full.
-    fn begin(&mut self, new: NewRequest) {
-        let NewRequest {
+    fn begin(&mut self, new: IncomingRequest) {
+        let IncomingRequest {
             caller,
             mut header,
             request,

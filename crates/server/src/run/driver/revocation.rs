@@ -195,7 +195,7 @@ impl Driver {
         for (caller, new) in std::mem::take(&mut self.revocation.unconfirmed) {
             let response = match result {
                 Ok(()) => Response::Revocations(Box::new(new)),
-                Err(why) => Response::Rejected(Rejection::Impossible(why.clone())),
+                Err(why) => Response::Rejected(Rejection::InvalidArgument(why.clone())),
             };
             self.outputs.push(Output::Response(caller, response));
         }
@@ -220,7 +220,10 @@ impl Driver {
         let known = self.config.endpoint.revocations();
         let new = revoked.without(&known);
         if let Err(why) = check_capacity(&new, &known).and_then(|()| self.try_revoke(&new)) {
-            return self.respond_now(response_to, Response::Rejected(Rejection::Impossible(why)));
+            return self.respond_now(
+                response_to,
+                Response::Rejected(Rejection::InvalidArgument(why)),
+            );
         }
         self.retry_saving_revocations();
         if !self.revocation.is_saving() {

@@ -6,7 +6,7 @@ use quorate_node::SmallMap;
 use quorate_ring::{NodeId, NodeSpec};
 
 use super::Driver;
-use crate::run::peers::gossip::{self, LocalInfo};
+use crate::run::peers::gossip::{self, LocalGossipState};
 
 /// How long to keep connections to nodes that left the layout, so that they can complete forwarded
 /// requests. Also applies to nodes that may be about to join.
@@ -31,7 +31,7 @@ impl Driver {
             all.extend(layout.nodes().iter().map(|spec| (spec.id, spec.clone())));
         }
         let own = all.remove(&self.config.id);
-        self.config.local_info.send_replace(LocalInfo {
+        self.config.local_info.send_replace(LocalGossipState {
             layout: self.layout_version(),
             quic: own.map(|spec| spec.quic),
         });

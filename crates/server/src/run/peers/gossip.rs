@@ -118,7 +118,7 @@ impl GossipTransport {
 
 /// Information that the driver passes to gossip.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct LocalInfo {
+pub(crate) struct LocalGossipState {
     /// The version of the latest layout that this node knows.
     pub(crate) layout: u64,
     /// This node's address in that layout. `None` if the layout does not contain this node.
@@ -140,7 +140,7 @@ pub(crate) struct GossipTask {
 pub(crate) async fn run(
     task: GossipTask,
     mut packets: mpsc::Receiver<(NodeId, Bytes)>,
-    mut local_info: watch::Receiver<LocalInfo>,
+    mut local_info: watch::Receiver<LocalGossipState>,
     mut leave: oneshot::Receiver<()>,
 ) {
     let GossipTask {
@@ -168,7 +168,7 @@ pub(crate) async fn run(
                 Input::Contacts(routes.borrow_and_update().keys().copied().collect())
             }
             Ok(()) = local_info.changed() => {
-                let LocalInfo { layout, quic } = local_info.borrow_and_update().clone();
+                let LocalGossipState { layout, quic } = local_info.borrow_and_update().clone();
                 if let Some(quic) = quic.filter(|_| !is_advertised) {
                     core.handle(origin.elapsed(), Input::Moved(quic), &mut out);
                 }

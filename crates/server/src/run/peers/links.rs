@@ -14,7 +14,7 @@ use quorate_node::SmallMap;
 use quorate_protocol::Backoff;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::{
-    Acceptor, Connection, Endpoint, ExpectedPeer, FindError, Identity, Receiver, Sender,
+    Acceptor, Connection, DiscoveryError, Endpoint, ExpectedPeer, Identity, Receiver, Sender,
 };
 use rand::Rng;
 use tokio::sync::mpsc::UnboundedSender;
@@ -22,7 +22,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::clients::ClientLimits;
-use super::gossip::{GossipTransport, LocalInfo};
+use super::gossip::{GossipTransport, LocalGossipState};
 use crate::run::access::CredentialCache;
 use crate::run::event::{ConnectionId, Direction, Event, EventSender};
 
@@ -78,7 +78,7 @@ impl ReconnectPolicy {
 #[derive(Clone)]
 pub(crate) struct LayoutAddresses {
     pub(crate) me: NodeId,
-    pub(crate) own: watch::Receiver<LocalInfo>,
+    pub(crate) own: watch::Receiver<LocalGossipState>,
     pub(crate) others: watch::Receiver<Vec<NodeSpec>>,
 }
 
@@ -237,9 +237,12 @@ async fn late_redial(redial: &Notify) {
 #[derive(Debug, thiserror::Error)]
 enum ConnectError {
     #[error(transparent)]
-    Find(#[from] FindError),
+    Find(#[from] DiscoveryError),
     #[error("{source} (observed address {seen} also unreachable); set `advertise` on the peer")]
-    WrongAddress { seen: SocketAddr, source: FindError },
+    WrongAddress {
+        seen: SocketAddr,
+        source: DiscoveryError,
+    },
 }
 
 /// Dials a node. It tries the address in the roster first, then the address in the layout, because
@@ -263,7 +266,7 @@ async fn dial(
     };
     // Any failure may come from another process that has the node's old address now. The last
     // attempt is useless only if its address was just tried.
-    if matches!(&failure, FindError::Dial(error) if error.address() == seen) {
+    if matches!(&failure, DiscoveryError::Dial(error) if error.address() == seen) {
         return Err(failure.into());
     }
     match endpoint.dial(seen, ExpectedPeer::Node(peer.id.0)).await {

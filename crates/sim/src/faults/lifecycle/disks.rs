@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use quorate_node::{LossCause, Node};
+use quorate_node::{DataLossCause, Node};
 use quorate_protocol::LifecycleState;
 use quorate_ring::{Keyspace, Partition};
 use quorate_storage::Family;
@@ -213,7 +213,7 @@ impl DiskFaults {
             "empty disk"
         };
         // The driver reports no loss for a wiped directory.
-        host.loss = copy.is_some().then_some(LossCause::Restored);
+        host.loss = copy.is_some().then_some(DataLossCause::Restored);
         host.is_replaced = true;
         host.disk = copy.unwrap_or_default();
         world.count(name);
@@ -227,7 +227,7 @@ impl DiskFaults {
 
     fn lose_unsynced_data(&mut self, world: &mut World, i: usize, down_us: u64) {
         self.stop_with_loss(world, i);
-        world.cluster.hosts[i].loss = Some(LossCause::Unsynced);
+        world.cluster.hosts[i].loss = Some(DataLossCause::Unsynced);
         world.schedule(down_us, Event::Start(i));
         world.count("unsynced data lost");
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::LifecycleState;
-use quorate_ring::{Alteration, NodeSpec, Partition, Replication};
+use quorate_ring::{NodeSpec, Partition, Replication, ReplicationChange};
 
 use super::*;
 use crate::faults::disaster::destroy_nodes;
@@ -186,11 +186,13 @@ impl Planner {
                 regions: Some(regions.iter().cloned().collect()),
                 ..newest.replication(&set)
             };
-            apply.alterations.push(Alteration { keyspace: set, to });
+            apply
+                .alterations
+                .push(ReplicationChange { keyspace: set, to });
         }
     }
 
-    fn draw_alteration(&mut self, world: &World, newest: &Layout) -> Option<Alteration> {
+    fn draw_alteration(&mut self, world: &World, newest: &Layout) -> Option<ReplicationChange> {
         let set = world.cluster.keyspaces().choose(&mut self.rng)?.clone();
         let mut regions = Vec::from_iter(newest.regions().map(str::to_owned));
         let has_all = self.rng.random_bool(0.6);
@@ -207,7 +209,7 @@ impl Planner {
             home: home.filter(|_| self.rng.random_bool(0.5)),
             regions: (set.is_linearizable || !has_all).then_some(regions),
         };
-        Some(Alteration { keyspace: set, to })
+        Some(ReplicationChange { keyspace: set, to })
     }
 
     /// Destroys any number of members, but spares an intact one. A region that loses all its nodes

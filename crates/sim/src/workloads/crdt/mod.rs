@@ -173,7 +173,9 @@ impl CrdtWorkload {
             // kind. Then they cannot respond to the read.
             let is_rejected = matches!(
                 response,
-                Some(Response::Rejected(Rejection::Impossible(_)) | Response::QuorumTimeout(_))
+                Some(
+                    Response::Rejected(Rejection::InvalidArgument(_)) | Response::QuorumTimeout(_)
+                )
             );
             let is_gone = world.fault_log.disaster.is_some() && is_rejected;
             let keys = listed.entry(bucket.clone()).or_default();
@@ -273,7 +275,7 @@ fn show(
             flatten(key, &value, into);
         }
         KeyContent::Values { siblings, .. } => {
-            let text = |s: &quorate_protocol::FoundValue| {
+            let text = |s: &quorate_protocol::LiveValue| {
                 String::from_utf8_lossy(&s.value.data).into_owned()
             };
             let names = siblings.iter().map(|s| (text(s), 1)).collect();

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use quorate_crdt::redis::{RedisValue, Reply};
 use quorate_crdt::{Bound, Operation, Value};
 use quorate_protocol::{
-    Action, Change, Condition, Get, KeyContent, KeyResponse, KeyWrite, Lifetime, NewValue, Options,
-    Quorum, Rejection, Write,
+    Action, Change, Condition, ExpirySpec, Get, KeyContent, KeyResponse, KeyWrite, NewValue,
+    Options, Quorum, Rejection, Write,
 };
 
 use super::checker::{self, Effect, Op, Precondition, Status, bit};
@@ -277,7 +277,7 @@ impl Object {
         let (effect, action) = if !creates && rng.random_bool(0.2) {
             (Effect::Delete, Action::Delete)
         } else if self.purpose == ObjectKind::Lease {
-            let lifetime = Some(Lifetime::Ms(LEASE_MS));
+            let lifetime = Some(ExpirySpec::Ms(LEASE_MS));
             let values = vec![NewValue { value, lifetime }];
             (Effect::PutWithTtl, Action::Put(values))
         } else {

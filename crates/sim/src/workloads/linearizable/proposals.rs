@@ -16,7 +16,7 @@ use super::*;
 use crate::profile::Mutant;
 
 /// A value that an acceptor has received before a majority had it.
-struct UnchosenValue {
+struct UncommittedProposal {
     node: usize,
     change: KeyChange,
     dot: Dot,
@@ -31,7 +31,7 @@ pub(super) struct ProposalTracker {
     /// The smallest majority that may have chosen each value. Layout changes alter it.
     majorities: BTreeMap<Dot, usize>,
     /// The values of the last message. They are checked after the node has handled it.
-    unchosen: Vec<UnchosenValue>,
+    unchosen: Vec<UncommittedProposal>,
     /// The keyspaces of all buckets so far.
     sets: BTreeMap<KeyspaceId, Keyspace>,
     /// The requests whose rejections a mutant turns into votes, with their senders.
@@ -43,7 +43,7 @@ fn dots_of(record: &Bytes) -> Vec<Dot> {
     record.live().iter().map(|value| value.range.dot).collect()
 }
 
-impl UnchosenValue {
+impl UncommittedProposal {
     fn is_stored(&self, world: &World) -> bool {
         let id = self.change.bucket.with_generation(0);
         let mut buckets = BucketKind::ALL.into_iter().map(bucket_of);
@@ -103,7 +103,7 @@ impl ProposalTracker {
                 }
                 voters.insert(to);
                 if voters.len() < majority {
-                    self.unchosen.push(UnchosenValue {
+                    self.unchosen.push(UncommittedProposal {
                         node: to,
                         change: change.clone(),
                         dot,

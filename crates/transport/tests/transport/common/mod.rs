@@ -11,7 +11,7 @@ use std::time::Duration;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quorate_transport::{
     Acceptor, CertificateAuthority, Connection, Credentials, Endpoint, ExpectedPeer, Identity,
-    Tuning,
+    TransportSettings,
 };
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring::default_provider;
@@ -40,11 +40,11 @@ pub async fn within<F: Future>(limit: Duration, future: F) -> F::Output {
 
 /// The tuning for all tests that are not about timeouts. On a busy machine, a test's thread may be
 /// paused for a second.
-pub fn calm() -> Tuning {
-    Tuning {
+pub fn calm() -> TransportSettings {
+    TransportSettings {
         max_idle: Duration::from_secs(15),
         handshake_timeout: Duration::from_secs(15),
-        ..Tuning::default()
+        ..TransportSettings::default()
     }
 }
 
@@ -74,7 +74,7 @@ pub struct EndpointPair {
     pub dialler: Endpoint,
 }
 
-pub fn pair(tuning: Tuning) -> EndpointPair {
+pub fn pair(tuning: TransportSettings) -> EndpointPair {
     let authority = CertificateAuthority::create(CLUSTER).unwrap();
     let node = credentials(&authority, Identity::Node(1));
     let (node, acceptor) = Endpoint::bind(any(), &node, tuning.clone()).unwrap();

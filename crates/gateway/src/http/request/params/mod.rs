@@ -4,8 +4,8 @@
 //! would be acknowledged with fewer replicas than its writer asked for.
 
 use quorate_protocol::{
-    KEY_BYTES_MAX, LIST_VALUE_BYTES_MAX, Lifetime, Options, QUORUM_COUNT_MAX, Quorum, TIMEOUT_MAX,
-    TtlError, parse_duration,
+    ExpirySpec, KEY_BYTES_MAX, LIST_VALUE_BYTES_MAX, Options, QUORUM_COUNT_MAX, Quorum,
+    TIMEOUT_MAX, TtlError, parse_duration,
 };
 use thiserror::Error;
 
@@ -66,7 +66,7 @@ pub(crate) struct Params {
     /// Whether one replica is enough if the quorum cannot be reached.
     pub(crate) degraded: bool,
     /// The time to live that the request sets. For a get, it comes from `touch`.
-    pub(crate) lifetime: Option<Lifetime>,
+    pub(crate) lifetime: Option<ExpirySpec>,
     /// Changes the meaning of `ttl`, so `lifetime` already includes it.
     extend_only: bool,
     /// The prefix of the keys in a listing.
@@ -220,7 +220,7 @@ pub(crate) enum ParamError {
         expected: String,
     },
     #[error("invalid parameter {name}={value}: {why}.")]
-    Impossible {
+    InvalidArgument {
         name: &'static str,
         value: String,
         why: String,
@@ -247,7 +247,7 @@ fn list(names: &[&str]) -> String {
 impl From<ParamError> for Problem {
     fn from(error: ParamError) -> Self {
         let kind = match &error {
-            ParamError::Impossible { .. } => ProblemKind::Impossible,
+            ParamError::InvalidArgument { .. } => ProblemKind::InvalidArgument,
             _ => ProblemKind::BadParameter,
         };
         let problem = Problem::new(kind, error.to_string());
@@ -271,7 +271,7 @@ impl From<ParamError> for Problem {
             ParamError::Repeated { name }
             | ParamError::NoEffect { name, .. }
             | ParamError::Malformed { name, .. }
-            | ParamError::Impossible { name, .. } => problem.with("parameter", name),
+            | ParamError::InvalidArgument { name, .. } => problem.with("parameter", name),
             ParamError::ConflictingTtls => problem.with("parameter", "ttl_if_new"),
             ParamError::NoTtl => problem.with("parameter", "ttl"),
         }
@@ -309,8 +309,8 @@ pub(crate) fn parse(operation: Operation, query: Option<&str>) -> Result<Params,
         let given = ParamValue::new(parameter.text, &value);
         apply(&mut params, parameter.name, given)?;
     }
-    if let (true, Some(Lifetime::Ms(ms))) = (params.extend_only, params.lifetime) {
-        params.lifetime = Some(Lifetime::MsAtLeast(ms));
+    if let (true, Some(ExpirySpec::Ms(ms))) = (params.extend_only, params.lifetime) {
+        params.lifetime = Some(ExpirySpec::MsAtLeast(ms));
     }
     params.options.before_write = operation == Get && params.options.reservation.is_some();
     Ok(params)
@@ -369,7 +369,7 @@ impl Params {
 
     /// A touch returns the value, and never makes it expire earlier.
     fn touch(&mut self, ttl_ms: u64) {
-        self.lifetime = Some(Lifetime::MsAtLeast(ttl_ms));
+        self.lifetime = Some(ExpirySpec::MsAtLeast(ttl_ms));
         self.options.return_body = true;
     }
 }
@@ -392,13 +392,13 @@ fn form_decode(text: &str) -> Result<String, ParamError> {
 pub(crate) fn lifetime(
     ttl: Option<&str>,
     ttl_if_new: Option<&str>,
-) -> Result<Option<Lifetime>, ParamError> {
+) -> Result<Option<ExpirySpec>, ParamError> {
     let lifetime = match (ttl, ttl_if_new) {
         (None, None) => return Ok(None),
         (Some(ttl), None) => {
-            Lifetime::parse(ttl).map_err(|e| ParamValue::new("ttl", ttl).not_a_ttl(e))?
+            ExpirySpec::parse(ttl).map_err(|e| ParamValue::new("ttl", ttl).not_a_ttl(e))?
         }
-        (None, Some(ttl)) => Lifetime::MsIfNew(ParamValue::new("ttl_if_new", ttl).ttl_ms()?),
+        (None, Some(ttl)) => ExpirySpec::MsIfNew(ParamValue::new("ttl_if_new", ttl).ttl_ms()?),
         (Some(_), Some(_)) => return Err(ParamError::ConflictingTtls),
     };
     Ok(Some(lifetime))
@@ -425,7 +425,7 @@ impl<'a> ParamValue<'a> {
     }
 
     fn impossible(self, why: impl Into<String>) -> ParamError {
-        ParamError::Impossible {
+        ParamError::InvalidArgument {
             name: self.name,
             value: shorten(self.value),
             why: why.into(),
@@ -505,7 +505,7 @@ impl<'a> ParamValue<'a> {
 
     /// Reads a time to live that cannot be `none`, in milliseconds.
     fn ttl_ms(self) -> Result<u64, ParamError> {
-        Lifetime::parse_ms(self.value).map_err(|error| self.not_a_ttl(error))
+        ExpirySpec::parse_ms(self.value).map_err(|error| self.not_a_ttl(error))
     }
 
     fn not_a_ttl(self, error: TtlError) -> ParamError {

@@ -54,7 +54,7 @@ fn quorums() {
     for impossible in ["r=0", "r=00", "r=201", "r=256", "r=99999999999999999999999"] {
         assert_eq!(
             status(Operation::Get, impossible),
-            ProblemKind::Impossible,
+            ProblemKind::InvalidArgument,
             "{impossible}"
         );
     }
@@ -67,7 +67,7 @@ fn quorums() {
             "{bad}"
         );
     }
-    assert_eq!(status(Operation::Put, "w=0"), ProblemKind::Impossible);
+    assert_eq!(status(Operation::Put, "w=0"), ProblemKind::InvalidArgument);
     assert!(parse(Operation::Put, Some("pw=0&dw=0")).is_ok());
     assert!(parse(Operation::Get, Some("pr=0")).is_ok());
 }
@@ -87,7 +87,7 @@ fn timeouts() {
         let query = format!("timeout={impossible}");
         assert_eq!(
             status(Operation::Get, &query),
-            ProblemKind::Impossible,
+            ProblemKind::InvalidArgument,
             "{impossible}"
         );
     }
@@ -113,11 +113,11 @@ fn timeouts() {
 fn times_to_live() {
     let ttl =
         |value: &str| parse(Operation::Put, Some(&format!("ttl={value}"))).map(|p| p.lifetime);
-    assert_eq!(ttl("1h"), Ok(Some(Lifetime::Ms(3_600_000))));
-    assert_eq!(ttl("60"), Ok(Some(Lifetime::Ms(60_000))));
-    assert_eq!(ttl("none"), Ok(Some(Lifetime::Unlimited)));
+    assert_eq!(ttl("1h"), Ok(Some(ExpirySpec::Ms(3_600_000))));
+    assert_eq!(ttl("60"), Ok(Some(ExpirySpec::Ms(60_000))));
+    assert_eq!(ttl("none"), Ok(Some(ExpirySpec::Unlimited)));
     let if_new = parse(Operation::Change, Some("ttl_if_new=1m")).unwrap();
-    assert_eq!(if_new.lifetime, Some(Lifetime::MsIfNew(60_000)));
+    assert_eq!(if_new.lifetime, Some(ExpirySpec::MsIfNew(60_000)));
     for both in ["ttl=1m&ttl_if_new=1m", "ttl_if_new=1m&ttl=none"] {
         assert_eq!(
             parse(Operation::Put, Some(both)),
@@ -128,7 +128,7 @@ fn times_to_live() {
         let query = format!("ttl={impossible}");
         assert_eq!(
             status(Operation::Put, &query),
-            ProblemKind::Impossible,
+            ProblemKind::InvalidArgument,
             "{query}"
         );
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::request::Parts;
 use quorate_protocol::{QuorumTimeout, Request, Response, TIMEOUT_DEFAULT};
 
-use crate::http::gateway::{Gateway, ResponseExtras};
+use crate::http::gateway::{Gateway, ResponseMetadata};
 use crate::http::problem::Problem;
 use crate::http::request::params::Params;
 
@@ -54,17 +54,21 @@ impl Deadline {
         parts: &Parts,
         params: &Params,
         request: Request,
-    ) -> Result<(Response, ResponseExtras), Problem> {
+    ) -> Result<(Response, ResponseMetadata), Problem> {
         // With `degraded=one`, a get that times out needs time for a second attempt. A write
         // that may have happened has none.
         let is_repeatable = params.degraded && !request.is_write();
         let attempts = if is_repeatable { 2 } else { 1 };
         let mut params = params.clone();
         params.timeout_ms = (self.left / attempts).as_micros().div_ceil(1_000).max(1) as u32;
-        let unknown = QuorumTimeout::unanswered(true, request.is_write());
+        let unknown = QuorumTimeout::no_response(true, request.is_write());
         let asked = gateway.send_request(parts, &params, request);
         let responded = tokio::time::timeout(self.left + GRACE, asked).await;
-        responded
-            .unwrap_or_else(|_| Ok((Response::QuorumTimeout(unknown), ResponseExtras::default())))
+        responded.unwrap_or_else(|_| {
+            Ok((
+                Response::QuorumTimeout(unknown),
+                ResponseMetadata::default(),
+            ))
+        })
     }
 }

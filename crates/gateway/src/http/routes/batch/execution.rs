@@ -22,13 +22,13 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::deadline::Deadline;
 use super::result::ResultWriter;
-use crate::http::gateway::{Gateway, ResponseExtras};
+use crate::http::gateway::{Gateway, ResponseMetadata};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::{Operation, Params};
 use crate::http::response::memory::{MemoryGuard, ResponseMemory};
 use crate::http::response::siblings::Document;
+use crate::shared::resource_pool::ResourcePermit;
 use crate::shared::run_queue;
-use crate::shared::shares::ResourcePermit;
 
 /// How many operations of one batch run at the same time. With fewer, 1,000 writes to a distant
 /// region would take most of the default timeout.
@@ -180,12 +180,12 @@ impl Execution {
             return self.done.remove(&self.next);
         }
         let problem = Problem::new(
-            ProblemKind::NotBegun,
+            ProblemKind::BatchDeadlineExceeded,
             "batch deadline exceeded: the operation was not applied; retry or increase ?timeout=.",
         );
         let writer = ResultWriter {
             index: self.next,
-            extras: ResponseExtras::default(),
+            extras: ResponseMetadata::default(),
         };
         Some((writer.problem(&problem).1, MemoryGuard::default()))
     }
@@ -211,7 +211,7 @@ impl Batch {
         let asked = deadline.send_request(&self.gateway, &self.parts, &self.params, step.request);
         let (response, extras) = match asked.await {
             Ok((response, extras)) => (Ok(response), extras),
-            Err(problem) => (Err(problem), ResponseExtras::default()),
+            Err(problem) => (Err(problem), ResponseMetadata::default()),
         };
         let is_rejected = matches!(response, Ok(Response::Rejected(Rejection::Overloaded)));
         let repeatable = match repeatable {

@@ -108,7 +108,7 @@ async fn together(
     for request in requests {
         let Request::Write(write) = request else {
             return Err(Problem::new(
-                ProblemKind::Impossible,
+                ProblemKind::InvalidArgument,
                 "atomic batches support only writes.",
             ));
         };
@@ -180,7 +180,9 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
     })?;
     if sent.ops.len() > OPERATIONS_MAX {
         let detail = format!("batch too large (limit {OPERATIONS_MAX} operations).");
-        return Err(Problem::new(ProblemKind::Impossible, detail).with("limit", OPERATIONS_MAX));
+        return Err(
+            Problem::new(ProblemKind::InvalidArgument, detail).with("limit", OPERATIONS_MAX)
+        );
     }
     let operations = sent.ops.into_iter().enumerate().map(|(index, sent)| {
         let read = operation::read(sent, options);
@@ -195,7 +197,7 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
     for (index, (_, request)) in operations.iter().enumerate() {
         if let Some(first) = indexes.insert(request.target(), index) {
             return Err(Problem::new(
-                ProblemKind::Impossible,
+                ProblemKind::InvalidArgument,
                 format!("duplicate key in ops[{first}] and ops[{index}]; use separate requests."),
             )
             .with("index", index));

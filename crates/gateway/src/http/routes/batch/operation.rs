@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use quorate_protocol::{Action, Get, KeyWrite, Lifetime, NewValue, Options, Request, Value, Write};
+use quorate_protocol::{
+    Action, ExpirySpec, Get, KeyWrite, NewValue, Options, Request, Value, Write,
+};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
@@ -191,7 +193,7 @@ fn parse<T: DeserializeOwned>(members: Map<String, Json>) -> Result<T, Problem> 
 }
 
 /// Reads a time to live: a text as in a query, or a number of seconds.
-fn lifetime(ttl: Option<Json>, ttl_if_new: Option<Json>) -> Result<Option<Lifetime>, ParamError> {
+fn lifetime(ttl: Option<Json>, ttl_if_new: Option<Json>) -> Result<Option<ExpirySpec>, ParamError> {
     let text = |sent: Json| match sent {
         Json::String(text) => text,
         other => other.to_string(),

@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use quorate_protocol::{KeyContent, KeyResponse, Response};
 use serde_json::{Value as Json, json};
 
-use crate::http::gateway::ResponseExtras;
+use crate::http::gateway::ResponseMetadata;
 use crate::http::problem::Problem;
 use crate::http::request::headers;
 use crate::http::request::params::Operation;
@@ -16,7 +16,7 @@ use crate::http::tags::NO_VALUE;
 /// The place of a result in the response, and what came with the response.
 pub(crate) struct ResultWriter {
     pub(crate) index: usize,
-    pub(crate) extras: ResponseExtras,
+    pub(crate) extras: ResponseMetadata,
 }
 
 /// The result of an operation, before it has memory.

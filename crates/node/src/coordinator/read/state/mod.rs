@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quorate_causal::{Digest, DotSet, Record};
 use quorate_crdt::{KeyCommand, compared_digest};
-use quorate_protocol::{QuorumCause, QuorumTimeout, Rejection, RequestId, Response};
+use quorate_protocol::{QuorumFailureCause, QuorumTimeout, Rejection, RequestId, Response};
 use quorate_ring::NodeId;
 
 use crate::cluster::fallbacks::{FallbackAssignments, choose};
@@ -578,7 +578,7 @@ impl ReadState {
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: false,
             regions: Vec::new(),
-            rejected_for: self.rejection.as_ref().map(QuorumCause::of),
+            rejected_for: self.rejection.as_ref().map(QuorumFailureCause::of),
         })
     }
 }

@@ -112,7 +112,7 @@ fn changes() -> PropertyChanges {
         pw: Some(Quorum::Local),
         dw: Some(Quorum::Each),
         max_siblings: Some(8),
-        ttl: Some(Lifetime::Ms(3_600_000)),
+        ttl: Some(ExpirySpec::Ms(3_600_000)),
         sloppy: Some(true),
         local_conditions: Some(true),
         group_by: Some(text("/")),
@@ -192,16 +192,16 @@ fn write(bucket: &str, key: &str, action: Action) -> KeyWrite {
 /// A write of each form, with a name.
 fn writes() -> Vec<(&'static str, Write)> {
     let new_value = |value, lifetime| NewValue { value, lifetime };
-    let put = Action::Put(vec![new_value(value(), Some(Lifetime::Ms(3_600_000)))]);
+    let put = Action::Put(vec![new_value(value(), Some(ExpirySpec::Ms(3_600_000)))]);
     let restore = Action::Put(vec![
-        new_value(value(), Some(Lifetime::Until(1_900_000_000_000))),
-        new_value(Value::new("tea"), Some(Lifetime::Unlimited)),
+        new_value(value(), Some(ExpirySpec::Until(1_900_000_000_000))),
+        new_value(Value::new("tea"), Some(ExpirySpec::Unlimited)),
     ]);
     let change = Action::Change(Change {
         operations: vec![Bytes::from_static(&[1, 1, 10])],
         op_id: Some(text("a-1")),
         retry: true,
-        lifetime: Some(Lifetime::MsIfNew(60_000)),
+        lifetime: Some(ExpirySpec::MsIfNew(60_000)),
     });
     let lock = |operation| Write::one(KeyWrite::new("locks", "k", Action::Lock(operation)));
     let client = LockClient {
@@ -213,7 +213,7 @@ fn writes() -> Vec<(&'static str, Write)> {
         client,
         waits: true,
     };
-    let expire = Action::Expire(Lifetime::MsAtLeast(1_800_000));
+    let expire = Action::Expire(ExpirySpec::MsAtLeast(1_800_000));
     let mut put = write("cart", "ann", put);
     put.condition = Some(Condition::Dots(vec![text("0000002a:7")]));
     let mut delete = write("cart", "ann", Action::Delete);
@@ -348,7 +348,7 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
                 limit: 8 << 20,
             },
         ),
-        ("impossible", Rejection::Impossible(text("why"))),
+        ("impossible", Rejection::InvalidArgument(text("why"))),
         (
             "too-many-siblings",
             Rejection::TooManySiblings {
@@ -374,10 +374,10 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
         ("overloaded", Rejection::Overloaded),
         ("draining", Rejection::Draining),
         ("disk-failed", Rejection::DiskFailed(text("why"))),
-        ("wrong-layout", Rejection::WrongLayout { version: 4 }),
+        ("wrong-layout", Rejection::LayoutMismatch { version: 4 }),
         ("corrupt", Rejection::Corrupt(text("what"))),
         ("recovering", Rejection::Recovering(text("why"))),
-        ("not-allowed", Rejection::NotAllowed(text("why"))),
+        ("not-allowed", Rejection::PermissionDenied(text("why"))),
         ("condition-failed", Rejection::ConditionFailed(text("why"))),
         ("conflict", Rejection::Conflict(text("why"))),
         (
@@ -407,7 +407,7 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
         ),
         ("session-not-satisfied", Rejection::SessionNotSatisfied),
         ("read-failed", Rejection::ReadFailed(text("why"))),
-        ("clock-off", Rejection::ClockOff(text("why"))),
+        ("clock-off", Rejection::ClockSkew(text("why"))),
         ("no-replicas", Rejection::NoReplicas(text("why"))),
         (
             "bucket-mismatch",
@@ -428,7 +428,7 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
 /// A response of each form, with a name. [`rejections`] has the rejections.
 pub(crate) fn responses() -> Vec<(&'static str, Response)> {
     let (context, described) = (context(), described());
-    let shown = FoundValue {
+    let shown = LiveValue {
         dot: text("0000002a:7"),
         value: value(),
         expires_ms: Some(1_900_000_000_000),
@@ -451,7 +451,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
             KeyResponse::Found(KeyContent::Values {
                 siblings: vec![
                     shown,
-                    FoundValue {
+                    LiveValue {
                         dot: text("0000002b:1"),
                         value: Value::new(Bytes::new()),
                         expires_ms: None,
@@ -510,7 +510,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
                 versions: vec![1, u64::MAX],
                 contents: vec![
                     KeyContent::Values {
-                        siblings: vec![FoundValue {
+                        siblings: vec![LiveValue {
                             dot: text("0000000a:1"),
                             value: Value::new("v"),
                             expires_ms: None,

@@ -178,7 +178,7 @@ fn node_status() -> NodeStatus {
             bootstrap_partitions_done: 100,
             pending_cleanup: 2,
             state: LifecycleState::Verifying,
-            oldest: Some(OldestExchange {
+            oldest: Some(OldestExchangeInfo {
                 partition: 255,
                 node: text("n3"),
                 seconds: 30,
@@ -209,10 +209,10 @@ fn node_status() -> NodeStatus {
         }),
         keys_without_ttl: None,
         expired_space: None,
-        largest_partition: Some(LargestPartition {
+        largest_partition: Some(LargestPartitionStats {
             bytes: 5 << 30,
             average_bytes: 1 << 20,
-            group: Some(LargestGroup {
+            group: Some(LargestGroupStats {
                 bucket: text("orders"),
                 group: text("ada"),
                 bytes: 4 << 30,

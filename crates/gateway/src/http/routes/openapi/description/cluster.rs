@@ -29,7 +29,7 @@ struct Layout {
     /// Regions with nodes, oldest first.
     regions_by_age: Vec<String>,
     /// Replication settings of altered keyspaces, by keyspace id.
-    altered_sets: BTreeMap<String, Replication>,
+    altered_keyspaces: BTreeMap<String, Replication>,
 }
 
 /// Keyspace replication settings.

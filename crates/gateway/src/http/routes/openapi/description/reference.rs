@@ -27,7 +27,7 @@ pub(crate) fn render(document: &Json) -> Vec<(&'static str, String)> {
         let is_data = about_data.contains(format!("#/components/schemas/{name}").as_str());
         let topic = match name.as_str() {
             _ if is_data => 1,
-            "NodeProgress" | "PlannedNode" => 3,
+            "NodeProgress" | "NodePlan" => 3,
             _ if name.starts_with("Layout") => 3,
             _ => 2,
         };

@@ -22,7 +22,7 @@ pub(crate) enum Scope<'a> {
 }
 
 /// The permissions that a request requires, all of which must be granted. Empty if unrestricted.
-pub(crate) fn needs(request: &Request) -> Vec<RequiredPermission<'_>> {
+pub(crate) fn required_permissions(request: &Request) -> Vec<RequiredPermission<'_>> {
     let of_cluster = |roles| RequiredPermission {
         roles,
         scope: Scope::Cluster,

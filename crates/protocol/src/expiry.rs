@@ -31,16 +31,16 @@ const TIMES_END_MS: u64 = 253_402_300_799_999;
 /// How long a value lives, if a request overrides the setting of its bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub enum Lifetime {
+pub enum ExpirySpec {
     /// Until it is deleted or replaced, regardless of the bucket's setting.
     Unlimited,
     /// For this many milliseconds after the coordinator accepts the request, by the coordinator's
     /// clock.
     Ms(u64),
-    /// Like [`Lifetime::Ms`], but only if the request creates the value. A value that exists keeps
+    /// Like [`ExpirySpec::Ms`], but only if the request creates the value. A value that exists keeps
     /// its expiry time.
     MsIfNew(u64),
-    /// Like [`Lifetime::Ms`], but a value that expires later, or never, keeps its expiry time.
+    /// Like [`ExpirySpec::Ms`], but a value that expires later, or never, keeps its expiry time.
     MsAtLeast(u64),
     /// Until this time, in milliseconds since the Unix epoch. This is for a value that already has
     /// an expiry time, for example from an export.
@@ -67,15 +67,15 @@ impl fmt::Display for TtlError {
     }
 }
 
-impl Lifetime {
+impl ExpirySpec {
     /// Parses the text that users write: a duration, or `none`.
     ///
     /// # Errors
     /// [`TtlError`], if it is neither, or out of bounds.
-    pub fn parse(text: &str) -> Result<Lifetime, TtlError> {
+    pub fn parse(text: &str) -> Result<ExpirySpec, TtlError> {
         match text {
-            "none" => Ok(Lifetime::Unlimited),
-            _ => Lifetime::parse_ms(text).map(Lifetime::Ms),
+            "none" => Ok(ExpirySpec::Unlimited),
+            _ => ExpirySpec::parse_ms(text).map(ExpirySpec::Ms),
         }
     }
 
@@ -92,9 +92,9 @@ impl Lifetime {
     }
 }
 
-impl From<Duration> for Lifetime {
+impl From<Duration> for ExpirySpec {
     fn from(ttl: Duration) -> Self {
-        Lifetime::Ms(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
+        ExpirySpec::Ms(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
     }
 }
 
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn ttls_round_trip_as_text() {
-        assert_eq!(Lifetime::parse("none"), Ok(Lifetime::Unlimited));
+        assert_eq!(ExpirySpec::parse("none"), Ok(ExpirySpec::Unlimited));
         for (text, ms) in [
             ("1s", 1_000),
             ("1500ms", 1_500),
@@ -187,20 +187,24 @@ mod tests {
             ("30d", 2_592_000_000),
             ("3650d", TTL_MAX.as_millis() as u64),
         ] {
-            assert_eq!(Lifetime::parse(text), Ok(Lifetime::Ms(ms)), "{text}");
+            assert_eq!(ExpirySpec::parse(text), Ok(ExpirySpec::Ms(ms)), "{text}");
             assert_eq!(
-                Lifetime::parse(&ttl_text(ms)),
-                Ok(Lifetime::Ms(ms)),
+                ExpirySpec::parse(&ttl_text(ms)),
+                Ok(ExpirySpec::Ms(ms)),
                 "{text}"
             );
         }
         assert_eq!(ttl_text(5_400_000), "1h30m");
         assert_eq!(ttl_text(2_592_000_500), "30d500ms");
         for text in ["0", "0s", "999ms", "3651d", "1000years"] {
-            assert_eq!(Lifetime::parse(text), Err(TtlError::OutOfBounds), "{text}");
+            assert_eq!(
+                ExpirySpec::parse(text),
+                Err(TtlError::OutOfBounds),
+                "{text}"
+            );
         }
         for text in ["", "+1", ".", "soon", "-1s", "None", "1h,2m"] {
-            assert_eq!(Lifetime::parse(text), Err(TtlError::Malformed), "{text}");
+            assert_eq!(ExpirySpec::parse(text), Err(TtlError::Malformed), "{text}");
         }
     }
 
