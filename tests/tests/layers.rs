@@ -126,7 +126,7 @@ fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
 fn protocol() {
     let layers = &[
         "backoff codec fair_queue flow node_set lifecycle principal keyspaces revocations",
-        "certificate_times health ids layouts lifetime notify overload quorum redis_traffic \
+        "certificate_times health ids layouts expiry notify overload quorum redis_traffic \
          lock regions repair trace value",
         "bucket_group key_change",
         "consensus",

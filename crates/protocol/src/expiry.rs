@@ -37,8 +37,8 @@ pub enum ExpirySpec {
     /// For this many milliseconds after the coordinator accepts the request, by the coordinator's
     /// clock.
     Ms(u64),
-    /// Like [`ExpirySpec::Ms`], but only if the request creates the value. A value that exists keeps
-    /// its expiry time.
+    /// Like [`ExpirySpec::Ms`], but only if the request creates the value. A value that exists
+    /// keeps its expiry time.
     MsIfNew(u64),
     /// Like [`ExpirySpec::Ms`], but a value that expires later, or never, keeps its expiry time.
     MsAtLeast(u64),

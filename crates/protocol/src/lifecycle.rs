@@ -47,7 +47,7 @@ impl LifecycleState {
             LifecycleState::Waiting => "waiting for a healthy peer to confirm the layout",
             LifecycleState::Syncing => "synchronizing the bucket table with peers",
             LifecycleState::Verifying => "waiting for peers to confirm that no data was lost",
-            LifecycleState::Isolated => "rollback check confirmed by the local region only",
+            LifecycleState::Isolated => "rollback check pending in remote regions",
             LifecycleState::Learner => {
                 "new or recovering node cannot vote on layouts until all peers respond"
             }

@@ -63,16 +63,16 @@ impl MaintenanceRequest {
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            MaintenanceRequest::CommitReport(_) => "report the last commit",
-            MaintenanceRequest::Root(_) => "get a tree root",
-            MaintenanceRequest::Parts(_) => "get tree ranges",
+            MaintenanceRequest::CommitReport(_) => "get last commit",
+            MaintenanceRequest::Root(_) => "get Merkle root",
+            MaintenanceRequest::Parts(_) => "get Merkle ranges",
             MaintenanceRequest::Tombstones(_) => "list tombstones",
             MaintenanceRequest::Reconcile(_) => "reconcile records",
-            MaintenanceRequest::DotStatuses(_) => "report dot statuses",
+            MaintenanceRequest::DotStatuses(_) => "get dot status",
             MaintenanceRequest::ConfirmTombstones(_) => "confirm tombstones",
             MaintenanceRequest::PurgeTombstones(_) => "purge tombstones",
             MaintenanceRequest::Repair(_) => "exchange now",
-            MaintenanceRequest::Roots(_) => "get tree roots",
+            MaintenanceRequest::Roots(_) => "get Merkle roots",
             MaintenanceRequest::Stream(_) => "stream records",
             MaintenanceRequest::Handshake(_) => "handshake",
         }

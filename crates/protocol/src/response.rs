@@ -199,7 +199,7 @@ impl ExplainResponse {
     /// As [`ExplainResponse::open`].
     pub fn response(&self) -> Result<Response, String> {
         let once = |response: &Response| !matches!(response, Response::Explained(_));
-        self.response.open("an explained response", once)
+        self.response.open("a query trace", once)
     }
 }
 

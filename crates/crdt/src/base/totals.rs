@@ -131,7 +131,9 @@ impl TotalVersions {
             let actor = reader.actor()?;
             let count = reader.count(3)?;
             if count == 0 {
-                return Err(DecodeError::NotCanonical("actor without totals"));
+                return Err(DecodeError::NotCanonical(
+                    "missing counter entries for actor",
+                ));
             }
             for _ in 0..count {
                 let counter = reader.varint()?;
@@ -141,7 +143,7 @@ impl TotalVersions {
                 let began = Dot { actor, counter };
                 let last = sums.0.last_key_value();
                 if counter == 0 || last.is_some_and(|(last, _)| *last >= began) {
-                    return Err(DecodeError::NotCanonical("totals out of order"));
+                    return Err(DecodeError::NotCanonical("counter entries out of order"));
                 }
                 let sum = wide(reader)?;
                 sums.0.insert(began, TotalVersion { through, sum });

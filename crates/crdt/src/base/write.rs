@@ -184,7 +184,7 @@ pub type NextDot<'a> = &'a mut dyn FnMut() -> DotRange;
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum WriteError {
     /// The operation is for values of another kind.
-    #[error("unsupported operation: {0} is of kind {1}")]
+    #[error("type mismatch: {0} has type {1}")]
     Kind(String, Kind),
     /// The name of a field is invalid: it has no kind, or is too long.
     #[error(transparent)]

@@ -371,7 +371,7 @@ fn invalid_operations_are_rejected_before_a_dot_is_generated() {
         few,
     ));
     let right = [
-        "unsupported operation: the key is of kind set",
+        "type mismatch: the key has type set",
         "unsupported operation: in_map.name_register is of kind register",
         "conflicting operations: 'a' is both changed and removed; send them separately",
         "invalid field name 'hits': expected a name followed by _counter, _set, _map, _flag or \

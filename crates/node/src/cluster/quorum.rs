@@ -252,7 +252,7 @@ impl QuorumSpec {
         }
         let whose = match quorum {
             Quorum::Local if self.groups.iter().all(|g| g.members.len() < replicas.len()) => {
-                " in the coordinator's region"
+                " in the local region"
             }
             Quorum::Each => ", by region",
             _ => "",
@@ -420,7 +420,7 @@ mod tests {
         assert_eq!(describe(Quorum::All), some("r=5 of 5"));
         assert_eq!(
             describe(Quorum::Local),
-            some("r=2 of 3 in the coordinator's region")
+            some("r=2 of 3 in the local region")
         );
         assert_eq!(
             describe(Quorum::Each),

@@ -100,20 +100,20 @@ impl NodeContext {
         let disagreeing_peers = self.clocks.disagreeing_peers();
         if self.clocks.outvoted_by().is_some() {
             if disagreeing_peers.iter().all(|node| self.is_up(*node)) {
-                return "the clocks of the other nodes".to_owned();
+                return "the peer clocks".to_owned();
             }
             return "the peer clocks (some peers are down)".to_owned();
         }
         let regions =
             BTreeSet::from_iter(disagreeing_peers.iter().map(|node| self.region_of(*node)));
         match disagreeing_peers {
-            [] => "the last peer-confirmed time".to_owned(),
+            [] => "the last synchronized time".to_owned(),
             [other] => format!(
                 "{}'s clock (no third node to break the tie)",
                 self.name_of(*other)
             ),
             _ if regions.contains(self.region_of(self.config.me)) => {
-                "the clocks of at least half of the live nodes".to_owned()
+                "at least half of the peer clocks".to_owned()
             }
             _ => format!(
                 "the clocks in region {} (no majority)",

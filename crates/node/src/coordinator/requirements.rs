@@ -185,7 +185,7 @@ impl<'a> QuorumRequirements<'a> {
             needed.describe(name, self.quorum(replicas, requested, default), replicas)
         });
         let needs_home = self.needed_home(replicas).is_some() || (writes && !self.homes.is_empty());
-        let home = needs_home.then(|| "a majority in another home region".to_owned());
+        let home = needs_home.then(|| "a majority in the remote home region".to_owned());
         quorums.chain(home).collect()
     }
 

@@ -402,7 +402,7 @@ impl Membership {
     ) -> Result<(), Rejection> {
         if dead.contains(&cx.config.me) {
             return Err(Rejection::InvalidArgument(format!(
-                "cannot declare {} dead: node is serving this request",
+                "cannot declare {} dead: node is running",
                 cx.name_of(cx.config.me)
             )));
         }

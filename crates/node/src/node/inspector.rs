@@ -218,33 +218,35 @@ impl Inspector<'_> {
         let mut left = Vec::new();
         let keys = self.cx.all_keys_with_tombstones();
         if keys > 0 {
-            left.push(format!("has tombstones of {keys} keys"));
+            left.push(format!("tombstone GC pending for {keys} keys"));
         }
         if !self.membership.cleanups().is_empty() {
             left.push(format!(
-                "has data to delete in {:?}",
+                "cleanup pending in {:?}",
                 self.membership.cleanups()
             ));
         }
         if self.cx.replica.keys_to_check() > 0 {
             left.push(format!(
-                "has {} keys with missing values to check",
+                "consistency check pending for {} keys",
                 self.cx.replica.keys_to_check()
             ));
         }
         if self.cx.replica.corrupt_key_count() > 0 {
             left.push(format!(
-                "has {} corrupt keys",
+                "repair pending for {} corrupt keys",
                 self.cx.replica.corrupt_key_count()
             ));
         }
         let incomplete = self.incomplete_vnodes();
         if incomplete > 0 {
-            left.push(format!("is recovering {incomplete} vnodes"));
+            left.push(format!("recovery pending for {incomplete} vnodes"));
         }
         let behind = self.cx.behind_elsewhere();
         if behind > 0 {
-            left.push(format!("has {behind} vnodes to compare with other regions"));
+            left.push(format!(
+                "cross-region anti-entropy pending for {behind} vnodes"
+            ));
         }
         left.join(" and ")
     }

@@ -147,7 +147,7 @@ fn keys_on_other_replicas_are_rejected() {
     };
     create(&mut c, "local", local);
     for (bucket, key, why) in [
-        (CARTS, "bob/1", "different groups"),
+        (CARTS, "bob/1", "must have the same prefix"),
         ("two-copies", ORDER, "'two-copies'"),
         ("no-groups", ORDER, "'no-groups'"),
         ("other-separator", ORDER, "'other-separator'"),

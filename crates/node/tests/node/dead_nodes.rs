@@ -211,7 +211,7 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead_in_turn() {
             vec![b],
             "a majority of replicas is lost",
         ),
-        (3, without(&[a, asked]), vec![asked], "serving this"),
+        (3, without(&[a, asked]), vec![asked], "node is running"),
         (3, without(&[a]), vec![9], "not in the layout"),
         (3, without(&[a]), vec![b], "cannot be in the new layout"),
         (3, without(&[]), vec![], "cannot be in the new layout"),

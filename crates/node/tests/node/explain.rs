@@ -95,10 +95,13 @@ fn siblings_are_explained_by_the_responses_of_the_replicas() {
     let [of_a, of_b] = &explanation.siblings[..] else {
         panic!("{:?}", explanation.siblings);
     };
-    assert!(of_a.starts_with(&format!("{a} is live")), "{of_a}");
+    assert!(
+        of_a.starts_with(&format!("version {a} is a sibling")),
+        "{of_a}"
+    );
     assert_says(&of_a, &format!("concurrent with {b}"));
     assert_says(&of_a, "returned by n0, missing on n");
-    assert_says(&of_a, "same actor on this key: 3");
+    assert_says(&of_a, "tombstones for this actor: 3");
     assert_says(&of_b, "returned by n1");
 
     // If the digests agree, their replicas confirm every value.
@@ -124,14 +127,14 @@ fn a_put_explains_why_it_has_siblings() {
     assert!((0..3).all(|at| steps(&explanation, at) == written));
     let text = explanation.siblings.join("\n");
     assert_eq!(explanation.siblings.len(), 2);
-    assert_says(&text, "written by this put: empty causal context");
-    assert_says(&text, "not covered by this write's causal context");
+    assert_says(&text, "empty causal context");
+    assert_says(&text, "not covered by the causal context");
 
     let half = c.call(0, put("k", "half").having_seen(&seen).explained());
     let (_, explanation) = half.explained();
     let text = explanation.siblings.join("\n");
-    assert_says(&text, "supersedes only the versions in its context: ");
-    assert_says(&text, "not covered by this write's causal context");
+    assert_says(&text, ": supersedes ");
+    assert_says(&text, "not covered by the causal context");
 }
 
 #[test]

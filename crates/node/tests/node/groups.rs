@@ -290,7 +290,7 @@ fn batches_that_cannot_be_atomic_are_rejected() {
     let mut c = five_with_groups();
 
     let two_groups = batch(&[put("ada/1", "v"), put("bob/1", "v")]);
-    assert_says(&c.rejected(0, two_groups), "different groups");
+    assert_says(&c.rejected(0, two_groups), "must have the same prefix");
     let twice = batch(&[put("ada/1", "v"), delete("ada/1")]);
     assert_says(&c.rejected(0, twice), "duplicate key");
     assert_says(&c.rejected(0, batch(&[])), "0 keys");

@@ -34,7 +34,7 @@ fn the_keys_of_a_hash_tag_are_on_the_same_replicas() {
     assert!(
         c.call(0, both)
             .why(Rejection::InvalidArgument)
-            .contains("the hash tag")
+            .contains("same hash tag")
     );
 }
 

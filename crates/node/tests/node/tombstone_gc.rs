@@ -159,7 +159,7 @@ fn a_hint_is_not_rejected_again_after_a_missing_value_check() {
         c.run_for(SECOND / 100);
     }
     assert_eq!(c.counted(f[0], "HandoffRejected"), 1);
-    let why = "REJECTED: node not ready: deletion check in progress";
+    let why = "REJECTED: node not ready: consistency check in progress";
     assert_says(&c.log, why);
     c.disconnect(f[0]);
     c.run_for(LATER);

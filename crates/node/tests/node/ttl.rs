@@ -265,7 +265,7 @@ fn the_context_of_a_response_covers_only_visible_values() {
     let (siblings, context) = (response.siblings(), response.context());
     assert_eq!(siblings.len(), 1);
     assert_eq!(explanation.siblings.len(), 1, "{explanation:?}");
-    assert!(explanation.siblings[0].contains("is hidden: expired at 2030-03-17T"));
+    assert!(explanation.siblings[0].contains("expired at 2030-03-17T"));
     // The context covers only the value that was shown (rule R8). A delete with this context does
     // not remove the hidden one.
     c.store(0, delete("k").having_seen(&context).with(w(3)));

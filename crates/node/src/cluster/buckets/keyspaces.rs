@@ -182,7 +182,7 @@ impl BucketCatalog {
     /// The error for a creation that would change how the existing keys of a bucket are stored.
     pub(crate) fn not_empty(&self, proposed: &BucketEntry) -> Rejection {
         let name = &proposed.name;
-        let facts = format!("bucket '{name}' already has keys");
+        let facts = format!("bucket '{name}' is not empty");
         if is_database_name(name) {
             return Rejection::Conflict(format!(
                 "{facts}: conflicts with a Redis database name; use another name"

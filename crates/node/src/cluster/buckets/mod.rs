@@ -101,9 +101,7 @@ impl BucketPolicy {
         let mut kinds = BucketKind::ALL.into_iter();
         Err(match kinds.find(|kind| rules_of(*kind).supports(action)) {
             Some(kind) => self.mismatch(bucket, BucketRequirement::Kind(kind)),
-            None => {
-                Rejection::InvalidArgument("no bucket kind supports these operations".to_owned())
-            }
+            None => Rejection::InvalidArgument("invalid combination of operations".to_owned()),
         })
     }
 

@@ -354,7 +354,10 @@ fn check_linearizable(given: &Properties) -> Result<(), String> {
         }
     }
     let (property, why) = if given.sloppy == Some(true) {
-        ("sloppy=true", "fallbacks do not vote")
+        (
+            "sloppy=true",
+            "fallback nodes cannot participate in consensus",
+        )
     } else if given.local_conditions {
         ("local_conditions", "conditions apply across all regions")
     } else if given.max_siblings.is_some() {

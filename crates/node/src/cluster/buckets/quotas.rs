@@ -66,7 +66,7 @@ impl Quota {
         } else if used >= self.total {
             ("the cluster has".to_owned(), self.total)
         } else if used >= unreserved && !may_use_reserve {
-            let who = "an unrestricted credential without the role 'operator' has";
+            let who = "the non-operator credential has";
             (who.to_owned(), unreserved)
         } else {
             return Ok(());

@@ -161,7 +161,7 @@ impl BucketCatalog {
         {
             let first = SupersededGenerations::name(bucket, *first);
             return Err(Rejection::Conflict(format!(
-                "an older superseded generation exists; drop '{first}' first"
+                "an older bucket generation exists; drop '{first}' first"
             )));
         }
         let dropped = BucketEntry {

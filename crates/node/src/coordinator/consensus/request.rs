@@ -225,12 +225,12 @@ impl Coordinator {
         let what = match round.phase() {
             Phase::Prepare { ballot, .. } => format!("promised ballot {}", ballot.round),
             Phase::Accept { proposal, .. } if proposal.log.is_empty() => {
-                format!("confirmed the owner's ballot {}", proposal.ballot.round)
+                format!("ballot {} confirmed", proposal.ballot.round)
             }
             Phase::Accept {
                 proposal, chosen, ..
             } => format!(
-                "accepted ballot {}: {} log entries proposed, {chosen} merged",
+                "ballot {} accepted: {} log entries proposed, {chosen} applied",
                 proposal.ballot.round,
                 proposal.log.len() - *chosen as usize
             ),
@@ -296,7 +296,7 @@ fn merge_read(cx: &mut NodeContext, target: &KeyTarget, read: &Record) -> Result
     let unexpired = read.live().iter().filter(|value| !value.is_expired(now_ms));
     let is_missing = |dot| own.find(dot).is_none() && !own.tombstones().contains(dot);
     if unexpired.map(|value| value.range.dot).any(is_missing) {
-        let why = "deletion check in progress for a missing value";
+        let why = "consistency check in progress for a missing value";
         return Err(Rejection::Recovering(why.to_owned()));
     }
     Ok(())

@@ -97,7 +97,7 @@ impl ExplainLog {
     pub(crate) fn queried(&mut self, now: Time, queries: &[ReplicaQuery]) {
         for query in queries {
             let what = match (query.in_place_of, query.digest_only) {
-                _ if query.repeats > 0 => "read retried: fallback has different values",
+                _ if query.repeats > 0 => "read retried: digest mismatch on fallback",
                 (Some(_), _) => "hint requested",
                 (None, true) => "digest requested",
                 (None, false) => "record requested",
@@ -237,8 +237,8 @@ impl ExplainLog {
             let end = timestamp_text(sibling.expiry.at_ms().unwrap_or_default());
             let dot = sibling.range.dot;
             self.explanation.siblings.push(format!(
-                "{dot} is hidden: expired at {end}; purged after one hour, once all replicas \
-                 are reachable"
+                "version {dot} expired at {end}; purge pending (requires a 1 h grace period and \
+                 all replicas)"
             ));
         }
     }
@@ -368,8 +368,7 @@ fn read_sibling_reasons(record: &Record, showing: &[(&str, Option<&Record>)]) ->
         });
         let name = |(name, _): &(&str, Option<&Record>)| (*name).to_owned();
         let mut text = format!(
-            "{dot} is live: not superseded on these replicas, and concurrent with {}; returned \
-             by {}",
+            "version {dot} is a sibling (concurrent with {}); returned by {}",
             list(live().filter(|other| *other != dot).map(|d| d.to_string())),
             list(with.into_iter().map(name)),
         );
@@ -381,10 +380,7 @@ fn read_sibling_reasons(record: &Record, showing: &[(&str, Option<&Record>)]) ->
         }
         if let Some(intervals) = record.tombstones().intervals(dot.actor) {
             let intervals = intervals.iter().map(|(first, last)| interval(first, last));
-            text.push_str(&format!(
-                "; tombstones of the same actor on this key: {}",
-                list(intervals)
-            ));
+            text.push_str(&format!("; tombstones for this actor: {}", list(intervals)));
         }
         text
     };
@@ -398,7 +394,7 @@ fn put_sibling_reasons(record: &Record, delta: &Record) -> Vec<String> {
     let blind = delta.tombstones().is_empty();
     let sentence = |dot: Dot| match (Some(dot) == own, blind) {
         (true, true) => {
-            format!("{dot} written by this put: empty causal context, nothing superseded")
+            format!("wrote version {dot}: empty causal context, nothing superseded")
         }
         (true, false) => {
             let removed = delta.tombstones().iter().flat_map(|(actor, intervals)| {
@@ -407,13 +403,13 @@ fn put_sibling_reasons(record: &Record, delta: &Record) -> Vec<String> {
                     .map(move |(first, last)| format!("{actor}:{}", interval(first, last)))
             });
             let what = if delta.is_self_contained() {
-                "includes all of the coordinator's tombstones for this key:"
+                "includes local tombstones"
             } else {
-                "supersedes only the versions in its context:"
+                "supersedes"
             };
-            format!("{dot} written by this put: {what} {}", list(removed))
+            format!("wrote version {dot}: {what} {}", list(removed))
         }
-        (false, _) => format!("{dot} is still live: not covered by this write's causal context"),
+        (false, _) => format!("version {dot} remains a sibling: not covered by the causal context"),
     };
     let live = record.live().iter().take(DOTS_MAX).map(|s| s.range.dot);
     live.map(sentence).collect()

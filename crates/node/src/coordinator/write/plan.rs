@@ -359,12 +359,12 @@ pub(crate) fn check_group<'a>(
         }
         if grouping.group_of(&target.key) != own {
             let part = match grouping.separator() {
-                Some(separator) => format!("the prefix before the first '{separator}'"),
-                None => "the hash tag".to_owned(),
+                Some(separator) => format!("prefix before the first '{separator}'"),
+                None => "hash tag".to_owned(),
             };
             return Err(Rejection::InvalidArgument(format!(
-                "atomic batch spans different groups: '{}' and '{}' differ in {part}; write them \
-                 separately",
+                "keys in an atomic batch must have the same {part}: '{}' and '{}' differ; use \
+                 separate batches",
                 first.key, target.key,
             )));
         }

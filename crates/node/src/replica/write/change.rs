@@ -336,7 +336,7 @@ impl<W> Replica<W> {
         }
         self.queue_check(vnode, plan.bucket, &plan.key, &late);
         Err(Rejection::Recovering(
-            "deletion check in progress for part of the value".to_owned(),
+            "consistency check in progress for this key".to_owned(),
         ))
     }
 }

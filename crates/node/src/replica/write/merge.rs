@@ -102,7 +102,7 @@ impl<W> Replica<W> {
             match merged {
                 Ok(merged) if merged.awaits_check => {
                     rejected = Some(Rejection::Recovering(
-                        "deletion check in progress".to_owned(),
+                        "consistency check in progress".to_owned(),
                     ));
                 }
                 Ok(_) => {}

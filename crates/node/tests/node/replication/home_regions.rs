@@ -112,7 +112,7 @@ fn a9_an_explanation_has_the_majority_of_a_second_home() {
             begin_alter(&mut c, &default_keyspace(), home_in_us());
         }
         let (_, explanation) = c.call_and_wait(old, insert("v").explained()).explained();
-        let home = "a majority in another home region".to_owned();
+        let home = "a majority in the remote home region".to_owned();
         assert_eq!(explanation.needed.contains(&home), is_moving);
     }
 }
