@@ -303,7 +303,7 @@ fn init_does_not_overwrite_a_cluster() {
     assert_eq!(
         fs::read(Path::new(dir).join("layout.json")).expect("a layout"),
         before,
-        "nothing was changed"
+        "no changes were made"
     );
     let _ = bare(&["init", &format!("{dir}-2"), "--nodes", "0"]).expect(1);
 }

@@ -541,7 +541,7 @@ impl<'a> Reader<'a> {
             let length = self.varint()?;
             let last = first.and_then(|f| f.checked_add(length));
             let (Some(first), Some(last)) = (first, last) else {
-                return Err(DecodeError::NotCanonical("counter exceeds 64 bits"));
+                return Err(DecodeError::NotCanonical("counter overflow"));
             };
             intervals.insert(first, last);
             previous = last;

@@ -106,7 +106,11 @@ async fn run(args: &Args) -> Result<(), String> {
     if result.is_err() {
         keep_logs(&scenario, &args.out);
     }
-    let lost = if result.is_ok() { "0" } else { "see the error" };
+    let lost = if result.is_ok() {
+        "0"
+    } else {
+        "failed (see error output)"
+    };
     let totals = scenario.shop.record.totals();
     let bytes = scenario.regions.bytes_between() as f64 / 1e6;
     scenario
@@ -132,7 +136,9 @@ async fn chapters(scenario: &mut Scenario, chapter: Option<u8>) -> Result<(), St
         chapters::run(scenario, number).await?;
     }
     scenario.view.print_line("");
-    scenario.converge(Instant::now(), "the last chapter").await
+    scenario
+        .converge(Instant::now(), "the final scenario")
+        .await
 }
 
 /// Keeps the logs of the nodes for the analysis of a failure. Each failure gets its own directory.

@@ -92,11 +92,11 @@ impl fmt::Display for BucketMismatch {
         match (self.actual, self.required) {
             (None, Kind(kind)) => write!(
                 f,
-                "bucket '{bucket}' was not created: the operation requires kind {kind}"
+                "bucket not found: '{bucket}' (this operation requires a {kind} bucket)"
             ),
             (None, Locks) => write!(
                 f,
-                "bucket '{bucket}' was not created: locks require a linearizable bucket"
+                "bucket not found: '{bucket}' (locks require a linearizable bucket)"
             ),
             (Some(kind), Kind(_)) => write!(f, "wrong bucket kind: '{bucket}' has kind {kind}"),
             (Some(BucketKind::MultiValue | BucketKind::Lww), Locks) => write!(

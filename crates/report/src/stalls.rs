@@ -55,7 +55,7 @@ pub(crate) fn stall_of(
         others.any(|other| other.name == **name && !live.is_dead(NodeId(other.id)))
     };
     if let Some(other) = told.unreachable.iter().find(responses) {
-        let condition = format!("cannot reach {other}. Check the network between them");
+        let condition = format!("cannot reach {other}. Check network connectivity");
         return Some(stall(WarningCode::PeerUnreachable, name, &condition));
     }
     not_ready(told).or_else(|| stall_of_ready(told, known))
@@ -92,7 +92,7 @@ fn stall_of_ready(told: &NodeStatus, known: &NodeLayoutStatus) -> Option<Warning
     } else if work.recovering > 0 {
         (WarningCode::NodeRecovering, "is recovering lost data")
     } else if work.missing_value_checks_active > 0 {
-        (WarningCode::RepairPending, "is verifying missing values")
+        (WarningCode::RepairPending, "is running consistency checks")
     } else {
         return None;
     };

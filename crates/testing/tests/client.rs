@@ -285,7 +285,7 @@ async fn a_method_for_another_kind_of_bucket_is_rejected_with_the_right_one() ->
     let texts = client.bucket("b");
     let error = texts.counter("home").add(1).await;
     let error = error.unwrap_err().to_string();
-    assert!(error.contains("was not created"), "{error}");
+    assert!(error.contains("bucket not found"), "{error}");
     texts.put("home", "5").await?;
     let error = texts.get_crdt("home").await.unwrap_err().to_string();
     assert!(error.contains("use `get`"), "{error}");

@@ -162,7 +162,7 @@ fn non_canonical_bytes_are_rejected() {
     );
     assert_eq!(
         not_canonical(&tombstones(&[intervals(one, "0102ffffffffffffffffff01")])),
-        "counter exceeds 64 bits"
+        "counter overflow"
     );
     let removed = record(&[sibling(one, "0500")], &format!("01{one}010109"));
     assert_eq!(not_canonical(&removed), "tombstone for a live dot");

@@ -471,8 +471,8 @@ impl IssueArgs {
                 )));
             }
             output::remark(
-                "On first use, this certificate supersedes those with lower enrollment numbers. \
-                 Nodes reject numbers far above the value in their REVOKED file.",
+                "This certificate supersedes earlier enrollments on first use. Nodes reject \
+                 enrollment numbers far above the value in their REVOKED file.",
             );
             return Ok(enrollment);
         }

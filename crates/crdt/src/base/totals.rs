@@ -138,8 +138,7 @@ impl TotalVersions {
             for _ in 0..count {
                 let counter = reader.varint()?;
                 let through = reader.varint()?.checked_add(counter);
-                let through =
-                    through.ok_or(DecodeError::NotCanonical("counter exceeds 64 bits"))?;
+                let through = through.ok_or(DecodeError::NotCanonical("counter overflow"))?;
                 let began = Dot { actor, counter };
                 let last = sums.0.last_key_value();
                 if counter == 0 || last.is_some_and(|(last, _)| *last >= began) {

@@ -256,7 +256,7 @@ impl IdempotencyRecords {
             }
             at = at
                 .checked_add(further)
-                .ok_or(DecodeError::NotCanonical("counter exceeds 64 bits"))?;
+                .ok_or(DecodeError::NotCanonical("counter overflow"))?;
             let change = signed(reader)?;
             until_ms = until_ms.wrapping_add(signed(reader)? as u64);
             counted.push(IdempotencyRecord {

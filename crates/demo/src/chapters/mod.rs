@@ -43,7 +43,7 @@ const CHAPTERS: [(&str, &str); LAST as usize] = [
     ),
     (
         "Cross-region traffic",
-        "Traffic per put, with six of nine replicas in remote regions.",
+        "Cross-region traffic per put (6 of 9 replicas are remote).",
     ),
     (
         "Keyspace relocation",

@@ -125,7 +125,7 @@ fn requests_must_match_the_kind_of_the_bucket() {
     let mut c = Cluster::of(3);
     let caller = c.submit(0, increment(1));
     let why = c.response(caller).why(Rejection::InvalidArgument);
-    assert_says(&why, "was not created: the operation requires kind counter");
+    assert_says(&why, "this operation requires a counter bucket");
     c.store(0, put(KEY, "v"));
     let why = c.call(0, increment(1)).why(Rejection::InvalidArgument);
     assert_says(&why, "kind multi-value");

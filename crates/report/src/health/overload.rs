@@ -65,7 +65,8 @@ fn limit_reached(offender: &ThrottledClient, node: &str) -> Warning {
         WarningCode::ClientLimitReached,
         node,
         format!(
-            "Client '{}' reached its limit of {} on {node} ({times}). Check this client.",
+            "Client '{}' reached its limit of {} on {node} ({times}). Reduce its load or raise \
+             the limit.",
             offender.client, offender.limit
         ),
     )

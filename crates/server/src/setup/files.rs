@@ -51,7 +51,7 @@ durability = "fsync"
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
     /// The directory already contains a cluster.
-    #[error("{} already contains a cluster (found {}), nothing was changed; \
+    #[error("{} already contains a cluster (found {}), no changes were made; \
              choose another directory, or start it with `quorate server --config`",
             .dir.display(), .found)]
     Exists {

@@ -54,7 +54,7 @@ impl VerifyArgs {
             }
             let progress = Progress::default();
             let verify = quorate_backup::verify(&repository, &backups, &progress);
-            let verified = watch("files", &progress, "nothing was changed", verify).await?;
+            let verified = watch("files", &progress, "no changes were made", verify).await?;
             Ok((backups, damaged, verified))
         })?;
         print_damage(&verified.damage);

@@ -126,7 +126,7 @@ pub(super) async fn planned(
         warnings.push(Warning::new(
             WarningCode::LayoutChangeInProgress,
             format!(
-                "Layout change to version {} in progress; this change will replace it. Run \
+                "Layout change to version {} in progress; this change will supersede it. Run \
                  `quorate cluster progress` for details.",
                 current.version()
             ),

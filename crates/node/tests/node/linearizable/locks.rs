@@ -205,7 +205,7 @@ fn invalid_operations_change_nothing() {
     for (mut c, words) in [
         (stocked().0, "is not a lock"),
         (empty(BucketKind::Set).0, "has kind set"),
-        (Cluster::of(3), "was not created"),
+        (Cluster::of(3), "bucket not found"),
     ] {
         assert_says(&c.rejected(0, try_lock("a")), words);
     }

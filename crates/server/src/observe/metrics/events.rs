@@ -62,7 +62,7 @@ by_variant! {
     BucketChanged => "bucket_generation_mismatches",
         "Requests that used a stale bucket generation";
     ConditionMet => "conditions_passed",
-        "Successful precondition checks for conditional writes (quorum reads)";
+        "Conditional writes whose precondition passed";
     ConditionFailed => "conditions_failed",
         "Conditional writes rejected because the precondition failed";
     ExpiredHidden => "expired_values_filtered",
@@ -70,7 +70,7 @@ by_variant! {
     ExpiredDropped => "expired_values_purged",
         "Expired values purged";
     ExpiredDataDeleted => "expired_data_deleted",
-        "Expired Redis values reclaimed while another replica was unreachable";
+        "Expired Redis values reclaimed during a replica outage";
     Explained => "query_traces",
         "Responses that included a query trace (explain)";
     ListMismatch => "list_mismatches",
@@ -98,7 +98,7 @@ by_variant! {
     FallbackCoordinated => "fallback_coordinated",
         "Requests coordinated as a fallback because no primary was reachable";
     FallbackRead => "fallback_reads",
-        "Hint reads sent to fallback nodes";
+        "Reads sent to fallback nodes";
     ListEscalated => "lists_escalated",
         "Listings escalated to additional replicas because of slow responses";
     LayoutChangeStarted => "layout_changes",
@@ -132,19 +132,19 @@ by_variant! {
     KeyReconciled => "exchange_differing_keys",
         "Out-of-sync keys found by anti-entropy";
     PageStreamed => "stream_pages",
-        "Record pages received through partition streaming";
+        "Record batches received through partition streaming";
     LossDetected => "data_loss_detected",
         "Data loss events detected on this node";
     Recovered => "partitions_recovered",
         "Partitions recovered from other replicas after data loss";
     MissingValueChecked => "missing_value_checks",
-        "Data loss checks started for locally missing values";
+        "Consistency checks started for locally missing values";
     MissingValueDeleted => "missing_value_checks_deleted",
-        "Data loss checks that confirmed a deletion";
+        "Consistency checks that confirmed a deletion";
     MissingValueInconclusive => "missing_value_checks_inconclusive",
-        "Inconclusive data loss checks";
+        "Inconclusive consistency checks";
     ValueRestored => "values_restored",
-        "Data loss checks that restored a lost value";
+        "Consistency checks that restored a lost value";
     CorruptionDetected => "corrupt_records_found",
         "Corrupt or missing records found on this node's disk";
     CorruptionRepaired => "corrupt_records_repaired",

@@ -25,7 +25,7 @@ metrics! {
         verified: Gauge = status.state.serves_quorum_reads(),
             "1 if the startup rollback check is complete (required for quorum reads)";
         missing_value_checks_active: Gauge = status.missing_value_checks_active,
-            "Keys with a data loss check in progress";
+            "Keys with a consistency check in progress";
         corrupt_records: Gauge = status.corrupt_keys, "Corrupt records pending repair";
         partitions_with_tombstones: Gauge = with_tombstones,
             "Partitions with tombstones pending garbage collection";

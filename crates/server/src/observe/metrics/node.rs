@@ -26,13 +26,13 @@ metrics! {
         admission_delay_seconds: DurationHistogram, "Admission queue wait time of admitted \
             requests";
         concurrency_limit: Gauge,
-            "Admission concurrency limit for lightweight requests; 0 unless latency is high";
+            "Adaptive concurrency limit for small requests; 0 if inactive";
         background_seconds: Labelled<Counter<f64, AtomicU64>>,
             "Event loop time spent on background work, by class";
         background_share_percent: Gauge,
             "Share of event loop time available to background work under load";
         event_loop_lag_seconds: DurationHistogram,
-            "Event loop lag: continuous busy time while new events were waiting";
+            "Event loop lag";
         hints_pending: ByPeer, "Hints stored for other nodes, by target node";
         hints_pending_bytes: ByPeer, "Bytes of hints stored for other nodes, by target node";
         rejected: Labelled<Counter>,

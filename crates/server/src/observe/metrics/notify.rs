@@ -14,7 +14,7 @@ metrics! {
         notify_changes: Counter = stats.changes, "Key changes recorded for watchers";
         notify_messages: Counter = stats.messages, "Messages published on this node";
         notify_gaps: Counter = stats.gaps,
-            "Pub/sub message loss events reported to long polls";
+            "Pub/sub message loss events reported to subscribers";
     }
 }
 

@@ -14,9 +14,9 @@ pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>)
         storage_commit_bytes: Counter = storage.commit_bytes.load(Relaxed),
             "Bytes of keys and values committed";
         storage_syncs: Counter = storage.syncs.load(Relaxed),
-            "Disk syncs, with or without a write";
+            "Disk syncs (fsync)";
         storage_block_reads: Counter = storage.block_reads.load(Relaxed),
-            "Block cache misses on lookups; each large value counts as one miss";
+            "Block cache misses";
     });
     registry.register(
         "storage_batches_per_write",
