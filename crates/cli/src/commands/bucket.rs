@@ -35,14 +35,14 @@ pub(crate) struct BucketArgs {
 #[derive(Subcommand)]
 enum BucketCommand {
     /// Create a bucket
-    Create(ChangeArgs),
+    Create(BucketConfigArgs),
     /// Show a bucket's properties
     ///
     /// The exit code is 3 if the bucket does not exist.
     #[command(alias = "describe")]
     Show(ShowArgs),
     /// Update the properties of an explicitly created bucket
-    Update(ChangeArgs),
+    Update(BucketConfigArgs),
     /// List buckets, including implicitly created ones
     List(ListArgs),
     /// Drop a bucket and all its data
@@ -80,7 +80,7 @@ struct DropArgs {
 }
 
 #[derive(Args)]
-struct ChangeArgs {
+struct BucketConfigArgs {
     /// Bucket name
     bucket: String,
 

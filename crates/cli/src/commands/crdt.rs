@@ -48,7 +48,7 @@ enum CounterCommand {
         )]
         max: Option<i64>,
         #[command(flatten)]
-        change: ChangeArgs,
+        change: CrdtWriteArgs,
     },
     /// Reset a counter: remove the increments that a read quorum has seen
     Delete(DeleteArgs),
@@ -75,7 +75,7 @@ enum SetCommand {
         #[arg(required = true, value_name = "ELEMENT")]
         elements: Vec<String>,
         #[command(flatten)]
-        change: ChangeArgs,
+        change: CrdtWriteArgs,
     },
     /// Remove elements; additions not observed by a read quorum are preserved
     Remove {
@@ -85,7 +85,7 @@ enum SetCommand {
         #[arg(required = true, value_name = "ELEMENT")]
         elements: Vec<String>,
         #[command(flatten)]
-        change: ChangeArgs,
+        change: CrdtWriteArgs,
     },
     /// Remove all elements that a read quorum has seen
     Delete(DeleteArgs),
@@ -114,7 +114,7 @@ enum MapCommand {
         #[arg(value_name = "JSON", value_parser = fields)]
         fields: Operation,
         #[command(flatten)]
-        change: ChangeArgs,
+        change: CrdtWriteArgs,
     },
     /// Remove fields, as observed by a read quorum
     Remove {
@@ -124,7 +124,7 @@ enum MapCommand {
         #[arg(required = true, value_name = "FIELD")]
         fields: Vec<Field>,
         #[command(flatten)]
-        change: ChangeArgs,
+        change: CrdtWriteArgs,
     },
     /// Remove all fields that a read quorum has seen
     Delete(DeleteArgs),
@@ -149,7 +149,7 @@ struct DeleteArgs {
 }
 
 #[derive(Args)]
-struct ChangeArgs {
+struct CrdtWriteArgs {
     #[command(flatten)]
     ttl: TtlArgs,
 
@@ -270,7 +270,7 @@ impl DeleteArgs {
     }
 }
 
-impl ChangeArgs {
+impl CrdtWriteArgs {
     fn run(self, format: Format, key: &KeyArgs, operation: &Operation) -> Result<(), Failure> {
         let lifetime = self.ttl.lifetime();
         self.options.run(format, key, operation, lifetime)

@@ -12,18 +12,18 @@ const CHANGE_US: u64 = 90_000_000;
 /// The bootstrap throttle during this time, in bytes per second.
 const FINISHING_THROTTLE: u64 = 1 << 20;
 
-pub(crate) struct LayoutCompletion {
+pub(crate) struct RebalanceFinalizer {
     /// Whether the nodes that gain no partition have full disks meanwhile.
     has_full_disks: bool,
 }
 
-impl LayoutCompletion {
+impl RebalanceFinalizer {
     pub(crate) fn new(has_full_disks: bool) -> Self {
-        LayoutCompletion { has_full_disks }
+        RebalanceFinalizer { has_full_disks }
     }
 }
 
-impl Fault for LayoutCompletion {
+impl Fault for RebalanceFinalizer {
     fn heal(&mut self, world: &mut World) {
         finish_change(world, self.has_full_disks);
     }

@@ -7,7 +7,7 @@ use crate::clients::OperationMix;
 use crate::fault_model::FaultKind;
 use crate::faults::bursts::BurstFaults;
 use crate::faults::changes::LayoutChangeFault;
-use crate::faults::completion::LayoutCompletion;
+use crate::faults::completion::RebalanceFinalizer;
 use crate::faults::cuts::MinorityPartitionFault;
 use crate::faults::degraded::DegradedNode;
 use crate::faults::lifecycle::LifecycleOperator;
@@ -131,7 +131,7 @@ fn add_common_faults(world: &mut World) {
         }
         // In `lifecycle`, a node that gains no partition may still need room to recover.
         let has_full_disks = !profile.lifecycle && world.scope.kinds.contains(&FaultKind::FullDisk);
-        actors.add_fault(LayoutCompletion::new(has_full_disks));
+        actors.add_fault(RebalanceFinalizer::new(has_full_disks));
     }
     if profile.updates {
         actors.add_fault(RollingUpgradeFault);
