@@ -53,7 +53,7 @@ fn with_two_of_three_nodes_down_the_commands_say_what_fails_and_what_helps() {
     let eventual = "bucket 'cart' (keyspace default): reads and writes fail in 16 of 16";
     let status = await_status(&cluster, eventual);
     println!("{status}");
-    assert_says(&status, "Reads with r=1 still work.");
+    assert_says(&status, "Reads with r=1 are still available.");
     assert_says(
         &status,
         "[quorum_unavailable]: Quorum unavailable for linearizable bucket 'locks'",

@@ -327,7 +327,7 @@ fn a_move_is_reverted_if_the_target_region_dies() {
     let line = "cluster declare-dead node-4 node-5 node-6 --accept-loss";
     let declared = run(&cluster, 0, line);
     for set in SETS {
-        let words = format!("Keyspace {set} reverts to n=3 and regions eu");
+        let words = format!("Reverting keyspace {set} to n=3 and regions eu");
         assert_says(&plan, &words);
         assert_says(&declared, &words);
     }

@@ -212,7 +212,7 @@ def test_a_check_needs_no_cluster_and_does_not_list_its_own_commands(start_valke
     assert_left_out(run(None, valkey.url, "--check", "-o", "json", code=1), misfits)
     redis.Redis(port=valkey.port).eval("return 1", 0)
     printed = run(None, valkey.url, "--check", code=1)
-    assert "note: clients use EVAL;" in printed
+    assert "note: multi-key commands in use (EVAL);" in printed
     assert "key 'wide' in database 0" in printed and "command XADD (calls: 1)" in printed
 
 

@@ -132,7 +132,7 @@ async fn an_impossible_quorum_does_not_change_n() {
 
     let second = in_shop(&[("n", "1")]);
     let remark = create_bucket(&client, "b", &second).await.unwrap().unwrap();
-    assert!(remark.contains("(n=2 instead of 1)"), "{remark}");
+    assert!(remark.contains("factor 2 (requested 1)"), "{remark}");
 }
 
 #[test]

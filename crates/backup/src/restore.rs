@@ -254,8 +254,8 @@ pub async fn restore(
         };
         if now_ms < crdts.merges_until_ms && crdts.merges_until_ms <= ended_ms {
             tally.restored.remarks.push(format!(
-                "restore of bucket '{name}' exceeded the 23-hour limit; skipped the remaining \
-                 existing keys"
+                "restore of bucket '{name}' exceeded the 23-hour limit; remaining keys were \
+                 skipped if they already existed"
             ));
         }
         // An incomplete restore keeps its markers, so that it can be continued after a repair.

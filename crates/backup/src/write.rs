@@ -265,7 +265,7 @@ pub async fn change_crdt(
             Err(error) => return Ok(Err(error)),
         }
     }
-    Err("daily restore limit exceeded for a deleted key; retry in 24 hours".to_owned())
+    Err("too many attempts to restore this deleted key; retry in 24 hours".to_owned())
 }
 
 /// Checks the response to the command that replaces the value of a Redis client. If the value
@@ -436,7 +436,7 @@ fn created_text(created: &BucketDescription, properties: &[(String, String)]) ->
     let (name, n) = (&created.name, created.n.to_string());
     match property(properties, "n") {
         Some(given) if given != n => {
-            format!("created bucket '{name}' (n={n} instead of {given})")
+            format!("created bucket '{name}' with replication factor {n} (requested {given})")
         }
         _ => format!("created bucket '{name}'"),
     }

@@ -22,7 +22,7 @@ pub(crate) fn check(mut matches: &ArgMatches) -> Result<(), Failure> {
     let flags = Flags(matches);
     match command[..] {
         ["completions" | "gateway" | "lock"] => {
-            flags.reject_json("this command has no JSON output")
+            flags.reject_json("this command does not support JSON output")
         }
         ["server"] if !flags.has("check_config") => {
             flags.reject_json("the log format is set by --log-format")

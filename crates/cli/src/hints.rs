@@ -67,7 +67,9 @@ fn for_blocker(blocker: &ChangeBlocker) -> String {
             );
         }
         ChangeBlocker::StaleLayout => "run `quorate cluster plan` again",
-        ChangeBlocker::ChangeInProgress => "retry when `quorate cluster progress` completes",
+        ChangeBlocker::ChangeInProgress => {
+            "retry after the layout change completes (see `quorate cluster progress`)"
+        }
         ChangeBlocker::FeatureLevel => "run `quorate cluster upgrade` once all nodes are updated",
         ChangeBlocker::MissingVoters => {
             "start all nodes, or remove permanently lost ones with --dead and --accept-loss, which \

@@ -132,8 +132,8 @@ impl_batch_operation!(
 fn build_operation(builder: RequestBuilder<Write>) -> Result<Write, String> {
     for &option in builder.options_set() {
         let hint = match option {
-            "r" | "pr" | "w" | "pw" | "dw" | "sloppy" | "timeout" => "set it on the batch",
-            "return_body" => "read the key afterwards",
+            "r" | "pr" | "w" | "pw" | "dw" | "sloppy" | "timeout" => "set the option on the batch",
+            "return_body" => "read the key in a separate request",
             _ => continue,
         };
         return Err(format!(

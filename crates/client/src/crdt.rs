@@ -102,7 +102,7 @@ impl Bucket {
             builder.forbid("as_retry", "only increments are deduplicated");
         }
         if *operation == Operation::Delete {
-            builder.forbid("ttl", "deletes do not store a value");
+            builder.forbid("ttl", "not applicable to deletes");
         }
         CrdtUpdateRequest { builder }
     }

@@ -47,7 +47,7 @@ impl Bucket {
     pub fn keys(&self) -> Range<String> {
         let mut keys = Range::new(self, Arc::new(|key, _| Ok(key)));
         keys.builder
-            .forbid("page_bytes", "this scan returns no values");
+            .forbid("page_bytes", "not applicable to key-only scans");
         keys
     }
 

@@ -224,7 +224,7 @@ fn has_unused_context(key: &KeyWrite) -> bool {
 }
 
 pub(crate) fn duplicate_option(option: &str) -> String {
-    format!("{option} is set twice")
+    format!("{option} specified more than once")
 }
 
 /// Implements `IntoFuture` and `explain` for a request with an `async fn run(self)`. The long form

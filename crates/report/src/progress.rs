@@ -282,7 +282,7 @@ impl LayoutProgress {
                 "cleanup: purging keyspaces from removed regions".to_owned()
             }
             LayoutStage::Dropping => format!(
-                "cleanup: {} moved partitions left to delete{waits}",
+                "cleanup: {} moved partitions pending deletion{waits}",
                 self.pending_cleanup
             ),
             LayoutStage::Done => "no change in progress".to_owned(),

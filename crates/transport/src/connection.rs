@@ -70,7 +70,7 @@ impl fmt::Display for CloseReason {
             }
             CloseReason::Silent => f.write_str("peer stopped responding"),
             CloseReason::Violation(violation) => {
-                write!(f, "framing violation by peer: {violation}")
+                write!(f, "invalid frame from peer: {violation}")
             }
             CloseReason::Restarted => f.write_str("peer restarted"),
             CloseReason::Transport(reason) => write!(f, "transport error: {reason}"),

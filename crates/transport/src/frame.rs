@@ -53,7 +53,7 @@ pub enum FramingError {
     #[error("unexpected end of stream inside a frame")]
     Truncated,
     /// There are bytes after the frame on a large frame's stream.
-    #[error("trailing bytes after a large frame")]
+    #[error("unexpected trailing bytes after frame")]
     Trailing,
     /// A batch of frames that does not unpack to the announced length.
     #[error("malformed frame batch")]

@@ -82,10 +82,10 @@ pub enum IdentityError {
     #[error("invalid X.509 certificate: {0}")]
     Unreadable(String),
     /// The certificate contains no Quorate name.
-    #[error("certificate contains no Quorate name (a DNS name ending in .quorate)")]
+    #[error("certificate contains no subject alternative name ending in .quorate")]
     NoName,
     /// The certificate contains more than one Quorate name.
-    #[error("certificate contains {0} Quorate names, expected exactly one")]
+    #[error("certificate contains {0} subject alternative names ending in .quorate, expected one")]
     SeveralNames(usize),
 }
 

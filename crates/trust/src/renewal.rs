@@ -97,8 +97,8 @@ pub async fn renew_all(
                     node,
                     peer = spec.name,
                     why,
-                    "failed to check or renew node certificate, retrying; after an address \
-                     change, run `quorate certificates renew NODE --at HOST:PORT`"
+                    "failed to check or renew node certificate, retrying; if the node's address \
+                     changed, run `quorate certificates renew NODE --at HOST:PORT`"
                 ),
                 Err(_) => {}
             }

@@ -104,7 +104,8 @@ struct PropertyArgs {
     #[arg(long)]
     consistency: Option<String>,
 
-    /// Key group separator, such as /, or none. Keys with the same group prefix are colocated
+    /// Key group separator, such as /, or none. Keys in the same key group are stored in the same
+    /// partition
     #[arg(long, alias = "group_by")]
     group_by: Option<String>,
 
@@ -367,7 +368,9 @@ fn show(bucket: &BucketDescription, format: Format) -> Result<(), Failure> {
     table.add_row(["home", bucket.home.as_deref().unwrap_or("-")]);
     output::lines(&table.trim_fmt())?;
     if !bucket.accepts_writes {
-        output::remark("this bucket rejects writes until you run `quorate bucket create`");
+        output::remark(
+            "bucket must be created before it accepts writes; run `quorate bucket create`",
+        );
     } else if !bucket.created {
         output::remark("bucket was not created explicitly; showing the cluster defaults");
     }

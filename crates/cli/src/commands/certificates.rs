@@ -471,8 +471,9 @@ impl IssueArgs {
                 )));
             }
             output::remark(
-                "This certificate supersedes earlier enrollments on first use. Nodes reject \
-                 enrollment numbers far above the value in their REVOKED file.",
+                "On first use, this certificate revokes the client's earlier certificates. \
+                 Nodes reject it if --enrollment exceeds the value in their REVOKED file by \
+                 more than 65536.",
             );
             return Ok(enrollment);
         }
@@ -519,8 +520,8 @@ impl IssueArgs {
         let version = membership(ca)?.version;
         if enrollment >= Revocations::enrollment_at(version + 1) {
             return Err(Failure::Usage(format!(
-                "enrollment number out of range for layout version {version}; start another \
-                 node and omit --enrollment"
+                "--enrollment is too high for layout version {version}; omit it and retry with \
+                 at least one other node running"
             )));
         }
         Ok(enrollment)

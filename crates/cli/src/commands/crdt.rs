@@ -163,7 +163,7 @@ struct UpdateOptionArgs {
     #[arg(long)]
     show: bool,
 
-    /// Causal context from an earlier response; remove only the observed state
+    /// Causal context from an earlier response; removals do not affect later updates
     #[arg(long)]
     context: Option<Context>,
 

@@ -185,7 +185,7 @@ async fn print<T>(
 /// How to continue a listing whose last complete line belongs to this key.
 fn how_to_continue(last: &str) -> String {
     format!(
-        "to resume, rerun with: --after {}\nFirst remove any output that follows this key.",
+        "to resume, rerun with: --after {}\nDiscard any output after this key before resuming.",
         output::shell_word(last)
     )
 }

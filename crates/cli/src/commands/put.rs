@@ -41,8 +41,8 @@ pub(crate) struct PutArgs {
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 
-    /// Causal context from an earlier response, to replace only the values that were read; none
-    /// keeps all values
+    /// Causal context from an earlier response; replace only the values that were read. Use `none`
+    /// to keep all existing values
     #[arg(long)]
     context: Option<Context>,
 

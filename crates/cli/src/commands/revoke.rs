@@ -35,7 +35,7 @@ pub(crate) struct RevokeArgs {
     #[arg(long, value_enum)]
     kind: Option<RevocationTarget>,
 
-    /// Authenticate with the CA key in this directory, instead of the certificate of client.toml
+    /// Authenticate with the CA key in this directory instead of the certificate in client.toml
     #[arg(long, value_name = "DIR")]
     ca: Option<PathBuf>,
 
@@ -194,7 +194,7 @@ impl RevokeArgs {
         }
         if is_repeated {
             output::remark(&format!(
-                "{name} was already revoked. Also revoking any reissued credentials."
+                "{name} was already revoked; revoking any reissued credentials."
             ));
         }
         Ok(revoked)

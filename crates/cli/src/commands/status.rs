@@ -37,7 +37,7 @@ use crate::runtime;
 /// row per region pair: round-trip time (RTT), bytes per second (SENT) and replication lag (LAG).
 #[derive(clap::Args)]
 pub(crate) struct StatusArgs {
-    /// Exit with 1 if there is a warning above severity `info`
+    /// Exit with code 1 if any warning has a severity above `info`
     #[arg(long)]
     check: bool,
 

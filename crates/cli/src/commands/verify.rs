@@ -139,7 +139,7 @@ async fn compare(
                     // An import that retried a put may have left equal siblings.
                     siblings if siblings.iter().all(|s| s.value.data == item.data) => None,
                     siblings => Some(format!(
-                        "{} siblings, at least one differs from the file",
+                        "content mismatch: at least one of {} siblings differs from the file",
                         siblings.len()
                     )),
                 };

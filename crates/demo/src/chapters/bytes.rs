@@ -41,8 +41,8 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let each = (all - idle * began.elapsed().as_secs_f64()) / PUTS as f64;
     let times = each / VALUE_BYTES as f64;
     scenario.view.print_paragraph(&format!(
-        "{PUTS} puts of {VALUE_BYTES} random bytes in region eu: {each:.0} cross-region bytes \
-         per put ({times:.1} times the value size) for two remote regions. Idle traffic: {:.1} \
+        "Cross-region traffic: {each:.0} bytes per put, {times:.1} times the value size ({PUTS} \
+         puts of {VALUE_BYTES} random bytes from eu to two remote regions). Idle traffic: {:.1} \
          kB/s.",
         idle / 1000.0
     ));

@@ -63,12 +63,12 @@ pub(super) async fn part(scenario: &mut Scenario) -> Result<(), String> {
                 plain(&eu)
             ));
         }
-        let line = format!("lamps in stock: eu={}, ap={}", plain(&eu), plain(&ap));
+        let line = format!("stock counter: eu={}, ap={}", plain(&eu), plain(&ap));
         scenario.view.print_line(line);
     }
     for region in [Region::Eu, Region::Ap] {
         let held = scenario.held(region, &profile).await?;
-        let line = format!("Ada's profile in {}: {}", region.name(), plain(&held));
+        let line = format!("user profile in {}: {}", region.name(), plain(&held));
         scenario.view.print_line(line);
     }
     Ok(())
@@ -88,13 +88,17 @@ pub(super) async fn heal(scenario: &mut Scenario) -> Result<(), String> {
         let lamps = scenario.held(region, &lamps()).await?;
         let profile = scenario.held(region, &profile()).await?;
         let line = format!(
-            "{name}: {} lamps, Ada's profile: {}",
+            "{name}: stock counter: {}, user profile: {}",
             plain(&lamps),
             plain(&profile)
         );
         scenario.view.print_line(line);
     }
-    let line = format!("{LAMPS} lamps - {} sold = {}.", -sold, LAMPS + sold);
+    let line = format!(
+        "Expected stock: {LAMPS} initial - {} sold = {}.",
+        -sold,
+        LAMPS + sold
+    );
     scenario.view.print_line(line);
     Ok(())
 }

@@ -66,8 +66,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     }
     let now = scenario.shop.record.totals();
     scenario.view.print_paragraph(&format!(
-        "Clients in all regions kept writing. Acknowledged: {}. Rejected: {}. Outcome unknown: \
-         {}.",
+        "Writes acknowledged during the outage: {}. Rejected: {}. Outcome unknown: {}.",
         since.join(", "),
         now.rejected - before.rejected,
         now.unknown - before.unknown,

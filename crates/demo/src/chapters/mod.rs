@@ -27,11 +27,11 @@ const CHAPTERS: [(&str, &str); LAST as usize] = [
     ),
     (
         "Region 'ap' isolated",
-        "Both sides keep accepting writes, and their values diverge.",
+        "Both sides of the network partition accept writes, so replicas diverge.",
     ),
     (
         "Partition healed",
-        "The counter and the profile converge without losing writes from either side.",
+        "Replicas converge after the partition heals, with no lost writes.",
     ),
     (
         "Data residency",
@@ -47,7 +47,7 @@ const CHAPTERS: [(&str, &str); LAST as usize] = [
     ),
     (
         "Keyspace relocation",
-        "Conditional writes keep succeeding, and are fastest in the home region.",
+        "Conditional writes remain available; latency is lowest in the home region.",
     ),
 ];
 

@@ -123,8 +123,8 @@ impl OrderWorkload<'_> {
         let elsewhere: usize = home.others().map(files_in).iter().sum();
         let (home, latencies) = (home.name(), latencies.join(", and "));
         self.scenario.view.print_paragraph(&format!(
-            "Home region: {home}. Conditional write latency: {latencies}. Files containing \
-             orders: {at_home} in {home}, {elsewhere} elsewhere."
+            "Home region: {home}. Conditional write latency: {latencies}. Data files with order \
+             records: {at_home} in {home}, {elsewhere} in other regions."
         ));
         if at_home == 0 || elsewhere > 0 {
             return Err(format!(

@@ -25,7 +25,7 @@ fn for_mismatch(mismatch: &BucketMismatch) -> String {
     match (mismatch.actual, mismatch.required) {
         (None, _) => format!("create the bucket with PUT {path} and the body {properties}"),
         (Some(BucketKind::MultiValue | BucketKind::Lww), _) | (_, BucketRequirement::Locks) => {
-            format!("use a bucket created with {properties}")
+            format!("use a bucket with the properties {properties}")
         }
         (Some(BucketKind::Redis), _) => "use a Redis client".to_owned(),
         (Some(kind), _) => format!("use the {kind} operations at {path}/crdt/KEY"),

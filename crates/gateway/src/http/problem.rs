@@ -291,7 +291,8 @@ impl From<Rejection> for Problem {
 
 impl From<QuorumTimeout> for Problem {
     fn from(timeout: QuorumTimeout) -> Self {
-        let hint = "retry multi-value puts with the same Quorate-Context (may create a sibling)";
+        let hint = "for multi-value buckets, retry the PUT with the same Quorate-Context \
+             (may create a sibling)";
         Problem::quorum_timeout(timeout, hint)
     }
 }

@@ -77,7 +77,7 @@ pub trait Backend: Send + Sync + 'static {
     /// # Errors
     /// If the backend is not a node, or if the client may not read them.
     fn metrics(&self) -> Result<String, Rejection> {
-        let why = "metrics are not available on this endpoint; query a node";
+        let why = "metrics are not available on this endpoint; query a node directly";
         Err(Rejection::NotFound(MissingResource::Other(why.to_owned())))
     }
 

@@ -86,7 +86,7 @@ impl MinRateStream {
                     Poll::Pending => Poll::Pending,
                     Poll::Ready(()) => Poll::Ready(Err(io::Error::new(
                         io::ErrorKind::TimedOut,
-                        "client read rate below minimum",
+                        "write timed out: client is reading too slowly",
                     ))),
                 }
             }

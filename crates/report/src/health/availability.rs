@@ -69,7 +69,7 @@ fn describe(outage: &Outage, partitions: u16, has_regions: bool) -> Warning {
         String::new()
     };
     let weaker = if outage.failing_reads > 0 && outage.failing_r1_reads == 0 {
-        " Reads with r=1 still work."
+        " Reads with r=1 are still available."
     } else {
         ""
     };
@@ -123,7 +123,7 @@ mod tests {
             describe(&outage, 256, true).message,
             "Quorum unavailable for buckets 'a', 'b', 'c', 'd' and 16 more (keyspace shop): \
              reads fail in 7 and writes in 9 of 256 partitions for clients in eu. Reads with r=1 \
-             still work."
+             are still available."
         );
     }
 

@@ -17,8 +17,9 @@ pub(super) fn uncovered(status: &ClusterStatus) -> Vec<Warning> {
         Warning::new(
             WarningCode::BucketWithoutReplicas,
             format!(
-                "Bucket '{name}' has no replicas: the cluster has no node in its regions. Drop \
-                 the bucket or add a node there, then restore it from a backup."
+                "Bucket '{name}' has no replicas: no nodes remain in its regions. Drop the \
+                 bucket or add a node in one of these regions, then restore the bucket from a \
+                 backup."
             ),
         )
     }));
@@ -43,8 +44,8 @@ pub(crate) fn superseded(status: &ClusterStatus) -> impl Iterator<Item = Warning
             WarningCode::BucketSuperseded,
             format!(
                 "Writes may have raced with the creation of bucket '{}' and are retained in \
-                 '{name}'. When all nodes are up, run `quorate export --r all` and then \
-                 `quorate bucket drop` on that generation.",
+                 '{name}'. When all nodes are up, save them with `quorate export --r all`, then \
+                 remove '{name}' with `quorate bucket drop`.",
                 SupersededGenerations::bucket_of(name)
             ),
         )

@@ -131,9 +131,9 @@ pub(crate) fn warnings(
                 WarningCode::LayoutOutdated,
                 &node.name,
                 format!(
-                    "{} has an outdated layout: version {}, while {} has had version {} for {}. \
-                     Requests between these nodes fail. Check the log, network and disk space \
-                     of {}.",
+                    "{} has an outdated layout: version {} ({} has been on version {} for {}). \
+                     Requests between these nodes are failing. Check the log, network and disk \
+                     space of {}.",
                     node.name,
                     reported.layout_version,
                     newest.name,
@@ -344,7 +344,7 @@ fn large_partition(nodes: &[NodeOverview]) -> Option<Warning> {
     let why = match &largest.group {
         None => "Check for very large values".to_owned(),
         Some(group) => format!(
-            "Split its largest group or hash tag, '{}' in bucket '{}' ({} MiB)",
+            "Split the largest key group or hash tag, '{}' in bucket '{}' ({} MiB)",
             group.group,
             group.bucket,
             group.bytes >> 20
@@ -514,9 +514,10 @@ fn tie_of_regions(reported: &[(&NodeOverview, &ReportedStatus)]) -> Option<Warni
         Warning::new(
             WarningCode::RegionClockConflict,
             format!(
-                "Clock conflict: region {} is {} ahead of region {}, and neither side has a \
-                 majority. All nodes reject Redis writes, writes to `lww` buckets and map \
-                 registers, and writes with a TTL. Check NTP, or stop the nodes with wrong clocks.",
+                "Clock conflict: region {} is {} ahead of region {}, and no majority of nodes \
+                 agrees on the time. All nodes reject Redis writes, writes to `lww` buckets and \
+                 map registers, and writes with a TTL. Check NTP, or stop the nodes with wrong \
+                 clocks.",
                 Vec::from_iter(ahead).join(" and "),
                 span_text(apart_s),
                 Vec::from_iter(behind).join(" and ")

@@ -34,8 +34,8 @@ pub(super) fn warnings(overload: &OverloadStatus, node: &str) -> impl Iterator<I
             WarningCode::MaintenanceOverdue,
             node,
             format!(
-                "Maintenance overdue on {node}: forcing garbage collection and other deferred \
-                 work despite overload. Add nodes."
+                "Maintenance overdue on {node}: running deferred tasks such as garbage \
+                 collection while overloaded. Add nodes to reduce the load."
             ),
         )
     });

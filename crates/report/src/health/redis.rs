@@ -38,8 +38,8 @@ pub(crate) fn rejections(nodes: &[NodeOverview]) -> Option<Warning> {
     Some(Warning::new(
         WarningCode::RedisCommandsRejected,
         format!(
-            "Redis commands rejected, most recently {} ago: {}. Client libraries often hide these \
-             errors. See the node logs for details.",
+            "Redis commands rejected, most recently {} ago: {}. Client libraries may not report \
+             these errors. See the node logs for details.",
             span_text(ago_s),
             named.join(", ")
         ),

@@ -167,7 +167,7 @@ warning_codes! {
     UpgradeReady: Info,
 
     // Layout plans
-    /// Bootstrap is paused, so the change would wait.
+    /// Rebalancing is paused, so the change would wait.
     BootstrapPaused: Warning,
     /// A joining node does not respond.
     JoiningNodeUnreachable: Warning,

@@ -132,11 +132,12 @@ pub(crate) async fn save_nodes(
                 tracing::info!(
                     node,
                     nodes,
-                    "colocated node count changed; restart required to resize the memory budget"
+                    "number of nodes on this machine changed; restart to recalculate the memory \
+                     budget"
                 );
             }
             Ok(Err(error)) => {
-                tracing::warn!(node, %error, "failed to save colocated node count");
+                tracing::warn!(node, %error, "failed to save per-machine node count");
             }
             // The node is about to end.
             Err(_) => return,

@@ -77,7 +77,7 @@ fn listen(address: SocketAddr, config: &FrontendConfig) -> Result<Listener, Star
             Ok(socket) => listener.add(socket),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => tracing::warn!(
                 %address,
-                "`localhost` address in use by another process; connect to 127.0.0.1 instead"
+                "IPv6 loopback address already in use; connect to 127.0.0.1 instead of localhost"
             ),
             Err(error) => tracing::debug!(%address, %error, "IPv6 not available"),
         }

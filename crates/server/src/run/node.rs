@@ -724,7 +724,7 @@ async fn serve(
             tracing::warn!(node, %error, "failed to write shutdown marker");
         }
         Err(error) if reopens => {
-            tracing::info!(node, %error, "closed database for reopening");
+            tracing::info!(node, %error, "database closed with an error; reopening");
         }
         Err(error) => tracing::error!(node, %error, "failed to flush some writes to disk"),
     }

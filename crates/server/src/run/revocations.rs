@@ -92,7 +92,7 @@ pub(crate) fn check_capacity(new: &Revocations, known: &Revocations) -> Result<(
     let exceeds = |known: usize, added: usize| added > 0 && known + added > ENTRIES_MAX;
     if exceeds(known_nodes, new_nodes) || exceeds(known.len() - known_nodes, others) {
         return Err(format!(
-            "revocation list full (limit {ENTRIES_MAX} entries); let credentials expire instead"
+            "revocation list full (limit {ENTRIES_MAX} entries)"
         ));
     }
     Ok(())

@@ -145,7 +145,7 @@ fn numbered(
     let is_free = |id: &NodeId| id.0 > 0 && layout.node(*id).is_none();
     let id = number.map(NodeId).filter(is_free).ok_or_else(|| {
         InitError::Options(format!(
-            "invalid node name {name:?}: must end with a new node id, such as node-4"
+            "invalid node name {name:?}: must end with an unused node id, as in node-4"
         ))
     })?;
     // `init` uses the same rule: the base port + the number of the node.

@@ -75,7 +75,7 @@ fn the_id_of_a_node_in_a_container_is_the_number_in_its_name() {
     };
     for wrong in ["attic", "pod-2", "node-0"] {
         let why = prepare(wrong).unwrap_err().to_string();
-        assert!(why.contains("must end with a new node id"), "{why}");
+        assert!(why.contains("must end with an unused node id"), "{why}");
     }
     let (node, is_first, to) = prepare("node-7").unwrap();
     assert_eq!((node.id, &*node.zone, is_first), (NodeId(7), "a", false));

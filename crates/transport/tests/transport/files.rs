@@ -229,9 +229,9 @@ fn dates_and_names_are_checked_at_load() {
     spoil(std::slice::from_ref(&name), hours(24), hours(48));
     home.says(&["node.pem is not valid before", "check the system clock"]);
     spoil(&[name, node_name(2, CLUSTER)], hours(-1), hours(1));
-    home.says(&["node.pem: certificate contains 2 Quorate names"]);
+    home.says(&["node.pem: certificate contains 2 subject alternative names"]);
     spoil(&[], hours(-1), hours(1));
-    home.says(&["node.pem: certificate contains no Quorate name"]);
+    home.says(&["node.pem: certificate contains no subject alternative name"]);
 }
 
 #[test]

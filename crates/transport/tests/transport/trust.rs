@@ -228,8 +228,8 @@ fn certificates_with_no_name_or_several_are_rejected() {
         let pair = pair(calm());
         let several = [node_name(1, CLUSTER), node_name(2, CLUSTER)];
         for (names, words) in [
-            (&several[..], "contains 2 Quorate names"),
-            (&[], "contains no Quorate name"),
+            (&several[..], "contains 2 subject alternative names"),
+            (&[], "contains no subject alternative name"),
         ] {
             let forged = forge(&pair.authority, names, hours(-1), hours(1));
             let said = rejected(

@@ -104,7 +104,7 @@ impl DeclareDeadArgs {
             }
             output::warnings(&reverted)?;
             output::line(&format!(
-                "Layout change continues without {} (target version {version}).",
+                "Declared {} dead; resuming the layout change (target version {version}).",
                 self.nodes.join(", ")
             ))
         })

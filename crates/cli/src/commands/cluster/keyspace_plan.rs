@@ -241,7 +241,8 @@ impl KeyspacePlan {
             Warning::new(
                 WarningCode::HomeRegionChanged,
                 format!(
-                    "The home region and write owners of keyspace {} move from {from} to {to}.",
+                    "The home region of keyspace {} will change from {from} to {to}; \
+                     conditional writes will be coordinated there.",
                     self.after.name
                 ),
             )

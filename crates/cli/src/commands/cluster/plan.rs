@@ -135,7 +135,7 @@ pub(super) async fn planned(
     if known.live.throttle.is_paused() {
         warnings.push(Warning::new(
             WarningCode::BootstrapPaused,
-            "Bootstrap is paused, so the change will wait. Run `quorate cluster resume`.",
+            "Rebalancing is paused, which will block this change. Run `quorate cluster resume`.",
         ));
     }
     staged.check_keyspaces_exist(&known.keyspaces)?;
@@ -281,8 +281,8 @@ pub(super) fn missing_nodes(
                 WarningCode::DeadNodeReachable,
                 &spec.name,
                 format!(
-                    "{} is staged as dead but is reachable. Omit --dead to preserve \
-                     unreplicated data.",
+                    "{} is staged for removal with --dead but is still reachable. Omit --dead \
+                     to preserve unreplicated data.",
                     spec.name
                 ),
             ));
@@ -385,8 +385,8 @@ fn too_few_machines(next: &Layout, sets: &[NamedKeyspace]) -> Vec<Warning> {
             warnings.push(Warning::new(
                 WarningCode::TooFewMachines,
                 format!(
-                    "Region {region} will have {count} {machines}, and therefore only {count} \
-                     {copies} of {}.",
+                    "Too few machines in region {region}: {count} {machines} can hold only \
+                     {count} {copies} of {}.",
                     keyspaces_text(&short)
                 ),
             ));
@@ -405,7 +405,7 @@ fn region_warnings(current: &Layout, next: &Layout, sets: &[NamedKeyspace]) -> V
         let Some((name, copies)) = here.into_iter().max_by_key(|(_, n)| *n) else {
             warnings.push(Warning::new(
                 WarningCode::RegionUnused,
-                format!("Region {region} will store no data: not used by any keyspace."),
+                format!("Region {region} will store no data: no keyspace replicates to it."),
             ));
             continue;
         };

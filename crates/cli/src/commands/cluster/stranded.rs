@@ -43,7 +43,7 @@ pub(super) fn revert_stranded_keyspaces(
         warnings.push(Warning::new(
             WarningCode::ReplicationReverted,
             format!(
-                "Keyspace {} reverts to n={} and regions {}: no nodes remain in the target \
+                "Reverting keyspace {} to n={} and regions {}: no nodes remain in the target \
                  regions.",
                 named.name,
                 to.n,

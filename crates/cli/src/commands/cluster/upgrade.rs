@@ -38,8 +38,8 @@ impl UpgradeArgs {
                         output::json(&json!({ "feature_level": newest.feature_level() }))
                     }
                     Format::Table => output::line(&format!(
-                        "Nothing to do: the cluster is at feature level {} (highest supported). \
-                         After installing a new version, restart the nodes first.",
+                        "Cluster is already at the highest supported feature level ({}). If you \
+                         installed a new version, restart the nodes and retry.",
                         newest.feature_level()
                     )),
                 };

@@ -90,7 +90,8 @@ impl Report {
         if !for_one_hash_tag.is_empty() {
             let names = for_one_hash_tag.join(", ").to_uppercase();
             report.print(&format!(
-                "note: clients use {names}; check that all keys in each call share a hash tag"
+                "note: multi-key commands in use ({names}); check that all keys in each call \
+                 share a hash tag"
             ))?;
         }
         let mut rejected = Vec::new();

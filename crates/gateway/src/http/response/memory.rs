@@ -106,7 +106,7 @@ impl ResponseMemory {
         if !share.grow(size) {
             return Err(Problem::new(
                 ProblemKind::Overloaded,
-                "response memory limit reached (node or per-client); consume pending responses \
+                "response memory limit reached for this node or client; read pending responses \
                  or retry later.",
             ));
         }

@@ -149,7 +149,7 @@ fn check_route(path: KeyPath<'_>, crdt: Option<BucketKind>) -> Result<(), Proble
             required: BucketRequirement::Kind(BucketKind::MultiValue),
         })),
         None => Rejection::InvalidArgument(format!(
-            "wrong bucket kind: '{bucket}' has kind multi-value or lww; use \
+            "wrong bucket kind: '{bucket}' is a multi-value or lww bucket; use \
              /v1/buckets/{bucket}/keys/KEY"
         )),
     };

@@ -90,7 +90,7 @@ fn respond(operation: Operation, key: &str, response: Response) -> Result<HttpRe
             return Err(Problem::new(ProblemKind::Locked, why).with("holder", busy.holder));
         }
         Response::Lock(LockOutcome::NotHeld) => {
-            let why = format!("lock '{key}' is not held by this id.");
+            let why = format!("lock '{key}' is not held by the specified id.");
             return Err(Problem::new(ProblemKind::LockNotHeld, why));
         }
         Response::QuorumTimeout(missed) => {

@@ -70,7 +70,7 @@ async fn discard(pending: &mut BTreeMap<Bytes, Pending>) {
 
 /// Waits until a new watch has reported the present values.
 async fn skip_present(subscriber: &Subscriber, watch: &mut Watch) -> Result<(), Error> {
-    let late = |_| Error::Loading("timed out reading keys".into());
+    let late = |_| Error::Loading("timed out initializing keyspace notifications".into());
     let ended = |error| error_of_rejection(&Rejection::from(error), false);
     loop {
         admit(subscriber, 0).await;
@@ -142,7 +142,7 @@ impl Subscriptions {
         if self.watches == 0 {
             self.watch_tokens.clear();
         } else if self.watch_tokens.values().any(|one| one.denied().is_some()) {
-            let why = "subscription token is no longer valid";
+            let why = "access token used to subscribe is no longer valid";
             self.subscriber.close(Error::NoAuth, why);
         }
         if let (Err(why), 1..) = (self.readiness.check(&caller.backend), self.watches) {

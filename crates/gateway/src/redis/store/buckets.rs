@@ -182,7 +182,7 @@ impl Store {
                 }
                 response => error_of(response, true),
             };
-            let why = format!("flush failed after {emptied} databases: {error}");
+            let why = format!("flush incomplete ({emptied} databases flushed): {error}");
             return Err(if emptied > 0 {
                 Error::Unconfirmed(why.into())
             } else {

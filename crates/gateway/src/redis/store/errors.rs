@@ -30,8 +30,8 @@ pub(crate) fn too_large_together(rejection: &Rejection) -> Error {
 
 /// The error for a transaction or a script whose commands do not fit into one request.
 pub(crate) fn too_much() -> Error {
-    let why = "transaction not applied: size or complexity limit exceeded for one hash tag; use \
-         smaller transactions";
+    let why =
+        "transaction not applied: size or complexity limit exceeded; use smaller transactions";
     Error::TooLarge(why.into())
 }
 

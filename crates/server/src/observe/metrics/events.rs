@@ -14,7 +14,8 @@ by_variant! {
     ForwardRetried => "forward_retries",
         "Retries of forwarded requests on another node";
     OwnershipAcquired => "write_ownerships_acquired",
-        "Partition ownership acquisitions for conditional writes and Redis commands";
+        "Number of times this node became a partition's owner to serialize conditional writes \
+         or Redis commands";
     BallotPrepared => "ballots_prepared",
         "Paxos ballots prepared for linearizable partitions";
     BallotRejected => "ballots_rejected",
@@ -44,7 +45,7 @@ by_variant! {
     ReadResumedAfterReconnect => "reads_resumed",
         "Reads resumed after a replica reconnected";
     Siblings => "sibling_puts",
-        "Puts that resulted in siblings";
+        "Writes that resulted in siblings (concurrent versions)";
     QuorumTimeout => "quorum_timeouts",
         "Requests that failed to reach quorum after dispatch (outcome unknown)";
     Unavailable => "unavailable",
@@ -60,7 +61,7 @@ by_variant! {
     BucketLearned => "bucket_changes_synced",
         "Bucket metadata updates received through schema synchronization";
     BucketChanged => "bucket_generation_mismatches",
-        "Requests that used a stale bucket generation";
+        "Requests that used stale bucket metadata (generation mismatch)";
     ConditionMet => "conditions_passed",
         "Conditional writes whose precondition passed";
     ConditionFailed => "conditions_failed",
@@ -70,7 +71,7 @@ by_variant! {
     ExpiredDropped => "expired_values_purged",
         "Expired values purged";
     ExpiredDataDeleted => "expired_data_deleted",
-        "Expired Redis values reclaimed during a replica outage";
+        "Expired Redis values purged while a replica was unavailable";
     Explained => "query_traces",
         "Responses that included a query trace (explain)";
     ListMismatch => "list_mismatches",
@@ -104,7 +105,7 @@ by_variant! {
     LayoutChangeStarted => "layout_changes",
         "Ring layout changes observed, including rebalances";
     LayoutComplete => "layout_changes_bootstrapped",
-        "Rebalances that finished bootstrapping and switched reads to the new layout";
+        "Rebalances that completed the bootstrap phase";
     LayoutRetired => "layout_changes_completed",
         "Rebalances completed (previous layout retired)";
     LayoutSuperseded => "layout_changes_superseded",
@@ -138,13 +139,13 @@ by_variant! {
     Recovered => "partitions_recovered",
         "Partitions recovered from other replicas after data loss";
     MissingValueChecked => "missing_value_checks",
-        "Consistency checks started for locally missing values";
+        "Consistency checks started for values missing from the local replica";
     MissingValueDeleted => "missing_value_checks_deleted",
-        "Consistency checks that confirmed a deletion";
+        "Missing values confirmed as deleted by a consistency check";
     MissingValueInconclusive => "missing_value_checks_inconclusive",
         "Inconclusive consistency checks";
     ValueRestored => "values_restored",
-        "Consistency checks that restored a lost value";
+        "Lost values restored by a consistency check";
     CorruptionDetected => "corrupt_records_found",
         "Corrupt or missing records found on this node's disk";
     CorruptionRepaired => "corrupt_records_repaired",

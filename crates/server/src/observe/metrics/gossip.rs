@@ -39,7 +39,7 @@ metrics! {
         gossip_suspicions: Counter = counts.suspicions,
             "SWIM suspicions raised after direct and indirect probes failed";
         gossip_rejoins: Counter = counts.rejoins,
-            "Rejoins after this node was falsely declared down";
+            "Number of times this node rejoined after being incorrectly marked down";
         gossip_stalls: Counter = counts.stalls,
             "Local process pauses that extended failure detector timeouts";
     }

@@ -61,7 +61,8 @@ fn register_connections(registry: &mut Registry, stats: &Arc<ConnectionStats>) {
             "Buffered HTTP response bytes";
         http_watches: Gauge = stats.watches(), "Active HTTP watches";
         http_watches_failed: Counter = stats.watches_failed(),
-            "Watches terminated by the key limit, the memory limit or token revocation";
+            "HTTP watches closed because a key or memory limit was exceeded or the token was \
+             revoked";
         http_connections_rejected: Counter = stats.rejected(),
             "HTTP connections rejected by the per-node or per-client limit";
         http_connections_timed_out: Counter = stats.timed_out(),

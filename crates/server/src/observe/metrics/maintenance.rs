@@ -23,14 +23,14 @@ metrics! {
         partitions_recovering: Gauge = status.recovering,
             "Partitions unavailable for reads while recovering from data loss";
         verified: Gauge = status.state.serves_quorum_reads(),
-            "1 if the startup rollback check is complete (required for quorum reads)";
+            "1 if the startup check for data loss is complete (required for quorum reads)";
         missing_value_checks_active: Gauge = status.missing_value_checks_active,
             "Keys with a consistency check in progress";
         corrupt_records: Gauge = status.corrupt_keys, "Corrupt records pending repair";
         partitions_with_tombstones: Gauge = with_tombstones,
             "Partitions with tombstones pending garbage collection";
         gc_backlog_age_seconds: Gauge = status.gc_backlog_seconds.unwrap_or(0),
-            "Tombstone garbage collection lag (oldest overdue pass)";
+            "Tombstone garbage collection lag in seconds";
         exchange_age_max_seconds: Gauge = or_unknown(status.oldest.as_ref().map(|o| o.seconds)),
             "Maximum time since the last successful anti-entropy exchange, across replica \
              pairs; -1 if none";

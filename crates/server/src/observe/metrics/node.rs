@@ -90,7 +90,7 @@ metrics! {
         partition_max_bytes: Gauge = largest.bytes,
             "Size of the largest local partition at its last scrub";
         partition_average_bytes: Gauge = largest.average_bytes,
-            "Average partition size in the keyspace of the largest local partition";
+            "Average partition size in the keyspace containing this node's largest partition";
         group_max_bytes: Gauge = largest.group.as_ref().map_or(0, |group| group.bytes),
             "Size of the largest key group in the largest partition";
     }
@@ -114,7 +114,7 @@ metrics! {
         ready: Gauge = now.node.ready().is_ok(),
             "1 if the node is ready to serve quorum requests in its region";
         unhealthy: Gauge = now.node.symptom().is_some(),
-            "1 if the node is a latency outlier, is flapping or has a stalled disk";
+            "1 if the node is unhealthy (high latency, flapping or stalled disk)";
         avoided_nodes: Gauge = now.node.avoided().len(),
             "Unhealthy nodes deprioritized as coordinators, including the local node";
         uptime_seconds: Gauge = now.host.uptime_s,

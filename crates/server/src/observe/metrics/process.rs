@@ -30,7 +30,7 @@ pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>)
     );
     registry.register(
         "storage_write_duration_seconds",
-        "Unsynced write duration",
+        "Duration of disk writes without fsync",
         StorageHistogram(storage.clone(), |c| &c.unsynced_us, MICRO),
     );
     registry.register(

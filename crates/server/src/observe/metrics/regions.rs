@@ -23,8 +23,8 @@ metrics! {
         region_round_trip_seconds: SecondsByPair,
             "Round-trip time to the nearest node in the remote region; -1 if unknown";
         region_replication_lag_seconds: SecondsByPair,
-            "Replication lag to the remote region (p99 of recent writes, or age of the \
-             unrepaired outage)";
+            "Replication lag to the remote region (p99); after an outage, time since the outage \
+             started, until anti-entropy catches up";
         region_sent_bytes: Family<Pair, Counter>,
             "UDP bytes sent to the remote region";
     }

@@ -108,7 +108,7 @@ pub(crate) fn check(
     }
     let Some(layout) = storage.get(Family::Meta, LAYOUT)? else {
         return Err(rejected(
-            "node identity found, but the stored layout is missing".into(),
+            "stored layout is missing from an initialized data directory".into(),
         ));
     };
     let layout: Layout = serde_json::from_slice(&layout)

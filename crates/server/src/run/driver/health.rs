@@ -190,7 +190,7 @@ impl Driver {
             && let Err(error) = marker.on_loss_recorded()
         {
             let node = &self.config.name;
-            tracing::warn!(node, %error, "failed to delete marker file after recording data loss");
+            tracing::warn!(node, %error, "failed to delete data loss marker file");
         }
     }
 

@@ -193,7 +193,7 @@ impl Driver {
                 self.input(Input::ClientsGone(gone));
             }
             (Direction::Accepted(Identity::Client(_)), Message::Request(..)) => {
-                self.close_violator(id, "only nodes may forward requests");
+                self.close_violator(id, "unexpected peer request on a client connection");
             }
             (Direction::Accepted(_), _) => {
                 self.close_violator(id, "unexpected message: expected a request")

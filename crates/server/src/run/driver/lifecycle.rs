@@ -54,7 +54,7 @@ impl Driver {
         // A read-only configuration directory is valid, so this is no warning.
         if let Err(error) = founding::record(&self.config.layout_file, cluster) {
             let node = &self.config.name;
-            tracing::info!(node, %error, "failed to write FOUNDED marker in layout directory");
+            tracing::info!(node, %error, "failed to write cluster bootstrap marker (FOUNDED)");
         }
     }
 

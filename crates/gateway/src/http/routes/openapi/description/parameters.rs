@@ -216,9 +216,9 @@ fn describe(name: ParamName) -> (RefOr<Schema>, &'static str) {
                 .minimum(Some(0))
                 .maximum(Some(i32::MAX))
                 .into(),
-            "Random reservation id for a read-modify-write retry after a `412`. Send the same \
-             number with the read and the conditional write to briefly delay competing \
-             conditional writes. Requires the `write` role.",
+            "Random number that briefly reserves the key, delaying competing conditional \
+             writes. When retrying after a `412`, send the same number with the read and the \
+             conditional write. Requires the `write` role.",
         ),
         ParamName::ExtendOnly => (
             boolean(),
