@@ -10,7 +10,7 @@ use quorate_protocol::ThrottledClient;
 
 /// How long a client is remembered, and the minimum time between its log lines.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// The entries per [`Class`]. Further clients are ignored, which also bounds the log.
+/// The entries per [`ClientClass`]. Further clients are ignored, which also bounds the log.
 const ENTRIES_MAX: usize = 64;
 /// How often expired entries are removed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,14 +19,14 @@ const REPORTED_MAX: usize = 16;
 
 /// The clients that have recently reached a limit. Clones share their entries.
 #[derive(Clone, Debug, Default)]
-pub struct ThrottledClients(Arc<Mutex<Table>>);
+pub struct ThrottledClients(Arc<Mutex<ThrottledClientTable>>);
 
 /// Whether the clients are addresses, and the limit. So anonymous clients hide no credentials.
-type Class = (bool, &'static str);
+type ClientClass = (bool, &'static str);
 
 #[derive(Debug, Default)]
-struct Table {
-    classes: BTreeMap<Class, BTreeMap<String, Entry>>,
+struct ThrottledClientTable {
+    classes: BTreeMap<ClientClass, BTreeMap<String, Entry>>,
     swept_at: Option<Instant>,
 }
 
@@ -95,7 +95,7 @@ impl ThrottledClients {
     }
 
     /// The entries that have not expired.
-    fn table(&self, now: Instant) -> MutexGuard<'_, Table> {
+    fn table(&self, now: Instant) -> MutexGuard<'_, ThrottledClientTable> {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if table.swept_at.is_none_or(|at| now >= at + SWEEP_INTERVAL) {
             table.swept_at = Some(now);

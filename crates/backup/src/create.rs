@@ -12,7 +12,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::error::Error;
 use crate::file::RunWriter;
-use crate::manifest::{BucketManifest, COMPLETE, DATA, FileInfo, Manifest, Position, UNFINISHED};
+use crate::manifest::{
+    BucketManifest, COMPLETE, DATA, FileInfo, KeyPosition, Manifest, UNFINISHED,
+};
 use crate::merge::{BackupRecord, MergeReader};
 use crate::progress::Progress;
 use crate::rate_limit::RateLimit;
@@ -255,7 +257,7 @@ impl BaseBackupCursor {
         &mut self,
         bucket: &str,
         partition: Option<u16>,
-        after: Option<&Position>,
+        after: Option<&KeyPosition>,
     ) -> Result<Vec<KeyVersion>, Error> {
         let mut taken = Vec::new();
         loop {
@@ -343,7 +345,7 @@ impl RunBuilder<'_> {
     async fn write_bucket(
         &mut self,
         bucket: &BucketDescription,
-        after: Option<&Position>,
+        after: Option<&KeyPosition>,
     ) -> Result<(), Error> {
         if self
             .manifest
@@ -447,7 +449,7 @@ impl RunBuilder<'_> {
     }
 
     /// A file was uploaded. From now on, an interrupted backup continues after it.
-    async fn uploaded(&mut self, file: FileInfo, last: Position) -> Result<(), Error> {
+    async fn uploaded(&mut self, file: FileInfo, last: KeyPosition) -> Result<(), Error> {
         self.manifest.uploaded += file.bytes;
         let run = self.manifest.runs.last_mut().expect("there is a new run");
         run.files.push(file);

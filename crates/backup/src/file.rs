@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 
 use crate::error::Error;
 use crate::key::{Cipher, new_salt};
-use crate::manifest::{FileInfo, Position, encode};
+use crate::manifest::{FileInfo, KeyPosition, encode};
 use crate::repository::{Repository, damaged};
 use crate::write::BackupPayload;
 
@@ -61,7 +61,7 @@ pub(crate) struct RunWriter {
     count: usize,
     file: OpenFile,
     /// The file that is being uploaded while the next one is filled.
-    upload: Option<JoinHandle<Result<(FileInfo, Position), Error>>>,
+    upload: Option<JoinHandle<Result<(FileInfo, KeyPosition), Error>>>,
 }
 
 struct OpenFile {
@@ -142,11 +142,11 @@ impl OpenFile {
     }
 
     /// Uploads the file. Returns its description, and the position of its last key.
-    async fn upload(mut self, repository: Repository) -> Result<(FileInfo, Position), Error> {
+    async fn upload(mut self, repository: Repository) -> Result<(FileInfo, KeyPosition), Error> {
         self.end_block();
         let last = self.blocks.last().expect("a file has keys");
         let entry = last.entries.last().expect("a block has keys");
-        let position = Position {
+        let position = KeyPosition {
             bucket: last.bucket.clone(),
             partition: entry.partition,
             key: entry.key.clone(),
@@ -180,7 +180,7 @@ impl RunWriter {
         &mut self,
         bucket: &str,
         change: Change,
-    ) -> Result<Option<(FileInfo, Position)>, Error> {
+    ) -> Result<Option<(FileInfo, KeyPosition)>, Error> {
         self.file.push(bucket, change);
         if self.file.data.len() < FILE_BYTES && self.file.keys < FILE_KEYS {
             return Ok(None);
@@ -203,7 +203,7 @@ impl RunWriter {
     }
 
     /// Waits for the upload that is under way.
-    async fn uploaded(&mut self) -> Result<Option<(FileInfo, Position)>, Error> {
+    async fn uploaded(&mut self) -> Result<Option<(FileInfo, KeyPosition)>, Error> {
         match self.upload.take() {
             None => Ok(None),
             Some(upload) => match upload.await {
@@ -214,7 +214,7 @@ impl RunWriter {
     }
 
     /// Uploads what is left. Returns the files that were not returned before.
-    pub(crate) async fn finish(&mut self) -> Result<Vec<(FileInfo, Position)>, Error> {
+    pub(crate) async fn finish(&mut self) -> Result<Vec<(FileInfo, KeyPosition)>, Error> {
         let mut files: Vec<_> = self.uploaded().await?.into_iter().collect();
         if self.file.keys > 0 {
             self.begin_upload();

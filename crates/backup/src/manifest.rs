@@ -65,7 +65,7 @@ pub struct Manifest {
     /// The runs, the oldest first.
     pub(crate) runs: Vec<Run>,
     /// The last key in the files of an unfinished backup. `None` if it has no files yet.
-    pub(crate) reached: Option<Position>,
+    pub(crate) reached: Option<KeyPosition>,
     /// The buckets that could not be read. They are not in [`Manifest::buckets`].
     pub missing: Vec<String>,
 }
@@ -113,7 +113,7 @@ pub(crate) struct FileInfo {
 
 /// The place of a key in the order of a backup.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(crate) struct Position {
+pub(crate) struct KeyPosition {
     pub(crate) bucket: String,
     pub(crate) partition: u16,
     pub(crate) key: String,

@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use crate::file::{Entry, FileReader};
-use crate::manifest::{FileInfo, Manifest, Position, Run};
+use crate::manifest::{FileInfo, KeyPosition, Manifest, Run};
 use crate::repository::Repository;
 use crate::write::BackupPayload;
 
@@ -37,7 +37,7 @@ impl RunReader {
         Some((&block.bucket, block.entries.get(self.entry)?))
     }
 
-    fn is_at(&self, at: &Position) -> bool {
+    fn is_at(&self, at: &KeyPosition) -> bool {
         let current = self.current().map(|(bucket, entry)| order(bucket, entry));
         current == Some((&*at.bucket, at.partition, &*at.key))
     }
@@ -90,7 +90,7 @@ impl RunReader {
 /// A key of a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct BackupRecord {
-    pub(crate) at: Position,
+    pub(crate) at: KeyPosition,
     pub(crate) version: u64,
     /// The content, if it was asked for. `None` if it cannot be read.
     pub(crate) content: Option<BackupPayload>,
@@ -147,7 +147,7 @@ impl MergeReader {
                 return Ok(None);
             };
             let found = BackupRecord {
-                at: Position {
+                at: KeyPosition {
                     bucket: bucket.to_owned(),
                     partition: entry.partition,
                     key: entry.key.clone(),

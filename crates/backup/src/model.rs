@@ -121,7 +121,7 @@ impl Clock for ModelClock {
     }
 }
 
-type Contents = BTreeMap<String, String>;
+type ModelSnapshot = BTreeMap<String, String>;
 
 struct Model {
     random: ChaCha8Rng,
@@ -132,10 +132,10 @@ struct Model {
     /// The place as three machines see it, with a clock of each.
     machines: Vec<(Repository, Arc<ModelClock>)>,
     /// The current contents, and their history since the last complete backup started.
-    now: Contents,
-    before: Vec<Contents>,
+    now: ModelSnapshot,
+    before: Vec<ModelSnapshot>,
     /// The permitted values per key for each backup, by backup number and time.
-    expected: BTreeMap<(u64, u64), Vec<Contents>>,
+    expected: BTreeMap<(u64, u64), Vec<ModelSnapshot>>,
 }
 
 impl Model {
@@ -161,7 +161,7 @@ impl Model {
             machines: (0..3).map(machine).collect(),
             store,
             elapsed_ms,
-            now: Contents::new(),
+            now: ModelSnapshot::new(),
             before: Vec::new(),
             expected: BTreeMap::new(),
         }
@@ -313,10 +313,10 @@ impl Model {
         (BackupCatalog::load(repository).await.unwrap(), files)
     }
 
-    async fn read(&self, backup: &Manifest) -> Contents {
+    async fn read(&self, backup: &Manifest) -> ModelSnapshot {
         let (repository, _) = &self.machines[0];
         let mut keys = backup.merged(repository, true).only(|bucket| bucket == "b");
-        let mut found = Contents::new();
+        let mut found = ModelSnapshot::new();
         while let Some(key) = keys.next(|bucket| bucket == "b").await.unwrap() {
             let Some(BackupPayload::Values(values)) = key.content else {
                 panic!("{:?} cannot be read", key.at);

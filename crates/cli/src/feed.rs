@@ -16,7 +16,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use crate::failure::Failure;
 use crate::problems::ErrorReport;
 use crate::progress::RunProgress;
-use crate::tree::{Root, SkipReason, Walk, WalkEntry};
+use crate::tree::{SkipReason, SourceDirectory, Walk, WalkEntry};
 
 /// Maximum number of files that are processed at the same time. With three nodes on one disk, more
 /// than a few dozen bring no further gain, because the batches of the committer are full.
@@ -45,7 +45,7 @@ enum ReadResult {
 /// Passes every file under `roots` to `work`, and the result to `done`. Files that are skipped or
 /// cannot be read are recorded in `problems`.
 pub(crate) async fn process_files<T, W, F>(
-    roots: Vec<Root>,
+    roots: Vec<SourceDirectory>,
     value_bytes_max: u64,
     problems: &mut ErrorReport,
     work: W,
@@ -106,7 +106,7 @@ where
 }
 
 /// The number of files and bytes that a walk will find. Used only to show the progress.
-fn count(roots: &[Root], value_bytes_max: u64) -> (u64, u64) {
+fn count(roots: &[SourceDirectory], value_bytes_max: u64) -> (u64, u64) {
     let files = Walk::new(roots, value_bytes_max).filter_map(|entry| match entry {
         WalkEntry::File { size, .. } => Some(size),
         _ => None,
@@ -117,7 +117,7 @@ fn count(roots: &[Root], value_bytes_max: u64) -> (u64, u64) {
 /// Reads one file after the other until all are read or the receiver is closed. It waits while the
 /// channel or the memory limit is full.
 fn read_all(
-    roots: &[Root],
+    roots: &[SourceDirectory],
     value_bytes_max: u64,
     handle: &Handle,
     results: &mpsc::Sender<ReadResult>,

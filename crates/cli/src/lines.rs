@@ -19,7 +19,7 @@ pub(crate) struct Line {
 }
 
 /// A message from the reader thread: a batch of lines, or an error.
-pub(crate) type Batch = Result<Vec<Line>, ReadError>;
+pub(crate) type LineBatch = Result<Vec<Line>, ReadError>;
 
 /// Why reading ended early.
 pub(crate) enum ReadError {
@@ -30,7 +30,7 @@ pub(crate) enum ReadError {
 }
 
 /// Reads lines of at most `max` bytes. Empty lines are skipped. The channel closes at the end.
-pub(crate) fn read(source: Box<dyn Read + Send>, max: usize) -> mpsc::Receiver<Batch> {
+pub(crate) fn read(source: Box<dyn Read + Send>, max: usize) -> mpsc::Receiver<LineBatch> {
     let (sender, receiver) = mpsc::channel(1);
     // The thread is never joined, because it may block on a terminal after everything else has
     // ended.

@@ -355,7 +355,7 @@ struct ImportRecord {
     value_base64: Option<String>,
     content_type: Option<String>,
     #[serde(default)]
-    meta: Meta,
+    meta: OrderedMetadata,
     expires: Option<String>,
     siblings: Option<Vec<ImportValue>>,
     /// Instead of all others except the bucket.
@@ -369,7 +369,7 @@ struct ImportValue {
     value_base64: Option<String>,
     content_type: Option<String>,
     #[serde(default)]
-    meta: Meta,
+    meta: OrderedMetadata,
     expires: Option<String>,
 }
 
@@ -414,33 +414,33 @@ fn read_expires(text: Option<String>) -> Result<Option<u64>, String> {
 
 /// Names and texts in their original order, which a map would not keep.
 #[derive(Default)]
-struct Meta(Vec<(String, String)>);
+struct OrderedMetadata(Vec<(String, String)>);
 
-impl<'de> Deserialize<'de> for Meta {
+impl<'de> Deserialize<'de> for OrderedMetadata {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct MetadataVisitor;
 
         impl<'de> Visitor<'de> for MetadataVisitor {
-            type Value = Meta;
+            type Value = OrderedMetadata;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object with string values, or an array of string pairs")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Meta, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OrderedMetadata, A::Error> {
                 let mut meta = Vec::new();
                 while let Some(entry) = map.next_entry()? {
                     meta.push(entry);
                 }
-                Ok(Meta(meta))
+                Ok(OrderedMetadata(meta))
             }
 
-            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Meta, A::Error> {
+            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<OrderedMetadata, A::Error> {
                 let mut meta = Vec::new();
                 while let Some(pair) = seq.next_element()? {
                     meta.push(pair);
                 }
-                Ok(Meta(meta))
+                Ok(OrderedMetadata(meta))
             }
         }
 

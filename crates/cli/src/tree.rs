@@ -10,19 +10,19 @@ use quorate_protocol::KEY_BYTES_MAX;
 
 /// A directory on the command line: `PATH`, or `NAME=PATH` for keys that begin with `NAME/`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Root {
+pub(crate) struct SourceDirectory {
     /// The prefix of each key, with its `/`. May be empty.
     prefix: String,
     path: PathBuf,
 }
 
-impl Root {
+impl SourceDirectory {
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 }
 
-impl FromStr for Root {
+impl FromStr for SourceDirectory {
     type Err = String;
 
     /// Text that begins with `/`, `./` or `../` is always a path, even if it contains `=`.
@@ -42,7 +42,7 @@ impl FromStr for Root {
         } else {
             format!("{name}/")
         };
-        Ok(Root {
+        Ok(SourceDirectory {
             prefix,
             path: path.into(),
         })
@@ -119,7 +119,7 @@ impl SkipReason {
 /// Walks directories depth first. The entries of a directory are sorted by name. Memory use depends
 /// on the entries of the open directories, not on the size of the tree.
 pub(crate) struct Walk<'a> {
-    roots: std::slice::Iter<'a, Root>,
+    roots: std::slice::Iter<'a, SourceDirectory>,
     /// The open directories, the innermost last. Each has the key prefix of its entries, and the
     /// entries that are still to be visited, the next one last.
     open: Vec<(String, Vec<DirEntry>)>,
@@ -128,7 +128,7 @@ pub(crate) struct Walk<'a> {
 
 impl<'a> Walk<'a> {
     /// Walks all files under `roots`, one root after the other.
-    pub(crate) fn new(roots: &'a [Root], value_bytes_max: u64) -> Walk<'a> {
+    pub(crate) fn new(roots: &'a [SourceDirectory], value_bytes_max: u64) -> Walk<'a> {
         Walk {
             roots: roots.iter(),
             open: Vec::new(),
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn a_root_may_name_a_prefix() {
-        let root = |text: &str| text.parse::<Root>().map(|r| (r.prefix, r.path));
+        let root = |text: &str| text.parse::<SourceDirectory>().map(|r| (r.prefix, r.path));
         let is = |prefix: &str, path: &str| Ok((prefix.to_owned(), PathBuf::from(path)));
         assert_eq!(root("src"), is("", "src"));
         assert_eq!(root("serde-1.0=/x/serde=1"), is("serde-1.0/", "/x/serde=1"));
@@ -239,7 +239,7 @@ mod tests {
         std::os::unix::fs::symlink(dir.path(), at("loop")).unwrap();
         fs::write(dir.path().join(std::ffi::OsStr::from_bytes(b"n\xff")), b"").unwrap();
 
-        let roots = ["x", ""].map(|prefix| Root {
+        let roots = ["x", ""].map(|prefix| SourceDirectory {
             prefix: if prefix.is_empty() {
                 String::new()
             } else {

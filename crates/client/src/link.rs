@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::dispatch_error::DispatchError;
 use crate::latency::{PeerStats, RpcKind};
-use crate::liveness::{self, Activity, ActivityGuard};
+use crate::liveness::{self, ActivityGuard, RequestActivity};
 use crate::routing::LinkStatus;
 
 /// For this long after a failed dial, the client prefers other nodes. The pause doubles with each
@@ -85,7 +85,7 @@ struct QuicConnection {
     waiting: PendingResponses,
     is_stopping: IsStopping,
     next_id: AtomicU64,
-    activity: Arc<Activity>,
+    activity: Arc<RequestActivity>,
 }
 
 impl QuicConnection {
@@ -177,7 +177,7 @@ impl NodeConnection {
             endpoint.clone(),
         );
         tokio::spawn(reading);
-        let activity = Arc::<Activity>::default();
+        let activity = Arc::<RequestActivity>::default();
         tokio::spawn(liveness::monitor(sender.clone(), activity.clone()));
         let channel = Channel::Connection(QuicConnection {
             sender,

@@ -28,7 +28,7 @@ pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The requests that make a connection active.
 #[derive(Debug, Default)]
-pub(crate) struct Activity {
+pub(crate) struct RequestActivity {
     pending: AtomicUsize,
     /// Whether a write was sent since the last tick.
     has_written: AtomicBool,
@@ -36,9 +36,9 @@ pub(crate) struct Activity {
 
 /// Keeps a connection active until it is dropped.
 #[derive(Debug)]
-pub(crate) struct ActivityGuard(Arc<Activity>);
+pub(crate) struct ActivityGuard(Arc<RequestActivity>);
 
-impl Activity {
+impl RequestActivity {
     /// Records a request. A lock waiter retries all its requests, so they leave the connection
     /// idle afterwards. Its long polls do not make the connection active at all, and return `None`.
     pub(crate) fn record(self: &Arc<Self>, request: &Request) -> Option<ActivityGuard> {
@@ -70,7 +70,7 @@ impl Drop for ActivityGuard {
 }
 
 /// Pings the node as needed, and closes the connection if the node stops responding.
-pub(crate) async fn monitor(sender: Sender, activity: Arc<Activity>) {
+pub(crate) async fn monitor(sender: Sender, activity: Arc<RequestActivity>) {
     let mut detector = FailureDetector::default();
     while tokio::time::timeout(TICK, sender.closed()).await.is_err() {
         match detector.tick(&activity, sender.received_packets(), sender.rtt()) {
@@ -101,7 +101,7 @@ struct FailureDetector {
 
 impl FailureDetector {
     /// `packets` is the number of packets that the connection has received.
-    fn tick(&mut self, activity: &Activity, packets: u64, rtt: Duration) -> KeepaliveAction {
+    fn tick(&mut self, activity: &RequestActivity, packets: u64, rtt: Duration) -> KeepaliveAction {
         self.silence += TICK;
         self.active_for = self.active_for.saturating_sub(TICK);
         if activity.has_written.swap(false, Ordering::Relaxed) {
@@ -129,14 +129,14 @@ mod tests {
 
     use super::*;
 
-    fn after(action: Action) -> Arc<Activity> {
-        let activity = Arc::<Activity>::default();
+    fn after(action: Action) -> Arc<RequestActivity> {
+        let activity = Arc::<RequestActivity>::default();
         activity.record(&Request::Write(Write::one(KeyWrite::new("b", "k", action))));
         activity
     }
 
     /// The pings in each of two minutes, to a node that acknowledges them.
-    fn pings_per_minute(activity: &Activity) -> [u64; 2] {
+    fn pings_per_minute(activity: &RequestActivity) -> [u64; 2] {
         let (mut detector, mut packets) = (FailureDetector::default(), 0);
         [(); 2].map(|()| {
             let before = packets;
@@ -149,7 +149,7 @@ mod tests {
         })
     }
 
-    fn detection_time(activity: &Activity, rtt: Duration) -> Duration {
+    fn detection_time(activity: &RequestActivity, rtt: Duration) -> Duration {
         let mut detector = FailureDetector::default();
         let ticks = (1..100).find(|_| detector.tick(activity, 0, rtt) == KeepaliveAction::Close);
         TICK * ticks.unwrap()
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn a_pending_request_detects_a_dead_node_within_a_second() {
-        let (activity, second) = (Arc::<Activity>::default(), Duration::from_secs(1));
+        let (activity, second) = (Arc::<RequestActivity>::default(), Duration::from_secs(1));
         assert!(detection_time(&activity, Duration::ZERO) <= 5 * second);
         let _pending = activity.record(&Request::Describe);
         assert_eq!(detection_time(&activity, Duration::ZERO), second);

@@ -11,10 +11,10 @@ const SEQUENCE_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The ids that one client generates.
 #[derive(Debug, Default)]
-pub(crate) struct OpIdGenerator(Mutex<Option<Sequence>>);
+pub(crate) struct OpIdGenerator(Mutex<Option<OpIdSequence>>);
 
 #[derive(Debug)]
-struct Sequence {
+struct OpIdSequence {
     began: Instant,
     next: u128,
 }
@@ -25,7 +25,7 @@ impl OpIdGenerator {
         let mut sequence = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let sequence = match &mut *sequence {
             Some(sequence) if sequence.began.elapsed() < SEQUENCE_AGE_MAX => sequence,
-            sequence => sequence.insert(Sequence {
+            sequence => sequence.insert(OpIdSequence {
                 began: Instant::now(),
                 next: first(),
             }),

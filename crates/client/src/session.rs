@@ -46,18 +46,18 @@ use serde::{Deserialize, Serialize};
 /// start a new one to bound it. Clones share their state, and requests may run concurrently. A
 /// cancelled write is not recorded in the session.
 #[derive(Clone, Debug, Default)]
-pub struct Session(Arc<Mutex<Keys>>);
+pub struct Session(Arc<Mutex<TokensByKey>>);
 
 /// For each bucket and key, the tokens from earlier responses that the next request has to send.
 /// There are several if requests ran at the same time.
-type Keys = BTreeMap<String, BTreeMap<String, Vec<SessionEntry>>>;
+type TokensByKey = BTreeMap<String, BTreeMap<String, Vec<SessionEntry>>>;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 struct SessionEntry(Bytes);
 
 impl Session {
-    fn keys(&self) -> MutexGuard<'_, Keys> {
+    fn keys(&self) -> MutexGuard<'_, TokensByKey> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -118,7 +118,7 @@ impl FromStr for Session {
         let bytes = URL_SAFE_NO_PAD
             .decode(text)
             .map_err(ParseSessionError::new)?;
-        let keys: Keys = rmp_serde::from_slice(&bytes).map_err(ParseSessionError::new)?;
+        let keys: TokensByKey = rmp_serde::from_slice(&bytes).map_err(ParseSessionError::new)?;
         Ok(Session(Arc::new(Mutex::new(keys))))
     }
 }

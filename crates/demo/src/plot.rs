@@ -31,8 +31,8 @@ fn colour(region: Region) -> RGBColor {
 }
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
-type Drawn = Result<(), Box<dyn std::error::Error>>;
-type Line = (Region, Vec<Point>);
+type DrawResult = Result<(), Box<dyn std::error::Error>>;
+type RegionSeries = (Region, Vec<Point>);
 
 /// Draws the plot as SVG text.
 ///
@@ -44,7 +44,7 @@ pub(crate) fn svg(series: &Series) -> Result<String, String> {
     Ok(text)
 }
 
-fn draw(series: &Series, text: &mut String) -> Drawn {
+fn draw(series: &Series, text: &mut String) -> DrawResult {
     let area = SVGBackend::with_string(text, (WIDTH, HEIGHT)).into_drawing_area();
     area.fill(&WHITE)?;
     let (above, below) = area.split_vertically(HEIGHT / 2);
@@ -76,7 +76,13 @@ fn by_second(points: &[Point], one: impl Fn(&[f64]) -> Option<f64>) -> Vec<Point
         .collect()
 }
 
-fn panel(series: &Series, area: &Area<'_>, title: &str, way: &str, lines: &[Line]) -> Drawn {
+fn panel(
+    series: &Series,
+    area: &Area<'_>,
+    title: &str,
+    way: &str,
+    lines: &[RegionSeries],
+) -> DrawResult {
     let points = || lines.iter().flat_map(|(_, points)| points);
     // Both panels have the same time axis.
     let all = series.latency.values().chain(series.lag.values()).flatten();

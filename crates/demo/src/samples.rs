@@ -11,14 +11,14 @@ use crate::regions::Region;
 pub(crate) type Point = (f64, f64);
 
 /// The region where a value was written, and the region where it appeared.
-pub(crate) type Pair = (Region, Region);
+pub(crate) type RegionPair = (Region, Region);
 
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Series {
     /// How long each write of the workload took.
     pub(crate) latency: BTreeMap<Region, Vec<Point>>,
     /// How long writes took to appear in another region.
-    pub(crate) lag: BTreeMap<Pair, Vec<Point>>,
+    pub(crate) lag: BTreeMap<RegionPair, Vec<Point>>,
     /// When each chapter began.
     pub(crate) chapters: Vec<(f64, u8)>,
     /// When the demo paused its clients, in seconds since the start.
@@ -57,7 +57,7 @@ impl Samples {
         self.lock().latency.get(&region).map_or(0, Vec::len)
     }
 
-    pub(crate) fn appeared(&self, pair: Pair, after: Duration) {
+    pub(crate) fn appeared(&self, pair: RegionPair, after: Duration) {
         let point = (self.now(), ms(after));
         self.lock().lag.entry(pair).or_default().push(point);
     }
@@ -86,7 +86,7 @@ impl Samples {
     }
 
     /// The latest measured replication lag from one region to another, in milliseconds.
-    pub(crate) fn lag_now(&self, pair: Pair) -> Option<f64> {
+    pub(crate) fn lag_now(&self, pair: RegionPair) -> Option<f64> {
         let series = self.lock();
         series.lag.get(&pair)?.last().map(|(_, ms)| *ms)
     }

@@ -11,7 +11,7 @@ use crate::record::{Key, Value};
 use crate::regions::{MultiRegionCluster, Region};
 use crate::report::Report;
 use crate::view::View;
-use crate::workload::{self, Clients, ShopWorkload};
+use crate::workload::{self, RegionalClients, ShopWorkload};
 
 /// How long a single value may take to appear in another region.
 const APPEARS_MAX: Duration = Duration::from_secs(30);
@@ -20,7 +20,7 @@ const APPEARS_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct Scenario {
     pub(crate) regions: MultiRegionCluster,
-    pub(crate) clients: Clients,
+    pub(crate) clients: RegionalClients,
     pub(crate) shop: Arc<ShopWorkload>,
     pub(crate) view: View,
     pub(crate) report: Report,
@@ -35,7 +35,7 @@ impl Scenario {
         view.print_paragraph("Starting 9 nodes in 3 regions (eu, us, ap).");
         Scenario {
             regions: MultiRegionCluster::start(),
-            clients: Clients::new(),
+            clients: RegionalClients::new(),
             shop: Arc::new(ShopWorkload::new()),
             view,
             report: Report::default(),

@@ -28,13 +28,13 @@ pub(crate) enum RegionState {
 }
 
 /// The state of each region.
-type States = BTreeMap<Region, RegionState>;
+type RegionStates = BTreeMap<Region, RegionState>;
 
 #[derive(Debug)]
 pub(crate) struct View {
     /// The live panel. `None` if the output is not a terminal.
     live: Option<LivePanel>,
-    states: Arc<Mutex<States>>,
+    states: Arc<Mutex<RegionStates>>,
 }
 
 #[derive(Debug)]
@@ -135,7 +135,7 @@ impl Drop for View {
 /// An empty line, a heading, and a line for each region. The empty line is needed because Ctrl-C
 /// prints `^C` and moves the cursor down by one line. One line of the panel then stays on the
 /// screen when the panel is removed.
-fn summary(shop: &ShopWorkload, states: &States) -> String {
+fn summary(shop: &ShopWorkload, states: &RegionStates) -> String {
     let names = format!(
         "{:8}{:>14}{:>11}{:>12}",
         "region", "state", "write", "behind"

@@ -30,10 +30,10 @@ const ITEMS: u32 = 5;
 const PROFILES: u32 = 10;
 
 /// A client in each region.
-pub(crate) type Clients = BTreeMap<Region, Client>;
+pub(crate) type RegionalClients = BTreeMap<Region, Client>;
 
 /// Creates the buckets. Reads and writes wait for a quorum of the client's own region.
-pub(crate) async fn create_buckets(clients: &Clients) -> Result<(), String> {
+pub(crate) async fn create_buckets(clients: &RegionalClients) -> Result<(), String> {
     let kinds = [
         ("carts", Kind::Set),
         ("stock", Kind::Counter),
@@ -53,7 +53,7 @@ pub(crate) fn by_region(bucket: EnsureBucketRequest) -> EnsureBucketRequest {
 
 /// Creates a bucket in `eu`, and waits until all regions know it.
 pub(crate) async fn create_bucket(
-    clients: &Clients,
+    clients: &RegionalClients,
     name: &str,
     properties: impl FnOnce(EnsureBucketRequest) -> EnsureBucketRequest,
 ) -> Result<(), String> {

@@ -6,15 +6,15 @@ use quorate_protocol::{ClusterStatus, LiveLayouts};
 use quorate_ring::{Keyspace, Layout, NodeId, Partition};
 
 /// The copies of a keyspace: each node with each partition for which it is a primary.
-pub(crate) type Copies = BTreeSet<(NodeId, Partition)>;
+pub(crate) type ReplicaAssignments = BTreeSet<(NodeId, Partition)>;
 
 /// Compares the copies of a keyspace in the latest layout with those in the next one.
 #[derive(Clone, Debug)]
 pub struct KeyspaceDiff {
-    pub(crate) before: Copies,
-    pub(crate) after: Copies,
-    pub(crate) gained: Copies,
-    pub(crate) lost: Copies,
+    pub(crate) before: ReplicaAssignments,
+    pub(crate) after: ReplicaAssignments,
+    pub(crate) gained: ReplicaAssignments,
+    pub(crate) lost: ReplicaAssignments,
     /// The keyspace size and replica count on the nodes that responded.
     sample_bytes: u64,
     sample_copies: usize,
@@ -75,8 +75,8 @@ impl KeyspaceDiff {
     }
 }
 
-fn copies(layout: &Layout, set: &Keyspace) -> Copies {
-    let mut copies = Copies::new();
+fn copies(layout: &Layout, set: &Keyspace) -> ReplicaAssignments {
+    let mut copies = ReplicaAssignments::new();
     for partition in (0..layout.partitions()).map(Partition) {
         let primaries = layout.primaries(partition, set).into_iter();
         copies.extend(primaries.map(|node| (node, partition)));
@@ -85,7 +85,10 @@ fn copies(layout: &Layout, set: &Keyspace) -> Copies {
 }
 
 /// The partitions of one node.
-pub(crate) fn partitions_of(copies: &Copies, node: NodeId) -> impl Iterator<Item = Partition> {
+pub(crate) fn partitions_of(
+    copies: &ReplicaAssignments,
+    node: NodeId,
+) -> impl Iterator<Item = Partition> {
     let of_node = copies.range((node, Partition(0))..=(node, Partition(u16::MAX)));
     of_node.map(|(_, partition)| *partition)
 }

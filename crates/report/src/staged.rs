@@ -7,7 +7,7 @@ use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
 use crate::alteration::StagedKeyspaceChange;
-use crate::moves::{Copies, KeyspaceDiff, partitions_of};
+use crate::moves::{KeyspaceDiff, ReplicaAssignments, partitions_of};
 
 /// The keys of staged changes in the [cluster's own bucket](quorate_protocol::CLUSTER_BUCKET) begin
 /// with this. The name of the node follows, or
@@ -255,10 +255,11 @@ impl LayoutPlan {
         let specs: BTreeMap<NodeId, &NodeSpec> = all.map(|spec| (spec.id, spec)).collect();
         for (id, spec) in specs {
             // A partition counts once, even if the node holds it for several keyspaces.
-            let of_all_sets = |which: fn(&KeyspaceDiff) -> &Copies| -> BTreeSet<Partition> {
-                let partitions = moves.iter().flat_map(|one| partitions_of(which(one), id));
-                partitions.collect()
-            };
+            let of_all_sets =
+                |which: fn(&KeyspaceDiff) -> &ReplicaAssignments| -> BTreeSet<Partition> {
+                    let partitions = moves.iter().flat_map(|one| partitions_of(which(one), id));
+                    partitions.collect()
+                };
             let before = of_all_sets(|one| &one.before);
             let after = of_all_sets(|one| &one.after);
             partitions_moved += count(&of_all_sets(|one| &one.gained));

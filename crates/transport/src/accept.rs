@@ -15,7 +15,7 @@ use crate::endpoint::Shared;
 use crate::frame;
 use crate::handshakes::{Admission, HandshakeLimiter, KnownPeers};
 use crate::identity::PeerName;
-use crate::log_throttle::{LogThrottle, Topic};
+use crate::log_throttle::{LogCategory, LogThrottle};
 use crate::revocation::RevocationChecker;
 use crate::tuning::TransportSettings;
 
@@ -241,7 +241,9 @@ fn log_rejection(log_throttle: &LogThrottle, address: SocketAddr, reason: &str) 
     if let Some(report) = log_throttle.on_handshake_failure.get() {
         return report(address, reason);
     }
-    if let Some(suppressed) = log_throttle.allows(address.ip(), Topic::Handshake, Instant::now()) {
+    if let Some(suppressed) =
+        log_throttle.allows(address.ip(), LogCategory::Handshake, Instant::now())
+    {
         tracing::warn!(%address, reason, suppressed, "incoming connection failed");
     }
 }

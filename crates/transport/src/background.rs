@@ -22,7 +22,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
 use crate::batch::{BATCH_MAX, pack};
-use crate::connection::Link;
+use crate::connection::SharedConnection;
 use crate::frame::{self, HEADER};
 use crate::outbox::{Phase, SendError};
 
@@ -194,7 +194,7 @@ fn take(frames: &mut VecDeque<Bytes>) -> Option<StreamPayload> {
 
 /// Sends the frames of this priority, until the queue has ended and is empty, or the connection is
 /// lost.
-pub(crate) async fn write(link: &Arc<Link>, priority: Priority) {
+pub(crate) async fn write(link: &Arc<SharedConnection>, priority: Priority) {
     let slots = Arc::new(Semaphore::new(BATCHES_MAX));
     let mut in_flight = JoinSet::new();
     loop {
@@ -215,7 +215,7 @@ pub(crate) async fn write(link: &Arc<Link>, priority: Priority) {
 
 /// Writes one stream. Its place becomes free when the peer has acknowledged the last byte.
 async fn write_one(
-    link: Arc<Link>,
+    link: Arc<SharedConnection>,
     priority: Priority,
     mut stream: SendStream,
     mut outgoing: StreamPayload,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 /// The buffers of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Buffer {
+pub enum BufferKind {
     /// Large frames, from their announcement until the application drops them.
     Receive,
     /// All frames, from [`Sender::send`](crate::Sender::send) until the peer acknowledges them.
@@ -17,10 +17,10 @@ pub enum Buffer {
 /// The memory that a connection may use. Its methods must not call the connection.
 pub trait Budget: Send + Sync {
     /// Reserves memory for a frame. Returns the amount to release later, or `None` without room.
-    fn reserve(&self, buffer: Buffer, bytes: usize) -> Option<usize>;
+    fn reserve(&self, buffer: BufferKind, bytes: usize) -> Option<usize>;
 
     /// Releases reserved memory.
-    fn release(&self, buffer: Buffer, amount: usize);
+    fn release(&self, buffer: BufferKind, amount: usize);
 
     /// The response to a received frame that had no room, given its first bytes. With `None`, the
     /// connection is closed.
@@ -36,13 +36,13 @@ pub trait Budget: Send + Sync {
 /// Reserved memory. Dropping it releases the memory.
 pub(crate) struct Reservation {
     budget: Arc<dyn Budget>,
-    buffer: Buffer,
+    buffer: BufferKind,
     amount: usize,
 }
 
 impl Reservation {
     /// `None` if the budget has no room.
-    pub(crate) fn new(budget: &Arc<dyn Budget>, buffer: Buffer, bytes: usize) -> Option<Self> {
+    pub(crate) fn new(budget: &Arc<dyn Budget>, buffer: BufferKind, bytes: usize) -> Option<Self> {
         let amount = budget.reserve(buffer, bytes)?;
         Some(Reservation {
             budget: Arc::clone(budget),

@@ -93,7 +93,7 @@ pub enum CaError {
 
 /// A certificate authority of one cluster.
 pub struct CertificateAuthority {
-    settings: Settings,
+    settings: CaSettings,
     /// All trusted CA certificates.
     certificate_pem: String,
     /// `None` for an external CA.
@@ -101,15 +101,15 @@ pub struct CertificateAuthority {
 }
 
 /// The contents of `ca.conf`.
-struct Settings {
+struct CaSettings {
     cluster: u128,
     lifetime: Duration,
     is_external: bool,
 }
 
-impl Settings {
+impl CaSettings {
     fn new(cluster: u128, is_external: bool) -> Self {
-        Settings {
+        CaSettings {
             cluster,
             lifetime: CA_VALIDITY,
             is_external,
@@ -130,7 +130,7 @@ impl Settings {
             }
         }
         let invalid = |key: &str| unusable(path, format!("`{key}` is missing or invalid"));
-        Ok(Settings {
+        Ok(CaSettings {
             cluster: cluster.ok_or_else(|| invalid("cluster"))?,
             lifetime: lifetime.ok_or_else(|| invalid("lifetime"))?,
             is_external: is_external.ok_or_else(|| invalid("external"))?,
@@ -270,7 +270,7 @@ impl CertificateAuthority {
         let key = KeyPair::generate()?;
         let certificate_pem = params.self_signed(&key)?.pem();
         Ok(CertificateAuthority {
-            settings: Settings::new(cluster, false),
+            settings: CaSettings::new(cluster, false),
             certificate_pem: certificate_pem.clone(),
             signer: Some(Signer {
                 certificate_pem,
@@ -289,7 +289,7 @@ impl CertificateAuthority {
     /// As [`CertificateAuthority::load`].
     pub fn import(dir: &Path, cluster: u128) -> Result<Self, CaError> {
         let bundle = read(&dir.join(CERTIFICATE_FILE))?;
-        let settings = Settings::new(cluster, !dir.join(KEY_FILE).exists());
+        let settings = CaSettings::new(cluster, !dir.join(KEY_FILE).exists());
         let mut authority = Self::open(dir, bundle, settings)?;
         if let Some(signer) = &authority.signer {
             authority.certificate_pem = signer.certificate_pem.clone();
@@ -305,10 +305,10 @@ impl CertificateAuthority {
     /// CA.
     pub fn load(dir: &Path) -> Result<Self, CaError> {
         let bundle = read(&dir.join(CERTIFICATE_FILE))?;
-        Self::open(dir, bundle, Settings::read(&dir.join(SETTINGS_FILE))?)
+        Self::open(dir, bundle, CaSettings::read(&dir.join(SETTINGS_FILE))?)
     }
 
-    fn open(dir: &Path, bundle: String, settings: Settings) -> Result<Self, CaError> {
+    fn open(dir: &Path, bundle: String, settings: CaSettings) -> Result<Self, CaError> {
         let path = dir.join(CERTIFICATE_FILE);
         if CertificateDer::from_pem_slice(bundle.as_bytes()).is_err() {
             return Err(unusable(&path, "no PEM certificate found"));

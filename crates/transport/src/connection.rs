@@ -16,7 +16,7 @@ use crate::budget::Budget;
 use crate::frame::{Decoder, FramingError, INLINE_MAX};
 use crate::identity::{Identity, PeerName};
 use crate::inbox::{self, FrameBatch};
-use crate::log_throttle::{LogThrottle, Topic};
+use crate::log_throttle::{LogCategory, LogThrottle};
 use crate::outbox::{self, Outbox, SendError};
 use crate::tuning::{TransportSettings, window};
 
@@ -79,7 +79,7 @@ impl fmt::Display for CloseReason {
 }
 
 /// The state that the handles and tasks of one connection share.
-pub(crate) struct Link {
+pub(crate) struct SharedConnection {
     level: Option<u32>,
     pub(crate) quic: quinn::Connection,
     pub(crate) outbox: Outbox,
@@ -93,7 +93,7 @@ pub(crate) struct Link {
     log_throttle: Arc<LogThrottle>,
 }
 
-impl Link {
+impl SharedConnection {
     fn close(&self, close_code: u32, why: CloseReason, words: &str) {
         self.outbox.close();
         // Only the first close has the true reason. Closing again would make quinn forget the
@@ -135,7 +135,7 @@ impl Link {
         }
         if let Some(suppressed) =
             self.log_throttle
-                .allows(self.remote.ip(), Topic::Violation, Instant::now())
+                .allows(self.remote.ip(), LogCategory::Violation, Instant::now())
         {
             tracing::warn!(
                 address = %self.remote,
@@ -200,7 +200,7 @@ impl Connection {
         } = established;
         let remote = canonical(quic.remote_address());
         let max_frame = tuning.max_frame_from(&peer.identity);
-        let link = Arc::new(Link {
+        let link = Arc::new(SharedConnection {
             level: crate::tls::shared_feature_level(&quic),
             outbox: Outbox::new(tuning.max_queued, tuning.max_background, peer_max_frame),
             quic,
@@ -324,7 +324,7 @@ pub enum DatagramError {
 /// The datagrams that arrive on a connection. This handle does not keep the connection open.
 #[derive(Clone)]
 pub struct DatagramReceiver {
-    link: Arc<Link>,
+    link: Arc<SharedConnection>,
 }
 
 impl DatagramReceiver {
@@ -352,7 +352,7 @@ impl fmt::Debug for DatagramReceiver {
 /// The sending half. It is cheap to clone, and usable from any thread.
 #[derive(Clone)]
 pub struct Sender {
-    link: Arc<Link>,
+    link: Arc<SharedConnection>,
 }
 
 impl Sender {
@@ -542,7 +542,7 @@ impl fmt::Debug for Sender {
 /// The receiving half. Dropping it closes the connection, because nothing would read the peer's
 /// frames.
 pub struct Receiver {
-    link: Arc<Link>,
+    link: Arc<SharedConnection>,
     /// The shared stream of small frames. `None` after its end.
     stream: Option<RecvStream>,
     decoder: Decoder,

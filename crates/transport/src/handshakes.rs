@@ -30,19 +30,19 @@ const KNOWN_PEERS_MAX: usize = 2048;
 #[derive(Debug)]
 pub(crate) enum Admission {
     /// The peer has a place.
-    Admitted(Slot),
+    Admitted(HandshakeSlot),
     /// The peer has a place. The handshake of the peer at this address was ended for it.
-    Replaced(SocketAddr, Slot),
+    Replaced(SocketAddr, HandshakeSlot),
     /// No place is available now.
     Full,
 }
 
 /// The handshakes in progress at one acceptor. Cheap to clone. Clones share the same table.
 #[derive(Clone, Debug)]
-pub(crate) struct HandshakeLimiter(Arc<Mutex<Table>>);
+pub(crate) struct HandshakeLimiter(Arc<Mutex<HandshakeTable>>);
 
 #[derive(Debug)]
-struct Table {
+struct HandshakeTable {
     max: usize,
     next: u64,
     in_progress: BTreeMap<u64, Handshake>,
@@ -59,21 +59,21 @@ struct Handshake {
 
 /// A place among the handshakes. Dropping it frees the place.
 #[derive(Debug)]
-pub(crate) struct Slot {
+pub(crate) struct HandshakeSlot {
     all: HandshakeLimiter,
     id: u64,
 }
 
 impl HandshakeLimiter {
     pub(crate) fn new(max: usize) -> Self {
-        HandshakeLimiter(Arc::new(Mutex::new(Table {
+        HandshakeLimiter(Arc::new(Mutex::new(HandshakeTable {
             max,
             next: 0,
             in_progress: BTreeMap::new(),
         })))
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, HandshakeTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -103,7 +103,7 @@ impl HandshakeLimiter {
         };
         table.in_progress.insert(id, handshake);
         drop(table);
-        let slot = Slot {
+        let slot = HandshakeSlot {
             all: self.clone(),
             id,
         };
@@ -126,7 +126,7 @@ impl HandshakeLimiter {
     }
 }
 
-impl Table {
+impl HandshakeTable {
     /// The handshake that loses its place to a new peer, if there is one.
     fn to_evict(&self, new: SocketAddr, is_node: bool, now: Instant) -> Option<u64> {
         let mut of_network: BTreeMap<IpAddr, usize> = BTreeMap::new();
@@ -157,7 +157,7 @@ fn network(from: SocketAddr) -> IpAddr {
     }
 }
 
-impl Slot {
+impl HandshakeSlot {
     pub(crate) fn id(&self) -> u64 {
         self.id
     }
@@ -170,7 +170,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for HandshakeSlot {
     fn drop(&mut self) {
         self.all.table().in_progress.remove(&self.id);
     }

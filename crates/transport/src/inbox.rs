@@ -11,8 +11,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use crate::batch;
-use crate::budget::{Budget, Buffer, Reservation, attach};
-use crate::connection::Link;
+use crate::budget::{Budget, BufferKind, Reservation, attach};
+use crate::connection::SharedConnection;
 use crate::frame::{self, FramingError, HEADER};
 
 /// The first allocation for a large frame. It doubles as bytes arrive. A peer that announces 9 MiB
@@ -49,7 +49,7 @@ enum ReceiveError {
 ///
 /// [`TransportSettings::max_unread`]: crate::TransportSettings::max_unread
 pub(crate) async fn read(
-    link: Arc<Link>,
+    link: Arc<SharedConnection>,
     frames: mpsc::Sender<FrameBatch>,
     max: u32,
     unread: usize,
@@ -113,14 +113,14 @@ async fn read_one(
 /// and deadlock the frames that hold the memory.
 async fn read_within(
     budget: &Arc<dyn Budget>,
-    link: &Link,
+    link: &SharedConnection,
     mut stream: RecvStream,
     max: u32,
 ) -> Result<FrameBatch, ReceiveError> {
     let announced = read_number(&mut stream).await?;
     let length = frame::check_length(announced, max).map_err(ReceiveError::Violation)?;
     // A tiny frame still takes a task.
-    let reservation = Reservation::new(budget, Buffer::Receive, length.max(FIRST));
+    let reservation = Reservation::new(budget, BufferKind::Receive, length.max(FIRST));
     if reservation.is_none() {
         let mut head = [0; HEAD_BYTES];
         let has_head = stream.read_exact(&mut head).await.is_ok();

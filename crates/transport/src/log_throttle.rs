@@ -15,7 +15,7 @@ const ADDRESSES_MAX: usize = 256;
 
 /// The subject of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Topic {
+pub(crate) enum LogCategory {
     /// A handshake failed.
     Handshake,
     /// A connected peer broke the framing rules.
@@ -25,7 +25,7 @@ pub(crate) enum Topic {
 /// The recent messages. All connections of an endpoint share them.
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle {
-    recent: Mutex<HashMap<(IpAddr, Topic), ThrottleEntry>>,
+    recent: Mutex<HashMap<(IpAddr, LogCategory), ThrottleEntry>>,
     /// If set, it receives all failed handshakes instead of the log.
     pub(crate) on_handshake_failure: OnceLock<fn(SocketAddr, &str)>,
 }
@@ -39,7 +39,7 @@ struct ThrottleEntry {
 impl LogThrottle {
     /// Whether to log a message. `Some(n)` if so, where `n` similar ones were suppressed since the
     /// last one. The port is ignored, because a dialler uses a new one each time.
-    pub(crate) fn allows(&self, from: IpAddr, topic: Topic, now: Instant) -> Option<u64> {
+    pub(crate) fn allows(&self, from: IpAddr, topic: LogCategory, now: Instant) -> Option<u64> {
         let mut recent = self.recent.lock().expect("no panic under this lock");
         if let Some(last) = recent.get_mut(&(from, topic)) {
             if now.duration_since(last.logged_at) < SUPPRESSED_FOR {
@@ -80,27 +80,27 @@ mod tests {
         let log_throttle = LogThrottle::default();
         let start = Instant::now();
         assert_eq!(
-            log_throttle.allows(address(1), Topic::Handshake, start),
+            log_throttle.allows(address(1), LogCategory::Handshake, start),
             Some(0)
         );
         assert_eq!(
-            log_throttle.allows(address(1), Topic::Handshake, start),
+            log_throttle.allows(address(1), LogCategory::Handshake, start),
             None
         );
         assert_eq!(
-            log_throttle.allows(address(1), Topic::Violation, start),
+            log_throttle.allows(address(1), LogCategory::Violation, start),
             Some(0)
         );
         assert_eq!(
-            log_throttle.allows(address(2), Topic::Handshake, start),
+            log_throttle.allows(address(2), LogCategory::Handshake, start),
             Some(0)
         );
         assert_eq!(
-            log_throttle.allows(address(1), Topic::Handshake, start + SUPPRESSED_FOR),
+            log_throttle.allows(address(1), LogCategory::Handshake, start + SUPPRESSED_FOR),
             Some(1)
         );
         assert_eq!(
-            log_throttle.allows(address(1), Topic::Handshake, start + SUPPRESSED_FOR),
+            log_throttle.allows(address(1), LogCategory::Handshake, start + SUPPRESSED_FOR),
             None
         );
     }
@@ -111,12 +111,16 @@ mod tests {
         let start = Instant::now();
         let logged = (0..10_000).filter(|n| {
             log_throttle
-                .allows(address(*n), Topic::Handshake, start)
+                .allows(address(*n), LogCategory::Handshake, start)
                 .is_some()
         });
         assert_eq!(logged.count(), ADDRESSES_MAX);
         assert_eq!(
-            log_throttle.allows(address(99_999), Topic::Handshake, start + SUPPRESSED_FOR),
+            log_throttle.allows(
+                address(99_999),
+                LogCategory::Handshake,
+                start + SUPPRESSED_FOR
+            ),
             Some(0)
         );
         assert_eq!(log_throttle.recent.lock().unwrap().len(), 1);

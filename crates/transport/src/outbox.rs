@@ -16,8 +16,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
 use crate::background::{self, BackgroundQueue, Priority};
-use crate::budget::{self, Budget, Buffer, Reservation};
-use crate::connection::Link;
+use crate::budget::{self, Budget, BufferKind, Reservation};
+use crate::connection::SharedConnection;
 use crate::frame::{self, HEADER, INLINE_MAX};
 use crate::tuning::TransportSettings;
 
@@ -166,7 +166,7 @@ impl Outbox {
         let backlogged = |max| SendError::Backlogged { queued, max };
         let reservation = match self.budget.get() {
             Some(budget) => {
-                let reserved = Reservation::new(budget, Buffer::Send, cost + FRAME_OVERHEAD);
+                let reserved = Reservation::new(budget, BufferKind::Send, cost + FRAME_OVERHEAD);
                 Some(reserved.ok_or(backlogged(queued))?)
             }
             // A low limit must not reject the largest frames for ever.
@@ -291,7 +291,11 @@ impl Outbox {
 
 /// Writes everything until the outbox is finished or the connection is lost. Returns when the peer
 /// has acknowledged all of it.
-pub(crate) async fn write(link: Arc<Link>, stream: SendStream, tuning: &TransportSettings) {
+pub(crate) async fn write(
+    link: Arc<SharedConnection>,
+    stream: SendStream,
+    tuning: &TransportSettings,
+) {
     tokio::join!(
         write_small(&link, stream),
         write_large(&link, tuning.large_in_flight()),
@@ -300,7 +304,7 @@ pub(crate) async fn write(link: Arc<Link>, stream: SendStream, tuning: &Transpor
     );
 }
 
-async fn write_small(link: &Arc<Link>, mut stream: SendStream) {
+async fn write_small(link: &Arc<SharedConnection>, mut stream: SendStream) {
     while let Some(mut batch) = link.outbox.take_small().await {
         while !batch.is_empty() {
             let piece = batch.split_to(batch.len().min(PIECE));
@@ -316,7 +320,7 @@ async fn write_small(link: &Arc<Link>, mut stream: SendStream) {
     }
 }
 
-async fn write_large(link: &Arc<Link>, in_flight: u32) {
+async fn write_large(link: &Arc<SharedConnection>, in_flight: u32) {
     let budget = Arc::new(Semaphore::new(in_flight as usize));
     let mut under_way = JoinSet::new();
     while let Some(frame) = link.outbox.take_large().await {
@@ -340,7 +344,7 @@ async fn write_large(link: &Arc<Link>, in_flight: u32) {
 /// Writes one large frame. It holds the permit until the peer has acknowledged the last byte. Until
 /// then, the frame takes room in the window, which the small frames need too.
 async fn write_one(
-    link: Arc<Link>,
+    link: Arc<SharedConnection>,
     mut stream: SendStream,
     body: Bytes,
     permit: OwnedSemaphorePermit,

@@ -14,13 +14,13 @@ use crate::endpoint::Endpoint;
 use crate::tls::{self, Credentials, CredentialsError, PemText};
 
 /// The CA certificates, the certificate and the key.
-type Texts = [PemText; 3];
+type PemContents = [PemText; 3];
 
 /// Polls the certificate files of an endpoint. Unusable files change nothing.
 pub struct Reloader {
-    read: Arc<dyn Fn() -> Result<Texts, CredentialsError> + Send + Sync>,
+    read: Arc<dyn Fn() -> Result<PemContents, CredentialsError> + Send + Sync>,
     /// The result of the previous read.
-    seen: Option<Result<Texts, String>>,
+    seen: Option<Result<PemContents, String>>,
     /// The result of loading these contents, once that was tried.
     is_loaded: Option<bool>,
 }
@@ -30,7 +30,9 @@ impl Reloader {
     pub const INTERVAL: Duration = Duration::from_secs(2);
 
     /// `read` returns the CA certificates, the certificate and the key. It may block.
-    pub fn new(read: impl Fn() -> Result<Texts, CredentialsError> + Send + Sync + 'static) -> Self {
+    pub fn new(
+        read: impl Fn() -> Result<PemContents, CredentialsError> + Send + Sync + 'static,
+    ) -> Self {
         Reloader {
             read: Arc::new(read),
             seen: None,

@@ -17,7 +17,7 @@ const LINES_MAX: u64 = 10;
 /// The same for bucket changes that may have taken effect.
 const CHANGE_LINES_MAX: u64 = 1_000;
 
-/// The sources per class and window. Further ones share the default [`Source`].
+/// The sources per class and window. Further ones share the default [`AuditThrottleKey`].
 const SOURCES_MAX: usize = 128;
 
 /// Further sources of a credential count as one, so that it cannot displace other credentials.
@@ -54,16 +54,16 @@ impl ThrottleClass {
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-struct Source {
+struct AuditThrottleKey {
     credential: Option<String>,
     on_behalf_of: Option<String>,
     /// An IPv4 address, or the /64 network of an IPv6 address.
     network: Option<IpAddr>,
 }
 
-impl Source {
-    fn of(actor: Actor<'_>, on_behalf_of: Option<&str>) -> Source {
-        Source {
+impl AuditThrottleKey {
+    fn of(actor: Actor<'_>, on_behalf_of: Option<&str>) -> AuditThrottleKey {
+        AuditThrottleKey {
             credential: actor.credential.map(bounded),
             on_behalf_of: on_behalf_of.map(str::to_owned),
             network: actor.address.map(|ip| match ip.to_canonical() {
@@ -76,7 +76,7 @@ impl Source {
 
 /// The line counts of the current window.
 struct Window {
-    counts: BTreeMap<ThrottleClass, BTreeMap<Source, u64>>,
+    counts: BTreeMap<ThrottleClass, BTreeMap<AuditThrottleKey, u64>>,
     has_timer: bool,
 }
 
@@ -87,7 +87,7 @@ impl Window {
     };
 
     /// Counts a line, and returns whether to log it.
-    fn count(&mut self, class: ThrottleClass, mut source: Source) -> bool {
+    fn count(&mut self, class: ThrottleClass, mut source: AuditThrottleKey) -> bool {
         let sources = self.counts.entry(class).or_default();
         if class.has_credential && !sources.contains_key(&source) {
             let own = sources.keys().filter(|s| s.credential == source.credential);
@@ -96,14 +96,14 @@ impl Window {
             }
         }
         if sources.len() >= SOURCES_MAX && !sources.contains_key(&source) {
-            source = Source::default();
+            source = AuditThrottleKey::default();
         }
         let count = sources.entry(source).or_default();
         *count += 1;
         *count <= class.lines_max()
     }
 
-    fn suppressed(&self) -> impl Iterator<Item = (&ThrottleClass, &Source, u64)> {
+    fn suppressed(&self) -> impl Iterator<Item = (&ThrottleClass, &AuditThrottleKey, u64)> {
         self.counts.iter().flat_map(|(class, sources)| {
             let max = class.lines_max();
             let over_limit = sources.iter().filter(move |(_, count)| **count > max);
@@ -137,7 +137,7 @@ pub(super) fn allows(
         });
         window.has_timer = timer.is_ok();
     }
-    window.count(class, Source::of(actor, on_behalf_of))
+    window.count(class, AuditThrottleKey::of(actor, on_behalf_of))
 }
 
 /// Logs how many lines were suppressed, and resets the rate limit. Call it before the process ends.
@@ -169,7 +169,7 @@ mod tests {
             protocol: Protocol::Http,
         };
         let class = ThrottleClass::of(actor, "authenticate", Outcome::Unauthenticated);
-        window.count(class.unwrap(), Source::of(actor, None))
+        window.count(class.unwrap(), AuditThrottleKey::of(actor, None))
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::options::{ClusterArgs, TimeoutArgs, WriteArgs};
 use crate::output::{self, Format, human_bytes};
 use crate::problems::ErrorReport;
 use crate::runtime;
-use crate::tree::{Root, SkipReason};
+use crate::tree::{SkipReason, SourceDirectory};
 
 /// Import data from an export, a directory or a Redis server
 ///
@@ -53,7 +53,7 @@ pub(crate) struct ImportArgs {
         requires = "from",
         conflicts_with_all = ["bucket", "skip_invalid"]
     )]
-    dirs: Vec<Root>,
+    dirs: Vec<SourceDirectory>,
 
     /// Maximum value size for --dir and --from, in bytes; should match the nodes' value_bytes_max
     #[arg(long, value_name = "BYTES", default_value_t = VALUE_BYTES_MAX as u64)]

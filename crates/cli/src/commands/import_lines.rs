@@ -164,7 +164,7 @@ fn open(file: Option<&Path>) -> Result<(Box<dyn Read + Send>, Option<u64>), Fail
 
 async fn store_all(
     client: &Client,
-    mut batches: tokio::sync::mpsc::Receiver<lines::Batch>,
+    mut batches: tokio::sync::mpsc::Receiver<lines::LineBatch>,
     lines: &LineImportArgs,
     options: Options,
     timeout: TimeoutArgs,

@@ -13,7 +13,7 @@ use crate::options::{ClusterArgs, ReadArgs, TimeoutArgs};
 use crate::output::{self, Format, human_bytes};
 use crate::problems::ErrorReport;
 use crate::runtime;
-use crate::tree::Root;
+use crate::tree::SourceDirectory;
 
 /// Verify imported files against the stored values
 ///
@@ -44,7 +44,7 @@ struct SourceArgs {
     /// Directory to verify (repeatable); NAME=PATH adds the key prefix NAME/. A path containing '='
     /// must start with / or ./
     #[arg(long = "dir", value_name = "[NAME=]PATH", required = true)]
-    dirs: Vec<Root>,
+    dirs: Vec<SourceDirectory>,
 
     /// Maximum file size to compare, in bytes; should match the nodes' value_bytes_max
     #[arg(long, value_name = "BYTES", default_value_t = VALUE_BYTES_MAX as u64)]

@@ -26,7 +26,7 @@ pub struct RevokeOutcome {
 }
 
 /// Why a node has not returned revocations.
-enum Failure {
+enum RevocationFetchError {
     /// The node has rejected this client as revoked.
     Revoked(String),
     /// The connection has ended before the response.
@@ -73,10 +73,12 @@ impl Client {
         for (node, response) in self.query_each(nodes, request).await {
             let failure = match response {
                 Ok(_) => None,
-                Err(Failure::Revoked(_)) if revokes_itself => None,
-                Err(Failure::Revoked(why) | Failure::Closed(why) | Failure::Other(why)) => {
-                    Some(why)
-                }
+                Err(RevocationFetchError::Revoked(_)) if revokes_itself => None,
+                Err(
+                    RevocationFetchError::Revoked(why)
+                    | RevocationFetchError::Closed(why)
+                    | RevocationFetchError::Other(why),
+                ) => Some(why),
             };
             outcomes.push(RevokeOutcome { node, failure });
         }
@@ -101,7 +103,7 @@ impl Client {
         &self,
         nodes: &[NodeSpec],
         request: Request,
-    ) -> Vec<(String, Result<Revocations, Failure>)> {
+    ) -> Vec<(String, Result<Revocations, RevocationFetchError>)> {
         let Some(endpoint) = self.quic() else {
             return Vec::new();
         };
@@ -111,7 +113,7 @@ impl Client {
             tasks.spawn(async move {
                 let mut response = query(&endpoint, &node, &request).await;
                 // A client that revokes itself loses its connection.
-                if matches!(response, Err(Failure::Closed(_))) {
+                if matches!(response, Err(RevocationFetchError::Closed(_))) {
                     response = query(&endpoint, &node, &request).await;
                 }
                 (node.name, response)
@@ -126,23 +128,35 @@ async fn query(
     endpoint: &Endpoint,
     node: &NodeSpec,
     request: &Request,
-) -> Result<Revocations, Failure> {
+) -> Result<Revocations, RevocationFetchError> {
     let exchange = Box::pin(async {
         let found = endpoint.find(node.id.0, &node.quic, |_| None).await;
         let connection = found.map_err(|error| match error {
-            DiscoveryError::Dial(DialError::Revoked { reason, .. }) => Failure::Revoked(reason),
-            DiscoveryError::Dial(DialError::Handshake { reason, .. }) => Failure::Closed(reason),
-            other => Failure::Other(other.to_string()),
+            DiscoveryError::Dial(DialError::Revoked { reason, .. }) => {
+                RevocationFetchError::Revoked(reason)
+            }
+            DiscoveryError::Dial(DialError::Handshake { reason, .. }) => {
+                RevocationFetchError::Closed(reason)
+            }
+            other => RevocationFetchError::Other(other.to_string()),
         })?;
         let connection = NodeConnection::new(connection, endpoint);
         let sent = connection.send(Header::default(), request.clone());
-        let mut sent = sent.map_err(|why| Failure::Closed(why.reason))?;
-        match sent.response().await.map_err(Failure::Closed)? {
+        let mut sent = sent.map_err(|why| RevocationFetchError::Closed(why.reason))?;
+        match sent
+            .response()
+            .await
+            .map_err(RevocationFetchError::Closed)?
+        {
             Response::Revocations(all) => Ok(*all),
-            Response::Rejected(rejection) => Err(Failure::Other(rejection.to_string())),
-            other => Err(Failure::Other(unexpected(&other, false).to_string())),
+            Response::Rejected(rejection) => {
+                Err(RevocationFetchError::Other(rejection.to_string()))
+            }
+            other => Err(RevocationFetchError::Other(
+                unexpected(&other, false).to_string(),
+            )),
         }
     });
-    let late = |_| Failure::Other(format!("no response within {RESPONSE_TIMEOUT:?}"));
+    let late = |_| RevocationFetchError::Other(format!("no response within {RESPONSE_TIMEOUT:?}"));
     timeout(RESPONSE_TIMEOUT, exchange).await.map_err(late)?
 }

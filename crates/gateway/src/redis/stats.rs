@@ -105,7 +105,7 @@ struct OutcomeCounter {
 }
 
 /// For each name, a tally for each of [`Outcome::ALL`].
-type Tallies = HashMap<&'static str, [OutcomeCounter; Outcome::ALL.len()]>;
+type CommandCounterTable = HashMap<&'static str, [OutcomeCounter; Outcome::ALL.len()]>;
 
 /// Statistics of the Redis frontend, since its start.
 ///
@@ -114,7 +114,7 @@ type Tallies = HashMap<&'static str, [OutcomeCounter; Outcome::ALL.len()]>;
 pub struct RedisStats {
     began: Instant,
     connections: Arc<ConnectionStats>,
-    commands: Mutex<Tallies>,
+    commands: Mutex<CommandCounterTable>,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
     hits: AtomicU64,
@@ -136,7 +136,7 @@ impl Default for RedisStats {
 }
 
 impl RedisStats {
-    fn tallies(&self) -> MutexGuard<'_, Tallies> {
+    fn tallies(&self) -> MutexGuard<'_, CommandCounterTable> {
         // Nothing panics under this lock.
         self.commands.lock().unwrap_or_else(PoisonError::into_inner)
     }

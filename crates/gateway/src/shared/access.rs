@@ -7,7 +7,7 @@ use quorate_access::audit::{Actor, Protocol};
 use quorate_access::{AuthError, Credential};
 use quorate_protocol::{Flow, Get, Header, Options, Rejection, Request, Response};
 
-use super::backend::{Backend, Experiment, Origin};
+use super::backend::{Backend, Experiment, RequestSource};
 use super::resource_pool::{ClientAddress, QuotaKey, ResourcePermit, ResourcePool};
 use super::run_queue::{self, InFlightGuard};
 
@@ -221,7 +221,7 @@ impl RestrictedBackend {
                 .request_rejected(&request, &Rejection::Overloaded);
             return Response::Rejected(Rejection::Overloaded);
         }
-        let origin = Origin {
+        let origin = RequestSource {
             flow: self.flow(),
             frontend_time: run_queue::take_time(),
         };

@@ -15,7 +15,7 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The client of a request, for fair queueing.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Origin {
+pub struct RequestSource {
     /// The client's flow.
     pub flow: Flow,
     /// The time that the frontend has spent on the client's connection since its previous request,
@@ -38,7 +38,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Like [`Backend::call`], for a backend with fair queueing among its clients.
     fn call_for(
         &self,
-        _origin: Origin,
+        _origin: RequestSource,
         header: Header,
         request: Request,
     ) -> BoxFuture<'_, Response> {

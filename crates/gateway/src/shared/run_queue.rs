@@ -102,7 +102,7 @@ impl LateRequestCounts {
 }
 
 struct Task {
-    connection: Arc<Connection>,
+    connection: Arc<ConnectionRunState>,
     turn: Mutex<TaskState>,
 }
 
@@ -116,7 +116,7 @@ enum TaskState {
 }
 
 /// State shared by a connection's tasks.
-struct Connection {
+struct ConnectionRunState {
     queue: Arc<RunQueue>,
     state: Mutex<ConnectionState>,
 }
@@ -131,7 +131,7 @@ struct ConnectionState {
     ran: Duration,
 }
 
-impl Connection {
+impl ConnectionRunState {
     fn class(&self) -> SchedulingClass {
         let state = lock(&self.state);
         SchedulingClass {
@@ -161,7 +161,7 @@ impl RunQueue {
     /// Puts the future of a connection under this queue. It belongs to `flow` until its first
     /// request.
     pub(crate) fn schedule<F>(self: &Arc<Self>, flow: Flow, future: F) -> ScheduledFuture<F> {
-        let connection = Connection {
+        let connection = ConnectionRunState {
             queue: Arc::clone(self),
             state: Mutex::new(ConnectionState {
                 flow,
@@ -359,7 +359,7 @@ pub(crate) fn begin(flow: Flow) -> InFlightGuard {
 }
 
 /// See [`begin`].
-pub(crate) struct InFlightGuard(Option<Arc<Connection>>);
+pub(crate) struct InFlightGuard(Option<Arc<ConnectionRunState>>);
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {

@@ -8,7 +8,7 @@ use quorate_transport::CredentialsError;
 
 /// The source of a value.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Origin {
+pub enum SettingSource {
     /// The configuration file.
     File(PathBuf),
     /// An environment variable.
@@ -17,12 +17,12 @@ pub enum Origin {
     Flag,
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for SettingSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Origin::File(path) => write!(f, "{}", path.display()),
-            Origin::Environment => f.write_str("environment"),
-            Origin::Flag => f.write_str("command line"),
+            SettingSource::File(path) => write!(f, "{}", path.display()),
+            SettingSource::Environment => f.write_str("environment"),
+            SettingSource::Flag => f.write_str("command line"),
         }
     }
 }
@@ -64,7 +64,7 @@ pub enum ConfigError {
     #[error("{origin}: unknown key '{key}'{}", suggestion(.nearest.as_deref()))]
     UnknownKey {
         /// Where the key was given.
-        origin: Origin,
+        origin: SettingSource,
         /// The key.
         key: String,
         /// The most similar valid key.
@@ -84,7 +84,7 @@ pub enum ConfigError {
     #[error("{origin}: {key} = {value:?}: {reason}")]
     Value {
         /// Where the value was given.
-        origin: Origin,
+        origin: SettingSource,
         /// The name of the key or the environment variable.
         key: String,
         /// The given value.

@@ -32,7 +32,7 @@ use quorate_ring::{Layout, NodeSpec};
 
 pub use backups::BackupConfig;
 pub use check::ValidatedConfig;
-pub use error::{ConfigError, Origin};
+pub use error::{ConfigError, SettingSource};
 pub use frontends::FrontendConfig;
 pub use key::Key;
 pub use reserve::DiskReserve;

@@ -10,7 +10,7 @@ use quorate_gossip::ADDRESS_BYTES_MAX;
 use quorate_transport::check_reachable;
 
 use super::sources::Setting;
-use super::{DiskReserve, Durability, Network, Origin, reserve};
+use super::{DiskReserve, Durability, Network, SettingSource, reserve};
 
 /// The valid range of intervals for periodic background work.
 const INTERVAL_RANGE: std::ops::RangeInclusive<Duration> =
@@ -80,7 +80,7 @@ pub(super) fn durability(setting: &Setting) -> Result<Durability, String> {
 /// A path in a file is relative to the file's directory.
 pub(super) fn path(setting: &Setting) -> Result<PathBuf, String> {
     Ok(match &setting.origin {
-        Origin::File(file) => file.parent().unwrap_or(Path::new("")).join(&setting.text),
+        SettingSource::File(file) => file.parent().unwrap_or(Path::new("")).join(&setting.text),
         _ => PathBuf::from(&setting.text),
     })
 }

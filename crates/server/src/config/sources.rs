@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::key::{Key, Scope, ValueKind};
-use super::{ConfigError, FrontendConfig, KEYS, NodeConfig, Origin};
+use super::{ConfigError, FrontendConfig, KEYS, NodeConfig, SettingSource};
 
 /// Where a gateway without a node listens by default. The ports of `quorate dev` are different.
 const GATEWAY_LISTEN: &str = "127.0.0.1:8000";
@@ -39,13 +39,13 @@ pub(super) type Settings = BTreeMap<&'static str, Setting>;
 #[derive(Clone, Debug)]
 pub(super) struct Setting {
     pub(super) text: String,
-    pub(super) origin: Origin,
+    pub(super) origin: SettingSource,
     /// The name that the user gave: the key or the variable.
     named: String,
 }
 
 impl Setting {
-    fn new(named: impl Into<String>, text: impl ToString, origin: &Origin) -> Setting {
+    fn new(named: impl Into<String>, text: impl ToString, origin: &SettingSource) -> Setting {
         Setting {
             text: text.to_string(),
             origin: origin.clone(),
@@ -90,7 +90,7 @@ fn test_interval(env: &[(String, String)]) -> Result<Option<Duration>, ConfigErr
     let Some((named, text)) = env.iter().find(|(name, _)| name == TEST_INTERVAL) else {
         return Ok(None);
     };
-    let setting = Setting::new(named, text, &Origin::Environment);
+    let setting = Setting::new(named, text, &SettingSource::Environment);
     let interval = humantime::parse_duration(text);
     interval
         .map(Some)
@@ -118,7 +118,7 @@ pub(super) fn load_http(
     env: impl IntoIterator<Item = (String, String)>,
     overrides: BTreeMap<String, String>,
 ) -> Result<FrontendConfig, ConfigError> {
-    let listen = Setting::new("http_listen", GATEWAY_LISTEN, &Origin::Flag);
+    let listen = Setting::new("http_listen", GATEWAY_LISTEN, &SettingSource::Flag);
     let mut settings = BTreeMap::from([("http_listen", listen)]);
     override_settings(&mut settings, env, overrides)?;
     let path = Path::new("");
@@ -133,12 +133,15 @@ fn override_settings(
 ) -> Result<(), ConfigError> {
     for (variable, text) in env {
         if let Some(key) = key_of_variable(&variable)? {
-            settings.insert(key.name, Setting::new(variable, text, &Origin::Environment));
+            settings.insert(
+                key.name,
+                Setting::new(variable, text, &SettingSource::Environment),
+            );
         }
     }
     for (name, text) in overrides {
-        let key = find(&name, Origin::Flag)?;
-        settings.insert(key.name, Setting::new(name, text, &Origin::Flag));
+        let key = find(&name, SettingSource::Flag)?;
+        settings.insert(key.name, Setting::new(name, text, &SettingSource::Flag));
     }
     Ok(())
 }
@@ -165,13 +168,13 @@ fn key_of_variable(variable: &str) -> Result<Option<&'static Key>, ConfigError> 
         return Ok(None);
     }
     Err(ConfigError::UnknownKey {
-        origin: Origin::Environment,
+        origin: SettingSource::Environment,
         key: variable.to_owned(),
         nearest: nearest(&name.to_lowercase()).map(Key::variable),
     })
 }
 
-fn find(name: &str, origin: Origin) -> Result<&'static Key, ConfigError> {
+fn find(name: &str, origin: SettingSource) -> Result<&'static Key, ConfigError> {
     if let Some(key) = KEYS.iter().find(|key| key.name == name) {
         return Ok(key);
     }
@@ -207,7 +210,7 @@ pub(super) fn from_file(path: &Path) -> Result<Vec<Settings>, ConfigError> {
             path: path.to_owned(),
         });
     }
-    let origin = Origin::File(path.to_owned());
+    let origin = SettingSource::File(path.to_owned());
     let Some(nodes) = table.remove("nodes") else {
         return Ok(vec![settings_in(table, "", &origin)?]);
     };
@@ -239,7 +242,11 @@ pub(super) fn from_file(path: &Path) -> Result<Vec<Settings>, ConfigError> {
 }
 
 /// Reads the settings of a table. `place` is the position of the table in the file, for errors.
-fn settings_in(table: toml::Table, place: &str, origin: &Origin) -> Result<Settings, ConfigError> {
+fn settings_in(
+    table: toml::Table,
+    place: &str,
+    origin: &SettingSource,
+) -> Result<Settings, ConfigError> {
     let mut settings = BTreeMap::new();
     for (name, value) in table {
         let key = find(&name, origin.clone())?;
@@ -293,7 +300,7 @@ impl MergedSettings<'_> {
             key: key.name,
             meaning: key.meaning,
         };
-        let origin = Origin::File(self.path.to_owned());
+        let origin = SettingSource::File(self.path.to_owned());
         Ok(Setting::new(
             name,
             key.default.ok_or_else(missing)?,

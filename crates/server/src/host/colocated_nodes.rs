@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The nodes that cannot run, by name, each with the reason.
-type Failures = BTreeMap<String, String>;
+type NodeFailures = BTreeMap<String, String>;
 
 /// Shared by the nodes of a process.
 #[derive(Clone, Debug)]
 pub(crate) struct ColocatedNodes {
     /// The number of nodes in the process.
     pub(crate) count: usize,
-    failures: Arc<Mutex<Failures>>,
+    failures: Arc<Mutex<NodeFailures>>,
 }
 
 impl ColocatedNodes {
@@ -20,7 +20,7 @@ impl ColocatedNodes {
         ColocatedNodes { count, failures }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Failures> {
+    fn lock(&self) -> MutexGuard<'_, NodeFailures> {
         self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -34,7 +34,7 @@ impl ColocatedNodes {
         self.lock().remove(node);
     }
 
-    pub(crate) fn failures(&self) -> Failures {
+    pub(crate) fn failures(&self) -> NodeFailures {
         self.lock().clone()
     }
 }

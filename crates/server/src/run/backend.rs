@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use quorate_access::{AuthError, Credential};
-use quorate_gateway::{Backend, BoxFuture, Experiment, Origin, no_experiments};
+use quorate_gateway::{Backend, BoxFuture, Experiment, RequestSource, no_experiments};
 use quorate_protocol::{Flow, Header, QuorumTimeout, Rejection, Request, Response};
 use tokio::sync::oneshot;
 
@@ -54,7 +54,7 @@ impl LocalNode {
         &self,
         header: Header,
         request: Request,
-        origin: Option<Origin>,
+        origin: Option<RequestSource>,
     ) -> Response {
         let is_exempt = origin.is_none() || matches!(request, Request::Status);
         let Some(slot) = self.events.reserve_frontend_slot(is_exempt) else {
@@ -82,12 +82,12 @@ impl LocalNode {
 
 impl Backend for LocalNode {
     fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
-        self.call_for(Origin::default(), header, request)
+        self.call_for(RequestSource::default(), header, request)
     }
 
     fn call_for(
         &self,
-        origin: Origin,
+        origin: RequestSource,
         header: Header,
         request: Request,
     ) -> BoxFuture<'_, Response> {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
-use quorate_gateway::Origin;
+use quorate_gateway::RequestSource;
 use quorate_gossip::Member;
 use quorate_protocol::{Header, Request, Response};
 use quorate_ring::NodeId;
@@ -105,7 +105,7 @@ pub(crate) struct FrontendRequest {
     /// `None` if the node itself sends the request, to read the credentials. The metrics do not
     /// count such requests. They are accepted even if the queue is full, because an overloaded node
     /// must still learn which credentials were revoked.
-    pub(crate) origin: Option<Origin>,
+    pub(crate) origin: Option<RequestSource>,
     /// Dropping it decrements the number of waiting requests.
     pub(crate) _slot: FrontendSlot,
 }

@@ -3,7 +3,7 @@
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinSet;
 
-use super::peers::links::Reader;
+use super::peers::links::ReaderTask;
 
 /// Propagates the panic of a task. Tasks that end without a panic are ignored.
 pub(crate) async fn propagate_panics(tasks: &mut JoinSet<()>) {
@@ -17,7 +17,7 @@ pub(crate) async fn propagate_panics(tasks: &mut JoinSet<()>) {
 }
 
 /// Runs the readers, and propagates the panic of any of them.
-pub(crate) async fn supervise(new: &mut UnboundedReceiver<Reader>, running: &mut JoinSet<()>) {
+pub(crate) async fn supervise(new: &mut UnboundedReceiver<ReaderTask>, running: &mut JoinSet<()>) {
     loop {
         tokio::select! {
             Some(reader) = new.recv() => {

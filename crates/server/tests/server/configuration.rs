@@ -8,18 +8,18 @@ use quorate_server::{ConfigError, Durability, InitOptions, Network, NodeConfig};
 use crate::common::{edit, load, made};
 
 /// Variables or flags, with their values.
-type Given<'a> = &'a [(&'a str, &'a str)];
+type SettingPairs<'a> = &'a [(&'a str, &'a str)];
 
-fn owned(given: Given<'_>) -> BTreeMap<String, String> {
+fn owned(given: SettingPairs<'_>) -> BTreeMap<String, String> {
     let own = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
     given.iter().map(own).collect()
 }
 
-fn load_with(file: &Path, flags: Given<'_>) -> Result<NodeConfig, ConfigError> {
+fn load_with(file: &Path, flags: SettingPairs<'_>) -> Result<NodeConfig, ConfigError> {
     NodeConfig::load(file, [], owned(flags))
 }
 
-fn complaint(file: &Path, env: Given<'_>, flags: Given<'_>) -> String {
+fn complaint(file: &Path, env: SettingPairs<'_>, flags: SettingPairs<'_>) -> String {
     NodeConfig::load(file, owned(env), owned(flags))
         .and_then(|config| config.check().map(|_| ()))
         .expect_err("the mistake must be found")
@@ -94,7 +94,7 @@ fn a_file_may_have_all_nodes_of_a_machine() {
     let report = quorate_server::init(&dir.path().join("c"), &options).unwrap();
     let file = &report.nodes[3].config;
     assert!(file.ends_with("machine-2.toml"));
-    let load = |flags: Given<'_>| NodeConfig::load_all(file, [], owned(flags));
+    let load = |flags: SettingPairs<'_>| NodeConfig::load_all(file, [], owned(flags));
     let nodes = load(&[("durability", "os")]).unwrap();
     let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
     assert_eq!(names, ["node-3", "node-4"]);
@@ -204,8 +204,9 @@ fn a_bad_value_says_what_to_write() {
 fn http_for_other_machines_needs_protection() {
     let (_dir, report) = made(1);
     let file = &report.nodes[0].config;
-    let with =
-        |more: Given<'_>| load_with(file, &[&[("http_listen", "0.0.0.0:17999")], more].concat());
+    let with = |more: SettingPairs<'_>| {
+        load_with(file, &[&[("http_listen", "0.0.0.0:17999")], more].concat())
+    };
     let advice = [
         "http_listen",
         "http_authentication = \"token\"",

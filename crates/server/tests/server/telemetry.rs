@@ -12,19 +12,19 @@ use crate::common::{Cluster, plans, send_request, until};
 const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const CLIENT_SPAN: &str = "00f067aa0ba902b7";
 
-type Requests = Arc<Mutex<Vec<(String, Value)>>>;
+type CollectedRequests = Arc<Mutex<Vec<(String, Value)>>>;
 
 /// A collector that keeps everything that it receives, with the path of each request.
 struct Collector {
     endpoint: String,
-    requests: Requests,
+    requests: CollectedRequests,
 }
 
 impl Collector {
     /// Starts a collector, which runs until the process ends.
     fn start() -> Self {
         async fn receive(
-            State(requests): State<Requests>,
+            State(requests): State<CollectedRequests>,
             path: Uri,
             Json(body): Json<Value>,
         ) -> Json<Value> {
@@ -35,7 +35,7 @@ impl Collector {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let requests = Requests::default();
+        let requests = CollectedRequests::default();
         let app = Router::new().fallback(receive).with_state(requests.clone());
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()

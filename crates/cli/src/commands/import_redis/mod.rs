@@ -28,7 +28,7 @@ use crate::output::{self, Format};
 use crate::runtime;
 use read::{Reader, on_key};
 use report::{Outcome, Report};
-use source::{Database, Source, TlsArgs};
+use source::{RedisSource, SourceDatabaseStats, TlsArgs};
 
 /// The arguments of other imports. Each option must name them, because the parser does not require
 /// `--from` beside them.
@@ -66,7 +66,7 @@ pub(crate) struct RedisImportArgs {
 }
 
 /// The name of a key in its bucket, and what to do about it.
-type Job = (String, ImportAction);
+type KeyImportJob = (String, ImportAction);
 
 enum ImportAction {
     /// Store this value, which has so many bytes.
@@ -80,7 +80,7 @@ enum ImportAction {
 
 /// The cluster, and how to write to it.
 #[derive(Clone)]
-struct Target {
+struct ImportTarget {
     client: Client,
     options: Options,
     timeout: Option<Duration>,
@@ -99,7 +99,7 @@ impl RedisImportArgs {
         cluster: &ClusterArgs,
         format: Format,
     ) -> Result<(), Failure> {
-        let mut source = Source::connect(self.url.as_deref().unwrap_or_default(), &self.tls)?;
+        let mut source = RedisSource::connect(self.url.as_deref().unwrap_or_default(), &self.tls)?;
         let mut databases = source.databases()?;
         let beyond = databases.split_off(&DATABASES.into());
         if self.delete && databases.is_empty() {
@@ -114,7 +114,7 @@ impl RedisImportArgs {
             if !self.check {
                 let client = cluster.connect().await?;
                 self.prepare(&client, &databases).await?;
-                target = Some(Target {
+                target = Some(ImportTarget {
                     client,
                     options,
                     timeout,
@@ -147,7 +147,7 @@ impl RedisImportArgs {
     async fn prepare(
         &self,
         client: &Client,
-        databases: &BTreeMap<u32, Database>,
+        databases: &BTreeMap<u32, SourceDatabaseStats>,
     ) -> Result<(), Failure> {
         let kind = BucketKind::Redis.name();
         let mut missing = Vec::new();
@@ -187,8 +187,8 @@ impl RedisImportArgs {
 
 /// Carries out all jobs. Without a target, it only counts them.
 async fn carry_out(
-    target: Option<&Target>,
-    mut batches: mpsc::Receiver<(u32, Vec<Job>)>,
+    target: Option<&ImportTarget>,
+    mut batches: mpsc::Receiver<(u32, Vec<KeyImportJob>)>,
     report: &mut Report,
 ) -> Result<(), Failure> {
     while let Some((database, jobs)) = report.during(batches.recv()).await {
@@ -213,7 +213,7 @@ async fn carry_out(
     Ok(())
 }
 
-impl Target {
+impl ImportTarget {
     /// Makes a key hold this value, or deletes it, with retries.
     async fn write(
         &self,
@@ -258,8 +258,8 @@ impl Target {
     /// Sends a job for each key of the cluster that the source lacks. This function blocks.
     fn find_surplus(
         &self,
-        source: &mut Source,
-        send: impl Fn((u32, Vec<Job>)) -> Result<(), Failure>,
+        source: &mut RedisSource,
+        send: impl Fn((u32, Vec<KeyImportJob>)) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let runtime = Handle::current();
         for number in 0..DATABASES.into() {

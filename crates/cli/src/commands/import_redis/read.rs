@@ -11,8 +11,8 @@ use quorate_protocol::KEY_BYTES_MAX;
 use quorate_redis::{RedisValue, Score};
 use redis::{Cmd, Value as Response, cmd};
 
-use super::source::Source;
-use super::{ImportAction, Job};
+use super::source::RedisSource;
+use super::{ImportAction, KeyImportJob};
 use crate::commands::import_lines::now_ms;
 use crate::failure::Failure;
 
@@ -78,7 +78,7 @@ const TYPES: &[RedisTypeReader] = &[
 ];
 
 /// A key that fits, as far as is known.
-struct Key {
+struct SourceKey {
     name: Vec<u8>,
     of_type: &'static RedisTypeReader,
     /// The approximate size of its value.
@@ -87,7 +87,7 @@ struct Key {
 
 /// Reads one database.
 pub(super) struct Reader<'a> {
-    source: &'a mut Source,
+    source: &'a mut RedisSource,
     /// Its number.
     database: u32,
     value_bytes_max: usize,
@@ -96,16 +96,16 @@ pub(super) struct Reader<'a> {
     /// Some hosted servers reject `MEMORY USAGE`.
     tells_memory: bool,
     /// The jobs that were not yet handed over.
-    jobs: Vec<Job>,
+    jobs: Vec<KeyImportJob>,
 }
 
 impl Reader<'_> {
     /// Passes all keys of the selected database to `take`, in batches.
     pub(super) fn read_all(
-        source: &mut Source,
+        source: &mut RedisSource,
         database: u32,
         value_bytes_max: usize,
-        mut take: impl FnMut(Vec<Job>) -> Result<(), Failure>,
+        mut take: impl FnMut(Vec<KeyImportJob>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         // Try with an empty key. An error would repeat the key, and must be UTF-8 for the library.
         let tried = source.query_all([on_key("PEXPIRETIME", b""), memory_usage(b"")])?;
@@ -148,7 +148,7 @@ impl Reader<'_> {
         self.jobs.push((to_text(name), work));
     }
 
-    fn fetch_types(&mut self, names: Vec<Vec<u8>>) -> Result<Vec<Key>, Failure> {
+    fn fetch_types(&mut self, names: Vec<Vec<u8>>) -> Result<Vec<SourceKey>, Failure> {
         let commands = names.iter().map(|name| on_key("TYPE", name));
         let responses = self.source.query_all(commands)?;
         let mut keys = Vec::new();
@@ -168,7 +168,7 @@ impl Reader<'_> {
                     &name,
                     ImportAction::Skip(format!("unsupported type: {named}")),
                 ),
-                Some(of_type) => keys.push(Key {
+                Some(of_type) => keys.push(SourceKey {
                     name,
                     of_type,
                     bytes: 0,
@@ -179,7 +179,7 @@ impl Reader<'_> {
     }
 
     /// Counts items before it asks for bytes, because the server visits each item for that.
-    fn fetch_sizes(&mut self, keys: Vec<Key>) -> Result<Vec<Key>, Failure> {
+    fn fetch_sizes(&mut self, keys: Vec<SourceKey>) -> Result<Vec<SourceKey>, Failure> {
         let commands = keys.iter().map(|key| on_key(key.of_type.length, &key.name));
         let responses = self.source.query_all(commands)?;
         let (mut fitting, mut counted) = (Vec::new(), Vec::new());
@@ -218,7 +218,7 @@ impl Reader<'_> {
     }
 
     /// Reads each value in one transaction with its expiry time.
-    fn fetch_values(&mut self, keys: &[Key]) -> Result<(), Failure> {
+    fn fetch_values(&mut self, keys: &[SourceKey]) -> Result<(), Failure> {
         let (expiry, since_ms) = if self.has_absolute_times {
             ("PEXPIRETIME", 0)
         } else {
@@ -258,7 +258,7 @@ impl Reader<'_> {
     /// Checks the exact size of a value, which may also have grown since it was measured.
     fn work_for(
         &mut self,
-        key: &Key,
+        key: &SourceKey,
         value: RedisValue,
         expires_ms: Option<u64>,
         checks_fields: bool,

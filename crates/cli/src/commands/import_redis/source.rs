@@ -34,13 +34,13 @@ pub(super) struct TlsArgs {
 
 /// The `INFO` statistics of a non-empty database.
 #[derive(Clone, Copy)]
-pub(super) struct Database {
+pub(super) struct SourceDatabaseStats {
     pub(super) keys: u64,
     pub(super) has_fields_with_expiries: bool,
 }
 
 /// A running Redis or Valkey.
-pub(super) struct Source {
+pub(super) struct RedisSource {
     connection: Connection,
     /// The host and the port. Errors name these and never the URL, which may have a password.
     address: String,
@@ -69,8 +69,8 @@ impl TlsArgs {
     }
 }
 
-impl Source {
-    pub(super) fn connect(url: &str, tls: &TlsArgs) -> Result<Source, Failure> {
+impl RedisSource {
+    pub(super) fn connect(url: &str, tls: &TlsArgs) -> Result<RedisSource, Failure> {
         let database_in = |path: &str| path.strip_prefix('/')?.parse::<u32>().ok();
         // A part of a password could be mistaken for the address, if anything else follows.
         let url = redis::parse_redis_url(url).filter(|url| {
@@ -102,7 +102,7 @@ impl Source {
             connection.set_write_timeout(Some(TIMEOUT))?;
             Ok(connection)
         });
-        Ok(Source {
+        Ok(RedisSource {
             connection: connection.map_err(|error| failure(&address, &error))?,
             address,
             only_database,
@@ -154,14 +154,14 @@ impl Source {
     }
 
     /// The included databases with keys. Fails if the server may have only a part of the data.
-    pub(super) fn databases(&mut self) -> Result<BTreeMap<u32, Database>, Failure> {
+    pub(super) fn databases(&mut self) -> Result<BTreeMap<u32, SourceDatabaseStats>, Failure> {
         let info: String = self.query(&cmd("INFO"))?;
         let mut databases = BTreeMap::new();
         for (name, text) in info.lines().filter_map(|line| line.split_once(':')) {
             if let Some(number) = name.strip_prefix("db").and_then(|n| n.parse().ok()) {
                 // Redis and Valkey have different names for it.
                 let hashes = count(text, "subexpiry") + count(text, "keys_with_volatile_items");
-                let database = Database {
+                let database = SourceDatabaseStats {
                     keys: count(text, "keys"),
                     has_fields_with_expiries: hashes > 0,
                 };

@@ -5,7 +5,7 @@ use axum::http::header::ACCEPT;
 
 /// The format for several siblings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Format {
+pub(crate) enum SiblingFormat {
     /// One JSON document, with values in base64.
     Json,
     /// `multipart/mixed`, with unencoded values.
@@ -13,14 +13,14 @@ pub(crate) enum Format {
 }
 
 /// Multipart if `Accept` gives it a greater weight than JSON, otherwise JSON.
-pub(crate) fn preferred(headers: &HeaderMap) -> Format {
+pub(crate) fn preferred(headers: &HeaderMap) -> SiblingFormat {
     let ranges = ranges(headers);
     let json = weight(&ranges, "application", "json");
     let multipart = weight(&ranges, "multipart", "mixed");
     if multipart > json {
-        Format::Multipart
+        SiblingFormat::Multipart
     } else {
-        Format::Json
+        SiblingFormat::Json
     }
 }
 
@@ -94,33 +94,33 @@ mod tests {
     #[test]
     fn the_greater_weight_wins_and_json_wins_ties() {
         for (accept, format) in [
-            ("", Format::Json),
-            ("*/*", Format::Json),
-            ("application/json", Format::Json),
-            ("multipart/mixed", Format::Multipart),
-            ("Multipart/Mixed; boundary=x", Format::Multipart),
-            ("multipart/*, */*;q=0.1", Format::Multipart),
-            ("multipart/mixed, application/json", Format::Json),
+            ("", SiblingFormat::Json),
+            ("*/*", SiblingFormat::Json),
+            ("application/json", SiblingFormat::Json),
+            ("multipart/mixed", SiblingFormat::Multipart),
+            ("Multipart/Mixed; boundary=x", SiblingFormat::Multipart),
+            ("multipart/*, */*;q=0.1", SiblingFormat::Multipart),
+            ("multipart/mixed, application/json", SiblingFormat::Json),
             (
                 "application/json;q=0.5, multipart/mixed;q=0.9",
-                Format::Multipart,
+                SiblingFormat::Multipart,
             ),
             (
                 "application/json;q=0.5, multipart/mixed;q=0.4",
-                Format::Json,
+                SiblingFormat::Json,
             ),
-            ("multipart/mixed, */*", Format::Json),
-            ("multipart/mixed;q=0", Format::Json),
-            ("multipart/mixed;q=NaN", Format::Json),
-            ("multipart/mixed;q=7", Format::Json),
-            ("text/html", Format::Json),
-            (";;;,,q=", Format::Json),
+            ("multipart/mixed, */*", SiblingFormat::Json),
+            ("multipart/mixed;q=0", SiblingFormat::Json),
+            ("multipart/mixed;q=NaN", SiblingFormat::Json),
+            ("multipart/mixed;q=7", SiblingFormat::Json),
+            ("text/html", SiblingFormat::Json),
+            (";;;,,q=", SiblingFormat::Json),
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(ACCEPT, HeaderValue::from_static(accept));
             assert_eq!(preferred(&headers), format, "{accept}");
         }
-        assert_eq!(preferred(&HeaderMap::new()), Format::Json);
+        assert_eq!(preferred(&HeaderMap::new()), SiblingFormat::Json);
     }
 
     #[test]

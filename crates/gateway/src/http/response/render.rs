@@ -16,7 +16,7 @@ use quorate_protocol::{
 use serde::Serialize;
 
 use super::crdt;
-use super::siblings::Document;
+use super::siblings::SegmentedBody;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::accept;
 use crate::http::request::headers::{META_PREFIX, encode_context};
@@ -110,7 +110,7 @@ pub(crate) fn respond(
                         selection::check_siblings(&parts.headers)?;
                     }
                     let (count, format) = (siblings.len(), accept::preferred(&parts.headers));
-                    let document = Document::new(format, siblings, &context, explanation);
+                    let document = SegmentedBody::new(format, siblings, &context, explanation);
                     (several(status, count, document), context)
                 }
             }
@@ -242,7 +242,7 @@ pub(crate) fn put_expires(headers: &mut HeaderMap, expires_ms: Option<u64>) {
 }
 
 /// The response for several siblings.
-fn several(status: StatusCode, count: usize, document: Document) -> HttpResponse {
+fn several(status: StatusCode, count: usize, document: SegmentedBody) -> HttpResponse {
     let mut response = empty(status);
     let out = response.headers_mut();
     out.insert(SIBLINGS, count.into());

@@ -17,7 +17,7 @@ use quorate_protocol::{Explanation, LiveValue, Value, timestamp_text};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
 use super::render::{describe_value, put_expires};
-use crate::http::request::accept::Format;
+use crate::http::request::accept::SiblingFormat;
 use crate::http::request::headers::encode_context;
 use crate::http::request::request_id::random;
 
@@ -27,7 +27,7 @@ const ENCODED_PIECE: usize = 48 * 1024;
 
 /// A response body in pieces.
 #[derive(Debug)]
-pub(crate) struct Document {
+pub(crate) struct SegmentedBody {
     /// Its media type.
     pub(crate) media_type: HeaderValue,
     pieces: Vec<BodyChunk>,
@@ -83,17 +83,17 @@ fn escape(byte: u8) -> Option<u8> {
     }
 }
 
-impl Document {
+impl SegmentedBody {
     /// Creates the document for the siblings and their context, in the requested format.
     pub(crate) fn new(
-        format: Format,
+        format: SiblingFormat,
         siblings: Vec<LiveValue>,
         context: &[u8],
         explanation: Option<&Explanation>,
     ) -> Self {
         match format {
-            Format::Json => json("{", siblings, context, explanation),
-            Format::Multipart => {
+            SiblingFormat::Json => json("{", siblings, context, explanation),
+            SiblingFormat::Multipart => {
                 let boundary = format!("quorate-{:016x}{:016x}", random(), random());
                 multipart(siblings, &boundary)
             }
@@ -116,7 +116,7 @@ impl Document {
 
     /// A JSON document that needs no pieces.
     pub(crate) fn of_json(text: String) -> Self {
-        Document {
+        SegmentedBody {
             media_type: HeaderValue::from_static("application/json"),
             pieces: vec![BodyChunk::Raw(text.into())],
         }
@@ -135,7 +135,7 @@ pub(crate) fn json(
     siblings: Vec<LiveValue>,
     context: &[u8],
     explanation: Option<&Explanation>,
-) -> Document {
+) -> SegmentedBody {
     let mut pieces = Vec::with_capacity(siblings.len() * 2 + 1);
     let mut text = format!(
         r#"{opening}"context":"{}","siblings":["#,
@@ -163,7 +163,7 @@ pub(crate) fn json(
         text.push_str(r#"","content_type":"#);
         text.push_str(&to_json(&value.content_type));
         text.push_str(r#","meta":"#);
-        text.push_str(&to_json(&Meta(&value)));
+        text.push_str(&to_json(&MetadataJson(&value)));
         text.push_str(r#","dot":"#);
         text.push_str(&to_json(&dot));
         if let Some(ms) = expires_ms {
@@ -179,7 +179,7 @@ pub(crate) fn json(
     }
     text.push('}');
     pieces.push(BodyChunk::Raw(text.into()));
-    Document {
+    SegmentedBody {
         media_type: HeaderValue::from_static("application/json"),
         pieces,
     }
@@ -191,9 +191,9 @@ fn to_json<T: Serialize>(value: &T) -> String {
 }
 
 /// Metadata as a JSON object, in its original order.
-struct Meta<'a>(&'a Value);
+struct MetadataJson<'a>(&'a Value);
 
-impl Serialize for Meta<'_> {
+impl Serialize for MetadataJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(self.0.meta.len()))?;
         for (name, value) in &self.0.meta {
@@ -206,7 +206,7 @@ impl Serialize for Meta<'_> {
 /// The `multipart/mixed` document (RFC 2046). Each part has the sibling's content type, metadata
 /// and dot as headers. The boundary has 128 random bits, which are chosen after the values were
 /// stored. So no stored value contains the boundary.
-fn multipart(siblings: Vec<LiveValue>, boundary: &str) -> Document {
+fn multipart(siblings: Vec<LiveValue>, boundary: &str) -> SegmentedBody {
     let mut pieces = Vec::with_capacity(siblings.len() * 2 + 1);
     let mut before = format!("--{boundary}\r\n");
     for shown in siblings {
@@ -233,7 +233,7 @@ fn multipart(siblings: Vec<LiveValue>, boundary: &str) -> Document {
     before.truncate(before.len() - 2);
     before.push_str("--\r\n");
     pieces.push(BodyChunk::Raw(before.into()));
-    Document {
+    SegmentedBody {
         media_type: HeaderValue::from_str(&format!("multipart/mixed; boundary={boundary}"))
             .unwrap_or(HeaderValue::from_static("multipart/mixed")),
         pieces,
@@ -259,7 +259,7 @@ mod tests {
         }
     }
 
-    fn text(document: Document) -> String {
+    fn text(document: SegmentedBody) -> String {
         let length = document.length();
         let all: Vec<u8> = document
             .pieces

@@ -40,7 +40,7 @@ use crate::http::request::{accept, cursor, trace};
 use crate::http::response::crdt;
 use crate::http::response::memory::{MemoryGuard, ResponseMemory};
 use crate::http::response::render::{JSON, NDJSON};
-use crate::http::response::siblings::{self, Document};
+use crate::http::response::siblings::{self, SegmentedBody};
 use crate::shared::access::RestrictedBackend;
 
 /// How many times the gateway requests a page before it aborts the stream, and the first pause
@@ -211,13 +211,13 @@ async fn page(
 }
 
 /// The contents of each listed key, as JSON.
-fn items(listing: Listing) -> Result<Vec<Document>, Problem> {
+fn items(listing: Listing) -> Result<Vec<SegmentedBody>, Problem> {
     let contents = listing.keys.into_iter().zip(listing.contents);
     contents.map(|(key, content)| item(key, content)).collect()
 }
 
 /// The contents of a key, as single-line JSON.
-pub(super) fn item(key: String, content: KeyContent) -> Result<Document, Problem> {
+pub(super) fn item(key: String, content: KeyContent) -> Result<SegmentedBody, Problem> {
     match content {
         KeyContent::Values { siblings, context } => {
             let opening = format!("{{\"key\":{},", to_json(&key));
@@ -226,7 +226,7 @@ pub(super) fn item(key: String, content: KeyContent) -> Result<Document, Problem
         KeyContent::Crdt(crdt) => {
             let mut document = crdt::show(&crdt)?;
             document["key"] = key.into();
-            Ok(Document::of_json(document.to_string()))
+            Ok(SegmentedBody::of_json(document.to_string()))
         }
     }
 }
@@ -327,7 +327,7 @@ fn key_lines(keys: &[String]) -> Bytes {
     lines.into()
 }
 
-fn item_lines(items: Vec<Document>) -> Bytes {
+fn item_lines(items: Vec<SegmentedBody>) -> Bytes {
     let mut lines = Vec::new();
     for item in items {
         item.into_bytes().for_each(|bytes| lines.extend(bytes));

@@ -26,7 +26,7 @@ use crate::redis::execution::transaction::time;
 use crate::redis::execution::watch::watch_keys;
 use crate::redis::pubsub::subscriber::Subscriber;
 use crate::redis::stats::Outcome;
-use crate::redis::store::caller::Caller;
+use crate::redis::store::caller::ClientContext;
 use crate::redis::store::watched::Watch;
 use crate::shared::connections::OpenConnection;
 use crate::shared::notify::TOKEN_CHECK_INTERVAL;
@@ -81,7 +81,7 @@ fn ends_pipeline(command: &Command) -> bool {
 }
 
 /// Waits until a client has left, or has lost its token.
-async fn gone(caller: Arc<Caller>, inbox: &mut ReceiveBuffer<impl AsyncRead + Unpin>) {
+async fn gone(caller: Arc<ClientContext>, inbox: &mut ReceiveBuffer<impl AsyncRead + Unpin>) {
     tokio::time::sleep(HALF_CLOSED_TIME).await;
     while caller.backend.denied().is_none()
         && timeout(TOKEN_CHECK_INTERVAL, inbox.closed()).await.is_err()

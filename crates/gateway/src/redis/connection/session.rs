@@ -10,7 +10,7 @@ use quorate_redis::{Arguments, DATABASES, Error, REDIS_VERSION, Reply, Version};
 use super::frontend::Frontend;
 use crate::redis::pubsub::subscriber::Subscriber;
 use crate::redis::pubsub::subscriptions::Subscriptions;
-use crate::redis::store::caller::Caller;
+use crate::redis::store::caller::ClientContext;
 use crate::shared::access::RequestCredential;
 use crate::shared::resource_pool::ClientAddress;
 
@@ -21,7 +21,7 @@ const TEXT_BYTES_MAX: usize = 1 << 10;
 pub(super) struct Session {
     frontend: Arc<Frontend>,
     /// A new token or database makes a new caller. Commands that wait keep the old one.
-    pub(super) caller: Arc<Caller>,
+    pub(super) caller: Arc<ClientContext>,
     pub(super) version: Version,
     id: i64,
     client: ClientAddress,
@@ -34,7 +34,7 @@ impl Session {
     pub(super) fn new(frontend: &Arc<Frontend>, client: ClientAddress) -> Session {
         Session {
             frontend: Arc::clone(frontend),
-            caller: Arc::new(Caller::new(&frontend.context, client)),
+            caller: Arc::new(ClientContext::new(&frontend.context, client)),
             version: Version::default(),
             id: frontend.new_id(),
             client,

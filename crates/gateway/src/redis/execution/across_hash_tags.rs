@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::read_set::{AbortError, CommitOutcome, ReadSet, USE_ONE_HASH_TAG};
 use super::watch::notice_changes;
 use crate::redis::budget::MemoryBudget;
-use crate::redis::store::caller::Caller;
+use crate::redis::store::caller::ClientContext;
 use crate::redis::store::client::TIMEOUT;
 use crate::redis::store::commands::KeyOperation;
 
@@ -27,7 +27,7 @@ pub(super) fn check(command: &Command) -> Result<(), Error> {
 
 /// Runs a command that has passed [`check`].
 pub(super) async fn run(
-    caller: &Arc<Caller>,
+    caller: &Arc<ClientContext>,
     command: &'static Command,
     arguments: &[Bytes],
     memory: &MemoryBudget,
@@ -52,7 +52,7 @@ pub(super) async fn run(
 /// `RENAME`. The target is stored first, and the source is deleted only if it has not changed
 /// since. So no change of the source is lost. Other clients of the source wait meanwhile.
 async fn rename(
-    caller: &Arc<Caller>,
+    caller: &Arc<ClientContext>,
     command: &'static Command,
     keys: &[Bytes],
     memory: &MemoryBudget,

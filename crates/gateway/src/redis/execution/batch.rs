@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::read_set::{AHEAD_MAX, CommitOutcome, ReadSet};
 use super::scripts::{ScriptEngine, deadline_exceeded, owner_of};
-use super::transaction::{OptimisticTransaction, Replies, SLICE_MAX, TransactionError};
+use super::transaction::{OptimisticTransaction, SLICE_MAX, TransactionError, TransactionReplies};
 use super::watch::check_versions;
 use crate::shared::run_queue;
 
@@ -30,7 +30,7 @@ const TRANSACTIONS_MAX: usize = 1_000;
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The outcome of a transaction.
-pub(super) type TransactionResult = Result<Replies, Error>;
+pub(super) type TransactionResult = Result<TransactionReplies, Error>;
 
 struct QueuedTransaction {
     transaction: OptimisticTransaction,

@@ -22,7 +22,7 @@ use super::transaction::{OptimisticTransaction, TransactionStep};
 use crate::redis::budget::{MemoryBudget, SMALL_REPLY_BYTES, YieldBudget};
 use crate::redis::pubsub::channels::ChannelRegistry;
 use crate::redis::stats::{RedisStats, outcome_of};
-use crate::redis::store::caller::Caller;
+use crate::redis::store::caller::ClientContext;
 use crate::redis::store::client::{Store, TIMEOUT, random};
 use crate::redis::store::commands::KeyOperation;
 use crate::redis::store::encoding::check_key;
@@ -72,7 +72,7 @@ enum ReplySlot {
     /// The replies that have arrived, one for each key of the command.
     OnKeys(&'static Command, Vec<Reply>),
     /// A channel and a message. It is published after all commands on keys have run.
-    Message(Arc<Caller>, [Bytes; 2]),
+    Message(Arc<ClientContext>, [Bytes; 2]),
     /// The last replies, as a list.
     Last(usize),
 }
@@ -89,7 +89,7 @@ impl ReplySlot {
 
 /// Tasks of one caller. So after `AUTH` or `SELECT`, no task runs together with an earlier one.
 struct PendingTasks {
-    caller: Arc<Caller>,
+    caller: Arc<ClientContext>,
     /// The hash tags in the order of their first tasks.
     hash_tags: Vec<(Bytes, Vec<Task>)>,
     /// The index of each hash tag in `hash_tags`.
@@ -99,7 +99,7 @@ struct PendingTasks {
 
 /// A step, and where it belongs.
 struct Task {
-    position: Position,
+    position: ReplyPosition,
     /// The first slot of its command, or of its `MULTI`.
     unit: usize,
     step: TransactionStep,
@@ -114,7 +114,7 @@ struct TaskGroup {
 }
 
 /// Where a reply belongs: its slot, and its index among the keys of the command.
-type Position = (usize, usize);
+type ReplyPosition = (usize, usize);
 
 /// The memory of a command that waits, in bytes.
 fn bytes_of(command: &'static Command, arguments: &[Bytes]) -> usize {
@@ -210,7 +210,7 @@ impl Pipeline {
 
     /// The replies to the commands of the `MULTI` become a list. With a watch, its hash tag is
     /// written now. If that fails, the other hash tags are not written at all.
-    pub(crate) async fn end_multi(&mut self, caller: &Arc<Caller>) {
+    pub(crate) async fn end_multi(&mut self, caller: &Arc<ClientContext>) {
         let Some(PendingTransaction { first_slot, watch }) = self.multi.take() else {
             return;
         };
@@ -238,14 +238,18 @@ impl Pipeline {
     }
 
     /// Adds a `PUBLISH`.
-    pub(crate) fn add_message(&mut self, caller: &Arc<Caller>, arguments: &[Bytes]) {
+    pub(crate) fn add_message(&mut self, caller: &Arc<ClientContext>, arguments: &[Bytes]) {
         let arguments = [arguments[0].clone(), arguments[1].clone()];
         self.slots
             .push(ReplySlot::Message(Arc::clone(caller), arguments));
     }
 
     /// Runs the tasks of the watched hash tag. Fails with the reply for `EXEC`.
-    async fn run_watched(&mut self, caller: &Arc<Caller>, watch: Arc<Watch>) -> Result<(), Reply> {
+    async fn run_watched(
+        &mut self,
+        caller: &Arc<ClientContext>,
+        watch: Arc<Watch>,
+    ) -> Result<(), Reply> {
         let waiting = self.waiting.as_mut();
         let waiting = waiting.filter(|all| all.caller.database == watch.database);
         let tasks =
@@ -275,7 +279,7 @@ impl Pipeline {
     /// rate.
     pub(crate) async fn add(
         &mut self,
-        caller: &Arc<Caller>,
+        caller: &Arc<ClientContext>,
         command: &'static Command,
         arguments: &[Bytes],
     ) {
@@ -305,7 +309,7 @@ impl Pipeline {
     /// Adds a command that needs its keys together. With several hash tags, it runs alone.
     pub(crate) async fn add_together(
         &mut self,
-        caller: &Arc<Caller>,
+        caller: &Arc<ClientContext>,
         command: &'static Command,
         arguments: &[Bytes],
     ) -> Result<(), Error> {
@@ -334,7 +338,7 @@ impl Pipeline {
     /// Adds a script. Unless its keys name one hash tag, it runs alone.
     pub(crate) async fn add_script(
         &mut self,
-        caller: &Arc<Caller>,
+        caller: &Arc<ClientContext>,
         command: &'static Command,
         call: ScriptCall,
     ) {
@@ -359,7 +363,7 @@ impl Pipeline {
     /// has that error then.
     async fn add_slot(
         &mut self,
-        caller: &Arc<Caller>,
+        caller: &Arc<ClientContext>,
         command: &'static Command,
         arguments: &[Bytes],
     ) -> Option<usize> {
@@ -386,7 +390,7 @@ impl Pipeline {
     /// cannot run the next command. The caller must add the error as the reply to that command.
     pub(crate) async fn reject_hash_tags(
         &mut self,
-        caller: &Arc<Caller>,
+        caller: &Arc<ClientContext>,
         keys: &[&Bytes],
         error: &Error,
     ) {
@@ -409,9 +413,9 @@ impl Pipeline {
 
     async fn add_task(
         &mut self,
-        caller: &Arc<Caller>,
+        caller: &Arc<ClientContext>,
         hash_tag: Bytes,
-        position: Position,
+        position: ReplyPosition,
         step: TransactionStep,
     ) {
         let multi = self.multi.as_ref();
@@ -542,7 +546,7 @@ impl Pipeline {
 }
 
 /// Puts replies into their slots.
-fn keep(slots: &mut [ReplySlot], replies: Vec<(Position, Reply)>) {
+fn keep(slots: &mut [ReplySlot], replies: Vec<(ReplyPosition, Reply)>) {
     for ((slot, at), reply) in replies {
         if let ReplySlot::OnKeys(_, replies) = &mut slots[slot] {
             replies[at] = reply;
@@ -553,13 +557,13 @@ fn keep(slots: &mut [ReplySlot], replies: Vec<(Position, Reply)>) {
 /// Runs the tasks on one hash tag in order.
 async fn run_hash_tag(
     executor: &Arc<Executor>,
-    caller: &Arc<Caller>,
+    caller: &Arc<ClientContext>,
     store: Store,
     hash_tag: Bytes,
     tasks: Vec<Task>,
     memory: &MemoryBudget,
-) -> Vec<(Position, Reply)> {
-    let positions: Vec<Position> = tasks.iter().map(|task| task.position).collect();
+) -> Vec<(ReplyPosition, Reply)> {
+    let positions: Vec<ReplyPosition> = tasks.iter().map(|task| task.position).collect();
     let is_watched =
         (caller.watch.as_ref()).is_some_and(|watch| watch.covers(caller.database, &hash_tag));
     let units = tasks

@@ -14,7 +14,7 @@ use quorate_protocol::{Condition, KeyWrite, Rejection, Response, WRITE_KEYS_MAX}
 use quorate_redis::{Budget, Command, Error, KeyCommand, Reply, ValueBuffer, hash_tag_of, shown};
 
 use crate::redis::budget::{MemoryBudget, PaddingBudget, YieldBudget};
-use crate::redis::store::caller::Caller;
+use crate::redis::store::caller::ClientContext;
 use crate::redis::store::client::random;
 use crate::redis::store::encoding::{EXISTS, RequestSize};
 use crate::redis::store::errors::{error_of, is_too_large, too_large_together, too_much};
@@ -33,7 +33,7 @@ pub(super) const USE_ONE_HASH_TAG: &str = "use a common hash tag, such as the ke
 
 /// The snapshots of the keys that were read, and the buffered writes to them.
 pub(super) struct ReadSet<'a> {
-    caller: &'a Arc<Caller>,
+    caller: &'a Arc<ClientContext>,
     /// The memory for the snapshots.
     memory: &'a MemoryBudget,
     /// Snapshot growth in bytes.
@@ -75,7 +75,7 @@ impl<'a> ReadSet<'a> {
     /// With `takes_reservation`, other clients of the hash tag wait from the first read until the
     /// commit.
     pub(super) fn new(
-        caller: &'a Arc<Caller>,
+        caller: &'a Arc<ClientContext>,
         memory: &'a MemoryBudget,
         hash_tag: Option<Bytes>,
         takes_reservation: bool,

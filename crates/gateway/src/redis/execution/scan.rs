@@ -17,7 +17,7 @@ use quorate_ring::Partition;
 use tokio::sync::OnceCell;
 
 use crate::redis::budget::MemoryBudget;
-use crate::redis::store::caller::Caller;
+use crate::redis::store::caller::ClientContext;
 use crate::redis::store::commands::KeyOperation;
 use crate::redis::store::errors::error_of;
 use crate::shared::backend::parse_layout;
@@ -41,7 +41,7 @@ pub(crate) struct ScanCache {
 }
 
 impl ScanCache {
-    pub(crate) fn of<'a>(&'a self, caller: &'a Arc<Caller>) -> Scanner<'a> {
+    pub(crate) fn of<'a>(&'a self, caller: &'a Arc<ClientContext>) -> Scanner<'a> {
         Scanner {
             scans: self,
             caller,
@@ -68,7 +68,7 @@ fn matching(keys: &[String], pattern: Option<&Pattern>) -> Result<Vec<Reply>, Er
 /// Lists the database of one caller.
 pub(crate) struct Scanner<'a> {
     scans: &'a ScanCache,
-    caller: &'a Arc<Caller>,
+    caller: &'a Arc<ClientContext>,
 }
 
 impl Scanner<'_> {

@@ -9,7 +9,7 @@ use quorate_redis::{
 };
 use quorate_script::{Failure, Owner, Pool, Script, Settings};
 
-use crate::redis::store::caller::Caller;
+use crate::redis::store::caller::ClientContext;
 use crate::redis::store::client::TIMEOUT;
 use crate::redis::store::encoding::check_key;
 
@@ -59,7 +59,7 @@ pub(crate) fn script_keys(arguments: &[Bytes]) -> Option<&[Bytes]> {
 }
 
 /// For whom a child process runs the scripts of this caller.
-pub(super) fn owner_of(caller: &Caller) -> Owner {
+pub(super) fn owner_of(caller: &ClientContext) -> Owner {
     Owner {
         credential: caller.credential.clone(),
         bucket: caller.bucket().into(),
@@ -67,7 +67,7 @@ pub(super) fn owner_of(caller: &Caller) -> Owner {
 }
 
 /// Checks that the caller may use scripts.
-fn check_scripts(caller: &Caller) -> Result<(), Error> {
+fn check_scripts(caller: &ClientContext) -> Result<(), Error> {
     if caller.context.rules.rejects_scripts {
         let why = "scripting is disabled on this node; see the redis_scripts setting";
         return Err(Error::Unsupported(why.into()));
@@ -108,14 +108,14 @@ impl ScriptEngine {
         }
     }
 
-    fn known<T>(&self, caller: &Caller, look: impl FnOnce(&mut ScriptCache) -> T) -> T {
+    fn known<T>(&self, caller: &ClientContext, look: impl FnOnce(&mut ScriptCache) -> T) -> T {
         // Nothing panics under this lock.
         let all = self.known.lock();
         let mut all: MutexGuard<'_, _> = all.unwrap_or_else(PoisonError::into_inner);
         look(all.entry(caller.credential.clone()).or_default())
     }
 
-    fn remember(&self, caller: &Caller, script: &Script) {
+    fn remember(&self, caller: &ClientContext, script: &Script) {
         self.known(caller, |known| {
             if known.by_digest.contains_key(script.digest()) {
                 return;
@@ -131,7 +131,7 @@ impl ScriptEngine {
         });
     }
 
-    fn find(&self, caller: &Caller, digest: &[u8]) -> Option<Script> {
+    fn find(&self, caller: &ClientContext, digest: &[u8]) -> Option<Script> {
         let digest = shown(digest).to_ascii_lowercase();
         self.known(caller, |known| known.by_digest.get(&digest).cloned())
     }
@@ -139,7 +139,7 @@ impl ScriptEngine {
     /// Reads `EVAL`, `EVALSHA`, or one of their forms that only read.
     pub(crate) fn script_call(
         &self,
-        caller: &Caller,
+        caller: &ClientContext,
         command: &Command,
         mut arguments: Arguments<'_>,
     ) -> Result<ScriptCall, Error> {
@@ -173,7 +173,7 @@ impl ScriptEngine {
     /// `SCRIPT`, scoped to the caller's credential.
     pub(crate) async fn script(
         &self,
-        caller: &Caller,
+        caller: &ClientContext,
         mut arguments: Arguments<'_>,
     ) -> Result<Reply, Error> {
         check_scripts(caller)?;

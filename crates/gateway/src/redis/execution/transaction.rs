@@ -18,7 +18,7 @@ use super::read_set::{AbortError, ReadSet, SECOND_HASH_TAG};
 use super::scripts::{ScriptCall, deadline_exceeded, error_of_failure, owner_of};
 use super::watch::notice_changes;
 use crate::redis::budget::MemoryBudget;
-use crate::redis::store::caller::Caller;
+use crate::redis::store::caller::ClientContext;
 use crate::redis::store::client::TIMEOUT;
 use crate::redis::store::watched::Watch;
 
@@ -37,7 +37,7 @@ pub(super) enum TransactionStep {
 }
 
 pub(super) struct OptimisticTransaction {
-    pub(super) caller: Arc<Caller>,
+    pub(super) caller: Arc<ClientContext>,
     /// The memory of the pipeline that gets the replies.
     pub(super) memory: MemoryBudget,
     /// No step begins after this time.
@@ -48,7 +48,7 @@ pub(super) struct OptimisticTransaction {
 }
 
 /// The replies of a transaction, one for each step. `None` if a watched key has changed.
-pub(super) type Replies = Option<Vec<Reply>>;
+pub(super) type TransactionReplies = Option<Vec<Reply>>;
 
 /// Why a transaction has no replies.
 pub(super) enum TransactionError {
@@ -71,7 +71,7 @@ fn bytes_of(reply: &Reply) -> usize {
 
 impl OptimisticTransaction {
     pub(super) fn new(
-        caller: &Arc<Caller>,
+        caller: &Arc<ClientContext>,
         memory: &MemoryBudget,
         steps: Vec<TransactionStep>,
     ) -> OptimisticTransaction {
@@ -120,7 +120,7 @@ impl OptimisticTransaction {
         read_set: &mut ReadSet<'_>,
         pool: &'a Pool,
         runner: &mut Option<Runner<'a>>,
-    ) -> Result<Replies, TransactionError> {
+    ) -> Result<TransactionReplies, TransactionError> {
         read_set.begin_transaction();
         let writes_before = read_set.writes();
         if let Some(watch) = &self.watch {
@@ -245,7 +245,7 @@ fn is_uncaught(error: &Error, reply: &Reply) -> bool {
 
 /// Runs the commands of one script.
 struct ScriptHost<'a, 'c> {
-    caller: &'a Caller,
+    caller: &'a ClientContext,
     may_write: bool,
     read_set: &'a mut ReadSet<'c>,
     /// The error of a [`AbortError`]. All further commands get it, too.

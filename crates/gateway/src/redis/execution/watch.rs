@@ -19,7 +19,7 @@ use quorate_redis::{ChangeSet, Error, KeyCommand, Reply, hash_tag_of, shown};
 
 use super::read_set::{AHEAD_MAX, AbortError, ReadSet, USE_ONE_HASH_TAG};
 use crate::redis::budget::MemoryBudget;
-use crate::redis::store::caller::Caller;
+use crate::redis::store::caller::ClientContext;
 use crate::redis::store::encoding::decoded;
 use crate::redis::store::errors::error_of;
 use crate::redis::store::keys::Snapshot;
@@ -27,7 +27,7 @@ use crate::redis::store::watched::Watch;
 
 /// Sends one command for each key to the first replica. The commands only read.
 async fn send_request(
-    caller: &Arc<Caller>,
+    caller: &Arc<ClientContext>,
     commands: Vec<(&Bytes, KeyCommand)>,
     memory: &MemoryBudget,
 ) -> Result<Response, Error> {
@@ -41,7 +41,7 @@ async fn send_request(
 
 /// Reads the version vectors of these keys.
 async fn read_vectors(
-    caller: &Arc<Caller>,
+    caller: &Arc<ClientContext>,
     keys: &BTreeSet<&Bytes>,
     memory: &MemoryBudget,
 ) -> Result<Vec<Bytes>, Error> {
@@ -68,7 +68,11 @@ async fn read_vectors(
 }
 
 /// Asks the first replica whether the [conditions](Watch::conditions) hold, and notes a change.
-pub(super) async fn check_versions(watch: &Watch, caller: &Arc<Caller>, memory: &MemoryBudget) {
+pub(super) async fn check_versions(
+    watch: &Watch,
+    caller: &Arc<ClientContext>,
+    memory: &MemoryBudget,
+) {
     let response = send_request(caller, watch.conditions(), memory).await;
     let differs = matches!(
         response,
@@ -96,7 +100,7 @@ pub(super) fn notice_changes(watch: &Watch, read_set: &ReadSet<'_>) -> bool {
 /// If a key has another hash tag, or cannot be read. The caller must set `has_failed`.
 pub(crate) async fn watch_keys(
     watch: &mut Watch,
-    caller: &Arc<Caller>,
+    caller: &Arc<ClientContext>,
     keys: &[Bytes],
     memory: &MemoryBudget,
 ) -> Result<(), Error> {

@@ -21,9 +21,9 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::keyspace::database_in;
-use super::tenants::{Counts, TenantRegistry};
+use super::tenants::{SubscriberCounts, TenantRegistry};
 use crate::redis::budget::{YieldBudget, size_of};
-use crate::redis::store::caller::Caller;
+use crate::redis::store::caller::ClientContext;
 use crate::redis::store::client::random;
 use crate::redis::store::databases::bucket_of;
 use crate::redis::store::errors::error_of_rejection;
@@ -67,7 +67,7 @@ pub(super) struct ChannelTable {
     /// The feed, and when it was last needed.
     feed: Option<(Arc<Feed>, Instant)>,
     /// Where the responses to the questions of this frontend go.
-    questions: HashMap<u64, mpsc::UnboundedSender<Counts>>,
+    questions: HashMap<u64, mpsc::UnboundedSender<SubscriberCounts>>,
 }
 
 /// A copy of the name of a channel. An argument of a command may be a part of a large buffer.
@@ -236,7 +236,7 @@ impl ChannelRegistry {
     /// receivers at this frontend.
     pub(crate) async fn publish(
         &self,
-        caller: &Caller,
+        caller: &ClientContext,
         node: &mut Option<NodeId>,
         [channel, payload]: &[Bytes; 2],
         yield_budget: &mut YieldBudget,
@@ -280,7 +280,7 @@ impl ChannelRegistry {
     /// `PUBSUB`. It shows only the names of databases that the caller may read.
     pub(crate) async fn pubsub(
         self: &Arc<Self>,
-        caller: &Caller,
+        caller: &ClientContext,
         mut arguments: Arguments<'_>,
     ) -> Result<Reply, Error> {
         caller.check_reads()?;
@@ -313,7 +313,7 @@ impl ChannelRegistry {
     /// and its responses travel with the messages of their database, whose roles protect them.
     async fn query_databases(
         self: &Arc<Self>,
-        caller: &Caller,
+        caller: &ClientContext,
         about: &SubscriptionFilter,
     ) -> Result<BTreeMap<Bytes, usize>, Error> {
         let mut questions = Vec::new();
@@ -350,7 +350,7 @@ impl ChannelRegistry {
     /// Asks all frontends of the cluster, including this one, and adds up their counts.
     async fn query_frontends(
         self: &Arc<Self>,
-        caller: &Caller,
+        caller: &ClientContext,
         database: u16,
         about: &SubscriptionFilter,
     ) -> Result<BTreeMap<Bytes, usize>, Error> {

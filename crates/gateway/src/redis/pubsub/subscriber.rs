@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::redis::budget::MemoryBudget;
 use crate::redis::stats::RedisStats;
-use crate::redis::store::caller::Caller;
+use crate::redis::store::caller::ClientContext;
 use crate::redis::store::databases::bucket_of;
 use crate::shared::notify::WatchAccount;
 use crate::shared::resource_pool::{ClientAddress, ResourcePermit};
@@ -27,7 +27,7 @@ const OWN_BYTES: usize = 64 << 10;
 const SMALL_PAYLOAD_BYTES: usize = 1 << 10;
 
 /// A tenant's memory charge for one payload. `None` if it is over its limit.
-pub(super) type Paid = OnceCell<Option<Arc<ResourcePermit>>>;
+pub(super) type PayloadPermit = OnceCell<Option<Arc<ResourcePermit>>>;
 
 /// A connection, as the senders of messages see it.
 pub(crate) struct Subscriber {
@@ -67,7 +67,11 @@ pub(super) struct Subscription {
 }
 
 impl Subscriber {
-    pub(crate) fn new(caller: &Caller, client: ClientAddress, account: WatchAccount) -> Subscriber {
+    pub(crate) fn new(
+        caller: &ClientContext,
+        client: ClientAddress,
+        account: WatchAccount,
+    ) -> Subscriber {
         Subscriber {
             stats: Arc::clone(&caller.context.stats),
             client,
@@ -81,7 +85,7 @@ impl Subscriber {
     }
 
     /// Notes which databases the caller may read. The roles of a token never change.
-    pub(super) fn authorize(&self, caller: &Caller) {
+    pub(super) fn authorize(&self, caller: &ClientContext) {
         let readable = (0..DATABASES).filter(|n| caller.backend.allows_reads(&bucket_of(*n)));
         let bits = readable.map(|database| 1 << database).sum();
         self.readable.store(bits, Ordering::Relaxed);
@@ -147,7 +151,7 @@ impl Subscription {
     }
 
     /// Queues a message.
-    pub(crate) fn send(&self, channel: &Bytes, payload: &Bytes, paid: &Paid) {
+    pub(crate) fn send(&self, channel: &Bytes, payload: &Bytes, paid: &PayloadPermit) {
         let (subscriber, mut paid_bytes) = (&self.subscriber, 0);
         let mut queue = subscriber.queue();
         if queue.message_bytes > WAITING_BYTES_MAX {

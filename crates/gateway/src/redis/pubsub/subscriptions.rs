@@ -17,9 +17,9 @@ use tokio::time::timeout;
 
 use super::channels::{ChannelRegistry, WAIT_TIMEOUT, channel_of};
 use super::keyspace::{keys_of, keyspace_of};
-use super::subscriber::{Paid, Subscriber, Subscription};
-use super::tenants::{FIRST_PATTERN, Key, TENANT_STEPS};
-use crate::redis::store::caller::Caller;
+use super::subscriber::{PayloadPermit, Subscriber, Subscription};
+use super::tenants::{FIRST_PATTERN, SubscriptionKey, TENANT_STEPS};
+use crate::redis::store::caller::ClientContext;
 use crate::redis::store::databases::bucket_of;
 use crate::redis::store::errors::error_of_rejection;
 use crate::shared::access::RestrictedBackend;
@@ -42,18 +42,18 @@ pub(crate) struct Subscriptions {
     /// It differs from the connection's id, because subscriptions outlast `RESET` for a moment.
     id: i64,
     /// Its keys in the table of the frontend, each with its number of watches.
-    keys: BTreeMap<Key, usize>,
+    keys: BTreeMap<SubscriptionKey, usize>,
     /// The sum of these numbers.
     watches: usize,
     /// The new subscriptions of the command under way, by their names.
-    pending: BTreeMap<Bytes, Pending>,
+    pending: BTreeMap<Bytes, PendingSubscription>,
     readiness: ReadinessCheck,
     /// The tokens that pay for the reads of its watches. `AUTH` does not change them.
     watch_tokens: BTreeMap<QuotaKey, RestrictedBackend>,
 }
 
 /// A subscription that is not confirmed yet, and its watches with their databases.
-type Pending = (Subscription, Vec<(u16, Watch)>);
+type PendingSubscription = (Subscription, Vec<(u16, Watch)>);
 
 /// Waits until the subscriber may add or remove a subscription with so many watches.
 async fn admit(subscriber: &Subscriber, watches: usize) {
@@ -62,7 +62,7 @@ async fn admit(subscriber: &Subscriber, watches: usize) {
 }
 
 /// Drops subscriptions that were never confirmed.
-async fn discard(pending: &mut BTreeMap<Bytes, Pending>) {
+async fn discard(pending: &mut BTreeMap<Bytes, PendingSubscription>) {
     while let Some((_, (subscription, watches))) = pending.pop_first() {
         admit(&subscription.subscriber, watches.len()).await;
     }
@@ -85,7 +85,7 @@ async fn skip_present(subscriber: &Subscriber, watch: &mut Watch) -> Result<(), 
 async fn report(
     channels: Arc<ChannelRegistry>,
     subscriber: Arc<Subscriber>,
-    key: Key,
+    key: SubscriptionKey,
     database: u16,
     mut watch: Watch,
 ) {
@@ -103,7 +103,7 @@ async fn report(
         if let Some(subscription) = table.tenants.get(&account.quota_key, &key)
             && subscription.wants(database, &channel, &mut budget)
         {
-            subscription.send(&channel, &event.into(), &Paid::new());
+            subscription.send(&channel, &event.into(), &PayloadPermit::new());
         }
         account.throttle.charge(TENANT_STEPS - budget.steps());
     }
@@ -112,7 +112,7 @@ async fn report(
 impl Subscriptions {
     pub(crate) fn new(
         channels: &Arc<ChannelRegistry>,
-        caller: &Caller,
+        caller: &ClientContext,
         client: ClientAddress,
         id: i64,
     ) -> Subscriptions {
@@ -130,7 +130,7 @@ impl Subscriptions {
     }
 
     /// Applies the roles of the caller's token to the subscriber and to its tenant.
-    pub(crate) fn authorize(&self, caller: &Caller) {
+    pub(crate) fn authorize(&self, caller: &ClientContext) {
         self.subscriber.authorize(caller);
         let mut table = self.channels.table();
         table.tenants.on_authorized(&self.subscriber);
@@ -138,7 +138,7 @@ impl Subscriptions {
 
     /// Closes a subscriber of the keyspace if it would miss changes: its node is not ready, or the
     /// token with which it has subscribed is no longer valid.
-    pub(crate) fn check_readiness(&mut self, caller: &Caller) {
+    pub(crate) fn check_readiness(&mut self, caller: &ClientContext) {
         if self.watches == 0 {
             self.watch_tokens.clear();
         } else if self.watch_tokens.values().any(|one| one.denied().is_some()) {
@@ -163,7 +163,7 @@ impl Subscriptions {
     /// `SUBSCRIBE` or `PSUBSCRIBE`. After an error, the connection has none of the new names.
     pub(crate) async fn add(
         &mut self,
-        caller: &Caller,
+        caller: &ClientContext,
         command: &'static str,
         names: &[Bytes],
     ) -> Result<(), Error> {
@@ -208,7 +208,7 @@ impl Subscriptions {
     /// reads any key.
     async fn prepare(
         &mut self,
-        caller: &Caller,
+        caller: &ClientContext,
         names: &[Bytes],
         is_pattern: bool,
     ) -> Result<(), Error> {
@@ -260,7 +260,7 @@ impl Subscriptions {
     /// begin together so that they share their listings.
     async fn watch(
         &mut self,
-        caller: &Caller,
+        caller: &ClientContext,
         target: Target,
         names: &[(Bytes, Vec<u16>)],
     ) -> Result<(), Error> {
@@ -316,7 +316,7 @@ impl Subscriptions {
     }
 }
 
-fn unsubscribe(channels: &ChannelRegistry, subscriber: &Subscriber, key: &Key) {
+fn unsubscribe(channels: &ChannelRegistry, subscriber: &Subscriber, key: &SubscriptionKey) {
     let mut table = channels.table();
     table.tenants.remove(&subscriber.account.quota_key, key);
 }
@@ -326,7 +326,7 @@ fn unsubscribe(channels: &ChannelRegistry, subscriber: &Subscriber, key: &Key) {
 struct ClosedSubscriptions {
     channels: Arc<ChannelRegistry>,
     subscriber: Arc<Subscriber>,
-    keys: BTreeMap<Key, usize>,
+    keys: BTreeMap<SubscriptionKey, usize>,
 }
 
 impl Drop for ClosedSubscriptions {

@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::keyspace::database_in;
-use super::subscriber::{Paid, Subscriber, Subscription};
+use super::subscriber::{PayloadPermit, Subscriber, Subscription};
 use crate::shared::resource_pool::{QuotaKey, ResourcePermit, ResourcePool};
 
 /// The steps for the patterns of one tenant and one message. They take about a millisecond.
@@ -29,11 +29,11 @@ const MESSAGE_BYTES: usize = 256;
 const PLACE_BYTES: usize = 16;
 
 /// Whether a subscription has a pattern, its name, and the id of its subscriber.
-pub(super) type Key = (bool, Bytes, i64);
+pub(super) type SubscriptionKey = (bool, Bytes, i64);
 /// Sorts after all channels, and before all patterns.
-pub(super) const FIRST_PATTERN: Key = (true, Bytes::new(), 0);
+pub(super) const FIRST_PATTERN: SubscriptionKey = (true, Bytes::new(), 0);
 /// Channels or patterns, each with its number of subscribers.
-pub(super) type Counts = Vec<(Bytes, u32)>;
+pub(super) type SubscriberCounts = Vec<(Bytes, u32)>;
 
 /// All subscriptions of a frontend.
 pub(super) struct TenantRegistry {
@@ -45,7 +45,7 @@ pub(super) struct TenantRegistry {
 }
 
 struct Tenant {
-    subscriptions: BTreeMap<Key, Subscription>,
+    subscriptions: BTreeMap<SubscriptionKey, Subscription>,
     /// A bit for each database that any of its subscribers may read, or could read before.
     readable: u16,
     queue: VecDeque<Arc<Message>>,
@@ -63,7 +63,7 @@ struct Message {
 }
 
 /// The channel of a subscription in [`TenantRegistry::index`].
-fn indexed(key: &Key) -> Option<Bytes> {
+fn indexed(key: &SubscriptionKey) -> Option<Bytes> {
     let (is_pattern, name, _) = key;
     (!is_pattern).then(|| name.clone())
 }
@@ -86,7 +86,7 @@ impl Tenant {
     }
 
     /// The subscriptions to a channel. `None` stands for all patterns.
-    fn of(&self, channel: Option<&Bytes>) -> Range<'_, Key, Subscription> {
+    fn of(&self, channel: Option<&Bytes>) -> Range<'_, SubscriptionKey, Subscription> {
         let Some(name) = channel else {
             return self.subscriptions.range(FIRST_PATTERN..);
         };
@@ -115,7 +115,7 @@ impl Tenant {
         };
         self.queue_bytes -= message.bytes;
         let (receivers, steps) = self.receivers(message.database, &message.channel);
-        let paid = Paid::new();
+        let paid = PayloadPermit::new();
         for one in receivers {
             one.send(&message.channel, &message.payload, &paid);
         }
@@ -144,7 +144,7 @@ impl TenantRegistry {
         self.all.is_empty()
     }
 
-    pub(super) fn get(&self, quota_key: &QuotaKey, key: &Key) -> Option<&Subscription> {
+    pub(super) fn get(&self, quota_key: &QuotaKey, key: &SubscriptionKey) -> Option<&Subscription> {
         self.all.get(quota_key)?.subscriptions.get(key)
     }
 
@@ -163,7 +163,7 @@ impl TenantRegistry {
     /// [`TenantRegistry::deliver_next`] when it is notified.
     pub(super) fn insert(
         &mut self,
-        key: Key,
+        key: SubscriptionKey,
         subscription: Subscription,
         spawn: impl FnOnce(Arc<Notify>) -> JoinHandle<()>,
     ) {
@@ -183,7 +183,7 @@ impl TenantRegistry {
         }
     }
 
-    pub(super) fn remove(&mut self, quota_key: &QuotaKey, key: &Key) {
+    pub(super) fn remove(&mut self, quota_key: &QuotaKey, key: &SubscriptionKey) {
         let Some(tenant) = self.all.get_mut(quota_key) else {
             return;
         };
@@ -263,7 +263,7 @@ impl TenantRegistry {
         database: u16,
         about: &SubscriptionFilter,
         budget: &mut Budget,
-    ) -> Result<Counts, Error> {
+    ) -> Result<SubscriberCounts, Error> {
         let tenants = self.all.values().filter(|one| one.reads(database));
         let (mut ranges, mut pattern) = (Vec::new(), &b"*"[..]);
         match about {

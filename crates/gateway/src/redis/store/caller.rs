@@ -15,7 +15,7 @@ use crate::shared::resource_pool::ClientAddress;
 
 /// A client of the frontend, with its token and its database.
 #[derive(Clone)]
-pub(crate) struct Caller {
+pub(crate) struct ClientContext {
     pub(crate) context: Arc<StoreContext>,
     pub(crate) backend: RestrictedBackend,
     /// The name of the client's credential.
@@ -31,9 +31,9 @@ pub(crate) struct Caller {
     pub(crate) padding_gate: Arc<Mutex<()>>,
 }
 
-impl Caller {
-    pub(crate) fn new(context: &Arc<StoreContext>, client: ClientAddress) -> Caller {
-        Caller {
+impl ClientContext {
+    pub(crate) fn new(context: &Arc<StoreContext>, client: ClientAddress) -> ClientContext {
+        ClientContext {
             context: Arc::clone(context),
             backend: context.restricted.of(None, Some(client)),
             credential: None,

@@ -10,7 +10,7 @@ use quorate_redis::Error;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-use super::caller::Caller;
+use super::caller::ClientContext;
 use super::databases::{BUCKET_MAX, BUCKET_PAUSE};
 use super::errors::error_of_rejection;
 use crate::redis::budget::MemoryBudget;
@@ -25,7 +25,7 @@ const RESPONSE_BYTES: u32 = 256 << 10;
 
 /// The store, for a caller that has a permit. The permit is for one request at a time.
 pub(crate) struct Store {
-    pub(crate) caller: Arc<Caller>,
+    pub(crate) caller: Arc<ClientContext>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -40,13 +40,13 @@ pub(crate) fn random() -> u64 {
     RandomState::new().hash_one(())
 }
 
-impl Caller {
+impl ClientContext {
     /// Waits for a permit to use the store.
     pub(crate) async fn enter(self: &Arc<Self>) -> Result<Store, Error> {
         self.enter_before(Instant::now() + TIMEOUT).await
     }
 
-    /// Like [`Caller::enter`], but waits only until this time.
+    /// Like [`ClientContext::enter`], but waits only until this time.
     pub(crate) async fn enter_before(self: &Arc<Self>, deadline: Instant) -> Result<Store, Error> {
         let permits = || Arc::clone(&self.context.permits);
         let waiting = async {

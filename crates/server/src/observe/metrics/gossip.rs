@@ -4,7 +4,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use quorate_gossip::{GossipStats, State};
 
-use super::table::{Labelled, SetMetric as _, metrics};
+use super::table::{LabelledMetric, SetMetric as _, metrics};
 
 /// All states with their labels.
 const STATES: [(State, &str); 3] = [
@@ -16,7 +16,7 @@ const STATES: [(State, &str); 3] = [
 metrics! {
     /// The states of the other nodes.
     Members {
-        gossip_members: Labelled<Gauge>,
+        gossip_members: LabelledMetric<Gauge>,
             "Peers by gossip state, including nodes outside the layout";
     }
 }

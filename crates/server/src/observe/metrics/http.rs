@@ -6,7 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use quorate_gateway::{ConnectionStats, RedisStats};
 
-use super::table::{Labelled, by_label, metrics, scraped};
+use super::table::{LabelledMetric, by_label, metrics, scraped};
 
 /// HTTP and Redis frontend counters.
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 metrics! {
     /// The responses of the HTTP API.
     Responses {
-        http_responses: Labelled<Counter>, "HTTP responses, by status class";
+        http_responses: LabelledMetric<Counter>, "HTTP responses, by status class";
         http_requests_throttled: Counter,
             "HTTP requests rejected by per-token rate limits";
     }

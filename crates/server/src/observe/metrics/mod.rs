@@ -71,7 +71,7 @@ pub(crate) struct Metrics {
     /// The nodes that had hints at the last update.
     hints_of: Mutex<BTreeSet<String>>,
     /// The pairs of regions that have exported values.
-    region_pairs: Mutex<BTreeSet<regions::Pair>>,
+    region_pairs: Mutex<BTreeSet<regions::RegionPair>>,
     samples: Mutex<traffic::SampleHistory>,
     redis: Arc<RedisStats>,
     redis_samples: Mutex<redis::SampleHistory>,

@@ -9,7 +9,7 @@ use quorate_node::{HostStats, Node};
 use quorate_protocol::{BackupStatus, LargestPartitionStats};
 use quorate_storage::Stats;
 
-use super::table::{DurationHistogram, Labelled, metrics, or_unknown};
+use super::table::{DurationHistogram, LabelledMetric, metrics, or_unknown};
 
 /// A metric with the name of another node as its label.
 type ByPeer = Family<[(&'static str, String); 1], Gauge>;
@@ -17,9 +17,9 @@ type ByPeer = Family<[(&'static str, String); 1], Gauge>;
 metrics! {
     /// The requests and messages of a node.
     Work {
-        requests: Labelled<Counter, 2>,
+        requests: LabelledMetric<Counter, 2>,
             "Completed client requests, by operation and outcome";
-        request_duration_seconds: Labelled<DurationHistogram>,
+        request_duration_seconds: LabelledMetric<DurationHistogram>,
             "Client request latency including queueing, by operation";
         queueing_delay_seconds: DurationHistogram,
             "Maximum message processing latency per event loop iteration, including queueing";
@@ -27,7 +27,7 @@ metrics! {
             requests";
         concurrency_limit: Gauge,
             "Adaptive concurrency limit for small requests; 0 if inactive";
-        background_seconds: Labelled<Counter<f64, AtomicU64>>,
+        background_seconds: LabelledMetric<Counter<f64, AtomicU64>>,
             "Event loop time spent on background work, by class";
         background_share_percent: Gauge,
             "Share of event loop time available to background work under load";
@@ -35,9 +35,9 @@ metrics! {
             "Event loop lag";
         hints_pending: ByPeer, "Hints stored for other nodes, by target node";
         hints_pending_bytes: ByPeer, "Bytes of hints stored for other nodes, by target node";
-        rejected: Labelled<Counter>,
+        rejected: LabelledMetric<Counter>,
             "Client requests rejected (not applied), by reason";
-        replica_requests: Labelled<Counter>,
+        replica_requests: LabelledMetric<Counter>,
             "Replica requests received from peers, by kind";
         requests_in_flight: Gauge, "In-flight requests coordinated or forwarded by this node";
         put_bytes: Counter, "Value bytes written by clients";

@@ -12,25 +12,25 @@ use super::table::metrics;
 use super::{Metrics, lock};
 
 /// This node's region and another region.
-pub(super) type Pair = [(&'static str, String); 2];
-type SecondsByPair = Family<Pair, Gauge<f64, AtomicU64>>;
+pub(super) type RegionPair = [(&'static str, String); 2];
+type SecondsByPair = Family<RegionPair, Gauge<f64, AtomicU64>>;
 
 metrics! {
     /// The links to other regions.
     Regions {
-        region_reachable: Family<Pair, Gauge>,
+        region_reachable: Family<RegionPair, Gauge>,
             "1 if connected to at least one node in the remote region";
         region_round_trip_seconds: SecondsByPair,
             "Round-trip time to the nearest node in the remote region; -1 if unknown";
         region_replication_lag_seconds: SecondsByPair,
             "Replication lag to the remote region (p99); after an outage, time since the outage \
              started, until anti-entropy catches up";
-        region_sent_bytes: Family<Pair, Counter>,
+        region_sent_bytes: Family<RegionPair, Counter>,
             "UDP bytes sent to the remote region";
     }
 }
 
-fn pair(from: &str, to: &str) -> Pair {
+fn pair(from: &str, to: &str) -> RegionPair {
     [
         ("from_region", from.to_owned()),
         ("to_region", to.to_owned()),
@@ -41,7 +41,7 @@ impl Metrics {
     /// Updates the metrics of the links to other regions.
     pub(crate) fn regions(&self, links: &[RegionLink]) {
         let all = &self.regions;
-        let now: BTreeSet<Pair> = links.iter().map(|l| pair(&l.from, &l.to)).collect();
+        let now: BTreeSet<RegionPair> = links.iter().map(|l| pair(&l.from, &l.to)).collect();
         let mut pairs = lock(&self.region_pairs);
         for gone in pairs.difference(&now) {
             all.region_reachable.remove(gone);

@@ -23,7 +23,8 @@ const REQUEST_BOUNDS_US: &[u64] = &[
 pub(super) const MICRO: f64 = 1e-6;
 
 /// A metric with `N` labels, whose values are known in advance.
-pub(super) type Labelled<M, const N: usize = 1> = Family<[(&'static str, &'static str); N], M>;
+pub(super) type LabelledMetric<M, const N: usize = 1> =
+    Family<[(&'static str, &'static str); N], M>;
 
 /// Defines a group of metrics from one row for each: its name, its type and its help text. Each row
 /// becomes a field, and `register` registers them in their order.
@@ -113,7 +114,7 @@ pub(super) fn text_of(registry: &Registry) -> String {
 
 /// Looks up the metric for each value of a label, so that counting needs no lookup.
 pub(super) fn by_label<M: Clone + Default>(
-    family: &Labelled<M>,
+    family: &LabelledMetric<M>,
     label: &'static str,
     values: &[&'static str],
 ) -> Vec<M> {

@@ -19,7 +19,7 @@ const MINUTES: usize = 60;
 
 /// The totals since the start of the node, at some moment.
 #[derive(Clone, Debug, Default)]
-struct Sample {
+struct TrafficSample {
     reads: u64,
     writes: u64,
     failed: u64,
@@ -27,15 +27,15 @@ struct Sample {
     durations: Vec<(u64, u64)>,
 }
 
-impl Sample {
+impl TrafficSample {
     /// The node's activity since an earlier sample.
-    fn since(&self, before: &Sample) -> Sample {
+    fn since(&self, before: &TrafficSample) -> TrafficSample {
         let durations = self.durations.iter().enumerate();
         let durations = durations.map(|(at, (bound, count))| {
             let before = before.durations.get(at).map_or(0, |(_, count)| *count);
             (*bound, count - before)
         });
-        Sample {
+        TrafficSample {
             reads: self.reads - before.reads,
             writes: self.writes - before.writes,
             failed: self.failed - before.failed,
@@ -48,15 +48,15 @@ impl Sample {
 #[derive(Debug, Default)]
 pub(super) struct SampleHistory {
     /// The latest samples, the oldest first.
-    latest: VecDeque<Sample>,
+    latest: VecDeque<TrafficSample>,
     /// How many samples the current minute has, and the last one before it.
-    minute: (usize, Sample),
+    minute: (usize, TrafficSample),
     /// The requests and the p99 in microseconds of each full minute, the oldest first.
     minutes: VecDeque<(u64, u64)>,
 }
 
 impl SampleHistory {
-    fn push(&mut self, sample: Sample) {
+    fn push(&mut self, sample: TrafficSample) {
         self.minute.0 += 1;
         if self.minute.0 == 60 {
             let done = sample.since(&self.minute.1);
@@ -108,7 +108,7 @@ impl Metrics {
         samples.take(&self.redis)
     }
 
-    fn sample(&self) -> Sample {
+    fn sample(&self) -> TrafficSample {
         let (reads, writes) = (places(&READS, &OPERATIONS), places(&WRITES, &OPERATIONS));
         let failures = places(&FAILURES, &OUTCOMES);
         let responded = |operations: &[usize]| -> u64 {
@@ -131,7 +131,7 @@ impl Metrics {
             let outcomes = &self.requests[*operation];
             failures.iter().map(|at| outcomes[*at].get())
         });
-        Sample {
+        TrafficSample {
             reads: responded(&reads),
             writes: responded(&writes),
             failed: failed.sum(),
@@ -170,10 +170,10 @@ mod tests {
     #[test]
     fn the_last_hour_is_remembered_by_minute() {
         let mut samples = SampleHistory::default();
-        let total = |reads| Sample {
+        let total = |reads| TrafficSample {
             reads,
             durations: vec![(100, 0), (200, reads)],
-            ..Sample::default()
+            ..TrafficSample::default()
         };
         // One request a second in the first hour, and two a second after it.
         for second in 1..=3_600 {

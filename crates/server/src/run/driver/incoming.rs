@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_access::audit::Actor;
-use quorate_gateway::Origin;
+use quorate_gateway::RequestSource;
 use quorate_node::Input;
 use quorate_protocol::{
     CertificateMessage, CertificateResponse, Flow, Header, Message, Rejection, ReplicaRequest,
@@ -175,7 +175,7 @@ impl Driver {
                     audit: self.begin_audit(actor, &header, &body),
                     share: Some(share),
                 };
-                let origin = Origin {
+                let origin = RequestSource {
                     flow: Flow::of(name, false),
                     frontend_time: Duration::ZERO,
                 };

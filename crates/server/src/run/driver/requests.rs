@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use quorate_access::audit;
-use quorate_gateway::{Origin, ResourcePermit};
+use quorate_gateway::{RequestSource, ResourcePermit};
 use quorate_node::{
     AdmissionController, AdmissionDecision, Caller, Input, Output, Permit, RequestCost, Time,
 };
@@ -205,7 +205,7 @@ impl Driver {
     pub(super) fn submit(
         &mut self,
         response_to: Responder,
-        origin: Origin,
+        origin: RequestSource,
         mut header: Header,
         request: Request,
         since: Instant,

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_access::has_all_roles;
 use quorate_gateway::{Limits, Quotas, ResourcePermit, ResourcePool};
 use quorate_protocol::{Message, Rejection, Response, request_bytes_max};
-use quorate_transport::{Budget, Buffer, INLINE_MAX, Receiver, Sender};
+use quorate_transport::{Budget, BufferKind, INLINE_MAX, Receiver, Sender};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::config::ValidatedConfig;
@@ -248,22 +248,22 @@ impl ConnectionMemory {
         !self.access.rejects_client(&self.name)
     }
 
-    fn account(&self, buffer: Buffer) -> MutexGuard<'_, BufferAccount> {
+    fn account(&self, buffer: BufferKind) -> MutexGuard<'_, BufferAccount> {
         let account = match buffer {
-            Buffer::Receive => &self.received,
-            Buffer::Send => &self.sent,
+            BufferKind::Receive => &self.received,
+            BufferKind::Send => &self.sent,
         };
         account.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Budget for ConnectionMemory {
-    fn reserve(&self, buffer: Buffer, bytes: usize) -> Option<usize> {
+    fn reserve(&self, buffer: BufferKind, bytes: usize) -> Option<usize> {
         let mut account = self.account(buffer);
         let mut amount = bytes;
         let has_room = match buffer {
-            Buffer::Receive => self.may_use_pools() && account.share.try_grow(amount, 0),
-            Buffer::Send => {
+            BufferKind::Receive => self.may_use_pools() && account.share.try_grow(amount, 0),
+            BufferKind::Send => {
                 amount = amount.min(self.response_max);
                 account.reserve_response(amount, self.response_max, || self.may_use_pools())
             }
@@ -275,7 +275,7 @@ impl Budget for ConnectionMemory {
         Some(amount)
     }
 
-    fn release(&self, buffer: Buffer, amount: usize) {
+    fn release(&self, buffer: BufferKind, amount: usize) {
         self.account(buffer).release(amount);
     }
 
@@ -384,7 +384,7 @@ impl ClientConnection {
     async fn too_slow(&self) {
         let (window, min) = self.memory.min_rate();
         let is_slow = |sent| {
-            let mut account = self.memory.account(Buffer::Send);
+            let mut account = self.memory.account(BufferKind::Send);
             account.is_too_slow(sent, min as u64)
         };
         loop {

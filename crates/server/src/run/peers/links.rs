@@ -288,7 +288,7 @@ async fn dial(
 }
 
 /// The task that reads one accepted connection to its end.
-pub(crate) type Reader = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub(crate) type ReaderTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Accepts connections until the endpoint is closed. Their readers are sent to another task,
 /// because they outlive this one.
@@ -299,7 +299,7 @@ pub(crate) async fn accept(
     transport: GossipTransport,
     access: CredentialCache,
     mut clients: ClientLimits,
-    readers: UnboundedSender<Reader>,
+    readers: UnboundedSender<ReaderTask>,
 ) {
     while let Some(connection) = acceptor.accept().await {
         let id = events.next_connection_id();

@@ -95,7 +95,7 @@ pub(crate) struct Params {
     pub(crate) wait_ms: u32,
 }
 
-struct Parameter {
+struct ParamSpec {
     name: ParamName,
     text: &'static str,
     of: &'static [Operation],
@@ -111,8 +111,8 @@ macro_rules! parameters {
             $($name),*
         }
 
-        const PARAMETERS: &[Parameter] =
-            &[$(Parameter { name: ParamName::$name, text: $text, of: $of }),*];
+        const PARAMETERS: &[ParamSpec] =
+            &[$(ParamSpec { name: ParamName::$name, text: $text, of: $of }),*];
 
         fn apply(
             $params: &mut Params,

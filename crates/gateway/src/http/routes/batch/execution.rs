@@ -26,7 +26,7 @@ use crate::http::gateway::{Gateway, ResponseMetadata};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::{Operation, Params};
 use crate::http::response::memory::{MemoryGuard, ResponseMemory};
-use crate::http::response::siblings::Document;
+use crate::http::response::siblings::SegmentedBody;
 use crate::shared::resource_pool::ResourcePermit;
 use crate::shared::run_queue;
 
@@ -42,7 +42,7 @@ const BATCHES_PER_CLIENT: usize = 4;
 const DECAY_DIVISOR: usize = 16;
 
 /// State shared by all operations in a batch.
-pub(super) struct Batch {
+pub(super) struct BatchContext {
     pub(super) gateway: Gateway,
     pub(super) parts: Parts,
     pub(super) params: Params,
@@ -63,7 +63,7 @@ struct PendingOperation {
 /// How an operation has ended.
 enum OperationOutcome {
     /// The result has its memory, until the client has read it.
-    Done(Document, MemoryGuard),
+    Done(SegmentedBody, MemoryGuard),
     /// The result of this get did not fit into memory.
     Deferred(PendingOperation),
 }
@@ -77,21 +77,24 @@ struct OperationCompletion {
 }
 
 /// A batch in progress. Dropping it cancels the running operations.
-pub(super) struct Execution {
-    batch: Arc<Batch>,
+pub(super) struct BatchExecution {
+    batch: Arc<BatchContext>,
     deadline: Deadline,
     waiting: BTreeMap<usize, PendingOperation>,
     /// Each operation has a task. So its result takes its memory even if the client reads nothing.
     running: JoinSet<OperationCompletion>,
-    done: BTreeMap<usize, (Document, MemoryGuard)>,
+    done: BTreeMap<usize, (SegmentedBody, MemoryGuard)>,
     /// The index of the result that the client reads next.
     next: usize,
     /// The decaying maximum of the sizes of results that may contain values, in bytes.
     peak_bytes: Option<usize>,
 }
 
-impl Execution {
-    pub(super) fn new(batch: Batch, operations: Vec<(Operation, Request)>) -> Execution {
+impl BatchExecution {
+    pub(super) fn new(
+        batch: BatchContext,
+        operations: Vec<(Operation, Request)>,
+    ) -> BatchExecution {
         let steps = operations.into_iter().enumerate();
         let steps = steps.map(|(index, (operation, request))| PendingOperation {
             index,
@@ -99,7 +102,7 @@ impl Execution {
             request,
             was_rejected: false,
         });
-        Execution {
+        BatchExecution {
             deadline: Deadline::new(&batch.params),
             batch: Arc::new(batch),
             waiting: steps.map(|step| (step.index, step)).collect(),
@@ -118,7 +121,7 @@ impl Execution {
 
     /// The next result with its memory. `None` after the last one. Operations begin, and the time
     /// of the batch passes, only during this call.
-    pub(super) async fn next(&mut self) -> Option<(Document, MemoryGuard)> {
+    pub(super) async fn next(&mut self) -> Option<(SegmentedBody, MemoryGuard)> {
         loop {
             let began = Instant::now();
             while let Some(report) = self.running.try_join_next() {
@@ -175,7 +178,7 @@ impl Execution {
     }
 
     /// The next result, if it is known.
-    fn take_next(&mut self) -> Option<(Document, MemoryGuard)> {
+    fn take_next(&mut self) -> Option<(SegmentedBody, MemoryGuard)> {
         if !self.deadline.is_near() || self.waiting.remove(&self.next).is_none() {
             return self.done.remove(&self.next);
         }
@@ -191,7 +194,7 @@ impl Execution {
     }
 }
 
-impl Batch {
+impl BatchContext {
     fn returns_values(&self, operation: Operation) -> bool {
         operation == Operation::Get || self.params.options.return_body
     }

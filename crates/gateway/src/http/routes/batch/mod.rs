@@ -42,7 +42,7 @@ use crate::http::request::params::{self, Operation, Params};
 use crate::http::request::{headers, json_body};
 use crate::http::response::{fencing, render};
 use deadline::Deadline;
-use execution::{Batch, Execution};
+use execution::{BatchContext, BatchExecution};
 use result::ResultWriter;
 
 /// The maximum number of operations in a batch.
@@ -70,14 +70,14 @@ pub(crate) async fn respond(
     if is_atomic {
         return together(gateway, parts, &params, operations).await;
     }
-    let batch = Batch {
+    let batch = BatchContext {
         gateway: gateway.clone(),
         parts: parts.clone(),
         params,
         memory: gateway.response_memory(parts),
         _share: share,
     };
-    let execution = Execution::new(batch, operations);
+    let execution = BatchExecution::new(batch, operations);
     let has_values = execution.has_values();
     let results = stream::unfold(execution, |mut execution| async {
         Some((execution.next().await?, execution))

@@ -9,7 +9,7 @@ use crate::http::problem::Problem;
 use crate::http::request::headers;
 use crate::http::request::params::Operation;
 use crate::http::response::memory::{MemoryGuard, ResponseMemory, status_without_body};
-use crate::http::response::siblings::{self, Document};
+use crate::http::response::siblings::{self, SegmentedBody};
 use crate::http::response::{crdt, explain, render};
 use crate::http::tags::NO_VALUE;
 
@@ -22,7 +22,7 @@ pub(crate) struct ResultWriter {
 /// The result of an operation, before it has memory.
 pub(crate) struct OperationResult {
     status: StatusCode,
-    pub(crate) document: Document,
+    pub(crate) document: SegmentedBody,
 }
 
 impl OperationResult {
@@ -51,7 +51,7 @@ impl ResultWriter {
         operation: Operation,
         result: OperationResult,
         memory: &ResponseMemory,
-    ) -> (Document, MemoryGuard) {
+    ) -> (SegmentedBody, MemoryGuard) {
         let (_, document) = match memory.reserve(result.bytes()) {
             Ok(memory) => return (result.document, memory),
             Err(problem) if operation == Operation::Get => self.problem(&problem),
@@ -65,7 +65,7 @@ impl ResultWriter {
         &self,
         operation: Operation,
         response: Response,
-    ) -> Result<(StatusCode, Document), Problem> {
+    ) -> Result<(StatusCode, SegmentedBody), Problem> {
         let response = render::of_key(operation, response)?;
         let status = render::status_of(operation, &response);
         Ok(match response {
@@ -85,7 +85,7 @@ impl ResultWriter {
     }
 
     /// The result of an operation that failed.
-    pub(crate) fn problem(&self, problem: &Problem) -> (StatusCode, Document) {
+    pub(crate) fn problem(&self, problem: &Problem) -> (StatusCode, SegmentedBody) {
         let mut members = json!({ "error": problem });
         if problem.is_absent() {
             members["context"] = NO_VALUE.into();
@@ -94,11 +94,11 @@ impl ResultWriter {
     }
 
     /// A result with these members, which are an object.
-    fn members(&self, status: StatusCode, members: &Json) -> (StatusCode, Document) {
+    fn members(&self, status: StatusCode, members: &Json) -> (StatusCode, SegmentedBody) {
         let (opening, members) = (self.opening(status), members.to_string());
         let separator = if members == "{}" { "" } else { "," };
         let text = format!("{opening}{separator}{}", &members[1..]);
-        (status, Document::of_json(text))
+        (status, SegmentedBody::of_json(text))
     }
 
     /// The beginning of the result: its status, and what the response to a single request has in
