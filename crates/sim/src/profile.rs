@@ -616,39 +616,87 @@ pub enum Mutant {
 }
 
 impl Mutant {
-    /// The profile whose seeds find this mutant most often.
+    /// A profile whose seeds find this mutant early.
     #[must_use]
     pub fn profile(self) -> Profile {
         match self {
             Mutant::AdmitAll | Mutant::DeferNothing => Profile::OVERLOAD,
-            Mutant::LetAllVote => Profile::focused(TargetScenario::LostRecords),
-            Mutant::ForgetCommits | Mutant::RestoreAll => {
+            Mutant::LetAllVote | Mutant::OverwriteCorrupt => {
+                Profile::focused(TargetScenario::LostRecords)
+            }
+            Mutant::ForgetCommits | Mutant::RestoreAll | Mutant::PurgeEarly | Mutant::LosePages => {
                 Profile::focused(TargetScenario::Rollbacks)
             }
             Mutant::AdoptWithoutTombstones => Profile::focused(TargetScenario::LateMerges),
             Mutant::ConfirmExpiry => Profile::focused(TargetScenario::MissedExtensions),
             Mutant::CarryLastTombstone
             | Mutant::MarkAllSelfContained
-            | Mutant::CarryBesideSiblings => Profile::focused(TargetScenario::MissedOverwrites),
-            Mutant::HideRemovals => Profile::focused(TargetScenario::StaleHints),
-            Mutant::TakeOldWrites | Mutant::ServeOldReads => {
-                Profile::focused(TargetScenario::Zombies)
-            }
-            Mutant::OverwriteCorrupt => Profile::LOSSES,
+            | Mutant::CarryBesideSiblings
+            | Mutant::PurgeUnconfirmed
+            | Mutant::OverwriteEverywhere => Profile::focused(TargetScenario::MissedOverwrites),
+            Mutant::HideRemovals => Profile {
+                partitions: 1,
+                ..Profile::focused(TargetScenario::StaleHints)
+            },
+            Mutant::TakeOldWrites
+            | Mutant::ServeOldReads
+            | Mutant::BootstrapNothing
+            | Mutant::WriteNewAlone => Profile::focused(TargetScenario::Zombies),
             Mutant::ForgetFeatureLevel => Profile::UPDATES,
             Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {
                 Profile::RESTARTS
             }
             Mutant::TearScript | Mutant::IgnoreWatch => Profile::RESTARTS,
-            Mutant::NotifyOnlyFirst | Mutant::ResendAnyWrite => Profile::CALM,
-            Mutant::LoseMarks => Profile::REGIONS,
-            Mutant::FoundAgain | Mutant::CountUnrecoveredVotes => Profile::LIFECYCLE,
-            Mutant::BootstrapNothing | Mutant::WriteNewAlone | Mutant::AcceptAnyLayout => {
-                Profile::CHANGES.without_alterations()
+            // Buckets must share a partition. A restart compares the sums with the leaves.
+            Mutant::LoseOtherLeaves | Mutant::KeepDroppedLeaves => Profile {
+                changes: false,
+                nodes: (3, 3),
+                spares: 0,
+                partitions: 1,
+                ..Profile::RESTARTS
+            },
+            Mutant::NotifyOnlyFirst | Mutant::ResendAnyWrite | Mutant::OverrideExplicitBucket => {
+                Profile::CALM
             }
-            Mutant::CountInitialReplicas
-            | Mutant::DescribeInitialSet
-            | Mutant::ReuseAlteredSet
+            // Faults would excuse a missing field.
+            Mutant::LoseMarks => Profile {
+                faults: false,
+                partitions: 2,
+                ..Profile::REGIONS
+            },
+            // These two need read quorums that miss earlier writes.
+            Mutant::ForgetSessions => Profile {
+                operations: (100, 100),
+                ..Profile::PAUSES
+            },
+            Mutant::WatchWithoutSession => Profile {
+                copies: 1,
+                nodes: (4, 4),
+                partitions: 1,
+                ..Profile::REGIONS
+            },
+            Mutant::FoundAgain | Mutant::CountUnrecoveredVotes => Profile::LIFECYCLE,
+            // Many changes, so that two proposers compete.
+            Mutant::AcceptAnyLayout => Profile {
+                nodes: (5, 5),
+                spares: 4,
+                operations: (400, 400),
+                ..Profile::ALTERATIONS
+            },
+            // Most alterations raise the majority.
+            Mutant::CountInitialReplicas => Profile {
+                copies: 1,
+                nodes: (7, 7),
+                operations: (200, 200),
+                ..Profile::ALTERATIONS
+            },
+            Mutant::ReuseAlteredSet => Profile {
+                faults: false,
+                spares: 0,
+                operations: (200, 200),
+                ..Profile::ALTERATIONS
+            },
+            Mutant::DescribeInitialSet
             | Mutant::AllowImpossibleQuorum
             | Mutant::KeepPurgedRecords
             | Mutant::ReportKeyspacePurgedEarly => Profile::ALTERATIONS,
@@ -656,12 +704,12 @@ impl Mutant {
             Mutant::IgnoresAccepted
             | Mutant::IgnoresPromise
             | Mutant::NoCatchUp
-            | Mutant::UnconfirmedRead
             | Mutant::MergeBeforeChosen
             | Mutant::TearEntries
             | Mutant::ShortenLeases
             | Mutant::ProlongLeases
             | Mutant::TrimsEarly => Profile::LINEARIZABLE.without_alterations(),
+            Mutant::UnconfirmedRead => Profile::LINEARIZABLE_CUTS,
             Mutant::RowNotCopied | Mutant::UnfencedVote => Profile::LINEARIZABLE_MOVES,
             Mutant::HideDegradation => Profile::LINEARIZABLE_DEGRADED,
             _ => Profile::SHORT,

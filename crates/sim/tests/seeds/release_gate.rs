@@ -109,17 +109,42 @@ test_mutants! {
     DeferNothing
 }
 
-/// The seed that last caught a mutant after a long search. It is tried first. If a change of the
+/// The seed that last caught a mutant, if it is above 2. It is tried first. If a change of the
 /// protocol makes that test slow again, copy the seed that the test prints.
 fn known_seed(mutant: Mutant) -> Option<u64> {
-    match mutant {
-        Mutant::AdoptWithoutTombstones => Some(363),
-        Mutant::KeepDroppedLeaves => Some(80),
-        Mutant::LoseOtherLeaves => Some(631),
-        Mutant::OverwriteCorrupt => Some(491),
-        Mutant::WriteNewAlone => Some(117),
-        _ => None,
-    }
+    use Mutant::*;
+    Some(match mutant {
+        NoCatchUp => 3,
+        AcceptAnyLayout
+        | DescribeInitialSet
+        | KeepPurgedRecords
+        | ReorderLists
+        | ReportKeyspacePurgedEarly
+        | TrustOldSums => 4,
+        CountInitialReplicas
+        | CountUnrecoveredVotes
+        | PurgeEarly
+        | ShortenLeases
+        | SkipOtherHome
+        | TrustOwnClock
+        | WatchWithoutSession => 5,
+        GreedyContext | KeepDroppedLeaves | LoseOtherLeaves | NotifyOnlyFirst
+        | OverwriteCorrupt | UnconfirmedRead => 6,
+        IgnoreBucketDrops => 7,
+        ListOne | WriteNewAlone => 8,
+        DeleteWholePartition | FoundAgain => 9,
+        SplitBatches => 10,
+        BootstrapNothing => 11,
+        AllowImpossibleQuorum | SkipHintFlush => 13,
+        IgnoresPromise => 21,
+        ServeOldReads => 23,
+        TakeOldWrites => 25,
+        IgnoresAccepted => 37,
+        OverrideExplicitBucket => 68,
+        AdoptWithoutTombstones => 165,
+        ServeTheDropped => 591,
+        _ => return None,
+    })
 }
 
 fn is_caught(mutant: Mutant, seeds: u64) {
