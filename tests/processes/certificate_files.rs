@@ -36,15 +36,15 @@ fn days_left(cluster: &Cluster, file: &str) -> u64 {
     left.as_secs().div_ceil(DAY.as_secs())
 }
 
-/// Replaces a certificate with an old one that has this enrollment and expires at `until`.
-fn age(cluster: &Cluster, dir: &str, stem: &str, enrollment: u64, until: SystemTime) {
+/// Replaces a certificate with an old one that has this generation and expires at `until`.
+fn age(cluster: &Cluster, dir: &str, stem: &str, generation: u64, until: SystemTime) {
     let text = |path: &Path| fs::read_to_string(path).unwrap();
     let key = |files: &CertificatePaths| KeyPair::from_pem(&text(&files.key)).unwrap();
     let ca = CertificatePaths::in_dir(&cluster.dir().join("cluster/ca"), "ca");
     let issuer = Issuer::from_ca_cert_pem(&text(&ca.certificate), key(&ca)).unwrap();
     let files = CertificatePaths::in_dir(&cluster.dir().join(dir), stem);
     let mut name = Certificate::read(&files.certificate).unwrap().name;
-    name.enrollment = enrollment;
+    name.generation = generation;
     let mut params = CertificateParams::new(vec![name.to_dns().unwrap()]).unwrap();
     params.not_after = date_time_ymd(1970, 1, 1) + until.duration_since(UNIX_EPOCH).unwrap();
     let old = params.signed_by(&key(&files), &issuer).unwrap();
@@ -86,7 +86,7 @@ fn status_warns_before_cli_expires_and_the_ca_key_renews_it_offline() {
     quorate(&cluster, "certificates renew --offline");
     let renewed = certificate(&cluster, "cluster/client/client.pem");
     assert!(!renewed.validity.is_due());
-    assert_eq!(renewed.name.enrollment, 3);
+    assert_eq!(renewed.name.generation, 3);
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn prepare_renews_a_due_certificate_and_stores_no_administrator_key() {
         age(&cluster, "volume/node-1", "node", 3, until);
         quorate(&cluster, &prepare);
         assert_eq!(days_left(&cluster, file), 40);
-        assert_eq!(certificate(&cluster, file).name.enrollment, 3);
+        assert_eq!(certificate(&cluster, file).name.generation, 3);
     }
     assert_eq!(days_left(&cluster, "memory/client/client.pem"), 40);
 

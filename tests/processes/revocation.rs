@@ -84,7 +84,7 @@ fn a_node_that_has_left_gets_nothing_until_it_is_enrolled_again() {
 
     let (new, data) = (cluster.dir().join("new"), cluster.data_dir(4));
     let issue = format!("certificates issue node-4 {}", new.display());
-    run(&cluster, 2, &format!("{issue} --enrollment 999999999"));
+    run(&cluster, 2, &format!("{issue} --generation 999999999"));
     run(&cluster, 0, &issue);
     let swap_files = || {
         for name in ["node.pem", "node.key"] {
@@ -122,7 +122,7 @@ fn an_operator_revokes_a_node_unless_it_is_a_member() {
         "invalid credential name",
     );
     let high = cluster.dir().join("high");
-    let issue = format!("certificates issue cli {} --enrollment", high.display());
+    let issue = format!("certificates issue cli {} --generation", high.display());
     run(&cluster, 2, &format!("{issue} {}", u64::MAX));
     assert_says(&run(&cluster, 0, &format!("{issue} 999999")), "supersedes");
     let _ = run_as(&high, "cluster history").expect(1);
@@ -138,7 +138,7 @@ fn an_operator_revokes_a_node_unless_it_is_a_member() {
     future.revoke_client("cli", u64::MAX);
     for (revoked, words) in [
         (member, "is a cluster member"),
-        (future, "enrollment number out of range"),
+        (future, "certificate generation out of range"),
     ] {
         let outcomes = runtime.block_on(client.revoke(client.layout().nodes(), &revoked));
         assert_says(outcomes[0].failure.as_ref().unwrap(), words);

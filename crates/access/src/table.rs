@@ -61,9 +61,9 @@ pub struct Credential {
     /// When it was revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked_s: Option<u64>,
-    /// The enrollment of a certificate: see [`Revocations`]. 0 for a token.
+    /// The generation of a certificate: see [`Revocations`]. 0 for a token.
     #[serde(default)]
-    pub enrollment: u64,
+    pub generation: u64,
 }
 
 impl Credential {
@@ -221,8 +221,8 @@ impl AccessTable {
                 self.credentials.insert(key, theirs);
                 continue;
             };
-            if theirs.enrollment != ours.enrollment {
-                if theirs.enrollment > ours.enrollment {
+            if theirs.generation != ours.generation {
+                if theirs.generation > ours.generation {
                     *ours = theirs;
                 }
                 continue;
@@ -285,25 +285,25 @@ impl AccessTable {
         self.add(name.to_owned(), name, kind, grant, now_s, expires_s)
     }
 
-    /// Like [`AccessTable::add_certificate`], for any enrollment. The entry of another enrollment
+    /// Like [`AccessTable::add_certificate`], for any generation. The entry of another generation
     /// is replaced, so the caller must have revoked its certificates at the nodes.
     ///
     /// # Errors
-    /// As [`AccessTable::add_token`], or if this enrollment is revoked.
+    /// As [`AccessTable::add_token`], or if this generation is revoked.
     pub fn enroll_certificate(
         &mut self,
         name: &str,
-        enrollment: u64,
+        generation: u64,
         grant: Grant,
         now_s: u64,
         expires_s: Option<u64>,
     ) -> Result<(), String> {
         let mut next = self.clone();
         next.credentials
-            .retain(|key, old| key != name || old.enrollment == enrollment);
+            .retain(|key, old| key != name || old.generation == generation);
         next.add_certificate(name, grant, now_s, expires_s)?;
         if let Some(added) = next.credentials.get_mut(name) {
-            Arc::make_mut(added).enrollment = enrollment;
+            Arc::make_mut(added).generation = generation;
         }
         *self = next;
         Ok(())
@@ -378,7 +378,7 @@ impl AccessTable {
             created_s,
             expires_s,
             revoked_s: None,
-            enrollment: 0,
+            generation: 0,
         };
         self.credentials.insert(key, Arc::new(credential));
         Ok(())
@@ -428,7 +428,7 @@ impl AccessTable {
             match one.kind {
                 CredentialKind::Token => revoked.revoke_token(key.clone()),
                 CredentialKind::Certificate => {
-                    revoked.revoke_client(key, one.enrollment.saturating_add(1));
+                    revoked.revoke_client(key, one.generation.saturating_add(1));
                 }
             }
         }
@@ -439,7 +439,7 @@ impl AccessTable {
     /// after it was overwritten or restored.
     pub fn mark_revoked(&mut self, revoked: &Revocations, now_s: u64) {
         for (key, one) in &mut self.credentials {
-            if revoked.tokens().contains(key) || one.enrollment < revoked.client(key) {
+            if revoked.tokens().contains(key) || one.generation < revoked.client(key) {
                 Arc::make_mut(one).revoked_s.get_or_insert(now_s);
             }
         }

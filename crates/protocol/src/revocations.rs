@@ -12,7 +12,7 @@ pub const CA_CLIENT_NAME: &str = "authority";
 
 /// The revoked tokens and certificates.
 ///
-/// The enrollments of each node and client are numbered from 0, and a renewal keeps the number. So
+/// The generations of each node and client are numbered from 0, and a renewal keeps the number. So
 /// the lowest valid number describes all revoked certificates of an identity.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Revocations {
@@ -23,21 +23,21 @@ pub struct Revocations {
 }
 
 impl Revocations {
-    /// An enrollment above those of all nodes that enrolled before this layout version. Every node
+    /// A generation above those of all nodes that enrolled before this layout version. Every node
     /// computes the same number for a removal, however late it learns of it.
     #[must_use]
-    pub fn enrollment_at(layout_version: u64) -> u64 {
+    pub fn generation_at(layout_version: u64) -> u64 {
         // The gap leaves room for manual revocations.
         layout_version.saturating_mul(1_000_000)
     }
 
-    /// The lowest valid enrollment of a node.
+    /// The lowest valid generation of a node.
     #[must_use]
     pub fn node(&self, id: NodeId) -> u64 {
         self.nodes.get(&id.0).copied().unwrap_or(0)
     }
 
-    /// The lowest valid enrollment of a client.
+    /// The lowest valid generation of a client.
     #[must_use]
     pub fn client(&self, name: &str) -> u64 {
         let found = self.clients.get(name).filter(|_| name != CA_CLIENT_NAME);
@@ -50,25 +50,25 @@ impl Revocations {
         &self.tokens
     }
 
-    /// The nodes with revoked enrollments, and their lowest valid ones.
+    /// The nodes with revoked generations, and their lowest valid ones.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, u64)> {
         self.nodes.iter().map(|(id, valid)| (NodeId(*id), *valid))
     }
 
-    /// The clients with revoked enrollments, and their lowest valid ones.
+    /// The clients with revoked generations, and their lowest valid ones.
     pub fn clients(&self) -> impl Iterator<Item = (&str, u64)> {
         let clients = self.clients.iter();
         clients.map(|(name, valid)| (name.as_str(), *valid))
     }
 
-    /// Revokes a node's enrollments below this number.
+    /// Revokes a node's generations below this number.
     pub fn revoke_node(&mut self, id: NodeId, below: u64) {
         if below > self.node(id) {
             self.nodes.insert(id.0, below);
         }
     }
 
-    /// Revokes a client's enrollments below this number.
+    /// Revokes a client's generations below this number.
     pub fn revoke_client(&mut self, name: &str, below: u64) {
         if below > self.client(name) && name != CA_CLIENT_NAME {
             self.clients.insert(name.to_owned(), below);

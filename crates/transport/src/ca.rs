@@ -360,7 +360,7 @@ impl CertificateAuthority {
         write_new(&certificate, &self.certificate_pem, PUBLIC)
     }
 
-    /// As [`CertificateAuthority::issue_enrolled`], for the first enrollment.
+    /// As [`CertificateAuthority::issue_enrolled`], for the first generation.
     ///
     /// # Errors
     ///
@@ -381,12 +381,12 @@ impl CertificateAuthority {
     pub fn issue_enrolled(
         &self,
         identity: &Identity,
-        enrollment: u64,
+        generation: u64,
         validity: Duration,
     ) -> Result<IssuedCertificate, CaError> {
         let key = PendingKey::generate()?;
         Ok(IssuedCertificate {
-            certificate_pem: self.sign(key.request(), identity, enrollment, validity)?,
+            certificate_pem: self.sign(key.request(), identity, generation, validity)?,
             key_pem: key.pem(),
         })
     }
@@ -401,9 +401,9 @@ impl CertificateAuthority {
         &self,
         key: &PendingKey,
         identity: &Identity,
-        enrollment: u64,
+        generation: u64,
     ) -> Result<String, CaError> {
-        let params = self.leaf_params(identity, enrollment)?;
+        let params = self.leaf_params(identity, generation)?;
         Ok(params.serialize_request(&key.pair)?.pem()?)
     }
 
@@ -422,14 +422,14 @@ impl CertificateAuthority {
         &self,
         request: &[u8],
         identity: &Identity,
-        enrollment: u64,
+        generation: u64,
         validity: Duration,
     ) -> Result<String, CaError> {
         let signer = self.signer.as_ref().ok_or(CaError::External)?;
         let asked =
             CertificateSigningRequestParams::from_der(&request.into()).map_err(CaError::Request)?;
         let since = OffsetDateTime::now_utc();
-        let mut params = self.leaf_params(identity, enrollment)?;
+        let mut params = self.leaf_params(identity, generation)?;
         params.not_before = since - BACKDATE;
         params.not_after = since
             .checked_add(validity.try_into().unwrap_or(time::Duration::MAX))
@@ -442,12 +442,12 @@ impl CertificateAuthority {
     fn leaf_params(
         &self,
         identity: &Identity,
-        enrollment: u64,
+        generation: u64,
     ) -> Result<CertificateParams, CaError> {
         let name = PeerName {
             cluster: self.cluster(),
             identity: identity.clone(),
-            enrollment,
+            generation,
         };
         let mut params = CertificateParams::new(vec![name.to_dns()?])?;
         params.distinguished_name = DistinguishedName::new();

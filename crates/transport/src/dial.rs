@@ -173,7 +173,7 @@ pub(crate) async fn dial(
         {
             let own = credentials.name();
             if let Some(peer) = tls.presented.get() {
-                revocation.on_rejected(peer.clone(), own.enrollment);
+                revocation.on_rejected(peer.clone(), own.generation);
             }
             let reason = revocation::reason(&own.identity);
             Err(DialError::Revoked { address, reason })

@@ -67,7 +67,7 @@ pub struct RenewError {
 /// accepts and dials no more connections. Existing ones continue until they are closed or dropped.
 pub(crate) struct Shared {
     quic: quinn::Endpoint,
-    /// The name of this endpoint. Its enrollment is that of the first credentials.
+    /// The name of this endpoint. Its generation is that of the first credentials.
     name: PeerName,
     credentials: RwLock<Credentials>,
     pub(crate) roots: TrustedRoots,
@@ -323,10 +323,10 @@ impl Endpoint {
         self.shared.revocation.revocations()
     }
 
-    /// The enrollment of the certificate in use.
+    /// The generation of the certificate in use.
     #[must_use]
-    pub fn enrollment(&self) -> u64 {
-        self.credentials().name().enrollment
+    pub fn generation(&self) -> u64 {
+        self.credentials().name().generation
     }
 
     /// The message for users, if the certificate in use is known to be revoked.

@@ -6,7 +6,7 @@
 //! ```text
 //!   n-0000000000000001.0123456789abcdef0123456789abcdef.quorate      node 1 of a cluster
 //!   c-importer.0123456789abcdef0123456789abcdef.quorate          the client "importer" of it
-//!   c-importer.e2.0123456789abcdef0123456789abcdef.quorate       its enrollment 2
+//!   c-importer.e2.0123456789abcdef0123456789abcdef.quorate       its generation 2
 //! ```
 //!
 //! The format is strict: lower case, with all digits, and nothing before or after. A certificate
@@ -52,9 +52,9 @@ pub struct PeerName {
     pub cluster: u128,
     /// The party within that cluster.
     pub identity: Identity,
-    /// The number of the party's enrollment. A renewal keeps it, and a party that enrolls again
+    /// The certificate generation. A renewal keeps it, and a party that enrolls again
     /// after a revocation gets a higher one. The DNS name omits 0.
-    pub enrollment: u64,
+    pub generation: u64,
 }
 
 impl fmt::Display for PeerName {
@@ -96,7 +96,7 @@ impl PeerName {
     ///
     /// [`IdentityError::ClientName`] if the client's name is invalid.
     pub fn to_dns(&self) -> Result<String, IdentityError> {
-        let rest = match self.enrollment {
+        let rest = match self.generation {
             0 => format!("{:032x}{SUFFIX}", self.cluster),
             number => format!("e{number}.{:032x}{SUFFIX}", self.cluster),
         };
@@ -136,7 +136,7 @@ impl FromStr for PeerName {
         let malformed = || IdentityError::Malformed(text.chars().take(128).collect());
         let name = text.strip_suffix(SUFFIX).ok_or_else(malformed)?;
         let (who, cluster) = name.rsplit_once('.').ok_or_else(malformed)?;
-        let (who, enrollment) = match who.split_once(".e") {
+        let (who, generation) = match who.split_once(".e") {
             Some((_, number)) if number.starts_with(['0', '+']) => return Err(malformed()),
             Some((who, number)) => (who, number.parse::<u64>().map_err(|_| malformed())?),
             None => (who, 0),
@@ -153,7 +153,7 @@ impl FromStr for PeerName {
         Ok(PeerName {
             cluster,
             identity,
-            enrollment,
+            generation,
         })
     }
 }
@@ -202,7 +202,7 @@ mod tests {
         let node = PeerName {
             cluster: CLUSTER,
             identity: Identity::Node(0x2a),
-            enrollment: 0,
+            generation: 0,
         };
         let text = "n-000000000000002a.0123456789abcdef0123456789abcdef.quorate";
         assert_eq!(node.to_dns().unwrap(), text);
@@ -211,7 +211,7 @@ mod tests {
         let client = PeerName {
             cluster: 1,
             identity: Identity::Client("ci-7".into()),
-            enrollment: 12,
+            generation: 12,
         };
         let text = "c-ci-7.e12.00000000000000000000000000000001.quorate";
         assert_eq!(client.to_dns().unwrap(), text);
@@ -244,7 +244,7 @@ mod tests {
         let bad = PeerName {
             cluster: 1,
             identity: Identity::Client("a.b".into()),
-            enrollment: 0,
+            generation: 0,
         };
         assert_eq!(bad.to_dns(), Err(IdentityError::ClientName("a.b".into())));
     }
@@ -258,7 +258,7 @@ mod tests {
         let expected = PeerName {
             cluster: CLUSTER,
             identity: Identity::Node(1),
-            enrollment: 0,
+            generation: 0,
         };
         assert_eq!(read(&[one]), Ok(expected.clone()));
         assert_eq!(read(&[one, "db1.example.org", "10.0.0.1"]), Ok(expected));

@@ -11,15 +11,15 @@ use crate::connection::{Sender, code};
 use crate::identity::{Identity, PeerName};
 
 impl PeerName {
-    /// Whether these revocations cover this enrollment.
+    /// Whether these revocations cover this generation.
     #[must_use]
     pub fn is_revoked(&self, revocations: &Revocations) -> bool {
         match &self.identity {
             Identity::Node(id) => {
                 let mut nodes = revocations.nodes();
-                nodes.any(|(node, valid)| node.0 == *id && self.enrollment < valid)
+                nodes.any(|(node, valid)| node.0 == *id && self.generation < valid)
             }
-            Identity::Client(name) => self.enrollment < revocations.client(name),
+            Identity::Client(name) => self.generation < revocations.client(name),
         }
     }
 }
@@ -41,7 +41,7 @@ pub(crate) fn reason(revoked: &Identity) -> String {
 /// A node's claim that this endpoint is revoked.
 struct RevocationNotice {
     by: PeerName,
-    own_enrollment: u64,
+    own_generation: u64,
 }
 
 /// This endpoint's revocation status, as reported by the dialled members.
@@ -124,10 +124,10 @@ impl RevocationChecker {
     }
 
     /// Records that a node has rejected this endpoint as revoked.
-    pub(crate) fn on_rejected(&self, by: PeerName, own_enrollment: u64) {
+    pub(crate) fn on_rejected(&self, by: PeerName, own_generation: u64) {
         let mut own_status = self.own_status();
         if own_status.is_member(&by) {
-            own_status.rejection = Some(RevocationNotice { by, own_enrollment });
+            own_status.rejection = Some(RevocationNotice { by, own_generation });
         }
     }
 
@@ -143,7 +143,7 @@ impl RevocationChecker {
     pub(crate) fn is_revoked(&self, own: &PeerName) -> bool {
         let (all, own_status) = (self.revocations(), self.own_status());
         let counts = |one: &RevocationNotice| {
-            one.own_enrollment == own.enrollment
+            one.own_generation == own.generation
                 && own_status.is_member(&one.by)
                 && !one.by.is_revoked(&all)
         };
@@ -160,7 +160,7 @@ mod tests {
         let node = |id| PeerName {
             cluster: 1,
             identity: Identity::Node(id),
-            enrollment: 0,
+            generation: 0,
         };
         let revocation = RevocationChecker::new();
         revocation.set_members([1, 2, 3].into());

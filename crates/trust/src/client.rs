@@ -91,8 +91,8 @@ impl CertificateClient {
             CertificateResponse::Prepared(request) => request,
             other => return Err(unexpected(other)),
         };
-        let enrollment = connection.connection.sender().peer_name().enrollment;
-        let signed = authority.sign(&request, &Identity::Node(node.id.0), enrollment, valid);
+        let generation = connection.connection.sender().peer_name().generation;
+        let signed = authority.sign(&request, &Identity::Node(node.id.0), generation, valid);
         let certificate = signed.map_err(|error| error.to_string())?;
         let install = CertificateRequest::Install(certificate);
         expect_times(connection.send_request(install).await?)

@@ -57,12 +57,12 @@ impl CertificatePaths {
     ) -> Result<(), String> {
         let key = PendingKey::generate().map_err(|error| error.to_string())?;
         let written = if authority.is_external() {
-            let request = authority.external_request(&key, &name.identity, name.enrollment);
+            let request = authority.external_request(&key, &name.identity, name.generation);
             let request = request.map_err(|error| error.to_string())?;
             self.add_key(&key.pem())
                 .and_then(|()| replace_file(&self.request(), request.as_bytes(), 0o644))
         } else {
-            let signed = authority.sign(key.request(), &name.identity, name.enrollment, valid);
+            let signed = authority.sign(key.request(), &name.identity, name.generation, valid);
             let certificate = signed.map_err(|error| error.to_string())?;
             self.with(&certificate, &key.pem())?;
             self.replace(&certificate, &key.pem())

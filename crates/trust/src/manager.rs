@@ -254,8 +254,8 @@ impl CertificateManager {
         let dir = self.ca_dir.clone();
         let authority = load_ca(dir.ok_or("CA key not available on this node")?).await?;
         let own = Identity::Node(self.id.0);
-        let enrollment = self.endpoint.credentials().name().enrollment;
-        let signed = authority.sign(&request, &own, enrollment, authority.lifetime());
+        let generation = self.endpoint.credentials().name().generation;
+        let signed = authority.sign(&request, &own, generation, authority.lifetime());
         self.install(signed.map_err(message)?).await
     }
 

@@ -269,12 +269,12 @@ fn a_node_with_the_ca_key_renews_certificates_when_they_are_due() {
 }
 
 #[test]
-fn online_and_offline_renewals_keep_the_enrollment() {
+fn online_and_offline_renewals_keep_the_generation() {
     run(async {
         let cluster = Cluster::new();
         let node = cluster.node(1, HOUR, None);
         let mut name = node.endpoint.name().clone();
-        name.enrollment = 7;
+        name.generation = 7;
         node.files.renew(&cluster.authority, &name, HOUR).unwrap();
         node.handle.check_files();
         until(|| *node.endpoint.credentials().name() == name).await;

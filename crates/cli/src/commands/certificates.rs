@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::access::{self, GrantArgs};
 use super::cluster::all_nodes;
-use super::enrollment;
+use super::generation;
 use crate::failure::Failure;
 use crate::options::{CaArgs, ClusterArgs, ValidityArgs};
 use crate::output::{self, Format};
@@ -110,11 +110,11 @@ struct IssueArgs {
     /// Output directory
     dir: PathBuf,
 
-    /// Enrollment number for a node or `cli` (minimum: see REVOKED in a node's data directory). For
-    /// `cli`, a higher number supersedes earlier certificates on first use [default: query the
-    /// cluster]
+    /// Certificate generation for a node or `cli` (minimum: see REVOKED in a node's data
+    /// directory). For `cli`, a higher number supersedes earlier certificates on first use
+    /// [default: query the cluster]
     #[arg(long, value_name = "N", conflicts_with = "roles")]
-    enrollment: Option<u64>,
+    generation: Option<u64>,
 
     #[command(flatten)]
     grant: GrantArgs,
@@ -245,7 +245,7 @@ fn renew_files(
     valid: Duration,
 ) -> Result<Identity, Failure> {
     let old = Certificate::read(&files.certificate).map_err(Failure::new)?;
-    // Otherwise the owner of the files could choose any identity and enrollment.
+    // Otherwise the owner of the files could choose any identity and generation.
     if old.name.cluster != authority.cluster() || !old.is_issued_by(authority.certificate_pem()) {
         return Err(Failure::new(format!(
             "untrusted certificate: {} was not issued by a cluster CA; create a new one with \
@@ -412,8 +412,8 @@ impl RenewArgs {
     }
 }
 
-/// The highest `--enrollment` of a client. It leaves room for later revocations.
-const CLIENT_ENROLLMENT_MAX: u64 = 1 << 48;
+/// The highest `--generation` of a client. It leaves room for later revocations.
+const CLIENT_GENERATION_MAX: u64 = 1 << 48;
 
 impl IssueArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
@@ -435,8 +435,8 @@ impl IssueArgs {
                 self.dir.display()
             )));
         }
-        let enrollment = self.begin_enrollment(&ca, &authority, &identity)?;
-        quorate_server::issue(&ca, &self.name, enrollment, valid, &self.dir)
+        let generation = self.begin_generation(&ca, &authority, &identity)?;
+        quorate_server::issue(&ca, &self.name, generation, valid, &self.dir)
             .map_err(Failure::new)?;
         let (certificate, key) = (written(&files, &authority), &files.key);
         match format {
@@ -456,26 +456,26 @@ impl IssueArgs {
     }
 
     /// Asks the nodes with the CA's key if there is one, so that no client certificate is needed.
-    /// Revokes the previous enrollment of a former member.
-    fn begin_enrollment(
+    /// Revokes the previous generation of a former member.
+    fn begin_generation(
         &self,
         ca: &Path,
         authority: &CertificateAuthority,
         identity: &Identity,
     ) -> Result<u64, Failure> {
-        if let (Some(enrollment), Identity::Client(_)) = (self.enrollment, identity) {
-            if enrollment > CLIENT_ENROLLMENT_MAX {
+        if let (Some(generation), Identity::Client(_)) = (self.generation, identity) {
+            if generation > CLIENT_GENERATION_MAX {
                 return Err(Failure::Usage(format!(
-                    "enrollment number out of range (maximum {CLIENT_ENROLLMENT_MAX}); omit \
-                     --enrollment"
+                    "certificate generation out of range (maximum {CLIENT_GENERATION_MAX}); omit \
+                     --generation"
                 )));
             }
             output::remark(
                 "On first use, this certificate revokes the client's earlier certificates. \
-                 Nodes reject it if --enrollment exceeds the value in their REVOKED file by \
+                 Nodes reject it if --generation exceeds the value in their REVOKED file by \
                  more than 65536.",
             );
-            return Ok(enrollment);
+            return Ok(generation);
         }
         let mut addresses = match self.cluster.load() {
             Ok(config) => config.endpoints,
@@ -490,41 +490,41 @@ impl IssueArgs {
             let client = if authority.is_external() {
                 self.cluster.connect().await
             } else {
-                enrollment::connect(authority, &addresses).await
+                generation::connect(authority, &addresses).await
             };
             match (client, identity) {
                 (Ok(client), Identity::Node(id)) => {
                     // A node that waits for its cluster knows no layouts.
                     if client.layouts().await.is_err() {
-                        return self.offline_enrollment(ca);
+                        return self.offline_generation(ca);
                     }
-                    enrollment::for_node(&client, NodeId(*id), self.enrollment).await
+                    generation::for_node(&client, NodeId(*id), self.generation).await
                 }
-                (Ok(client), Identity::Client(_)) => enrollment::query(&client, identity).await,
-                (Err(_), _) => self.offline_enrollment(ca),
+                (Ok(client), Identity::Client(_)) => generation::query(&client, identity).await,
+                (Err(_), _) => self.offline_generation(ca),
             }
         }))
     }
 
-    /// The enrollment if no node is reachable.
-    fn offline_enrollment(&self, ca: &Path) -> Result<u64, Failure> {
-        let Some(enrollment) = self.enrollment else {
+    /// The generation if no node is reachable.
+    fn offline_generation(&self, ca: &Path) -> Result<u64, Failure> {
+        let Some(generation) = self.generation else {
             output::remark(&format!(
-                "Failed to query the cluster; defaulting to enrollment number 0. If {} was \
-                 previously revoked, rerun with --enrollment.",
+                "Failed to query the cluster; defaulting to certificate generation 0. If {} was \
+                 previously revoked, rerun with --generation.",
                 self.name
             ));
             return Ok(0);
         };
         // The node's removal would not revoke a higher one.
         let version = membership(ca)?.version;
-        if enrollment >= Revocations::enrollment_at(version + 1) {
+        if generation >= Revocations::generation_at(version + 1) {
             return Err(Failure::Usage(format!(
-                "--enrollment is too high for layout version {version}; omit it and retry with \
+                "--generation is too high for layout version {version}; omit it and retry with \
                  at least one other node running"
             )));
         }
-        Ok(enrollment)
+        Ok(generation)
     }
 
     /// Writes the files of a client, and adds its roles to the access table.
@@ -539,12 +539,12 @@ impl IssueArgs {
             .add_certificate(&self.name, self.grant.grant(), now_s, expires_s)
             .map_err(Failure::new)?;
         let client = self.cluster.connect().await?;
-        let enrollment = enrollment::for_client(&client, &self.name).await?;
+        let generation = generation::for_client(&client, &self.name).await?;
         let layout = client.layout();
-        quorate_server::issue_client(ca, &self.name, enrollment, valid, &layout, &self.dir)
+        quorate_server::issue_client(ca, &self.name, generation, valid, &layout, &self.dir)
             .map_err(Failure::new)?;
         access::change(&client, |table| {
-            table.enroll_certificate(&self.name, enrollment, self.grant.grant(), now_s, expires_s)
+            table.enroll_certificate(&self.name, generation, self.grant.grant(), now_s, expires_s)
         })
         .await
     }
@@ -566,9 +566,9 @@ impl IssueArgs {
         if self.grant.roles.is_empty() {
             let membership = membership(ca)?;
             let identity = Identity::Client(OPERATOR.to_owned());
-            let enrollment = self.begin_enrollment(ca, authority, &identity)?;
+            let generation = self.begin_generation(ca, authority, &identity)?;
             let layout = membership.layout();
-            quorate_server::issue_client(ca, OPERATOR, enrollment, valid, layout, &self.dir)
+            quorate_server::issue_client(ca, OPERATOR, generation, valid, layout, &self.dir)
                 .map_err(Failure::new)?;
         } else {
             runtime::block_on(self.enroll(ca, valid))?;

@@ -10,7 +10,7 @@ use quorate_trust::Identity;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{cluster, enrollment};
+use super::{cluster, generation};
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -100,25 +100,25 @@ impl PrepareArgs {
             tempfile::tempdir_in(parent).map_err(|error| Failure::io("create directory", &error))
         };
         let (authority, seeds, node) = (container.authority(), container.seeds(), &container.node);
-        let enrollment = if container.is_founder {
-            let current = enrollment::current(authority, &seeds, &Identity::Node(node.id.0)).await;
+        let generation = if container.is_founder {
+            let current = generation::current(authority, &seeds, &Identity::Node(node.id.0)).await;
             // It cannot wait, because no node responds in a new cluster.
             current.unwrap_or_else(|why| {
                 output::remark(&format!(
-                    "Defaulting to enrollment number 0 (assuming a new cluster): {why}. If {} \
+                    "Defaulting to certificate generation 0 (assuming a new cluster): {why}. If {} \
                      was previously revoked, recreate its volume while another node is running.",
                     self.name
                 ));
                 0
             })
         } else {
-            self.retry(|| enrollment::for_new_volume(authority, &seeds, node.id))
+            self.retry(|| generation::for_new_volume(authority, &seeds, node.id))
                 .await
         };
         let staging = temporary()?;
         let made = staging.path();
         container
-            .write_node(made, enrollment)
+            .write_node(made, generation)
             .map_err(Failure::new)?;
         if !container.is_founder {
             let scratch = temporary()?;
@@ -137,14 +137,14 @@ impl PrepareArgs {
 
     async fn write_client(&self, container: &Container, dir: &Path) -> Result<(), Failure> {
         let (seeds, cli) = (container.seeds(), Identity::Client(OPERATOR.to_owned()));
-        let current = enrollment::current(container.authority(), &seeds, &cli).await;
+        let current = generation::current(container.authority(), &seeds, &cli).await;
         // If all pods start at the same time, no node responds. The limit keeps a forged number
         // revocable.
-        let enrollment = current.unwrap_or_else(|_| {
+        let generation = current.unwrap_or_else(|_| {
             let saved = saved_revocations(&self.dir.join(&self.name).join("data"));
             saved.client(OPERATOR).min(u64::from(u32::MAX))
         });
-        let written = container.write_client(dir, enrollment);
+        let written = container.write_client(dir, generation);
         written.map_err(Failure::new)
     }
 

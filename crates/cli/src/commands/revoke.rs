@@ -11,7 +11,7 @@ use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_trust::CertificateAuthority;
 use serde_json::json;
 
-use super::{access, enrollment};
+use super::{access, generation};
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -88,7 +88,7 @@ impl RevokeArgs {
                 let authority =
                     CertificateAuthority::load(if within.is_dir() { &within } else { dir });
                 let authority = authority.map_err(Failure::new)?;
-                enrollment::connect(&authority, &self.cluster.load()?.endpoints).await?
+                generation::connect(&authority, &self.cluster.load()?.endpoints).await?
             }
         };
         let known = client.layouts().await.map_err(Failure::new)?;
@@ -144,14 +144,14 @@ impl RevokeArgs {
         let name = self.name.as_str();
         let before = client.latest_revocations().await.map_err(Failure::new)?;
         let mut listed = Revocations::default();
-        let next_enrollment = before.client(name).saturating_add(1);
+        let next_generation = before.client(name).saturating_add(1);
         match (self.kind, name) {
             (Some(RevocationTarget::Node), _) => {}
             (Some(RevocationTarget::Certificate), _) | (None, OPERATOR) => {
                 if name != OPERATOR {
                     self.check_certificate(client).await?;
                 }
-                listed.revoke_client(name, next_enrollment);
+                listed.revoke_client(name, next_generation);
             }
             _ => listed = self.look_up(client).await?,
         }
@@ -185,7 +185,7 @@ impl RevokeArgs {
             }
             is_repeated |= before.node(id) > 0;
             let next = before.node(id).saturating_add(1);
-            revoked.revoke_node(id, next.max(enrollment::after_removal(known)));
+            revoked.revoke_node(id, next.max(generation::after_removal(known)));
         }
         if revoked.is_empty() {
             return Err(Failure::NotFound(format!(

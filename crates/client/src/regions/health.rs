@@ -53,7 +53,7 @@ impl RejectionStreak {
 }
 
 #[derive(Debug)]
-enum Outage {
+enum RegionFailure {
     NoConnection,
     NoResponse,
     Rejections {
@@ -74,7 +74,7 @@ pub(super) enum RejectionSeverity {
 
 #[derive(Debug, Default)]
 pub(super) struct RegionHealth {
-    outage: Option<Outage>,
+    outage: Option<RegionFailure>,
     /// Whether the region is down, and has not responded since.
     is_unreachable: bool,
     /// The missed probe rounds, if the region is suspect.
@@ -88,9 +88,9 @@ impl RegionHealth {
     /// Why the region is down. `None` if it is up.
     pub(super) fn outage(&self) -> Option<&'static str> {
         Some(match self.outage.as_ref()? {
-            Outage::NoConnection => "all nodes unreachable",
-            Outage::NoResponse => "no response from any node for 1s",
-            Outage::Rejections { streak, .. } => streak.cause.text(),
+            RegionFailure::NoConnection => "all nodes unreachable",
+            RegionFailure::NoResponse => "no response from any node for 1s",
+            RegionFailure::Rejections { streak, .. } => streak.cause.text(),
         })
     }
 
@@ -111,7 +111,7 @@ impl RegionHealth {
     /// Counts a round of probes. Returns whether to send them.
     pub(super) fn next_round(&mut self) -> bool {
         match &mut self.rounds {
-            Some(PROBE_ROUNDS) => self.become_unreachable(Outage::NoResponse),
+            Some(PROBE_ROUNDS) => self.become_unreachable(RegionFailure::NoResponse),
             Some(rounds) => *rounds += 1,
             None => {}
         }
@@ -121,11 +121,11 @@ impl RegionHealth {
     pub(super) fn dial_failed(&mut self, node: NodeId, all: &[NodeId]) {
         self.failed_dials.insert(node);
         if all.iter().all(|node| self.failed_dials.contains(node)) {
-            self.become_unreachable(Outage::NoConnection);
+            self.become_unreachable(RegionFailure::NoConnection);
         }
     }
 
-    fn become_unreachable(&mut self, outage: Outage) {
+    fn become_unreachable(&mut self, outage: RegionFailure) {
         (self.outage, self.is_unreachable, self.rounds) = (Some(outage), true, None);
     }
 
@@ -144,8 +144,9 @@ impl RegionHealth {
         self.end_outage_unless(|streak| !streak.is_ended_by(request));
     }
 
-    fn end_outage_unless(&mut self, goes_on: impl Fn(&RejectionStreak) -> bool) {
-        if !matches!(&self.outage, Some(Outage::Rejections { streak, .. }) if goes_on(streak)) {
+    fn end_outage_unless(&mut self, ongoing: impl Fn(&RejectionStreak) -> bool) {
+        let outage = &self.outage;
+        if !matches!(outage, Some(RegionFailure::Rejections { streak, .. }) if ongoing(streak)) {
             self.outage = None;
         }
     }
@@ -158,7 +159,7 @@ impl RegionHealth {
         first_at: Instant,
         now: Instant,
     ) -> RejectionSeverity {
-        if let Some(Outage::Rejections { streak, .. }) = &mut self.outage {
+        if let Some(RegionFailure::Rejections { streak, .. }) = &mut self.outage {
             streak.last_at = now;
             return RejectionSeverity::Sustained;
         }
@@ -195,7 +196,7 @@ impl RegionHealth {
         let has_class = |streak: &RejectionStreak| Some(&streak.class) == class.as_ref();
         let at = self.streaks.iter().position(has_class);
         if let (Some(at), None) = (at, &self.outage) {
-            self.outage = Some(Outage::Rejections {
+            self.outage = Some(RegionFailure::Rejections {
                 streak: self.streaks.swap_remove(at),
                 half_open_at: now + REJECTING_TIME,
             });
@@ -204,7 +205,7 @@ impl RegionHealth {
 
     /// Whether this request shall find out if the region still rejects.
     pub(super) fn take_half_open(&mut self, request: &Request, now: Instant) -> bool {
-        let Some(Outage::Rejections {
+        let Some(RegionFailure::Rejections {
             streak,
             half_open_at,
         }) = &mut self.outage

@@ -124,10 +124,10 @@ impl CredentialCache {
     }
 
     /// If the certificate of a new client is unknown, waits for the next read of the credentials.
-    pub(crate) async fn refresh_for_client(&self, name: &str, enrollment: u64) {
+    pub(crate) async fn refresh_for_client(&self, name: &str, generation: u64) {
         let found = self.find(|table| table.holder_of_certificate(name, now_s()));
-        // If the table shows it as revoked, this is a newer enrollment.
-        let is_known = found.is_ok_and(|credential| credential.enrollment == enrollment);
+        // If the table shows it as revoked, this is a newer generation.
+        let is_known = found.is_ok_and(|credential| credential.generation == generation);
         if !is_known && !has_all_roles(name) {
             self.refresh().await;
         }
@@ -184,25 +184,25 @@ impl CredentialCache {
         self.check_certificate(name, |credential| credential.authorize(header, request))
     }
 
-    /// Like [`CredentialCache::authorize_client`], and checks the certificate's enrollment.
+    /// Like [`CredentialCache::authorize_client`], and checks the certificate's generation.
     pub(crate) fn authorize_enrolled(
         &self,
         name: &str,
-        enrollment: u64,
+        generation: u64,
         header: &mut Header,
         request: &Request,
     ) -> Result<(), Rejection> {
         self.check_certificate(name, |credential| {
-            check_enrollment(credential, enrollment)?;
+            check_generation(credential, generation)?;
             credential.authorize(header, request)
         })
     }
 
     /// Checks whether the client whose certificate has this name may exchange messages about the
     /// node's own certificate.
-    pub(crate) fn check_operator(&self, name: &str, enrollment: u64) -> Result<(), Rejection> {
+    pub(crate) fn check_operator(&self, name: &str, generation: u64) -> Result<(), Rejection> {
         self.check_certificate(name, |credential| {
-            check_enrollment(credential, enrollment)?;
+            check_generation(credential, generation)?;
             if credential.is_operator() {
                 Ok(())
             } else {
@@ -233,15 +233,15 @@ impl CredentialCache {
     }
 }
 
-/// The roles of an entry apply only to its own enrollment.
-fn check_enrollment(credential: &Credential, enrollment: u64) -> Result<(), Rejection> {
-    if credential.enrollment == enrollment {
+/// The roles of an entry apply only to its own generation.
+fn check_generation(credential: &Credential, generation: u64) -> Result<(), Rejection> {
+    if credential.generation == generation {
         return Ok(());
     }
     Err(Rejection::PermissionDenied(format!(
-        "client certificate '{}' rejected: enrollment mismatch (got {enrollment}, expected {}); \
+        "client certificate '{}' rejected: generation mismatch (got {generation}, expected {}); \
          reissue it with `quorate certificates issue`",
-        credential.name, credential.enrollment
+        credential.name, credential.generation
     )))
 }
 

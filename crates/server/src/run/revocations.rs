@@ -16,9 +16,9 @@ const ENTRIES_MAX: usize = 50_000;
 /// The length of a token's hash. Client names are shorter.
 const KEY_BYTES_MAX: usize = 64;
 
-/// How many enrollments of a client one request may revoke. Without a limit, a stolen certificate
-/// could revoke all future enrollments of `cli`.
-const ENROLLMENTS_PER_REQUEST_MAX: u64 = 1 << 16;
+/// How many generations of a client one request may revoke. Without a limit, a stolen certificate
+/// could revoke all future generations of `cli`.
+const GENERATIONS_PER_REQUEST_MAX: u64 = 1 << 16;
 
 /// The revocation list in a node's data directory. Empty if there is none or it is unreadable.
 #[must_use]
@@ -50,7 +50,7 @@ pub(crate) fn validate(
     layouts: Option<&LiveLayouts>,
 ) -> Result<(), String> {
     let mut is_future = new.clients().any(|(name, below)| {
-        below.saturating_sub(known.client(name)) > ENROLLMENTS_PER_REQUEST_MAX
+        below.saturating_sub(known.client(name)) > GENERATIONS_PER_REQUEST_MAX
     });
     for (id, below) in new.nodes() {
         let layouts = layouts.ok_or("current layout not yet available on this node")?;
@@ -60,10 +60,10 @@ pub(crate) fn validate(
                 member.name
             ));
         }
-        is_future |= below >= Revocations::enrollment_at(layouts.newest().version() + 1);
+        is_future |= below >= Revocations::generation_at(layouts.newest().version() + 1);
     }
     if is_future {
-        return Err("invalid revocation: enrollment number out of range".to_owned());
+        return Err("invalid revocation: certificate generation out of range".to_owned());
     }
     let is_long = |key: &str| key.len() > KEY_BYTES_MAX;
     let tokens = new.tokens().read();
@@ -77,7 +77,7 @@ pub(crate) fn validate(
 pub(crate) fn within_layout(revoked: &Revocations, version: u64) -> Revocations {
     let mut later = Revocations::default();
     for (id, below) in revoked.nodes() {
-        if below >= Revocations::enrollment_at(version + 1) {
+        if below >= Revocations::generation_at(version + 1) {
             later.revoke_node(id, below);
         }
     }

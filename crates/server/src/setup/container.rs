@@ -73,9 +73,9 @@ impl Container {
     /// # Errors
     ///
     /// [`InitError`]. Some files may then exist in `dir`.
-    pub fn write_node(&self, dir: &Path, enrollment: u64) -> Result<(), InitError> {
+    pub fn write_node(&self, dir: &Path, generation: u64) -> Result<(), InitError> {
         let node = &self.node;
-        self.files.write_nodes(dir, &node.name, &[node], enrollment)
+        self.files.write_nodes(dir, &node.name, &[node], generation)
     }
 
     /// Writes or replaces `client.toml` and the directory `client`, for a client with all roles.
@@ -83,13 +83,13 @@ impl Container {
     /// # Errors
     ///
     /// [`InitError`]. Some files may then exist in `dir`.
-    pub fn write_client(&self, dir: &Path, enrollment: u64) -> Result<(), InitError> {
+    pub fn write_client(&self, dir: &Path, generation: u64) -> Result<(), InitError> {
         fs::create_dir_all(dir).map_err(io_error("make", dir))?;
         // If one of them stays, writing reports it.
         let _ = fs::remove_dir_all(dir.join("client"));
         let _ = fs::remove_file(dir.join("client.toml"));
         let (ca, layout) = (self.authority(), &self.files.layout);
-        write_client(dir, ca, OPERATOR, enrollment, ca.lifetime(), layout)
+        write_client(dir, ca, OPERATOR, generation, ca.lifetime(), layout)
     }
 
     /// Updates the node's trusted CAs. Renews its certificate if that is due or has another CA, and
@@ -110,7 +110,7 @@ impl Container {
                 files.certificate.display()
             )));
         }
-        // Otherwise the owner of the volume could choose an enrollment that is not revoked.
+        // Otherwise the owner of the volume could choose a generation that is not revoked.
         if !old.is_issued_by(authority.certificate_pem()) {
             return Err(InitError::Options(format!(
                 "untrusted certificate: {} was not issued by a cluster CA; reissue it with \

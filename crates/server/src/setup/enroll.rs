@@ -224,14 +224,14 @@ fn settings_of(dir: &Path, nodes: &[NodeSpec]) -> Result<String, InitError> {
 pub fn issue(
     ca: &Path,
     node: &str,
-    enrollment: u64,
+    generation: u64,
     valid: Duration,
     dir: &Path,
 ) -> Result<(), InitError> {
     let authority = CertificateAuthority::load(ca)?;
     let identity = enrolled_identity(ca, node)?;
     fs::create_dir_all(dir).map_err(io_error("make", dir))?;
-    write_identity(dir, &authority, &identity, enrollment, valid)
+    write_identity(dir, &authority, &identity, generation, valid)
 }
 
 /// The identity of the node with this name.
@@ -261,14 +261,14 @@ pub fn enrolled_identity(ca: &Path, node: &str) -> Result<Identity, InitError> {
 pub fn issue_client(
     ca: &Path,
     name: &str,
-    enrollment: u64,
+    generation: u64,
     valid: Duration,
     layout: &Layout,
     dir: &Path,
 ) -> Result<(), InitError> {
     let authority = CertificateAuthority::load(ca)?;
     fs::create_dir_all(dir).map_err(io_error("make", dir))?;
-    write_client(dir, &authority, name, enrollment, valid, layout)
+    write_client(dir, &authority, name, generation, valid, layout)
 }
 
 /// Records a node beside the CA's key. An id is never assigned twice, because it identifies a

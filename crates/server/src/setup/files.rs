@@ -159,7 +159,7 @@ impl ClusterFiles {
         dir: &Path,
         config: &str,
         nodes: &[&NodeSpec],
-        enrollment: u64,
+        generation: u64,
     ) -> Result<(), InitError> {
         let valid = self.authority.lifetime();
         for node in nodes {
@@ -170,7 +170,7 @@ impl ClusterFiles {
             write_json(&own.join("node.json"), node)?;
             write(&own.join("secret"), &self.secret, 0o600)?;
             let identity = Identity::Node(node.id.0);
-            write_identity(&own, &self.authority, &identity, enrollment, valid)?;
+            write_identity(&own, &self.authority, &identity, generation, valid)?;
         }
         let text = node_toml(nodes, &self.settings);
         write(&dir.join(format!("{config}.toml")), &text, 0o644)
@@ -183,7 +183,7 @@ pub(crate) fn write_identity(
     dir: &Path,
     authority: &CertificateAuthority,
     identity: &Identity,
-    enrollment: u64,
+    generation: u64,
     valid: Duration,
 ) -> Result<(), InitError> {
     let files = match identity {
@@ -192,11 +192,11 @@ pub(crate) fn write_identity(
     };
     if authority.is_external() {
         let key = PendingKey::generate()?;
-        let request = authority.external_request(&key, identity, enrollment)?;
+        let request = authority.external_request(&key, identity, generation)?;
         write(&files.key, &key.pem(), 0o600)?;
         return write(&files.request(), &request, 0o644);
     }
-    let issued = authority.issue_enrolled(identity, enrollment, valid)?;
+    let issued = authority.issue_enrolled(identity, generation, valid)?;
     Ok(issued.save(&files.certificate, &files.key)?)
 }
 
@@ -259,7 +259,7 @@ pub(crate) fn write_client(
     dir: &Path,
     authority: &CertificateAuthority,
     name: &str,
-    enrollment: u64,
+    generation: u64,
     valid: Duration,
     layout: &Layout,
 ) -> Result<(), InitError> {
@@ -267,7 +267,7 @@ pub(crate) fn write_client(
     make_dir(&own)?;
     write(&own.join("ca.pem"), authority.certificate_pem(), 0o644)?;
     let identity = Identity::Client(name.to_owned());
-    write_identity(&own, authority, &identity, enrollment, valid)?;
+    write_identity(&own, authority, &identity, generation, valid)?;
     // Other machines cannot reach the HTTP addresses in the layout.
     let nodes = layout.nodes();
     let urls: Vec<String> = if nodes.iter().all(|node| is_loopback(&node.quic)) {

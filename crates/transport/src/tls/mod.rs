@@ -64,7 +64,7 @@ impl ExpectedPeer {
             ExpectedPeer::Node(id) => PeerName {
                 cluster,
                 identity: Identity::Node(id),
-                enrollment: 0,
+                generation: 0,
             }
             .to_dns()
             .expect("every node id has a name"),

@@ -49,7 +49,7 @@ fn a_ca_is_saved_loaded_and_never_overwritten() {
         &PeerName {
             cluster: CLUSTER,
             identity: Identity::Node(7),
-            enrollment: 0,
+            generation: 0,
         }
     );
     let left = credentials

@@ -127,7 +127,7 @@ fn an_unexpected_node_is_rejected() {
         let found = PeerName {
             cluster: CLUSTER,
             identity: Identity::Node(1),
-            enrollment: 0,
+            generation: 0,
         };
         assert_eq!(error, DialError::WrongIdentity { address, found });
 
@@ -199,7 +199,7 @@ fn another_cluster_under_the_same_ca_is_rejected_by_both_sides() {
         let found = PeerName {
             cluster: other,
             identity: Identity::Node(1),
-            enrollment: 0,
+            generation: 0,
         };
         for expected in [ExpectedPeer::AnyNode, ExpectedPeer::Node(1)] {
             let error = pair.dialler.dial(address, expected).await.unwrap_err();

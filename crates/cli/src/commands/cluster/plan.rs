@@ -21,7 +21,7 @@ use super::machines::{describe, probe_joining};
 use super::staged::{DirectChangeArgs, StagedChanges};
 use super::stranded::revert_stranded_keyspaces;
 use crate::commands::bucket::all_buckets;
-use crate::commands::enrollment;
+use crate::commands::generation;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format, human_bytes};
@@ -174,7 +174,7 @@ pub(super) async fn planned(
     blockers.extend(missing_nodes(&known.live, &apply, &status));
     let joining = next.nodes().iter().filter(|n| current.node(n.id).is_none());
     for node in joining.clone() {
-        enrollment::check_can_join(client, &known, node).await?;
+        generation::check_can_join(client, &known, node).await?;
     }
     blockers.extend(probe_joining(client, joining).await);
     for spec in next.nodes() {

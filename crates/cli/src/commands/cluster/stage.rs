@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::machines::{describe, live_nodes, named, named_now, probe_joining};
 use super::staged::{StagedChanges, description_file, join, read_nodes};
-use crate::commands::enrollment;
+use crate::commands::generation;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -287,7 +287,7 @@ async fn check_can_join(client: &Client, nodes: &[NodeSpec]) -> Result<(), Failu
     let known = client.layouts().await.map_err(Failure::new)?;
     for node in nodes {
         check_is_new(&known, node)?;
-        enrollment::check_can_join(client, &known, node).await?;
+        generation::check_can_join(client, &known, node).await?;
     }
     let warnings = probe_joining(client, nodes).await;
     for warning in Warning::group_by_machine(&warnings, &MachineMap::of(nodes)) {

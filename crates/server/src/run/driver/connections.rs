@@ -178,7 +178,7 @@ impl Driver {
         if sender.peer_name().is_revoked(&revoked) {
             return;
         }
-        if let Err(why) = self.revoke_earlier_enrollments(sender.peer_name()) {
+        if let Err(why) = self.revoke_earlier_generations(sender.peer_name()) {
             return sender.close(&why);
         }
         self.send_revocations(&sender);

@@ -89,8 +89,8 @@ impl Driver {
     pub(super) fn check_decommission(&mut self) {
         self.apply_layout_history();
         let (now, endpoint) = (Instant::now(), &self.config.endpoint);
-        let revoke_below = self.enrollment_after_removal(self.config.id);
-        let revoke_below = revoke_below.filter(|below| endpoint.enrollment() < *below);
+        let revoke_below = self.generation_after_removal(self.config.id);
+        let revoke_below = revoke_below.filter(|below| endpoint.generation() < *below);
         let next = match (endpoint.own_revocation(), &self.decommission) {
             (Some(reason), _) => DecommissionState::Removed(reason),
             _ if revoke_below.is_none() => DecommissionState::Enrolled,

@@ -26,14 +26,14 @@ impl Driver {
         };
         let bytes = frame.len() as u64;
         self.metrics.work.quic_received_bytes.inc_by(bytes);
-        let enrollment = link.sender.peer_name().enrollment;
+        let generation = link.sender.peer_name().generation;
         // The driver handles certificate messages itself, because the core knows nothing of files
         // and sockets.
         if let Some(message) = CertificateMessage::decode(frame) {
             return match (&link.direction, message) {
                 (Direction::Accepted(from), Ok(CertificateMessage::Request(request, asked))) => {
                     if let Identity::Client(name) = from
-                        && let Err(rejection) = self.config.access.check_operator(name, enrollment)
+                        && let Err(rejection) = self.config.access.check_operator(name, generation)
                     {
                         Actor::quic(name, link.sender.remote_address())
                             .authorization_failed("certificate.request", &rejection);
@@ -153,7 +153,7 @@ impl Driver {
                 self.keep_readable(name, &mut body);
                 let access = &self.config.access;
                 let allowed = access
-                    .authorize_enrolled(name, enrollment, &mut header, &body)
+                    .authorize_enrolled(name, generation, &mut header, &body)
                     .and_then(|()| self.charge_request(id, link, &body, frame.len()));
                 let actor = Actor::quic(name, link.sender.remote_address());
                 let share = match allowed {

@@ -41,7 +41,7 @@ pub(super) struct RevocationState {
     trusted: (u64, BTreeSet<u64>),
     /// The version of the layout in force when the history was last read.
     history_version: u64,
-    /// The nodes of all remembered layouts, each with the enrollment that follows its last layout.
+    /// The nodes of all remembered layouts, each with the generation that follows its last layout.
     past_members: SmallMap<NodeId, (NodeSpec, u64)>,
 }
 
@@ -69,17 +69,17 @@ impl Driver {
         self.config.access.revoke(&saved);
     }
 
-    /// A client's enrollment supersedes its earlier ones. Otherwise a number that an operator has
+    /// A client's generation supersedes its earlier ones. Otherwise a number that an operator has
     /// chosen too high would escape the next revocation. Fails if it is far above the known one.
-    pub(super) fn revoke_earlier_enrollments(&mut self, peer: &PeerName) -> Result<(), String> {
+    pub(super) fn revoke_earlier_generations(&mut self, peer: &PeerName) -> Result<(), String> {
         if let Identity::Client(name) = &peer.identity {
             let mut earlier = Revocations::default();
-            earlier.revoke_client(name, peer.enrollment);
+            earlier.revoke_client(name, peer.generation);
             self.try_revoke(&earlier).map_err(|_| {
                 format!(
-                    "invalid enrollment number in certificate '{name}': got {}, expected {}; \
+                    "invalid generation in certificate '{name}': got {}, expected {}; \
                      reissue it with `quorate certificates issue`",
-                    peer.enrollment,
+                    peer.generation,
                     self.config.endpoint.revocations().client(name)
                 )
             })?;
@@ -252,7 +252,7 @@ impl Driver {
         let mut own = Revocations::default();
         own.revoke_node(node, revoked.node(node));
         // The layout history of either node may have gaps. The higher number counts.
-        own.revoke_node(node, self.enrollment_after_removal(node).unwrap_or(0));
+        own.revoke_node(node, self.generation_after_removal(node).unwrap_or(0));
         let _ = self.try_revoke(&own);
     }
 
@@ -269,9 +269,9 @@ impl Driver {
         let mut dead = Revocations::default();
         for past in history.into_iter().filter(|past| past.version <= in_force) {
             for node in past.dead {
-                dead.revoke_node(node, Revocations::enrollment_at(past.version));
+                dead.revoke_node(node, Revocations::generation_at(past.version));
             }
-            let next = Revocations::enrollment_at(past.version + 1);
+            let next = Revocations::generation_at(past.version + 1);
             for spec in past.nodes {
                 self.revocation.past_members.insert(spec.id, (spec, next));
             }
@@ -279,8 +279,8 @@ impl Driver {
         self.adopt_revocations(&dead);
     }
 
-    /// If a node was a member and is none now: the enrollment below which it is to be revoked.
-    pub(super) fn enrollment_after_removal(&self, node: NodeId) -> Option<u64> {
+    /// If a node was a member and is none now: the generation below which it is to be revoked.
+    pub(super) fn generation_after_removal(&self, node: NodeId) -> Option<u64> {
         if self.is_member(node) {
             return None;
         }
@@ -292,7 +292,7 @@ impl Driver {
     pub(super) fn non_members(&self) -> Vec<NonMember> {
         let revoked = self.config.endpoint.revocations();
         let has_left =
-            |node: NodeId| self.enrollment_after_removal(node) > Some(revoked.node(node));
+            |node: NodeId| self.generation_after_removal(node) > Some(revoked.node(node));
         // Gossip remembers a revoked node for a while.
         let is_hidden = |node: NodeId| {
             let is_revoked = revoked.node(node) > 0 && !self.connections.is_dialled(node);

@@ -319,8 +319,8 @@ pub(crate) async fn accept(
         let (events, transport, access) = (events.clone(), transport.clone(), access.clone());
         let reader = Box::pin(async move {
             if let Identity::Client(name) = sender.peer() {
-                let enrollment = sender.peer_name().enrollment;
-                access.refresh_for_client(name, enrollment).await;
+                let generation = sender.peer_name().generation;
+                access.refresh_for_client(name, generation).await;
             }
             match client {
                 Some(client) => client.read(&events, id, receiver).await,

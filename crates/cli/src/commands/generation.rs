@@ -1,4 +1,4 @@
-//! Chooses the enrollment for a newly issued certificate: the lowest one that is not revoked.
+//! Chooses the generation for a newly issued certificate: the lowest one that is not revoked.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub(crate) async fn connect(
     client.map_err(Failure::new)
 }
 
-/// The valid enrollment of a node or of `cli`. One reachable node is enough.
+/// The valid generation of a node or of `cli`. One reachable node is enough.
 pub(crate) async fn current(
     authority: &CertificateAuthority,
     addresses: &[String],
@@ -63,7 +63,7 @@ pub(crate) async fn for_new_volume(
     for_node(&client, node, None).await
 }
 
-/// The enrollment of a node's new certificate. A former member's previous enrollment is revoked
+/// The generation of a node's new certificate. A former member's previous generation is revoked
 /// first, because it would become valid for the new member too. Fails if `expected` differs.
 pub(crate) async fn for_node(
     client: &Client,
@@ -79,7 +79,7 @@ pub(crate) async fn for_node(
     let valid = revoked.node(node).max(previous.node(node));
     if expected.is_some_and(|number| number != valid) {
         return Err(Failure::Usage(format!(
-            "enrollment number mismatch: expected {valid}; omit --enrollment"
+            "certificate generation mismatch: expected {valid}; omit --generation"
         )));
     }
     if !previous.is_empty() {
@@ -96,7 +96,7 @@ fn last_layout(known: &NodeLayoutStatus, node: NodeId) -> Option<u64> {
     last.filter(|_| known.live.node(node).is_none())
 }
 
-/// Checks that a node that was removed or revoked runs with a new enrollment. A late revocation of
+/// Checks that a node that was removed or revoked runs with a new generation. A late revocation of
 /// the old one then cannot affect the new member.
 pub(crate) async fn check_can_join(
     client: &Client,
@@ -106,7 +106,7 @@ pub(crate) async fn check_can_join(
     let revoked = client.revocations().await.map_err(Failure::new)?;
     let valid = revoked.node(node.id);
     let last = last_layout(known, node.id);
-    let keeps_old = last.is_some_and(|last| valid < Revocations::enrollment_at(last + 1));
+    let keeps_old = last.is_some_and(|last| valid < Revocations::generation_at(last + 1));
     // The client does not connect to a revoked node.
     if keeps_old || (valid > 0 && client.probe(node, PROBE_TIMEOUT).await.is_err()) {
         return Err(Failure::new(format!(
@@ -118,7 +118,7 @@ pub(crate) async fn check_can_join(
     Ok(())
 }
 
-/// The enrollment of a client with an entry in the access table.
+/// The generation of a client with an entry in the access table.
 pub(crate) async fn for_client(client: &Client, name: &str) -> Result<u64, Failure> {
     let (table, _) = access::read(&client.for_commands()).await?;
     let revoked = client.latest_revocations().await.map_err(Failure::new)?;
@@ -127,7 +127,7 @@ pub(crate) async fn for_client(client: &Client, name: &str) -> Result<u64, Failu
     for old in table.all() {
         if old.name == name && old.kind == CredentialKind::Certificate {
             let is_revoked = old.revoked_s.is_some();
-            previous.revoke_client(name, old.enrollment.saturating_add(is_revoked.into()));
+            previous.revoke_client(name, old.generation.saturating_add(is_revoked.into()));
         }
     }
     if !previous.without(&revoked).is_empty() {
@@ -136,9 +136,9 @@ pub(crate) async fn for_client(client: &Client, name: &str) -> Result<u64, Failu
     Ok(previous.client(name).max(revoked.client(name)))
 }
 
-/// An enrollment above those of all former members.
+/// A generation above those of all former members.
 pub(crate) fn after_removal(known: &NodeLayoutStatus) -> u64 {
-    Revocations::enrollment_at(known.live.newest().version())
+    Revocations::generation_at(known.live.newest().version())
 }
 
 /// Succeeds if at least one node confirms.
@@ -151,6 +151,6 @@ async fn revoke_somewhere(client: &Client, revoked: &Revocations) -> Result<(), 
         }
     }
     Err(Failure::new(format!(
-        "failed to revoke the previous enrollment: {last}"
+        "failed to revoke the previous generation: {last}"
     )))
 }
