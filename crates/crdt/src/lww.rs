@@ -261,7 +261,7 @@ fn encode(timestamp: Timestamp, value: Option<&[u8]>) -> Bytes {
 }
 
 fn decode(payload: &[u8]) -> Result<(Timestamp, Option<&[u8]>), DecodeError> {
-    let other = DecodeError::NotCanonical("value kind mismatch in lww bucket");
+    let other = DecodeError::NotCanonical("value type mismatch in LWW bucket");
     let mut reader = Reader::new(payload.strip_prefix(&PREFIX).ok_or(other)?);
     let timestamp = Timestamp::read(&mut reader)?;
     match reader.bytes(reader.remaining() as u64)? {

@@ -57,7 +57,7 @@ impl fmt::Display for MissingResource {
                 write!(f, "bucket not found: '{name}' {cause}")
             }
             Self::Keyspace(name) => write!(f, "keyspace not found: '{name}'"),
-            Self::Generation(name) => write!(f, "superseded generation not found: '{name}'"),
+            Self::Generation(name) => write!(f, "bucket generation not found: '{name}'"),
             Self::Other(message) => f.write_str(message),
         }
     }

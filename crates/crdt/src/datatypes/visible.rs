@@ -79,7 +79,7 @@ fn at<'v>(
 ) -> Result<&'v mut Value, DecodeError> {
     let fields = fields(place)?;
     if fields.last().map_or(bucket, |(kind, _)| *kind) != wanted {
-        return Err(DecodeError::NotCanonical("value kind mismatch"));
+        return Err(DecodeError::NotCanonical("value type mismatch"));
     }
     let mut at = value.get_or_insert_with(|| empty(bucket));
     for (kind, name) in fields {

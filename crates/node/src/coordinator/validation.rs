@@ -163,7 +163,7 @@ pub(crate) fn reserved(header: &Header, request: &Request) -> Result<(), Rejecti
                 Ok(())
             }
             _ => Err(Rejection::PermissionDenied(format!(
-                "'{name}' is a superseded generation: only list, export and drop are supported"
+                "bucket '{name}' was replaced: only list, export and drop are supported"
             ))),
         };
     }
