@@ -76,7 +76,7 @@ fn all_commands_honour_the_certificate_lifetime() {
 #[test]
 fn status_warns_before_cli_expires_and_the_ca_key_renews_it_offline() {
     let mut cluster = Cluster::start(1);
-    let (now, warning) = (SystemTime::now(), "client \"cli\" expires");
+    let (now, warning) = (SystemTime::now(), "[client_certificate_expiring]");
     assert!(!quorate(&cluster, "status").contains(warning));
     age(&cluster, "cluster/client", "client", 0, now + DAY);
     assert_says(&quorate(&cluster, "status"), warning);

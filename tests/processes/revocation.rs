@@ -124,7 +124,10 @@ fn an_operator_revokes_a_node_unless_it_is_a_member() {
     let high = cluster.dir().join("high");
     let issue = format!("certificates issue cli {} --generation", high.display());
     run(&cluster, 2, &format!("{issue} {}", u64::MAX));
-    assert_says(&run(&cluster, 0, &format!("{issue} 999999")), "supersedes");
+    assert_says(
+        &run(&cluster, 0, &format!("{issue} 999999")),
+        "revokes the client's earlier",
+    );
     let _ = run_as(&high, "cluster history").expect(1);
     assert!(!cluster.data_dir(1).join("REVOKED").exists());
     assert_says(&run(&cluster, 0, &revoke("typo")), "certificate not found");

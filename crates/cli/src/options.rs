@@ -299,10 +299,10 @@ mod tests {
             told.map_err(|failure| failure.to_string())
         };
         for (text, understood) in [
-            ("3m", "3 min,"),
-            ("12h", "12 h,"),
-            ("90s", "90 s,"),
-            ("1s", "1 s,"),
+            ("3m", "3 min:"),
+            ("12h", "12 h:"),
+            ("90s", "90 s:"),
+            ("1s", "1 s:"),
         ] {
             let why = valid(text, false).unwrap_err();
             assert!(why.contains(understood), "{why}");

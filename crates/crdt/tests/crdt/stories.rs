@@ -372,7 +372,7 @@ fn invalid_operations_are_rejected_before_a_dot_is_generated() {
     ));
     let right = [
         "type mismatch: the key has type set",
-        "unsupported operation: in_map.name_register is of kind register",
+        "type mismatch: in_map.name_register has type register",
         "conflicting operations: 'a' is both changed and removed; send them separately",
         "invalid field name 'hits': expected a name followed by _counter, _set, _map, _flag or \
          _register",

@@ -51,11 +51,7 @@ async fn session_tokens_are_passed_in_both_directions() {
 #[tokio::test]
 async fn invalid_sessions_are_rejected_before_the_backend() {
     let http = TestGateway::new();
-    for (value, says) in [
-        ("", "begins with 'new'"),
-        ("AA,", "empty"),
-        ("ä", "base64url"),
-    ] {
+    for (value, says) in [("", "send 'new'"), ("AA,", "empty"), ("ä", "base64url")] {
         let reply = http.get_with(KEY, ("quorate-session", value)).await;
         reply.is(400);
         assert!(text(&reply).contains(says), "{value}: {reply:?}");

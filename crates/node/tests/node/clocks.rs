@@ -36,8 +36,8 @@ fn rejected(c: &mut Cluster, at: usize, request: Request, fault: &str) {
 #[test]
 fn a_node_with_a_wrong_clock_rejects_lww_writes() {
     for (off_ms, fault) in [
-        (YEAR_MS, "n2's clock is 365d ahead of the clocks"),
-        (-YEAR_MS, "n2's clock is 365d behind the clocks"),
+        (YEAR_MS, "n2's clock is 365d ahead of the peer clocks"),
+        (-YEAR_MS, "n2's clock is 365d behind the peer clocks"),
     ] {
         let mut c = with_compared_clocks(3, BucketKind::Lww);
         c.store(2, put(KEY, "before"));
@@ -153,7 +153,7 @@ fn a_single_node_keeps_its_clock_while_the_first_nodes_join() {
 
     // Their clocks count as soon as they are known.
     set_ahead(&mut c, 0..1, YEAR_MS);
-    rejected(&mut c, 0, put(KEY, "v"), "ahead of the clocks");
+    rejected(&mut c, 0, put(KEY, "v"), "ahead of the peer clocks");
 }
 
 /// The nodes are connected before the change, and report their clocks only in their next round.
@@ -270,7 +270,7 @@ fn an_outvoted_region_stays_outvoted_while_it_is_cut_off() {
         (5..regions.len()).for_each(|at| c.disconnect(at));
         cut_off(&mut c, 3..5);
         c.run_for(2 * SECOND);
-        rejected(&mut c, 3, run(KEY, "INCR"), "ahead of the clocks");
+        rejected(&mut c, 3, run(KEY, "INCR"), "ahead of the peer clocks");
         assert_eq!(c.redis(0, KEY, "INCR"), Reply::Int(1));
         set_ahead(&mut c, 3..5, 0);
         assert_eq!(c.redis(3, KEY, "INCR"), Reply::Int(1));

@@ -123,7 +123,7 @@ fn requests_must_match_the_kind_of_the_bucket() {
     assert_says(&why, "wrong bucket kind");
 
     let mut c = Cluster::of(3);
-    let caller = c.submit(0, increment(1));
+    let caller = c.submit(0, increment(1).in_bucket("missing"));
     let why = c.response(caller).why(Rejection::InvalidArgument);
     assert_says(&why, "this operation requires a counter bucket");
     c.store(0, put(KEY, "v"));

@@ -253,8 +253,8 @@ fn impossible_listings_are_rejected() {
     let mut c = Cluster::of(3);
     let long = "x".repeat(1025);
     for (request, word) in [
-        (from("", None, 0), "limit=0"),
-        (from("", None, LIST_KEYS_MAX + 1), "limit=10001"),
+        (from("", None, 0), "limit 0"),
+        (from("", None, LIST_KEYS_MAX + 1), "limit 10001"),
         (from(&long, None, 1), "prefix"),
         (from("", Some(&long), 1), "after"),
         (all().with(r(4)), "r=4"),

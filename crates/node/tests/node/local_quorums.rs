@@ -82,7 +82,7 @@ fn only_a_sloppy_request_leaves_a_region_without_connected_replicas() {
         put(KEY, "w").with(strict()),
         blind_delete,
     ] {
-        assert_says(&c.rejected(entry, request), "region eu has 0 of 3;");
+        assert_says(&c.rejected(entry, request), "region eu has 0 of 3);");
     }
 }
 

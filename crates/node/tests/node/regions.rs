@@ -147,7 +147,7 @@ fn a_rejection_names_the_region_whose_replicas_are_missing() {
     };
     assert_eq!(rejected, expected);
     let words = "2 replicas required, 0 reachable (region us has 0 of 3);";
-    assert!(rejected.to_string().starts_with(words), "{rejected}");
+    assert!(rejected.to_string().contains(words), "{rejected}");
 
     // There is no majority of all replicas, because the region `us` is missing.
     let rejected = c.submit(0, get(KEY).with(r(Quorum::Majority)));

@@ -205,8 +205,10 @@ fn invalid_operations_change_nothing() {
     for (mut c, words) in [
         (stocked().0, "is not a lock"),
         (empty(BucketKind::Set).0, "has kind set"),
-        (Cluster::of(3), "bucket not found"),
+        (Cluster::of(3), "is not linearizable"),
     ] {
         assert_says(&c.rejected(0, try_lock("a")), words);
     }
+    let request = try_lock("a").in_bucket("missing");
+    assert_says(&c.rejected(0, request), "bucket not found");
 }

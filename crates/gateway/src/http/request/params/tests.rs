@@ -47,6 +47,7 @@ fn a_get_takes_a_reservation_and_a_put_ends_it() {
 fn quorums() {
     let r = |value: &str| parse(Operation::Get, Some(&format!("r={value}"))).map(|p| p.options.r);
     assert_eq!(r("quorum"), Ok(Some(Quorum::Majority)));
+    assert_eq!(r("Quorum"), Ok(Some(Quorum::Majority)));
     assert_eq!(r("local_quorum"), Ok(Some(Quorum::Local)));
     assert_eq!(r("each_quorum"), Ok(Some(Quorum::Each)));
     assert_eq!(r("200"), Ok(Some(Quorum::Count(200))));
@@ -59,7 +60,7 @@ fn quorums() {
         );
     }
     for bad in [
-        "r=", "r", "r=two", "r=-1", "r=+2", "r=%2B2", "r=1.0", "r=Quorum", "r=2%20", "r=%D9%A3",
+        "r=", "r", "r=two", "r=-1", "r=+2", "r=%2B2", "r=1.0", "r=2%20", "r=%D9%A3",
     ] {
         assert_eq!(
             status(Operation::Get, bad),
