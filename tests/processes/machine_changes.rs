@@ -249,7 +249,7 @@ fn one_command_replaces_or_drains_a_machine() {
     assert!(plan[0].ends_with("Affects machine-3 (2 nodes).") && plan[1].is_empty());
     assert_eq!(
         machines.change(&["revert", "machine-4"]),
-        ["Removed: node-7, node-8."]
+        ["Discarded staged changes: node-7, node-8."]
     );
     let direct = machines.change(&["plan", "--dead", "machine-3", "--join", &file]);
     assert_eq!(direct[0], "machine-3 (2 nodes) is removed as dead");

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{Bucket, Error, ExplainOutput, ExplainRequest};
-use quorate_protocol::{BucketAction, BucketKind, Explanation, Options, TIMEOUT_DEFAULT};
+use quorate_protocol::{
+    BucketAction, BucketKind, BucketRequirement, Explanation, Options, Rejection, TIMEOUT_DEFAULT,
+};
 
 use crate::explain;
 use crate::failure::Failure;
@@ -64,7 +66,7 @@ impl KeyArgs {
             sloppy: self.sloppy,
             ..write.into_options(self.read.into_options(Options::default()))
         };
-        let (result, explanation) = runtime::block_on(async {
+        let (mut result, explanation) = runtime::block_on(async {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);
             if let Some(kind) = self.expected_kind {
                 self.check_kind(&bucket, kind).await?;
@@ -80,6 +82,13 @@ impl KeyArgs {
                 (request.await, None)
             })
         })?;
+        // Every CRDT kind supports deletes, so the node cannot know which one to recommend.
+        if let Some(kind) = self.expected_kind
+            && let Err(Error::Rejected { rejection, .. }) = &mut result
+            && let Rejection::BucketMismatch(mismatch) = rejection
+        {
+            mismatch.required = BucketRequirement::Kind(kind);
+        }
         explain::report(result, explanation, format, &self.bucket, &self.key)
     }
 

@@ -49,7 +49,9 @@ impl fmt::Display for MissingResource {
             Self::Bucket(name, cause) => {
                 let cause = match cause {
                     MissingBucketCause::Dropped => "was dropped",
-                    MissingBucketCause::NotCreated => "was not created explicitly",
+                    MissingBucketCause::NotCreated => {
+                        return write!(f, "bucket '{name}' was not created explicitly");
+                    }
                     MissingBucketCause::AutoCreateDisabled => {
                         "was not created explicitly, and auto_create_buckets is false"
                     }

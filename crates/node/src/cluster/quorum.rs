@@ -139,7 +139,7 @@ impl QuorumSpec {
             }
             Quorum::Count(count) if usize::from(count) > replicas.len() => {
                 return Err(Rejection::InvalidArgument(format!(
-                    "invalid quorum {name}={count}: the key has only {} replicas",
+                    "invalid quorum {name}={count}: exceeds the number of replicas ({})",
                     replicas.len()
                 )));
             }

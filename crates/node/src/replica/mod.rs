@@ -319,7 +319,7 @@ impl<W> Replica<W> {
         }
         vnode
             .dots_mut()
-            .ok_or_else(|| Rejection::Recovering("rebuilding a corrupt dot clock".to_owned()))
+            .ok_or_else(|| Rejection::Recovering("rebuilding a corrupt vector clock".to_owned()))
     }
 
     /// Adds the rows of a vnode's dots that have changed to `batch`.

@@ -22,7 +22,7 @@ pub(crate) fn warnings(
         warnings.push(Warning::new(
             WarningCode::LayoutQuorumUnavailable,
             format!(
-                "Layout changes are unavailable: no majority of nodes can vote. {}",
+                "Layout changes are unavailable: no quorum. {}",
                 hint.as_deref()
                     .unwrap_or("Resolve the other warnings first.")
             ),

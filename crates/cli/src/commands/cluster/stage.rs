@@ -250,7 +250,10 @@ impl RevertArgs {
         match format {
             Format::Json => output::json(&json!({ "reverted": reverted })),
             Format::Table if reverted.is_empty() => output::line("No staged changes."),
-            Format::Table => output::line(&format!("Removed: {}.", reverted.join(", "))),
+            Format::Table => output::line(&format!(
+                "Discarded staged changes: {}.",
+                reverted.join(", ")
+            )),
         }
     }
 }

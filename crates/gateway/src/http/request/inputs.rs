@@ -103,8 +103,8 @@ impl Header {
             Header::IdempotencyKey => {
                 return Problem::malformed(format!(
                     "unsupported header '{name}': the request was not applied; for idempotent \
-                     retries, use 'op_id' with \"retry\": true (increments) or 'if-match' \
-                     (other writes)."
+                     retries, set 'op_id' and \"retry\": true in the body (increments) or use \
+                     'if-match' (other writes)."
                 ));
             }
             Header::Common | Header::Unknown => (Malformed, "unknown request header"),

@@ -110,7 +110,7 @@ impl BucketCatalog {
                 if is_created =>
             {
                 return Err(Rejection::ConditionFailed(format!(
-                    "bucket '{name}' already exists; update it instead"
+                    "bucket '{name}' already exists"
                 )));
             }
             BucketAction::AutoCreateDatabase => (Properties::default(), &database),

@@ -281,7 +281,7 @@ fn action_of(
         }
         Action::Expire(ExpirySpec::MsIfNew(_)) => {
             return Err(Rejection::Malformed(
-                "invalid ttl: request does not write a value".to_owned(),
+                "ttl is only valid when writing a value".to_owned(),
             ));
         }
         Action::Expire(lifetime) => {

@@ -151,7 +151,7 @@ impl Driver {
             action = "revocation.add",
             resource = audit::bounded(&new),
             outcome = "ok",
-            "certificate revocation recorded"
+            "revocation recorded"
         );
         self.config.endpoint.revoke(&new);
         self.config.access.revoke(&new);
