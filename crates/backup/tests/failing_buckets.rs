@@ -12,7 +12,7 @@ use quorate_backup::{
     create_bucket, prune, restore,
 };
 use quorate_client::Client;
-use quorate_client::internal::{self, InProcess};
+use quorate_client::internal::{self, InProcessTransport};
 use quorate_protocol::{CLUSTER_BUCKET, Header, MissingResource, Rejection, Request, Response};
 use quorate_ring::{Layout, NodeId};
 use quorate_testing::Cluster;
@@ -30,7 +30,7 @@ impl<F> fmt::Debug for Proxy<F> {
     }
 }
 
-impl<F: Fn(&Request) -> Option<Rejection> + Send + Sync> InProcess for Proxy<F> {
+impl<F: Fn(&Request) -> Option<Rejection> + Send + Sync> InProcessTransport for Proxy<F> {
     fn layout(&self) -> Layout {
         Layout::clone(&self.client.layout())
     }

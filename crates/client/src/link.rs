@@ -39,11 +39,11 @@ type IsStopping = Arc<AtomicBool>;
 pub(crate) enum Transport {
     Quic(Endpoint),
     /// The nodes run in this process.
-    InProcess(Arc<dyn InProcess>),
+    InProcess(Arc<dyn InProcessTransport>),
 }
 
 /// A cluster in this process, as a client uses it. `quorate-testing` implements one.
-pub trait InProcess: std::fmt::Debug + Send + Sync {
+pub trait InProcessTransport: std::fmt::Debug + Send + Sync {
     /// The initial layout for routing requests.
     fn layout(&self) -> Layout;
 
@@ -76,7 +76,7 @@ pub(crate) struct NodeConnection {
 #[derive(Debug)]
 enum Channel {
     Connection(QuicConnection),
-    InProcess(Arc<dyn InProcess>, NodeId),
+    InProcess(Arc<dyn InProcessTransport>, NodeId),
 }
 
 #[derive(Debug)]
@@ -189,7 +189,7 @@ impl NodeConnection {
         Self::over(channel, stats)
     }
 
-    pub(crate) fn in_process(cluster: Arc<dyn InProcess>, node: NodeId) -> Arc<Self> {
+    pub(crate) fn in_process(cluster: Arc<dyn InProcessTransport>, node: NodeId) -> Arc<Self> {
         let (channel, stats) = (Channel::InProcess(cluster, node), Arc::default());
         Self::over(channel, stats)
     }

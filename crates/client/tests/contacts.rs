@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_client::Client;
-use quorate_client::internal::InProcess;
+use quorate_client::internal::InProcessTransport;
 use quorate_protocol::{DescribeResponse, Header, KeyResponse, Request, Response};
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 use tokio::sync::oneshot;
@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 #[derive(Debug)]
 struct SingleReachableNode(NodeId);
 
-impl InProcess for SingleReachableNode {
+impl InProcessTransport for SingleReachableNode {
     fn layout(&self) -> Layout {
         let node = |id: u64| NodeSpec {
             id: NodeId(id),

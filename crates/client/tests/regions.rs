@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use quorate_client::internal::InProcess;
+use quorate_client::internal::InProcessTransport;
 use quorate_client::{Client, Error};
 use quorate_protocol::{
     DescribeResponse, Header, KeyResponse, RegionReplicas, Rejection, Request, Response,
@@ -36,7 +36,7 @@ struct MockCluster {
     owed: Mutex<Vec<(oneshot::Sender<Response>, Response)>>,
 }
 
-impl InProcess for MockCluster {
+impl InProcessTransport for MockCluster {
     fn layout(&self) -> Layout {
         let node = |id: u64| NodeSpec {
             id: NodeId(id),

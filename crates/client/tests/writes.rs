@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_client::internal::InProcess;
+use quorate_client::internal::InProcessTransport;
 use quorate_client::{Bucket, Bytes, Client, Error, Session};
 use quorate_crdt::{Operation, Value as TypedValue};
 use quorate_protocol::{
@@ -68,7 +68,7 @@ impl MockNode {
     }
 }
 
-impl InProcess for MockNode {
+impl InProcessTransport for MockNode {
     fn layout(&self) -> Layout {
         let node = NodeSpec {
             id: NodeId(1),

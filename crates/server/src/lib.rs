@@ -55,7 +55,7 @@ pub use run::standalone_gateway::StandaloneGateway;
 pub use run::start_error::StartError;
 pub use setup::container::Container;
 pub use setup::enroll::{
-    EnrollOptions, MachineFiles, enroll, enroll_machine, enrolled, enrolled_identity, issue,
+    EnrollOptions, NodeConfigBundle, enroll, enroll_machine, enrolled, enrolled_identity, issue,
     issue_client,
 };
 pub use setup::files::{InitError, NodeFiles};

@@ -28,7 +28,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use quorate_client::Client;
-use quorate_client::internal::InProcess;
+use quorate_client::internal::InProcessTransport;
 use quorate_node::{FEATURE_LEVELS, max_feature_level};
 use quorate_protocol::{Header, Request, Response};
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
@@ -250,7 +250,7 @@ struct ReachableNodes {
     only: Option<NodeId>,
 }
 
-impl InProcess for ReachableNodes {
+impl InProcessTransport for ReachableNodes {
     fn layout(&self) -> Layout {
         self.handle.layout.clone()
     }

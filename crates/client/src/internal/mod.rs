@@ -15,7 +15,7 @@ use quorate_protocol::Rejection;
 
 pub use crate::dial::NodeDescription;
 pub use crate::entry::Content;
-pub use crate::link::InProcess;
+pub use crate::link::InProcessTransport;
 pub use bucket::RestoreRequest;
 pub use operations::FailoverStats;
 pub use revocations::RevokeOutcome;

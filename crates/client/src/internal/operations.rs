@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use crate::client::{Client, ClusterView};
 use crate::dial::{NodeDescription, dial_endpoint};
 use crate::error::Error;
-use crate::link::{InProcess, Transport};
+use crate::link::{InProcessTransport, Transport};
 use crate::regions::RegionPolicy;
 use crate::requests::unexpected;
 
@@ -43,7 +43,7 @@ pub struct FailoverStats {
 impl Client {
     /// A client of a cluster in this process. It sends nothing over the network.
     #[must_use]
-    pub fn in_process(cluster: Arc<dyn InProcess>) -> Client {
+    pub fn in_process(cluster: Arc<dyn InProcessTransport>) -> Client {
         let view = ClusterView::new(Arc::new(cluster.layout()), None);
         let first = view.layout.nodes()[0].id;
         let policy = RegionPolicy {

@@ -64,7 +64,7 @@ enum RegionFailure {
 
 /// The region health implied by a rejection.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum RejectionSeverity {
+pub(super) enum RejectionPattern {
     /// The region serves other requests that need the same resource.
     Intermittent,
     /// It has rejected the class for less than a second.
@@ -158,23 +158,23 @@ impl RegionHealth {
         cause: RejectionCause,
         first_at: Instant,
         now: Instant,
-    ) -> RejectionSeverity {
+    ) -> RejectionPattern {
         if let Some(RegionFailure::Rejections { streak, .. }) = &mut self.outage {
             streak.last_at = now;
-            return RejectionSeverity::Sustained;
+            return RejectionPattern::Sustained;
         }
         self.streaks
             .retain(|one| now < one.last_at + STREAK_GAP_MAX);
         let Some(class) = RequestClass::of(request) else {
-            return RejectionSeverity::Intermittent;
+            return RejectionPattern::Intermittent;
         };
         if let Some(streak) = self.streaks.iter_mut().find(|one| one.class == class) {
             (streak.cause, streak.last_at) = (cause, now);
             if now >= streak.first_at + REJECTING_TIME {
-                return RejectionSeverity::Sustained;
+                return RejectionPattern::Sustained;
             }
             if streak.first_at <= first_at {
-                return RejectionSeverity::BelowThreshold;
+                return RejectionPattern::BelowThreshold;
             }
         } else if self.streaks.len() < STREAKS_MAX {
             self.streaks.push(RejectionStreak {
@@ -184,10 +184,10 @@ impl RegionHealth {
                 last_at: now,
             });
             if now <= first_at {
-                return RejectionSeverity::BelowThreshold;
+                return RejectionPattern::BelowThreshold;
             }
         }
-        RejectionSeverity::Intermittent
+        RejectionPattern::Intermittent
     }
 
     /// Records that another region has served a request that this one rejects steadily.

@@ -24,7 +24,7 @@ use quorate_protocol::{Rejection, Request};
 use quorate_ring::{Layout, NodeId};
 
 pub(crate) use self::health::PROBE_INTERVAL;
-use self::health::{RegionHealth, RejectionSeverity};
+use self::health::{RegionHealth, RejectionPattern};
 pub(crate) use self::local_region::DefaultLocalRegion;
 use self::rejection_cause::RejectionCause;
 
@@ -389,8 +389,8 @@ impl Regions {
         let rejecting = rejecter.health.rejected(request, cause, first_at, now);
         let other = self.best(Some(region));
         match (rejecting, other.filter(|r| r.health.outage().is_none())) {
-            (RejectionSeverity::BelowThreshold, Some(_)) => RetryDecision::Retry,
-            (RejectionSeverity::Sustained, Some(other)) => {
+            (RejectionPattern::BelowThreshold, Some(_)) => RetryDecision::Retry,
+            (RejectionPattern::Sustained, Some(other)) => {
                 let to = other.name.clone();
                 if to != self.current && now >= self.next_retry_log {
                     self.next_retry_log = now + RETRY_LOG_INTERVAL;
@@ -399,7 +399,7 @@ impl Regions {
                 }
                 RetryDecision::TryRegion(to)
             }
-            (RejectionSeverity::Intermittent, _) | (_, None) => RetryDecision::Fail,
+            (RejectionPattern::Intermittent, _) | (_, None) => RetryDecision::Fail,
         }
     }
 

@@ -19,7 +19,7 @@ use super::response::{degraded, explain, fencing};
 use crate::shared::access::{RequestCredential, RestrictedBackend};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
-use crate::shared::notify::{WatchAccount, WatchAccountTable, cluster_of};
+use crate::shared::notify::{WatchAccount, WatchUsageTracker, cluster_of};
 use crate::shared::quotas::Quotas;
 use crate::shared::resource_pool::{ResourcePermit, ResourcePool};
 
@@ -36,7 +36,7 @@ pub(crate) struct Gateway {
     /// The memory for responses, over all connections.
     responses: Arc<ResourcePool>,
     watches: Arc<WatchRegistry>,
-    accounts: Arc<WatchAccountTable>,
+    accounts: Arc<WatchUsageTracker>,
 }
 
 /// A request extension that signals frontend shutdown to streaming responses.
@@ -92,7 +92,7 @@ impl Gateway {
     pub(crate) fn new(backend: Arc<dyn Backend>, limits: Limits) -> Gateway {
         Gateway {
             watches: WatchRegistry::new(cluster_of(&backend)),
-            accounts: Arc::new(WatchAccountTable::new(&limits)),
+            accounts: Arc::new(WatchUsageTracker::new(&limits)),
             backend: RestrictedBackend::new(backend, limits.requests()),
             in_flight: limits.bodies(),
             quotas: Quotas::new(&limits),

@@ -52,7 +52,7 @@ impl ReadinessCheck {
 
 /// The memory and the time for the watches and subscriptions of a frontend. The memory is separate
 /// from that for responses, because they last and must not crowd out responses.
-pub(crate) struct WatchAccountTable {
+pub(crate) struct WatchUsageTracker {
     memory: Arc<ResourcePool>,
     cache_memory: Arc<ResourcePool>,
     throttles: Mutex<HashMap<QuotaKey, Weak<Throttle>>>,
@@ -67,9 +67,9 @@ pub(crate) struct WatchAccount {
     cache_memory: Arc<ResourcePool>,
 }
 
-impl WatchAccountTable {
-    pub(crate) fn new(limits: &Limits) -> WatchAccountTable {
-        WatchAccountTable {
+impl WatchUsageTracker {
+    pub(crate) fn new(limits: &Limits) -> WatchUsageTracker {
+        WatchUsageTracker {
             memory: limits.watches(),
             cache_memory: limits.event_cache(),
             throttles: Mutex::default(),

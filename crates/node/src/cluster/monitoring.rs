@@ -22,7 +22,7 @@ const CANDIDATES: usize = 16;
 
 /// This node's part of the topology. It contains no dead nodes.
 #[derive(Debug, Default)]
-pub(crate) struct MonitoringTopology {
+pub(crate) struct HeartbeatTopology {
     /// This node's witnesses in the oldest live layout that contains it.
     witnesses: BTreeSet<NodeId>,
     monitored: BTreeSet<NodeId>,
@@ -32,9 +32,9 @@ pub(crate) struct MonitoringTopology {
     remote_observers: BTreeMap<NodeId, usize>,
 }
 
-impl MonitoringTopology {
+impl HeartbeatTopology {
     pub(crate) fn new(layouts: &LayoutView, me: NodeId) -> Self {
-        let mut own = MonitoringTopology::default();
+        let mut own = HeartbeatTopology::default();
         let others = layouts.nodes().into_iter().filter(|node| *node != me);
         if layouts.node(me).is_none() {
             own.monitored.extend(others.take(NEAR));
@@ -188,7 +188,7 @@ mod tests {
         for machines in [&[4; 3][..], &[1, 2, 5, 3], &[1; 7], &[1; 10], &[4; 12]] {
             let layouts = layouts(machines);
             for me in layouts.nodes() {
-                let own = MonitoringTopology::new(&layouts, me);
+                let own = HeartbeatTopology::new(&layouts, me);
                 let hosts = BTreeSet::from_iter(own.witnesses.iter().map(|node| node.0 / 100));
                 let count = NEAR.min(machines.len() - 1);
                 assert_eq!((hosts.len(), own.witnesses.len()), (count, count));
@@ -198,7 +198,7 @@ mod tests {
                 }
                 assert!(own.witnesses.is_subset(&own.monitored));
                 for peer in &own.monitored {
-                    let other = MonitoringTopology::new(&layouts, *peer);
+                    let other = HeartbeatTopology::new(&layouts, *peer);
                     assert!(!other.is_idle(me));
                     assert_eq!(other.observers_of(me), Some(own.monitored.len()));
                 }
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn most_peers_of_a_large_cluster_are_idle() {
-        let own = MonitoringTopology::new(&layouts(&[4; 12]), NodeId(0));
+        let own = HeartbeatTopology::new(&layouts(&[4; 12]), NodeId(0));
         assert_eq!(own.monitored.len(), 4);
     }
 }

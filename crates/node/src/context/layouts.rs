@@ -17,7 +17,7 @@ use quorate_ring::{Layout, NodeId, NodeSpec};
 use crate::api::Event;
 use crate::cluster::latency::Distance;
 use crate::cluster::layouts::LayoutView;
-use crate::cluster::monitoring::MonitoringTopology;
+use crate::cluster::monitoring::HeartbeatTopology;
 use crate::context::{NodeContext, Peer, Waiter};
 use crate::feature_levels;
 use crate::replica::metadata::LayoutHistoryUpdate;
@@ -155,7 +155,7 @@ impl NodeContext {
                 ..Peer::new(distance)
             });
         }
-        self.monitoring = MonitoringTopology::new(&self.layouts, me);
+        self.monitoring = HeartbeatTopology::new(&self.layouts, me);
         if self.config.maintenance {
             let verifiers = self.verifiers();
             self.replica.set_verifiers(verifiers);

@@ -49,7 +49,7 @@ use crate::cluster::buckets::BucketCatalog;
 use crate::cluster::clocks::ClockSkewMonitor;
 use crate::cluster::latency::{Distance, PeerStats};
 use crate::cluster::layouts::LayoutView;
-use crate::cluster::monitoring::MonitoringTopology;
+use crate::cluster::monitoring::HeartbeatTopology;
 use crate::cluster::target::KeyTarget;
 use crate::config::Config;
 use crate::context::commit_reports::CommitReporter;
@@ -85,7 +85,7 @@ pub(crate) struct NodeContext {
     lifecycle: Lifecycle,
     pub(crate) replica: Replica<Waiter>,
     pub(crate) peers: SmallMap<NodeId, Peer>,
-    pub(crate) monitoring: MonitoringTopology,
+    pub(crate) monitoring: HeartbeatTopology,
     commit_reports: CommitReporter,
     pub(crate) health: HealthMonitor,
     /// The messages of this node to itself that it has not handled yet.
@@ -247,7 +247,7 @@ impl NodeContext {
             now: Time::default(),
             started_at: None,
             peers: SmallMap::new(),
-            monitoring: MonitoringTopology::default(),
+            monitoring: HeartbeatTopology::default(),
             commit_reports: CommitReporter::default(),
             health: HealthMonitor::default(),
             scheduler: Scheduler::new(config.limits.deferral_max),

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use quorate_backup::{CreateOptions, Error, Repository, Schedule, ScheduleDecision};
 use quorate_client::Client;
-use quorate_client::internal::InProcess;
+use quorate_client::internal::InProcessTransport;
 use quorate_protocol::{BackupStatus, Header, Request, Response};
 use quorate_ring::{Layout, NodeId};
 use tokio::sync::oneshot;
@@ -238,7 +238,7 @@ struct LocalClient {
     layout: Layout,
 }
 
-impl InProcess for LocalClient {
+impl InProcessTransport for LocalClient {
     fn layout(&self) -> Layout {
         self.layout.clone()
     }

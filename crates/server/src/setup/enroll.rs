@@ -66,7 +66,7 @@ pub fn enroll(dir: &Path, options: &EnrollOptions) -> Result<NodeFiles, InitErro
 
 /// The files of a new machine.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct MachineFiles {
+pub struct NodeConfigBundle {
     /// The machine's name.
     pub name: String,
     /// The configuration of all its nodes.
@@ -87,7 +87,7 @@ pub fn enroll_machine(
     dir: &Path,
     options: &EnrollOptions,
     count: NonZeroU16,
-) -> Result<MachineFiles, InitError> {
+) -> Result<NodeConfigBundle, InitError> {
     if usize::from(count.get()) > MAX_NODES {
         return Err(InitError::Options(format!(
             "too many nodes: {count} (limit {MAX_NODES}); enroll one node per core"
@@ -121,7 +121,7 @@ pub fn enroll_machine(
     let description = format!("{name}.json");
     write_json(&staging.path().join(&description), &new)?;
     move_into(staging.path(), &dir)?;
-    Ok(MachineFiles {
+    Ok(NodeConfigBundle {
         config: dir.join(format!("{name}.toml")),
         machine: dir.join(description),
         nodes: new

@@ -83,7 +83,7 @@ impl ExpectedPeer {
 }
 
 /// The TLS state of one dial.
-pub(crate) struct DialTlsState {
+pub(crate) struct ClientTlsState {
     pub(crate) config: quinn::ClientConfig,
     pub(crate) server_name: String,
     /// The name in the peer's certificate, set once the certificate is known to be issued by the
@@ -131,7 +131,7 @@ pub(crate) fn dial_config(
     credentials: &Credentials,
     expected: ExpectedPeer,
     level: Option<u32>,
-) -> DialTlsState {
+) -> ClientTlsState {
     let verifier = verify::DialVerifier::new(credentials, expected);
     let presented = verifier.presented();
     let mut config = rustls::ClientConfig::builder_with_provider(provider())
@@ -143,7 +143,7 @@ pub(crate) fn dial_config(
     config.alpn_protocols = protocols(level);
     config.resumption = rustls::client::Resumption::disabled();
     let config = QuicClientConfig::try_from(config).expect("AES-128 is among the suites");
-    DialTlsState {
+    ClientTlsState {
         config: quinn::ClientConfig::new(Arc::new(config)),
         server_name: expected.server_name(credentials.name().cluster),
         presented,

@@ -42,7 +42,7 @@ pub(crate) struct RefreshArgs {
 }
 
 #[derive(Serialize)]
-struct RefreshRow {
+struct NodeRefreshResult {
     #[serde(flatten)]
     node: NodeSpec,
     state: &'static str,
@@ -114,7 +114,10 @@ fn config_of(dir: &Path, node: &NodeSpec) -> Option<String> {
 }
 
 /// Returns the latest layout version, and all nodes that the directory or the cluster knows.
-async fn refresh(dir: &Path, config: &ClientConfig) -> Result<(u64, Vec<RefreshRow>), Failure> {
+async fn refresh(
+    dir: &Path,
+    config: &ClientConfig,
+) -> Result<(u64, Vec<NodeRefreshResult>), Failure> {
     let enrolled = quorate_server::enrolled(dir).map_err(Failure::new)?;
     let mut membership = Membership::update(dir, &[]).map_err(Failure::new)?;
     let mut asked = BTreeSet::new();
@@ -153,7 +156,7 @@ async fn refresh(dir: &Path, config: &ClientConfig) -> Result<(u64, Vec<RefreshR
             Some(removed) if is_draining(removed).await => "draining",
             _ => "removed",
         };
-        rows.push(RefreshRow {
+        rows.push(NodeRefreshResult {
             config: config_of(dir, &node),
             reachable: (response.is_some() || asked.contains(&node.quic))
                 .then_some(response.is_some()),

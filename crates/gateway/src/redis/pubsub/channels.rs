@@ -28,7 +28,7 @@ use crate::redis::store::client::random;
 use crate::redis::store::databases::bucket_of;
 use crate::redis::store::errors::error_of_rejection;
 use crate::shared::limits::Limits;
-use crate::shared::notify::WatchAccountTable;
+use crate::shared::notify::WatchUsageTracker;
 use crate::shared::resource_pool::QuotaKey;
 
 /// The longest name of a channel, in bytes. The channel of the longest key fits.
@@ -54,7 +54,7 @@ const TOO_MANY: (Bytes, u32) = (Bytes::new(), u32::MAX);
 pub(crate) struct ChannelRegistry {
     cluster: Arc<ClusterClient>,
     pub(super) watches: Arc<WatchRegistry>,
-    pub(super) accounts: WatchAccountTable,
+    pub(super) accounts: WatchUsageTracker,
     /// Lock order: this lock comes before that of a subscriber's queue.
     table: Mutex<ChannelTable>,
     askers: Semaphore,
@@ -88,7 +88,7 @@ impl ChannelRegistry {
         ChannelRegistry {
             watches: WatchRegistry::new(Arc::clone(&cluster)),
             cluster,
-            accounts: WatchAccountTable::new(limits),
+            accounts: WatchUsageTracker::new(limits),
             table: Mutex::new(ChannelTable {
                 tenants: TenantRegistry::new(limits.response_memory_max() / 4),
                 feed: None,
