@@ -133,7 +133,7 @@ fn protocol() {
         "coverage explanation openapi options quorum_timeout",
         "bucket write",
         "error_details listing maintenance retry",
-        "answer request",
+        "request response",
         "bounded",
         "message",
         "certificates",
@@ -156,7 +156,7 @@ fn report() {
 #[test]
 fn client() {
     let layers = &[
-        "context crdt_serde local rejection unsent value",
+        "context crdt_serde local rejection dispatch_error value",
         "budget config latency liveness op_id quorum session ttl",
         "error regions",
         "client_metrics entry explain routing",
@@ -187,7 +187,7 @@ fn crdt() {
     );
     let base = &[
         "wire",
-        "expiry field format op_id room timestamp totals",
+        "expiry field format op_id retention timestamp totals",
         "context operation",
         "value write",
         "difference properties shared_expiry",
@@ -201,7 +201,7 @@ fn crdt() {
         "counter",
         "view",
         "obsolete",
-        "change shown",
+        "change visible",
         "expiry",
     ];
     assert_layers("crdt", &["datatypes"], datatypes);

@@ -1,7 +1,7 @@
 //! Maps the kind (data type) of a bucket to the rules of its CRDT. The rest of the node only asks
 //! the rules.
 
-use quorate_crdt::{Operation, ValueKind, ValueSemantics};
+use quorate_crdt::{Action, Operation, ValueKind, ValueSemantics};
 use quorate_protocol::{BucketKind, is_redis_database};
 
 /// The kind of a *database*: a bucket that a frontend creates at its first write, and can clear.
@@ -15,6 +15,12 @@ pub(crate) fn is_database_name(bucket: &str) -> bool {
 /// Whether an operation travels as a write, but changes nothing.
 pub(crate) fn only_reads(operation: &Operation) -> bool {
     matches!(operation, Operation::Redis(command) if command.only_reads())
+}
+
+/// The first kind whose buckets support an action.
+pub(crate) fn kind_supporting(action: &Action) -> Option<BucketKind> {
+    let mut kinds = BucketKind::ALL.into_iter();
+    kinds.find(|kind| rules_of(*kind).supports(action))
 }
 
 /// How the values of a bucket of this kind behave.

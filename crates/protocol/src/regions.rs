@@ -93,7 +93,7 @@ mod tests {
         assert_eq!(RegionsDisplay(&[]).to_string(), "");
         assert_eq!(
             RegionsDisplay(&[missing("ap", 0), missing("us", 1)]).to_string(),
-            ": region ap has 0 of 3, region us has 1 of 3"
+            " (region ap has 0 of 3, region us has 1 of 3)"
         );
     }
 }

@@ -70,7 +70,10 @@ async fn quorums_are_numbers_or_names() -> Result {
     assert!(bucket.get("k").r("quorum").pr(1).await?.is_some());
     let error = bucket.get("k").r("quorom").await.unwrap_err();
     assert!(matches!(error, Error::InvalidRequest { .. }), "{error}");
-    assert!(error.to_string().contains("r: 'quorom'"), "{error}");
+    assert!(
+        error.to_string().contains("r: invalid quorum 'quorom'"),
+        "{error}"
+    );
     Ok(())
 }
 
@@ -146,7 +149,10 @@ async fn ensure_creates_a_bucket_or_changes_it() -> Result {
         .default_w("some")
         .await
         .unwrap_err();
-    assert!(error.to_string().contains("w: 'some'"), "{error}");
+    assert!(
+        error.to_string().contains("w: invalid quorum 'some'"),
+        "{error}"
+    );
     client.drop_bucket(plain.name()).await?;
     assert!(!plain.properties().await?.is_created());
     Ok(())
@@ -352,7 +358,7 @@ async fn a_group_is_read_changed_and_deleted_as_a_whole() -> Result {
     assert_eq!(stored.await?.len(), 2);
     let elsewhere = orders.batch().write(put("ada/0032")).write(put("eve/0001"));
     let error = elsewhere.await.unwrap_err();
-    assert!(error.to_string().contains("group"), "{error}");
+    assert!(error.to_string().contains("same prefix"), "{error}");
 
     // A batch can write to other buckets with the same groups.
     let stock = cluster.client().ensure_bucket("stock").kind(Kind::Counter);

@@ -120,7 +120,7 @@ fn a_multi_value_bucket_with_a_database_name_can_be_created_only_while_it_is_emp
     assert_written(&mut c, 0, put("early", "v").in_bucket(DATABASE));
     c.run_for(2 * SECOND);
     let response = c.call_and_wait(0, bucket(DATABASE, create()));
-    assert_says(&response.rejection(), "Redis database name");
+    assert_says(&response.rejection(), "redis database name");
     assert_eq!(keys(&mut c, DATABASE), ["early"]);
 }
 

@@ -22,7 +22,7 @@ fn golden() -> Vec<(CertificateMessage, &'static str)> {
         ),
         (
             response(CertificateResponse::Current(times)),
-            "0e920181a553686f776e9301cd012cccc8",
+            "0e920181a743757272656e749301cd012cccc8",
         ),
         (
             response(CertificateResponse::Prepared(bytes.clone())),
@@ -30,7 +30,7 @@ fn golden() -> Vec<(CertificateMessage, &'static str)> {
         ),
         (
             response(CertificateResponse::Rejected("why".into())),
-            "0e920181a752656675736564a3776879",
+            "0e920181a852656a6563746564a3776879",
         ),
     ]
 }

@@ -56,7 +56,7 @@ pub(crate) fn validate(
         let layouts = layouts.ok_or("current layout not yet available on this node")?;
         if let Some(member) = layouts.node(id) {
             return Err(format!(
-                "{} is a member of the cluster; remove it with `quorate cluster leave`",
+                "{} is a cluster member; remove it with `quorate cluster leave`",
                 member.name
             ));
         }

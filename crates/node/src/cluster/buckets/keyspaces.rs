@@ -15,7 +15,7 @@ use quorate_ring::{Keyspace, Layout, Partition, ReplicationChange, is_user_keysp
 
 use super::BucketCatalog;
 use crate::cluster::layouts::LayoutView;
-use crate::kinds::is_database_name;
+use crate::kinds::{DATABASE_KIND, is_database_name};
 
 /// The keyspace that a client asks for. What the client has not given may have any value.
 struct KeyspaceSelector<'a> {
@@ -185,7 +185,7 @@ impl BucketCatalog {
         let facts = format!("bucket '{name}' is not empty");
         if is_database_name(name) {
             return Rejection::Conflict(format!(
-                "{facts}: conflicts with a Redis database name; use another name"
+                "{facts}: conflicts with a {DATABASE_KIND} database name; use another name"
             ));
         }
         let changes_only_replication = proposed.properties.as_ref().is_some_and(|new| {

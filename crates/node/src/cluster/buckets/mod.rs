@@ -52,7 +52,7 @@ use quorate_ring::{DEFAULT_KEYSPACE_NAME, KeyspaceId, NodeId};
 use crate::cluster::layouts::LayoutView;
 use crate::cluster::placement::Placement;
 use crate::config::{BucketDefaults, Config};
-use crate::kinds::rules_of;
+use crate::kinds::{kind_supporting, rules_of};
 use crate::small_map::SmallMap;
 
 /// The maximum number of buckets that a status or a rejection names for one reason.
@@ -98,8 +98,7 @@ impl BucketPolicy {
         if self.rules().supports(action) {
             return Ok(());
         }
-        let mut kinds = BucketKind::ALL.into_iter();
-        Err(match kinds.find(|kind| rules_of(*kind).supports(action)) {
+        Err(match kind_supporting(action) {
             Some(kind) => self.mismatch(bucket, BucketRequirement::Kind(kind)),
             None => Rejection::InvalidArgument("invalid combination of operations".to_owned()),
         })

@@ -98,7 +98,7 @@ impl BucketCatalog {
             }
             BucketAction::AutoCreateDatabase if !is_database_name(name) => {
                 return Err(Rejection::InvalidArgument(format!(
-                    "invalid Redis database name '{name}'; create the bucket explicitly"
+                    "invalid {DATABASE_KIND} database name '{name}'; create the bucket explicitly"
                 )));
             }
             BucketAction::AutoCreateDatabase if !accepts_writes(&now, &self.defaults) => {
