@@ -54,7 +54,7 @@ fn a_wiped_founder_founds_the_cluster_again_only_with_force() {
     assert_says(&at_node(&cluster, 1, "force-start"), "state is waiting");
     assert_says(
         &at_node(&cluster, 0, "create-cluster --force"),
-        "node-1 founded",
+        "node-1 created the cluster",
     );
     cluster.await_all();
 }

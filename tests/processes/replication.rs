@@ -259,7 +259,11 @@ fn an_alteration_can_be_rejected_paused_and_reverted() {
         (3, "keyspace alter b --n 3", "in keyspace 'shop'"),
         (1, "keyspace alter shop --n 4", "number of machines"),
         (1, "keyspace alter shop --n 1", "r=2"),
-        (1, "keyspace alter shop --regions us", "no region 'us'"),
+        (
+            1,
+            "keyspace alter shop --regions us",
+            "region 'us' not found",
+        ),
         (1, "keyspace alter quorate.cluster --n 2", "be altered"),
         (1, "bucket update b --n 3", "keyspace alter shop"),
         (1, "bucket update b --keyspace other", "export"),

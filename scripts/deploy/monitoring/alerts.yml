@@ -25,7 +25,8 @@ groups:
         expr: >-
           (
             sum by (instance) (rate(quorate_rejected_total{
-              reason!~"malformed|bad_context|impossible|too_.*|siblings_too_large|not_.*",
+              reason!~"malformed|bad_context|invalid_argument|too_.*|siblings_too_large",
+              reason!~"not_found|permission_denied",
               reason!~"condition_failed|conflict|change_blocked|bucket_.*|session_not_satisfied"
             }[5m]))
             + sum by (instance) (rate(quorate_requests_total{outcome="quorum_timeout"}[5m]))
