@@ -41,7 +41,7 @@
 //! let (mut one, mut two) = (member(1), member(2));
 //! let now = Duration::from_secs(1);
 //!
-//! // Node 1 has a connection to node 2 and announces itself. Node 2 responses with the members it
+//! // Node 1 has a connection to node 2 and announces itself. Node 2 responds with the members it
 //! // knows.
 //! let mut out = Vec::new();
 //! one.handle(now, Input::Contacts([NodeId(2)].into()), &mut out);

@@ -28,7 +28,7 @@
 //!     unreachable!("the disk is sound")
 //! };
 //! storage.advance(durable_up_to);
-//! assert!(durable_up_to.synced >= seq); // the request that waits for this commit can be responded
+//! assert!(durable_up_to.synced >= seq); // the request that waits for this commit can complete
 //! # Ok::<(), quorate_storage::StorageError>(())
 //! ```
 //!
