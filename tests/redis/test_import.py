@@ -182,7 +182,10 @@ def test_a_url_with_a_database_copies_and_deletes_only_there(nodes, start_valkey
 def test_a_wrong_source_or_a_wrong_option_deletes_and_writes_nothing(nodes, start_valkey, tmp_path):
     port = nodes.redis_ports[0]
     redis.Redis(port=port).set("kept", 1)
-    for url, why in [(start_valkey().url, "has no keys"), (f"redis://127.0.0.1:{port}", "Quorate server")]:
+    for url, why in [
+        (start_valkey().url, "has no keys"),
+        (f"redis://127.0.0.1:{port}", "Quorate server"),
+    ]:
         assert why in run(nodes, url, "--overwrite", "--delete", code=1)
     assert content(port, 0).keys() == {b"kept"}
     (tmp_path / "empty").touch()

@@ -19,7 +19,9 @@ Outcome = Union[httpx.Response, Exception]
 class Nodes:
     """Nodes that give these responses, and the last of them forever."""
 
-    def __init__(self, *responses: Outcome, nodes: Sequence[str] = ("http://a", "http://b/")) -> None:
+    def __init__(
+        self, *responses: Outcome, nodes: Sequence[str] = ("http://a", "http://b/")
+    ) -> None:
         self.requests: list[httpx.Request] = []
         self._responses = responses
         transport = httpx.MockTransport(self._respond)
@@ -61,7 +63,8 @@ def increment(client: Client) -> None:
 
 
 @pytest.mark.parametrize(
-    "failure", [httpx.ConnectError("refused"), rejection(503), rejection(504, may_have_written=False)]
+    "failure",
+    [httpx.ConnectError("refused"), rejection(503), rejection(504, may_have_written=False)],
 )
 def test_the_next_node_is_asked_if_one_has_changed_nothing(failure: Outcome) -> None:
     nodes = Nodes(failure, STORED)
