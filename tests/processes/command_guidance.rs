@@ -34,11 +34,11 @@ fn bucket_mistakes_fail_with_a_safe_hint() {
 #[test]
 #[ignore = "slow"]
 fn joining_nodes_can_be_given_by_name() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::init_as(1, 1, &[]);
+    cluster.start_all();
     let replace = "cluster replace node-1 node-2";
     assert_says(&run(&cluster, 3, replace), "quorate enroll");
-    let _ = cluster.enroll_as(2, &[]);
-    cluster.start_node(2);
+    cluster.enroll(2);
     cluster.await_node(2);
     for line in ["cluster plan --join node-2", "cluster join node-2", replace] {
         assert_says(&run(&cluster, 0, line), "node-2 joins");
