@@ -15,7 +15,7 @@ struct Layout {
     /// Layout version, starting at 1.
     version: u64,
     /// Cluster feature level, which determines the Quorate versions that can join.
-    feature_level: u32,
+    level: u32,
     /// Cluster id (32 hex digits).
     cluster: String,
     /// The number of partitions.
