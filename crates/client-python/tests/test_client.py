@@ -527,7 +527,7 @@ def test_contexts_and_conditions_are_texts(client: Client, key: str) -> None:
         with pytest.raises(TypeError, match=explanation):
             bucket.put(key, "2", **wrong)
         with pytest.raises(TypeError, match=explanation):
-            bucket.set(key).add("2", **wrong)
+            bucket.set(key).remove("2", **wrong)
         with pytest.raises(TypeError, match=explanation):
             client.batch([operation])
 
