@@ -107,6 +107,11 @@ impl Worker for ExpiredDataGc {
 }
 
 impl ExpiredDataGc {
+    /// Whether the rows of the next round are prefetched.
+    pub(crate) fn has_prefetched(&self) -> bool {
+        self.prefetch.is_done()
+    }
+
     /// How many bytes of expired values wait for unreachable replicas, and these replicas.
     pub(crate) fn waiting(&self, cx: &NodeContext) -> (u64, BTreeSet<NodeId>) {
         let (mut all, mut nodes) = (0, BTreeSet::new());

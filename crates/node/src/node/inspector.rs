@@ -209,6 +209,7 @@ impl Inspector<'_> {
         };
         let mut jobs = self.cx.jobs.queue.iter();
         self.gc.has_prefetched()
+            || self.expired_data.has_prefetched()
             || jobs.any(|one| has_tombstones(&one.job) && one.prefetch.is_done())
     }
 

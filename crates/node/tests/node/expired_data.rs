@@ -102,6 +102,38 @@ fn without_a_majority_in_each_region_the_data_waits_and_the_status_says_so() {
     assert_eq!(space.waits_for, ["n4", "n5"]);
 }
 
+/// Other work may read the prefetched rows first, which lets the simulated cache evict them. The
+/// simulator must know that the round resumes. Regression test for seed 957200073 of `mixed`.
+#[test]
+fn a_round_that_has_prefetched_its_rows_counts_as_resumed_work() {
+    let mut c = collecting_redis(&["here"; 3]);
+    let keys = c.keys_of_one_partition(12);
+    for key in &keys {
+        c.call(0, run_all(key, &["HSET a 1", "EXPIRE 60"]));
+    }
+    c.disconnect(2);
+    wait(&mut c, TTL + SKEW);
+    // A slow disk starts a count of the tombstones, which would be resumed work too.
+    c.make_cold();
+    c.run_for(2 * SECOND);
+    c.make_cold();
+    c.hanging.insert(0);
+    c.run_for(SECOND);
+    let resumes = |c: &Cluster| c.nodes[0].inspect().has_prefetched_tombstones();
+    assert!(!resumes(&c), "the round still waits for the disk");
+
+    let disk = c.disks[0].clone();
+    for ticket in disk.pending_tickets() {
+        disk.finish_ticket(ticket);
+    }
+    assert!(keys.iter().all(|key| !c.record(0, key).is_empty()));
+    assert_eq!(disk.cold_reads(), 0, "the round prefetches all records");
+    disk.evict();
+    disk.allow_rereads(resumes(&c));
+    assert!(!c.accesses(&keys[0], |c| c.run_due_steps(0)).is_empty());
+    assert_eq!((disk.cold_reads(), resumes(&c)), (0, false));
+}
+
 #[test]
 fn a_replica_that_has_missed_an_expire_keeps_the_data() {
     let mut c = collecting_redis(&["here"; 3]);
