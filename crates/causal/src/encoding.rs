@@ -21,13 +21,13 @@
 //! expiry time of a CRDT, an id of that CRDT follows in the same form, and the time when
 //! the expiry time was first set.
 //!
-//! A record with many values and no expiry times, such as a set, uses a third format, which writes
-//! each actor only once. It starts with the number of actors. For each actor it contains the actor,
-//! the number of its values and, for each value:
+//! A record with many values, such as a set, is run-length encoded. After the number of siblings,
+//! it has each actor, the number of its values and, for each value:
 //!
 //! - the difference between its counter and the previous one
 //! - its dot range
-//! - the length of its payload
+//! - the length of its payload. If the record has expiry times, the length is doubled, and its
+//!   lowest bit says that an expiry time follows because it differs from the previous one.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
@@ -45,7 +45,7 @@ pub enum DecodeError {
     #[error("truncated")]
     Truncated,
     /// The format is not known to this build.
-    #[error("unsupported format {0} (supported: {PLAIN} to {MANY})")]
+    #[error("unsupported format {0} (supported: {PLAIN} to {MANY_WITH_EXPIRIES})")]
     Format(u8),
     /// The bytes contain something that the encoder never writes.
     #[error("non-canonical encoding: {0}")]
@@ -58,6 +58,8 @@ const PLAIN: u8 = 1;
 const WITH_EXPIRIES: u8 = 2;
 /// Format of a record with at least [`MANY_VALUES`] values, none of which has an expiry time.
 const MANY: u8 = 3;
+/// Like [`MANY`], if at least one value has an expiry time.
+const MANY_WITH_EXPIRIES: u8 = 4;
 const MANY_VALUES: usize = 16;
 /// The bit of the first byte that is set if the record is self-contained.
 const SELF_CONTAINED: u8 = 0x80;
@@ -76,8 +78,8 @@ impl Record {
             payloads + 64 + self.live().len() * each + self.tombstones().actors() * 32,
         );
         let has_expiries = self.live().iter().any(|s| s.expiry.has_any());
-        if !has_expiries && self.live().len() >= MANY_VALUES {
-            put_many(&mut out, self.live());
+        if self.live().len() >= MANY_VALUES {
+            put_many(&mut out, self.live(), has_expiries);
         } else {
             out.put_u8(if has_expiries { WITH_EXPIRIES } else { PLAIN });
             put_varint(&mut out, self.live().len() as u64);
@@ -85,11 +87,7 @@ impl Record {
                 put_range(&mut out, &sibling.range);
                 put_varint(&mut out, sibling.payload.len() as u64);
                 if has_expiries {
-                    put_expiry_time(&mut out, sibling.expiry.time);
-                }
-                if has_expiries && sibling.is_expiry() {
-                    put_expiry_time(&mut out, sibling.expiry.name);
-                    put_varint(&mut out, sibling.expiry.since_ms);
+                    put_expiry(&mut out, sibling);
                 }
             }
         }
@@ -160,7 +158,7 @@ impl Record {
         let mut reader = Reader::new(bytes);
         let count = match reader.format() {
             Ok(PLAIN | WITH_EXPIRIES) => reader.count(19),
-            Ok(MANY) => reader.many_heads().map(|heads| heads.len()),
+            Ok(MANY | MANY_WITH_EXPIRIES) => reader.count(3),
             _ => Ok(0),
         };
         count.unwrap_or(0)
@@ -180,7 +178,10 @@ impl Record {
     /// # Errors
     /// As [`Record::decode`], but only the part before the tombstones is checked.
     pub fn expiries_of(bytes: &[u8]) -> Result<Vec<u64>, DecodeError> {
-        if Reader::new(bytes).format() != Ok(WITH_EXPIRIES) {
+        if !matches!(
+            Reader::new(bytes).format(),
+            Ok(WITH_EXPIRIES | MANY_WITH_EXPIRIES)
+        ) {
             return Ok(Vec::new());
         }
         let heads = Reader::new(bytes).heads()?;
@@ -285,19 +286,39 @@ pub fn put_expiry_time(out: &mut BytesMut, time: ExpiryTime) {
     put_varint(out, time.end_ms.wrapping_add(1));
 }
 
-fn put_many(out: &mut BytesMut, live: &[Sibling]) {
-    let by_actor = || live.chunk_by(|a, b| a.range.dot.actor == b.range.dot.actor);
-    out.put_u8(MANY);
-    put_varint(out, by_actor().count() as u64);
-    for siblings in by_actor() {
+fn put_expiry(out: &mut BytesMut, sibling: &Sibling) {
+    put_expiry_time(out, sibling.expiry.time);
+    if sibling.is_expiry() {
+        put_expiry_time(out, sibling.expiry.name);
+        put_varint(out, sibling.expiry.since_ms);
+    }
+}
+
+fn put_many(out: &mut BytesMut, live: &[Sibling], has_expiries: bool) {
+    out.put_u8(if has_expiries {
+        MANY_WITH_EXPIRIES
+    } else {
+        MANY
+    });
+    put_varint(out, live.len() as u64);
+    let mut time = ExpiryTime::default();
+    for siblings in live.chunk_by(|a, b| a.range.dot.actor == b.range.dot.actor) {
         put_actor(out, siblings[0].range.dot.actor);
         put_varint(out, siblings.len() as u64);
         let mut previous = 0;
-        for Sibling { range, payload, .. } in siblings {
+        for sibling in siblings {
+            let (range, len) = (sibling.range, sibling.payload.len() as u64);
             put_varint(out, range.dot.counter - previous);
             put_varint(out, range.dot.counter - range.after - 1);
-            put_varint(out, payload.len() as u64);
-            previous = range.dot.counter;
+            if !has_expiries {
+                put_varint(out, len);
+            } else if sibling.expiry.time == time && !sibling.is_expiry() {
+                put_varint(out, len * 2);
+            } else {
+                put_varint(out, len * 2 + 1);
+                put_expiry(out, sibling);
+            }
+            (previous, time) = (range.dot.counter, sibling.expiry.time);
         }
     }
 }
@@ -430,11 +451,21 @@ impl<'a> Reader<'a> {
 
     fn heads(&mut self) -> Result<Vec<SiblingHeader>, DecodeError> {
         let format = self.format()?;
-        match format {
-            PLAIN | WITH_EXPIRIES => {}
-            MANY => return self.many_heads(),
+        let has_expiries = matches!(format, WITH_EXPIRIES | MANY_WITH_EXPIRIES);
+        let heads = match format {
+            PLAIN | WITH_EXPIRIES => self.few_heads(has_expiries)?,
+            MANY | MANY_WITH_EXPIRIES => self.many_heads(has_expiries)?,
             format => return Err(DecodeError::Format(format)),
+        };
+        if has_expiries && !heads.iter().any(|h| h.expiry.has_any()) {
+            return Err(DecodeError::NotCanonical(
+                "missing expiry times in an expiring record",
+            ));
         }
+        Ok(heads)
+    }
+
+    fn few_heads(&mut self, has_expiries: bool) -> Result<Vec<SiblingHeader>, DecodeError> {
         let count = self.count(19)?;
         let mut heads: Vec<SiblingHeader> = Vec::with_capacity(count);
         for _ in 0..count {
@@ -443,27 +474,45 @@ impl<'a> Reader<'a> {
                 return Err(DecodeError::NotCanonical("dots out of order"));
             }
             let len = self.varint()?;
-            let mut expiry = Expiry::default();
-            if format == WITH_EXPIRIES {
-                expiry.time = self.expiry_time()?;
-            }
-            if format == WITH_EXPIRIES && len == 0 {
-                expiry.name = self.expiry_time()?;
-                expiry.since_ms = self.varint()?;
-            }
+            let expiry = if has_expiries {
+                self.expiry(len)?
+            } else {
+                Expiry::default()
+            };
             heads.push(SiblingHeader { range, len, expiry });
         }
-        if format == PLAIN && count >= MANY_VALUES {
+        if count >= MANY_VALUES {
             return Err(DecodeError::NotCanonical(
                 "too many values for the record format",
             ));
         }
-        if format == WITH_EXPIRIES && !heads.iter().any(|h| h.expiry.has_any()) {
-            return Err(DecodeError::NotCanonical(
-                "missing expiry times in an expiring record",
-            ));
-        }
         Ok(heads)
+    }
+
+    /// Reads the expiry of a sibling whose payload has `len` bytes.
+    fn expiry(&mut self, len: u64) -> Result<Expiry, DecodeError> {
+        let mut expiry = Expiry::of_item(self.expiry_time()?);
+        if len == 0 {
+            expiry.name = self.expiry_time()?;
+            expiry.since_ms = self.varint()?;
+        }
+        Ok(expiry)
+    }
+
+    /// Reads a payload length and a run-length encoded expiry. `time` is that of the previous
+    /// sibling.
+    fn len_and_expiry(&mut self, time: ExpiryTime) -> Result<(u64, Expiry), DecodeError> {
+        let tagged = self.varint()?;
+        let (len, is_explicit) = (tagged / 2, tagged % 2 == 1);
+        let expiry = if is_explicit {
+            self.expiry(len)?
+        } else {
+            Expiry::of_item(time)
+        };
+        if is_explicit != (len == 0 || expiry.time != time) {
+            return Err(DecodeError::NotCanonical("repeated or missing expiry time"));
+        }
+        Ok((len, expiry))
     }
 
     /// Reads what [`put_expiry_time`] has written.
@@ -477,9 +526,11 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn many_heads(&mut self) -> Result<Vec<SiblingHeader>, DecodeError> {
-        let mut heads: Vec<SiblingHeader> = Vec::new();
-        for _ in 0..self.count(20)? {
+    fn many_heads(&mut self, has_expiries: bool) -> Result<Vec<SiblingHeader>, DecodeError> {
+        let total = self.count(3)?;
+        let mut heads: Vec<SiblingHeader> = Vec::with_capacity(total);
+        let mut time = ExpiryTime::default();
+        while heads.len() < total {
             let actor = self.actor()?;
             if heads
                 .last()
@@ -491,20 +542,22 @@ impl<'a> Reader<'a> {
             if count == 0 {
                 return Err(DecodeError::NotCanonical("actor without values"));
             }
-            heads.reserve(count);
+            if count > total - heads.len() {
+                return Err(DecodeError::NotCanonical("more values than announced"));
+            }
             let mut previous = 0u64;
             for _ in 0..count {
                 let (further, before) = (self.varint()?, self.varint()?);
                 let counter = previous.checked_add(further).filter(|_| further > 0);
                 let counter = counter.ok_or(DecodeError::NotCanonical("dots out of order"))?;
                 let range = range_of(Dot { actor, counter }, before)?;
-                let len = self.varint()?;
-                heads.push(SiblingHeader {
-                    range,
-                    len,
-                    expiry: Expiry::default(),
-                });
-                previous = counter;
+                let (len, expiry) = if has_expiries {
+                    self.len_and_expiry(time)?
+                } else {
+                    (self.varint()?, Expiry::default())
+                };
+                heads.push(SiblingHeader { range, len, expiry });
+                (previous, time) = (counter, expiry.time);
             }
         }
         if heads.len() < MANY_VALUES {

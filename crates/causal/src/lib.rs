@@ -37,6 +37,7 @@
 //! The crate is pure: it uses no clock, no randomness and no I/O.
 
 mod context;
+mod digest;
 mod dot;
 mod dot_cache;
 mod dots;
@@ -47,11 +48,12 @@ mod record;
 mod view;
 
 pub use context::{Context, ContextError, ContextKey};
+pub use digest::Digest;
 pub use dot::{Actor, Dot, DotRange};
 pub use dot_cache::DotCache;
 pub use dots::{DotSet, IntervalSet};
 pub use encoding::{DecodeError, Reader, put_expiry_time, put_varint};
 pub use expiry::{Expiry, ExpiryTime};
 pub use pages::{PAGE_BYTES_MAX, PageId, PagedDotSet};
-pub use record::{Digest, MergeOutcome, NO_DATA, Record, Sibling};
+pub use record::{MergeOutcome, NO_DATA, Record, RecordDiff, Sibling};
 pub use view::{DotView, Union};

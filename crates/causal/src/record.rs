@@ -2,10 +2,16 @@
 //!
 //! It is a state-based CRDT: its merge is commutative, associative and idempotent.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use crate::expiry::ExpiryTable;
-use crate::{Context, Dot, DotRange, DotSet, DotView, Expiry, ExpiryTime};
+use crate::{Actor, Context, Digest, Dot, DotRange, DotSet, DotView, Expiry, ExpiryTime};
+
+/// Up to this many siblings or tombstone intervals are merged by binary search. Each of them moves
+/// part of the vector, so more take a single pass over the record instead.
+const POINT_UPDATES_MAX: usize = 4;
 
 /// The payload of an expired value whose data was deleted. It is less than the payload of any
 /// value, so a merge with a complete copy restores the data.
@@ -115,6 +121,16 @@ pub struct MergeOutcome {
     /// seen, and that are not live here now. These values are delayed copies of removed ones, or
     /// this replica has lost them. They were not added to the record. In ascending order.
     pub already_seen: Vec<Dot>,
+}
+
+/// The exact difference that [`Record::admit_with_diff`] made to a record.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct RecordDiff {
+    /// The previous versions of the siblings that were removed or altered.
+    pub old: Vec<Sibling>,
+    /// The accepted delta: the added and altered siblings, and the new tombstone intervals. Merging
+    /// it into the previous record gives the present siblings and tombstones.
+    pub delta: Record,
 }
 
 impl MergeOutcome {
@@ -251,7 +267,7 @@ impl Record {
             ..MergeOutcome::default()
         };
         if change.gained_tombstones {
-            self.drop_removed(&mut change);
+            self.drop_removed(&incoming.tombstones, &mut change);
         }
         self.take(incoming.live.iter().cloned(), &mut change);
         self.merge_self_contained(incoming, &mut change);
@@ -281,9 +297,7 @@ impl Record {
         let (mut change, mut admitted) = (MergeOutcome::default(), DotSet::new());
         for (actor, intervals) in incoming.tombstones.iter() {
             for (first, last) in intervals.iter() {
-                let [from, to] = [first, last].map(|counter| Dot { actor, counter });
-                let next = self.live.partition_point(|s| s.range.dot < from);
-                let removes = self.live.get(next).is_some_and(|s| s.range.dot <= to);
+                let removes = !self.positions(actor, first, last).is_empty();
                 if removes || !own.covers_interval(actor, first, last) {
                     admitted.insert_interval(actor, first, last);
                 }
@@ -291,7 +305,7 @@ impl Record {
         }
         change.gained_tombstones = self.tombstones.join(&admitted);
         if change.gained_tombstones {
-            self.drop_removed(&mut change);
+            self.drop_removed(&admitted, &mut change);
         }
         let is_gone = |dot: &Dot| {
             seen.contains(*dot) && self.find(*dot).is_none() && !self.tombstones.contains(*dot)
@@ -304,6 +318,70 @@ impl Record {
         self.merge_self_contained(incoming, &mut change);
         change.already_seen = already_seen;
         change
+    }
+
+    /// Like [`Record::admit`], and also returns the difference. Finding it takes time in proportion
+    /// to `incoming` and the siblings that it removes.
+    pub fn admit_with_diff(
+        &mut self,
+        incoming: &Record,
+        own: &dyn DotView,
+        seen: &dyn DotView,
+    ) -> (MergeOutcome, RecordDiff) {
+        let (mut old, mut intervals) = (Vec::new(), Vec::new());
+        for (actor, counters) in incoming.tombstones.iter() {
+            for (first, last) in counters.iter() {
+                if !self.tombstones.covers_interval(actor, first, last) {
+                    old.extend_from_slice(&self.live[self.positions(actor, first, last)]);
+                    intervals.push((actor, first, last));
+                }
+            }
+        }
+        let differing = incoming
+            .live
+            .iter()
+            .filter_map(|theirs| self.find(theirs.range.dot).filter(|mine| *mine != theirs));
+        old.extend(differing.cloned());
+
+        let outcome = self.admit(incoming, own, seen);
+
+        old.retain(|sibling| self.find(sibling.range.dot) != Some(sibling));
+        let dots = old
+            .iter()
+            .map(|sibling| &sibling.range.dot)
+            .chain(&outcome.added);
+        let live = dots.filter_map(|dot| self.find(*dot)).cloned().collect();
+        let mut tombstones = DotSet::new();
+        for (actor, first, last) in intervals {
+            if self.tombstones.covers_interval(actor, first, last) {
+                tombstones.insert_interval(actor, first, last);
+            }
+        }
+        let delta = Record::from_parts(live, tombstones);
+        (outcome, RecordDiff { old, delta })
+    }
+
+    /// Moves the payload of a live sibling to its own allocation, so that it no longer keeps the
+    /// buffer alive from which it was decoded.
+    pub fn detach_payload(&mut self, dot: Dot) {
+        if let Ok(at) = self.live.binary_search_by_key(&dot, |s| s.range.dot) {
+            self.live[at].payload = Bytes::copy_from_slice(&self.live[at].payload);
+        }
+    }
+
+    /// The approximate heap memory of the record without its payloads, in bytes.
+    #[must_use]
+    pub fn overhead_bytes(&self) -> usize {
+        self.live.capacity() * size_of::<Sibling>()
+            + self.tombstones.interval_count() * 2 * size_of::<(u64, u64)>()
+    }
+
+    /// The positions in `live` of an actor's dots with the counters `first..=last`.
+    fn positions(&self, actor: Actor, first: u64, last: u64) -> Range<usize> {
+        let [from, to] = [first, last].map(|counter| Dot { actor, counter });
+        let start = self.live.partition_point(|s| s.range.dot < from);
+        let within = self.live[start..].iter().take_while(|s| s.range.dot <= to);
+        start..start + within.count()
     }
 
     /// Decides whether the record is self-contained after `incoming` has made this change.
@@ -355,9 +433,17 @@ impl Record {
         had_any
     }
 
-    /// Drops the live siblings for which there are tombstones.
-    fn drop_removed(&mut self, change: &mut MergeOutcome) {
-        let tombstones = &self.tombstones;
+    /// Drops the live siblings that these new tombstones remove.
+    fn drop_removed(&mut self, tombstones: &DotSet, change: &mut MergeOutcome) {
+        if tombstones.interval_count() <= POINT_UPDATES_MAX {
+            for (actor, counters) in tombstones.iter() {
+                for (first, last) in counters.iter() {
+                    let removed = self.live.drain(self.positions(actor, first, last));
+                    change.removed.extend(removed.map(|s| s.range.dot));
+                }
+            }
+            return;
+        }
         self.live.retain(|s| {
             let removed = tombstones.contains(s.range.dot);
             if removed {
@@ -394,7 +480,16 @@ impl Record {
         }
         // The new siblings are at the end now.
         let is_sorted = |s: &[Sibling]| s.is_sorted_by(|a, b| a.range.dot < b.range.dot);
-        if !is_sorted(&self.live[known.saturating_sub(1)..]) {
+        if is_sorted(&self.live[known.saturating_sub(1)..]) {
+            return;
+        }
+        if self.live.len() - known <= POINT_UPDATES_MAX && is_sorted(&self.live[known..]) {
+            for end in known..self.live.len() {
+                let dot = self.live[end].range.dot;
+                let at = self.live[..end].partition_point(|s| s.range.dot < dot);
+                self.live[at..=end].rotate_right(1);
+            }
+        } else {
             self.live.sort_by_key(|s| s.range.dot);
             self.live.dedup_by(|later, first| {
                 let is_same = later.range.dot == first.range.dot;
@@ -485,58 +580,5 @@ impl Record {
             }
         }
         repair
-    }
-}
-
-/// Identifies a set of live dots with their expiry times: 128 bits of a blake3 hash over the dots
-/// in ascending order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Digest(pub [u8; 16]);
-
-impl Digest {
-    /// The digest of a record without live values.
-    #[must_use]
-    pub fn of_nothing() -> Self {
-        Digest::of([].into_iter())
-    }
-
-    /// The digest of a record with the same values, of which those with these dots lack their data.
-    #[must_use]
-    pub fn lacking(self, dots: &DotSet) -> Self {
-        if dots.is_empty() {
-            return self;
-        }
-        Digest::of_bytes(&[&self.0[..], &dots.encode()[..]].concat())
-    }
-
-    /// The digest of these dots, which must come in ascending order.
-    pub(crate) fn of<'a>(values: impl Iterator<Item = (Dot, &'a Expiry)>) -> Self {
-        // The hash of one long text takes a fraction of the time for many short ones.
-        let mut all = Vec::with_capacity(40 * values.size_hint().1.unwrap_or(0));
-        for (dot, expiry) in values {
-            all.extend_from_slice(&dot.actor.0.to_be_bytes());
-            all.extend_from_slice(&dot.counter.to_be_bytes());
-            let time = expiry.time;
-            if time != ExpiryTime::default() {
-                all.extend_from_slice(&time.shortened.to_be_bytes());
-                all.extend_from_slice(&time.end_ms.to_be_bytes());
-            }
-        }
-        Digest::of_bytes(&all)
-    }
-
-    fn of_bytes(bytes: &[u8]) -> Self {
-        let mut digest = [0; 16];
-        digest.copy_from_slice(&blake3::hash(bytes).as_bytes()[..16]);
-        Digest(digest)
-    }
-}
-
-impl std::fmt::Debug for Digest {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for byte in &self.0[..4] {
-            write!(f, "{byte:02x}")?;
-        }
-        Ok(())
     }
 }

@@ -68,7 +68,7 @@ fn the_encoding_of_record_format_1_does_not_change() {
     assert_eq!(Record::decode(&bytes(golden)).unwrap(), some_record());
     assert_eq!(
         hex(&some_record().digest().0),
-        "807da444a442d3808aa6d7b847913ef5"
+        "56e585ee7f8b995d4ab2a6099092412d"
     );
 }
 
@@ -295,28 +295,86 @@ fn the_encoding_of_record_format_3_does_not_change() {
     let six = "06".to_owned() + "e60101" + "00" + &"030101030100".repeat(2) + "030101";
     let removed = "01".to_owned() + one + "010300";
     let payloads = "01030507090b0d0f";
-    let golden = format!("0302{one}{ten}{two}{six}{removed}{payloads}");
+    let golden = format!("0310{one}{ten}{two}{six}{removed}{payloads}");
     assert_eq!(hex(&record(16).encode()), golden);
     assert_eq!(Record::decode(&bytes(&golden)).unwrap(), record(16));
     assert_eq!(record(15).encode()[0], 1);
     let rejected = |hex: &str| Record::decode(&bytes(hex)).unwrap_err();
     assert_eq!(
-        rejected(&format!("0301{one}{ten}{removed}0103050709")),
+        rejected(&format!("030a{one}{ten}{removed}0103050709")),
         DecodeError::NotCanonical("too few values for the record format")
     );
     assert_eq!(
-        rejected(&format!("0302{one}{ten}{one}{six}{removed}{payloads}")),
+        rejected(&format!("0310{one}{ten}{one}{six}{removed}{payloads}")),
         DecodeError::NotCanonical("actors out of order")
     );
     assert_eq!(
         rejected(&golden.replacen("030101", "000101", 1)),
         DecodeError::NotCanonical("dots out of order")
     );
+    assert_eq!(
+        rejected(&golden.replacen("0310", "030f", 1)),
+        DecodeError::NotCanonical("more values than announced")
+    );
     let as_few: String = (0..16).map(|i| format!("{one}{:02x}0000", i + 1)).collect();
     assert_eq!(
         rejected(&format!("0110{as_few}00")),
         DecodeError::NotCanonical("too many values for the record format")
     );
+}
+
+/// 15 items of two actors with the same expiry time, and the expiry time of their collection.
+fn expiring_collection() -> Record {
+    let name = ExpiryTime::new(Some(300));
+    let mut live = Vec::from_iter((0..16).map(|i| Sibling {
+        range: DotRange::single(dot(1 + u128::from(i / 10), 1 + i % 10)),
+        payload: Bytes::from_static(b"ab"),
+        expiry: Expiry::of_item(name),
+    }));
+    live[15].payload = Bytes::new();
+    live[15].expiry = Expiry::of_value(name, name, 200);
+    Record::from_parts(live, DotSet::new())
+}
+
+#[test]
+fn the_encoding_of_record_format_4_does_not_change() {
+    // The next counter, none before it, twice the payload length, plus 1 if an expiry follows.
+    let (first, repeated, shared) = ("01000500ad02", "010004", "01000100ad0200ad02c801");
+    let ten = format!("{:032x}0a{first}{}", 1, repeated.repeat(9));
+    let six = format!("{:032x}06{}{shared}", 2, repeated.repeat(5));
+    let golden = format!("0410{ten}{six}00{}", "6162".repeat(15));
+    assert_eq!(hex(&expiring_collection().encode()), golden);
+    assert_eq!(Record::decode(&bytes(&golden)), Ok(expiring_collection()));
+    let no_expiries = golden.replace(first, repeated).replace(shared, repeated) + "6162";
+    for (hex, why) in [
+        (
+            golden.replacen(repeated, first, 1),
+            "repeated or missing expiry time",
+        ),
+        (
+            golden.replace(shared, "010000"),
+            "repeated or missing expiry time",
+        ),
+        (no_expiries, "missing expiry times in an expiring record"),
+    ] {
+        assert_eq!(
+            Record::decode(&bytes(&hex)),
+            Err(DecodeError::NotCanonical(why))
+        );
+    }
+}
+
+#[test]
+fn a_corrupt_run_length_encoding_is_harmless() {
+    let encoded = expiring_collection().encode();
+    for at in 0..encoded.len() {
+        assert!(Record::decode(&encoded.slice(..at)).is_err());
+        for byte in (0..18).chain([0x7f, 0x80, 0x84, 0xff]) {
+            let mut bytes = encoded.to_vec();
+            bytes[at] = byte;
+            is_harmless(bytes);
+        }
+    }
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! `allocation` is a program of its own, because it measures the memory of its process.
 
 mod context;
+mod diffs;
 mod encoding;
 mod expiry;
 mod interval_sets;
