@@ -3,6 +3,7 @@
 import os
 
 import pytest
+from differential.large import LargeCollections
 from differential.run import Run
 from differential.steps import Difference
 from nodes import Nodes
@@ -21,3 +22,15 @@ def test_random_commands_have_the_same_effect_as_in_valkey(start_valkey):
         except Difference as difference:
             pytest.fail(f"seed {seed}:\n{run.explain(difference)}", pytrace=False)
     print(f"seed {seed}: {run.count} commands of {len(run.table)} kinds, and no difference")
+
+
+def test_large_collections_behave_as_in_valkey(start_valkey):
+    valkey = start_valkey()
+    seed = int(os.environ.get("RANDOM_SEED", 1))
+    with Nodes(os.environ["QUORATE_BINARY"]) as nodes:
+        nodes.start_all()
+        run = Run(nodes.redis_ports, valkey.port, seed)
+        try:
+            LargeCollections(run).compare()
+        except Difference as difference:
+            pytest.fail(f"seed {seed}:\n{run.explain(difference)}", pytrace=False)

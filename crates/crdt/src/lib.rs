@@ -107,6 +107,8 @@ use base::expiry::is_over;
 pub use base::expiry::{CrdtExpiry, ExpiryRule, ExpiryUpdate};
 pub use base::field::{Field, FieldError, Kind, NAME_BYTES_MAX};
 use base::format::Format;
+pub use base::index::CollectionIndex;
+pub use base::lazy_index::LazyIndex;
 pub use base::op_id::{
     OP_ID_BYTES_MAX, OpId, OpIdError, REMEMBERED_MS, RETRIED_OP_ID_RETENTION_MS, RETRY_MS,
 };

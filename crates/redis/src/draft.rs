@@ -91,7 +91,19 @@ impl ValueBuffer {
     /// `now_ms` the time of day, both in milliseconds since the Unix epoch.
     #[must_use]
     pub fn new(value: Option<RedisValue>, expires_ms: Option<u64>, now_ms: u64) -> ValueBuffer {
-        let (items, bytes) = value.as_ref().map_or((0, 0), |v| (v.items(), v.bytes()));
+        let bytes = value.as_ref().map_or(0, RedisValue::bytes);
+        ValueBuffer::with_size(value, bytes, expires_ms, now_ms)
+    }
+
+    /// Like [`ValueBuffer::new`], in constant time. `bytes` must be [`RedisValue::bytes`].
+    #[must_use]
+    pub fn with_size(
+        value: Option<RedisValue>,
+        bytes: usize,
+        expires_ms: Option<u64>,
+        now_ms: u64,
+    ) -> ValueBuffer {
+        let items = value.as_ref().map_or(0, RedisValue::items);
         ValueBuffer {
             expires_ms: expires_ms.filter(|_| value.is_some()),
             bytes,
@@ -145,6 +157,12 @@ impl ValueBuffer {
     #[must_use]
     pub fn value(&self) -> Option<&RedisValue> {
         self.value.as_ref()
+    }
+
+    /// Takes the present value.
+    #[must_use]
+    pub fn into_value(self) -> Option<RedisValue> {
+        self.value
     }
 
     /// The size of the present value, in bytes.

@@ -4,6 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::commands::keys::{IF_VERSION, RESTORE, VERSION};
 use crate::commands::sorted_sets::has_condition;
+use crate::commands::{hashes, lists, sets, sorted_sets};
 use crate::table::OnValue;
 use crate::{Command, Effect, ExecutionMode, RedisValue, ReplyAggregation, number};
 
@@ -194,6 +195,16 @@ impl KeyCommand {
     #[must_use]
     pub fn named_parts(&self) -> Option<&[Bytes]> {
         matches!(self.command.effect, Effect::ReadsNamed).then_some(&self.arguments)
+    }
+
+    /// Whether the command applies only to hashes, sets, sorted sets or lists.
+    #[must_use]
+    pub fn is_for_collections(&self) -> bool {
+        let groups = [hashes::ROWS, sets::ROWS, sorted_sets::ROWS, lists::ROWS];
+        groups
+            .into_iter()
+            .flatten()
+            .any(|row| row.name == self.command.name)
     }
 
     /// Whether the command may add data.

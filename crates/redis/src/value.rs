@@ -22,7 +22,7 @@ pub enum RedisValue {
 }
 
 impl RedisValue {
-    /// Commands let a list grow to this size, in bytes. Each push and pop rewrites all of it.
+    /// Commands let a list grow to this size, in bytes. Each push and pop reads all of it.
     pub const LIST_BYTES_MAX: usize = 1 << 20;
 
     /// The name of the type, as `TYPE` returns it.
@@ -46,6 +46,34 @@ impl RedisValue {
             RedisValue::Set(elements) => elements.len(),
             RedisValue::SortedSet(members) => members.len(),
             RedisValue::List(elements) => elements.len(),
+        }
+    }
+
+    /// Removes a field, member or set element. Returns its size in bytes, or 0 if it is absent.
+    pub fn remove_item(&mut self, name: &Bytes) -> usize {
+        let bytes = match self {
+            RedisValue::Hash(fields) => fields.remove(name).map(|text| name.len() + text.len()),
+            RedisValue::Set(elements) => elements.remove(name).then_some(name.len()),
+            RedisValue::SortedSet(members) => members.remove(name).map(|_| member_bytes(name)),
+            RedisValue::String(_) | RedisValue::List(_) => None,
+        };
+        bytes.unwrap_or(0)
+    }
+
+    /// Inserts the items of another value.
+    ///
+    /// # Panics
+    /// Unless both are hashes, both sets, or both sorted sets.
+    pub fn insert_items(&mut self, other: RedisValue) {
+        match (self, other) {
+            (RedisValue::Hash(fields), RedisValue::Hash(new)) => fields.extend(new),
+            (RedisValue::Set(elements), RedisValue::Set(new)) => elements.extend(new),
+            (RedisValue::SortedSet(members), RedisValue::SortedSet(new)) => members.extend(new),
+            (value, other) => panic!(
+                "cannot insert a {} into a {}",
+                other.type_name(),
+                value.type_name()
+            ),
         }
     }
 

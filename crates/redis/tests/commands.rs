@@ -296,3 +296,31 @@ proptest! {
         }
     }
 }
+
+/// Rank ranges near an end sort only part of the members.
+#[test]
+fn a_partial_sort_orders_ties_like_a_full_sort() {
+    let config = ProptestConfig {
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    };
+    proptest!(config, |(scores in vec(-3..4i8, 1..60), start in 0..8usize, count in 1..20usize)| {
+        let names = (0..).map(|i| format!("m{i}"));
+        let mut sorted = Vec::from_iter(scores.into_iter().zip(names));
+        let mut full = empty();
+        for (score, name) in &sorted {
+            run(&mut full, &format!("ZADD {score} {name}"));
+        }
+        sorted.sort();
+        for (range, pop) in [("ZRANGE", "ZPOPMIN"), ("ZREVRANGE", "ZPOPMAX")] {
+            let names = sorted.iter().map(|(_, name)| Reply::Bulk(name.clone().into()));
+            let mut draft = full.clone();
+            let found = run(&mut draft, &format!("{range} {start} {}", start + count - 1));
+            prop_assert_eq!(found, Reply::Array(names.clone().skip(start).take(count).collect()));
+            run(&mut draft, &format!("{pop} {}", count - 1));
+            let rest = run(&mut draft, &format!("{range} 0 -1"));
+            prop_assert_eq!(rest, Reply::Array(names.skip(count - 1).collect()));
+            sorted.reverse();
+        }
+    });
+}

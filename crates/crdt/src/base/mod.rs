@@ -6,6 +6,8 @@ pub(crate) mod difference;
 pub(crate) mod expiry;
 pub(crate) mod field;
 pub(crate) mod format;
+pub(crate) mod index;
+pub(crate) mod lazy_index;
 pub(crate) mod op_id;
 pub(crate) mod operation;
 pub(crate) mod properties;

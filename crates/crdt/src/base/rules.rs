@@ -11,6 +11,7 @@ use quorate_redis::{KeyCommand, Reply};
 
 use crate::base::context::CausalContext;
 use crate::base::expiry::{CrdtExpiry, ExpiryUpdate};
+use crate::base::index::CollectionIndex;
 use crate::base::op_id::OpId;
 use crate::base::properties::KindProperties;
 use crate::base::value::Value;
@@ -92,6 +93,11 @@ pub trait ValueSemantics: Debug + Sync {
         _bytes_max: usize,
     ) -> Result<Vec<Reply>, DecodeError> {
         Ok(Vec::new())
+    }
+
+    /// Indexes the items of a record, in linear time. `None` if the record cannot be indexed.
+    fn index(&self, _record: &Record) -> Option<Box<dyn CollectionIndex>> {
+        None
     }
 
     /// The part of a record that may be pruned if all replicas have the same values. Empty if there

@@ -128,7 +128,7 @@ pub struct Limits {
     /// See [`Limits::siblings_max`].
     pub siblings_bytes_max: usize,
     /// Maximum number of items of a counter, set or map: elements, values of fields, and internal
-    /// items such as idempotency records. Each change reads and writes the whole value.
+    /// items such as idempotency records. Some operations, such as a removal, visit all of them.
     pub items_max: usize,
     /// Maximum size of all these items in bytes.
     pub bytes_max: usize,

@@ -86,13 +86,7 @@ pub(crate) fn change_items(
             return Err(WriteError::TooOld { age_s });
         }
     }
-    let mut plan = ChangePlan::default();
-    for operation in &operations.operations {
-        plan.take(operation, kind, &ItemPath::root(), 0)?;
-    }
-    if operations.operations.len() > 1 {
-        plan.combine()?;
-    }
+    let mut plan = ChangePlan::of(kind, operations)?;
     let mut removed = DotSet::new();
     plan.replace(&view, &mut removed);
     let deferred = plan.remove(inputs, context, &mut removed)?;
@@ -270,10 +264,22 @@ impl LocalTotal {
 
 /// Whether any idempotency record contains the operation.
 pub(crate) fn was_counted(view: &View<'_>, id: OpId) -> bool {
-    view.items.iter().any(|(_, item)| match &item.content {
-        ItemPayload::Idempotency(entries) => entries.counted.iter().any(|r| r.id == id.key),
-        _ => false,
-    })
+    view.items
+        .iter()
+        .any(|(_, item)| item.content.has_counted(id))
+}
+
+/// The payload prefixes of the items that the operations replace or increment. `None` if the
+/// operations are invalid, or remove anything.
+pub(crate) fn updated_prefixes(kind: Kind, operations: &OperationBatch) -> Option<Vec<Bytes>> {
+    let plan = ChangePlan::of(kind, operations)
+        .ok()
+        .filter(|plan| plan.removed.is_empty())?;
+    let counters = plan
+        .counts
+        .iter()
+        .map(|count| Bytes::copy_from_slice(count.place.bytes()));
+    Some(normalized(counters.chain(plan.replaced).collect()))
 }
 
 /// A counter increment.
@@ -298,6 +304,17 @@ struct ChangePlan<'o> {
 }
 
 impl<'o> ChangePlan<'o> {
+    fn of(kind: Kind, operations: &'o OperationBatch) -> Result<Self, WriteError> {
+        let mut plan = ChangePlan::default();
+        for operation in &operations.operations {
+            plan.take(operation, kind, &ItemPath::root(), 0)?;
+        }
+        if operations.operations.len() > 1 {
+            plan.combine()?;
+        }
+        Ok(plan)
+    }
+
     fn take(
         &mut self,
         operation: &'o Operation,

@@ -12,6 +12,7 @@ use quorate_causal::{DecodeError, Reader, put_varint};
 
 use crate::base::context::CausalContext;
 use crate::base::field::{Field, Kind};
+use crate::base::op_id::OpId;
 use crate::base::operation::DEPTH_MAX;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::ActorTotal;
@@ -45,6 +46,16 @@ pub(crate) enum ItemPayload<'a> {
     Idempotency(IdempotencyRecords),
     /// A removal of items that may still arrive.
     Deferred(Box<DeferredRemoval>),
+}
+
+impl ItemPayload<'_> {
+    /// Whether this item has an idempotency record of the operation.
+    pub(crate) fn has_counted(&self, id: OpId) -> bool {
+        match self {
+            ItemPayload::Idempotency(entries) => entries.counted.iter().any(|r| r.id == id.key),
+            _ => false,
+        }
+    }
 }
 
 /// The operations with an id that are included in one total of one actor, in ascending order of

@@ -7,6 +7,7 @@
 mod change;
 mod counter;
 mod expiry;
+mod index;
 mod item;
 mod obsolete;
 mod targets;
@@ -23,6 +24,7 @@ use crate::base::context::CausalContext;
 use crate::base::expiry::ExpiryUpdate;
 use crate::base::field::Kind;
 use crate::base::format::Format;
+use crate::base::index::CollectionIndex;
 use crate::base::op_id::OpId;
 use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
@@ -31,6 +33,7 @@ use crate::base::write::{
     Action, Change, NextDot, OperationBatch, Write, WriteContext, WriteError,
 };
 use change::change_items;
+use index::DataTypeIndex;
 use view::View;
 use visible::{expiry_of, items, unexpired};
 
@@ -129,6 +132,14 @@ impl ValueSemantics for DataType {
             &View::of(&unexpired(record, now_ms))?,
             id,
         ))
+    }
+
+    fn index(&self, record: &Record) -> Option<Box<dyn CollectionIndex>> {
+        // An increment of a plain counter needs all its items.
+        if self.0 == Kind::Counter {
+            return None;
+        }
+        Some(Box::new(DataTypeIndex::of(self.0, record)?))
     }
 
     fn dispensable(&self, record: &Record, now_ms: u64) -> Record {

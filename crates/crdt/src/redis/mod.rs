@@ -28,6 +28,8 @@
 
 mod cell;
 mod epoch;
+mod execute;
+mod index;
 mod item;
 mod key_name;
 mod no_data;
@@ -40,7 +42,7 @@ mod writer;
 use std::collections::BTreeSet;
 
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
-use quorate_redis::{Budget, ValueBuffer, ValueLimits};
+use quorate_redis::{Budget, ValueBuffer};
 
 pub(crate) use item::FORMAT;
 pub use item::{has_no_data, is_item};
@@ -51,6 +53,7 @@ pub use quorate_redis::{KeyCommand, RedisValue, Reply, Score};
 use crate::base::context::CausalContext;
 use crate::base::expiry::{ExpiryRule, ExpiryUpdate};
 use crate::base::format::Format;
+use crate::base::index::CollectionIndex;
 use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
 use crate::base::retention::DEFERRED_RETENTION_MS;
@@ -59,9 +62,10 @@ use crate::base::timestamp::DRIFT_MAX_MS;
 use crate::base::value::Value;
 use crate::base::write::{Action, Change, NextDot, Write, WriteContext, WriteError};
 use epoch::began_ms;
+use execute::{commands_of, run};
+use index::RedisIndex;
 use item::RedisItemPayload;
 use state::State;
-use writer::Writer;
 
 /// The rules of the kind `redis`.
 #[derive(Debug)]
@@ -100,13 +104,7 @@ impl ValueSemantics for Redis {
         next_dot: NextDot<'_>,
     ) -> Result<Change, WriteError> {
         match &write.action {
-            Action::Change(change) => {
-                let commands = change.operations.iter().filter_map(|one| match one {
-                    Operation::Redis(command) => Some(command),
-                    _ => None,
-                });
-                run(&Vec::from_iter(commands), change.expiry, inputs, next_dot)
-            }
+            Action::Change(change) => run(&commands_of(change), change.expiry, inputs, next_dot),
             Action::Delete => run(&[&delete()], None, inputs, next_dot),
             Action::Expire(expiry) => run(&[&expire(*expiry)], None, inputs, next_dot),
             Action::Put(_) => panic!("unexpected put in redis bucket"),
@@ -163,6 +161,10 @@ impl ValueSemantics for Redis {
         let value = state.part_of_value(|name| named.as_ref().is_none_or(|all| all.contains(name)));
         let mut draft = ValueBuffer::new(value, state.end_ms(), now_ms);
         Ok(draft.run_some(commands, &mut Budget::for_values(bytes_max)))
+    }
+
+    fn index(&self, record: &Record) -> Option<Box<dyn CollectionIndex>> {
+        Some(Box::new(RedisIndex::of(record)?))
     }
 
     fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
@@ -222,73 +224,6 @@ pub fn latest_epoch_ms(record: &Record) -> Result<u64, DecodeError> {
 #[must_use]
 pub fn delete() -> KeyCommand {
     KeyCommand::parse("DEL").expect("the table has this command")
-}
-
-/// Runs commands on a value, one after the other. `ttl` is the expiry time of a value that begins
-/// now and for which no command sets one.
-///
-/// The commands of a write with a condition come from scripts, which have seen the replies already.
-/// So all of them run, and the only reply is `OK`. An error rejects the write, with all its keys.
-/// If a command belongs to a transaction, only a limit does so.
-fn run(
-    commands: &[&KeyCommand],
-    ttl: Option<ExpiryUpdate>,
-    inputs: WriteContext<'_>,
-    next_dot: NextDot<'_>,
-) -> Result<Change, WriteError> {
-    let now_ms = inputs.now_ms;
-    let all = inputs.merged();
-    if commands == [&KeyCommand::version()] {
-        return Ok(Change {
-            replies: vec![Reply::Bulk(version::of(&all).encode())],
-            ..Change::default()
-        });
-    }
-    version::check(commands, &all, inputs.limits.tombstones_kept_ms)?;
-    let state = State::of(&all, now_ms)?;
-    // The expiry time may have passed on the way here. Then the new value ends at once.
-    let ttl_ms = ttl.and_then(|ttl| Some(ttl.at_ms?.saturating_sub(now_ms)));
-    let mut draft =
-        ValueBuffer::new(state.value(), state.end_ms(), now_ms).with_limits(ValueLimits {
-            items_max: inputs.limits.items_max,
-            bytes_max: inputs.limits.value_bytes_max,
-            ttl_ms,
-        });
-    let mut budget = Budget::for_values(inputs.limits.value_bytes_max);
-    let replies = if inputs.is_conditional {
-        let repeated = draft.repeat(commands.iter().copied(), &mut budget);
-        repeated.map_err(WriteError::Command)?;
-        vec![Reply::ok()]
-    } else if commands.iter().any(|command| command.is_in_transaction()) {
-        let replies = draft.run_all(commands.iter().copied(), &mut budget);
-        replies.map_err(WriteError::Command)?
-    } else {
-        draft.run_some(commands.iter().copied(), &mut budget)
-    };
-    let change = Writer::new(&state, &draft, inputs, next_dot).write();
-    // The replies are based on the removals that this replica or the read has found. So the
-    // replicas that acknowledge this write must know them.
-    let removes = |command: &&KeyCommand| !command.adds() && !command.only_reads();
-    let follows_read = inputs.was_read && !change.is_empty();
-    // A client repeats a delete if its outcome was unknown.
-    let may_be_repeated = (change.is_empty() || state.is_blank()) && commands.iter().any(removes);
-    // The tombstones of a self-contained record come from a `SET`, which is no removal.
-    let has_removals =
-        || all.needs_purge() || (follows_read && !all.tombstones().is_empty()) || state.has_marks();
-    // The other replicas may delete the data of a value whose new expiry time only this one knows.
-    let is_unknown = |item: &Sibling| inputs.own.find(item.range.dot).is_none();
-    let is_missing_data = follows_read && inputs.read.live().iter().any(is_unknown);
-    let record = if is_missing_data || ((follows_read || may_be_repeated) && has_removals()) {
-        inputs.with_all(&change)
-    } else {
-        change
-    };
-    Ok(Change {
-        record,
-        replies,
-        steps: budget.steps_spent(),
-        ..Change::default()
-    })
 }
 
 /// The items that are no longer needed, if all replicas have the same record.

@@ -62,6 +62,15 @@ impl<'a> RedisItemPayload<'a> {
         }
     }
 
+    /// When the item's field was set. The default for other items.
+    pub(super) fn timestamp(&self) -> Timestamp {
+        match self {
+            RedisItemPayload::Field(timestamp, ..) => *timestamp,
+            RedisItemPayload::Total(added) => added.base,
+            _ => Timestamp::default(),
+        }
+    }
+
     /// Whether the item has content, which delete markers and removed fields lack.
     pub(super) fn is_data(&self) -> bool {
         !matches!(
@@ -253,11 +262,10 @@ impl<'a> State<'a> {
 
     /// The latest time at which a field was set.
     pub(super) fn timestamp(&self) -> Timestamp {
-        let timestamps = self.items.iter().map(|stored| match stored.item.content {
-            RedisItemPayload::Field(timestamp, ..) => timestamp,
-            RedisItemPayload::Total(added) => added.base,
-            _ => Timestamp::default(),
-        });
+        let timestamps = self
+            .items
+            .iter()
+            .map(|stored| stored.item.content.timestamp());
         timestamps.max().unwrap_or_default()
     }
 

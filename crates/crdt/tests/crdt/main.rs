@@ -3,6 +3,7 @@
 mod common;
 mod encoding;
 mod headers;
+mod index;
 mod json;
 mod laws;
 mod model;

@@ -81,6 +81,15 @@ fn name_bound(text: &[u8]) -> Result<Bound<LexBound<'_>>, Error> {
     }
 }
 
+/// Drops members whose scores rank behind the first `count`, by quickselect. The others keep their
+/// order. `count` must be less than the number of members.
+fn keep_first_ranks(members: &mut Vec<Member<'_>>, count: usize, is_reversed: bool) {
+    let order = |a: &Score, b: &Score| if is_reversed { b.cmp(a) } else { a.cmp(b) };
+    let mut scores = Vec::from_iter(members.iter().map(|(_, score)| *score));
+    let (_, cutoff, _) = scores.select_nth_unstable_by(count, order);
+    members.retain(|(_, score)| order(score, cutoff).is_le());
+}
+
 impl<'a> Range<'a> {
     pub(super) const ALL: Range<'static> = Range::Ranks(IndexRange(0, -1));
 
@@ -122,16 +131,20 @@ impl<'a> Range<'a> {
         let mut found: Vec<_> = self.candidates(members, budget)?.collect();
         let len = found.len();
         budget.spend_steps(len * len.max(1).ilog2() as usize)?;
+        let ranks = match self {
+            Range::Ranks(indexes) => indexes.within(len),
+            Range::Scores(..) | Range::Names(..) => 0..len,
+        };
+        if ranks.end < len / 2 {
+            keep_first_ranks(&mut found, ranks.end, is_reversed);
+        }
         // The sort is stable, so it need not compare names.
         found.sort_by_key(|(_, score)| *score);
         if is_reversed {
             found.reverse();
         }
-        if let Range::Ranks(indexes) = self {
-            let ranks = indexes.within(len);
-            found.truncate(ranks.end);
-            found.drain(..ranks.start);
-        }
+        found.truncate(ranks.end);
+        found.drain(..ranks.start);
         Ok(found)
     }
 }

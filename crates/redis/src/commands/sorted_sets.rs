@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::random::SampleOptions;
 use super::ranges::RangeKind::{Name as ByName, Rank as ByRank, Score as ByScore};
-use super::ranges::{Member, Range, RangeKind};
+use super::ranges::{IndexRange, Member, Range, RangeKind};
 use super::scan::scan;
 use crate::Effect::{Counts, Reads, ReadsNamed, Removes};
 use crate::ExecutionMode::OneKey;
@@ -365,7 +365,9 @@ fn zpop(
     is_reversed: bool,
 ) -> Result<Reply, Error> {
     let count = arguments.count_to_pop()?;
-    let mut found = Range::ALL.select(members_of(draft)?, is_reversed, budget)?;
+    let last = i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX) - 1;
+    let range = Range::Ranks(IndexRange(0, last));
+    let mut found = range.select(members_of(draft)?, is_reversed, budget)?;
     found.truncate(count.unwrap_or(1));
     let names = names_of(&found);
     let reply = match Reply::named(found, Some(double), budget)? {

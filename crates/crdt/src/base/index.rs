@@ -1,0 +1,156 @@
+//! In-memory secondary indexes over the items of a large collection (decision 63).
+//!
+//! An index has no delta mutator of its own. It selects a *projection*: a small record with the
+//! items that an operation names, all metadata, and a representative of each *class* of other
+//! items. The ordinary mutator computes the same delta from the projection as from the record.
+//!
+//! *Invariant:* a projection never leaves this crate. Its omitted items would count as deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+
+use bytes::Bytes;
+use quorate_causal::{Actor, Dot, DotSet, Record, RecordDiff, Sibling};
+use quorate_redis::{KeyCommand, Reply};
+
+use crate::base::timestamp::Timestamp;
+use crate::base::write::{Change, NextDot, Write, WriteContext};
+
+/// The index of one record. Use it through [`LazyIndex`](crate::LazyIndex).
+///
+/// An operation returns `None` if it needs the whole record or fails. It has then created no dot,
+/// and the caller repeats it without the index.
+pub trait CollectionIndex: Debug + Send {
+    /// Follows a merge, after which the key has `record`. After `None`, drop the index.
+    fn update(&mut self, record: &Record, diff: &RecordDiff) -> Option<()>;
+
+    /// Like [`ValueSemantics::change`](crate::ValueSemantics::change). The index still describes
+    /// `inputs.own` afterwards, whether or not the caller merges the change.
+    fn change(
+        &mut self,
+        write: &Write,
+        inputs: WriteContext<'_>,
+        next_dot: NextDot<'_>,
+    ) -> Option<Change>;
+
+    /// Like [`ValueSemantics::run_reads`](crate::ValueSemantics::run_reads).
+    fn run_reads(
+        &mut self,
+        _record: &Record,
+        _commands: &[KeyCommand],
+        _now_ms: u64,
+        _bytes_max: usize,
+    ) -> Option<Vec<Reply>> {
+        None
+    }
+
+    /// The approximate heap memory of the index, in bytes.
+    fn memory_bytes(&self) -> usize;
+}
+
+/// A set of items that a mutator cannot tell apart, except by their names and timestamps.
+pub(crate) trait ItemClass: Copy + Ord {
+    /// The index keys of a sibling. `None` if it cannot be indexed.
+    fn keys_of(sibling: &Sibling) -> Option<ItemKeys<Self>>;
+}
+
+/// The index keys of one item.
+pub(crate) struct ItemKeys<C> {
+    pub(crate) class: C,
+    pub(crate) name: Option<Bytes>,
+    /// The default if the item has none.
+    pub(crate) timestamp: Timestamp,
+}
+
+/// The live dots of a record, by name and by class.
+#[derive(Debug)]
+pub(crate) struct ItemIndex<C> {
+    by_name: BTreeSet<(Bytes, Dot)>,
+    /// No class is empty.
+    by_class: BTreeMap<C, BTreeSet<(Timestamp, Dot)>>,
+}
+
+impl<C: ItemClass> ItemIndex<C> {
+    /// `None` if an item cannot be indexed.
+    pub(crate) fn of(record: &Record) -> Option<Self> {
+        let (mut names, mut classes) = (Vec::new(), BTreeMap::<C, Vec<_>>::new());
+        for sibling in record.live() {
+            let (keys, dot) = (C::keys_of(sibling)?, sibling.range.dot);
+            names.extend(keys.name.map(|name| (name, dot)));
+            classes
+                .entry(keys.class)
+                .or_default()
+                .push((keys.timestamp, dot));
+        }
+        let classes = classes
+            .into_iter()
+            .map(|(class, items)| (class, BTreeSet::from_iter(items)));
+        Some(ItemIndex {
+            by_name: BTreeSet::from_iter(names),
+            by_class: classes.collect(),
+        })
+    }
+
+    /// See [`CollectionIndex::update`].
+    pub(crate) fn update(&mut self, record: &Record, diff: &RecordDiff) -> Option<()> {
+        for sibling in &diff.old {
+            let (keys, dot) = (C::keys_of(sibling)?, sibling.range.dot);
+            if let Some(name) = keys.name {
+                self.by_name.remove(&(name, dot));
+            }
+            let class = self.by_class.get_mut(&keys.class)?;
+            class.remove(&(keys.timestamp, dot));
+            if class.is_empty() {
+                self.by_class.remove(&keys.class);
+            }
+        }
+        for dot in diff.delta.live().iter().map(|sibling| sibling.range.dot) {
+            // The names share the payloads of the record. Those of the delta pin a network buffer.
+            let keys = C::keys_of(record.find(dot)?)?;
+            self.by_name.extend(keys.name.map(|name| (name, dot)));
+            self.by_class
+                .entry(keys.class)
+                .or_default()
+                .insert((keys.timestamp, dot));
+        }
+        Some(())
+    }
+
+    /// The items with exactly this name.
+    pub(crate) fn named(&self, name: &Bytes) -> impl Iterator<Item = Dot> {
+        self.starting_at(name)
+            .map_while(move |(other, dot)| (other == name).then_some(*dot))
+    }
+
+    /// The items whose names have this prefix.
+    pub(crate) fn with_prefix(&self, prefix: &Bytes) -> impl Iterator<Item = Dot> {
+        self.starting_at(prefix)
+            .map_while(|(name, dot)| name.starts_with(prefix).then_some(*dot))
+    }
+
+    fn starting_at(&self, name: &Bytes) -> impl Iterator<Item = &(Bytes, Dot)> {
+        let least = Dot {
+            actor: Actor(0),
+            counter: 0,
+        };
+        self.by_name.range((name.clone(), least)..)
+    }
+
+    /// Each class with its items, latest timestamp first.
+    pub(crate) fn classes(&self) -> impl Iterator<Item = (C, impl Iterator<Item = Dot>)> {
+        self.by_class
+            .iter()
+            .map(|(class, items)| (*class, items.iter().rev().map(|(_, dot)| *dot)))
+    }
+
+    /// Assumes that the nodes of both B-trees are half full.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.by_name.len() * 2 * (size_of::<(Bytes, Dot)>() + size_of::<(Timestamp, Dot)>())
+    }
+}
+
+/// The siblings of a record that have these dots, without its tombstones.
+pub(crate) fn projection(record: &Record, dots: &BTreeSet<Dot>) -> Record {
+    let live = dots.iter().filter_map(|dot| record.find(*dot));
+    Record::from_parts(live.cloned().collect(), DotSet::new())
+}

@@ -1,0 +1,281 @@
+//! The [index](crate::base::index) of a large hash, set or sorted set, with a materialized view of
+//! its value. Commands run on the view, and the delta mutator runs on a projection.
+//!
+//! The view is used only while the record has one type, and no hidden or expired items. The value
+//! of each field then depends only on the items with its name.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_causal::{Record, RecordDiff, Sibling};
+use quorate_redis::{Budget, KeyCommand, RedisValue, Reply, ValueBuffer};
+
+use super::execute::{commands_of, delta, limits, run_commands};
+use super::item::{Item, RedisItemPayload};
+use super::state::State;
+use super::version;
+use crate::base::index::{CollectionIndex, ItemClass, ItemIndex, ItemKeys, projection};
+use crate::base::timestamp::Timestamp;
+use crate::base::write::{Action, Change, NextDot, Write, WriteContext};
+
+/// A view with more stale names is dropped, because this replica only merges and does not use it.
+const STALE_NAMES_MAX: usize = 2048;
+
+/// The memory of a view's B-tree entry and allocations, per item, in bytes.
+const VIEW_ITEM_BYTES: usize = 160;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Class {
+    /// Expiry times, delete markers and removed fields. A retention budget bounds their number.
+    Metadata,
+    Data {
+        epoch: u64,
+        low_water_mark: u64,
+        /// Whether the items carry an expiry time, which counts if their epoch has none.
+        has_end: bool,
+        /// See [`RedisValue::type_name`].
+        type_name: &'static str,
+    },
+}
+
+impl ItemClass for Class {
+    fn keys_of(sibling: &Sibling) -> Option<ItemKeys<Self>> {
+        let unnamed = ItemKeys {
+            class: Class::Metadata,
+            name: None,
+            timestamp: Timestamp::default(),
+        };
+        if sibling.is_expiry() {
+            return Some(unnamed);
+        }
+        let item = Item::of(sibling).ok()?;
+        let (type_name, name) = match (item.content, item.content.field()) {
+            (RedisItemPayload::DeleteMarker, _) => return Some(unnamed),
+            (RedisItemPayload::Element(element), _) => ("set", element),
+            (_, Some(name)) if name.is_member => ("zset", name.bytes),
+            (_, Some(name)) => ("hash", name.bytes),
+            (_, None) => return None,
+        };
+        let data = Class::Data {
+            epoch: item.epoch,
+            low_water_mark: item.low_water_mark,
+            has_end: item.end_ms.is_some(),
+            type_name,
+        };
+        Some(ItemKeys {
+            class: if item.content.is_data() {
+                data
+            } else {
+                Class::Metadata
+            },
+            name: Some(sibling.payload.slice_ref(name)),
+            timestamp: item.content.timestamp(),
+        })
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct RedisIndex {
+    items: ItemIndex<Class>,
+    view: Option<MaterializedView>,
+}
+
+/// The client-visible value of the record.
+#[derive(Debug)]
+struct MaterializedView {
+    value: RedisValue,
+    /// The cached [`RedisValue::bytes`].
+    bytes: usize,
+    /// The names for which `value` may differ from the record.
+    stale: BTreeSet<Bytes>,
+    /// The size of these names.
+    stale_bytes: usize,
+}
+
+impl CollectionIndex for RedisIndex {
+    fn update(&mut self, record: &Record, diff: &RecordDiff) -> Option<()> {
+        if let Some(view) = &mut self.view {
+            let changed = diff.old.iter().chain(diff.delta.live());
+            for name in changed.filter_map(|sibling| Class::keys_of(sibling)?.name) {
+                if view.stale.insert(Bytes::copy_from_slice(&name)) {
+                    view.stale_bytes += name.len();
+                }
+            }
+        }
+        self.view
+            .take_if(|view| view.stale.len() > STALE_NAMES_MAX || view.stale_bytes > view.bytes);
+        self.items.update(record, diff)
+    }
+
+    fn change(
+        &mut self,
+        write: &Write,
+        inputs: WriteContext<'_>,
+        next_dot: NextDot<'_>,
+    ) -> Option<Change> {
+        let Action::Change(batch) = &write.action else {
+            return None;
+        };
+        let (record, commands) = (inputs.own, commands_of(batch));
+        if commands == [&KeyCommand::version()] {
+            return None;
+        }
+        version::check(&commands, record, inputs.limits.tombstones_kept_ms).ok()?;
+        let mut draft = self
+            .take_view(record, inputs.now_ms)?
+            .with_limits(limits(batch.expiry, inputs));
+        let result = run_commands(&mut draft, &commands, inputs);
+        let changes = draft.changes();
+        if changes.is_renewed || changes.has_begun || draft.value().is_none() {
+            return None;
+        }
+
+        let names = changes
+            .fields
+            .keys()
+            .chain(changes.elements.keys())
+            .cloned()
+            .collect();
+        let projected = self.project(record, &names);
+        let state = State::of(&projected, inputs.now_ms).ok()?;
+        self.sole_type(&state)?;
+        let change = result.ok().map(|change| Change {
+            record: delta(record, &state, &draft, &commands, inputs, next_dot),
+            ..change
+        });
+        // Undo the commands, because the replica may still reject the write.
+        self.view = MaterializedView::of(draft).map(|view| view.refreshed(&names, &state));
+        change
+    }
+
+    fn run_reads(
+        &mut self,
+        record: &Record,
+        commands: &[KeyCommand],
+        now_ms: u64,
+        bytes_max: usize,
+    ) -> Option<Vec<Reply>> {
+        // Nothing would undo the effect of a write command on the view.
+        if !commands.iter().all(KeyCommand::only_reads) {
+            return None;
+        }
+        let mut draft = self.take_view(record, now_ms)?;
+        let replies = draft.run_some(commands, &mut Budget::for_values(bytes_max));
+        self.view = MaterializedView::of(draft);
+        Some(replies)
+    }
+
+    fn memory_bytes(&self) -> usize {
+        let view = self.view.as_ref().map_or(0, |view| {
+            (view.value.items() + view.stale.len()) * VIEW_ITEM_BYTES
+                + view.bytes
+                + view.stale_bytes
+        });
+        self.items.memory_bytes() + view
+    }
+}
+
+impl RedisIndex {
+    /// `None` for strings, lists, and values whose data was deleted.
+    pub(super) fn of(record: &Record) -> Option<Self> {
+        Some(RedisIndex {
+            items: ItemIndex::of(record)?,
+            view: None,
+        })
+    }
+
+    /// Builds or refreshes the view, and moves it into a buffer for commands. `None` if the record
+    /// does not allow a view at `now_ms`.
+    fn take_view(&mut self, record: &Record, now_ms: u64) -> Option<ValueBuffer> {
+        let mut view = self.view.take();
+        let stale = view
+            .as_mut()
+            .map(|view| std::mem::take(&mut view.stale))
+            .unwrap_or_default();
+        let projected = self.project(record, &stale);
+        let state = State::of(&projected, now_ms).ok()?;
+        let (type_name, end_ms) = (self.sole_type(&state)?, state.end_ms());
+        Some(
+            match view.filter(|view| view.value.type_name() == type_name) {
+                Some(view) => {
+                    let view = view.refreshed(&stale, &state);
+                    ValueBuffer::with_size(Some(view.value), view.bytes, end_ms, now_ms)
+                }
+                None => ValueBuffer::new(State::of(record, now_ms).ok()?.value(), end_ms, now_ms),
+            },
+        )
+    }
+
+    /// The items with these names, all metadata, and from each class the latest item with another
+    /// name. The mutator takes its epoch, low-water mark and timestamp from these representatives.
+    /// Items with the same name decide each other's visibility, so they are included together.
+    fn project(&self, record: &Record, names: &BTreeSet<Bytes>) -> Record {
+        let mut dots = BTreeSet::from_iter(names.iter().flat_map(|name| self.items.named(name)));
+        for (class, members) in self.items.classes() {
+            for dot in members {
+                dots.insert(dot);
+                let name = record
+                    .find(dot)
+                    .and_then(|sibling| Class::keys_of(sibling)?.name);
+                if let Some(name) = name.filter(|name| !names.contains(name)) {
+                    dots.extend(self.items.named(&name));
+                    if class != Class::Metadata {
+                        break;
+                    }
+                }
+            }
+        }
+        projection(record, &dots)
+    }
+
+    /// The type of all items, given the state of a projection. `None` if they have several types,
+    /// if any may be hidden or expired, or if an epoch has no visible representative.
+    fn sole_type(&self, projected: &State<'_>) -> Option<&'static str> {
+        if projected.current().count() < projected.items.len() {
+            return None;
+        }
+        let (visible, mut sole_type) = (projected.epochs(), None);
+        for (class, _) in self.items.classes() {
+            let Class::Data {
+                epoch,
+                has_end,
+                type_name,
+                ..
+            } = class
+            else {
+                continue;
+            };
+            let expire_individually = has_end && projected.expiries_of(epoch).next().is_none();
+            if expire_individually
+                || !visible.contains(&epoch)
+                || *sole_type.get_or_insert(type_name) != type_name
+            {
+                return None;
+            }
+        }
+        sole_type
+    }
+}
+
+impl MaterializedView {
+    fn of(draft: ValueBuffer) -> Option<Self> {
+        Some(MaterializedView {
+            bytes: draft.bytes(),
+            value: draft.into_value()?,
+            stale: BTreeSet::new(),
+            stale_bytes: 0,
+        })
+    }
+
+    /// Recomputes these names from a projection that includes them.
+    fn refreshed(mut self, names: &BTreeSet<Bytes>, projected: &State<'_>) -> Self {
+        for name in names {
+            self.bytes -= self.value.remove_item(name);
+        }
+        if let Some(part) = projected.part_of_value(|name| names.contains(name)) {
+            self.bytes += part.bytes();
+            self.value.insert_items(part);
+        }
+        self
+    }
+}
