@@ -28,6 +28,7 @@ fn replica() {
     let layers = &[
         "Replica notifications session units",
         "rows",
+        "record_cache",
         "dots durability engine merkle prefetch read",
         "write",
         "deletion",

@@ -382,3 +382,18 @@ pub struct SlowRequest {
     /// The nodes that were asked, and had not responded when the request ended.
     pub silent: Vec<NodeId>,
 }
+
+/// The counters of the cache of large collections, since the node started.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct RecordCacheStats {
+    /// The estimated memory of all entries, in bytes.
+    pub bytes: usize,
+    /// Loads of a large record that found it in the cache.
+    pub hits: u64,
+    /// Loads of a large record that read its snapshot.
+    pub misses: u64,
+    /// Writes and reads of a large record that used its index.
+    pub indexed_operations: u64,
+    /// Writes of a large record, and commands that read a cached one, that visited all its items.
+    pub unindexed_operations: u64,
+}

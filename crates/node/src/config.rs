@@ -172,6 +172,12 @@ pub struct Limits {
     /// The Merkle leaf of a value of at least this many bytes has the header of its record. The
     /// record of a smaller value is hardly larger than its header.
     pub header_value_bytes_min: usize,
+    /// A record with at least this many items is stored as a snapshot and a delta, and may be
+    /// cached. Raising it for existing data can leave unused snapshots on disk until their bucket
+    /// is dropped.
+    pub snapshot_items_min: usize,
+    /// The memory for decoded large records and their indexes, in bytes. 0 disables the cache.
+    pub record_cache_bytes: usize,
     /// The maximum difference between the wall clocks of two nodes, see [`TTL_SKEW_MAX`]. It must
     /// be the same on all nodes.
     pub ttl_skew_max: Duration,
@@ -239,6 +245,8 @@ impl Default for Limits {
             dot_cache_bytes: 64 * 1024 * 1024,
             carried_tombstone_bytes_max: 128,
             header_value_bytes_min: 256,
+            snapshot_items_min: 128,
+            record_cache_bytes: 64 * 1024 * 1024,
             ttl_skew_max: TTL_SKEW_MAX,
             clock_off_max: CLOCK_SKEW_MAX,
             hint_bytes_max: 256 * 1024 * 1024,

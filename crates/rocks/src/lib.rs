@@ -48,7 +48,7 @@ use bytes::Bytes;
 use quorate_storage::{
     Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableWatermark, Family,
     FeatureLevel, Op, OpKind, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row,
-    RowRange, Stats, Storage, StorageError, Visitor,
+    RowRange, Stats, Storage, StorageError, Visitor, snapshot_row,
 };
 use rocksdb::{
     ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadOptions, WriteBatch,
@@ -518,17 +518,27 @@ impl Storage for Rocks {
         priority: Priority,
     ) -> Option<PrefetchTicket> {
         let readers = self.readers.as_ref()?;
-        let is_cached = |(family, key): &Row| {
-            self.overlay.get(*family, key).is_some() || readers.is_cached(*family, key)
+        let is_cached_and = |row: &Row, check: &dyn Fn(Option<&[u8]>) -> bool| match self
+            .overlay
+            .get(row.0, &row.1)
+        {
+            Some(value) => check(value.as_deref()),
+            None => readers.is_cached_and(row.0, &row.1, check),
+        };
+        let is_cached = |row: &Row| {
+            is_cached_and(row, &|value| {
+                let snapshot = value.and_then(|value| snapshot_row(row.0, &row.1, value));
+                snapshot.is_none_or(|snapshot| is_cached_and(&snapshot, &|_| true))
+            })
         };
         wanted.retain(|one| match one {
             PrefetchTarget::Row(row) => !is_cached(row),
             // Ranges are not probed, because that would cost as much as reading them.
             PrefetchTarget::Range(_) => true,
             PrefetchTarget::Either(PrefetchSkipRule { row, suffices }, others) => {
-                let value = || self.get(row.0, &row.1).ok().flatten();
-                let is_enough = || value().as_deref().is_some_and(suffices);
-                !(is_cached(row) && (is_enough() || others.iter().all(is_cached)))
+                !is_cached_and(row, &|value| {
+                    value.is_some_and(suffices) || others.iter().all(is_cached)
+                })
             }
         });
         readers.prefetch(wanted, priority)

@@ -74,7 +74,10 @@ const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 const DELETIONS_WINDOW: usize = 512;
 const DELETIONS_SHARE: f64 = 0.5;
 
-/// Records and hints of this size or more, in bytes, are stored in blob files, outside of the data
+/// The families with blob files.
+pub(crate) const BLOB_FAMILIES: [Family; 3] = [Family::Records, Family::Hints, Family::Snapshots];
+
+/// Their values of this size or more, in bytes, are stored in blob files, outside of the data
 /// blocks. A seek reads the data block of the next entry even if that entry is outside of the
 /// range. With an 8 MiB value in that block, each seek would read 8 MiB. Smaller values stay in the
 /// data blocks, because a value in a blob file costs a second read.
@@ -227,7 +230,7 @@ pub(crate) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
             cf.set_memtable_whole_key_filtering(true);
             cf.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
         }
-        if matches!(family, Family::Records | Family::Hints) {
+        if BLOB_FAMILIES.contains(&family) {
             cf.set_enable_blob_files(true);
             cf.set_min_blob_size(BLOB_BYTES_MIN);
             // Without a cache for blobs, a probe would take every large value for cold.

@@ -14,6 +14,7 @@ use std::time::Instant;
 
 use quorate_storage::{
     Family, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row, TicketHandle,
+    snapshot_row,
 };
 use rocksdb::{DB, ReadOptions, ReadTier};
 
@@ -251,8 +252,11 @@ impl Shared {
     fn read(&self, index: usize, wanted: PrefetchTarget, more: &mut Vec<Row>) -> usize {
         let mut wanted = match wanted {
             PrefetchTarget::Row((family, key)) => {
-                let found = lookup(&self.db, &self.times, family, &key);
-                return found.ok().flatten().map_or(0, |value| value.len());
+                let Ok(Some(value)) = lookup(&self.db, &self.times, family, &key) else {
+                    return 0;
+                };
+                more.extend(snapshot_row(family, &key, &value));
+                return value.len();
             }
             PrefetchTarget::Either(PrefetchSkipRule { row, suffices }, others) => {
                 let found = lookup(&self.db, &self.times, row.0, &row.1).ok().flatten();
@@ -329,7 +333,13 @@ impl ReaderPool {
     }
 
     /// Whether RocksDB can look up a row without reading a file.
-    pub(crate) fn is_cached(&self, family: Family, key: &[u8]) -> bool {
+    /// If so, it returns the result of `check` for its value.
+    pub(crate) fn is_cached_and(
+        &self,
+        family: Family,
+        key: &[u8],
+        check: impl FnOnce(Option<&[u8]>) -> bool,
+    ) -> bool {
         let db = &self.shared.db;
         let (column, options) = (column(db, family), &self.cache_only);
         match db.get_pinned_cf_opt(column, key, options) {
@@ -337,9 +347,9 @@ impl ReaderPool {
             // the second probe tells them apart, but it copies the value.
             Ok(Some(value)) if value.is_empty() => {
                 let (_, found) = db.key_may_exist_cf_opt_value(column, key, options);
-                found.is_some()
+                found.is_some() && check(Some(&value))
             }
-            probed => probed.is_ok(),
+            probed => probed.is_ok_and(|value| check(value.as_deref())),
         }
     }
 

@@ -12,10 +12,7 @@ use quorate_storage::{DiskSpace, Family};
 use rocksdb::{ColumnFamily, DB, Error, FlushOptions};
 
 use crate::column;
-use crate::options::COMPACTION_BYTES_MAX;
-
-/// The families with blob files.
-const FAMILIES: [Family; 2] = [Family::Records, Family::Hints];
+use crate::options::{BLOB_FAMILIES, COMPACTION_BYTES_MAX};
 
 /// Garbage collection begins when this part of the bytes in blob files is garbage, and ends at half
 /// of it. With less, it would move more bytes than it frees.
@@ -39,7 +36,7 @@ pub(crate) struct SpaceReclaimer {
     /// Whether RocksDB compacts each file of level 0 at once.
     is_compacting_early: bool,
     /// For each family: the cutoff of the garbage collection of its blob files. 0 turns it off.
-    cutoffs: [f64; FAMILIES.len()],
+    cutoffs: [f64; BLOB_FAMILIES.len()],
 }
 
 impl SpaceReclaimer {
@@ -48,7 +45,7 @@ impl SpaceReclaimer {
     pub(crate) fn free(&mut self, db: &DB, disk: DiskSpace, is_purging: bool) {
         let flushed = self.flush(db, disk);
         let flushed = flushed.and_then(|()| self.compact_early(db, disk.is_nearly_full));
-        let families = FAMILIES.iter().zip(&mut self.cutoffs);
+        let families = BLOB_FAMILIES.iter().zip(&mut self.cutoffs);
         let mut collected = families.map(|(family, cutoff)| {
             collect_garbage(db, column(db, *family), disk, is_purging, cutoff)
         });
@@ -80,7 +77,8 @@ impl SpaceReclaimer {
                 "rocksdb.num-deletes-active-mem-table",
             ) >= DELETES_MIN
         };
-        let is_useful = FAMILIES.iter().any(frees_space) || Family::ALL.iter().any(has_deletes);
+        let is_useful =
+            BLOB_FAMILIES.iter().any(frees_space) || Family::ALL.iter().any(has_deletes);
         // With a second full memtable, or many files in level 0, RocksDB might wait until it has
         // less to do. That would stop all writes, because this runs on the thread that commits
         // them.
@@ -106,7 +104,7 @@ impl SpaceReclaimer {
         }
         let files = if is_wanted { 1 } else { LEVEL_0_FILES }.to_string();
         let options = [("level0_file_num_compaction_trigger", files.as_str())];
-        for family in FAMILIES {
+        for family in BLOB_FAMILIES {
             db.set_options_cf(column(db, family), &options)?;
         }
         self.is_compacting_early = is_wanted;

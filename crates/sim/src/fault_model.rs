@@ -226,6 +226,28 @@ impl FaultModel {
         faults
     }
 
+    /// Draws the faults of the profile `collections`, whose seeds are short.
+    fn draw_for_collections(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
+        use FaultKind::{Corruption, RecordLoss, Rollback};
+        let ordinary = Profile {
+            collections: false,
+            ..profile.clone()
+        };
+        let mut faults = FaultModel::draw(&ordinary, rng);
+        for loss in [Corruption, RecordLoss, Rollback] {
+            if faults.kinds.contains(&loss) {
+                faults.kinds.extend([loss; 4]);
+            }
+        }
+        if faults.is_none() {
+            // Replicas must reject the values that arrive after their tombstones were purged.
+            faults.late_merges = [0.0, 0.2][rng.random_range(0..2)];
+        } else {
+            faults.fault_gap_us = rng.random_range(400_000..2_000_000);
+        }
+        faults
+    }
+
     /// Draws the faults of a seed. One in ten has none, because some rules hold only without.
     pub(crate) fn draw(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
         if let Some(focus) = profile.focus {
@@ -236,6 +258,9 @@ impl FaultModel {
         }
         if profile.lifecycle {
             return FaultModel::draw_for_lifecycle(profile, rng);
+        }
+        if profile.collections && profile.faults {
+            return FaultModel::draw_for_collections(profile, rng);
         }
         if profile.pauses {
             return FaultModel {

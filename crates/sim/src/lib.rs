@@ -61,6 +61,7 @@ mod network;
 pub mod oracle;
 mod profile;
 mod random;
+mod record_rows;
 mod requests;
 pub mod sessions;
 mod simulation;

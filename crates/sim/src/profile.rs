@@ -47,6 +47,8 @@ pub struct Profile {
     pub lifecycle: bool,
     /// Whether each seed draws its cluster from other profiles, and lifts their exclusions.
     pub mixed: bool,
+    /// Whether the only clients are those of large collections.
+    pub collections: bool,
     /// Whether nodes have the limits of production, instead of tight ones.
     pub default_limits: bool,
     /// The number of regions.
@@ -87,6 +89,7 @@ impl Profile {
         degraded: false,
         lifecycle: false,
         mixed: false,
+        collections: false,
         default_limits: false,
         regions: 1,
         copies: 3,
@@ -108,6 +111,16 @@ impl Profile {
     pub const LOSSES: Profile = Profile {
         name: "losses",
         losses: true,
+        ..Profile::SHORT
+    };
+    /// Point operations on sets, maps and Redis collections with tens of items, under all faults.
+    /// The faults are frequent, and the seeds are short.
+    pub const COLLECTIONS: Profile = Profile {
+        name: "collections",
+        collections: true,
+        nodes: (3, 4),
+        partitions: 2,
+        operations: (100, 200),
         ..Profile::SHORT
     };
     /// All faults, and operators often change the layout: nodes join, leave, replace others, and
@@ -289,10 +302,11 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 32] = [
+    pub const ALL: [Profile; 33] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
+        Profile::COLLECTIONS,
         Profile::CHANGES,
         Profile::ALTERATIONS,
         Profile::HOME_MOVES,
@@ -555,6 +569,14 @@ pub enum Mutant {
     CarryBesideSiblings,
     /// A leaf keeps a header although its record has gained a sibling.
     KeepStaleHeader,
+    /// A head stores the incoming delta, including the values that the replica has rejected.
+    StoreIncomingDelta,
+    /// A tombstone purge rewrites only the head, so the snapshot's removed values return.
+    PurgeWithoutSnapshot,
+    /// The record cache keeps the result of a merge that a full disk has rejected.
+    CacheRejectedMerge,
+    /// A replica treats a missing snapshot as an empty one (against rule R18).
+    IgnoreMissingSnapshot,
     /// Nodes have no admission control.
     AdmitAll,
     /// An overloaded node defers no background work.
@@ -642,6 +664,14 @@ impl Mutant {
             | Mutant::ServeOldReads
             | Mutant::BootstrapNothing
             | Mutant::WriteNewAlone => Profile::focused(TargetScenario::Zombies),
+            Mutant::StoreIncomingDelta
+            | Mutant::PurgeWithoutSnapshot
+            | Mutant::CacheRejectedMerge => Profile::COLLECTIONS,
+            // A request must load the record before a compaction or a scrub repairs it.
+            Mutant::IgnoreMissingSnapshot => Profile {
+                focus: Some(TargetScenario::LostRecords),
+                ..Profile::COLLECTIONS
+            },
             Mutant::ForgetFeatureLevel => Profile::UPDATES,
             Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {
                 Profile::RESTARTS

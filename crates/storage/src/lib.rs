@@ -69,8 +69,8 @@ pub use batch::{Batch, Op, OpKind, remove_range};
 pub use error::StorageError;
 pub use feature_level::FeatureLevel;
 pub use prefetch::{
-    Guide, PrefetchRange, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row,
-    TicketHandle,
+    Guide, HEAD_FORMAT, PrefetchRange, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority,
+    Row, TicketHandle, snapshot_row,
 };
 
 /// A column family: a set of entries with its own order and tuning. A batch may span several
@@ -102,11 +102,14 @@ pub enum Family {
     Expiries,
     /// Remnants of garbage-collected tombstones: small entries for a few keys, read one by one.
     Purged,
+    /// The snapshots of large collections, under the keys of their records: large entries, read one
+    /// by one.
+    Snapshots,
 }
 
 impl Family {
     /// Every family, in order.
-    pub const ALL: [Family; 8] = [
+    pub const ALL: [Family; 9] = [
         Family::Records,
         Family::Vnodes,
         Family::Meta,
@@ -115,6 +118,7 @@ impl Family {
         Family::Tombstones,
         Family::Expiries,
         Family::Purged,
+        Family::Snapshots,
     ];
 
     /// The name of the family on disk and in messages. It never changes.
@@ -128,6 +132,7 @@ impl Family {
             Family::Tombstones => "tombstones",
             Family::Expiries => "expiries",
             Family::Purged => "purged",
+            Family::Snapshots => "snapshots",
         }
     }
 }

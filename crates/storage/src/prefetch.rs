@@ -14,6 +14,16 @@ use crate::{Family, RowRange};
 /// A row: its family and its key.
 pub type Row = (Family, Vec<u8>);
 
+/// The first byte of a *head*: a row of [`Family::Records`] that continues under the same key in
+/// [`Family::Snapshots`].
+pub const HEAD_FORMAT: u8 = 0x40;
+
+/// The snapshot of a row, if the row is a head.
+pub fn snapshot_row(family: Family, key: &[u8], value: &[u8]) -> Option<Row> {
+    let is_head = family == Family::Records && value.first() == Some(&HEAD_FORMAT);
+    is_head.then(|| (Family::Snapshots, key.to_vec()))
+}
+
 /// Gets the key and the value of each row of a range, and returns whether the next row is needed.
 /// It may add other rows to prefetch, such as the record that the row of an index names. It adds
 /// them to one list, which all its calls share.
@@ -22,7 +32,8 @@ pub type Guide = dyn FnMut(&[u8], &[u8], &mut Vec<Row>) -> ControlFlow<()> + Sen
 /// Data that the caller is about to read.
 #[derive(Debug)]
 pub enum PrefetchTarget {
-    /// One row, which need not exist.
+    /// One row, which need not exist, and its [`snapshot_row`]. The further rows of the other
+    /// variants are read in this way too.
     Row(Row),
     /// The first rows of a range.
     Range(PrefetchRange),
@@ -33,10 +44,20 @@ pub enum PrefetchTarget {
 /// A row whose value may make other rows needless.
 #[derive(Debug)]
 pub struct PrefetchSkipRule {
-    /// The row, which need not exist.
+    /// The row, which need not exist. Its snapshot is not read.
     pub row: Row,
     /// Whether a value of the row is enough.
     pub suffices: fn(&[u8]) -> bool,
+}
+
+impl PrefetchSkipRule {
+    /// The rule for a row that is enough if it exists.
+    pub fn if_present(row: Row) -> Self {
+        PrefetchSkipRule {
+            row,
+            suffices: |_| true,
+        }
+    }
 }
 
 /// The first rows of a range. The bounds are those of [`RowRange`].

@@ -14,7 +14,6 @@ use quorate_protocol::{Header, Rejection, ReplicaRequest, RequestId, VnodeId};
 use quorate_storage::{PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row};
 
 use crate::context::{NodeContext, Waiter};
-use crate::replica::rows::prefetch;
 use crate::time::Time;
 
 /// A request with more keys is prefetched even if the disk does not count as slow. If its keys were
@@ -146,10 +145,7 @@ impl NodeContext {
             return None;
         }
         let rows = rows();
-        let wanted = || match shortcut() {
-            Some(shortcut) => vec![PrefetchTarget::Either(shortcut, rows.clone())],
-            None => prefetch::prefetch_targets(rows.iter().cloned()),
-        };
+        let wanted = || self.replica.request_targets(&rows, shortcut());
         let prefetch = || self.replica.prefetch(wanted(), Priority::Request);
         let ticket = is_prefetched.then(prefetch).flatten();
         let is_behind = || rows.iter().any(|row| self.parked.by_row.contains_key(row));

@@ -134,6 +134,15 @@ impl NodeContext {
         ranked.collect()
     }
 
+    /// Whether a peer has been unresponsive for longer than a read waits before it escalates.
+    pub(crate) fn is_stalled(&self, node: NodeId) -> bool {
+        let limits = &self.config.limits;
+        let earlier = self.now.before(limits.read_escalation_timeout);
+        self.peers
+            .get(&node)
+            .is_none_or(|peer| peer.stats.is_unresponsive(earlier, limits))
+    }
+
     /// Records that another node is being asked.
     pub(crate) fn record_request(&mut self, node: NodeId, id: RequestId, kind: RpcKind) {
         let now = self.now;

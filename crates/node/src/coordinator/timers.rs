@@ -31,6 +31,7 @@ impl Coordinator {
             (Timer::Hedge, Some(RequestKind::Read(_))) => self.on_hedge(cx, id),
             (Timer::Hedge, Some(RequestKind::Forward(_))) => self.hedge_forward(cx, id),
             (Timer::Escalation, Some(RequestKind::Read(_))) => self.escalate_read(cx, id),
+            (Timer::Escalation, Some(RequestKind::Forward(_))) => self.coordinate_forwarded(cx, id),
             (Timer::Escalation, Some(RequestKind::List(_))) => self.escalate_list(cx, id),
             (Timer::Escalation, Some(RequestKind::Write(write))) => {
                 write.prefers_primaries = false;

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use bytes::Bytes;
-use quorate_causal::DotSet;
+use quorate_causal::{DotSet, Record};
 use quorate_protocol::{AcceptorRow, BucketEntry, BucketId, ExpiredDataUsage, VnodeId};
 use quorate_ring::NodeId;
 use quorate_storage::StorageError;
@@ -128,6 +128,12 @@ impl Inspector<'_> {
         let replica = &self.cx.replica;
         let stored = replica.stored_record(target.vnode, id, key.as_bytes())?;
         Some(stored.encode())
+    }
+
+    /// The storage key, the encoded head and the record of each entry in the record cache. An entry
+    /// is outdated if its head differs from the stored one.
+    pub fn cached_records(&self) -> impl Iterator<Item = (&Bytes, &Bytes, &Record)> {
+        self.cx.replica.cached_records()
     }
 
     /// The hints that this node holds for a key, as one encoded record. `None` if there are none.

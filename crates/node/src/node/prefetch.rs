@@ -22,6 +22,7 @@ use crate::context::parked::{ParkedWork, ResumedWork, WaitCondition};
 use crate::context::replicas::about;
 use crate::coordinator::validation;
 use crate::node::Node;
+use crate::replica::rows::KeyRef;
 use crate::replica::rows::prefetch::{self, hint_rows};
 use crate::time::Time;
 
@@ -83,7 +84,11 @@ impl Node {
         match request {
             ReplicaRequest::Read(read) => self.cx.wait_for_rows(
                 1,
-                || None,
+                || {
+                    let at = KeyRef::new(read.vnode, read.bucket, &read.key);
+                    let is_digest = read.digest_only && read.known_dots.is_empty() && !read.hinted;
+                    is_digest.then(|| prefetch::digest_shortcut(at))
+                },
                 || {
                     let keys = [(read.bucket, &read.key[..])];
                     if read.hinted {

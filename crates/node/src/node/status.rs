@@ -14,7 +14,7 @@ use quorate_protocol::{
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::Storage;
 
-use crate::api::{Input, RequestLogConfig, StartCommand};
+use crate::api::{Input, RecordCacheStats, RequestLogConfig, StartCommand};
 use crate::cluster::clocks::ClockState;
 use crate::cluster::layouts::follows;
 use crate::node::Node;
@@ -150,6 +150,12 @@ impl Node {
     #[must_use]
     pub fn disk_lag(&self) -> Duration {
         self.cx.replica.disk_lag(self.cx.now)
+    }
+
+    /// The size and the counters of the cache of large collections.
+    #[must_use]
+    pub fn record_cache_stats(&self) -> RecordCacheStats {
+        self.cx.replica.record_cache_stats()
     }
 
     /// The storage of this node, for the driver's statistics and for tests.

@@ -86,13 +86,13 @@ impl<W> Replica<W> {
         limit: u64,
     ) -> Result<(Option<CommitBarrier>, Vec<WriteResult>), LocalWriteError> {
         self.check_backlog()?;
-        let records =
+        let mut records =
             write.load(|key| self.hinted_record(write.vnode, key.bucket, &key.key, all))?;
         if self.dots(write.vnode).is_none() {
             let dots = VnodeDots::load(&*self.storage, write.vnode).map_err(|e| unreadable(&e))?;
             self.vnode_state(write.vnode).dots = DotsLoadState::Loaded(Box::new(dots));
         }
-        let made = self.changes(write, &records, Role::Fallback)?;
+        let made = self.changes(write, &mut records, Role::Fallback)?;
         let (mut batch, mut rows) = (Batch::new(), Vec::new());
         let (mut kept, mut rejected) = (0, None);
         for target in targets {
@@ -116,9 +116,10 @@ impl<W> Replica<W> {
         }
         let due = (kept > 0).then(|| self.commit_hints(batch, rows, write.durable));
         let made = write.keys.iter().zip(made).zip(records);
-        let written = made.map(|((key, change), mut record)| {
+        let written = made.map(|((key, change), loaded)| {
+            let mut record = loaded.into_record();
             record.merge(&change.record);
-            WriteResult::new(key, change, record)
+            WriteResult::new(key, change, record.into())
         });
         Ok((due, written.collect()))
     }

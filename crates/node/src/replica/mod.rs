@@ -22,6 +22,7 @@ pub(crate) mod metadata;
 pub(crate) mod notifications;
 pub(crate) mod prefetch;
 pub(crate) mod read;
+mod record_cache;
 pub(crate) mod recovery;
 pub(crate) mod rows;
 pub(crate) mod session;
@@ -48,8 +49,10 @@ use crate::replica::dots::VnodeDots;
 use crate::replica::durability::CommitTracker;
 use crate::replica::notifications::ChangeNotifier;
 use crate::replica::read::empty_ranges::EmptyRangeCache;
+use crate::replica::record_cache::RecordCache;
 use crate::replica::recovery::rollback::RollbackDetector;
 use crate::replica::rows::hints::HintUsage;
+use crate::replica::rows::records::RowThresholds;
 use crate::replica::rows::{KeyRef, corrupt_marks, meta, records, tombstone_index};
 use crate::replica::vnode::{DotsLoadState, Vnode};
 use crate::replica::write::reserve::DiskReserve;
@@ -101,7 +104,8 @@ pub(crate) struct Replica<W> {
     commits: CommitTracker<W>,
     clock_page_bytes: usize,
     carried_tombstone_bytes_max: usize,
-    header_value_bytes_min: usize,
+    thresholds: RowThresholds,
+    record_cache: RecordCache,
     dot_cache: DotCache,
     reserve: DiskReserve,
     /// The time of day at the current input.
@@ -153,7 +157,11 @@ impl<W> Replica<W> {
             commits: CommitTracker::new(limits.disk_backlog_bytes_max),
             clock_page_bytes: limits.clock_page_bytes,
             carried_tombstone_bytes_max: limits.carried_tombstone_bytes_max,
-            header_value_bytes_min: limits.header_value_bytes_min,
+            thresholds: RowThresholds {
+                header_value_bytes_min: limits.header_value_bytes_min,
+                snapshot_items_min: limits.snapshot_items_min,
+            },
+            record_cache: RecordCache::new(limits.record_cache_bytes),
             dot_cache: DotCache::new(limits.dot_cache_bytes),
             reserve: DiskReserve::default(),
             wall_clock: WallClock::default(),
@@ -285,15 +293,24 @@ impl<W> Replica<W> {
         self.vnode(id)?;
         let at = KeyRef::new(id, bucket, key);
         let stored = records::get(self.storage(), at);
-        if let Err(Rejection::Corrupt(_)) = stored {
-            self.mark_corrupt(id, bucket, &Bytes::copy_from_slice(key));
+        self.check_loaded(at, stored.as_ref())?;
+        stored
+    }
+
+    /// Marks a key as corrupt if its record is, and restores a lost row of the tombstone index.
+    fn check_loaded(
+        &mut self,
+        at: KeyRef<'_>,
+        loaded: Result<&Record, &Rejection>,
+    ) -> Result<(), Rejection> {
+        if let Err(Rejection::Corrupt(_)) = loaded {
+            self.mark_corrupt(at.vnode, at.bucket, &Bytes::copy_from_slice(at.key));
         }
-        let record = stored?;
-        if record.needs_purge() && tombstone_index::is_lost(self.storage(), at)? {
+        if loaded.is_ok_and(Record::needs_purge) && tombstone_index::is_lost(self.storage(), at)? {
             // Garbage collection finds the tombstones only by this row.
             self.rewrite_tombstone_row(at);
         }
-        Ok(record)
+        Ok(())
     }
 
     /// Returns the dots of a vnode, and loads them if it was not used since the start.

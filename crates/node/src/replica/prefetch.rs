@@ -1,7 +1,7 @@
 //! Prefetches rows, so that the event loop does not block on a slow disk. `rows::prefetch` computes
 //! which rows each kind of work needs.
 
-use quorate_storage::{PrefetchTarget, PrefetchTicket, Priority};
+use quorate_storage::{PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row};
 
 use crate::replica::Replica;
 
@@ -9,6 +9,28 @@ impl<W> Replica<W> {
     /// Whether cache misses are currently slow enough that reads should be prefetched.
     pub(crate) fn has_slow_reads(&self) -> bool {
         self.storage.is_slow()
+    }
+
+    /// The targets for the rows of a request. A record in the record cache needs only its head.
+    pub(crate) fn request_targets(
+        &self,
+        rows: &[Row],
+        shortcut: Option<PrefetchSkipRule>,
+    ) -> Vec<PrefetchTarget> {
+        let is_cached = |row: &Row| self.record_cache.peek(&row.1).is_some();
+        if let Some(shortcut) = shortcut
+            && !rows.iter().any(is_cached)
+        {
+            return vec![PrefetchTarget::Either(shortcut, rows.to_vec())];
+        }
+        let target = |row: Row| {
+            if is_cached(&row) {
+                PrefetchTarget::Either(PrefetchSkipRule::if_present(row), Vec::new())
+            } else {
+                PrefetchTarget::Row(row)
+            }
+        };
+        rows.iter().cloned().map(target).collect()
     }
 
     /// Starts loading rows into the cache. Returns `None` if they are all cached already.

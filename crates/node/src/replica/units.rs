@@ -4,6 +4,8 @@
 use quorate_causal::Record;
 use quorate_protocol::{LIST_VALUE_BYTES_MAX, Rejection, ReplicaReply};
 
+use crate::replica::rows::snapshots::Head;
+
 /// The cost of a seek, in units. One unit is the cost of looking at one record.
 pub(crate) const SEEK_UNITS: usize = 8;
 
@@ -23,8 +25,11 @@ const UNIT_ITEMS: usize = 4;
 /// takes about a microsecond. So a batch or a page costs as much as three sets of the largest size.
 pub(crate) const STEP_ITEMS_MAX: usize = 30_000;
 
-/// The cost of reading a record, in units, from its encoded form.
+/// The cost of reading a record, in units, from its encoded form or its head.
 pub(crate) fn cost(record: &[u8]) -> usize {
+    if let Some(head) = Head::decode(record) {
+        return 1 + (record.len() + head.snapshot_bytes) / UNIT_BYTES + head.entries / UNIT_ITEMS;
+    }
     // A short record has few intervals, and to count them would double the cost of a scan.
     let intervals = match record.len() {
         ..256 => 0,

@@ -6,19 +6,6 @@ use quorate_storage::Family;
 
 use crate::harness::*;
 
-/// Corrupts the clock of a key's vnode on a node's disk, and restarts the node. It is not connected
-/// to any other node yet.
-fn corrupt_clock(c: &mut Cluster, at: usize) {
-    c.disconnect(at);
-    c.disks[at].crash(usize::MAX);
-    let rows = c.disks[at].keys(Family::Vnodes);
-    let of_key = c.vnode(KEY).partition.0.to_be_bytes();
-    let rows = rows.iter().filter(|row| row.starts_with(&of_key));
-    let corrupted = rows.filter(|row| c.disks[at].corrupt(Family::Vnodes, row));
-    assert!(corrupted.count() > 0);
-    c.start(at);
-}
-
 /// A vnode without a clock serves no reads, casts no votes and accepts no writes. It rebuilds the
 /// clock from its records and recovers from the others. A deleted value whose tombstone was purged
 /// stays deleted.
@@ -32,7 +19,7 @@ fn a_corrupt_clock_is_rebuilt_and_its_vnode_recovers() {
     assert!(c.is_gone(KEY));
     c.store(0, put(KEY, "v").with(w(3)));
     let live = c.first_dot(0, KEY);
-    corrupt_clock(&mut c, 2);
+    c.corrupt_clock(2);
     assert!(c.nodes[2].inspect().clock_of(BUCKET, KEY).is_err());
 
     c.reconnect(2);
@@ -64,7 +51,7 @@ fn a_vnode_without_a_clock_accepts_no_writes() {
     let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put(KEY, "v").with(w(3)));
     let live = c.first_dot(0, KEY);
-    corrupt_clock(&mut c, 2);
+    c.corrupt_clock(2);
     for _ in 0..2 {
         let rejected = c.submit_within(2, 100, put(KEY, "new").with(w(1)));
         c.settle();
@@ -92,7 +79,7 @@ fn a_fallback_replaces_a_replica_without_a_clock() {
     let primaries = c.replicas(KEY);
     let fallback = (0..4).find(|at| !primaries.contains(at)).expect("one more");
     c.store(primaries[0], put(KEY, "v").with(w(3)));
-    corrupt_clock(&mut c, primaries[2]);
+    c.corrupt_clock(primaries[2]);
     c.reconnect(primaries[2]);
     assert_eq!(c.hints(fallback), 0);
     c.store(primaries[0], put(KEY, "new").keeping_all().with(w(3)));

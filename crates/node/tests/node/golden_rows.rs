@@ -10,6 +10,7 @@ use std::path::PathBuf;
 
 use quorate_causal::Digest;
 use quorate_crdt::Operation;
+use quorate_node::Limits;
 use quorate_protocol::{BucketAction, BucketKind, ExpirySpec, FORMAT, Response};
 use quorate_storage::Family;
 
@@ -33,7 +34,12 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn scenario() -> Cluster {
-    let mut c = Cluster::expiring(4, BucketKind::MultiValue);
+    // A low threshold keeps the snapshot short enough to be shown in full.
+    let limits = Limits {
+        snapshot_items_min: 8,
+        ..with_gc()
+    };
+    let mut c = Cluster::expiring_with(4, BucketKind::MultiValue, limits);
     let field = fields([("a_register", Operation::Assign("text".into()))]);
     for (kind, write) in [
         (BucketKind::Lww, put(KEY, "v")),
@@ -76,6 +82,13 @@ fn scenario() -> Cluster {
     c.run_for(2 * SECOND);
     c.store(0, put(KEY, "v").in_bucket("linearizable"));
     assert_eq!(c.log_entries(), 3);
+
+    // A large set has a run-length encoded snapshot, and a head with an addition and a removal.
+    let initial = Vec::from_iter("a b c d e f g h i j k l m n o p".split(' '));
+    for write in [elements(&initial, &[]), elements(&["new"], &["b"])] {
+        let write = write.with_keys(|write| write.key = "collection".into());
+        c.write(0, write.in_bucket(BucketKind::Set.name()));
+    }
 
     // Writes without one of the primaries leave hints, and a row in the tombstone index.
     let [first, _, last] = c.primaries(KEY);

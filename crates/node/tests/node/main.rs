@@ -46,6 +46,7 @@ mod interleavings;
 mod key_counts;
 mod keyspace_purge;
 mod lag;
+mod large_collections;
 mod layouts;
 mod lifecycle;
 mod limits;

@@ -11,7 +11,7 @@ use crate::host::open_files::FileDescriptorLimits;
 
 const MIB: usize = 1 << 20;
 
-/// The block cache gets a third of the memory beyond this size. The program and its queues need
+/// The block cache gets a quarter of the memory beyond this size. The program and its queues need
 /// this much. Most of the rest is for the operating system, which caches the compressed files.
 const UNCACHED_BYTES: usize = 384 * MIB;
 const BLOCK_CACHE_BYTES_MIN: usize = 16 * MIB;
@@ -54,6 +54,8 @@ pub(crate) struct ResourceSizes {
     pub(crate) write_buffers: usize,
     /// The cache of the last dot of each overwritten key.
     pub(crate) dot_cache: usize,
+    /// The cache of decoded large collections.
+    pub(crate) record_cache: usize,
     /// The size of one file of the database.
     pub(crate) file: usize,
     /// The maximum number of open files of the database.
@@ -110,7 +112,7 @@ impl ResourceSizes {
         let disk_part = |divisor: u64| saturated(needs.disk_bytes / divisor);
         let share = saturated(machine.memory_bytes) / nodes;
         let memory = needs.memory.unwrap_or(share);
-        let cache = memory.saturating_sub(UNCACHED_BYTES) / 3;
+        let cache = memory.saturating_sub(UNCACHED_BYTES) / 4;
         let cache = cache.clamp(BLOCK_CACHE_BYTES_MIN, needs.block_cache_max);
         let write_buffers = (memory / 8).min(disk_part(WRITE_BUFFER_DISK_DIVISOR));
         let write_buffers = write_buffers.clamp(WRITE_BUFFER_BYTES_MIN, WRITE_BUFFER_BYTES_MAX);
@@ -135,6 +137,7 @@ impl ResourceSizes {
             block_cache: needs.block_cache.unwrap_or(cache),
             write_buffers,
             dot_cache: memory / 16,
+            record_cache: memory / 10,
             file,
             open_files,
             compactions,
@@ -224,11 +227,11 @@ mod tests {
             ];
             (bytes.map(|b| b / MIB), sizes.open_files, sizes.compactions)
         };
-        assert_eq!(row(GIB / 2, 1, 10 * GIB), ([42, 64, 32, 16], 2048, 2));
-        assert_eq!(row(2 * GIB, 1, 100 * GIB), ([554, 256, 128, 64], 8192, 2));
+        assert_eq!(row(GIB / 2, 1, 10 * GIB), ([32, 64, 32, 16], 2048, 2));
+        assert_eq!(row(2 * GIB, 1, 100 * GIB), ([416, 256, 128, 64], 8192, 2));
         assert_eq!(
             row(16 * GIB, 4, 2000 * GIB),
-            ([5333, 256, 256, 64], 65_536, 4)
+            ([4000, 256, 256, 64], 65_536, 4)
         );
     }
 
@@ -238,7 +241,8 @@ mod tests {
             for share in [GIB / 2, GIB, 2 * GIB, 64 * GIB] {
                 let s = choose(share * nodes as u64, 8, needs(nodes, 1000 * GIB));
                 let queues = 2 * s.http + s.requests + s.disk_backlog + 2 * s.send_queue;
-                let all = (s.block_cache + s.dot_cache + s.write_buffers + queues) as u64;
+                let caches = s.block_cache + s.dot_cache + s.record_cache;
+                let all = (caches + s.write_buffers + queues) as u64;
                 assert!(all <= share / 8 * 7, "{s:?}");
             }
         }

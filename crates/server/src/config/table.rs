@@ -153,7 +153,7 @@ settings! {
         "memory budget for sizing caches and queues; auto: machine or container memory divided \
          by the number of nodes on the machine";
     block_cache_bytes: Option<usize> = size_or_auto(0), Shared, default "auto",
-        "block cache size; auto: (memory_bytes - 384 MiB) / 3";
+        "block cache size; auto: (memory_bytes - 384 MiB) / 4";
     requests_max: usize = size(1, 1 << 20), Shared, default "16384",
         "maximum number of concurrent requests per coordinator; an additional 25% is reserved \
          for low-volume clients";

@@ -405,6 +405,7 @@ fn core_config(checked: &ValidatedConfig, loss: Option<DataLossCause>) -> Config
             response_bytes_max: responses,
             disk_backlog_bytes_max: sizes.disk_backlog,
             dot_cache_bytes: sizes.dot_cache,
+            record_cache_bytes: sizes.record_cache,
             hedge_percent: config.hedge_percent as u32,
             background_bytes_per_second: config.background_bytes_per_second as u64,
             anti_entropy_interval: interval(usual.anti_entropy_interval),

@@ -62,7 +62,7 @@ fn sizes_follow_the_memory_unless_they_are_set() {
         &explained(&[memory]),
         &[
             "512 MiB for this node",
-            "block cache 42 MiB",
+            "block cache 32 MiB",
             "bodies 32 MiB",
         ],
     );

@@ -104,12 +104,9 @@ pub(crate) fn check_counts(world: &mut World) {
     }
 }
 
-/// Checks that no node has records or leaves of a generation that it knows to be dropped. A
-/// purge cannot find the leaf of a lost record.
+/// Checks that no node has records, snapshots or leaves of a generation that it knows to be
+/// dropped. A purge cannot find the leaf of a lost record, but must find its snapshot.
 pub(crate) fn check_dropped_rows_are_gone(world: &mut World) {
-    if world.scope.may_corrupt() {
-        return;
-    }
     for (i, host) in world.cluster.hosts.iter().enumerate() {
         let Some(node) = &host.node else { continue };
         let entry = node
@@ -120,7 +117,14 @@ pub(crate) fn check_dropped_rows_are_gone(world: &mut World) {
         let before = entry.map_or(0, |entry| entry.dropped_before());
         let [from, to] = [0, before].map(|generation| BucketId::new(BUCKET, generation).0);
         // The bucket id follows the partition, or the vnode and the position.
-        for (family, at) in [(Family::Records, 2), (Family::Trees, 18)] {
+        for (family, at) in [
+            (Family::Records, 2),
+            (Family::Snapshots, 2),
+            (Family::Trees, 18),
+        ] {
+            if world.scope.may_corrupt() && family != Family::Snapshots {
+                continue;
+            }
             let rows = node.storage().scan(family, &[], None, usize::MAX);
             let mut rows = rows.iter().flatten();
             if rows.any(|(row, _)| (&from[..]..&to[..]).contains(&&row[at..])) {

@@ -7,6 +7,7 @@ mod messages;
 mod overwrites;
 mod repairs;
 mod responses;
+mod snapshots;
 mod status;
 mod storage;
 
@@ -16,6 +17,7 @@ use self::messages::MessageChecker;
 use self::overwrites::OverwriteChecker;
 use self::repairs::RepairChecker;
 use self::responses::ResponseChecker;
+use self::snapshots::SnapshotChecker;
 use self::status::StatusChecker;
 use self::storage::StorageChecker;
 use crate::world::actors::ActorRegistry;
@@ -28,6 +30,7 @@ pub(crate) fn add_checkers(actors: &mut ActorRegistry, keys: &[String]) {
     actors.add_checker(OverwriteChecker);
     actors.add_checker(RepairChecker::new(keys));
     actors.add_checker(ResponseChecker);
+    actors.add_checker(SnapshotChecker::default());
     actors.add_checker(StatusChecker);
     actors.add_checker(StorageChecker);
 }

@@ -7,8 +7,9 @@ use quorate_node::Node;
 use quorate_storage::{Family, Storage};
 
 use super::convergence::keys_with_replicas;
-use crate::formats::{DIGEST_BYTES, PARTITION_BYTES, record_row_of};
+use crate::formats::{DIGEST_BYTES, record_row_of};
 use crate::losses::DataLossEvent;
+use crate::record_rows::{key_of, peek_record};
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
 
@@ -24,16 +25,11 @@ impl Checker for OverwriteChecker {
     }
 }
 
-/// A stored record. `None` if it is absent or corrupt.
-fn record_at(storage: &dyn Storage, row: &[u8]) -> Option<Record> {
-    Record::decode(&storage.get(Family::Records, row).ok()??).ok()
-}
-
 /// Checks the synced state of all disks while faults happen.
 fn check_overwrites(world: &mut World) {
     // In short seeds, this would take most of the time.
     let is_short = world.profile.linearizable || world.profile.is_about_alterations();
-    if is_short || !world.violations.is_empty() {
+    if is_short || world.profile.collections || !world.violations.is_empty() {
         return;
     }
     check_headers(world);
@@ -60,7 +56,7 @@ fn check_headers(world: &mut World) {
         for leaf in disk.keys(Family::Trees) {
             let row = record_row_of(&leaf);
             let (Ok(Some(stored)), Some(record)) =
-                (storage.get(Family::Trees, &leaf), record_at(&storage, &row))
+                (storage.get(Family::Trees, &leaf), peek_record(&disk, &row))
             else {
                 continue;
             };
@@ -73,7 +69,7 @@ fn check_headers(world: &mut World) {
                 } else {
                     "a truncated value"
                 };
-                let key = String::from_utf8_lossy(&row[PARTITION_BYTES + 16..]);
+                let key = key_of(&row);
                 let why = format!("key {key}: node {i} stores {what}");
                 return world.violations.push(why);
             }

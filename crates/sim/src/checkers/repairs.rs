@@ -1,8 +1,11 @@
 //! Checks that repairing a corrupt record loses no later write (rule R18).
 
 use quorate_causal::{Dot, Record};
+use quorate_protocol::BucketId;
+use quorate_storage::Family;
 
 use crate::clients::BUCKET;
+use crate::record_rows::Head;
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
 
@@ -41,16 +44,28 @@ impl RepairChecker {
             if !node.inspect().has_corrupt_record(BUCKET, key) {
                 continue;
             }
-            let stored = node
-                .inspect()
-                .stored(BUCKET, key)
-                .map(|bytes| Record::decode(&bytes));
-            let Some(Ok(record)) = stored else { continue };
+            let Some(record) = readable_part(world, i, key) else {
+                continue;
+            };
             let live = record.live().iter().filter(|s| s.expiry.at_ms().is_none());
             values.extend(live.map(|s| (key.clone(), s.range.dot)));
         }
         values
     }
+}
+
+/// The record of a key, or the delta in its head if only its snapshot is damaged.
+fn readable_part(world: &World, i: usize, key: &str) -> Option<Record> {
+    let host = &world.cluster.hosts[i];
+    let node = host.node.as_ref()?;
+    if let Some(stored) = node.inspect().stored(BUCKET, key) {
+        return Record::decode(&stored).ok();
+    }
+    let bucket = BucketId::new(BUCKET, node.generation_of(BUCKET));
+    let suffix = [&bucket.0, key.as_bytes()].concat();
+    let rows = host.disk.keys(Family::Records);
+    let row = rows.iter().find(|row| row.ends_with(&suffix))?;
+    Some(Head::peek(&host.disk, row)?.delta)
 }
 
 /// Checks a node's corrupt keys after it has handled a message. `before` has the values that
@@ -61,17 +76,14 @@ fn check_repairs(world: &mut World, i: usize, before: &[(String, Dot)]) {
     if before.is_empty() || world.actors.has_drops() {
         return;
     }
-    let Some(node) = &world.cluster.hosts[i].node else {
+    if world.cluster.hosts[i].node.is_none() {
         return;
-    };
+    }
     for (key, dot) in before {
-        let stored = node
-            .inspect()
-            .stored(BUCKET, key)
-            .map(|bytes| Record::decode(&bytes));
+        let stored = readable_part(world, i, key);
         let is_known =
             |record: &Record| record.find(*dot).is_some() || record.tombstones().contains(*dot);
-        if !matches!(&stored, Some(Ok(record)) if is_known(record)) {
+        if !stored.as_ref().is_some_and(is_known) {
             world.violations.push(format!(
                 "key {key}: node {i} stored {dot}, but a repair has lost it"
             ));

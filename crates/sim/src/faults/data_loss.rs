@@ -11,6 +11,8 @@ use rand::seq::IndexedRandom;
 
 use crate::fault_model::{FAULT_US_MAX, FaultKind};
 use crate::losses::DataLossEvent;
+use crate::random::stream;
+use crate::record_rows::Head;
 use crate::world::World;
 use crate::world::events::Event;
 
@@ -156,7 +158,11 @@ impl Corruptor {
             let key = String::from_utf8(at.get(18..)?.to_vec()).ok()?;
             Some((at, key)).filter(|(_, key)| !is_affected(key))
         });
-        let records: Vec<(Bytes, String)> = records.collect();
+        let mut records: Vec<(Bytes, String)> = records.collect();
+        if world.profile.collections {
+            // There are few keys, so do not spend their only fault on a small record.
+            records.retain(|(at, _)| Head::peek(&disk, at).is_some());
+        }
         let Some((at, key)) = records.choose(&mut world.rng).cloned() else {
             return false;
         };
@@ -169,9 +175,9 @@ impl Corruptor {
                 _ => disk.lose(Family::Tombstones, &row),
             };
         } else if fault == FaultKind::Corruption {
-            disk.corrupt(Family::Records, &at);
+            damage_rows(world, victim, &at, fault);
         } else {
-            disk.lose(Family::Records, &at);
+            damage_rows(world, victim, &at, fault);
             // Sometimes delete the record's entry in the Merkle tree too.
             let mut entries = disk.keys(Family::Trees).into_iter();
             let entry = entries.find(|row| row.ends_with(&at[2..]));
@@ -185,6 +191,52 @@ impl Corruptor {
             .losses
             .push(DataLossEvent { at, key: Some(key) });
         true
+    }
+}
+
+/// Corrupts or deletes the row of a small record. Of a large one, it hits the head, the snapshot or
+/// both. The record cache may hide a damaged snapshot until the next scrub, so callers must never
+/// damage another copy of the key.
+fn damage_rows(world: &mut World, victim: usize, row: &Bytes, fault: FaultKind) {
+    use Family::{Records, Snapshots};
+    let host = &world.cluster.hosts[victim];
+    let is_corruption = fault == FaultKind::Corruption;
+    let damage = |family| {
+        if is_corruption {
+            host.disk.corrupt(family, row)
+        } else {
+            host.disk.lose(family, row)
+        }
+    };
+    // Only synced rows can be damaged.
+    if Head::peek(&host.disk.copy(), row).is_none() {
+        damage(Records);
+        return;
+    }
+    let (families, corrupt, lost): (&[Family], _, _) =
+        match stream(world.now, 81).random_range(0..4) {
+            0 => (&[Records], "corrupt head", "lost head"),
+            1 => (
+                &[Records, Snapshots],
+                "corrupt head and snapshot",
+                "lost head and snapshot",
+            ),
+            _ => (&[Snapshots], "corrupt snapshot", "lost snapshot"),
+        };
+    for family in families {
+        damage(*family);
+    }
+    let is_cached = host.node.as_ref().is_some_and(|node| {
+        node.inspect()
+            .cached_records()
+            .any(|(cached, ..)| cached == row)
+    });
+    world.count(if is_corruption { corrupt } else { lost });
+    if is_cached {
+        world.count(match families {
+            [Snapshots] => "damaged snapshot of a cached record",
+            _ => "damaged head of a cached record",
+        });
     }
 }
 

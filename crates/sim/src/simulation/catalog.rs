@@ -29,6 +29,7 @@ use crate::workloads::degraded::RecoveryWorkload;
 use crate::workloads::expiring::ExpiryWorkload;
 use crate::workloads::flood::OverloadWorkload;
 use crate::workloads::keyspaces::KeyspaceWorkload;
+use crate::workloads::large_collections::LargeCollectionWorkload;
 use crate::workloads::ledger::LedgerWorkload;
 use crate::workloads::linearizable::{LinearizableWorkload, LockWorkload};
 use crate::workloads::redis::RedisWorkload;
@@ -44,7 +45,9 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     let (profile, actors) = (&world.profile, &mut world.actors);
     let (layout, is_calm) = (&world.cluster.first_layout, world.scope.is_calm);
     let linearizable_rng = SharedRng::new(stream(seed, 52));
-    if let Some(focus) = profile.focus {
+    if profile.collections {
+        actors.add_workload(LargeCollectionWorkload::new(seed, profile));
+    } else if let Some(focus) = profile.focus {
         actors.add_workload(RegisterWorkload::new(mix));
         if focus == TargetScenario::WrongRegion {
             add_drawn(actors, RedisWorkload::draw(seed, is_calm, false));

@@ -46,6 +46,10 @@ impl<'a> FinalStateChecker<'a> {
             check_linearizable_at_rest(world);
             return Vec::new();
         }
+        if world.profile.collections {
+            check_collections_at_rest(world);
+            return Vec::new();
+        }
         if world.profile.is_about_alterations() {
             return self.check_alterations_at_rest(world);
         }
@@ -233,6 +237,22 @@ fn check_linearizable_at_rest(world: &mut World) {
     }
     ActorRegistry::each_workload(world, |workload, world| workload.check(world));
     check_all_become_idle(world);
+    world.publish(Observation::Quiescent);
+}
+
+/// The shorter end of a run that has only large collections.
+fn check_collections_at_rest(world: &mut World) {
+    if world.scope.may_corrupt() {
+        // Scrubs find the corruption that makes no replica differ.
+        world.run_for(STABLE_US);
+    }
+    converge(world);
+    world.violations.extend(all_differences(world));
+    check_hints_are_gone(world);
+    world.publish(Observation::Converged);
+    check_no_maintenance_is_left(world);
+    check_corruption_was_injected(world);
+    ActorRegistry::each_workload(world, |workload, world| workload.check(world));
     world.publish(Observation::Quiescent);
 }
 

@@ -130,8 +130,9 @@ fn run_healing(world: &mut World) {
     });
     ActorRegistry::each_fault(world, |fault, world| fault.heal(world));
     if has_late_merges {
-        // The last merges arrive, and garbage collection is slow in these seeds.
-        world.run_for(6 * LATE_MERGE_US_MAX);
+        // The last merges arrive. With a focus on them, garbage collection is also slow.
+        let periods = if world.profile.focus.is_some() { 6 } else { 1 };
+        world.run_for(periods * LATE_MERGE_US_MAX);
     }
     world.run_for(SETTLE_US);
     if world.actors.needs(ActorRequirement::TimeToExpire) {

@@ -13,6 +13,7 @@ pub(crate) mod degraded;
 pub(crate) mod expiring;
 pub(crate) mod flood;
 pub(crate) mod keyspaces;
+pub(crate) mod large_collections;
 pub(crate) mod ledger;
 pub(crate) mod linearizable;
 mod log;

@@ -110,6 +110,7 @@ impl Cluster {
     /// The configuration for the next start of a node.
     pub(crate) fn config(&self, i: usize) -> Config {
         let variant = usize::from(self.hosts[i].seed[0]);
+        let choice = |byte: usize| usize::from(self.hosts[i].seed[byte] % 8);
         let mut config = Config {
             me: NodeId(i as u64),
             feature_levels: self.hosts[i].feature_levels,
@@ -129,6 +130,15 @@ impl Cluster {
                 carried_tombstone_bytes_max: self.carried_tombstone_bytes_max(variant),
                 // The values are short. Some nodes write no headers.
                 header_value_bytes_min: [1, 1, 256][variant % 3],
+                snapshot_items_min: [2, 2, 2, 3, 4, 8, 16, self.limits.snapshot_items_min]
+                    [choice(3)],
+                // The small caches hold one or two records with a few items, or with tens of them.
+                record_cache_bytes: match choice(4) {
+                    0 => 0,
+                    1 => 2_000,
+                    2 | 3 => 20_000,
+                    _ => self.limits.record_cache_bytes,
+                },
                 slice_pause: Duration::from_micros(500),
                 ..self.limits.clone()
             },

@@ -13,6 +13,7 @@ mod mutants;
 mod nodes;
 pub(crate) mod rpc;
 mod sent_values;
+mod snapshot_mutants;
 mod stats;
 mod wire;
 

@@ -20,6 +20,7 @@ use super::host::Host;
 use crate::clients::BUCKET;
 use crate::formats::{DIGEST_BYTES, record_row_of, value_ids};
 use crate::profile::Mutant;
+use crate::record_rows::assemble;
 use crate::requests::of_kind;
 
 /// The end of the storage key of an actor's first page in a clock. Later pages have their first
@@ -90,6 +91,7 @@ fn delete_whole_partition(batch: &mut Batch) {
     if let Some(range) = range_in(batch, Family::Records) {
         let partition = range.key.slice(..2);
         let end = [&partition[..], &[u8::MAX; 16]].concat();
+        batch.delete_range(Family::Snapshots, partition.clone(), end.clone());
         batch.delete_range(Family::Records, partition, end);
     }
 }
@@ -109,7 +111,11 @@ fn keep_dropped_leaves(batch: &mut Batch) {
 }
 
 fn keep_purged_records(batch: &mut Batch) {
-    if range_in(batch, Family::Records).is_some() {
+    // After a range of records, a second pass deletes their snapshots.
+    let has = |family| batch.ops().any(|op| op.family == family);
+    if range_in(batch, Family::Records).is_some()
+        || (has(Family::Snapshots) && !has(Family::Records))
+    {
         *batch = Batch::new();
     }
 }
@@ -123,18 +129,22 @@ fn puts_in(batch: &Batch, family: Family) -> Vec<(Bytes, Bytes)> {
     puts.collect()
 }
 
-/// The record that a batch leaves in this row, if it writes one.
+/// The record that a batch leaves in this row, if it writes all of it and not only a delta. It does
+/// so whenever a record becomes large.
 fn record_in(batch: &Batch, row: &[u8]) -> Option<Record> {
-    let covering = batch.ops().filter(|op| op.covers(Family::Records, row));
-    match &covering.last()?.kind {
-        OpKind::Put(value) => Record::decode(value).ok(),
-        _ => None,
-    }
+    assemble(
+        |family| match &batch.ops().filter(|op| op.covers(family, row)).last()?.kind {
+            OpKind::Put(value) => Some(value.clone()),
+            _ => None,
+        },
+    )
 }
 
 fn mark_all_self_contained(batch: &mut Batch) {
     for (row, _) in puts_in(batch, Family::Records) {
         if let Some(record) = record_in(batch, &row).filter(|one| sole_value(one).is_some()) {
+            // A self-contained record has only one row.
+            batch.delete(Family::Snapshots, row.clone());
             batch.put(Family::Records, row, record.into_self_contained().encode());
         }
     }

@@ -12,6 +12,7 @@ use super::actors::Observation;
 use super::capacity::cost_of;
 use super::events::{Event, PendingShutdown};
 use super::host::{EPOCH_MS, new_backlogs};
+use super::snapshot_mutants::InputHandler;
 use super::{CONNECTION_CHECK_US, HOST_STATS_US, World};
 use crate::profile::Mutant;
 
@@ -177,7 +178,13 @@ impl World {
         let (cost, is_wake) = (cost_of(&input), matches!(input, Input::Wake));
         let is_flooded = self.profile.overload && self.profile.faults;
         let allowance = u64::from(is_flooded) * node.in_flight() as u64 * FLOOD_RECORD_BYTES;
-        node.handle(Time(self.now), input, &mut out);
+        let mut handler = InputHandler {
+            node,
+            disk: &host.disk,
+            now: Time(self.now),
+            out: &mut out,
+        };
+        handler.handle(self.profile.mutant, input);
         if let Some(capacity) = self.cluster.capacities.get_mut(i) {
             capacity.charge(cost);
             if is_wake {

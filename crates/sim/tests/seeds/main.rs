@@ -22,6 +22,11 @@ mod sample {
     }
 
     #[test]
+    fn large_collections() {
+        hold([(1, Profile::COLLECTIONS)], &["record cache hit"]);
+    }
+
+    #[test]
     fn regions() {
         hold([(1, Profile::REGIONS)], &[]);
     }
@@ -108,6 +113,9 @@ fn seeds_with_faults_hold() {
         "cold rows",
         "hanging disk",
         "header",
+        "head with a delta",
+        "record cache hit",
+        "indexed operation",
         "self-contained record",
         "sole value that awaits a purge",
         "corrupt entry of a tree",
@@ -149,6 +157,31 @@ fn seeds_with_changes_of_the_layout_hold() {
 #[ignore = "slow"]
 fn seeds_with_changes_of_n_hold() {
     first_seeds_hold(12, &Profile::CHANGES, &["n raised", "n lowered"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_large_collections_hold() {
+    let sometimes = [
+        "snapshot written",
+        "head with a delta",
+        "record cache hit",
+        "record cache miss",
+        "indexed operation",
+        "unindexed operation",
+        "corrupt head",
+        "corrupt snapshot",
+        "corrupt head and snapshot",
+        "lost head",
+        "lost snapshot",
+        "lost head and snapshot",
+        "damaged head of a cached record",
+        "damaged snapshot of a cached record",
+        "CorruptionRepaired",
+        "TombstonesConfirmed",
+        "ExpiredDropped",
+    ];
+    first_seeds_hold(60, &Profile::COLLECTIONS, &sometimes);
 }
 
 /// All kinds of alterations, and a change that is complete.

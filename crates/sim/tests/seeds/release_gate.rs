@@ -71,6 +71,10 @@ test_mutants! {
     MarkAllSelfContained
     CarryBesideSiblings
     KeepStaleHeader
+    StoreIncomingDelta
+    PurgeWithoutSnapshot
+    CacheRejectedMerge
+    IgnoreMissingSnapshot
     TrustOldSums
     DeleteWholePartition
     LoseOtherLeaves
@@ -120,6 +124,7 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         | KeepPurgedRecords
         | ReorderLists
         | ReportKeyspacePurgedEarly
+        | StoreIncomingDelta
         | TrustOldSums => 4,
         CountInitialReplicas
         | CountUnrecoveredVotes
@@ -135,7 +140,7 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         DeleteWholePartition | FoundAgain => 9,
         SplitBatches => 10,
         BootstrapNothing => 11,
-        AllowImpossibleQuorum | SkipHintFlush => 13,
+        AllowImpossibleQuorum | CacheRejectedMerge | SkipHintFlush => 13,
         IgnoresPromise => 21,
         ServeOldReads => 23,
         TakeOldWrites => 25,

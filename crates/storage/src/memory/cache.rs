@@ -6,7 +6,9 @@ use std::ops::{Bound, ControlFlow};
 
 use super::{Cell, Image, MemoryDisk};
 use crate::prefetch::TicketHandle;
-use crate::{Family, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Row, RowRange};
+use crate::{
+    Family, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Row, RowRange, snapshot_row,
+};
 
 /// A scan reads the disk once for this many bytes.
 const BLOCK_BYTES: usize = 4096;
@@ -37,6 +39,13 @@ fn start<'a>(range: &RowRange<'a>) -> &'a [u8] {
 
 fn suffices(image: &Image, PrefetchSkipRule { row, suffices }: &PrefetchSkipRule) -> bool {
     matches!(image.family(row.0).get(&row.1[..]), Some(Cell::Valid(value)) if suffices(value))
+}
+
+fn snapshot_of(image: &Image, row: &Row) -> Option<Row> {
+    match image.family(row.0).get(&row.1[..])? {
+        Cell::Valid(value) => snapshot_row(row.0, &row.1, value),
+        Cell::Corrupt(_) => None,
+    }
 }
 
 impl Cache {
@@ -78,11 +87,13 @@ impl Cache {
         wanted: Vec<PrefetchTarget>,
     ) -> Option<PrefetchTicket> {
         let is_cached = |row: &Row| self.cached.contains(row) || self.announced.contains(row);
+        let is_complete =
+            |row: &Row| is_cached(row) && snapshot_of(image, row).iter().all(is_cached);
         let is_in_memory = |one: &PrefetchTarget| match one {
-            PrefetchTarget::Row(row) => is_cached(row),
+            PrefetchTarget::Row(row) => is_complete(row),
             PrefetchTarget::Range(_) => false,
             PrefetchTarget::Either(first, others) => {
-                is_cached(&first.row) && (suffices(image, first) || others.iter().all(is_cached))
+                is_cached(&first.row) && (suffices(image, first) || others.iter().all(is_complete))
             }
         };
         if wanted.iter().all(is_in_memory) {
@@ -103,12 +114,19 @@ impl Cache {
         };
     }
 
+    fn load_rows(&mut self, image: &Image, rows: Vec<Row>) {
+        for row in rows {
+            self.announced.extend(snapshot_of(image, &row));
+            self.announced.insert(row);
+        }
+    }
+
     fn load(&mut self, image: &Image, wanted: PrefetchTarget) {
         let mut wanted = match wanted {
-            PrefetchTarget::Row(row) => return self.announced.extend([row]),
+            PrefetchTarget::Row(row) => return self.load_rows(image, vec![row]),
             PrefetchTarget::Either(first, others) => {
                 if !suffices(image, &first) {
-                    self.announced.extend(others);
+                    self.load_rows(image, others);
                 }
                 return self.announced.extend([first.row]);
             }
@@ -137,7 +155,7 @@ impl Cache {
                 break;
             }
         }
-        self.announced.extend(more);
+        self.load_rows(image, more);
     }
 }
 

@@ -16,7 +16,7 @@
 
 mod cache;
 
-use std::cell::{RefCell, RefMut};
+use std::cell::{Ref, RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::rc::Rc;
@@ -474,6 +474,25 @@ impl MemoryDisk {
         true
     }
 
+    /// The value that a read would return, without a read's effects on caches, counters and
+    /// injected failures. `None` if the entry is absent or corrupt.
+    pub fn peek(&self, family: Family, key: &[u8]) -> Option<Bytes> {
+        match self.state.borrow().visible.family(family).get(key)? {
+            Cell::Valid(value) => Some(value.clone()),
+            Cell::Corrupt(_) => None,
+        }
+    }
+
+    /// Applies `changes` as if they had been part of the last commit. For mutation testing.
+    pub fn amend_last_commit(&self, changes: Batch) {
+        let state = &mut *self.state.borrow_mut();
+        state.visible.apply(&changes);
+        match state.tail.back_mut() {
+            Some(last) => last.append(changes),
+            None => state.synced.apply(&changes),
+        }
+    }
+
     /// The keys of the synced entries of a family, in order. These are the entries that can be
     /// corrupted.
     pub fn keys(&self, family: Family) -> Vec<Bytes> {
@@ -513,6 +532,13 @@ impl MemoryStorage {
         state
     }
 
+    /// The state for reads. A visitor may read other rows.
+    fn shared_state(&self) -> Ref<'_, State> {
+        let state = self.state.borrow();
+        assert_eq!(state.incarnation, self.incarnation, "this process is dead");
+        state
+    }
+
     /// Ends the process cleanly: writes and syncs everything.
     ///
     /// # Errors
@@ -546,7 +572,7 @@ fn read(family: Family, key: &Bytes, cell: &Cell) -> Result<Bytes, StorageError>
 
 impl Storage for MemoryStorage {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let state = self.state();
+        let state = self.shared_state();
         state.count_read(family)?;
         state.log(Access::Read, family, key);
         let entry = state.visible.family(family).get_key_value(key);
@@ -580,7 +606,7 @@ impl Storage for MemoryStorage {
             Bound::Included(from),
             to.map_or(Bound::Unbounded, Bound::Excluded),
         );
-        let state = self.state();
+        let state = self.shared_state();
         state.count_read(family)?;
         if let Some(mut cache) = state.cache() {
             cache.seek(family, &rows);

@@ -142,7 +142,7 @@ impl Batch<'_> {
         } else {
             cx.replica
                 .check_key(Permission::ServeQuorumReads, vnode, bucket, &key)?;
-            cx.replica.load_record(vnode, bucket, &key)?
+            Arc::unwrap_or_clone(cx.replica.load_cached(vnode, bucket, &key)?)
         };
         self.read_bytes += value_bytes(&view);
         // Log the removal of an expired value, so that no later owner can return it, regardless of
@@ -224,7 +224,7 @@ impl Batch<'_> {
         for (key, written) in state.keys.iter().zip(&written) {
             if written.has_effect {
                 let (bucket, key) = (key.target.id, key.key.clone());
-                let view = written.record.clone();
+                let view = Record::clone(&written.record);
                 self.changed.insert((bucket, key.clone()), view);
                 let record = written.delta.clone();
                 changes.push(KeyChange {

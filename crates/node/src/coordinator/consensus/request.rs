@@ -285,13 +285,15 @@ fn merge_read(cx: &mut NodeContext, target: &KeyTarget, read: &Record) -> Result
     if read.is_empty() || !cx.is_replica(vnode) || !cx.may_touch(bucket, vnode.keyspace) {
         return Ok(());
     }
-    let own = cx.replica.load_record(vnode, bucket, &key)?;
-    if read.missing_in(&own).is_empty() {
+    if read
+        .missing_in(&*cx.replica.load_cached(vnode, bucket, &key)?)
+        .is_empty()
+    {
         return Ok(());
     }
     let merge = MergeRequest::new(vnode, bucket, key.clone(), read.encode());
     cx.replica.merge_chosen(&merge)?;
-    let own = cx.replica.load_record(vnode, bucket, &key)?;
+    let own = cx.replica.load_cached(vnode, bucket, &key)?;
     let now_ms = cx.replica.wall_clock().now_ms;
     let unexpired = read.live().iter().filter(|value| !value.is_expired(now_ms));
     let is_missing = |dot| own.find(dot).is_none() && !own.tombstones().contains(dot);

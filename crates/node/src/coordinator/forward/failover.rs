@@ -125,7 +125,7 @@ impl Coordinator {
     }
 
     /// Coordinates a request locally after all better candidates rejected it or disconnected.
-    fn coordinate_forwarded(&mut self, cx: &mut NodeContext, id: RequestId) {
+    pub(crate) fn coordinate_forwarded(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };

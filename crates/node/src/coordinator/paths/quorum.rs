@@ -1,11 +1,12 @@
 //! The quorum path, as in Dynamo: any replica coordinates, or a fallback if none is reachable.
 
+use bytes::Bytes;
 use quorate_crdt::Operation;
-use quorate_protocol::{Action, KeyWrite, Rejection, Request};
+use quorate_protocol::{Action, KeyWrite, Quorum, Rejection, Request};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
-use crate::cluster::latency::RpcKind;
+use crate::cluster::latency::{PeerResponsiveness, RpcKind};
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::context::lifecycle::permission_to_coordinate;
@@ -14,10 +15,12 @@ use crate::coordinator::destination::{Destination, RoutingConstraints, destinati
 use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::locality::{Locality, remote_origin};
 use crate::coordinator::operations::purpose_of;
+use crate::coordinator::paths::owner;
 use crate::coordinator::prefetch::wait_for_write;
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::write::plan::{ReadBeforeWrite, ReadRule, WritePlan};
 use crate::permissions::Permission;
+use crate::replica::rows::KeyRef;
 use crate::replica::write::change::KeyMutation;
 
 impl Coordinator {
@@ -137,6 +140,10 @@ fn allows_fallback_coordinator(req: &KeyRequest) -> bool {
 
 /// The reachable replicas that can coordinate a request, best first. Normally that is this node if
 /// it is a replica, and otherwise the replica with the lowest latency.
+///
+/// Commands that read a large collection prefer its write owner, which sends deltas and digest
+/// requests on one ordered stream. Elsewhere, writes in flight cause digest mismatches, and each of
+/// them transfers the whole collection.
 pub(super) fn candidates(
     cx: &NodeContext,
     request: &Request,
@@ -146,21 +153,58 @@ pub(super) fn candidates(
     let me = cx.config.me;
     let replicas = locality.nodes(cx, target);
     let is_replica = replicas.clone().any(|node| node == me);
-    if is_replica
+    let is_best = is_replica
         && can_serve_locally(cx, request, target)
-        && !replicas.clone().any(|node| is_healthier(cx, request, node))
-    {
-        return vec![me];
+        && !replicas.clone().any(|node| is_healthier(cx, request, node));
+    if is_best {
+        let owner =
+            reads_changing_collection(cx, request, target).then(|| regional_owner(cx, target));
+        let owner = owner.flatten().filter(|owner| !cx.is_stalled(*owner));
+        return owner.into_iter().chain([me]).collect();
     }
     let kind = if request.is_write() {
         RpcKind::ForwardedWrite
     } else {
         RpcKind::ForwardedRead
     };
-    let ranked = cx.ranked_nodes(replicas, kind).into_iter();
-    let mut nodes = Vec::from_iter(ranked.map(|(_, node)| node));
+    let mut ranked = cx.ranked_nodes(replicas, kind);
+    // This node does not know the size of the collection, but has to forward the read anyway.
+    if reads_collection(request, target)
+        && let Some(owner) = regional_owner(cx, target)
+    {
+        ranked.sort_by_key(|candidate| *candidate != (PeerResponsiveness::Responsive, owner));
+    }
+    let mut nodes = Vec::from_iter(ranked.into_iter().map(|(_, node)| node));
     nodes.extend(is_replica.then_some(me));
     nodes
+}
+
+/// The commands of a get, if it has any and compares the digests of several replicas.
+fn compared_commands<'a>(request: &'a Request, target: &KeyTarget) -> Option<&'a [Bytes]> {
+    let Request::Get(get) = request else {
+        return None;
+    };
+    let r = get.options.r.unwrap_or(target.policy.defaults.r);
+    get.commands.as_deref().filter(|_| r != Quorum::Count(1))
+}
+
+fn reads_collection(request: &Request, target: &KeyTarget) -> bool {
+    compared_commands(request, target)
+        .and_then(|commands| Operation::decode(commands.first()?).ok()?.into_command())
+        .is_some_and(|command| command.is_for_collections())
+}
+
+fn reads_changing_collection(cx: &NodeContext, request: &Request, target: &KeyTarget) -> bool {
+    let at = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
+    compared_commands(request, target).is_some() && cx.replica.is_large_and_changing(at)
+}
+
+/// The write owner, if it is another healthy node in this region.
+fn regional_owner(cx: &NodeContext, target: &KeyTarget) -> Option<NodeId> {
+    let placement = &target.policy.placement;
+    let owner = *owner::candidates(cx, target, Locality::PreferLocal).first()?;
+    let is_near = placement.region_of(owner) == placement.region();
+    (is_near && owner != cx.config.me && !cx.health.avoids(owner)).then_some(owner)
 }
 
 /// Whether this node has a synchronized bucket table, disk capacity for a write, and a complete

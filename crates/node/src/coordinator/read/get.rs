@@ -20,6 +20,7 @@ use crate::coordinator::requirements::ReadRequirements;
 use crate::coordinator::{
     Coordinator, KeyRead, KeyReadResult, RequestContext, RequestKind, Subrequest,
 };
+use crate::replica::rows::KeyRef;
 use crate::time::Time;
 
 impl Coordinator {
@@ -47,6 +48,17 @@ impl Coordinator {
         let mut state = ReadState::new(target, requirements, candidates, purpose);
         if sloppy {
             allow_fallbacks(cx, &mut state);
+        }
+        // Sessions and explanations need the records themselves.
+        if let ReadPurpose::Commands(commands) = &state.purpose
+            && state.requirements.session.is_none()
+            && request_cx.explain_log.is_none()
+        {
+            let (target, bytes_max) = (&state.target, cx.config.limits.value_bytes_max);
+            let at = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
+            state.speculative =
+                cx.replica
+                    .speculate(at, target.policy.rules(), commands, bytes_max);
         }
         let id = self.start(cx, request_cx, RequestKind::Read(state));
         self.advance_read(cx, id);

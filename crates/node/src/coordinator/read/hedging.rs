@@ -25,6 +25,7 @@ use crate::cluster::target::KeyTarget;
 use crate::config::Limits;
 use crate::context::{NodeContext, remaining_ms};
 use crate::coordinator::{Coordinator, RequestKind, Timer};
+use crate::permissions::Permission;
 use crate::time::Time;
 
 /// The price of one hedge. Each deposit adds `hedge_percent` to the budget.
@@ -202,7 +203,20 @@ impl Coordinator {
             return;
         };
         let overdue = forward.sent_at.after(cx.expected(at, forward.rpc_kind()));
-        let timer = (overdue.max(now), Timer::Hedge);
+        // A replica that has only preferred the write owner takes the read back. It waits longer
+        // than for a
+        // hedge, because a digest mismatch would add to the owner's load.
+        let me = cx.config.me;
+        let timer =
+            if forward.untried() == [me] && cx.may(Permission::Coordinate) && !cx.health.avoids(me)
+            {
+                (
+                    overdue.after(cx.config.limits.read_escalation_timeout),
+                    Timer::Escalation,
+                )
+            } else {
+                (overdue.max(now), Timer::Hedge)
+            };
         if let Some((at, timer)) = forward.timer.replace(timer) {
             self.timers.remove(&(at, id, timer));
         }

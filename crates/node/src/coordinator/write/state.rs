@@ -1,6 +1,7 @@
 //! The state machine of one quorum write: its replicas, and their acknowledgements.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::Record;
@@ -266,7 +267,7 @@ impl WriteState {
             key.applied = Some(AppliedChange {
                 delta: written.delta,
                 stored: written.stored,
-                record: Some(written.record).filter(|_| shows_record),
+                record: shows_record.then(|| Arc::unwrap_or_clone(written.record)),
                 replies: written.replies,
             });
         }

@@ -171,7 +171,7 @@ impl BucketPurgeJob {
                 tombstone_index::delete_bucket(vnode, bucket, batch);
             }
         }
-        if self.records.position().is_some() {
+        if !self.records.is_done() {
             return Ok(());
         }
         self.partitions.pop();

@@ -9,8 +9,8 @@ use quorate_storage::{Batch, PrefetchTarget, StorageError};
 use crate::config::Limits;
 use crate::replica::Replica;
 use crate::replica::rows::bulk_delete::{IndexDeletion, RecordDeletion};
+use crate::replica::rows::expiry_index;
 use crate::replica::rows::vnode_rows::{self, VnodeDeletion};
-use crate::replica::rows::{expiry_index, prefetch};
 use crate::replica::units::SEEK_UNITS;
 
 /// The data of one vnode that is to be deleted.
@@ -34,8 +34,8 @@ pub(crate) struct CleanupBatch {
 impl CleanupJob {
     /// The rows that the next slice reads.
     pub(crate) fn prefetch_targets(&self, units: usize) -> Vec<PrefetchTarget> {
-        if let Some(from) = self.records.position() {
-            return vec![prefetch::records(self.vnode.partition, from, units)];
+        if let Some(records) = self.records.scan_targets(units) {
+            return vec![records];
         }
         if let Some(index) = &self.expiries {
             return Vec::from_iter(index.prefetch_targets(units));
@@ -70,7 +70,7 @@ impl CleanupJob {
         let units = units.max(SEEK_UNITS + 1);
         let mut batch = Batch::new();
         let mut has_more = true;
-        if self.records.position().is_some() {
+        if !self.records.is_done() {
             let points_max = limits.range_delete_rows_min;
             self.records
                 .slice(storage, units, points_max, is_of_vnode, &mut batch)?;

@@ -2,6 +2,7 @@
 //! key, and the bulk reads of maintenance.
 
 pub(crate) mod bulk;
+pub(crate) mod cached;
 pub(crate) mod empty_ranges;
 pub(crate) mod scan;
 
@@ -53,12 +54,12 @@ impl<W> Replica<W> {
     }
 
     /// The stored record, or only its digest.
-    fn stored_reply(&self, read: &ReadRequest, digest_only: bool) -> ReplicaReply {
+    fn stored_reply(&mut self, read: &ReadRequest, digest_only: bool) -> ReplicaReply {
         let at = KeyRef::new(read.vnode, read.bucket, &read.key);
         let reply = if digest_only {
             records::digest(self.storage(), at).map(|Digest(digest)| ReplicaReply::Digest(digest))
         } else {
-            records::get_encoded(self.storage(), at).map(ReplicaReply::Record)
+            self.read_through_cache(at).map(ReplicaReply::Record)
         };
         reply.unwrap_or_else(ReplicaReply::Rejected)
     }

@@ -35,7 +35,7 @@ use crate::kinds::rules_of;
 use crate::replica::Replica;
 use crate::replica::read::empty_ranges::RECORDS_MIN;
 use crate::replica::rows::records::{self, BucketRecordRange};
-use crate::replica::rows::{Bounds, KeyRef, decode, prefetch, unreadable};
+use crate::replica::rows::{Bounds, KeyRef, decode, prefetch, snapshots, unreadable};
 use crate::replica::units::{SEEK_UNITS, cost, page_bytes, rejected};
 
 /// The maximum size of a scan's entries, in bytes. A scan of several partitions that exceeds it
@@ -404,8 +404,11 @@ impl ScanJob {
                 .skip(range.rows(&bucket), range.reverse);
             let (mut left, mut units) = (cursor.left.clone(), units.max(1));
             let vnode = self.vnode(cursor.partition);
-            let guide = move |at: &[u8], record: &[u8], _: &mut Vec<_>| {
-                let is_listed = Record::has_values(record)
+            let guide = move |at: &[u8], record: &[u8], more: &mut Vec<_>| {
+                more.extend(prefetch::snapshot(at, record));
+                // A head does not show whether its key is listed, so the scan may go further.
+                let is_listed = !snapshots::is_head(record)
+                    && Record::has_values(record)
                     && rules
                         .digest(record, now_ms)
                         .is_ok_and(|digest| digest.is_some());
@@ -495,15 +498,22 @@ impl ScanJob {
         let is_hot = self.is_single && self.limit <= HOT_KEYS_MAX;
         let mut run = TombstoneRun::default();
         let (mut entries, mut found_empty) = (Vec::new(), Vec::new());
-        let (mut corrupt, mut stop) = (None, None);
-        let visitor = |row: &[u8], record: &[u8]| {
+        let (mut failure, mut stop) = (None, None);
+        let visitor = |row: &[u8], stored: &[u8]| {
+            let record = &*match snapshots::resolve(&**storage, row, stored) {
+                Ok(record) => record,
+                Err(error) => {
+                    failure = Some(error);
+                    return ControlFlow::Break(());
+                }
+            };
             let key = bucket.key_of(row);
             let weight = if self.is_single {
                 1 + Record::count_of(record) / PASSED_ITEMS
             } else {
                 1
             };
-            *units = units.saturating_sub(cost(record));
+            *units = units.saturating_sub(cost(stored));
             let (mut reason, mut is_listed) = (None, false);
             if Record::has_values(record) {
                 found_empty.extend(run.end(&range, Some(key)));
@@ -514,7 +524,7 @@ impl ScanJob {
                         entries.push(self.add(key, digest, record));
                     }
                     Err(error) => {
-                        corrupt = Some(records::decode_error(row, error));
+                        failure = Some(records::decode_error(row, error));
                         return ControlFlow::Break(());
                     }
                 }
@@ -542,7 +552,7 @@ impl ScanJob {
             ..rows.as_range()
         };
         let visited = records::visit(&**storage, row_range, visitor);
-        if let Err(error) = corrupt.map_or(visited, Err) {
+        if let Err(error) = failure.map_or(visited, Err) {
             return Err(unreadable(&error));
         }
         let last = stop.as_ref().map(|(_, key)| key);

@@ -76,6 +76,8 @@ impl<W> Replica<W> {
 
     /// Records that a key is corrupt. Returns whether that is new.
     pub(crate) fn mark_corrupt(&mut self, vnode: VnodeId, bucket: BucketId, key: &Bytes) -> bool {
+        self.record_cache
+            .take(&KeyRef::new(vnode, bucket, key).row());
         if self.disk_failure().is_some() || self.is_corrupt(vnode, bucket, key) == Ok(true) {
             return false;
         }
@@ -114,7 +116,7 @@ impl<W> Replica<W> {
         self.vnode(vnode)?;
         let at = KeyRef::new(vnode, bucket, key);
         let known = match records::get(self.storage(), at) {
-            Err(Rejection::Corrupt(_)) => Record::new(),
+            Err(Rejection::Corrupt(_)) => records::salvage(self.storage(), at)?,
             stored => stored?,
         };
         let mut record = known.clone();

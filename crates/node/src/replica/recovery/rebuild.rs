@@ -19,6 +19,7 @@ use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
 
 use crate::replica::Replica;
 use crate::replica::dots::VnodeDots;
+use crate::replica::rows::snapshots::Head;
 use crate::replica::rows::{prefetch, records, skip_corrupt};
 use crate::replica::units::cost;
 use crate::replica::vnode::{DotsLoadState, Vnode};
@@ -58,10 +59,22 @@ impl RebuildJob {
     ) -> Result<bool, StorageError> {
         let bounds = records::of_partition(self.vnode.partition).resumed_at(Some(&self.from));
         let (found, mut last) = (&mut self.found, None);
+        let mut failure = None;
         let visited = records::visit(replica.storage(), bounds.as_range(), |key, stored| {
+            let record = match Head::decode(stored) {
+                None => Record::decode(&Bytes::copy_from_slice(stored)),
+                Some(head) => match head.load(replica.storage(), key, |bytes| bytes) {
+                    Ok(record) => Ok(record),
+                    Err(StorageError::Corrupt { .. }) => head.delta(),
+                    Err(error) => {
+                        failure = Some(error);
+                        return ControlFlow::Break(());
+                    }
+                },
+            };
             // A record that cannot be decoded is noticed when its key is read. Its repair adds its
             // dots.
-            if let Ok(record) = Record::decode(&Bytes::copy_from_slice(stored)) {
+            if let Ok(record) = record {
                 add_dots(&record, found);
             }
             units = units.saturating_sub(cost(stored));
@@ -71,7 +84,7 @@ impl RebuildJob {
             last = Some([key, &[0]].concat());
             ControlFlow::Break(())
         });
-        if let Some((_, next)) = skip_corrupt(visited, &self.from)? {
+        if let Some((_, next)) = skip_corrupt(failure.map_or(visited, Err), &self.from)? {
             last = Some(next);
         }
         let has_more = last.is_some();

@@ -13,8 +13,8 @@ use quorate_storage::{Batch, Family, PrefetchTarget, Storage, StorageError};
 
 use crate::config::Limits;
 use crate::replica::rows::records;
-use crate::replica::rows::{Bounds, KeyRef, end_of, keys, prefetch, skip_corrupt};
-use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
+use crate::replica::rows::{Bounds, KeyRef, end_of, keys, prefetch, skip_corrupt, snapshots};
+use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, UNIT_BYTES, cost};
 
 /// A scan of an index reads this many rows for one unit, because they are small.
 const INDEX_ROWS_PER_UNIT: usize = 4;
@@ -27,13 +27,26 @@ pub(super) fn delete_prefix(family: Family, prefix: Vec<u8>, batch: &mut Batch) 
     batch.delete_range(family, prefix, end);
 }
 
-/// Deletes the records of some buckets in one partition.
+/// The cost of reading a row of a [`RecordDeletion`]. A snapshot is not decoded.
+fn row_cost(family: Family, value: &[u8]) -> usize {
+    match family {
+        Family::Snapshots => 1 + value.len() / UNIT_BYTES,
+        _ => cost(value),
+    }
+}
+
+/// Deletes the records of some buckets in one partition. A second pass deletes the remaining
+/// snapshots, whose heads were lost or removed by a range delete.
 ///
 /// *Invariant (R6):* a range of records has one partition and one bucket id, because the
 /// neighbouring buckets may belong to another keyspace.
 #[derive(Debug)]
 pub(crate) struct RecordDeletion {
-    /// The records that are left. `None` at the end.
+    /// The family of the current pass.
+    family: Family,
+    /// The keys that each pass covers.
+    bounds: Bounds,
+    /// The rows that are left in this pass. `None` at the end.
     rest: Option<Bounds>,
     /// The bucket of the last point delete, and the number of its point deletes.
     deleted: Option<(BucketId, usize)>,
@@ -58,26 +71,39 @@ pub(crate) struct DeletedRecord {
 }
 
 impl RecordDeletion {
-    /// Covers all buckets of a partition.
-    pub(crate) fn of_partition(partition: Partition) -> Self {
+    fn new(family: Family, bounds: Bounds) -> Self {
         RecordDeletion {
-            rest: Some(records::of_partition(partition)),
+            family,
+            rest: Some(bounds.clone()),
+            bounds,
             deleted: None,
         }
+    }
+
+    /// Covers all buckets of a partition.
+    pub(crate) fn of_partition(partition: Partition) -> Self {
+        Self::new(Family::Records, records::of_partition(partition))
     }
 
     /// Covers these bucket generations in a partition.
     pub(crate) fn of_buckets(partition: Partition, buckets: &Range<BucketId>) -> Self {
         let [from, to] = [buckets.start, buckets.end].map(|id| keys::records_of(partition, id));
-        RecordDeletion {
-            rest: Some(Bounds { from, to: Some(to) }),
-            deleted: None,
-        }
+        Self::new(Family::Records, Bounds { from, to: Some(to) })
     }
 
-    /// The storage key from which the next slice continues. `None` at the end.
-    pub(crate) fn position(&self) -> Option<&[u8]> {
-        self.rest.as_ref().map(|rest| &rest.from[..])
+    pub(crate) fn is_done(&self) -> bool {
+        self.rest.is_none()
+    }
+
+    /// The rows that the next slice may read, whichever buckets it selects. `None` at the end.
+    pub(crate) fn scan_targets(&self, units: usize) -> Option<PrefetchTarget> {
+        let (family, bounds) = (self.family, self.rest.clone()?);
+        Some(prefetch::range(
+            family,
+            bounds,
+            units,
+            move |_, value, _| row_cost(family, value),
+        ))
     }
 
     /// The rows that the next slice reads, with the rows of its records in the tombstone indexes of
@@ -88,6 +114,9 @@ impl RecordDeletion {
         with_leaves: Vec<VnodeId>,
         units: usize,
     ) -> Option<PrefetchTarget> {
+        if self.family == Family::Snapshots {
+            return self.scan_targets(units);
+        }
         let bounds = self.rest.clone()?;
         Some(prefetch::range(
             Family::Records,
@@ -112,7 +141,7 @@ impl RecordDeletion {
     /// bucket, a range delete removes the rest of it.
     ///
     /// # Errors
-    /// If the disk cannot be read now, or corrupt data cannot be skipped. Nothing has changed then.
+    /// If the disk cannot be read now, or corrupt data cannot be skipped. Discard the batch then.
     pub(crate) fn slice(
         &mut self,
         storage: &dyn Storage,
@@ -129,7 +158,8 @@ impl RecordDeletion {
         let (mut deleted, mut next) = (self.deleted, None);
         // The storage key and the record of each point delete.
         let mut points: Vec<(Bytes, Bytes)> = Vec::new();
-        let visited = storage.visit(Family::Records, from, to.as_deref(), &mut |at, record| {
+        let family = self.family;
+        let visited = storage.visit(family, from, to.as_deref(), &mut |at, record| {
             let Some((partition, bucket, _)) = keys::of_record(at) else {
                 return ControlFlow::Continue(());
             };
@@ -137,14 +167,15 @@ impl RecordDeletion {
                 .filter(|(of, _)| *of == bucket)
                 .map_or(0, |(_, count)| count);
             let is_point = is_selected(bucket) && count < points_max;
-            units = units.saturating_sub(cost(record));
+            units = units.saturating_sub(row_cost(family, record));
             if is_point {
                 deleted = Some((bucket, count + 1));
                 points.push((Bytes::copy_from_slice(at), Bytes::copy_from_slice(record)));
                 units = units.saturating_sub(REMOVAL_UNITS);
             } else if is_selected(bucket) {
-                delete_prefix(Family::Records, keys::records_of(partition, bucket), batch);
-                (found.range, units) = (Some(bucket), 0);
+                delete_prefix(family, keys::records_of(partition, bucket), batch);
+                found.range = (family == Family::Records).then_some(bucket);
+                units = 0;
             }
             if units > 0 {
                 return ControlFlow::Continue(());
@@ -164,9 +195,16 @@ impl RecordDeletion {
             }
             next = Some(after);
         }
-        for (at, record) in points {
+        for (at, mut record) in points {
             let (_, bucket, key) = keys::of_record(&at).expect("the scan has parsed it");
-            batch.delete(Family::Records, at.clone());
+            batch.delete(family, at.clone());
+            if family == Family::Snapshots {
+                continue;
+            }
+            if snapshots::is_head(&record) {
+                record = snapshots::resolve_if_intact(storage, &at, &record)?.unwrap_or_default();
+                batch.delete(Family::Snapshots, at.clone());
+            }
             // The sweep deletes the rows of a corrupt record when their expiry times have passed.
             for expiry in Record::expiries_of(&record).unwrap_or_default() {
                 batch.delete(Family::Expiries, keys::expiry(expiry, &at));
@@ -183,6 +221,9 @@ impl RecordDeletion {
             to: to.clone(),
         });
         self.deleted = deleted;
+        if self.is_done() && family == Family::Records {
+            *self = Self::new(Family::Snapshots, self.bounds.clone());
+        }
         Ok(found)
     }
 }

@@ -9,7 +9,7 @@ use quorate_ring::Partition;
 use quorate_storage::{Family, Storage, StorageError};
 
 use crate::replica::rows::records;
-use crate::replica::rows::{Bounds, after_corrupt, end_of, keys};
+use crate::replica::rows::{Bounds, after_corrupt, end_of, keys, snapshots};
 use crate::replica::units::{SEEK_UNITS, cost};
 
 /// A page ends when its records have this many bytes. A single record may be larger.
@@ -48,6 +48,7 @@ pub(crate) fn read_page(
     while let Some(from) = page.next.take() {
         units = units.saturating_sub(SEEK_UNITS);
         let is_full = |units, page: &RecordPage| units == 0 || page.bytes >= PAGE_BYTES_MAX;
+        let mut failure = None;
         let visited = storage.visit(Family::Records, &from, end.as_deref(), &mut |at, record| {
             let Some((_, bucket, key)) = keys::of_record(at) else {
                 return ControlFlow::Continue(());
@@ -57,12 +58,19 @@ pub(crate) fn read_page(
                 page.next = end_of(&keys::records_of(partition, bucket));
                 return ControlFlow::Break(());
             }
-            page.bytes += at.len() + record.len();
-            page.records.push(KeyRecord {
-                bucket,
-                key: Bytes::copy_from_slice(key),
-                record: Bytes::copy_from_slice(record),
-            });
+            page.bytes += at.len() + snapshots::total_bytes(record);
+            match snapshots::resolve_if_intact(storage, at, record) {
+                Ok(Some(record)) => page.records.push(KeyRecord {
+                    bucket,
+                    key: Bytes::copy_from_slice(key),
+                    record,
+                }),
+                Ok(None) => page.has_gap = true,
+                Err(error) => {
+                    failure = Some(error);
+                    return ControlFlow::Break(());
+                }
+            }
             if !is_full(units, &page) {
                 return ControlFlow::Continue(());
             }
@@ -74,7 +82,7 @@ pub(crate) fn read_page(
             page.next = after_corrupt(&from, key);
             break;
         }
-        visited?;
+        failure.map_or(visited, Err)?;
         if is_full(units, &page) {
             break;
         }

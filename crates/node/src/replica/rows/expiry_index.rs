@@ -20,6 +20,7 @@ pub(crate) fn times_of(record: &Record) -> Vec<u64> {
     let mut expiries: Vec<u64> = live.filter_map(|s| s.expiry.at_ms()).collect();
     expiries.sort_unstable();
     expiries.dedup();
+    expiries.shrink_to_fit();
     expiries
 }
 

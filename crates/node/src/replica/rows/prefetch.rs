@@ -7,15 +7,16 @@ use std::ops::ControlFlow;
 
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{NodeId, Partition};
-use quorate_storage::{Family, PrefetchRange, PrefetchTarget, Row};
+use quorate_storage::{Family, PrefetchRange, PrefetchSkipRule, PrefetchTarget, Row, snapshot_row};
 
 use crate::replica::rows::disk_order::PAGE_BYTES_MAX;
 use crate::replica::rows::leaves::Leaf;
 use crate::replica::rows::records::of_partition_from;
-use crate::replica::rows::{Bounds, KeyRef, keys, tombstone_index};
+use crate::replica::rows::{Bounds, KeyRef, keys, snapshots, tombstone_index};
 use crate::replica::units::cost;
 
 /// The rows of a range, until their `cost` adds up to `units`. `cost` may name further rows.
+/// Heads are read with their snapshots.
 pub(super) fn range(
     family: Family,
     Bounds { from, to }: Bounds,
@@ -27,6 +28,7 @@ pub(super) fn range(
         if units == 0 {
             return ControlFlow::Break(());
         }
+        more.extend(snapshot_row(family, key, value));
         units = units.saturating_sub(cost(key, value, more));
         ControlFlow::Continue(())
     };
@@ -55,7 +57,7 @@ pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> PrefetchTarget 
     let bounds = of_partition_from(vnode.partition, from);
     let mut bytes = 0;
     range(Family::Records, bounds, units, move |key, record, _| {
-        bytes += key.len() + record.len();
+        bytes += key.len() + snapshots::total_bytes(record);
         if bytes < PAGE_BYTES_MAX {
             cost(record)
         } else {
@@ -79,6 +81,16 @@ pub(crate) fn record(at: KeyRef<'_>) -> [Row; 2] {
         (Family::Records, keys::record(at)),
         (Family::Tombstones, keys::tombstones(at)),
     ]
+}
+
+/// The snapshot for a row that a scan of records has found, if it is a head.
+pub(crate) fn snapshot(row: &[u8], stored: &[u8]) -> Option<Row> {
+    snapshot_row(Family::Records, row, stored)
+}
+
+/// The rule for a read of a key's digest, which needs no snapshot.
+pub(crate) fn digest_shortcut(at: KeyRef<'_>) -> PrefetchSkipRule {
+    PrefetchSkipRule::if_present((Family::Records, keys::record(at)))
 }
 
 /// The row of a key's leaf.

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_causal::{Digest, Record, Sibling};
+use quorate_causal::{Digest, Record, RecordDiff, Sibling};
 use quorate_protocol::{BucketId, Rejection};
 use quorate_ring::Partition;
 use quorate_storage::{
@@ -12,6 +12,7 @@ use quorate_storage::{
 };
 
 use crate::replica::rows::leaves::{self, Leaf};
+use crate::replica::rows::snapshots::{self, Head};
 use crate::replica::rows::{
     Bounds, KeyRef, decode, end_of, expiry_index, keys, malformed, tombstone_index, unreadable,
 };
@@ -30,9 +31,36 @@ pub(crate) fn get(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Record, Rejec
 /// # Errors
 /// As for [`get`]. So a replica notices corruption before it sends a record.
 pub(crate) fn get_encoded(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Bytes, Rejection> {
-    let stored = get_bytes(storage, &keys::record(at))?.unwrap_or_default();
-    decode(&stored)?;
-    Ok(stored)
+    let row = keys::record(at);
+    encoded_of(storage, &row, get_bytes(storage, &row)?.unwrap_or_default())
+}
+
+/// Like [`get_encoded`], for a row that was just read.
+pub(crate) fn encoded_of(
+    storage: &dyn Storage,
+    row: &[u8],
+    stored: Bytes,
+) -> Result<Bytes, Rejection> {
+    let record = record_of(storage, row, &stored)?;
+    Ok(if snapshots::is_head(&stored) {
+        storage.count_as_read(record.encode())
+    } else {
+        stored
+    })
+}
+
+/// The readable part of a corrupt record: the writes since its snapshot, if it has a head.
+///
+/// # Errors
+/// If the disk cannot be read at the moment.
+pub(crate) fn salvage(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Record, Rejection> {
+    let stored = match get_bytes(storage, &keys::record(at)) {
+        Err(Rejection::Corrupt(_)) => None,
+        stored => stored?,
+    };
+    Ok(stored
+        .and_then(|stored| Head::decode(&stored)?.delta().ok())
+        .unwrap_or_default())
 }
 
 /// The digest of the live values of a key.
@@ -44,15 +72,39 @@ pub(crate) fn digest(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Digest, Re
     if stored.is_empty() {
         return Ok(Record::new().digest());
     }
+    if let Some(head) = Head::decode(&stored) {
+        return Ok(head.digest);
+    }
     Record::digest_of(&stored, 0).map_err(|error| Rejection::Corrupt(error.to_string()))
 }
 
 /// Like [`get`], by the storage key of the record.
 pub(super) fn get_at(storage: &dyn Storage, row: &[u8]) -> Result<Record, Rejection> {
-    decode(&get_bytes(storage, row)?.unwrap_or_default())
+    record_of(storage, row, &get_bytes(storage, row)?.unwrap_or_default())
 }
 
-fn get_bytes(storage: &dyn Storage, row: &[u8]) -> Result<Option<Bytes>, Rejection> {
+fn record_of(storage: &dyn Storage, row: &[u8], stored: &Bytes) -> Result<Record, Rejection> {
+    match Head::decode(stored) {
+        Some(head) => head
+            .load(storage, row, |bytes| bytes)
+            .map_err(|e| unreadable(&e)),
+        None => decode(stored),
+    }
+}
+
+/// The record with this head, for the cache. It is decoded from a copy of the snapshot, because the
+/// engine's buffer counts as the memory of a read in progress.
+pub(crate) fn get_detached(
+    storage: &dyn Storage,
+    row: &[u8],
+    head: &Head<'_>,
+) -> Result<Record, Rejection> {
+    head.load(storage, row, |bytes| Bytes::copy_from_slice(&bytes))
+        .map_err(|e| unreadable(&e))
+}
+
+/// The row with this storage key: an encoded record, or a [`Head`].
+pub(crate) fn get_bytes(storage: &dyn Storage, row: &[u8]) -> Result<Option<Bytes>, Rejection> {
     let stored = storage.get(Family::Records, row);
     stored.map_err(|e| unreadable(&e))
 }
@@ -70,15 +122,41 @@ pub(crate) struct RecordIndexInfo {
     expiries: Vec<u64>,
     /// Whether it has a value that never expires.
     is_non_expiring: bool,
+    /// The number of its siblings, which decides whether it has a snapshot.
+    items: usize,
 }
 
 impl RecordIndexInfo {
     pub(crate) fn of(record: &Record) -> RecordIndexInfo {
-        let expiries = expiry_index::times_of(record);
+        let digest = quorate_crdt::compared_digest(record);
+        RecordIndexInfo::new(record, digest, expiry_index::times_of(record))
+    }
+
+    /// Like [`RecordIndexInfo::of`] after a merge, without visiting all items. No value may lack
+    /// its data, before or after the merge.
+    pub(crate) fn updated(&self, record: &Record, diff: &RecordDiff) -> RecordIndexInfo {
+        let digest = self
+            .digest
+            .unwrap_or_else(Digest::of_nothing)
+            .updated(&diff.old, diff.delta.live());
+        let mut changed = diff.old.iter().chain(diff.delta.live());
+        let expiries = if changed.any(|sibling| sibling.expiry.at_ms().is_some()) {
+            expiry_index::times_of(record)
+        } else {
+            self.expiries.clone()
+        };
+        let updated = RecordIndexInfo::new(record, digest, expiries);
+        debug_assert_eq!(updated, RecordIndexInfo::of(record));
+        updated
+    }
+
+    /// Like [`RecordIndexInfo::of`], if the digest and the expiry times are known.
+    pub(crate) fn new(record: &Record, digest: Digest, expiries: Vec<u64>) -> RecordIndexInfo {
         let mut live = record.live().iter();
         let is_value = |s: &Sibling| !quorate_crdt::is_removal(&s.payload);
         RecordIndexInfo {
-            digest: (!record.live().is_empty()).then(|| quorate_crdt::compared_digest(record)),
+            digest: (!record.live().is_empty()).then_some(digest),
+            items: record.live().len(),
             needs_purge: record.needs_purge(),
             allows_header: !record.needs_purge() && quorate_crdt::sole_value(record).is_some(),
             is_non_expiring: expiries.is_empty() && live.any(is_value),
@@ -94,6 +172,8 @@ impl RecordIndexInfo {
         RecordIndexInfo {
             needs_purge: !after.needs_purge,
             expiries: expiry_index::times_of(known),
+            // It may have a snapshot.
+            items: usize::MAX,
             ..after
         }
     }
@@ -106,9 +186,32 @@ impl RecordIndexInfo {
         self.needs_purge
     }
 
+    /// False if no expiry time in the record has passed at `now_ms`.
+    pub(crate) fn may_have_expired(&self, now_ms: u64) -> bool {
+        self.expiries.first().is_some_and(|first| *first <= now_ms)
+    }
+
     pub(crate) fn is_non_expiring(&self) -> bool {
         self.is_non_expiring
     }
+}
+
+/// The sizes from which a record gets optional rows. See [`Limits`](crate::config::Limits).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RowThresholds {
+    pub(crate) header_value_bytes_min: usize,
+    pub(crate) snapshot_items_min: usize,
+}
+
+/// A new version of a record.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RecordUpdate<'a> {
+    /// Describes the previous version.
+    pub(crate) before: &'a RecordIndexInfo,
+    pub(crate) record: &'a Record,
+    /// For a plain merge into a large record: its previous head, and the difference. Without them,
+    /// the whole record is written.
+    pub(crate) incremental: Option<(&'a [u8], &'a RecordDiff)>,
 }
 
 /// What [`put`] has written. The state in memory must follow it.
@@ -116,6 +219,8 @@ impl RecordIndexInfo {
 #[must_use]
 pub(crate) struct PutResult<'a> {
     pub(crate) shape: RecordIndexInfo,
+    /// The encoded head, if the record is large.
+    pub(crate) head: Option<Bytes>,
     /// The leaf, if its digest has changed.
     pub(crate) leaf: Option<Leaf<'a>>,
     /// The expiry times that are new in the expiry index.
@@ -126,20 +231,22 @@ pub(crate) struct PutResult<'a> {
 }
 
 /// Adds a record to a batch, or deletes it if it is empty. Also updates its rows in the other
-/// families. `before` describes the previous record. The leaf gets a header only for a value
-/// of at least `value_bytes_min` bytes.
+/// families.
 ///
 /// A new kind of row must also be deleted with its bucket (`deletion::bucket_purge`), and with its
 /// vnode (`vnode_rows`).
 pub(crate) fn put<'a>(
     storage: &dyn Storage,
     at: KeyRef<'a>,
-    before: &RecordIndexInfo,
-    record: &Record,
-    value_bytes_min: usize,
+    update: RecordUpdate<'_>,
+    thresholds: RowThresholds,
     batch: &mut Batch,
 ) -> PutResult<'a> {
-    let (row, after) = (keys::record(at), RecordIndexInfo::of(record));
+    let (row, before, record) = (keys::record(at), update.before, update.record);
+    let after = match update.incremental {
+        Some((_, diff)) => before.updated(record, diff),
+        None => RecordIndexInfo::of(record),
+    };
     let is_in = |all: &[u64], expiry: &u64| all.binary_search(expiry).is_ok();
     let gone = before.expiries.iter();
     for gone in gone.filter(|d| !is_in(&after.expiries, d)) {
@@ -148,14 +255,11 @@ pub(crate) fn put<'a>(
     let new = after.expiries.iter().copied();
     let new_expiries: Vec<u64> = new.filter(|d| !is_in(&before.expiries, d)).collect();
     expiry_index::put(at, &new_expiries, batch);
-    if record.is_empty() {
-        batch.delete(Family::Records, row);
-    } else {
-        batch.put(Family::Records, row, record.encode());
-    }
+    let head = put_data(row, update, thresholds.snapshot_items_min, batch);
     let leaf = (before.digest != after.digest).then(|| Leaf::of(at));
     if leaf.is_some() || before.allows_header || after.allows_header {
-        let has_header = after.allows_header && value_bytes(record) >= value_bytes_min;
+        let has_header =
+            after.allows_header && value_bytes(record) >= thresholds.header_value_bytes_min;
         let header = has_header.then(|| quorate_crdt::header_of(record));
         let leaf = leaf.unwrap_or_else(|| Leaf::of(at));
         leaves::put_with_header(leaf, after.digest, header.flatten().as_ref(), batch);
@@ -175,10 +279,37 @@ pub(crate) fn put<'a>(
     }
     PutResult {
         shape: after,
+        head,
         leaf,
         new_expiries,
         is_indexed,
     }
+}
+
+/// Stores the record itself, in one row or two. Returns the encoded head, if it has one.
+fn put_data(
+    row: Vec<u8>,
+    update: RecordUpdate<'_>,
+    snapshot_items_min: usize,
+    batch: &mut Batch,
+) -> Option<Bytes> {
+    let record = update.record;
+    // A delta cannot express that a record has become self-contained.
+    if record.live().len() >= snapshot_items_min && !record.is_self_contained() {
+        return Some(match update.incremental {
+            Some((head, diff)) => snapshots::put_delta(row, head, diff, record, batch),
+            None => snapshots::put_snapshot(row, record, batch),
+        });
+    }
+    if update.before.items >= snapshot_items_min {
+        batch.delete(Family::Snapshots, row.clone());
+    }
+    if record.is_empty() {
+        batch.delete(Family::Records, row);
+    } else {
+        batch.put(Family::Records, row, record.encode());
+    }
+    None
 }
 
 /// All records of a partition.
@@ -195,7 +326,7 @@ pub(super) fn of_partition_from(partition: Partition, from: &[u8]) -> Bounds {
     bounds
 }
 
-/// Visits the records in a range, each with its storage key.
+/// Visits the encoded records and heads in a range. See [`snapshots::resolve`].
 pub(crate) fn visit(
     storage: &dyn Storage,
     range: RowRange<'_>,
@@ -255,7 +386,10 @@ impl BucketRecordRange {
         storage: &dyn Storage,
         key: &[u8],
     ) -> Result<Option<Bytes>, Rejection> {
-        get_bytes(storage, &self.row(key))
+        let row = self.row(key);
+        get_bytes(storage, &row)?
+            .map(|stored| encoded_of(storage, &row, stored))
+            .transpose()
     }
 
     fn row(&self, key: &[u8]) -> Vec<u8> {

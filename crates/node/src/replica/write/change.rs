@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_causal::{Dot, DotRange, DotSet, DotView, Record, Union};
 use quorate_crdt::{
-    Action, Budget, CausalContext, Change, Limits, Reply, ValueSemantics, WriteContext,
+    Action, Budget, CausalContext, Change, LazyIndex, Limits, Reply, ValueSemantics, WriteContext,
 };
 use quorate_protocol::{BucketId, Condition, Rejection, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::Rng as _;
@@ -18,6 +18,7 @@ use rand::Rng as _;
 use crate::permissions::Permission;
 use crate::replica::Replica;
 use crate::replica::dots::generator::{DotGenerator, Role};
+use crate::replica::record_cache::LoadedRecord;
 use crate::replica::rows::{KeyRef, corrupt};
 use crate::replica::units::value_bytes;
 use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
@@ -69,7 +70,7 @@ impl KeyMutation {
 
 impl WriteResult {
     /// The result of this change, after which the key has this record.
-    pub(in crate::replica) fn new(plan: &KeyMutation, change: Change, record: Record) -> Self {
+    pub(in crate::replica) fn new(plan: &KeyMutation, change: Change, record: Arc<Record>) -> Self {
         let stored = match plan.write.action {
             Action::Put(_) => plan.rules.context(&change.record).unwrap_or_default(),
             _ => CausalContext::default(),
@@ -100,7 +101,7 @@ impl<W> Replica<W> {
     pub(crate) fn changes(
         &mut self,
         write: &VnodeWrite,
-        records: &[Record],
+        records: &mut [LoadedRecord],
         role: Role,
     ) -> Result<Vec<Change>, LocalWriteError> {
         let before = self.generator(write.vnode).clone();
@@ -117,11 +118,11 @@ impl<W> Replica<W> {
     pub(super) fn change_of_header(
         &mut self,
         write: &VnodeWrite,
-        header: &Record,
+        header: &mut LoadedRecord,
     ) -> Option<Change> {
-        let (before, records) = (self.generator(write.vnode).clone(), slice::from_ref(header));
+        let (before, records) = (self.generator(write.vnode).clone(), slice::from_mut(header));
         match self.make_changes(write, records, Role::Replica) {
-            Ok(mut made) if made[0].0.record.replaces(header) => {
+            Ok(mut made) if made[0].0.record.replaces(&records[0].record) => {
                 self.cache_dots(write, records, &made, Role::Replica);
                 made.pop().map(|(change, _)| change)
             }
@@ -136,14 +137,14 @@ impl<W> Replica<W> {
     fn cache_dots(
         &mut self,
         write: &VnodeWrite,
-        records: &[Record],
+        records: &[LoadedRecord],
         made: &[(Change, Option<Dot>)],
         role: Role,
     ) {
-        for ((plan, record), (_, last_dot)) in write.keys.iter().zip(records).zip(made) {
+        for ((plan, loaded), (_, last_dot)) in write.keys.iter().zip(records).zip(made) {
             let Some(dot) = *last_dot else { continue };
             let at = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
-            if needs_dot_ranges(record, role) {
+            if needs_dot_ranges(&loaded.record, role) {
                 self.dot_cache.insert(&at, dot);
             } else {
                 self.dot_cache.update(&at, dot);
@@ -154,7 +155,7 @@ impl<W> Replica<W> {
     fn make_changes(
         &mut self,
         write: &VnodeWrite,
-        records: &[Record],
+        records: &mut [LoadedRecord],
         role: Role,
     ) -> Result<Vec<(Change, Option<Dot>)>, LocalWriteError> {
         let (is_one, now_ms) = (write.keys.len() == 1, self.wall_clock.now_ms);
@@ -162,21 +163,23 @@ impl<W> Replica<W> {
         let unconfirmed = Vec::from_iter((0..records.len()).filter(|at| {
             role == Role::Replica && write.keys[*at].has_unconfirmed_expiry(&records[*at], now_ms)
         }));
-        let restarts = |at: &usize| write.keys[*at].restarts(&records[*at], now_ms);
+        let restarts = |at: &usize| write.keys[*at].restarts(&records[*at].record, now_ms);
         if unconfirmed.iter().any(restarts) {
             return Err(LocalWriteError::NeedsQuorumRead(unconfirmed));
         }
         let mut changes = Vec::with_capacity(write.keys.len());
         let (mut steps, mut reply_bytes, mut change_bytes) = (0, 0, 0);
-        for (key, record) in write.keys.iter().zip(records) {
-            let change = self
-                .change(write, key, record, role)
-                .and_then(|(change, last_dot)| {
-                    if role == Role::Replica && quorate_crdt::adds_value(record, &change.record) {
-                        self.check_space_in(key.bucket)?;
-                    }
-                    Ok((change, last_dot))
-                });
+        for (key, LoadedRecord { record, large }) in write.keys.iter().zip(&mut *records) {
+            let index = large.as_mut().map(|large| &mut large.index);
+            let change =
+                self.change(write, key, record, index, role)
+                    .and_then(|(change, last_dot)| {
+                        if role == Role::Replica && quorate_crdt::adds_value(record, &change.record)
+                        {
+                            self.check_space_in(key.bucket)?;
+                        }
+                        Ok((change, last_dot))
+                    });
             let (mut change, last_dot) =
                 change.map_err(|rejection| key.rejection_of_key(rejection, is_one))?;
             if let Some(whole) = self.self_contained(key, record, &change.record) {
@@ -197,7 +200,7 @@ impl<W> Replica<W> {
             changes.push((change, last_dot));
         }
         let removes = |at: &usize| {
-            write.keys[*at].removes_expired(&records[*at], &changes[*at].0.record, now_ms)
+            write.keys[*at].removes_expired(&records[*at].record, &changes[*at].0.record, now_ms)
         };
         if unconfirmed.iter().any(removes) {
             return Err(LocalWriteError::NeedsQuorumRead(unconfirmed));
@@ -218,6 +221,7 @@ impl<W> Replica<W> {
         write: &VnodeWrite,
         plan: &KeyMutation,
         record: &Record,
+        index: Option<&mut LazyIndex>,
         role: Role,
     ) -> Result<(Change, Option<Dot>), Rejection> {
         let now_ms = self.wall_clock.now_ms;
@@ -300,7 +304,14 @@ impl<W> Replica<W> {
                 DotRange::single(dot)
             }
         };
-        let change = plan.rules.change(&plan.write, inputs, &mut next_dot);
+        // The index describes the whole record, and not only its confirmed part.
+        let index = index.filter(|_| matches!(confirmed, Cow::Borrowed(_)));
+        let indexed = index.and_then(|index| {
+            let change = index.change(plan.rules, &plan.write, inputs, &mut next_dot);
+            self.record_cache.count_operation(change)
+        });
+        let change =
+            indexed.map_or_else(|| plan.rules.change(&plan.write, inputs, &mut next_dot), Ok);
         Ok((change.map_err(rejected)?, last_dot))
     }
 

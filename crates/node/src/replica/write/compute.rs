@@ -6,6 +6,7 @@ use quorate_protocol::{Condition, Rejection, VnodeId};
 
 use crate::replica::Replica;
 use crate::replica::dots::generator::{DotGenerator, Role};
+use crate::replica::record_cache::LoadedRecord;
 use crate::replica::rows::corrupt;
 use crate::replica::write::change::KeyMutation;
 use crate::replica::write::condition::key_changed;
@@ -56,7 +57,8 @@ impl<W> Replica<W> {
             let relied = plan.rely_on(view, self.wall_clock.now_ms);
             relied.map_err(|rejection| plan.rejection_of_key(rejection, is_one))?;
         }
-        let changes = match self.changes(&write, &views, Role::Replica) {
+        let mut views = Vec::from_iter(views.into_iter().map(LoadedRecord::from));
+        let changes = match self.changes(&write, &mut views, Role::Replica) {
             Ok(changes) => changes,
             Err(LocalWriteError::Rejected(rejection)) => return Err(rejection),
             Err(LocalWriteError::NeedsQuorumRead(_)) => {
@@ -64,9 +66,10 @@ impl<W> Replica<W> {
             }
         };
         let all = write.keys.iter().zip(changes).zip(views);
-        let written = all.map(|((plan, change), mut view)| {
+        let written = all.map(|((plan, change), view)| {
+            let mut view = view.into_record();
             view.merge(&change.record);
-            WriteResult::new(plan, change, view)
+            WriteResult::new(plan, change, view.into())
         });
         Ok(written.collect())
     }

@@ -6,6 +6,7 @@
 //! those that the vnode has written since its start.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use quorate_causal::{DotSet, Record, Sibling};
 use quorate_crdt::{Action, Change, Operation};
@@ -66,7 +67,7 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         plan: &KeyMutation,
         change: Change,
-        own: Record,
+        own: Arc<Record>,
     ) -> WriteResult {
         if self.may(Permission::ServeQuorumReads, vnode) {
             return WriteResult::new(plan, change, own);
@@ -80,7 +81,7 @@ impl<W> Replica<W> {
         let mut shown = self.confirmed(vnode, read, &own).into_owned();
         shown.merge(read);
         shown.merge(&change.record);
-        WriteResult::new(plan, change, shown)
+        WriteResult::new(plan, change, Arc::new(shown))
     }
 
     fn confirmed<'a>(&mut self, vnode: VnodeId, read: &Record, own: &'a Record) -> Cow<'a, Record> {

@@ -8,6 +8,7 @@ use quorate_causal::Record;
 use quorate_crdt::{Action, Operation};
 use quorate_protocol::Rejection;
 
+use crate::replica::record_cache::LoadedRecord;
 use crate::replica::write::change::KeyMutation;
 
 /// Why a replica has not made a write. Nothing was changed, and no dot was created.
@@ -36,7 +37,7 @@ pub(crate) enum ExpiryReadState {
 
 impl KeyMutation {
     /// Whether `own` has expired values that matter to the write, and that no read has confirmed.
-    pub(super) fn has_unconfirmed_expiry(&self, own: &Record, now_ms: u64) -> bool {
+    pub(super) fn has_unconfirmed_expiry(&self, own: &LoadedRecord, now_ms: u64) -> bool {
         let kind = self.rules.properties();
         // The other writes replace a value whether it has expired or not, or change nothing.
         let depends_on_expiry = match &self.write.action {
@@ -54,7 +55,7 @@ impl KeyMutation {
         };
         self.expiry_read == ExpiryReadState::NotTried
             && depends_on_expiry
-            && own.expired(now_ms).next().is_some()
+            && own.has_expired_values(now_ms)
     }
 
     /// Whether the write would begin a new value of many items, because `own` shows none.

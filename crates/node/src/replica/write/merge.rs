@@ -2,9 +2,10 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_causal::{Dot, DotSet, DotView, Record, Sibling, Union};
+use quorate_causal::{Dot, DotSet, DotView, Record, RecordDiff, Sibling, Union};
 use quorate_crdt::is_missing_data;
 use quorate_protocol::{BucketId, MergeRequest, Rejection, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel};
@@ -12,6 +13,7 @@ use quorate_storage::{Batch, DurabilityLevel};
 use crate::cluster::clocks::WallClock;
 use crate::replica::Replica;
 use crate::replica::durability::{CommitBarrier, level_of};
+use crate::replica::record_cache::LoadedRecord;
 use crate::replica::rows::KeyRef;
 use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::session::live_dots;
@@ -39,6 +41,12 @@ pub(crate) enum MergeSource {
     DryRun,
 }
 
+impl MergeSource {
+    fn is_write(self) -> bool {
+        matches!(self, MergeSource::Write { .. } | MergeSource::Chosen)
+    }
+}
+
 /// Merged records that are not committed yet.
 #[derive(Default)]
 pub(in crate::replica) struct MergeBatch {
@@ -51,7 +59,7 @@ pub(in crate::replica) struct MergeBatch {
 #[derive(Debug)]
 pub(in crate::replica) struct MergeResult {
     /// The record afterwards.
-    pub(super) record: Record,
+    pub(super) record: Arc<Record>,
     /// Whether the merge must not be acknowledged, because a missing-value check has to decide
     /// first. This is so for values that this replica never had, and for records that wait for the
     /// check as a whole.
@@ -95,7 +103,7 @@ impl<W> Replica<W> {
             let at = KeyRef::new(merge.vnode, change.bucket, &change.key);
             let merged = match self.header_to_merge(merge, incoming) {
                 Some(header) => self.already_removed(at, incoming).and_then(|removed| {
-                    self.merge_record(at, header, &removed, incoming, source, &mut changes)
+                    self.merge_record(at, header.into(), &removed, incoming, source, &mut changes)
                 }),
                 None => self.load_and_merge(at, incoming, source, &mut changes),
             };
@@ -128,9 +136,10 @@ impl<W> Replica<W> {
         let mut changes = MergeBatch::default();
         let at = KeyRef::new(id, bucket, key);
         let removed = self.already_removed(at, incoming)?;
-        let merged = self.merge_record(at, record, &removed, incoming, source, &mut changes)?;
+        let merged =
+            self.merge_record(at, record.into(), &removed, incoming, source, &mut changes)?;
         self.commit_merged(id, changes, source);
-        Ok(merged.record)
+        Ok(Arc::unwrap_or_clone(merged.record))
     }
 
     /// Commits merged records together. Returns when the merge may be acknowledged.
@@ -167,7 +176,11 @@ impl<W> Replica<W> {
         source: MergeSource,
         changes: &mut MergeBatch,
     ) -> Result<MergeResult, Rejection> {
-        let record = self.load_record(at.vnode, at.bucket, at.key)?;
+        let record = if source.is_write() {
+            self.take_record(at)?
+        } else {
+            self.load_record(at.vnode, at.bucket, at.key)?.into()
+        };
         let removed = self.already_removed(at, incoming)?;
         self.merge_record(at, record, &removed, incoming, source, changes)
     }
@@ -177,7 +190,7 @@ impl<W> Replica<W> {
     pub(super) fn merge_record(
         &mut self,
         at: KeyRef<'_>,
-        mut record: Record,
+        loaded: LoadedRecord,
         already_removed: &DotSet,
         incoming: &Record,
         source: MergeSource,
@@ -186,11 +199,21 @@ impl<W> Replica<W> {
         let (id, bucket, key) = (at.vnode, at.bucket, at.key);
         let row = Bytes::from(at.row());
         self.note_removals(&row, incoming);
-        let before = RecordIndexInfo::of(&record);
+        let LoadedRecord {
+            record: mut shared,
+            large,
+        } = loaded;
+        let record = Arc::make_mut(&mut shared);
+        let before = large
+            .as_ref()
+            .map_or_else(|| RecordIndexInfo::of(record), |large| large.info.clone());
+        // A stored delta can express only what `admit` does. Other changes rewrite the whole
+        // record.
+        let mut large = large.filter(|_| already_removed.is_empty() && !is_missing_data(incoming));
         if !already_removed.is_empty() {
             let mut tombstones = record.tombstones().clone();
             tombstones.join(already_removed);
-            record = Record::from_parts(record.live().to_vec(), tombstones);
+            *record = Record::from_parts(record.live().to_vec(), tombstones);
         }
         let dots = self.dots(id).expect("they were just loaded");
         let of_peer = self
@@ -198,7 +221,7 @@ impl<W> Replica<W> {
             .filter(|_| source != MergeSource::OwnExchange);
         let seen = &Union(dots.seen(), of_peer);
         let mut alive = Cow::Borrowed(incoming);
-        let mut to_check = values_to_check(&record, &alive, seen);
+        let mut to_check = values_to_check(record, &alive, seen);
         to_check.retain(|value| !self.found_deleted.contains(&value.range.dot));
         let must_wait = !to_check.is_empty();
         if must_wait {
@@ -216,18 +239,21 @@ impl<W> Replica<W> {
             let mut values = alive.live().iter().map(|s| s.range.dot);
             values.any(|dot| !seen.contains(dot) && !record.tombstones().contains(dot))
         };
-        let is_write = matches!(source, MergeSource::Write { .. } | MergeSource::Chosen);
-        let known: &dyn DotView = if is_write || brings_value() {
+        let known: &dyn DotView = if source.is_write() || brings_value() {
             &nothing
         } else {
             dots.clock()
         };
-        let own = (is_missing_data(&record) || is_missing_data(&alive)).then(|| record.clone());
-        let change = record.admit(&alive, known, seen);
+        let lacks_data = large.is_none() && (is_missing_data(record) || is_missing_data(&alive));
+        let own = lacks_data.then(|| record.clone());
+        let (change, diff) = match large {
+            Some(_) => record.admit_with_diff(&alive, known, seen),
+            None => (record.admit(&alive, known, seen), RecordDiff::default()),
+        };
         if let Some(own) = &own {
-            keep_data_deleted(&mut record, own, &alive, self.wall_clock);
+            keep_data_deleted(record, own, &alive, self.wall_clock);
         }
-        let is_same = own.map_or(change.is_none(), |own| own == record);
+        let is_same = own.map_or(change.is_none(), |own| own == *record);
         let has_unknown = change
             .already_seen
             .iter()
@@ -239,33 +265,38 @@ impl<W> Replica<W> {
             // The bootstrap repeats its exchange for as long as this replica rejects a value.
             self.queue_check(id, bucket, key, &change.already_seen);
             return Ok(MergeResult {
-                record,
+                record: shared,
                 awaits_check: must_wait || has_unknown,
             });
         }
         if source != MergeSource::Chosen && change.added.iter().any(adds) {
             // Reject the whole record. If this replica stored the tombstones without the value, it
             // would show neither the old value nor the new one.
-            self.reserve_space(at, &record, source)?;
+            self.reserve_space(at, record, source)?;
         }
         let batch = &mut changes.batch;
         if changed {
-            self.put_record(id, bucket, key, &before, &record, batch);
+            match large.take() {
+                Some(state) => large = self.put_incremental(at, state, record, &diff, batch),
+                None => self.put_record(id, bucket, key, &before, record, batch),
+            }
             changes.rows.push(row);
         }
         let dots = self.dots_mut(id).expect("they were just loaded");
         let merged: &Record = if must_wait { &alive } else { incoming };
         dots.add_merged(merged, &change);
         debug_assert!(
-            dots.clock().uncovered(&live_dots(&record)).is_empty(),
+            dots.clock().uncovered(&live_dots(record)).is_empty(),
             "the clock contains all live dots"
         );
         self.queue_check(id, bucket, key, &change.already_seen);
         if has_missed_writes {
             self.note_holes(id, incoming.tombstones());
         }
+        let record = Arc::clone(&shared);
+        self.record_cache.insert(at, LoadedRecord { record, large });
         Ok(MergeResult {
-            record,
+            record: shared,
             awaits_check: must_wait || has_unknown,
         })
     }
@@ -278,13 +309,16 @@ impl<W> Replica<W> {
 fn values_to_check(record: &Record, incoming: &Record, seen: &dyn DotView) -> Vec<Sibling> {
     let is_live = |dot: Dot| record.find(dot).is_some();
     let removes = |s: &Sibling| incoming.tombstones().contains(s.range.dot);
-    if !record.live().iter().any(removes) {
-        return Vec::new();
-    }
+
     let is_late =
         |dot: Dot| seen.contains(dot) && !record.tombstones().contains(dot) && !is_live(dot);
     let brings = incoming.live().iter();
-    brings.filter(|s| is_late(s.range.dot)).cloned().collect()
+    let late = Vec::from_iter(brings.filter(|s| is_late(s.range.dot)).cloned());
+    if !late.is_empty() && record.live().iter().any(removes) {
+        late
+    } else {
+        Vec::new()
+    }
 }
 
 /// Whether a tombstone interval of the record ends with a dot that is not in `seen`.

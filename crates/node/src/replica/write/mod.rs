@@ -21,6 +21,7 @@ use quorate_ring::NodeId;
 use crate::replica::Replica;
 use crate::replica::dots::generator::Role;
 use crate::replica::durability::CommitBarrier;
+use crate::replica::record_cache::LoadedRecord;
 use crate::replica::rows::KeyRef;
 use crate::replica::session::Session;
 use crate::replica::units::BatchSize;
@@ -64,7 +65,7 @@ pub(crate) struct WriteResult {
     /// The values that the write has replaced although its client did not name them.
     pub(crate) overwritten: Vec<Dot>,
     /// The record afterwards.
-    pub(crate) record: Record,
+    pub(crate) record: Arc<Record>,
     /// Whether the response may show the record. The copy of an incomplete vnode alone is not
     /// enough.
     pub(crate) may_show: bool,
@@ -78,16 +79,18 @@ impl VnodeWrite {
     /// # Errors
     /// A rejection, if `load` fails, or if the values of several keys are too large together. See
     /// [`BatchSize`].
-    pub(in crate::replica) fn load(
+    pub(in crate::replica) fn load<R: Into<LoadedRecord>>(
         &self,
-        mut load: impl FnMut(&KeyMutation) -> Result<Record, Rejection>,
-    ) -> Result<Vec<Record>, Rejection> {
+        mut load: impl FnMut(&KeyMutation) -> Result<R, Rejection>,
+    ) -> Result<Vec<LoadedRecord>, Rejection> {
         let mut size = BatchSize::default();
         let mut records = Vec::with_capacity(self.keys.len());
         for write in &self.keys {
-            let record = load(write)?;
-            size.add(&record, self.siblings_bytes_max)?;
-            records.push(record);
+            let loaded: LoadedRecord = load(write)?.into();
+            if self.keys.len() > 1 {
+                size.add(&loaded.record, self.siblings_bytes_max)?;
+            }
+            records.push(loaded);
         }
         Ok(records)
     }
@@ -129,15 +132,22 @@ impl<W> Replica<W> {
     fn load_and_change(
         &mut self,
         write: &VnodeWrite,
-    ) -> Result<(Vec<Record>, Vec<Change>), LocalWriteError> {
+    ) -> Result<(Vec<LoadedRecord>, Vec<Change>), LocalWriteError> {
         self.load_vnode(write.vnode)?;
-        if let Some(header) = self.header_to_write(write)
-            && let Some(change) = self.change_of_header(write, &header)
+        if let Some(mut header) = self.header_to_write(write).map(LoadedRecord::from)
+            && let Some(change) = self.change_of_header(write, &mut header)
         {
             return Ok((vec![header], vec![change]));
         }
-        let records = write.load(|key| self.load_record(write.vnode, key.bucket, &key.key))?;
-        let made = self.changes(write, &records, Role::Replica)?;
-        Ok((records, made))
+        let mut records =
+            write.load(|key| self.take_record(KeyRef::new(write.vnode, key.bucket, &key.key)))?;
+        let made = self.changes(write, &mut records, Role::Replica);
+        if made.is_err() {
+            for (key, unchanged) in write.keys.iter().zip(records.drain(..)) {
+                self.record_cache
+                    .insert(KeyRef::new(write.vnode, key.bucket, &key.key), unchanged);
+            }
+        }
+        Ok((records, made?))
     }
 }

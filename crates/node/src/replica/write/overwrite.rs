@@ -90,7 +90,7 @@ impl<W> Replica<W> {
         };
         let (value, seen) = (sole_value(incoming)?, self.dots(merge.vnode)?.seen());
         let mut dots = incoming.live().iter().map(|one| one.range.dot);
-        let is_accepted = value.payload.len() >= self.header_value_bytes_min
+        let is_accepted = value.payload.len() >= self.thresholds.header_value_bytes_min
             && !incoming.tombstones().is_empty()
             && self.peer_seen(merge.vnode).is_none()
             && dots.all(|dot| !seen.contains(dot));

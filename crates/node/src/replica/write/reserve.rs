@@ -9,6 +9,7 @@
 //!   and repairs of records, because exchanges wait for them. They stop at [`reserve_floor`].
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use quorate_causal::{Record, Sibling};
 use quorate_protocol::{BucketId, KeyRecord, MergeRequest, Rejection, VnodeId, reserve_floor};
@@ -81,7 +82,7 @@ impl<W> Replica<W> {
             let Err(rejection) = self.check_space_in(change.bucket) else {
                 continue;
             };
-            let own = self.load_record(merge.vnode, change.bucket, &change.key)?;
+            let own = self.load_cached(merge.vnode, change.bucket, &change.key)?;
             let mut values = incoming.live().iter();
             if values.any(|value| own.find(value.range.dot).is_none() && needs_space(value)) {
                 return Err(rejection);
@@ -138,6 +139,6 @@ impl<W> Replica<W> {
         let at = KeyRef::new(vnode, theirs.bucket, &theirs.key);
         let (incoming, mut nothing) = (decode(&theirs.record)?, MergeBatch::default());
         let merged = self.load_and_merge(at, &incoming, MergeSource::DryRun, &mut nothing)?;
-        Ok(merged.record)
+        Ok(Arc::unwrap_or_clone(merged.record))
     }
 }

@@ -1,12 +1,13 @@
 //! Stores a record, and lets the state in memory follow it.
 
-use quorate_causal::Record;
+use quorate_causal::{Record, RecordDiff};
 use quorate_protocol::{BucketId, Rejection, VnodeId};
 use quorate_storage::Batch;
 
 use crate::replica::Replica;
+use crate::replica::record_cache::LargeRecordState;
 use crate::replica::rows::KeyRef;
-use crate::replica::rows::records::{self, RecordIndexInfo};
+use crate::replica::rows::records::{self, PutResult, RecordIndexInfo, RecordUpdate};
 
 impl<W> Replica<W> {
     /// Adds a record and its other rows to a batch, see [`records::put`]. `before` describes the
@@ -21,8 +22,50 @@ impl<W> Replica<W> {
         batch: &mut Batch,
     ) {
         let at = KeyRef::new(id, bucket, key);
-        let value_bytes_min = self.header_value_bytes_min;
-        let stored = records::put(self.storage(), at, before, record, value_bytes_min, batch);
+        if !self.record_cache.is_empty() {
+            self.record_cache.take(&at.row());
+        }
+        let _ = self.update_record(
+            at,
+            RecordUpdate {
+                before,
+                record,
+                incremental: None,
+            },
+            batch,
+        );
+    }
+
+    /// Like [`Replica::put_record`], after a merge has made `diff` to a large record. Returns its
+    /// new state, unless it has become small.
+    pub(super) fn put_incremental(
+        &mut self,
+        at: KeyRef<'_>,
+        mut large: Box<LargeRecordState>,
+        record: &mut Record,
+        diff: &RecordDiff,
+        batch: &mut Batch,
+    ) -> Option<Box<LargeRecordState>> {
+        let update = RecordUpdate {
+            before: &large.info,
+            record,
+            incremental: Some((&large.head, diff)),
+        };
+        let stored = self.update_record(at, update, batch);
+        (large.head, large.info) = (stored.head?, stored.shape);
+        large.merged_ms = self.wall_clock.now_ms;
+        large.update(record, diff);
+        Some(large)
+    }
+
+    fn update_record<'a>(
+        &mut self,
+        at: KeyRef<'a>,
+        update: RecordUpdate<'_>,
+        batch: &mut Batch,
+    ) -> PutResult<'a> {
+        let (id, bucket, key, before) = (at.vnode, at.bucket, at.key, update.before);
+        let stored = records::put(self.storage(), at, update, self.thresholds, batch);
         let after = &stored.shape;
         self.sweep.noticed(&stored.new_expiries);
         let more = i64::from(after.is_non_expiring()) - i64::from(before.is_non_expiring());
@@ -46,6 +89,7 @@ impl<W> Replica<W> {
         if stored.is_indexed {
             self.vnodes_with_tombstones.insert(id);
         }
+        stored
     }
 
     /// Like [`Replica::put_record`], for a record whose entries in the Merkle tree and the

@@ -78,6 +78,18 @@ impl Cluster {
         assert!(self.disks[at].corrupt(family, &self.row(at, family, key)));
     }
 
+    /// Corrupts the clock of [`KEY`]'s vnode, and restarts the node without connections.
+    pub(crate) fn corrupt_clock(&mut self, at: usize) {
+        self.disconnect(at);
+        self.disks[at].crash(usize::MAX);
+        let rows = self.disks[at].keys(Family::Vnodes);
+        let of_key = self.vnode(KEY).partition.0.to_be_bytes();
+        let rows = rows.iter().filter(|row| row.starts_with(&of_key));
+        let corrupted = rows.filter(|row| self.disks[at].corrupt(Family::Vnodes, row));
+        assert!(corrupted.count() > 0);
+        self.start(at);
+    }
+
     // ---- Restarts ----
 
     /// Starts a node with the data on its disk.

@@ -156,6 +156,17 @@ metrics! {
             "1 if RocksDB is stalling writes because of a flush or compaction backlog";
         storage_block_cache_bytes: Gauge = now.storage.block_cache_bytes,
             "Block cache memory usage";
+        record_cache_bytes: Gauge = now.node.record_cache_stats().bytes,
+            "Estimated memory usage of the cache of large collections";
+        record_cache_hits: Counter = now.node.record_cache_stats().hits,
+            "Large collections found in the record cache";
+        record_cache_misses: Counter = now.node.record_cache_stats().misses,
+            "Large collections loaded from their snapshots";
+        record_cache_indexed_operations: Counter = now.node.record_cache_stats().indexed_operations,
+            "Operations on large collections that used an index";
+        record_cache_unindexed_operations: Counter =
+            now.node.record_cache_stats().unindexed_operations,
+            "Operations on large collections that visited all items";
         storage_reads_slow: Gauge = now.node.storage().is_slow(),
             "1 if prefetching is active because of slow disk reads";
         requests_parked: Gauge = now.node.parked(),

@@ -18,6 +18,7 @@ use crate::cluster::quorum::{QuorumFailure, QuorumShortfall, QuorumState, Replic
 use crate::cluster::target::KeyTarget;
 use crate::coordinator::Timer;
 use crate::coordinator::requirements::ReadRequirements;
+use crate::replica::read::cached::SpeculativeReplies;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -84,6 +85,9 @@ pub(crate) struct ReadState {
     pub(crate) dropped_bucket: Option<String>,
     /// The latest rejection of a replica.
     pub(crate) rejection: Option<Rejection>,
+    /// While set, these replies stand in for a record, so that the read needs only digests. The
+    /// first replica that differs clears them.
+    pub(crate) speculative: Option<SpeculativeReplies>,
     /// The replicas that were not queried yet, best first.
     candidates: Vec<NodeId>,
     /// All primaries, in preference list order.
@@ -152,6 +156,7 @@ impl ReadState {
             requirements,
             dropped_bucket: None,
             rejection: None,
+            speculative: None,
             candidates,
             primaries: Vec::new(),
             reachable_fallbacks: Vec::new(),
@@ -191,6 +196,7 @@ impl ReadState {
     /// Handles a replica's digest.
     pub(crate) fn on_digest(&mut self, node: NodeId, digest: Digest) {
         if self.attempts.contains_key(&node) {
+            self.speculative.take_if(|replies| replies.digest != digest);
             self.replies
                 .entry(node)
                 .or_insert(ReadReply::Digest(digest));
@@ -212,7 +218,10 @@ impl ReadState {
             .is_some_and(|attempt| attempt.repeats == repeats)
         {
             // Another replica may have the same dots, and also the data that this record lacks.
-            self.record_digests.insert(node, compared_digest(&record));
+            let digest = compared_digest(&record);
+            self.speculative
+                .take_if(|replies| replies.digest != digest || self.fallbacks.has(node));
+            self.record_digests.insert(node, digest);
             self.replies.insert(node, ReadReply::Record(record));
             self.removed.insert(node, removed);
         }
@@ -307,7 +316,7 @@ impl ReadState {
                 continue;
             }
             let node = self.candidates.remove(0);
-            let first = self.attempts.is_empty();
+            let first = self.attempts.is_empty() && self.speculative.is_none();
             let in_doubt =
                 self.replies.values().any(|h| matches!(h, ReadReply::Lost)) || self.needs_records();
             let digest_will_do =
@@ -455,7 +464,7 @@ impl ReadState {
 
     /// Whether all replies show the same values, and at least one of them is a record.
     fn agreed(&self) -> bool {
-        self.has_record() && self.digests().len() == 1
+        self.has_result() && self.digests().len() == 1
     }
 
     /// Whether more records are needed: the replies differ, or no record is received or in flight.
@@ -465,18 +474,19 @@ impl ReadState {
             .iter()
             .any(|(node, attempt)| attempt.whole && !self.replies.contains_key(node));
         self.digests().len() > 1
-            || (!self.has_record() && !outstanding_record && !self.replies.is_empty())
+            || (!self.has_result() && !outstanding_record && !self.replies.is_empty())
     }
 
-    /// Whether a received record can serve as the response. A fallback's empty record cannot,
-    /// because a fallback without a hint knows nothing about the key.
-    fn has_record(&self) -> bool {
+    /// Whether speculative replies or a received record can serve as the response. A fallback's
+    /// empty record cannot, because a fallback without a hint knows nothing about the key.
+    fn has_result(&self) -> bool {
         let replies = self.replies.iter();
         let mut records = replies.filter_map(|(node, replies)| match replies {
             ReadReply::Record(record) => Some((node, record)),
             _ => None,
         });
-        records.any(|(node, record)| !record.is_empty() || !self.fallbacks.has(*node))
+        self.speculative.is_some()
+            || records.any(|(node, record)| !record.is_empty() || !self.fallbacks.has(*node))
     }
 
     /// The distinct digests of all replies.
@@ -489,6 +499,7 @@ impl ReadState {
                 ReadReply::Record(_) => self.record_digests.get(node).copied(),
                 ReadReply::Lost => None,
             })
+            .chain(self.speculative.as_ref().map(|replies| replies.digest))
             .collect()
     }
 
@@ -504,7 +515,8 @@ impl ReadState {
         )
     }
 
-    /// Merges the records of the replicas. Call this once the quorum is reached.
+    /// Merges the records of the replicas. Call this once the quorum is reached. The record may be
+    /// empty if the read has `speculative` replies.
     pub(crate) fn outcome(&self) -> ReadResult<'_> {
         let mut merged: Cow<'_, Record> = Cow::Owned(Record::new());
         let mut ignores_part = false;

@@ -1,0 +1,75 @@
+//! Client reads of large records, through the record cache.
+
+use bytes::Bytes;
+use quorate_causal::Digest;
+use quorate_crdt::{KeyCommand, Reply, ValueSemantics};
+use quorate_protocol::Rejection;
+
+use crate::replica::Replica;
+use crate::replica::rows::{KeyRef, records, snapshots};
+
+/// A cached record counts as being written for this long after a merge, in milliseconds.
+const RECENT_MERGE_MS: u64 = 1000;
+
+/// The replies to read-only commands, computed from a cached record before any replica is queried.
+/// They are the result of the read only if a quorum has this digest.
+#[derive(Debug)]
+pub(crate) struct SpeculativeReplies {
+    pub(crate) digest: Digest,
+    pub(crate) encoded: Bytes,
+    /// The sum of [`Reply::size`].
+    pub(crate) reply_bytes: usize,
+}
+
+impl<W> Replica<W> {
+    /// Like [`records::get_encoded`], and caches a large record.
+    pub(super) fn read_through_cache(&mut self, at: KeyRef<'_>) -> Result<Bytes, Rejection> {
+        let row = at.row();
+        let stored = records::get_bytes(self.storage(), &row)?.unwrap_or_default();
+        let loaded = self.take_or_decode(&row, &stored)?;
+        if !snapshots::is_head(&stored) {
+            return Ok(stored);
+        }
+        let encoded = self.count_as_read(loaded.record.encode());
+        self.record_cache.insert(at, loaded);
+        Ok(encoded)
+    }
+
+    /// Runs read-only commands on a cached record, which may be outdated or not yet durable. `None`
+    /// if the key is not cached, or is not of this kind. `bytes_max` is the size limit of a value.
+    pub(crate) fn speculate(
+        &mut self,
+        at: KeyRef<'_>,
+        rules: &dyn ValueSemantics,
+        commands: &[KeyCommand],
+        bytes_max: usize,
+    ) -> Option<SpeculativeReplies> {
+        if self.record_cache.is_empty() {
+            return None;
+        }
+        let mut loaded = self.record_cache.take(&at.row())?;
+        let (record, large) = (&*loaded.record, loaded.large.as_mut()?);
+        let (digest, now_ms) = (large.info.digest()?, self.wall_clock.now_ms);
+        let indexed = large
+            .index
+            .run_reads(rules, record, commands, now_ms, bytes_max);
+        let replies = self
+            .record_cache
+            .count_operation(indexed)
+            .or_else(|| rules.run_reads(record, commands, now_ms, bytes_max).ok())?;
+        self.record_cache.insert(at, loaded);
+        Some(SpeculativeReplies {
+            digest,
+            encoded: self.count_as_read(Reply::encode(&replies)),
+            reply_bytes: replies.iter().map(Reply::size).sum(),
+        })
+    }
+
+    /// Whether a key has a cached large record into which a write was merged recently.
+    pub(crate) fn is_large_and_changing(&self, at: KeyRef<'_>) -> bool {
+        !self.record_cache.is_empty()
+            && self.record_cache.peek(&at.row()).is_some_and(|large| {
+                large.merged_ms.abs_diff(self.wall_clock.now_ms) < RECENT_MERGE_MS
+            })
+    }
+}

@@ -1,0 +1,201 @@
+//! The two rows of a large record: a *snapshot*, and a *head* with the join of all later deltas
+//! (decision 63). The record is the merge of both.
+//!
+//! The head takes the record's place in [`Family::Records`], and has the checksum of its snapshot.
+//! A head without that snapshot is corrupt (rule R18), and a snapshot without a head is ignored. So
+//! the loss of either row never looks like an older version of the record.
+
+use std::borrow::Cow;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use quorate_causal::{DecodeError, Digest, Reader, Record, RecordDiff, put_varint};
+use quorate_storage::{Batch, Family, HEAD_FORMAT, Storage, StorageError};
+
+use crate::replica::rows::{malformed, records};
+
+/// A truncated BLAKE3 hash of the encoded record. The snapshot row also begins with it, so loading
+/// only compares the two copies. The storage engine detects corruption within a row.
+type Checksum = [u8; 16];
+
+/// A decoded head. It is stored as [`HEAD_FORMAT`] and these fields, with varints for the numbers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Head<'a> {
+    checksum: Checksum,
+    /// The [`Record::digest`] of the whole record.
+    pub(crate) digest: Digest,
+    /// The number of siblings and tombstone intervals of the whole record.
+    pub(crate) entries: usize,
+    /// The size of the encoded snapshot.
+    pub(crate) snapshot_bytes: usize,
+    /// The cost of keeping this snapshot so far, in bytes. See [`put_delta`].
+    debt_bytes: usize,
+    /// An encoded record.
+    delta: &'a [u8],
+}
+
+/// Whether a row of [`Family::Records`] is a head. No encoded record has its first byte.
+pub(crate) fn is_head(stored: &[u8]) -> bool {
+    stored.first() == Some(&HEAD_FORMAT)
+}
+
+impl<'a> Head<'a> {
+    /// `None` if the row is an encoded record, or malformed.
+    pub(crate) fn decode(stored: &'a [u8]) -> Option<Self> {
+        let (checksum, rest) = stored.strip_prefix(&[HEAD_FORMAT])?.split_first_chunk()?;
+        let (digest, rest) = rest.split_first_chunk()?;
+        let mut reader = Reader::new(rest);
+        let mut number = || Some(u32::try_from(reader.varint().ok()?).ok()? as usize);
+        Some(Head {
+            checksum: *checksum,
+            digest: Digest(*digest),
+            entries: number()?,
+            snapshot_bytes: number()?,
+            debt_bytes: number()?,
+            delta: &rest[rest.len() - reader.remaining()..],
+        })
+    }
+
+    /// The changes since the snapshot.
+    pub(crate) fn delta(&self) -> Result<Record, DecodeError> {
+        Record::decode(&Bytes::copy_from_slice(self.delta))
+    }
+
+    /// Reads the snapshot of the record with the storage key `row`, and merges the delta into it.
+    /// `prepare` may replace the buffer that the payloads will share.
+    ///
+    /// # Errors
+    /// [`StorageError::Corrupt`] with the key `row`, if the snapshot is missing, stale or damaged.
+    pub(crate) fn load(
+        &self,
+        storage: &dyn Storage,
+        row: &[u8],
+        prepare: impl FnOnce(Bytes) -> Bytes,
+    ) -> Result<Record, StorageError> {
+        let undecodable = |error| records::decode_error(row, error);
+        let snapshot = prepare(self.snapshot(storage, row)?);
+        let mut record = Record::decode(&snapshot).map_err(undecodable)?;
+        record.merge(&self.delta().map_err(undecodable)?);
+        Ok(record)
+    }
+
+    fn snapshot(&self, storage: &dyn Storage, row: &[u8]) -> Result<Bytes, StorageError> {
+        let corrupt = |reason: &str| malformed(Family::Snapshots, row, reason);
+        let stored = storage.get(Family::Snapshots, row)?;
+        let stored = stored.ok_or_else(|| corrupt("snapshot is missing"))?;
+        if !stored.starts_with(&self.checksum) {
+            return Err(corrupt("snapshot checksum mismatch"));
+        }
+        Ok(stored.slice(size_of::<Checksum>()..))
+    }
+
+    /// Adds the head to a batch, and returns its encoding.
+    fn put(&self, row: Vec<u8>, batch: &mut Batch) -> Bytes {
+        let mut out = BytesMut::with_capacity(48 + self.delta.len());
+        out.put_u8(HEAD_FORMAT);
+        out.put_slice(&self.checksum);
+        out.put_slice(&self.digest.0);
+        for number in [self.entries, self.snapshot_bytes, self.debt_bytes] {
+            put_varint(&mut out, number as u64);
+        }
+        out.put_slice(self.delta);
+        let encoded = out.freeze();
+        batch.put(Family::Records, row, encoded.clone());
+        encoded
+    }
+}
+
+/// The whole encoded record for a row that a scan of [`Family::Records`] has found.
+///
+/// # Errors
+/// As for [`Head::load`].
+pub(crate) fn resolve<'a>(
+    storage: &dyn Storage,
+    row: &[u8],
+    stored: &'a [u8],
+) -> Result<Cow<'a, [u8]>, StorageError> {
+    Ok(match Head::decode(stored) {
+        Some(head) if head.delta == Record::new().encode() => {
+            Cow::Owned(head.snapshot(storage, row)?.into())
+        }
+        Some(head) => Cow::Owned(head.load(storage, row, |bytes| bytes)?.encode().into()),
+        None => Cow::Borrowed(stored),
+    })
+}
+
+/// Like [`resolve`], for a scan that continues after corruption. `None` if the record is corrupt.
+pub(super) fn resolve_if_intact(
+    storage: &dyn Storage,
+    row: &[u8],
+    stored: &[u8],
+) -> Result<Option<Bytes>, StorageError> {
+    match resolve(storage, row, stored) {
+        Err(StorageError::Corrupt { .. }) => Ok(None),
+        record => Ok(Some(record?.into_owned().into())),
+    }
+}
+
+/// The size of a row of [`Family::Records`] together with its snapshot.
+pub(crate) fn total_bytes(stored: &[u8]) -> usize {
+    stored.len() + Head::decode(stored).map_or(0, |head| head.snapshot_bytes)
+}
+
+/// Stores a record as a new snapshot with an empty delta. Returns the encoded head.
+pub(super) fn put_snapshot(row: Vec<u8>, record: &Record, batch: &mut Batch) -> Bytes {
+    let snapshot = record.encode();
+    let checksum: Checksum = *blake3::hash(&snapshot)
+        .as_bytes()
+        .first_chunk()
+        .expect("32 bytes");
+    batch.put(
+        Family::Snapshots,
+        row.clone(),
+        [&checksum[..], &snapshot].concat(),
+    );
+    let head = Head {
+        checksum,
+        digest: record.digest(),
+        entries: entries_of(record),
+        snapshot_bytes: snapshot.len(),
+        debt_bytes: 0,
+        delta: &Record::new().encode(),
+    };
+    head.put(row, batch)
+}
+
+/// Stores the result of a merge, which has made `diff` to the record with the `previous` head.
+/// Returns the new encoded head.
+///
+/// It compacts both rows once the deltas written since the snapshot add up to its size. For changes
+/// of *d* bytes to a record of *s* bytes, a write then commits √(2·*s*·*d*) bytes on average.
+/// Removed payloads count twice, so that at most half of a snapshot is garbage.
+pub(super) fn put_delta(
+    row: Vec<u8>,
+    previous: &[u8],
+    diff: &RecordDiff,
+    record: &Record,
+    batch: &mut Batch,
+) -> Bytes {
+    let previous = Head::decode(previous).expect("the record was loaded from this head");
+    let mut delta = previous
+        .delta()
+        .expect("the record was loaded from this delta");
+    delta.merge(&diff.delta);
+    let delta = delta.encode();
+    let removed_bytes: usize = diff.old.iter().map(|sibling| sibling.payload.len()).sum();
+    let debt_bytes = previous.debt_bytes + delta.len() + 2 * removed_bytes;
+    if debt_bytes > previous.snapshot_bytes {
+        return put_snapshot(row, record, batch);
+    }
+    let head = Head {
+        digest: previous.digest.updated(&diff.old, diff.delta.live()),
+        entries: entries_of(record),
+        debt_bytes,
+        delta: &delta,
+        ..previous
+    };
+    head.put(row, batch)
+}
+
+fn entries_of(record: &Record) -> usize {
+    record.live().len() + record.tombstones().interval_count()
+}

@@ -1,0 +1,223 @@
+//! Checks the rows of large records, and the record cache (decision 63):
+//!
+//! - A head has its snapshot, and the digest and the entry count of their merge.
+//! - A cache entry that has the stored head equals this merge.
+//! - A small, deleted or purged record has no snapshot.
+//!
+//! Only a key whose rows a fault has damaged may lack one of them. The checker only peeks at disks,
+//! so it changes no trace.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_causal::Record;
+use quorate_node::RecordCacheStats;
+use quorate_storage::Family;
+
+use crate::record_rows::{Head, entries_of, key_of, peek_record};
+use crate::world::World;
+use crate::world::actors::{Checker, Observation};
+
+#[derive(Default)]
+pub(crate) struct SnapshotChecker {
+    nodes: BTreeMap<usize, NodeChecker>,
+}
+
+impl Checker for SnapshotChecker {
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
+        if !world.violations.is_empty() {
+            return;
+        }
+        let mut all = 0..world.cluster.hosts.len();
+        let checked = match observation {
+            Observation::Starting(i) => {
+                self.nodes.entry(i).or_default().stats = RecordCacheStats::default();
+                return;
+            }
+            Observation::AfterInput(i) => self.nodes.entry(i).or_default().check_cache(world, i),
+            Observation::Tick => {
+                all.try_for_each(|i| self.nodes.entry(i).or_default().check_snapshots(world, i))
+            }
+            Observation::Poll => all.try_for_each(|i| check_no_snapshot_is_missing(world, i)),
+            Observation::Quiescent => all.try_for_each(|i| {
+                check_no_snapshot_is_missing(world, i)?;
+                check_no_snapshot_is_orphaned(world, i)
+            }),
+            _ => return,
+        };
+        world.violations.extend(checked.err());
+    }
+}
+
+/// Remembers what was checked on one node, so that each version of a record is decoded only once.
+#[derive(Default)]
+struct NodeChecker {
+    stats: RecordCacheStats,
+    committed_bytes: u64,
+    /// The last verified version of each large record, by its storage key.
+    verified: BTreeMap<Bytes, VerifiedRecord>,
+}
+
+struct VerifiedRecord {
+    head: Bytes,
+    checksum: [u8; 16],
+    record: Record,
+}
+
+impl NodeChecker {
+    /// Checks all cache entries, if the last input has used the cache.
+    fn check_cache(&mut self, world: &mut World, i: usize) -> Result<(), String> {
+        let node = world.cluster.hosts[i].node.as_ref();
+        let stats = node.map_or(self.stats, |node| node.record_cache_stats());
+        let before = std::mem::replace(&mut self.stats, stats);
+        if stats == before {
+            return Ok(());
+        }
+        count_cache_use(world, before, stats);
+        let mut counts = Vec::new();
+        let host = &world.cluster.hosts[i];
+        let node = host.node.as_ref().expect("it has statistics").inspect();
+        for (row, head, cached) in node.cached_records() {
+            if host.disk.peek(Family::Records, row).as_ref() != Some(head) {
+                continue;
+            }
+            let is_correct = match self.verify(world, i, row, head, &mut counts)? {
+                Some(stored) => stored == cached,
+                None => Head::decode(head).is_some_and(|head| describes(&head, cached)),
+            };
+            if !is_correct {
+                return Err(violation(
+                    world,
+                    i,
+                    row,
+                    "a cache entry that differs from its rows",
+                ));
+            }
+        }
+        counts.into_iter().for_each(|name| world.count(name));
+        Ok(())
+    }
+
+    /// Checks all records that have a snapshot, if the node has committed anything.
+    fn check_snapshots(&mut self, world: &mut World, i: usize) -> Result<(), String> {
+        let disk = &world.cluster.hosts[i].disk;
+        let committed_bytes = disk.committed_bytes();
+        if std::mem::replace(&mut self.committed_bytes, committed_bytes) == committed_bytes {
+            return Ok(());
+        }
+        let mut counts = Vec::new();
+        for row in disk.keys(Family::Snapshots) {
+            // A purge may delete a head before its snapshot.
+            if let Some(stored) = disk.peek(Family::Records, &row)
+                && disk.peek(Family::Snapshots, &row).is_some()
+            {
+                self.verify(world, i, &row, &stored, &mut counts)?;
+            }
+        }
+        counts.into_iter().for_each(|name| world.count(name));
+        Ok(())
+    }
+
+    /// Checks that `stored` is the head of the snapshot in this row, and returns their merge.
+    /// `None` if a fault has damaged them. Adds the coverage counters of a new head to `counts`.
+    fn verify(
+        &mut self,
+        world: &World,
+        i: usize,
+        row: &Bytes,
+        stored: &Bytes,
+        counts: &mut Vec<&'static str>,
+    ) -> Result<Option<&Record>, String> {
+        let previous = self.verified.get(row);
+        if previous.is_none_or(|previous| previous.head != stored) {
+            let Some(head) = Head::decode(stored) else {
+                return require_damage(world, i, row, "a snapshot of a small record")
+                    .map(|()| None);
+            };
+            let Some(record) = peek_record(&world.cluster.hosts[i].disk, row) else {
+                return require_damage(world, i, row, "a head without its snapshot").map(|()| None);
+            };
+            if !describes(&head, &record) {
+                return Err(violation(
+                    world,
+                    i,
+                    row,
+                    "a head with a wrong digest or entry count",
+                ));
+            }
+            if previous.is_none_or(|previous| previous.checksum != head.checksum) {
+                counts.push("snapshot written");
+            }
+            if !head.delta.is_empty() {
+                counts.push("head with a delta");
+            }
+            let verified = VerifiedRecord {
+                head: stored.clone(),
+                checksum: head.checksum,
+                record,
+            };
+            self.verified.insert(row.clone(), verified);
+        }
+        Ok(Some(&self.verified[row].record))
+    }
+}
+
+fn describes(head: &Head, record: &Record) -> bool {
+    head.digest == record.digest() && head.entries == entries_of(record)
+}
+
+fn count_cache_use(world: &mut World, before: RecordCacheStats, after: RecordCacheStats) {
+    for (name, count) in [
+        ("record cache hit", after.hits - before.hits),
+        ("record cache miss", after.misses - before.misses),
+        (
+            "indexed operation",
+            after.indexed_operations - before.indexed_operations,
+        ),
+        (
+            "unindexed operation",
+            after.unindexed_operations - before.unindexed_operations,
+        ),
+    ] {
+        (0..count).for_each(|_| world.count(name));
+    }
+}
+
+fn check_no_snapshot_is_missing(world: &World, i: usize) -> Result<(), String> {
+    let disk = &world.cluster.hosts[i].disk;
+    for row in disk.keys(Family::Records) {
+        if disk.peek(Family::Snapshots, &row).is_none() && Head::peek(disk, &row).is_some() {
+            require_damage(world, i, &row, "a head without its snapshot")?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks a running node at rest, when its bucket purges and vnode cleanups have ended.
+fn check_no_snapshot_is_orphaned(world: &World, i: usize) -> Result<(), String> {
+    let host = &world.cluster.hosts[i];
+    if host.node.is_none() {
+        return Ok(());
+    }
+    for row in host.disk.keys(Family::Snapshots) {
+        if host.disk.peek(Family::Snapshots, &row).is_some()
+            && Head::peek(&host.disk, &row).is_none()
+        {
+            require_damage(world, i, &row, "a snapshot without a head")?;
+        }
+    }
+    Ok(())
+}
+
+/// Reports a violation, unless a fault has damaged a row of this key.
+fn require_damage(world: &World, i: usize, row: &[u8], what: &str) -> Result<(), String> {
+    let key = Some(key_of(row));
+    if world.fault_log.losses.iter().any(|loss| loss.key == key) {
+        return Ok(());
+    }
+    Err(violation(world, i, row, what))
+}
+
+fn violation(world: &World, i: usize, row: &[u8], what: &str) -> String {
+    format!("key {}: node {i} has {what} at {}", key_of(row), world.now)
+}

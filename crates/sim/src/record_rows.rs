@@ -1,0 +1,93 @@
+//! The rows of a stored record: either one row, or a head and a snapshot (decision 63). This codec
+//! is independent of the node's, so that the checkers do not share its bugs.
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use quorate_causal::{Digest, Reader, Record, put_varint};
+use quorate_storage::Family;
+use quorate_storage::memory::MemoryDisk;
+
+use crate::formats::PARTITION_BYTES;
+
+const HEAD_FORMAT: u8 = 0x40;
+
+/// The row of a large record in [`Family::Records`].
+#[derive(Clone, Debug)]
+pub(crate) struct Head {
+    /// Identifies the snapshot, whose row begins with it.
+    pub(crate) checksum: [u8; 16],
+    pub(crate) digest: Digest,
+    /// See [`entries_of`].
+    pub(crate) entries: u64,
+    snapshot_bytes: u64,
+    debt_bytes: u64,
+    pub(crate) delta: Record,
+}
+
+impl Head {
+    /// `None` if the row is not a head.
+    pub(crate) fn decode(stored: &Bytes) -> Option<Head> {
+        let (checksum, rest) = stored.strip_prefix(&[HEAD_FORMAT])?.split_first_chunk()?;
+        let (digest, rest) = rest.split_first_chunk()?;
+        let mut reader = Reader::new(rest);
+        Some(Head {
+            checksum: *checksum,
+            digest: Digest(*digest),
+            entries: reader.varint().ok()?,
+            snapshot_bytes: reader.varint().ok()?,
+            debt_bytes: reader.varint().ok()?,
+            delta: Record::decode(&stored.slice(stored.len() - reader.remaining()..)).ok()?,
+        })
+    }
+
+    /// The readable head with this storage key, including unsynced commits.
+    pub(crate) fn peek(disk: &MemoryDisk, row: &[u8]) -> Option<Head> {
+        Head::decode(&disk.peek(Family::Records, row)?)
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        out.put_u8(HEAD_FORMAT);
+        out.put_slice(&self.checksum);
+        out.put_slice(&self.digest.0);
+        for number in [self.entries, self.snapshot_bytes, self.debt_bytes] {
+            put_varint(&mut out, number);
+        }
+        out.put_slice(&self.delta.encode());
+        out.freeze()
+    }
+
+    /// The whole record. `None` if the snapshot row does not belong to this head.
+    pub(crate) fn merged_with(&self, snapshot: &Bytes) -> Option<Record> {
+        let encoded = snapshot.slice_ref(snapshot.strip_prefix(&self.checksum)?);
+        let mut record = Record::decode(&encoded).ok()?;
+        record.merge(&self.delta);
+        Some(record)
+    }
+}
+
+/// The number of siblings and tombstone intervals.
+pub(crate) fn entries_of(record: &Record) -> u64 {
+    (record.live().len() + record.tombstones().interval_count()) as u64
+}
+
+/// Assembles a record from its row in each family. `None` if a row is missing or does not match.
+///
+/// # Panics
+/// If the format is unknown, so that no checker silently skips it.
+pub(crate) fn assemble(row_in: impl Fn(Family) -> Option<Bytes>) -> Option<Record> {
+    let stored = row_in(Family::Records)?;
+    match Head::decode(&stored) {
+        Some(head) => head.merged_with(&row_in(Family::Snapshots)?),
+        None => Some(Record::decode(&stored).expect("the row is a head or a record")),
+    }
+}
+
+/// The record with this storage key, without side effects. `None` if it is absent or damaged.
+pub(crate) fn peek_record(disk: &MemoryDisk, row: &[u8]) -> Option<Record> {
+    assemble(|family| disk.peek(family, row))
+}
+
+/// The client's key in the storage key of a record. It follows the partition and the bucket id.
+pub(crate) fn key_of(row: &[u8]) -> String {
+    String::from_utf8_lossy(&row[PARTITION_BYTES + 16..]).into_owned()
+}
