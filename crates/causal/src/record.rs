@@ -222,6 +222,19 @@ impl Record {
         at.ok().map(|at| &self.live[at])
     }
 
+    /// Each sibling of `other`, with this record's sibling of the same dot. For similar records,
+    /// this takes linear time.
+    pub fn find_each<'a>(
+        &'a self,
+        other: &'a Record,
+    ) -> impl Iterator<Item = (&'a Sibling, Option<&'a Sibling>)> {
+        let mut next = 0;
+        other.live.iter().map(move |theirs| {
+            let at = seek(&self.live, theirs.range.dot, &mut next);
+            (theirs, at.map(|at| &self.live[at]))
+        })
+    }
+
     /// The tombstones: removed dots that some replica may not know about yet.
     #[must_use]
     pub fn tombstones(&self) -> &DotSet {
@@ -297,6 +310,9 @@ impl Record {
         let (mut change, mut admitted) = (MergeOutcome::default(), DotSet::new());
         for (actor, intervals) in incoming.tombstones.iter() {
             for (first, last) in intervals.iter() {
+                if self.tombstones.covers_interval(actor, first, last) {
+                    continue;
+                }
                 let removes = !self.positions(actor, first, last).is_empty();
                 if removes || !own.covers_interval(actor, first, last) {
                     admitted.insert_interval(actor, first, last);
@@ -307,11 +323,9 @@ impl Record {
         if change.gained_tombstones {
             self.drop_removed(&admitted, &mut change);
         }
-        let is_gone = |dot: &Dot| {
-            seen.contains(*dot) && self.find(*dot).is_none() && !self.tombstones.contains(*dot)
-        };
-        let dots = incoming.live.iter().map(|s| s.range.dot);
-        let already_seen: Vec<Dot> = dots.filter(is_gone).collect();
+        let absent = self.find_each(incoming).filter(|(_, mine)| mine.is_none());
+        let is_gone = |dot: &Dot| seen.contains(*dot) && !self.tombstones.contains(*dot);
+        let already_seen: Vec<Dot> = absent.map(|(s, _)| s.range.dot).filter(is_gone).collect();
         let accepted = incoming.live.iter();
         let accepted = accepted.filter(|s| already_seen.binary_search(&s.range.dot).is_err());
         self.take(accepted.cloned(), &mut change);
@@ -337,10 +351,9 @@ impl Record {
                 }
             }
         }
-        let differing = incoming
-            .live
-            .iter()
-            .filter_map(|theirs| self.find(theirs.range.dot).filter(|mine| *mine != theirs));
+        let differing = self
+            .find_each(incoming)
+            .filter_map(|(theirs, mine)| mine.filter(|mine| *mine != theirs));
         old.extend(differing.cloned());
 
         let outcome = self.admit(incoming, own, seen);
@@ -456,22 +469,12 @@ impl Record {
     /// Merges live siblings, and records in `change` what that changed. This takes one pass,
     /// however many siblings are new.
     fn take(&mut self, siblings: impl IntoIterator<Item = Sibling>, change: &mut MergeOutcome) {
-        let known = self.live.len();
+        let (known, mut next) = (self.live.len(), 0);
         for sibling in siblings {
             let dot = sibling.range.dot;
-            if self.tombstones.contains(dot) {
-                continue;
-            }
-            // Fast path for decoding a record: the dots arrive in ascending order.
-            let is_next = known == 0 || self.live[known - 1].range.dot < dot;
-            let mine = if is_next {
-                None
-            } else {
-                let at = self.live[..known].binary_search_by_key(&dot, |s| s.range.dot);
-                at.ok().map(|at| &mut self.live[at])
-            };
-            match mine {
-                Some(mine) => change.altered |= mine.merge(&sibling),
+            match seek(&self.live[..known], dot, &mut next) {
+                Some(at) => change.altered |= self.live[at].merge(&sibling),
+                None if self.tombstones.contains(dot) => {}
                 None => {
                     self.live.push(sibling);
                     change.added.push(dot);
@@ -546,15 +549,13 @@ impl Record {
     /// expiry times differ there, or whose data was deleted there.
     #[must_use]
     pub fn missing_in(&self, other: &Record) -> Record {
-        let live = self
-            .live
-            .iter()
-            .filter(|s| !other.tombstones.contains(s.range.dot))
-            .filter(|s| {
-                let theirs = other.find(s.range.dot);
-                theirs.is_none_or(|theirs| theirs.expiry != s.expiry || theirs.payload < s.payload)
+        let live = other
+            .find_each(self)
+            .filter(|(s, theirs)| match theirs {
+                Some(theirs) => theirs.expiry != s.expiry || theirs.payload < s.payload,
+                None => !other.tombstones.contains(s.range.dot),
             })
-            .cloned()
+            .map(|(s, _)| s.clone())
             .collect();
         Record::from_sorted(live, other.tombstones.uncovered(&self.tombstones))
     }
@@ -581,4 +582,15 @@ impl Record {
         }
         repair
     }
+}
+
+/// The position of a dot among sorted siblings. Tries `next` before a binary search, and then
+/// advances it past the dot.
+fn seek(live: &[Sibling], dot: Dot, next: &mut usize) -> Option<usize> {
+    let found = match live.get(*next) {
+        Some(sibling) if sibling.range.dot == dot => Ok(*next),
+        _ => live.binary_search_by_key(&dot, |s| s.range.dot),
+    };
+    *next = found.map_or_else(|at| at, |at| at + 1);
+    found.ok()
 }

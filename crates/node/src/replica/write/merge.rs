@@ -307,12 +307,12 @@ impl<W> Replica<W> {
 /// missing-value check. If this replica merged only the tombstones, it would show neither the old
 /// value nor the new one.
 fn values_to_check(record: &Record, incoming: &Record, seen: &dyn DotView) -> Vec<Sibling> {
-    let is_live = |dot: Dot| record.find(dot).is_some();
     let removes = |s: &Sibling| incoming.tombstones().contains(s.range.dot);
 
-    let is_late =
-        |dot: Dot| seen.contains(dot) && !record.tombstones().contains(dot) && !is_live(dot);
-    let brings = incoming.live().iter();
+    let is_late = |dot: Dot| seen.contains(dot) && !record.tombstones().contains(dot);
+    let brings = record
+        .find_each(incoming)
+        .filter_map(|(theirs, mine)| mine.is_none().then_some(theirs));
     let late = Vec::from_iter(brings.filter(|s| is_late(s.range.dot)).cloned());
     if !late.is_empty() && record.live().iter().any(removes) {
         late
