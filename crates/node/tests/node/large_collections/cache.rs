@@ -1,7 +1,7 @@
 //! The record cache is bounded, and never affects a response.
 
 use quorate_crdt::KeyCommand;
-use quorate_protocol::{Action, Change, Rejection, SIBLINGS_BYTES_FACTOR};
+use quorate_protocol::{Action, Change, Message, Rejection, SIBLINGS_BYTES_FACTOR};
 
 use super::Collection::{Hash, Set};
 use super::*;
@@ -77,6 +77,24 @@ fn a_read_succeeds_if_the_owner_is_unresponsive() {
             Reply::bulk(value(0))
         );
     }
+}
+
+#[test]
+fn a_replica_takes_its_reads_back_from_a_stalled_owner_without_a_hedge() {
+    let limits = Limits {
+        hedge_percent: 0,
+        ..no_maintenance()
+    };
+    let mut c = Hash.hot_cluster(3, limits);
+    let [owner, replica, _] = c.primaries(KEY);
+    let is_forwarded = |e: &Envelope| matches!(e.message, Message::Request(..));
+    let read = c.submit(replica, hget(0));
+    assert_eq!(c.recipients(is_forwarded), [owner]);
+    c.disconnected.insert(owner);
+    assert_eq!(reply_in(&c.wait_for(read)), Reply::bulk(value(0)));
+
+    c.submit(replica, hget(0));
+    assert_eq!(c.in_flight(is_forwarded), 0);
 }
 
 #[test]
