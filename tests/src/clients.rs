@@ -333,7 +333,7 @@ impl<'a> Client<'a> {
     fn within<B>(&self, key: &str, request: RequestBuilder<B>) -> RequestBuilder<B> {
         match &self.session {
             Some(session) => {
-                let token = session.told(key).map_or("new", String::as_str);
+                let token = session.token(key).map_or("new", String::as_str);
                 request.header(SESSION, token)
             }
             None => request,
@@ -363,7 +363,7 @@ impl<'a> Client<'a> {
             &quorums.query(self.timeout, condition.is_some(), true),
         );
         let mut request = self.within(key, self.agent.put(&url));
-        let knows_key = |session: &Session<String>| session.told(key).is_some();
+        let knows_key = |session: &Session<String>| session.token(key).is_some();
         if let Some(seen) = &seen {
             request = request.header("Quorate-Context", &seen.context);
         } else if !self.session.as_ref().is_some_and(knows_key) {

@@ -291,12 +291,12 @@ mod tests {
     fn a_validity_below_a_day_needs_the_flag_short_lived() {
         let valid = |text, short_lived| {
             let valid = Some(duration(text).unwrap());
-            let told = ValidityArgs {
+            let result = ValidityArgs {
                 validity: valid,
                 short_lived,
             }
             .valid();
-            told.map_err(|failure| failure.to_string())
+            result.map_err(|failure| failure.to_string())
         };
         for (text, understood) in [
             ("3m", "3 min:"),

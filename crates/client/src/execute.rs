@@ -248,8 +248,8 @@ impl Client {
         let view = self.view();
         let open = view.links.values().filter_map(|link| link.current());
         for open in open.collect::<Vec<_>>() {
-            let asked = open.send(Header::default(), Request::Describe);
-            if let Ok(mut sent) = asked
+            let send_result = open.send(Header::default(), Request::Describe);
+            if let Ok(mut sent) = send_result
                 && let Ok(Ok(Response::Described(described))) =
                     tokio::time::timeout(CONNECTION_ATTEMPT_DELAY, sent.response()).await
                 && let Ok(described) = NodeDescription::parse(described)

@@ -446,14 +446,14 @@ impl Link {
     }
 
     async fn dial_once(&self, transport: &Transport) -> Result<Arc<NodeConnection>, DispatchError> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let _guard = self.dialling.lock().await;
         if let Some(open) = self.current() {
             return Ok(open);
         }
         // Another task has dialled in the meantime. Its failure counts for this one, too.
         if let Some((at, _, reason)) = &self.state().failed
-            && *at >= asked
+            && *at >= requested_at
         {
             return Err(reason.clone());
         }

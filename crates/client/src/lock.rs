@@ -205,7 +205,7 @@ impl Lock {
     fn hold(claim: LockContender, grant: Grant) -> Lock {
         let lease = Arc::new(Lease {
             usable: claim.lease.mul_f64(USABLE),
-            start: Mutex::new(Some(grant.asked)),
+            start: Mutex::new(Some(grant.requested_at)),
         });
         let (guard, mut dropped) = oneshot::channel::<()>();
         let renewed = lease.clone();
@@ -295,7 +295,7 @@ impl Lock {
 #[derive(Clone, Copy)]
 struct Grant {
     token: u64,
-    asked: DualClockInstant,
+    requested_at: DualClockInstant,
 }
 
 /// The requests of one client for a lock.
@@ -332,12 +332,15 @@ impl LockContender {
     async fn acquire(&self, operation: &LockOperation, patience: Duration) -> Result<Grant, Error> {
         let (began, mut watch) = (Instant::now(), None);
         loop {
-            let asked = DualClockInstant::now();
+            let requested_at = DualClockInstant::now();
             let outcome = self.send(operation.clone()).await;
             let left = patience.saturating_sub(began.elapsed());
             let error = match outcome {
-                Ok(LockOutcome::Acquired { token }) if asked.elapsed() < self.lease / 2 => {
-                    return Ok(Grant { token, asked });
+                Ok(LockOutcome::Acquired { token }) if requested_at.elapsed() < self.lease / 2 => {
+                    return Ok(Grant {
+                        token,
+                        requested_at,
+                    });
                 }
                 // After a late response, too little of the lease remains for the first renewal.
                 Ok(LockOutcome::Acquired { .. }) => Error::TimedOut {
@@ -392,12 +395,12 @@ impl LockContender {
             if lease.remaining().is_zero() {
                 return;
             }
-            let asked = DualClockInstant::now();
+            let requested_at = DualClockInstant::now();
             match self
                 .send_as_holder(LockOperation::Renew(self.id.clone()))
                 .await
             {
-                Ok(true) => lease.extend(asked),
+                Ok(true) => lease.extend(requested_at),
                 Ok(false) => lease.end(),
                 Err(error) => {
                     tracing::debug!(key = %self.key, %error, "failed to renew lock lease");
@@ -465,9 +468,9 @@ impl Lease {
     }
 
     /// Does nothing if the lease is lost.
-    fn extend(&self, asked: DualClockInstant) {
+    fn extend(&self, requested_at: DualClockInstant) {
         let mut start = self.start();
-        *start = start.and(Some(asked));
+        *start = start.and(Some(requested_at));
     }
 
     fn end(&self) {

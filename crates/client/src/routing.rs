@@ -292,8 +292,8 @@ impl RequestProgress {
     /// The error to report if there is no node left to try.
     pub(crate) fn exhausted(&mut self) -> Error {
         self.is_exhausted = true;
-        let heard = self.rejected.take().or_else(|| self.lost.take());
-        heard.unwrap_or_else(|| Error::unreachable(std::mem::take(&mut self.tried)))
+        let last_error = self.rejected.take().or_else(|| self.lost.take());
+        last_error.unwrap_or_else(|| Error::unreachable(std::mem::take(&mut self.tried)))
     }
 
     /// The error to report if the request timed out. `sent` says whether the current node may have

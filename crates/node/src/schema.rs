@@ -147,14 +147,14 @@ impl SchemaSync {
         }
         let all = std::mem::take(&mut self.parked_requests).into_iter();
         let (old, mut rest): (Vec<_>, Vec<_>) = all.partition(|p| now.since(p.since) >= KEPT_FOR);
-        for asked in old {
-            reject(cx, asked.from, asked.id, &asked.request);
+        for pending in old {
+            reject(cx, pending.from, pending.id, &pending.request);
         }
         let mut late = BTreeSet::new();
-        for asked in &mut rest {
-            if now.since(asked.requested_at) >= RETRY_INTERVAL {
-                late.insert(asked.from);
-                asked.requested_at = now;
+        for pending in &mut rest {
+            if now.since(pending.requested_at) >= RETRY_INTERVAL {
+                late.insert(pending.from);
+                pending.requested_at = now;
             }
         }
         self.parked_requests = rest;

@@ -220,15 +220,16 @@ impl Watcher {
     }
 
     /// The watcher shows all changes before this time. `None` before it has the first values.
-    /// `heard` is the time up to which all nodes have sent their notifications, if that is known.
+    /// `last_message_at` is the time up to which all nodes have sent their notifications, if that
+    /// is known.
     #[must_use]
-    pub fn current_at(&self, heard: Option<Duration>) -> Option<Duration> {
+    pub fn current_at(&self, last_message_at: Option<Duration>) -> Option<Duration> {
         let oldest_flag = self.flags.keys().next().copied();
         let Staleness::Since(checked) = self.checked else {
             return None;
         };
-        let heard = heard.filter(|_| self.gap.is_none());
-        let known = heard.map_or(checked, |heard| heard.max(checked));
+        let last_message_at = last_message_at.filter(|_| self.gap.is_none());
+        let known = last_message_at.map_or(checked, |last_message_at| last_message_at.max(checked));
         match oldest_flag {
             None => Some(known),
             Some(Staleness::Since(since)) => Some(known.min(since)),

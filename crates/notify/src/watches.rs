@@ -493,8 +493,8 @@ impl Watch {
         let last_seen = lock(&self.watches.buckets)
             .get(&self.bucket)
             .and_then(|bucket| bucket.feed.last_seen());
-        let heard = last_seen.map(|at| at.saturating_duration_since(reader.origin));
-        let current_at = lock(&self.shared.watcher).current_at(heard)?;
+        let last_message_at = last_seen.map(|at| at.saturating_duration_since(reader.origin));
+        let current_at = lock(&self.shared.watcher).current_at(last_message_at)?;
         Some(reader.now().saturating_sub(current_at))
     }
 

@@ -73,7 +73,7 @@ pub(crate) fn known(history: &[&Layout]) -> NodeLayoutStatus {
 
 /// The status when all nodes of a layout respond and have stored it.
 pub(crate) fn status(layout: &Layout) -> ClusterStatus {
-    let told = |spec: &NodeSpec| NodeStatus {
+    let report = |spec: &NodeSpec| NodeStatus {
         id: spec.id.0,
         name: spec.name.clone(),
         layout_version: layout.version(),
@@ -81,7 +81,7 @@ pub(crate) fn status(layout: &Layout) -> ClusterStatus {
     };
     ClusterStatus {
         node: "node-1".to_owned(),
-        nodes: layout.nodes().iter().map(told).collect(),
+        nodes: layout.nodes().iter().map(report).collect(),
         ..ClusterStatus::default()
     }
 }

@@ -45,14 +45,14 @@ pub enum KeyspacePurgeState {
 impl KeyspacePurgeState {
     /// The state of a node in the latest layout. `None` if it has purged the keyspace.
     fn of(node: NodeId, set: KeyspaceId, layout: &Layout, all: &ClusterStatus) -> Option<Self> {
-        let Some(told) = all.nodes.iter().find(|told| told.id == node.0) else {
+        let Some(report) = all.nodes.iter().find(|report| report.id == node.0) else {
             return Some(KeyspacePurgeState::Unreachable);
         };
         // With another layout, the node may not know that its region left the keyspace.
-        if told.layout_version != layout.version() {
+        if report.layout_version != layout.version() {
             return Some(KeyspacePurgeState::Serving);
         }
-        let stage = told
+        let stage = report
             .keyspaces
             .iter()
             .find(|one| one.keyspace == set)?
@@ -153,11 +153,11 @@ fn may_have_had_replicas(set: &Keyspace, region: &str, history: &[LayoutHistoryE
 
 /// A note for `quorate status` about each region whose nodes purge a keyspace.
 pub(crate) fn notes(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
-    let purging = status.nodes.iter().filter(|told| {
-        let mut stages = told.keyspaces.iter().filter_map(|one| one.keyspace_purge);
+    let purging = status.nodes.iter().filter(|report| {
+        let mut stages = report.keyspaces.iter().filter_map(|one| one.keyspace_purge);
         stages.any(|stage| stage != KeyspacePurgeStage::Serving)
     });
-    let purging = purging.filter_map(|told| layout.node(NodeId(told.id)));
+    let purging = purging.filter_map(|report| layout.node(NodeId(report.id)));
     let regions: BTreeSet<&String> = purging.map(|node| &node.region).collect();
     let note = |region: &String| {
         Warning::new(
@@ -191,17 +191,17 @@ mod tests {
         let before = first(&REGIONS);
         let after = only_in_eu(&before);
         let known = known(&[&before, &after]);
-        let mut told = status(&after);
-        told.nodes[1].keyspaces = vec![KeyspaceStatus {
+        let mut report = status(&after);
+        report.nodes[1].keyspaces = vec![KeyspaceStatus {
             keyspace: default_set().id(),
             bytes: 0,
             keyspace_purge: Some(KeyspacePurgeStage::Compaction),
             recovering: Vec::new(),
             non_voting: Vec::new(),
         }];
-        told.nodes[2].layout_version = 1;
-        told.nodes.truncate(3);
-        let progress = LayoutProgress::new(&known, &told);
+        report.nodes[2].layout_version = 1;
+        report.nodes.truncate(3);
+        let progress = LayoutProgress::new(&known, &report);
         assert_eq!(progress.stage, LayoutStage::Dropping);
         assert_eq!(
             progress.describe_keyspace_purges(),
@@ -210,7 +210,7 @@ mod tests {
                  node-3. Compacting: node-2."
             ]
         );
-        assert_eq!(notes(&told, &after).len(), 1);
+        assert_eq!(notes(&report, &after).len(), 1);
 
         let progress = LayoutProgress::new(&known, &status(&after));
         assert_eq!(progress.stage, LayoutStage::Done);

@@ -33,10 +33,10 @@ impl KeyspaceDiff {
         // During a change, only the nodes of the oldest live layout are sure to have their data.
         let (id, stored) = (set.id(), copies(&live.current, set));
         let (mut sample_bytes, mut sample_copies) = (0, 0);
-        for told in &status.nodes {
-            let held = partitions_of(&stored, NodeId(told.id)).count();
+        for report in &status.nodes {
+            let held = partitions_of(&stored, NodeId(report.id)).count();
             if held > 0 {
-                let of_set = told.keyspaces.iter().filter(|one| one.keyspace == id);
+                let of_set = report.keyspaces.iter().filter(|one| one.keyspace == id);
                 sample_bytes += of_set.map(|one| one.bytes).sum::<u64>();
                 sample_copies += held;
             }

@@ -57,9 +57,9 @@ impl Overview {
         let here = here.map_or("", |spec| spec.region.as_str());
         // A node behind a saturated link may respond too late, although it is connected.
         let is_late = |node: &NodeSpec| {
-            let mut asked = status.nodes.iter().filter(|by| by.name == status.node);
+            let mut reporter = status.nodes.iter().filter(|by| by.name == status.node);
             regions::is_saturated(&links, here, &node.region)
-                && asked.all(|by| !by.unreachable.contains(&node.name))
+                && reporter.all(|by| !by.unreachable.contains(&node.name))
         };
         let mut nodes: Vec<NodeOverview> = layout
             .nodes()
@@ -167,11 +167,11 @@ fn is_cut_off(status: &ClusterStatus, node: &NodeSpec) -> bool {
             .as_ref()
             .is_none_or(|ids| ids.contains(&node.id.0))
     };
-    let (asked, others): (Vec<_>, Vec<_>) = status
+    let (reporter, others): (Vec<_>, Vec<_>) = status
         .nodes
         .iter()
         .partition(|reported| reported.name == status.node);
-    asked.into_iter().any(misses) && others.into_iter().any(|by| monitors(by) && !misses(by))
+    reporter.into_iter().any(misses) && others.into_iter().any(|by| monitors(by) && !misses(by))
 }
 
 /// A note if a node knows a later layout. The overview lacks the nodes that join with it.

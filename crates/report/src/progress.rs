@@ -132,7 +132,7 @@ impl LayoutProgress {
             .into_iter()
             .map(|id| {
                 let spec = live.node(id);
-                let told = status.nodes.iter().find(|told| told.id == id.0);
+                let report = status.nodes.iter().find(|report| report.id == id.0);
                 let before = live.all().take(live.changes.len().max(1));
                 let is_old = before.into_iter().any(|layout| layout.node(id).is_some());
                 NodeProgress {
@@ -148,11 +148,12 @@ impl LayoutProgress {
                     } else {
                         LayoutRole::Joining
                     },
-                    bootstrap_partitions: told.map(|told| told.maintenance.bootstrap_partitions),
-                    bootstrap_partitions_done: told
-                        .map(|told| told.maintenance.bootstrap_partitions_done),
-                    pending_cleanup: told.map(|told| told.maintenance.pending_cleanup),
-                    hints: told.map(|told| told.hints.iter().map(|h| h.count).sum()),
+                    bootstrap_partitions: report
+                        .map(|report| report.maintenance.bootstrap_partitions),
+                    bootstrap_partitions_done: report
+                        .map(|report| report.maintenance.bootstrap_partitions_done),
+                    pending_cleanup: report.map(|report| report.maintenance.pending_cleanup),
+                    hints: report.map(|report| report.hints.iter().map(|h| h.count).sum()),
                     bootstrapped: next.is_none_or(|c| c.bootstrapped.contains(&id)),
                     final_sync_done: next.is_none_or(|c| c.final_sync_done.contains(&id)),
                     stall: stall_of(id, known, status),
@@ -306,6 +307,9 @@ fn since_latest(known: &NodeLayoutStatus, status: &ClusterStatus) -> Option<u64>
         .last()
         .map(|past| past.since_s)
         .filter(|s| *s > 0)?;
-    let told = status.nodes.iter().find(|told| told.name == known.node)?;
-    told.clock_s.checked_sub(since)
+    let report = status
+        .nodes
+        .iter()
+        .find(|report| report.name == known.node)?;
+    report.clock_s.checked_sub(since)
 }

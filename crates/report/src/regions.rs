@@ -115,7 +115,7 @@ pub(crate) fn is_saturated(links: &[RegionLink], one: &str, other: &str) -> bool
 pub(crate) fn warnings(
     regions: &[RegionOverview],
     links: &[RegionLink],
-    asked: &str,
+    reporter: &str,
     here: &str,
 ) -> Vec<Warning> {
     let away = |name: &str| {
@@ -139,7 +139,7 @@ pub(crate) fn warnings(
         Warning::new(
             WarningCode::RegionUnreachable,
             format!(
-                "Region {} {how}: {whose} (reported by {asked}). Check the nodes and the \
+                "Region {} {how}: {whose} (reported by {reporter}). Check the nodes and the \
                  inter-region network.",
                 region.name
             ),
@@ -277,8 +277,8 @@ mod tests {
             for node in &mut status.nodes {
                 node.unreachable = lost.iter().copied().map(name).collect();
             }
-            let asked = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
-            let to_us = &mut asked.regions[1];
+            let reporter = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
+            let to_us = &mut reporter.regions[1];
             (to_us.backlog, to_us.lag_ms) = (Some(BacklogTrend::Growing), 46_000);
             Overview::new(&status, &layout(), 0).warnings
         };
@@ -296,8 +296,8 @@ mod tests {
         let cases: [(&[u64], WarningCode); 2] = [(&[3], NodeDown), (&[3, 6], RegionUnreachable)];
         for (silent, code) in cases {
             let mut status = status(silent, &[]);
-            let asked = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
-            asked.regions[1].backlog = Some(BacklogTrend::Draining);
+            let reporter = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
+            reporter.regions[1].backlog = Some(BacklogTrend::Draining);
             let found = Overview::new(&status, &layout(), 0).warnings;
             assert!(found.iter().any(|w| w.code == code), "{found:?}");
         }

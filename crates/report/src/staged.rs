@@ -308,13 +308,16 @@ impl LayoutPlan {
 /// The rates at which a node of the next layout copies its data. A node that joins has no status
 /// yet, so it gets the highest rates of the others. `None` if no node has reported its rates.
 fn bootstrap_rates(node: NodeId, status: &ClusterStatus) -> Option<BootstrapRates> {
-    let own = status.nodes.iter().find(|told| told.id == node.0);
-    let all = status.nodes.iter().filter_map(|told| told.bootstrap_rates);
+    let own = status.nodes.iter().find(|report| report.id == node.0);
+    let all = status
+        .nodes
+        .iter()
+        .filter_map(|report| report.bootstrap_rates);
     let highest = all.reduce(|one, other| BootstrapRates {
         within_region: one.within_region.max(other.within_region),
         between_regions: one.between_regions.max(other.between_regions),
     });
-    own.and_then(|told| told.bootstrap_rates).or(highest)
+    own.and_then(|report| report.bootstrap_rates).or(highest)
 }
 
 #[cfg(test)]
@@ -327,15 +330,15 @@ mod tests {
     /// The plan if each node stores 600 MiB of the keyspace `default`.
     fn plan(current: &Layout, next: &Layout) -> LayoutPlan {
         let mut status = status(current);
-        for told in &mut status.nodes {
-            told.keyspaces = vec![KeyspaceStatus {
+        for report in &mut status.nodes {
+            report.keyspaces = vec![KeyspaceStatus {
                 keyspace: default_set().id(),
                 bytes: 600 << 20,
                 keyspace_purge: None,
                 recovering: Vec::new(),
                 non_voting: Vec::new(),
             }];
-            told.bootstrap_rates = Some(BootstrapRates {
+            report.bootstrap_rates = Some(BootstrapRates {
                 within_region: 300 << 20,
                 between_regions: 6 << 20,
             });

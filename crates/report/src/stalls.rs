@@ -14,21 +14,21 @@ pub(crate) fn stall_of(
     status: &ClusterStatus,
 ) -> Option<Warning> {
     let live = &known.live;
-    let told = status.nodes.iter().find(|told| told.id == id.0);
+    let report = status.nodes.iter().find(|report| report.id == id.0);
     let name = &live.node(id)?.name;
-    let not_ready = |told: &NodeStatus| {
-        let condition = format!("is not ready: {}", told.not_ready.as_ref()?);
+    let not_ready = |report: &NodeStatus| {
+        let condition = format!("is not ready: {}", report.not_ready.as_ref()?);
         Some(stall(WarningCode::NodeNotReady, name, &condition))
     };
     if live.changes.is_empty() {
-        return told
-            .filter(|told| told.maintenance.pending_cleanup > 0)
+        return report
+            .filter(|report| report.maintenance.pending_cleanup > 0)
             .and_then(not_ready);
     }
     if live.is_dead(id) {
         return None;
     }
-    let Some(told) = told else {
+    let Some(report) = report else {
         let failure = status
             .nodes
             .iter()
@@ -44,8 +44,8 @@ pub(crate) fn stall_of(
         .iter()
         .filter(|by| !live.is_dead(NodeId(by.id)));
     let first = members.find(|by| !by.leaving_buckets.is_empty());
-    let buckets = &told.leaving_buckets;
-    if !buckets.is_empty() && first.is_some_and(|first| first.id == told.id) {
+    let buckets = &report.leaving_buckets;
+    if !buckets.is_empty() && first.is_some_and(|first| first.id == report.id) {
         let condition = format!("reports that {}", last_region_text(buckets));
         return Some(stall(WarningCode::LastRegionLeaving, name, &condition));
     }
@@ -54,20 +54,20 @@ pub(crate) fn stall_of(
         let mut others = status.nodes.iter();
         others.any(|other| other.name == **name && !live.is_dead(NodeId(other.id)))
     };
-    if let Some(other) = told.unreachable.iter().find(responses) {
+    if let Some(other) = report.unreachable.iter().find(responses) {
         let condition = format!("cannot reach {other}. Check network connectivity");
         return Some(stall(WarningCode::PeerUnreachable, name, &condition));
     }
-    not_ready(told).or_else(|| stall_of_ready(told, known))
+    not_ready(report).or_else(|| stall_of_ready(report, known))
 }
 
-fn stall_of_ready(told: &NodeStatus, known: &NodeLayoutStatus) -> Option<Warning> {
-    let work = &told.maintenance;
-    let is_fenced = told.layout_version >= known.live.newest().version();
-    let mut unhealthy = told.unhealthy.iter();
-    if let Some((_, symptom)) = unhealthy.find(|(id, _)| *id == told.id) {
+fn stall_of_ready(report: &NodeStatus, known: &NodeLayoutStatus) -> Option<Warning> {
+    let work = &report.maintenance;
+    let is_fenced = report.layout_version >= known.live.newest().version();
+    let mut unhealthy = report.unhealthy.iter();
+    if let Some((_, symptom)) = unhealthy.find(|(id, _)| *id == report.id) {
         let condition = format!("is unhealthy: {symptom}");
-        return Some(stall(WarningCode::NodeUnhealthy, &told.name, &condition));
+        return Some(stall(WarningCode::NodeUnhealthy, &report.name, &condition));
     }
     let (code, condition) = if !is_fenced && work.pending_cleanup > 0 {
         (
@@ -79,7 +79,7 @@ fn stall_of_ready(told: &NodeStatus, known: &NodeLayoutStatus) -> Option<Warning
             WarningCode::LayoutOutdated,
             "has not stored the new layout yet",
         )
-    } else if is_out_of_space(told, known) {
+    } else if is_out_of_space(report, known) {
         (
             WarningCode::DiskFull,
             "has no disk space for incoming data. Free disk space or remove the node",
@@ -96,7 +96,7 @@ fn stall_of_ready(told: &NodeStatus, known: &NodeLayoutStatus) -> Option<Warning
     } else {
         return None;
     };
-    Some(stall(code, &told.name, condition))
+    Some(stall(code, &report.name, condition))
 }
 
 fn stall(code: WarningCode, node: &str, condition: &str) -> Warning {
@@ -104,9 +104,9 @@ fn stall(code: WarningCode, node: &str, condition: &str) -> Warning {
 }
 
 /// Whether a node rejects data that the change may still have to give it.
-fn is_out_of_space(told: &NodeStatus, known: &NodeLayoutStatus) -> bool {
-    let (id, work, live) = (NodeId(told.id), &told.maintenance, &known.live);
-    let (free, reserve) = (told.disk_free_bytes, told.disk_reserve_bytes);
+fn is_out_of_space(report: &NodeStatus, known: &NodeLayoutStatus) -> bool {
+    let (id, work, live) = (NodeId(report.id), &report.maintenance, &known.live);
+    let (free, reserve) = (report.disk_free_bytes, report.disk_reserve_bytes);
     if free >= reserve || live.newest().node(id).is_none() {
         return false;
     }

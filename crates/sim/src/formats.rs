@@ -29,7 +29,9 @@ pub(crate) fn value_ids<'a>(payloads: impl IntoIterator<Item = &'a Bytes>) -> Ve
 pub(crate) fn plain(response: &Response) -> Option<Response> {
     let inner = match response {
         Response::Explained(explained) => explained.response(),
-        Response::InSession(told) => told.clone().open().map(|(response, _)| response),
+        Response::InSession(session_data) => {
+            session_data.clone().open().map(|(response, _)| response)
+        }
         _ => return None,
     };
     let inner = inner.ok()?;

@@ -39,8 +39,8 @@ impl<T: Clone> Session<T> {
 
     /// The session state to send with a request on this key.
     #[must_use]
-    pub fn told(&self, key: &str) -> Option<&T> {
-        self.keys.get(key).map(|(told, _)| told)
+    pub fn token(&self, key: &str) -> Option<&T> {
+        self.keys.get(key).map(|(token, _)| token)
     }
 
     /// The values that a put without a context replaces. `None` if the client cannot know them.
@@ -69,14 +69,14 @@ impl<T: Clone> Session<T> {
     }
 
     /// Stores the session state from a response for a key.
-    pub fn observe(&mut self, key: &str, told: T) {
+    pub fn observe(&mut self, key: &str, token: T) {
         self.rejected = 0;
-        self.keys.insert(key.to_owned(), (told, None));
+        self.keys.insert(key.to_owned(), (token, None));
     }
 
     /// Stores the session state as [`Session::observe`] does, and updates the values that the next
     /// put replaces. `found` has the values in the response to a put, if it showed any.
-    pub fn took(&mut self, op: &Operation, told: T, found: Option<&[u64]>) {
+    pub fn took(&mut self, op: &Operation, token: T, found: Option<&[u64]>) {
         let is_left = |value: &u64| !op.seen.as_ref().is_some_and(|seen| seen.contains(value));
         let mut values = match &op.kind {
             Kind::Get(shown) => Some(shown.clone()),
@@ -97,7 +97,7 @@ impl<T: Clone> Session<T> {
                 values.push(*value);
             }
         }
-        self.observe(&op.key, told);
+        self.observe(&op.key, token);
         self.keys
             .entry(op.key.clone())
             .and_modify(|(_, known)| *known = values);

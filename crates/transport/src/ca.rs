@@ -426,7 +426,7 @@ impl CertificateAuthority {
         validity: Duration,
     ) -> Result<String, CaError> {
         let signer = self.signer.as_ref().ok_or(CaError::External)?;
-        let asked =
+        let csr =
             CertificateSigningRequestParams::from_der(&request.into()).map_err(CaError::Request)?;
         let since = OffsetDateTime::now_utc();
         let mut params = self.leaf_params(identity, generation)?;
@@ -436,7 +436,7 @@ impl CertificateAuthority {
             .unwrap_or(signer.expires)
             .min(signer.expires);
         params.use_authority_key_identifier_extension = true;
-        Ok(params.signed_by(&asked.public_key, &signer.issuer)?.pem())
+        Ok(params.signed_by(&csr.public_key, &signer.issuer)?.pem())
     }
 
     fn leaf_params(

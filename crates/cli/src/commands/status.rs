@@ -135,8 +135,8 @@ fn show(overview: &Overview, each_node: bool) -> Result<(), Failure> {
 fn background_work(nodes: &[NodeOverview]) -> Vec<String> {
     let mut by_kind: BTreeMap<MaintenanceTask, Vec<(&MaintenanceProgress, &str)>> = BTreeMap::new();
     for node in nodes {
-        let told = node.reported.iter();
-        let work = told.flat_map(|told| &told.maintenance.work);
+        let report = node.reported.iter();
+        let work = report.flat_map(|report| &report.maintenance.work);
         for progress in work {
             let alike = by_kind.entry(progress.work).or_default();
             alike.push((progress, &node.name));
@@ -271,16 +271,16 @@ fn name_and_address(count: usize, name: &str, address: &str) -> (String, String)
 /// The row for one or more nodes that have the same machine and state.
 fn row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
     let first = nodes[0];
-    let told: Vec<&ReportedStatus> = nodes.iter().flat_map(|node| &node.reported).collect();
-    let sum = |of: fn(&ReportedStatus) -> u64| told.iter().copied().map(of).sum::<u64>();
-    let if_told = |text: String| {
-        if told.is_empty() {
+    let report: Vec<&ReportedStatus> = nodes.iter().flat_map(|node| &node.reported).collect();
+    let sum = |of: fn(&ReportedStatus) -> u64| report.iter().copied().map(of).sum::<u64>();
+    let if_reported = |text: String| {
+        if report.is_empty() {
             "-".to_owned()
         } else {
             text
         }
     };
-    let state = match told.iter().map(|told| told.uptime_s).min() {
+    let state = match report.iter().map(|report| report.uptime_s).min() {
         Some(uptime_s) if first.reason.is_none() => {
             let since = humantime::format_duration(Duration::from_secs(coarse(uptime_s)));
             format!("up {}", since.to_string().replace(' ', ""))
@@ -290,7 +290,7 @@ fn row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
     let (name, address) = name_and_address(nodes.len(), &first.name, &first.quic);
     let weight: u64 = nodes.iter().map(|node| u64::from(node.weight)).sum();
     let share: f64 = nodes.iter().map(|node| node.ownership).sum();
-    let versions: BTreeSet<&str> = told.iter().map(|told| &*told.version).collect();
+    let versions: BTreeSet<&str> = report.iter().map(|report| &*report.version).collect();
     [
         first.id.0.to_string(),
         name,
@@ -301,15 +301,15 @@ fn row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
         state,
         weight.to_string(),
         format!("{:.1}%", share * 100.0),
-        if_told(if told.iter().all(|told| told.keys_counted) {
-            sum(|told| told.keys).to_string()
+        if_reported(if report.iter().all(|report| report.keys_counted) {
+            sum(|report| report.keys).to_string()
         } else {
-            format!("~{}", sum(|told| told.keys))
+            format!("~{}", sum(|report| report.keys))
         }),
-        if_told(output::human_bytes(sum(|told| told.disk_bytes))),
-        if_told(sum(|told| told.hints.iter().map(|hints| hints.count).sum()).to_string()),
-        repaired(&told),
-        if_told(Vec::from_iter(versions).join(",")),
+        if_reported(output::human_bytes(sum(|report| report.disk_bytes))),
+        if_reported(sum(|report| report.hints.iter().map(|hints| hints.count).sum()).to_string()),
+        repaired(&report),
+        if_reported(Vec::from_iter(versions).join(",")),
     ]
 }
 
@@ -376,12 +376,15 @@ fn non_member_row(nodes: &[&NonMember]) -> [String; HEADINGS.len()] {
 
 /// The age of the least recent successful anti-entropy exchange, over all replica pairs of these
 /// nodes. Or the number of partitions that they are recovering after data loss.
-fn repaired(told: &[&ReportedStatus]) -> String {
-    let recovering: u64 = told.iter().map(|told| told.maintenance.recovering).sum();
+fn repaired(report: &[&ReportedStatus]) -> String {
+    let recovering: u64 = report
+        .iter()
+        .map(|report| report.maintenance.recovering)
+        .sum();
     if recovering > 0 {
         return format!("recovering {recovering}");
     }
-    let oldest = told.iter().flat_map(|told| &told.maintenance.oldest);
+    let oldest = report.iter().flat_map(|report| &report.maintenance.oldest);
     match oldest.max_by_key(|oldest| (oldest.never, oldest.seconds)) {
         None => "-".to_owned(),
         Some(oldest) if oldest.never => "not yet".to_owned(),
@@ -423,7 +426,7 @@ mod tests {
             http: String::from("127.0.0.1:8080"),
             machine: Some(format!("db{}", id.div_ceil(16))),
         };
-        let told = |id: u64| NodeStatus {
+        let report = |id: u64| NodeStatus {
             id,
             name: spec(id).name,
             keys: 1_000,
@@ -449,7 +452,7 @@ mod tests {
         };
         let status = ClusterStatus {
             node: "node-1".into(),
-            nodes: (1..40).chain(41..=64).chain(81..=96).map(told).collect(),
+            nodes: (1..40).chain(41..=64).chain(81..=96).map(report).collect(),
             non_members: (97..=112).map(spec).map(waiting).collect(),
             ..ClusterStatus::default()
         };

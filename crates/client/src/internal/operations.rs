@@ -133,9 +133,9 @@ impl Client {
     async fn find_ready(&self, endpoints: &[String]) -> Option<NodeDescription> {
         let transport = &self.shared.transport;
         let dial = |endpoint: &String| dial_endpoint(transport.clone(), endpoint.clone());
-        let mut asked: JoinSet<_> = endpoints.iter().map(dial).collect();
+        let mut dials: JoinSet<_> = endpoints.iter().map(dial).collect();
         let find = async {
-            while let Some(response) = asked.join_next().await {
+            while let Some(response) = dials.join_next().await {
                 if let Ok(Ok((.., described))) = response
                     && described.not_ready.is_none()
                 {

@@ -149,7 +149,7 @@ async fn the_progress_of_a_layout_change_is_returned() {
     )
     .unwrap();
     let layout = first.next([1, 2, 4].map(node).to_vec()).unwrap();
-    let told = |id: u64, done| NodeStatus {
+    let node_status = |id: u64, done| NodeStatus {
         id,
         maintenance: MaintenanceStatus {
             bootstrap_partitions: 256,
@@ -183,7 +183,7 @@ async fn the_progress_of_a_layout_change_is_returned() {
         let asked = http.store.calls().len();
         let status = Response::Status(ClusterStatus {
             node: "node-1".into(),
-            nodes: vec![told(1, 256), told(4, 56)],
+            nodes: vec![node_status(1, 256), node_status(4, 56)],
             silent: vec!["node-2".into()],
             ..ClusterStatus::default()
         });

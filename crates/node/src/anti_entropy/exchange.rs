@@ -333,7 +333,7 @@ impl AntiEntropy {
         let enough = exchange.keys.len() >= MAINTENANCE_KEYS_MAX;
         if !exchange.ranges.is_empty() && !enough {
             let ranges = exchange.next_ranges(cx);
-            let asked = TreeRangesRequest {
+            let request = TreeRangesRequest {
                 vnode,
                 ranges: ranges.iter().map(|r| (r.first(), r.depth())).collect(),
                 is_routine: exchange.is_routine,
@@ -341,8 +341,8 @@ impl AntiEntropy {
             exchange.step = ExchangePhase::Parts(ranges);
             self.keep(exchange);
             for node in [me, peer] {
-                let asked = MaintenanceRequest::Parts(asked.clone());
-                self.send_exchange_request(cx, vnode, node, asked);
+                let request = MaintenanceRequest::Parts(request.clone());
+                self.send_exchange_request(cx, vnode, node, request);
             }
             return;
         }
@@ -400,7 +400,7 @@ impl AntiEntropy {
             }
         }
         if !records.is_empty() {
-            let asked = MaintenanceRequest::Reconcile(ReconcileRequest {
+            let request = MaintenanceRequest::Reconcile(ReconcileRequest {
                 vnode,
                 records: records.clone(),
                 is_routine: exchange.is_routine,
@@ -410,7 +410,7 @@ impl AntiEntropy {
             exchange.step = ExchangePhase::Reconcile(records);
             self.reserve(cx, &mut exchange, returned);
             self.keep(exchange);
-            self.send_exchange_request(cx, vnode, peer, asked);
+            self.send_exchange_request(cx, vnode, peer, request);
             return;
         }
         if !exchange.ranges.is_empty() {
@@ -441,8 +441,8 @@ impl AntiEntropy {
         exchange.step = ExchangePhase::Tombstones;
         exchange.tombstones_requested = true;
         self.keep(exchange);
-        let asked = MaintenanceRequest::Tombstones(TombstonesRequest { vnode, from });
-        self.send_exchange_request(cx, vnode, peer, asked);
+        let request = MaintenanceRequest::Tombstones(TombstonesRequest { vnode, from });
+        self.send_exchange_request(cx, vnode, peer, request);
     }
 
     /// Continues the exchanges whose rows are cached now.

@@ -106,9 +106,9 @@ impl AntiEntropy {
             if !keys.is_empty() {
                 exchange.step = ExchangePhase::SendTombstones(keys.clone());
                 self.keep(exchange);
-                let asked = VnodeTombstones { vnode, keys };
-                let asked = MaintenanceRequest::ConfirmTombstones(asked);
-                return self.send_exchange_request(cx, vnode, peer, asked);
+                let request = VnodeTombstones { vnode, keys };
+                let request = MaintenanceRequest::ConfirmTombstones(request);
+                return self.send_exchange_request(cx, vnode, peer, request);
             }
         }
         self.complete(cx, exchange);

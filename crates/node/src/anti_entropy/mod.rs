@@ -444,12 +444,12 @@ impl AntiEntropy {
         let row = cx.replica.acceptor_row(vnode);
         let known = row.map(|row| row.accepted.version()).unwrap_or_default();
         for node in [cx.config.me, peer] {
-            let asked = MaintenanceRequest::Root(RootRequest {
+            let request = MaintenanceRequest::Root(RootRequest {
                 vnode,
                 seen: needs_seen && node == peer,
                 acceptor: (is_linearizable && node == peer).then_some(known),
             });
-            self.send_exchange_request(cx, vnode, node, asked);
+            self.send_exchange_request(cx, vnode, node, request);
         }
     }
 

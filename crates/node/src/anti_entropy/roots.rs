@@ -126,7 +126,7 @@ impl AntiEntropy {
     }
 
     fn request_roots(&mut self, cx: &mut NodeContext, peer: NodeId, vnodes: Vec<VnodeId>) {
-        let asked = MaintenanceRequest::Roots(vnodes.clone());
+        let request = MaintenanceRequest::Roots(vnodes.clone());
         let comparison = RootComparison {
             began: cx.now,
             vnodes,
@@ -134,9 +134,9 @@ impl AntiEntropy {
         };
         let roots = &mut self.roots;
         roots.in_progress.insert(peer, comparison);
-        self.charge_for_roots(cx, asked.bytes());
+        self.charge_for_roots(cx, request.bytes());
         for node in [cx.config.me, peer] {
-            cx.request_maintenance(node, asked.clone(), RequestPurpose::Roots(peer));
+            cx.request_maintenance(node, request.clone(), RequestPurpose::Roots(peer));
         }
     }
 

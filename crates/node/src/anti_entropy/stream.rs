@@ -107,8 +107,8 @@ impl Exchange {
 impl AntiEntropy {
     /// Whether to reject a request of another node's exchange, because that exchange would send
     /// this node all keys beside its stream.
-    pub(crate) fn rejects(&self, cx: &NodeContext, asked: &MaintenanceRequest) -> bool {
-        let (vnode, is_busy) = match asked {
+    pub(crate) fn rejects(&self, cx: &NodeContext, request: &MaintenanceRequest) -> bool {
+        let (vnode, is_busy) = match request {
             MaintenanceRequest::Parts(TreeRangesRequest { vnode, .. })
             | MaintenanceRequest::Reconcile(ReconcileRequest { vnode, .. }) => {
                 (*vnode, self.awaits_stream(cx, *vnode))
@@ -160,19 +160,19 @@ impl AntiEntropy {
     pub(crate) fn send_page(
         &self,
         cx: &NodeContext,
-        asked: &StreamRequest,
+        request: &StreamRequest,
         units: usize,
     ) -> ReplicaReply {
         let reply = |page| ReplicaReply::Maintenance(Box::new(MaintenanceReply::Stream(page)));
-        let (vnode, keys) = (asked.vnode, keys_of(cx, asked.vnode));
+        let (vnode, keys) = (request.vnode, keys_of(cx, request.vnode));
         // A vnode that is being filled itself would end the stream too early.
-        if keys < asked.keys_min || (asked.keys_min > 0 && self.awaits_stream(cx, vnode)) {
+        if keys < request.keys_min || (request.keys_min > 0 && self.awaits_stream(cx, vnode)) {
             return reply(None);
         }
         let is_wanted = |bucket| cx.buckets.keyspace_of(bucket) == Some(vnode.keyspace);
         let page = cx
             .replica
-            .record_page(vnode.partition, &asked.from, units, is_wanted);
+            .record_page(vnode.partition, &request.from, units, is_wanted);
         let page = match page {
             Ok(page) => page,
             Err(error) => return rejected(unreadable(&error)),
@@ -198,7 +198,7 @@ impl AntiEntropy {
                 Err(_) => self.interrupt(cx, &exchange),
             };
         };
-        let asked = MaintenanceRequest::Stream(StreamRequest {
+        let request = MaintenanceRequest::Stream(StreamRequest {
             vnode,
             from,
             keys_min: stream.keys_min,
@@ -216,7 +216,7 @@ impl AntiEntropy {
             self.reserve(cx, &mut exchange, PAGE_BYTES_MAX as u64);
         }
         self.keep(exchange);
-        self.send_exchange_request(cx, vnode, peer, asked);
+        self.send_exchange_request(cx, vnode, peer, request);
     }
 
     /// Forgets all that the exchange has found, and compares the roots again.

@@ -336,8 +336,8 @@ mod tests {
         let mut clocks = ClockSkewMonitor::default();
         clocks.record_local(now, NOON_MS.saturating_add_signed(own), OFF_MAX);
         for (id, other) in others.iter().enumerate() {
-            let told = NOON_MS.saturating_add_signed(*other);
-            clocks.record_peer(NodeId(id as u64), now, told);
+            let peer_ms = NOON_MS.saturating_add_signed(*other);
+            clocks.record_peer(NodeId(id as u64), now, peer_ms);
         }
         let up = Vec::from_iter((0..others.len() as u64).map(NodeId));
         clocks.compare(up.len().max(1), &up, OFF_MAX);

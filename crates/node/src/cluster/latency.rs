@@ -108,7 +108,7 @@ struct LatencyEstimate {
     /// When the node was last asked.
     requested_at: Option<Time>,
     /// The latest request sent, and the latest completed. Ids are increasing.
-    asked: Option<RequestId>,
+    last_requested: Option<RequestId>,
     responded: Option<RequestId>,
     /// The request that is being timed, and when it was sent.
     timed: Option<(RequestId, Time)>,
@@ -116,7 +116,7 @@ struct LatencyEstimate {
 
 impl LatencyEstimate {
     fn on_request(&mut self, now: Time, id: RequestId) {
-        self.asked = self.asked.max(Some(id));
+        self.last_requested = self.last_requested.max(Some(id));
         self.requested_at = Some(now);
         self.owes_since.get_or_insert(now);
         if self
@@ -128,13 +128,13 @@ impl LatencyEstimate {
     }
 
     fn responded(&mut self, now: Time, id: RequestId) {
-        if Some(id) > self.asked {
+        if Some(id) > self.last_requested {
             return; // This answers another kind of request.
         }
         self.responded = self.responded.max(Some(id));
         // The node is alive. So its silence begins again now, even if other responses are
         // outstanding.
-        self.owes_since = (self.asked > self.responded).then_some(now);
+        self.owes_since = (self.last_requested > self.responded).then_some(now);
         if let Some((_, at)) = self.timed.take_if(|(timed, _)| *timed == id) {
             self.sample(now, now.since(at));
         }
@@ -160,7 +160,7 @@ impl LatencyEstimate {
     fn abandoned(&mut self, id: RequestId) {
         self.timed.take_if(|(timed, _)| *timed == id);
         self.responded = self.responded.max(Some(id));
-        if self.responded >= self.asked {
+        if self.responded >= self.last_requested {
             self.owes_since = None;
         }
     }
@@ -169,7 +169,7 @@ impl LatencyEstimate {
     fn lost(&mut self) {
         self.owes_since = None;
         self.timed = None;
-        self.responded = self.asked;
+        self.responded = self.last_requested;
     }
 
     /// The expected time: nearly all responses take less. If the node was never measured, it is the

@@ -115,29 +115,32 @@ impl LayoutView {
     /// If the two contradict each other.
     pub(crate) fn merged_with(
         &self,
-        told: &LiveLayouts,
+        received: &LiveLayouts,
     ) -> Result<LayoutView, LayoutValidationError> {
         // The knowledge of the other node may imply that a layout has retired. `new` finds that
         // out.
-        let told = &LayoutView::new(told.clone())?.known;
+        let received = &LayoutView::new(received.clone())?.known;
         let mine = &self.known;
-        if told.current.cluster() != mine.current.cluster()
-            || told.current.partitions() != mine.current.partitions()
+        if received.current.cluster() != mine.current.cluster()
+            || received.current.partitions() != mine.current.partitions()
         {
             return Err(LayoutValidationError::Foreign);
         }
         for layout in mine.all() {
             let version = layout.version();
-            if told.all().any(|l| l.version() == version && l != layout) {
+            if received
+                .all()
+                .any(|l| l.version() == version && l != layout)
+            {
                 return Err(LayoutValidationError::Split(version));
             }
         }
         // The node with the older current layout has missed that a layout has retired. But it may
         // know a later layout.
-        let (ahead, behind) = if told.current.version() > mine.current.version() {
-            (told, mine)
+        let (ahead, behind) = if received.current.version() > mine.current.version() {
+            (received, mine)
         } else {
-            (mine, told)
+            (mine, received)
         };
         let mut merged = ahead.clone();
         for change in &behind.changes {
@@ -153,7 +156,7 @@ impl LayoutView {
                 None => {}
             }
         }
-        merged.throttle = mine.throttle.max(told.throttle);
+        merged.throttle = mine.throttle.max(received.throttle);
         Ok(LayoutView::from_known(merged))
     }
 
@@ -219,13 +222,16 @@ impl LayoutView {
 
     /// Replaces the layout names that another node has sent with the layouts themselves. `None` if
     /// this node does not know all of them.
-    pub(crate) fn resolve_names(&self, told: &LiveLayoutsSummary) -> Option<LiveLayouts> {
+    pub(crate) fn resolve_names(&self, summary: &LiveLayoutsSummary) -> Option<LiveLayouts> {
         let names =
             std::iter::once(self.named.current).chain(self.named.changes.iter().map(|c| c.to));
         let known = names.zip(self.known.all());
-        let current = known.into_iter().find(|(name, _)| *name == told.current)?.1;
+        let current = known
+            .into_iter()
+            .find(|(name, _)| *name == summary.current)?
+            .1;
         let mut changes = Vec::new();
-        for change in &told.changes {
+        for change in &summary.changes {
             let at = self
                 .named
                 .changes
@@ -240,7 +246,7 @@ impl LayoutView {
         Some(LiveLayouts {
             current: current.clone(),
             changes,
-            throttle: told.throttle,
+            throttle: summary.throttle,
         })
     }
 
@@ -416,8 +422,8 @@ mod tests {
             layout: first().next(specs(ids)).expect("a sound layout"),
             dead: dead.iter().map(|n| NodeId(*n)).collect(),
         };
-        let told = old.with_next(chosen);
-        old.merged_with(&told).expect("it follows")
+        let next_layouts = old.with_next(chosen);
+        old.merged_with(&next_layouts).expect("it follows")
     }
 
     fn with_progress(layouts: &LayoutView, bootstrapped: &[u64], complete: &[u64]) -> LiveLayouts {

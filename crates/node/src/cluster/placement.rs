@@ -228,8 +228,8 @@ impl Placement {
             } else {
                 others.clone().count()
             };
-            let heard = others.filter(|s| these.contains(&s.node)).count();
-            heard >= (n - n / 2).min(most)
+            let responded = others.filter(|s| these.contains(&s.node)).count();
+            responded >= (n - n / 2).min(most)
         };
         self.writers(partition)
             .enumerate()
@@ -427,8 +427,8 @@ mod tests {
             dead: [NodeId(3), NodeId(4)].into(),
         };
         let old = LayoutView::only(first);
-        let told = old.with_next(chosen);
-        old.merged_with(&told).expect("it follows")
+        let next_layouts = old.with_next(chosen);
+        old.merged_with(&next_layouts).expect("it follows")
     }
 
     /// If three of the five replicas took a write, it may be on only one living node. So a read has
@@ -464,9 +464,9 @@ mod tests {
         let write = requirements.write().expect("possible").w;
         assert_eq!(state(&write, &[0, 1, 2]), QuorumState::Reached);
         assert_eq!(state(&write, &[0, 1, 5, 6]), QuorumState::Pending);
-        let asked = placement.primaries(Partition(0)).iter().map(|s| s.node.0);
-        assert!(asked.clone().all(|n| n != 3 && n != 4));
-        assert_eq!(asked.count(), 5);
+        let primary_ids = placement.primaries(Partition(0)).iter().map(|s| s.node.0);
+        assert!(primary_ids.clone().all(|n| n != 3 && n != 4));
+        assert_eq!(primary_ids.count(), 5);
     }
 
     /// A write that counts on three copies must have them on three machines.

@@ -86,8 +86,8 @@ impl NodeContext {
         self.merge_entry(entry.clone())?;
         for node in self.up_peers() {
             let id = self.fresh_id();
-            let told = ReplicaReply::Buckets(Some(vec![entry.clone()]));
-            self.send(node, Message::Reply(id, told));
+            let reply = ReplicaReply::Buckets(Some(vec![entry.clone()]));
+            self.send(node, Message::Reply(id, reply));
         }
         Ok(())
     }
@@ -148,9 +148,9 @@ impl NodeContext {
 
     /// Responds to a node that compares bucket tables. The reply contains no table if the digests
     /// are equal.
-    pub(crate) fn table(&self, asked: &BucketsRequest) -> ReplicaReply {
+    pub(crate) fn table(&self, request: &BucketsRequest) -> ReplicaReply {
         ReplicaReply::Buckets(
-            (asked.digest != self.buckets.digest()).then(|| self.buckets.entries()),
+            (request.digest != self.buckets.digest()).then(|| self.buckets.entries()),
         )
     }
 

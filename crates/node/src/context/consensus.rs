@@ -107,20 +107,20 @@ impl NodeContext {
     }
 
     /// Replies to another node's proposer.
-    pub(crate) fn on_consensus(&mut self, waiter: Waiter, asked: &ConsensusRequest) {
-        match self.vote_for_peer(asked) {
-            Ok(vote) => self.send_vote(asked.vnode, vote, waiter),
+    pub(crate) fn on_consensus(&mut self, waiter: Waiter, request: &ConsensusRequest) {
+        match self.vote_for_peer(request) {
+            Ok(vote) => self.send_vote(request.vnode, vote, waiter),
             Err(rejection) => self.reply(waiter, ReplicaReply::Rejected(rejection)),
         }
     }
 
-    fn vote_for_peer(&mut self, asked: &ConsensusRequest) -> Result<Vote, Rejection> {
-        let state = self.vnode_state(asked.vnode);
+    fn vote_for_peer(&mut self, request: &ConsensusRequest) -> Result<Vote, Rejection> {
+        let state = self.vnode_state(request.vnode);
         self.replica
             .member_state()
             .check_for(Permission::VoteInVnode, state)?;
-        let stale = |id: &BucketId| self.buckets.reject_stale(*id, asked.vnode.keyspace);
-        if let Phase::Accept { buckets, .. } = &asked.phase
+        let stale = |id: &BucketId| self.buckets.reject_stale(*id, request.vnode.keyspace);
+        if let Phase::Accept { buckets, .. } = &request.phase
             && let Some(rejection) = buckets.iter().find_map(stale)
         {
             return Err(rejection);
@@ -129,9 +129,9 @@ impl NodeContext {
             proposal,
             uses_reserve,
             ..
-        } = &asked.phase
+        } = &request.phase
             && !proposal.log.is_empty()
-            && proposal.ballot >= self.replica.promised(asked.vnode)
+            && proposal.ballot >= self.replica.promised(request.vnode)
         {
             self.scheduler.note_request(self.now);
             if *uses_reserve {
@@ -139,9 +139,9 @@ impl NodeContext {
             } else {
                 self.replica.check_space()?;
             }
-            self.merge_chosen(asked.vnode, asked.chosen())?;
+            self.merge_chosen(request.vnode, request.chosen())?;
         }
-        self.replica.vote(asked.vnode, &asked.phase)
+        self.replica.vote(request.vnode, &request.phase)
     }
 
     /// Sends a vote once everything that it is based on is synced.

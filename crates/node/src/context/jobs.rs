@@ -184,9 +184,9 @@ impl JobQueue {
     /// that wait for them get no reply, and ask elsewhere.
     pub(crate) fn retain_jobs_of(&mut self, is_held: impl Fn(VnodeId) -> bool) {
         self.queue.retain(|queued| match &queued.job {
-            Job::Root(asked) => is_held(asked.vnode),
+            Job::Root(request) => is_held(request.vnode),
             Job::Roots(roots) => roots.vnodes().all(&is_held),
-            Job::Stream(asked) => is_held(asked.vnode),
+            Job::Stream(request) => is_held(request.vnode),
             Job::Parts(_, parts) => is_held(parts.vnode()),
             Job::Reconcile(_, reconcile) => is_held(reconcile.vnode()),
             // A new job continues, with the vnodes that this node holds now.
@@ -268,8 +268,8 @@ impl NodeContext {
         } else {
             JOBS_MAX
         };
-        let asked = self.jobs.queue.iter().filter(|t| t.waiter.is_some());
-        let alike = asked.filter(|t| t.job.is_maintenance() == is_maintenance);
+        let requested = self.jobs.queue.iter().filter(|t| t.waiter.is_some());
+        let alike = requested.filter(|t| t.job.is_maintenance() == is_maintenance);
         let deferred = self
             .jobs
             .queue

@@ -60,12 +60,12 @@ impl NodeContext {
 
     /// Sends whole layouts to a node.
     pub(crate) fn send_layouts(&mut self, node: NodeId, known: &LiveLayouts) {
-        let told = Box::new(known.clone());
-        self.send_layout_request(node, LayoutRequest::Announce(told));
+        let announced = Box::new(known.clone());
+        self.send_layout_request(node, LayoutRequest::Announce(announced));
     }
 
-    fn send_layout_request(&mut self, node: NodeId, asked: LayoutRequest) {
-        self.call(node, ReplicaRequest::Layout(Box::new(asked)));
+    fn send_layout_request(&mut self, node: NodeId, request: LayoutRequest) {
+        self.call(node, ReplicaRequest::Layout(Box::new(request)));
     }
 
     /// Sends a reply once everything that this node has committed is on disk. The reply may be

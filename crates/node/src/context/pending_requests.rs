@@ -97,7 +97,7 @@ impl NodeContext {
 
     /// When the reply to each request counts as lost.
     pub(crate) fn pending_requests_until(&self) -> impl Iterator<Item = Time> + '_ {
-        self.pending_requests.values().map(|asked| asked.until)
+        self.pending_requests.values().map(|pending| pending.until)
     }
 
     /// Records that a request has timed out.
@@ -118,7 +118,7 @@ impl NodeContext {
         let matching = self
             .pending_requests
             .iter()
-            .filter(|(_, asked)| matches(asked));
+            .filter(|(_, pending)| matches(pending));
         matching.map(|(id, _)| *id).collect()
     }
 
@@ -129,14 +129,14 @@ impl NodeContext {
     ) -> impl Iterator<Item = NodeId> {
         let pending = self.pending_requests.values();
         pending
-            .filter(move |asked| asked.purpose == *purpose)
-            .map(|asked| asked.of)
+            .filter(move |entry| entry.purpose == *purpose)
+            .map(|entry| entry.of)
     }
 
     /// Whether this request is waiting for a reply from this node.
     pub(crate) fn awaits_maintenance_reply(&self, id: RequestId, from: NodeId) -> bool {
         let pending = self.pending_requests.get(&id);
-        pending.is_some_and(|asked| asked.of == from)
+        pending.is_some_and(|entry| entry.of == from)
     }
 
     /// Removes a request, because its reply has arrived or will not come.

@@ -22,7 +22,7 @@ pub(crate) const RETURNED_MAX: usize = 1024 * 1024;
 /// Merges the records that another replica has sent, and returns what this replica has then.
 #[derive(Debug)]
 pub(crate) struct ReconcileJob {
-    pub(crate) asked: ReconcileRequest,
+    pub(crate) request: ReconcileRequest,
     /// This replica's record of each finished key, after the merge. `None` if it equals the record
     /// that was sent.
     pub(crate) done: Vec<Option<Bytes>>,
@@ -38,7 +38,7 @@ pub(crate) struct ReconcileJob {
 
 impl ReconcileJob {
     pub(crate) fn vnode(&self) -> VnodeId {
-        self.asked.vnode
+        self.request.vnode
     }
 
     pub(crate) fn has_learned(&self) -> bool {
@@ -47,16 +47,16 @@ impl ReconcileJob {
 
     /// The rows that the next slice reads.
     pub(crate) fn prefetch_targets(&self, cx: &NodeContext, units: usize) -> Vec<PrefetchTarget> {
-        let next = self.asked.records.iter().skip(self.done.len());
+        let next = self.request.records.iter().skip(self.done.len());
         let keys = next
             .take(units.div_ceil(KEY_UNITS))
             .map(|theirs| (theirs.bucket, &theirs.key[..]));
         prefetch::prefetch_targets(cx.replica.rows_to_reconcile(self.vnode(), keys))
     }
 
-    pub(crate) fn new(asked: ReconcileRequest, is_for_bootstrap: bool) -> Self {
+    pub(crate) fn new(request: ReconcileRequest, is_for_bootstrap: bool) -> Self {
         ReconcileJob {
-            asked,
+            request,
             done: Vec::new(),
             has_learned: false,
             returned: 0,
@@ -92,7 +92,7 @@ impl NodeContext {
         is_late: bool,
     ) -> Option<ReplicaReply> {
         let mut units = units.max(1);
-        while let Some(theirs) = job.asked.records.get(job.done.len())
+        while let Some(theirs) = job.request.records.get(job.done.len())
             && job.returned < RETURNED_MAX
         {
             match units {
@@ -100,9 +100,9 @@ impl NodeContext {
                 0 => return None,
                 _ => {}
             }
-            let mut merged = self.reconcile(job.asked.vnode, theirs, MergeSource::Replica);
+            let mut merged = self.reconcile(job.request.vnode, theirs, MergeSource::Replica);
             if job.is_for_bootstrap && matches!(merged, Err(Rejection::DiskFull { .. })) {
-                let record = self.replica.reconcile_dry_run(job.asked.vnode, theirs);
+                let record = self.replica.reconcile_dry_run(job.request.vnode, theirs);
                 merged = record.map(|record| (encoded(&record), false));
             }
             match merged {

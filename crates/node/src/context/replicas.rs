@@ -124,8 +124,8 @@ impl NodeContext {
         let (vnode, hint_for) = match request {
             ReplicaRequest::Merge(merge) => (merge.vnode, merge.hint_for.map(Some)),
             ReplicaRequest::Read(read) => (read.vnode, read.hinted.then_some(None)),
-            ReplicaRequest::Consensus(asked) => (asked.vnode, None),
-            ReplicaRequest::Maintenance(asked) => return self.owns_maintenance_target(asked),
+            ReplicaRequest::Consensus(message) => (message.vnode, None),
+            ReplicaRequest::Maintenance(message) => return self.owns_maintenance_target(message),
             _ => return true,
         };
         let Some(hint_for) = hint_for else {
@@ -146,9 +146,9 @@ impl NodeContext {
 
     /// For each of these keys: whether this node must not write it any more, because the generation
     /// of its bucket is over.
-    pub(crate) fn are_over(&mut self, asked: &VnodeTombstones) -> Vec<bool> {
-        let keyspace = asked.vnode.keyspace;
-        let keys = asked.keys.iter();
+    pub(crate) fn are_over(&mut self, request: &VnodeTombstones) -> Vec<bool> {
+        let keyspace = request.vnode.keyspace;
+        let keys = request.keys.iter();
         keys.map(|entry| !self.may_touch(entry.bucket, keyspace))
             .collect()
     }
@@ -160,14 +160,14 @@ impl NodeContext {
             | MaintenanceRequest::Handshake(_)
             | MaintenanceRequest::Roots(_) => true,
             MaintenanceRequest::Repair(vnode) => self.is_replica(*vnode),
-            MaintenanceRequest::Root(asked) => self.is_replica(asked.vnode),
-            MaintenanceRequest::Stream(asked) => self.is_replica(asked.vnode),
-            MaintenanceRequest::Parts(asked) => self.is_replica(asked.vnode),
-            MaintenanceRequest::Tombstones(asked) => self.is_replica(asked.vnode),
-            MaintenanceRequest::Reconcile(asked) => self.is_replica(asked.vnode),
-            MaintenanceRequest::DotStatuses(asked) => self.is_replica(asked.vnode),
-            MaintenanceRequest::ConfirmTombstones(asked)
-            | MaintenanceRequest::PurgeTombstones(asked) => self.is_replica(asked.vnode),
+            MaintenanceRequest::Root(message) => self.is_replica(message.vnode),
+            MaintenanceRequest::Stream(message) => self.is_replica(message.vnode),
+            MaintenanceRequest::Parts(message) => self.is_replica(message.vnode),
+            MaintenanceRequest::Tombstones(message) => self.is_replica(message.vnode),
+            MaintenanceRequest::Reconcile(message) => self.is_replica(message.vnode),
+            MaintenanceRequest::DotStatuses(message) => self.is_replica(message.vnode),
+            MaintenanceRequest::ConfirmTombstones(message)
+            | MaintenanceRequest::PurgeTombstones(message) => self.is_replica(message.vnode),
         }
     }
 
@@ -256,9 +256,9 @@ pub(crate) fn about(request: &ReplicaRequest) -> (Vec<BucketId>, usize) {
             let buckets = merge.changes.iter().map(|change| change.bucket);
             (buckets.collect(), merge.bytes())
         }
-        ReplicaRequest::Consensus(asked) => {
-            let buckets = asked.changes().map(|change| change.bucket);
-            (buckets.collect(), asked.bytes())
+        ReplicaRequest::Consensus(message) => {
+            let buckets = message.changes().map(|change| change.bucket);
+            (buckets.collect(), message.bytes())
         }
         ReplicaRequest::Read(read) => (vec![read.bucket], read.known_dots.len() + read.key.len()),
         ReplicaRequest::Scan(scan) => {
@@ -266,16 +266,16 @@ pub(crate) fn about(request: &ReplicaRequest) -> (Vec<BucketId>, usize) {
             (vec![scan.bucket], bytes)
         }
         ReplicaRequest::Maintenance(maintenance) => match &**maintenance {
-            MaintenanceRequest::Reconcile(asked) => {
-                let bytes = asked.records.iter().map(|r| r.record.len() + r.key.len());
+            MaintenanceRequest::Reconcile(message) => {
+                let bytes = message.records.iter().map(|r| r.record.len() + r.key.len());
                 let bytes = bytes.sum();
-                (asked.records.iter().map(|r| r.bucket).collect(), bytes)
+                (message.records.iter().map(|r| r.bucket).collect(), bytes)
             }
-            MaintenanceRequest::ConfirmTombstones(asked)
-            | MaintenanceRequest::PurgeTombstones(asked) => {
-                let bytes = asked.keys.iter().map(|r| r.dots.len() + r.key.len());
+            MaintenanceRequest::ConfirmTombstones(message)
+            | MaintenanceRequest::PurgeTombstones(message) => {
+                let bytes = message.keys.iter().map(|r| r.dots.len() + r.key.len());
                 let bytes = bytes.sum();
-                (asked.keys.iter().map(|r| r.bucket).collect(), bytes)
+                (message.keys.iter().map(|r| r.bucket).collect(), bytes)
             }
             _ => (Vec::new(), 0),
         },
@@ -309,18 +309,20 @@ impl NodeContext {
 
     /// Whether this node may serve a request that names this layout version. See decision 20.
     pub(crate) fn fits(&self, header: &Header, request: &ReplicaRequest) -> bool {
-        let (asked, mine) = (header.layout_version, self.layouts.version());
+        let (requested_version, mine) = (header.layout_version, self.layouts.version());
         match request {
             ReplicaRequest::Status | ReplicaRequest::Layout(_) | ReplicaRequest::Buckets(_) => true,
             ReplicaRequest::Ownership(_) | ReplicaRequest::Stopping => true,
             ReplicaRequest::Maintenance(maintenance) => match **maintenance {
                 MaintenanceRequest::CommitReport(_) | MaintenanceRequest::Handshake(_) => true,
-                _ => asked == mine,
+                _ => requested_version == mine,
             },
-            ReplicaRequest::Consensus(_) => asked == mine,
-            ReplicaRequest::Read(_) | ReplicaRequest::Scan(_) => self.layouts.may_read(asked),
+            ReplicaRequest::Consensus(_) => requested_version == mine,
+            ReplicaRequest::Read(_) | ReplicaRequest::Scan(_) => {
+                self.layouts.may_read(requested_version)
+            }
             ReplicaRequest::Merge(merge) if merge.hint_for.is_none() => {
-                match asked.checked_sub(mine) {
+                match requested_version.checked_sub(mine) {
                     Some(0) => true,
                     // The sender knows one more layout than this node. In that layout, this node
                     // may be a replica, so it accepts the write. But if it does not hold the vnode
@@ -331,7 +333,7 @@ impl NodeContext {
                     _ => false,
                 }
             }
-            ReplicaRequest::Merge(_) | ReplicaRequest::Bucket(_) => asked >= mine,
+            ReplicaRequest::Merge(_) | ReplicaRequest::Bucket(_) => requested_version >= mine,
         }
     }
 

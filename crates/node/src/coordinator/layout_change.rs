@@ -71,12 +71,12 @@ impl Coordinator {
         }
         let before = write.hints_outstanding();
         write.promote(&replicas);
-        let asked: Vec<NodeId> = replicas
+        let recipients: Vec<NodeId> = replicas
             .into_iter()
             .filter(|n| !write.was_sent_to(*n))
             .collect();
         self.hint_writes -= before - write.hints_outstanding();
-        for node in asked {
+        for node in recipients {
             self.send_write_to(cx, id, node);
         }
         self.advance_write(cx, id);

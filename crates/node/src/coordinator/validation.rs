@@ -157,8 +157,11 @@ pub(crate) fn reserved(header: &Header, request: &Request) -> Result<(), Rejecti
     {
         return match request {
             Request::List(_) => Ok(()),
-            Request::Bucket(asked)
-                if matches!(asked.action, BucketAction::Show | BucketAction::Drop) =>
+            Request::Bucket(bucket_request)
+                if matches!(
+                    bucket_request.action,
+                    BucketAction::Show | BucketAction::Drop
+                ) =>
             {
                 Ok(())
             }
@@ -340,15 +343,15 @@ pub(crate) fn timeout(header: &Header, limits: &Limits) -> Result<Duration, Reje
     match header.timeout_ms {
         0 => Ok(limits.timeout),
         ms => {
-            let asked = Duration::from_millis(u64::from(ms));
-            if asked > limits.timeout_max {
+            let requested = Duration::from_millis(u64::from(ms));
+            if requested > limits.timeout_max {
                 return Err(Rejection::Malformed(format!(
                     "timeout too long: {}s (limit {}s)",
-                    asked.as_secs(),
+                    requested.as_secs(),
                     limits.timeout_max.as_secs()
                 )));
             }
-            Ok(asked)
+            Ok(requested)
         }
     }
 }

@@ -94,8 +94,8 @@ impl Worker for ExpiredDataGc {
         };
         for node in &awaited {
             let keys = large.iter().map(|(entry, _)| entry.clone()).collect();
-            let asked = MaintenanceRequest::ConfirmTombstones(VnodeTombstones { vnode, keys });
-            cx.request_maintenance(*node, asked, RequestPurpose::ExpiredData);
+            let request = MaintenanceRequest::ConfirmTombstones(VnodeTombstones { vnode, keys });
+            cx.request_maintenance(*node, request, RequestPurpose::ExpiredData);
         }
         self.round = Some(ConfirmationRound {
             vnode,

@@ -35,18 +35,18 @@ pub(crate) struct Pruner {
     found: BTreeSet<OwnedKey>,
     /// For each key that is being pruned: the digest of the values that all replicas must have, and
     /// the nodes whose responses are awaited.
-    asked: BTreeMap<OwnedKey, (Digest, BTreeSet<NodeId>)>,
+    in_flight: BTreeMap<OwnedKey, (Digest, BTreeSet<NodeId>)>,
 }
 
 impl Worker for Pruner {
     fn due_at(&self, _: &NodeContext) -> Option<Time> {
-        let may = !self.found.is_empty() && self.asked.len() < IN_FLIGHT_MAX;
+        let may = !self.found.is_empty() && self.in_flight.len() < IN_FLIGHT_MAX;
         may.then(Time::default)
     }
 
     /// Asks the other primaries about the next keys.
     fn step(&mut self, cx: &mut NodeContext) {
-        while self.asked.len() < IN_FLIGHT_MAX {
+        while self.in_flight.len() < IN_FLIGHT_MAX {
             let Some(at) = self.found.pop_first() else {
                 return;
             };
@@ -70,19 +70,19 @@ impl Worker for Pruner {
                 .into_iter()
                 .filter(|n| *n != cx.config.me)
                 .collect();
-            self.asked
+            self.in_flight
                 .insert(at.clone(), (record.digest(), others.clone()));
             if others.is_empty() {
                 self.prune(cx, &at);
             }
             for node in others {
-                let asked = MaintenanceRequest::DotStatuses(DotStatusRequest {
+                let request = MaintenanceRequest::DotStatuses(DotStatusRequest {
                     vnode: *vnode,
                     bucket: *bucket,
                     key: key.clone(),
                     dots: vec![(first.actor.0, first.counter)],
                 });
-                cx.request_maintenance(node, asked, RequestPurpose::Prune(at.clone()));
+                cx.request_maintenance(node, request, RequestPurpose::Prune(at.clone()));
             }
         }
     }
@@ -117,18 +117,20 @@ impl Pruner {
         from: NodeId,
         reply: Option<MaintenanceReply>,
     ) {
-        let Some((digest, awaited)) = self.asked.get_mut(&at) else {
+        let Some((digest, awaited)) = self.in_flight.get_mut(&at) else {
             return;
         };
         awaited.remove(&from);
         let is_equal = match reply {
-            Some(MaintenanceReply::DotStatuses(told)) if told.statuses == [DotStatus::Live] => {
-                decode(&told.record).is_ok_and(|theirs| theirs.digest() == *digest)
+            Some(MaintenanceReply::DotStatuses(response))
+                if response.statuses == [DotStatus::Live] =>
+            {
+                decode(&response.record).is_ok_and(|theirs| theirs.digest() == *digest)
             }
             _ => false,
         };
         if !is_equal {
-            self.asked.remove(&at);
+            self.in_flight.remove(&at);
             cx.forget_requests(&RequestPurpose::Prune(at));
         } else if awaited.is_empty() {
             self.prune(cx, &at);
@@ -137,7 +139,7 @@ impl Pruner {
 
     /// Removes what may be removed, because all replicas have the same values.
     fn prune(&mut self, cx: &mut NodeContext, at: &OwnedKey) {
-        let Some((digest, _)) = self.asked.remove(at) else {
+        let Some((digest, _)) = self.in_flight.remove(at) else {
             return;
         };
         let (vnode, bucket, key) = at;

@@ -242,7 +242,7 @@ impl TombstoneGc {
         let IndexPage { keys, next, bytes } = page;
         (pass.is_ending, pass.from) = (next.is_none(), next);
         let is_first = primaries.first() == Some(&cx.config.me);
-        let (mut confirmed, mut asked, mut new) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut confirmed, mut to_confirm, mut new) = (Vec::new(), Vec::new(), Vec::new());
         for (mut entry, mark) in keys {
             if !cx.may_touch(entry.bucket, vnode.keyspace) {
                 continue;
@@ -253,14 +253,14 @@ impl TombstoneGc {
                     entry.dots = mark.slice_ref(dots);
                     confirmed.push(entry);
                 }
-                _ if is_first || !mark.is_empty() => asked.push(entry),
+                _ if is_first || !mark.is_empty() => to_confirm.push(entry),
                 _ => {
                     entry.dots = Bytes::new();
                     new.push(entry);
                 }
             }
         }
-        pass.keys_requested += asked.len();
+        pass.keys_requested += to_confirm.len();
         cx.charge_bytes(WorkClass::TombstoneGc, bytes);
         cx.replica.mark_tombstones(vnode, epoch, &new);
         let mut nodes = BTreeSet::from_iter(primaries);
@@ -274,7 +274,7 @@ impl TombstoneGc {
             };
             self.send(cx, round, &request);
         }
-        if !asked.is_empty() {
+        if !to_confirm.is_empty() {
             // Ask this node last. If it confirmed first, a replica that has not confirmed yet could
             // give the removed value back to it.
             if nodes.len() > 1 {
@@ -283,7 +283,10 @@ impl TombstoneGc {
             self.send_request(
                 cx,
                 vnode,
-                TombstoneConfirmation { keys: asked, epoch },
+                TombstoneConfirmation {
+                    keys: to_confirm,
+                    epoch,
+                },
                 nodes,
             );
         }
@@ -427,8 +430,8 @@ impl TombstoneGc {
 }
 
 /// How often a replica syncs at most to confirm such requests.
-pub(crate) fn sync_period(asked: &VnodeTombstones) -> Duration {
-    if asked.keys.iter().all(|entry| entry.expired) {
+pub(crate) fn sync_period(request: &VnodeTombstones) -> Duration {
+    if request.keys.iter().all(|entry| entry.expired) {
         EXPIRED_SYNC_PERIOD
     } else {
         SYNC_PERIOD

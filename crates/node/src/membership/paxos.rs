@@ -227,8 +227,8 @@ impl Proposer {
 
     /// A node is unreachable, or does not agree. This changes nothing if it has agreed before.
     pub(crate) fn mark_lost(&mut self, node: NodeId) {
-        let is_awaited = |all: &BTreeSet<NodeId>, heard: &BTreeSet<NodeId>| {
-            all.contains(&node) && !heard.contains(&node)
+        let is_awaited = |all: &BTreeSet<NodeId>, responders: &BTreeSet<NodeId>| {
+            all.contains(&node) && !responders.contains(&node)
         };
         if is_awaited(&self.participants(), &self.agreed)
             || is_awaited(&self.witnesses, &self.witnesses_responded)
@@ -490,16 +490,16 @@ impl Membership {
         proposer.lost.clear();
         proposer.is_too_early = false;
         proposer.highest_accepted = None;
-        let asked = LayoutRequest::Prepare(proposer.wanted.layout.version(), proposer.ballot);
-        self.send_to_acceptors(cx, id, asked);
+        let request = LayoutRequest::Prepare(proposer.wanted.layout.version(), proposer.ballot);
+        self.send_to_acceptors(cx, id, request);
     }
 
     /// Sends a request to all participants, and a `Prepare` to the witnesses too.
-    fn send_to_acceptors(&mut self, cx: &mut NodeContext, id: RequestId, asked: LayoutRequest) {
+    fn send_to_acceptors(&mut self, cx: &mut NodeContext, id: RequestId, message: LayoutRequest) {
         let Some(deadline) = self.proposer(id).map(|proposal| proposal.deadline) else {
             return;
         };
-        let asks_all = matches!(asked, LayoutRequest::Prepare(..));
+        let asks_all = matches!(message, LayoutRequest::Prepare(..));
         let Some(asked_of) = self.proposer(id).map(|c| {
             if asks_all {
                 &c.participants() | &c.witnesses
@@ -511,7 +511,7 @@ impl Membership {
         };
         let header = cx.header(deadline);
         for node in asked_of {
-            let request = ReplicaRequest::Layout(Box::new(asked.clone()));
+            let request = ReplicaRequest::Layout(Box::new(message.clone()));
             if node == cx.config.me {
                 cx.enqueue(LocalMessage::Request(id, request));
             } else if cx.reachable.contains(&node) {
@@ -587,10 +587,10 @@ impl Membership {
                 let round = by.round.saturating_add(1).min(ROUND_MAX);
                 return self.prepare(cx, id, round);
             }
-            LayoutReply::State(told) => {
+            LayoutReply::State(received) => {
                 let version = proposer.wanted.layout.version();
-                if told.newest().version() >= version && proposer.chosen.is_none() {
-                    if told.current.version() > version {
+                if received.newest().version() >= version && proposer.chosen.is_none() {
+                    if received.current.version() > version {
                         // A later layout has replaced the one of this version. So it is not known
                         // any more whose proposal was chosen.
                         let response = proposer.without_quorum(QuorumFailure::Unreachable);
@@ -598,12 +598,12 @@ impl Membership {
                     }
                     // Another proposer has finished the vote. The chosen layout may still be the
                     // wanted one, if that proposer adopted it from an earlier round.
-                    let mut changes = told.changes.iter().map(|change| &change.chosen);
+                    let mut changes = received.changes.iter().map(|change| &change.chosen);
                     let is_mine = changes.any(|chosen| *chosen == proposer.wanted);
-                    proposer.chosen = Some(is_mine || told.current == proposer.wanted.layout);
+                    proposer.chosen = Some(is_mine || received.current == proposer.wanted.layout);
                     return self.respond_to_applied(cx);
                 }
-                proposer.is_too_early |= told.newest().version() + 1 == version;
+                proposer.is_too_early |= received.newest().version() + 1 == version;
                 if is_witness {
                     proposer.witnesses_responded.insert(from);
                 } else {
@@ -656,8 +656,8 @@ impl Membership {
                 proposer.has_proposed = true;
                 proposer.agreed.clear();
                 proposer.unrecovered.clear();
-                let asked = LayoutRequest::Accept(proposer.ballot, Box::new(proposed));
-                self.send_to_acceptors(cx, id, asked);
+                let request = LayoutRequest::Accept(proposer.ballot, Box::new(proposed));
+                self.send_to_acceptors(cx, id, request);
             }
             ProposerAction::Chosen => {
                 let Some(chosen) = proposer.proposed.take() else {

@@ -40,9 +40,9 @@ impl Node {
     /// Handles a request about layouts from another node, or from this node itself.
     pub(crate) fn on_layout_request(&mut self, waiter: Waiter, request: LayoutRequest) {
         match request {
-            LayoutRequest::Announce(told) => {
+            LayoutRequest::Announce(received) => {
                 if let Waiter::Peer(from, _) = waiter {
-                    self.on_layouts(from, &told);
+                    self.on_layouts(from, &received);
                 }
                 // The reply waits until these layouts are on disk, so this node uses them by then.
                 // The other node may then repeat a request that this one had rejected.
@@ -51,12 +51,12 @@ impl Node {
                     .reply_synced(waiter, LayoutReply::State(Box::new(known)));
             }
             LayoutRequest::Summary(named) => {
-                let told = self
+                let received = self
                     .membership
                     .latest_layouts(&self.cx)
                     .resolve_names(&named);
-                if let (Waiter::Peer(from, _), Some(told)) = (waiter, told) {
-                    self.on_layouts(from, &told);
+                if let (Waiter::Peer(from, _), Some(received)) = (waiter, received) {
+                    self.on_layouts(from, &received);
                 }
                 let named = self.membership.latest_layouts(&self.cx).named().clone();
                 self.cx
@@ -76,14 +76,14 @@ impl Node {
     }
 
     /// Another node has sent the layouts that it knows.
-    pub(crate) fn on_layouts(&mut self, from: NodeId, told: &LiveLayouts) {
-        let level = told.newest().feature_level();
+    pub(crate) fn on_layouts(&mut self, from: NodeId, received: &LiveLayouts) {
+        let level = received.newest().feature_level();
         if level > newest(self.cx.config.feature_levels) {
             self.unsupported_feature_level = Some(level);
             return self.cx.emit(Event::UnsupportedFeatureLevel);
         }
-        self.membership.merge_layouts(&mut self.cx, told);
-        if told.newest().version() >= self.cx.layouts.version()
+        self.membership.merge_layouts(&mut self.cx, received);
+        if received.newest().version() >= self.cx.layouts.version()
             && self.membership.mark_fenced(&mut self.cx, from)
         {
             // Until now, that node rejected every exchange for the latest layout.
@@ -195,9 +195,9 @@ impl Node {
 
     /// Another node has replied with the layouts that it knows, and has them on disk. It also knows
     /// this node's layouts now. So the requests that it rejected are sent to it again.
-    pub(crate) fn on_layout_state(&mut self, from: NodeId, told: &LiveLayouts) {
+    pub(crate) fn on_layout_state(&mut self, from: NodeId, received: &LiveLayouts) {
         self.cx.on_layouts_received(from);
-        self.on_layouts(from, told);
+        self.on_layouts(from, received);
         // If new layouts are not on disk here yet, all requests continue once they are.
         if !self.membership.has_layouts_awaiting_disk() {
             self.coordinator.retry_wrong_layout(&mut self.cx, from);
@@ -207,12 +207,12 @@ impl Node {
     /// Another node has replied with the names of the layouts that it knows. If one of the two
     /// nodes does not know all layouts of the other, sends whole layouts.
     pub(crate) fn on_layout_names(&mut self, from: NodeId, named: &LiveLayoutsSummary) {
-        let told = self
+        let received = self
             .membership
             .latest_layouts(&self.cx)
             .resolve_names(named);
-        match told.filter(|told| told.newest().version() >= self.cx.layouts.version()) {
-            Some(told) => self.on_layout_state(from, &told),
+        match received.filter(|received| received.newest().version() >= self.cx.layouts.version()) {
+            Some(received) => self.on_layout_state(from, &received),
             None => {
                 self.cx.announce_full_layouts(from);
             }
@@ -278,7 +278,7 @@ impl Node {
     /// layouts with the other one.
     pub(crate) fn on_layout_reply(&mut self, from: NodeId, id: RequestId, reply: LayoutReply) {
         match &reply {
-            LayoutReply::State(told) => self.on_layout_state(from, told),
+            LayoutReply::State(received) => self.on_layout_state(from, received),
             LayoutReply::Summary(named) => return self.on_layout_names(from, named),
             _ => {}
         }

@@ -49,7 +49,10 @@ impl Node {
         if !self.cx.is_maintaining() {
             return;
         }
-        for id in self.cx.pending_requests_that(|asked| asked.until <= now) {
+        for id in self
+            .cx
+            .pending_requests_that(|pending| pending.until <= now)
+        {
             self.cx.back_off(id);
             self.end_pending_request(id, None);
         }
@@ -106,7 +109,7 @@ impl Node {
 
     /// A node has become unreachable. Ends everything that waits for its replies.
     pub(crate) fn maintenance_peer_down(&mut self, node: NodeId) {
-        for id in self.cx.pending_requests_that(|asked| asked.of == node) {
+        for id in self.cx.pending_requests_that(|pending| pending.of == node) {
             self.end_pending_request(id, None);
         }
         self.anti_entropy.interrupt_all_with(&mut self.cx, node);
@@ -266,9 +269,9 @@ impl Node {
     }
 
     /// Handles a maintenance request from another node, or from this node itself.
-    pub(crate) fn on_maintenance_request(&mut self, waiter: Waiter, asked: MaintenanceRequest) {
-        let reply = match asked {
-            _ if self.anti_entropy.rejects(&self.cx, &asked) => Err(Rejection::Recovering(
+    pub(crate) fn on_maintenance_request(&mut self, waiter: Waiter, message: MaintenanceRequest) {
+        let reply = match message {
+            _ if self.anti_entropy.rejects(&self.cx, &message) => Err(Rejection::Recovering(
                 "streaming the partition from another replica".to_owned(),
             )),
             MaintenanceRequest::CommitReport(report) => {
@@ -281,8 +284,8 @@ impl Node {
             MaintenanceRequest::Repair(vnode) => {
                 return self.anti_entropy.on_demand(&mut self.cx, waiter, vnode);
             }
-            MaintenanceRequest::Root(asked) => {
-                let job = Job::Root(asked);
+            MaintenanceRequest::Root(message) => {
+                let job = Job::Root(message);
                 return self.cx.add_maintenance_job(waiter, job);
             }
             MaintenanceRequest::Roots(vnodes) => {
@@ -293,48 +296,48 @@ impl Node {
                 let job = Job::Roots(RootHashJob::new(vnodes.collect(), until));
                 return self.cx.add_maintenance_job(waiter, job);
             }
-            MaintenanceRequest::Stream(asked) => {
-                return self.cx.add_maintenance_job(waiter, Job::Stream(asked));
+            MaintenanceRequest::Stream(message) => {
+                return self.cx.add_maintenance_job(waiter, Job::Stream(message));
             }
-            MaintenanceRequest::Parts(asked) => match RangeHashJob::new(&asked) {
+            MaintenanceRequest::Parts(message) => match RangeHashJob::new(&message) {
                 Ok(job) => {
-                    let class = WorkClass::of_exchange(asked.is_routine);
+                    let class = WorkClass::of_exchange(message.is_routine);
                     return self.cx.add_maintenance_job(waiter, Job::Parts(class, job));
                 }
                 Err(rejection) => Err(rejection),
             },
-            MaintenanceRequest::Tombstones(asked) => {
-                let from = asked.from.map(|from| from.to_vec());
+            MaintenanceRequest::Tombstones(message) => {
+                let from = message.from.map(|from| from.to_vec());
                 let replica = &mut self.cx.replica;
-                let found = replica.all_tombstones_of(asked.vnode, from, TOMBSTONES_PER_PAGE);
+                let found = replica.all_tombstones_of(message.vnode, from, TOMBSTONES_PER_PAGE);
                 found.map(|(tombstones, next)| {
                     MaintenanceReply::Tombstones(tombstones, next.map(Into::into))
                 })
             }
-            MaintenanceRequest::Reconcile(asked) => {
-                let bootstraps = |node| self.cx.bootstraps(node, asked.vnode);
+            MaintenanceRequest::Reconcile(message) => {
+                let bootstraps = |node| self.cx.bootstraps(node, message.vnode);
                 let is_for_bootstrap = matches!(waiter, Waiter::Peer(from, _) if bootstraps(from));
-                let class = WorkClass::of_exchange(asked.is_routine);
-                let job = Job::Reconcile(class, ReconcileJob::new(asked, is_for_bootstrap));
+                let class = WorkClass::of_exchange(message.is_routine);
+                let job = Job::Reconcile(class, ReconcileJob::new(message, is_for_bootstrap));
                 return self.cx.add_maintenance_job(waiter, job);
             }
-            MaintenanceRequest::DotStatuses(asked) => {
-                let statuses = self.cx.replica.dot_statuses(&asked);
+            MaintenanceRequest::DotStatuses(message) => {
+                let statuses = self.cx.replica.dot_statuses(&message);
                 statuses.map(MaintenanceReply::DotStatuses)
             }
-            MaintenanceRequest::ConfirmTombstones(asked) => {
-                let over = self.cx.are_over(&asked);
-                let confirmed = self
-                    .cx
-                    .replica
-                    .confirm_tombstones(asked.vnode, &asked.keys, &over);
+            MaintenanceRequest::ConfirmTombstones(message) => {
+                let over = self.cx.are_over(&message);
+                let confirmed =
+                    self.cx
+                        .replica
+                        .confirm_tombstones(message.vnode, &message.keys, &over);
                 let reply = match confirmed {
                     Ok(confirmed) => ReplicaReply::Maintenance(Box::new(
                         MaintenanceReply::TombstonesConfirmed(confirmed),
                     )),
                     Err(rejection) => ReplicaReply::Rejected(rejection),
                 };
-                let (replica, period) = (&mut self.cx.replica, sync_period(&asked));
+                let (replica, period) = (&mut self.cx.replica, sync_period(&message));
                 if let Some((waiter, reply)) =
                     replica.reply_after_group_commit(reply, waiter, period)
                 {
@@ -342,16 +345,16 @@ impl Node {
                 }
                 return;
             }
-            MaintenanceRequest::PurgeTombstones(asked) => {
-                let over = self.cx.are_over(&asked);
+            MaintenanceRequest::PurgeTombstones(message) => {
+                let over = self.cx.are_over(&message);
                 let (replica, mut visited) = (&mut self.cx.replica, Vec::new());
                 let purged =
-                    replica.purge_tombstones(asked.vnode, &asked.keys, &over, &mut visited);
+                    replica.purge_tombstones(message.vnode, &message.keys, &over, &mut visited);
                 // A CRDT keeps some obsolete data until all replicas have its removals.
                 for (entry, record) in visited {
                     let (bucket, key) = (entry.bucket, &entry.key);
                     self.pruner
-                        .note_record(&mut self.cx, asked.vnode, bucket, key, &record);
+                        .note_record(&mut self.cx, message.vnode, bucket, key, &record);
                 }
                 purged.map(|keys| {
                     for _ in 0..keys {

@@ -207,20 +207,20 @@ impl Node {
                 }
                 self.handle_parked();
             }
-            ReplicaRequest::Buckets(asked) => {
-                let table = self.cx.table(&asked);
+            ReplicaRequest::Buckets(message) => {
+                let table = self.cx.table(&message);
                 // If the sender is in no live layout, no other node asks it for its bucket table.
                 // So this node does.
                 if let Waiter::Peer(from, _) = waiter
                     && !self.cx.peers.contains_key(&from)
-                    && asked.digest != self.cx.buckets.digest()
+                    && message.digest != self.cx.buckets.digest()
                 {
                     self.cx.request_bucket_table(from);
                 }
                 self.cx.reply(waiter, table);
             }
-            ReplicaRequest::Maintenance(asked) => self.on_maintenance_request(waiter, *asked),
-            ReplicaRequest::Layout(asked) => self.on_layout_request(waiter, *asked),
+            ReplicaRequest::Maintenance(message) => self.on_maintenance_request(waiter, *message),
+            ReplicaRequest::Layout(message) => self.on_layout_request(waiter, *message),
             ReplicaRequest::Ownership(ownership) => {
                 if let Waiter::Peer(from, id) = waiter {
                     self.coordinator.ownerships.on_permission_request(
@@ -231,7 +231,7 @@ impl Node {
                     );
                 }
             }
-            ReplicaRequest::Consensus(asked) => self.cx.on_consensus(waiter, &asked),
+            ReplicaRequest::Consensus(message) => self.cx.on_consensus(waiter, &message),
             ReplicaRequest::Stopping => {
                 if let Waiter::Peer(from, id) = waiter {
                     self.coordinator.on_stopping(&mut self.cx, from, id);

@@ -112,35 +112,35 @@ impl Node {
                     }
                 },
             ),
-            ReplicaRequest::Consensus(asked) if !asked.chosen().is_empty() => {
-                let changes = || asked.chosen().iter().flat_map(|entry| &entry.changes);
+            ReplicaRequest::Consensus(message) if !message.chosen().is_empty() => {
+                let changes = || message.chosen().iter().flat_map(|entry| &entry.changes);
                 let keys = changes().map(|change| (change.bucket, &change.key[..]));
-                let rows = || replica.rows_of(asked.vnode, keys);
+                let rows = || replica.rows_of(message.vnode, keys);
                 self.cx.wait_for_rows(changes().count(), || None, rows)
             }
-            ReplicaRequest::Maintenance(asked) => self
+            ReplicaRequest::Maintenance(message) => self
                 .cx
-                .wait_in_background(|| self.request_prefetch_targets(asked)),
+                .wait_in_background(|| self.request_prefetch_targets(message)),
             _ => None,
         }
     }
 
     /// The rows that a request of maintenance reads. Nothing if it runs in several slices.
-    fn request_prefetch_targets(&self, asked: &MaintenanceRequest) -> Vec<PrefetchTarget> {
+    fn request_prefetch_targets(&self, request: &MaintenanceRequest) -> Vec<PrefetchTarget> {
         let replica = &self.cx.replica;
-        match asked {
-            MaintenanceRequest::DotStatuses(asked) => prefetch::prefetch_targets(
-                replica.rows_of(asked.vnode, [(asked.bucket, &asked.key[..])]),
+        match request {
+            MaintenanceRequest::DotStatuses(request) => prefetch::prefetch_targets(
+                replica.rows_of(request.vnode, [(request.bucket, &request.key[..])]),
             ),
-            MaintenanceRequest::Tombstones(asked) => replica.tombstone_prefetch_targets(
-                asked.vnode,
-                asked.from.as_deref(),
+            MaintenanceRequest::Tombstones(request) => replica.tombstone_prefetch_targets(
+                request.vnode,
+                request.from.as_deref(),
                 TOMBSTONES_PER_PAGE,
             ),
-            MaintenanceRequest::ConfirmTombstones(asked)
-            | MaintenanceRequest::PurgeTombstones(asked) => {
-                let keys = asked.keys.iter().map(|one| (one.bucket, &one.key[..]));
-                prefetch::prefetch_targets(replica.rows_of(asked.vnode, keys))
+            MaintenanceRequest::ConfirmTombstones(request)
+            | MaintenanceRequest::PurgeTombstones(request) => {
+                let keys = request.keys.iter().map(|one| (one.bucket, &one.key[..]));
+                prefetch::prefetch_targets(replica.rows_of(request.vnode, keys))
             }
             MaintenanceRequest::CommitReport(_)
             | MaintenanceRequest::Handshake(_)
@@ -162,14 +162,16 @@ impl Node {
             Job::PurgeBucket(purge) => {
                 Vec::from_iter(purge.prefetch_targets(replica, &self.keyspaces(), units))
             }
-            Job::Root(asked) => Vec::from_iter(replica.root_prefetch_targets(asked.vnode, units)),
+            Job::Root(message) => {
+                Vec::from_iter(replica.root_prefetch_targets(message.vnode, units))
+            }
             Job::Roots(roots) => roots.prefetch_targets(cx.now, replica, units),
             Job::Parts(_, parts) => parts.prefetch_targets(replica, units),
             Job::Reconcile(_, reconcile) => reconcile.prefetch_targets(cx, units),
-            Job::Stream(asked) => vec![prefetch::page(asked.vnode, &asked.from, units)],
+            Job::Stream(message) => vec![prefetch::page(message.vnode, &message.from, units)],
             Job::Merge(_, vnode) => self.anti_entropy.merge_prefetch_targets(cx, *vnode, units),
             Job::Tombstones(_, request) => match &request.1 {
-                ReplicaRequest::Maintenance(asked) => self.request_prefetch_targets(asked),
+                ReplicaRequest::Maintenance(message) => self.request_prefetch_targets(message),
                 _ => Vec::new(),
             },
             Job::Scrub => Vec::from_iter(self.scrub.prefetch_targets(cx)),
@@ -202,9 +204,11 @@ impl Node {
                 }
                 // The coordinator's timer responds to it.
                 (ParkedWork::Write(_), None) => self.cx.emit(Event::ParkedRejected),
-                (ParkedWork::Replica(waiter, asked), None) => self.reject_parked(waiter, &asked.1),
-                (ParkedWork::Replica(waiter, asked), Some(waited)) => {
-                    let (header, request) = *asked;
+                (ParkedWork::Replica(waiter, message), None) => {
+                    self.reject_parked(waiter, &message.1)
+                }
+                (ParkedWork::Replica(waiter, message), Some(waited)) => {
+                    let (header, request) = *message;
                     self.resume_request(waiter, header, request, waited)
                 }
             }
@@ -253,10 +257,10 @@ impl Node {
 
 /// The class of a request that lists, confirms or purges tombstones. `None` for other requests.
 fn class_of(cx: &NodeContext, request: &ReplicaRequest) -> Option<WorkClass> {
-    let ReplicaRequest::Maintenance(asked) = request else {
+    let ReplicaRequest::Maintenance(message) = request else {
         return None;
     };
-    match &**asked {
+    match &**message {
         MaintenanceRequest::Tombstones(_) => Some(WorkClass::Repair),
         // A final sync sends its tombstones by this request.
         MaintenanceRequest::ConfirmTombstones(_) if cx.layouts.change().is_some() => {

@@ -61,9 +61,9 @@ impl Node {
         }
         let reply = match &mut queued.job {
             Job::Scan(scan) => scan.slice(&mut self.cx.replica, units),
-            Job::Root(asked) => self.cx.replica.root(asked, units),
+            Job::Root(message) => self.cx.replica.root(message, units),
             Job::Roots(roots) => roots.slice(now, &mut self.cx.replica, units),
-            Job::Stream(asked) => Some(self.anti_entropy.send_page(&self.cx, asked, units)),
+            Job::Stream(message) => Some(self.anti_entropy.send_page(&self.cx, message, units)),
             Job::Parts(_, parts) => parts.slice(&mut self.cx.replica, units),
             Job::Reconcile(_, reconcile) => {
                 let is_late = queued.deadline <= now.after(RESPONSE_TIMEOUT / 2);
@@ -83,9 +83,9 @@ impl Node {
                 }
                 return;
             }
-            Job::Tombstones(_, asked) => {
+            Job::Tombstones(_, message) => {
                 let waiter = queued.waiter.expect("the job has a requester");
-                let (header, request) = (**asked).clone();
+                let (header, request) = (**message).clone();
                 return self.resume_request(waiter, header, request, Duration::ZERO);
             }
             Job::Scrub => {

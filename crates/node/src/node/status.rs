@@ -374,15 +374,15 @@ impl Node {
                     && self.coordinator.check(&self.cx, header, request).is_ok()
                     && self.membership.check_apply(&self.cx, apply, 0).is_ok()
             }
-            Input::Message(_, Message::Replica(_, _, ReplicaRequest::Layout(asked))) => {
-                match &**asked {
-                    LayoutRequest::Announce(told) => known.merged_with(told).is_ok(),
+            Input::Message(_, Message::Replica(_, _, ReplicaRequest::Layout(message))) => {
+                match &**message {
+                    LayoutRequest::Announce(received) => known.merged_with(received).is_ok(),
                     LayoutRequest::Accept(_, proposed) => follows(known.newest(), proposed).is_ok(),
                     LayoutRequest::Prepare(..) | LayoutRequest::Summary(_) => true,
                 }
             }
             Input::Message(_, Message::Reply(_, ReplicaReply::Layout(reply))) => match &**reply {
-                LayoutReply::State(told) => known.merged_with(told).is_ok(),
+                LayoutReply::State(received) => known.merged_with(received).is_ok(),
                 _ => true,
             },
             _ => true,

@@ -178,7 +178,7 @@ impl RecordRepairer {
             return self.query_replicas(cx, at);
         }
         for node in up {
-            let asked = ReplicaRequest::Read(ReadRequest {
+            let request = ReplicaRequest::Read(ReadRequest {
                 vnode: *vnode,
                 bucket: *bucket,
                 key: key.clone(),
@@ -187,7 +187,7 @@ impl RecordRepairer {
                 hinted: true,
                 known_dots: Bytes::new(),
             });
-            cx.send_for_maintenance(node, asked, RequestPurpose::RepairRecord(at.clone()));
+            cx.send_for_maintenance(node, request, RequestPurpose::RepairRecord(at.clone()));
         }
     }
 
@@ -208,7 +208,7 @@ impl RecordRepairer {
         let hinted = hinted.map(|dot| (dot.actor.0, dot.counter));
         repair.dots = hinted.chain([NEVER_GENERATED]).collect();
         repair.awaited.clone_from(&replicas);
-        let asked = MaintenanceRequest::DotStatuses(DotStatusRequest {
+        let request = MaintenanceRequest::DotStatuses(DotStatusRequest {
             vnode: *vnode,
             bucket: *bucket,
             key: key.clone(),
@@ -217,7 +217,7 @@ impl RecordRepairer {
         for node in replicas {
             cx.request_maintenance(
                 node,
-                asked.clone(),
+                request.clone(),
                 RequestPurpose::RepairRecord(at.clone()),
             );
         }

@@ -116,7 +116,7 @@ impl Worker for MissingValueChecker {
             cx.replica
                 .watch_removals(KeyRef::new(vnode, bucket, &key), &dots);
             let named = dots.iter().map(|dot| (dot.actor.0, dot.counter)).collect();
-            let asked = DotStatusRequest {
+            let request = DotStatusRequest {
                 vnode,
                 bucket,
                 key,
@@ -133,8 +133,8 @@ impl Worker for MissingValueChecker {
             self.in_progress.insert(at.clone(), check);
             cx.emit(Event::MissingValueChecked);
             for node in nodes {
-                let asked = MaintenanceRequest::DotStatuses(asked.clone());
-                cx.request_maintenance(node, asked, RequestPurpose::CheckMissing(at.clone()));
+                let request = MaintenanceRequest::DotStatuses(request.clone());
+                cx.request_maintenance(node, request, RequestPurpose::CheckMissing(at.clone()));
             }
         }
     }

@@ -217,9 +217,12 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead_in_turn() {
         (3, without(&[]), vec![], "cannot be in the new layout"),
         (2, without(&[a]), vec![], "version conflict"),
     ] {
-        let told = c.rejected(asked, layout_of(version, nodes, &dead));
-        assert!(told.is_impossible() || told.is_conflict(), "{told:?}");
-        assert_says(&told, why);
+        let rejection = c.rejected(asked, layout_of(version, nodes, &dead));
+        assert!(
+            rejection.is_impossible() || rejection.is_conflict(),
+            "{rejection:?}"
+        );
+        assert_says(&rejection, why);
     }
     assert!(all_know(&c, &[asked], 1, Some(2)));
 }
@@ -234,8 +237,11 @@ fn all_new_nodes_die_during_the_layout_change() {
     c.apply(0, layout_of(2, [3, 4, 5], &[]));
     c.run_without(SECOND, is_exchange);
     (3..6).for_each(|node| c.disconnect(node));
-    let told = c.rejected(0, layout_of(3, old, &[3, 4, 5]));
-    assert_matches!(&told, Rejection::ChangeBlocked(b) if b.blocker == ChangeBlocker::DataLoss);
+    let rejection = c.rejected(0, layout_of(3, old, &[3, 4, 5]));
+    assert_matches!(
+        &rejection,
+        Rejection::ChangeBlocked(b) if b.blocker == ChangeBlocker::DataLoss
+    );
     assert_eq!(shown(&mut c, &old, KEY), ["v"]);
     c.apply(0, layout_of(3, old, &[3, 4, 5]).accepting_loss());
     add(&mut c, 1, KEY, "w");
@@ -260,9 +266,12 @@ fn the_last_of_three_nodes_continues_with_two_new_ones() {
     for node in [3, 4] {
         c.link(0, node);
     }
-    let told = c.rejected(0, layout_of(2, [0, 3, 4], &[1, 2]));
-    assert_matches!(&told, Rejection::ChangeBlocked(b) if b.blocker == ChangeBlocker::DataLoss);
-    assert_says(&told, "a majority of replicas is lost");
+    let rejection = c.rejected(0, layout_of(2, [0, 3, 4], &[1, 2]));
+    assert_matches!(
+        &rejection,
+        Rejection::ChangeBlocked(b) if b.blocker == ChangeBlocker::DataLoss
+    );
+    assert_says(&rejection, "a majority of replicas is lost");
     c.apply(0, layout_of(2, [0, 3, 4], &[1, 2]).accepting_loss());
     // Writes succeed at once, because the old layout has no other living node.
     add(&mut c, 0, "new", "w");

@@ -299,11 +299,11 @@ impl World {
                 let value = payload(std::str::from_utf8(&value.data).expect("text"));
                 self.rejected.insert((key.to_owned(), value));
             }
-            if let Ok(told) = response.clone().of_key()
-                && !told.context().is_empty()
+            if let Ok(reply) = response.clone().of_key()
+                && !reply.context().is_empty()
             {
                 let known = self.contexts.entry(key.to_owned()).or_default();
-                known.push(told.context().clone());
+                known.push(reply.context().clone());
             }
             if self.honest {
                 copies(c, self.os, request, response);

@@ -326,14 +326,14 @@ fn two_operators_apply_different_layouts() {
     c.settle_without(|e| matches!(e.as_layout_request(), Some(LayoutRequest::Accept(..))));
     let six = c.submit(4, layout_of(2, [0, 1, 2, 3, 4, 6], &[]));
     c.settle();
-    let told = [five, six].map(|caller| match c.response_to(caller) {
+    let accepted = [five, six].map(|caller| match c.response_to(caller) {
         Some(Response::Applied(2)) => true,
         Some(Response::Rejected(why)) if why.to_string().contains("concurrently") => false,
         other => panic!("client {} was told {other:?}", caller.0),
     });
-    assert_ne!(told[0], told[1]);
+    assert_ne!(accepted[0], accepted[1]);
     c.run_for(20 * SECOND);
-    let (joined, not) = if told[0] { (5, 6) } else { (6, 5) };
+    let (joined, not) = if accepted[0] { (5, 6) } else { (6, 5) };
     for at in 0..7 {
         assert_eq!(c.versions(at), (2, None));
         let layout = &c.nodes[at].layouts().current;

@@ -85,7 +85,7 @@ fn a_node_knows_in_advance_whether_it_accepts_a_layout() {
     assert!(!accepts(&elsewhere, layout(2, 0..400, &[])));
 
     // Another node sends the layout of another cluster.
-    let told = |cluster: &Cluster| {
+    let announcement = |cluster: &Cluster| {
         let live = Box::new(cluster.nodes[1].layouts().clone());
         let asked = ReplicaRequest::Layout(Box::new(LayoutRequest::Announce(live)));
         Input::Message(
@@ -93,7 +93,7 @@ fn a_node_knows_in_advance_whether_it_accepts_a_layout() {
             Message::Replica(RequestId(1), Header::default(), asked),
         )
     };
-    assert!(c.nodes[0].accepts_layouts_of(&told(&c)));
+    assert!(c.nodes[0].accepts_layouts_of(&announcement(&c)));
     let other = Cluster::of(5);
-    assert!(!c.nodes[0].accepts_layouts_of(&told(&other)));
+    assert!(!c.nodes[0].accepts_layouts_of(&announcement(&other)));
 }

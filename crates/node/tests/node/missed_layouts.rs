@@ -92,7 +92,7 @@ fn a_vnode_that_left_and_returns_is_incomplete() {
                 LayoutRequest::Summary(known) => is_over_in_named(known),
                 _ => false,
             },
-            Message::Reply(_, ReplicaReply::Layout(told)) => match &**told {
+            Message::Reply(_, ReplicaReply::Layout(reply)) => match &**reply {
                 LayoutReply::State(known) => is_over_in(known),
                 LayoutReply::Summary(known) => is_over_in_named(known),
                 _ => false,

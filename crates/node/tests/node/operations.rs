@@ -326,10 +326,13 @@ fn a_node_that_does_not_know_its_free_space_accepts_puts() {
 fn a_node_with_a_full_disk_reports_it_and_stays_ready() {
     let mut c = Cluster::of(3);
     c.free_bytes(0, 1);
-    let told = c.call(1, Request::Status).status().nodes[0].clone();
-    assert_eq!((told.disk_free_bytes, told.disk_reserve_bytes), (1, 100));
+    let report = c.call(1, Request::Status).status().nodes[0].clone();
+    assert_eq!(
+        (report.disk_free_bytes, report.disk_reserve_bytes),
+        (1, 100)
+    );
     // This equals the result of the node's own `/readyz`.
-    assert_eq!(told.not_ready, None);
+    assert_eq!(report.not_ready, None);
     assert_eq!(c.nodes[0].ready(), Ok(()));
 }
 
@@ -436,11 +439,11 @@ fn the_coordinators_own_replica_is_reported_for_traces_if_enabled() {
     }
     c.settle();
     let steps = c.own_replica.iter();
-    let told: Vec<_> = steps
+    let traced_steps: Vec<_> = steps
         .map(|(at, step)| (*at, step.trace, step.what))
         .collect();
     let expected = ["stored and synced", "sync pending"];
-    assert_eq!(told, expected.map(|what| (0, TRACE, what)));
+    assert_eq!(traced_steps, expected.map(|what| (0, TRACE, what)));
 }
 
 #[test]

@@ -35,9 +35,9 @@ fn a_put_that_has_lost_a_replica_ends_at_once() {
     c.sync(1);
     c.deliver(1, 0);
     c.down(0, 2);
-    let told = c.timeout(caller);
-    assert_eq!((told.needed, told.responded), (3, 2));
-    assert!(!told.timed_out && told.may_have_written);
+    let timeout_error = c.timeout(caller);
+    assert_eq!((timeout_error.needed, timeout_error.responded), (3, 2));
+    assert!(!timeout_error.timed_out && timeout_error.may_have_written);
 }
 
 #[test]

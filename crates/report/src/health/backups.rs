@@ -18,7 +18,7 @@ const BACKUP_TAKES_S_MAX: u64 = 86_400;
 /// the ages can be compared.
 fn latest(nodes: &[NodeOverview]) -> Option<(&BackupStatus, u64)> {
     let reported = nodes.iter().filter_map(|node| node.reported.as_ref());
-    let backups = reported.filter_map(|told| Some((told.backup.as_ref()?, told.clock_s)));
+    let backups = reported.filter_map(|report| Some((report.backup.as_ref()?, report.clock_s)));
     let backups = backups.map(|(backup, now)| (backup, now.saturating_sub(backup.last_s)));
     backups.min_by_key(|(backup, age)| (backup.last_s == 0, *age))
 }
@@ -66,7 +66,7 @@ pub(super) fn late(nodes: &[NodeOverview]) -> Option<Warning> {
         ));
     }
     let reported = nodes.iter().filter_map(|node| node.reported.as_ref());
-    let uptime = reported.map(|told| told.uptime_s).max().unwrap_or(0);
+    let uptime = reported.map(|report| report.uptime_s).max().unwrap_or(0);
     let maker = backups(nodes).find(|(_, backup)| backup.running);
     let age_max = 2 * latest.interval_s + BACKUP_S_MAX;
     let age_max = match maker {

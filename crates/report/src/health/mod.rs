@@ -65,8 +65,8 @@ pub(crate) fn warnings(
     // If a whole region is unreachable, its nodes are not reported one by one.
     let others = nodes.iter().filter(|node| !is_unreachable(node));
     // Neither are running nodes behind a saturated link.
-    let asked = nodes.iter().find(|node| node.name == status.node);
-    let here = asked.map_or("", |node| &node.region);
+    let reporter = nodes.iter().find(|node| node.name == status.node);
+    let here = reporter.map_or("", |node| &node.region);
     let others = others.filter(|node| {
         node.state != NodeState::Partitioned || !regions::is_saturated(links, here, &node.region)
     });
@@ -176,7 +176,7 @@ fn unavailable(
     nodes: &[NodeOverview],
     status: &ClusterStatus,
 ) -> Option<Warning> {
-    let (name, asked) = (&node.name, &status.node);
+    let (name, reporter) = (&node.name, &status.node);
     let mut neighbours = status.nodes.iter();
     let failure = neighbours.find_map(|other| other.failed_colocated_nodes.get(&node.name));
     if let (NodeState::Down, Some(reason)) = (node.state, failure) {
@@ -199,7 +199,7 @@ fn unavailable(
             let is_lost = on_machine.iter().all(|node| node.state == NodeState::Down);
             let names: Vec<&str> = on_machine.iter().map(|node| &*node.name).collect();
             let details = format!(
-                "no response to {asked}. Check that the process is running and UDP {} is \
+                "no response to {reporter}. Check that the process is running and UDP {} is \
                  reachable.",
                 node.quic
             );
@@ -217,7 +217,7 @@ fn unavailable(
             WarningCode::NodePartitioned,
             name,
             format!(
-                "{name} is unreachable from {asked}, but reachable from other nodes. Check the \
+                "{name} is unreachable from {reporter}, but reachable from other nodes. Check the \
                  network between them."
             ),
         )),

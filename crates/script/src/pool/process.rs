@@ -164,12 +164,12 @@ impl Process {
         queue: &FairQueue,
     ) -> Result<Reply, Failure> {
         let deadline = Instant::now() + settings.time_max;
-        let mut asked = pin!(self.link.request(script, call, settings, deadline));
+        let mut pending = pin!(self.link.request(script, call, settings, deadline));
         let (mut cpu_at_first_tick, mut may_be_slow) = (None, None);
         loop {
             tokio::select! {
                 biased;
-                result = &mut asked => return result,
+                result = &mut pending => return result,
                 () = &mut self.tick => {}
             }
             let now = Instant::now();

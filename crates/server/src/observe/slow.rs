@@ -55,10 +55,11 @@ impl SlowLog {
         let Some(suppressed) = self.allows(Instant::now()) else {
             return;
         };
-        let heard = slow.replicas.iter();
-        let heard = heard.map(|(at, after)| format!("{}={}us", name(at), after.as_micros()));
+        let response_times = slow.replicas.iter();
+        let response_times =
+            response_times.map(|(at, after)| format!("{}={}us", name(at), after.as_micros()));
         let silent = silent.iter().map(|name| format!("{name}=silent"));
-        let replicas: Vec<String> = heard.chain(silent).collect();
+        let replicas: Vec<String> = response_times.chain(silent).collect();
         tracing::warn!(
             node,
             request_id = slow.trace_id.map(|id| format!("{id:032x}")),

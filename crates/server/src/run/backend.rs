@@ -63,7 +63,7 @@ impl LocalNode {
         };
         let read_only = !request.is_write();
         let (response_to, response) = oneshot::channel();
-        let asked = FrontendRequest {
+        let message = FrontendRequest {
             since: Instant::now(),
             header,
             request,
@@ -71,7 +71,7 @@ impl LocalNode {
             origin,
             _slot: slot,
         };
-        if !self.events.push(Event::Frontend(Box::new(asked))) {
+        if !self.events.push(Event::Frontend(Box::new(message))) {
             return Response::Rejected(Rejection::Draining);
         }
         // If the node shuts down before it responds, the outcome is unknown.

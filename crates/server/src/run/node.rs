@@ -743,8 +743,8 @@ async fn serve(
 async fn reject(queue: &mut UnboundedReceiver<Event>, reopens: &mut bool) {
     while let Some(event) = queue.recv().await {
         match event {
-            Event::Frontend(asked) => drop(
-                asked
+            Event::Frontend(request) => drop(
+                request
                     .response_to
                     .send(Response::Rejected(Rejection::Draining)),
             ),

@@ -127,8 +127,9 @@ fn a_copy_of_a_node_is_rejected_while_the_node_runs() {
     });
     let status = format!("http://{}/v1/cluster", cluster.report.nodes[0].http);
     until("the status to name the copy", || {
-        let told = send_request("GET", &status, &[], "");
-        told.body
+        let reply = send_request("GET", &status, &[], "");
+        reply
+            .body
             .contains(r#""duplicate_node","severity":"warning","nodes":["node-3"]"#)
     });
     copy.stop().unwrap();

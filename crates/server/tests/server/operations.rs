@@ -18,7 +18,7 @@ fn json(reply: &Reply) -> serde_json::Value {
 fn every_node_reports_the_status_of_all_nodes() {
     let mut cluster = Cluster::start(3);
     cluster.put(0, "b/keys/k", "x");
-    let told = |overview: &serde_json::Value| {
+    let count_reports = |overview: &serde_json::Value| {
         let nodes = overview["nodes"].as_array().unwrap().clone();
         nodes
             .into_iter()
@@ -28,7 +28,7 @@ fn every_node_reports_the_status_of_all_nodes() {
     for at in 0..3 {
         // Each node measures its disk and its clock within a second after its start.
         until("all nodes to report their status", || {
-            told(&json(&cluster.page(at, "/v1/cluster"))) == 3
+            count_reports(&json(&cluster.page(at, "/v1/cluster"))) == 3
         });
         let overview = json(&cluster.page(at, "/v1/cluster"));
         assert_eq!(overview["served_by"], cluster.report.nodes[at].name);
@@ -218,8 +218,8 @@ fn the_default_format_of_metrics_is_that_of_prometheus() {
     let text = cluster.page(0, "/metrics").body;
     let mut types = BTreeMap::new();
     for line in text.lines() {
-        if let Some(told) = line.strip_prefix("# TYPE ") {
-            let (name, kind) = told.split_once(' ').expect("a name and a type");
+        if let Some(declaration) = line.strip_prefix("# TYPE ") {
+            let (name, kind) = declaration.split_once(' ').expect("a name and a type");
             assert!(["counter", "gauge", "histogram"].contains(&kind), "{line}");
             types.insert(name, kind);
         } else if !line.starts_with("# HELP ") {

@@ -207,7 +207,7 @@ fn hints_are_handed_off_when_their_target_returns() {
         });
     }
     let url = format!("http://{}/metrics", cluster.report.nodes[3].http);
-    let told = send_request("GET", &url, &[], "").body;
-    let peers = told.matches("quorate_hints_pending{").count();
-    assert_eq!(peers, 3, "{told}");
+    let metrics = send_request("GET", &url, &[], "").body;
+    let peers = metrics.matches("quorate_hints_pending{").count();
+    assert_eq!(peers, 3, "{metrics}");
 }

@@ -63,8 +63,8 @@ fn check_residency(world: &mut World, to: usize, message: &Message) {
         Message::Replica(_, _, ReplicaRequest::Merge(merge)) => {
             merge.changes.iter().map(|c| c.bucket).collect()
         }
-        Message::Replica(_, _, ReplicaRequest::Maintenance(asked)) => match &**asked {
-            MaintenanceRequest::Reconcile(asked) => of(&asked.records),
+        Message::Replica(_, _, ReplicaRequest::Maintenance(request)) => match &**request {
+            MaintenanceRequest::Reconcile(request) => of(&request.records),
             _ => return,
         },
         Message::Reply(_, ReplicaReply::Maintenance(reply)) => match &**reply {

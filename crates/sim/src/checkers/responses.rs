@@ -129,7 +129,7 @@ impl Checker for ResponseChecker {
 /// Checks that a response is the first one for its request, and matches it.
 fn check_response(world: &mut World, responded: &NodeResponse, request: Option<&InFlightRequest>) {
     let (i, caller, response) = (responded.node, responded.caller, &responded.response);
-    let Some(asked) = request else {
+    let Some(pending) = request else {
         world.violations.push(format!(
             "node {i} answered request {caller}, which has its response already: {response:?}"
         ));
@@ -138,23 +138,23 @@ fn check_response(world: &mut World, responded: &NodeResponse, request: Option<&
     let inner = plain(response);
     let response = inner.as_ref().unwrap_or(response);
     let may_have_expired =
-        world.now - asked.at >= LIFETIME_US_MIN || !world.fault_log.clocks_jumped.is_empty();
-    if !is_possible(&asked.request, may_have_expired, response) {
+        world.now - pending.at >= LIFETIME_US_MIN || !world.fault_log.clocks_jumped.is_empty();
+    if !is_possible(&pending.request, may_have_expired, response) {
         world.violations.push(format!(
             "node {i} answered {:?} from {} with {response:?} at {}",
-            asked.request, asked.at, world.now
+            pending.request, pending.at, world.now
         ));
     }
 }
 
 /// Checks that nodes have responded to all requests. `of` selects one node.
 fn check_all_responded(world: &mut World, of: Option<usize>) {
-    for ((i, _), asked) in &world.requests.open {
-        let is_running = world.cluster.running_epoch(*i) == Some(asked.epoch);
-        if is_running && !asked.is_left && of.is_none_or(|of| of == *i) {
+    for ((i, _), pending) in &world.requests.open {
+        let is_running = world.cluster.running_epoch(*i) == Some(pending.epoch);
+        if is_running && !pending.is_left && of.is_none_or(|of| of == *i) {
             world.violations.push(format!(
                 "node {i} has not answered {:?} from {}",
-                asked.request, asked.at
+                pending.request, pending.at
             ));
         }
     }

@@ -44,20 +44,23 @@ fn request_status(world: &mut World) {
 
 /// Checks that the status lists every node once, either with its status or as silent. The asked
 /// node must be listed with its status.
-fn check_status(world: &mut World, asked: usize, status: &ClusterStatus) {
+fn check_status(world: &mut World, coordinator: usize, status: &ClusterStatus) {
     let responded = status.nodes.iter().map(|node| node.name.clone());
     let mut all: Vec<String> = responded.chain(status.silent.iter().cloned()).collect();
     all.sort();
     let layout = world.cluster.settled_layout.nodes().iter();
     let mut expected: Vec<String> = layout.map(|node| node.name.clone()).collect();
     expected.sort();
-    let own = status.nodes.iter().any(|node| node.id == asked as u64);
+    let own = status
+        .nodes
+        .iter()
+        .any(|node| node.id == coordinator as u64);
     // While the layout changes, nodes may use different layouts, so their lists differ. A node
     // that is in no layout still lists itself.
     let differs = all != expected && !world.profile.changes;
     if differs || !own {
         world.violations.push(format!(
-            "node {asked} did not list exactly the nodes that exist: {status:?}"
+            "node {coordinator} did not list exactly the nodes that exist: {status:?}"
         ));
     }
 }

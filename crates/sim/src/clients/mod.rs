@@ -283,10 +283,10 @@ impl Client {
                 (Kind::Get(Vec::new()), None, None, get)
             } else {
                 let (context, values) = seen.map(|seen| (seen.context, seen.values)).unzip();
-                let (condition, asked) = condition.unzip();
+                let (condition, precondition) = condition.unzip();
                 let write = KeyWrite {
                     context,
-                    condition: asked,
+                    condition: precondition,
                     ..write_key(Action::Delete)
                 };
                 let keys = vec![write];
@@ -303,7 +303,7 @@ impl Client {
             let keeps_all = seen.is_none() && rng.random_bool(mix.keeps);
             let seen = seen.or_else(|| keeps_all.then(ReadContext::nothing));
             let (context, values) = seen.map(|seen| (seen.context, seen.values)).unzip();
-            let (condition, asked) = self.condition(&key, mix, rng).unzip();
+            let (condition, precondition) = self.condition(&key, mix, rng).unzip();
             if rng.random_bool(mix.ttls) {
                 ttl_ms = Some(match rng.random_range(0..5) {
                     0 => YEARS_MS,
@@ -338,7 +338,7 @@ impl Client {
             let values_put = (id..=id + self.extra_values).map(value);
             let write = KeyWrite {
                 context,
-                condition: asked.or(unchanged),
+                condition: precondition.or(unchanged),
                 ..write_key(Action::Put(values_put.collect()))
             };
             let keys = vec![write];
@@ -372,9 +372,10 @@ impl Client {
             .filter(|_| !is_batch && !matches!(kind, Kind::List(_) | Kind::Drop));
         // In a session, a put without a context replaces what the session has seen. If that is
         // nothing, its coordinator reports what it has replaced.
-        let replaces = session.filter(|session| kind == Kind::Put && session.told(&key).is_some());
+        let replaces = session.filter(|session| kind == Kind::Put && session.token(&key).is_some());
         let seen = seen.or_else(|| Some(replaces?.replaces(&key).unwrap_or_default()));
-        let told = session.map(|session| session.told(&key).cloned().into_iter().collect());
+        let session_data =
+            session.map(|session| session.token(&key).cloned().into_iter().collect());
         self.busy = Some(Operation {
             id,
             process: self.process,
@@ -407,7 +408,7 @@ impl Client {
         };
         let header = Header {
             timeout_ms: rng.random_range(200..TIMEOUT_MS_MAX),
-            session: told,
+            session: session_data,
             ..Header::default()
         };
         (header, request)
@@ -434,7 +435,7 @@ impl Client {
             };
             let is_delete = seen.is_some() && rng.random_bool(mix.deletes);
             let (context, values) = seen.map(|seen| (seen.context, seen.values)).unzip();
-            let (condition, asked) = self.condition(&key, mix, rng).unzip();
+            let (condition, precondition) = self.condition(&key, mix, rng).unzip();
             operations.push(Operation {
                 id,
                 key: key.clone(),
@@ -453,7 +454,7 @@ impl Client {
             };
             writes.push(KeyWrite {
                 context,
-                condition: asked,
+                condition: precondition,
                 ..KeyWrite::new(BUCKET, key, action)
             });
         }
@@ -586,10 +587,11 @@ impl Client {
         let batch = std::mem::take(&mut self.batch);
         op.end = now;
         let is_get = !op.kind.is_write();
-        let (response, told) = match response {
-            Some(Response::InSession(told)) => {
-                let (response, told) = told.open().expect("the simulator opened it before");
-                (Some(response), Some(told))
+        let (response, session_data) = match response {
+            Some(Response::InSession(session_data)) => {
+                let (response, session_data) =
+                    session_data.open().expect("the simulator opened it before");
+                (Some(response), Some(session_data))
             }
             response => (response, None),
         };
@@ -663,9 +665,9 @@ impl Client {
         }
         let mut ops: Vec<Operation> = own.map(|id| Operation { id, ..op.clone() }).collect();
         ops.extend(self.gets_of_listing(&op));
-        if let (Some(session), Some(told)) = (&mut self.session, told) {
+        if let (Some(session), Some(session_data)) = (&mut self.session, session_data) {
             for op in &ops {
-                session.took(op, told.clone(), found.as_deref());
+                session.took(op, session_data.clone(), found.as_deref());
             }
         }
         ops

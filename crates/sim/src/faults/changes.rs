@@ -72,8 +72,8 @@ impl LayoutChangeFault {
         }
         let operators = if world.rng.random_bool(0.3) { 2 } else { 1 };
         for _ in 0..operators {
-            let asked = world.rng.random_range(0..world.cluster.hosts.len());
-            let Some(node) = &world.cluster.hosts[asked].node else {
+            let coordinator = world.rng.random_range(0..world.cluster.hosts.len());
+            let Some(node) = &world.cluster.hosts[coordinator].node else {
                 continue;
             };
             let known = node.layouts().clone();
@@ -153,7 +153,7 @@ impl LayoutChangeFault {
             }
             if world.rng.random_bool(0.25) && !world.profile.home_moves {
                 let throttle = [Some(0), Some(2_000), None].choose(&mut world.rng).copied();
-                set_throttle(world, asked, throttle.flatten());
+                set_throttle(world, coordinator, throttle.flatten());
             }
             let apply = ApplyLayoutRequest {
                 version: current.version() + 1,
@@ -165,7 +165,7 @@ impl LayoutChangeFault {
                 alterations,
             };
             world.count(what);
-            world.send_own_request(0, asked, Request::Apply(Box::new(apply)));
+            world.send_own_request(0, coordinator, Request::Apply(Box::new(apply)));
         }
         self.schedule_next(world);
     }

@@ -98,8 +98,8 @@ pub(crate) fn force_layout(world: &mut World) {
     let left: Vec<usize> = (0..world.cluster.hosts.len())
         .filter(|i| !world.cluster.gone.contains(i))
         .collect();
-    let asked = *left.choose(&mut world.rng).expect("some nodes are left");
-    let Some(node) = &world.cluster.hosts[asked].node else {
+    let coordinator = *left.choose(&mut world.rng).expect("some nodes are left");
+    let Some(node) = &world.cluster.hosts[coordinator].node else {
         return;
     };
     let known = node.layouts();
@@ -124,7 +124,7 @@ pub(crate) fn force_layout(world: &mut World) {
         alterations: Vec::new(),
     };
     world.count("forced");
-    world.send_own_request(0, asked, Request::Apply(Box::new(apply)));
+    world.send_own_request(0, coordinator, Request::Apply(Box::new(apply)));
 }
 
 /// Forces layouts until no node uses a layout with lost members.

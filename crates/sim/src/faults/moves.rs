@@ -94,8 +94,8 @@ impl Change {
             feature_level: None,
             alterations: Vec::new(),
         };
-        let asked = self.zombie.map_or(FIRST[0], |_| self.members[0]);
-        world.send_own_request(0, asked, Request::Apply(Box::new(apply)));
+        let coordinator = self.zombie.map_or(FIRST[0], |_| self.members[0]);
+        world.send_own_request(0, coordinator, Request::Apply(Box::new(apply)));
     }
 
     fn is_complete(&self, world: &World) -> bool {

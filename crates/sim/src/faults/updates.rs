@@ -75,8 +75,8 @@ impl Fault for RollingUpgradeFault {
                 let node = world.cluster.hosts[*i].node.as_ref();
                 node.is_some_and(|node| node.layouts().newest().node(NodeId(*i as u64)).is_some())
             };
-            if let Some(asked) = (0..world.cluster.hosts.len()).find(is_member) {
-                raise_level(world, 0, asked);
+            if let Some(coordinator) = (0..world.cluster.hosts.len()).find(is_member) {
+                raise_level(world, 0, coordinator);
             }
             world.run_for(SETTLE_US);
             finish_change(world, false);
@@ -87,7 +87,7 @@ impl Fault for RollingUpgradeFault {
         }
         // The nodes may have just started, if the level has risen before.
         world.run_for(SETTLE_US);
-        let asked = world
+        let coordinator = world
             .cluster
             .hosts
             .iter()
@@ -96,7 +96,7 @@ impl Fault for RollingUpgradeFault {
         // The asked node may have missed that the bucket was created before. It then rejects the
         // request once, and the client repeats it.
         for _ in 0..2 {
-            let caller = create_new_bucket(world, asked.unwrap_or_default());
+            let caller = create_new_bucket(world, coordinator.unwrap_or_default());
             world.run_for(SETTLE_US);
             response = world.requests.own_responses.remove(&caller);
             if !matches!(
@@ -163,8 +163,8 @@ fn update(world: &mut World) {
 }
 
 /// Installs the new version on all nodes of the layout that this node knows.
-fn install_on_members(world: &mut World, asked: usize) {
-    let Some(node) = &world.cluster.hosts[asked].node else {
+fn install_on_members(world: &mut World, coordinator: usize) {
+    let Some(node) = &world.cluster.hosts[coordinator].node else {
         return;
     };
     let members = node.layouts().newest().nodes().iter();
@@ -215,8 +215,8 @@ fn choose_version(world: &mut World, i: usize) {
     }
 }
 
-fn raise_level(world: &mut World, delay: u64, asked: usize) {
-    let Some(node) = &world.cluster.hosts[asked].node else {
+fn raise_level(world: &mut World, delay: u64, coordinator: usize) {
+    let Some(node) = &world.cluster.hosts[coordinator].node else {
         return;
     };
     let newest = node.layouts().newest();
@@ -230,12 +230,12 @@ fn raise_level(world: &mut World, delay: u64, asked: usize) {
         alterations: Vec::new(),
     };
     world.count("upgrade");
-    world.send_own_request(delay, asked, Request::Apply(Box::new(apply)));
+    world.send_own_request(delay, coordinator, Request::Apply(Box::new(apply)));
 }
 
-fn create_new_bucket(world: &mut World, asked: usize) -> u64 {
+fn create_new_bucket(world: &mut World, coordinator: usize) -> u64 {
     let create = set_bucket(NEW_BUCKET, of_kind(BucketKind::Redis));
-    world.send_own_request(0, asked, create)
+    world.send_own_request(0, coordinator, create)
 }
 
 /// Checks that no node of the old version was sent what it cannot read.

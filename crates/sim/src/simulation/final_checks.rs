@@ -184,12 +184,12 @@ impl<'a> FinalStateChecker<'a> {
     /// Reads all keys at the same time, each from all its replicas through a random node. Returns
     /// the values of each key, or `None` if there was no valid response.
     fn read_all(&self, world: &mut World) -> Vec<(String, Option<Vec<u64>>)> {
-        let mut asked = Vec::new();
+        let mut reads = Vec::new();
         for key in self.keys {
             let request = Request::Get(Get::new(BUCKET, key.clone(), reading(Quorum::All)));
             let node = world.some_node();
             let caller = world.send_own_request(0, node, request);
-            asked.push((key.clone(), caller));
+            reads.push((key.clone(), caller));
         }
         world.run_for(SETTLE_US);
         let take_response = |(key, caller): (String, u64)| {
@@ -212,7 +212,7 @@ impl<'a> FinalStateChecker<'a> {
             };
             (key, values)
         };
-        asked.into_iter().map(take_response).collect()
+        reads.into_iter().map(take_response).collect()
     }
 
     /// Reports the differences between the replicas of each key in [`BUCKET`].

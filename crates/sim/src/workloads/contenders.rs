@@ -79,9 +79,9 @@ impl Workload for ContentionWorkload {
         world.schedule(gap_us, Event::Begin(CALLERS, client));
     }
 
-    fn on_response(&mut self, world: &mut World, told: NodeResponse) {
-        let sent = self.log.responded(world.now, told.caller, &told.response);
-        let why = match told.response {
+    fn on_response(&mut self, world: &mut World, reply: NodeResponse) {
+        let sent = self.log.responded(world.now, reply.caller, &reply.response);
+        let why = match reply.response {
             Response::Keys(_) if self.won.insert(sent.key.clone()) => {
                 world.count(REQUESTS_SUCCEEDED);
                 return;
@@ -94,7 +94,7 @@ impl Workload for ContentionWorkload {
         };
         world.violations.push(format!(
             "key {}: the put at node {} from {} to {} {why}",
-            sent.key, told.node, sent.start, world.now
+            sent.key, reply.node, sent.start, world.now
         ));
     }
 

@@ -178,8 +178,8 @@ impl Workload for BucketCreationWorkload {
         world.schedule(gap_us, Event::Begin(CALLERS, client));
     }
 
-    fn on_response(&mut self, world: &mut World, told: NodeResponse) {
-        self.log.responded(world.now, told.caller, &told.response);
+    fn on_response(&mut self, world: &mut World, reply: NodeResponse) {
+        self.log.responded(world.now, reply.caller, &reply.response);
     }
 
     fn needs(&self, need: ActorRequirement) -> bool {

@@ -51,7 +51,7 @@ struct Bucket {
 enum Op {
     /// `version` is that of the latest layout that the asked node knew.
     Create {
-        asked: Box<PropertyChanges>,
+        requested: Box<PropertyChanges>,
         version: u64,
     },
     Put(Bucket),
@@ -113,8 +113,9 @@ impl Bucket {
 }
 
 /// Whether a new bucket has the replication that its client has asked for.
-fn is_as_asked(bucket: &BucketDescription, asked: &PropertyChanges) -> bool {
-    asked.n == Some(bucket.n) && (asked.regions.is_none() || asked.regions == bucket.regions)
+fn is_as_asked(bucket: &BucketDescription, requested: &PropertyChanges) -> bool {
+    requested.n == Some(bucket.n)
+        && (requested.regions.is_none() || requested.regions == bucket.regions)
 }
 
 impl KeyspaceWorkload {
@@ -145,10 +146,10 @@ impl KeyspaceWorkload {
     fn draw(&mut self, world: &World, node: usize, name: &str) -> Option<(Op, Request)> {
         if self.creations < CREATIONS_MAX && self.rng.random_bool(0.15) {
             self.creations += 1;
-            let (asked, version) = (self.draw_properties(world), version_at(world, node));
-            let (bucket, action) = (name.to_owned(), BucketAction::Create(asked.clone()));
-            let (asked, request) = (Box::new(asked), BucketRequest { bucket, action });
-            return Some((Op::Create { asked, version }, Request::Bucket(request)));
+            let (requested, version) = (self.draw_properties(world), version_at(world, node));
+            let (bucket, action) = (name.to_owned(), BucketAction::Create(requested.clone()));
+            let (requested, request) = (Box::new(requested), BucketRequest { bucket, action });
+            return Some((Op::Create { requested, version }, Request::Bucket(request)));
         }
         let bucket = self.buckets.choose(&mut self.rng)?.clone();
         if bucket.has_w && self.rng.random_bool(0.2) {
@@ -196,7 +197,7 @@ impl Workload for KeyspaceWorkload {
         if let Some((op, request)) = self.draw(world, node, &name) {
             // The client is a tenant with quotas, except when it names a set.
             let mut header = within(TIMEOUT_MS_MAX);
-            if !matches!(&op, Op::Create { asked, .. } if asked.keyspace.is_some()) {
+            if !matches!(&op, Op::Create { requested, .. } if requested.keyspace.is_some()) {
                 header.principals.push(Principal {
                     name: "tenant".to_owned(),
                     buckets: vec!["new-*".to_owned()],
@@ -207,20 +208,20 @@ impl Workload for KeyspaceWorkload {
         }
     }
 
-    fn on_response(&mut self, world: &mut World, told: NodeResponse) {
-        let sent = self.log.responded(world.now, told.caller, &told.response);
-        match (&sent.op, &told.response) {
-            (Op::Create { asked, version }, Response::Bucket(bucket)) => {
+    fn on_response(&mut self, world: &mut World, reply: NodeResponse) {
+        let sent = self.log.responded(world.now, reply.caller, &reply.response);
+        match (&sent.op, &reply.response) {
+            (Op::Create { requested, version }, Response::Bucket(bucket)) => {
                 // A later layout may have altered the set of the bucket already.
-                if *version == version_at(world, told.node) && !is_as_asked(bucket, asked) {
-                    let why = format!("a client asked for {asked:?}, and got {bucket:?}");
+                if *version == version_at(world, reply.node) && !is_as_asked(bucket, requested) {
+                    let why = format!("a client asked for {requested:?}, and got {bucket:?}");
                     world.violations.push(why);
                 }
                 world.count("set chosen");
                 self.buckets.push(Bucket {
                     name: bucket.name.clone(),
                     generation: bucket.generation,
-                    has_w: asked.w.is_some(),
+                    has_w: requested.w.is_some(),
                 });
             }
             // A node that does not know the bucket yet writes to an earlier generation.

@@ -290,7 +290,7 @@ impl LargeCollectionWorkload {
         read: &LoggedRequest<Op>,
         is_at_rest: bool,
     ) -> Result<(), String> {
-        let (Effect::Read(asked), Some(shown)) = (&read.op.effect, &read.op.shown) else {
+        let (Effect::Read(selected), Some(shown)) = (&read.op.effect, &read.op.shown) else {
             return Ok(());
         };
         let additions = Vec::from_iter(self.additions(&collection.key));
@@ -333,7 +333,7 @@ impl LargeCollectionWorkload {
                 {
                     return Err(format!("{name} was removed"));
                 }
-            } else if asked.as_ref().is_none_or(|asked| asked == name)
+            } else if selected.as_ref().is_none_or(|selected| selected == name)
                 && precedes(add, read)
                 && !is_fragile
                 && removals.next().is_none()

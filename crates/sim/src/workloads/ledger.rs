@@ -166,10 +166,10 @@ impl LedgerWorkload {
     /// Drops the bucket, creates it, or begins to use it.
     fn administer(&mut self, world: &mut World) {
         let is_quiet = self.log.sent.iter().all(|sent| sent.end < world.now);
-        let Some(&asked) = members(world).choose(&mut self.rng) else {
+        let Some(&coordinator) = members(world).choose(&mut self.rng) else {
             return;
         };
-        let Some(node) = &world.cluster.hosts[asked].node else {
+        let Some(node) = &world.cluster.hosts[coordinator].node else {
             return;
         };
         let entry = entry_at(node);
@@ -196,7 +196,7 @@ impl LedgerWorkload {
         let request = Request::Bucket(BucketRequest { bucket, action });
         let key = String::new();
         self.log
-            .send(world, asked, TIMEOUT_MS_MAX, key, op, request);
+            .send(world, coordinator, TIMEOUT_MS_MAX, key, op, request);
     }
 }
 
@@ -217,10 +217,10 @@ impl Workload for LedgerWorkload {
         }
     }
 
-    fn on_response(&mut self, world: &mut World, told: NodeResponse) {
-        let is_last = told.caller + 1 == CALLERS + self.log.sent.len() as u64;
-        let sent = self.log.responded(world.now, told.caller, &told.response);
-        match (sent.op, told.response) {
+    fn on_response(&mut self, world: &mut World, reply: NodeResponse) {
+        let is_last = reply.caller + 1 == CALLERS + self.log.sent.len() as u64;
+        let sent = self.log.responded(world.now, reply.caller, &reply.response);
+        match (sent.op, reply.response) {
             (Op::Create, Response::Bucket(_)) if is_last => self.state = State::Created,
             (Op::Drop, Response::Bucket(_)) => world.count("bucket dropped"),
             (Op::Get, response) => {
@@ -230,7 +230,7 @@ impl Workload for LedgerWorkload {
                     world.violations.push(format!(
                         "key {LEDGER}/{}: its put was acknowledged, but node {} finds no value at \
                          {}",
-                        sent.key, told.node, world.now
+                        sent.key, reply.node, world.now
                     ));
                 }
             }

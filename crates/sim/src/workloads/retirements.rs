@@ -237,9 +237,9 @@ impl Workload for RetirementWorkload {
         }
     }
 
-    fn on_response(&mut self, world: &mut World, told: NodeResponse) {
-        let sent = self.log.responded(world.now, told.caller, &told.response);
-        match (sent.op, &told.response) {
+    fn on_response(&mut self, world: &mut World, reply: NodeResponse) {
+        let sent = self.log.responded(world.now, reply.caller, &reply.response);
+        match (sent.op, &reply.response) {
             (Op::Put { race, generation }, Response::Keys(_)) => {
                 // After a crash, the node may have forgotten the bucket, and used the defaults.
                 let mut nodes = world

@@ -51,23 +51,23 @@ fn edit_records(merge: &mut MergeRequest, edit: impl Fn(&mut Vec<Sibling>, &mut 
 
 /// Reports that all nodes are bootstrapped and have handed over their data. If only the bootstrap
 /// was left out, the final sync would bring the data. `known` are the layouts of the receiver.
-fn skip_bootstrap(asked: &mut LayoutRequest, known: &LiveLayouts) {
+fn skip_bootstrap(request: &mut LayoutRequest, known: &LiveLayouts) {
     let nodes_of = |known: &LiveLayouts| -> Vec<NodeId> {
         let nodes = known.all().flat_map(|layout| layout.nodes());
         nodes.map(|node| node.id).collect()
     };
-    match asked {
-        LayoutRequest::Announce(told) => {
-            let all = nodes_of(told);
-            if let Some(change) = told.changes.last_mut() {
+    match request {
+        LayoutRequest::Announce(reply) => {
+            let all = nodes_of(reply);
+            if let Some(change) = reply.changes.last_mut() {
                 for node in all {
                     change.bootstrapped.insert(node);
                     change.final_sync_done.insert(node);
                 }
             }
         }
-        LayoutRequest::Summary(told) => {
-            let last = told.changes.last_mut();
+        LayoutRequest::Summary(reply) => {
+            let last = reply.changes.last_mut();
             if let Some(change) = last.filter(|c| c.to.version == known.newest().version()) {
                 for node in nodes_of(known) {
                     change.bootstrapped.insert(node);
@@ -359,25 +359,25 @@ impl Mutator {
             | (Mutant::ServeOldReads, ReplicaRequest::Read(_) | ReplicaRequest::Scan(_)) => {
                 header.layout_version = header.layout_version.max(known.newest().version());
             }
-            (Mutant::BootstrapNothing, ReplicaRequest::Layout(asked)) => {
-                skip_bootstrap(asked, known)
+            (Mutant::BootstrapNothing, ReplicaRequest::Layout(message)) => {
+                skip_bootstrap(message, known)
             }
-            (Mutant::PurgeUnconfirmed, ReplicaRequest::Maintenance(asked)) => {
-                if let MaintenanceRequest::PurgeTombstones(asked) = &mut **asked {
-                    for entry in asked.keys.iter_mut().filter(|entry| !entry.expired) {
+            (Mutant::PurgeUnconfirmed, ReplicaRequest::Maintenance(message)) => {
+                if let MaintenanceRequest::PurgeTombstones(message) = &mut **message {
+                    for entry in message.keys.iter_mut().filter(|entry| !entry.expired) {
                         if let Some(record) = stored_by(world, to, &entry.key) {
                             entry.dots = record.tombstones().encode();
                         }
                     }
                 }
             }
-            (Mutant::TrustOwnClock, ReplicaRequest::Maintenance(asked)) => {
-                if let MaintenanceRequest::CommitReport(report) = &mut **asked {
+            (Mutant::TrustOwnClock, ReplicaRequest::Maintenance(message)) => {
+                if let MaintenanceRequest::CommitReport(report) = &mut **message {
                     report.clock_ms = world.clock_ms(to);
                 }
             }
-            (Mutant::HideDegradation, ReplicaRequest::Maintenance(asked)) => {
-                if let MaintenanceRequest::CommitReport(report) = &mut **asked {
+            (Mutant::HideDegradation, ReplicaRequest::Maintenance(message)) => {
+                if let MaintenanceRequest::CommitReport(report) = &mut **message {
                     (report.health, report.full) = (None, None);
                 }
             }
@@ -498,15 +498,15 @@ fn false_reply(
             let is_moving = home(&known.current) != home(known.newest());
             (is_awaited && is_moving && world.cluster.is_far(from, to)).then_some(MERGED)
         }
-        (Mutant::AcceptAnyLayout, ReplicaRequest::Layout(asked)) => {
-            let LayoutRequest::Accept(ballot, _) = **asked else {
+        (Mutant::AcceptAnyLayout, ReplicaRequest::Layout(message)) => {
+            let LayoutRequest::Accept(ballot, _) = **message else {
                 return None;
             };
             let accepted = LayoutReply::Accepted(ballot, VoterState::Recovered);
             Some(ReplicaReply::Layout(Box::new(accepted)))
         }
-        (_, ReplicaRequest::Maintenance(asked)) => {
-            let reply = match (mutant, &**asked) {
+        (_, ReplicaRequest::Maintenance(message)) => {
+            let reply = match (mutant, &**message) {
                 (Mutant::ExchangeNothing, MaintenanceRequest::Reconcile(reconcile)) => {
                     MaintenanceReply::Records(vec![None; reconcile.records.len()])
                 }
@@ -564,8 +564,8 @@ fn mutate_maintenance(world: &World, mutant: Mutant, to: usize, reply: &mut Main
         (Mutant::OverwriteCorrupt, MaintenanceReply::DotStatuses(_)) => {
             overwrite_corrupt_records(world, to)
         }
-        (_, MaintenanceReply::DotStatuses(told)) => {
-            for status in &mut told.statuses {
+        (_, MaintenanceReply::DotStatuses(response)) => {
+            for status in &mut response.statuses {
                 *status = match (mutant, *status) {
                     (Mutant::LetAllVote, Unknown | Corrupt | BootstrappedWithout | Unseen) => {
                         Missing

@@ -158,13 +158,13 @@ impl World {
                 .submit(now, caller.0, notify.action);
             return self.respond_to_notify_requests(i);
         }
-        let asked = InFlightRequest {
+        let pending = InFlightRequest {
             epoch: self.cluster.hosts[i].epoch,
             at: self.now,
             request: request.clone(),
             is_left: false,
         };
-        self.requests.open.insert((i, caller.0), asked);
+        self.requests.open.insert((i, caller.0), pending);
         self.admit(i, caller, header, request);
     }
 
@@ -232,8 +232,8 @@ impl World {
     pub(super) fn leave(&mut self, i: usize, epoch: u64, caller: Caller) {
         if self.cluster.running_epoch(i) == Some(epoch) {
             self.count("client left");
-            if let Some(asked) = self.requests.open.get_mut(&(i, caller.0)) {
-                asked.is_left = true;
+            if let Some(pending) = self.requests.open.get_mut(&(i, caller.0)) {
+                pending.is_left = true;
             }
             if let Some(capacity) = self.cluster.capacities.get_mut(i) {
                 capacity.finish(self.now, caller, None);

@@ -22,7 +22,9 @@ impl SentValueTracker {
     pub(crate) fn record(&mut self, message: &Message, violations: &mut Vec<String>) {
         let changes: Vec<&KeyChange> = match message {
             Message::Replica(_, _, ReplicaRequest::Merge(merge)) => merge.changes.iter().collect(),
-            Message::Replica(_, _, ReplicaRequest::Consensus(asked)) => asked.changes().collect(),
+            Message::Replica(_, _, ReplicaRequest::Consensus(request)) => {
+                request.changes().collect()
+            }
             _ => return,
         };
         let siblings = changes.into_iter().map(|change| {

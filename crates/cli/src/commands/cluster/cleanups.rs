@@ -22,20 +22,20 @@ pub(super) fn unfinished_cleanups(
     if alters && known.live.change().is_some_and(LayoutChange::is_complete) {
         about_to_delete = gaining_nodes(known, current, oldest);
     }
-    let waiting = status.nodes.iter().filter(|told| {
-        let id = NodeId(told.id);
+    let waiting = status.nodes.iter().filter(|report| {
+        let id = NodeId(report.id);
         let joins = current.node(id).is_none() && next.node(id).is_some();
-        (told.maintenance.pending_cleanup > 0 || about_to_delete.contains(&id))
+        (report.maintenance.pending_cleanup > 0 || about_to_delete.contains(&id))
             && (joins || (alters && gaining.contains(&id)))
     });
-    let warnings = waiting.map(|told| {
+    let warnings = waiting.map(|report| {
         Warning::for_node(
             WarningCode::CleanupPending,
-            &told.name,
+            &report.name,
             format!(
                 "Cleanup from a previous layout change is still running on {}. Check `quorate \
                  cluster progress` and retry later.",
-                told.name
+                report.name
             ),
         )
     });
@@ -92,13 +92,13 @@ mod tests {
                     keyspace: set.clone(),
                 }],
             };
-            let mut told = NodeStatus {
+            let mut report = NodeStatus {
                 id: in_us.id.0,
                 ..NodeStatus::default()
             };
-            told.maintenance.pending_cleanup = pending_cleanup;
+            report.maintenance.pending_cleanup = pending_cleanup;
             let status = ClusterStatus {
-                nodes: vec![told],
+                nodes: vec![report],
                 ..ClusterStatus::default()
             };
             !unfinished_cleanups(&known, &back, &status).is_empty()

@@ -64,7 +64,7 @@ impl DeclareDeadArgs {
                     )));
                 }
                 for node in nodes {
-                    if status.nodes.iter().any(|told| told.id == node.id.0) {
+                    if status.nodes.iter().any(|report| report.id == node.id.0) {
                         return Err(Failure::new(format!(
                             "cannot declare {} dead: still reachable; no changes were made",
                             node.name

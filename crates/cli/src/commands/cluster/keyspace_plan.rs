@@ -392,7 +392,7 @@ pub(super) mod tests {
     fn plan_text(named: NamedKeyspace, to: Option<Replication>) -> String {
         let current = Layout::first(ClusterId(1), LayoutSpec::new(1, nodes(&["eu"]))).unwrap();
         let set = named.keyspace.clone();
-        let told = NodeStatus {
+        let report = NodeStatus {
             id: 1,
             keyspaces: vec![KeyspaceStatus {
                 keyspace: set.id(),
@@ -421,7 +421,7 @@ pub(super) mod tests {
             next: &next.unwrap(),
             alterations: &alterations,
             status: &ClusterStatus {
-                nodes: vec![told],
+                nodes: vec![report],
                 ..ClusterStatus::default()
             },
         };

@@ -120,7 +120,7 @@ async fn refresh(
 ) -> Result<(u64, Vec<NodeRefreshResult>), Failure> {
     let enrolled = quorate_server::enrolled(dir).map_err(Failure::new)?;
     let mut membership = Membership::update(dir, &[]).map_err(Failure::new)?;
-    let mut asked = BTreeSet::new();
+    let mut queried = BTreeSet::new();
     let mut responses = Vec::new();
     // A response may name further members.
     loop {
@@ -128,7 +128,7 @@ async fn refresh(
         let candidates = candidates.filter(|node| config_of(dir, node).is_some());
         let addresses = candidates.chain(&membership.members).map(|node| &node.quic);
         let mut addresses = Vec::from_iter(addresses.chain(&config.endpoints).cloned());
-        addresses.retain(|address| asked.insert(address.clone()));
+        addresses.retain(|address| queried.insert(address.clone()));
         if addresses.is_empty() {
             break;
         }
@@ -158,7 +158,7 @@ async fn refresh(
         };
         rows.push(NodeRefreshResult {
             config: config_of(dir, &node),
-            reachable: (response.is_some() || asked.contains(&node.quic))
+            reachable: (response.is_some() || queried.contains(&node.quic))
                 .then_some(response.is_some()),
             state,
             node,

@@ -372,9 +372,9 @@ pub(crate) async fn stage_with(
     match format {
         Format::Json => {
             let staged = changes.iter().map(|(name, change)| {
-                let mut told = serde_json::to_value(change).unwrap_or_default();
-                told["name"] = json!(name);
-                told
+                let mut entry = serde_json::to_value(change).unwrap_or_default();
+                entry["name"] = json!(name);
+                entry
             });
             output::json(&json!({ "staged": staged.collect::<Vec<_>>() }))
         }

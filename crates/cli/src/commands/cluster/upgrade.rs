@@ -71,8 +71,8 @@ impl UpgradeArgs {
 fn common_feature_level(newest: &Layout, status: &ClusterStatus) -> Result<u32, Failure> {
     let mut nodes = Vec::new();
     for spec in newest.nodes() {
-        let told = status.nodes.iter().find(|told| told.id == spec.id.0);
-        nodes.push(told.ok_or_else(|| {
+        let report = status.nodes.iter().find(|report| report.id == spec.id.0);
+        nodes.push(report.ok_or_else(|| {
             Failure::new(format!(
                 "cannot determine the version of {}: node unreachable; start the node and retry",
                 spec.name

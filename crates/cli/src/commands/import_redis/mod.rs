@@ -284,10 +284,10 @@ impl ImportTarget {
                 let mut jobs =
                     Vec::from_iter(page.drain(..).map(|key| (key, ImportAction::Delete)));
                 if has_database {
-                    let asked = jobs
+                    let commands = jobs
                         .iter()
                         .map(|(key, _)| on_key("EXISTS", &from_text(key)));
-                    let responses = source.query_all(asked)?.into_iter();
+                    let responses = source.query_all(commands)?.into_iter();
                     let exists = responses.map(|response| source.parse::<bool>(response));
                     let mut exists = exists.collect::<Result<Vec<_>, _>>()?.into_iter();
                     jobs.retain(|_| exists.next() == Some(false));

@@ -199,9 +199,9 @@ impl Reader<'_> {
                 Ok(()) => counted.push((key, length)),
             }
         }
-        let asked = counted.iter().filter(|_| self.tells_memory);
-        let asked = asked.map(|(key, _)| memory_usage(&key.name));
-        let responses = self.source.query_all(asked)?;
+        let queries = counted.iter().filter(|_| self.tells_memory);
+        let queries = queries.map(|(key, _)| memory_usage(&key.name));
+        let responses = self.source.query_all(queries)?;
         for (at, (mut key, items)) in counted.into_iter().enumerate() {
             key.bytes = responses.get(at).and_then(number).unwrap_or(UNKNOWN_BYTES);
             let (used, max) = (key.bytes, self.value_bytes_max);

@@ -38,10 +38,10 @@ const ENCODER_BYTES: usize = 3 << 19;
 /// most one processor core.
 static PERMIT: Semaphore = Semaphore::const_new(1);
 
-/// Compresses a response if that is worth it and the client accepts it. `asked` are the headers of
-/// the request.
+/// Compresses a response if that is worth it and the client accepts it. `request_headers` are the
+/// headers of the request.
 pub(crate) fn compress(
-    asked: &HeaderMap,
+    request_headers: &HeaderMap,
     mut response: HttpResponse,
     memory: &ResponseMemory,
 ) -> HttpResponse {
@@ -50,7 +50,7 @@ pub(crate) fn compress(
     }
     let headers = response.headers_mut();
     headers.append(VARY, HeaderValue::from_static("accept-encoding"));
-    let Some((coding, encoder)) = Encoder::accepted(asked) else {
+    let Some((coding, encoder)) = Encoder::accepted(request_headers) else {
         return response;
     };
     // Without memory for an encoder, the response is sent as it is.
@@ -81,8 +81,8 @@ impl Encoder {
     /// The encoder for the best coding that the client accepts, and the name of this coding. With
     /// weights (`gzip;q=0`), the client may prefer another coding, so it gets the response as it
     /// is.
-    fn accepted(asked: &HeaderMap) -> Option<(&'static str, Encoder)> {
-        let accepted = asked.get_all(ACCEPT_ENCODING).iter();
+    fn accepted(request_headers: &HeaderMap) -> Option<(&'static str, Encoder)> {
+        let accepted = request_headers.get_all(ACCEPT_ENCODING).iter();
         let accepted: Vec<&str> = accepted.filter_map(|value| value.to_str().ok()).collect();
         let accepted = accepted.join(",").to_ascii_lowercase();
         if accepted.contains(';') {

@@ -36,14 +36,14 @@ pub(crate) fn change(
     json: &Json,
     lifetime: Option<ExpirySpec>,
 ) -> Result<(Change, Option<Bytes>), Problem> {
-    let asked = Document::from_json(json).map_err(|error| {
+    let document = Document::from_json(json).map_err(|error| {
         Problem::malformed(format!("invalid operation: {error}.")).with("at", error.at)
     })?;
-    let context = asked.context.as_deref().map(headers::decode_context);
+    let context = document.context.as_deref().map(headers::decode_context);
     let change = Change {
-        operations: vec![asked.operation.encode()],
-        op_id: asked.op_id,
-        retry: asked.retry,
+        operations: vec![document.operation.encode()],
+        op_id: document.op_id,
+        retry: document.retry,
         lifetime,
     };
     Ok((change, context.transpose()?))

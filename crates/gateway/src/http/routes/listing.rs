@@ -72,13 +72,13 @@ pub(crate) async fn on_keys(
     let bucket = bounded("bucket name", bucket, BUCKET_BYTES_MAX)?;
     let params = params::parse(Operation::List, parts.uri.query())?;
     let is_stream = accept::wants_lines(&parts.headers);
-    let asked = ListingRequest::new(bucket, params, is_stream, parts)?;
+    let request = ListingRequest::new(bucket, params, is_stream, parts)?;
     if is_stream {
         let memory = gateway.response_memory(parts);
         let page = memory.reserve(PAGE_BYTES_MAX)?;
-        lines(gateway.backend.clone(), asked, memory, page).await
+        lines(gateway.backend.clone(), request, memory, page).await
     } else {
-        page(&gateway.backend, asked).await
+        page(&gateway.backend, request).await
     }
 }
 
@@ -183,11 +183,11 @@ impl ListingRequest {
 /// One page.
 async fn page(
     backend: &RestrictedBackend,
-    mut asked: ListingRequest,
+    mut request: ListingRequest,
 ) -> Result<HttpResponse, Problem> {
-    let listing = asked.next(backend, LIST_KEYS_MAX).await?;
+    let listing = request.next(backend, LIST_KEYS_MAX).await?;
     let next = to_json(&listing.next.as_deref().map(cursor::encode));
-    let mut body = if asked.list.values {
+    let mut body = if request.list.values {
         let mut body = b"{\"items\":[".to_vec();
         for (at, item) in items(listing)?.into_iter().enumerate() {
             if at > 0 {
@@ -248,28 +248,28 @@ enum StreamState {
 /// so that a rejection gets an HTTP status.
 async fn lines(
     backend: RestrictedBackend,
-    mut asked: ListingRequest,
+    mut request: ListingRequest,
     memory: ResponseMemory,
     page: MemoryGuard,
 ) -> Result<HttpResponse, Problem> {
-    let first = asked.next(&backend, LIST_KEYS_DEFAULT).await?;
+    let first = request.next(&backend, LIST_KEYS_DEFAULT).await?;
     let pages = stream::unfold(
-        Some(StreamState::Lines(backend, asked, first)),
+        Some(StreamState::Lines(backend, request, first)),
         async |state| {
-            let (backend, mut asked, listing) = match state? {
-                StreamState::Lines(backend, asked, listing) => (backend, asked, listing),
+            let (backend, mut request, listing) = match state? {
+                StreamState::Lines(backend, request, listing) => (backend, request, listing),
                 StreamState::More(_, ListingRequest { left: 0, .. }) => return None,
-                StreamState::More(backend, mut asked) => {
-                    match asked.next_with_retries(&backend).await {
-                        Ok(listing) => (backend, asked, listing),
+                StreamState::More(backend, mut request) => {
+                    match request.next_with_retries(&backend).await {
+                        Ok(listing) => (backend, request, listing),
                         Err(problem) => return Some((Err(problem), None)),
                     }
                 }
             };
             // A page may be empty without being the last one, but a chunk must not be empty.
             let mut listing = listing;
-            while listing.keys.is_empty() && asked.left > 0 {
-                match asked.next_with_retries(&backend).await {
+            while listing.keys.is_empty() && request.left > 0 {
+                match request.next_with_retries(&backend).await {
                     Ok(next) => listing = next,
                     Err(problem) => return Some((Err(problem), None)),
                 }
@@ -277,12 +277,12 @@ async fn lines(
             if listing.keys.is_empty() {
                 return None;
             }
-            let lines = if asked.list.values {
+            let lines = if request.list.values {
                 items(listing).map(item_lines)
             } else {
                 Ok(key_lines(&listing.keys))
             };
-            Some((lines, Some(StreamState::More(backend, asked))))
+            Some((lines, Some(StreamState::More(backend, request))))
         },
     );
     let pages = pages.flat_map(move |lines| {

@@ -31,7 +31,7 @@ async fn the_ttl_of_a_put_reaches_the_backend() {
 async fn explain_adds_an_explanation_to_the_response() {
     let http = TestGateway::new();
     let path = format!("{KEY}?explain=true");
-    let told = |reply: &Reply| {
+    let explanation_of = |reply: &Reply| {
         let header = reply.header("quorate-explain");
         let json: serde_json::Value = serde_json::from_str(header).unwrap();
         assert_eq!(json["coordinator"], "node-1");
@@ -43,37 +43,37 @@ async fn explain_adds_an_explanation_to_the_response() {
     // The explanation is also present if the key has no value, and in the problem document.
     let absent = http.get(&path).await;
     let problem = absent.problem(404, "key-not-found");
-    assert_eq!(problem["explain"], told(&absent));
+    assert_eq!(problem["explain"], explanation_of(&absent));
     let rejected = http
         .send_request("PUT", &path, &[("if-match", "*")], "x")
         .await;
     let problem = rejected.problem(412, "condition-failed");
-    assert_eq!(problem["explain"], told(&rejected));
+    assert_eq!(problem["explain"], explanation_of(&rejected));
 
     let put = http.put(&path, "one").await;
-    told(put.is(204));
+    explanation_of(put.is(204));
     let get = http.get(&path).await;
-    told(get.is(200));
+    explanation_of(get.is(200));
     assert_eq!(get.body, "one");
     let head = http.send_request("HEAD", &path, &[], "").await;
-    told(head.is(200));
+    explanation_of(head.is(200));
     let tag = get.header("etag");
     let known = http.get_with(&path, ("if-none-match", tag)).await;
-    told(known.is(304));
+    explanation_of(known.is(304));
 
     http.put(KEY, "two").await.is(204);
     let siblings = http.get(&path).await;
     siblings.is(300);
-    assert_eq!(siblings.json()["explain"], told(&siblings));
+    assert_eq!(siblings.json()["explain"], explanation_of(&siblings));
     assert_eq!(
         siblings.header("content-length"),
         siblings.body.len().to_string()
     );
     let accept = [("accept", "multipart/mixed")];
     let parts = http.send_request("GET", &path, &accept, "").await;
-    told(parts.is(300));
+    explanation_of(parts.is(300));
     let gone = http.send_request("DELETE", &path, &[], "").await;
-    told(gone.is(204));
+    explanation_of(gone.is(204));
 
     // Without `explain`, there is no explanation.
     let get = http.get(KEY).await;

@@ -266,7 +266,7 @@ impl Coordinator {
     /// Applies the change to the entry that another node returned, and proposes the result. The
     /// returned entry may have been acknowledged to a client. If this node has another entry with
     /// the same version, this node's entry was never acknowledged.
-    fn retry_proposal(&mut self, cx: &mut NodeContext, id: RequestId, told: BucketEntry) {
+    fn retry_proposal(&mut self, cx: &mut NodeContext, id: RequestId, received: BucketEntry) {
         let Some(change) = self.change_state(id) else {
             return;
         };
@@ -284,12 +284,12 @@ impl Coordinator {
             action: change.action.clone(),
         };
         let own = cx.buckets.entry(&request.bucket);
-        let base = if (told.generation, told.version) >= (own.generation, own.version) {
-            let joined = own.join(&told);
+        let base = if (received.generation, received.version) >= (own.generation, own.version) {
+            let joined = own.join(&received);
             BucketEntry {
                 superseded: joined.superseded,
                 is_explicit: joined.is_explicit,
-                ..told
+                ..received
             }
         } else {
             own

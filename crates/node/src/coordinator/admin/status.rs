@@ -27,11 +27,11 @@ pub(crate) struct StatusRequestState {
 }
 
 impl StatusRequestState {
-    /// Starts waiting for the nodes in `asked`. `own` is the local status.
-    fn new(me: NodeId, own: NodeStatus, asked: impl IntoIterator<Item = NodeId>) -> Self {
+    /// Starts waiting for the nodes in `targets`. `own` is the local status.
+    fn new(me: NodeId, own: NodeStatus, targets: impl IntoIterator<Item = NodeId>) -> Self {
         StatusRequestState {
             statuses: SmallMap::from_iter([(me, own)]),
-            awaited: asked.into_iter().collect(),
+            awaited: targets.into_iter().collect(),
         }
     }
 
@@ -68,7 +68,7 @@ impl Coordinator {
         if self.requests.len() >= limits.requests_max + RESERVED_REQUESTS {
             return Err(Rejection::Overloaded);
         }
-        let asked: Vec<NodeId> = cx
+        let targets: Vec<NodeId> = cx
             .peers
             .iter()
             .filter(|(_, peer)| peer.up)
@@ -87,9 +87,9 @@ impl Coordinator {
             principals: Vec::new(),
         };
         let (deadline, trace) = (request_cx.deadline, request_cx.trace);
-        let state = StatusRequestState::new(cx.config.me, own, asked.iter().copied());
+        let state = StatusRequestState::new(cx.config.me, own, targets.iter().copied());
         let id = self.start(cx, request_cx, RequestKind::Status(state));
-        for node in asked {
+        for node in targets {
             let header = Header {
                 trace,
                 ..cx.header(deadline)
@@ -122,14 +122,18 @@ impl Coordinator {
         let silent = cx.layouts.nodes().into_iter();
         let silent = silent.filter(|node| !status.statuses.contains_key(node));
         let silent = silent.map(|node| cx.name_of(node)).collect();
-        let told = ClusterStatus {
+        let report = ClusterStatus {
             node: cx.name_of(cx.config.me),
-            nodes: status.statuses.into_iter().map(|(_, told)| told).collect(),
+            nodes: status
+                .statuses
+                .into_iter()
+                .map(|(_, report)| report)
+                .collect(),
             silent,
             // Only the driver knows the nodes that are in no layout.
             non_members: Vec::new(),
             bucket_groups: cx.buckets.groups(),
         };
-        cx.respond(state.request_cx.reply_to, Response::Status(told));
+        cx.respond(state.request_cx.reply_to, Response::Status(report));
     }
 }

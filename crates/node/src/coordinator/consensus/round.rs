@@ -58,7 +58,7 @@ pub(super) struct Round {
     /// The size of the log in the `Accept`, or of the largest one that an acceptor has reported.
     log_bytes: u32,
     /// The acceptors whose replies are outstanding, each with `log_bytes` as of its request.
-    asked: SmallMap<NodeId, u32>,
+    in_flight: SmallMap<NodeId, u32>,
     /// When the request was last sent.
     sent_at: Time,
     /// The reply deadline, and the number of timeouts so far with a large log.
@@ -115,7 +115,7 @@ impl Round {
             quorum,
             began: cx.now,
             votes: SmallMap::new(),
-            asked: SmallMap::new(),
+            in_flight: SmallMap::new(),
             sent_at: cx.now,
             silences: 0,
             silent_at: cx.now,
@@ -136,14 +136,14 @@ impl Round {
     /// Sends the request to reachable acceptors with neither a vote nor an outstanding reply.
     fn send(&mut self, cx: &mut NodeContext) {
         if self.silent_at <= cx.now {
-            self.silences += u32::from(self.has_large_log() && !self.asked.is_empty());
-            self.asked.clear();
+            self.silences += u32::from(self.has_large_log() && !self.in_flight.is_empty());
+            self.in_flight.clear();
             self.restart_silence_timer(cx.now);
         }
         for node in cx.primaries(self.request.vnode) {
             let is_needed = node != cx.config.me && !self.votes.contains_key(&node);
-            if is_needed && cx.is_up(node) && !self.asked.contains_key(&node) {
-                self.asked.insert(node, self.log_bytes);
+            if is_needed && cx.is_up(node) && !self.in_flight.contains_key(&node) {
+                self.in_flight.insert(node, self.log_bytes);
                 self.sent_at = cx.now;
                 let header = Header {
                     layout_version: cx.layouts.version(),
@@ -177,14 +177,14 @@ impl Round {
     fn request_large_log(&mut self, cx: &mut NodeContext, from: NodeId, bytes: u32) {
         // A report about an earlier copy of the request must not cause a second transfer.
         if self
-            .asked
+            .in_flight
             .get(&from)
             .is_some_and(|allowed| *allowed < bytes)
             && let Phase::Prepare { bytes_max, .. } = &mut self.request.phase
         {
             self.log_bytes = self.log_bytes.max(bytes);
             *bytes_max = self.log_bytes;
-            self.asked.remove(&from);
+            self.in_flight.remove(&from);
             self.restart_silence_timer(cx.now);
             self.send(cx);
         }
@@ -252,7 +252,7 @@ impl Round {
                         .rejected_for
                         .max(Some(QuorumFailureCause::of(&rejection)));
                 }
-                self.asked.remove(&from);
+                self.in_flight.remove(&from);
             }
             _ => {}
         }
@@ -280,14 +280,14 @@ impl Round {
 
     /// Resends the request to an acceptor that may have lost it with its connection.
     pub(super) fn on_connection_changed(&mut self, now: Time, node: NodeId) {
-        self.asked.remove(&node);
+        self.in_flight.remove(&node);
         self.resend_at = now;
     }
 
     /// Returns whether both a quorum and this node have voted. Retransmits the request when due.
     pub(super) fn advance(&mut self, cx: &mut NodeContext) -> Result<bool, RoundFailure> {
         let has_voted = |node| self.votes.contains_key(&node);
-        let has_failed = |node| node != cx.config.me && !self.asked.contains_key(&node);
+        let has_failed = |node| node != cx.config.me && !self.in_flight.contains_key(&node);
         let state = self.quorum.quorum_state(has_voted, has_failed);
         if state == QuorumState::Reached && has_voted(cx.config.me) {
             return Ok(true);

@@ -101,7 +101,7 @@ impl Coordinator {
         } else {
             LIST_VALUE_BYTES_MAX
         };
-        let asked = ListQuery {
+        let query = ListQuery {
             id: bucket,
             kind: policy.kind,
             keyspace: policy.placement.keyspace_id(),
@@ -114,7 +114,7 @@ impl Coordinator {
             list,
             is_strict,
         };
-        let mut state = ListState::new(asked, parts.into_iter());
+        let mut state = ListState::new(query, parts.into_iter());
         state.change = change;
         let deadline = request_cx.deadline;
         let id = self.start(cx, request_cx, RequestKind::List(Box::new(state)));

@@ -415,9 +415,10 @@ impl ListState {
             // Usually all responses agree, and the partition of the key need not be computed.
             let agreed = digests.iter().all(|d| *d == first) || {
                 let at = part_of(&text);
-                let asked = self.responses.iter().zip(&digests);
-                let mut asked = asked.filter(|(t, _)| at.is_some_and(|at| t.parts.contains(&at)));
-                asked.all(|(_, digest)| *digest == first)
+                let covering = self.responses.iter().zip(&digests);
+                let mut covering =
+                    covering.filter(|(t, _)| at.is_some_and(|at| t.parts.contains(&at)));
+                covering.all(|(_, digest)| *digest == first)
             };
             if !agreed || (self.query.list.values && record.is_empty()) {
                 disputed.extend(part_of(&text));

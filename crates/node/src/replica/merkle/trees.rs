@@ -90,22 +90,26 @@ impl<W> Replica<W> {
 
     /// Returns the root sum of a vnode once its tree is loaded. If the sender asked for the dots
     /// that the vnode has seen, the reply contains them as of the same moment.
-    pub(crate) fn root(&mut self, asked: &RootRequest, units: usize) -> Option<ReplicaReply> {
-        let sum = match self.load_root(asked.vnode, units) {
+    pub(crate) fn root(&mut self, request: &RootRequest, units: usize) -> Option<ReplicaReply> {
+        let sum = match self.load_root(request.vnode, units) {
             Ok(None) => return None,
             Ok(Some(sum)) => sum,
             Err(error) => return Some(rejected(unreadable(&error))),
         };
-        let seen = match self.vnode(asked.vnode) {
-            Ok(dots) => asked.seen.then(|| dots.copy_of_seen().encode()),
+        let seen = match self.vnode(request.vnode) {
+            Ok(dots) => request.seen.then(|| dots.copy_of_seen().encode()),
             Err(rejection) => return Some(rejected(rejection)),
         };
-        let acceptor = asked.acceptor.map(|known| {
-            let mut row = self.acceptor_row(asked.vnode).cloned().unwrap_or_default();
+        let acceptor = request.acceptor.map(|known| {
+            let mut row = self
+                .acceptor_row(request.vnode)
+                .cloned()
+                .unwrap_or_default();
             row.accepted = row.accepted.unless_known(known);
             Box::new(AcceptorReport {
                 row,
-                is_intact: self.is_intact(asked.vnode) == Ok(true) && self.corrupt_key_count() == 0,
+                is_intact: self.is_intact(request.vnode) == Ok(true)
+                    && self.corrupt_key_count() == 0,
             })
         });
         let root = MaintenanceReply::Root(sum.0, seen, acceptor);
@@ -162,15 +166,15 @@ impl RangeHashJob {
 
     /// # Errors
     /// A rejection, if no correct replica would send this request.
-    pub(crate) fn new(asked: &TreeRangesRequest) -> Result<Self, Rejection> {
-        let ranges = asked.ranges.iter();
+    pub(crate) fn new(request: &TreeRangesRequest) -> Result<Self, Rejection> {
+        let ranges = request.ranges.iter();
         let ranges: Option<Vec<Range>> = ranges
             .map(|(first, depth)| Range::new(*first, *depth))
             .rev()
             .collect();
         match ranges.filter(|r| r.len() <= RANGES_MAX) {
             Some(rest) => Ok(RangeHashJob {
-                vnode: asked.vnode,
+                vnode: request.vnode,
                 rest,
                 from: None,
                 found: RangeAccumulator::Keys(Vec::new()),

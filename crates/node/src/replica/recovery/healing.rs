@@ -165,21 +165,21 @@ impl<W> Replica<W> {
     /// Returns what this replica knows about some dots (rule R3).
     pub(crate) fn dot_statuses(
         &mut self,
-        asked: &DotStatusRequest,
+        request: &DotStatusRequest,
     ) -> Result<DotStatuses, Rejection> {
-        self.check(Permission::VoteOnMissingValues, asked.vnode)?;
-        let intact = self.is_intact(asked.vnode)?;
-        let is_corrupt = self.is_corrupt(asked.vnode, asked.bucket, &asked.key)?;
+        self.check(Permission::VoteOnMissingValues, request.vnode)?;
+        let intact = self.is_intact(request.vnode)?;
+        let is_corrupt = self.is_corrupt(request.vnode, request.bucket, &request.key)?;
         if is_corrupt {
             return Ok(DotStatuses {
-                statuses: vec![DotStatus::Corrupt; asked.dots.len()],
+                statuses: vec![DotStatus::Corrupt; request.dots.len()],
                 record: Bytes::new(),
             });
         }
-        let record = self.load_record(asked.vnode, asked.bucket, &asked.key)?;
-        let residual = self.residual_tombstones_of(asked.vnode, asked.bucket, &asked.key);
+        let record = self.load_record(request.vnode, request.bucket, &request.key)?;
+        let residual = self.residual_tombstones_of(request.vnode, request.bucket, &request.key);
         let residual = residual.map_err(|e| unreadable(&e))?;
-        let clocks = self.vnode(asked.vnode)?;
+        let clocks = self.vnode(request.vnode)?;
         let (own, seen) = (clocks.clock(), clocks.seen());
         let status = |(actor, counter): &(u128, u64)| {
             let dot = Dot {
@@ -204,7 +204,7 @@ impl<W> Replica<W> {
                 DotStatus::Unknown
             }
         };
-        let statuses: Vec<DotStatus> = asked.dots.iter().map(status).collect();
+        let statuses: Vec<DotStatus> = request.dots.iter().map(status).collect();
         Ok(DotStatuses {
             statuses,
             record: encoded(&record),

@@ -68,7 +68,7 @@ pub(crate) struct RollbackDetector {
     /// The nodes that are asked what they remember. `None` if no node is asked.
     verifiers: Option<VerifierSet>,
     /// The nodes that have reported what they remember.
-    heard: BTreeSet<NodeId>,
+    responders: BTreeSet<NodeId>,
     /// See [`RollbackDetector::state`]. It never falls, because nodes that join later know nothing
     /// about the time before.
     state: LifecycleState,
@@ -93,7 +93,7 @@ impl RollbackDetector {
             not_durable: VecDeque::new(),
             losses,
             verifiers: None,
-            heard: BTreeSet::new(),
+            responders: BTreeSet::new(),
             state: LifecycleState::Active,
             peer_commits,
             unstored: BTreeSet::new(),
@@ -186,7 +186,7 @@ impl RollbackDetector {
     /// earlier starts. If this node started with fewer commits, it has lost state. Then this
     /// function returns true, and the caller must record the loss.
     pub(crate) fn check_for_loss(&mut self, by: NodeId, before: u64) -> bool {
-        self.heard.insert(by);
+        self.responders.insert(by);
         self.verify(true);
         before > self.base
     }
@@ -215,7 +215,7 @@ impl RollbackDetector {
     fn verify(&mut self, awaits_all: bool) {
         if self.state != LifecycleState::Active
             && let Some(all) = &self.verifiers
-            && (!awaits_all || all.witnesses.is_subset(&self.heard))
+            && (!awaits_all || all.witnesses.is_subset(&self.responders))
             && self.has_half_responded(&all.witnesses)
             && self.has_half_responded(&all.members)
         {
@@ -237,7 +237,7 @@ impl RollbackDetector {
         {
             let (members, witnesses) = (&all.members & &all.near, &all.witnesses & &all.near);
             if !members.is_empty()
-                && (&all.members & reachable).is_subset(&self.heard)
+                && (&all.members & reachable).is_subset(&self.responders)
                 && self.has_half_responded(&members)
                 && self.has_half_responded(&witnesses)
             {
@@ -247,7 +247,7 @@ impl RollbackDetector {
     }
 
     fn has_half_responded(&self, these: &BTreeSet<NodeId>) -> bool {
-        these.intersection(&self.heard).count() >= these.len().div_ceil(2)
+        these.intersection(&self.responders).count() >= these.len().div_ceil(2)
     }
 
     /// The highest node state that rollback detection allows: `Verifying`, `Isolated` or `Active`.
@@ -357,10 +357,10 @@ mod tests {
 
     #[test]
     fn reads_need_reports_from_half_the_nodes_or_the_own_region() {
-        let responses_by = |heard: &[u64], near: &[u64], reachable: &[u64]| {
+        let responses_by = |responders: &[u64], near: &[u64], reachable: &[u64]| {
             let (_, mut rollback) = open(&MemoryDisk::new(), 1);
             rollback.set_verifiers(verifiers(near, &[2, 3, 4, 5, 6, 7]));
-            for node in heard {
+            for node in responders {
                 rollback.check_for_loss(NodeId(*node), 0);
             }
             let reachable = reachable.iter().copied().map(NodeId).collect();
@@ -383,7 +383,7 @@ mod tests {
     fn a_rollback_is_detected_once() {
         let (disk, me, peer) = (MemoryDisk::new(), NodeId(1), NodeId(2));
         let (_, mut witness) = open(&MemoryDisk::new(), 9);
-        let mut told = |rollback: &mut RollbackDetector, batch: &mut Batch| {
+        let mut detects_rollback = |rollback: &mut RollbackDetector, batch: &mut Batch| {
             let before = witness.witness(Time(0), me, &rollback.commit_report());
             let is_lost = rollback.check_for_loss(peer, before);
             if is_lost {
@@ -397,7 +397,7 @@ mod tests {
         for _ in 0..5 {
             write(&mut storage, &disk, &mut rollback);
         }
-        assert!(!told(&mut rollback, &mut Batch::new()));
+        assert!(!detects_rollback(&mut rollback, &mut Batch::new()));
         assert_eq!(rollback.state(), LifecycleState::Active);
         // Nodes that join do not make it unverified again.
         rollback.set_verifiers(verifiers(&[], &[2, 3, 4, 5, 6, 7, 8]));
@@ -406,11 +406,11 @@ mod tests {
         for _ in 0..5 {
             write(&mut storage, &disk, &mut rollback);
         }
-        assert!(!told(&mut rollback, &mut Batch::new()));
+        assert!(!detects_rollback(&mut rollback, &mut Batch::new()));
         storage.close().expect("closed");
 
         let (_, mut restarted) = open(&disk, 2);
-        assert!(!told(&mut restarted, &mut Batch::new()));
+        assert!(!detects_rollback(&mut restarted, &mut Batch::new()));
 
         let (mut storage, mut restored) = open(&copy, 3);
         // The loss is found however much the node has written since.
@@ -418,15 +418,15 @@ mod tests {
             write(&mut storage, &copy, &mut restored);
         }
         let mut batch = Batch::new();
-        assert!(told(&mut restored, &mut batch));
+        assert!(detects_rollback(&mut restored, &mut batch));
         assert_eq!(restored.losses(), 1);
         let seq: CommitSeq = storage.commit(batch, DurabilityLevel::Synced);
         let _ = copy.sync_up_to(seq);
         write(&mut storage, &copy, &mut restored);
-        assert!(!told(&mut restored, &mut Batch::new()));
+        assert!(!detects_rollback(&mut restored, &mut Batch::new()));
         storage.close().expect("closed");
         let (_, mut again) = open(&copy, 4);
         assert_eq!(again.losses(), 1);
-        assert!(!told(&mut again, &mut Batch::new()));
+        assert!(!detects_rollback(&mut again, &mut Batch::new()));
     }
 }

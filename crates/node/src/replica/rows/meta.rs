@@ -286,10 +286,10 @@ pub(crate) fn peer_commits(
     let (mut all, end) = (SmallMap::new(), end_of(keys::WITNESS));
     for (key, row) in storage.scan(Family::Meta, keys::WITNESS, end.as_deref(), usize::MAX)? {
         let node = key[keys::WITNESS.len()..].try_into().ok();
-        let (Some(node), Some(told)) = (node, PeerCommitState::decode(&row)) else {
+        let (Some(node), Some(commit_state)) = (node, PeerCommitState::decode(&row)) else {
             return Err(malformed(Family::Meta, &key, NOT_ABOUT_COMMITS));
         };
-        all.insert(NodeId(u64::from_be_bytes(node)), told);
+        all.insert(NodeId(u64::from_be_bytes(node)), commit_state);
     }
     Ok(all)
 }

@@ -221,10 +221,10 @@ impl Session {
     /// Takes the client's response, and stores its session token.
     #[track_caller]
     pub(crate) fn receive(&mut self, c: &Cluster, caller: Caller) -> Response {
-        let Response::InSession(told) = c.response(caller) else {
+        let Response::InSession(session_data) = c.response(caller) else {
             panic!("client {} was told {:?}", caller.0, c.response(caller));
         };
-        let (response, token) = told.clone().open().expect("it can be opened");
+        let (response, token) = session_data.clone().open().expect("it can be opened");
         self.0 = vec![token];
         response
     }

@@ -91,7 +91,7 @@ impl Cluster {
         text + &condition(&write.condition)
     }
 
-    fn told(&mut self, key: &str, response: &KeyResponse) -> String {
+    fn describe_key(&mut self, key: &str, response: &KeyResponse) -> String {
         match response {
             KeyResponse::Written { context } if context.is_empty() => "written".to_owned(),
             KeyResponse::Written { context } => {
@@ -118,7 +118,7 @@ impl Cluster {
     pub(super) fn response_text(&mut self, key: &str, response: &Response) -> String {
         match response {
             Response::Keys(keys) => match &keys[..] {
-                [only] => self.told(key, only),
+                [only] => self.describe_key(key, only),
                 several => format!("answers about {} keys", several.len()),
             },
             Response::FencedKeys { keys, token } => {
@@ -130,17 +130,17 @@ impl Cluster {
                 format!("{} then {:?}", listing.keys.join(" "), listing.next)
             }
             Response::Bucket(bucket) => format!("{bucket:?}"),
-            Response::Layouts(told) => format!("{told:?}"),
+            Response::Layouts(payload) => format!("{payload:?}"),
             Response::Lock(outcome) => format!("{outcome:?}"),
             Response::Notifications(_) | Response::Appended(_) => response.name().to_owned(),
             Response::Revocations(revoked) => revoked.to_string(),
             Response::Throttle(throttle) => format!("{throttle:?}"),
             Response::Buckets(buckets) => format!("{buckets:?}"),
             Response::Status(status) => {
-                let told: Vec<&str> = status.nodes.iter().map(|n| n.name.as_str()).collect();
+                let payload: Vec<&str> = status.nodes.iter().map(|n| n.name.as_str()).collect();
                 format!(
                     "told by {}; silent: [{}]",
-                    told.join(" "),
+                    payload.join(" "),
                     status.silent.join(" ")
                 )
             }
@@ -150,7 +150,7 @@ impl Cluster {
                 Ok((response, _)) => format!("{}, explained", self.response_text(key, &response)),
                 Err(why) => why,
             },
-            Response::InSession(told) => match told.clone().open() {
+            Response::InSession(payload) => match payload.clone().open() {
                 Ok((response, _)) => {
                     format!("{}, within its session", self.response_text(key, &response))
                 }

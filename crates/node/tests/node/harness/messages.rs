@@ -201,8 +201,8 @@ impl Cluster {
         self.sync(of);
         let replies = self.hold(|e| matches!(e.message, Message::Reply(RequestId(u64::MAX), _)));
         match replies[0].as_maintenance_reply()? {
-            MaintenanceReply::DotStatuses(told) if told.statuses.len() == 1 => {
-                Some(told.statuses[0])
+            MaintenanceReply::DotStatuses(reply) if reply.statuses.len() == 1 => {
+                Some(reply.statuses[0])
             }
             other => panic!("{other:?}"),
         }

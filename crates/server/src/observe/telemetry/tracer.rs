@@ -327,7 +327,7 @@ fn request_name(request: &ReplicaRequest) -> &'static str {
         ReplicaRequest::Status => "get status",
         ReplicaRequest::Ownership(_) => "grant ownership",
         ReplicaRequest::Stopping => "shutdown notice",
-        ReplicaRequest::Consensus(asked) => match asked.phase {
+        ReplicaRequest::Consensus(message) => match message.phase {
             quorate_protocol::Phase::Prepare { .. } => "paxos prepare",
             quorate_protocol::Phase::Accept { .. } => "paxos accept",
         },

@@ -31,7 +31,7 @@ impl Driver {
         // and sockets.
         if let Some(message) = CertificateMessage::decode(frame) {
             return match (&link.direction, message) {
-                (Direction::Accepted(from), Ok(CertificateMessage::Request(request, asked))) => {
+                (Direction::Accepted(from), Ok(CertificateMessage::Request(request, csr))) => {
                     if let Identity::Client(name) = from
                         && let Err(rejection) = self.config.access.check_operator(name, generation)
                     {
@@ -43,7 +43,7 @@ impl Driver {
                         return;
                     }
                     let certificates = &self.config.certificates;
-                    certificates.submit(request, asked, &link.sender);
+                    certificates.submit(request, csr, &link.sender);
                 }
                 (_, Ok(_)) => self.close_violator(id, "unexpected certificate response"),
                 (_, Err(error)) => self.close_violator(id, &error.to_string()),

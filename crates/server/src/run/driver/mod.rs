@@ -525,7 +525,7 @@ impl Driver {
                     }
                 }
             }
-            Event::Frontend(asked) => {
+            Event::Frontend(message) => {
                 let FrontendRequest {
                     since,
                     header,
@@ -533,7 +533,7 @@ impl Driver {
                     response_to,
                     origin,
                     _slot,
-                } = *asked;
+                } = *message;
                 let response_to = Responder::Frontend {
                     response_to,
                     is_own: origin.is_none(),

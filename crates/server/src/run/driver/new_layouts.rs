@@ -109,8 +109,8 @@ fn newest_layout_in(input: &Input) -> Option<(u64, &[NodeSpec])> {
         | Input::Message(_, Message::Request(_, _, Request::Apply(apply))) => {
             Some((apply.version, &apply.nodes))
         }
-        Input::Message(_, Message::Replica(_, _, ReplicaRequest::Layout(asked))) => {
-            match &**asked {
+        Input::Message(_, Message::Replica(_, _, ReplicaRequest::Layout(request))) => {
+            match &**request {
                 LayoutRequest::Announce(live) => Some(latest(live)),
                 LayoutRequest::Accept(_, proposed) => {
                     Some((proposed.layout.version(), proposed.layout.nodes()))

@@ -24,8 +24,8 @@ pub(super) fn background_priority(message: &Message) -> Option<Priority> {
             }
         }
         // Commit reports and handshakes are urgent, because a node's state depends on them.
-        Message::Replica(_, _, ReplicaRequest::Maintenance(asked)) => (!matches!(
-            **asked,
+        Message::Replica(_, _, ReplicaRequest::Maintenance(request)) => (!matches!(
+            **request,
             MaintenanceRequest::CommitReport(_) | MaintenanceRequest::Handshake(_)
         ))
         .then_some(Priority::Low),

@@ -165,12 +165,17 @@ impl LifecycleOperator {
         };
         let mut members = members_of(&self.newest);
         members.retain(|i| world.cluster.running_epoch(*i).is_some());
-        if let Some(asked) = members.choose(&mut self.rng) {
+        if let Some(coordinator) = members.choose(&mut self.rng) {
             self.next_caller += 1;
             pending.caller = Some(self.next_caller);
             pending.send_at = world.now + client_timeout_us(TIMEOUT_MS_MAX);
             let request = Request::Apply(Box::new(pending.apply.clone()));
-            world.submit(*asked, self.next_caller, within(TIMEOUT_MS_MAX), request);
+            world.submit(
+                *coordinator,
+                self.next_caller,
+                within(TIMEOUT_MS_MAX),
+                request,
+            );
         }
     }
 
@@ -267,21 +272,21 @@ impl LifecycleOperator {
         }
     }
 
-    fn on_response(&mut self, world: &mut World, told: &NodeResponse) {
+    fn on_response(&mut self, world: &mut World, reply: &NodeResponse) {
         let Some(pending) = self
             .pending
             .as_mut()
-            .filter(|p| p.caller == Some(told.caller))
+            .filter(|p| p.caller == Some(reply.caller))
         else {
             return;
         };
         // The keyspace of an alteration is not found if its bucket was dropped meanwhile.
         let is_impossible = matches!(
-            &told.response,
+            &reply.response,
             Response::Rejected(why) if why.is_impossible() || matches!(why, Rejection::NotFound(_))
         );
         pending.send_at = world.now + 2 * POLL_US;
-        pending.last_response = Some(told.response.clone());
+        pending.last_response = Some(reply.response.clone());
         if is_impossible && pending.apply.dead.is_empty() {
             self.abandoned_version = pending.apply.version;
             self.pending = None;

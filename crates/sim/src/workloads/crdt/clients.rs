@@ -201,10 +201,11 @@ impl CrdtWorkload {
             return response;
         };
         match response {
-            Some(Response::InSession(told)) => {
-                let (response, told) = told.open().expect("nodes send valid responses");
+            Some(Response::InSession(session_data)) => {
+                let (response, session_data) =
+                    session_data.open().expect("nodes send valid responses");
                 let (_, key) = request.target().expect("every request has a key");
-                session.observe(key, told);
+                session.observe(key, session_data);
                 Some(response)
             }
             Some(Response::Rejected(Rejection::SessionNotSatisfied)) => {

@@ -65,7 +65,7 @@ pub(crate) struct CrdtWorkload {
     /// The buckets that have been created, by kind.
     created: Vec<BucketKind>,
     /// The requests without a response, by caller id.
-    asked: BTreeMap<u64, PendingRequest>,
+    pending_requests: BTreeMap<u64, PendingRequest>,
     next_caller: u64,
     next_id: u64,
     /// How many increments each counter has had.
@@ -103,7 +103,7 @@ impl CrdtWorkload {
             quorum: None,
             one_clock_jumps: rng.random_bool(0.8),
             created: Vec::new(),
-            asked: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
             next_caller: CALLERS,
             next_id: 0,
             slots: BTreeMap::new(),
@@ -146,7 +146,7 @@ impl CrdtWorkload {
         let mut header = within(draw_timeout_ms(&mut self.rng));
         let session = client.and_then(|client| self.clients[client].session.as_ref());
         let key = request.target().map_or("", |(_, key)| key);
-        header.session = session.map(|session| session.told(key).cloned().into_iter().collect());
+        header.session = session.map(|session| session.token(key).cloned().into_iter().collect());
         let client_timeout_us = client_timeout_us(header.timeout_ms);
         world.call(
             node,
@@ -155,8 +155,8 @@ impl CrdtWorkload {
             header,
             request.clone(),
         );
-        let asked = PendingRequest { client, request };
-        self.asked.insert(self.next_caller, asked);
+        let pending = PendingRequest { client, request };
+        self.pending_requests.insert(self.next_caller, pending);
     }
 
     /// Reads each key from all replicas, and lists the keys of each bucket. Returns the names in
@@ -323,7 +323,7 @@ impl Workload for CrdtWorkload {
     }
 
     fn on_return(&mut self, world: &mut World, caller: u64, response: Option<Response>) {
-        let Some(PendingRequest { client, request }) = self.asked.remove(&caller) else {
+        let Some(PendingRequest { client, request }) = self.pending_requests.remove(&caller) else {
             return; // The request has its response already.
         };
         let Some(client) = client else {

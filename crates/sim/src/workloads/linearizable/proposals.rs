@@ -83,12 +83,12 @@ impl ProposalTracker {
                 ));
             }
         }
-        let Message::Replica(_, _, ReplicaRequest::Consensus(asked)) = message else {
+        let Message::Replica(_, _, ReplicaRequest::Consensus(request)) = message else {
             return;
         };
-        let majority = self.majority(world, from, to, asked.vnode);
-        let chosen: usize = asked.chosen().iter().map(|e| e.changes.len()).sum();
-        for (at, change) in asked.changes().enumerate() {
+        let majority = self.majority(world, from, to, request.vnode);
+        let chosen: usize = request.chosen().iter().map(|e| e.changes.len()).sum();
+        for (at, change) in request.changes().enumerate() {
             for dot in dots_of(&change.record) {
                 let smallest = self.majorities.entry(dot).or_insert(majority);
                 *smallest = majority.min(*smallest);
@@ -119,7 +119,7 @@ impl ProposalTracker {
             return;
         };
         match message {
-            Message::Replica(id, header, ReplicaRequest::Consensus(asked)) => {
+            Message::Replica(id, header, ReplicaRequest::Consensus(request)) => {
                 if mutant == Mutant::UnfencedVote
                     && let Some(node) = &world.cluster.hosts[to].node
                 {
@@ -127,7 +127,7 @@ impl ProposalTracker {
                 }
                 let Phase::Accept {
                     proposal, chosen, ..
-                } = &mut asked.phase
+                } = &mut request.phase
                 else {
                     return;
                 };
@@ -161,8 +161,8 @@ impl ProposalTracker {
                 (Mutant::NoCatchUp, ReplicaReply::Record(_) | ReplicaReply::Digest(_)) => {
                     *reply = ReplicaReply::Record(Bytes::new());
                 }
-                (Mutant::RowNotCopied, ReplicaReply::Maintenance(told)) => {
-                    if let MaintenanceReply::Root(_, _, Some(report)) = &mut **told {
+                (Mutant::RowNotCopied, ReplicaReply::Maintenance(response)) => {
+                    if let MaintenanceReply::Root(_, _, Some(report)) = &mut **response {
                         report.row = AcceptorRow::default();
                     }
                 }

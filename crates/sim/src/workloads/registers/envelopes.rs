@@ -16,10 +16,10 @@ pub(crate) fn open_explanation(
     response: Response,
 ) -> Option<Response> {
     let busy = client.busy.as_ref().filter(|op| op.id == id);
-    let (asked, key) = (client.explains, busy.map(|op| op.key.clone()));
+    let (wants_explanation, key) = (client.explains, busy.map(|op| op.key.clone()));
     let Response::Explained(explained) = response else {
         let is_accepted = matches!(response, Response::Keys(_) | Response::InSession(_));
-        if key.is_some() && asked && is_accepted {
+        if key.is_some() && wants_explanation && is_accepted {
             world.violations.push(format!(
                 "operation {id} asked for an explanation and got none"
             ));
@@ -55,7 +55,7 @@ pub(crate) fn open_explanation(
         let layout_changes = world.profile.changes;
         // An alteration may replace all replicas while the response is on its way.
         let some_stay = layout_changes && !world.profile.alters_regions();
-        if !asked
+        if !wants_explanation
             || (some_stay && replicas.iter().all(|r| !named.contains(&r)))
             || !layout_changes
                 && (named != replicas.iter().collect::<Vec<_>>() || !others.iter().all(is_fallback))
@@ -80,7 +80,7 @@ pub(crate) fn open_session(
 ) -> Option<(Response, Option<Bytes>)> {
     let busy = client.busy.as_ref().filter(|op| op.id == id);
     let (response, state) = match response {
-        Response::InSession(told) => match told.open() {
+        Response::InSession(session_data) => match session_data.open() {
             Ok((response, state)) => (response, Some(state)),
             Err(why) => {
                 world.violations.push(format!("operation {id}: {why}"));

@@ -154,8 +154,8 @@ fn ends_after(put: &Operation, changes: &[Operation], is_kept: bool) -> Option<(
     let changes = changes.iter().filter(|c| c.key == put.key && is_later(c));
     let changes = changes.filter_map(|change| Some((change, change.expire?)));
     // A shortening counts before all extensions at the same time.
-    let mut asked = changes.clone();
-    let is_shortened = asked.any(|(_, expire)| !expire.extend_only && expire.ttl_us.is_some());
+    let mut expiries = changes.clone();
+    let is_shortened = expiries.any(|(_, expire)| !expire.extend_only && expire.ttl_us.is_some());
     for (change, expire) in changes {
         let ttl = expire.ttl_us;
         let earliest = ttl.map_or(u64::MAX, |ttl| (change.start + ttl).saturating_sub(SKEW_US));

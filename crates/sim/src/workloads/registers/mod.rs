@@ -176,7 +176,8 @@ impl Workload for RegisterWorkload {
         let (client, id) = self.operation_of(responded.caller);
         let client = &self.clients[client];
         let response = open_explanation(world, client, id, responded.response);
-        let Some((response, told)) = response.and_then(|a| open_session(world, client, id, a))
+        let Some((response, session_data)) =
+            response.and_then(|a| open_session(world, client, id, a))
         else {
             return;
         };
@@ -187,8 +188,8 @@ impl Workload for RegisterWorkload {
         };
         durability.check_copies(world, client, id, &response);
         let mut response = mutate_response(world, client, response);
-        if let Some(told) = told {
-            response = Response::InSession(SessionResponse::new(&response, told));
+        if let Some(session_data) = session_data {
+            response = Response::InSession(SessionResponse::new(&response, session_data));
         }
         world.return_response(responded.caller, response);
     }
@@ -197,22 +198,22 @@ impl Workload for RegisterWorkload {
     fn on_return(&mut self, world: &mut World, caller: u64, response: Option<Response>) {
         let (client, id) = self.operation_of(caller);
         let busy = self.clients[client].busy.as_ref();
-        let Some(asked) = busy.filter(|op| op.id == id).map(|op| op.node) else {
+        let Some(coordinator) = busy.filter(|op| op.id == id).map(|op| op.node) else {
             return; // The client has its response already.
         };
         world.note(b"told", client, id);
         if let Some(epoch) = world
             .cluster
-            .running_epoch(asked)
+            .running_epoch(coordinator)
             .filter(|_| response.is_none())
         {
-            world.schedule(0, Event::Leave(asked, epoch, Caller(caller)));
+            world.schedule(0, Event::Leave(coordinator, epoch, Caller(caller)));
         }
         if let Some(request) = self.clients[client].turn_page(response.as_ref()) {
             let nodes = world.client_nodes();
             let mut node = nodes[world.rng.random_range(0..nodes.len())];
-            if self.mix.is_local && world.cluster.is_far(asked, node) {
-                node = asked;
+            if self.mix.is_local && world.cluster.is_far(coordinator, node) {
+                node = coordinator;
             }
             if world.cluster.running_epoch(node).is_none() {
                 // This client does not try another node.

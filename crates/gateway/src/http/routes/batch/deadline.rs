@@ -62,8 +62,8 @@ impl Deadline {
         let mut params = params.clone();
         params.timeout_ms = (self.left / attempts).as_micros().div_ceil(1_000).max(1) as u32;
         let unknown = QuorumTimeout::no_response(true, request.is_write());
-        let asked = gateway.send_request(parts, &params, request);
-        let responded = tokio::time::timeout(self.left + GRACE, asked).await;
+        let pending = gateway.send_request(parts, &params, request);
+        let responded = tokio::time::timeout(self.left + GRACE, pending).await;
         responded.unwrap_or_else(|_| {
             Ok((
                 Response::QuorumTimeout(unknown),

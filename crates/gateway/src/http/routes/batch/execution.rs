@@ -211,8 +211,8 @@ impl BatchContext {
             request: step.request.clone(),
             ..step
         });
-        let asked = deadline.send_request(&self.gateway, &self.parts, &self.params, step.request);
-        let (response, extras) = match asked.await {
+        let pending = deadline.send_request(&self.gateway, &self.parts, &self.params, step.request);
+        let (response, extras) = match pending.await {
             Ok((response, extras)) => (Ok(response), extras),
             Err(problem) => (Err(problem), ResponseMetadata::default()),
         };

@@ -117,8 +117,8 @@ async fn together(
     let options = params.options;
     // If the keys are in several groups, the node rejects the write.
     let write = Request::Write(Write { keys, options });
-    let asked = Deadline::new(params).send_request(gateway, parts, params, write);
-    let (response, mut extras) = asked.await?;
+    let pending = Deadline::new(params).send_request(gateway, parts, params, write);
+    let (response, mut extras) = pending.await?;
     let responses = match response {
         Response::Keys(responses) => responses,
         failure => {
