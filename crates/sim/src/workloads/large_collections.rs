@@ -16,7 +16,7 @@ use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
 use super::log::{Log, LoggedRequest};
-use super::redis::{command, write_to};
+use super::redis::{command, is_healthy, write_to};
 use crate::clients::YEARS_MS;
 use crate::history::Outcome;
 use crate::profile::Profile;
@@ -66,6 +66,8 @@ struct Op {
     effect: Effect,
     /// The elements in the response to a read.
     shown: Option<BTreeSet<String>>,
+    /// Whether Redis replied 0 to a removal.
+    removed_nothing: bool,
 }
 
 impl Collection {
@@ -181,6 +183,11 @@ fn shown_in(response: Response, name: Option<&str>) -> Option<BTreeSet<String>> 
         },
         _ => None,
     }
+}
+
+fn is_zero(response: &Response) -> bool {
+    matches!(response.clone().of_key(), Ok(KeyResponse::Replies(replies))
+        if Reply::decode(&replies).is_ok_and(|replies| replies == [Reply::Int(0)]))
 }
 
 /// An open-loop client of a few large collections.
@@ -319,6 +326,9 @@ impl LargeCollectionWorkload {
                         _ => None,
                     }),
             );
+        // During failures, two replicas may act as the owner, and one may have missed the addition.
+        let may_have_missed =
+            |removal: &LoggedRequest<Op>| removal.op.removed_nothing && !is_healthy(world);
         for (name, add) in additions {
             let mut removals = removals.iter().filter(|(removed, _)| *removed == name);
             let is_fragile = world
@@ -329,6 +339,7 @@ impl LargeCollectionWorkload {
             if shown.contains(name) {
                 if quorums_overlap
                     && removals
+                        .filter(|(_, removal)| !may_have_missed(removal))
                         .any(|(_, removal)| precedes(add, removal) && precedes(removal, read))
                 {
                     return Err(format!("{name} was removed"));
@@ -362,6 +373,7 @@ impl LargeCollectionWorkload {
             op: Op {
                 effect: Effect::Read(None),
                 shown,
+                removed_nothing: false,
             },
             start,
             end: world.now,
@@ -402,6 +414,7 @@ impl Workload for LargeCollectionWorkload {
         let op = Op {
             effect,
             shown: None,
+            removed_nothing: false,
         };
         self.log
             .send(world, node, timeout_ms, collection.key, op, request);
@@ -415,6 +428,7 @@ impl Workload for LargeCollectionWorkload {
             return;
         }
         world.count(REQUESTS_SUCCEEDED);
+        sent.op.removed_nothing = matches!(sent.op.effect, Effect::Remove(_)) && is_zero(&response);
         // A node that has not heard of the bucket yet finds no key.
         if let Effect::Read(name) = &sent.op.effect
             && response != KeyResponse::Absent.into()
