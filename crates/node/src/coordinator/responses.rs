@@ -77,8 +77,7 @@ impl Coordinator {
         }
         let options = &read.requirements.options;
         if let Some(replies) = &read.speculative {
-            check_response_bytes(replies.reply_bytes, options.response_bytes_max)?;
-            return Ok(KeyResponse::Replies(replies.encoded.clone()));
+            return replies.result.clone().map(KeyResponse::Replies);
         }
         self.response_to_get(cx, &read.target, &read.purpose, options, record, now_ms)
     }

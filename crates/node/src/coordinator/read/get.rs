@@ -21,6 +21,7 @@ use crate::coordinator::{
     Coordinator, KeyRead, KeyReadResult, RequestContext, RequestKind, Subrequest,
 };
 use crate::replica::rows::KeyRef;
+use crate::replica::write::change::check_response_bytes;
 use crate::time::Time;
 
 impl Coordinator {
@@ -56,9 +57,12 @@ impl Coordinator {
         {
             let (target, bytes_max) = (&state.target, cx.config.limits.value_bytes_max);
             let at = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
-            state.speculative =
-                cx.replica
-                    .speculate(at, target.policy.rules(), commands, bytes_max);
+            let limit = state.requirements.options.response_bytes_max;
+            let check_size = |bytes| check_response_bytes(bytes, limit);
+            let rules = target.policy.rules();
+            state.speculative = cx
+                .replica
+                .speculate(at, rules, commands, bytes_max, check_size);
         }
         let id = self.start(cx, request_cx, RequestKind::Read(state));
         self.advance_read(cx, id);

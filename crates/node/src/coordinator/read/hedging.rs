@@ -25,7 +25,6 @@ use crate::cluster::target::KeyTarget;
 use crate::config::Limits;
 use crate::context::{NodeContext, remaining_ms};
 use crate::coordinator::{Coordinator, RequestKind, Timer};
-use crate::permissions::Permission;
 use crate::time::Time;
 
 /// The price of one hedge. Each deposit adds `hedge_percent` to the budget.
@@ -206,17 +205,14 @@ impl Coordinator {
         // A replica that has only preferred the write owner takes the read back. It waits longer
         // than for a
         // hedge, because a digest mismatch would add to the owner's load.
-        let me = cx.config.me;
-        let timer =
-            if forward.untried() == [me] && cx.may(Permission::Coordinate) && !cx.health.avoids(me)
-            {
-                (
-                    overdue.after(cx.config.limits.read_escalation_timeout),
-                    Timer::Escalation,
-                )
-            } else {
-                (overdue.max(now), Timer::Hedge)
-            };
+        let timer = if forward.is_optional {
+            (
+                overdue.after(cx.config.limits.read_escalation_timeout),
+                Timer::Escalation,
+            )
+        } else {
+            (overdue.max(now), Timer::Hedge)
+        };
         if let Some((at, timer)) = forward.timer.replace(timer) {
             self.timers.remove(&(at, id, timer));
         }

@@ -16,9 +16,8 @@ const RECENT_MERGE_MS: u64 = 1000;
 #[derive(Debug)]
 pub(crate) struct SpeculativeReplies {
     pub(crate) digest: Digest,
-    pub(crate) encoded: Bytes,
-    /// The sum of [`Reply::size`].
-    pub(crate) reply_bytes: usize,
+    /// The encoded replies, or the rejection if they exceed the limit of the request.
+    pub(crate) result: Result<Bytes, Rejection>,
 }
 
 impl<W> Replica<W> {
@@ -35,14 +34,18 @@ impl<W> Replica<W> {
         Ok(encoded)
     }
 
-    /// Runs read-only commands on a cached record, which may be outdated or not yet durable. `None`
-    /// if the key is not cached, or is not of this kind. `bytes_max` is the size limit of a value.
+    /// Runs read-only commands on a cached record, which may be outdated or not yet durable.
+    /// `bytes_max` is the size limit of a value, and `check_size` checks the size of the replies.
+    ///
+    /// `None` if the key is not cached or not of this kind, or if the replies are larger than the
+    /// record. A waiting read then holds the record instead.
     pub(crate) fn speculate(
         &mut self,
         at: KeyRef<'_>,
         rules: &dyn ValueSemantics,
         commands: &[KeyCommand],
         bytes_max: usize,
+        check_size: impl FnOnce(usize) -> Result<(), Rejection>,
     ) -> Option<SpeculativeReplies> {
         if self.record_cache.is_empty() {
             return None;
@@ -57,12 +60,15 @@ impl<W> Replica<W> {
             .record_cache
             .count_operation(indexed)
             .or_else(|| rules.run_reads(record, commands, now_ms, bytes_max).ok())?;
+        let record_bytes = snapshots::total_bytes(&large.head)
+            + 2 * Reply::BYTES * (record.live().len() + commands.len());
         self.record_cache.insert(at, loaded);
-        Some(SpeculativeReplies {
-            digest,
-            encoded: self.count_as_read(Reply::encode(&replies)),
-            reply_bytes: replies.iter().map(Reply::size).sum(),
-        })
+        let reply_bytes = replies.iter().map(Reply::size).sum();
+        let result = match check_size(reply_bytes) {
+            Ok(()) if reply_bytes > record_bytes => return None,
+            checked => checked.map(|()| self.count_as_read(Reply::encode(&replies))),
+        };
+        Some(SpeculativeReplies { digest, result })
     }
 
     /// Whether a key has a cached large record into which a write was merged recently.
