@@ -7,7 +7,8 @@
 //! one bucket use the same operation id, which a counter remembers for a day. So a restore merges
 //! only within 23 hours of a moment at which the bucket was empty. A *marker* in the cluster's own
 //! bucket holds this moment until the restore is complete. Without the marker, a continued restore
-//! cannot know whether a value contains the backup, and leaves it alone.
+//! cannot know whether a value contains the backup, and leaves it alone. It rejects the key if the
+//! value differs from the backup and may lack a part of it.
 
 use std::time::Duration;
 
@@ -22,10 +23,6 @@ use crate::write::{StoredCrdt, lifetime};
 /// How long a restore merges. It leaves an hour of the counters' day for the skew of clocks.
 const MARKER_LIFETIME: Duration = Duration::from_secs(23 * 3_600);
 
-/// After this many failed conditions, a change that assigns registers has no condition. Without a
-/// limit, a map with a busy counter would never be restored.
-const FAILED_CONDITIONS_MAX: u32 = 3;
-
 /// The restore of one bucket of counters, sets or maps.
 #[derive(Clone, Debug)]
 pub(crate) struct CrdtRestorer {
@@ -33,6 +30,8 @@ pub(crate) struct CrdtRestorer {
     marker: String,
     /// The operation id of its increments.
     op_id: String,
+    /// Whether an earlier run may have restored some keys.
+    continues: bool,
     /// Until when it merges into keys that have a value, in milliseconds since the Unix epoch.
     pub(crate) merges_until_ms: u64,
 }
@@ -58,6 +57,7 @@ impl CrdtRestorer {
         let mut restore = CrdtRestorer {
             marker: format!("{op_id}/{name}"),
             op_id,
+            continues,
             merges_until_ms: 0,
         };
         if continues {
@@ -85,15 +85,13 @@ impl CrdtRestorer {
         if_allowed(own.delete(&self.marker).await).map(drop)
     }
 
-    /// Merges a value into its key. `failed_conditions` counts the earlier attempts that failed
-    /// because a client had changed the key.
+    /// Merges a value into its key. After a failed condition, the caller must retry.
     pub(crate) async fn write(
         &self,
         client: &Client,
         name: &str,
         key: &str,
         stored: &StoredCrdt,
-        failed_conditions: u32,
         now_ms: u64,
     ) -> Result<Outcome, Error> {
         let bucket = client.bucket(name);
@@ -101,14 +99,21 @@ impl CrdtRestorer {
             |why: &str| Outcome::Rejected(format!("key '{key}' in bucket '{name}': {why}"));
         let shown = bucket.get_crdt(key).r(Quorum::Majority).await?;
         let present = shown.as_ref().map(CrdtValue::typed);
-        if present.is_some() && now_ms >= self.merges_until_ms {
-            return Ok(Outcome::Present);
-        }
+
         let operation = match missing_part(&stored.value, present).map(|v| v.change_from(None)) {
             Some(Ok(Some(operation))) => operation,
             Some(Err(too_far)) => return Ok(rejected(&too_far.to_string())),
             None | Some(Ok(None)) => return Ok(Outcome::Present),
         };
+        if present.is_some() && now_ms >= self.merges_until_ms {
+            if self.continues && present == Some(&stored.value) {
+                return Ok(Outcome::Present);
+            }
+            return Ok(rejected(
+                "existing value was not merged and may lack backed-up data; restore into a new \
+                 bucket with --as and compare",
+            ));
+        }
         let mut change = bucket.change(key, &operation).w(Quorum::Majority);
         // A value that a client has created keeps its expiry time.
         if present.is_none() {
@@ -117,7 +122,10 @@ impl CrdtRestorer {
         if operation.counts() {
             change = change.op_id(self.op_id.as_str()).as_retry();
         }
-        if operation.assigns() && failed_conditions < FAILED_CONDITIONS_MAX {
+        // Registers and expiry times overwrite. The condition uses the quorum of the read above,
+        // because the bucket's `r` may require more nodes.
+        if operation.assigns() || present.is_none() {
+            change = change.r(Quorum::Majority);
             change = change.if_unchanged(shown.as_ref().map(|shown| shown.context.clone()));
         }
         let after = change.return_body().await?;

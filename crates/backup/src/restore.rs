@@ -57,7 +57,7 @@ pub struct RestoreSummary {
     pub expired: u64,
     /// The number of keys that are lost, because files are damaged.
     pub lost: u64,
-    /// The keys that the cluster rejected permanently, with the reasons. At most `REJECTED_MAX`.
+    /// The keys that could not be written or merged, with the reasons. At most `REJECTED_MAX`.
     pub rejected: Vec<String>,
     /// The number of these keys.
     pub rejected_count: u64,
@@ -89,7 +89,7 @@ pub(crate) enum Outcome {
     Written,
     Present,
     Expired,
-    /// The cluster rejects the key permanently, for this reason.
+    /// The key could not be written or merged, for this reason.
     Rejected(String),
 }
 
@@ -255,7 +255,7 @@ pub async fn restore(
         if now_ms < crdts.merges_until_ms && crdts.merges_until_ms <= ended_ms {
             tally.restored.remarks.push(format!(
                 "restore of bucket '{name}' exceeded the 23-hour limit; remaining keys were \
-                 skipped if they already existed"
+                 not merged if they already existed"
             ));
         }
         // An incomplete restore keeps its markers, so that it can be continued after a repair.
@@ -315,15 +315,15 @@ async fn write(
 ) -> Result<Outcome, Error> {
     let (bucket, crdts) = (target.name.as_str(), target.crdts.as_ref());
     let (mut content, mut retries) = (content, RetryState::default());
-    let (mut attempt, mut failed_conditions) = (0, 0);
+    let mut attempt = 0;
     loop {
         if !drop_expired(&mut content, clock.now_ms()) {
             return Ok(Outcome::Expired);
         }
         let written = if let (BackupPayload::Crdt(stored), Some(crdts)) = (&content, crdts) {
-            let now_ms = clock.now_ms();
-            let merged = crdts.write(client, bucket, &key, stored, failed_conditions, now_ms);
-            merged.await
+            crdts
+                .write(client, bucket, &key, stored, clock.now_ms())
+                .await
         } else {
             // An earlier attempt may have succeeded.
             let reads_first = continues || attempt > 0 || matches!(content, BackupPayload::Crdt(_));
@@ -334,9 +334,7 @@ async fn write(
             Err(error) => error,
         };
         attempt += 1;
-        if error.rejection() == Some(RejectionKind::ConditionFailed) {
-            failed_conditions += 1;
-        }
+
         if retries.wait_to_write(&error, client, bucket).await {
             continue;
         }
@@ -349,7 +347,12 @@ async fn write(
             if content.siblings() != siblings {
                 continue;
             }
-            let error = error.message(None);
+            let error = if error.rejection() == Some(RejectionKind::ConditionFailed) {
+                "too many concurrent updates; pause its writers and rerun with --continue"
+                    .to_owned()
+            } else {
+                error.message(None)
+            };
             return Ok(Outcome::Rejected(format!(
                 "key '{key}' in bucket '{bucket}': {error}"
             )));

@@ -74,7 +74,7 @@ impl RestoreTarget {
         if crdts.as_ref().is_some_and(|c| c.merges_until_ms <= now_ms) {
             remarks.push(format!(
                 "no resumable restore found for bucket '{name}' (maximum age 23 hours); \
-                 skipping existing keys"
+                 existing keys are not merged"
             ));
         }
         Ok(RestoreTarget {

@@ -330,7 +330,9 @@ async fn overlapping_restores_count_a_total_once() {
         if is_late {
             clock.0.store(23 * 3_600_000, Ordering::Relaxed);
         }
-        let remarks = running.await.unwrap().remarks.join("\n");
+        let restored = running.await.unwrap();
+        assert_eq!(restored.rejected_count, u64::from(is_late), "{restored:?}");
+        let remarks = restored.remarks.join("\n");
         assert_eq!(remarks.contains("23-hour limit"), is_late, "{remarks}");
         let found = contents(&new, &["likes"]).await;
         assert_eq!(found["likes/page"], "41 until None");
