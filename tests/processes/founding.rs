@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
 
 use quorate_tests::checker::BOUND;
 use quorate_tests::{Cluster, quorate_command, wait_until};
@@ -82,4 +83,21 @@ fn an_intact_peer_prevents_a_founding_that_was_requested_before_the_start() {
     let node = cluster.node(1);
     let is_rejected = wait_until(BOUND, || node.log().contains("start command rejected"));
     assert!(is_rejected, "{}", node.log());
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_pending_founding_expires() {
+    let mut cluster = start(1);
+    wipe(&mut cluster);
+    let create = "create-cluster --force";
+    assert_says(&at_node(&cluster, 0, create), "expires in 10 minutes");
+    let path = cluster.data_dir(1).join("START");
+    let written = SystemTime::now() - Duration::from_secs(11 * 60);
+    let marker = fs::File::open(&path).expect("a marker");
+    marker.set_modified(written).expect("backdated");
+    cluster.start_node(1);
+    let has_expired = || fs::read_to_string(&path).is_ok_and(|text| text.contains("expired"));
+    assert!(wait_until(BOUND, has_expired), "{}", cluster.node(1).log());
+    assert_says(&at_node(&cluster, 0, create), "created the cluster");
 }

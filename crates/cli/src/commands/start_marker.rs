@@ -20,8 +20,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Bootstrap a new cluster from empty data directories
 ///
 /// A node with an empty data directory waits for its peers, because it may have lost its disk. Run
-/// this once, on the machine of one node and as the node's user, before or after the node's start.
-/// It is not needed if the nodes use the data directories that `quorate init` created.
+/// this once, on the machine of one node and as the node's user, while the node runs or at most
+/// 10 minutes before it starts. It is not needed if the nodes use the data directories that
+/// `quorate init` created.
 ///
 /// Never run it while any node still has data of the cluster: the cluster would split. The command
 /// fails if local files or a reachable peer show that the cluster exists.
@@ -41,7 +42,7 @@ pub(crate) struct CreateClusterArgs {
 /// A node with a restored data directory waits for a peer with intact data. If there is none, as in
 /// a single-node cluster, run this on the node with the newest data, as the node's user. Its layout
 /// and buckets become authoritative for the cluster. No data is deleted. Fails if the node is not
-/// waiting.
+/// waiting. The command expires if the node does not start within 10 minutes.
 #[derive(clap::Args)]
 pub(crate) struct ForceStartArgs {
     /// Node configuration file
@@ -96,10 +97,14 @@ fn submit(
         ))
     })?;
     let (outcome, text) = match outcome {
-        StartOutcome::Accepted => ("accepted", success),
+        StartOutcome::Accepted => ("accepted", success.to_owned()),
         StartOutcome::Pending => (
             "pending",
-            "did not respond (command still pending); check the node log for the result",
+            format!(
+                "did not respond (command pending, expires in {} minutes); check the node log \
+                 for the result before trying another node",
+                StartMarker::TTL.as_secs() / 60
+            ),
         ),
         StartOutcome::Rejected(reason) => {
             let message = format!("{name} rejected the command: {reason}");

@@ -8,7 +8,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_rocks::START_FILE;
 
@@ -37,6 +37,10 @@ pub enum StartMarker {
 }
 
 impl StartMarker {
+    /// How long a command stays pending. The operator may give up on a node and use another one, so
+    /// a late start could split the cluster. [`StartMarker::Init`] does not expire.
+    pub const TTL: Duration = Duration::from_secs(10 * 60);
+
     /// Writes the marker into a data directory, which is created if it is missing. The node may be
     /// running.
     ///
@@ -88,6 +92,14 @@ impl StartMarker {
         all.find(|marker| marker.line(data_dir).is_ok_and(|line| line == found))
     }
 
+    /// Whether this marker, which was read from `data_dir`, has outlived [`StartMarker::TTL`].
+    pub(crate) fn is_expired(self, data_dir: &Path) -> bool {
+        let written = fs::metadata(data_dir.join(START_FILE)).and_then(|file| file.modified());
+        // A time far in the future also expires: the clock was reset, so the age is unknown.
+        let age = written.map(|time| time.elapsed().unwrap_or_else(|ahead| ahead.duration()));
+        self != StartMarker::Init && !age.is_ok_and(|age| age <= Self::TTL)
+    }
+
     /// Deletes the marker of a data directory durably.
     pub(crate) fn remove(data_dir: &Path) -> io::Result<()> {
         fs::remove_file(data_dir.join(START_FILE))?;
@@ -113,7 +125,28 @@ impl StartMarker {
 
 #[cfg(test)]
 mod tests {
+    use std::time::SystemTime;
+
     use super::*;
+
+    #[test]
+    fn commands_expire_but_init_does_not() {
+        let root = tempfile::tempdir().unwrap();
+        let (dir, now) = (root.path(), SystemTime::now());
+        for marker in [
+            StartMarker::Init,
+            StartMarker::Found,
+            StartMarker::ForceStart,
+        ] {
+            for written in [now - 2 * StartMarker::TTL, now + 2 * StartMarker::TTL] {
+                marker.write(dir).unwrap();
+                assert!(!marker.is_expired(dir));
+                let file = File::open(dir.join(START_FILE)).unwrap();
+                file.set_modified(written).unwrap();
+                assert_eq!(marker.is_expired(dir), marker != StartMarker::Init);
+            }
+        }
+    }
 
     #[test]
     fn a_marker_survives_a_rename_but_not_a_copy() {

@@ -72,6 +72,15 @@ impl Driver {
             match (marker, self.node.awaited_command()) {
                 // The node got this marker with its configuration.
                 (StartMarker::Init, _) => {}
+                _ if marker.is_expired(&self.config.data_dir) => {
+                    let reason = format!(
+                        "start command expired: pending for more than {} minutes; repeat it only \
+                         if no other node has started the cluster",
+                        StartMarker::TTL.as_secs() / 60
+                    );
+                    tracing::warn!(node, command = ?marker, "{reason}");
+                    self.lifecycle.rejection = Some(reason);
+                }
                 (StartMarker::Found, Some(StartCommand::FoundCluster)) => {
                     tracing::info!(node, "bootstrapping a new cluster");
                     self.input(Input::FoundCluster);
