@@ -301,6 +301,31 @@ fn an_alteration_can_be_rejected_paused_and_reverted() {
 
 #[test]
 #[ignore = "slow"]
+fn apply_rejects_unreviewed_buckets_and_lost_quorum_overlap() {
+    let mut cluster = init(2, 0);
+    start(&mut cluster);
+    run(
+        &cluster,
+        0,
+        "bucket create b --keyspace shop --n 1 --r 1 --w 1",
+    );
+    run(&cluster, 0, "keyspace alter shop --n 2");
+    let planned = || {
+        let plan = cluster.ok(&["cluster", "plan", "-o", "json"]).json();
+        let id = plan["plan"].as_str().unwrap();
+        format!("cluster apply --version 2 --plan {id}")
+    };
+    let outdated = planned();
+    run(&cluster, 0, "bucket create late --keyspace shop");
+    assert_says(&run(&cluster, 1, &outdated), "differ from the plan");
+    let line = planned();
+    let unrelated = format!("{line} --force --override-buckets --accept-full-disks");
+    assert_says(&run(&cluster, 1, &unrelated), "[quorum_overlap_lost]");
+    run(&cluster, 0, &format!("{line} --accept-stale-reads"));
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_move_is_reverted_if_the_target_region_dies() {
     const BUCKETS: [&str; 2] = ["notes", "accounts"];
     let mut cluster = init(3, 3);

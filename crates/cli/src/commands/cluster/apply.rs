@@ -2,6 +2,7 @@
 
 use quorate_client::Client;
 use quorate_protocol::{BucketAction, BucketRequest, Request};
+use quorate_report::{Warning, WarningCode};
 use serde_json::json;
 
 use super::outage::apply_layout;
@@ -26,7 +27,7 @@ pub(crate) struct ApplyArgs {
     #[arg(long, value_name = "V")]
     version: u64,
 
-    /// Plan id shown by `plan`; fail if the staged changes no longer match
+    /// Plan id shown by `plan`; fail if the staged changes or affected buckets no longer match
     #[arg(long, value_name = "ID")]
     plan: Option<String>,
 
@@ -44,6 +45,9 @@ pub(crate) struct ApplyArgs {
     override_buckets: bool,
 
     #[command(flatten)]
+    accepted: AcceptedRisks,
+
+    #[command(flatten)]
     direct: DirectChangeArgs,
 
     /// Wait for the change to complete, like `progress --follow`
@@ -52,6 +56,49 @@ pub(crate) struct ApplyArgs {
 
     #[command(flatten)]
     cluster: ClusterArgs,
+}
+
+#[derive(clap::Args)]
+struct AcceptedRisks {
+    /// Add replicas even if a bucket's read and write quorums would no longer overlap
+    #[arg(long)]
+    accept_stale_reads: bool,
+
+    /// Add replicas even if the data to copy exceeds a node's free disk space
+    #[arg(long)]
+    accept_full_disks: bool,
+}
+
+impl AcceptedRisks {
+    fn check(&self, risks: &[Warning]) -> Result<(), Failure> {
+        let (mut lines, mut flags) = (Vec::new(), Vec::new());
+        for (code, is_accepted, flag) in [
+            (
+                WarningCode::QuorumOverlapLost,
+                self.accept_stale_reads,
+                "--accept-stale-reads",
+            ),
+            (
+                WarningCode::InsufficientDiskSpace,
+                self.accept_full_disks,
+                "--accept-full-disks",
+            ),
+        ] {
+            let found = Vec::from_iter(risks.iter().filter(|risk| risk.code == code));
+            if !is_accepted && !found.is_empty() {
+                lines.extend(found.iter().map(ToString::to_string));
+                flags.push(flag);
+            }
+        }
+        if flags.is_empty() {
+            return Ok(());
+        }
+        Err(Failure::new(format!(
+            "unsafe replication change:\n{}\nResolve these warnings, or use {}",
+            lines.join("\n"),
+            flags.join(" ")
+        )))
+    }
 }
 
 impl ApplyArgs {
@@ -76,7 +123,8 @@ impl ApplyArgs {
             }
             if self.plan.as_ref().is_some_and(|plan| *plan != planned.plan) {
                 return Err(Failure::new(
-                    "staged changes differ from the plan; run `quorate cluster plan` again",
+                    "staged changes or affected buckets differ from the plan; run `quorate \
+                     cluster plan` again",
                 ));
             }
             if !self.force && !planned.blockers.is_empty() {
@@ -86,6 +134,7 @@ impl ApplyArgs {
                     blockers.join("\n")
                 )));
             }
+            self.accepted.check(&planned.risks)?;
             let mut pending_cleanup: &[String] = &[];
             if self.override_buckets && self.accept_loss {
                 pending_cleanup = &planned.leaving_buckets;
@@ -147,4 +196,22 @@ async fn drop_buckets(client: &Client, names: &[String]) -> Result<(), Failure> 
         output::remark(&format!("Dropped bucket '{name}'."));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_flag_accepts_only_its_own_risk() {
+        for (stale, full) in [(false, false), (false, true), (true, false), (true, true)] {
+            let accepted = AcceptedRisks {
+                accept_stale_reads: stale,
+                accept_full_disks: full,
+            };
+            let passes = |code| accepted.check(&[Warning::new(code, "Risk.")]).is_ok();
+            assert_eq!(passes(WarningCode::QuorumOverlapLost), stale);
+            assert_eq!(passes(WarningCode::InsufficientDiskSpace), full);
+        }
+    }
 }

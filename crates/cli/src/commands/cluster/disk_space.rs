@@ -10,8 +10,9 @@ pub(super) fn insufficient_space(node: &NodePlan, status: &ClusterStatus) -> Opt
     let reported = status.nodes.iter().find(|one| one.name == node.name)?;
     let reserve = reported.disk_reserve_bytes;
     let room = reported.disk_free_bytes.saturating_sub(reserve);
-    // A node that does not know its free space reports no reserve.
-    (reserve > 0 && node.bytes_gained > room).then(|| {
+    // A node that does not know its free space reports 0 for both.
+    let is_known = reserve > 0 || reported.disk_free_bytes > 0;
+    (is_known && node.bytes_gained > room).then(|| {
         Warning::for_node(
             WarningCode::InsufficientDiskSpace,
             &node.name,
@@ -55,5 +56,7 @@ mod tests {
         assert!(warns(1, 0, 30));
         assert!(!warns(0, 0, 30));
         assert!(!warns(21, 0, 0));
+        assert!(warns(21, 20, 0));
+        assert!(!warns(20, 20, 0));
     }
 }

@@ -23,6 +23,10 @@ pub(super) struct KeyspacePlan {
     after: KeyspaceDescription,
     bytes_copied: u64,
     bytes_freed: u64,
+    /// Whether a region gets more replicas than it has in the oldest live layout. Reverting a
+    /// change in progress adds none.
+    #[serde(skip)]
+    adds_replicas: bool,
     /// The warnings about data residency: which regions get the data of this set, or purge it.
     #[serde(skip)]
     residency: Vec<Warning>,
@@ -55,11 +59,16 @@ impl LayoutTransition<'_> {
         buckets: &[BucketDescription],
     ) -> KeyspacePlan {
         let moves = KeyspaceDiff::new(&named.keyspace, &self.known.live, self.next, self.status);
+        let counts = |l: &Layout| RegionReplicaCounts::new(&l.replication(&named.keyspace), l).0;
+        let (stored, wanted) = (counts(&self.known.live.current), counts(self.next));
         let mut plan = KeyspacePlan {
             before: KeyspaceDescription::new(named, self.known.live.newest(), buckets),
             after: KeyspaceDescription::new(named, self.next, buckets),
             bytes_copied: moves.bytes_copied(),
             bytes_freed: moves.bytes_freed(),
+            adds_replicas: wanted
+                .iter()
+                .any(|(region, count)| stored.get(region) < Some(count)),
             residency: Vec::new(),
             warnings: Vec::new(),
         };
@@ -88,6 +97,11 @@ impl LayoutTransition<'_> {
 }
 
 impl KeyspacePlan {
+    /// The names of the keyspace's buckets.
+    pub(super) fn buckets(&self) -> &[String] {
+        &self.after.buckets
+    }
+
     /// The replication before and after, the buckets and the sizes.
     pub(super) fn lines(&self) -> [String; 3] {
         [
@@ -305,6 +319,18 @@ pub(super) fn keyspace_warnings(plans: &[KeyspacePlan]) -> Vec<Warning> {
     warnings
 }
 
+/// The warnings that `apply` rejects unless each is overridden by its own flag: lost quorum overlap
+/// and insufficient disk space, if the change adds replicas.
+pub(super) fn replication_risks(plans: &[KeyspacePlan], disk_warnings: &[Warning]) -> Vec<Warning> {
+    let growing = Vec::from_iter(plans.iter().filter(|plan| plan.adds_replicas));
+    if growing.is_empty() {
+        return Vec::new();
+    }
+    let warnings = growing.iter().flat_map(|plan| &plan.warnings);
+    let overlaps = warnings.filter(|warning| warning.code == WarningCode::QuorumOverlapLost);
+    overlaps.chain(disk_warnings).cloned().collect()
+}
+
 /// Names sets in a sentence: `keyspace a`, or `keyspaces a, b and c`.
 pub(super) fn keyspaces_text(names: &[String]) -> String {
     match names {
@@ -389,7 +415,7 @@ pub(super) mod tests {
     }
 
     /// The plan if `us` joins `eu`. The keyspace has 1 MiB, in a bucket with `r=2` and `w=2`.
-    fn plan_text(named: NamedKeyspace, to: Option<Replication>) -> String {
+    fn plan_of(named: NamedKeyspace, to: Option<Replication>) -> KeyspacePlan {
         let current = Layout::first(ClusterId(1), LayoutSpec::new(1, nodes(&["eu"]))).unwrap();
         let set = named.keyspace.clone();
         let report = NodeStatus {
@@ -425,7 +451,11 @@ pub(super) mod tests {
                 ..ClusterStatus::default()
             },
         };
-        let plan = transition.plan(transition.changed_keyspaces()[0], &buckets);
+        transition.plan(transition.changed_keyspaces()[0], &buckets)
+    }
+
+    fn plan_text(named: NamedKeyspace, to: Option<Replication>) -> String {
+        let plan = plan_of(named, to);
         let lines = plan.lines().join("\n");
         let warnings = Vec::from_iter(keyspace_warnings(&[plan]).iter().map(Warning::to_string));
         [lines, warnings.join("\n")].join("\n")
@@ -453,6 +483,18 @@ pub(super) mod tests {
         assert_says(&plan_text(shop(3), None), &parts);
         let kept_out = plan_text(shop(3), Some(to(3, &["eu"], "eu")));
         assert!(kept_out.ends_with("0 B to free\n"), "{kept_out}");
+    }
+
+    #[test]
+    fn only_added_replicas_need_an_override() {
+        let disks = [Warning::new(WarningCode::InsufficientDiskSpace, "Full.")];
+        let risks = |to| replication_risks(&[plan_of(shop(3), to)], &disks);
+        let codes = Vec::from_iter(risks(None).iter().map(|risk| risk.code));
+        assert_eq!(codes, [WarningCode::QuorumOverlapLost, disks[0].code]);
+        for n in [2, 3] {
+            assert_eq!(risks(Some(to(n, &["eu"], "eu"))), []);
+        }
+        assert_eq!(replication_risks(&[], &disks), []);
     }
 
     #[test]
@@ -513,6 +555,7 @@ pub(super) mod tests {
             after: KeyspaceDescription::new(&named, &layout, &[]),
             bytes_copied: 0,
             bytes_freed: 0,
+            adds_replicas: false,
             residency: Vec::new(),
             warnings: Vec::new(),
         };

@@ -15,7 +15,9 @@ use serde::Serialize;
 
 use super::cleanups::unfinished_cleanups;
 use super::disk_space::insufficient_space;
-use super::keyspace_plan::{KeyspacePlan, LayoutTransition, keyspace_warnings, keyspaces_text};
+use super::keyspace_plan::{
+    KeyspacePlan, LayoutTransition, keyspace_warnings, keyspaces_text, replication_risks,
+};
 use super::losses::{describe_losses, last_regions, losses, unrecovered_voters};
 use super::machines::{describe, probe_joining};
 use super::staged::{DirectChangeArgs, StagedChanges};
@@ -67,7 +69,7 @@ pub(super) struct StagedPlan {
     pub(super) effect: LayoutPlan,
     /// The keyspaces that are altered, or that gain or lose a region.
     pub(super) keyspaces: Vec<KeyspacePlan>,
-    /// A hash of the staged changes and of `leaving_buckets`. `apply` uses it to reject changes
+    /// A hash of the staged changes and of the affected buckets. `apply` uses it to reject changes
     /// that the user has not seen.
     pub(super) plan: String,
     /// The number of partitions that lose all replicas with the dead nodes, and the number of those
@@ -83,6 +85,9 @@ pub(super) struct StagedPlan {
     /// The warnings about problems that would keep the change from finishing. If there are any,
     /// `apply` needs `--force`.
     pub(super) blockers: Vec<Warning>,
+    /// The warnings for which `apply` needs an `--accept-*` flag.
+    #[serde(skip)]
+    pub(super) risks: Vec<Warning>,
     /// The buckets that block the change, because they lose their last region.
     #[serde(skip)]
     pub(super) leaving_buckets: Vec<String>,
@@ -140,6 +145,7 @@ pub(super) async fn planned(
     }
     staged.check_keyspaces_exist(&known.keyspaces)?;
     let mut apply = apply_staged(&staged.changes, &current).map_err(Failure::new)?;
+    let is_recovery = !apply.dead.is_empty() && apply.alterations.is_empty();
     let reverted = revert_stranded_keyspaces(&known, &mut apply);
     let next = next_layout(&current, &apply).await;
     let next = next.map_err(|error| {
@@ -152,9 +158,9 @@ pub(super) async fn planned(
     warnings.extend(region_warnings(&current, &next, &known.keyspaces));
     let effect = LayoutPlan::new(&known, &next, &staged.changes, &status);
     warnings.extend(too_few_partitions(&effect.nodes, next.partitions()));
-    for node in &effect.nodes {
-        warnings.extend(insufficient_space(node, &status));
-    }
+    let nodes = effect.nodes.iter();
+    let disk_warnings = Vec::from_iter(nodes.filter_map(|node| insufficient_space(node, &status)));
+    warnings.extend(disk_warnings.iter().cloned());
     let last_regions = last_regions(client, &known, &next, &apply).await?;
     warnings.extend(last_regions.warnings);
     let transition = LayoutTransition {
@@ -164,6 +170,8 @@ pub(super) async fn planned(
         status: &status,
     };
     let keyspaces = keyspace_plans(client, &transition).await?;
+    // Neither new buckets nor replication risks may delay the removal of dead nodes.
+    let checked: &[KeyspacePlan] = if is_recovery { &[] } else { &keyspaces };
     let keyspace_warnings = [
         reverted,
         keyspace_warnings(&keyspaces),
@@ -205,11 +213,7 @@ pub(super) async fn planned(
         warnings.push(warning);
         is_forced = true;
     }
-    let mut hash_input = as_bytes(&apply)?;
-    for name in BTreeSet::from_iter(&last_regions.leaving) {
-        hash_input.extend(serde_json::to_vec(name).map_err(Failure::new)?);
-    }
-    let plan = blake3::hash(&hash_input).to_hex()[..8].to_owned();
+    let plan = plan_id(&apply, &last_regions.leaving, checked)?;
     let machines = MachineMap::of(current.nodes().iter().chain(next.nodes()));
     let mut summary = describe(current.nodes(), staged.changes.iter());
     summary.sort_unstable();
@@ -225,6 +229,7 @@ pub(super) async fn planned(
         is_direct: !direct.describe().is_empty(),
         plan,
         blockers: Warning::group_by_machine(&blockers, &machines),
+        risks: replication_risks(checked, &disk_warnings),
         partitions_lost: losses.gone,
         partitions_at_risk: losses.uncertain,
         warnings: Warning::group_by_machine(&warnings, &machines),
@@ -249,9 +254,21 @@ async fn keyspace_plans(
     Ok(plans.collect())
 }
 
-fn as_bytes(apply: &ApplyLayoutRequest) -> Result<Vec<u8>, Failure> {
+fn plan_id(
+    apply: &ApplyLayoutRequest,
+    leaving_buckets: &[String],
+    keyspaces: &[KeyspacePlan],
+) -> Result<String, Failure> {
     let parts = (apply.version, &apply.nodes, &apply.dead, &apply.alterations);
-    serde_json::to_vec(&parts).map_err(Failure::new)
+    let mut input = serde_json::to_vec(&parts).map_err(Failure::new)?;
+    let changed = BTreeSet::from_iter(keyspaces.iter().flat_map(KeyspacePlan::buckets));
+    for name in BTreeSet::from_iter(leaving_buckets)
+        .into_iter()
+        .chain(changed)
+    {
+        input.extend(serde_json::to_vec(name).map_err(Failure::new)?);
+    }
+    Ok(blake3::hash(&input).to_hex()[..8].to_owned())
 }
 
 /// Lists the nodes that the change would wait for, and reachable nodes that are declared dead.
