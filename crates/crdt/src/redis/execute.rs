@@ -30,7 +30,7 @@ pub(super) fn run(
     let all = inputs.merged();
     if commands == [&KeyCommand::version()] {
         return Ok(Change {
-            replies: vec![Reply::Bulk(version::of(&all).encode())],
+            replies: vec![Reply::Bulk(version::encode(&all))],
             ..Change::default()
         });
     }

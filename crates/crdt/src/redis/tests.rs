@@ -212,3 +212,24 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_version_detects_an_expiry_time_that_was_changed_and_set_back() {
+    let now_ms = 1_800_000_000_000;
+    let original = format!("PEXPIREAT {}", now_ms + HOUR_MS);
+    for other in ["EXPIRE 60", "EXPIRE 9000", "PERSIST"] {
+        let mut replica = Replica::default();
+        replica.run(&[&command("SADD x"), &command(&original)], now_ms);
+        let Some(Reply::Bulk(watched)) = replica.run(&[&KeyCommand::version()], now_ms).pop()
+        else {
+            panic!("no version");
+        };
+        let condition = KeyCommand::if_version(watched, 0, 0);
+        let holds = |record: &Record| version::check(&[&condition], record, HOUR_MS).is_ok();
+        assert!(holds(&replica.record));
+        assert!(holds(&Record::new()), "garbage collection is no change");
+        replica.run(&[&command(other)], now_ms);
+        replica.run(&[&command(&original)], now_ms);
+        assert!(!holds(&replica.record), "{other}");
+    }
+}

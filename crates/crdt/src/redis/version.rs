@@ -2,14 +2,18 @@
 //!
 //! Each addition creates a dot, and its removal leaves a tombstone for this dot. So the vector
 //! grows, even if clients see the old value again. It shrinks only when tombstones are purged.
+//!
+//! A changed expiry time keeps its dot, so a version also contains the expiry times. Each is a
+//! max-register, which grows even if a client restores the old time.
 
+use bytes::{Buf as _, Bytes};
 use quorate_causal::{DotSet, Record};
 use quorate_redis::KeyCommand;
 
 use crate::base::write::WriteError;
 
 /// For each actor, all counters up to the highest one among the items and the tombstones.
-pub(super) fn of(record: &Record) -> DotSet {
+fn vector_of(record: &Record) -> DotSet {
     let mut version = DotSet::new();
     for item in record.live() {
         version.insert_interval(item.range.dot.actor, 1, item.range.dot.counter);
@@ -22,10 +26,31 @@ pub(super) fn of(record: &Record) -> DotSet {
     version
 }
 
+/// The version of a record: the length of its vector, the vector, and a record of its expiry times.
+pub(super) fn encode(record: &Record) -> Bytes {
+    let vector = vector_of(record).encode();
+    let expiries = Record::from_parts(record.expiries().cloned().collect(), DotSet::new());
+    let length = (vector.len() as u32).to_be_bytes();
+    [&length[..], &vector, &expiries.encode()].concat().into()
+}
+
+fn decode(mut version: Bytes) -> Option<(DotSet, Record)> {
+    let length = version.try_get_u32().ok()? as usize;
+    let vector = DotSet::decode(version.get(..length)?).ok()?;
+    Some((vector, Record::decode(&version.slice(length..)).ok()?))
+}
+
+fn has_newer_expiry(record: &Record, watched: &Record) -> bool {
+    watched.expiries().any(|old| {
+        let new = record.find(old.range.dot);
+        new.is_some_and(|new| new.expiry.time() > old.expiry.time())
+    })
+}
+
 /// Checks each [`KeyCommand::if_version`] among these commands.
 ///
 /// # Errors
-/// If the record has a newer dot, or if the tombstone of a newer dot may have been purged.
+/// If the record has a newer dot or expiry time, or if a newer tombstone may have been purged.
 pub(super) fn check(
     commands: &[&KeyCommand],
     record: &Record,
@@ -35,8 +60,11 @@ pub(super) fn check(
     let age_ms_max = tombstones_kept_ms / 5 * 4;
     let mut present = None;
     for (expected, age_ms) in commands.iter().filter_map(|one| one.expected_version()) {
-        let expected = DotSet::decode(expected).unwrap_or_default();
-        if age_ms > age_ms_max || !expected.covers(present.get_or_insert_with(|| of(record))) {
+        let (vector, expiries) = decode(expected.clone()).unwrap_or_default();
+        if age_ms > age_ms_max
+            || !vector.covers(present.get_or_insert_with(|| vector_of(record)))
+            || has_newer_expiry(record, &expiries)
+        {
             return Err(WriteError::VersionChanged);
         }
     }
