@@ -1,12 +1,16 @@
 //! The Redis frontend: tokens, versions of the protocol, and malformed requests.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_access::Role;
-use quorate_gateway::{AccessRules, Backend as _, Limits, RedisStats, serve_redis};
-use quorate_protocol::{BucketAction, BucketRequest, Header, QuorumTimeout, Request, Response};
+use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, RedisStats, serve_redis};
+use quorate_protocol::{
+    BucketAction, BucketRequest, Consistency, Header, KeyResponse, QuorumTimeout, Rejection,
+    Request, Response,
+};
+use quorate_redis::Reply;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -31,6 +35,15 @@ impl Frontend {
 
     async fn with_limits(requires_token: bool, limits: Limits) -> Frontend {
         let store = Store::default();
+        Frontend::serve(store.clone(), Arc::new(store), requires_token, limits).await
+    }
+
+    async fn serve(
+        store: Store,
+        backend: Arc<dyn Backend>,
+        requires_token: bool,
+        limits: Limits,
+    ) -> Frontend {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel();
@@ -41,7 +54,6 @@ impl Frontend {
         let stops = async {
             let _ = stopped.await;
         };
-        let backend = Arc::new(store.clone());
         let stats = Arc::new(RedisStats::default());
         let serving = serve_redis(listener, None, backend, limits, rules, stats, stops);
         Frontend {
@@ -96,16 +108,22 @@ async fn clients_need_a_token_with_the_right_role() {
     assert!(replies.ends_with("_\r\n+OK\r\n"), "{replies}");
 }
 
-#[tokio::test]
-async fn a_set_with_an_unknown_outcome_is_not_sent_again() {
-    let frontend = Frontend::start(false).await;
+/// Makes the store respond to every request that `redis-0` exists.
+async fn script_database(store: &Store, consistency: Consistency) {
     let (bucket, action) = ("redis-0".to_owned(), BucketAction::Show);
     let show = Request::Bucket(BucketRequest { bucket, action });
-    let Response::Bucket(mut bucket) = frontend.store.call(Header::default(), show).await else {
+    let Response::Bucket(mut bucket) = store.call(Header::default(), show).await else {
         panic!("the store shows every bucket");
     };
     (bucket.created, bucket.kind) = (true, "redis".to_owned());
-    frontend.store.script(Response::Bucket(bucket));
+    bucket.consistency = consistency;
+    store.script(Response::Bucket(bucket));
+}
+
+#[tokio::test]
+async fn a_set_with_an_unknown_outcome_is_not_sent_again() {
+    let frontend = Frontend::start(false).await;
+    script_database(&frontend.store, Consistency::Eventual).await;
     let lost = Response::QuorumTimeout(QuorumTimeout::no_response(false, true));
     frontend.store.script_after(2, lost);
 
@@ -350,4 +368,94 @@ async fn a_key_that_is_too_long_is_rejected_with_its_own_length() {
     );
     assert!(replies.contains("or 511 for non-UTF-8"), "{replies}");
     assert!(matches!(frontend.store.calls()[..], [(_, Request::Get(_))]));
+}
+
+/// A backend whose only list has one element. Like a node, it checks the reply size before a pop.
+struct OneElement {
+    store: Store,
+    element: Mutex<Reply>,
+}
+
+impl Backend for OneElement {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
+        let Request::Write(write) = &request else {
+            return self.store.call(header, request);
+        };
+        let mut element = self.element.lock().unwrap();
+        let size = element.size() as u64;
+        let limit = write.options.response_bytes_max.unwrap().into();
+        Box::pin(std::future::ready(if size > limit {
+            Response::Rejected(Rejection::TooLarge { size, limit })
+        } else {
+            let popped = std::mem::replace(&mut *element, Reply::Nil);
+            Response::Keys(vec![KeyResponse::Replies(Reply::encode(&[popped]))])
+        }))
+    }
+
+    fn ready(&self) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_pop_without_reply_memory_leaves_its_element() {
+    for (bytes, fits) in [(10, true), (40_000, true), (200_000, false)] {
+        let store = Store::default();
+        script_database(&store, Consistency::Eventual).await;
+        let backend = Arc::new(OneElement {
+            store: store.clone(),
+            element: Mutex::new(Reply::bulk("x".repeat(bytes))),
+        });
+        let limits = Limits {
+            value_bytes_max: 4_096,
+            response_bytes_max: 0,
+            ..Limits::default()
+        };
+        let frontend = Frontend::serve(store, Arc::clone(&backend) as _, false, limits).await;
+        let replies = frontend.send_request("LPOP k\r\nQUIT\r\n").await;
+        let expected = if fits {
+            &format!("${bytes}\r\n")
+        } else {
+            "-OOM "
+        };
+        assert!(replies.starts_with(expected), "{replies:.200}");
+        assert_eq!(*backend.element.lock().unwrap() == Reply::Nil, fits);
+    }
+}
+
+/// A backend without keys, whose certificate may only read.
+struct ReadOnly(Store);
+
+impl Backend for ReadOnly {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response> {
+        Box::pin(async move {
+            match request {
+                Request::Write(_) => Response::Rejected(Rejection::PermissionDenied("no".into())),
+                Request::Get(_) => KeyResponse::Absent.into(),
+                other => self.0.call(header, other).await,
+            }
+        })
+    }
+
+    fn ready(&self) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_read_only_gateway_does_not_split_a_linearizable_mget() {
+    for (consistency, expected) in [
+        (Consistency::Eventual, "*2"),
+        (Consistency::Linearizable, "-NOPERM linearizable"),
+    ] {
+        let store = Store::default();
+        script_database(&store, consistency).await;
+        let backend = Arc::new(ReadOnly(store.clone()));
+        let frontend = Frontend::serve(store, backend, false, Limits::default()).await;
+        let commands = "GET {t}a\r\nGET {t}b\r\nMGET {t}a {t}b\r\nQUIT\r\n";
+        let replies = frontend.send_request(commands).await;
+        let lines: Vec<&str> = replies.lines().collect();
+        assert_eq!(lines[..2], ["$-1"; 2], "{replies}");
+        assert!(lines[2].starts_with(expected), "{replies}");
+    }
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_protocol::{
-    BucketAction, BucketKind, BucketRequest, Quorum, Rejection, Request, Response,
+    BucketAction, BucketKind, BucketRequest, Consistency, Quorum, Rejection, Request, Response,
 };
 use quorate_redis::{Arguments, DATABASES, Error, Reply};
 
@@ -38,6 +38,19 @@ impl Store {
     pub(crate) async fn generation(&self) -> Result<u32, Error> {
         match self.send_request(BucketAction::Show).await {
             Response::Bucket(bucket) => Ok(bucket.generation),
+            response => Err(error_of(response, false)),
+        }
+    }
+
+    /// Checks that the keys of a hash tag may be read one by one, which is not linearizable.
+    pub(super) async fn check_split_reads(&self) -> Result<(), Error> {
+        match self.send_request(BucketAction::Show).await {
+            Response::Bucket(bucket) if bucket.consistency == Consistency::Linearizable => {
+                let why = "linearizable multi-key reads require a gateway certificate with the \
+                           write role; read one key per command";
+                Err(Error::NoPermission(why.into()))
+            }
+            Response::Bucket(_) => Ok(()),
             response => Err(error_of(response, false)),
         }
     }

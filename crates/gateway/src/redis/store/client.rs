@@ -13,15 +13,12 @@ use tokio::time::Instant;
 use super::caller::ClientContext;
 use super::databases::{BUCKET_MAX, BUCKET_PAUSE};
 use super::errors::error_of_rejection;
-use crate::redis::budget::MemoryBudget;
+use super::response_memory::ResponseMemory;
 use crate::shared::access::RestrictedBackend;
 
 /// The time for one request of the store. Some clients send a command again if they have no reply
 /// after 5 s. So a command that has waited this long must not run later.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(4);
-/// The memory for a response that belongs to each permit, in bytes. For a larger response, the
-/// frontend takes memory first, and asks again.
-const RESPONSE_BYTES: u32 = 256 << 10;
 
 /// The store, for a caller that has a permit. The permit is for one request at a time.
 pub(crate) struct Store {
@@ -95,25 +92,21 @@ impl Store {
     pub(super) async fn call_with_reservation(
         backend: &RestrictedBackend,
         mut options: Options,
-        memory: &MemoryBudget,
+        memory: &mut ResponseMemory<'_>,
         request: impl Fn(Options) -> Request,
     ) -> Result<Response, Error> {
-        let (mut room, mut taken) = (RESPONSE_BYTES, 0);
         loop {
+            let room = memory.bytes_max();
             options.response_bytes_max = Some(room);
-            let response = Store::call_through(backend, request(options)).await;
-            memory.release(taken);
-            room = match response {
+            match Store::call_through(backend, request(options)).await {
                 Response::Rejected(Rejection::TooLarge { size, limit })
                     if limit == u64::from(room) =>
                 {
                     // The value may grow in the meantime.
-                    u32::try_from(size + size / 8).unwrap_or(u32::MAX)
+                    memory.grow(u32::try_from(size + size / 8).unwrap_or(u32::MAX))?;
                 }
                 response => return Ok(response),
-            };
-            taken = room as usize;
-            memory.take(taken)?;
+            }
         }
     }
 }

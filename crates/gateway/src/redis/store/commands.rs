@@ -15,6 +15,7 @@ use quorate_redis::{Budget, Error, KeyCommand, Reply, ValueBuffer};
 use super::client::{Store, now_ms};
 use super::encoding::{EXISTS, RequestSize, decoded, encoded, name_of};
 use super::errors::{error_of, is_too_large, too_large_together, too_much};
+use super::response_memory::ResponseMemory;
 use crate::redis::budget::{MemoryBudget, PaddingBudget, SMALL_REPLY_BYTES};
 
 /// The part of a command that applies to one key.
@@ -53,6 +54,20 @@ fn is_one_transaction(parts: &[KeyOperation]) -> bool {
     parts[0].command.is_in_transaction() && parts[0].unit == parts[parts.len() - 1].unit
 }
 
+/// Whether the reply is the only copy of what the command removes.
+fn is_pop(part: &KeyOperation) -> bool {
+    match part.command.command().name {
+        "lpop" | "rpop" | "spop" | "zpopmin" | "zpopmax" | "getdel" | "getset" => true,
+        "set" => part
+            .command
+            .arguments()
+            .iter()
+            .skip(1)
+            .any(|option| option.eq_ignore_ascii_case(b"get")),
+        _ => false,
+    }
+}
+
 /// Divides several parts near the middle, between two units if there are several.
 fn divide(parts: &[KeyOperation]) -> (&[KeyOperation], &[KeyOperation]) {
     let middle = parts.len() / 2;
@@ -71,10 +86,18 @@ impl Store {
                 continue;
             }
             let has_writes = !next.iter().all(|part| part.command.only_reads());
-            match self.send_with_padding(next, has_writes, memory).await {
+            let mut reserved = if next.iter().any(is_pop) {
+                ResponseMemory::guaranteed(memory, next.len())
+            } else {
+                ResponseMemory::of_permit(memory)
+            };
+            match self
+                .send_with_padding(next, has_writes, &mut reserved)
+                .await
+            {
                 Ok(SendOutcome::Responded(responded)) => {
                     pieces.push(&next[responded.len()..]);
-                    replies.extend(kept(responded, next, memory));
+                    replies.extend(kept(responded, next, reserved));
                 }
                 Ok(SendOutcome::MustSplit) if is_one_transaction(next) => {
                     replies.extend(vec![Reply::Error(too_much()); next.len()]);
@@ -85,6 +108,7 @@ impl Store {
                 }
                 Ok(SendOutcome::MustSplitReads(stay)) => pieces.extend(next.chunk_by(stay).rev()),
                 Err(error @ (Error::NoPermission(_) | Error::OutOfMemory(_))) if has_writes => {
+                    drop(reserved);
                     replies.extend(Box::pin(self.run_only_reads(next, error, memory)).await);
                 }
                 Err(error) => replies.extend(vec![Reply::Error(error); next.len()]),
@@ -98,7 +122,7 @@ impl Store {
         &self,
         parts: &[KeyOperation],
         has_writes: bool,
-        memory: &MemoryBudget,
+        memory: &mut ResponseMemory<'_>,
     ) -> Result<SendOutcome, Error> {
         let (mut padding, bytes_max) = (PaddingBudget::default(), self.caller.bytes_max());
         for part in parts {
@@ -108,11 +132,11 @@ impl Store {
         if bytes > bytes_max {
             return Ok(SendOutcome::MustSplit);
         } else if bytes > 0 {
-            memory.take(bytes)?;
+            memory.budget().take(bytes)?;
             self.caller.charge_bytes(bytes);
         }
         let sent = self.send(parts, has_writes, memory).await;
-        memory.release(bytes);
+        memory.budget().release(bytes);
         sent
     }
 
@@ -120,7 +144,7 @@ impl Store {
         &self,
         parts: &[KeyOperation],
         has_writes: bool,
-        memory: &MemoryBudget,
+        memory: &mut ResponseMemory<'_>,
     ) -> Result<SendOutcome, Error> {
         let (mut size, bytes_max) = (RequestSize::default(), self.caller.bytes_max());
         match parts
@@ -156,9 +180,9 @@ impl Store {
         });
         let keys = keys.collect::<Result<_, _>>()?;
         let response = if has_writes {
-            self.write(keys, None, memory).await?
+            self.write_within(keys, None, memory).await?
         } else {
-            self.read_together(keys, None, memory).await?
+            self.read_together(keys, None, memory.budget()).await?
         };
         let responses = match response {
             Response::Keys(responses) if responses.len() == by_key.len() => responses,
@@ -167,6 +191,10 @@ impl Store {
                 return Ok(SendOutcome::MustSplit);
             }
             other if by_key.len() > 1 || parts.iter().any(|p| p.command.is_in_transaction()) => {
+                let is_denied = matches!(other, Response::Rejected(Rejection::PermissionDenied(_)));
+                if is_denied && !has_writes && !has_units(parts) {
+                    Box::pin(self.check_split_reads()).await?;
+                }
                 return after_failure(parts, other, has_writes);
             }
             other => return Err(error_of(other, has_writes)),
@@ -192,7 +220,7 @@ impl Store {
         &self,
         parts: &[KeyOperation],
         mut size: RequestSize,
-        memory: &MemoryBudget,
+        memory: &mut ResponseMemory<'_>,
     ) -> Result<Vec<Reply>, Error> {
         let (caller, name) = (&self.caller, name_of(&parts[0].key)?);
         // One more command shows whether the key has a value, for the statistics.
@@ -286,9 +314,9 @@ fn after_failure(
 
 /// Takes the memory for the replies of one response. They share it, so they are kept or dropped
 /// together.
-fn kept(mut replies: Vec<Reply>, parts: &[KeyOperation], memory: &MemoryBudget) -> Vec<Reply> {
+fn kept(mut replies: Vec<Reply>, parts: &[KeyOperation], memory: ResponseMemory<'_>) -> Vec<Reply> {
     let sizes = replies.iter().map(Reply::size);
-    let Err(error) = memory.take(sizes.filter(|bytes| *bytes > SMALL_REPLY_BYTES).sum()) else {
+    let Err(error) = memory.keep(sizes.filter(|bytes| *bytes > SMALL_REPLY_BYTES).sum()) else {
         return replies;
     };
     let done = "reply memory limit reached: the command was applied, but its reply was dropped";

@@ -13,6 +13,7 @@ use super::client::{Store, now_ms};
 use super::databases::{BUCKET_MAX, BUCKET_PAUSE};
 use super::encoding::{encoded, name_of};
 use super::errors::{error_of, is_lost};
+use super::response_memory::ResponseMemory;
 use crate::redis::budget::MemoryBudget;
 use crate::shared::access::RestrictedBackend;
 
@@ -84,7 +85,8 @@ impl Store {
             ..Options::default()
         };
         let get = |options| Request::Get(Get::new(caller.bucket(), &name, options));
-        let response = Store::call_with_reservation(&caller.backend, options, memory, get);
+        let mut reserved = ResponseMemory::of_permit(memory);
+        let response = Store::call_with_reservation(&caller.backend, options, &mut reserved, get);
         let found = match response.await?.of_key() {
             Ok(KeyResponse::Found(KeyContent::Crdt(crdt))) if crdt.kind == BucketKind::Redis => {
                 Some(crdt)
@@ -93,6 +95,7 @@ impl Store {
             Ok(_) => return Err(self.kind_mismatch()),
             Err(response) => return Err(error_of(response, false)),
         };
+        drop(reserved);
         let read = Snapshot::of(found, limits)?;
         memory.take(read.bytes).map(|()| read)
     }
@@ -107,6 +110,7 @@ impl Store {
     ) -> Result<Response, Error> {
         self.caller.check_reads()?;
         let backend = self.caller.backend.with_sender(None);
+        let memory = &mut ResponseMemory::of_permit(memory);
         Store::send_write(&backend, &write_of(keys, reservation), memory).await
     }
 
@@ -116,6 +120,17 @@ impl Store {
         keys: Vec<KeyWrite>,
         reservation: Option<u32>,
         memory: &MemoryBudget,
+    ) -> Result<Response, Error> {
+        let memory = &mut ResponseMemory::of_permit(memory);
+        self.write_within(keys, reservation, memory).await
+    }
+
+    /// Like [`Store::write`], but the caller keeps the memory of the response.
+    pub(super) async fn write_within(
+        &self,
+        keys: Vec<KeyWrite>,
+        reservation: Option<u32>,
+        memory: &mut ResponseMemory<'_>,
     ) -> Result<Response, Error> {
         let (write, until) = (write_of(keys, reservation), Instant::now() + BUCKET_MAX);
         loop {
@@ -136,7 +151,7 @@ impl Store {
     async fn send_write(
         backend: &RestrictedBackend,
         write: &Write,
-        memory: &MemoryBudget,
+        memory: &mut ResponseMemory<'_>,
     ) -> Result<Response, Error> {
         let request = |write: &Write, options| {
             let keys = write.keys.clone();

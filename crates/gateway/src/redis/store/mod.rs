@@ -12,4 +12,5 @@ pub(super) mod databases;
 pub(super) mod encoding;
 pub(super) mod errors;
 pub(super) mod keys;
+mod response_memory;
 pub(super) mod watched;

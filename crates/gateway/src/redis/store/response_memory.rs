@@ -1,0 +1,76 @@
+//! Reserves memory for a response before its request is sent. The store rejects a request whose
+//! response would be larger, and changes nothing.
+
+use quorate_redis::Error;
+
+use crate::redis::budget::{MemoryBudget, SMALL_REPLY_BYTES};
+
+/// The memory for a response that belongs to each request permit, in bytes.
+const PERMIT_BYTES: usize = 256 << 10;
+/// The memory that a pop reserves before its reply size is known, in bytes.
+const POP_BYTES: usize = 16 << 10;
+
+/// The memory for one response. Dropping it releases the reservation.
+pub(super) struct ResponseMemory<'a> {
+    budget: &'a MemoryBudget,
+    bytes_max: usize,
+    /// The part of `bytes_max` that is charged to the budget.
+    reserved_bytes: usize,
+    /// Whether `bytes_max` relies on the permit, which ends before the replies are sent.
+    uses_permit: bool,
+}
+
+impl<'a> ResponseMemory<'a> {
+    /// Starts with the memory of the request permit, and reserves nothing.
+    pub(super) fn of_permit(budget: &'a MemoryBudget) -> Self {
+        ResponseMemory {
+            budget,
+            bytes_max: PERMIT_BYTES,
+            reserved_bytes: 0,
+            uses_permit: true,
+        }
+    }
+
+    /// Memory for replies that must not be dropped: [`ResponseMemory::keep`] cannot fail. It works
+    /// without free memory, because each command has already paid for a small reply.
+    pub(super) fn guaranteed(budget: &'a MemoryBudget, replies: usize) -> Self {
+        let reserved_bytes = budget.take(POP_BYTES).map_or(0, |()| POP_BYTES);
+        ResponseMemory {
+            budget,
+            bytes_max: reserved_bytes + replies * SMALL_REPLY_BYTES,
+            reserved_bytes,
+            uses_permit: false,
+        }
+    }
+
+    pub(super) fn budget(&self) -> &'a MemoryBudget {
+        self.budget
+    }
+
+    pub(super) fn bytes_max(&self) -> u32 {
+        u32::try_from(self.bytes_max).unwrap_or(u32::MAX)
+    }
+
+    /// Reserves memory for a response of this size.
+    pub(super) fn grow(&mut self, bytes: u32) -> Result<(), Error> {
+        let bytes = self.bytes_max.max(bytes as usize);
+        self.budget.take(bytes - self.reserved_bytes)?;
+        (self.bytes_max, self.reserved_bytes, self.uses_permit) = (bytes, bytes, false);
+        Ok(())
+    }
+
+    /// Leaves the replies charged to the budget, and releases the rest of the reservation.
+    pub(super) fn keep(mut self, reply_bytes: usize) -> Result<(), Error> {
+        if self.uses_permit {
+            return self.budget.take(reply_bytes);
+        }
+        self.reserved_bytes = self.reserved_bytes.saturating_sub(reply_bytes);
+        Ok(())
+    }
+}
+
+impl Drop for ResponseMemory<'_> {
+    fn drop(&mut self) {
+        self.budget.release(self.reserved_bytes);
+    }
+}
