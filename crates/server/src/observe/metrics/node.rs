@@ -166,7 +166,7 @@ metrics! {
             "Operations on large collections that used an index";
         record_cache_unindexed_operations: Counter =
             now.node.record_cache_stats().unindexed_operations,
-            "Operations on large collections that visited all items";
+            "Operations on large collections that could not use an index";
         storage_reads_slow: Gauge = now.node.storage().is_slow(),
             "1 if prefetching is active because of slow disk reads";
         requests_parked: Gauge = now.node.parked(),
