@@ -1,6 +1,6 @@
 //! Tests a client that reaches only one node of a large cluster.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use quorate_client::Client;
 use quorate_client::internal::InProcessTransport;
@@ -8,27 +8,32 @@ use quorate_protocol::{DescribeResponse, Header, KeyResponse, Request, Response}
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 use tokio::sync::oneshot;
 
+/// Computed once, because the assignment is too slow to repeat within the timeout of a request.
+static LAYOUT: LazyLock<Layout> = LazyLock::new(|| {
+    let node = |id: u64| NodeSpec {
+        id: NodeId(id),
+        name: format!("node-{id}"),
+        region: "eu".into(),
+        zone: format!("z{id}"),
+        weight: 1,
+        quic: format!("10.0.0.{id}:7400"),
+        http: format!("10.0.0.{id}:8080"),
+        machine: None,
+    };
+    Layout::first(
+        ClusterId(7),
+        LayoutSpec::new(1, (1..=40).map(node).collect()),
+    )
+    .unwrap()
+});
+
 /// The only reachable node of 40.
 #[derive(Debug)]
 struct SingleReachableNode(NodeId);
 
 impl InProcessTransport for SingleReachableNode {
     fn layout(&self) -> Layout {
-        let node = |id: u64| NodeSpec {
-            id: NodeId(id),
-            name: format!("node-{id}"),
-            region: "eu".into(),
-            zone: format!("z{id}"),
-            weight: 1,
-            quic: format!("10.0.0.{id}:7400"),
-            http: format!("10.0.0.{id}:8080"),
-            machine: None,
-        };
-        Layout::first(
-            ClusterId(7),
-            LayoutSpec::new(1, (1..=40).map(node).collect()),
-        )
-        .unwrap()
+        LAYOUT.clone()
     }
 
     fn is_running(&self, node: NodeId) -> bool {
