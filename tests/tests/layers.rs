@@ -26,7 +26,7 @@ fn node() {
 #[test]
 fn replica() {
     let layers = &[
-        "Replica notifications session units",
+        "Replica head notifications session units",
         "rows",
         "record_cache",
         "dots durability engine merkle prefetch read",
@@ -191,9 +191,9 @@ fn crdt() {
         "expiry field format op_id retention timestamp totals",
         "context operation",
         "value write",
-        "difference properties shared_expiry",
+        "difference index properties shared_expiry",
         "rules",
-        "whole",
+        "lazy_index whole",
     ];
     assert_layers("crdt", &["base"], base);
     let datatypes = &[
@@ -204,6 +204,8 @@ fn crdt() {
         "obsolete",
         "change visible",
         "expiry",
+        "apply",
+        "index",
     ];
     assert_layers("crdt", &["datatypes"], datatypes);
     let redis = &[
@@ -212,6 +214,8 @@ fn crdt() {
         "cell",
         "state",
         "no_data writer",
+        "execute",
+        "index",
     ];
     assert_layers("crdt", &["redis"], redis);
 }
@@ -244,7 +248,7 @@ fn redis_frontend() {
     let layers = &["budget stats", "store", "pubsub", "execution", "connection"];
     assert_layers("gateway", &["redis"], layers);
     let store = &[
-        "databases encoding errors watched",
+        "databases encoding errors response_memory watched",
         "context",
         "caller",
         "client",
@@ -305,6 +309,7 @@ fn sim() {
     let layers = &[
         "REQUESTS_SENT REQUESTS_SUCCEEDED Report clients fault_model focus formats history losses \
          network oracle profile random requests sessions topology types",
+        "record_rows",
         "world",
         "faults workloads",
         "checkers",

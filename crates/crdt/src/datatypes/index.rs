@@ -12,7 +12,7 @@ use crate::base::index::{CollectionIndex, ItemClass, ItemIndex, ItemKeys, projec
 use crate::base::op_id::OpId;
 use crate::base::timestamp::Timestamp;
 use crate::base::write::{Action, Change, Limits, NextDot, OperationBatch, Write, WriteContext};
-use crate::datatypes::apply;
+use crate::datatypes::apply::apply;
 use crate::datatypes::change::updated_prefixes;
 use crate::datatypes::item::{ItemPayload, parse};
 use crate::datatypes::visible::items;

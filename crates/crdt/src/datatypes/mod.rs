@@ -4,6 +4,7 @@
 //! A record consists of small *items*, like the cells of a Cassandra collection. An item is a set
 //! element, a flag, a register in a map, or a counter shard. Decision 23 explains why.
 
+mod apply;
 mod change;
 mod counter;
 mod expiry;
@@ -32,7 +33,7 @@ use crate::base::rules::{RecordView, ValueSemantics, VisibleValue};
 use crate::base::write::{
     Action, Change, NextDot, OperationBatch, Write, WriteContext, WriteError,
 };
-use change::change_items;
+use apply::apply;
 use index::DataTypeIndex;
 use view::View;
 use visible::{expiry_of, items, unexpired};
@@ -161,32 +162,4 @@ impl Format for ItemFormat {
     fn is_removal(&self, payload: &[u8]) -> bool {
         item::is_removal(payload)
     }
-}
-
-/// The change that operations on a counter, set or map make.
-fn apply(
-    kind: Kind,
-    operations: &OperationBatch,
-    context: Option<&CausalContext>,
-    inputs: WriteContext<'_>,
-    next_dot: NextDot<'_>,
-) -> Result<Change, WriteError> {
-    let mut live = inputs.own.live().iter().chain(inputs.read.live());
-    let has_expiry = operations.expiry.is_some() || live.any(|s| s.expiry.has_any());
-    let change = if has_expiry {
-        expiry::change_with_ttl(kind, operations, context, inputs, next_dot)
-    } else {
-        change_items(kind, operations, inputs, context, inputs.limits, next_dot)
-    }?;
-    if !inputs.was_read {
-        return Ok(change.into());
-    }
-    // The response to the client is based on the removals that the read found. So the replicas that
-    // acknowledge this write must know these removals.
-    let has_removals = |record: &Record| !record.tombstones().is_empty();
-    Ok(if has_removals(inputs.read) || has_removals(inputs.own) {
-        inputs.with_all(&change).into()
-    } else {
-        change.into()
-    })
 }

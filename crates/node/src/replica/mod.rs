@@ -15,6 +15,7 @@ pub(crate) mod deletion;
 pub(crate) mod dots;
 pub(crate) mod durability;
 mod engine;
+mod head;
 mod hints;
 pub(crate) mod loader;
 pub(crate) mod merkle;

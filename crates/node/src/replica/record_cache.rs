@@ -18,8 +18,8 @@ use quorate_protocol::{BucketId, Rejection, VnodeId};
 
 use crate::api::RecordCacheStats;
 use crate::replica::Replica;
+use crate::replica::head::Head;
 use crate::replica::rows::records::{self, RecordIndexInfo};
-use crate::replica::rows::snapshots::Head;
 use crate::replica::rows::{KeyRef, decode, expiry_index};
 
 /// The allocator's and the reference count's memory per payload, in bytes.

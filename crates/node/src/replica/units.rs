@@ -4,7 +4,7 @@
 use quorate_causal::Record;
 use quorate_protocol::{LIST_VALUE_BYTES_MAX, Rejection, ReplicaReply};
 
-use crate::replica::rows::snapshots::Head;
+use crate::replica::head::Head;
 
 /// The cost of a seek, in units. One unit is the cost of looking at one record.
 pub(crate) const SEEK_UNITS: usize = 8;

@@ -19,7 +19,7 @@ use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
 
 use crate::replica::Replica;
 use crate::replica::dots::VnodeDots;
-use crate::replica::rows::snapshots::Head;
+use crate::replica::head::Head;
 use crate::replica::rows::{prefetch, records, skip_corrupt};
 use crate::replica::units::cost;
 use crate::replica::vnode::{DotsLoadState, Vnode};

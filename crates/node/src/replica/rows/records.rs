@@ -11,8 +11,9 @@ use quorate_storage::{
     Batch, Family, PrefetchRange, PrefetchTarget, Row, RowRange, Storage, StorageError,
 };
 
+use crate::replica::head::Head;
 use crate::replica::rows::leaves::{self, Leaf};
-use crate::replica::rows::snapshots::{self, Head};
+use crate::replica::rows::snapshots;
 use crate::replica::rows::{
     Bounds, KeyRef, decode, end_of, expiry_index, keys, malformed, tombstone_index, unreadable,
 };

@@ -7,59 +7,19 @@
 
 use std::borrow::Cow;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
-use quorate_causal::{DecodeError, Digest, Reader, Record, RecordDiff, put_varint};
+use bytes::Bytes;
+use quorate_causal::{Record, RecordDiff};
 use quorate_storage::{Batch, Family, HEAD_FORMAT, Storage, StorageError};
 
+use crate::replica::head::{Checksum, Head};
 use crate::replica::rows::{malformed, records};
-
-/// A truncated BLAKE3 hash of the encoded record. The snapshot row also begins with it, so loading
-/// only compares the two copies. The storage engine detects corruption within a row.
-type Checksum = [u8; 16];
-
-/// A decoded head. It is stored as [`HEAD_FORMAT`] and these fields, with varints for the numbers.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Head<'a> {
-    checksum: Checksum,
-    /// The [`Record::digest`] of the whole record.
-    pub(crate) digest: Digest,
-    /// The number of siblings and tombstone intervals of the whole record.
-    pub(crate) entries: usize,
-    /// The size of the encoded snapshot.
-    pub(crate) snapshot_bytes: usize,
-    /// The cost of keeping this snapshot so far, in bytes. See [`put_delta`].
-    debt_bytes: usize,
-    /// An encoded record.
-    delta: &'a [u8],
-}
 
 /// Whether a row of [`Family::Records`] is a head. No encoded record has its first byte.
 pub(crate) fn is_head(stored: &[u8]) -> bool {
     stored.first() == Some(&HEAD_FORMAT)
 }
 
-impl<'a> Head<'a> {
-    /// `None` if the row is an encoded record, or malformed.
-    pub(crate) fn decode(stored: &'a [u8]) -> Option<Self> {
-        let (checksum, rest) = stored.strip_prefix(&[HEAD_FORMAT])?.split_first_chunk()?;
-        let (digest, rest) = rest.split_first_chunk()?;
-        let mut reader = Reader::new(rest);
-        let mut number = || Some(u32::try_from(reader.varint().ok()?).ok()? as usize);
-        Some(Head {
-            checksum: *checksum,
-            digest: Digest(*digest),
-            entries: number()?,
-            snapshot_bytes: number()?,
-            debt_bytes: number()?,
-            delta: &rest[rest.len() - reader.remaining()..],
-        })
-    }
-
-    /// The changes since the snapshot.
-    pub(crate) fn delta(&self) -> Result<Record, DecodeError> {
-        Record::decode(&Bytes::copy_from_slice(self.delta))
-    }
-
+impl Head<'_> {
     /// Reads the snapshot of the record with the storage key `row`, and merges the delta into it.
     /// `prepare` may replace the buffer that the payloads will share.
     ///
@@ -90,15 +50,7 @@ impl<'a> Head<'a> {
 
     /// Adds the head to a batch, and returns its encoding.
     fn put(&self, row: Vec<u8>, batch: &mut Batch) -> Bytes {
-        let mut out = BytesMut::with_capacity(48 + self.delta.len());
-        out.put_u8(HEAD_FORMAT);
-        out.put_slice(&self.checksum);
-        out.put_slice(&self.digest.0);
-        for number in [self.entries, self.snapshot_bytes, self.debt_bytes] {
-            put_varint(&mut out, number as u64);
-        }
-        out.put_slice(self.delta);
-        let encoded = out.freeze();
+        let encoded = self.encode();
         batch.put(Family::Records, row, encoded.clone());
         encoded
     }

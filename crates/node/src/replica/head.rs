@@ -1,0 +1,61 @@
+//! The encoding of a *head*: the row of a large record that has the changes since its snapshot.
+//! `rows::snapshots` reads and writes both rows.
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use quorate_causal::{DecodeError, Digest, Reader, Record, put_varint};
+use quorate_storage::HEAD_FORMAT;
+
+/// A truncated BLAKE3 hash of the encoded record. The snapshot row also begins with it, so loading
+/// only compares the two copies. The storage engine detects corruption within a row.
+pub(super) type Checksum = [u8; 16];
+
+/// A decoded head. It is stored as [`HEAD_FORMAT`] and these fields, with varints for the numbers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Head<'a> {
+    pub(super) checksum: Checksum,
+    /// The [`Record::digest`] of the whole record.
+    pub(crate) digest: Digest,
+    /// The number of siblings and tombstone intervals of the whole record.
+    pub(crate) entries: usize,
+    /// The size of the encoded snapshot.
+    pub(crate) snapshot_bytes: usize,
+    /// The cost of keeping this snapshot so far, in bytes. It triggers the compaction.
+    pub(super) debt_bytes: usize,
+    /// An encoded record.
+    pub(super) delta: &'a [u8],
+}
+
+impl<'a> Head<'a> {
+    /// `None` if the row is an encoded record, or malformed.
+    pub(crate) fn decode(stored: &'a [u8]) -> Option<Self> {
+        let (checksum, rest) = stored.strip_prefix(&[HEAD_FORMAT])?.split_first_chunk()?;
+        let (digest, rest) = rest.split_first_chunk()?;
+        let mut reader = Reader::new(rest);
+        let mut number = || Some(u32::try_from(reader.varint().ok()?).ok()? as usize);
+        Some(Head {
+            checksum: *checksum,
+            digest: Digest(*digest),
+            entries: number()?,
+            snapshot_bytes: number()?,
+            debt_bytes: number()?,
+            delta: &rest[rest.len() - reader.remaining()..],
+        })
+    }
+
+    /// The changes since the snapshot.
+    pub(crate) fn delta(&self) -> Result<Record, DecodeError> {
+        Record::decode(&Bytes::copy_from_slice(self.delta))
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(48 + self.delta.len());
+        out.put_u8(HEAD_FORMAT);
+        out.put_slice(&self.checksum);
+        out.put_slice(&self.digest.0);
+        for number in [self.entries, self.snapshot_bytes, self.debt_bytes] {
+            put_varint(&mut out, number as u64);
+        }
+        out.put_slice(self.delta);
+        out.freeze()
+    }
+}
