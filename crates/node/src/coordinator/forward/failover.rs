@@ -13,7 +13,6 @@ use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::paths::failover_candidates;
 use crate::coordinator::waiting::Stage;
 use crate::coordinator::{Coordinator, RequestKind};
-use crate::permissions::Permission;
 
 impl Coordinator {
     /// Forwards a request to the first of these nodes that accepts it.
@@ -64,10 +63,6 @@ impl Coordinator {
                 self.coordinate_forwarded(cx, id);
                 return true;
             }
-            let me = cx.config.me;
-            forward.is_optional = forward.untried() == [me]
-                && cx.may(Permission::Coordinate)
-                && !cx.health.avoids(me);
             let peer = cx.peers.get_mut(&node);
             if let Some(peer) = peer.filter(|peer| peer.up && peer.stopping_until <= now) {
                 forward.sent_at = now;
@@ -76,7 +71,7 @@ impl Coordinator {
                     timeout_ms: remaining_ms(now, state.request_cx.deadline),
                     ..forward.header.clone()
                 };
-                let message = Message::Request(id, header, forward.outgoing_request());
+                let message = Message::Request(id, header, forward.request.clone());
                 cx.send(node, message);
                 if let Some(log) = &mut state.request_cx.explain_log {
                     log.forwarded(now, node);

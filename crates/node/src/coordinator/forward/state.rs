@@ -9,19 +9,12 @@ use crate::coordinator::Timer;
 use crate::coordinator::destination::RoutingConstraints;
 use crate::time::Time;
 
-/// The response limit of an [optional](ForwardState::is_optional) forward, in bytes. Larger
-/// responses would compete with replication for the peer's send queue.
-const OPTIONAL_RESPONSE_BYTES_MAX: u32 = 32 << 10;
-
 /// The state of a request that another node coordinates.
 #[derive(Debug)]
 pub(crate) struct ForwardState {
     pub(crate) header: Header,
     pub(crate) request: Request,
     pub(crate) routing: RoutingConstraints,
-    /// Whether this is a read that this node could coordinate itself. It does so if the response is
-    /// late or large.
-    pub(crate) is_optional: bool,
     /// The untried candidate coordinators, best first.
     candidates: Vec<NodeId>,
     /// The nodes that have rejected the request, and have not reconnected since.
@@ -81,7 +74,6 @@ impl ForwardState {
             routing,
             candidates,
             rejected: Vec::new(),
-            is_optional: false,
             rejection: None,
             at: None,
             hedge: None,
@@ -121,19 +113,6 @@ impl ForwardState {
             self.rejection = None;
         }
         self.at
-    }
-
-    /// The request to send to a coordinator.
-    pub(crate) fn outgoing_request(&self) -> Request {
-        let mut request = self.request.clone();
-        if self.is_optional
-            && !request.explains()
-            && let Request::Get(get) = &mut request
-        {
-            let limit = get.options.response_bytes_max.get_or_insert(u32::MAX);
-            *limit = OPTIONAL_RESPONSE_BYTES_MAX.min(*limit);
-        }
-        request
     }
 
     /// The node that coordinates the request now, if there is one.
@@ -203,9 +182,7 @@ impl ForwardState {
         let is_final = is_overloaded(&response) && self.routing.needs_owner;
         let may_continue =
             !is_final && (response.may_succeed_elsewhere() || (is_double && is_cut_off(&response)));
-        let is_handed_back =
-            self.is_optional && matches!(response, Response::Rejected(Rejection::TooLarge { .. }));
-        if !(may_continue || is_handed_back) {
+        if !may_continue {
             return ForwardAction::Respond(response);
         }
         if matches!(

@@ -17,11 +17,16 @@ use crate::coordinator::locality::{Locality, remote_origin};
 use crate::coordinator::operations::purpose_of;
 use crate::coordinator::paths::owner;
 use crate::coordinator::prefetch::wait_for_write;
+use crate::coordinator::read::state::ReadPurpose;
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::write::plan::{ReadBeforeWrite, ReadRule, WritePlan};
 use crate::permissions::Permission;
 use crate::replica::rows::KeyRef;
-use crate::replica::write::change::KeyMutation;
+use crate::replica::write::change::{KeyMutation, check_response_bytes};
+
+/// A replica serves reads with larger replies itself. At the write owner, they would compete with
+/// replication for its event loop and its send queues.
+const OWNER_REPLY_BYTES_MAX: u32 = 32 << 10;
 
 impl Coordinator {
     /// Forwards, parks or coordinates a quorum request.
@@ -36,7 +41,13 @@ impl Coordinator {
         match destination(cx, &req, locality, ranked)? {
             Destination::Local => match wait_for_write(cx, &req) {
                 Some(wait) => self.park(cx, req, wait),
-                None => self.coordinate(cx, req, read_before_write),
+                None => match owner_for_read(cx, &req) {
+                    Some(owner) => {
+                        let nodes = vec![owner, cx.config.me];
+                        self.forward(cx, req, RoutingConstraints::any_replica(locality), nodes)
+                    }
+                    None => self.coordinate(cx, req, read_before_write),
+                },
             },
             Destination::Forward(nodes) => {
                 self.forward(cx, req, RoutingConstraints::any_replica(locality), nodes)
@@ -140,10 +151,6 @@ fn allows_fallback_coordinator(req: &KeyRequest) -> bool {
 
 /// The reachable replicas that can coordinate a request, best first. Normally that is this node if
 /// it is a replica, and otherwise the replica with the lowest latency.
-///
-/// Commands that read a large collection prefer its write owner, which sends deltas and digest
-/// requests on one ordered stream. Elsewhere, writes in flight cause digest mismatches, and each of
-/// them transfers the whole collection.
 pub(super) fn candidates(
     cx: &NodeContext,
     request: &Request,
@@ -157,10 +164,7 @@ pub(super) fn candidates(
         && can_serve_locally(cx, request, target)
         && !replicas.clone().any(|node| is_healthier(cx, request, node));
     if is_best {
-        let owner =
-            reads_changing_collection(cx, request, target).then(|| regional_owner(cx, target));
-        let owner = owner.flatten().filter(|owner| !cx.is_stalled(*owner));
-        return owner.into_iter().chain([me]).collect();
+        return vec![me];
     }
     let kind = if request.is_write() {
         RpcKind::ForwardedWrite
@@ -168,7 +172,7 @@ pub(super) fn candidates(
         RpcKind::ForwardedRead
     };
     let mut ranked = cx.ranked_nodes(replicas, kind);
-    // This node does not know the size of the collection, but has to forward the read anyway.
+    // See `owner_for_read`. This node does not know the size, but has to forward the read anyway.
     if reads_collection(request, target)
         && let Some(owner) = regional_owner(cx, target)
     {
@@ -194,9 +198,31 @@ fn reads_collection(request: &Request, target: &KeyTarget) -> bool {
         .is_some_and(|command| command.is_for_collections())
 }
 
-fn reads_changing_collection(cx: &NodeContext, request: &Request, target: &KeyTarget) -> bool {
+/// The write owner, if this replica should pass it a read of a large collection that is being
+/// written. The owner sends deltas and digest requests on one ordered stream. Elsewhere, writes in
+/// flight cause digest mismatches, and each of them transfers the whole collection.
+///
+/// The commands first run here, to learn the size of their replies. This also lets this node's
+/// admission control pace the work that it sends to the owner.
+fn owner_for_read(cx: &mut NodeContext, req: &KeyRequest) -> Option<NodeId> {
+    let (Request::Get(get), target) = (&req.request, &req.target) else {
+        return None;
+    };
+    compared_commands(&req.request, target)?;
     let at = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
-    compared_commands(request, target).is_some() && cx.replica.is_large_and_changing(at)
+    if req.header.forwarded || !cx.replica.is_large_and_changing(at) {
+        return None;
+    }
+    let owner = regional_owner(cx, target).filter(|owner| !cx.is_stalled(*owner))?;
+    let Ok(ReadPurpose::Commands(commands)) = purpose_of(get, target) else {
+        return None;
+    };
+    let (rules, bytes_max) = (target.policy.rules(), cx.config.limits.value_bytes_max);
+    let check_size = |bytes| check_response_bytes(bytes, Some(OWNER_REPLY_BYTES_MAX));
+    let replies = cx
+        .replica
+        .speculate(at, rules, &commands, bytes_max, check_size)?;
+    replies.result.is_ok().then_some(owner)
 }
 
 /// The write owner, if it is another healthy node in this region.

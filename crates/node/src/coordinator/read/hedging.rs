@@ -25,6 +25,7 @@ use crate::cluster::target::KeyTarget;
 use crate::config::Limits;
 use crate::context::{NodeContext, remaining_ms};
 use crate::coordinator::{Coordinator, RequestKind, Timer};
+use crate::permissions::Permission;
 use crate::time::Time;
 
 /// The price of one hedge. Each deposit adds `hedge_percent` to the budget.
@@ -205,7 +206,10 @@ impl Coordinator {
         // A replica that has only preferred the write owner takes the read back. It waits longer
         // than for a
         // hedge, because a digest mismatch would add to the owner's load.
-        let timer = if forward.is_optional {
+        let me = cx.config.me;
+        let is_optional =
+            forward.untried() == [me] && cx.may(Permission::Coordinate) && !cx.health.avoids(me);
+        let timer = if is_optional {
             (
                 overdue.after(cx.config.limits.read_escalation_timeout),
                 Timer::Escalation,

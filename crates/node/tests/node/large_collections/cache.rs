@@ -1,7 +1,7 @@
 //! The record cache is bounded, and never affects a response.
 
 use quorate_crdt::KeyCommand;
-use quorate_protocol::{Action, Change, Message, Rejection, Response, SIBLINGS_BYTES_FACTOR};
+use quorate_protocol::{Action, Change, Message, Rejection, SIBLINGS_BYTES_FACTOR};
 
 use super::Collection::{Hash, Set};
 use super::*;
@@ -98,22 +98,17 @@ fn a_replica_takes_its_reads_back_from_a_stalled_owner_without_a_hedge() {
 }
 
 #[test]
-fn a_large_reply_neither_crosses_a_peer_link_nor_waits_for_a_quorum() {
+fn a_large_reply_neither_burdens_the_owner_nor_waits_for_a_quorum() {
     let mut c = Hash.hot_cluster(3, no_maintenance());
-    let [owner, replica, _] = c.primaries(KEY);
+    let replica = c.replicas(KEY)[1];
+    let hits = c.nodes[replica].record_cache_stats().hits;
     let names = vec![name(0); 2_000].join(" ");
     let read = c.submit(replica, query(&format!("HMGET {names}")));
-    let is_response = |e: &Envelope| matches!(e.message, Message::Response(..));
-    c.settle_without(is_response);
-    let handed_back = c.take_oldest(owner, replica);
-    assert_matches!(
-        &handed_back.message,
-        Message::Response(_, Response::Rejected(Rejection::TooLarge { .. }))
+    assert_eq!(
+        c.in_flight(|e| matches!(e.message, Message::Request(..))),
+        0
     );
-
     // The replica loads its record, and does not keep the speculative replies.
-    let hits = c.nodes[replica].record_cache_stats().hits;
-    c.arrive(handed_back);
     assert_eq!(c.nodes[replica].record_cache_stats().hits, hits + 1);
     assert_eq!(
         reply_in(&c.wait_for(read)),
