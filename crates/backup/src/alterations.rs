@@ -113,6 +113,27 @@ async fn a_bucket_joins_its_set_unless_that_has_gained_a_region() {
     }
 }
 
+#[tokio::test]
+async fn a_restore_reports_a_different_home_region_once_per_keyspace() {
+    let old = Cluster::in_regions(&["us", "eu"]);
+    let old = old.client();
+    for name in ["a", "b"] {
+        old.ensure_bucket(name).keyspace("shop").await.unwrap();
+    }
+    let Backup {
+        repository,
+        manifest,
+    } = Backup::of(&old).await;
+    let (options, progress) = (RestoreOptions::default(), Progress::default());
+    for (regions, expected) in [(["eu", "us"], 1), (["us", "eu"], 0), (["eu", "asia"], 0)] {
+        let new = Cluster::in_regions(&regions);
+        let restored = restore(&new.client(), &repository, &manifest, &options, &progress).await;
+        let remarks = restored.unwrap().remarks.join("\n");
+        let hints = remarks.matches("`quorate keyspace alter shop --home us`");
+        assert_eq!(hints.count(), expected, "{regions:?}: {remarks}");
+    }
+}
+
 /// The properties of a bucket in the keyspace `shop`.
 fn in_shop(more: &[(&str, &str)]) -> Vec<(String, String)> {
     let all = [("keyspace", "shop")].iter().chain(more);

@@ -361,6 +361,7 @@ impl RunBuilder<'_> {
                 generation: bucket.generation,
                 keys: 0,
                 is_stale: false,
+                home: bucket.home.clone(),
             });
         }
         let name = bucket.name.as_str();

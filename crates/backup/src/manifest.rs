@@ -84,6 +84,9 @@ pub struct BucketManifest {
     /// Whether the keys were copied from the previous backup. Only earlier versions do that, and
     /// they require this field.
     pub(crate) is_stale: bool,
+    /// The home region of its keyspace. `None` in the backups of earlier versions.
+    #[serde(default)]
+    pub(crate) home: Option<String>,
 }
 
 /// Keys that were changed between two backups, in the order of their positions.

@@ -243,7 +243,20 @@ pub async fn restore(
         tally.count(done);
     }
     tally.restored.damage = keys.damaged.iter().map(CorruptFile::of).collect();
-    let (is_complete, ended_ms) = (tally.restored.is_complete(), repository.now_ms());
+    let ended_ms = repository.now_ms();
+    if options.credentials {
+        match restore_credentials(client, repository, manifest).await {
+            Ok(began_ms) => tally.restored.credentials_ms = began_ms,
+            Err(error) => {
+                let why = error.to_string();
+                tally
+                    .restored
+                    .left_out
+                    .insert(CLUSTER_BUCKET.to_owned(), why);
+            }
+        }
+    }
+    let is_complete = tally.restored.is_complete();
     for target in targets.values() {
         if !keys.damaged.is_empty() && !tally.has_failed(&target.source) {
             let received = tally.received.get(&target.source).copied();
@@ -265,17 +278,7 @@ pub async fn restore(
             tally.fail(target, &error);
         }
     }
-    let mut restored = tally.restored;
-    if options.credentials {
-        match restore_credentials(client, repository, manifest).await {
-            Ok(began_ms) => restored.credentials_ms = began_ms,
-            Err(error) => {
-                let why = error.to_string();
-                restored.left_out.insert(CLUSTER_BUCKET.to_owned(), why);
-            }
-        }
-    }
-    Ok(restored)
+    Ok(tally.restored)
 }
 
 /// The buckets to restore, with their names in the cluster. They include the missing ones.

@@ -1,7 +1,7 @@
 //! Checks and creates the buckets that a restore writes to.
 
 use quorate_client::{Client, Quorum};
-use quorate_protocol::Consistency;
+use quorate_protocol::{BucketDescription, Consistency};
 
 use crate::crdt_restore::CrdtRestorer;
 use crate::error::Error;
@@ -67,6 +67,9 @@ impl RestoreTarget {
                 created.map_err(Error::cluster(format!("failed to create bucket '{name}'")))?,
             );
         }
+        // The buckets of a keyspace share one remark.
+        let remark = home_remark(client, bucket, name).await?;
+        remarks.extend(remark.filter(|remark| !remarks.contains(remark)));
         let crdts = CrdtRestorer::begin(client, manifest, name, continues, now_ms).await;
         let crdts = crdts.map_err(Error::cluster(format!(
             "failed to start restoring bucket '{name}'"
@@ -86,16 +89,36 @@ impl RestoreTarget {
     }
 }
 
+/// Explains how to move the home region to that of the backup, if the bucket has replicas there.
+/// The restore does not move it, because that is a layout change and affects other buckets.
+async fn home_remark(
+    client: &Client,
+    bucket: &BucketManifest,
+    name: &str,
+) -> Result<Option<String>, Error> {
+    let has_nodes = |region: &&String| client.layout().machines(region) > 0;
+    let Some(wanted) = bucket.home.as_ref().filter(has_nodes) else {
+        return Ok(None);
+    };
+    let existing = describe_target(client, name).await?;
+    let has_replicas = existing.regions.is_none_or(|all| all.contains(wanted));
+    let home = existing.home.filter(|home| has_replicas && home != wanted);
+    let keyspace = existing.keyspace;
+    Ok(home.map(|home| {
+        format!(
+            "home region mismatch for keyspace '{keyspace}' (cluster: {home}, backup: {wanted}); \
+             to move it, run `quorate keyspace alter {keyspace} --home {wanted}`"
+        )
+    }))
+}
+
 /// Rejects a bucket that was created with another consistency than the backup has.
 async fn check_consistency(
     client: &Client,
     bucket: &BucketManifest,
     name: &str,
 ) -> Result<(), Error> {
-    let existing = describe(client, name).await;
-    let existing = existing.map_err(Error::cluster(format!(
-        "failed to describe bucket '{name}'"
-    )))?;
+    let existing = describe_target(client, name).await?;
     let wanted = if bucket.properties.as_deref().is_some_and(is_linearizable) {
         Consistency::Linearizable
     } else {
@@ -109,4 +132,10 @@ async fn check_consistency(
          bucket or restore with --bucket '{}' --as NEW",
         existing.consistency, bucket.name
     )))
+}
+
+async fn describe_target(client: &Client, name: &str) -> Result<BucketDescription, Error> {
+    let context = format!("failed to describe bucket '{name}'");
+    let described = describe(client, name).await;
+    described.map_err(Error::cluster(context))
 }

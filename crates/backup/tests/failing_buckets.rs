@@ -508,3 +508,36 @@ async fn a_continued_restore_rejects_the_totals_that_it_cannot_merge() {
     assert_eq!((restored.present, restored.rejected_count), (1, 1));
     assert_eq!(bucket.counter("differs").get().await.unwrap(), 5);
 }
+
+#[tokio::test]
+async fn a_restore_can_be_continued_after_its_credentials_failed() {
+    let (old, new) = (Cluster::start(1), Cluster::start(1));
+    let (old, new, to) = (old.client(), new.client(), Destination::new());
+    let own = old.for_commands().bucket(CLUSTER_BUCKET);
+    let table = AccessTable::default().encode();
+    own.put(ACCESS_KEY, table).await.unwrap();
+    let source = old.ensure_bucket("b").kind(Kind::Counter).await.unwrap();
+    source.counter("k").add(41).await.unwrap();
+    let backup = to.back_up(&old).await;
+    let failing = proxy(&new, |request| match request {
+        Request::Write(write) if write.keys[0].key == ACCESS_KEY => Some(Rejection::NotFound(
+            MissingResource::Other(CLUSTER_BUCKET.to_owned()),
+        )),
+        _ => None,
+    });
+    let mut options = RestoreOptions {
+        credentials: true,
+        ..RestoreOptions::default()
+    };
+    let restored = to.restore_with(&failing, &backup, &options).await;
+    assert!(
+        restored.left_out.keys().eq([CLUSTER_BUCKET]),
+        "{restored:?}"
+    );
+
+    new.bucket("b").counter("k").add(5).await.unwrap();
+    options.continues = true;
+    let restored = to.restore_with(&new, &backup, &options).await;
+    assert!(restored.is_complete(), "{restored:?}");
+    assert_eq!(new.bucket("b").counter("k").get().await.unwrap(), 46);
+}
