@@ -13,6 +13,7 @@ mod machines;
 mod outage;
 mod plan;
 mod progress;
+mod recovery;
 mod refresh;
 mod stage;
 mod staged;

@@ -20,6 +20,7 @@ use super::keyspace_plan::{
 };
 use super::losses::{describe_losses, last_regions, losses, unrecovered_voters};
 use super::machines::{describe, probe_joining};
+use super::recovery::is_recovery;
 use super::staged::{DirectChangeArgs, StagedChanges};
 use super::stranded::revert_stranded_keyspaces;
 use crate::commands::bucket::all_buckets;
@@ -145,7 +146,7 @@ pub(super) async fn planned(
     }
     staged.check_keyspaces_exist(&known.keyspaces)?;
     let mut apply = apply_staged(&staged.changes, &current).map_err(Failure::new)?;
-    let is_recovery = !apply.dead.is_empty() && apply.alterations.is_empty();
+    let is_recovery = is_recovery(current.nodes(), &apply);
     let reverted = revert_stranded_keyspaces(&known, &mut apply);
     let next = next_layout(&current, &apply).await;
     let next = next.map_err(|error| {
