@@ -51,8 +51,9 @@ pub(crate) const HOST_STATS_US: u64 = 1_000_000;
 /// Maximum number of events in a run. No regular seed reaches it, so a run that does is in an
 /// endless loop.
 const STEPS_MAX: u64 = 20_000_000;
-/// The most consecutive pages of records that a bootstrap or a recovery may need.
-const SLOW_PAGES_MAX: u64 = 60;
+/// The most consecutive pages of records that a bootstrap or a recovery may need. A vnode has up to
+/// about 60. The exchanges with its other sources and the final sync follow them.
+const SLOW_PAGES_MAX: u64 = 120;
 
 /// A run in progress.
 pub(crate) struct World {
@@ -298,7 +299,7 @@ impl World {
         } else {
             self.execute(event);
         }
-        self.poll_admission(i);
+        self.poll_admission(i, self.has_backlog(i));
         let cost_us = EVENT_US + std::mem::take(&mut self.cluster.capacities[i].cost_us);
         if let Some(node) = &mut self.cluster.hosts[i].node {
             node.note_queueing_delay(Duration::from_micros(self.now + cost_us - arrived));

@@ -118,6 +118,7 @@ impl World {
             && !self.cluster.hosts[node].paused
         {
             self.cluster.hosts[node].backlogs.set_closed(true);
+            self.admit_all(node);
             self.input(node, Input::Drain);
             let stop = PendingShutdown {
                 node,
@@ -141,6 +142,8 @@ impl World {
         if !node.is_drained() && !is_overdue {
             return self.schedule(CONNECTION_CHECK_US, Event::Drained(stop));
         }
+        // A server also responds to the requests that it has queued while draining.
+        self.admit_all(i);
         self.publish(Observation::Drained(i));
         // The node stores the sums of its Merkle trees.
         drop(self.cluster.hosts[i].node.take().map(Node::into_storage));

@@ -196,8 +196,15 @@ impl World {
         self.profile.faults && oldest.is_some_and(|(arrived, _)| arrived + ITERATION_US < self.now)
     }
 
-    pub(super) fn poll_admission(&mut self, i: usize) {
-        let has_backlog = self.has_backlog(i);
+    /// Passes all queued requests to a node that shuts down.
+    pub(super) fn admit_all(&mut self, i: usize) {
+        if let Some(capacity) = self.cluster.capacities.get_mut(i) {
+            capacity.admission.lift_limit();
+            self.poll_admission(i, false);
+        }
+    }
+
+    pub(super) fn poll_admission(&mut self, i: usize, has_backlog: bool) {
         loop {
             let capacity = &mut self.cluster.capacities[i];
             let may_begin = !has_backlog || capacity.admitted_at + ITERATION_US <= self.now;

@@ -238,7 +238,12 @@ fn seeds_with_overload_hold() {
 #[ignore = "slow"]
 fn seeds_with_overload_and_faults_hold() {
     let sometimes = ["request shed", "failed sync"];
-    hold([(1, Profile::OVERLOAD_FAULTS)], &sometimes);
+    // In the second seed, a node shuts down while requests wait in admission control.
+    let seeds = [1, 959_000_011];
+    hold(
+        seeds.map(|seed| (seed, Profile::OVERLOAD_FAULTS)),
+        &sometimes,
+    );
 }
 
 #[test]
@@ -260,7 +265,8 @@ fn seeds_with_mixed_features_hold() {
         "upgrade + Redis",
     ];
     // In seed 137, a nearly full source has lost a value that a new replica already has.
-    let seeds = [8, 54, 102, 137, 2197];
+    // In the last one, a layout change needs 79 round trips over a slow link.
+    let seeds = [8, 54, 102, 137, 2197, 959_000_033];
     hold(seeds.map(|seed| (seed, Profile::MIXED)), &sometimes);
 }
 
