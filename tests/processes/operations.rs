@@ -12,6 +12,14 @@ use serde_json::Value;
 const SOON: Duration = Duration::from_secs(30);
 
 #[test]
+#[cfg(target_os = "linux")]
+fn a_server_disables_transparent_huge_pages() {
+    let mut cluster = Cluster::start(1);
+    let status = fs::read_to_string(format!("/proc/{}/status", cluster.node(1).id())).unwrap();
+    assert!(status.contains("THP_enabled:\t0"), "{status}");
+}
+
+#[test]
 fn status_shows_nodes_and_problems() {
     let mut cluster = Cluster::start(3);
     assert!(wait_until(SOON, || cluster

@@ -37,6 +37,14 @@ use crate::output::Format;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// Disables transparent huge pages for this process. Linux would merge the pages that the allocator
+/// has released into huge pages, and so make them resident again. See decision 41.
+fn disable_huge_pages() {
+    // If a sandbox denies this, the process only uses more memory.
+    #[cfg(target_os = "linux")]
+    let _ = nix::sys::prctl::set_thp_disable(true);
+}
+
 /// A leaderless key-value store: run nodes, manage clusters, read and write data.
 #[derive(Parser)]
 #[command(
@@ -180,6 +188,9 @@ fn run() -> Result<(), Failure> {
         logging::start(filter, format)?;
     }
     let is_service = matches!(cli.command, Command::Server(_) | Command::Gateway(_));
+    if is_service {
+        disable_huge_pages();
+    }
     let result = cli.command.run(cli.output, filter);
     quorate_access::audit::flush();
     match result {
