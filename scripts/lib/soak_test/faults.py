@@ -46,8 +46,8 @@ def replace_disk(nodes):
         yield
 
 
-def draw_round(nodes, rng):
-    """Each kind of fault once, in random order, as (name, fault, nodes)."""
+def draw_round(nodes, rng, may_restart):
+    """Each permitted kind of fault once, in random order, as (name, fault, nodes)."""
     restartable = [node for node in nodes if node.name not in LONG_LIVED]
     region = rng.choice(nodes).region
     faults = [
@@ -58,4 +58,5 @@ def draw_round(nodes, rng):
         ("region SIGSTOP", pause, [node for node in nodes if node.region == region]),
         ("region kill -9", crash, [node for node in nodes if node.region == nodes[-1].region]),
     ]
+    faults = [entry for entry in faults if may_restart or entry[1] is pause]
     return rng.sample(faults, len(faults))
