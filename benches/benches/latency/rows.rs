@@ -357,6 +357,9 @@ pub(crate) fn overload(nodes: &mut BenchCluster, peak: f64) -> RunResult {
     run.add("p50, ms", meanwhile.ms(50.0));
     let goodput = 100.0 * run.samples().goodput(began..ended) / peak;
     run.aim("goodput, % of the peak", goodput, AtLeast(60.0));
+    // In a long overload, deferred background work has resumed by then.
+    let last = run.samples().goodput(ended - (ended - began) / 10..ended);
+    run.add("goodput in the last tenth, %", 100.0 * last / peak);
     run.add("rejected", meanwhile.rejected());
     run.add(
         "failed otherwise, or not sent",
