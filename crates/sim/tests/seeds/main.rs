@@ -380,6 +380,8 @@ fn seeds_with_linearizable_buckets_hold() {
     ];
     let sometimes = [&ALTERATIONS[..], &sometimes[..]].concat();
     first_seeds_hold(60, &Profile::LINEARIZABLE, &sometimes);
+    // A node outside the layout forwards try-locks to a flapping owner.
+    hold([(959_000_135, Profile::LINEARIZABLE)], &[]);
 }
 
 #[test]

@@ -49,8 +49,9 @@ impl Coordinator {
     ) -> Result<(), Rejection> {
         cx.check_may_propose(req.target.vnode)?;
         // For its own clients, this node has already tried the better replicas.
-        if req.forwarded_by().is_some() {
+        if let Some(sender) = req.forwarded_by() {
             cx.check_owner_space(req.target.vnode)?;
+            check_owner_health(cx, &req, sender)?;
         }
         if let Some(wait) = wait_for_records(cx, &req) {
             return self.park(cx, req, wait);
@@ -60,6 +61,21 @@ impl Coordinator {
             this.with_explain(cx, req, Self::begin_consensus)
         })
     }
+}
+
+/// Rejects a request from outside the layouts if a healthy replica has replaced this node as the
+/// owner. Its sender gets no health reports, and would move the ownership back, which restarts all
+/// lock leases.
+fn check_owner_health(cx: &NodeContext, req: &KeyRequest, sender: NodeId) -> Result<(), Rejection> {
+    if cx.layouts.node(sender).is_some() {
+        return Ok(());
+    }
+    let (me, locality) = (cx.config.me, owner::locality(cx, req));
+    let replicas = Vec::from_iter(locality.replicas(cx, &req.target).copied());
+    if cx.is_degraded(me, &replicas) && candidates(cx, &req.target, locality).first() != Some(&me) {
+        return Err(Rejection::Recovering("node is degraded".to_owned()));
+    }
+    Ok(())
 }
 
 /// The read-before-write rule, which also applies to gets: read from a quorum until the proposer's

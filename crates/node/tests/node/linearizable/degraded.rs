@@ -103,3 +103,20 @@ fn a_node_that_has_left_forgets_that_the_owner_had_a_full_disk() {
     c.submit(leaver, get(KEY));
     assert_eq!(c.recipients(is_forwarded), [owner, owner]);
 }
+
+#[test]
+fn a_node_that_waits_to_join_does_not_move_the_ownership_to_a_degraded_replica() {
+    let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance())
+        .with_bucket(linearizable(BucketKind::MultiValue));
+    let ([owner, second, _], spare) = (c.primaries(KEY), 3);
+    c.call_and_wait(spare, put(KEY, "old"));
+    c.submit(second, put(KEY, "hangs"));
+    hanging_syncs(&mut c, owner, 10 * SECOND);
+    let before = c.counted(owner, "OwnershipAcquired");
+    for entry in [second, spare] {
+        let caller = c.submit(entry, put(KEY, "new"));
+        hanging_syncs(&mut c, owner, 3 * SECOND);
+        assert_eq!(c.response_to(caller).map(Response::name), Some("Written"));
+    }
+    assert_eq!(c.counted(owner, "OwnershipAcquired"), before);
+}
