@@ -40,7 +40,8 @@ pub(crate) fn finish_change(world: &mut World, has_full_disks: bool) {
     for node in 0..world.cluster.hosts.len() {
         set_throttle(world, node, Some(FINISHING_THROTTLE));
     }
-    let until = world.now + world.allow_for_slow_links(CHANGE_US);
+    // Records cross a slow link twice: in the stream, and in the exchanges that follow it.
+    let until = world.now + world.allow_for_slow_links(CHANGE_US) + world.allow_for_slow_links(0);
     if world.fault_log.disaster.is_some() {
         force_layouts(world, until);
     }

@@ -51,9 +51,8 @@ pub(crate) const HOST_STATS_US: u64 = 1_000_000;
 /// Maximum number of events in a run. No regular seed reaches it, so a run that does is in an
 /// endless loop.
 const STEPS_MAX: u64 = 20_000_000;
-/// The most consecutive pages of records that a bootstrap or a recovery may need. A vnode has up to
-/// about 60. The exchanges with its other sources and the final sync follow them.
-const SLOW_PAGES_MAX: u64 = 120;
+/// The most consecutive pages of records that a bootstrap or a recovery may need.
+const SLOW_PAGES_MAX: u64 = 60;
 
 /// A run in progress.
 pub(crate) struct World {
