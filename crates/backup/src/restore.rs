@@ -244,6 +244,7 @@ pub async fn restore(
     }
     tally.restored.damage = keys.damaged.iter().map(CorruptFile::of).collect();
     let ended_ms = repository.now_ms();
+    // Credentials come before the markers are deleted, so that a failure can be continued.
     if options.credentials {
         match restore_credentials(client, repository, manifest).await {
             Ok(began_ms) => tally.restored.credentials_ms = began_ms,

@@ -107,7 +107,8 @@ async fn home_remark(
     Ok(home.map(|home| {
         format!(
             "home region mismatch for keyspace '{keyspace}' (cluster: {home}, backup: {wanted}); \
-             to move it, run `quorate keyspace alter {keyspace} --home {wanted}`"
+             to move it, run `quorate keyspace alter {keyspace} --home {wanted}` and apply the \
+             change"
         )
     }))
 }

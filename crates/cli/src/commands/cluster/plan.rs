@@ -171,7 +171,7 @@ pub(super) async fn planned(
         status: &status,
     };
     let keyspaces = keyspace_plans(client, &transition).await?;
-    // Neither new buckets nor replication risks may delay the removal of dead nodes.
+    // Neither new buckets nor replication risks may delay a recovery from node loss.
     let checked: &[KeyspacePlan] = if is_recovery { &[] } else { &keyspaces };
     let keyspace_warnings = [
         reverted,
