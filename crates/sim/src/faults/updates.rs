@@ -34,7 +34,7 @@ const FORGETFUL_LEVELS: FeatureLevels = &[
 const STEP_US: u64 = 1_000_000;
 /// How long nodes take to connect after a start.
 const CONNECT_US: u64 = 2_000_000;
-/// Maximum time from the healing until the feature level of the cluster has risen.
+/// Maximum time from the healing until the feature level has risen, without layout changes.
 const UPGRADE_US: u64 = 90_000_000;
 /// The bucket that needs the new level.
 const NEW_BUCKET: &str = "sessions";
@@ -69,7 +69,7 @@ impl Fault for RollingUpgradeFault {
                 install(world, i);
             }
         }
-        let until = world.now + UPGRADE_US;
+        let mut until = world.now + UPGRADE_US;
         while world.now < until && !has_new_level(world) {
             let is_member = |i: &usize| {
                 let node = world.cluster.hosts[*i].node.as_ref();
@@ -79,7 +79,10 @@ impl Fault for RollingUpgradeFault {
                 raise_level(world, 0, coordinator);
             }
             world.run_for(SETTLE_US);
+            // A layout change has its own time limit, and the upgrade waits for an earlier one.
+            let began = world.now;
             finish_change(world, false);
+            until += world.now - began;
         }
         if !has_new_level(world) {
             let why = "the feature level of the cluster does not rise, although all nodes know it";

@@ -265,8 +265,9 @@ fn seeds_with_mixed_features_hold() {
         "upgrade + Redis",
     ];
     // In seed 137, a nearly full source has lost a value that a new replica already has.
-    // In the last one, a layout change needs 79 round trips over a slow link.
-    let seeds = [8, 54, 102, 137, 2197, 959_000_033];
+    // In the last two, a slow link prolongs a layout change, and an upgrade waits for such a
+    // change.
+    let seeds = [8, 54, 102, 137, 2197, 959_000_033, 959_100_038];
     hold(seeds.map(|seed| (seed, Profile::MIXED)), &sometimes);
 }
 
