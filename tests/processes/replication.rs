@@ -92,7 +92,7 @@ fn fill(cluster: &Cluster, bucket: &str, keys: RangeInclusive<u64>) {
     keys.for_each(|key| put(cluster, bucket, &key.to_string(), "v"));
 }
 
-/// A small and a large value in each of some buckets. Each value begins with its own mark.
+/// A small and a large value in each of some buckets. Each value contains its own mark.
 struct MarkerValues(Vec<(String, String)>);
 
 impl MarkerValues {
@@ -106,7 +106,8 @@ impl MarkerValues {
                     put(cluster, bucket, &format!("{key}-{copy}"), &value);
                 }
                 let what = format!("{bytes} bytes in {bucket}");
-                marks.push((what, value[..MARK_BYTES].to_owned()));
+                // Compression may merge the first bytes with the header that all values share.
+                marks.push((what, value[8..][..MARK_BYTES].to_owned()));
             }
         }
         MarkerValues(marks)
