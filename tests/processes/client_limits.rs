@@ -7,7 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::ClientConfig;
-use quorate_protocol::{Get, Header, Message, Options, Rejection, Request, RequestId, Response};
+use quorate_crdt::Operation;
+use quorate_protocol::{
+    Action, Change, Get, Header, KeyWrite, Message, Options, Rejection, Request, RequestId,
+    Response, Write,
+};
+use quorate_redis::KeyCommand;
 use quorate_tests::{Cluster, RedisClient, START_MAX, is_ok, quorate_command, run, wait_until};
 use quorate_transport::{Connection, Endpoint, ExpectedPeer, TransportSettings};
 use tokio::runtime::Runtime;
@@ -178,4 +183,43 @@ fn a_certificate_has_the_rate_limit_of_a_token() {
     assert!((0..200).any(|_| client.call(get("k")) == rejected));
     assert_served(&light, "k", "v");
     assert_named(&mut cluster, "http_requests_per_second_max");
+}
+
+/// The request that a standalone gateway sends for a Redis command.
+fn redis_write(key: &str, command: &str, reply_bytes_max: u32) -> Request {
+    let command = KeyCommand::parse(command).unwrap();
+    let change = Action::Change(Change {
+        operations: vec![Operation::Redis(command).encode()],
+        ..Change::default()
+    });
+    let mut write = Write::one(KeyWrite::new("redis-0", key, change));
+    write.options.response_bytes_max = Some(reply_bytes_max);
+    Request::Write(write)
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_pop_is_rejected_without_effect_if_the_response_memory_is_full() {
+    let (cluster, redis) = Cluster::start_for_redis(1, |server| {
+        server.env("QUORATE_MEMORY_BYTES", "512 MiB");
+    });
+    let mut redis = RedisClient::connect(&redis[0]);
+    let mut gateway = RawClient::connect(&cluster, &issue(&cluster, "gateway")).unwrap();
+    let value = "x".repeat(2 << 20);
+    for number in 0..100 {
+        let key = number.to_string();
+        assert_eq!(redis.call(&["SET", &key, &value]), "+OK");
+        let pop = redis_write(&key, "GETDEL", (2 << 20) + 1_000);
+        gateway.connection.send(frame(1, pop)).unwrap();
+        // The client accepts no large frames, so it receives only the response of a failed pop.
+        let response = gateway.call(redis_write(&key, "APPEND y", 1_000)).unwrap();
+        if !matches!(response, Response::Keys(_)) {
+            assert!(number > 0, "{response:?}");
+            assert_eq!(response, Response::Rejected(Rejection::Overloaded));
+            let length = redis.call(&["STRLEN", &key]);
+            assert!(length[1..].parse::<usize>().unwrap() >= value.len());
+            return;
+        }
+    }
+    panic!("the response memory did not fill up");
 }

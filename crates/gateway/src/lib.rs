@@ -78,7 +78,7 @@ mod shared;
 pub use http::dispatch::router;
 pub use http::request::request_id::REQUEST_ID;
 pub use http::serve::serve;
-pub use redis::{CommandCount, Outcome, RedisStats, serve_redis};
+pub use redis::{CommandCount, Outcome, RedisStats, pop_reply_bytes_max, serve_redis};
 pub use shared::access::{AccessRules, RouteScope};
 pub use shared::backend::{Backend, BoxFuture, Experiment, RequestSource, no_experiments};
 pub use shared::connections::{ConnectionStats, DRAIN_TIME_MAX};

@@ -34,7 +34,7 @@ pub trait Budget: Send + Sync {
 }
 
 /// Reserved memory. Dropping it releases the memory.
-pub(crate) struct Reservation {
+pub struct Reservation {
     budget: Arc<dyn Budget>,
     buffer: BufferKind,
     amount: usize,
@@ -51,9 +51,23 @@ impl Reservation {
         })
     }
 
+    /// Keeps only `bytes`. If it has fewer, it releases everything and returns `None`.
+    pub(crate) fn shrink_to(mut self, bytes: usize) -> Option<Self> {
+        let excess = self.amount.checked_sub(bytes)?;
+        self.budget.release(self.buffer, excess);
+        self.amount = bytes;
+        Some(self)
+    }
+
     /// Takes over another reservation for the same buffer.
     pub(crate) fn merge(&mut self, mut other: Reservation) {
         self.amount += std::mem::take(&mut other.amount);
+    }
+}
+
+impl std::fmt::Debug for Reservation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Reservation({:?}, {} bytes)", self.buffer, self.amount)
     }
 }
 

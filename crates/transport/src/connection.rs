@@ -12,7 +12,7 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 
 use crate::background::Priority;
-use crate::budget::Budget;
+use crate::budget::{Budget, Reservation};
 use crate::frame::{Decoder, FramingError, INLINE_MAX};
 use crate::identity::{Identity, PeerName};
 use crate::inbox::{self, FrameBatch};
@@ -368,6 +368,26 @@ impl Sender {
     /// See [`SendError`]. No part of the frame was sent then.
     pub fn send(&self, frame: impl Into<Bytes>) -> Result<(), SendError> {
         self.link.outbox.push(frame.into())
+    }
+
+    /// Reserves memory for a later frame of up to `bytes`. Returns `None` if the connection has no
+    /// [`Budget`], or no room in it.
+    #[must_use]
+    pub fn reserve(&self, bytes: usize) -> Option<Reservation> {
+        self.link.outbox.reserve(bytes)
+    }
+
+    /// Like [`send`](Sender::send), but uses a reservation of this connection if the frame fits.
+    ///
+    /// # Errors
+    ///
+    /// See [`SendError`]. No part of the frame was sent then.
+    pub fn send_reserved(
+        &self,
+        frame: Bytes,
+        reserved: Option<Reservation>,
+    ) -> Result<(), SendError> {
+        self.link.outbox.push_reserved(frame, reserved)
     }
 
     /// Queues a frame that is not urgent. All frames from [`send`](Sender::send) go first. Frames

@@ -118,7 +118,7 @@ mod tuning;
 
 pub use accept::Acceptor;
 pub use background::Priority;
-pub use budget::{Budget, BufferKind};
+pub use budget::{Budget, BufferKind, Reservation};
 #[cfg(feature = "ca")]
 pub use ca::{CaError, CertificateAuthority, IssuedCertificate, PendingKey};
 pub use connection::{CloseReason, Connection, DatagramError, DatagramReceiver, Receiver, Sender};

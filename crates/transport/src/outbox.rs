@@ -155,7 +155,21 @@ impl Outbox {
         Ok(())
     }
 
+    /// Reserves memory in the budget for a frame of up to `bytes`.
+    pub(crate) fn reserve(&self, bytes: usize) -> Option<Reservation> {
+        let cost = bytes.saturating_add(HEADER + FRAME_OVERHEAD);
+        Reservation::new(self.budget.get()?, BufferKind::Send, cost)
+    }
+
     pub(crate) fn push(&self, body: Bytes) -> Result<(), SendError> {
+        self.push_reserved(body, None)
+    }
+
+    pub(crate) fn push_reserved(
+        &self,
+        body: Bytes,
+        reserved: Option<Reservation>,
+    ) -> Result<(), SendError> {
         self.check(&body)?;
         let mut queue = self.queue();
         if queue.phase != Phase::Open {
@@ -165,8 +179,10 @@ impl Outbox {
         let queued = queue.waiting;
         let backlogged = |max| SendError::Backlogged { queued, max };
         let reservation = match self.budget.get() {
-            Some(budget) => {
-                let reserved = Reservation::new(budget, BufferKind::Send, cost + FRAME_OVERHEAD);
+            Some(_) => {
+                let reserved = reserved
+                    .and_then(|reserved| reserved.shrink_to(cost + FRAME_OVERHEAD))
+                    .or_else(|| self.reserve(body.len()));
                 Some(reserved.ok_or(backlogged(queued))?)
             }
             // A low limit must not reject the largest frames for ever.

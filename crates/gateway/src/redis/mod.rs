@@ -25,3 +25,4 @@ mod store;
 
 pub use connection::serve::serve_redis;
 pub use stats::{CommandCount, Outcome, RedisStats};
+pub use store::pop_reply_bytes_max;

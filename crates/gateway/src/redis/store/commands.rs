@@ -15,7 +15,7 @@ use quorate_redis::{Budget, Error, KeyCommand, Reply, ValueBuffer};
 use super::client::{Store, now_ms};
 use super::encoding::{EXISTS, RequestSize, decoded, encoded, name_of};
 use super::errors::{error_of, is_too_large, too_large_together, too_much};
-use super::response_memory::ResponseMemory;
+use super::response_memory::{ResponseMemory, is_pop};
 use crate::redis::budget::{MemoryBudget, PaddingBudget, SMALL_REPLY_BYTES};
 
 /// The part of a command that applies to one key.
@@ -54,20 +54,6 @@ fn is_one_transaction(parts: &[KeyOperation]) -> bool {
     parts[0].command.is_in_transaction() && parts[0].unit == parts[parts.len() - 1].unit
 }
 
-/// Whether the reply is the only copy of what the command removes.
-fn is_pop(part: &KeyOperation) -> bool {
-    match part.command.command().name {
-        "lpop" | "rpop" | "spop" | "zpopmin" | "zpopmax" | "getdel" | "getset" => true,
-        "set" => part
-            .command
-            .arguments()
-            .iter()
-            .skip(1)
-            .any(|option| option.eq_ignore_ascii_case(b"get")),
-        _ => false,
-    }
-}
-
 /// Divides several parts near the middle, between two units if there are several.
 fn divide(parts: &[KeyOperation]) -> (&[KeyOperation], &[KeyOperation]) {
     let middle = parts.len() / 2;
@@ -86,7 +72,7 @@ impl Store {
                 continue;
             }
             let has_writes = !next.iter().all(|part| part.command.only_reads());
-            let mut reserved = if next.iter().any(is_pop) {
+            let mut reserved = if next.iter().any(|part| is_pop(&part.command)) {
                 ResponseMemory::guaranteed(memory, next.len())
             } else {
                 ResponseMemory::of_permit(memory)

@@ -14,3 +14,5 @@ pub(super) mod errors;
 pub(super) mod keys;
 mod response_memory;
 pub(super) mod watched;
+
+pub use response_memory::pop_reply_bytes_max;

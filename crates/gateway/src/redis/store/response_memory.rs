@@ -1,7 +1,9 @@
 //! Reserves memory for a response before its request is sent. The store rejects a request whose
 //! response would be larger, and changes nothing.
 
-use quorate_redis::Error;
+use quorate_crdt::{NAMED_MAX, Operation};
+use quorate_protocol::{Action, Request};
+use quorate_redis::{Error, KeyCommand};
 
 use crate::redis::budget::{MemoryBudget, SMALL_REPLY_BYTES};
 
@@ -9,6 +11,45 @@ use crate::redis::budget::{MemoryBudget, SMALL_REPLY_BYTES};
 const PERMIT_BYTES: usize = 256 << 10;
 /// The memory that a pop reserves before its reply size is known, in bytes.
 const POP_BYTES: usize = 16 << 10;
+
+/// Whether the reply is the only copy of what the command removes.
+pub(super) fn is_pop(command: &KeyCommand) -> bool {
+    match command.command().name {
+        "lpop" | "rpop" | "spop" | "zpopmin" | "zpopmax" | "getdel" | "getset" => true,
+        "set" => {
+            let mut options = command.arguments().iter().skip(1);
+            options.any(|option| option.eq_ignore_ascii_case(b"get"))
+        }
+        _ => false,
+    }
+}
+
+/// The size limit of the replies, in bytes, if the request is a Redis write that includes a pop.
+/// A node must reserve this much before it runs the request, because a dropped reply loses data.
+#[must_use]
+pub fn pop_reply_bytes_max(request: &Request) -> Option<usize> {
+    let Request::Write(write) = request else {
+        return None;
+    };
+    let bytes_max = write.options.response_bytes_max?;
+    let operations = write.keys.iter().flat_map(|key| match &key.action {
+        Action::Change(change) => change.operations.as_slice(),
+        _ => &[],
+    });
+    let mut named = 0;
+    for bytes in operations {
+        // The node rejects a request that is malformed or names too many elements.
+        let operation = Operation::decode(bytes).ok()?;
+        named += operation.named();
+        if named > NAMED_MAX {
+            return None;
+        }
+        if matches!(&operation, Operation::Redis(command) if is_pop(command)) {
+            return Some(bytes_max as usize);
+        }
+    }
+    None
+}
 
 /// The memory for one response. Dropping it releases the reservation.
 pub(super) struct ResponseMemory<'a> {

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 
 use quorate_access::{ACCESS_KEY, Credential};
-use quorate_gateway::ResourcePermit;
+use quorate_gateway::{ResourcePermit, pop_reply_bytes_max};
 use quorate_protocol::{
     CLUSTER_BUCKET, Flow, RESERVED_PREFIX, Rejection, Request, ThrottledClient,
 };
+use quorate_transport::Reservation;
 
 use super::Driver;
 use super::connections::Link;
@@ -18,6 +19,9 @@ const LIGHT_BYTES_MAX: usize = 4 << 20;
 
 /// A read from the reserve counts at least this much, because its value may still be on disk.
 pub(super) const RESERVE_READ_BYTES_MIN: usize = 256 << 10;
+
+/// An upper bound for the size of a response frame without its Redis replies.
+const RESPONSE_OVERHEAD_BYTES: usize = 128;
 
 /// The values that pending reads hold, per flow. Light flows may read beyond the response memory,
 /// up to the core's limit.
@@ -42,6 +46,19 @@ impl ReadMemoryUsage {
             self.bytes.insert(flow, held - bytes);
         }
     }
+}
+
+/// Reserves the response memory for a Redis pop, whose response has the only copy of the element.
+/// Other requests reserve nothing.
+pub(super) fn reserve_response(
+    link: &Link,
+    request: &Request,
+) -> Result<Option<Reservation>, Rejection> {
+    let Some(bytes) = pop_reply_bytes_max(request) else {
+        return Ok(None);
+    };
+    let reserved = link.sender.reserve(bytes + RESPONSE_OVERHEAD_BYTES);
+    reserved.map(Some).ok_or(Rejection::Overloaded)
 }
 
 impl Driver {

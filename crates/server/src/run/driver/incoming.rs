@@ -15,6 +15,7 @@ use quorate_ring::NodeId;
 use quorate_transport::Identity;
 
 use super::Driver;
+use super::client_limits::reserve_response;
 use super::requests::Responder;
 use crate::run::event::{ConnectionId, Direction};
 
@@ -110,6 +111,7 @@ impl Driver {
                     writes: notify.publishes(),
                     audit: None,
                     share: None,
+                    reserved: None,
                 };
                 self.on_notify_request(response_to, header, notify);
             }
@@ -154,10 +156,11 @@ impl Driver {
                 let access = &self.config.access;
                 let allowed = access
                     .authorize_enrolled(name, generation, &mut header, &body)
-                    .and_then(|()| self.charge_request(id, link, &body, frame.len()));
+                    .and_then(|()| self.charge_request(id, link, &body, frame.len()))
+                    .and_then(|share| Ok((share, reserve_response(link, &body)?)));
                 let actor = Actor::quic(name, link.sender.remote_address());
-                let share = match allowed {
-                    Ok(share) => share,
+                let (share, reserved) = match allowed {
+                    Ok(allowed) => allowed,
                     Err(rejection) => {
                         actor.request_rejected(&body, &rejection);
                         if rejection == Rejection::Overloaded {
@@ -174,6 +177,7 @@ impl Driver {
                     writes: body.is_write(),
                     audit: self.begin_audit(actor, &header, &body),
                     share: Some(share),
+                    reserved,
                 };
                 let origin = RequestSource {
                     flow: Flow::of(name, false),

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_node::{Event, Input, Output};
 use quorate_protocol::{Message, QuorumTimeout, Rejection, ReplicaReply, ReplicaRequest, Response};
 use quorate_ring::NodeId;
-use quorate_transport::{Priority, SendError};
+use quorate_transport::{Priority, Reservation, SendError};
 
 use super::Driver;
 use super::urgency::background_priority;
@@ -196,11 +196,20 @@ impl Driver {
     }
 
     pub(super) fn send_frame(&mut self, id: ConnectionId, frame: Bytes) -> Result<(), Rejection> {
+        self.send_reserved(id, frame, None)
+    }
+
+    pub(super) fn send_reserved(
+        &mut self,
+        id: ConnectionId,
+        frame: Bytes,
+        reserved: Option<Reservation>,
+    ) -> Result<(), Rejection> {
         let Some(link) = self.connections.get(id) else {
             return Ok(());
         };
         let bytes = frame.len();
-        match link.sender.send(frame) {
+        match link.sender.send_reserved(frame, reserved) {
             Ok(()) => {
                 self.note_queued(bytes);
                 Ok(())

@@ -9,6 +9,7 @@ use quorate_node::{
     AdmissionController, AdmissionDecision, Caller, Input, Output, Permit, RequestCost, Time,
 };
 use quorate_protocol::{Flow, Header, Message, Rejection, Request, RequestId, Response};
+use quorate_transport::Reservation;
 use tokio::sync::oneshot;
 
 use super::Driver;
@@ -42,6 +43,8 @@ pub(super) enum Responder {
         audit: Option<audit::Entry>,
         /// The request's part of its credential's limit. `None` for a node.
         share: Option<ResourcePermit>,
+        /// The memory for a response that must not be dropped.
+        reserved: Option<Reservation>,
     },
 }
 
@@ -416,6 +419,7 @@ impl Driver {
                 writes,
                 audit,
                 share,
+                reserved,
             } => {
                 self.finish_audit(connection, audit, &response);
                 let frame = Message::Response(request, response).encode();
@@ -423,7 +427,7 @@ impl Driver {
                     let rates = &self.config.request_limits.rates;
                     rates.charge_bytes(name, frame.len());
                 }
-                if let Err(rejection) = self.send_frame(connection, frame) {
+                if let Err(rejection) = self.send_reserved(connection, frame, reserved) {
                     let instead = if writes {
                         Response::QuorumTimeout(OUTCOME_UNKNOWN)
                     } else {
@@ -452,6 +456,7 @@ mod tests {
                     writes: false,
                     audit: None,
                     share: None,
+                    reserved: None,
                 },
                 operation: Some(Operation::of(&Request::Describe)),
                 since: Instant::now(),
