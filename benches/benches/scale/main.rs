@@ -26,6 +26,7 @@
 //! |---|---|---|
 //! | `BENCH_BINARY` | the release build | the `quorate` binary |
 //! | `BENCH_SECONDS` | 5 | the length of one measurement of requests |
+//! | `BENCH_VALUE_BYTES` | 100 | the value size of `sizes` |
 //! | `BENCH_WAIT_SECONDS` | 7,200 | a step that takes longer has no figure, or `NaN` |
 //! | `BENCH_OUT` | `target/scale` | the directory for the figures and the plot of `sizes` |
 //! | `BENCH_CGROUP` | none | a memory cgroup, in which `sizes` may create one for each node |

@@ -21,7 +21,8 @@ const MEMORY_BYTES_MIN: u64 = 512 << 20;
 
 pub(crate) fn measure(keys: u64) {
     let report = Report::open(keys);
-    let data = Dataset::new(KeyDistribution::Many, 100);
+    let value_bytes = quorate_benches::setting("BENCH_VALUE_BYTES", 100) as usize;
+    let data = Dataset::new(KeyDistribution::Many, value_bytes);
     let mut nodes = BenchCluster::start(MaintenanceInterval::Default);
     data.load(&nodes, 0..keys);
     let disk_bytes = nodes.fresh_metric(SUBJECT, "quorate_disk_bytes");
