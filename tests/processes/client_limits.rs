@@ -212,6 +212,7 @@ fn a_pop_is_rejected_without_effect_if_the_response_memory_is_full() {
         let pop = redis_write(&key, "GETDEL", (2 << 20) + 1_000);
         gateway.connection.send(frame(1, pop)).unwrap();
         // The client accepts no large frames, so it receives only the response of a failed pop.
+        // Otherwise, this write with the same request id shows that the pop has finished.
         let response = gateway.call(redis_write(&key, "APPEND y", 1_000)).unwrap();
         if !matches!(response, Response::Keys(_)) {
             assert!(number > 0, "{response:?}");

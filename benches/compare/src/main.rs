@@ -67,7 +67,7 @@ enum Client {
     Etcd(http2::SendRequest<Full<Bytes>>),
     /// Each client has its own connection, here and below.
     Redis(TcpStream),
-    /// Quorate's Redis frontend.
+    /// Sends no `WAIT`: for Quorate's Redis frontend, and for asynchronous Kvrocks.
     Resp(TcpStream),
     /// Quorate's HTTP API.
     Http(http1::SendRequest<Full<Bytes>>),
@@ -224,7 +224,7 @@ async fn tcp(address: &str) -> Result<TcpStream> {
 }
 
 impl Client {
-    /// Writes a random value, and waits until two of the three processes have it.
+    /// Writes a random value. Except in asynchronous Kvrocks, two processes then have it.
     async fn put(&mut self, key: usize) -> Result<()> {
         let key = format!("{key:016}");
         let mut value = [0; VALUE_BYTES];

@@ -12,6 +12,9 @@ pub enum BufferKind {
     Receive,
     /// All frames, from [`Sender::send`](crate::Sender::send) until the peer acknowledges them.
     Send,
+    /// Send memory for frames that do not exist yet:
+    /// [`Sender::reserve`](crate::Sender::reserve).
+    Reserved,
 }
 
 /// The memory that a connection may use. Its methods must not call the connection.
@@ -21,6 +24,9 @@ pub trait Budget: Send + Sync {
 
     /// Releases reserved memory.
     fn release(&self, buffer: BufferKind, amount: usize);
+
+    /// Moves an amount from [`BufferKind::Reserved`] to [`BufferKind::Send`].
+    fn commit(&self, amount: usize);
 
     /// The response to a received frame that had no room, given its first bytes. With `None`, the
     /// connection is closed.
@@ -51,11 +57,12 @@ impl Reservation {
         })
     }
 
-    /// Keeps only `bytes`. If it has fewer, it releases everything and returns `None`.
-    pub(crate) fn shrink_to(mut self, bytes: usize) -> Option<Self> {
+    /// Turns `bytes` into send memory, and releases the rest. `None` if fewer are reserved.
+    pub(crate) fn commit(mut self, bytes: usize) -> Option<Self> {
         let excess = self.amount.checked_sub(bytes)?;
         self.budget.release(self.buffer, excess);
-        self.amount = bytes;
+        self.budget.commit(bytes);
+        (self.buffer, self.amount) = (BufferKind::Send, bytes);
         Some(self)
     }
 

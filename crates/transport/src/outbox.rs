@@ -158,7 +158,7 @@ impl Outbox {
     /// Reserves memory in the budget for a frame of up to `bytes`.
     pub(crate) fn reserve(&self, bytes: usize) -> Option<Reservation> {
         let cost = bytes.saturating_add(HEADER + FRAME_OVERHEAD);
-        Reservation::new(self.budget.get()?, BufferKind::Send, cost)
+        Reservation::new(self.budget.get()?, BufferKind::Reserved, cost)
     }
 
     pub(crate) fn push(&self, body: Bytes) -> Result<(), SendError> {
@@ -179,10 +179,11 @@ impl Outbox {
         let queued = queue.waiting;
         let backlogged = |max| SendError::Backlogged { queued, max };
         let reservation = match self.budget.get() {
-            Some(_) => {
+            Some(budget) => {
+                let bytes = cost + FRAME_OVERHEAD;
                 let reserved = reserved
-                    .and_then(|reserved| reserved.shrink_to(cost + FRAME_OVERHEAD))
-                    .or_else(|| self.reserve(body.len()));
+                    .and_then(|reserved| reserved.commit(bytes))
+                    .or_else(|| Reservation::new(budget, BufferKind::Send, bytes));
                 Some(reserved.ok_or(backlogged(queued))?)
             }
             // A low limit must not reject the largest frames for ever.
@@ -380,6 +381,43 @@ async fn write_one(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The free bytes.
+    struct FixedBudget(Mutex<usize>);
+
+    impl Budget for FixedBudget {
+        fn reserve(&self, _: BufferKind, bytes: usize) -> Option<usize> {
+            let mut free = self.0.lock().unwrap();
+            *free = free.checked_sub(bytes)?;
+            Some(bytes)
+        }
+        fn release(&self, _: BufferKind, amount: usize) {
+            *self.0.lock().unwrap() += amount;
+        }
+        fn commit(&self, _: usize) {}
+        fn rejection(&self, _: &[u8]) -> Option<Bytes> {
+            None
+        }
+        fn min_rate(&self) -> (std::time::Duration, usize) {
+            Default::default()
+        }
+        fn report_too_slow(&self) -> &'static str {
+            ""
+        }
+    }
+
+    #[test]
+    fn a_reserved_frame_is_queued_although_the_budget_is_full() {
+        let budget = Arc::new(FixedBudget(Mutex::new(10_000)));
+        let outbox = Outbox::new(100, 100, 1_000);
+        assert!(outbox.budget.set(budget.clone()).is_ok());
+        let (reserved, body) = (outbox.reserve(1_000), Bytes::from(vec![7; 900]));
+        while outbox.push(body.clone()).is_ok() {}
+        assert!(outbox.reserve(1_000).is_none());
+        assert_eq!(outbox.push_reserved(body, reserved), Ok(()));
+        outbox.close();
+        assert_eq!(*budget.0.lock().unwrap(), 10_000);
+    }
 
     #[test]
     fn the_queue_is_bounded_in_bytes() {

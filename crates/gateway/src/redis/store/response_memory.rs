@@ -40,7 +40,7 @@ pub fn pop_reply_bytes_max(request: &Request) -> Option<usize> {
     for bytes in operations {
         // The node rejects a request that is malformed or names too many elements.
         let operation = Operation::decode(bytes).ok()?;
-        named += operation.named();
+        named += operation.named().max(1);
         if named > NAMED_MAX {
             return None;
         }

@@ -20,7 +20,7 @@ const LIGHT_BYTES_MAX: usize = 4 << 20;
 /// A read from the reserve counts at least this much, because its value may still be on disk.
 pub(super) const RESERVE_READ_BYTES_MIN: usize = 256 << 10;
 
-/// An upper bound for the size of a response frame without its Redis replies.
+/// The response size without its Redis replies, whose limit covers the per-key framing.
 const RESPONSE_OVERHEAD_BYTES: usize = 128;
 
 /// The values that pending reads hold, per flow. Light flows may read beyond the response memory,

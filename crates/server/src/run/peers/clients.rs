@@ -187,6 +187,8 @@ struct BufferAccount {
     share: ResourcePermit,
     /// The used part of the allowance.
     own_bytes: usize,
+    /// The part of the used memory that waits for a response, and not for the client.
+    reserved_bytes: usize,
     /// The amount reserved at the last transfer rate check, minus later releases.
     old_bytes: usize,
     /// The transferred bytes at that check.
@@ -198,6 +200,7 @@ impl BufferAccount {
         Mutex::new(BufferAccount {
             share,
             own_bytes: 0,
+            reserved_bytes: 0,
             old_bytes: 0,
             transferred: 0,
         })
@@ -206,7 +209,8 @@ impl BufferAccount {
     /// Whether frames have waited since the last call, while less than `min` was transferred.
     fn is_too_slow(&mut self, transferred: u64, min: u64) -> bool {
         let is_too_slow = self.old_bytes > 0 && transferred - self.transferred < min;
-        (self.old_bytes, self.transferred) = (self.share.amount() + self.own_bytes, transferred);
+        self.old_bytes = self.share.amount() + self.own_bytes - self.reserved_bytes;
+        self.transferred = transferred;
         is_too_slow
     }
 
@@ -235,11 +239,15 @@ impl BufferAccount {
         true
     }
 
-    fn release(&mut self, amount: usize) {
+    fn release(&mut self, buffer: BufferKind, amount: usize) {
         let own = amount.min(self.own_bytes);
         self.own_bytes -= own;
         self.share.shrink(amount - own);
-        self.old_bytes = self.old_bytes.saturating_sub(amount);
+        if buffer == BufferKind::Reserved {
+            self.reserved_bytes -= amount;
+        } else {
+            self.old_bytes = self.old_bytes.saturating_sub(amount);
+        }
     }
 }
 
@@ -251,7 +259,7 @@ impl ConnectionMemory {
     fn account(&self, buffer: BufferKind) -> MutexGuard<'_, BufferAccount> {
         let account = match buffer {
             BufferKind::Receive => &self.received,
-            BufferKind::Send => &self.sent,
+            BufferKind::Send | BufferKind::Reserved => &self.sent,
         };
         account.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -263,7 +271,7 @@ impl Budget for ConnectionMemory {
         let mut amount = bytes;
         let has_room = match buffer {
             BufferKind::Receive => self.may_use_pools() && account.share.try_grow(amount, 0),
-            BufferKind::Send => {
+            BufferKind::Send | BufferKind::Reserved => {
                 amount = amount.min(self.response_max);
                 account.reserve_response(amount, self.response_max, || self.may_use_pools())
             }
@@ -272,11 +280,18 @@ impl Budget for ConnectionMemory {
             account.share.report();
             return None;
         }
+        if buffer == BufferKind::Reserved {
+            account.reserved_bytes += amount;
+        }
         Some(amount)
     }
 
     fn release(&self, buffer: BufferKind, amount: usize) {
-        self.account(buffer).release(amount);
+        self.account(buffer).release(buffer, amount);
+    }
+
+    fn commit(&self, amount: usize) {
+        self.account(BufferKind::Reserved).reserved_bytes -= amount;
     }
 
     fn rejection(&self, head: &[u8]) -> Option<Bytes> {
@@ -421,22 +436,28 @@ mod tests {
         assert!(fill(&mut second, 150) > 5_000);
         assert_eq!(fill(&mut third, 1_024), 64, "the pool is full");
         assert!(fill(&mut third, 150) > 800, "rejections still fit");
-        stalled.release(stalled.own_bytes + stalled.share.amount());
+        stalled.release(BufferKind::Send, stalled.own_bytes + stalled.share.amount());
         assert!(!third.reserve_response(1 << 20, POOL, || false));
         assert!(third.reserve_response(1 << 20, POOL, || true));
     }
 
     #[test]
     fn only_frames_that_wait_a_whole_window_need_the_minimum_rate() {
-        let shares = Limits::default().shares("bytes", 1_000, 0);
+        let shares = Limits::default().shares("bytes", 10_000, 0);
         let account = BufferAccount::new(shares.share_for(&Arc::from("a")));
         let mut account = account.into_inner().unwrap();
         assert!(account.share.grow(10));
         assert!(!account.is_too_slow(0, 100), "the frame is new");
         assert!(account.share.grow(500));
-        account.release(10);
+        account.release(BufferKind::Send, 10);
         assert!(!account.is_too_slow(10, 100), "the old frame is done");
         assert!(!account.is_too_slow(110, 100));
-        assert!(account.is_too_slow(209, 100));
+        assert!(account.share.grow(500));
+        account.reserved_bytes = 500;
+        account.release(BufferKind::Reserved, 500);
+        assert!(
+            account.is_too_slow(209, 100),
+            "an unused reservation is no progress"
+        );
     }
 }
