@@ -49,6 +49,8 @@ pub struct Profile {
     pub mixed: bool,
     /// Whether the only clients are those of large collections.
     pub collections: bool,
+    /// Whether the clients of registers often drop their bucket, and use strict quorums.
+    pub drops: bool,
     /// Whether nodes have the limits of production, instead of tight ones.
     pub default_limits: bool,
     /// The number of regions.
@@ -90,6 +92,7 @@ impl Profile {
         lifecycle: false,
         mixed: false,
         collections: false,
+        drops: false,
         default_limits: false,
         regions: 1,
         copies: 3,
@@ -671,6 +674,13 @@ impl Mutant {
             Mutant::IgnoreMissingSnapshot => Profile {
                 focus: Some(TargetScenario::LostRecords),
                 ..Profile::COLLECTIONS
+            },
+            // A coordinator must miss a drop, and its quorum must overlap with that of the drop.
+            Mutant::ServeTheDropped => Profile {
+                drops: true,
+                nodes: (3, 3),
+                operations: (300, 300),
+                ..Profile::SHORT
             },
             Mutant::ForgetFeatureLevel => Profile::UPDATES,
             Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {

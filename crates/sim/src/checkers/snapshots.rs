@@ -14,6 +14,7 @@ use quorate_causal::Record;
 use quorate_node::RecordCacheStats;
 use quorate_storage::Family;
 
+use crate::profile::Mutant;
 use crate::record_rows::{Head, entries_of, key_of, peek_record};
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
@@ -25,7 +26,9 @@ pub(crate) struct SnapshotChecker {
 
 impl Checker for SnapshotChecker {
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
-        if !world.violations.is_empty() {
+        // This mutant piles up siblings in every key. Comparing the whole cache after each input
+        // would dominate its run, and other checkers catch it.
+        if !world.violations.is_empty() || world.profile.mutant == Some(Mutant::AdmitAll) {
             return;
         }
         let mut all = 0..world.cluster.hosts.len();

@@ -125,6 +125,10 @@ impl OperationMix {
             // Ten operations a second leave time for several changes of the layout.
             mix.think_us = mix.clients as u64 * 100_000;
         }
+        if profile.drops {
+            (mix.drops, mix.sloppiness) = (0.05, (1.0, 0.0));
+            (mix.odd_quorums, mix.ttls, mix.expires) = (0.0, 0.0, 0.0);
+        }
         if profile.lifecycle {
             // Sloppy writes prove little if several disks are lost.
             mix.sloppiness = (1.0, 0.3);

@@ -124,30 +124,27 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         | KeepPurgedRecords
         | ReorderLists
         | ReportKeyspacePurgedEarly
-        | StoreIncomingDelta
-        | TrustOldSums => 4,
+        | StoreIncomingDelta => 4,
         CountInitialReplicas
         | CountUnrecoveredVotes
-        | PurgeEarly
         | ShortenLeases
         | SkipOtherHome
         | TrustOwnClock
         | WatchWithoutSession => 5,
-        GreedyContext | KeepDroppedLeaves | LoseOtherLeaves | NotifyOnlyFirst
-        | OverwriteCorrupt | UnconfirmedRead => 6,
+        GreedyContext | KeepDroppedLeaves | NotifyOnlyFirst | OverwriteCorrupt
+        | UnconfirmedRead => 6,
         IgnoreBucketDrops => 7,
-        ListOne | WriteNewAlone => 8,
+        WriteNewAlone => 8,
         DeleteWholePartition | FoundAgain => 9,
-        SplitBatches => 10,
+        LoseOtherLeaves | SplitBatches => 10,
         BootstrapNothing => 11,
+        ListOne | PurgeEarly => 12,
         AllowImpossibleQuorum | CacheRejectedMerge | SkipHintFlush => 13,
-        IgnoresPromise => 21,
-        ServeOldReads => 23,
-        TakeOldWrites => 25,
-        IgnoresAccepted => 37,
+        IgnoresAccepted => 16,
+        ServeOldReads | TakeOldWrites => 25,
+        IgnoresPromise => 58,
         OverrideExplicitBucket => 68,
         AdoptWithoutTombstones => 165,
-        ServeTheDropped => 591,
         _ => return None,
     })
 }
