@@ -93,7 +93,7 @@ impl Driver {
             }
             (
                 Direction::Dialled(node),
-                message @ (Message::Response(request, _) | Message::Reply(request, _)),
+                message @ Message::Response(request, _) | message @ Message::Reply(request, _),
             ) => {
                 let node = *node;
                 self.liveness.on_response(id, request);
