@@ -41,8 +41,8 @@ use nix::unistd::Pid;
 use rand::{Rng, RngCore};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::sleep;
 
 use crate::cas::ClientKeyVersions;
@@ -60,6 +60,8 @@ const USE_BENCH: &str = "`quorate bench` measures puts and gets over Quorate's o
 const WARMUP: Duration = Duration::from_secs(1);
 /// The maximum number of requests in flight in an open loop. Further ones wait.
 const IN_FLIGHT_OPEN: usize = 256;
+/// The concurrency while the initial keys are loaded. More can trigger load shedding.
+const IN_FLIGHT_PRELOAD: usize = 64;
 
 /// Sends one request at a time.
 enum Client {
@@ -99,11 +101,13 @@ async fn main() -> Result<()> {
         "cas" | "contended" => 0,
         _ => KEYS_READ,
     };
+    let preload = &Semaphore::new(IN_FLIGHT_PRELOAD);
     let prepared = clients
         .iter_mut()
         .enumerate()
         .map(|(first, client)| async move {
             for key in (first..existing).step_by(in_flight) {
+                let _permit = preload.acquire().await?;
                 client.put(key).await?;
             }
             Result::Ok(match kind.as_str() {
