@@ -63,6 +63,9 @@ pub(crate) trait Log: Send + 'static {
 
     /// Starts to free the space of deleted and replaced entries.
     fn free_space(&mut self, disk: DiskSpace);
+
+    /// Flushes the database after its last write was synced.
+    fn close(&mut self);
 }
 
 /// The callback for commit events. It runs on the committer's thread, which commits nothing until
@@ -217,6 +220,8 @@ impl<L: Log> CommitterThread<L> {
             self.durable_up_to.synced = self.durable_up_to.written;
             (self.on_event)(CommitEvent::Durable(self.durable_up_to));
         }
+        self.log.check_files()?;
+        self.log.close();
         Ok(())
     }
 
@@ -342,6 +347,8 @@ mod tests {
         }
 
         fn free_space(&mut self, _: DiskSpace) {}
+
+        fn close(&mut self) {}
     }
 
     struct Fixture {

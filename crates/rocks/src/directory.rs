@@ -8,7 +8,7 @@
 //!   DIR/db/          the RocksDB database
 //! ```
 //!
-//! If a directory is rejected, nothing in it was changed. If its creation was interrupted, it is
+//! If a directory is rejected, no data in it was changed. If its creation was interrupted, it is
 //! created again, because nothing was ever committed to it. A directory that has its FORMAT file
 //! but not its database has lost data. It is never silently created again, because the replica
 //! would come up empty without knowing that it forgot acknowledged writes.
@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use quorate_storage::FeatureLevel;
 use rustix::fs::{FlockOperation, flock};
 
+use crate::files;
 use crate::transient::is_transient;
 
 const LOCK_FILE: &str = "LOCK";
@@ -109,8 +110,9 @@ pub enum OpenError {
     },
     /// A file of the directory is missing or corrupt. No data was changed.
     #[error(
-        "data directory {} is corrupt: {what}; restore from a backup, or move it aside and \
-         start this node as a replacement to rebuild from other replicas",
+        "data directory {} is corrupt: {what}; move it aside, start the node to rebuild it from \
+         other replicas, and wait for `quorate status --check`. Keep the damaged directory until \
+         then. If no replica is intact, restore a backup into a new cluster",
         dir.display()
     )]
     Corrupt {
@@ -213,6 +215,14 @@ impl Directory {
         self.dir.join(DATABASE)
     }
 
+    /// Returns the error that reports damage to this directory.
+    pub(crate) fn corrupt(&self, what: String) -> OpenError {
+        OpenError::Corrupt {
+            dir: self.dir.clone(),
+            what,
+        }
+    }
+
     /// Whether the database must still be created.
     pub(crate) fn is_fresh(&self) -> bool {
         self.fresh
@@ -240,13 +250,10 @@ impl Directory {
     /// Syncs the log files of the database, as far as the operating system can tell.
     pub(crate) fn sync_logs(&self) -> Result<(), OpenError> {
         let database = self.database();
-        let entries = std::fs::read_dir(&database).map_err(failed("read", &database))?;
-        for entry in entries {
-            let path = entry.map_err(failed("read", &database))?.path();
-            if path.extension().is_some_and(|extension| extension == "log") {
-                let synced = File::open(&path).and_then(|log| log.sync_data());
-                synced.map_err(failed("sync", &path))?;
-            }
+        for path in files::list(&database, "log").map_err(failed("read", &database))? {
+            File::open(&path)
+                .and_then(|log| log.sync_data())
+                .map_err(failed("sync", &path))?;
         }
         Ok(())
     }
@@ -306,6 +313,14 @@ fn inspect(dir: &Path, readable: SupportedVersions) -> Result<State, OpenError> 
             });
         }
         return Ok(State::Complete(level));
+    }
+
+    // That file is written only once the directory is complete.
+    if dir.join(DATABASE).join(files::LAST_RUN).exists() {
+        return Err(OpenError::Corrupt {
+            dir: dir.to_owned(),
+            what: "FORMAT file is missing".to_owned(),
+        });
     }
 
     // `lost+found` exists if the directory is the root of a file system.

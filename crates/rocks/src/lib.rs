@@ -27,7 +27,10 @@
 mod committer;
 mod counters;
 mod directory;
-mod live_files;
+mod files;
+mod flush;
+mod integrity;
+mod log;
 mod options;
 mod overlay;
 mod physical_purge;
@@ -38,36 +41,33 @@ mod reads;
 mod space;
 mod transient;
 
-use std::fmt;
+use std::io;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 use quorate_storage::{
     Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableWatermark, Family,
-    FeatureLevel, Op, OpKind, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row,
-    RowRange, Stats, Storage, StorageError, Visitor, snapshot_row,
+    FeatureLevel, Op, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority, Row, RowRange,
+    Stats, Storage, StorageError, Visitor, snapshot_row,
 };
-use rocksdb::{
-    ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadOptions, WriteBatch,
-    WriteOptions,
-};
+use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadOptions};
 
-use committer::{Committer, Log, QueuedBatch};
-use directory::Directory;
-use live_files::LiveFiles;
+use committer::{Committer, QueuedBatch};
+use directory::{Directory, failed};
+use integrity::{LastRun, LiveFiles, Verified, WalState};
+use log::RocksLog;
+use options::WalRecovery;
 use overlay::Overlay;
 use physical_purge::{PhysicalPurge, PurgeWatermark};
-use range_tombstones::RangeTombstones;
 use read_latency::{ReadLatencyTracker, ReadTimer};
 use readers::ReaderPool;
 use reads::ReadMemoryTracker;
-use space::SpaceReclaimer;
 
 pub use counters::{Counters, Distribution};
 pub use directory::{OpenError, START_FILE, SupportedVersions};
+pub use integrity::DataLoss;
 pub use options::{Durability, RocksOptions};
 pub use transient::is_transient;
 
@@ -84,7 +84,8 @@ pub use transient::is_transient;
 /// let (tell, events) = channel();
 /// let on_event = Box::new(move |event| drop(tell.send(event)));
 /// let readable = SupportedVersions { format: 1, max_feature_level: 1 };
-/// let mut rocks = Rocks::open(dir, readable, RocksOptions::default(), on_event)?;
+/// let options = RocksOptions::default();
+/// let mut rocks = Rocks::open(dir, readable, options, &|loss| panic!("{loss:?}"), on_event)?;
 ///
 /// let mut batch = Batch::new();
 /// batch.put(Family::Records, "milk", "2 litres");
@@ -138,6 +139,9 @@ impl Rocks {
     /// does not exist or is empty. All data that the last process left is synced when this returns.
     /// Sequence numbers start at 1.
     ///
+    /// If commits were lost, `on_loss` is called before recovery discards the evidence. It must
+    /// record the loss durably. If it fails, the database is not recovered.
+    ///
     /// `on_event` is called on the committer's thread, which commits nothing meanwhile. It should
     /// pass the event on and return, and must not panic. After [`CommitEvent::DiskFailed`] it is
     /// not called again.
@@ -149,35 +153,37 @@ impl Rocks {
         dir: &Path,
         readable: SupportedVersions,
         options: RocksOptions,
+        on_loss: &dyn Fn(&DataLoss) -> io::Result<()>,
         on_event: Box<dyn Fn(CommitEvent) + Send>,
     ) -> Result<Rocks, OpenError> {
         let mut directory = Directory::claim(dir, readable)?;
         let path = directory.database();
-        // Before it returns, recovery flushes the content of the log to synced files, because
-        // `avoid_flush_during_recovery` is off by default. So all data that the last process left
-        // is synced.
-        let opened = DB::open_cf_descriptors(
-            &options::database(&options, directory.is_fresh()),
-            &path,
-            options::families(&options),
-        );
-        let db = Arc::new(opened.map_err(|error| match error.kind() {
-            ErrorKind::Corruption => OpenError::Corrupt {
-                dir: dir.to_owned(),
-                what: error.into_string(),
-            },
-            _ => OpenError::Database {
-                path,
-                reason: error.into_string(),
-            },
-        })?);
+        let recovery = if !directory.is_fresh() {
+            verify(&directory, &options, on_loss)?.recovery
+        } else if path.exists() {
+            // An interrupted creation has no commits, and may have no WAL file yet.
+            WalRecovery::Ignore
+        } else {
+            WalRecovery::Strict
+        };
+        // The options that relax the recovery also disable the tracking of new WAL files.
+        if recovery != WalRecovery::Strict {
+            drop(recover(&directory, &options, recovery)?);
+        }
+        let db = recover(&directory, &options, WalRecovery::Strict)?;
         if directory.is_fresh() {
             directory.complete()?;
         }
-        Rocks::start(db, directory, options.durability, on_event)
+        let wal = match options.durability {
+            Durability::Fsync => WalState::Synced,
+            Durability::Os => WalState::Buffered,
+        };
+        LastRun::record(&path, wal).map_err(failed("write to", &path))?;
+        let files = LiveFiles::new(&db)?;
+        Rocks::start(db, directory, Some(files), options.durability, on_event)
     }
 
-    /// Opens a database read-only, for a disk that cannot be written now. It writes nothing and
+    /// Opens a database read-only, for a disk that cannot be written now. It changes no data and
     /// needs no free space. The engine is in the failed state from the start: the first
     /// [`Storage::submit`] reports `reason`.
     ///
@@ -192,44 +198,35 @@ impl Rocks {
         dir: &Path,
         readable: SupportedVersions,
         options: RocksOptions,
+        on_loss: &dyn Fn(&DataLoss) -> io::Result<()>,
         reason: String,
     ) -> Result<Rocks, OpenError> {
         let directory = Directory::claim(dir, readable)?;
-        let path = directory.database();
         directory.sync_logs()?;
-        let opened = DB::open_cf_descriptors_read_only(
-            &options::database(&options, false),
-            &path,
-            options::families(&options),
-            false,
-        );
-        let db = opened.map_err(|error| OpenError::Database {
-            path,
-            reason: error.into_string(),
-        })?;
-        let mut rocks = Rocks::start(Arc::new(db), directory, Durability::Fsync, Box::new(|_| ()))?;
+        let db = verify(&directory, &options, on_loss)?.db;
+        let mut rocks = Rocks::start(db, directory, None, Durability::Fsync, Box::new(|_| ()))?;
         rocks.read_only = Some(reason);
         Ok(rocks)
     }
 
     /// Starts the committer of an open database.
     fn start(
-        db: Arc<DB>,
+        db: DB,
         directory: Directory,
+        files: Option<LiveFiles>,
         durability: Durability,
         on_event: Box<dyn Fn(CommitEvent) + Send>,
     ) -> Result<Rocks, OpenError> {
+        let db = Arc::new(db);
         let counters = Arc::new(Counters::default());
         let times = Arc::new(ReadLatencyTracker::new(Arc::clone(&counters)));
         let purge_watermark = Arc::new(PurgeWatermark::default());
-        let new_log = || -> Result<_, OpenError> {
-            let files = LiveFiles::new(directory.database())?;
+        let new_log = |files| {
             let purge = PhysicalPurge::new(Arc::clone(&db), Arc::clone(&purge_watermark));
-            let (db, counters) = (Arc::clone(&db), Arc::clone(&counters));
-            Ok(RocksLog::new(db, counters, files, purge))
+            RocksLog::new(Arc::clone(&db), Arc::clone(&counters), files, purge)
         };
-        let log = new_log()?;
-        let direct_log = (durability == Durability::Os).then(new_log).transpose()?;
+        let log = new_log(files);
+        let direct_log = (durability == Durability::Os).then(|| new_log(None));
         let committer =
             Committer::start(log, durability, on_event).map_err(|source| OpenError::Io {
                 doing: "start the commit thread for",
@@ -267,8 +264,8 @@ impl Rocks {
         self.readers = Some(ReaderPool::new(db, times, self.counters(), on_prefetched));
     }
 
-    /// Waits until everything committed is written and synced, and closes the database. Dropping it
-    /// does the same, but can only log a failure.
+    /// Waits until everything committed is synced, flushes the memtables, and closes the database.
+    /// Dropping it does the same, but can only log a failure.
     ///
     /// # Errors
     ///
@@ -341,6 +338,34 @@ impl Drop for Rocks {
             tracing::warn!(%reason, "database closed after a failed write");
         }
     }
+}
+
+/// Checks an existing database, and lets the caller record any loss.
+fn verify(
+    directory: &Directory,
+    options: &RocksOptions,
+    on_loss: &dyn Fn(&DataLoss) -> io::Result<()>,
+) -> Result<Verified, OpenError> {
+    let verified = integrity::verify(directory, options)?;
+    if let Some(loss) = &verified.loss {
+        on_loss(loss).map_err(failed("record the data loss in", &directory.database()))?;
+    }
+    Ok(verified)
+}
+
+/// Opens the database for writing. RocksDB flushes the WAL's contents to synced tables, and deletes
+/// all files that the MANIFEST does not reference.
+fn recover(
+    directory: &Directory,
+    options: &RocksOptions,
+    recovery: WalRecovery,
+) -> Result<DB, OpenError> {
+    DB::open_cf_descriptors(
+        &options::database(options, directory.is_fresh(), recovery),
+        directory.database(),
+        options::families(options),
+    )
+    .map_err(|error| integrity::open_error(directory, error))
 }
 
 /// The RocksDB column family of a [`Family`].
@@ -653,113 +678,4 @@ impl Storage for Rocks {
         before_release();
         Ok(())
     }
-}
-
-/// The database, as the committer uses it.
-struct RocksLog {
-    db: Arc<DB>,
-    counters: Arc<Counters>,
-    synced: WriteOptions,
-    unsynced: WriteOptions,
-    /// No sync. RocksDB rejects the write if it would have to wait.
-    no_wait: WriteOptions,
-    files: LiveFiles,
-    space: SpaceReclaimer,
-    range_tombstones: RangeTombstones,
-    purge: PhysicalPurge,
-}
-
-impl fmt::Debug for RocksLog {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RocksLog")
-    }
-}
-
-impl RocksLog {
-    fn new(db: Arc<DB>, counters: Arc<Counters>, files: LiveFiles, purge: PhysicalPurge) -> Self {
-        let mut synced = WriteOptions::default();
-        synced.set_sync(true);
-        let mut no_wait = WriteOptions::default();
-        no_wait.set_no_slowdown(true);
-        RocksLog {
-            range_tombstones: RangeTombstones::new(Arc::clone(&db)),
-            db,
-            counters,
-            synced,
-            unsynced: WriteOptions::default(),
-            no_wait,
-            files,
-            space: SpaceReclaimer::default(),
-            purge,
-        }
-    }
-
-    /// Writes without a sync. Returns false, and writes nothing, if the write would have to wait.
-    fn write_without_waiting(&mut self, batches: &[QueuedBatch]) -> Result<bool, String> {
-        let began = Instant::now();
-        match self.db.write_opt(self.joined(batches), &self.no_wait) {
-            Ok(()) => {
-                self.counters
-                    .wrote(batches.len(), size_of(batches), false, began.elapsed());
-                Ok(true)
-            }
-            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(false),
-            Err(error) => Err(error.into_string()),
-        }
-    }
-
-    fn joined(&self, batches: &[QueuedBatch]) -> WriteBatch {
-        let columns = Family::ALL.map(|family| column(&self.db, family));
-        let mut joined = WriteBatch::with_capacity_bytes(size_of(batches));
-        for op in batches.iter().flat_map(|queued| queued.batch.ops()) {
-            let column = columns[op.family as usize];
-            match &op.kind {
-                OpKind::Put(value) => joined.put_cf(column, &op.key, value),
-                OpKind::Delete => joined.delete_cf(column, &op.key),
-                OpKind::DeleteRange(to) => joined.delete_range_cf(column, &op.key, to),
-            }
-        }
-        joined
-    }
-}
-
-impl Log for RocksLog {
-    fn write(&mut self, batches: &[QueuedBatch], sync: bool) -> Result<(), String> {
-        let options = if sync { &self.synced } else { &self.unsynced };
-        let began = Instant::now();
-        self.db
-            .write_opt(self.joined(batches), options)
-            .map_err(rocksdb::Error::into_string)?;
-        self.counters
-            .wrote(batches.len(), size_of(batches), sync, began.elapsed());
-        let ops = batches.iter().flat_map(|queued| queued.batch.ops());
-        for op in ops.filter(|op| op.is_range()) {
-            self.range_tombstones.note(op.family);
-        }
-        Ok(())
-    }
-
-    fn sync(&mut self) -> Result<(), String> {
-        let began = Instant::now();
-        self.db
-            .flush_wal(true)
-            .map_err(rocksdb::Error::into_string)?;
-        self.counters.synced(began.elapsed());
-        Ok(())
-    }
-
-    fn check_files(&mut self) -> Result<(), String> {
-        self.files.check()
-    }
-
-    fn free_space(&mut self, disk: DiskSpace) {
-        self.purge.advance(disk);
-        let is_purging = self.purge.collects_blobs();
-        self.space.free(&self.db, disk, is_purging);
-        self.range_tombstones.compact(disk);
-    }
-}
-
-fn size_of(batches: &[QueuedBatch]) -> usize {
-    batches.iter().map(|queued| queued.batch.size_bytes()).sum()
 }

@@ -119,22 +119,44 @@ fn start_compaction_threads(count: i32) {
     }
 }
 
+/// How an open treats the write-ahead log. A database in use is always [`WalRecovery::Strict`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum WalRecovery {
+    /// Rejects all damage, except for a short newest file. The MANIFEST tracks the synced files,
+    /// and each file describes its predecessor.
+    Strict,
+    /// Like `Strict`, but does not verify predecessors, and accepts a database without WAL files.
+    Unchained,
+    /// Stops at the first damage, unless a family was flushed beyond it.
+    PointInTime,
+    /// Accepts any damage to untracked files. Safe only if all families were flushed.
+    Ignore,
+}
+
 /// Settings of the database as a whole.
-pub(crate) fn database(options: &RocksOptions, create: bool) -> Options {
+pub(crate) fn database(options: &RocksOptions, create: bool, recovery: WalRecovery) -> Options {
+    let is_chained = matches!(recovery, WalRecovery::Strict | WalRecovery::PointInTime);
     // From `LEVEL0_SLOWDOWN_FILES` on, writes get this rate. RocksDB lowers it by a fifth whenever
     // the compaction debt grows. Its default is the whole rate of the rate limiter.
     //
     // With `fallocate`, the first write to a new log preallocates all of it. On tmpfs, that blocked
     // the committer for up to 180 ms.
     let mut db = Options::default()
-        .get_options_from_string("delayed_write_rate=67108864;allow_fallocate=false")
+        .get_options_from_string(format!(
+            "delayed_write_rate=67108864;allow_fallocate=false;track_and_verify_wals={is_chained}"
+        ))
         .expect("RocksDB has these options");
     // Create a database only in a directory that is known to be new: see `directory`.
     db.create_if_missing(create);
-    db.create_missing_column_families(true);
-    // Recovery stops at the first corrupt entry of the log. A power loss can tear the end of the
-    // log, and later batches must not be applied without the earlier ones.
-    db.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+    db.create_missing_column_families(create);
+    db.set_track_and_verify_wals_in_manifest(true);
+    db.set_wal_recovery_mode(match recovery {
+        WalRecovery::Strict | WalRecovery::Unchained => {
+            DBRecoveryMode::TolerateCorruptedTailRecords
+        }
+        WalRecovery::PointInTime => DBRecoveryMode::PointInTime,
+        WalRecovery::Ignore => DBRecoveryMode::SkipAnyCorruptedRecord,
+    });
     db.set_paranoid_checks(true);
     // There is only one writer at a time, and in-place updates require this setting.
     db.set_allow_concurrent_memtable_write(false);

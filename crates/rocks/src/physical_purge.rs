@@ -18,10 +18,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{Builder, JoinHandle};
 
 use quorate_storage::{CommitSeq, DiskSpace, Family};
-use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, FlushOptions};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
 
 use crate::column;
-use crate::space::{has_space_to_compact, number};
+use crate::files::{self, file_number, has_extension, is_wal_needed};
+use crate::flush::flush_all;
+use crate::space::has_space_to_compact;
 
 type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -145,21 +147,17 @@ fn flush_and_compact(db: &DB) -> Fallible<Vec<PathBuf>> {
     if !tables.is_disjoint(&old_tables) {
         return Err("compaction failed".into());
     }
-    let mut others = files(db, "sst")?;
+    let mut others = files::list(db.path(), "sst")?;
     others.retain(|file| file_number(file).is_some_and(|table| !tables.contains(&table)));
-    Ok([logs, others, files(db, "blob")?].concat())
+    Ok([logs, others, files::list(db.path(), "blob")?].concat())
 }
 
 /// Flushes all memtables. Returns the logs that are obsolete afterwards.
 fn flush(db: &DB) -> Fallible<Vec<PathBuf>> {
-    let (logs, meta) = (files(db, "log")?, column(db, Family::Meta));
-    // RocksDB begins a new log only if a memtable has an entry.
-    db.delete_cf(meta, b"")?;
-    let all = Family::ALL.map(|family| column(db, family));
-    db.flush_cfs_opt(&all, &FlushOptions::default())?;
+    let logs = files::list(db.path(), "log")?;
+    flush_all(db)?;
     // A family keeps its old log if another flush of it was under way.
-    let first_kept = Some(number(db, meta, "rocksdb.min-log-number-to-keep"));
-    if logs.iter().any(|log| file_number(log) >= first_kept) {
+    if logs.iter().any(|log| is_wal_needed(db, log)) {
         return Err("old WAL file still in use".into());
     }
     Ok(logs)
@@ -177,24 +175,4 @@ fn live_tables(db: &DB) -> Fallible<BTreeSet<u64>> {
     let tables = db.live_files()?.into_iter();
     let numbers = tables.filter_map(|table| file_number(Path::new(&table.name)));
     Ok(numbers.collect())
-}
-
-/// The files of the database with this extension.
-fn files(db: &DB, extension: &str) -> Fallible<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(db.path())? {
-        let file = entry?.path();
-        if has_extension(&file, extension) && file_number(&file).is_some() {
-            found.push(file);
-        }
-    }
-    Ok(found)
-}
-
-fn has_extension(file: &Path, extension: &str) -> bool {
-    file.extension().is_some_and(|its| its == extension)
-}
-
-fn file_number(file: &Path) -> Option<u64> {
-    file.file_stem()?.to_str()?.parse().ok()
 }

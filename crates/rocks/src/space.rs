@@ -198,7 +198,8 @@ mod tests {
     fn level_0_is_compacted_at_once_only_while_the_disk_is_nearly_full() {
         let dir = tempfile::tempdir().unwrap();
         let usual = RocksOptions::default();
-        let (database, families) = (options::database(&usual, true), options::families(&usual));
+        let database = options::database(&usual, true, options::WalRecovery::Strict);
+        let families = options::families(&usual);
         let db = DB::open_cf_descriptors(&database, dir.path(), families).unwrap();
         let disk = |is_nearly_full| DiskSpace {
             free_bytes: 1 << 20,

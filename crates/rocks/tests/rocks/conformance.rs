@@ -77,8 +77,14 @@ impl Engine for RocksEngine {
             durability: self.durability,
             ..RocksOptions::default()
         };
-        let rocks =
-            Rocks::open(self.dir.path(), crate::engine::READABLE, options, on_event).unwrap();
+        let rocks = Rocks::open(
+            self.dir.path(),
+            crate::engine::READABLE,
+            options,
+            &crate::engine::no_loss,
+            on_event,
+        )
+        .unwrap();
         self.open = Some((rocks, events));
         self.written = CommitSeq(0);
     }

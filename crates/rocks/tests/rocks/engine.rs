@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use quorate_rocks::{Durability, OpenError, Rocks, RocksOptions, SupportedVersions};
+use quorate_rocks::{DataLoss, Durability, OpenError, Rocks, RocksOptions, SupportedVersions};
 use quorate_storage::{
     Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, Family, PrefetchSkipRule,
     PrefetchTarget, Priority, Storage, StorageError,
@@ -15,12 +15,16 @@ use quorate_storage::{
 use tempfile::tempdir;
 
 /// Longer than any write takes. Only a failing test waits this long.
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) const READABLE: SupportedVersions = SupportedVersions {
     format: 1,
     max_feature_level: 1,
 };
+
+pub(crate) fn no_loss(loss: &DataLoss) -> std::io::Result<()> {
+    panic!("unexpected {loss:?}")
+}
 
 fn try_open(
     dir: &Path,
@@ -34,7 +38,10 @@ fn try_open(
         durability,
         ..RocksOptions::default()
     };
-    Ok((Rocks::open(dir, READABLE, options, on_event)?, events))
+    Ok((
+        Rocks::open(dir, READABLE, options, &no_loss, on_event)?,
+        events,
+    ))
 }
 
 fn open(dir: &Path, durability: Durability) -> (Rocks, Receiver<CommitEvent>) {
@@ -95,7 +102,7 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
 }
 
 /// Bytes that do not compress, so that files get the expected size.
-fn noise(len: usize) -> Vec<u8> {
+pub(crate) fn noise(len: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut byte = || {
         state ^= state << 13;
@@ -233,7 +240,7 @@ fn a_directory_in_use_is_rejected() {
 }
 
 /// Every file below `dir` with its content, to check that nothing was changed.
-fn content(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+pub(crate) fn content(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
@@ -294,7 +301,6 @@ fn one_file(dir: &Path) -> PathBuf {
         );
     }
     rocks.close().unwrap();
-    drop(open(dir, Durability::Os)); // recovery moves the log into a file
     let mut found = files(dir, "sst");
     assert_eq!(found.len(), 1);
     found.remove(0)
@@ -318,7 +324,7 @@ fn an_empty_row_needs_a_prefetch_only_while_it_is_cold() {
     assert!(prefetch(&rocks, "a").is_none(), "it is in the memtable");
     rocks.close().unwrap();
 
-    // Recovery moves the log into a file. The first prefetch also loads the index of that file.
+    // The first prefetch also loads the index of the table.
     let (mut rocks, _events) = open(dir.path(), Durability::Os);
     let (tell, prefetched) = channel();
     rocks.enable_prefetch(Box::new(move || _ = tell.send(())));
@@ -372,7 +378,6 @@ fn a_file_that_cannot_be_opened_for_now_is_not_corrupt() {
     let (mut rocks, _events) = open(dir.path(), Durability::Os);
     put(&mut rocks, "large", value.clone(), DurabilityLevel::Written);
     rocks.close().unwrap();
-    drop(open(dir.path(), Durability::Os)); // recovery moves the log into files
 
     let (rocks, _events) = open(dir.path(), Durability::Os);
     let [file] = &files(dir.path(), "blob")[..] else {
@@ -467,7 +472,7 @@ fn a_lost_file_is_an_error_and_not_an_absent_value() {
     }
 }
 
-const ENOUGH: DiskSpace = DiskSpace {
+pub(crate) const ENOUGH: DiskSpace = DiskSpace {
     free_bytes: 1 << 40,
     is_nearly_full: false,
 };
@@ -487,18 +492,12 @@ fn an_engine_whose_files_were_deleted_acknowledges_nothing() {
             std::fs::copy(file.path(), path.join(file.file_name())).unwrap();
         }
     };
-    let delete_logs = |path: &Path| {
-        for log in files(path.parent().unwrap(), "log") {
-            std::fs::remove_file(log).unwrap();
-        }
-    };
-    let cases: [(&str, Damage<'_>); 4] = [
+    let cases: [(&str, Damage<'_>); 3] = [
         ("deleted", &delete),
         ("deleted with its parent", &|path| {
             delete(path.parent().unwrap())
         }),
         ("replaced by a copy", &replace),
-        ("without its log", &delete_logs),
     ];
     for durability in [Durability::Fsync, Durability::Os] {
         for (what, damage) in cases {
@@ -515,10 +514,7 @@ fn an_engine_whose_files_were_deleted_acknowledges_nothing() {
             let CommitEvent::DiskFailed(reason) = next_event(&events) else {
                 panic!("the engine has not noticed that its directory is {what}");
             };
-            assert!(
-                reason.contains("were deleted, moved or unmounted"),
-                "{reason}"
-            );
+            assert!(reason.contains("moved or unmounted"), "{reason}");
             put(&mut rocks, "after", "2", DurabilityLevel::Synced);
             assert!(rocks.close().is_err(), "{what}");
             assert!(events.try_recv().is_err(), "{what}");
@@ -618,8 +614,14 @@ fn a_database_on_a_full_disk_can_be_opened_for_reads() {
     let before = content(dir.path());
     let reason = "no space left".to_owned();
     let options = RocksOptions::default();
-    let mut rocks =
-        Rocks::open_read_only(dir.path(), READABLE, options.clone(), reason.clone()).unwrap();
+    let mut rocks = Rocks::open_read_only(
+        dir.path(),
+        READABLE,
+        options.clone(),
+        &no_loss,
+        reason.clone(),
+    )
+    .unwrap();
     let read = |rocks: &Rocks, key: &[u8]| rocks.get(Family::Records, key).unwrap();
     assert_eq!(read(&rocks, b"last").as_deref(), Some(&b"v"[..]));
     assert_eq!(
@@ -644,7 +646,9 @@ fn a_database_on_a_full_disk_can_be_opened_for_reads() {
     assert!(rocks.get(Family::Meta, b"early").unwrap().is_none());
     drop(rocks);
     let empty = tempdir().unwrap();
-    assert!(Rocks::open_read_only(empty.path(), READABLE, options, String::new()).is_err());
+    assert!(
+        Rocks::open_read_only(empty.path(), READABLE, options, &no_loss, String::new()).is_err()
+    );
 }
 
 fn until_it_fails(dir: &Path) {

@@ -31,7 +31,14 @@ fn open(dir: &Path) -> Rocks {
         durability: Durability::Os,
         ..RocksOptions::default()
     };
-    Rocks::open(dir, READABLE, options, Box::new(|_| ())).expect("it opens")
+    Rocks::open(
+        dir,
+        READABLE,
+        options,
+        &crate::engine::no_loss,
+        Box::new(|_| ()),
+    )
+    .expect("it opens")
 }
 
 /// Closes the database and opens it again. Afterwards, everything that was only in the log is in

@@ -2,6 +2,7 @@
 
 mod conformance;
 mod engine;
+mod fault_matrix;
 mod large_values;
 #[path = "../../../storage/tests/storage/model.rs"]
 mod model;

@@ -24,7 +24,14 @@ impl Database {
     fn open(dir: &Path) -> Self {
         let (tell, events) = channel();
         let on_event = Box::new(move |event| drop(tell.send(event)));
-        let rocks = Rocks::open(dir, READABLE, RocksOptions::default(), on_event).unwrap();
+        let rocks = Rocks::open(
+            dir,
+            READABLE,
+            RocksOptions::default(),
+            &crate::engine::no_loss,
+            on_event,
+        )
+        .unwrap();
         Database { rocks, events }
     }
 

@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use super::access::{self, CredentialCache};
 use super::backend::{LocalNode, Readiness};
 use super::backups::{self, BackupReport};
-use super::data_dir::opening::{log_loss, open_storage};
+use super::data_dir::opening::{load_error, log_loss, open_storage};
 use super::data_dir::reopening::{self, ReopenBackoff};
 use super::data_dir::shutdown_marker::ShutdownMarker;
 use super::driver::{Driver, DriverConfig};
@@ -342,10 +342,7 @@ fn run_once(
         Box::new(storage),
         seed,
     )
-    .map_err(|reason| StartError::NotThisNode {
-        dir: checked.config.data_dir.clone(),
-        reason,
-    })?;
+    .map_err(|reason| load_error(checked, reason))?;
     runtime.block_on(async {
         let config = &checked.config;
         let address = bindable(config.quic_listen);

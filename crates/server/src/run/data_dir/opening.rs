@@ -1,9 +1,11 @@
 //! Opens the data directory of a node, and detects data loss.
 
+use std::io;
+
 use quorate_node::{DataLossCause, max_feature_level};
 use quorate_protocol::FORMAT;
 use quorate_ring::Layout;
-use quorate_rocks::{OpenError, Rocks, RocksOptions, SupportedVersions};
+use quorate_rocks::{DataLoss, OpenError, Rocks, RocksOptions, SupportedVersions};
 use quorate_storage::{CommitEvent, Storage, StorageError};
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -67,8 +69,13 @@ fn open_writable_or_read_only(
     let reason = error.to_string();
     // A directory that was never used cannot be opened read-only either. Report the first error
     // then.
-    let Ok(mut storage) = Rocks::open_read_only(&config.data_dir, readable(), options, reason)
-    else {
+    let Ok(mut storage) = Rocks::open_read_only(
+        &config.data_dir,
+        readable(),
+        options,
+        &|loss| record_loss(checked, loss),
+        reason,
+    ) else {
         return Err(error);
     };
     let Ok(IdentityRecord { first, .. }) = identity::check(&mut storage, checked) else {
@@ -91,10 +98,19 @@ fn open_writable(
     let on_event = Box::new(move |event| {
         committed.push(Event::Commit(event));
     });
-    let mut storage = Rocks::open(&config.data_dir, readable(), options, on_event)?;
+    let mut storage = Rocks::open(
+        &config.data_dir,
+        readable(),
+        options,
+        &|loss| record_loss(checked, loss),
+        on_event,
+    )?;
     permissions::warn_if_shared(&checked.own.name, &config.data_dir);
     let IdentityRecord { first, created } =
         identity::check(&mut storage, checked).map_err(|error| match error {
+            IdentityError::Storage(error @ StorageError::Corrupt { .. }) => {
+                load_error(checked, error.to_string())
+            }
             IdentityError::Storage(error) => StartError::Storage(error),
             IdentityError::FeatureLevel(reason) => StartError::FeatureLevel(reason),
             IdentityError::Rejected(reason) => StartError::NotThisNode {
@@ -134,6 +150,33 @@ fn open_writable(
     Ok((storage, marker, first))
 }
 
+/// Logs and marks a loss that the storage engine has found, before the engine recovers.
+fn record_loss(checked: &ValidatedConfig, loss: &DataLoss) -> io::Result<()> {
+    let config = &checked.config;
+    tracing::error!(
+        node = config.name,
+        reason = loss.reason,
+        "write-ahead log is damaged; the latest writes may be lost"
+    );
+    let cause = if loss.may_be_power_loss {
+        DataLossCause::Unsynced
+    } else {
+        DataLossCause::Restored
+    };
+    ShutdownMarker::mark_loss(&config.data_dir, cause)
+}
+
+/// Converts the reason why a node could not load its stored state.
+pub(crate) fn load_error(checked: &ValidatedConfig, reason: String) -> StartError {
+    let dir = checked.config.data_dir.clone();
+    // The core reports `StorageError::Corrupt` as text.
+    if reason.contains("corrupt data in") {
+        OpenError::Corrupt { dir, what: reason }.into()
+    } else {
+        StartError::NotThisNode { dir, reason }
+    }
+}
+
 /// Logs a warning if this node may have lost writes that it acknowledged.
 pub(crate) fn log_loss(checked: &ValidatedConfig, marker: &ShutdownMarker) {
     let node = &checked.config.name;
@@ -141,13 +184,13 @@ pub(crate) fn log_loss(checked: &ValidatedConfig, marker: &ShutdownMarker) {
         None => {}
         Some(DataLossCause::Unsynced) => tracing::warn!(
             node,
-            "unclean host shutdown with durability \"os\", acknowledged writes may be lost; \
-             recovering from replicas before serving reads"
+            "unclean shutdown, unsynced writes may be lost; recovering from replicas before \
+             serving reads"
         ),
         Some(DataLossCause::Restored) => tracing::warn!(
             node,
-            "found RESTORED marker in data directory; recovering from replicas before serving \
-             reads"
+            "data directory was restored or damaged (RESTORED marker); recovering from replicas \
+             before serving reads"
         ),
     }
 }

@@ -10,6 +10,8 @@
 //! Other nodes usually detect a restored directory themselves. They cannot if the backup is so
 //! recent that none of them had heard of the missing writes.
 //!
+//! A node that finds a damaged write-ahead log marks the loss with the same two files.
+//!
 //! *Invariant:* the marker of a loss stays until the database has recorded the loss on disk.
 
 use std::fs::{self, File};
@@ -80,6 +82,22 @@ impl ShutdownMarker {
         })
     }
 
+    /// Makes every open of this directory report a loss, until the database has recorded it. Needs
+    /// no free data blocks.
+    ///
+    /// # Errors
+    /// If the directory cannot be written.
+    pub(crate) fn mark_loss(dir: &Path, cause: DataLossCause) -> io::Result<()> {
+        match cause {
+            DataLossCause::Unsynced => remove_if_exists(&dir.join(LAST_OPEN))?,
+            DataLossCause::Restored => match File::create_new(dir.join(RESTORED)) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                file => file?.sync_all()?,
+            },
+        }
+        File::open(dir)?.sync_all()
+    }
+
     fn open_with_boot_id(
         dir: &Path,
         durability: Durability,
@@ -115,7 +133,7 @@ impl ShutdownMarker {
                     let same_boot = last.boot_id.is_some() && last.boot_id == boot_id;
                     last.os && !last.closed && !same_boot
                 }
-                // The directory is new, or `on_disk_failed` deleted the file. The durability of
+                // The directory is new, or the file was deleted to mark a loss. The durability of
                 // this start does not matter.
                 None => !new,
             };
@@ -158,10 +176,7 @@ impl ShutdownMarker {
     /// the node only recovers its data once more.
     pub(crate) fn on_loss_recorded(&mut self) -> io::Result<()> {
         self.write()?;
-        match fs::remove_file(self.dir.join(RESTORED)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        remove_if_exists(&self.dir.join(RESTORED))?;
         File::open(&self.dir)?.sync_all()?;
         self.has_unrecorded_loss = false;
         Ok(())
@@ -199,6 +214,13 @@ impl ShutdownMarker {
     fn write(&self) -> io::Result<()> {
         let text = serde_json::to_vec(&self.now).map_err(io::Error::other)?;
         replace_file(&self.dir.join(LAST_OPEN), &text, 0o644)
+    }
+}
+
+fn remove_if_exists(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
     }
 }
 

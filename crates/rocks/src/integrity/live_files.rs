@@ -1,0 +1,183 @@
+//! Notices when the files of an open database are deleted, truncated, moved or unmounted.
+//!
+//! Writes and syncs to such a file still succeed, but the next start would not find their data.
+//! The memtables have everything that a damaged WAL file had, so a flush repairs that damage.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use rocksdb::DB;
+
+use super::framing::HEADER_BYTES;
+use crate::directory::{OpenError, failed};
+use crate::files::{self, DataFile, current_manifest, data_files, is_missing, is_wal_needed};
+use crate::flush::flush_all;
+
+/// The number of table and blob files that one check covers. It runs on the committer's thread.
+const DATA_FILES_PER_CHECK: usize = 256;
+/// The number of checks between two passes over those files.
+const CHECKS_BETWEEN_PASSES: u32 = 10;
+const TAIL_BYTES: u64 = 64;
+
+/// The files of an open database, as of the previous check.
+#[derive(Debug)]
+pub(crate) struct LiveFiles {
+    /// The directory that the database's path named when it was opened.
+    opened: File,
+    manifest: Option<(PathBuf, Tail)>,
+    wals: BTreeMap<PathBuf, Tail>,
+    /// The remainder of the current pass over the table and blob files.
+    unchecked: Vec<DataFile>,
+    checks_since_pass: u32,
+}
+
+impl LiveFiles {
+    pub(crate) fn new(db: &DB) -> Result<Self, OpenError> {
+        let path = db.path();
+        let mut files = Self {
+            opened: File::open(path).map_err(failed("open", path))?,
+            manifest: None,
+            wals: BTreeMap::new(),
+            unchecked: Vec::new(),
+            checks_since_pass: 0,
+        };
+        files.manifest_damage(path).map_err(failed("read", path))?;
+        files.damaged_wal(db).map_err(failed("read", path))?;
+        Ok(files)
+    }
+
+    /// Checks that the next start will find all data, and repairs the WAL if necessary.
+    ///
+    /// # Errors
+    /// The damage, and a recovery hint.
+    pub(crate) fn check(&mut self, db: &DB) -> Result<(), String> {
+        // The file system may reject access for a moment. A write reports that.
+        if let Ok(Some(damage)) = self.irreparable_damage(db) {
+            return Err(format!(
+                "database files were deleted, truncated, moved or unmounted while the node was \
+                 running: {damage}; restore them and restart, or move the data directory aside \
+                 and restart to rebuild from other replicas"
+            ));
+        }
+        if let Ok(Some(wal)) = self.damaged_wal(db) {
+            flush_all(db).map_err(rocksdb::Error::into_string)?;
+            tracing::error!(
+                file = %wal.display(),
+                "write-ahead log was deleted or truncated, and its data was saved from memory; \
+                 exclude the data directory from log rotation and cleanup"
+            );
+        }
+        Ok(())
+    }
+
+    fn irreparable_damage(&mut self, db: &DB) -> io::Result<Option<String>> {
+        let dir = db.path();
+        let opened = self.opened.metadata()?;
+        match dir.metadata() {
+            Ok(found) if found.dev() == opened.dev() && found.ino() == opened.ino() => {}
+            Err(error) if !is_missing(&error) => return Err(error),
+            _ => return Ok(Some(format!("{} is missing or replaced", dir.display()))),
+        }
+        match self.manifest_damage(dir)? {
+            None => self.data_file_damage(db),
+            damage => Ok(damage),
+        }
+    }
+
+    fn manifest_damage(&mut self, dir: &Path) -> io::Result<Option<String>> {
+        let path = match current_manifest(dir) {
+            Ok(Some(path)) => path,
+            Err(error) if !is_missing(&error) => return Err(error),
+            _ => return Ok(Some(format!("{} has no valid CURRENT file", dir.display()))),
+        };
+        self.manifest.take_if(|(known, _)| *known != path);
+        let (_, tail) = self.manifest.get_or_insert((path.clone(), Tail::default()));
+        // RocksDB may just have switched to a new MANIFEST.
+        if tail.advance(&path)? || current_manifest(dir)?.as_ref() != Some(&path) {
+            return Ok(None);
+        }
+        Ok(Some(format!("{} is missing or modified", path.display())))
+    }
+
+    fn data_file_damage(&mut self, db: &DB) -> io::Result<Option<String>> {
+        if self.unchecked.is_empty() {
+            self.checks_since_pass += 1;
+            if self.checks_since_pass >= CHECKS_BETWEEN_PASSES {
+                self.checks_since_pass = 0;
+                self.unchecked = data_files(db)?;
+            }
+        }
+        let first = self.unchecked.len().saturating_sub(DATA_FILES_PER_CHECK);
+        let mut suspects = Vec::new();
+        for file in self.unchecked.drain(first..) {
+            if let Some(damage) = file.damage()? {
+                suspects.push((file, damage));
+            }
+        }
+        if !suspects.is_empty() {
+            // A compaction may have replaced these files since they were listed.
+            let live = data_files(db)?;
+            suspects.retain(|(file, _)| live.contains(file));
+        }
+        Ok(suspects.pop().map(|(_, damage)| damage))
+    }
+
+    /// Returns a damaged WAL file that recovery would need.
+    fn damaged_wal(&mut self, db: &DB) -> io::Result<Option<PathBuf>> {
+        for wal in files::list(db.path(), "log")? {
+            self.wals.entry(wal).or_default();
+        }
+        self.wals.retain(|wal, _| is_wal_needed(db, wal));
+        // The second listing finds a file that RocksDB has just created.
+        if self.wals.is_empty() && files::list(db.path(), "log")?.is_empty() {
+            return Ok(Some(db.path().join("*.log")));
+        }
+        for (wal, tail) in &mut self.wals {
+            if !tail.advance(wal)? && is_wal_needed(db, wal) {
+                return Ok(Some(wal.clone()));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// The last bytes of an append-only file. Its length would not reveal a truncation, because the
+/// writer keeps its offset, and its next write fills the gap with zeros.
+#[derive(Debug, Default)]
+struct Tail {
+    offset: u64,
+    bytes: Vec<u8>,
+}
+
+impl Tail {
+    /// Moves on to the file's current end. Returns false instead if the previous tail is gone.
+    fn advance(&mut self, path: &Path) -> io::Result<bool> {
+        let file = match File::open(path) {
+            Err(error) if is_missing(&error) => return Ok(false),
+            result => result?,
+        };
+        let length = file.metadata()?.len();
+        let offset = length.saturating_sub(TAIL_BYTES);
+        let bytes = read_at(&file, offset, (length - offset) as usize)?;
+        if read_at(&file, self.offset, self.bytes.len())? != self.bytes {
+            return Ok(false);
+        }
+        // This finds a truncation before the first sample, because no header is all zeros.
+        if read_at(&file, 0, HEADER_BYTES)? == [0; HEADER_BYTES] {
+            return Ok(false);
+        }
+        *self = Self { offset, bytes };
+        Ok(true)
+    }
+}
+
+/// Reads up to `length` bytes.
+fn read_at(mut file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+    file.seek(SeekFrom::Start(offset))?;
+    let mut bytes = Vec::with_capacity(length);
+    file.take(length as u64).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}

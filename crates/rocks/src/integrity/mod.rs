@@ -1,0 +1,198 @@
+//! Detects missing, truncated and corrupt files (decision 64).
+//!
+//! RocksDB's recovery deletes the evidence of damage. So [`verify`] first opens the database
+//! read-only, in the strictest mode that succeeds. [`LiveFiles`] watches the open database.
+//!
+//! *Invariant:* a database opens only if all its non-empty column families are at the same commit.
+
+mod framing;
+mod last_run;
+mod live_files;
+
+use std::path::Path;
+
+use rocksdb::{DB, ErrorKind};
+
+use crate::directory::{Directory, OpenError, failed};
+use crate::files::{self, LAST_RUN, current_manifest, data_files, flushed_sequence, is_missing};
+use crate::options::{self, RocksOptions, WalRecovery};
+use framing::Framing;
+pub(crate) use last_run::{LastRun, WalState};
+pub(crate) use live_files::LiveFiles;
+
+/// The most batches that can be unsynced under [`WalState::Synced`]: the write in flight, and the
+/// entry with which `flush_all` starts a new WAL file.
+const UNSYNCED_BATCHES_MAX: usize = 2;
+
+/// The loss of a database's latest commits. All earlier commits are complete.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DataLoss {
+    /// Whether a power loss could explain the damage. If not, synced commits may be lost too.
+    pub may_be_power_loss: bool,
+    /// The damage that was found.
+    pub reason: String,
+}
+
+/// A database that can be recovered in place.
+pub(crate) struct Verified {
+    /// A read-only view of what recovery will leave.
+    pub(crate) db: DB,
+    pub(crate) recovery: WalRecovery,
+    pub(crate) loss: Option<DataLoss>,
+}
+
+/// Checks an existing database. Changes no data, and deletes no file.
+pub(crate) fn verify(directory: &Directory, options: &RocksOptions) -> Result<Verified, OpenError> {
+    let dir = directory.database();
+    let last_run = LastRun::read(&dir).map_err(failed("read", &dir.join(LAST_RUN)))?;
+    if let Some(damage) = manifest_damage(&dir, last_run.as_ref())? {
+        return Err(directory.corrupt(damage));
+    }
+    let state = last_run.map_or(WalState::Buffered, |run| run.wal);
+    let verified = replay_wal(directory, options, state)?;
+    for file in data_files(&verified.db).map_err(failed("read", &dir))? {
+        if let Some(damage) = file.damage().map_err(failed("read", &dir))? {
+            return Err(directory.corrupt(damage));
+        }
+    }
+    Ok(verified)
+}
+
+/// Describes damage to the MANIFEST that RocksDB would not report as corruption.
+fn manifest_damage(dir: &Path, last_run: Option<&LastRun>) -> Result<Option<String>, OpenError> {
+    let Some(path) = current_manifest(dir).map_err(failed("read", &dir.join("CURRENT")))? else {
+        return Ok(Some("invalid CURRENT file".to_owned()));
+    };
+    let name = path.display();
+    let framing = match Framing::read(&path) {
+        Err(error) if is_missing(&error) => return Ok(Some(format!("{name} is missing"))),
+        result => result.map_err(failed("read", &path))?,
+    };
+    if let Some(run) = last_run
+        && run.manifest == path
+        && framing.valid_bytes < run.manifest_bytes
+    {
+        return Ok(Some(format!(
+            "{name} has {} valid bytes, expected at least {}",
+            framing.valid_bytes, run.manifest_bytes
+        )));
+    }
+    // A power loss can leave a tail of zeros, which RocksDB rightly ignores.
+    if framing.has_invalid_data {
+        framing
+            .expose_invalid_header(&path)
+            .map_err(failed("write", &path))?;
+    }
+    Ok(None)
+}
+
+/// Replays the WAL in memory, and classifies any damage to it.
+fn replay_wal(
+    directory: &Directory,
+    options: &RocksOptions,
+    state: WalState,
+) -> Result<Verified, OpenError> {
+    let dir = directory.database();
+    let wals = files::list(&dir, "log").map_err(failed("read", &dir))?;
+    let mut sequences = Vec::new();
+    let mut newest_wal_start = None;
+    for wal in &wals {
+        let framing = Framing::read(wal).map_err(failed("read", wal))?;
+        framing
+            .expose_invalid_header(wal)
+            .map_err(failed("write", wal))?;
+        newest_wal_start = framing.sequences.first().copied();
+        sequences.extend(framing.sequences);
+    }
+
+    let reason = match open_read_only(directory, options, WalRecovery::Strict) {
+        Err(OpenError::Corrupt { what, .. }) => what,
+        Err(error) => return Err(error),
+        Ok(mut verified) => {
+            // A flush covers only closed WAL files, so this one had a successor.
+            let flushed = flushed_sequence(&verified.db).map_err(failed("read", &dir))?;
+            if state != WalState::Flushed && newest_wal_start.is_some_and(|start| start <= flushed)
+            {
+                verified.loss = Some(DataLoss {
+                    may_be_power_loss: false,
+                    reason: "the newest WAL file is missing".to_owned(),
+                });
+            }
+            return Ok(verified);
+        }
+    };
+    if state == WalState::Flushed {
+        let verified = open_read_only(directory, options, WalRecovery::Ignore)?;
+        tracing::warn!(
+            dir = %dir.display(),
+            reason,
+            "write-ahead log damaged after a clean shutdown; no data was lost"
+        );
+        return Ok(verified);
+    }
+    if wals.is_empty() {
+        let mut verified = open_read_only(directory, options, WalRecovery::Unchained)?;
+        verified.loss = Some(DataLoss {
+            may_be_power_loss: false,
+            reason: "all WAL files are missing".to_owned(),
+        });
+        return Ok(verified);
+    }
+    // The MANIFEST may have lost the flush that replaced this file. Recovery would then delete the
+    // tables of that flush.
+    if reason.contains("Missing WAL") {
+        return Err(directory.corrupt(reason));
+    }
+    // RocksDB compares sizes only after it has found the file's last batch. So nothing is lost: a
+    // write was cut short by a full disk, and RocksDB has then started a new file by itself.
+    if reason.contains("Mismatched size of the WAL")
+        && let Ok(verified) = open_read_only(directory, options, WalRecovery::Unchained)
+    {
+        return Ok(verified);
+    }
+
+    // This fails if a column family was flushed beyond the damage.
+    let mut verified = open_read_only(directory, options, WalRecovery::PointInTime)?;
+    let recovered = verified.db.latest_sequence_number();
+    sequences.retain(|&sequence| sequence > recovered);
+    // Each interrupted recovery leaves an empty batch that repeats the first lost number.
+    sequences.sort_unstable();
+    sequences.dedup();
+    let lost_batches = sequences.len();
+    verified.loss = Some(DataLoss {
+        may_be_power_loss: state == WalState::Buffered || lost_batches <= UNSYNCED_BATCHES_MAX,
+        reason,
+    });
+    Ok(verified)
+}
+
+fn open_read_only(
+    directory: &Directory,
+    options: &RocksOptions,
+    recovery: WalRecovery,
+) -> Result<Verified, OpenError> {
+    let db = DB::open_cf_descriptors_read_only(
+        &options::database(options, false, recovery),
+        directory.database(),
+        options::families(options),
+        false,
+    )
+    .map_err(|error| open_error(directory, error))?;
+    Ok(Verified {
+        db,
+        recovery,
+        loss: None,
+    })
+}
+
+/// Distinguishes damaged files from other reasons why RocksDB did not open.
+pub(crate) fn open_error(directory: &Directory, error: rocksdb::Error) -> OpenError {
+    match error.kind() {
+        // A damaged table footer can name an unsupported format.
+        ErrorKind::Corruption | ErrorKind::NotSupported => directory.corrupt(error.into_string()),
+        _ => OpenError::Database {
+            path: directory.database(),
+            reason: error.into_string(),
+        },
+    }
+}

@@ -1,0 +1,150 @@
+//! The committer's interface to RocksDB: writes, syncs and periodic maintenance.
+
+use std::sync::Arc;
+use std::time::Instant;
+use std::{fmt, io};
+
+use quorate_storage::{DiskSpace, Family, OpKind};
+use rocksdb::{DB, ErrorKind, WriteBatch, WriteOptions};
+
+use crate::column;
+use crate::committer::{Log, QueuedBatch};
+use crate::counters::Counters;
+use crate::flush::flush_and_stop;
+use crate::integrity::{LastRun, LiveFiles, WalState};
+use crate::physical_purge::PhysicalPurge;
+use crate::range_tombstones::RangeTombstones;
+use crate::space::SpaceReclaimer;
+
+/// The database, as the committer uses it.
+pub(crate) struct RocksLog {
+    db: Arc<DB>,
+    counters: Arc<Counters>,
+    synced: WriteOptions,
+    unsynced: WriteOptions,
+    /// No sync. RocksDB rejects the write if it would have to wait.
+    no_wait: WriteOptions,
+    /// `None` if the database is read-only, or if the committer does not own this log.
+    files: Option<LiveFiles>,
+    space: SpaceReclaimer,
+    range_tombstones: RangeTombstones,
+    purge: PhysicalPurge,
+}
+
+impl fmt::Debug for RocksLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RocksLog")
+    }
+}
+
+impl RocksLog {
+    pub(crate) fn new(
+        db: Arc<DB>,
+        counters: Arc<Counters>,
+        files: Option<LiveFiles>,
+        purge: PhysicalPurge,
+    ) -> Self {
+        let mut synced = WriteOptions::default();
+        synced.set_sync(true);
+        let mut no_wait = WriteOptions::default();
+        no_wait.set_no_slowdown(true);
+        RocksLog {
+            range_tombstones: RangeTombstones::new(Arc::clone(&db)),
+            db,
+            counters,
+            synced,
+            unsynced: WriteOptions::default(),
+            no_wait,
+            files,
+            space: SpaceReclaimer::default(),
+            purge,
+        }
+    }
+
+    /// Writes without a sync. Returns false, and writes nothing, if the write would have to wait.
+    pub(crate) fn write_without_waiting(
+        &mut self,
+        batches: &[QueuedBatch],
+    ) -> Result<bool, String> {
+        let began = Instant::now();
+        match self.db.write_opt(self.joined(batches), &self.no_wait) {
+            Ok(()) => {
+                self.counters
+                    .wrote(batches.len(), size_of(batches), false, began.elapsed());
+                Ok(true)
+            }
+            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(false),
+            Err(error) => Err(error.into_string()),
+        }
+    }
+
+    fn joined(&self, batches: &[QueuedBatch]) -> WriteBatch {
+        let columns = Family::ALL.map(|family| column(&self.db, family));
+        let mut joined = WriteBatch::with_capacity_bytes(size_of(batches));
+        for op in batches.iter().flat_map(|queued| queued.batch.ops()) {
+            let column = columns[op.family as usize];
+            match &op.kind {
+                OpKind::Put(value) => joined.put_cf(column, &op.key, value),
+                OpKind::Delete => joined.delete_cf(column, &op.key),
+                OpKind::DeleteRange(to) => joined.delete_range_cf(column, &op.key, to),
+            }
+        }
+        joined
+    }
+}
+
+impl Log for RocksLog {
+    fn write(&mut self, batches: &[QueuedBatch], sync: bool) -> Result<(), String> {
+        let options = if sync { &self.synced } else { &self.unsynced };
+        let began = Instant::now();
+        self.db
+            .write_opt(self.joined(batches), options)
+            .map_err(rocksdb::Error::into_string)?;
+        self.counters
+            .wrote(batches.len(), size_of(batches), sync, began.elapsed());
+        let ops = batches.iter().flat_map(|queued| queued.batch.ops());
+        for op in ops.filter(|op| op.is_range()) {
+            self.range_tombstones.note(op.family);
+        }
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), String> {
+        let began = Instant::now();
+        self.db
+            .flush_wal(true)
+            .map_err(rocksdb::Error::into_string)?;
+        self.counters.synced(began.elapsed());
+        Ok(())
+    }
+
+    fn check_files(&mut self) -> Result<(), String> {
+        match &mut self.files {
+            Some(files) => files.check(&self.db),
+            None => Ok(()),
+        }
+    }
+
+    fn close(&mut self) {
+        if self.files.is_none() {
+            return;
+        }
+        let result = flush_and_stop(&self.db)
+            .map_err(io::Error::other)
+            .and_then(|()| LastRun::record(self.db.path(), WalState::Flushed));
+        if let Err(error) = result {
+            tracing::warn!(%error, "failed to flush at shutdown; the next start replays the WAL");
+        }
+    }
+
+    fn free_space(&mut self, disk: DiskSpace) {
+        self.purge.advance(disk);
+        let is_purging = self.purge.collects_blobs();
+        self.space.free(&self.db, disk, is_purging);
+        self.range_tombstones.compact(disk);
+    }
+}
+
+fn size_of(batches: &[QueuedBatch]) -> usize {
+    batches.iter().map(|queued| queued.batch.size_bytes()).sum()
+}
