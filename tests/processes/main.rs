@@ -23,6 +23,7 @@ mod contention;
 mod corruption;
 mod counting;
 mod crdt;
+mod damaged_files;
 mod dev;
 mod disaster;
 mod distance;
