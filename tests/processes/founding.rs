@@ -39,7 +39,8 @@ fn wipe(cluster: &mut Cluster) {
 #[ignore = "slow"]
 fn the_commands_fail_if_the_node_rejects_them() {
     let cluster = start(1);
-    for command in ["force-start", "force-start", "create-cluster --force"] {
+    fs::remove_file(record(&cluster)).expect("removed");
+    for command in ["force-start", "force-start", "create-cluster"] {
         let error = at_node(&cluster, 1, command);
         assert_says(&error, "rejected the command: state is active");
     }
@@ -47,17 +48,13 @@ fn the_commands_fail_if_the_node_rejects_them() {
 
 #[test]
 #[ignore = "slow"]
-fn a_wiped_founder_founds_the_cluster_again_only_with_force() {
+fn a_wiped_founder_cannot_found_the_cluster_again() {
     let mut cluster = start(1);
     wipe(&mut cluster);
     cluster.start_node(1);
     assert_says(&at_node(&cluster, 1, "create-cluster"), "already exists");
     assert_says(&at_node(&cluster, 1, "force-start"), "state is waiting");
-    assert_says(
-        &at_node(&cluster, 0, "create-cluster --force"),
-        "node-1 created the cluster",
-    );
-    cluster.await_all();
+    assert_says(&at_node(&cluster, 2, "create-cluster --force"), "--force");
 }
 
 #[test]
@@ -90,7 +87,8 @@ fn an_intact_peer_prevents_a_founding_that_was_requested_before_the_start() {
 fn a_pending_founding_expires() {
     let mut cluster = start(1);
     wipe(&mut cluster);
-    let create = "create-cluster --force";
+    fs::remove_file(record(&cluster)).expect("removed");
+    let create = "create-cluster";
     assert_says(&at_node(&cluster, 0, create), "expires in 10 minutes");
     let path = cluster.data_dir(1).join("START");
     let written = SystemTime::now() - Duration::from_secs(11 * 60);

@@ -320,9 +320,10 @@ fn the_oracle_detects_lost_writes() {
         let data = cluster.data_dir(number);
         fs::remove_dir_all(data).expect("a node has data");
     }
+    // Node 1 may have been killed before it wrote this file.
+    let _ = fs::remove_file(cluster.data_dir(1).with_file_name("FOUNDED"));
     cluster.ok(&[
         "create-cluster",
-        "--force",
         "--config",
         &cluster.node_config(1).to_string_lossy(),
     ]);

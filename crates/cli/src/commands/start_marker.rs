@@ -25,16 +25,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// `quorate init` created.
 ///
 /// Never run it while any node still has data of the cluster: the cluster would split. The command
-/// fails if local files or a reachable peer show that the cluster exists.
+/// fails if local files or a reachable peer show that the cluster exists. If all disks are lost,
+/// restore a backup into a new cluster from `quorate init`.
 #[derive(clap::Args)]
 pub(crate) struct CreateClusterArgs {
     /// Node configuration file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-
-    /// Recreate an existing cluster. Use only if all nodes have lost their data
-    #[arg(long)]
-    force: bool,
 }
 
 /// Force a restored node to start without an intact peer
@@ -53,12 +50,10 @@ pub(crate) struct ForceStartArgs {
 impl CreateClusterArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let node = first_node(&self.config)?;
-        if !self.force
-            && let Some(file) = founding_evidence(&node).map_err(Failure::new)?
-        {
+        if let Some(file) = founding_evidence(&node).map_err(Failure::new)? {
             return Err(Failure::new(format!(
-                "cluster already exists (see {}); start the other nodes, or use --force only if \
-                 all nodes have lost their data (risks split brain)",
+                "cluster already exists (see {}); start the other nodes or, if all disks are \
+                 lost, restore a backup into a new cluster (docs/operating/backups.md)",
                 file.display()
             )));
         }
