@@ -99,3 +99,38 @@ fn a_pending_founding_expires() {
     assert!(wait_until(BOUND, has_expired), "{}", cluster.node(1).log());
     assert_says(&at_node(&cluster, 0, create), "created the cluster");
 }
+
+/// A pod that loses its volume also loses the evidence that the cluster exists.
+#[test]
+#[ignore = "slow"]
+fn a_cluster_that_is_founded_twice_leaves_its_backups_alone() {
+    let mut cluster = start(1);
+    let location = cluster.dir().join("backups");
+    fs::create_dir(&location).expect("created");
+    let location = location.to_str().expect("text");
+    run(&cluster, 0, "put carts ada milk");
+    run(&cluster, 0, &format!("backup create --to {location}"));
+    let list = format!("backup list --from {location}");
+    let backups = run(&cluster, 0, &list);
+
+    wipe(&mut cluster);
+    fs::remove_file(record(&cluster)).expect("removed");
+    cluster.start_node_with(1, |_, server| {
+        server
+            .env("QUORATE_BACKUP_LOCATION", location)
+            .env("QUORATE_BACKUP_INTERVAL", "1s")
+            .env("QUORATE_BACKUP_RETENTION", "1d");
+    });
+    at_node(&cluster, 0, "create-cluster");
+    cluster.await_all();
+    let mismatch = "backup series mismatch";
+    assert_says(
+        &run(&cluster, 1, &format!("backup create --to {location}")),
+        mismatch,
+    );
+    assert!(wait_until(BOUND, || cluster
+        .cli(&["status"])
+        .text()
+        .contains(mismatch)));
+    assert_eq!(run(&cluster, 0, &list), backups);
+}

@@ -21,6 +21,7 @@ use crate::rate_limit::RateLimit;
 use crate::read::{ClusterReader, KeyUpdate, KeyVersion};
 use crate::repository::{Repository, damaged};
 use crate::retries::ATTEMPTS_MAX;
+use crate::series::series_id;
 
 /// The number of partitions that are read at the same time, so that more nodes take part.
 const PARTITIONS_IN_FLIGHT: usize = 4;
@@ -87,7 +88,8 @@ pub struct CreateSummary {
 ///
 /// # Errors
 /// If no bucket can be read, if the storage fails or does not keep what it has accepted, or if
-/// another backup that was made at the same time was complete first.
+/// another backup that was made at the same time was complete first. Also if the cluster was
+/// emptied after the previous backup, in which case nothing is written.
 pub async fn create(
     client: &Client,
     repository: &Repository,
@@ -99,6 +101,7 @@ pub async fn create(
     let last = Manifest::latest(repository, &cluster).await?;
     progress.expect(last.as_ref().map_or(0, Manifest::keys));
     let buckets = all_buckets(client).await?;
+    let series = series_id(client, last.as_ref(), options.attempts).await?;
     let now = repository.now_ms();
     let is_first = last.is_none();
     let number = last.as_ref().map_or(0, |last| last.number) + 1;
@@ -107,14 +110,19 @@ pub async fn create(
         let age = Duration::from_millis(now.abs_diff(unfinished.saved_ms));
         // The missing buckets may be reachable now, so begin again.
         let is_whole = unfinished.missing.is_empty() && has_same_buckets(unfinished, &buckets);
-        age < CONTINUES_FOR && !options.full && is_whole && unfinished.partitions == partitions
+        let is_same_source = unfinished.series == series && unfinished.partitions == partitions;
+        age < CONTINUES_FOR && !options.full && is_whole && is_same_source
     });
     let unfinished = match unfinished {
         Some(manifest) if is_stored(repository, &manifest, None).await? => Some(manifest),
         _ => None,
     };
     let is_continued = unfinished.is_some();
-    let begin = |runs| Manifest::new(cluster.clone(), number, partitions, now, runs);
+    let begin = |runs| {
+        let mut manifest = Manifest::new(cluster.clone(), number, partitions, now, runs);
+        manifest.series.clone_from(&series);
+        manifest
+    };
     let manifest = unfinished.unwrap_or_else(|| {
         let last = last.filter(|last| last.partitions == partitions && !options.full);
         begin(last.map_or_else(Vec::new, |last| last.kept_runs().to_vec()))

@@ -57,7 +57,8 @@
 //! formats, and `merge` combines the runs of a backup. `create`, `restore`, `verify` and `prune` do
 //! the work, and `target` prepares each bucket for a restore. `schedule` decides when a node makes
 //! a backup. `quorate export` and `quorate import` also use `pages`, which reads values, and
-//! `write`, which stores them. `legacy` translates renamed bucket properties.
+//! `write`, which stores them. `legacy` translates renamed bucket properties. `series` detects an
+//! emptied cluster.
 //!
 //! The tests in `model` compare all of this with simple rules, while clocks jump and storage fails.
 //! The tests in `versions` read what later versions write. The tests in `alterations` restore
@@ -85,6 +86,7 @@ mod repository;
 mod restore;
 mod retries;
 mod schedule;
+mod series;
 mod target;
 mod verify;
 #[cfg(test)]

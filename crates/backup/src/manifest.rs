@@ -68,6 +68,9 @@ pub struct Manifest {
     pub(crate) reached: Option<KeyPosition>,
     /// The buckets that could not be read. They are not in [`Manifest::buckets`].
     pub missing: Vec<String>,
+    /// The [series id](crate::series), which a cluster must have to add the next backup.
+    #[serde(default)]
+    pub(crate) series: Option<String>,
 }
 
 /// A bucket in a backup.
@@ -147,6 +150,7 @@ impl Manifest {
             buckets: Vec::new(),
             runs,
             reached: None,
+            series: None,
         }
     }
 

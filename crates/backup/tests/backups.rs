@@ -510,11 +510,11 @@ async fn an_interrupted_backup_is_continued_while_nodes_fail() {
     }
 }
 
-/// Overwrites a byte in the middle of a file.
+/// Overwrites the last byte of a file. In a data file, it belongs to the list of keys.
 fn damage(path: &Path) {
     let mut content = std::fs::read(path).unwrap();
-    let middle = content.len() / 2;
-    content[middle] ^= 0xff;
+    let last = content.len() - 1;
+    content[last] ^= 0xff;
     std::fs::write(path, content).unwrap();
 }
 
@@ -535,7 +535,7 @@ async fn damaged_files_are_named_and_the_rest_is_restored() {
         .unwrap();
     assert_eq!(verified.damage.len(), 1);
     assert!(first.ends_with(&verified.damage[0].file));
-    assert_eq!(verified.damage[0].buckets, ["a"]);
+    assert_eq!(verified.damage[0].buckets, ["a", CLUSTER_BUCKET]);
     let new = Cluster::start(1);
     let new = new.client();
     let restored = destination

@@ -226,6 +226,53 @@ async fn a_backup_that_can_read_no_bucket_fails() {
     );
 }
 
+/// All test clusters have the same cluster id, like a cluster that was founded twice.
+#[tokio::test]
+async fn an_emptied_cluster_neither_continues_nor_prunes_the_series() {
+    let original = Cluster::start(1);
+    put_into(&original.client(), &["a"]).await;
+    let to = Destination::new();
+    to.back_up(&original.client()).await;
+
+    let emptied = Cluster::start(1);
+    let client = emptied.client();
+    put_into(&client, &["a"]).await;
+    let mut schedule = Schedule::new(Duration::ZERO, Some("1d".parse().unwrap()));
+    for full in [false, true] {
+        let options = CreateOptions {
+            full,
+            ..CreateOptions::default()
+        };
+        let result = schedule.back_up(&client, &to.repository, options).await;
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains("backup series mismatch"), "{error}");
+        // This gives the emptied cluster a series id of its own.
+        Destination::new().back_up(&client).await;
+    }
+    assert_eq!(to.prune().await, [1]);
+}
+
+#[tokio::test]
+async fn concurrent_first_backups_can_both_be_continued() {
+    let cluster = Cluster::start(3);
+    let client = cluster.client();
+    let first = Destination::new();
+    let second = Destination::new();
+    for _ in 0..2 {
+        tokio::join!(first.back_up(&client), second.back_up(&client));
+    }
+}
+
+#[tokio::test]
+async fn a_cluster_that_rejects_writes_can_be_backed_up() {
+    let cluster = Cluster::start(1);
+    put_into(&cluster.client(), &["a"]).await;
+    let read_only = proxy(&cluster.client(), |request| {
+        matches!(request, Request::Write(_)).then(unavailable)
+    });
+    assert_eq!(Destination::new().back_up(&read_only).await.keys(), 1);
+}
+
 #[tokio::test]
 async fn a_failed_bucket_does_not_lower_the_read_quorum_of_others() {
     let cluster = Cluster::in_regions(&["eu", "us"]);
