@@ -143,7 +143,7 @@ fn a_region_joins_and_retires_and_backups_from_before_and_after_are_restored() {
         "bucket create american --regions ap --kind lww",
     );
     let said = run(&cluster, 0, &format!("{restore} --bucket american"));
-    assert_says(&said, "expected 'us', found 'ap'");
+    assert_says(&said, "regions=ap instead of us");
     assert_has(&cluster, 3, "american", "before");
 }
 

@@ -63,6 +63,23 @@ impl Backup {
         }
     }
 
+    /// Restores all buckets, and returns the remarks.
+    async fn remarks(&self, client: &Client) -> String {
+        let options = RestoreOptions::default();
+        let progress = Progress::default();
+        let restored = restore(
+            client,
+            &self.repository,
+            &self.manifest,
+            &options,
+            &progress,
+        )
+        .await
+        .unwrap();
+        assert!(restored.is_complete(), "{restored:?}");
+        restored.remarks.join("\n")
+    }
+
     /// Restores the only bucket, and returns its properties.
     async fn restore(&self, client: &Client) -> Result<BucketDescription, String> {
         let (options, progress) = (RestoreOptions::default(), Progress::default());
@@ -131,6 +148,7 @@ async fn a_restore_reports_a_different_home_region_once_per_keyspace() {
         let remarks = restored.unwrap().remarks.join("\n");
         let hints = remarks.matches("`quorate keyspace alter shop --home us`");
         assert_eq!(hints.count(), expected, "{regions:?}: {remarks}");
+        assert_eq!(remarks.contains("home region mismatch"), regions[0] != "us");
     }
 }
 
@@ -153,11 +171,73 @@ async fn an_impossible_quorum_does_not_change_n() {
 
     let second = in_shop(&[("n", "1")]);
     let remark = create_bucket(&client, "b", &second).await.unwrap().unwrap();
-    assert!(remark.contains("factor 2 (requested 1)"), "{remark}");
+    assert!(remark.contains("n=2 instead of 1"), "{remark}");
 }
 
 #[test]
 fn the_remedy_for_missing_regions_keeps_the_keyspace() {
     let remedy = missing_regions_hint("b", &in_shop(&[("regions", "eu")]));
     assert!(remedy.contains("--keyspace 'shop'"), "{remedy}");
+}
+
+#[tokio::test]
+async fn a_restore_names_each_property_that_differs() {
+    let old = Cluster::start(1);
+    let client = old.client();
+    create_bucket(&client, "explicit", &in_shop(&[("ttl", "1h")]))
+        .await
+        .unwrap();
+    client.bucket("implicit").put("k", "v").await.unwrap();
+    let backup = Backup::of(&client).await;
+
+    let new = Cluster::start(1);
+    let client = new.client();
+    for name in ["explicit", "implicit"] {
+        create_bucket(&client, name, &in_shop(&[("sloppy", "false")]))
+            .await
+            .unwrap();
+    }
+    assert_eq!(
+        backup.remarks(&client).await,
+        "bucket 'explicit' has different properties in this cluster: ttl=none instead of 1h, \
+         sloppy=false instead of true\n\
+         bucket 'implicit' has different properties in this cluster: keyspace=shop instead of \
+         none, sloppy=false instead of true"
+    );
+}
+
+#[tokio::test]
+async fn a_restore_warns_if_quorums_stop_overlapping() {
+    let one: &[&str] = &["eu"];
+    let two: &[&str] = &["eu", "eu"];
+    let two_regions: &[&str] = &["eu", "eu", "us", "us"];
+    for (before, properties, after, expected) in [
+        (two, [("n", "2"), ("r", "1")], one, Some("3 replicas once")),
+        (
+            two,
+            [("r", "2"), ("w", "2")],
+            two_regions,
+            Some("4 replicas)"),
+        ),
+        (one, [("r", "1"), ("w", "1")], two, Some("2 replicas)")),
+        (one, [("r", "1"), ("w", "1")], one, None),
+        (two, [("r", "1"), ("w", "1")], two_regions, None),
+        (two, [("r", "1"), ("pw", "all")], two_regions, None),
+        (two, [("r", "1"), ("regions", "eu")], two_regions, None),
+    ] {
+        let old = Cluster::in_regions(before);
+        create_bucket(&old.client(), "b", &in_shop(&properties))
+            .await
+            .unwrap();
+        let backup = Backup::of(&old.client()).await;
+        let new = Cluster::in_regions(after);
+        // The second restore finds the bucket, as after an interruption.
+        for _ in 0..2 {
+            let remarks = backup.remarks(&new.client()).await;
+            match expected {
+                Some(text) => assert!(remarks.contains(text), "{properties:?}: {remarks}"),
+                None => assert!(!remarks.contains("overlap"), "{properties:?}: {remarks}"),
+            }
+        }
+    }
 }

@@ -22,6 +22,7 @@ use crate::read::{ClusterReader, KeyUpdate, KeyVersion};
 use crate::repository::{Repository, damaged};
 use crate::retries::ATTEMPTS_MAX;
 use crate::series::series_id;
+use crate::settings::{machines_per_region, properties_of};
 
 /// The number of partitions that are read at the same time, so that more nodes take part.
 const PARTITIONS_IN_FLIGHT: usize = 4;
@@ -121,6 +122,7 @@ pub async fn create(
     let begin = |runs| {
         let mut manifest = Manifest::new(cluster.clone(), number, partitions, now, runs);
         manifest.series.clone_from(&series);
+        manifest.machines = machines_per_region(&layout);
         manifest
     };
     let manifest = unfinished.unwrap_or_else(|| {
@@ -361,15 +363,19 @@ impl RunBuilder<'_> {
             .last()
             .is_none_or(|last| last.name != bucket.name)
         {
-            let properties = bucket.properties().into_iter();
-            let properties = properties.map(|(name, text)| (name.to_owned(), text));
+            let (properties, defaults) = if bucket.has_own_properties() {
+                (Some(properties_of(bucket)), Vec::new())
+            } else {
+                (None, properties_of(bucket))
+            };
             self.manifest.buckets.push(BucketManifest {
                 name: bucket.name.clone(),
-                properties: bucket.has_own_properties().then(|| properties.collect()),
+                properties,
                 generation: bucket.generation,
                 keys: 0,
                 is_stale: false,
                 home: bucket.home.clone(),
+                defaults,
             });
         }
         let name = bucket.name.as_str();

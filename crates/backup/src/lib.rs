@@ -58,7 +58,7 @@
 //! the work, and `target` prepares each bucket for a restore. `schedule` decides when a node makes
 //! a backup. `quorate export` and `quorate import` also use `pages`, which reads values, and
 //! `write`, which stores them. `legacy` translates renamed bucket properties. `series` detects an
-//! emptied cluster.
+//! emptied cluster, and `settings` compares a restored bucket with its backup.
 //!
 //! The tests in `model` compare all of this with simple rules, while clocks jump and storage fails.
 //! The tests in `versions` read what later versions write. The tests in `alterations` restore
@@ -87,6 +87,7 @@ mod restore;
 mod retries;
 mod schedule;
 mod series;
+mod settings;
 mod target;
 mod verify;
 #[cfg(test)]

@@ -71,6 +71,9 @@ pub struct Manifest {
     /// The [series id](crate::series), which a cluster must have to add the next backup.
     #[serde(default)]
     pub(crate) series: Option<String>,
+    /// The number of machines per region. Empty in the backups of earlier versions.
+    #[serde(default)]
+    pub(crate) machines: BTreeMap<String, usize>,
 }
 
 /// A bucket in a backup.
@@ -90,6 +93,9 @@ pub struct BucketManifest {
     /// The home region of its keyspace. `None` in the backups of earlier versions.
     #[serde(default)]
     pub(crate) home: Option<String>,
+    /// The defaults that applied if it has no properties. A restore only compares them.
+    #[serde(default)]
+    pub(crate) defaults: Vec<(String, String)>,
 }
 
 /// Keys that were changed between two backups, in the order of their positions.
@@ -151,6 +157,7 @@ impl Manifest {
             runs,
             reached: None,
             series: None,
+            machines: BTreeMap::new(),
         }
     }
 

@@ -1,6 +1,7 @@
-//! Progress counters of a backup or restore.
+//! Progress counters and remarks of a backup or restore.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The progress of an operation. It can be read from other tasks while the operation runs.
 #[derive(Debug, Default)]
@@ -8,6 +9,7 @@ pub struct Progress {
     keys: AtomicU64,
     bytes: AtomicU64,
     keys_expected: AtomicU64,
+    remarks: Mutex<Vec<String>>,
 }
 
 impl Progress {
@@ -31,6 +33,16 @@ impl Progress {
         (expected > self.keys()).then_some(expected)
     }
 
+    /// Returns the remarks since the last call. Unlike a summary, they survive an interruption.
+    #[must_use]
+    pub fn take_remarks(&self) -> Vec<String> {
+        std::mem::take(&mut *self.remarks())
+    }
+
+    fn remarks(&self) -> MutexGuard<'_, Vec<String>> {
+        self.remarks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(crate) fn expect(&self, keys: u64) {
         self.keys_expected.store(keys, Ordering::Relaxed);
     }
@@ -38,5 +50,32 @@ impl Progress {
     pub(crate) fn advance(&self, keys: u64, bytes: u64) {
         self.keys.fetch_add(keys, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+/// Collects the remarks of a restore for its summary, and publishes each one immediately.
+pub(crate) struct Remarks<'a> {
+    all: Vec<String>,
+    progress: &'a Progress,
+}
+
+impl<'a> Remarks<'a> {
+    pub(crate) fn new(progress: &'a Progress) -> Self {
+        Remarks {
+            all: Vec::new(),
+            progress,
+        }
+    }
+
+    /// Ignores duplicates, because the buckets of a keyspace share some remarks.
+    pub(crate) fn push(&mut self, remark: String) {
+        if !self.all.contains(&remark) {
+            self.progress.remarks().push(remark.clone());
+            self.all.push(remark);
+        }
+    }
+
+    pub(crate) fn into_vec(self) -> Vec<String> {
+        self.all
     }
 }

@@ -11,7 +11,7 @@ use tokio::task::{JoinError, JoinSet};
 use crate::clock::Clock;
 use crate::error::Error;
 use crate::manifest::Manifest;
-use crate::progress::Progress;
+use crate::progress::{Progress, Remarks};
 use crate::rate_limit::RateLimit;
 use crate::repository::Repository;
 use crate::retries::RetryState;
@@ -68,7 +68,7 @@ pub struct RestoreSummary {
     pub missing: Vec<String>,
     /// The damaged files, with the buckets that they affect.
     pub damage: Vec<CorruptFile>,
-    /// Notices about bucket properties.
+    /// Notices about bucket properties. [`Progress::take_remarks`] returns them as they arise.
     pub remarks: Vec<String>,
     /// When the backup began from which the credentials were restored, in milliseconds since the
     /// Unix epoch. Credentials that were revoked later are valid again.
@@ -178,13 +178,21 @@ pub async fn restore(
     };
     let (mut targets, now_ms) = (BTreeMap::new(), repository.now_ms());
     let time = timestamp_text(manifest.started_ms);
+    let mut remarks = Remarks::new(progress);
     for bucket in &manifest.buckets {
         let Some(name) = names.get(&bucket.name) else {
             continue;
         };
-        let (continues, remarks) = (options.continues, &mut restored.remarks);
-        match RestoreTarget::prepare(client, manifest, bucket, name, continues, now_ms, remarks)
-            .await
+        match RestoreTarget::prepare(
+            client,
+            manifest,
+            bucket,
+            name,
+            options.continues,
+            now_ms,
+            &mut remarks,
+        )
+        .await
         {
             Ok(target) => _ = targets.insert(bucket.name.clone(), Arc::new(target)),
             Err(error) => {
@@ -267,7 +275,7 @@ pub async fn restore(
             continue;
         };
         if now_ms < crdts.merges_until_ms && crdts.merges_until_ms <= ended_ms {
-            tally.restored.remarks.push(format!(
+            remarks.push(format!(
                 "restore of bucket '{name}' exceeded the 23-hour limit; remaining keys were \
                  not merged if they already existed"
             ));
@@ -279,6 +287,7 @@ pub async fn restore(
             tally.fail(target, &error);
         }
     }
+    tally.restored.remarks = remarks.into_vec();
     Ok(tally.restored)
 }
 

@@ -6,8 +6,11 @@ use quorate_protocol::{BucketDescription, Consistency};
 use crate::crdt_restore::CrdtRestorer;
 use crate::error::Error;
 use crate::manifest::{BucketManifest, Manifest};
+use crate::progress::Remarks;
+use crate::settings::overlap_warning;
 use crate::write::{
-    create_bucket, describe, ensure_writable, is_linearizable, missing_regions_hint,
+    PreparedBucket, describe, ensure_writable, is_linearizable, missing_regions_hint,
+    prepare_bucket,
 };
 
 /// A bucket that is ready to receive the keys of a backup.
@@ -32,7 +35,7 @@ impl RestoreTarget {
         name: &str,
         continues: bool,
         now_ms: u64,
-        remarks: &mut Vec<String>,
+        remarks: &mut Remarks<'_>,
     ) -> Result<RestoreTarget, Error> {
         check_consistency(client, bucket, name).await?;
         let first = client.bucket(name).keys().r(Quorum::Majority).limit(1);
@@ -45,31 +48,18 @@ impl RestoreTarget {
                 bucket.name
             )));
         }
-        if let Some(properties) = &bucket.properties {
-            let created = create_bucket(client, name, properties).await;
-            let remark = match created
-                .map_err(Error::cluster(format!("failed to create bucket '{name}'")))
-            {
-                Err(error) if error.has_no_replicas() => {
-                    let remedy = missing_regions_hint(name, properties);
-                    return Err(Error::Rejected(format!(
-                        "{error}. {remedy}, then restore this bucket with --bucket"
-                    )));
-                }
-                created => created?,
-            };
-            // Another client may have created the bucket first.
-            check_consistency(client, bucket, name).await?;
-            remarks.extend(remark);
-        } else {
-            let created = ensure_writable(client, name).await;
-            remarks.extend(
-                created.map_err(Error::cluster(format!("failed to create bucket '{name}'")))?,
-            );
+        let PreparedBucket {
+            description,
+            remark,
+        } = create_target(client, bucket, name).await?;
+        let saved = bucket.properties.as_ref().unwrap_or(&bucket.defaults);
+        let overlap = overlap_warning(saved, &manifest.machines, &description, &client.layout());
+        let home = home_remark(client, bucket, &description);
+        for remark in [remark, overlap, home].into_iter().flatten() {
+            remarks.push(remark);
         }
-        // The buckets of a keyspace share one remark.
-        let remark = home_remark(client, bucket, name).await?;
-        remarks.extend(remark.filter(|remark| !remarks.contains(remark)));
+        // Another client may have created the bucket first.
+        check_consistency(client, bucket, name).await?;
         let crdts = CrdtRestorer::begin(client, manifest, name, continues, now_ms).await;
         let crdts = crdts.map_err(Error::cluster(format!(
             "failed to start restoring bucket '{name}'"
@@ -89,28 +79,60 @@ impl RestoreTarget {
     }
 }
 
-/// Explains how to move the home region to that of the backup, if the bucket has replicas there.
-/// The restore does not move it, because that is a layout change and affects other buckets.
-async fn home_remark(
+/// Creates the bucket `name` for a bucket of the backup, if necessary.
+async fn create_target(
     client: &Client,
     bucket: &BucketManifest,
     name: &str,
-) -> Result<Option<String>, Error> {
-    let has_nodes = |region: &&String| client.layout().machines(region) > 0;
-    let Some(wanted) = bucket.home.as_ref().filter(has_nodes) else {
-        return Ok(None);
+) -> Result<PreparedBucket, Error> {
+    let failed = Error::cluster(format!("failed to create bucket '{name}'"));
+    let Some(properties) = &bucket.properties else {
+        return ensure_writable(client, name, &bucket.defaults)
+            .await
+            .map_err(failed);
     };
-    let existing = describe_target(client, name).await?;
-    let has_replicas = existing.regions.is_none_or(|all| all.contains(wanted));
-    let home = existing.home.filter(|home| has_replicas && home != wanted);
-    let keyspace = existing.keyspace;
-    Ok(home.map(|home| {
-        format!(
-            "home region mismatch for keyspace '{keyspace}' (cluster: {home}, backup: {wanted}); \
-             to move it, run `quorate keyspace alter {keyspace} --home {wanted}` and apply the \
-             change"
-        )
-    }))
+    match prepare_bucket(client, name, properties)
+        .await
+        .map_err(failed)
+    {
+        Err(error) if error.has_no_replicas() => {
+            let remedy = missing_regions_hint(name, properties);
+            let rename = if bucket.name == name { "" } else { " and --as" };
+            Err(Error::Rejected(format!(
+                "{error}. {remedy}, then restore this bucket with --bucket{rename}"
+            )))
+        }
+        result => result,
+    }
+}
+
+/// Reports a changed home region, and how to move it back if the bucket has replicas there.
+/// The restore does not move it, because that is a layout change and affects other buckets.
+fn home_remark(
+    client: &Client,
+    bucket: &BucketManifest,
+    existing: &BucketDescription,
+) -> Option<String> {
+    let wanted = bucket.home.as_ref()?;
+    let home = existing.home.as_ref()?;
+    if home == wanted {
+        return None;
+    }
+    let keyspace = &existing.keyspace;
+    let mismatch = format!(
+        "home region mismatch for keyspace '{keyspace}' (cluster: {home}, backup: {wanted})"
+    );
+    let is_allowed = existing
+        .regions
+        .as_ref()
+        .is_none_or(|all| all.contains(wanted));
+    if !is_allowed || client.layout().machines(wanted) == 0 {
+        return Some(mismatch);
+    }
+    Some(format!(
+        "{mismatch}; to move it, run `quorate keyspace alter {keyspace} --home {wanted}` and \
+         apply the change"
+    ))
 }
 
 /// Rejects a bucket that was created with another consistency than the backup has.

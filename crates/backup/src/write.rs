@@ -12,6 +12,8 @@ use quorate_protocol::{
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::settings::{differences, property};
+
 /// How often a key with counters can be deleted and stored again within a day.
 const ROUNDS_MAX: u8 = 100;
 
@@ -324,12 +326,6 @@ pub fn missing_regions_hint(name: &str, properties: &[(String, String)]) -> Stri
     )
 }
 
-/// The value of the property with this name.
-fn property<'a>(properties: &'a [(String, String)], name: &str) -> Option<&'a str> {
-    let found = properties.iter().find(|(given, _)| given == name);
-    found.map(|(_, text)| text.as_str())
-}
-
 /// The flags of `quorate bucket create` that the keys of a bucket need, each after a space.
 fn flags_of(properties: &[(String, String)]) -> String {
     let names = ["kind", "consistency", "group_by", "ttl"];
@@ -369,76 +365,95 @@ pub async fn create_bucket(
     name: &str,
     properties: &[(String, String)],
 ) -> Result<Option<String>, Error> {
-    let wanted = || properties.iter().map(|(name, text)| (&**name, &**text));
+    Ok(prepare_bucket(client, name, properties).await?.remark)
+}
+
+/// A bucket that a restore or an import has created or found.
+pub(crate) struct PreparedBucket {
+    pub(crate) description: BucketDescription,
+    /// Reports its creation, and each property that differs from the requested one.
+    pub(crate) remark: Option<String>,
+}
+
+impl PreparedBucket {
+    fn created(description: BucketDescription, requested: &[(String, String)]) -> Self {
+        let remark = Some(created_text(&description, requested));
+        PreparedBucket {
+            description,
+            remark,
+        }
+    }
+
+    fn existing(description: BucketDescription, requested: &[(String, String)]) -> Self {
+        let name = &description.name;
+        let remark = differences(requested, &description).map(|changes| {
+            format!("bucket '{name}' has different properties in this cluster: {changes}")
+        });
+        PreparedBucket {
+            description,
+            remark,
+        }
+    }
+}
+
+/// Like [`create_bucket`], and also returns the resulting properties.
+pub(crate) async fn prepare_bucket(
+    client: &Client,
+    name: &str,
+    properties: &[(String, String)],
+) -> Result<PreparedBucket, Error> {
     let mut existing = describe(client, name).await?;
     if !existing.created {
         let defaults = existing.properties();
         let is_default = |given: &(&str, &str)| defaults.iter().any(|(n, t)| (*n, &**t) == *given);
         // Without its regions, the bucket would get those of its keyspace, which may be more.
-        let differing = wanted().filter(|given| given.0 == "regions" || !is_default(given));
+        let differing = properties
+            .iter()
+            .map(|(name, text)| (&**name, &**text))
+            .filter(|given| given.0 == "regions" || !is_default(given));
         let changes = changes_of(differing).map_err(internal::invalid_request)?;
         match client.bucket(name).manage(creation(changes)).await {
-            Ok(created) => return Ok(Some(created_text(&created, properties))),
+            Ok(created) => return Ok(PreparedBucket::created(created, properties)),
             Err(error) => {
                 // Another client may have created it in the meantime.
                 existing = describe(client, name).await?;
                 if !existing.created {
                     let error = with_keyspace_hint(error, name, properties);
-                    return create_reduced(client, &existing, properties, error)
-                        .await
-                        .map(Some);
+                    return create_reduced(client, &existing, properties, error).await;
                 }
             }
         }
     }
-    if is_linearizable(properties) && !existing.consistency.is_linearizable() {
-        return Ok(Some(format!(
-            "bucket '{name}' already exists and is not linearizable; properties unchanged"
-        )));
-    }
-    let regions = wanted().find(|(name, _)| *name == "regions");
-    let own = existing.regions.as_ref().map(|regions| regions.join(","));
-    if let Some((_, regions)) = regions.filter(|(_, regions)| Some(*regions) != own.as_deref()) {
-        let place = match &own {
-            Some(own) => format!("expected '{regions}', found '{own}'"),
-            None => format!("expected '{regions}', found all regions"),
-        };
-        return Ok(Some(format!(
-            "region mismatch for existing bucket '{name}': {place}; properties unchanged"
-        )));
-    }
-    let is_same = existing
-        .properties()
-        .iter()
-        .all(|(name, text)| wanted().any(|given| given == (name, text)));
-    Ok((!is_same).then(|| {
-        format!("bucket '{name}' already exists with different properties; properties unchanged")
-    }))
+    Ok(PreparedBucket::existing(existing, properties))
 }
 
 /// Creates a bucket with the default properties if it rejects writes, because it was dropped or
-/// automatic creation is disabled. Returns a remark if it did.
+/// automatic creation is disabled. Compares it with the `defaults` of the backed-up cluster.
 ///
 /// # Errors
 /// Those of the client.
-pub(crate) async fn ensure_writable(client: &Client, name: &str) -> Result<Option<String>, Error> {
-    if describe(client, name).await?.accepts_writes {
-        return Ok(None);
+pub(crate) async fn ensure_writable(
+    client: &Client,
+    name: &str,
+    defaults: &[(String, String)],
+) -> Result<PreparedBucket, Error> {
+    let existing = describe(client, name).await?;
+    if existing.accepts_writes {
+        return Ok(PreparedBucket::existing(existing, defaults));
     }
-    create_bucket(client, name, &[]).await?;
-    Ok(Some(format!(
-        "created bucket '{name}' with the default properties"
-    )))
+    let prepared = prepare_bucket(client, name, &[]).await?;
+    if !prepared.description.created {
+        return Ok(prepared);
+    }
+    Ok(PreparedBucket::created(prepared.description, defaults))
 }
 
-/// Says that a bucket was created, and whether its `n` differs from the one in `properties`.
+/// Says that a bucket was created, and how it differs from `properties`.
 fn created_text(created: &BucketDescription, properties: &[(String, String)]) -> String {
-    let (name, n) = (&created.name, created.n.to_string());
-    match property(properties, "n") {
-        Some(given) if given != n => {
-            format!("created bucket '{name}' with replication factor {n} (requested {given})")
-        }
-        _ => format!("created bucket '{name}'"),
+    let name = &created.name;
+    match differences(properties, created) {
+        Some(changes) => format!("created bucket '{name}' with {changes}"),
+        None => format!("created bucket '{name}'"),
     }
 }
 
@@ -488,7 +503,7 @@ async fn create_reduced(
     missing: &BucketDescription,
     properties: &[(String, String)],
     error: Error,
-) -> Result<String, Error> {
+) -> Result<PreparedBucket, Error> {
     let is_final = |error: &Error| {
         matches!(
             internal::rejection(error),
@@ -509,17 +524,12 @@ async fn create_reduced(
         let changes = changes_of(kept.iter().copied()).map_err(internal::invalid_request)?;
         match client.bucket(name).manage(creation(changes)).await {
             Ok(created) => {
-                let mut parts = vec![created_text(&created, properties)];
-                for (name, text) in created.properties() {
-                    let old = property(properties, name).filter(|_| QUORUMS.contains(&name));
-                    if let Some(old) = old.filter(|old| *old != text) {
-                        parts.push(format!("{name}={text} instead of {old}"));
-                    }
-                }
-                return Ok(format!(
-                    "{}; the original properties were rejected: {error}",
-                    parts.join(", ")
-                ));
+                let text = created_text(&created, properties);
+                let remark = format!("{text}; the original properties were rejected: {error}");
+                return Ok(PreparedBucket {
+                    description: created,
+                    remark: Some(remark),
+                });
             }
             Err(again) if is_final(&again) => last = Some(again),
             Err(again) => return Err(again),
@@ -530,7 +540,11 @@ async fn create_reduced(
     if !has_kind || property(properties, "regions").is_some() || is_linearizable(properties) {
         return Err(error);
     }
-    Ok(format!(
-        "failed to create bucket '{name}', using default properties: {error}"
-    ))
+    let used = differences(properties, missing).unwrap_or_else(|| "default properties".to_owned());
+    Ok(PreparedBucket {
+        description: missing.clone(),
+        remark: Some(format!(
+            "failed to create bucket '{name}', using {used}: {error}"
+        )),
+    })
 }

@@ -31,6 +31,26 @@ impl Quorum {
     const ALL: u8 = 251;
     const LOCAL: u8 = 252;
     const EACH: u8 = 253;
+
+    /// Whether this quorum and `other` always share a replica (`r + w > n`), given the number of
+    /// replicas in each region.
+    #[must_use]
+    pub fn overlaps(self, other: Quorum, replicas: &[usize]) -> bool {
+        let total: usize = replicas.iter().sum();
+        let majorities = || replicas.iter().map(|count| count / 2 + 1);
+        let size = |quorum| match quorum {
+            Quorum::Count(count) => usize::from(count),
+            Quorum::Majority => total / 2 + 1,
+            Quorum::All => total,
+            Quorum::Local => majorities().min().unwrap_or(0),
+            Quorum::Each => majorities().sum::<usize>(),
+        };
+        let share_a_region = matches!(
+            (self, other),
+            (Quorum::Each, Quorum::Local) | (Quorum::Local, Quorum::Each)
+        );
+        share_a_region || size(self) + size(other) > total
+    }
 }
 
 impl From<Quorum> for u8 {

@@ -215,7 +215,7 @@ fn switch_user(_user: Uid, _group: Gid) -> std::io::Result<()> {
     Err(std::io::Error::other("switching users requires Linux"))
 }
 
-/// Runs an operation, and shows its progress. Ctrl-C interrupts it.
+/// Runs an operation, and shows its progress and remarks. Ctrl-C interrupts it.
 async fn watch<T>(
     noun: &'static str,
     progress: &Progress,
@@ -225,21 +225,27 @@ async fn watch<T>(
     let mut work = pin!(work);
     let mut stopped = pin!(runtime::stop_signal()?);
     let mut shown = RunProgress::start(noun, None, None);
-    loop {
+    let result = loop {
         tokio::select! {
-            result = &mut work => {
-                shown.finish();
-                return result.map_err(failure);
-            }
+            result = &mut work => break result.map_err(failure),
             signal = &mut stopped => {
-                shown.finish();
-                return Err(Failure::new(format!("interrupted by {signal}; {how_to_continue}")));
+                break Err(Failure::new(format!("interrupted by {signal}; {how_to_continue}")));
             }
             () = tokio::time::sleep(SHOW_EVERY) => {
+                print_remarks(progress, &shown);
                 shown.show(progress.keys(), progress.bytes(), progress.keys_expected());
             }
             () = shown.due() => shown.print_line(),
         }
+    };
+    print_remarks(progress, &shown);
+    shown.finish();
+    result
+}
+
+fn print_remarks(progress: &Progress, shown: &RunProgress) {
+    for text in progress.take_remarks() {
+        shown.above(|| remark(&text));
     }
 }
 

@@ -100,9 +100,6 @@ impl RestoreArgs {
             let restored = restored?;
             Ok((backups, manifest, restored))
         })?;
-        for what in &restored.remarks {
-            remark(what);
-        }
         if let Some(ms) = restored.credentials_ms {
             let time = timestamp_text(ms);
             remark(&format!(

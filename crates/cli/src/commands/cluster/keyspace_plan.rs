@@ -343,19 +343,8 @@ pub(super) fn keyspaces_text(names: &[String]) -> String {
 
 /// Whether each read quorum has a replica in common with each write quorum.
 fn overlap(r: Quorum, w: Quorum, copies: &RegionReplicaCounts) -> bool {
-    let majorities = || copies.0.values().map(|count| count / 2 + 1);
-    let size = |quorum| match quorum {
-        Quorum::Count(count) => usize::from(count),
-        Quorum::Majority => copies.total() / 2 + 1,
-        Quorum::All => copies.total(),
-        Quorum::Local => majorities().min().unwrap_or(0),
-        Quorum::Each => majorities().sum::<usize>(),
-    };
-    let share_a_region = matches!(
-        (r, w),
-        (Quorum::Each, Quorum::Local) | (Quorum::Local, Quorum::Each)
-    );
-    share_a_region || size(r) + size(w) > copies.total()
+    let replicas: Vec<usize> = copies.0.values().copied().collect();
+    r.overlaps(w, &replicas)
 }
 
 /// Why nodes refuse to alter a keyspace, if one of its buckets has a numeric quorum that the next

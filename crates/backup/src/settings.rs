@@ -1,0 +1,133 @@
+//! Compares the settings of a bucket with those in a backup or an export.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::{BucketDescription, PROPERTIES, Quorum};
+use quorate_ring::Layout;
+
+/// Returns the properties of a bucket as a manifest stores them.
+pub(crate) fn properties_of(bucket: &BucketDescription) -> Vec<(String, String)> {
+    bucket
+        .properties()
+        .into_iter()
+        .map(|(name, text)| (name.to_owned(), text))
+        .collect()
+}
+
+/// Returns the value of the property with this name.
+pub(crate) fn property<'a>(properties: &'a [(String, String)], name: &str) -> Option<&'a str> {
+    let found = properties.iter().find(|(given, _)| given == name);
+    found.map(|(_, text)| text.as_str())
+}
+
+pub(crate) fn machines_per_region(layout: &Layout) -> BTreeMap<String, usize> {
+    layout
+        .regions()
+        .map(|region| (region.to_owned(), layout.machines(region)))
+        .collect()
+}
+
+/// Returns the value that [`BucketDescription::properties`] expresses by omitting a property.
+fn omitted_value(name: &str) -> &'static str {
+    match name {
+        "consistency" => "eventual",
+        "regions" => "all",
+        "local_conditions" => "false",
+        _ => "none",
+    }
+}
+
+/// Lists the properties of `bucket` that differ from `saved`, such as `w=all instead of 3`.
+pub(crate) fn differences(
+    saved: &[(String, String)],
+    bucket: &BucketDescription,
+) -> Option<String> {
+    let current = properties_of(bucket);
+    // Backups and exports list all properties. Other imports may name only those that they need.
+    let is_complete = ["kind", "n", "r", "w"]
+        .iter()
+        .all(|name| property(saved, name).is_some());
+    let mut changes = Vec::new();
+    for name in PROPERTIES {
+        let old = match property(saved, name) {
+            Some(old) => old,
+            None if is_complete => omitted_value(name),
+            None => continue,
+        };
+        let new = property(&current, name).unwrap_or(omitted_value(name));
+        if new != old {
+            changes.push(format!("{name}={new} instead of {old}"));
+        }
+    }
+    (!changes.is_empty()).then(|| changes.join(", "))
+}
+
+/// Returns a warning if the read and write quorums overlapped at the time of the backup, but do not
+/// in `bucket`, now or once each region has `n` machines.
+pub(crate) fn overlap_warning(
+    saved: &[(String, String)],
+    saved_machines: &BTreeMap<String, usize>,
+    bucket: &BucketDescription,
+    layout: &Layout,
+) -> Option<String> {
+    if bucket.consistency.is_linearizable() {
+        return None;
+    }
+    let current = properties_of(bucket);
+    let before = ReplicaCounts::new(saved, saved_machines)?;
+    let after = ReplicaCounts::new(&current, &machines_per_region(layout))?;
+    let is_lost = |old: &[usize], new: &[usize]| overlap(saved, old) && !overlap(&current, new);
+    let (replicas, condition) = if is_lost(&before.actual, &after.actual) {
+        (after.actual, "")
+    } else if is_lost(&before.full, &after.full) {
+        (after.full, " once the cluster grows")
+    } else {
+        return None;
+    };
+    let total: usize = replicas.iter().sum();
+    let command = if bucket.created { "update" } else { "create" };
+    let BucketDescription { name, r, w, .. } = bucket;
+    Some(format!(
+        "warning: quorums no longer overlap in bucket '{name}' (r={r}, w={w}, {total} \
+         replicas{condition}), so reads may miss acknowledged writes; run `quorate bucket \
+         {command} {name} --r quorum --w quorum`"
+    ))
+}
+
+/// The number of replicas in each region of a bucket.
+struct ReplicaCounts {
+    /// With the machines that the regions have.
+    actual: Vec<usize>,
+    /// With at least `n` machines per region.
+    full: Vec<usize>,
+}
+
+impl ReplicaCounts {
+    /// Assumes one region with `n` machines if the machines are unknown.
+    fn new(properties: &[(String, String)], machines: &BTreeMap<String, usize>) -> Option<Self> {
+        let n: usize = property(properties, "n")?.parse().ok()?;
+        let regions = property(properties, "regions");
+        let mut actual = Vec::new();
+        for (region, count) in machines {
+            if regions.is_none_or(|list| list.split(',').any(|name| name == region)) {
+                actual.push(n.min(*count));
+            }
+        }
+        if actual.is_empty() {
+            actual.push(n);
+        }
+        let full = vec![n; actual.len()];
+        Some(ReplicaCounts { actual, full })
+    }
+}
+
+/// Whether any read quorum among these properties overlaps with any write quorum.
+fn overlap(properties: &[(String, String)], replicas: &[usize]) -> bool {
+    let quorum = |name: &str| property(properties, name)?.parse::<Quorum>().ok();
+    ["r", "pr"].into_iter().filter_map(quorum).any(|read| {
+        ["w", "pw", "dw"]
+            .into_iter()
+            .filter_map(quorum)
+            .any(|write| read.overlaps(write, replicas))
+    })
+}
