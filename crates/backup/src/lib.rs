@@ -104,7 +104,7 @@ pub use pages::{Paginator, ScanEntry};
 pub use progress::Progress;
 pub use prune::{PruneOptions, PruneSummary, RetentionPolicy, prune};
 pub use repository::{Repository, directory_of};
-pub use restore::{RestoreOptions, RestoreSummary, restore};
+pub use restore::{RestoreOptions, RestoreSummary, bucket_flags, restore};
 pub use retries::RetryState;
 pub use schedule::{Schedule, ScheduleDecision};
 pub use verify::{CorruptFile, VerifyReport, verify};

@@ -84,6 +84,16 @@ impl RestoreSummary {
     }
 }
 
+/// Returns the command-line flags that restore the bucket `source` as `name`, for hints.
+#[must_use]
+pub fn bucket_flags(source: &str, name: &str) -> String {
+    if source == name {
+        format!("--bucket '{source}'")
+    } else {
+        format!("--bucket '{source}' --as '{name}'")
+    }
+}
+
 /// The outcome for one key.
 pub(crate) enum Outcome {
     Written,
@@ -139,9 +149,10 @@ impl RestoreCounters<'_> {
     fn fail(&mut self, target: &RestoreTarget, error: &Error) {
         let (time, source) = (&self.time, &target.source);
         let why = || {
+            let flags = bucket_flags(source, &target.name);
             format!(
                 "{error} (the bucket may be partially restored); to resume, rerun with --at \
-                 {time} --bucket '{source}' --continue"
+                 {time} {flags} --continue"
             )
         };
         let left_out = &mut self.restored.left_out;
@@ -198,7 +209,9 @@ pub async fn restore(
             Err(error) => {
                 let (source, mut why) = (&bucket.name, error.to_string());
                 if matches!(error, Error::Cluster { .. }) {
-                    why = format!("{why}; retry with --at {time} --bucket '{source}'");
+                    let flags = bucket_flags(source, name);
+                    let resume = if options.continues { " --continue" } else { "" };
+                    why = format!("{why}; retry with --at {time} {flags}{resume}");
                 }
                 restored.left_out.insert(source.clone(), why);
             }
@@ -255,7 +268,7 @@ pub async fn restore(
     // Credentials come before the markers are deleted, so that a failure can be continued.
     if options.credentials {
         match restore_credentials(client, repository, manifest).await {
-            Ok(began_ms) => tally.restored.credentials_ms = began_ms,
+            Ok(began_ms) => tally.restored.credentials_ms = Some(began_ms),
             Err(error) => {
                 let why = error.to_string();
                 tally
@@ -416,12 +429,12 @@ fn drop_expired(content: &mut BackupPayload, until_ms: u64) -> bool {
 
 /// Adds the credentials of the latest backup that could read them to those of the cluster. It may
 /// be later than the backup with the values, and then it knows of more revocations. Returns when it
-/// began. `None` if it has no credentials.
+/// began. Fails if it has no credentials.
 async fn restore_credentials(
     client: &Client,
     repository: &Repository,
     manifest: &Manifest,
-) -> Result<Option<u64>, Error> {
+) -> Result<u64, Error> {
     let has_them = |backup: &Manifest| backup.has_bucket(CLUSTER_BUCKET);
     let latest = Manifest::latest_where(repository, &manifest.cluster, has_them).await?;
     let latest = latest.as_ref().unwrap_or(manifest);
@@ -443,7 +456,12 @@ async fn restore_credentials(
         return Err(crate::repository::damaged(&damaged.path));
     }
     let Some(BackupPayload::Values(saved)) = saved else {
-        return Ok(None);
+        return Err(Error::NotFound(format!(
+            "no credentials found in the backup of {} (cluster {}); check the source with \
+             `quorate backup list`",
+            timestamp_text(latest.started_ms),
+            latest.cluster
+        )));
     };
     let invalid = |why: String| Error::Rejected(format!("failed to restore credentials: {why}"));
     let client = client.for_commands();
@@ -470,7 +488,7 @@ async fn restore_credentials(
             put.if_unchanged(context).await.map(|_| Ok(()))
         };
         match written.await {
-            Ok(written) => return written.map(|()| Some(latest.started_ms)),
+            Ok(written) => return written.map(|()| latest.started_ms),
             Err(error) if retries.wait(&error).await => {}
             Err(error) => return Err(Error::cluster("failed to write credentials")(error)),
         }

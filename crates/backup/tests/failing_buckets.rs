@@ -443,6 +443,30 @@ async fn a_bucket_that_cannot_be_created_or_has_keys_is_left_out() {
 }
 
 #[tokio::test]
+async fn retry_hints_keep_the_new_name() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    put_into(&client, &["a"]).await;
+    let to = Destination::new();
+    let backup = to.back_up(&client).await;
+    let options = RestoreOptions {
+        buckets: Some([("a".to_owned(), "copy".to_owned())].into()),
+        ..RestoreOptions::default()
+    };
+    let dropped = proxy(&client, |request| match request {
+        Request::Write(_) => Some(Rejection::NotFound(MissingResource::Other(
+            "copy".to_owned(),
+        ))),
+        _ => None,
+    });
+    for failing in [without(&client, &["copy"]), dropped] {
+        let restored = to.restore_with(&failing, &backup, &options).await;
+        let hint = &restored.left_out["a"];
+        assert!(hint.contains("--bucket 'a' --as 'copy'"), "{hint}");
+    }
+}
+
+#[tokio::test]
 async fn a_restore_does_not_change_consistency() {
     let (old, new) = (Cluster::start(1), Cluster::start(1));
     let (old, new) = (old.client(), new.client());

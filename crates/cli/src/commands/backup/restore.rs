@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use clap::Args;
-use quorate_backup::{Progress, RestoreOptions};
+use quorate_backup::{Progress, RestoreOptions, bucket_flags};
 use quorate_protocol::{parse_timestamp, timestamp_text};
 use serde_json::json;
 
@@ -39,16 +39,21 @@ pub(super) struct RestoreArgs {
     buckets: Vec<String>,
 
     /// Restore a single bucket under this name
-    #[arg(long = "as", value_name = "NAME", requires = "buckets")]
+    #[arg(
+        long = "as",
+        value_name = "NAME",
+        requires = "buckets",
+        overrides_with = "new_name"
+    )]
     new_name: Option<String>,
 
     /// Resume an interrupted restore without overwriting existing values
-    #[arg(long = "continue")]
+    #[arg(long = "continue", overrides_with = "continues")]
     continues: bool,
 
     /// Also restore client credentials from the latest backup, keeping existing ones. Tokens
-    /// revoked after that backup become valid again
-    #[arg(long)]
+    /// revoked after that backup become valid again. The exit code is 1 if it has no credentials
+    #[arg(long, overrides_with = "credentials")]
     credentials: bool,
 
     /// Write rate limit (0 for unlimited)
@@ -60,7 +65,25 @@ pub(super) struct RestoreArgs {
 }
 
 impl RestoreArgs {
-    pub(super) fn run(self, format: Format) -> Result<(), Failure> {
+    /// Returns the flags that resume this restore. They may also be appended to the same command.
+    fn resume_flags(&self) -> String {
+        let mut flags = Vec::new();
+        for bucket in &self.buckets {
+            flags.push(self.flags_for(bucket));
+        }
+        if self.credentials {
+            flags.push("--credentials".to_owned());
+        }
+        flags.push("--continue".to_owned());
+        flags.join(" ")
+    }
+
+    fn flags_for(&self, bucket: &str) -> String {
+        bucket_flags(bucket, self.new_name.as_deref().unwrap_or(bucket))
+    }
+
+    pub(super) fn run(mut self, format: Format) -> Result<(), Failure> {
+        self.buckets.dedup();
         let began = Instant::now();
         let mut buckets: BTreeMap<String, String> = BTreeMap::new();
         for bucket in &self.buckets {
@@ -91,10 +114,11 @@ impl RestoreArgs {
             let restore =
                 quorate_backup::restore(&client, &repository, &manifest, &options, &progress);
             let restored = watch("keys", &progress, "the restore is incomplete", restore).await;
-            if restored.is_err() && progress.keys() > 0 {
+            if restored.is_err() && (progress.keys() > 0 || progress.keys_expected().is_some()) {
                 let cluster = short(&manifest);
+                let flags = self.resume_flags();
                 remark(&format!(
-                    "to resume, rerun with: --at {time} --cluster {cluster} --continue"
+                    "to resume, rerun with: --at {time} --cluster {cluster} {flags}"
                 ));
             }
             let restored = restored?;
@@ -120,9 +144,8 @@ impl RestoreArgs {
                     format!("credentials were last backed up at {time}")
                 }
                 Some(time) => {
-                    format!(
-                        "restore the bucket's latest backup with --at {time} --bucket '{bucket}'"
-                    )
+                    let flags = self.flags_for(bucket);
+                    format!("restore the bucket's latest backup with --at {time} {flags}")
                 }
                 None => "bucket not found in any backup".to_owned(),
             };
