@@ -103,7 +103,7 @@ fn tokens_and_certificates_follow_their_roles_until_they_are_revoked() {
 }
 
 /// Writes a certificate for 127.0.0.1 that signs itself.
-fn write_certificate(dir: &Path) {
+pub(crate) fn write_certificate(dir: &Path) {
     let key =
         rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).expect("a certificate");
     fs::write(dir.join("https.key"), key.signing_key.serialize_pem())

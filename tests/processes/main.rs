@@ -48,6 +48,7 @@ mod operations;
 mod outages;
 mod partitions;
 mod policy;
+mod recovery_guide;
 mod redis;
 mod redis_channels;
 mod redis_copies;
