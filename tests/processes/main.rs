@@ -62,6 +62,7 @@ mod region_status;
 mod regions;
 mod release_gate;
 mod releases;
+mod removed_nodes;
 mod reopening;
 mod repair;
 mod replication;

@@ -43,6 +43,8 @@ pub struct HostStats {
     pub backup: Option<BackupStatus>,
     /// The nodes of the same process that cannot run, by name, each with the reason.
     pub failed_colocated_nodes: BTreeMap<String, String>,
+    /// The revoked nodes that have recently tried to connect, by name, with their addresses.
+    pub revoked_peers: BTreeMap<String, String>,
 }
 
 /// The state of the connections to another node.

@@ -237,6 +237,9 @@ pub struct NodeStatus {
     pub keyspaces: Vec<KeyspaceStatus>,
     /// Whether its disk has failed. It then accepts no writes and does not vote.
     pub has_failed_disk: bool,
+    /// The revoked nodes that have recently tried to connect to it, by name, with their addresses.
+    #[cfg_attr(test, proptest(strategy = "texts_by_name()"))]
+    pub revoked_peers: BTreeMap<String, String>,
 }
 
 /// How fast a node copies the data that a layout change gives it, in bytes per second.

@@ -139,7 +139,7 @@ pub use request::{
 pub use response::{
     DescribeResponse, ExplainResponse, KeyResponse, Rejection, Response, SessionResponse,
 };
-pub use revocations::{CA_CLIENT_NAME, Revocations};
+pub use revocations::{CA_CLIENT_NAME, RevocationNotice, Revocations};
 pub use trace::Trace;
 pub use value::{LiveValue, Value};
 pub use write::{

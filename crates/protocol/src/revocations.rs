@@ -10,6 +10,17 @@ use serde::{Deserialize, Serialize};
 /// The client name of the CA key's holder. It cannot be revoked.
 pub const CA_CLIENT_NAME: &str = "authority";
 
+/// A node's claim that the recipient is revoked. It is never passed on to other nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RevocationNotice {
+    /// The id of the node that rejected the recipient.
+    pub sender: u64,
+    /// The certificate generation of that node.
+    pub sender_generation: u64,
+    /// The rejected certificate generation. The claim also covers earlier ones.
+    pub own_generation: u64,
+}
+
 /// The revoked tokens and certificates.
 ///
 /// The generations of each node and client are numbered from 0, and a renewal keeps the number. So

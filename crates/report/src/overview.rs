@@ -116,6 +116,7 @@ impl Overview {
             links,
             notes: non_member_notes(status, layout)
                 .into_iter()
+                .chain(revoked_peer_notes(status))
                 .chain(layout_change_note(status, layout))
                 .chain(keyspace_purge::notes(status, layout))
                 .chain(catching_up)
@@ -243,6 +244,26 @@ fn non_member_notes(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
     } else {
         notes
     }
+}
+
+/// Notes about removed nodes that still dial members. A removed node may know only a few of the
+/// current members, so this combines the reports of all.
+fn revoked_peer_notes(status: &ClusterStatus) -> Vec<Warning> {
+    let peers: BTreeMap<&String, &String> = status
+        .nodes
+        .iter()
+        .flat_map(|node| &node.revoked_peers)
+        .collect();
+    peers
+        .into_iter()
+        .map(|(name, address)| {
+            let message = format!(
+                "{name} was removed from the cluster but is still trying to connect from \
+                 {address}. Stop the node."
+            );
+            Warning::for_node(WarningCode::NodeRemoved, name, message)
+        })
+        .collect()
 }
 
 fn note(non_member: &NonMember) -> Warning {

@@ -221,9 +221,11 @@ async fn greet(
         .ok_or_else(|| rejected(&"no peer certificate presented"))?;
     // The handshake has already verified this certificate. Here it is only read again.
     let peer = PeerName::from_certificate(leaf).map_err(|error| rejected(&error))?;
-    revocation
-        .check(quic, &peer)
-        .map_err(HandshakeError::Rejected)?;
+    if let Err(reason) = revocation.check(quic, &peer) {
+        let address = canonical(quic.remote_address());
+        revocation.record_attempt(&peer.identity, address, Instant::now());
+        return Err(HandshakeError::Rejected(reason));
+    }
 
     let (mut send, mut recv) = quic
         .accept_bi()

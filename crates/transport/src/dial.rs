@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{ConnectError, ConnectionError, TransportErrorCode};
+use quorate_protocol::RevocationNotice;
 
 use crate::connection::{Connection, HandshakeOutput, code};
 use crate::frame;
-use crate::identity::PeerName;
+use crate::identity::{Identity, PeerName};
 use crate::log_throttle::LogThrottle;
 use crate::revocation::{self, RevocationChecker};
 use crate::tls::{self, Credentials, ExpectedPeer};
@@ -156,7 +157,7 @@ pub(crate) async fn dial(
             .map_err(HandshakeError::read)?;
         let peer_max_frame = frame::read_preamble(&preamble)
             .map_err(|error| HandshakeError::Other(error.to_string()))?;
-        revocation.on_accepted(&peer);
+        revocation.on_accepted(&credentials.name().identity);
         Ok(HandshakeOutput {
             quic,
             send,
@@ -172,8 +173,14 @@ pub(crate) async fn dial(
             if close.error_code.into_inner() == u64::from(code::REVOKED) =>
         {
             let own = credentials.name();
-            if let Some(peer) = tls.presented.get() {
-                revocation.on_rejected(peer.clone(), own.generation);
+            if let Some(peer) = tls.presented.get()
+                && let Identity::Node(sender) = peer.identity
+            {
+                revocation.on_rejected(RevocationNotice {
+                    sender,
+                    sender_generation: peer.generation,
+                    own_generation: own.generation,
+                });
             }
             let reason = revocation::reason(&own.identity);
             Err(DialError::Revoked { address, reason })

@@ -5,10 +5,10 @@ use std::fmt;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quinn::VarInt;
-use quorate_protocol::Revocations;
+use quorate_protocol::{RevocationNotice, Revocations};
 use tokio::task::AbortHandle;
 
 use crate::accept::{self, Acceptor};
@@ -315,6 +315,25 @@ impl Endpoint {
     /// Sets the nodes whose rejections count for [`Endpoint::own_revocation`]. By default, all do.
     pub fn set_members(&self, members: BTreeSet<u64>) {
         self.shared.revocation.set_members(members);
+    }
+
+    /// The claims of other nodes that this endpoint is revoked, ordered by sender.
+    #[must_use]
+    pub fn revocation_notices(&self) -> Vec<RevocationNotice> {
+        self.shared.revocation.notices()
+    }
+
+    /// Restores the [notices](Endpoint::revocation_notices) that an earlier process received.
+    pub fn restore_revocation_notices(&self, notices: &[RevocationNotice]) {
+        for notice in notices {
+            self.shared.revocation.on_rejected(*notice);
+        }
+    }
+
+    /// The ids and addresses of the revoked nodes that have recently tried to connect.
+    #[must_use]
+    pub fn revoked_peers(&self) -> Vec<(u64, SocketAddr)> {
+        self.shared.revocation.recent_attempts(Instant::now())
     }
 
     /// All revocations that were added.

@@ -1,14 +1,20 @@
 //! Enforces revocations: rejects revoked peers in both directions before the first frame, and
 //! closes their open connections.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use quorate_protocol::Revocations;
+use quorate_protocol::{RevocationNotice, Revocations};
 use tokio::sync::watch;
 
 use crate::connection::{Sender, code};
 use crate::identity::{Identity, PeerName};
+
+/// How long a revoked node counts as connecting after its last attempt. It dials about once per
+/// second, but may queue behind dials of unreachable nodes.
+const ATTEMPT_RETENTION: Duration = Duration::from_secs(15);
 
 impl PeerName {
     /// Whether these revocations cover this generation.
@@ -38,24 +44,18 @@ pub(crate) fn reason(revoked: &Identity) -> String {
     }
 }
 
-/// A node's claim that this endpoint is revoked.
-struct RevocationNotice {
-    by: PeerName,
-    own_generation: u64,
-}
-
 /// This endpoint's revocation status, as reported by the dialled members.
 #[derive(Default)]
 struct LocalRevocationStatus {
     /// `None` if all nodes count as members, as for a client.
     members: Option<BTreeSet<u64>>,
-    rejection: Option<RevocationNotice>,
+    /// One notice per sender, so that the removal of one sender does not cancel the others.
+    notices: BTreeMap<u64, RevocationNotice>,
 }
 
 impl LocalRevocationStatus {
-    fn is_member(&self, peer: &PeerName) -> bool {
-        let members = self.members.as_ref();
-        members.is_none_or(|all| matches!(&peer.identity, Identity::Node(id) if all.contains(id)))
+    fn is_member(&self, node: u64) -> bool {
+        self.members.as_ref().is_none_or(|all| all.contains(&node))
     }
 }
 
@@ -64,6 +64,8 @@ impl LocalRevocationStatus {
 pub(crate) struct RevocationChecker {
     revocations: watch::Sender<Arc<Revocations>>,
     own_status: Arc<Mutex<LocalRevocationStatus>>,
+    /// The last incoming connection attempt of each revoked node.
+    attempts: Arc<Mutex<BTreeMap<u64, (SocketAddr, Instant)>>>,
 }
 
 impl RevocationChecker {
@@ -71,6 +73,7 @@ impl RevocationChecker {
         RevocationChecker {
             revocations: watch::Sender::new(Arc::default()),
             own_status: Arc::default(),
+            attempts: Arc::default(),
         }
     }
 
@@ -124,30 +127,63 @@ impl RevocationChecker {
     }
 
     /// Records that a node has rejected this endpoint as revoked.
-    pub(crate) fn on_rejected(&self, by: PeerName, own_generation: u64) {
+    pub(crate) fn on_rejected(&self, notice: RevocationNotice) {
         let mut own_status = self.own_status();
-        if own_status.is_member(&by) {
-            own_status.rejection = Some(RevocationNotice { by, own_generation });
+        if own_status.is_member(notice.sender) {
+            let known = own_status.notices.entry(notice.sender).or_insert(notice);
+            if notice.own_generation >= known.own_generation {
+                *known = notice;
+            }
         }
     }
 
-    /// Records that a node has accepted this endpoint.
-    pub(crate) fn on_accepted(&self, by: &PeerName) {
-        let mut own_status = self.own_status();
-        if own_status.is_member(by) {
-            own_status.rejection = None;
+    /// Records that a node has accepted this endpoint. That proves nothing, because the node may
+    /// have lost its revocation list. Only clients, which use notices for error messages alone,
+    /// forget them.
+    pub(crate) fn on_accepted(&self, own: &Identity) {
+        if matches!(own, Identity::Client(_)) {
+            self.own_status().notices.clear();
         }
     }
 
-    /// Whether this endpoint is revoked. A rejection counts while its sender is a valid member.
+    pub(crate) fn notices(&self) -> Vec<RevocationNotice> {
+        self.own_status().notices.values().copied().collect()
+    }
+
+    /// Whether this endpoint is revoked. A notice counts while its sender is a valid member.
     pub(crate) fn is_revoked(&self, own: &PeerName) -> bool {
-        let (all, own_status) = (self.revocations(), self.own_status());
-        let counts = |one: &RevocationNotice| {
-            one.own_generation == own.generation
-                && own_status.is_member(&one.by)
-                && !one.by.is_revoked(&all)
-        };
-        own.is_revoked(&all) || own_status.rejection.as_ref().is_some_and(counts)
+        let revocations = self.revocations();
+        if own.is_revoked(&revocations) {
+            return true;
+        }
+        let own_status = self.own_status();
+        own_status.notices.values().any(|notice| {
+            let sender = PeerName {
+                cluster: own.cluster,
+                identity: Identity::Node(notice.sender),
+                generation: notice.sender_generation,
+            };
+            own.generation <= notice.own_generation
+                && own_status.is_member(notice.sender)
+                && !sender.is_revoked(&revocations)
+        })
+    }
+
+    /// Records that a revoked peer has tried to connect. Ignores clients.
+    pub(crate) fn record_attempt(&self, peer: &Identity, address: SocketAddr, now: Instant) {
+        if let Identity::Node(node) = peer {
+            let mut attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
+            attempts.insert(*node, (address, now));
+        }
+    }
+
+    pub(crate) fn recent_attempts(&self, now: Instant) -> Vec<(u64, SocketAddr)> {
+        let mut attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
+        attempts.retain(|_, (_, at)| now < *at + ATTEMPT_RETENTION);
+        attempts
+            .iter()
+            .map(|(node, (address, _))| (*node, *address))
+            .collect()
     }
 }
 
@@ -155,24 +191,55 @@ impl RevocationChecker {
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_members_decide_whether_this_node_is_revoked() {
-        let node = |id| PeerName {
+    fn own(generation: u64) -> PeerName {
+        PeerName {
             cluster: 1,
-            identity: Identity::Node(id),
-            generation: 0,
-        };
-        let revocation = RevocationChecker::new();
-        revocation.set_members([1, 2, 3].into());
-        revocation.on_rejected(node(9), 0);
-        assert!(!revocation.is_revoked(&node(1)));
-        revocation.on_rejected(node(2), 0);
-        revocation.on_accepted(&node(9));
-        assert!(revocation.is_revoked(&node(1)));
-        revocation.on_accepted(&node(3));
-        assert!(!revocation.is_revoked(&node(1)));
-        revocation.on_rejected(node(2), 0);
-        revocation.set_members([1, 3].into());
-        assert!(!revocation.is_revoked(&node(1)));
+            identity: Identity::Node(1),
+            generation,
+        }
+    }
+
+    /// Node 1 of three, whose generation 5 was rejected by these nodes.
+    fn rejected_by(senders: &[u64]) -> RevocationChecker {
+        let checker = RevocationChecker::new();
+        checker.set_members([1, 2, 3].into());
+        for &sender in senders {
+            checker.on_rejected(RevocationNotice {
+                sender,
+                sender_generation: 0,
+                own_generation: 5,
+            });
+        }
+        checker
+    }
+
+    #[test]
+    fn rejection_counts_while_any_sender_is_a_member() {
+        assert!(!rejected_by(&[9]).is_revoked(&own(5)));
+        let checker = rejected_by(&[2, 3]);
+        checker.set_members([1, 2].into());
+        assert!(checker.is_revoked(&own(5)));
+        checker.set_members([1].into());
+        assert!(!checker.is_revoked(&own(5)));
+    }
+
+    #[test]
+    fn rejection_lasts_until_a_newer_generation() {
+        let checker = rejected_by(&[2]);
+        checker.on_accepted(&Identity::Node(1));
+        assert!(checker.is_revoked(&own(4)));
+        assert!(checker.is_revoked(&own(5)));
+        assert!(!checker.is_revoked(&own(6)));
+        assert!(checker.revocations().is_empty());
+    }
+
+    #[test]
+    fn connection_attempts_expire() {
+        let checker = RevocationChecker::new();
+        let address = SocketAddr::from(([127, 0, 0, 1], 7400));
+        let now = Instant::now();
+        checker.record_attempt(&Identity::Node(3), address, now);
+        assert_eq!(checker.recent_attempts(now), [(3, address)]);
+        assert_eq!(checker.recent_attempts(now + ATTEMPT_RETENTION), []);
     }
 }

@@ -141,6 +141,7 @@ impl Node {
             traffic: self.cx.host_stats.traffic.clone(),
             backup: self.cx.host_stats.backup.clone(),
             largest_partition: self.largest_partition(),
+            revoked_peers: self.cx.host_stats.revoked_peers.clone(),
             failed_colocated_nodes: self.cx.host_stats.failed_colocated_nodes.clone(),
             keys_without_ttl: self.keys_without_ttl(),
             expired_space: self.expired_space(),

@@ -60,6 +60,8 @@ pub(crate) enum Event {
     Prefetched,
     /// A frontend has a request for an HTTP or Redis client, or the node itself has one.
     Frontend(Box<FrontendRequest>),
+    /// A dialled node has rejected this node as revoked.
+    RejectedAsRevoked,
     /// A connection was opened.
     Opened(ConnectionId, Direction, Sender),
     /// Frames arrived on a connection at the given time. Dropping the permit frees their room in

@@ -4,8 +4,10 @@ use std::path::Path;
 use std::{fs, io};
 
 use quorate_access::OPERATOR;
-use quorate_protocol::{LiveLayouts, Revocations};
+use quorate_protocol::{LiveLayouts, RevocationNotice, Revocations};
 use quorate_trust::replace_file;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 /// The file in the data directory.
 const FILE: &str = "REVOKED";
@@ -20,24 +22,56 @@ const KEY_BYTES_MAX: usize = 64;
 /// could revoke all future generations of `cli`.
 const GENERATIONS_PER_REQUEST_MAX: u64 = 1 << 16;
 
+/// The file's content. The notices share the file with the list, so that an operator undoes a false
+/// revocation in one place.
+#[derive(Serialize)]
+struct RevocationFile<'a> {
+    #[serde(flatten)]
+    list: &'a Revocations,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    rejected_by: &'a [RevocationNotice],
+}
+
+/// The notices of a [`RevocationFile`]. They are parsed separately, because serde cannot read the
+/// list's integer keys through `flatten`.
+#[derive(Default, Deserialize)]
+struct SavedNotices {
+    #[serde(default)]
+    rejected_by: Vec<RevocationNotice>,
+}
+
 /// The revocation list in a node's data directory. Empty if there is none or it is unreadable.
 #[must_use]
 pub fn saved_revocations(data_dir: &Path) -> Revocations {
+    load(data_dir)
+}
+
+/// The saved claims of members that this node is revoked.
+pub(crate) fn saved_notices(data_dir: &Path) -> Vec<RevocationNotice> {
+    load::<SavedNotices>(data_dir).rejected_by
+}
+
+fn load<T: DeserializeOwned + Default>(data_dir: &Path) -> T {
     let path = data_dir.join(FILE);
-    let loaded: io::Result<Revocations> =
+    let loaded: io::Result<T> =
         fs::read(&path).and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other));
     loaded.unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
             let file = path.display();
             tracing::error!(%file, %error, "failed to read revocation list; resyncing from peers");
         }
-        Revocations::default()
+        T::default()
     })
 }
 
-/// Replaces the list on disk durably.
-pub(crate) fn save(data_dir: &Path, all: &Revocations) -> Result<(), String> {
-    let text = serde_json::to_vec(all).expect("strings and numbers always serialise");
+/// Replaces the list and the notices on disk durably.
+pub(crate) fn save(
+    data_dir: &Path,
+    list: &Revocations,
+    rejected_by: &[RevocationNotice],
+) -> Result<(), String> {
+    let file = RevocationFile { list, rejected_by };
+    let text = serde_json::to_vec(&file).expect("strings and numbers always serialise");
     let saved = replace_file(&data_dir.join(FILE), &text, 0o600);
     saved.map_err(|error| format!("failed to save revocation list: {error}"))
 }

@@ -1,12 +1,15 @@
 //! The last steps of a decommission: a node that has left asks its peers to revoke it.
 //!
 //! *Invariant:* it asks only while it has no hints, and accepts no request that could create one.
+//!
+//! *Invariant:* a removed node serves no peer and sends no data, even if the peer accepts it. A
+//! peer with an empty disk would otherwise take it for an intact member of an old layout.
 
 use std::time::{Duration, Instant};
 
 use quorate_protocol::{
-    Header, Message, PendingHints, Rejection, ReplicaReply, ReplicaRequest, Request, RequestId,
-    Response, Revocations,
+    Header, LayoutRequest, Message, PendingHints, Rejection, ReplicaReply, ReplicaRequest, Request,
+    RequestId, Response, Revocations,
 };
 
 use super::Driver;
@@ -62,7 +65,26 @@ impl DecommissionState {
         }
     }
 
-    /// The response that rejects a peer's message, if that could create a hint here too late.
+    /// Whether this is a request between nodes that a removed node neither sends nor serves. It
+    /// still exchanges layouts, which may show that the node that rejected it was itself removed.
+    pub(super) fn blocks(&self, message: &Message) -> bool {
+        if !matches!(self, DecommissionState::Removed(_)) {
+            return false;
+        }
+        match message {
+            Message::Replica(_, _, ReplicaRequest::Layout(request)) => !matches!(
+                **request,
+                LayoutRequest::Announce(_) | LayoutRequest::Summary(_)
+            ),
+            Message::Replica(_, _, ReplicaRequest::Stopping) => false,
+            Message::Replica(..) => true,
+            Message::Request(_, header, _) => header.forwarded,
+            Message::Response(..) | Message::Reply(..) | Message::Abandon(_) => false,
+        }
+    }
+
+    /// The response that rejects a peer's message, if it is [blocked](Self::blocks) or could create
+    /// a hint here too late.
     pub(super) fn peer_rejection(&self, message: &Message) -> Option<Message> {
         if matches!(
             self,
@@ -75,19 +97,24 @@ impl DecommissionState {
                 *id,
                 Response::Rejected(Rejection::Draining),
             )),
-            Message::Replica(id, _, ReplicaRequest::Merge(_)) => Some(Message::Reply(
-                *id,
-                ReplicaReply::Rejected(Rejection::Draining),
-            )),
+            Message::Replica(id, _, request)
+                if matches!(request, ReplicaRequest::Merge(_)) || self.blocks(message) =>
+            {
+                Some(Message::Reply(
+                    *id,
+                    ReplicaReply::Rejected(Rejection::Draining),
+                ))
+            }
             _ => None,
         }
     }
 }
 
 impl Driver {
-    /// Call this after a change of the roster, once a second, and while the node stops.
+    /// Call this after a change of the roster or a rejection, once a second, and while stopping.
     pub(super) fn check_decommission(&mut self) {
         self.apply_layout_history();
+        self.save_new_notices();
         let (now, endpoint) = (Instant::now(), &self.config.endpoint);
         let revoke_below = self.generation_after_removal(self.config.id);
         let revoke_below = revoke_below.filter(|below| endpoint.generation() < *below);
@@ -143,7 +170,19 @@ impl Driver {
             }
             DecommissionState::Removed(reason) => tracing::warn!(node, "{reason}"),
         }
-        self.decommission = next;
+        let previous = std::mem::replace(&mut self.decommission, next);
+        if matches!(previous, DecommissionState::Removed(_)) {
+            // On new connections, both sides repeat the requests that were blocked.
+            let peers: Vec<_> = self
+                .connections
+                .iter()
+                .map(|(id, _)| *id)
+                .filter(|id| !self.connections.is_client(*id))
+                .collect();
+            for id in peers {
+                self.close_connection(id, "node re-enrolled");
+            }
+        }
         self.update_readiness();
     }
 }

@@ -168,6 +168,7 @@ impl Driver {
             },
             backup,
             failed_colocated_nodes,
+            revoked_peers: self.revoked_peers(),
         };
         self.report_health(&host, &stats);
         // The input must have the time at which the wall clock was read.

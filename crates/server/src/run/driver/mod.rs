@@ -568,6 +568,7 @@ impl Driver {
                 self.retry_saving_revocations();
                 self.check_decommission();
             }
+            Event::RejectedAsRevoked => self.check_decommission(),
             Event::Opened(id, direction, sender) => self.on_connection(id, direction, sender),
             Event::Closed(id, reason) => self.remove_connection(id, &reason),
             Event::Reload => {

@@ -99,6 +99,9 @@ impl Driver {
     }
 
     fn send(&mut self, node: NodeId, message: Message) {
+        if self.decommission.blocks(&message) {
+            return;
+        }
         let id = match message {
             Message::Request(..) | Message::Replica(..) | Message::Abandon(_) => {
                 self.connections.dialled(node)

@@ -6,14 +6,14 @@
 //! *Invariant:* a node adopts announcements only from live members, and only within the layouts
 //! that it knows. It requests the rest again when its layouts change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_access::audit;
 use quorate_node::{Caller, Output, SmallMap};
 use quorate_protocol::{
     Header, LifecycleState, Message, NonMember, Rejection, Request, RequestId, Response,
-    Revocations,
+    RevocationNotice, Revocations,
 };
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::{Identity, PeerName, Sender};
@@ -23,12 +23,16 @@ use super::Driver;
 use super::requests::Responder;
 use crate::run::event::ConnectionId;
 use crate::run::peers::gossip;
-use crate::run::revocations::{check_capacity, save, saved_revocations, validate, within_layout};
+use crate::run::revocations::{
+    check_capacity, save, saved_notices, saved_revocations, validate, within_layout,
+};
 
 /// The driver's state for the revocation list.
 #[derive(Default)]
 pub(super) struct RevocationState {
-    /// Whether the list has changed since the last save began.
+    /// The claims of members that this node is revoked, as last copied from the endpoint.
+    notices: Vec<RevocationNotice>,
+    /// Whether the list or the notices have changed since the last save began.
     needs_save: bool,
     /// The save in progress, if any.
     pub(super) save_task: JoinSet<Result<(), String>>,
@@ -67,6 +71,32 @@ impl Driver {
         let saved = saved_revocations(&self.config.data_dir);
         self.config.endpoint.revoke(&saved);
         self.config.access.revoke(&saved);
+        self.revocation.notices = saved_notices(&self.config.data_dir);
+        self.config
+            .endpoint
+            .restore_revocation_notices(&self.revocation.notices);
+    }
+
+    /// Schedules a save if a member has newly rejected this node as revoked.
+    pub(super) fn save_new_notices(&mut self) {
+        let notices = self.config.endpoint.revocation_notices();
+        if notices != self.revocation.notices {
+            self.revocation.notices = notices;
+            self.revocation.needs_save = true;
+        }
+    }
+
+    /// The names and addresses of the revoked nodes that have recently tried to connect.
+    pub(super) fn revoked_peers(&self) -> BTreeMap<String, String> {
+        let mut peers = BTreeMap::new();
+        for (id, address) in self.config.endpoint.revoked_peers() {
+            let name = match self.revocation.past_members.get(&NodeId(id)) {
+                Some((spec, _)) => spec.name.clone(),
+                None => Identity::Node(id).to_string(),
+            };
+            peers.insert(name, address.to_string());
+        }
+        peers
     }
 
     /// A client's generation supersedes its earlier ones. Otherwise a number that an operator has
@@ -179,7 +209,10 @@ impl Driver {
             state.needs_save = false;
             let dir = self.config.data_dir.clone();
             let all = self.config.endpoint.revocations();
-            state.save_task.spawn_blocking(move || save(&dir, &all));
+            let notices = state.notices.clone();
+            state
+                .save_task
+                .spawn_blocking(move || save(&dir, &all, &notices));
         }
     }
 

@@ -14,7 +14,8 @@ use quorate_node::SmallMap;
 use quorate_protocol::Backoff;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::{
-    Acceptor, Connection, DiscoveryError, Endpoint, ExpectedPeer, Identity, Receiver, Sender,
+    Acceptor, Connection, DialError, DiscoveryError, Endpoint, ExpectedPeer, Identity, Receiver,
+    Sender,
 };
 use rand::Rng;
 use tokio::sync::mpsc::UnboundedSender;
@@ -195,6 +196,10 @@ async fn keep_dialled(
                 }
             }
             Err(reason) => {
+                if let ConnectError::Find(DiscoveryError::Dial(DialError::Revoked { .. })) = reason
+                {
+                    events.push(Event::RejectedAsRevoked);
+                }
                 let reason = reason.to_string();
                 tracing::debug!(node = peer.name, reason, "dial failed");
                 if away_since.elapsed() > WARN_AFTER && logged.as_ref() != Some(&reason) {

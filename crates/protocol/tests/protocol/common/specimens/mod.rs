@@ -218,6 +218,7 @@ fn node_status() -> NodeStatus {
                 bytes: 4 << 30,
             }),
         }),
+        revoked_peers: BTreeMap::from([(text("n3"), text("h:3"))]),
         failed_colocated_nodes: BTreeMap::from([(text("n2"), text("why"))]),
     }
 }
