@@ -36,7 +36,7 @@ def use_every_method(client: Client, key: str) -> None:
     bucket.counter(key).delete(context=shown.context)
     bucket.counter(key).delete(if_present=True, **WRITE)
     client.batch([{"op": "delete", "bucket": "client-test", "key": key}], **WRITE)
-    client.bucket("client-test-dropped").ensure(w="all")
+    client.bucket("client-test-dropped").ensure(w="all", skip_unreachable_regions=True)
     with client.bucket("locks").ensure(consistency="linearizable").lock(key):
         pass
     client.buckets()
@@ -61,6 +61,8 @@ def test_the_client_sends_only_what_the_document_describes(url: str, key: str) -
         special.remove("quorate-request-id")
         assert special <= {name.lower() for name in known["header"]}, request
     assert len(used) == 15
+    overrides = [request.url.params.get("skip_unreachable_regions") for request in sent]
+    assert overrides.count("true") == 1
 
 
 def test_documents_have_the_members_of_their_schemas(url: str) -> None:

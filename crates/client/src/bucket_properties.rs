@@ -230,6 +230,17 @@ impl EnsureBucketRequest {
     default_quorums!(default_r => r, default_pr => pr);
     default_quorums!(default_w => w, default_pw => pw, default_dw => dw);
 
+    /// Sets whether an update may succeed while other regions are unreachable. Defaults to `false`,
+    /// because a concurrent change in such a region can undo the update.
+    ///
+    /// A bucket that was ever dropped, or has a non-default kind, consistency, group separator or
+    /// keyspace, always needs all regions.
+    pub fn skip_unreachable_regions(mut self, skip: bool) -> Self {
+        self.builder.mark_set("skip_unreachable_regions");
+        self.builder.request.skip_unreachable_regions = skip;
+        self
+    }
+
     async fn run(self) -> Result<Bucket, Error> {
         self.builder.validate()?;
         let (client, wanted) = (self.builder.client, self.builder.request);

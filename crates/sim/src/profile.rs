@@ -469,6 +469,8 @@ pub enum Mutant {
     /// The first write to a Redis database creates it explicitly, so it can override the bucket
     /// that an operator has created (against decision 9).
     OverrideExplicitBucket,
+    /// Every bucket update skips unreachable regions (against decision 9).
+    SkipUnreachableRegions,
     /// Conditional writes take effect even if their conditions do not hold.
     IgnoreConditions,
     /// A listing asks one replica of each partition, regardless of `r`.
@@ -682,6 +684,7 @@ impl Mutant {
                 operations: (300, 300),
                 ..Profile::SHORT
             },
+            Mutant::SkipUnreachableRegions => Profile::REGIONS,
             Mutant::ForgetFeatureLevel => Profile::UPDATES,
             Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {
                 Profile::RESTARTS

@@ -3,7 +3,8 @@
 use std::fmt::Display;
 
 use quorate_protocol::{
-    Action, ApplyLayoutRequest, BucketAction, CLUSTER_BUCKET, KeyWrite, RESERVED_PREFIX, Request,
+    Action, ApplyLayoutRequest, BucketAction, CLUSTER_BUCKET, KeyWrite, PropertyChanges,
+    RESERVED_PREFIX, Request,
 };
 use serde_json::{Value as Json, json};
 
@@ -72,6 +73,15 @@ impl Operation {
         self
     }
 
+    /// Adds the given properties, and the override if it is set.
+    fn with_changes(self, changes: &PropertyChanges) -> Self {
+        let mut detail = json!(changes);
+        if !changes.skip_unreachable_regions {
+            detail["skip_unreachable_regions"] = Json::Null;
+        }
+        self.with(detail)
+    }
+
     /// All operations of an administrative request.
     pub(super) fn all_of(request: &Request) -> Vec<Self> {
         match request {
@@ -105,10 +115,10 @@ impl Operation {
     fn of_bucket(action: &BucketAction) -> Self {
         match action {
             BucketAction::Show => Self::new("bucket.show"),
-            BucketAction::Create(changes) => Self::new("bucket.create").with(json!(changes)),
-            BucketAction::Restore(changes) => Self::new("bucket.restore").with(json!(changes)),
-            BucketAction::Set(changes) => Self::new("bucket.set").with(json!(changes)),
-            BucketAction::Update(changes) => Self::new("bucket.update").with(json!(changes)),
+            BucketAction::Create(changes) => Self::new("bucket.create").with_changes(changes),
+            BucketAction::Restore(changes) => Self::new("bucket.restore").with_changes(changes),
+            BucketAction::Set(changes) => Self::new("bucket.set").with_changes(changes),
+            BucketAction::Update(changes) => Self::new("bucket.update").with_changes(changes),
             BucketAction::AutoCreateDatabase => Self::new("bucket.create"),
             BucketAction::Drop => Self::new("bucket.drop"),
             BucketAction::Clear => Self::new("bucket.clear"),

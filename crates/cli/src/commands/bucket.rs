@@ -20,6 +20,9 @@ use crate::runtime;
 const NEEDS_ALL_NODES: &str =
     "node unreachable: creating a linearizable or region-restricted bucket requires all nodes";
 
+const UNREACHABLE_REGION_HINT: &str =
+    "retry when all regions are reachable, or see --skip-unreachable-regions in --help";
+
 /// Manage buckets
 ///
 /// The first write creates a bucket implicitly, with the cluster defaults. Create it explicitly to
@@ -42,7 +45,7 @@ enum BucketCommand {
     #[command(alias = "describe")]
     Show(ShowArgs),
     /// Update the properties of an explicitly created bucket
-    Update(BucketConfigArgs),
+    Update(UpdateArgs),
     /// List buckets, including implicitly created ones
     List(ListArgs),
     /// Drop a bucket and all its data
@@ -77,6 +80,19 @@ struct DropArgs {
 
     #[command(flatten)]
     cluster: ClusterArgs,
+}
+
+#[derive(Args)]
+struct UpdateArgs {
+    /// Update even if other regions are unreachable; a concurrent change there can undo the update
+    ///
+    /// A bucket that was ever dropped, or has a non-default kind, consistency, group-by or
+    /// keyspace, always needs all regions.
+    #[arg(long)]
+    skip_unreachable_regions: bool,
+
+    #[command(flatten)]
+    change: BucketConfigArgs,
 }
 
 #[derive(Args)]
@@ -213,9 +229,15 @@ impl BucketArgs {
                 })?;
                 show(&bucket, format)
             }
-            BucketCommand::Update(change) => {
-                let changes = change.properties.changes()?;
-                if changes == PropertyChanges::default() {
+            BucketCommand::Update(UpdateArgs {
+                skip_unreachable_regions,
+                change,
+            }) => {
+                let changes = PropertyChanges {
+                    skip_unreachable_regions,
+                    ..change.properties.changes()?
+                };
+                if changes.is_empty() {
                     return Err(Failure::Usage(
                         "nothing to change; specify at least one property, such as --r 1"
                             .to_owned(),
@@ -230,7 +252,14 @@ impl BucketArgs {
                     }
                     let updated = client.bucket(change.bucket);
                     let updated = updated.manage(BucketAction::Update(changes)).await;
-                    updated.map_err(not_found)
+                    updated.map_err(|error| match rejection(&error) {
+                        Some(Rejection::Unavailable { regions, .. })
+                            if !regions.is_empty() && !skip_unreachable_regions =>
+                        {
+                            Failure::new(error.message(Some(UNREACHABLE_REGION_HINT)))
+                        }
+                        _ => not_found(error),
+                    })
                 })?;
                 show(&bucket, format)
             }

@@ -514,12 +514,18 @@ class AsyncBucket:
         """Returns the bucket properties, or the defaults if the bucket was never created."""
         return await self._manage("GET")
 
-    async def ensure(self, **properties: Unpack[BucketProperties]) -> AsyncBucket:
+    async def ensure(
+        self, *, skip_unreachable_regions: bool = False, **properties: Unpack[BucketProperties]
+    ) -> AsyncBucket:
         """Creates or updates the bucket to match these properties, and returns it.
 
-        Requires the `buckets` role only if a change is needed.
+        Requires the `buckets` role only if a change is needed. An update needs all regions. With
+        `skip_unreachable_regions`, a bucket of generation 0 is updated without the unreachable
+        ones, and a concurrent change there can undo the update.
         """
-        check_options(properties, BucketProperties)
+        check_options(
+            properties, BucketProperties, skip_unreachable_regions=skip_unreachable_regions
+        )
         wanted: dict[str, Any] = {**properties}
         if "ttl" in wanted:
             wanted["ttl"] = duration(wanted["ttl"])
@@ -533,7 +539,8 @@ class AsyncBucket:
             for name, value in wanted.items()
         )
         if not (now["created"] and has_all):
-            await self._manage("PUT", json=wanted)
+            params = {"skip_unreachable_regions": True} if skip_unreachable_regions else {}
+            await self._manage("PUT", json=wanted, params=params)
         return self
 
     async def drop(self) -> None:

@@ -227,12 +227,16 @@ class Bucket:
     properties = blocking(AsyncBucket.properties)
     drop = blocking(AsyncBucket.drop)
 
-    def ensure(self, **properties: Unpack[BucketProperties]) -> Bucket:
+    def ensure(
+        self, *, skip_unreachable_regions: bool = False, **properties: Unpack[BucketProperties]
+    ) -> Bucket:
         """Creates or updates the bucket to match these properties, and returns it.
 
-        Requires the `buckets` role only if a change is needed.
+        Requires the `buckets` role only if a change is needed. An update needs all regions. With
+        `skip_unreachable_regions`, a bucket of generation 0 is updated without the unreachable
+        ones, and a concurrent change there can undo the update.
         """
-        run(self._inner.ensure(**properties))
+        run(self._inner.ensure(skip_unreachable_regions=skip_unreachable_regions, **properties))
         return self
 
     def watch(self, key: str) -> Watch[Entry]:

@@ -9,6 +9,7 @@ mod admission;
 mod atomic_pages;
 mod availability;
 mod bucket_names;
+mod bucket_updates;
 mod buckets;
 mod budgets;
 mod clocks;

@@ -337,6 +337,10 @@ pub struct PropertyChanges {
     /// The name of the keyspace. The first bucket with a name creates that set. For an existing
     /// bucket, it must be the current one.
     pub keyspace: Option<String>,
+    /// Whether an update may be acknowledged without unreachable regions, at the risk of being
+    /// undone by a change there. This is an option of the request, and is not stored. It applies
+    /// only to a bucket's first generation.
+    pub skip_unreachable_regions: bool,
 }
 
 /// The names of the properties, as users write them.
@@ -359,6 +363,16 @@ pub const PROPERTIES: [&str; 15] = [
 ];
 
 impl PropertyChanges {
+    /// Whether no property is given.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        let empty = PropertyChanges {
+            skip_unreachable_regions: self.skip_unreachable_regions,
+            ..PropertyChanges::default()
+        };
+        *self == empty
+    }
+
     /// Sets a property by its name from the text that users write: a number, a quorum, regions
     /// separated by commas, or a duration.
     ///

@@ -20,6 +20,7 @@ use crate::faults::wrong_region::RegionClockJumpFault;
 use crate::focus::TargetScenario;
 use crate::profile::Profile;
 use crate::random::{SharedRng, stream};
+use crate::workloads::bucket_updates::BucketUpdateWorkload;
 use crate::workloads::collections::CollectionWorkload;
 use crate::workloads::combinations::Fuzzer;
 use crate::workloads::contenders::ContentionWorkload;
@@ -121,6 +122,9 @@ fn add_random_workloads(actors: &mut ActorRegistry, seed: u64, profile: &Profile
         add_drawn(actors, SequenceWorkload::draw(seed, profile.mutant));
     }
     add_drawn(actors, WatchWorkload::draw(seed, profile.mutant));
+    if profile.regions > 1 && profile.faults {
+        add_drawn(actors, BucketUpdateWorkload::draw(seed));
+    }
 }
 
 fn add_common_faults(world: &mut World) {

@@ -4,6 +4,7 @@
 //! Almost every seed has the [`registers`]. Most other workloads have their own random stream, so a
 //! seed without them runs as if they did not exist.
 
+pub(crate) mod bucket_updates;
 pub(crate) mod collections;
 pub(crate) mod combinations;
 pub(crate) mod contenders;

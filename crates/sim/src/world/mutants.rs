@@ -266,6 +266,11 @@ impl Mutator {
             {
                 request.action = BucketAction::Create(of_kind(BucketKind::Redis));
             }
+            (Some(Mutant::SkipUnreachableRegions), Request::Bucket(request)) => {
+                if let BucketAction::Update(changes) = &mut request.action {
+                    changes.skip_unreachable_regions = true;
+                }
+            }
             (Some(mutant), Request::Bucket(request)) => {
                 if let BucketAction::Create(changes) = &mut request.action {
                     mutate_creation(world, mutant, changes);

@@ -36,6 +36,7 @@ test_mutants! {
     IgnoreBucketDrops
     ServeTheDropped
     OverrideExplicitBucket
+    SkipUnreachableRegions
     IgnoreConditions
     ListOne
     ExtendTtl

@@ -76,6 +76,7 @@ pub(crate) async fn put(
     mut body: Body,
 ) -> Result<HttpResponse, Problem> {
     let (bucket, condition) = (decode(name)?, condition(&parts.headers)?);
+    let skip_unreachable_regions = skips_unreachable_regions(parts)?;
     let limits = Limits {
         value_bytes_max: DOCUMENT_BYTES_MAX,
         ..gateway.limits.clone()
@@ -84,7 +85,10 @@ pub(crate) async fn put(
     if !document.is_empty() {
         headers::require_json(&parts.headers)?;
     }
-    let action = condition(changes(&document)?);
+    let action = condition(PropertyChanges {
+        skip_unreachable_regions,
+        ..changes(&document)?
+    });
     let request = Request::Bucket(BucketRequest { bucket, action });
     send_request(&gateway.backend, parts, request).await
 }
@@ -112,6 +116,17 @@ pub(crate) async fn delete(
     )
     .await?;
     Ok(empty(StatusCode::NO_CONTENT))
+}
+
+fn skips_unreachable_regions(parts: &Parts) -> Result<bool, Problem> {
+    const NAME: &str = "skip_unreachable_regions";
+    let Some(value) = params::at_most_one(parts.uri.query(), &[NAME])? else {
+        return Ok(false);
+    };
+    value.parse().map_err(|_| {
+        let detail = format!("invalid parameter '{NAME}': expected true or false.");
+        Problem::new(ProblemKind::BadParameter, detail).with("parameter", NAME)
+    })
 }
 
 fn decode(name: &str) -> Result<String, Problem> {

@@ -138,7 +138,7 @@ impl<'a> Route<'a> {
             Route::WatchKey(_) | Route::WatchPrefix(_) => none.query().headers(&[LastEventId]),
             Route::Lock(..) | Route::List(_) | Route::DropBucket(_) | Route::Repair => none.query(),
             Route::Batch => none.query().body(),
-            Route::PutBucket(_) => none.headers(&[IfMatch, IfNoneMatch]).body(),
+            Route::PutBucket(_) => none.headers(&[IfMatch, IfNoneMatch]).query().body(),
             Route::PutExperiment => none.body(),
             Route::ListBuckets
             | Route::GetBucket(_)

@@ -605,6 +605,8 @@ pub(crate) struct Proposal {
     /// keyspace or kind, and so begins a new generation. Clients would no longer see the old
     /// records.
     pub(crate) must_be_empty: bool,
+    /// Whether the change may be acknowledged without unreachable regions.
+    pub(crate) may_skip_regions: bool,
 }
 
 /// The quorums and `sloppy` of a bucket: the given ones, or else the defaults.

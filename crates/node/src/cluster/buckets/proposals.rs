@@ -57,6 +57,7 @@ impl BucketCatalog {
                 return Ok(Proposal {
                     entry: now,
                     must_be_empty: false,
+                    may_skip_regions: false,
                 });
             }
             BucketAction::Drop if !is_known => {
@@ -94,6 +95,7 @@ impl BucketCatalog {
                 return Ok(Proposal {
                     entry,
                     must_be_empty: false,
+                    may_skip_regions: false,
                 });
             }
             BucketAction::AutoCreateDatabase if !is_database_name(name) => {
@@ -170,10 +172,20 @@ impl BucketCatalog {
         let is_explicit = match action {
             BucketAction::AutoCreateDatabase => false,
             // The drop of a superseded generation is retried as an empty update.
-            BucketAction::Update(_) => now.is_explicit || *changes != PropertyChanges::default(),
+            BucketAction::Update(_) => now.is_explicit || !changes.is_empty(),
             _ => true,
         };
-        let entry = if is_same {
+        // Applications repeat a creation at each start. Any later version may be an unacknowledged
+        // update, so confirming it needs the quorum of an update.
+        let repeats_creation = matches!(action, BucketAction::Set(_))
+            && is_created
+            && now.generation == 0
+            && now.version == 1
+            && next == before;
+        let is_creation = !is_created || repeats_creation;
+        let entry = if repeats_creation {
+            now
+        } else if is_same {
             BucketEntry {
                 version: now.version + 1,
                 properties: Some(next),
@@ -189,6 +201,8 @@ impl BucketCatalog {
             superseded::create(&now, next, placement.keyspace_id(), is_explicit)?
         };
         Ok(Proposal {
+            may_skip_regions: entry.generation == 0
+                && (is_creation || changes.skip_unreachable_regions),
             entry,
             must_be_empty: !is_same,
         })
@@ -275,10 +289,10 @@ impl BucketCatalog {
     /// contain so many replicas of each partition that every later quorum includes one of them.
     /// This applies to the keyspace before the change and to the one after it.
     ///
-    /// A change in the first generation of a bucket deletes no data. So it need not wait for
-    /// regions that are away, and buckets can be created during a network partition. A region is
-    /// away if no majority of its replicas is in `up`. It hears of the change later. If the bucket
-    /// was changed there as well, the greater entry wins.
+    /// With `may_skip_regions`, the quorums omit other regions that have no majority of their
+    /// replicas in `up`. These hear of the change later. If the bucket was changed there as well,
+    /// the greater entry wins. So only creations and updates with an explicit override skip
+    /// regions, and only in the first generation, where a change deletes no data.
     ///
     /// If the set of a bucket names its regions, every node must know the bucket. Otherwise a node
     /// would store its data in the set `default`, possibly in another region. This applies to each
@@ -289,12 +303,12 @@ impl BucketCatalog {
         name: &str,
         action: &BucketAction,
         after: &BucketEntry,
+        may_skip_regions: bool,
         layouts: &LayoutView,
         up: &BTreeSet<NodeId>,
     ) -> Vec<QuorumSpec> {
         let mut kinds = BTreeSet::new();
         let before = self.resolve(name).1.placement.clone();
-        let generation = after.generation;
         let keyspace = after.keyspace(self.defaults.n);
         let keyspace = keyspace.expect("the keyspace is validated or the default");
         let after = Placement::new(layouts, &keyspace, self.me);
@@ -320,7 +334,7 @@ impl BucketCatalog {
         };
         let majorities = kinds.iter().map(|replicas| {
             let mut awaited = replicas.clone();
-            if generation == 0 {
+            if may_skip_regions {
                 awaited.retain(|replica| !is_away(replica.region, replicas));
             }
             if awaited.is_empty() {

@@ -19,6 +19,7 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 
 use crate::api::Event;
+use crate::cluster::buckets::Proposal;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::cluster::target::KeyTarget;
 use crate::context::{LocalMessage, NodeContext};
@@ -47,12 +48,16 @@ impl Coordinator {
         }
         if let Some((bucket, generation)) = SupersededGenerations::parse_name(&request.bucket) {
             // This is a drop (`validation::reserved`). It changes no property of the bucket.
-            let proposed = cx.buckets.without_superseded(bucket, generation)?;
+            let proposal = Proposal {
+                entry: cx.buckets.without_superseded(bucket, generation)?,
+                must_be_empty: false,
+                may_skip_regions: false,
+            };
             let request = BucketRequest {
                 bucket: bucket.to_owned(),
                 action: BucketAction::Update(PropertyChanges::default()),
             };
-            return self.change(cx, request_cx, request, proposed);
+            return self.change(cx, request_cx, request, proposal);
         }
         if let BucketAction::Create(changes)
         | BucketAction::Restore(changes)
@@ -78,7 +83,7 @@ impl Coordinator {
             cx.check_quotas(&proposal.entry, &request_cx.principals)?;
             return self.check_for_keys(cx, request_cx, request, generation, None);
         }
-        self.change(cx, request_cx, request, proposal.entry)
+        self.change(cx, request_cx, request, proposal)
     }
 
     /// Proposes a new entry to all nodes.
@@ -87,21 +92,22 @@ impl Coordinator {
         cx: &mut NodeContext,
         request_cx: RequestContext,
         request: BucketRequest,
-        proposed: BucketEntry,
+        proposal: Proposal,
     ) -> Result<(), Rejection> {
-        cx.check_quotas(&proposed, &request_cx.principals)?;
+        cx.check_quotas(&proposal.entry, &request_cx.principals)?;
         let up = cx.nodes_up();
         let needed = cx.buckets.quorums_to_inform(
             &request.bucket,
             &request.action,
-            &proposed,
+            &proposal.entry,
+            proposal.may_skip_regions,
             &cx.layouts,
             &up,
         );
         for spec in &needed {
             cx.check_reachable(spec)?;
         }
-        let state = BucketChangeState::new(request, proposed, needed);
+        let state = BucketChangeState::new(request, proposal, needed);
         let id = self.start(cx, request_cx, RequestKind::Change(state));
         self.send_change(cx, id);
         Ok(())
@@ -166,7 +172,7 @@ impl Coordinator {
                     .map_err(Response::Rejected)
             }
             Response::Listed(_) => self
-                .change(cx, request_cx, request, proposal.entry)
+                .change(cx, request_cx, request, proposal)
                 .map_err(Response::Rejected),
             other => Err(other),
         };
@@ -227,6 +233,7 @@ impl Coordinator {
             &change.bucket,
             &change.action,
             &change.proposed,
+            change.may_skip_regions,
             &cx.layouts,
             &up,
         );
@@ -294,12 +301,12 @@ impl Coordinator {
         } else {
             own
         };
-        let proposed = match cx.buckets.propose(base, &request.action, &cx.layouts) {
+        let proposal = match cx.buckets.propose(base, &request.action, &cx.layouts) {
             // The change would now end a generation that was not checked for keys.
             Ok(proposal) if proposal.must_be_empty => {
                 return self.finish(cx, id, response);
             }
-            Ok(proposal) if begins_generation || proposal.entry > change.proposed => proposal.entry,
+            Ok(proposal) if begins_generation || proposal.entry > change.proposed => proposal,
             // The other node is only outdated. It gets the newer entries when bucket tables are
             // compared.
             Ok(_) => return,
@@ -319,7 +326,8 @@ impl Coordinator {
         let needed = cx.buckets.quorums_to_inform(
             &request.bucket,
             &request.action,
-            &proposed,
+            &proposal.entry,
+            proposal.may_skip_regions,
             &cx.layouts,
             &up,
         );
@@ -332,7 +340,7 @@ impl Coordinator {
             return;
         };
         cx.emit(Event::BucketChangeRetried);
-        let change = change.retry(proposed, needed);
+        let change = change.retry(proposal, needed);
         let id = self.start(cx, state.request_cx, RequestKind::Change(change));
         self.send_change(cx, id);
     }

@@ -4,6 +4,7 @@
 use quorate_protocol::{BucketAction, BucketEntry, BucketRequest, QuorumTimeout, Response};
 use quorate_ring::NodeId;
 
+use crate::cluster::buckets::Proposal;
 use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState};
 use crate::small_map::SmallMap;
 
@@ -17,6 +18,8 @@ pub(crate) struct BucketChangeState {
     pub(crate) bucket: String,
     pub(crate) action: BucketAction,
     pub(crate) proposed: BucketEntry,
+    /// See [`Proposal::may_skip_regions`].
+    pub(crate) may_skip_regions: bool,
     /// The quorums of nodes that must have the change.
     needed: Vec<QuorumSpec>,
     /// `true` for each node that has the change on disk, and `false` for each that will never
@@ -28,15 +31,12 @@ pub(crate) struct BucketChangeState {
 }
 
 impl BucketChangeState {
-    pub(crate) fn new(
-        request: BucketRequest,
-        proposed: BucketEntry,
-        needed: Vec<QuorumSpec>,
-    ) -> Self {
+    pub(crate) fn new(request: BucketRequest, proposal: Proposal, needed: Vec<QuorumSpec>) -> Self {
         BucketChangeState {
             bucket: request.bucket,
             action: request.action,
-            proposed,
+            proposed: proposal.entry,
+            may_skip_regions: proposal.may_skip_regions,
             needed,
             replies: SmallMap::new(),
             wrong_layout: SmallMap::new(),
@@ -50,9 +50,10 @@ impl BucketChangeState {
     }
 
     /// The same change with another proposal, because a node had a greater entry than the last one.
-    pub(crate) fn retry(self, proposed: BucketEntry, needed: Vec<QuorumSpec>) -> BucketChangeState {
+    pub(crate) fn retry(self, proposal: Proposal, needed: Vec<QuorumSpec>) -> BucketChangeState {
         BucketChangeState {
-            proposed,
+            proposed: proposal.entry,
+            may_skip_regions: proposal.may_skip_regions,
             needed,
             replies: SmallMap::new(),
             attempts: self.attempts + 1,

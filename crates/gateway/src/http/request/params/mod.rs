@@ -127,8 +127,8 @@ macro_rules! parameters {
     };
 }
 
-/// The parameters that the handlers of drops and repairs read by themselves.
-const OTHER_NAMES: [&str; 2] = ["confirm", "partition"];
+/// The parameters that the handlers of buckets and repairs read by themselves.
+const OTHER_NAMES: [&str; 3] = ["confirm", "partition", "skip_unreachable_regions"];
 
 const ANY: &[Operation] = &[
     Get, Put, Delete, List, Change, Expire, Batch, Acquire, Renew, Release,

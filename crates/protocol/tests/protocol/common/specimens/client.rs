@@ -118,6 +118,7 @@ fn changes() -> PropertyChanges {
         group_by: Some(text("/")),
         consistency: Some(Consistency::Linearizable),
         keyspace: Some(text("shop")),
+        skip_unreachable_regions: true,
     }
 }
 

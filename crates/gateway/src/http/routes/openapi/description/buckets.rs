@@ -95,7 +95,16 @@ pub(super) fn get_bucket() {}
 #[utoipa::path(
     put,
     path = "/v1/buckets/{bucket}",
-    params(BucketPath, BucketConditions),
+    params(
+        BucketPath,
+        BucketConditions,
+        (
+            "skip_unreachable_regions" = Option<bool>,
+            Query,
+            description = "Update the bucket even if other regions are unreachable. A concurrent \
+                change there can undo the update. Applies only to buckets of generation 0.",
+        ),
+    ),
     request_body = BucketProperties,
     responses(
         (status = 200, description = "The updated bucket.", body = BucketDocument<'static>),
