@@ -73,5 +73,12 @@ pub(crate) fn required_permissions(request: &Request) -> Vec<RequiredPermission<
             }
         }
     });
-    of_buckets.collect()
+    let mut required: Vec<_> = of_buckets.collect();
+    if matches!(request, Request::Write(write) if write.options.allow_oversized) {
+        required.extend(request.buckets().map(|bucket| RequiredPermission {
+            roles: &[Role::Buckets],
+            scope: Scope::Bucket(bucket),
+        }));
+    }
+    required
 }

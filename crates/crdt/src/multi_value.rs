@@ -50,17 +50,11 @@ impl ValueSemantics for MultiValue {
     }
 
     fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError> {
-        let live = unexpired(record, now_ms).take(SIBLINGS_SHOWN_MAX);
-        let values = live.clone().map(|sibling| OpaqueValue {
-            dot: sibling.range.dot,
-            payload: sibling.payload.clone(),
-            expires_ms: sibling.expiry.at_ms(),
-        });
-        let values: Vec<OpaqueValue> = values.collect();
-        Ok((!values.is_empty()).then(|| RecordView {
-            content: VisibleValue::Whole(values),
-            context: CausalContext::of(live),
-        }))
+        Ok(view_of(unexpired(record, now_ms).take(SIBLINGS_SHOWN_MAX)))
+    }
+
+    fn show_all(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError> {
+        Ok(view_of(unexpired(record, now_ms)))
     }
 
     fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
@@ -96,6 +90,21 @@ impl Format for MultiValue {
     fn is_missing_data(&self, value: &Sibling) -> bool {
         value.has_no_data()
     }
+}
+
+fn view_of<'a>(live: impl Iterator<Item = &'a Sibling> + Clone) -> Option<RecordView> {
+    let values: Vec<OpaqueValue> = live
+        .clone()
+        .map(|sibling| OpaqueValue {
+            dot: sibling.range.dot,
+            payload: sibling.payload.clone(),
+            expires_ms: sibling.expiry.at_ms(),
+        })
+        .collect();
+    (!values.is_empty()).then(|| RecordView {
+        content: VisibleValue::Whole(values),
+        context: CausalContext::of(live),
+    })
 }
 
 fn unexpired(record: &Record, now_ms: u64) -> impl Iterator<Item = &Sibling> + Clone {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_causal::ContextKey;
 use quorate_protocol::{
     CLOCK_SKEW_MAX, DISK_BACKLOG_BYTES_MAX, META_BYTES_MAX, Quorum, SIBLINGS_BYTES_FACTOR,
-    SIBLINGS_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX, TTL_SKEW_MAX, VALUE_BYTES_MAX,
+    SIBLINGS_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX, TTL_SKEW_MAX, VALUE_BYTES_MAX, record_bytes_max,
 };
 use quorate_ring::NodeId;
 
@@ -97,6 +97,8 @@ pub struct Limits {
     /// each record in one message, so its size must have a limit. Merges never drop siblings, so a
     /// record may still become larger.
     pub siblings_bytes_max: usize,
+    /// The maximum size of a record after a write with `allow_oversized`, in bytes.
+    pub record_bytes_max: usize,
     /// The maximum number of requests that this node coordinates or forwards at one time. It
     /// rejects more, so that the accepted ones still finish in time.
     pub requests_max: usize,
@@ -223,6 +225,7 @@ impl Default for Limits {
             meta_bytes_max: META_BYTES_MAX,
             max_siblings: SIBLINGS_MAX,
             siblings_bytes_max: SIBLINGS_BYTES_FACTOR * VALUE_BYTES_MAX,
+            record_bytes_max: record_bytes_max(VALUE_BYTES_MAX),
             requests_max: 16 * 1024,
             requests_bytes_max: 512 * 1024 * 1024,
             disk_backlog_bytes_max: DISK_BACKLOG_BYTES_MAX,

@@ -6,7 +6,8 @@
 //! memory of a node. The count includes every list at every depth, so a new field needs no limit of
 //! its own.
 
-use crate::request::SIBLINGS_BYTES_FACTOR;
+use crate::listing::LIST_VALUE_BYTES_MAX;
+use crate::request::{SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX};
 
 /// The maximum number of MessagePack values in a client's request. Each number, string, list and
 /// list element counts once. A [`Write`](crate::Write) of a thousand keys takes half of this
@@ -33,6 +34,21 @@ pub const fn request_bytes_max(value_bytes_max: usize) -> usize {
 #[must_use]
 pub const fn value_bytes_max(request_bytes_max: usize) -> usize {
     request_bytes_max.saturating_sub(OTHER_BYTES_MAX) / SIBLINGS_BYTES_FACTOR
+}
+
+/// The largest frame between nodes, in bytes. A frame can contain a whole record. One put may leave
+/// siblings of up to [`SIBLINGS_BYTES_FACTOR`] times the largest value. Four coordinators that were
+/// partitioned from each other may each have accepted that much.
+#[must_use]
+pub fn peer_frame_bytes_max(value_bytes_max: usize) -> usize {
+    4 * SIBLINGS_BYTES_FACTOR * value_bytes_max.max(VALUE_BYTES_MAX)
+}
+
+/// The largest record that replicas can always exchange, in bytes. It fits into a frame even at the
+/// end of a full listing page.
+#[must_use]
+pub fn record_bytes_max(value_bytes_max: usize) -> usize {
+    peer_frame_bytes_max(value_bytes_max) - LIST_VALUE_BYTES_MAX - OTHER_BYTES_MAX
 }
 
 /// Counts the values in MessagePack, up to `max`, without decoding them.

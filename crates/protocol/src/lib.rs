@@ -52,7 +52,9 @@ mod value;
 mod write;
 
 pub use backoff::Backoff;
-pub use bounded::{REQUEST_VALUES_MAX, request_bytes_max, value_bytes_max};
+pub use bounded::{
+    REQUEST_VALUES_MAX, peer_frame_bytes_max, record_bytes_max, request_bytes_max, value_bytes_max,
+};
 pub use bucket::{
     BUCKETS_MAX, BucketAction, BucketDescription, BucketDocument, BucketEntry, BucketKind,
     BucketRequest, CLUSTER_BUCKET, Consistency, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX,

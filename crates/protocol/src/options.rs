@@ -46,6 +46,12 @@ pub struct Options {
     /// The size of the largest session token that the client can take, in bytes. Instead of a
     /// larger one, it gets a token with which its next read needs all replicas. `None`: no limit.
     pub session_bytes_max: Option<u32>,
+    /// For backups and restores of values that concurrent writes have grown beyond their limits.
+    ///
+    /// A get or listing returns all siblings. A write may exceed the item, size and counter limits,
+    /// as long as replicas can exchange the record. It requires the role `buckets`, and must be a
+    /// single put, CRDT update or Redis restore.
+    pub allow_oversized: bool,
 }
 
 impl Options {

@@ -16,8 +16,8 @@ use crate::value::Value;
 
 /// The maximum number of keys in one write.
 pub const WRITE_KEYS_MAX: usize = 1_000;
-/// The maximum number of values in one [`Action::Put`]. A response never contains more siblings of
-/// a key than this, so an export never has more.
+/// The maximum number of values in one [`Action::Put`]. A response contains more siblings of a key
+/// only with [`Options::allow_oversized`].
 pub const PUT_VALUES_MAX: usize = 1024;
 
 /// Changes one key, or several keys of one group. Either the whole write succeeds, or nothing of

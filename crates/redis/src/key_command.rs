@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::commands::keys::{IF_VERSION, RESTORE, VERSION};
+use crate::commands::keys::{IF_VERSION, RESTORE, RESTORE_MORE, VERSION};
 use crate::commands::sorted_sets::has_condition;
 use crate::commands::{hashes, lists, sets, sorted_sets};
 use crate::table::OnValue;
@@ -44,7 +44,7 @@ impl KeyCommand {
 
     /// `None` if no command on a key has this name and so many arguments.
     pub(crate) fn new(name: &[u8], arguments: Vec<Bytes>) -> Option<KeyCommand> {
-        let mut internal = [&RESTORE, &VERSION, &IF_VERSION].into_iter();
+        let mut internal = [&RESTORE, &RESTORE_MORE, &VERSION, &IF_VERSION].into_iter();
         let internal = internal.find(|command| command.name.as_bytes() == name);
         let command = internal.or_else(|| Command::named(name))?;
         let fits = match command.run {
@@ -75,10 +75,16 @@ impl KeyCommand {
         KeyCommand::of(&RESTORE, vec![encoded.freeze()])
     }
 
-    /// Whether this is a [`KeyCommand::restore`]. It checks the size of its value itself.
+    /// Adds the next part of a collection that is too large for one [`KeyCommand::restore`].
+    #[must_use]
+    pub fn restore_more(part: &RedisValue) -> KeyCommand {
+        KeyCommand::of(&RESTORE_MORE, KeyCommand::restore(part).arguments)
+    }
+
+    /// Whether this command restores a value or a part. It checks the size of its value itself.
     #[must_use]
     pub fn is_restore(&self) -> bool {
-        self.command.name == RESTORE.name
+        [RESTORE.name, RESTORE_MORE.name].contains(&self.command.name)
     }
 
     /// Like [`KeyCommand::restore`], and the value gets this expiry time, or none at all.

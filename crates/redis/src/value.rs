@@ -60,15 +60,16 @@ impl RedisValue {
         bytes.unwrap_or(0)
     }
 
-    /// Inserts the items of another value.
+    /// Inserts the items of another value. A list appends them.
     ///
     /// # Panics
-    /// Unless both are hashes, both sets, or both sorted sets.
+    /// Unless both are collections of the same type.
     pub fn insert_items(&mut self, other: RedisValue) {
         match (self, other) {
             (RedisValue::Hash(fields), RedisValue::Hash(new)) => fields.extend(new),
             (RedisValue::Set(elements), RedisValue::Set(new)) => elements.extend(new),
             (RedisValue::SortedSet(members), RedisValue::SortedSet(new)) => members.extend(new),
+            (RedisValue::List(elements), RedisValue::List(new)) => elements.extend(new),
             (value, other) => panic!(
                 "cannot insert a {} into a {}",
                 other.type_name(),

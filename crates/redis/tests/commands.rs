@@ -164,6 +164,20 @@ fn a_restored_value_has_a_limit() {
 }
 
 #[test]
+fn restored_parts_share_one_type_and_limit() {
+    let list = |count| RedisValue::List(vec![Bytes::new(); count].into());
+    let mut draft = empty();
+    let mut succeeds = |command| draft.run(&command, &mut budget()) == Reply::ok();
+    assert!(!succeeds(KeyCommand::restore_more(&list(1))));
+    assert!(succeeds(KeyCommand::restore(&list(300))));
+    let set = RedisValue::Set([Bytes::new()].into());
+    assert!(!succeeds(KeyCommand::restore_more(&set)));
+    assert!(!succeeds(KeyCommand::restore_more(&list(101))));
+    assert!(succeeds(KeyCommand::restore_more(&list(100))));
+    assert_eq!(draft.value(), Some(&list(400)));
+}
+
+#[test]
 fn a_list_has_at_most_one_mebibyte() {
     let mut draft = ValueBuffer::new(None, None, NOW_MS);
     let push = format!("RPUSH {}", "x".repeat(1 << 19));

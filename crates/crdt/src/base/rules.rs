@@ -42,6 +42,11 @@ pub trait ValueSemantics: Debug + Sync {
     /// The client-visible value of a record. `None` if the key has no value.
     fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError>;
 
+    /// Like [`ValueSemantics::show`], without a limit on the number of siblings.
+    fn show_all(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError> {
+        self.show(record, now_ms)
+    }
+
     /// The dots of what clients see. Empty if the key has no value.
     fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError>;
 

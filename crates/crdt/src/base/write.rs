@@ -137,6 +137,24 @@ pub struct Limits {
     pub value_bytes_max: usize,
     /// Minimum time until a tombstone is purged, in milliseconds. It limits the age of a `WATCH`.
     pub tombstones_kept_ms: u64,
+    /// Whether a counter may exceed 64 bits, as it can after concurrent increments.
+    pub allows_overflow: bool,
+}
+
+impl Limits {
+    /// The limits for restoring an oversized value. The caller must bound the size of the record.
+    #[must_use]
+    pub fn lifted(self) -> Limits {
+        Limits {
+            siblings_max: usize::MAX,
+            siblings_bytes_max: usize::MAX,
+            items_max: usize::MAX,
+            bytes_max: usize::MAX,
+            value_bytes_max: usize::MAX,
+            allows_overflow: true,
+            ..self
+        }
+    }
 }
 
 impl Default for Limits {
@@ -150,6 +168,7 @@ impl Default for Limits {
             bytes_max: 1 << 20,
             value_bytes_max: 1 << 20,
             tombstones_kept_ms: u64::MAX,
+            allows_overflow: false,
         }
     }
 }

@@ -219,6 +219,10 @@ impl LocalTotal {
             total: ActorTotal::new(next.dot),
             replaced: DotSet::new(),
         };
+        // Skip the scan for new counters, because a restore creates thousands at once.
+        if !view.counters.contains_key(place.bytes()) {
+            return mine;
+        }
         // The totals are in ascending order. Each one includes all earlier ones that began with the
         // same dot.
         for (sibling, item) in &view.items {
@@ -246,6 +250,9 @@ impl LocalTotal {
         own: &Record,
         place: &ItemPath,
     ) -> Vec<(&'v Sibling, &'v IdempotencyRecords)> {
+        if !view.counters.contains_key(place.bytes()) {
+            return Vec::new();
+        }
         let items = view.items.iter();
         let entries = items.filter_map(|(sibling, item)| match &item.content {
             ItemPayload::Idempotency(entries)
@@ -559,7 +566,7 @@ impl<'o> ChangePlan<'o> {
                     return Err(WriteError::OutOfBounds { total, bound });
                 }
                 let is_worse = after.unsigned_abs() > total.unsigned_abs();
-                if i64::try_from(after).is_err() && is_worse {
+                if i64::try_from(after).is_err() && is_worse && !limits.allows_overflow {
                     return Err(WriteError::Overflow { total });
                 }
             }

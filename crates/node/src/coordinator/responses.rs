@@ -25,10 +25,16 @@ impl Coordinator {
         &self,
         cx: &NodeContext,
         target: &KeyTarget,
+        options: &Options,
         record: &Record,
         now_ms: u64,
     ) -> Result<KeyResponse, Rejection> {
-        let shown = target.policy.rules().show(record, now_ms);
+        let rules = target.policy.rules();
+        let shown = if options.allow_oversized {
+            rules.show_all(record, now_ms)
+        } else {
+            rules.show(record, now_ms)
+        };
         let Some(RecordView { content, context }) = shown.map_err(corrupt)? else {
             return Ok(KeyResponse::Absent);
         };
@@ -100,7 +106,7 @@ impl Coordinator {
             check_response_bytes(replies.iter().map(Reply::size).sum(), bytes_max)?;
             return Ok(KeyResponse::Replies(Reply::encode(&replies)));
         }
-        let shown = self.show(cx, target, record, now_ms)?;
+        let shown = self.show(cx, target, options, record, now_ms)?;
         if let KeyResponse::Found(content) = &shown {
             check_response_bytes(content.bytes(), bytes_max)?;
         }
@@ -203,7 +209,8 @@ impl Coordinator {
             None => Cow::Borrowed(record),
         };
         // Return the written value, even if it has expired since.
-        match self.show(cx, &key.target, &record, write.written_ms) {
+        let options = &write.requirements.options;
+        match self.show(cx, &key.target, options, &record, write.written_ms) {
             Ok(shown) if shows_values || shown == KeyResponse::Absent => shown,
             // If the values cannot be shown, still confirm the write, because it is stored. After a
             // rejection, a forwarding node would repeat the write elsewhere.

@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use quorate_crdt::Operation;
 use quorate_protocol::{
     Action, BUCKET_BYTES_MAX, BucketAction, Header, KEY_BYTES_MAX, LIST_KEYS_MAX, ListRequest,
     META_PAIRS_MAX, Options, PUT_VALUES_MAX, RESERVED_PREFIX, Rejection, Request, RequestId,
-    SupersededGenerations, Value, WRITE_KEYS_MAX, Write,
+    SupersededGenerations, Value, WRITE_KEYS_MAX, Write, request_bytes_max,
 };
 
 use crate::config::Limits;
@@ -224,6 +225,9 @@ pub(crate) fn list(list: &ListRequest) -> Result<(), Rejection> {
 
 /// Checks the names, the number and the size of what a write stores.
 pub(crate) fn write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
+    if write.options.allow_oversized {
+        return oversized_write(write, limits);
+    }
     let count = write.keys.len();
     if !(1..=WRITE_KEYS_MAX).contains(&count) {
         return Err(Rejection::InvalidArgument(format!(
@@ -244,6 +248,41 @@ pub(crate) fn write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
             limit: limit as u64,
         }),
         _ => Ok(()),
+    }
+}
+
+/// Checks a write with `allow_oversized`. Its values may fill the whole request.
+fn oversized_write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
+    let key = match &write.keys[..] {
+        [key] if may_be_oversized(&key.action) => key,
+        _ => {
+            let reason = "allow_oversized requires a single put, CRDT update or Redis restore";
+            return Err(Rejection::InvalidArgument(reason.to_owned()));
+        }
+    };
+    names(&key.bucket, &key.key)?;
+    let bytes_max = request_bytes_max(limits.value_bytes_max);
+    let limits = Limits {
+        value_bytes_max: bytes_max,
+        siblings_bytes_max: bytes_max,
+        ..limits.clone()
+    };
+    size(write.bytes(), &limits)?;
+    action(&key.action, &limits)
+}
+
+/// Ordinary Redis commands keep their limits, which also bound the memory that they allocate.
+fn may_be_oversized(action: &Action) -> bool {
+    match action {
+        Action::Put(_) => true,
+        Action::Change(change) if change.operations.len() == 1 => {
+            match Operation::decode(&change.operations[0]) {
+                Ok(Operation::Redis(command)) => command.is_restore(),
+                // Decoding errors are reported later.
+                Ok(_) | Err(_) => true,
+            }
+        }
+        _ => false,
     }
 }
 
@@ -293,7 +332,7 @@ fn action(action: &Action, limits: &Limits) -> Result<(), Rejection> {
         // the value itself, and only the frame of the request limits the encoding.
         Action::Change(change) => {
             size(action.bytes(), limits).or_else(|rejection| match &change.operations[..] {
-                [only] if quorate_crdt::Operation::is_restore(only) => Ok(()),
+                [only] if Operation::is_restore(only) => Ok(()),
                 _ => Err(rejection),
             })
         }

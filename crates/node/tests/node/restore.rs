@@ -104,3 +104,40 @@ fn an_lww_key_accepts_only_one_restored_value() {
     assert!(c.is_written(one));
     assert_eq!(c.read_all(KEY), ["a"]);
 }
+
+fn oversized(request: Request) -> Request {
+    request.with(w(2).and(|options| options.allow_oversized = true))
+}
+
+#[test]
+fn oversized_writes_are_limited_by_the_record_size() {
+    let mut c = Cluster::limited(3, |limits| {
+        limits.value_bytes_max = 100;
+        limits.record_bytes_max = 2_500;
+    });
+    let part = put(KEY, &"x".repeat(1_000)).keeping_all();
+    assert_matches!(c.rejected(0, part.clone()), Rejection::TooLarge { .. });
+    c.store(0, oversized(part.clone()));
+    c.close_links(2);
+    c.store(0, oversized(part.clone()));
+    c.open_links(2);
+    assert_eq!(c.record(2, KEY).live().len(), 1, "node 2 lacks a part");
+    for at in [2, 0] {
+        assert_says(
+            &c.rejected(at, oversized(part.clone())),
+            "too large to replicate",
+        );
+    }
+    assert_eq!(c.read_all(KEY).len(), 2);
+}
+
+#[test]
+fn batches_and_redis_commands_cannot_be_oversized() {
+    let mut c = Cluster::of_kind(3, BucketKind::Redis);
+    for request in [
+        run(KEY, "SETRANGE 500000000 x"),
+        batch(&[put("a", "1"), put("b", "2")]),
+    ] {
+        assert_says(&c.rejected(0, oversized(request)), "requires a single");
+    }
+}

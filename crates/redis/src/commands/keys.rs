@@ -1,6 +1,8 @@
 //! Commands for keys of any type, and for their expiry times.
 
-use crate::Effect::{Reads, ReadsNamed, Removes, Replaces};
+use bytes::Bytes;
+
+use crate::Effect::{Adds, Reads, ReadsNamed, Removes, Replaces};
 use crate::ExecutionMode::{EachKey, Frontend, OneKey};
 use crate::draft::check_limit;
 use crate::table::row;
@@ -34,6 +36,9 @@ pub(crate) const ROWS: &[Command] = &[
 
 /// Replaces a whole value. This row is not in the table, so clients and scripts cannot reach it.
 pub(crate) static RESTORE: Command = row("restore", -3, Replaces(|_| true), OneKey(restore));
+
+/// Continues the restore of a collection that does not fit into one request. It is internal too.
+pub(crate) static RESTORE_MORE: Command = row("restoremore", 3, Adds, OneKey(restore_more));
 
 /// The two internal commands behind `WATCH`. They need the stored record, so the replica evaluates
 /// them. On a value in memory, they do nothing.
@@ -166,18 +171,7 @@ fn restore(
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let encoded = arguments.bytes()?;
-    let unreadable = |_| Error::invalid("invalid restore payload");
-    let items = RedisValue::items_in(encoded.clone()).map_err(unreadable)?;
-    let items_max = draft.limits.items_max.saturating_mul(RESTORE_FACTOR);
-    check_limit("items", items, items_max, 0)?;
-    budget.spend_steps(items * Budget::STEPS_PER_ITEM)?;
-    let value = RedisValue::decode(encoded.clone()).map_err(unreadable)?;
-    let bytes_max = match value {
-        RedisValue::String(_) => draft.limits.bytes_max,
-        _ => draft.limits.bytes_max.saturating_mul(RESTORE_FACTOR),
-    };
-    check_limit("bytes", value.bytes(), bytes_max, 0)?;
+    let value = decode_restored(draft, arguments.bytes()?, None, budget)?;
     let end_ms = match arguments.rest() {
         [] => draft.default_end(),
         // A negative number stands for no expiry time.
@@ -185,4 +179,45 @@ fn restore(
     };
     draft.renew(value, end_ms);
     Ok(Reply::ok())
+}
+
+fn restore_more(
+    draft: &mut ValueBuffer,
+    mut arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    let existing = draft.value().ok_or(Error::invalid("no such key"))?;
+    let part = decode_restored(draft, arguments.bytes()?, Some(existing), budget)?;
+    if matches!(part, RedisValue::String(_)) || part.type_name() != existing.type_name() {
+        return Err(Error::invalid("invalid restore payload"));
+    }
+    let mut value = existing.clone();
+    // Copying the value takes the rest of the budget, so a request can do it only once.
+    budget.spend_steps(budget.steps())?;
+    value.insert_items(part);
+    draft.renew(value, draft.expires_ms);
+    Ok(Reply::ok())
+}
+
+/// Decodes a restored value, and checks its size together with the part that `existing` holds.
+fn decode_restored(
+    draft: &ValueBuffer,
+    encoded: &Bytes,
+    existing: Option<&RedisValue>,
+    budget: &mut Budget,
+) -> Result<RedisValue, Error> {
+    let unreadable = |_| Error::invalid("invalid restore payload");
+    let items = RedisValue::items_in(encoded.clone()).map_err(unreadable)?;
+    let total_items = items + existing.map_or(0, RedisValue::items);
+    let items_max = draft.limits.items_max.saturating_mul(RESTORE_FACTOR);
+    check_limit("items", total_items, items_max, 0)?;
+    budget.spend_steps(items * Budget::STEPS_PER_ITEM)?;
+    let value = RedisValue::decode(encoded.clone()).map_err(unreadable)?;
+    let total_bytes = value.bytes() + existing.map_or(0, RedisValue::bytes);
+    let bytes_max = match value {
+        RedisValue::String(_) => draft.limits.bytes_max,
+        _ => draft.limits.bytes_max.saturating_mul(RESTORE_FACTOR),
+    };
+    check_limit("bytes", total_bytes, bytes_max, 0)?;
+    Ok(value)
 }

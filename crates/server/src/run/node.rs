@@ -12,7 +12,10 @@ use quorate_causal::ContextKey;
 use quorate_gateway::ResourcePool;
 use quorate_gossip::Gossip;
 use quorate_node::{BucketDefaults, Config, DataLossCause, Limits, Node, max_feature_level};
-use quorate_protocol::{Rejection, Response, SIBLINGS_BYTES_FACTOR, request_bytes_max};
+use quorate_protocol::{
+    Rejection, Response, SIBLINGS_BYTES_FACTOR, peer_frame_bytes_max, record_bytes_max,
+    request_bytes_max,
+};
 use quorate_rocks::{Counters, OpenError};
 use quorate_transport::{Acceptor, Endpoint, TransportSettings};
 use quorate_trust::{CertificateManager, CertificatePaths};
@@ -109,7 +112,7 @@ impl RunningNode {
             http: config.frontends.listen,
             redis: config.frontends.redis_listen,
         };
-        let (events, queue) = EventSender::new(max_frame(&config));
+        let (events, queue) = EventSender::new(peer_frame_bytes_max(config.value_bytes_max));
         let (report, started) = sync_channel(1);
         let (end, ended) = watch::channel(None);
         let own_events = events.clone();
@@ -393,6 +396,7 @@ fn core_config(checked: &ValidatedConfig, loss: Option<DataLossCause>) -> Config
             value_bytes_max: config.value_bytes_max,
             max_siblings: config.max_siblings,
             siblings_bytes_max: SIBLINGS_BYTES_FACTOR * config.value_bytes_max,
+            record_bytes_max: record_bytes_max(config.value_bytes_max),
             requests_max: ResourcePool::with_reserve(config.requests_max),
             // The frontends' responses have a limit of their own, so clients that read slowly do
             // not block other requests.
@@ -433,19 +437,11 @@ fn new_gossip(checked: &ValidatedConfig, generation: u64) -> Gossip {
     Gossip::new(identity, rand::rng().next_u64())
 }
 
-/// The maximum size of a frame. A frame can contain a whole record. One put may leave siblings of
-/// up to `SIBLINGS_BYTES_FACTOR` times the largest value. Four coordinators that were partitioned
-/// from each other may each have accepted that much.
-fn max_frame(config: &NodeConfig) -> usize {
-    let records = 4 * SIBLINGS_BYTES_FACTOR * config.value_bytes_max;
-    TransportSettings::default().max_frame.max(records)
-}
-
 /// The tuning of the node's endpoint. The driver sets the timers, because they follow the layouts.
 fn tuning(checked: &ValidatedConfig) -> TransportSettings {
     let ValidatedConfig { config, sizes, .. } = checked;
     let default = TransportSettings::default();
-    let max_frame = max_frame(config);
+    let max_frame = peer_frame_bytes_max(config.value_bytes_max);
     TransportSettings {
         feature_level: Some(max_feature_level(feature_levels())),
         // This only frees the connections that the driver never probes.

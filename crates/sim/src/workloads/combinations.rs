@@ -80,6 +80,7 @@ fn options(rng: &mut ChaCha12Rng) -> Options {
         return_body: rng.random_bool(0.5),
         explain: rng.random_bool(0.1),
         before_write: rng.random_bool(0.1),
+        allow_oversized: rng.random_bool(0.1),
         ..Options::default()
     }
 }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use quorate_crdt::KeyGrouping;
 use quorate_protocol::{
     BucketRequest, Header, KeyResponse, LIST_KEYS_DEFAULT, LIST_VALUE_BYTES_MAX, ListRequest,
-    Listing, MergeRequest, Message, Rejection, ReplicaReply, ReplicaRequest, RequestId, Response,
-    ScanRequest, SupersededGenerations, VnodeId,
+    Listing, MergeRequest, Message, Options, Rejection, ReplicaReply, ReplicaRequest, RequestId,
+    Response, ScanRequest, SupersededGenerations, VnodeId,
 };
 use quorate_ring::Partition;
 
@@ -172,6 +172,7 @@ impl Coordinator {
         });
         let (of, keyspace) = (list.query.id, list.query.keyspace);
         let values = list.query.list.values;
+        let options = list.query.list.options;
         self.forget_scans(cx, scans);
         let repairs = match merged {
             Ok(repairs) => repairs,
@@ -205,7 +206,7 @@ impl Coordinator {
         }
         match page {
             Page::Complete(keys, next) => {
-                let response = self.listing(cx, &bucket, keys, next, values);
+                let response = self.listing(cx, &bucket, keys, next, values, &options);
                 self.finish(cx, id, response);
             }
             Page::Disputed(keys) => {
@@ -320,6 +321,7 @@ impl Coordinator {
         found: Vec<ListPageEntry>,
         next: Option<String>,
         values: bool,
+        options: &Options,
     ) -> Response {
         let now_ms = cx.replica.wall_clock().now_ms;
         let mut listing = Listing {
@@ -333,7 +335,7 @@ impl Coordinator {
                     Err(rejection) => return Response::Rejected(rejection),
                 };
                 let target = cx.target(bucket, &listed.key);
-                match self.show(cx, &target, &record, now_ms) {
+                match self.show(cx, &target, options, &record, now_ms) {
                     Ok(KeyResponse::Found(content)) => listing.contents.push(content),
                     // The values have expired since they were read.
                     Ok(_) => continue,

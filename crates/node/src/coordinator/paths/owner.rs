@@ -107,7 +107,7 @@ impl Coordinator {
 fn read_before_write(cx: &NodeContext, target: &KeyTarget, key: &KeyMutation) -> ReadBeforeWrite {
     let kind = target.policy.values;
     match key.condition {
-        _ if key.write.needs_read() => ReadBeforeWrite::Required,
+        _ if key.needs_read() => ReadBeforeWrite::Required,
         None | Some(Condition::Unchanged) if kind.runs_commands(&key.write.action) => {
             read_before_commands(cx, target, key)
         }

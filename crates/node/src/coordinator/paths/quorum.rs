@@ -114,7 +114,7 @@ pub(super) fn read_before_write(
     target: &KeyTarget,
     key: &KeyMutation,
 ) -> ReadBeforeWrite {
-    if key.condition.is_some() || key.write.needs_read() {
+    if key.condition.is_some() || key.needs_read() {
         ReadBeforeWrite::Required
     } else if overwrites_siblings(target, key) && cx.may_be_behind(target.vnode) {
         ReadBeforeWrite::BestEffort

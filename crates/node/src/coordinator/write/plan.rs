@@ -55,7 +55,7 @@ impl KeyWritePlan {
         operations: Vec<Operation>,
     ) -> Result<Self, Rejection> {
         let (rules, kind) = (target.policy.rules(), target.policy.values);
-        let tries_header = tries_header(cx, &key_write, &operations);
+        let tries_header = !options.allow_oversized && tries_header(cx, &key_write, &operations);
         let KeyWrite {
             action,
             context,
@@ -92,6 +92,7 @@ impl KeyWritePlan {
                 needs_primary: needs_value && options.needs_primary(),
                 condition,
                 max_siblings: target.policy.max_siblings,
+                allow_oversized: options.allow_oversized,
                 has_several_regions,
                 tries_header,
             },
@@ -200,6 +201,7 @@ impl WritePlan {
                 session.not_before_ms(cx.replica.wall_clock().now_ms)
             }),
             siblings_bytes_max: cx.config.limits.siblings_bytes_max,
+            record_bytes_max: cx.config.limits.record_bytes_max,
             response_bytes_max: requirements.options.response_bytes_max,
             tombstones_kept_ms: cx.config.limits.tombstone_gc_interval.as_millis() as u64,
         }

@@ -338,7 +338,8 @@ impl Coordinator {
         if is_delete {
             return Ok(written);
         }
-        let shown = self.show(cx, &key.target, read, cx.replica.wall_clock().now_ms)?;
+        let now_ms = cx.replica.wall_clock().now_ms;
+        let shown = self.show(cx, &key.target, &write_plan.options, read, now_ms)?;
         Ok(match shown {
             KeyResponse::Found(_) if !write_plan.options.return_body => written,
             shown => shown,

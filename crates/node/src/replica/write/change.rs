@@ -43,6 +43,8 @@ pub(crate) struct KeyMutation {
     pub(crate) condition: Option<Condition>,
     /// The maximum number of siblings after a put.
     pub(crate) max_siblings: usize,
+    /// Whether only [`VnodeWrite::record_bytes_max`] limits the value.
+    pub(crate) allow_oversized: bool,
     /// Whether the key has replicas in several regions.
     pub(crate) has_several_regions: bool,
     /// Whether the write probably needs only the header of the record.
@@ -50,6 +52,49 @@ pub(crate) struct KeyMutation {
 }
 
 impl KeyMutation {
+    /// Whether the write requires a quorum read on every path. An oversized value arrives in parts,
+    /// and its size check must include those that this replica has missed.
+    pub(crate) fn needs_read(&self) -> bool {
+        self.allow_oversized || self.write.needs_read()
+    }
+
+    fn limits(&self, write: &VnodeWrite) -> Limits {
+        let limits = Limits {
+            siblings_max: self.max_siblings,
+            siblings_bytes_max: write.siblings_bytes_max,
+            value_bytes_max: write.siblings_bytes_max / SIBLINGS_BYTES_FACTOR,
+            tombstones_kept_ms: write.tombstones_kept_ms,
+            ..Limits::default()
+        };
+        if self.allow_oversized {
+            limits.lifted()
+        } else {
+            limits
+        }
+    }
+
+    /// Rejects a change after which the encoded record would have more than `limit` bytes.
+    fn check_record_size(
+        &self,
+        record: &Record,
+        change: &Record,
+        limit: usize,
+    ) -> Result<(), Rejection> {
+        let mut merged = record.clone();
+        if let Some(read) = &self.read {
+            merged.merge(read);
+        }
+        merged.merge(change);
+        let size = merged.encode().len();
+        if size > limit {
+            return Err(Rejection::Conflict(format!(
+                "record too large to replicate: {size} bytes (limit {limit}); raise \
+                 value_bytes_max on the nodes"
+            )));
+        }
+        Ok(())
+    }
+
     /// Makes a rejection name this key, unless it `is_only` key of its write.
     pub(super) fn rejection_of_key(&self, rejection: Rejection, is_only: bool) -> Rejection {
         if is_only {
@@ -182,6 +227,9 @@ impl<W> Replica<W> {
                     });
             let (mut change, last_dot) =
                 change.map_err(|rejection| key.rejection_of_key(rejection, is_one))?;
+            if key.allow_oversized {
+                key.check_record_size(record, &change.record, write.record_bytes_max)?;
+            }
             if let Some(whole) = self.self_contained(key, record, &change.record) {
                 change.record = whole;
             }
@@ -286,13 +334,7 @@ impl<W> Replica<W> {
             now_ms: if keeps_expired { 0 } else { now_ms },
             random,
             not_before_ms: write.not_before_ms,
-            limits: Limits {
-                siblings_max: plan.max_siblings,
-                siblings_bytes_max: write.siblings_bytes_max,
-                value_bytes_max: write.siblings_bytes_max / SIBLINGS_BYTES_FACTOR,
-                tombstones_kept_ms: write.tombstones_kept_ms,
-                ..Limits::default()
-            },
+            limits: plan.limits(write),
         };
         let mut last_dot = None;
         let mut next_dot = || {

@@ -46,6 +46,8 @@ pub(crate) struct VnodeWrite {
     pub(crate) not_before_ms: u64,
     /// The maximum total size of the siblings of a key after the write, in bytes.
     pub(crate) siblings_bytes_max: usize,
+    /// The maximum size of a record after a write with `allow_oversized`, in bytes.
+    pub(crate) record_bytes_max: usize,
     /// The memory that the client has for the replies to its commands, in bytes.
     pub(crate) response_bytes_max: Option<u32>,
     /// The minimum time until a tombstone is purged, in milliseconds.

@@ -90,6 +90,7 @@ fn options() -> Options {
         reservation: None,
         response_bytes_max: None,
         session_bytes_max: None,
+        allow_oversized: false,
     }
 }
 
