@@ -47,6 +47,7 @@ mod machines;
 mod membership;
 mod operations;
 mod outages;
+mod oversized_values;
 mod partitions;
 mod policy;
 mod recovery_guide;

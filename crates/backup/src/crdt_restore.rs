@@ -4,7 +4,7 @@
 //! missing parts, and whatever a client has assigned stays.
 //!
 //! *Invariant:* a counter gets the total of a backup at most once. All restores of one backup into
-//! one bucket use the same operation id, which a counter remembers for a day. So a restore merges
+//! one bucket use the same operation ids, which a counter remembers for a day. So a restore merges
 //! only within 23 hours of a moment at which the bucket was empty. A *marker* in the cluster's own
 //! bucket holds this moment until the restore is complete. Without the marker, a continued restore
 //! cannot know whether a value contains the backup, and leaves it alone. It rejects the key if the
@@ -12,11 +12,13 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, CrdtValue, Error, Quorum, RejectionKind};
+use quorate_client::{Bucket, Client, CrdtValue, Error, Quorum, RejectionKind};
 use quorate_crdt::Value;
-use quorate_protocol::{BucketAction, BucketKind, CLUSTER_BUCKET};
+use quorate_protocol::{BucketDescription, BucketKind, CLUSTER_BUCKET, Options};
 
+use crate::key_restore::{KeyProgress, majority_read};
 use crate::manifest::Manifest;
+use crate::parts::split_crdt;
 use crate::restore::Outcome;
 use crate::write::{StoredCrdt, lifetime};
 
@@ -28,7 +30,7 @@ const MARKER_LIFETIME: Duration = Duration::from_secs(23 * 3_600);
 pub(crate) struct CrdtRestorer {
     /// The key of its marker in the cluster's own bucket.
     marker: String,
-    /// The operation id of its increments.
+    /// The prefix of its operation ids. Each part of a value has its own id.
     op_id: String,
     /// Whether an earlier run may have restored some keys.
     continues: bool,
@@ -41,11 +43,11 @@ impl CrdtRestorer {
     pub(crate) async fn begin(
         client: &Client,
         manifest: &Manifest,
-        name: &str,
+        bucket: &BucketDescription,
         continues: bool,
         now_ms: u64,
     ) -> Result<Option<CrdtRestorer>, Error> {
-        let bucket = client.bucket(name).manage(BucketAction::Show).await?;
+        let name = &bucket.name;
         let kinds = [BucketKind::Counter, BucketKind::Set, BucketKind::Map];
         if !kinds.iter().any(|kind| kind.name() == bucket.kind) {
             return Ok(None);
@@ -85,57 +87,61 @@ impl CrdtRestorer {
         if_allowed(own.delete(&self.marker).await).map(drop)
     }
 
-    /// Merges a value into its key. After a failed condition, the caller must retry.
+    /// Merges a value into its key, part by part. After an error, the caller may retry with the
+    /// same `progress`.
     pub(crate) async fn write(
         &self,
-        client: &Client,
-        name: &str,
+        bucket: &Bucket,
         key: &str,
         stored: &StoredCrdt,
+        options: Options,
+        progress: &mut KeyProgress,
         now_ms: u64,
     ) -> Result<Outcome, Error> {
-        let bucket = client.bucket(name);
-        let rejected =
-            |why: &str| Outcome::Rejected(format!("key '{key}' in bucket '{name}': {why}"));
-        let shown = bucket.get_crdt(key).r(Quorum::Majority).await?;
-        let present = shown.as_ref().map(CrdtValue::typed);
-
-        let operation = match missing_part(&stored.value, present).map(|v| v.change_from(None)) {
-            Some(Ok(Some(operation))) => operation,
-            Some(Err(too_far)) => return Ok(rejected(&too_far.to_string())),
-            None | Some(Ok(None)) => return Ok(Outcome::Present),
-        };
-        if present.is_some() && now_ms >= self.merges_until_ms {
-            if self.continues && present == Some(&stored.value) {
-                return Ok(Outcome::Present);
+        let parts = split_crdt(&stored.value);
+        for (index, part) in parts.iter().enumerate().skip(progress.next_part) {
+            progress.next_part = index;
+            let shown = bucket.get_crdt(key).options(majority_read()).await?;
+            let present = shown.as_ref().map(CrdtValue::typed);
+            let operation = match missing_part(part, present).map(|v| v.change_from(None)) {
+                Some(Ok(Some(operation))) => operation,
+                Some(Err(overflow)) => return Ok(Outcome::Rejected(overflow.to_string())),
+                None | Some(Ok(None)) => continue,
+            };
+            if present.is_some() && now_ms >= self.merges_until_ms && !progress.has_written {
+                if self.continues && present == Some(&stored.value) {
+                    return Ok(Outcome::Present);
+                }
+                let reason = "existing value was not merged and may lack backed-up data; restore \
+                              into a new bucket with --as and compare";
+                return Ok(Outcome::Rejected(reason.to_owned()));
             }
-            return Ok(rejected(
-                "existing value was not merged and may lack backed-up data; restore into a new \
-                 bucket with --as and compare",
-            ));
+            let mut change = bucket
+                .change(key, &operation)
+                .options(options)
+                .w(Quorum::Majority);
+            // A value that a client has created keeps its expiry time.
+            if present.is_none() {
+                change = change.ttl(lifetime(stored.expires_ms));
+            }
+            if operation.counts() {
+                change = change.op_id(format!("{}/{index}", self.op_id)).as_retry();
+            }
+            change = if operation.assigns() || present.is_none() {
+                // Registers and expiry times overwrite.
+                change.if_unchanged(shown.as_ref().map(|shown| shown.context.clone()))
+            } else {
+                // The condition makes a stale coordinator read the expiry time for the new items.
+                change.if_present()
+            };
+            let after = change.return_body().await?;
+            if after.is_none() && present.is_none() {
+                let reason = "key was deleted after a previous restore; restore into a new bucket";
+                return Ok(Outcome::Rejected(reason.to_owned()));
+            }
+            progress.has_written |= after.as_ref().map(CrdtValue::typed) != present;
         }
-        let mut change = bucket.change(key, &operation).w(Quorum::Majority);
-        // A value that a client has created keeps its expiry time.
-        if present.is_none() {
-            change = change.ttl(lifetime(stored.expires_ms));
-        }
-        if operation.counts() {
-            change = change.op_id(self.op_id.as_str()).as_retry();
-        }
-        // Registers and expiry times overwrite. The condition uses the quorum of the read above,
-        // because the bucket's `r` may require more nodes.
-        if operation.assigns() || present.is_none() {
-            change = change.r(Quorum::Majority);
-            change = change.if_unchanged(shown.as_ref().map(|shown| shown.context.clone()));
-        }
-        let after = change.return_body().await?;
-        Ok(if after.as_ref().map(CrdtValue::typed) != present {
-            Outcome::Written
-        } else if present.is_some() {
-            Outcome::Present
-        } else {
-            rejected("key was deleted after a previous restore; restore into a new bucket")
-        })
+        Ok(progress.outcome())
     }
 }
 

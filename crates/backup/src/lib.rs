@@ -59,6 +59,7 @@
 //! a backup. `quorate export` and `quorate import` also use `pages`, which reads values, and
 //! `write`, which stores them. `legacy` translates renamed bucket properties. `series` detects an
 //! emptied cluster, and `settings` compares a restored bucket with its backup.
+//! `key_restore` restores one key, `crdt_restore` merges CRDTs, and `parts` splits large values.
 //!
 //! The tests in `model` compare all of this with simple rules, while clocks jump and storage fails.
 //! The tests in `versions` read what later versions write. The tests in `alterations` restore
@@ -72,12 +73,14 @@ mod create;
 mod error;
 mod file;
 mod key;
+mod key_restore;
 mod legacy;
 mod manifest;
 mod merge;
 #[cfg(test)]
 mod model;
 mod pages;
+mod parts;
 mod progress;
 mod prune;
 mod rate_limit;

@@ -78,6 +78,7 @@ impl ClusterReader {
         Options {
             r: Some(r),
             sloppy: Some(false),
+            allow_oversized: true,
             ..Options::default()
         }
     }

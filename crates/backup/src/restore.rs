@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_access::{ACCESS_KEY, AccessTable};
-use quorate_client::{Client, Error as ClientError, Quorum, RejectionKind};
-use quorate_protocol::{CLUSTER_BUCKET, Options, timestamp_text};
+use quorate_client::{Client, Quorum};
+use quorate_protocol::{CLUSTER_BUCKET, timestamp_text};
 use tokio::task::{JoinError, JoinSet};
 
-use crate::clock::Clock;
 use crate::error::Error;
+use crate::key_restore::KeyRestore;
 use crate::manifest::Manifest;
 use crate::progress::{Progress, Remarks};
 use crate::rate_limit::RateLimit;
@@ -17,7 +17,7 @@ use crate::repository::Repository;
 use crate::retries::RetryState;
 use crate::target::RestoreTarget;
 use crate::verify::CorruptFile;
-use crate::write::{BackupPayload, change_crdt, restored};
+use crate::write::BackupPayload;
 
 /// The maximum number of keys that are written at the same time.
 const IN_FLIGHT_MAX: usize = 1024;
@@ -26,9 +26,6 @@ const BYTES_IN_FLIGHT_MAX: usize = 64 << 20;
 
 /// How many rejected keys are named.
 const REJECTED_MAX: usize = 20;
-
-/// A value that expires this soon may have expired by the clock of a node.
-const EXPIRES_SOON_MS: u64 = 60_000;
 
 /// Restore options.
 #[derive(Clone, Debug, Default)]
@@ -249,7 +246,9 @@ pub async fn restore(
         let (key, continues) = (found.at.key, options.continues);
         // A task of its own starts now, and not only when this function waits for it.
         writing.spawn(async move {
-            let outcome = write(&client, &*clock, &target, key, content, continues).await;
+            let outcome = KeyRestore::new(client, &target, key, continues)
+                .run(&*clock, content)
+                .await;
             WriteCompletion {
                 target,
                 bytes,
@@ -326,105 +325,6 @@ fn names(manifest: &Manifest, options: &RestoreOptions) -> Result<BTreeMap<Strin
         )));
     }
     Ok(names)
-}
-
-/// Writes one key, unless it has a value. The first attempt does not read it, because the bucket
-/// was empty. If a client writes the key at the same time, both values stay, as siblings.
-/// A counter, set or map is merged into the value of the key.
-async fn write(
-    client: &Client,
-    clock: &dyn Clock,
-    target: &RestoreTarget,
-    key: String,
-    content: BackupPayload,
-    continues: bool,
-) -> Result<Outcome, Error> {
-    let (bucket, crdts) = (target.name.as_str(), target.crdts.as_ref());
-    let (mut content, mut retries) = (content, RetryState::default());
-    let mut attempt = 0;
-    loop {
-        if !drop_expired(&mut content, clock.now_ms()) {
-            return Ok(Outcome::Expired);
-        }
-        let written = if let (BackupPayload::Crdt(stored), Some(crdts)) = (&content, crdts) {
-            crdts
-                .write(client, bucket, &key, stored, clock.now_ms())
-                .await
-        } else {
-            // An earlier attempt may have succeeded.
-            let reads_first = continues || attempt > 0 || matches!(content, BackupPayload::Crdt(_));
-            write_once(client, bucket, &key, &content, reads_first).await
-        };
-        let error = match written {
-            Ok(outcome) => return Ok(outcome),
-            Err(error) => error,
-        };
-        attempt += 1;
-
-        if retries.wait_to_write(&error, client, bucket).await {
-            continue;
-        }
-        let is_rejected = matches!(error, ClientError::Rejected { .. }) && !error.is_retryable();
-        if is_rejected && error.rejection() != Some(RejectionKind::NotFound) {
-            let siblings = content.siblings();
-            if !drop_expired(&mut content, clock.now_ms() + EXPIRES_SOON_MS) {
-                return Ok(Outcome::Expired);
-            }
-            if content.siblings() != siblings {
-                continue;
-            }
-            let error = if error.rejection() == Some(RejectionKind::ConditionFailed) {
-                "too many concurrent updates; pause its writers and rerun with --continue"
-                    .to_owned()
-            } else {
-                error.message(None)
-            };
-            return Ok(Outcome::Rejected(format!(
-                "key '{key}' in bucket '{bucket}': {error}"
-            )));
-        }
-        let what = format!("failed to write key '{key}' in bucket '{bucket}'");
-        return Err(Error::cluster(what)(error));
-    }
-}
-
-async fn write_once(
-    client: &Client,
-    bucket: &str,
-    key: &str,
-    content: &BackupPayload,
-    reads_first: bool,
-) -> Result<Outcome, ClientError> {
-    let target = client.bucket(bucket);
-    if reads_first && target.get_entry(key).r(Quorum::Majority).await?.is_some() {
-        return Ok(Outcome::Present);
-    }
-    match content {
-        BackupPayload::Values(values) => {
-            let restore = target.restore(key, restored(values));
-            restore.context(None).await.map(|_| Outcome::Written)
-        }
-        BackupPayload::Crdt(stored) => {
-            match change_crdt(client, bucket, key, stored, Options::default(), None).await {
-                Ok(changed) => changed.map(|_| Outcome::Written),
-                Err(why) => Ok(Outcome::Rejected(format!(
-                    "key '{key}' in bucket '{bucket}': {why}"
-                ))),
-            }
-        }
-    }
-}
-
-/// Drops the siblings that expire until this time. Returns whether the key still has a value then.
-fn drop_expired(content: &mut BackupPayload, until_ms: u64) -> bool {
-    let remains = |expires_ms: Option<u64>| expires_ms.is_none_or(|end| end > until_ms);
-    match content {
-        BackupPayload::Values(values) => {
-            values.retain(|stored| remains(stored.expires_ms));
-            !values.is_empty()
-        }
-        BackupPayload::Crdt(stored) => remains(stored.expires_ms),
-    }
 }
 
 /// Adds the credentials of the latest backup that could read them to those of the cluster. It may

@@ -1,7 +1,7 @@
 //! Checks and creates the buckets that a restore writes to.
 
 use quorate_client::{Client, Quorum};
-use quorate_protocol::{BucketDescription, Consistency};
+use quorate_protocol::{BucketDescription, BucketKind, Consistency};
 
 use crate::crdt_restore::CrdtRestorer;
 use crate::error::Error;
@@ -21,6 +21,8 @@ pub(crate) struct RestoreTarget {
     pub(crate) name: String,
     /// The number of its keys in the backup.
     pub(crate) keys: u64,
+    /// Whether a put with an empty context keeps the existing values as siblings.
+    pub(crate) keeps_siblings: bool,
     /// `None` unless it holds counters, sets or maps.
     pub(crate) crdts: Option<CrdtRestorer>,
 }
@@ -60,7 +62,7 @@ impl RestoreTarget {
         }
         // Another client may have created the bucket first.
         check_consistency(client, bucket, name).await?;
-        let crdts = CrdtRestorer::begin(client, manifest, name, continues, now_ms).await;
+        let crdts = CrdtRestorer::begin(client, manifest, &description, continues, now_ms).await;
         let crdts = crdts.map_err(Error::cluster(format!(
             "failed to start restoring bucket '{name}'"
         )))?;
@@ -70,10 +72,13 @@ impl RestoreTarget {
                  existing keys are not merged"
             ));
         }
+        let keeps_siblings = description.kind == BucketKind::MultiValue.name()
+            && !description.consistency.is_linearizable();
         Ok(RestoreTarget {
             source: bucket.name.clone(),
             name: name.to_owned(),
             keys: bucket.keys,
+            keeps_siblings,
             crdts,
         })
     }

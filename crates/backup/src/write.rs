@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, CrdtValue, Entry, Error, Sibling, internal};
+use quorate_client::{Client, CrdtValue, Entry, Error, RejectionKind, Sibling, internal};
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value as TypedValue};
 use quorate_protocol::{
@@ -261,13 +261,30 @@ pub async fn change_crdt(
             id.update(&before.as_ref().map(TypedValue::encode).unwrap_or_default());
             change = change.op_id(id.finalize().to_hex().as_str()).as_retry();
         }
-        match change.await {
+        let mut result = change.clone().await;
+        // Concurrent updates may have grown the exported value beyond its limits.
+        if is_rejected(&result, RejectionKind::Conflict) {
+            let options = Options {
+                allow_oversized: true,
+                return_body: true,
+                ..options
+            };
+            let retried = change.options(options).await;
+            if !is_rejected(&retried, RejectionKind::PermissionDenied) {
+                result = retried;
+            }
+        }
+        match result {
             Ok(shown) if shown.as_ref().map(CrdtValue::typed) == before.as_ref() => {}
             Ok(_) => return Ok(Ok(true)),
             Err(error) => return Ok(Err(error)),
         }
     }
     Err("too many attempts to restore this deleted key; retry in 24 hours".to_owned())
+}
+
+fn is_rejected<T>(result: &Result<T, Error>, kind: RejectionKind) -> bool {
+    matches!(result, Err(error) if error.rejection() == Some(kind))
 }
 
 /// Checks the response to the command that replaces the value of a Redis client. If the value

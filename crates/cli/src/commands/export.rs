@@ -186,7 +186,10 @@ impl ExportArgs {
         let mut pages = Paginator::new(ListRequest {
             bucket: name.clone(),
             prefix: self.prefix.clone(),
-            options: self.read.into_options(Options::default()),
+            options: self.read.into_options(Options {
+                allow_oversized: true,
+                ..Options::default()
+            }),
             ..ListRequest::default()
         });
         let (client, timeout) = (client.clone(), self.timeout.timeout);

@@ -1,0 +1,145 @@
+//! Splits values that concurrent writes have grown beyond the size of one request.
+
+use std::collections::btree_map::Entry;
+
+use quorate_crdt::redis::RedisValue;
+use quorate_crdt::{Budget, Field, NAMED_MAX, Value};
+use quorate_protocol::encode_value;
+
+use crate::write::StoredValue;
+
+/// This much data fits into a request with any `value_bytes_max`.
+pub(crate) const PART_BYTES: usize = 960 << 10;
+
+/// The siblings per part. With full metadata, they stay below `REQUEST_VALUES_MAX`.
+pub(crate) const PART_SIBLINGS_MAX: usize = 128;
+
+/// The items per part of a Redis collection. They take half of a request's work budget.
+pub(crate) const PART_REDIS_ITEMS_MAX: usize = Budget::STEPS / Budget::STEPS_PER_ITEM / 2;
+
+/// An upper bound on the lengths and tags that encode one item, in bytes.
+const ITEM_OVERHEAD: usize = 16;
+
+/// Whether an earlier restore may have written these siblings in several requests.
+pub(crate) fn may_split_siblings(values: &[StoredValue]) -> bool {
+    let bytes: usize = values
+        .iter()
+        .map(|stored| encode_value(&stored.value).len())
+        .sum();
+    values.len() > PART_SIBLINGS_MAX || bytes > PART_BYTES
+}
+
+/// Whether a restore may need several requests for this value.
+pub(crate) fn may_split_redis(value: &RedisValue) -> bool {
+    let items = value.items();
+    items > PART_REDIS_ITEMS_MAX || value.bytes() + items * ITEM_OVERHEAD > PART_BYTES
+}
+
+/// Returns up to `count` items of a collection, from index `start`. A string is not split.
+pub(crate) fn slice_redis(value: &RedisValue, start: usize, count: usize) -> RedisValue {
+    fn slice<C: IntoIterator + FromIterator<C::Item>>(items: C, start: usize, count: usize) -> C {
+        items.into_iter().skip(start).take(count).collect()
+    }
+    match value.clone() {
+        RedisValue::String(text) => RedisValue::String(text),
+        RedisValue::Hash(fields) => RedisValue::Hash(slice(fields, start, count)),
+        RedisValue::Set(elements) => RedisValue::Set(slice(elements, start, count)),
+        RedisValue::SortedSet(members) => RedisValue::SortedSet(slice(members, start, count)),
+        RedisValue::List(elements) => RedisValue::List(slice(elements, start, count)),
+    }
+}
+
+/// Splits a counter, set or map into parts that add up to it, and that each fit into one operation.
+///
+/// The result must depend only on the value, because a resumed restore deduplicates increments by
+/// the index of their part.
+pub(crate) fn split_crdt(value: &Value) -> Vec<Value> {
+    let mut splitter = Splitter::default();
+    splitter.visit(value);
+    splitter.finish_part();
+    splitter.finished
+}
+
+#[derive(Default)]
+struct Splitter<'a> {
+    /// The fields that lead to the visited value.
+    path: Vec<&'a Field>,
+    finished: Vec<Value>,
+    current: Option<Value>,
+    /// Upper bounds on the names and bytes in `current`.
+    names: usize,
+    bytes: usize,
+}
+
+impl<'a> Splitter<'a> {
+    fn visit(&mut self, value: &'a Value) {
+        match value {
+            Value::Map(fields) => {
+                for (field, value) in fields {
+                    self.path.push(field);
+                    self.visit(value);
+                    self.path.pop();
+                }
+            }
+            Value::Set(elements) => {
+                for element in elements {
+                    self.push(Value::Set([element.clone()].into()), element.len());
+                }
+            }
+            Value::Counter(total) => {
+                let mut remaining = *total;
+                while i64::try_from(remaining).is_err() {
+                    let increment = remaining.clamp(i64::MIN.into(), i64::MAX.into());
+                    self.push(Value::Counter(increment), 0);
+                    self.finish_part();
+                    remaining -= increment;
+                }
+                self.push(Value::Counter(remaining), 0);
+            }
+            Value::Register(text) => self.push(value.clone(), text.len()),
+            Value::Flag | Value::Redis(_) => self.push(value.clone(), 0),
+        }
+    }
+
+    /// Adds an item with `bytes` of data at the current path.
+    fn push(&mut self, mut item: Value, mut bytes: usize) {
+        let names = self.path.len() + usize::from(matches!(item, Value::Set(_)));
+        bytes += names * ITEM_OVERHEAD;
+        for &field in self.path.iter().rev() {
+            bytes += field.name().len();
+            item = Value::Map([(field.clone(), item)].into());
+        }
+        if self.names + names > NAMED_MAX || self.bytes + bytes > PART_BYTES {
+            self.finish_part();
+        }
+        self.names += names;
+        self.bytes += bytes;
+        match &mut self.current {
+            Some(part) => insert(part, item),
+            None => self.current = Some(item),
+        }
+    }
+
+    fn finish_part(&mut self) {
+        self.finished.extend(self.current.take());
+        self.names = 0;
+        self.bytes = 0;
+    }
+}
+
+fn insert(part: &mut Value, item: Value) {
+    match (part, item) {
+        (Value::Set(elements), Value::Set(new)) => elements.extend(new),
+        (Value::Map(fields), Value::Map(new)) => {
+            for (field, value) in new {
+                match fields.entry(field) {
+                    Entry::Occupied(entry) => insert(entry.into_mut(), value),
+                    Entry::Vacant(entry) => {
+                        entry.insert(value);
+                    }
+                }
+            }
+        }
+        _ => unreachable!("a part has each counter, register and flag at most once"),
+    }
+}
