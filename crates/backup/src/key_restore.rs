@@ -6,8 +6,6 @@
 //! A key is first written within the ordinary limits, which requires only the role `write`. If it
 //! exceeds them, it is retried with `allow_oversized`, and split into parts as needed.
 
-use std::time::Duration;
-
 use quorate_client::{Bucket, Client, Error as ClientError, RejectionKind, internal};
 use quorate_crdt::redis::RedisValue;
 use quorate_crdt::{KeyCommand, Operation, Value};
@@ -20,15 +18,12 @@ use crate::parts::{
     slice_redis,
 };
 use crate::restore::Outcome;
-use crate::retries::RetryState;
+use crate::retries::{LARGE_VALUE_TIMEOUT, RetryState};
 use crate::target::RestoreTarget;
 use crate::write::{BackupPayload, StoredValue, lifetime, restored};
 
 /// A value that expires this soon may have expired by the clock of a node.
 const EXPIRES_SOON_MS: u64 = 60_000;
-
-/// The request timeout for large values, whose records may have over 100 MiB.
-const LARGE_VALUE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options of a read or condition that sees every value on a majority of the replicas.
 /// Fallbacks do not count, and the bucket's quorums may be lower or higher.

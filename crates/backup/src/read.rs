@@ -104,7 +104,7 @@ impl ClusterReader {
                 options,
                 ..list.clone()
             };
-            let error = match request(&self.client, draft, None).await? {
+            let error = match request(&self.client, draft, retries.read_timeout()).await? {
                 Ok(listing) => return Ok(listing),
                 Err(error) => error,
             };
@@ -127,7 +127,7 @@ impl ClusterReader {
         loop {
             let options = self.options();
             let read = self.client.bucket(bucket).get_entry(key).options(options);
-            match read.await {
+            match read.timeout(retries.read_timeout()).await {
                 Ok(entry) => return Ok(entry.map(BackupPayload::from)),
                 Err(error) if retries.wait(&error).await => {}
                 Err(error) if self.continue_without_region(&error, options.r) => {

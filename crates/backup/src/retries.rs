@@ -14,6 +14,9 @@ pub(crate) const ATTEMPTS_MAX: u32 = 20;
 const NOT_FOUND_RETRIES_MAX: u32 = 4;
 const BACKOFF: Backoff = Backoff::from_millis(100, 2_000);
 
+/// The request timeout for large values, whose records may have over 100 MiB.
+pub(crate) const LARGE_VALUE_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// A request logs why it is retried once it has taken this long.
 const LOG_AFTER: Duration = Duration::from_secs(1);
 
@@ -25,6 +28,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 pub struct RetryState {
     attempts_left: u32,
     retries: u32,
+    timeouts: u32,
     began: Instant,
 }
 
@@ -40,8 +44,15 @@ impl RetryState {
         RetryState {
             attempts_left: attempts.max(1),
             retries: 0,
+            timeouts: 0,
             began: Instant::now(),
         }
+    }
+
+    /// The timeout for the next read of values, or `None` for the client's. A read that timed out
+    /// may be large, so it gets more time. It does so only once, because a node may hang instead.
+    pub(crate) fn read_timeout(&self) -> Option<Duration> {
+        (self.timeouts == 1).then_some(LARGE_VALUE_TIMEOUT)
     }
 
     /// Whether to retry a request after this error. If so, this function has already waited for the
@@ -51,6 +62,9 @@ impl RetryState {
     /// attempt reads the key again.
     pub async fn wait(&mut self, error: &Error) -> bool {
         let is_outdated = error.rejection() == Some(RejectionKind::ConditionFailed);
+        if matches!(error, Error::TimedOut { .. } | Error::QuorumTimeout { .. }) {
+            self.timeouts += 1;
+        }
         self.attempts_left -= 1;
         if self.attempts_left == 0 || !(is_outdated || error.is_retryable()) {
             return false;
@@ -91,5 +105,25 @@ fn log_retry(error: &Error) {
     if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
         *logged_at = Some(Instant::now());
         tracing::warn!("request failed, retrying: {}", error.message(None));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_testing::Cluster;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_read_gets_more_time_once() {
+        let cluster = Cluster::start(1);
+        cluster.pause(1);
+        let client = cluster.client().with_timeout(Duration::from_millis(50));
+        let error = client.bucket("b").get("k").await.unwrap_err();
+        let mut retries = RetryState::default();
+        for expected in [None, Some(LARGE_VALUE_TIMEOUT), None] {
+            assert_eq!(retries.read_timeout(), expected, "{error}");
+            assert!(retries.wait(&error).await);
+        }
     }
 }
