@@ -145,6 +145,9 @@ pub struct Limits {
     /// The maximum number of read repairs in flight to one replica. More are dropped, and later
     /// reads find the stale data again.
     pub repairs_max: usize,
+    /// The maximum number of lock holders and waiters whose leases a node tracks. Each takes about
+    /// 150 bytes.
+    pub leases_max: usize,
     /// The same as `read_escalation_timeout`, but for a listing. It is longer, because a scan takes
     /// longer than a read.
     pub list_escalation_timeout: Duration,
@@ -239,6 +242,7 @@ impl Default for Limits {
             hedge_percent: 10,
             hedge_burst: 32,
             repairs_max: 64,
+            leases_max: 65_536,
             list_escalation_timeout: Duration::from_secs(1),
             reconnect_grace: Duration::from_millis(700),
             slice_units: 512,

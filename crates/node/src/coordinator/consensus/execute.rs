@@ -68,6 +68,7 @@ impl Batch<'_> {
         {
             count += usize::from(batch.execute_one(cx, requests, id));
         }
+        batch.leases.shrink_to(cx.config.limits.leases_max, cx.now);
         requests.proposers.leases = batch.leases;
     }
 

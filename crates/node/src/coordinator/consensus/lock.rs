@@ -91,7 +91,7 @@ impl Lock<'_> {
             let why = "lock client id already in use with a different name or lease; use a new id";
             return Err(Rejection::Conflict(why.to_owned()));
         }
-        self.restart_lease(&client.id);
+        self.restart_lease(client);
         self.remove_expired_waiters();
         if let Some(mut busy) = self.blockers_of(client) {
             let waiters = &mut self.record.waiters;
@@ -114,27 +114,33 @@ impl Lock<'_> {
     }
 
     /// Describes the live clients ahead of this one. `None` if it may hold the lock.
-    fn blockers_of(&self, client: &LockClient) -> Option<LockContention> {
-        let holder = self.record.holder.iter().map(|it| (it, holder_lease(it)));
-        let holder = holder.filter(|(it, lease)| !self.remaining(it, *lease).is_zero());
+    fn blockers_of(&mut self, client: &LockClient) -> Option<LockContention> {
+        let holder = self
+            .record
+            .holder
+            .clone()
+            .filter(|it| !self.remaining(it, holder_lease(it)).is_zero());
+        let holder = holder.iter().map(|it| (it, holder_lease(it)));
         let waiters = self.record.waiters.iter().map(|it| (it, waiter_lease(it)));
         let mut ahead = holder.chain(waiters).take_while(|(it, _)| *it != client);
         let first = ahead.next()?;
         let (predecessor, lease) = ahead.last().unwrap_or(first);
+        let holder = first.0.name.clone();
+        let predecessor = predecessor.clone();
         let heartbeat = waiter_lease(client) / HEARTBEATS_PER_LEASE;
-        let retry_after = self.remaining(predecessor, lease).min(heartbeat);
+        let retry_after = self.remaining(&predecessor, lease).min(heartbeat);
         Some(LockContention {
-            holder: first.0.name.clone(),
-            predecessor: Some(predecessor.id.clone()),
+            holder,
+            predecessor: Some(predecessor.id),
             retry_after_ms: retry_after.as_micros().div_ceil(1_000) as u32,
         })
     }
 
     fn renew(&mut self, id: &str) -> LockOutcome {
-        if self.record.holder.as_ref().is_none_or(|it| it.id != id) {
+        let Some(holder) = self.record.holder.clone().filter(|it| it.id == id) else {
             return LockOutcome::NotHeld;
-        }
-        self.restart_lease(id);
+        };
+        self.restart_lease(&holder);
         LockOutcome::Done
     }
 
@@ -159,15 +165,15 @@ impl Lock<'_> {
     }
 
     /// An upper bound of the time for which a client may still rely on its lease.
-    fn remaining(&self, client: &LockClient, lease: Duration) -> Duration {
-        let renewed = self
-            .leases
-            .last_renewal(LeaseId::new(self.target, &client.id));
+    fn remaining(&mut self, client: &LockClient, lease: Duration) -> Duration {
+        let id = LeaseId::new(self.target, &client.id);
+        let renewed = self.leases.look_up(id, holder_lease(client), self.now);
         lease.saturating_sub(self.now.since(renewed.max(self.term_began)))
     }
 
-    fn restart_lease(&mut self, id: &str) {
-        self.leases.renew(LeaseId::new(self.target, id), self.now);
+    fn restart_lease(&mut self, client: &LockClient) {
+        let id = LeaseId::new(self.target, &client.id);
+        self.leases.renew(id, holder_lease(client), self.now);
     }
 
     fn forget_lease(&mut self, id: &str) {

@@ -1,5 +1,6 @@
 //! Locks: leases by the owner's monotonic clock, and the queue.
 
+use quorate_node::Limits;
 use quorate_protocol::LockOutcome::{Acquired, Busy, Done, NotHeld};
 use quorate_protocol::{
     Action, BucketKind, Condition, ExpirySpec, LOCK_WAITERS_MAX, LockClient, LockContention,
@@ -11,9 +12,13 @@ use super::{current, empty, stocked};
 use crate::harness::*;
 
 fn acquire(id: &str, lease_ms: u32, waits: bool) -> Request {
+    acquire_key(KEY, id, lease_ms, waits)
+}
+
+fn acquire_key(key: &str, id: &str, lease_ms: u32, waits: bool) -> Request {
     let (id, name) = (id.to_owned(), id.to_uppercase());
     let client = LockClient { id, name, lease_ms };
-    write_key(KEY, Action::Lock(LockOperation::Acquire { client, waits }))
+    write_key(key, Action::Lock(LockOperation::Acquire { client, waits }))
 }
 
 fn try_lock(id: &str) -> Request {
@@ -211,4 +216,43 @@ fn invalid_operations_change_nothing() {
     }
     let request = try_lock("a").in_bucket("missing");
     assert_says(&c.rejected(0, request), "bucket not found");
+}
+
+/// A holder with a 20 s lease dies, while others abandon two locks per second in a table of eight.
+/// From `first_try_s` on, a rival tries each second. Returns the second in which it succeeds.
+fn takeover_with_full_table(other_lease_ms: u32, first_try_s: u32) -> Option<u32> {
+    let limits = Limits {
+        leases_max: 8,
+        ..no_maintenance()
+    };
+    let mut c = Cluster::at_rest_with_spares(1, 0, limits).with_bucket(PropertyChanges {
+        n: Some(1),
+        ..linearizable(BucketKind::MultiValue)
+    });
+    // The term is older than the lease, so only the table protects the holder.
+    current(&mut c, 0);
+    c.run_in_steps(30 * SECOND, SECOND);
+    token(&mut c, 0, acquire("dead", 20_000, false));
+    (1..=60).find(|second| {
+        c.run_in_steps(SECOND, SECOND);
+        for number in 0..2 {
+            let key = format!("{second}-{number}");
+            token(&mut c, 0, acquire_key(&key, "other", other_lease_ms, false));
+        }
+        *second >= first_try_s && matches!(outcome(&mut c, 0, try_lock("b")), Acquired { .. })
+    })
+}
+
+#[test]
+fn expired_leases_in_a_full_table_extend_no_lease() {
+    assert_eq!(takeover_with_full_table(1_000, 1), Some(20));
+    assert_eq!(takeover_with_full_table(1_000, 19), Some(20));
+    assert_eq!(takeover_with_full_table(1_000, 40), Some(40));
+}
+
+#[test]
+fn an_evicted_lease_ends_within_one_lease_of_its_first_lookup() {
+    assert_eq!(takeover_with_full_table(3_600_000, 1), Some(20));
+    let second = takeover_with_full_table(3_600_000, 10);
+    assert!(matches!(second, Some(20..=30)), "{second:?}");
 }
