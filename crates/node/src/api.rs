@@ -166,8 +166,8 @@ pub enum Event {
     BallotPrepared,
     /// An acceptor rejected this node's ballot, because another proposer has a higher one.
     BallotRejected,
-    /// This node passes on the requests of a linearizable vnode for a while, because a proposer out
-    /// of its reach may have preempted it.
+    /// This node passes on the requests of a linearizable vnode for a while, because a cut link
+    /// may have caused a duel with another proposer.
     ProposerBackedOff,
     /// This node asked the owner of a linearizable vnode to finish a log that no proposer works on.
     StalledLogResumed,

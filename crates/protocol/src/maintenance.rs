@@ -288,9 +288,14 @@ pub struct KeyTombstones {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum MaintenanceReply {
-    /// The greatest commit number that the sender's store reported in any earlier open. 0 if there
-    /// is none.
-    Known(u64),
+    /// The reply to a [`CommitReport`].
+    Known {
+        /// The greatest commit number that the sender's store reported in any earlier open. 0 if
+        /// there is none.
+        commit: u64,
+        /// The replying node's clock, in milliseconds since the Unix epoch. 0 if unknown.
+        clock_ms: u64,
+    },
     /// The root hash of the vnode's Merkle tree, and what else was requested: the dots that the
     /// vnode has seen, and the state of its acceptor.
     Root(

@@ -48,6 +48,9 @@ pub struct Header {
     /// Whether a node forwarded the request for a client. A forwarded request is not forwarded
     /// again.
     pub forwarded: bool,
+    /// Whether all reachable primaries have rejected this forwarded linearizable request. A primary
+    /// that has only stepped aside for the others then serves it.
+    pub is_last_resort: bool,
     /// The trace that the request belongs to.
     pub trace: Option<Trace>,
     /// The session history of the key. Each element comes from an earlier

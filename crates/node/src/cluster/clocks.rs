@@ -67,13 +67,24 @@ pub(crate) enum ClockState {
 
 /// The result of comparing this node's clock with a set of clocks that includes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum ClockVote {
+pub(crate) enum ClockVote {
     /// Fewer than half of the clocks are far ahead of it, and fewer than half are far behind it.
     Accepted,
     /// Half of the clocks are far ahead of it, or half are far behind it.
     Tied,
     /// Most clocks are far ahead of it, or most are far behind it.
     Outvoted,
+}
+
+impl ClockVote {
+    /// The result if `against` of `total` clocks differ from this node's clock in one direction.
+    pub(crate) fn of(against: usize, total: usize) -> Self {
+        match (2 * against).cmp(&total) {
+            Ordering::Less => ClockVote::Accepted,
+            Ordering::Equal => ClockVote::Tied,
+            Ordering::Greater => ClockVote::Outvoted,
+        }
+    }
 }
 
 /// The wall clocks of all nodes. For each of them, this stores the time of day that it showed at
@@ -239,11 +250,7 @@ impl ClockSkewMonitor {
             }
         }
         let against = usize::max(ahead, behind) + unknown;
-        match (2 * against).cmp(&(1 + voters.len())) {
-            Ordering::Less => ClockVote::Accepted,
-            Ordering::Equal => ClockVote::Tied,
-            Ordering::Greater => ClockVote::Outvoted,
-        }
+        ClockVote::of(against, 1 + voters.len())
     }
 
     /// How far `own` is ahead of the two medians of itself and the known clocks of `nodes`, in

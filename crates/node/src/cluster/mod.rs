@@ -6,7 +6,9 @@
 //! learned. `context`, `membership` and `schema` share this knowledge with other nodes.
 
 pub(crate) mod buckets;
+pub(crate) mod clock_sample;
 pub(crate) mod clocks;
+pub(crate) mod duels;
 pub(crate) mod fallbacks;
 pub(crate) mod latency;
 pub(crate) mod layouts;

@@ -1,14 +1,27 @@
 //! Monitors clock skew against the other nodes. While the skew is too large or unknown, this node
 //! rejects writes that store a wall-clock time. `cluster::clocks` has the rules and the reasons.
+//!
+//! A much smaller skew makes the clock an *outlier*. The node then only avoids owning linearizable
+//! vnodes (rule L13).
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use quorate_protocol::{CommitReport, Rejection, span_text};
 use quorate_ring::NodeId;
 use quorate_storage::StorageError;
 
-use crate::cluster::clocks::{ClockSkewMonitor, ClockState};
+use crate::cluster::clock_sample::ClockSample;
+use crate::cluster::clocks::{ClockSkewMonitor, ClockState, ClockVote};
 use crate::context::NodeContext;
+use crate::time::Time;
+
+/// The skew at which a clock becomes an outlier.
+const OUTLIER_SKEW: Duration = Duration::from_secs(5);
+/// The skew below which it recovers. Without this hysteresis, jitter would move the ownership back
+/// and forth.
+const RECOVERED_SKEW: Duration = Duration::from_secs(4);
 
 impl NodeContext {
     /// Whether this node's wall clock is right.
@@ -40,6 +53,7 @@ impl NodeContext {
         let (up, off_max) = (self.up_peers(), self.config.limits.clock_off_max);
         self.clocks.compare(self.peers.len(), &up, off_max);
         self.update_wall_clock();
+        self.owner_clock_vote = self.compare_clock_samples();
         let majority = self.clocks.outvoted_by().cloned().unwrap_or_default();
         if majority == self.stored_outvoted_by {
             return;
@@ -48,6 +62,56 @@ impl NodeContext {
         if self.replica.store_outvoted_by(&majority).is_ok() {
             self.stored_outvoted_by = majority;
         }
+    }
+
+    /// Handles the clock in a peer's reply to a commit report.
+    pub(crate) fn record_clock_sample(&mut self, from: NodeId, requested_at: Time, clock_ms: u64) {
+        if clock_ms > 0
+            && let Some(peer) = self.peers.get_mut(&from)
+        {
+            peer.clock = Some(ClockSample {
+                clock_ms,
+                requested_at,
+                received_at: self.now,
+            });
+            self.owner_clock_vote = self.compare_clock_samples();
+        }
+    }
+
+    /// Whether most clocks, counting this node's own, differ from it in the same direction.
+    pub(crate) fn is_clock_outlier(&self) -> bool {
+        self.owner_clock_vote == ClockVote::Outvoted
+    }
+
+    /// Whether this node has just started, and the next reply may show that its clock is an
+    /// outlier.
+    pub(crate) fn awaits_clock_tiebreak(&self) -> bool {
+        self.owner_clock_vote == ClockVote::Tied
+            && self.is_starting()
+            && self.peers.values().any(|peer| peer.clock.is_none())
+    }
+
+    fn compare_clock_samples(&self) -> ClockVote {
+        let local_ms = self.clocks.own_ms(self.now);
+        if local_ms == 0 {
+            return ClockVote::Accepted;
+        }
+        let threshold = if self.is_clock_outlier() {
+            RECOVERED_SKEW
+        } else {
+            OUTLIER_SKEW
+        };
+        let mut ahead = 0;
+        let mut behind = 0;
+        let mut agreeing = 1;
+        for sample in self.peers.values().filter_map(|peer| peer.clock) {
+            match sample.compare(self.now, local_ms, threshold) {
+                Ordering::Greater => ahead += 1,
+                Ordering::Less => behind += 1,
+                Ordering::Equal => agreeing += 1,
+            }
+        }
+        ClockVote::of(usize::max(ahead, behind), ahead + behind + agreeing)
     }
 
     /// The number of nodes that exchange their time, including this one.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_protocol::{
-    AcceptorRow, Backoff, BucketId, ConsensusRequest, Get, LogEntry, MergeRequest, Options, Phase,
+    AcceptorRow, Ballot, BucketId, ConsensusRequest, Get, LogEntry, MergeRequest, Options, Phase,
     Proposal, Quorum, Rejection, ReplicaReply, Route, VnodeId, Vote,
 };
 use quorate_ring::NodeId;
@@ -16,9 +16,6 @@ use crate::context::parked::ParkedWork;
 use crate::context::{NodeContext, Waiter};
 use crate::permissions::Permission;
 use crate::time::Time;
-
-/// How long a proposer passes on its requests after a rival has preempted it.
-const DUEL_BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
 
 fn majority_of(replicas: &[ReplicaNode]) -> QuorumSpec {
     QuorumSpec::new("w", Quorum::Majority, replicas, 0, false).expect("a majority is possible")
@@ -50,15 +47,73 @@ impl NodeContext {
             return Err(Rejection::LayoutMismatch { version });
         }
         self.replica.check(Permission::ProposeInVnode, vnode)?;
-        let backoff = self.proposer_backoffs.get(&vnode);
-        let why = if backoff.is_some_and(|(until, _)| *until > self.now) {
-            "key owner is unreachable"
-        } else if self.clock_state() == ClockState::Unknown {
-            "clock not yet initialized"
-        } else {
-            return self.check_clock();
-        };
-        Err(Rejection::Recovering(why.to_owned()))
+        if self.clock_state() == ClockState::Unknown {
+            return Err(Rejection::Recovering(
+                "clock not yet initialized".to_owned(),
+            ));
+        }
+        self.check_clock()
+    }
+
+    /// Rejects if this node steps aside for another primary, or may not propose at all.
+    pub(crate) fn check_should_propose(&self, vnode: VnodeId) -> Result<(), Rejection> {
+        self.check_may_propose(vnode)?;
+        self.check_owner_clock(vnode)?;
+        if self.awaits_clock_tiebreak() {
+            return Err(Rejection::Recovering(
+                "initial clock skew check pending".to_owned(),
+            ));
+        }
+        self.check_duel_backoff(vnode)
+    }
+
+    /// Rejects if this node's clock is an outlier, and another primary can take over (rule L13).
+    pub(crate) fn check_owner_clock(&self, vnode: VnodeId) -> Result<(), Rejection> {
+        if self.is_clock_outlier()
+            && self
+                .owner_candidates(vnode)
+                .iter()
+                .any(|it| self.can_take_over(vnode, it.node))
+        {
+            let name = self.name_of(self.config.me);
+            return Err(Rejection::ClockSkew(format!(
+                "{name}'s clock differs from most peer clocks by several seconds or more"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Rejects during a backoff. After a recurring duel, it has no time limit, because each return
+    /// of this node would restart all lock leases.
+    pub(crate) fn check_duel_backoff(&self, vnode: VnodeId) -> Result<(), Rejection> {
+        if self.duels.is_recent(vnode, self.now)
+            || (self.duels.is_recurring(vnode) && self.successors(vnode).next().is_some())
+        {
+            return Err(Rejection::Recovering("key owner is unreachable".to_owned()));
+        }
+        Ok(())
+    }
+
+    /// The primaries to which nodes route a vnode's requests, in preference list order.
+    fn owner_candidates(&self, vnode: VnodeId) -> &[ReplicaNode] {
+        let placement = self.buckets.placement(vnode.keyspace);
+        placement.map_or(&[], |placement| placement.readers(vnode.partition))
+    }
+
+    fn can_take_over(&self, vnode: VnodeId, node: NodeId) -> bool {
+        node != self.config.me
+            && self.is_up(node)
+            && !self.is_stopping(node)
+            && !self.is_degraded(node, self.owner_candidates(vnode))
+    }
+
+    /// The primaries after this node in the preference list that can take over.
+    fn successors(&self, vnode: VnodeId) -> impl Iterator<Item = NodeId> {
+        self.owner_candidates(vnode)
+            .iter()
+            .map(|replica| replica.node)
+            .skip_while(|node| *node != self.config.me)
+            .filter(move |node| self.can_take_over(vnode, *node))
     }
 
     /// Rejects if this node's disk is nearly full, and another replica with room is up. That one
@@ -76,19 +131,30 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Another proposer has preempted this one. If the rival may be unreachable, ownership cannot
-    /// end the duel. Then this node backs off, and this function returns true.
-    pub(crate) fn back_off_from_duel(&mut self, vnode: VnodeId) -> bool {
-        if self.primaries(vnode).iter().all(|node| self.is_up(*node)) {
-            return false;
+    /// Handles the loss of this node's term to a rival's `ballot`. Backs off if the likely cause is
+    /// a cut link of this node, because ownership cannot end such a duel.
+    pub(crate) fn back_off_from_duel(&mut self, vnode: VnodeId, ballot: Ballot) {
+        let unreachable: Vec<NodeId> = self
+            .peers
+            .keys()
+            .copied()
+            .filter(|node| !self.is_up(*node))
+            .collect();
+        if unreachable.is_empty() || self.check_duel_backoff(vnode).is_err() {
+            return;
         }
-        self.emit(Event::ProposerBackedOff);
-        let (until, count) = self.proposer_backoffs.entry(vnode).or_default();
-        if self.now.since(*until) > DUEL_BACKOFF.max {
-            *count = 0;
+        let is_bypassed = match self.duels.rival(vnode, ballot) {
+            // A successor gets the requests of the nodes that cannot reach this one.
+            Some(rival) => self.successors(vnode).any(|node| node == rival),
+            None => self
+                .primaries(vnode)
+                .iter()
+                .any(|node| unreachable.contains(node)),
+        };
+        if is_bypassed {
+            self.emit(Event::ProposerBackedOff);
+            self.duels.back_off(vnode, self.now, unreachable);
         }
-        *until = self.now.after(DUEL_BACKOFF.next(count));
-        true
     }
 
     /// Whether this node has exchanged with enough intact replicas to form a read majority, in
@@ -108,6 +174,10 @@ impl NodeContext {
 
     /// Replies to another node's proposer.
     pub(crate) fn on_consensus(&mut self, waiter: Waiter, request: &ConsensusRequest) {
+        if let Waiter::Peer(from, _) = waiter {
+            self.duels
+                .record_ballot(request.vnode, request.phase.ballot(), from);
+        }
         match self.vote_for_peer(request) {
             Ok(vote) => self.send_vote(request.vnode, vote, waiter),
             Err(rejection) => self.reply(waiter, ReplicaReply::Rejected(rejection)),

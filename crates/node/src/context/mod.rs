@@ -46,7 +46,9 @@ use rand_chacha::ChaCha12Rng;
 
 use crate::api::{Caller, Event, Output};
 use crate::cluster::buckets::BucketCatalog;
-use crate::cluster::clocks::ClockSkewMonitor;
+use crate::cluster::clock_sample::ClockSample;
+use crate::cluster::clocks::{ClockSkewMonitor, ClockVote};
+use crate::cluster::duels::DuelTracker;
 use crate::cluster::latency::{Distance, PeerStats};
 use crate::cluster::layouts::LayoutView;
 use crate::cluster::monitoring::HeartbeatTopology;
@@ -122,9 +124,9 @@ pub(crate) struct NodeContext {
     /// For each linearizable vnode and other replica: when their last complete exchange began, if
     /// that replica was intact then.
     pub(crate) exchanged_with_intact: SmallMap<(VnodeId, NodeId), Time>,
-    /// Until when this node does not propose for a linearizable vnode, and how often it has backed
-    /// off since its connections last changed.
-    pub(crate) proposer_backoffs: SmallMap<VnodeId, (Time, u32)>,
+    pub(crate) duels: DuelTracker,
+    /// The result of comparing this node's clock with the [`ClockSample`]s of its peers.
+    owner_clock_vote: ClockVote,
     /// When the last stall of this node ended. The other nodes may have gone on without it, and
     /// requests may reach it before it notices that its connections are closed.
     resumed_at: Option<Time>,
@@ -154,6 +156,8 @@ pub(crate) struct Peer {
     /// When it may be asked for its bucket table again, and how many requests it has not responded.
     pub(crate) table_retry: (Time, u32),
     pub(crate) health: PeerHealth,
+    /// Its clock, from its last reply to a commit report. It still counts while the peer is down.
+    pub(crate) clock: Option<ClockSample>,
     /// How quickly it has been responding.
     pub(crate) stats: PeerStats,
     /// The id of the secret with which it authenticates contexts, once it has reported it.
@@ -274,7 +278,8 @@ impl NodeContext {
             exchanged: BTreeMap::new(),
             last_equal_at: SmallMap::new(),
             exchanged_with_intact: SmallMap::new(),
-            proposer_backoffs: SmallMap::new(),
+            duels: DuelTracker::default(),
+            owner_clock_vote: ClockVote::Accepted,
             resumed_at: None,
             missed_writes_at: SmallMap::new(),
             pending_requests: BTreeMap::new(),

@@ -20,6 +20,7 @@ use crate::time::Time;
 pub(crate) struct PendingRequest {
     /// The replica that was asked, which may be this node itself.
     pub(crate) of: NodeId,
+    pub(crate) sent_at: Time,
     /// When the reply counts as lost.
     pub(crate) until: Time,
     pub(crate) purpose: RequestPurpose,
@@ -91,8 +92,13 @@ impl NodeContext {
             }
             _ => self.timeouts.begin(now, id, of, RESPONSE_TIMEOUT),
         };
-        self.pending_requests
-            .insert(id, PendingRequest { of, until, purpose });
+        let pending = PendingRequest {
+            of,
+            sent_at: now,
+            until,
+            purpose,
+        };
+        self.pending_requests.insert(id, pending);
     }
 
     /// When the reply to each request counts as lost.

@@ -25,6 +25,8 @@ pub(crate) enum Destination {
 pub(crate) struct RoutingConstraints {
     /// If true, the request is not hedged, and does not fail over from an overloaded node.
     pub(crate) needs_owner: bool,
+    /// If true, nodes that step aside are asked again once all others have rejected.
+    pub(crate) needs_proposer: bool,
     pub(crate) locality: Locality,
 }
 
@@ -32,6 +34,7 @@ impl RoutingConstraints {
     pub(crate) fn any_replica(locality: Locality) -> Self {
         RoutingConstraints {
             needs_owner: false,
+            needs_proposer: false,
             locality,
         }
     }
@@ -39,7 +42,15 @@ impl RoutingConstraints {
     pub(crate) fn owner(locality: Locality) -> Self {
         RoutingConstraints {
             needs_owner: true,
+            needs_proposer: false,
             locality,
+        }
+    }
+
+    pub(crate) fn proposer(locality: Locality) -> Self {
+        RoutingConstraints {
+            needs_proposer: true,
+            ..Self::owner(locality)
         }
     }
 }

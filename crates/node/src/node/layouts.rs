@@ -147,6 +147,7 @@ impl Node {
         self.coordinator.invalidate_layout_json();
         self.coordinator.ownerships.on_layouts_changed();
         self.coordinator.proposers.on_layouts_changed();
+        self.cx.duels.on_layouts_changed();
         self.cx.buckets.update_placements(&self.cx.layouts);
         self.cx.update_peers();
         if missed_a_change {

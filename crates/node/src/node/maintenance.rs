@@ -160,13 +160,20 @@ impl Node {
 
     /// Passes a reply to the mechanism that asked. `None` if no reply will come.
     fn end_pending_request(&mut self, id: RequestId, reply: Option<MaintenanceReply>) {
-        let Some(PendingRequest { of, purpose, .. }) = self.cx.take_pending_request(id) else {
+        let Some(PendingRequest {
+            of,
+            purpose,
+            sent_at,
+            ..
+        }) = self.cx.take_pending_request(id)
+        else {
             return;
         };
         match purpose {
             RequestPurpose::CommitReport => {
-                if let Some(MaintenanceReply::Known(before)) = reply {
-                    self.on_remembered(of, before);
+                if let Some(MaintenanceReply::Known { commit, clock_ms }) = reply {
+                    self.cx.record_clock_sample(of, sent_at, clock_ms);
+                    self.on_remembered(of, commit);
                 } else if let Some(peer) = self.cx.peers.get_mut(&of) {
                     peer.is_report_due = true;
                 }
@@ -278,7 +285,10 @@ impl Node {
                 let Waiter::Peer(from, _) = waiter else {
                     return;
                 };
-                Ok(MaintenanceReply::Known(self.on_commit_report(from, report)))
+                Ok(MaintenanceReply::Known {
+                    commit: self.on_commit_report(from, report),
+                    clock_ms: self.cx.clocks.own_ms(self.cx.now),
+                })
             }
             MaintenanceRequest::Handshake(request) => return self.on_handshake(waiter, &request),
             MaintenanceRequest::Repair(vnode) => {

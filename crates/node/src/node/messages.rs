@@ -384,7 +384,7 @@ impl Node {
             .on_connection_changed(&self.cx, node);
         self.coordinator
             .proposers
-            .on_connection_changed(&mut self.cx, node);
+            .on_connection_changed(&self.cx, node);
         self.coordinator.shutdown.on_down(node);
         // A proposer can be waiting for a node that is not a peer, because no live layout contains
         // it yet.

@@ -253,7 +253,8 @@ impl Node {
                     .on_connection_changed(&self.cx, node);
                 self.coordinator
                     .proposers
-                    .on_connection_changed(&mut self.cx, node);
+                    .on_connection_changed(&self.cx, node);
+                self.cx.duels.on_reconnect(node);
                 self.coordinator.shutdown.announce(&mut self.cx, node);
                 if let Some(peer) = self.cx.peers.get_mut(&node) {
                     peer.up = true;
@@ -307,7 +308,12 @@ impl Node {
                 self.cx
                     .clocks
                     .record_local(now, self.cx.host_stats.clock_ms, off_max);
+                let was_outlier = self.cx.is_clock_outlier();
                 self.cx.compare_clocks();
+                if self.cx.is_clock_outlier() && !was_outlier && self.cx.check_clock().is_ok() {
+                    // The samples are outdated if a suspend has stopped the monotonic clock.
+                    self.cx.report_commits(self.cx.up_peers());
+                }
                 self.cx.count_health_votes();
                 if self.cx.health.avoids(self.cx.config.me) && self.cx.host_stats.reads_hang {
                     self.coordinator.reroute_parked_writes(&mut self.cx);

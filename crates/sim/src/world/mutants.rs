@@ -582,7 +582,7 @@ fn mutate_maintenance(world: &World, mutant: Mutant, to: usize, reply: &mut Main
                 };
             }
         }
-        (Mutant::ForgetCommits, MaintenanceReply::Known(before)) => *before = 0,
+        (Mutant::ForgetCommits, MaintenanceReply::Known { commit, .. }) => *commit = 0,
         (Mutant::AdoptWithoutTombstones, MaintenanceReply::Tombstones(tombstones, next)) => {
             tombstones.clear();
             *next = None;

@@ -105,6 +105,10 @@ impl Batch<'_> {
         requests: &Coordinator,
         state: &ConsensusState,
     ) -> Result<ExecutionResult, Rejection> {
+        if !state.is_last_resort {
+            // The clock may have stepped while the request was queued.
+            cx.check_owner_clock(state.vnode())?;
+        }
         let mut size = BatchSize::default();
         let mut views = Vec::with_capacity(state.targets.len());
         for target in &state.targets {

@@ -84,11 +84,8 @@ impl ProposerTable {
         }
     }
 
-    /// Handles a connect or disconnect, which may end a proposer duel or break a round's quorum.
-    pub(crate) fn on_connection_changed(&mut self, cx: &mut NodeContext, node: NodeId) {
-        let mut backoffs = std::mem::take(&mut cx.proposer_backoffs);
-        backoffs.retain(|vnode, _| !cx.primaries(*vnode).contains(&node));
-        cx.proposer_backoffs = backoffs;
+    /// Handles a connect or disconnect, which may restore or break a round's quorum.
+    pub(crate) fn on_connection_changed(&mut self, cx: &NodeContext, node: NodeId) {
         for vnode in self.rounds.values() {
             if let Some(proposer) = self.all.get_mut(vnode) {
                 proposer.on_connection_changed(cx.now, node);

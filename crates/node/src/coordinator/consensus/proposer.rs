@@ -255,6 +255,13 @@ impl Proposer {
         let (ballot, greatest) = (round.phase().ballot(), round.into_greatest());
         let term = self.term.as_mut();
         if !term.is_some_and(|term| term.continue_with(ballot, &greatest)) {
+            if self
+                .term
+                .as_ref()
+                .is_some_and(|term| term.ballot() < greatest.ballot)
+            {
+                cx.back_off_from_duel(self.vnode, greatest.ballot);
+            }
             self.end_term(cx, requests);
             self.awaits_prefetch = cx.prefetch_log(self.vnode, &greatest, ROUND_TIME_MAX);
             self.term = Some(Term::new(cx.now, ballot, greatest));
@@ -320,11 +327,11 @@ impl Proposer {
         }
         self.discard_round();
         self.forget_ended(requests);
-        if !was_preparing
-            && self.requests().next().is_some()
-            && cx.back_off_from_duel(self.vnode)
-            && let Err(rejection) = cx.check_may_propose(self.vnode)
-        {
+        if was_preparing || self.requests().next().is_none() {
+            return;
+        }
+        cx.back_off_from_duel(self.vnode, promised);
+        if let Err(rejection) = cx.check_duel_backoff(self.vnode) {
             self.resign(cx, requests, &rejection);
         }
     }

@@ -29,6 +29,8 @@ pub(crate) struct ConsensusState {
     pub(super) targets: Vec<KeyTarget>,
     /// Whether the response needs a session token. The guarantees of a session hold anyway.
     pub(super) is_in_session: bool,
+    /// Whether no other primary accepts the request.
+    pub(super) is_last_resort: bool,
     /// The term in which the latest quorum reads began.
     read_in: Option<Ballot>,
     /// The in-flight quorum reads, each with its key index.
@@ -103,6 +105,7 @@ impl Coordinator {
             request,
             targets,
             is_in_session,
+            is_last_resort: req.header.is_last_resort,
             read_in: None,
             reads: SmallMap::new(),
             next_read: 0,

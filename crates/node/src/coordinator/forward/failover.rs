@@ -60,6 +60,15 @@ impl Coordinator {
         };
         while let Some(node) = forward.next(|it| failover_candidates(cx, &it.request, it.routing)) {
             if node == cx.config.me {
+                // Local coordination cannot fail over, so this node must reject before it begins.
+                if forward.may_step_aside()
+                    && let Some((bucket, key)) = forward.request.target()
+                    && let Err(rejection @ (Rejection::Recovering(_) | Rejection::ClockSkew(_))) =
+                        cx.check_should_propose(cx.target(bucket, key).vnode)
+                {
+                    forward.responded(node, Response::Rejected(rejection));
+                    continue;
+                }
                 self.coordinate_forwarded(cx, id);
                 return true;
             }
@@ -80,6 +89,12 @@ impl Coordinator {
                 return true;
             }
             forward.skipped(node);
+        }
+        if forward.has_other_layout.is_none() && forward.begin_last_resort() {
+            // With the old id, a duplicate of a node's rejection would pass for its new response.
+            let state = self.remove_request(cx, id).expect("the request exists");
+            let id = self.start(cx, state.request_cx, state.kind);
+            return self.send_to_next_coordinator(cx, id);
         }
         self.on_no_candidate(cx, id);
         false

@@ -19,6 +19,9 @@ pub(crate) struct ForwardState {
     candidates: Vec<NodeId>,
     /// The nodes that have rejected the request, and have not reconnected since.
     rejected: Vec<NodeId>,
+    /// Those of them that may only have stepped aside, after a duel or because of their clocks.
+    backed_off: Vec<NodeId>,
+    skewed: Vec<NodeId>,
     /// The rejection of the latest candidate. The client gets it if no other candidate is left.
     pub(crate) rejection: Option<Box<Response>>,
     /// The node that coordinates the request now.
@@ -74,6 +77,8 @@ impl ForwardState {
             routing,
             candidates,
             rejected: Vec::new(),
+            backed_off: Vec::new(),
+            skewed: Vec::new(),
             rejection: None,
             at: None,
             hedge: None,
@@ -96,6 +101,9 @@ impl ForwardState {
         self.hedged = true;
         self.candidates = candidates;
         self.rejected.clear();
+        self.backed_off.clear();
+        self.skewed.clear();
+        self.header.is_last_resort = false;
         !self.candidates.is_empty() && self.attempts <= attempts_max
     }
 
@@ -113,6 +121,20 @@ impl ForwardState {
             self.rejection = None;
         }
         self.at
+    }
+
+    /// Makes the nodes that may have stepped aside the candidates. Returns whether there are any.
+    pub(crate) fn begin_last_resort(&mut self) -> bool {
+        // A duel only costs time, but a skewed clock can remove values.
+        self.candidates.append(&mut self.backed_off);
+        self.candidates.append(&mut self.skewed);
+        self.header.is_last_resort |= !self.candidates.is_empty();
+        !self.candidates.is_empty()
+    }
+
+    /// Whether a candidate may leave the request to the other primaries.
+    pub(crate) fn may_step_aside(&self) -> bool {
+        self.routing.needs_proposer && !self.header.is_last_resort
     }
 
     /// The node that coordinates the request now, if there is one.
@@ -179,7 +201,8 @@ impl ForwardState {
         let is_double = self.at.is_some() && self.hedge.is_some();
         // An overloaded node sheds only some exclusive writes. Failing these over would let
         // conflicting writes succeed on two nodes.
-        let is_final = is_overloaded(&response) && self.routing.needs_owner;
+        let is_final =
+            self.routing.needs_owner && rejection_in(&response) == Some(Rejection::Overloaded);
         let may_continue =
             !is_final && (response.may_succeed_elsewhere() || (is_double && is_cut_off(&response)));
         if !may_continue {
@@ -192,6 +215,13 @@ impl ForwardState {
             self.has_other_layout = Some(node);
         }
         self.rejected.push(node);
+        if self.may_step_aside() {
+            match rejection_in(&response) {
+                Some(Rejection::Recovering(_)) => self.backed_off.push(node),
+                Some(Rejection::ClockSkew(_)) => self.skewed.push(node),
+                _ => {}
+            }
+        }
         if self.leave(node) {
             return ForwardAction::KeepWaiting;
         }
@@ -244,14 +274,12 @@ impl ForwardState {
     }
 }
 
-/// Whether a coordinator rejected the request as overloaded.
-fn is_overloaded(response: &Response) -> bool {
+/// The rejection in a coordinator's response, if any.
+fn rejection_in(response: &Response) -> Option<Rejection> {
     match response {
-        Response::Rejected(rejection) => *rejection == Rejection::Overloaded,
-        Response::Explained(explained) => explained
-            .response()
-            .is_ok_and(|inner| is_overloaded(&inner)),
-        _ => false,
+        Response::Rejected(rejection) => Some(rejection.clone()),
+        Response::Explained(explained) => rejection_in(&explained.response().ok()?),
+        _ => None,
     }
 }
 

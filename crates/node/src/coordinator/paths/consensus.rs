@@ -36,7 +36,7 @@ impl Coordinator {
         match destination(cx, &req, locality, ranked)? {
             Destination::Local => self.coordinate_as_proposer(cx, req),
             Destination::Forward(nodes) => {
-                self.forward(cx, req, RoutingConstraints::owner(locality), nodes)
+                self.forward(cx, req, RoutingConstraints::proposer(locality), nodes)
             }
             Destination::NoReplica => Err(cx.no_replica_reachable(locality.nodes(cx, &req.target))),
         }
@@ -52,6 +52,9 @@ impl Coordinator {
         if let Some(sender) = req.forwarded_by() {
             cx.check_owner_space(req.target.vnode)?;
             check_owner_health(cx, &req, sender)?;
+            if !req.header.is_last_resort {
+                cx.check_should_propose(req.target.vnode)?;
+            }
         }
         if let Some(wait) = wait_for_records(cx, &req) {
             return self.park(cx, req, wait);
@@ -87,9 +90,9 @@ pub(crate) fn needs_quorum_read(request: &Request, target: &KeyTarget, is_caught
 
 /// The reachable replicas that can be the proposer, best first.
 pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Locality) -> Vec<NodeId> {
-    let may_propose = cx.check_may_propose(target.vnode).is_ok();
+    let should_propose = cx.check_should_propose(target.vnode).is_ok();
     let criteria = OwnerSelectionCriteria {
-        is_self_eligible: may_propose && owner::is_eligible(cx, target),
+        is_self_eligible: should_propose && owner::is_eligible(cx, target),
         // A Paxos majority may span regions.
         needs_regional_quorum: false,
     };

@@ -11,7 +11,7 @@ use quorate_storage::memory::MemoryDisk;
 use super::{current, empty, stocked};
 use crate::harness::*;
 
-fn acquire(id: &str, lease_ms: u32, waits: bool) -> Request {
+pub(super) fn acquire(id: &str, lease_ms: u32, waits: bool) -> Request {
     acquire_key(KEY, id, lease_ms, waits)
 }
 

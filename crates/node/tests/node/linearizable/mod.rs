@@ -4,19 +4,22 @@
 //! - `rounds` tests Paxos itself (L3 to L10), and duelling proposers.
 //! - `recovery` tests layout changes, lost state, full disks and dropped buckets (L11, L12).
 //! - `time` tests expiry and fencing tokens (L13, L14).
-//! - `locks` tests leases and queues.
+//! - `skew` tests that an owner with a skewed clock steps aside (L13).
+//! - `locks` tests leases and queues, and `cut_links` that leases end while a link is cut.
 //! - `degraded` tests that a degraded replica loses its ownership.
 //! - `costs` counts messages, syncs and rows, and `retransmissions` the bytes of a recovery.
 //! - `jepsen` has the known faults of other stores.
 
 mod buckets;
 mod costs;
+mod cut_links;
 mod degraded;
 mod jepsen;
 mod locks;
 mod recovery;
 mod retransmissions;
 mod rounds;
+mod skew;
 mod time;
 
 use quorate_node::Caller;

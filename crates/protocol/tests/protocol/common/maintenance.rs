@@ -160,7 +160,13 @@ pub(crate) fn replies() -> [(&'static str, MaintenanceReply); 14] {
                 promise: Some(super::layouts::some_promise()),
             }),
         ),
-        ("maintenance-known", MaintenanceReply::Known(1_024)),
+        (
+            "maintenance-known",
+            MaintenanceReply::Known {
+                commit: 1_024,
+                clock_ms: 1_700_000_000_000,
+            },
+        ),
         (
             "maintenance-root",
             MaintenanceReply::Root(u128::MAX, Some(some.clone()), Some(acceptor)),

@@ -31,7 +31,7 @@ pub(super) fn background_priority(message: &Message) -> Option<Priority> {
         .then_some(Priority::Low),
         Message::Reply(_, ReplicaReply::Maintenance(reply)) => (!matches!(
             **reply,
-            MaintenanceReply::Known(_) | MaintenanceReply::Handshake(_)
+            MaintenanceReply::Known { .. } | MaintenanceReply::Handshake(_)
         ))
         .then_some(Priority::Low),
         _ => None,

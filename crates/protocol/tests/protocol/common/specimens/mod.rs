@@ -54,6 +54,7 @@ fn header() -> Header {
         layout_version: 3,
         timeout_ms: 5_000,
         forwarded: true,
+        is_last_resort: false,
         trace: Some(Trace {
             trace_id: 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c,
             span_id: 0xb7ad_6b71_6920_3331,

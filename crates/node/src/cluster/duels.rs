@@ -1,0 +1,67 @@
+//! The backoff of duelling Paxos proposers. `docs/design/linearizable.md` has the rules.
+
+use quorate_protocol::{Backoff, Ballot, VnodeId};
+use quorate_ring::NodeId;
+
+use crate::small_map::SmallMap;
+use crate::time::Time;
+
+/// The minimum time for which a proposer passes on its requests after a duel.
+const DUEL_BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
+
+#[derive(Debug, Default)]
+struct DuelBackoff {
+    until: Time,
+    duels: u32,
+    /// The peers that were unreachable at the last duel. One of them may have caused it.
+    unreachable: Vec<NodeId>,
+}
+
+/// This node's rivals and backoffs, per linearizable vnode.
+#[derive(Debug, Default)]
+pub(crate) struct DuelTracker {
+    /// The highest ballot that a peer has sent, and that peer.
+    rivals: SmallMap<VnodeId, (Ballot, NodeId)>,
+    backoffs: SmallMap<VnodeId, DuelBackoff>,
+}
+
+impl DuelTracker {
+    pub(crate) fn record_ballot(&mut self, vnode: VnodeId, ballot: Ballot, from: NodeId) {
+        if self.rival(vnode, ballot).is_none() {
+            self.rivals.insert(vnode, (ballot, from));
+        }
+    }
+
+    /// The proposer of this ballot or a higher one, if its messages have reached this node.
+    pub(crate) fn rival(&self, vnode: VnodeId, ballot: Ballot) -> Option<NodeId> {
+        let &(highest, node) = self.rivals.get(&vnode)?;
+        (highest >= ballot).then_some(node)
+    }
+
+    pub(crate) fn back_off(&mut self, vnode: VnodeId, now: Time, unreachable: Vec<NodeId>) {
+        let backoff = self.backoffs.entry(vnode).or_default();
+        backoff.until = now.after(DUEL_BACKOFF.next(&mut backoff.duels));
+        backoff.unreachable = unreachable;
+    }
+
+    /// Whether the minimum time of a backoff is still running.
+    pub(crate) fn is_recent(&self, vnode: VnodeId, now: Time) -> bool {
+        self.backoffs.get(&vnode).is_some_and(|it| it.until > now)
+    }
+
+    /// Whether a duel has resumed after a backoff.
+    pub(crate) fn is_recurring(&self, vnode: VnodeId) -> bool {
+        self.backoffs.get(&vnode).is_some_and(|it| it.duels > 1)
+    }
+
+    /// Ends the backoffs that the loss of this peer may have caused.
+    pub(crate) fn on_reconnect(&mut self, node: NodeId) {
+        self.backoffs
+            .retain(|_, it| !it.unreachable.contains(&node));
+    }
+
+    /// Ends all backoffs, because the peers and preference lists may have changed.
+    pub(crate) fn on_layouts_changed(&mut self) {
+        self.backoffs.clear();
+    }
+}
