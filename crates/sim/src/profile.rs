@@ -45,6 +45,8 @@ pub struct Profile {
     /// Whether an operator takes the cluster through its life. Only enrolled nodes run, and each
     /// node starts from layout 1.
     pub lifecycle: bool,
+    /// Whether clients compete for a lock meanwhile.
+    pub lifecycle_locks: bool,
     /// Whether each seed draws its cluster from other profiles, and lifts their exclusions.
     pub mixed: bool,
     /// Whether the only clients are those of large collections.
@@ -90,6 +92,7 @@ impl Profile {
         moves: false,
         degraded: false,
         lifecycle: false,
+        lifecycle_locks: false,
         mixed: false,
         collections: false,
         drops: false,
@@ -125,6 +128,13 @@ impl Profile {
         partitions: 2,
         operations: (100, 200),
         ..Profile::SHORT
+    };
+    /// The same, while operators change the layout.
+    pub const COLLECTIONS_CHANGES: Profile = Profile {
+        name: "collections-changes",
+        changes: true,
+        spares: 2,
+        ..Profile::COLLECTIONS
     };
     /// All faults, and operators often change the layout: nodes join, leave, replace others, and
     /// get other weights. In some seeds, operators also raise and lower `n`.
@@ -272,7 +282,7 @@ impl Profile {
         cuts: true,
         ..Profile::LINEARIZABLE.without_alterations()
     };
-    /// One node has hanging syncs, a full disk or a slow link, or has had a fast clock.
+    /// One node has hanging syncs, a full disk or a slow or cut link, or has had a fast clock.
     pub const LINEARIZABLE_DEGRADED: Profile = Profile {
         name: "linearizable-degraded",
         faults: false,
@@ -297,6 +307,7 @@ impl Profile {
     pub const LIFECYCLE: Profile = Profile {
         name: "lifecycle",
         lifecycle: true,
+        lifecycle_locks: true,
         regions: 3,
         copies: 3,
         nodes: (1, 3),
@@ -305,11 +316,12 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 33] = [
+    pub const ALL: [Profile; 34] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
         Profile::COLLECTIONS,
+        Profile::COLLECTIONS_CHANGES,
         Profile::CHANGES,
         Profile::ALTERATIONS,
         Profile::HOME_MOVES,
@@ -623,6 +635,10 @@ pub enum Mutant {
     ProlongLeases,
     /// Commit reports omit suspicions and full disks, so a degraded replica stays the owner.
     HideDegradation,
+    /// Replies to commit reports confirm any clock, so a skewed owner stays (against rule L13).
+    HideOwnerSkew,
+    /// A proposer serves forwarded requests during its backoff, so a duel never ends.
+    IgnoreDuelBackoff,
     /// Coordinators compute the majority of a write from the initial number of replicas (against
     /// rule A2).
     CountInitialReplicas,
@@ -718,7 +734,10 @@ impl Mutant {
                 partitions: 1,
                 ..Profile::REGIONS
             },
-            Mutant::FoundAgain | Mutant::CountUnrecoveredVotes => Profile::LIFECYCLE,
+            Mutant::FoundAgain | Mutant::CountUnrecoveredVotes => Profile {
+                lifecycle_locks: false,
+                ..Profile::LIFECYCLE
+            },
             // Many changes, so that two proposers compete.
             Mutant::AcceptAnyLayout => Profile {
                 nodes: (5, 5),
@@ -754,7 +773,9 @@ impl Mutant {
             | Mutant::TrimsEarly => Profile::LINEARIZABLE.without_alterations(),
             Mutant::UnconfirmedRead => Profile::LINEARIZABLE_CUTS,
             Mutant::RowNotCopied | Mutant::UnfencedVote => Profile::LINEARIZABLE_MOVES,
-            Mutant::HideDegradation => Profile::LINEARIZABLE_DEGRADED,
+            Mutant::HideDegradation | Mutant::HideOwnerSkew | Mutant::IgnoreDuelBackoff => {
+                Profile::LINEARIZABLE_DEGRADED
+            }
             _ => Profile::SHORT,
         }
     }

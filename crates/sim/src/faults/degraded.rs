@@ -1,6 +1,6 @@
-//! A gray failure: one node gets hanging syncs, a full disk, a slow link or a fast clock.
+//! A gray failure: one node gets hanging syncs, a full disk, a slow or cut link, or a fast clock.
 
-use Degradation::{FastClock, FullDisk, HangingSyncs, SlowLink};
+use Degradation::{CutLink, FastClock, FullDisk, HangingSyncs, SlowLink};
 use quorate_ring::{Layout, NodeSpec};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -10,7 +10,7 @@ use super::SCRIPT_START_US;
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, Fault, Observation, SyncPoint};
 
-/// Nodes tolerate a clock that is this far ahead.
+/// A node whose clock is this far ahead still accepts timestamped writes.
 const CLOCK_ERROR_MS: i64 = 1_200_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,6 +19,7 @@ enum Degradation {
     FullDisk,
     SlowLink,
     FastClock,
+    CutLink,
 }
 
 pub(crate) struct DegradedNode {
@@ -35,7 +36,7 @@ impl DegradedNode {
         let victim = layout.nodes().choose_weighted(rng, weight);
         DegradedNode {
             victim: victim.expect("a layout has nodes").id.0 as usize,
-            fault: [HangingSyncs, FullDisk, SlowLink, FastClock][(seed / 4 % 4) as usize],
+            fault: [HangingSyncs, FullDisk, SlowLink, FastClock, CutLink][(seed / 4 % 5) as usize],
             region_delay_us: [5_000, 60_000][rng.random_range(0..2)],
         }
     }
@@ -61,6 +62,13 @@ impl DegradedNode {
             Degradation::FastClock => {
                 world.set_jump(self.victim, CLOCK_ERROR_MS);
                 "fast clock"
+            }
+            Degradation::CutLink => {
+                let nodes = world.cluster.hosts.len();
+                let other = (self.victim + world.rng.random_range(1..nodes)) % nodes;
+                world.network.cut(self.victim, other);
+                world.network.cut(other, self.victim);
+                "cut link"
             }
         };
         world.count(name);

@@ -56,7 +56,12 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     } else if profile.lifecycle {
         actors.add_workload(RegisterWorkload::new(mix));
         actors.add_workload(LedgerWorkload::new(seed));
-        actors.add_workload(LinearizableWorkload::new(linearizable_rng));
+        let mut clients = LinearizableWorkload::new(linearizable_rng);
+        let locks = profile
+            .lifecycle_locks
+            .then(|| LockWorkload::beside(seed, &mut clients));
+        actors.add_workload(clients);
+        add_drawn(actors, locks);
         actors.add_fault(LifecycleOperator::new(seed, layout));
     } else if profile.degraded {
         let mut rng = stream(seed, 55);
@@ -154,7 +159,7 @@ fn add_common_faults(world: &mut World) {
 /// The mean time between two layout changes. Short runs need frequent ones.
 fn draw_change_gap_us(profile: &Profile, rng: &mut ChaCha12Rng) -> u64 {
     let drawn = rng.random_range(1_000_000..10_000_000);
-    if profile.linearizable {
+    if profile.linearizable || profile.collections {
         2_000_000
     } else if profile.is_about_alterations() || (profile.alterations && profile.mixed) {
         1_200_000

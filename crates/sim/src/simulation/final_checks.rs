@@ -38,7 +38,7 @@ impl<'a> FinalStateChecker<'a> {
     /// Waits until the replicas have converged, compares them, and reads each key from all
     /// replicas. Returns the values that each key has.
     pub(super) fn check_convergence(&self, world: &mut World) -> Vec<(String, Vec<u64>)> {
-        if world.profile.mixed {
+        if world.profile.mixed || (world.profile.collections && world.profile.changes) {
             // A layout may have been chosen just after the faults had ended.
             finish_change(world, false);
         }

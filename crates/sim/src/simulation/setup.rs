@@ -70,6 +70,10 @@ impl Setup {
             prepare_lifecycle(&mut world, seed);
         }
         tune_maintenance(&mut world.cluster.limits, profile, cold_reads.as_ref());
+        if profile.degraded {
+            // The fast clock must be within the skew that replicas allow before they purge values.
+            world.cluster.limits.ttl_skew_max = Limits::default().ttl_skew_max;
+        }
         Setup {
             world,
             mix,
@@ -141,6 +145,10 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
         timeout_max,
         ..Limits::default()
     };
+    if seed % 3 == 1 && !profile.degraded {
+        // Evictions must not shorten a lease.
+        limits.leases_max = 1;
+    }
     if is_directed {
         // Tight limits would only keep the seed from its focus.
         limits.hint_bytes_max = u64::MAX;

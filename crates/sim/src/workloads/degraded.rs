@@ -3,10 +3,13 @@
 //! Clients of the other nodes create keys with a condition and an absolute expiry time, in a
 //! linearizable bucket and in an eventually consistent one. From ten seconds after the start of the
 //! fault, each of these puts must succeed, and its value must not count as expired.
+//!
+//! Before the fault, a client stores a linearizable value with a TTL, takes a lock, and dies. The
+//! value must not expire early, and a rival must get the lock while the fault lasts.
 
 use quorate_protocol::{
-    Action, Condition, Consistency, ExpirySpec, KeyResponse, KeyWrite, NewValue, Options,
-    PropertyChanges, Value,
+    Action, Condition, Consistency, ExpirySpec, Get, KeyResponse, KeyWrite, LockClient,
+    LockOperation, LockOutcome, NewValue, Options, PropertyChanges, Request, Response, Value,
 };
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
@@ -35,13 +38,23 @@ const RECOVERED: usize = FAULT + 100;
 const END: usize = RECOVERED + 40;
 /// The lifetime of the values. It is half of the error of a fast clock.
 const TTL_MS: u64 = 600_000;
+const LEASE_MS: u32 = 4_000;
+const LOCK_KEY: &str = "lock";
+const TTL_KEY: &str = "ttl";
+
+#[derive(Clone, Copy, Debug)]
+enum Op {
+    Put { must_succeed: bool },
+    Get,
+    Lock { is_rival: bool },
+}
 
 pub(crate) struct RecoveryWorkload {
     rng: ChaCha12Rng,
-    /// Whether each request must succeed.
-    log: Log<bool>,
+    log: Log<Op>,
     /// The node that the clients avoid.
     victim: usize,
+    rival_has_lock: bool,
     has_ended: bool,
 }
 
@@ -50,6 +63,7 @@ impl RecoveryWorkload {
         RecoveryWorkload {
             victim,
             log: Log::new(CALLERS),
+            rival_has_lock: false,
             has_ended: false,
             rng,
         }
@@ -71,26 +85,71 @@ impl RecoveryWorkload {
         world.send_own_request(0, 0, set_bucket(BUCKETS[1], changes));
     }
 
-    fn put(&mut self, world: &mut World, step: usize) {
+    fn draw_node(&mut self, world: &World) -> usize {
         let nodes = world.cluster.hosts.len();
-        let node = (self.victim + self.rng.random_range(1..nodes)) % nodes;
-        let (bucket, key) = (BUCKETS[step % 2], format!("key-{step}"));
+        (self.victim + self.rng.random_range(1..nodes)) % nodes
+    }
+
+    fn send(&mut self, world: &mut World, op: Op, request: Request) {
+        let node = self.draw_node(world);
+        let (bucket, key) = request.target().expect("a key request");
+        let key = format!("{bucket}/{key}");
+        self.log.send(world, node, TIMEOUT_MS_MAX, key, op, request);
+        world.count(REQUESTS_SENT);
+    }
+
+    fn try_lock(&mut self, world: &mut World, is_rival: bool) {
+        let id = if is_rival { "rival" } else { "dead" };
+        let client = LockClient {
+            id: id.to_owned(),
+            name: id.to_owned(),
+            lease_ms: LEASE_MS,
+        };
+        let action = Action::Lock(LockOperation::Acquire {
+            client,
+            waits: false,
+        });
+        let write = KeyWrite::new(BUCKETS[1], LOCK_KEY, action);
+        self.send(
+            world,
+            Op::Lock { is_rival },
+            write_one(write, Options::default()),
+        );
+    }
+
+    fn send_requests(&mut self, world: &mut World, step: usize) {
+        self.put(
+            world,
+            BUCKETS[step % 2],
+            &format!("key-{step}"),
+            step >= RECOVERED,
+        );
+        if step < FAULT {
+            return;
+        }
+        if step.is_multiple_of(2) {
+            let get = Get::new(BUCKETS[1], TTL_KEY, Options::default());
+            self.send(world, Op::Get, Request::Get(get));
+        } else if !self.rival_has_lock {
+            self.try_lock(world, true);
+        }
+    }
+
+    fn put(&mut self, world: &mut World, bucket: &str, key: &str, must_succeed: bool) {
+        let expires_ms = world.clock_ms(self.draw_node(world)) + TTL_MS;
         let value = NewValue {
             value: Value::new("v"),
-            lifetime: (step >= RECOVERED).then(|| ExpirySpec::Until(world.clock_ms(node) + TTL_MS)),
+            lifetime: must_succeed.then_some(ExpirySpec::Until(expires_ms)),
         };
         let put = KeyWrite {
             condition: Some(Condition::Absent),
-            ..KeyWrite::new(bucket, &key, Action::Put(vec![value]))
+            ..KeyWrite::new(bucket, key, Action::Put(vec![value]))
         };
         let options = Options {
             return_body: true,
             ..Options::default()
         };
-        let (key, request) = (format!("{bucket}/{key}"), write_one(put, options));
-        self.log
-            .send(world, node, TIMEOUT_MS_MAX, key, step >= RECOVERED, request);
-        world.count(REQUESTS_SENT);
+        self.send(world, Op::Put { must_succeed }, write_one(put, options));
     }
 }
 
@@ -110,7 +169,11 @@ impl Workload for RecoveryWorkload {
                 ends_at: u64::MAX,
             })),
             CORRECTION => world.publish(Observation::SyncPoint(SyncPoint::Revert)),
-            BEGIN..END => self.put(world, step),
+            BEGIN => {
+                self.put(world, BUCKETS[1], TTL_KEY, true);
+                self.try_lock(world, false);
+            }
+            _ if (BEGIN..END).contains(&step) => self.send_requests(world, step),
             _ => {}
         }
         self.has_ended = step >= END && self.log.sent.iter().all(|sent| sent.end < world.now);
@@ -130,13 +193,28 @@ impl Workload for RecoveryWorkload {
         }: NodeResponse,
     ) {
         let sent = self.log.responded(world.now, caller, &response);
-        match response.of_key() {
-            Ok(KeyResponse::Found(_)) => world.count(REQUESTS_SUCCEEDED),
-            other if sent.op => world.violations.push(format!(
-                "key {}: 10 s after the fault at node {}, a put at node {node} gives {other:?}",
-                sent.key, self.victim
-            )),
+        if let (Op::Lock { is_rival }, Response::Lock(outcome)) = (sent.op, &response) {
+            self.rival_has_lock |= is_rival && matches!(outcome, LockOutcome::Acquired { .. });
+            return world.count(REQUESTS_SUCCEEDED);
+        }
+        match (sent.op, response.of_key()) {
+            (_, Ok(KeyResponse::Found(_))) => world.count(REQUESTS_SUCCEEDED),
+            (Op::Put { must_succeed: true }, result) | (Op::Get, result @ Ok(_)) => {
+                world.violations.push(format!(
+                    "with a fault at node {}, {sent:?} at node {node} gives {result:?}",
+                    self.victim
+                ));
+            }
             _ => {}
+        }
+    }
+
+    fn check(&mut self, world: &mut World) {
+        if !self.rival_has_lock {
+            world.violations.push(format!(
+                "lock: with a fault at node {}, a dead holder's lease does not end",
+                self.victim
+            ));
         }
     }
 

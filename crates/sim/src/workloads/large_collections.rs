@@ -336,6 +336,9 @@ impl LargeCollectionWorkload {
                 .losses
                 .iter()
                 .any(|loss| (add.start..=add.end).contains(&loss.at));
+            // The permanent loss of several nodes may have destroyed all copies.
+            let disaster = world.fault_log.disaster.as_ref();
+            let may_be_destroyed = disaster.is_some_and(|it| !it.is_before(add.start));
             if shown.contains(name) {
                 if quorums_overlap
                     && removals
@@ -347,6 +350,7 @@ impl LargeCollectionWorkload {
             } else if selected.as_ref().is_none_or(|selected| selected == name)
                 && precedes(add, read)
                 && !is_fragile
+                && !may_be_destroyed
                 && removals.next().is_none()
             {
                 return Err(format!("{name} is missing"));

@@ -341,6 +341,9 @@ impl Mutator {
                 }
                 self.mutate_replica_request(world, mutant, to, header, request);
             }
+            (Some(Mutant::IgnoreDuelBackoff), Message::Request(_, header, _)) => {
+                header.is_last_resort |= world.fault_log.clocks_jumped.is_empty();
+            }
             (Some(mutant), Message::Reply(_, reply)) => mutate_reply(world, mutant, to, reply),
             _ => {}
         }
@@ -581,6 +584,9 @@ fn mutate_maintenance(world: &World, mutant: Mutant, to: usize, reply: &mut Main
                     (_, status) => status,
                 };
             }
+        }
+        (Mutant::HideOwnerSkew, MaintenanceReply::Known { clock_ms, .. }) => {
+            *clock_ms = world.clock_ms(to);
         }
         (Mutant::ForgetCommits, MaintenanceReply::Known { commit, .. }) => *commit = 0,
         (Mutant::AdoptWithoutTombstones, MaintenanceReply::Tombstones(tombstones, next)) => {

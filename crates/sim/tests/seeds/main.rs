@@ -184,6 +184,21 @@ fn seeds_with_large_collections_hold() {
     first_seeds_hold(60, &Profile::COLLECTIONS, &sometimes);
 }
 
+#[test]
+#[ignore = "slow"]
+fn large_collections_survive_layout_changes() {
+    let sometimes = [
+        "join",
+        "leave",
+        "replace",
+        "LayoutRetired",
+        "snapshot written",
+        "head with a delta",
+        "indexed operation",
+    ];
+    first_seeds_hold(30, &Profile::COLLECTIONS_CHANGES, &sometimes);
+}
+
 /// All kinds of alterations, and a change that is complete.
 const ALTERATIONS: [&str; 6] = [
     "n raised",
@@ -403,8 +418,13 @@ fn linearizable_requests_succeed_with_a_connected_majority() {
 #[test]
 #[ignore = "slow"]
 fn conditional_puts_succeed_with_a_degraded_replica_and_after_a_wrong_clock() {
-    let sometimes = [Symptom::SlowLink.text(), Symptom::SyncsHang.text()];
-    first_seeds_hold(32, &Profile::LINEARIZABLE_DEGRADED, &sometimes);
+    let sometimes = [
+        Symptom::SlowLink.text(),
+        Symptom::SyncsHang.text(),
+        "fast clock",
+        "ProposerBackedOff",
+    ];
+    first_seeds_hold(40, &Profile::LINEARIZABLE_DEGRADED, &sometimes);
 }
 
 #[test]
@@ -435,13 +455,18 @@ fn seeds_with_a_lifecycle_hold() {
         "unsynced data lost",
         "region lost",
         "disaster during a recovery",
+        "lock acquired",
     ];
     // In seed 9, the only founder is wiped. In seeds 59 and 336, a voter is wiped between two
     // proposals of one layout version. In seeds 134 and 220, a new region must vote at once.
     // In seeds 166 and 193, a wiped founder is its own majority in layout 1.
     // In seed 951000591, the only node that has learned a chosen layout is wiped.
-    let seeds = [59, 134, 166, 193, 220, 336, 951_000_591]
-        .into_iter()
-        .chain(0..30);
-    hold(seeds.map(|seed| (seed, Profile::LIFECYCLE)), &sometimes);
+    let without_locks = Profile {
+        lifecycle_locks: false,
+        ..Profile::LIFECYCLE
+    };
+    let pinned =
+        [9, 59, 134, 166, 193, 220, 336, 951_000_591].map(|seed| (seed, without_locks.clone()));
+    let others = (0..30).map(|seed| (seed, Profile::LIFECYCLE));
+    hold(pinned.into_iter().chain(others), &sometimes);
 }

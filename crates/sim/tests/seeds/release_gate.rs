@@ -94,6 +94,8 @@ test_mutants! {
     ShortenLeases
     ProlongLeases
     HideDegradation
+    HideOwnerSkew
+    IgnoreDuelBackoff
     CountInitialReplicas
     DescribeInitialSet
     ReuseAlteredSet
@@ -142,7 +144,9 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         ListOne | PurgeEarly => 12,
         AllowImpossibleQuorum | CacheRejectedMerge | SkipHintFlush => 13,
         IgnoresAccepted => 16,
+        IgnoreDuelBackoff => 17,
         ServeOldReads | TakeOldWrites => 25,
+        HideOwnerSkew => 52,
         IgnoresPromise => 58,
         OverrideExplicitBucket => 68,
         AdoptWithoutTombstones => 165,

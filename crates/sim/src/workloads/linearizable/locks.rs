@@ -3,6 +3,8 @@
 //! - No client is granted the lock while another one may still rely on its lease.
 //! - Fencing tokens rise from holder to holder.
 //! - At rest, dead holders and waiters delay a try-lock by at most one lease.
+//!
+//! A forced layout voids the first two rules.
 
 use quorate_node::Event as NodeEvent;
 use quorate_protocol::{Action, KeyWrite, LockClient, LockOperation, LockOutcome, Write};
@@ -160,7 +162,9 @@ impl Workload for LockWorkload {
                     Some(Mutant::ShortenLeases) => 2 * LEASE_US,
                     _ => LEASE_US,
                 };
-                if !self.on_outcome(world.now, number, sent_at + lease_us, outcome) {
+                if !self.on_outcome(world.now, number, sent_at + lease_us, outcome)
+                    && world.fault_log.disaster.is_none()
+                {
                     let leases = self.clients.each_ref().map(|client| client.holds_until);
                     world.violations.push(format!(
                         "lock: client {number} gets {outcome:?} at {}; leases end at {leases:?}",
