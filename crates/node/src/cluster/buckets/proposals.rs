@@ -177,13 +177,13 @@ impl BucketCatalog {
         };
         // Applications repeat a creation at each start. Any later version may be an unacknowledged
         // update, so confirming it needs the quorum of an update.
-        let repeats_creation = matches!(action, BucketAction::Set(_))
+        let confirms_creation = matches!(action, BucketAction::Set(_))
             && is_created
             && now.generation == 0
             && now.version == 1
             && next == before;
-        let is_creation = !is_created || repeats_creation;
-        let entry = if repeats_creation {
+        let is_creation = !is_created || confirms_creation;
+        let entry = if confirms_creation {
             now
         } else if is_same {
             BucketEntry {
