@@ -205,7 +205,9 @@ impl Node {
         self.cx.update_wall_clock();
         let is_wake = matches!(input, Input::Wake);
         match input {
-            Input::Request(caller, header, request) => {
+            Input::Request(caller, mut header, request) => {
+                // Only a forwarding node may overrule an owner that steps aside.
+                header.is_last_resort = false;
                 // An export or a backup must not slow itself down.
                 let is_bulk =
                     |list: &ListRequest| list.limit > LIST_KEYS_DEFAULT || list.partition.is_some();

@@ -1,7 +1,7 @@
 //! An owner steps aside if most clocks contradict its own by five seconds (L13).
 
 use quorate_crdt::redis::Reply;
-use quorate_protocol::{BucketKind, PropertyChanges};
+use quorate_protocol::{BucketKind, Header, PropertyChanges};
 
 use super::{caught_up, current, fenced, stock};
 use crate::harness::*;
@@ -32,6 +32,19 @@ fn a_fast_clock_removes_no_value() {
         c.run_for(3 * SECOND);
     }
     assert_eq!(proposer(&mut c, owner), owner);
+}
+
+#[test]
+fn a_client_cannot_make_a_skewed_owner_serve() {
+    let (mut c, [owner, second, _]) = caught_up();
+    fenced(&mut c, owner, lasting_ttl(put(KEY, "v")));
+    set_skew(&mut c, owner, 90_000);
+    let header = Header {
+        is_last_resort: true,
+        ..Header::default()
+    };
+    let caller = c.submit_as(second, header, get(KEY));
+    assert_eq!(c.wait_for(caller).values(), ["v"]);
 }
 
 #[test]
