@@ -117,6 +117,13 @@ fn removed_node_and_wiped_node_do_not_revive_an_old_layout() {
     let note = "[node_removed]: node-3 was removed";
     let is_named = wait_until(BOUND, || run(&cluster, 0, &status).contains(note));
     assert!(is_named, "{}", run(&cluster, 0, &status));
+
+    // A damaged file must not erase the removal.
+    cluster.kill_node(3);
+    fs::write(cluster.data_dir(3).join("REVOKED"), "{").unwrap();
+    cluster.start_node(3);
+    assert!(!cluster.node(3).ended(BOUND).success());
+    assert_says(&cluster.node(3).log(), "failed to read REVOKED");
 }
 
 /// Follows the last resort of `docs/operating/security.md`.

@@ -51,15 +51,29 @@ pub(crate) fn saved_notices(data_dir: &Path) -> Vec<RevocationNotice> {
     load::<SavedNotices>(data_dir).rejected_by
 }
 
+/// Rejects a damaged file. Peers can resend the list, but a removed node would forget its removal.
+pub(crate) fn check_file(data_dir: &Path) -> Result<(), String> {
+    read::<Revocations>(data_dir)
+        .and(read::<SavedNotices>(data_dir))
+        .map(drop)
+        .map_err(|error| {
+            format!(
+                "failed to read {FILE}: {error}; correct the file, or delete it if this node is \
+                 still a cluster member"
+            )
+        })
+}
+
+fn read<T: DeserializeOwned + Default>(data_dir: &Path) -> io::Result<T> {
+    match fs::read(data_dir.join(FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        text => serde_json::from_slice(&text?).map_err(io::Error::other),
+    }
+}
+
 fn load<T: DeserializeOwned + Default>(data_dir: &Path) -> T {
-    let path = data_dir.join(FILE);
-    let loaded: io::Result<T> =
-        fs::read(&path).and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other));
-    loaded.unwrap_or_else(|error| {
-        if error.kind() != io::ErrorKind::NotFound {
-            let file = path.display();
-            tracing::error!(%file, %error, "failed to read revocation list; resyncing from peers");
-        }
+    read(data_dir).unwrap_or_else(|error| {
+        tracing::error!(dir = %data_dir.display(), %error, "failed to read revocation list");
         T::default()
     })
 }

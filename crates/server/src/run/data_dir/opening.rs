@@ -16,6 +16,7 @@ use crate::config::{Durability, ValidatedConfig};
 use crate::feature_levels::feature_levels;
 use crate::host::permissions;
 use crate::run::event::{Event, EventSender};
+use crate::run::revocations;
 use crate::run::start_error::StartError;
 
 /// Opens the data directory, and checks that it belongs to this node. If the directory cannot be
@@ -27,6 +28,8 @@ pub(crate) fn open_storage(
     queue: &mut UnboundedReceiver<Event>,
 ) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
     let (mut storage, marker, first) = open_writable_or_read_only(checked, events, queue)?;
+    revocations::check_file(&checked.config.data_dir)
+        .map_err(|reason| load_error(checked, reason))?;
     let events = events.clone();
     storage.enable_prefetch(Box::new(move || _ = events.push(Event::Prefetched)));
     Ok((storage, marker, first))
