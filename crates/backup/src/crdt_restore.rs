@@ -57,7 +57,8 @@ impl CrdtRestorer {
         let op_id = format!("restore/{backup}/{}", bucket.generation);
         let lifetime_ms = MARKER_LIFETIME.as_millis() as u64;
         let mut restore = CrdtRestorer {
-            marker: format!("{op_id}/{name}"),
+            // The name must change with the format of the parts' operation ids.
+            marker: format!("{op_id}/parts/{name}"),
             op_id,
             continues,
             merges_until_ms: 0,

@@ -25,6 +25,9 @@ use crate::write::{BackupPayload, StoredValue, lifetime, restored};
 /// A value that expires this soon may have expired by the clock of a node.
 const EXPIRES_SOON_MS: u64 = 60_000;
 
+const MAY_BE_INCOMPLETE: &str = "large value was modified during the restore and may be \
+                                 incomplete; restore into a new bucket with --as and compare";
+
 /// The options of a read or condition that sees every value on a majority of the replicas.
 /// Fallbacks do not count, and the bucket's quorums may be lower or higher.
 pub(crate) fn majority_read() -> Options {
@@ -166,7 +169,11 @@ impl<'a> KeyRestore<'a> {
                     .to_owned();
             }
             _ if self.limits == LimitMode::Denied && may_exceed_limit(error) => {
-                "to exceed the limits, rerun with --continue and the role 'buckets'"
+                if self.target.crdts.is_some() && self.progress.has_written {
+                    "partially restored, so restore it again with --as and the role 'buckets'"
+                } else {
+                    "to exceed the limits, rerun with --continue and the role 'buckets'"
+                }
             }
             Some(RejectionKind::TooLarge) => {
                 "raise value_bytes_max on the nodes and rerun with --continue"
@@ -254,9 +261,14 @@ impl<'a> KeyRestore<'a> {
                     missing.swap_remove(index);
                 }
             }
-            let is_partial = missing.len() < values.len() && may_split_siblings(values);
-            if !is_partial && !self.progress.has_written {
-                return Ok(Outcome::Present);
+            if !self.progress.has_written {
+                if values.len() == 1 || !may_split_siblings(values) {
+                    return Ok(Outcome::Present);
+                }
+                // A client may have resolved the first part without seeing the others.
+                if missing.len() == values.len() {
+                    return Ok(Outcome::Rejected(MAY_BE_INCOMPLETE.to_owned()));
+                }
             }
         }
         while !missing.is_empty() {
@@ -296,10 +308,7 @@ impl<'a> KeyRestore<'a> {
                     }
                     // A client has written to the key, possibly between two parts.
                     _ if value.items() > 1 => {
-                        let reason = "large collection was modified during the restore and may \
-                                      be incomplete; restore into a new bucket with --as and \
-                                      compare";
-                        return Ok(Outcome::Rejected(reason.to_owned()));
+                        return Ok(Outcome::Rejected(MAY_BE_INCOMPLETE.to_owned()));
                     }
                     _ => return Ok(Outcome::Present),
                 };
