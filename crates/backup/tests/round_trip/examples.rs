@@ -1,6 +1,6 @@
 //! Named scenarios.
 
-use quorate_backup::{StoredCrdt, change_crdt};
+use quorate_backup::{Progress, RestoreOptions, StoredCrdt, change_crdt, restore};
 use quorate_client::{Kind, Quorum};
 use quorate_crdt::{Operation, Value};
 use quorate_protocol::Options;
@@ -87,4 +87,46 @@ async fn an_overfilled_set_is_imported() {
     let imported = change_crdt(&client, "b", "k", &stored, Options::default(), None).await;
     assert!(imported.unwrap().unwrap());
     assert!(*bucket.get_crdt("k").await.unwrap().unwrap().typed() == stored.value);
+}
+
+#[tokio::test]
+async fn a_resumed_restore_completes_or_reports_large_siblings() {
+    let old = Cluster::start(1);
+    let source = client_of(&old);
+    let siblings = ["a".repeat(500_000), "b".repeat(500_000)];
+    for key in ["partial", "resolved"] {
+        for value in &siblings {
+            source
+                .bucket("b")
+                .put(key, value.clone())
+                .context(None)
+                .await
+                .unwrap();
+        }
+    }
+    let (_dir, repository) = repository();
+    let backup = back_up(&source, &repository).await;
+
+    let new = Cluster::start(1);
+    let client = client_of(&new);
+    let bucket = client.bucket("b");
+    bucket.put("partial", siblings[0].clone()).await.unwrap();
+    bucket.put("resolved", "client").await.unwrap();
+    let options = RestoreOptions {
+        continues: true,
+        ..RestoreOptions::default()
+    };
+    let summary = restore(
+        &client,
+        &repository,
+        &backup,
+        &options,
+        &Progress::default(),
+    )
+    .await
+    .unwrap();
+    assert_eq!((summary.keys, summary.present), (1, 0));
+    assert!(!summary.is_complete());
+    let completed = bucket.get("partial").await.unwrap().unwrap();
+    assert_eq!(completed.siblings.len(), 2);
 }
