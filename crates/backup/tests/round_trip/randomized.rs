@@ -283,7 +283,7 @@ async fn round_trip(kind: Kind, consistency: Consistency, is_oversized: bool) {
     };
     let before = write_all(&target, &early, true);
     let during = write_all(&target, &racing, false);
-    restore_online(&new, repository, backup, before, during).await;
+    Box::pin(restore_online(&new, repository, backup, before, during)).await;
     write_all(&source, &early, true).await;
     write_all(&source, &racing, false).await;
 

@@ -113,7 +113,13 @@ impl RestoreArgs {
             let progress = Progress::default();
             let restore =
                 quorate_backup::restore(&client, &repository, &manifest, &options, &progress);
-            let restored = watch("keys", &progress, "the restore is incomplete", restore).await;
+            let restored = watch(
+                "keys",
+                &progress,
+                "the restore is incomplete",
+                Box::pin(restore),
+            )
+            .await;
             if restored.is_err() && (progress.keys() > 0 || progress.keys_expected().is_some()) {
                 let cluster = short(&manifest);
                 let flags = self.resume_flags();
