@@ -63,19 +63,16 @@ fn corrupt_blocks_are_repaired_from_other_replicas() {
         let response = agent.put(&url).send(value(number)).expect("a response");
         assert_eq!(response.status(), 204, "{url}");
     }
-    let mut corrupted = 0;
-    // After the first restart, the data is in table files instead of the log. After the second one,
-    // the node finds the corrupted blocks.
-    for _ in 0..2 {
-        cluster.stop_node(2, CLOSE_MAX);
-        let data = cluster.data_dir(2);
-        let tables = files(&data).into_iter();
-        let tables = tables.filter(|path| path.extension().is_some_and(|e| e == "sst"));
-        corrupted = tables.map(|path| corrupt(&path)).sum();
-        eprintln!("{corrupted} blocks corrupted");
-        cluster.start_node_with(2, short_intervals);
-        cluster.await_all();
-    }
+    // The shutdown flushes all records to tables.
+    cluster.stop_node(2, CLOSE_MAX);
+    let corrupted: usize = files(&cluster.data_dir(2))
+        .iter()
+        .filter(|path| path.extension().is_some_and(|e| e == "sst"))
+        .map(|path| corrupt(path))
+        .sum();
+    assert!(corrupted > 0);
+    cluster.start_node_with(2, short_intervals);
+    cluster.await_all();
 
     // A read from this replica alone returns the right value or an error. It never returns "not
     // found" or another value.
