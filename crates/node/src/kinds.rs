@@ -17,6 +17,15 @@ pub(crate) fn only_reads(operation: &Operation) -> bool {
     matches!(operation, Operation::Redis(command) if command.only_reads())
 }
 
+/// Whether an operation may use `allow_oversized`. Ordinary Redis commands keep their limits, which
+/// also bound the memory that they allocate.
+pub(crate) fn may_exceed_limits(operation: &Operation) -> bool {
+    match operation {
+        Operation::Redis(command) => command.is_restore(),
+        _ => true,
+    }
+}
+
 /// The first kind whose buckets support an action.
 pub(crate) fn kind_supporting(action: &Action) -> Option<BucketKind> {
     let mut kinds = BucketKind::ALL.into_iter();

@@ -256,7 +256,7 @@ fn oversized_write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
     let key = match &write.keys[..] {
         [key] if may_be_oversized(&key.action) => key,
         _ => {
-            let reason = "allow_oversized requires a single put, CRDT update or Redis restore";
+            let reason = "allow_oversized requires a single put, CRDT update or restore";
             return Err(Rejection::InvalidArgument(reason.to_owned()));
         }
     };
@@ -271,15 +271,14 @@ fn oversized_write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
     action(&key.action, &limits)
 }
 
-/// Ordinary Redis commands keep their limits, which also bound the memory that they allocate.
 fn may_be_oversized(action: &Action) -> bool {
     match action {
         Action::Put(_) => true,
         Action::Change(change) if change.operations.len() == 1 => {
             match Operation::decode(&change.operations[0]) {
-                Ok(Operation::Redis(command)) => command.is_restore(),
+                Ok(operation) => crate::kinds::may_exceed_limits(&operation),
                 // Decoding errors are reported later.
-                Ok(_) | Err(_) => true,
+                Err(_) => true,
             }
         }
         _ => false,
