@@ -389,12 +389,10 @@ mod tests {
             Rejection::Conflict(why()),
             Rejection::NotFound(MissingResource::Other(why())),
             Rejection::BucketChanged(Box::new(BucketEntry {
-                name: "b".into(),
                 generation: 1,
                 version: 1,
                 properties: Some(Properties::default()),
-                superseded: None,
-                is_explicit: false,
+                ..BucketEntry::implicit("b")
             })),
             Rejection::DiskFull { free: 1, needed: 2 },
             Rejection::HintsFull { held: 2, limit: 1 },

@@ -25,6 +25,8 @@ pub enum TargetScenario {
     Zombies,
     /// The clocks of a whole region jump, and the region is cut off (rule R10).
     WrongRegion,
+    /// Clients update a bucket on both sides of a partition between regions (decision 9).
+    BucketUpdates,
 }
 
 impl TargetScenario {
@@ -59,6 +61,7 @@ impl TargetScenario {
                 ..injecting(&[FaultKind::Crash, FaultKind::FailingReads], 4_000)
             },
             TargetScenario::WrongRegion => FaultModel::none(),
+            TargetScenario::BucketUpdates => injecting(&[FaultKind::Partition], 4_000),
             TargetScenario::Zombies => FaultModel {
                 merge_loss: 0.2,
                 has_zombies: true,
@@ -116,6 +119,7 @@ impl TargetScenario {
                 ttls: 0.5,
                 ..plain(8, 200, 800)
             },
+            TargetScenario::BucketUpdates => plain(4, 100, 2_000),
             TargetScenario::Zombies => OperationMix {
                 deletes: 0.4,
                 ..plain(4, 400, 200)

@@ -316,7 +316,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 34] = [
+    pub const ALL: [Profile; 35] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -351,6 +351,7 @@ impl Profile {
         Profile::focused(TargetScenario::StaleHints),
         Profile::focused(TargetScenario::Zombies),
         Profile::focused(TargetScenario::WrongRegion),
+        Profile::focused(TargetScenario::BucketUpdates),
     ];
 
     /// The smallest cluster that can reach the state of a focus.
@@ -385,6 +386,13 @@ impl Profile {
             },
             TargetScenario::WrongRegion => Profile {
                 name: "wrong-region",
+                regions: 2,
+                copies: 2,
+                nodes: (4, 6),
+                ..small
+            },
+            TargetScenario::BucketUpdates => Profile {
+                name: "bucket-updates",
                 regions: 2,
                 copies: 2,
                 nodes: (4, 6),
@@ -700,7 +708,7 @@ impl Mutant {
                 operations: (300, 300),
                 ..Profile::SHORT
             },
-            Mutant::SkipUnreachableRegions => Profile::REGIONS,
+            Mutant::SkipUnreachableRegions => Profile::focused(TargetScenario::BucketUpdates),
             Mutant::ForgetFeatureLevel => Profile::UPDATES,
             Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {
                 Profile::RESTARTS

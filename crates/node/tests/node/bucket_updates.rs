@@ -1,4 +1,4 @@
-//! Bucket updates while two regions are partitioned.
+//! Concurrent bucket updates, and updates while two regions are partitioned.
 
 use quorate_protocol::{
     BucketAction, BucketKind, ExpirySpec, PropertyChanges, Quorum, Rejection, Response,
@@ -134,4 +134,79 @@ fn creation_that_turns_out_to_be_an_update_is_not_acknowledged() {
     c.wire.clear();
     let response = call(&mut c, EU, BucketAction::Set(without_ttl()));
     assert_matches!(response, Response::QuorumTimeout(_));
+}
+
+#[test]
+fn creation_after_a_write_can_be_repeated() {
+    let mut c = partitioned_after([]);
+    for node in 0..6 {
+        // This bucket exists only because of a write.
+        assert!(c.manage(node, BucketAction::Set(with_ttl())).created);
+    }
+}
+
+#[test]
+fn repeated_creation_succeeds_while_conflicting_creations_are_unmerged() {
+    let mut c = partitioned_after([]);
+    let greater = PropertyChanges {
+        w: Some(Quorum::All),
+        ..with_ttl()
+    };
+    call(&mut c, EU, BucketAction::Create(greater)).bucket();
+    call(&mut c, US, BucketAction::Create(with_ttl())).bucket();
+    for_each_wan_link(&mut c, Cluster::link);
+    c.wire.clear();
+    call(&mut c, EU, BucketAction::Set(with_ttl())).bucket();
+}
+
+/// Makes an update that only its coordinator stores, and leaves that node disconnected.
+fn update_with_unknown_outcome(c: &mut Cluster, at: usize, changes: PropertyChanges) {
+    let request = c.submit(at, bucket(NAME, BucketAction::Update(changes)));
+    c.disconnect(at);
+    assert_matches!(c.wait_for(request), Response::QuorumTimeout(_));
+}
+
+#[test]
+fn unknown_outcome_does_not_undo_an_update_of_another_property() {
+    let mut c = Cluster::at_rest_in(&EU_AND_US, no_maintenance());
+    call(&mut c, EU, BucketAction::Create(with_ttl())).bucket();
+    update_with_unknown_outcome(&mut c, US, properties(|p| p.w = Some(Quorum::Count(1))));
+    call(&mut c, EU, BucketAction::Update(without_ttl())).bucket();
+    c.reconnect(US);
+    c.run_for(SECOND);
+    for node in 0..6 {
+        let merged = call(&mut c, node, BucketAction::Show).bucket();
+        assert_eq!((merged.ttl_ms, &*merged.w), (None, "1"));
+    }
+}
+
+#[test]
+fn three_concurrent_updates_all_take_effect() {
+    let mut c = Cluster::at_rest_in(&EU_AND_US, no_maintenance());
+    call(&mut c, EU, BucketAction::Create(with_ttl())).bucket();
+    let updates = [
+        (0, without_ttl()),
+        (2, properties(|p| p.r = Some(Quorum::Count(1)))),
+        (4, properties(|p| p.w = Some(Quorum::All))),
+    ];
+    let requests =
+        updates.map(|(node, changes)| c.submit(node, bucket(NAME, BucketAction::Update(changes))));
+    for request in requests {
+        c.wait_for(request).bucket();
+    }
+    let merged = call(&mut c, EU, BucketAction::Show).bucket();
+    assert_eq!((merged.ttl_ms, &*merged.r, &*merged.w), (None, "1", "all"));
+}
+
+#[test]
+fn updates_survive_a_clear_but_not_a_drop() {
+    let mut c = Cluster::of(3);
+    let create = BucketAction::Create(with_ttl());
+    call(&mut c, 0, create.clone()).bucket();
+    call(&mut c, 0, BucketAction::Update(without_ttl())).bucket();
+    call(&mut c, 0, BucketAction::Clear).bucket();
+    assert_eq!(call(&mut c, 1, BucketAction::Show).bucket().ttl_ms, None);
+    call(&mut c, 0, BucketAction::Update(without_ttl())).bucket();
+    call(&mut c, 0, BucketAction::Drop).bucket();
+    assert_eq!(call(&mut c, 1, create).bucket().ttl_ms, Some(HOUR_MS));
 }

@@ -5,12 +5,14 @@
 //! dropped. Nodes merge their tables entry by entry: the greater generation wins, then the greater
 //! version, then the greater properties. Nodes that receive changes in different orders therefore
 //! converge on the same table, and a node that was unreachable cannot bring back a dropped bucket.
+//! Within a generation, updates merge per property (see [`PropertyUpdates`]).
 //!
 //! An explicit creation chooses a greater generation or version than an automatic one, so it wins
 //! the merge (decision 9).
 
 mod consistency;
 mod superseded;
+mod updates;
 
 use bytes::Bytes;
 use quorate_ring::{
@@ -28,6 +30,7 @@ use crate::quorum::Quorum;
 
 pub use consistency::Consistency;
 pub use superseded::SupersededGenerations;
+pub use updates::PropertyUpdates;
 
 /// The maximum number of entries in the bucket table. Every node holds the table in memory and
 /// sends it to nodes that reconnect. Ten thousand entries take about two megabytes.
@@ -226,8 +229,8 @@ pub struct BucketEntry {
     /// The number of changes to this generation. Its first change creates the bucket, or is the
     /// first write to it. 0 for the entry that begins a generation.
     pub version: u64,
-    /// The properties. `None` if no client created the bucket in this generation, so that it has
-    /// the defaults.
+    /// The initial properties of this generation; see [`BucketEntry::current_properties`]. `None`
+    /// if no client created the bucket in this generation, so that it has the defaults.
     pub properties: Option<Properties>,
     /// The bucket's name. It follows the fields above, so that the derived order is the order of
     /// merging: the greater entry wins.
@@ -238,6 +241,8 @@ pub struct BucketEntry {
     /// it, and it disables automatic creation. An entry with properties and without this flag is a
     /// Redis database that was created automatically.
     pub is_explicit: bool,
+    /// The updates of `properties` in this generation.
+    pub updates: PropertyUpdates,
 }
 
 impl BucketEntry {
@@ -251,6 +256,7 @@ impl BucketEntry {
             name: name.to_owned(),
             superseded: None,
             is_explicit: false,
+            updates: PropertyUpdates::default(),
         }
     }
 

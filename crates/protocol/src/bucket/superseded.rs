@@ -61,15 +61,16 @@ impl BucketEntry {
         self.superseded.as_ref().map_or(&[], |all| &all.used)
     }
 
-    /// Whether two entries of a bucket are equal, apart from their superseded generations.
+    /// Whether two entries of a bucket have the same generation, version and current properties.
     #[must_use]
     pub fn is_same_version(&self, other: &BucketEntry) -> bool {
         (self.generation, self.version) == (other.generation, other.version)
-            && self.properties == other.properties
+            && self.current_properties() == other.current_properties()
     }
 
     /// Merges two entries of a bucket. The greater one wins, and keeps all generations of both that
-    /// neither has dropped. The result is explicit if either entry is.
+    /// neither has dropped. The result is explicit if either entry is. Updates of the same
+    /// generation merge per property.
     #[must_use]
     pub fn join(&self, other: &BucketEntry) -> BucketEntry {
         let winner = self.max(other);
@@ -79,20 +80,32 @@ impl BucketEntry {
         for entry in [self, other] {
             all.extend(entry.superseded_in_use().iter().cloned());
             if entry.is_in_use() {
-                let fixed = entry.properties.as_ref().map(Properties::fixed);
-                all.insert((entry.generation, fixed));
+                all.insert(entry.generation_identity());
             }
         }
         let mut used = BTreeMap::from_iter(all);
         used.retain(|generation, _| kept.contains(generation));
+        let updates = if self.generation_identity() == other.generation_identity() {
+            self.updates.join(&other.updates)
+        } else {
+            winner.updates.clone()
+        };
         BucketEntry {
             superseded: (!kept.is_empty()).then(|| SupersededGenerations {
                 dropped_before,
                 used: used.into_iter().collect(),
             }),
             is_explicit: self.is_explicit || other.is_explicit,
+            updates,
             ..winner.clone()
         }
+    }
+
+    /// The generation and its fixed properties. Conflicting creations can share a generation
+    /// number, and the updates of one may be invalid for the other.
+    fn generation_identity(&self) -> (u32, Option<Properties>) {
+        let fixed = self.properties.as_ref().map(Properties::fixed);
+        (self.generation, fixed)
     }
 }
 

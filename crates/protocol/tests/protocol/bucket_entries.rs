@@ -1,8 +1,11 @@
 //! The merge of bucket entries is a join, so bucket tables converge in any order.
 
-use quorate_protocol::{BucketEntry, BucketKind, Properties, SupersededGenerations};
+use quorate_protocol::{
+    BucketEntry, BucketKind, Properties, PropertyChanges, PropertyUpdates, Quorum,
+    SupersededGenerations,
+};
 
-/// Entries of one name after first writes, creations, flushes and drops.
+/// Entries of one name after first writes, creations, updates, flushes and drops.
 fn entries() -> Vec<BucketEntry> {
     let (register, redis) = (Some(BucketKind::MultiValue), Some(BucketKind::Redis));
     let mut entries = Vec::new();
@@ -33,6 +36,26 @@ fn entries() -> Vec<BucketEntry> {
             is_explicit,
             ..BucketEntry::implicit("redis-0")
         }));
+    }
+    let one = Some(Quorum::Count(1));
+    let all = Some(Quorum::All);
+    for (version, r, w) in [(2, one, None), (2, all, one), (3, None, all)] {
+        let changes = PropertyChanges {
+            r,
+            w,
+            ..PropertyChanges::default()
+        };
+        let result = Properties {
+            r,
+            w,
+            ..Properties::default()
+        };
+        entries.push(BucketEntry {
+            version,
+            properties: Some(Properties::default()),
+            updates: PropertyUpdates::new(version, &changes, &result),
+            ..BucketEntry::implicit("redis-0")
+        });
     }
     entries
 }

@@ -53,6 +53,9 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
         if focus == TargetScenario::WrongRegion {
             add_drawn(actors, RedisWorkload::draw(seed, is_calm, false));
         }
+        if focus == TargetScenario::BucketUpdates {
+            actors.add_workload(BucketUpdateWorkload::new(seed));
+        }
     } else if profile.lifecycle {
         actors.add_workload(RegisterWorkload::new(mix));
         actors.add_workload(LedgerWorkload::new(seed));

@@ -1,8 +1,9 @@
-//! A client that updates two properties of a bucket at the same time, through different regions.
+//! A client that updates each bucket twice, through different regions: either two properties at
+//! the same time, or one property twice in a row.
 //!
-//! If both updates are acknowledged, the bucket must have both properties after convergence.
+//! If the last update of a property is acknowledged, it must be in effect after convergence.
 
-use quorate_protocol::{BucketAction, BucketRequest, PropertyChanges, Request};
+use quorate_protocol::{BucketAction, BucketEntry, BucketRequest, PropertyChanges, Request};
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
@@ -22,10 +23,38 @@ const BUCKETS: usize = 12;
 const EARLY_BUCKETS: usize = 3;
 const ROUND_GAP_US_MAX: u64 = 1_000_000;
 
-/// The client. Its log has the bucket number of each request.
+/// The lower limit is set last, because the greater value wins if versions are equal.
+const HIGH_LIMIT: u32 = 16;
+const LOW_LIMIT: u32 = 8;
+
+#[derive(Clone, Copy, Debug)]
+enum Operation {
+    Create,
+    DisableSloppy,
+    /// Once it is acknowledged, the client lowers the limit through `next_node`.
+    SetHighLimit {
+        next_node: usize,
+    },
+    SetLowLimit,
+}
+
+impl Operation {
+    fn action(self) -> BucketAction {
+        let mut changes = PropertyChanges::default();
+        match self {
+            Operation::Create => return BucketAction::Create(changes),
+            Operation::DisableSloppy => changes.sloppy = Some(false),
+            Operation::SetHighLimit { .. } => changes.max_siblings = Some(HIGH_LIMIT),
+            Operation::SetLowLimit => changes.max_siblings = Some(LOW_LIMIT),
+        }
+        BucketAction::Update(changes)
+    }
+}
+
+/// The client. Its log has the bucket number and the operation of each request.
 pub(crate) struct BucketUpdateWorkload {
     rng: ChaCha12Rng,
-    log: Log<usize>,
+    log: Log<(usize, Operation)>,
     next_bucket: usize,
 }
 
@@ -34,22 +63,33 @@ fn bucket_name(number: usize) -> String {
 }
 
 impl BucketUpdateWorkload {
-    /// Creates the client, if the seed has it.
-    pub(crate) fn draw(seed: u64) -> Option<Self> {
-        let mut rng = stream(seed, 24);
-        rng.random_bool(0.3).then_some(BucketUpdateWorkload {
-            rng,
+    pub(crate) fn new(seed: u64) -> Self {
+        BucketUpdateWorkload {
+            rng: stream(seed, 24),
             log: Log::new(CALLERS),
             next_bucket: 0,
-        })
+        }
     }
 
-    fn send(&mut self, world: &mut World, node: usize, number: usize, action: BucketAction) {
+    /// Creates the client, if the seed has it.
+    pub(crate) fn draw(seed: u64) -> Option<Self> {
+        let mut workload = BucketUpdateWorkload::new(seed);
+        workload.rng.random_bool(0.3).then_some(workload)
+    }
+
+    fn send(&mut self, world: &mut World, node: usize, number: usize, operation: Operation) {
         let bucket = bucket_name(number);
+        let action = operation.action();
         let request = Request::Bucket(BucketRequest { bucket, action });
         let timeout_ms = draw_timeout_ms(&mut self.rng);
-        self.log
-            .send(world, node, timeout_ms, String::new(), number, request);
+        self.log.send(
+            world,
+            node,
+            timeout_ms,
+            String::new(),
+            (number, operation),
+            request,
+        );
     }
 }
 
@@ -66,29 +106,31 @@ impl Workload for BucketUpdateWorkload {
         let node = self.rng.random_range(0..world.cluster.hosts.len() - 1);
         if self.log.sent.is_empty() {
             for number in 0..BUCKETS {
-                let create = BucketAction::Create(PropertyChanges::default());
-                self.send(world, node, number, create);
+                self.send(world, node, number, Operation::Create);
             }
         } else if self.next_bucket < EARLY_BUCKETS || !world.network.carries(node, node + 1) {
-            let strict = PropertyChanges {
-                sloppy: Some(false),
-                ..PropertyChanges::default()
-            };
-            let limited = PropertyChanges {
-                max_siblings: Some(8),
-                ..PropertyChanges::default()
-            };
             let number = self.next_bucket;
             self.next_bucket += 1;
-            self.send(world, node, number, BucketAction::Update(strict));
-            self.send(world, node + 1, number, BucketAction::Update(limited));
+            let next_node = node + 1;
+            if number.is_multiple_of(2) {
+                self.send(world, node, number, Operation::DisableSloppy);
+                self.send(world, next_node, number, Operation::SetLowLimit);
+            } else {
+                self.send(world, node, number, Operation::SetHighLimit { next_node });
+            }
         }
         let gap_us = self.rng.random_range(0..ROUND_GAP_US_MAX);
         world.schedule(gap_us, Event::Begin(CALLERS, client));
     }
 
     fn on_response(&mut self, world: &mut World, reply: NodeResponse) {
-        self.log.responded(world.now, reply.caller, &reply.response);
+        let sent = self.log.responded(world.now, reply.caller, &reply.response);
+        if let (number, Operation::SetHighLimit { next_node }) = sent.op
+            && sent.is_done()
+            && !world.healing
+        {
+            self.send(world, next_node, number, Operation::SetLowLimit);
+        }
     }
 
     fn needs(&self, need: ActorRequirement) -> bool {
@@ -111,22 +153,22 @@ impl Workload for BucketUpdateWorkload {
             .filter_map(|host| host.node.as_ref())
             .flat_map(|node| node.inspect().buckets())
             .collect();
-        for number in 0..self.next_bucket {
-            let mut updates = self.log.sent[BUCKETS..]
-                .iter()
-                .filter(|sent| sent.op == number);
-            if updates.any(|update| !update.is_done()) {
-                continue;
-            }
-            world.count("concurrent bucket updates");
+        for sent in self.log.sent.iter().filter(|sent| sent.is_done()) {
+            let (number, operation) = sent.op;
             let name = bucket_name(number);
             let latest = entries.iter().filter(|entry| entry.name == name).max();
-            let has_both = latest
-                .and_then(|entry| entry.properties.as_ref())
-                .is_some_and(|given| given.sloppy.is_some() && given.max_siblings.is_some());
-            if !has_both {
+            let properties = latest
+                .and_then(BucketEntry::current_properties)
+                .unwrap_or_default();
+            let is_in_effect = match operation {
+                Operation::Create | Operation::SetHighLimit { .. } => continue,
+                Operation::DisableSloppy => properties.sloppy == Some(false),
+                Operation::SetLowLimit => properties.max_siblings == Some(LOW_LIMIT),
+            };
+            world.count("bucket update checked");
+            if !is_in_effect {
                 world.violations.push(format!(
-                    "an acknowledged update of {name} is undone: {latest:?}"
+                    "acknowledged update {operation:?} of {name} is undone: {latest:?}"
                 ));
             }
         }

@@ -100,7 +100,7 @@ impl BucketCreationWorkload {
         let entries = Vec::from_iter(nodes.flat_map(|node| node.inspect().buckets()));
         for creation in self.explicit.iter().map(|at| &self.log.sent[*at]) {
             let latest = entries.iter().filter(|e| e.name == creation.op).max();
-            let properties = latest.and_then(|entry| entry.properties.as_ref());
+            let properties = latest.and_then(|entry| entry.current_properties());
             let has_won = properties.is_some_and(|properties| properties.w.is_some());
             let mut superseded = latest.iter().flat_map(|entry| entry.superseded_in_use());
             if !has_won && (creation.is_done() || superseded.any(|(_, used)| used.is_some())) {

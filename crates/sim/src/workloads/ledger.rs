@@ -253,8 +253,8 @@ impl Workload for LedgerWorkload {
         };
         for i in members(world) {
             let entry = world.cluster.hosts[i].node.as_ref().and_then(entry_at);
-            let properties = entry.and_then(|entry| entry.properties);
-            if properties != incarnation.entry.properties {
+            let properties = entry.and_then(|entry| entry.current_properties());
+            if properties != incarnation.entry.current_properties() {
                 let why = format!("at rest, node {i} has other properties of {LEDGER}");
                 world.violations.push(format!("{why}: {properties:?}"));
             }

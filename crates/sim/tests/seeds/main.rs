@@ -350,7 +350,7 @@ fn seeds_with_two_regions_hold() {
         "Forwarded",
         "Relayed",
         "RelayFailed",
-        "concurrent bucket updates",
+        "bucket update checked",
         "partition",
     ];
     hold((0..60).map(|seed| (seed, Profile::REGIONS)), &sometimes);

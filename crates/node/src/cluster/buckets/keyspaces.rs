@@ -225,8 +225,8 @@ impl BucketCatalog {
             let replicas = next.primaries(Partition(0), keyspace).len();
             let buckets = self.known.values();
             for known in buckets.filter(|known| known.policy.placement.keyspace_id() == id) {
-                let quorums = known.entry.properties.iter().flat_map(Properties::quorums);
-                for (property, quorum) in quorums {
+                let properties = known.entry.current_properties().unwrap_or_default();
+                for (property, quorum) in properties.quorums() {
                     if let Some(Quorum::Count(count)) = quorum
                         && usize::from(count) > replicas
                     {

@@ -2,9 +2,9 @@
 //! one incarnation of a bucket, and each drop begins a new one. A *keyspace* is a group of
 //! buckets that have the same replicas (see [`keyspaces`]).
 //!
-//! Every node has the whole table. Nodes merge entries into it, and the greater entry wins (see
-//! [`BucketEntry`]). Entries come from changes that this node or another one makes, and from
-//! comparing tables. Two nodes compare their tables whenever they connect, and from time to time.
+//! Every node has the whole table. Nodes merge entries into it (see [`BucketEntry::join`]).
+//! Entries come from changes that this node or another one makes, and from comparing tables. Two
+//! nodes compare their tables whenever they connect, and from time to time.
 //!
 //! A client may write to a bucket that no client has created. The bucket then has the default
 //! properties, and the first write adds its entry. Records contain only a hash of the bucket's
@@ -459,7 +459,7 @@ impl BucketCatalog {
 
     /// Describes a bucket for clients.
     pub(crate) fn describe(&self, entry: &BucketEntry, layouts: &LayoutView) -> BucketDescription {
-        let given = entry.properties.clone().unwrap_or_default();
+        let given = entry.current_properties().unwrap_or_default();
         let defaults = quorums(&given, &self.defaults);
         let keyspace = entry.keyspace(self.defaults.n);
         let keyspace = keyspace.expect("the entry's keyspace was validated");
@@ -541,7 +541,7 @@ impl BucketCatalog {
         entry: BucketEntry,
         layouts: &LayoutView,
     ) -> Result<CatalogEntry, String> {
-        let given = entry.properties.clone().unwrap_or_default();
+        let given = entry.current_properties().unwrap_or_default();
         let defaults = quorums(&given, &self.defaults);
         let keyspace = entry.keyspace(self.defaults.n);
         let keyspace = keyspace.map_err(|e| e.to_string())?;

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use quorate_crdt::KeyGrouping;
 use quorate_protocol::{
     BucketAction, BucketEntry, ExpirySpec, GROUP_BY_BYTES_MAX, MissingBucketCause, MissingResource,
-    Properties, PropertyChanges, Quorum, REGIONS_MAX, Rejection, SIBLINGS_SETTING_MAX,
+    Properties, PropertyChanges, PropertyUpdates, Quorum, REGIONS_MAX, Rejection,
+    SIBLINGS_SETTING_MAX,
 };
 use quorate_ring::{Keyspace, NodeId};
 
@@ -87,10 +88,13 @@ impl BucketCatalog {
                 let entry = BucketEntry {
                     generation,
                     version: 0,
-                    properties: now.properties.filter(|_| *action == BucketAction::Clear),
+                    properties: now
+                        .current_properties()
+                        .filter(|_| *action == BucketAction::Clear),
                     name: now.name,
                     superseded: None,
                     is_explicit: now.is_explicit,
+                    updates: PropertyUpdates::default(),
                 };
                 return Ok(Proposal {
                     entry,
@@ -119,7 +123,7 @@ impl BucketCatalog {
             BucketAction::Create(changes)
             | BucketAction::Restore(changes)
             | BucketAction::Update(changes)
-            | BucketAction::Set(changes) => (now.properties.clone().unwrap_or_default(), changes),
+            | BucketAction::Set(changes) => (now.current_properties().unwrap_or_default(), changes),
         };
         if let Some(kind) = changes.kind.filter(|kind| *kind != next.kind) {
             next.kind = kind;
@@ -160,7 +164,7 @@ impl BucketCatalog {
         }
         next.sloppy = changes.sloppy.or(next.sloppy);
         next.local_conditions = changes.local_conditions.unwrap_or(next.local_conditions);
-        let before = now.properties.clone().unwrap_or_default();
+        let before = now.current_properties().unwrap_or_default();
         let placement = self.check(&before, &next, layouts)?;
         let set_before = before.keyspace(self.defaults.n);
         // In the current generation, this creation would lose to that of a Redis client.
@@ -175,23 +179,27 @@ impl BucketCatalog {
             BucketAction::Update(_) => now.is_explicit || !changes.is_empty(),
             _ => true,
         };
-        // Applications repeat a creation at each start. Any later version may be an unacknowledged
-        // update, so confirming it needs the quorum of an update.
+        // Applications repeat a creation at each start. An update may be unacknowledged, so
+        // confirming it needs the quorum of an update.
         let confirms_creation = matches!(action, BucketAction::Set(_))
             && is_created
             && now.generation == 0
-            && now.version == 1
+            && now.updates.is_empty()
             && next == before;
         let is_creation = !is_created || confirms_creation;
-        let entry = if confirms_creation {
-            now
-        } else if is_same {
-            BucketEntry {
+        let entry = if is_same {
+            let mut entry = BucketEntry {
                 version: now.version + 1,
-                properties: Some(next),
                 is_explicit,
                 ..now
+            };
+            if entry.properties.is_none() {
+                entry.properties = Some(next);
+            } else if !confirms_creation {
+                let update = PropertyUpdates::new(entry.version, changes, &next);
+                entry.updates = entry.updates.join(&update);
             }
+            entry
         } else if is_created {
             return Err(Rejection::Conflict(format!(
                 "immutable bucket property: kind, consistency and group_by of '{name}' are fixed \
@@ -291,7 +299,7 @@ impl BucketCatalog {
     ///
     /// With `may_skip_regions`, the quorums omit other regions that have no majority of their
     /// replicas in `up`. These hear of the change later. If the bucket was changed there as well,
-    /// the greater entry wins. So only creations and updates with an explicit override skip
+    /// the earlier change may win. So only creations and updates with an explicit override skip
     /// regions, and only in the first generation, where a change deletes no data.
     ///
     /// If the set of a bucket names its regions, every node must know the bucket. Otherwise a node

@@ -53,12 +53,12 @@ pub(super) fn create(
         generation,
         version: 0,
         properties: Some(properties),
-        name: now.name.clone(),
         superseded: Some(SupersededGenerations {
             dropped_before: now.dropped_before(),
             used: Vec::new(),
         }),
         is_explicit,
+        ..BucketEntry::implicit(&now.name)
     }))
 }
 
@@ -70,7 +70,9 @@ impl BucketCatalog {
         let creates =
             proposed.version == 0 && proposed.properties.is_some() && proposed.superseded.is_some();
         let now = self.entry(&proposed.name);
-        creates && now.generation == proposed.generation && now.properties == proposed.properties
+        creates
+            && now.generation == proposed.generation
+            && now.current_properties() == proposed.properties
     }
 
     /// All generations whose data nodes keep.

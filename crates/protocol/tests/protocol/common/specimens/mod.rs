@@ -72,7 +72,12 @@ fn header() -> Header {
 }
 
 fn entry() -> BucketEntry {
+    let changes = PropertyChanges {
+        ttl: Some(ExpirySpec::Unlimited),
+        ..PropertyChanges::default()
+    };
     BucketEntry {
+        updates: PropertyUpdates::new(4, &changes, &Properties::default()),
         superseded: None,
         is_explicit: true,
         generation: 2,

@@ -1,0 +1,96 @@
+//! Bucket updates: one last-writer-wins register per mutable property, ordered by entry version.
+//!
+//! An update writes only the registers of the properties that it names, so it cannot undo an
+//! update of another property. The validity of a mutable property does not depend on other mutable
+//! properties, so every merge is valid.
+
+use serde::{Deserialize, Serialize};
+
+#[cfg(test)]
+use crate::arbitrary::*;
+use crate::bucket::{BucketEntry, Properties, PropertyChanges};
+use crate::quorum::Quorum;
+
+/// The entry version that last set a property, and its value. The greater pair wins a merge.
+type Register<T> = Option<(u64, T)>;
+
+/// The properties that were updated since a bucket generation was created.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct PropertyUpdates {
+    r: Register<Option<Quorum>>,
+    w: Register<Option<Quorum>>,
+    pr: Register<Option<Quorum>>,
+    pw: Register<Option<Quorum>>,
+    dw: Register<Option<Quorum>>,
+    max_siblings: Register<Option<u32>>,
+    ttl_ms: Register<Option<u64>>,
+    sloppy: Register<Option<bool>>,
+    local_conditions: Register<bool>,
+}
+
+impl PropertyUpdates {
+    /// Creates the update of the properties that `changes` names to their values in `result`.
+    #[must_use]
+    pub fn new(version: u64, changes: &PropertyChanges, result: &Properties) -> Self {
+        PropertyUpdates {
+            r: changes.r.map(|_| (version, result.r)),
+            w: changes.w.map(|_| (version, result.w)),
+            pr: changes.pr.map(|_| (version, result.pr)),
+            pw: changes.pw.map(|_| (version, result.pw)),
+            dw: changes.dw.map(|_| (version, result.dw)),
+            max_siblings: changes.max_siblings.map(|_| (version, result.max_siblings)),
+            ttl_ms: changes.ttl.map(|_| (version, result.ttl_ms)),
+            sloppy: changes.sloppy.map(|_| (version, result.sloppy)),
+            local_conditions: changes
+                .local_conditions
+                .map(|_| (version, result.local_conditions)),
+        }
+    }
+
+    /// Whether no property was updated.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == PropertyUpdates::default()
+    }
+
+    /// Returns the later update of each property.
+    #[must_use]
+    pub fn join(&self, other: &PropertyUpdates) -> PropertyUpdates {
+        PropertyUpdates {
+            r: self.r.max(other.r),
+            w: self.w.max(other.w),
+            pr: self.pr.max(other.pr),
+            pw: self.pw.max(other.pw),
+            dw: self.dw.max(other.dw),
+            max_siblings: self.max_siblings.max(other.max_siblings),
+            ttl_ms: self.ttl_ms.max(other.ttl_ms),
+            sloppy: self.sloppy.max(other.sloppy),
+            local_conditions: self.local_conditions.max(other.local_conditions),
+        }
+    }
+}
+
+impl BucketEntry {
+    /// Returns the [initial properties](BucketEntry::properties) with all updates applied.
+    #[must_use]
+    pub fn current_properties(&self) -> Option<Properties> {
+        let mut current = self.properties.clone()?;
+        apply(self.updates.r, &mut current.r);
+        apply(self.updates.w, &mut current.w);
+        apply(self.updates.pr, &mut current.pr);
+        apply(self.updates.pw, &mut current.pw);
+        apply(self.updates.dw, &mut current.dw);
+        apply(self.updates.max_siblings, &mut current.max_siblings);
+        apply(self.updates.ttl_ms, &mut current.ttl_ms);
+        apply(self.updates.sloppy, &mut current.sloppy);
+        apply(self.updates.local_conditions, &mut current.local_conditions);
+        Some(current)
+    }
+}
+
+fn apply<T>(register: Register<T>, property: &mut T) {
+    if let Some((_, value)) = register {
+        *property = value;
+    }
+}
