@@ -136,9 +136,8 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         | WatchWithoutSession => 5,
         GreedyContext | KeepDroppedLeaves | NotifyOnlyFirst | OverwriteCorrupt
         | UnconfirmedRead => 6,
-        IgnoreBucketDrops => 7,
         WriteNewAlone => 8,
-        DeleteWholePartition | FoundAgain => 9,
+        DeleteWholePartition | FoundAgain | IgnoreBucketDrops => 9,
         LoseOtherLeaves | SplitBatches => 10,
         BootstrapNothing => 11,
         ListOne | PurgeEarly => 12,
