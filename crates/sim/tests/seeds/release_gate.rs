@@ -134,10 +134,9 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         | SkipOtherHome
         | TrustOwnClock
         | WatchWithoutSession => 5,
-        GreedyContext | KeepDroppedLeaves | NotifyOnlyFirst | OverwriteCorrupt
-        | UnconfirmedRead => 6,
+        GreedyContext | KeepDroppedLeaves | NotifyOnlyFirst | OverwriteCorrupt => 6,
         WriteNewAlone => 8,
-        DeleteWholePartition | FoundAgain | IgnoreBucketDrops => 9,
+        DeleteWholePartition | FoundAgain | IgnoreBucketDrops | UnconfirmedRead => 9,
         LoseOtherLeaves | SplitBatches => 10,
         BootstrapNothing => 11,
         ListOne | PurgeEarly => 12,
@@ -146,7 +145,7 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         IgnoreDuelBackoff => 17,
         ServeOldReads | TakeOldWrites => 25,
         HideOwnerSkew => 52,
-        IgnoresPromise => 58,
+        IgnoresPromise => 111,
         OverrideExplicitBucket => 68,
         AdoptWithoutTombstones => 165,
         _ => return None,

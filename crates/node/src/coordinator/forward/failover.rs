@@ -23,6 +23,13 @@ impl Coordinator {
         routing: RoutingConstraints,
         candidates: Vec<NodeId>,
     ) -> Result<(), Rejection> {
+        // Only members are told about new buckets, which determine the replicas and the owner.
+        if !cx.buckets.is_named(req.target.id)
+            && cx.layouts.node(cx.config.me).is_none()
+            && let Some(member) = candidates.first()
+        {
+            cx.retry_bucket_table(*member);
+        }
         let mut request_cx = req.request_cx;
         let mut state = ForwardState::new(req.header, req.request, routing, candidates);
         let request = &state.request;

@@ -3,7 +3,8 @@
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value};
 use quorate_protocol::{
-    BucketAction, BucketKind, Condition, Consistency, PropertyChanges, Quorum, Rejection, Response,
+    BucketAction, BucketKind, Condition, Consistency, Get, Options, PropertyChanges, Quorum,
+    Rejection, Request, Response,
 };
 
 use super::{caught_up, current, empty, stocked};
@@ -271,4 +272,20 @@ fn l1_a_node_that_has_not_joined_stores_no_write_as_a_fallback() {
     *request.options_mut().unwrap() = w(1);
     let response = c.call_and_wait(3, request);
     assert!(response.nothing_happened(), "{response:?}");
+}
+
+/// Nobody tells such a node about new buckets, but it needs them to find the owner.
+#[test]
+fn a_node_that_has_not_joined_learns_a_bucket_at_its_first_request() {
+    let spare = 3;
+    let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
+    c.set_clocks(0);
+    c.run_for(2 * SECOND);
+    let action = BucketAction::Create(linearizable(BucketKind::MultiValue));
+    c.call_and_wait(0, bucket("new", action)).bucket();
+    assert_eq!(c.counted(spare, "BucketLearned"), 0);
+
+    let get = Get::new("new", KEY, Options::default());
+    assert_eq!(c.call_and_wait(spare, Request::Get(get)), absent());
+    assert_eq!(c.counted(spare, "BucketLearned"), 1);
 }
