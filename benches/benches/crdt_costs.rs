@@ -43,6 +43,7 @@ impl Vnode {
             clock: &DotSet::new(),
             is_fallback: false,
             marks_absent: false,
+            sync_state: quorate_crdt::SyncState::All,
             now_ms: NOW_MS,
             not_before_ms: 0,
             limits: Limits {

@@ -39,6 +39,7 @@
 //!         clock: &DotSet::new(),
 //!         is_fallback: false,
 //!         marks_absent: false,
+//!         sync_state: quorate_crdt::SyncState::All,
 //!         now_ms,
 //!         random: 0,
 //!         not_before_ms: 0,
@@ -119,7 +120,8 @@ pub use base::rules::{OpaqueValue, RecordView, ValueSemantics, VisibleValue};
 pub use base::timestamp::{DRIFT_MAX_MS, Timestamp};
 pub use base::value::Value;
 pub use base::write::{
-    Action, Change, Limits, NewValue, NextDot, OperationBatch, Write, WriteContext, WriteError,
+    Action, Change, Limits, NewValue, NextDot, Omission, OperationBatch, SyncState, Write,
+    WriteContext, WriteError,
 };
 pub use grouping::KeyGrouping;
 pub use multi_value::SIBLINGS_SHOWN_MAX;
@@ -179,6 +181,12 @@ fn format_in(record: &Record) -> &'static dyn Format {
 #[must_use]
 pub fn is_removal(payload: &[u8]) -> bool {
     format_of(payload).is_removal(payload)
+}
+
+/// The number of operation ids in a payload. 0 unless it is an id chunk of a counter.
+#[must_use]
+pub fn operation_ids(payload: &[u8]) -> usize {
+    format_of(payload).operation_ids(payload)
 }
 
 /// The only value of a record, if it is a whole value with its data: the value of a register, of a

@@ -231,6 +231,8 @@ pub enum Event {
     HintRequested,
     /// A write asked for no hint, because this node's requests already wait for too many hints.
     HintSkipped,
+    /// This replica could not merge a trimmed delta, because it had missed earlier increments.
+    DependenciesMissing,
     /// This node stored a hint.
     HintStored,
     /// A fallback rejected a hint, because its limit for the target node was reached.

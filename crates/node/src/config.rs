@@ -181,6 +181,8 @@ pub struct Limits {
     /// cached. Raising it for existing data can leave unused snapshots on disk until their bucket
     /// is dropped.
     pub snapshot_items_min: usize,
+    /// See [`quorate_crdt::Limits::chunk_ids_max`].
+    pub chunk_ids_max: usize,
     /// The memory for decoded large records and their indexes, in bytes. 0 disables the cache.
     pub record_cache_bytes: usize,
     /// The maximum difference between the wall clocks of two nodes, see [`TTL_SKEW_MAX`]. It must
@@ -253,6 +255,7 @@ impl Default for Limits {
             carried_tombstone_bytes_max: 128,
             header_value_bytes_min: 256,
             snapshot_items_min: 128,
+            chunk_ids_max: quorate_crdt::Limits::default().chunk_ids_max,
             record_cache_bytes: 64 * 1024 * 1024,
             ttl_skew_max: TTL_SKEW_MAX,
             clock_off_max: CLOCK_SKEW_MAX,

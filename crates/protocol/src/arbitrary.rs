@@ -193,3 +193,7 @@ proptest! {
         }
     }
 }
+
+pub(crate) fn bucket_keys() -> impl Strategy<Value = Vec<(BucketId, Bytes)>> {
+    few_of((any::<BucketId>(), bytes()))
+}

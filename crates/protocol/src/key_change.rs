@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::ids::BucketId;
+use crate::ids::{BucketId, VnodeId};
 
 /// The change of one key in a [`MergeRequest`](crate::MergeRequest) or a
 /// [`LogEntry`](crate::LogEntry).
@@ -20,4 +20,19 @@ pub struct KeyChange {
     /// The encoded record to merge.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub record: Bytes,
+}
+
+/// A replica's request for the items that it needs to merge trimmed deltas. It names the keys,
+/// because the write may have ended at its coordinator.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct MissingDependencies {
+    /// The vnode of the merge.
+    pub vnode: VnodeId,
+    /// The keys of the merge.
+    #[cfg_attr(test, proptest(strategy = "bucket_keys()"))]
+    pub keys: Vec<(BucketId, Bytes)>,
+    /// The live dots of the replica's records for these keys, as an encoded set.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
+    pub live_dots: Bytes,
 }

@@ -88,7 +88,7 @@ pub use fair_queue::FairQueue;
 pub use flow::Flow;
 pub use health::{HealthReport, Suspicion, Symptom};
 pub use ids::{BucketId, RequestId, VnodeId};
-pub use key_change::KeyChange;
+pub use key_change::{KeyChange, MissingDependencies};
 pub use keyspaces::{
     KEYSPACES_MAX, KeyspacePurgeStage, KeyspaceStatus, LIMITED_KEYSPACES_MAX, NamedKeyspace,
 };

@@ -17,7 +17,7 @@ use crate::codec;
 use crate::consensus::{ConsensusRequest, Vote};
 use crate::explanation::NodeStatus;
 use crate::ids::{BucketId, RequestId, VnodeId};
-use crate::key_change::KeyChange;
+use crate::key_change::{KeyChange, MissingDependencies};
 use crate::layouts::{LayoutReply, LayoutRequest};
 use crate::listing::{ScanPage, ScanRequest};
 use crate::maintenance::{MaintenanceReply, MaintenanceRequest};
@@ -33,7 +33,7 @@ use crate::value::Value;
 ///
 /// **Until the first release, raise it whenever a row or a message changes.** From then on, it
 /// stays, and feature levels gate each change, because a rolling upgrade needs equal numbers.
-pub const FORMAT: u32 = 17;
+pub const FORMAT: u32 = 18;
 
 /// The header of every request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -149,22 +149,34 @@ pub struct MergeRequest {
     pub hint_for: Option<NodeId>,
     /// How the message reaches the replicas.
     pub route: Route,
+    /// For trimmed deltas: an encoded set of dots that must be live in the replica's records.
+    /// Otherwise it merges nothing, and replies with [`ReplicaReply::MissingDependencies`].
+    #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))]
+    pub dependencies: Option<Bytes>,
 }
 
 impl MergeRequest {
     /// Merges a record into the one of this key. No request waits for it.
     #[must_use]
     pub fn new(vnode: VnodeId, bucket: BucketId, key: Bytes, record: Bytes) -> Self {
+        let change = KeyChange {
+            bucket,
+            key,
+            record,
+        };
+        MergeRequest::of_changes(vnode, vec![change])
+    }
+
+    /// Like [`MergeRequest::new`], for several keys.
+    #[must_use]
+    pub fn of_changes(vnode: VnodeId, changes: Vec<KeyChange>) -> Self {
         MergeRequest {
             vnode,
-            changes: vec![KeyChange {
-                bucket,
-                key,
-                record,
-            }],
+            changes,
             durable: false,
             hint_for: None,
             route: Route::default(),
+            dependencies: None,
         }
     }
 
@@ -269,6 +281,8 @@ pub enum ReplicaReply {
     Done,
     /// The reply to [`ReplicaRequest::Consensus`].
     Vote(Vote),
+    /// The replica has merged nothing, because it lacks [dependencies](MergeRequest::dependencies).
+    MissingDependencies(Box<MissingDependencies>),
 }
 
 /// Every message of the protocol, except those about certificates: those are

@@ -11,6 +11,11 @@ pub(crate) trait Format {
         false
     }
 
+    /// The number of operation ids in a payload.
+    fn operation_ids(&self, _payload: &[u8]) -> usize {
+        0
+    }
+
     /// The length of the first part of a payload, which is all that an overwrite needs of it. This
     /// part is a valid payload itself. `None` unless the payload is a whole value with its data.
     fn header_bytes(&self, _payload: &[u8]) -> Option<usize> {

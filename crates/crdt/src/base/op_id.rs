@@ -20,7 +20,6 @@ pub const OP_ID_BYTES_MAX: usize = 128;
 ///
 /// Any text is valid. A UUID of version 7 is best. It contains the time of its creation, so a node
 /// can reject an operation that is too old to be recognised, instead of counting it twice.
-/// Consecutive ids also need less space: one byte each instead of nine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpId {
     /// 64 bits are enough. With 10,000 remembered operations, the probability that a new one is
@@ -44,9 +43,8 @@ impl OpId {
             return Err(OpIdError(text.len()));
         }
         Ok(match uuid(text) {
-            // Consecutive ids differ only in the lower half, and so do their keys.
             Some(uuid) => OpId {
-                key: hash(&uuid.to_be_bytes()[..8]).wrapping_add(uuid as u64),
+                key: hash(&uuid.to_be_bytes()),
                 made_ms: (uuid >> 76 & 0xf == 7).then_some((uuid >> 80) as u64),
             },
             None => OpId {
@@ -98,8 +96,7 @@ mod tests {
         let of = |text: &str| OpId::of(text).unwrap();
         let first = of("0190f3a2-7b1c-7def-8123-456789abcdef");
         assert_eq!(first.made_ms(), Some(0x0190_f3a2_7b1c));
-        let next = of("0190F3A2-7B1C-7DEF-8123-456789ABCDF0");
-        assert_eq!(next.key, first.key.wrapping_add(1));
+        assert_eq!(of("0190F3A2-7B1C-7DEF-8123-456789ABCDEF"), first);
         assert_eq!(of("1c5c4b12-7b1c-4def-8123-456789abcdef").made_ms(), None);
         assert_eq!(of("0190f3a2+7b1c-7def-8123-456789abcdef").made_ms(), None);
         assert_eq!(of("order 17"), of("order 17"));

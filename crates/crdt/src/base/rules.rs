@@ -15,7 +15,7 @@ use crate::base::index::CollectionIndex;
 use crate::base::op_id::OpId;
 use crate::base::properties::KindProperties;
 use crate::base::value::Value;
-use crate::base::write::{Action, Change, NextDot, Write, WriteContext, WriteError};
+use crate::base::write::{Action, Change, NextDot, Omission, Write, WriteContext, WriteError};
 
 /// How writes change the records of one kind, and what clients see of them.
 ///
@@ -38,6 +38,12 @@ pub trait ValueSemantics: Debug + Sync {
         inputs: WriteContext<'_>,
         next_dot: NextDot<'_>,
     ) -> Result<Change, WriteError>;
+
+    /// Removes the items from a delta that earlier writes have already replicated. `own` is the
+    /// record from which the delta was computed.
+    fn trim(&self, _delta: &mut Record, _own: &Record) -> Omission {
+        Omission::default()
+    }
 
     /// The client-visible value of a record. `None` if the key has no value.
     fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError>;

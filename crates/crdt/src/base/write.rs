@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use quorate_causal::{DecodeError, Dot, DotRange, DotView, Record};
+use quorate_causal::{DecodeError, Dot, DotRange, DotSet, DotView, Record, Sibling};
 use quorate_redis::{KeyCommand, Reply};
 use thiserror::Error;
 
@@ -63,6 +63,18 @@ pub struct OperationBatch {
     pub expiry: Option<ExpiryUpdate>,
 }
 
+/// The replicas with which the writing vnode is in sync. Any other replica may hold an unknown
+/// duplicate of an operation, which counts twice if the id of the original is gone.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SyncState {
+    /// It is cut off, or may have missed writes. It keeps expired ids up to their budget.
+    Behind,
+    /// A majority of its region. It drops the expired ids of the totals that it increments.
+    Majority,
+    /// All replicas. It also drops the expired ids of other totals of the same counters.
+    All,
+}
+
 /// The writing vnode's view of the key.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteContext<'a> {
@@ -85,6 +97,8 @@ pub struct WriteContext<'a> {
     /// Whether a Redis `DEL` stores its delete marker even if the key has no value here. Another
     /// region may have an earlier value that is still on its way.
     pub marks_absent: bool,
+    /// Decides which expired operation ids the write may drop.
+    pub sync_state: SyncState,
     /// The time of day, in milliseconds since the Unix epoch.
     pub now_ms: u64,
     /// A random number, for kinds that have commands. It distinguishes what several nodes begin in
@@ -127,11 +141,18 @@ pub struct Limits {
     pub siblings_max: usize,
     /// See [`Limits::siblings_max`].
     pub siblings_bytes_max: usize,
-    /// Maximum number of items of a counter, set or map: elements, values of fields, and internal
-    /// items such as idempotency records. Some operations, such as a removal, visit all of them.
+    /// Maximum number of elements and fields that clients see in a collection. Some operations,
+    /// such as a removal, visit all of them.
     pub items_max: usize,
-    /// Maximum size of all these items in bytes.
+    /// Maximum size of these items and their field paths, in bytes.
     pub bytes_max: usize,
+    /// The size of all per-actor counter totals above which increments are rejected, in bytes.
+    pub totals_bytes_max: usize,
+    /// The size of all unexpired operation ids above which new ones are rejected, in bytes.
+    pub id_bytes_max: usize,
+    /// The number of operation ids in a full chunk, at least 1. Larger chunks make an increment
+    /// send more bytes, and smaller ones make it visit more items.
+    pub chunk_ids_max: usize,
     /// Maximum size of a whole value in bytes. It limits the values of Redis clients in place of
     /// `bytes_max`, because their strings may be as large as a whole value.
     pub value_bytes_max: usize,
@@ -150,6 +171,8 @@ impl Limits {
             siblings_bytes_max: usize::MAX,
             items_max: usize::MAX,
             bytes_max: usize::MAX,
+            totals_bytes_max: usize::MAX,
+            id_bytes_max: usize::MAX,
             value_bytes_max: usize::MAX,
             allows_overflow: true,
             ..self
@@ -166,6 +189,9 @@ impl Default for Limits {
             siblings_bytes_max: usize::MAX,
             items_max: 10_000,
             bytes_max: 1 << 20,
+            totals_bytes_max: 8 << 20,
+            id_bytes_max: 4 << 20,
+            chunk_ids_max: 64,
             value_bytes_max: 1 << 20,
             tombstones_kept_ms: u64::MAX,
             allows_overflow: false,
@@ -178,6 +204,8 @@ impl Default for Limits {
 pub struct Change {
     /// The record that all replicas merge.
     pub record: Record,
+    /// The items that the caller has [trimmed](crate::ValueSemantics::trim) from `record`.
+    pub omission: Omission,
     /// The values that the write replaces although its client did not name them.
     pub overwritten: Vec<Dot>,
     /// The replies to the Redis commands of the write, if it has any.
@@ -192,6 +220,29 @@ impl From<Record> for Change {
             record,
             ..Change::default()
         }
+    }
+}
+
+/// The items that [`ValueSemantics::trim`](crate::ValueSemantics::trim) has removed from a delta.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Omission {
+    /// The removed items.
+    pub items: Vec<Sibling>,
+    /// A replica may merge the trimmed delta only if these dots are live in its record. This is the
+    /// causal delta-merging condition of Almeida, Shoker and Baquero (2018).
+    pub dependencies: DotSet,
+}
+
+impl Omission {
+    /// Adds the items to the trimmed delta again, except those that the receiver has `present`.
+    pub fn restore(&self, delta: &mut Record, present: &DotSet) {
+        let missing = self
+            .items
+            .iter()
+            .filter(|item| !present.contains(item.range.dot))
+            .cloned()
+            .collect();
+        delta.merge(&Record::from_parts(missing, DotSet::new()));
     }
 }
 
@@ -249,13 +300,21 @@ pub enum WriteError {
         /// The limit.
         limit: usize,
     },
-    /// The counter remembers so many operation ids that it has no room for another.
+    /// The unexpired operation ids exceed [`Limits::id_bytes_max`].
     #[error(
-        "too many recent operation ids: the value would be {size} bytes (limit {limit}); combine \
-         increments into fewer operations"
+        "too many recent operation ids: {size} bytes (limit {limit}); combine increments into \
+         fewer operations"
     )]
     TooManyIds {
-        /// The size that the value would have, in bytes.
+        /// Their size in bytes.
+        size: usize,
+        /// The limit.
+        limit: usize,
+    },
+    /// The per-actor totals exceed [`Limits::totals_bytes_max`].
+    #[error("too much counter metadata: {size} bytes (limit {limit}); compact the key")]
+    TooManyTotals {
+        /// Their size in bytes.
         size: usize,
         /// The limit.
         limit: usize,

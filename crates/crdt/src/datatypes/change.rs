@@ -3,19 +3,18 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_causal::{Actor, Dot, DotRange, DotSet, Expiry, Record, Sibling};
+use quorate_causal::{Dot, DotRange, DotSet, Expiry, Record, Sibling};
 
 use crate::base::context::CausalContext;
 use crate::base::field::{Field, Kind};
-use crate::base::op_id::{OpId, REMEMBERED_MS, RETRIED_OP_ID_RETENTION_MS, RETRY_MS};
-use crate::base::operation::{Bound, DEPTH_MAX, Operation};
+use crate::base::op_id::{OpId, RETRY_MS};
+use crate::base::operation::{DEPTH_MAX, Operation};
 use crate::base::retention::DEFERRED_RETENTION_MS;
 use crate::base::timestamp::Timestamp;
-use crate::base::totals::ActorTotal;
 use crate::base::write::{Limits, NextDot, OperationBatch, WriteContext, WriteError};
-use crate::datatypes::item::{
-    self, DeferredRemoval, IdempotencyRecord, IdempotencyRecords, ItemPath, ItemPayload,
-};
+use crate::datatypes::increment::{Increment, delta_of_increments};
+use crate::datatypes::item::{self, DeferredRemoval, ItemPath, ItemPayload};
+use crate::datatypes::limits::{Entry, check_totals, check_visible_size, evict_ids};
 use crate::datatypes::obsolete::oldest_removals;
 use crate::datatypes::targets::{covers, normalized};
 use crate::datatypes::view::View;
@@ -95,9 +94,12 @@ pub(crate) fn change_items(
             inputs.lacks_some(context)
         })?);
     }
-    plan.check(&view, &removed, operations.id.is_some(), limits)?;
+    plan.check(&view, &removed, limits)?;
+    if operations.id.is_some() && !plan.counts.is_empty() {
+        removed.join(&evict_ids(&view, limits.id_bytes_max, now_ms)?);
+    }
 
-    // Nothing is rejected after this point.
+    // Only a corrupt id chunk can fail the write after this point.
     let mut live = Vec::new();
     let item = |range: DotRange, payload: Bytes| Sibling {
         range,
@@ -118,162 +120,47 @@ pub(crate) fn change_items(
             ));
         }
     }
-    for CounterIncrement { place, by, .. } in &plan.counts {
-        let range = next_dot();
-        let mine = LocalTotal::of(&view, inputs.own, place, range);
-        let total = mine.total.plus((*by).into());
-        live.push(item(range, place.payload(&ItemPayload::Total(total))));
-        removed.join(&mine.replaced);
-        let entries = mine.idempotency_records(&view, inputs.own, place);
-        let Some(id) = operations.id else {
-            // A replica that receives a total also needs the idempotency records of the operations
-            // in it.
-            live.extend(entries.into_iter().map(|(sibling, _)| sibling.clone()));
-            continue;
-        };
-        let remembered_ms = if operations.retry {
-            RETRIED_OP_ID_RETENTION_MS
-        } else {
-            REMEMBERED_MS
-        };
-        let next = IdempotencyRecord {
-            id: id.key,
-            at: range.dot.counter,
-            change: *by,
-            until_ms: now_ms + remembered_ms,
-        };
-        let counter = view.counters.get(place.bytes());
-        let remembered = counter.map(|counter| counter.retained_operations(false, now_ms));
-        let is_remembered = |r: &&IdempotencyRecord| {
-            remembered
-                .as_ref()
-                .is_some_and(|all| all.has(mine.actor, r))
-        };
-        let mut counted = Vec::new();
-        for (sibling, entries) in entries {
-            removed.insert_range(sibling.range);
-            counted.extend(entries.counted.iter().filter(is_remembered));
-        }
-        counted.push(next);
-        counted.sort_by_key(|entry| entry.at);
-        counted.dedup_by_key(|entry| entry.at);
-        let began = total.began;
-        let entries = ItemPayload::Idempotency(IdempotencyRecords { began, counted });
-        live.push(item(next_dot(), place.payload(&entries)));
-    }
+    let mut delta = delta_of_increments(&plan.counts, operations, &view, inputs, next_dot)?;
     if let Some(deferred) = deferred {
-        // A replica that learns of the removal of a total also needs the idempotency records of the
-        // operations in it. Otherwise, if another actor has counted the same operation, that
-        // copy would be shown.
-        let began_with = |dot: Dot, counter| Dot { counter, ..dot };
-        let mut needed_totals: BTreeSet<Dot> =
-            deferred.context.sums.iter().map(|(dot, _)| dot).collect();
-        let stays = |sibling: &Sibling| {
-            covers(&deferred.targets, &sibling.payload) && !removed.contains(sibling.range.dot)
-        };
-        let there = view.items.iter().filter(|(sibling, _)| stays(sibling));
-        needed_totals.extend(
-            there
-                .clone()
-                .filter_map(|(sibling, item)| match &item.content {
-                    ItemPayload::Total(total) => Some(total.first_dot(sibling.range.dot)),
-                    _ => None,
-                }),
-        );
-        for (sibling, item) in there {
-            let dot = sibling.range.dot;
-            let is_needed = match &item.content {
-                ItemPayload::Total(_) => true,
-                ItemPayload::Idempotency(entries) => {
-                    needed_totals.contains(&began_with(dot, entries.began))
-                }
-                _ => false,
-            };
-            if is_needed && live.iter().all(|s| s.range.dot != dot) {
-                live.push((*sibling).clone());
-            }
-        }
+        live.extend(counter_items_of(&deferred, &view, &removed));
         let deferred = ItemPayload::Deferred(Box::new(deferred));
         live.push(item(next_dot(), ItemPath::root().payload(&deferred)));
     }
-    Ok(Record::from_parts(live, removed))
+    delta.merge(&Record::from_parts(live, removed));
+    Ok(delta)
 }
 
-/// The total of the actor that creates the next dot, at one place, as far as it is not removed. The
-/// next total continues from it.
-struct LocalTotal {
-    actor: Actor,
-    /// If the actor has none, a new one that begins with the next dot.
-    total: ActorTotal,
-    /// The totals that the next one replaces.
-    replaced: DotSet,
-}
-
-impl LocalTotal {
-    /// Uses only what the vnode itself holds, because another replica may show an earlier total of
-    /// this actor.
-    fn of(view: &View<'_>, own: &Record, place: &ItemPath, next: DotRange) -> Self {
-        let actor = next.dot.actor;
-        let mut mine = LocalTotal {
-            actor,
-            total: ActorTotal::new(next.dot),
-            replaced: DotSet::new(),
-        };
-        // Skip the scan for new counters, because a restore creates thousands at once.
-        if !view.counters.contains_key(place.bytes()) {
-            return mine;
+/// The totals and id chunks that accompany a removal. A replica that learns of the removal of a
+/// total also needs its ids. Otherwise it would show another actor's copy of a removed operation.
+fn counter_items_of(removal: &DeferredRemoval, view: &View<'_>, removed: &DotSet) -> Vec<Sibling> {
+    let mut items = Vec::new();
+    for (place, counter) in &view.counters {
+        if !covers(&removal.targets, place) {
+            continue;
         }
-        // The totals are in ascending order. Each one includes all earlier ones that began with the
-        // same dot.
-        for (sibling, item) in &view.items {
-            let dot = sibling.range.dot;
-            if let ItemPayload::Total(total) = item.content
-                && dot.actor == actor
-                && own.find(dot).is_some()
-                && item.place == place.bytes()
-                && !view.counters[item.place].is_removed(total.first_dot(dot), dot.counter)
-            {
-                if total.began != mine.total.began {
-                    mine.replaced = DotSet::new();
-                }
-                mine.total = total;
-                mine.replaced.insert_range(sibling.range);
+        let mut remaining = BTreeSet::new();
+        for &(item, total) in &counter.total_items {
+            if !removed.contains(item.range.dot) {
+                remaining.insert(total.first_dot(item.range.dot));
+                items.push(item.clone());
             }
         }
-        mine
-    }
-
-    /// The idempotency records of this total.
-    fn idempotency_records<'v>(
-        &self,
-        view: &'v View<'_>,
-        own: &Record,
-        place: &ItemPath,
-    ) -> Vec<(&'v Sibling, &'v IdempotencyRecords)> {
-        if !view.counters.contains_key(place.bytes()) {
-            return Vec::new();
-        }
-        let items = view.items.iter();
-        let entries = items.filter_map(|(sibling, item)| match &item.content {
-            ItemPayload::Idempotency(entries)
-                if entries.began == self.total.began
-                    && sibling.range.dot.actor == self.actor
-                    && own.find(sibling.range.dot).is_some()
-                    && item.place == place.bytes() =>
-            {
-                Some((*sibling, entries))
+        for &(item, chunk) in &counter.chunks {
+            let total = chunk.total(item.range.dot);
+            if remaining.contains(&total) || removal.context.sums.get(total).is_some() {
+                items.push(item.clone());
             }
-            _ => None,
-        });
-        entries.collect()
+        }
     }
+    items
 }
 
-/// Whether any idempotency record contains the operation.
+/// Whether any id chunk contains the operation.
 pub(crate) fn was_counted(view: &View<'_>, id: OpId) -> bool {
-    view.items
-        .iter()
-        .any(|(_, item)| item.content.has_counted(id))
+    view.counters
+        .values()
+        .flat_map(|counter| &counter.chunks)
+        .any(|(_, chunk)| chunk.contains(id.key))
 }
 
 /// The payload prefixes of the items that the operations replace or increment. `None` if the
@@ -289,21 +176,13 @@ pub(crate) fn updated_prefixes(kind: Kind, operations: &OperationBatch) -> Optio
     Some(normalized(counters.chain(plan.replaced).collect()))
 }
 
-/// A counter increment.
-struct CounterIncrement {
-    place: ItemPath,
-    by: i64,
-    /// The bounds of the result.
-    bounds: Vec<Bound>,
-}
-
 /// The parts of the operations before any dot is created.
 #[derive(Default)]
 struct ChangePlan<'o> {
     /// New elements and flags.
     payloads: BTreeSet<Bytes>,
     texts: Vec<(ItemPath, &'o str)>,
-    counts: Vec<CounterIncrement>,
+    counts: Vec<Increment>,
     /// Prefixes of the payloads that the new items replace.
     replaced: Vec<Bytes>,
     /// Prefixes of the payloads to remove.
@@ -330,13 +209,13 @@ impl<'o> ChangePlan<'o> {
         depth: usize,
     ) -> Result<(), WriteError> {
         match (operation, kind) {
-            (Operation::Increment(by), Kind::Counter) => self.counts.push(CounterIncrement {
+            (Operation::Increment(by), Kind::Counter) => self.counts.push(Increment {
                 place: place.clone(),
                 by: *by,
                 bounds: Vec::new(),
             }),
             (Operation::BoundedIncrement { by, bound }, Kind::Counter) => {
-                self.counts.push(CounterIncrement {
+                self.counts.push(Increment {
                     place: place.clone(),
                     by: *by,
                     bounds: vec![*bound],
@@ -536,55 +415,24 @@ impl<'o> ChangePlan<'o> {
         }))
     }
 
-    /// Rejects an operation that would exceed a limit. If the value already exceeds a limit, an
-    /// operation that does not enlarge it is accepted. Otherwise the value could never be reduced.
-    fn check(
-        &self,
-        view: &View<'_>,
-        removed: &DotSet,
-        has_id: bool,
-        limits: Limits,
-    ) -> Result<(), WriteError> {
-        let siblings = view.items.iter().map(|(sibling, _)| sibling);
-        let size = |s: &&&Sibling| s.payload.len();
-        let before = siblings.clone().count();
-        let before_bytes: usize = siblings.clone().map(|s| size(&s)).sum();
-        let kept = siblings.filter(|s| !removed.contains(s.range.dot));
-        let mut count = kept.clone().count() + self.payloads.len() + self.texts.len();
-        let mut bytes: usize = kept.map(|s| size(&s)).sum();
-        bytes += self.payloads.iter().map(Bytes::len).sum::<usize>();
-        bytes += self.texts.iter().map(|(_, text)| text.len()).sum::<usize>();
+    /// Rejects operations that would exceed a bound or a limit. Removals are always accepted.
+    fn check(&self, view: &View<'_>, removed: &DotSet, limits: Limits) -> Result<(), WriteError> {
+        let mut added = Vec::new();
+        for increment in &self.counts {
+            increment.check(view, limits.allows_overflow)?;
+            added.push(Entry::counter(increment.place.bytes()));
+        }
+        for payload in &self.payloads {
+            added.extend(Entry::of(&item::parse(payload)?));
+        }
+        for (place, text) in &self.texts {
+            added.push(Entry::field(place.bytes(), text.len()));
+        }
+        if !added.is_empty() {
+            check_visible_size(view, removed, &added, limits)?;
+        }
         if !self.counts.is_empty() {
-            for CounterIncrement { place, by, bounds } in &self.counts {
-                let counter = view.counters.get(place.bytes());
-                if counter.is_none() {
-                    count += 1;
-                }
-                let total = counter.and_then(|c| c.value()).unwrap_or(0);
-                let after = total.saturating_add((*by).into());
-                if let Some(&bound) = bounds.iter().find(|bound| !bound.allows(after)) {
-                    return Err(WriteError::OutOfBounds { total, bound });
-                }
-                let is_worse = after.unsigned_abs() > total.unsigned_abs();
-                if i64::try_from(after).is_err() && is_worse && !limits.allows_overflow {
-                    return Err(WriteError::Overflow { total });
-                }
-            }
-        }
-        // An operation that only removes is always accepted, even if it adds a deferred removal.
-        if self.payloads.is_empty() && self.texts.is_empty() && self.counts.is_empty() {
-            return Ok(());
-        }
-        if count > limits.items_max && count > before {
-            let limit = limits.items_max;
-            return Err(WriteError::TooMany { count, limit });
-        }
-        let (size, limit) = (bytes, limits.bytes_max);
-        if size > limit && !self.counts.is_empty() && has_id {
-            return Err(WriteError::TooManyIds { size, limit });
-        }
-        if size > limit && size > before_bytes {
-            return Err(WriteError::TooLarge { size, limit });
+            check_totals(view, limits.totals_bytes_max)?;
         }
         Ok(())
     }

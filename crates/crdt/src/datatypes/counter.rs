@@ -7,21 +7,27 @@
 //! If a client retries an operation at another node, two actors may both count it. Each of them
 //! keeps an idempotency record of the operation, so that the value includes it only once.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_causal::{Actor, Dot};
+use quorate_causal::{Actor, DecodeError, Dot, Sibling};
 
-use crate::base::totals::{TotalVersion, TotalVersions};
-use crate::datatypes::item::{IdempotencyRecord, IdempotencyRecords};
+use crate::base::totals::{ActorTotal, TotalVersion, TotalVersions};
+use crate::datatypes::chunk::{IdChunk, IdempotencyRecord, repeated_ids};
 
 #[derive(Default, Debug)]
-pub(crate) struct Counter {
+pub(crate) struct Counter<'a> {
     /// The sums of the totals.
     pub(crate) totals: TotalVersions,
     /// The part of each total that was removed.
     pub(crate) removed: TotalVersions,
-    pub(crate) idempotency_records: Vec<(Actor, IdempotencyRecords)>,
+    /// The items that store the totals, in the order of the record.
+    pub(crate) total_items: Vec<(&'a Sibling, ActorTotal)>,
+    /// The id chunks of all totals, in the order of the record.
+    pub(crate) chunks: Vec<(&'a Sibling, IdChunk<'a>)>,
 }
+
+/// The amount and status of each copy of one operation, by the dot under which it was counted.
+type Copies = BTreeMap<Dot, (i64, InclusionStatus)>;
 
 /// Whether the shown value includes an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,9 +39,17 @@ enum InclusionStatus {
     Pending,
 }
 
-impl Counter {
+impl<'a> Counter<'a> {
     /// The value that the counter shows. `None` if everything that was counted is removed.
-    pub(crate) fn value(&self) -> Option<i128> {
+    pub(crate) fn value(&self) -> Result<Option<i128>, DecodeError> {
+        let Some(sum) = self.sum_of_totals() else {
+            return Ok(None);
+        };
+        Ok(Some(sum.saturating_sub(self.excess()?)))
+    }
+
+    /// Like [`Counter::value`], without the correction for duplicated operations.
+    pub(crate) fn sum_of_totals(&self) -> Option<i128> {
         let mut value = None;
         for (began, total) in self.totals.iter() {
             let removed = self.removed_of(began);
@@ -46,7 +60,18 @@ impl Counter {
                 *value = value.saturating_add(shown);
             }
         }
-        value.map(|value| value.saturating_sub(self.excess()))
+        value
+    }
+
+    /// The id chunks of the total that began with this dot, oldest first.
+    pub(crate) fn chunks_of(
+        &self,
+        total: Dot,
+    ) -> impl DoubleEndedIterator<Item = (&'a Sibling, IdChunk<'a>)> {
+        self.chunks
+            .iter()
+            .copied()
+            .filter(move |(item, chunk)| chunk.total(item.range.dot) == total)
     }
 
     /// Whether the total that began with this dot is completely removed, up to the dot counter
@@ -62,74 +87,58 @@ impl Counter {
 
     /// The amount by which the totals are too high, because some operations were counted more than
     /// once.
-    fn excess(&self) -> i128 {
+    fn excess(&self) -> Result<i128, DecodeError> {
         let mut excess = 0;
-        for copies in self.counted_by_several() {
-            let shown = copies
-                .iter()
-                .filter(|(_, _, c)| *c == InclusionStatus::Included);
+        for copies in self.duplicates()? {
             // If one copy was seen and removed, no copy counts. Otherwise only one copy counts: of
             // those that the shown value includes, the one with the smallest dot.
             let is_removed = copies
-                .iter()
-                .any(|(_, _, c)| *c == InclusionStatus::Removed);
-            let again = shown.skip(usize::from(!is_removed));
-            excess += again
-                .map(|(_, change, _)| i128::from(*change))
+                .values()
+                .any(|(_, status)| *status == InclusionStatus::Removed);
+            excess += copies
+                .values()
+                .filter(|(_, status)| *status == InclusionStatus::Included)
+                .skip(usize::from(!is_removed))
+                .map(|(amount, _)| i128::from(*amount))
                 .sum::<i128>();
         }
-        excess
+        Ok(excess)
     }
 
-    /// The operations with more than one idempotency record. For each idempotency record, in order:
-    /// its dot, the amount, and whether the shown value includes it.
-    fn counted_by_several(&self) -> Vec<Vec<(Dot, i64, InclusionStatus)>> {
-        if self.idempotency_records.len() < 2 {
-            return Vec::new();
-        }
-        let each = self
-            .idempotency_records
+    /// The operations that were counted more than once.
+    fn duplicates(&self) -> Result<Vec<Copies>, DecodeError> {
+        // An actor checks its own ids before it counts, so a single total has no duplicates.
+        let mut totals = self
+            .chunks
             .iter()
-            .flat_map(|(_, r)| &r.counted);
-        let mut ids: Vec<u64> = each.map(|entry| entry.id).collect();
-        ids.sort_unstable();
-        let again: BTreeSet<u64> = ids
-            .windows(2)
-            .filter(|w| w[0] == w[1])
-            .map(|w| w[0])
-            .collect();
-        if again.is_empty() {
-            return Vec::new(); // Almost always.
+            .map(|(item, chunk)| chunk.total(item.range.dot));
+        let first = totals.next();
+        if totals.all(|total| Some(total) == first) {
+            return Ok(Vec::new());
         }
-        let mut all: Vec<(u64, Dot, i64, u64)> = Vec::new();
-        for (actor, entries) in &self.idempotency_records {
-            let actor = *actor;
-            let counted = entries.counted.iter().filter(|r| again.contains(&r.id));
-            all.extend(counted.map(|entry| {
-                let counter = entry.at;
-                let dot = Dot { actor, counter };
-                (entry.id, dot, entry.change, entries.began)
-            }));
+
+        let chunks: Vec<IdChunk<'_>> = self.chunks.iter().map(|(_, chunk)| *chunk).collect();
+        let mut operations: BTreeMap<u64, Copies> = BTreeMap::new();
+        for (index, ids) in repeated_ids(&chunks) {
+            let (item, chunk) = self.chunks[index];
+            let total = chunk.total(item.range.dot);
+            for record in chunk.records()? {
+                if ids.contains(&record.id) {
+                    let dot = Dot {
+                        counter: record.at,
+                        ..total
+                    };
+                    // Two versions of an open chunk have the same copy, under the same dot.
+                    let copies = operations.entry(record.id).or_default();
+                    copies.insert(dot, (record.amount, self.status(dot, total)));
+                }
+            }
         }
-        all.sort_unstable();
-        // After an actor has rewritten its total, its old idempotency records may still exist on
-        // another replica. One dot can therefore appear twice. It counts once.
-        all.dedup_by_key(|(id, dot, ..)| (*id, *dot));
-        let same = all.chunk_by(|a, b| a.0 == b.0).filter(|c| c.len() > 1);
-        let several = same.map(|copies| {
-            let copies = copies.iter();
-            let copies =
-                copies.map(|(_, dot, change, began)| (*dot, *change, self.counted(*dot, *began)));
-            copies.collect()
-        });
-        several.collect()
+        operations.retain(|_, copies| copies.len() > 1);
+        Ok(operations.into_values().collect())
     }
 
-    fn counted(&self, dot: Dot, began: u64) -> InclusionStatus {
-        let began = Dot {
-            counter: began,
-            ..dot
-        };
+    fn status(&self, dot: Dot, began: Dot) -> InclusionStatus {
         match self.totals.get(began) {
             _ if self.is_removed(began, dot.counter) => InclusionStatus::Removed,
             Some(total) if total.through >= dot.counter => InclusionStatus::Included,
@@ -143,31 +152,33 @@ impl Counter {
     /// counted more than once is remembered as long as any replica may still show one of its
     /// copies. With `agreed`, all replicas hold the same record, so only the copies in this record
     /// matter.
-    pub(crate) fn retained_operations(&self, agreed: bool, now_ms: u64) -> RetainedOperations {
-        let is_shown = |copies: &Vec<(Dot, i64, InclusionStatus)>| {
-            !agreed
-                || copies
-                    .iter()
-                    .any(|(_, _, counted)| *counted == InclusionStatus::Included)
-        };
-        let several = self.counted_by_several().into_iter();
-        let again = several.filter(is_shown).flatten().map(|(dot, ..)| dot);
-        RetainedOperations {
-            now_ms,
-            again: again.collect(),
+    pub(crate) fn retained_operations(
+        &self,
+        agreed: bool,
+        now_ms: u64,
+    ) -> Result<RetainedOperations, DecodeError> {
+        let mut duplicates = BTreeSet::new();
+        for copies in self.duplicates()? {
+            let is_visible = copies
+                .values()
+                .any(|(_, status)| *status == InclusionStatus::Included);
+            if is_visible || !agreed {
+                duplicates.extend(copies.into_keys());
+            }
         }
+        Ok(RetainedOperations { now_ms, duplicates })
     }
 }
 
 /// See [`Counter::retained_operations`].
 pub(crate) struct RetainedOperations {
     now_ms: u64,
-    again: BTreeSet<Dot>,
+    duplicates: BTreeSet<Dot>,
 }
 
 impl RetainedOperations {
     pub(crate) fn has(&self, actor: Actor, entry: &IdempotencyRecord) -> bool {
         let counter = entry.at;
-        entry.until_ms > self.now_ms || self.again.contains(&Dot { actor, counter })
+        entry.until_ms > self.now_ms || self.duplicates.contains(&Dot { actor, counter })
     }
 }

@@ -12,6 +12,7 @@ use crate::base::shared_expiry::{SharedExpiry, forget_oldest};
 use crate::base::write::{Change, Limits, NextDot, OperationBatch, WriteContext, WriteError};
 use crate::datatypes::change::change_items;
 use crate::datatypes::item::{is_removal, is_shown};
+use crate::datatypes::limits::charge;
 use crate::datatypes::visible::{items, unexpired, value_of};
 
 /// A change of a CRDT that has an expiry time, or gets one. What has expired here does not
@@ -69,6 +70,7 @@ pub(crate) fn change_with_ttl(
             WriteError::TooMany { .. }
                 | WriteError::TooLarge { .. }
                 | WriteError::TooManyIds { .. }
+                | WriteError::TooManyTotals { .. }
         )
     };
     if limits != inputs.limits && change.as_ref().is_err_and(has_no_room) {
@@ -128,8 +130,7 @@ fn outdated(all: &Record, mut limits: Limits, up_to_ms: u64, now_ms: u64) -> (Do
         }
         used.insert(item.value_name());
         if is_over(end, now_ms) {
-            limits.items_max = limits.items_max.saturating_sub(1);
-            limits.bytes_max = limits.bytes_max.saturating_sub(item.payload.len());
+            charge(&mut limits, item);
         }
     }
     for (expiry, end) in all.ends().filter(|(s, _)| s.is_expiry()) {

@@ -1,20 +1,21 @@
 //! The [index](crate::base::index) of a large set or map. It serves additions, assignments and
 //! increments. A removal compares its context with all items, so it needs the whole record.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_causal::{ExpiryTime, Record, RecordDiff, Sibling};
+use quorate_causal::{DotSet, ExpiryTime, Record, RecordDiff, Sibling};
 
 use crate::base::expiry::is_over;
 use crate::base::field::Kind;
 use crate::base::index::{CollectionIndex, ItemClass, ItemIndex, ItemKeys, projection};
-use crate::base::op_id::OpId;
 use crate::base::timestamp::Timestamp;
 use crate::base::write::{Action, Change, Limits, NextDot, OperationBatch, Write, WriteContext};
 use crate::datatypes::apply::apply;
 use crate::datatypes::change::updated_prefixes;
 use crate::datatypes::item::{ItemPayload, parse};
+use crate::datatypes::limits::{Entry, VisibleSize, metadata_bytes};
+use crate::datatypes::view::View;
 use crate::datatypes::visible::items;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -57,13 +58,17 @@ impl ItemClass for Class {
 pub(super) struct DataTypeIndex {
     kind: Kind,
     items: ItemIndex<Class>,
-    /// The size of all payloads in the record.
-    bytes: usize,
+    usage: Usage,
 }
 
 impl CollectionIndex for DataTypeIndex {
     fn update(&mut self, record: &Record, diff: &RecordDiff) -> Option<()> {
-        self.bytes = self.bytes + payload_bytes(diff.delta.live()) - payload_bytes(&diff.old);
+        for sibling in diff.delta.live() {
+            self.usage.add(sibling);
+        }
+        for sibling in &diff.old {
+            self.usage.subtract(sibling);
+        }
         self.items.update(record, diff)
     }
 
@@ -77,21 +82,20 @@ impl CollectionIndex for DataTypeIndex {
             return None;
         };
         let record = inputs.own;
-        // The delta of a retry is the whole record.
-        if !inputs.read.is_empty() || operations.id.is_some_and(|id| self.was_counted(record, id)) {
+        // The delta of a retry is the whole record, and so is the input of an eviction.
+        let is_retry = operations
+            .id
+            .is_some_and(|id| self.usage.ids.contains(&id.key));
+        let exceeds_budget = self.usage.totals_bytes > inputs.limits.totals_bytes_max
+            || (operations.id.is_some() && self.usage.id_bytes > inputs.limits.id_bytes_max);
+        if !inputs.read.is_empty() || is_retry || (exceeds_budget && write.counts()) {
             return None;
         }
         let own = &self.project(record, &updated_prefixes(self.kind, operations)?);
         if !self.expiry_allows(own, operations, inputs.now_ms) {
             return None;
         }
-        let omitted_items = record.live().len() - own.live().len();
-        let omitted_bytes = self.bytes - payload_bytes(own.live());
-        let limits = Limits {
-            items_max: inputs.limits.items_max.checked_sub(omitted_items)?,
-            bytes_max: inputs.limits.bytes_max.checked_sub(omitted_bytes)?,
-            ..inputs.limits
-        };
+        let limits = self.limits_for(own, inputs.limits)?;
         let inputs = WriteContext {
             own,
             limits,
@@ -108,16 +112,20 @@ impl CollectionIndex for DataTypeIndex {
     }
 
     fn memory_bytes(&self) -> usize {
-        self.items.memory_bytes()
+        self.items.memory_bytes() + self.usage.memory_bytes()
     }
 }
 
 impl DataTypeIndex {
     pub(super) fn of(kind: Kind, record: &Record) -> Option<Self> {
+        let mut usage = Usage::default();
+        for sibling in record.live() {
+            usage.add(sibling);
+        }
         Some(DataTypeIndex {
             kind,
             items: ItemIndex::of(record)?,
-            bytes: payload_bytes(record.live()),
+            usage,
         })
     }
 
@@ -135,13 +143,15 @@ impl DataTypeIndex {
         projection(record, &dots)
     }
 
-    fn was_counted(&self, record: &Record, id: OpId) -> bool {
-        self.items
-            .classes()
-            .filter(|(class, _)| matches!(class, Class::Idempotency(_)))
-            .flat_map(|(_, members)| members)
-            .filter_map(|dot| parse(&record.find(dot)?.payload).ok())
-            .any(|item| item.content.has_counted(id))
+    /// The limits that let a projection grow by as much as the record certainly may.
+    fn limits_for(&self, projected: &Record, limits: Limits) -> Option<Limits> {
+        let size = VisibleSize::of(&View::of(projected).ok()?, &DotSet::new(), &[]);
+        let used = self.usage.visible;
+        Some(Limits {
+            items_max: size.items + limits.items_max.saturating_sub(used.items),
+            bytes_max: size.bytes + limits.bytes_max.saturating_sub(used.bytes),
+            ..limits
+        })
     }
 
     /// Whether the expiry rules can decide on a projection. They cannot if they have to remove
@@ -168,6 +178,96 @@ impl DataTypeIndex {
     }
 }
 
-fn payload_bytes(siblings: &[Sibling]) -> usize {
-    siblings.iter().map(|sibling| sibling.payload.len()).sum()
+/// The record's use of its budgets, and its operation ids.
+#[derive(Debug, Default)]
+struct Usage {
+    /// An upper bound, because it includes hidden items, and concurrent copies of an element.
+    visible: VisibleSize,
+    totals_bytes: usize,
+    id_bytes: usize,
+    /// The place of each total.
+    counters: Multiset<Vec<u8>>,
+    ids: Multiset<u64>,
+}
+
+impl Usage {
+    fn add(&mut self, sibling: &Sibling) {
+        // An expiry time has no payload.
+        let Ok(item) = parse(&sibling.payload) else {
+            return;
+        };
+        let mut is_new = true;
+        match item.content {
+            ItemPayload::Total(_) => {
+                self.totals_bytes += metadata_bytes(sibling);
+                is_new = self.counters.insert(item.place.to_vec());
+            }
+            ItemPayload::Idempotency(chunk) => {
+                self.id_bytes += metadata_bytes(sibling);
+                for id in chunk.ids() {
+                    self.ids.insert(id);
+                }
+            }
+            _ => {}
+        }
+        if is_new && let Some(entry) = Entry::of(&item) {
+            self.visible.add(entry);
+        }
+    }
+
+    fn subtract(&mut self, sibling: &Sibling) {
+        let Ok(item) = parse(&sibling.payload) else {
+            return;
+        };
+        let mut is_last = true;
+        match item.content {
+            ItemPayload::Total(_) => {
+                self.totals_bytes -= metadata_bytes(sibling);
+                is_last = self.counters.remove(&item.place.to_vec());
+            }
+            ItemPayload::Idempotency(chunk) => {
+                self.id_bytes -= metadata_bytes(sibling);
+                for id in chunk.ids() {
+                    self.ids.remove(&id);
+                }
+            }
+            _ => {}
+        }
+        if is_last && let Some(entry) = Entry::of(&item) {
+            self.visible.subtract(entry);
+        }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        let place_bytes = self.visible.bytes.min(self.totals_bytes);
+        self.counters.memory_bytes() + place_bytes + self.ids.memory_bytes()
+    }
+}
+
+#[derive(Debug, Default)]
+struct Multiset<T>(BTreeMap<T, u32>);
+
+impl<T: Ord> Multiset<T> {
+    fn contains(&self, value: &T) -> bool {
+        self.0.contains_key(value)
+    }
+
+    /// Returns whether this is the first occurrence.
+    fn insert(&mut self, value: T) -> bool {
+        let count = self.0.entry(value).or_default();
+        *count += 1;
+        *count == 1
+    }
+
+    /// Returns whether this was the last occurrence.
+    fn remove(&mut self, value: &T) -> bool {
+        let count = self.0.get_mut(value).expect("the value was inserted");
+        *count -= 1;
+        *count == 0 && self.0.remove(value).is_some()
+    }
+
+    /// Assumes that the nodes of the B-tree are half full.
+    fn memory_bytes(&self) -> usize {
+        self.0.len() * 2 * (size_of::<T>() + size_of::<u32>())
+    }
 }

@@ -12,11 +12,11 @@ use quorate_causal::{DecodeError, Reader, put_varint};
 
 use crate::base::context::CausalContext;
 use crate::base::field::{Field, Kind};
-use crate::base::op_id::OpId;
 use crate::base::operation::DEPTH_MAX;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::ActorTotal;
-use crate::base::wire::{as_text, put_signed, put_text, signed, text};
+use crate::base::wire::{as_text, put_text, text};
+use crate::datatypes::chunk::{IdChunk, IdempotencyRecord};
 
 /// The format of payloads.
 pub(crate) const FORMAT: u8 = 1;
@@ -27,7 +27,7 @@ const ELEMENT: u8 = 16;
 const FLAG: u8 = 17;
 const TEXT: u8 = 18;
 const TOTAL: u8 = 19;
-const IDEMPOTENCY_RECORDS: u8 = 20;
+const ID_CHUNK: u8 = 20;
 const DEFERRED: u8 = 21;
 // 22 is taken by the values of kind `lww`, whose payloads have the same format.
 
@@ -42,40 +42,10 @@ pub(crate) enum ItemPayload<'a> {
     Text(Timestamp, &'a str),
     /// The sum of one actor's increments.
     Total(ActorTotal),
-    /// The operations that one actor has counted.
-    Idempotency(IdempotencyRecords),
+    /// Some of the operations that one total includes.
+    Idempotency(IdChunk<'a>),
     /// A removal of items that may still arrive.
     Deferred(Box<DeferredRemoval>),
-}
-
-impl ItemPayload<'_> {
-    /// Whether this item has an idempotency record of the operation.
-    pub(crate) fn has_counted(&self, id: OpId) -> bool {
-        match self {
-            ItemPayload::Idempotency(entries) => entries.counted.iter().any(|r| r.id == id.key),
-            _ => false,
-        }
-    }
-}
-
-/// The operations with an id that are included in one total of one actor, in ascending order of
-/// their dots.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct IdempotencyRecords {
-    /// The counter of the dot that began the total.
-    pub(crate) began: u64,
-    pub(crate) counted: Vec<IdempotencyRecord>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct IdempotencyRecord {
-    /// The key of the operation's id.
-    pub(crate) id: u64,
-    /// The counter of the dot under which the operation was counted.
-    pub(crate) at: u64,
-    pub(crate) change: i64,
-    /// The operation is remembered at least until this time, in milliseconds since the Unix epoch.
-    pub(crate) until_ms: u64,
 }
 
 /// A deferred removal. It removes items that the client has seen, even if they arrive at a replica
@@ -122,7 +92,12 @@ impl ItemPath {
         self.with(TEXT, |_| {})
     }
 
-    /// The payload of an item at this place.
+    /// The payload of an id chunk for the total that `began` with this dot counter.
+    pub(crate) fn id_chunk(&self, began: u64, records: &[IdempotencyRecord]) -> Bytes {
+        self.with(ID_CHUNK, |out| IdChunk::encode(began, records, out))
+    }
+
+    /// The payload of any other item at this place.
     pub(crate) fn payload(&self, content: &ItemPayload<'_>) -> Bytes {
         match content {
             ItemPayload::Element(element) => self.with(ELEMENT, |out| put_text(out, element)),
@@ -132,9 +107,7 @@ impl ItemPath {
                 out.put_slice(text.as_bytes());
             }),
             ItemPayload::Total(total) => self.with(TOTAL, |out| total.put(out)),
-            ItemPayload::Idempotency(entries) => {
-                self.with(IDEMPOTENCY_RECORDS, |out| entries.put(out))
-            }
+            ItemPayload::Idempotency(_) => unreachable!("chunks are encoded from their records"),
             ItemPayload::Deferred(deferred) => self.with(DEFERRED, |out| deferred.put(out)),
         }
     }
@@ -147,19 +120,19 @@ impl ItemPath {
     }
 }
 
-/// Decodes a payload.
-pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
+/// Splits a payload into its place, its item type, and a reader of its content.
+fn split(payload: &[u8]) -> Result<(&[u8], u8, Reader<'_>), DecodeError> {
     let mut reader = Reader::new(payload);
     match reader.byte()? {
         FORMAT => {}
         format => return Err(DecodeError::Format(format)),
     }
     let mut depth = 0;
-    let (what, place) = loop {
+    loop {
         let place = &payload[..payload.len() - reader.remaining()];
         let code = reader.byte()?;
         if Kind::of_code(code).is_none() {
-            break (code, place);
+            return Ok((place, code, reader));
         }
         // One more than the nesting depth of maps, for the item in the innermost map.
         if depth > DEPTH_MAX {
@@ -167,13 +140,18 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
         }
         depth += 1;
         field_name(&mut reader)?;
-    };
-    let content = match what {
+    }
+}
+
+/// Decodes a payload.
+pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
+    let (place, item_type, mut reader) = split(payload)?;
+    let content = match item_type {
         ELEMENT => ItemPayload::Element(text(&mut reader)?),
         FLAG => ItemPayload::Flag,
         TEXT => ItemPayload::Text(Timestamp::read(&mut reader)?, as_text(rest(&mut reader)?)?),
         TOTAL => ItemPayload::Total(ActorTotal::read(&mut reader)?),
-        IDEMPOTENCY_RECORDS => ItemPayload::Idempotency(IdempotencyRecords::read(&mut reader)?),
+        ID_CHUNK => ItemPayload::Idempotency(IdChunk::read(&mut reader)?),
         DEFERRED => ItemPayload::Deferred(Box::new(DeferredRemoval::read(&mut reader)?)),
         _ => return Err(DecodeError::NotCanonical("unknown item type")),
     };
@@ -181,6 +159,14 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
         Ok(Item { place, content })
     } else {
         Err(DecodeError::NotCanonical("trailing bytes"))
+    }
+}
+
+/// Decodes a payload only if it is an id chunk.
+pub(crate) fn id_chunk(payload: &[u8]) -> Option<IdChunk<'_>> {
+    match split(payload) {
+        Ok((_, ID_CHUNK, mut reader)) => IdChunk::read(&mut reader).ok(),
+        _ => None,
     }
 }
 
@@ -234,51 +220,6 @@ fn field_name<'a>(reader: &mut Reader<'a>) -> Result<&'a str, DecodeError> {
 
 fn rest<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
     reader.bytes(reader.remaining() as u64)
-}
-
-impl IdempotencyRecords {
-    /// Stores each idempotency record as its difference from the previous one, so that consecutive
-    /// ids take one byte.
-    fn put(&self, out: &mut BytesMut) {
-        put_varint(out, self.began);
-        put_varint(out, self.counted.len() as u64);
-        let (mut id, mut at, mut until_ms) = (0u64, self.began, 0u64);
-        for entry in &self.counted {
-            put_signed(out, entry.id.wrapping_sub(id) as i64);
-            put_varint(out, entry.at - at);
-            put_signed(out, entry.change);
-            put_signed(out, entry.until_ms.wrapping_sub(until_ms) as i64);
-            (id, at, until_ms) = (entry.id, entry.at, entry.until_ms);
-        }
-    }
-
-    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let began = reader.varint()?;
-        let count = reader.count(4)?;
-        let mut counted: Vec<IdempotencyRecord> = Vec::with_capacity(count);
-        let (mut id, mut at, mut until_ms) = (0u64, began, 0u64);
-        for i in 0..count {
-            id = id.wrapping_add(signed(reader)? as u64);
-            let further = reader.varint()?;
-            if i > 0 && further == 0 {
-                return Err(DecodeError::NotCanonical(
-                    "idempotency records out of order",
-                ));
-            }
-            at = at
-                .checked_add(further)
-                .ok_or(DecodeError::NotCanonical("counter overflow"))?;
-            let change = signed(reader)?;
-            until_ms = until_ms.wrapping_add(signed(reader)? as u64);
-            counted.push(IdempotencyRecord {
-                id,
-                at,
-                change,
-                until_ms,
-            });
-        }
-        Ok(IdempotencyRecords { began, counted })
-    }
 }
 
 impl DeferredRemoval {

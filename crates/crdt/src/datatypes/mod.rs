@@ -6,12 +6,16 @@
 
 mod apply;
 mod change;
+mod chunk;
 mod counter;
 mod expiry;
+mod increment;
 mod index;
 mod item;
+mod limits;
 mod obsolete;
 mod targets;
+mod trim;
 mod view;
 mod visible;
 
@@ -31,7 +35,7 @@ use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
 use crate::base::rules::{RecordView, ValueSemantics, VisibleValue};
 use crate::base::write::{
-    Action, Change, NextDot, OperationBatch, Write, WriteContext, WriteError,
+    Action, Change, NextDot, Omission, OperationBatch, Write, WriteContext, WriteError,
 };
 use apply::apply;
 use index::DataTypeIndex;
@@ -77,6 +81,10 @@ impl ValueSemantics for DataType {
             Action::Expire(new) => expiry::expire(kind, *new, inputs, next_dot),
             Action::Put(_) => panic!("unexpected put in {kind} bucket"),
         }
+    }
+
+    fn trim(&self, delta: &mut Record, own: &Record) -> Omission {
+        trim::trim(delta, own)
     }
 
     fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError> {
@@ -161,5 +169,9 @@ pub(crate) struct ItemFormat;
 impl Format for ItemFormat {
     fn is_removal(&self, payload: &[u8]) -> bool {
         item::is_removal(payload)
+    }
+
+    fn operation_ids(&self, payload: &[u8]) -> usize {
+        item::id_chunk(payload).map_or(0, |chunk| chunk.ids().len())
     }
 }

@@ -2,13 +2,12 @@
 //! records that are no longer needed.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_causal::{DecodeError, DotSet, Record};
+use quorate_causal::{DecodeError, Dot, DotSet, Record};
 
 use crate::base::context::CausalContext;
 use crate::base::retention::RetentionBudget;
-use crate::datatypes::counter::{Counter, RetainedOperations};
 use crate::datatypes::item::{DeferredRemoval, ItemPayload};
 use crate::datatypes::view::View;
 
@@ -26,10 +25,13 @@ use crate::datatypes::view::View;
 pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, DecodeError> {
     let view = View::of(record)?;
     let removals = view.removals();
-    let counters = view.counters.iter();
-    let remembered =
-        counters.map(|(place, counter)| (*place, counter.retained_operations(agreed, now_ms)));
-    let remembered: BTreeMap<&[u8], RetainedOperations> = remembered.collect();
+    let reduced = reduced_totals(&view);
+    let mut retained = BTreeMap::new();
+    if agreed {
+        for (place, counter) in &view.counters {
+            retained.insert(*place, counter.retained_operations(agreed, now_ms)?);
+        }
+    }
     let mut obsolete = DotSet::new();
     for (sibling, item) in &view.items {
         let dot = sibling.range.dot;
@@ -38,15 +40,14 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
                 let (began, sum) = total.sum_at(dot)?;
                 view.counters[item.place].is_removed(began, sum.through)
             }
-            ItemPayload::Idempotency(entries) => {
-                let remembered = &remembered[item.place];
-                let mut counted = entries.counted.iter();
-                agreed && !counted.any(|entry| remembered.has(dot.actor, entry))
+            ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) if !agreed => false,
+            ItemPayload::Idempotency(chunk) => {
+                let retained = &retained[item.place];
+                let records = chunk.records()?;
+                !records.iter().any(|it| retained.has(dot.actor, it))
             }
             ItemPayload::Deferred(removal) => {
-                agreed
-                    && removal.until_ms <= now_ms
-                    && !view.counters.values().any(|c| is_reduced(c, removal))
+                removal.until_ms <= now_ms && !names_any(removal, &reduced)
             }
             _ => removals.take(sibling),
         };
@@ -71,12 +72,14 @@ pub(crate) fn oldest_removals(
 ) -> Result<DotSet, DecodeError> {
     let mut removals = view.deferred();
     removals.sort_by_key(|(sibling, removal)| Reverse((removal.until_ms, sibling.range.dot)));
-    let (mut room, mut oldest) = (RetentionBudget::DEFERRED_REMOVALS, DotSet::new());
+    let reduced = reduced_totals(view);
+    let mut room = RetentionBudget::DEFERRED_REMOVALS;
+    let mut oldest = DotSet::new();
     for (sibling, removal) in removals {
-        let is_needed = || {
-            awaits_items(&removal.context) || view.counters.values().any(|c| is_reduced(c, removal))
-        };
-        if !room.take(sibling.payload.len()) && !is_needed() {
+        if !room.take(sibling.payload.len())
+            && !awaits_items(&removal.context)
+            && !names_any(removal, &reduced)
+        {
             oldest.insert_range(sibling.range);
         }
     }
@@ -86,11 +89,21 @@ pub(crate) fn oldest_removals(
     Ok(oldest)
 }
 
-/// Whether the counter has a total that this removal has removed only in part.
-fn is_reduced(counter: &Counter, removal: &DeferredRemoval) -> bool {
-    let mut totals = counter.totals.iter();
-    totals.any(|(began, total)| {
-        let removed = removal.context.sums.get(began);
-        removed.is_some() && !counter.is_removed(began, total.through)
-    })
+/// The totals that deferred removals have removed only in part.
+fn reduced_totals(view: &View<'_>) -> BTreeSet<Dot> {
+    let mut reduced = BTreeSet::new();
+    for counter in view.counters.values() {
+        for (began, removed) in counter.removed.iter() {
+            let total = counter.totals.get(began);
+            if total.is_some_and(|total| total.through > removed.through) {
+                reduced.insert(began);
+            }
+        }
+    }
+    reduced
+}
+
+fn names_any(removal: &DeferredRemoval, totals: &BTreeSet<Dot>) -> bool {
+    let mut sums = removal.context.sums.iter();
+    sums.any(|(began, _)| totals.contains(&began))
 }

@@ -13,7 +13,7 @@ use crate::datatypes::targets::covers;
 pub(crate) struct View<'a> {
     pub(crate) items: Vec<(&'a Sibling, Item<'a>)>,
     /// The counters by their places.
-    pub(crate) counters: BTreeMap<&'a [u8], Counter>,
+    pub(crate) counters: BTreeMap<&'a [u8], Counter<'a>>,
 }
 
 impl<'a> View<'a> {
@@ -24,10 +24,12 @@ impl<'a> View<'a> {
     pub(crate) fn of_siblings(
         siblings: impl Iterator<Item = &'a Sibling>,
     ) -> Result<Self, DecodeError> {
-        let items = siblings.filter(|sibling| !sibling.is_expiry());
-        let items = items.map(|sibling| Ok((sibling, parse(&sibling.payload)?)));
+        let mut items = Vec::with_capacity(siblings.size_hint().0);
+        for sibling in siblings.filter(|sibling| !sibling.is_expiry()) {
+            items.push((sibling, parse(&sibling.payload)?));
+        }
         let mut view = View {
-            items: items.collect::<Result<_, DecodeError>>()?,
+            items,
             counters: BTreeMap::new(),
         };
         view.counters = view.count()?;
@@ -64,9 +66,15 @@ impl<'a> View<'a> {
         timestamps.max().unwrap_or_default()
     }
 
-    fn count(&self) -> Result<BTreeMap<&'a [u8], Counter>, DecodeError> {
-        let mut counters: BTreeMap<&[u8], Counter> = BTreeMap::new();
-        let deferred = self.deferred();
+    fn count(&self) -> Result<BTreeMap<&'a [u8], Counter<'a>>, DecodeError> {
+        let mut counters: BTreeMap<&[u8], Counter<'_>> = BTreeMap::new();
+        let mut resets: BTreeMap<Dot, Vec<_>> = BTreeMap::new();
+        for (_, removal) in self.deferred() {
+            for (began, sum) in removal.context.sums.iter() {
+                let targets = &removal.targets;
+                resets.entry(began).or_default().push((targets, sum));
+            }
+        }
         for (sibling, item) in &self.items {
             let dot = sibling.range.dot;
             let (counter, began) = match &item.content {
@@ -74,25 +82,19 @@ impl<'a> View<'a> {
                     let (began, sum) = total.sum_at(dot)?;
                     let counter = counters.entry(item.place).or_default();
                     counter.totals.note(began, sum);
+                    counter.total_items.push((sibling, *total));
                     (counter, began)
                 }
-                ItemPayload::Idempotency(entries) => {
+                ItemPayload::Idempotency(chunk) => {
                     let counter = counters.entry(item.place).or_default();
-                    counter
-                        .idempotency_records
-                        .push((dot.actor, entries.clone()));
-                    let began = Dot {
-                        counter: entries.began,
-                        ..dot
-                    };
-                    (counter, began)
+                    counter.chunks.push((sibling, *chunk));
+                    (counter, chunk.total(dot))
                 }
                 _ => continue,
             };
-            for (_, deferred) in &deferred {
-                if let Some(sum) = deferred.context.sums.get(began)
-                    && covers(&deferred.targets, &sibling.payload)
-                {
+            // All items of a total have the same place, so the first one decides.
+            for (targets, sum) in resets.remove(&began).unwrap_or_default() {
+                if covers(targets, &sibling.payload) {
                     counter.removed.note(began, sum);
                 }
             }

@@ -52,7 +52,7 @@ pub fn value_of(kind: Kind, record: &Record) -> Result<Option<Value>, DecodeErro
         *register = Value::Register(text.to_owned());
     }
     for (place, counter) in &view.counters {
-        if let Some(total) = counter.value() {
+        if let Some(total) = counter.value()? {
             *at(&mut value, kind, place, Kind::Counter)? = Value::Counter(total);
         }
     }

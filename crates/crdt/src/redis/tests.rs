@@ -105,6 +105,7 @@ impl Replica {
             clock: &DotSet::new(),
             is_fallback: false,
             marks_absent: false,
+            sync_state: crate::SyncState::All,
             now_ms,
             random: self.actor as u16,
             not_before_ms: 0,

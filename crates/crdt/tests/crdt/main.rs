@@ -1,5 +1,6 @@
 //! Tests of CRDTs: models, laws, scenarios and encodings.
 
+mod budgets;
 mod common;
 mod encoding;
 mod headers;

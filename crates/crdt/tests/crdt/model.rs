@@ -4,6 +4,7 @@
 //! The model has no dots, sums or idempotency records. An event may add something at a place, and
 //! may permanently remove other events. A replica shows the events that it has heard of, except
 //! the events that it knows to be removed. Events of one actor on one counter are heard in order.
+//! The replicas exchange trimmed deltas, and their chunks hold one to three ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,9 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use quorate_causal::{DotSet, Record};
 use quorate_crdt::datatypes::obsolete;
-use quorate_crdt::{CausalContext, DEFERRED_RETENTION_MS, Field, Kind, OpId, Operation, Value};
+use quorate_crdt::{
+    CausalContext, DEFERRED_RETENTION_MS, Field, Kind, Omission, OpId, Operation, Value,
+};
 
 use crate::common::{self, Replica, START_MS, at, plain};
 
@@ -223,7 +226,7 @@ struct World {
     model: Model,
     replicas: Vec<Replica>,
     heard: Vec<Events>,
-    sent: Vec<(Record, Events)>,
+    sent: Vec<(Record, Omission, Events)>,
     read: Vec<(CausalContext, Events)>,
     ids: Vec<(u128, Index, i8)>,
     now_ms: u64,
@@ -232,11 +235,15 @@ struct World {
 
 impl World {
     fn new(kind: Kind, places: &[&[&'static str]]) -> Self {
+        let mut replicas: Vec<Replica> = (1..=3).map(Replica::new).collect();
+        for (replica, ids) in replicas.iter_mut().zip(1..) {
+            replica.limits.chunk_ids_max = ids;
+        }
         World {
             kind,
             places: places.iter().map(|p| p.to_vec()).collect(),
             model: Model::default(),
-            replicas: (1..=3).map(Replica::new).collect(),
+            replicas,
             heard: vec![Events::new(); 3],
             sent: Vec::new(),
             read: Vec::new(),
@@ -270,8 +277,8 @@ impl World {
                 self.heard[b] = both;
             }
             Step::Late(which, to) if !self.sent.is_empty() => {
-                let (change, events) = which.get(&self.sent).clone();
-                self.replicas[to].merge(&change);
+                let (change, omission, events) = which.get(&self.sent).clone();
+                self.replicas[to].merge_trimmed(&change, &omission);
                 self.heard[to].extend(events);
             }
             Step::Late(..) => {}
@@ -408,7 +415,8 @@ impl World {
             let mut counted = known.iter().map(|e| &self.model.events[*e].adds);
             counted.any(|adds| matches!(adds, AddedItem::Count(_, _, Some(other)) if *other == id))
         });
-        let change = self.replicas[by]
+        let before = self.replicas[by].record.clone();
+        let mut change = self.replicas[by]
             .write(self.kind, &write, &other, self.now_ms)
             .unwrap();
         let events = if was_known {
@@ -441,11 +449,14 @@ impl World {
             events
         };
         self.heard[by].extend(&events);
+        let omission = common::bucket_of(self.kind)
+            .rules()
+            .trim(&mut change, &before);
         for (i, _) in to.iter().enumerate().filter(|(_, to)| **to) {
-            self.replicas[i].merge(&change);
+            self.replicas[i].merge_trimmed(&change, &omission);
             self.heard[i].extend(&events);
         }
-        self.sent.push((change, events));
+        self.sent.push((change, omission, events));
     }
 
     #[allow(clippy::too_many_arguments, reason = "they are a step's")]

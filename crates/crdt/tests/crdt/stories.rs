@@ -201,9 +201,9 @@ fn op_ids_expire_and_operations_with_expired_ids_are_rejected() {
         a.write(Kind::Counter, &with(id(n)), &nothing, START_MS + n)
             .unwrap();
     }
-    // Consecutive ids take little space.
+    // An id takes about 12 bytes.
     assert!(
-        a.record.encode().len() < 6_000,
+        a.record.encode().len() < 12_000,
         "{}",
         a.record.encode().len()
     );
@@ -329,7 +329,7 @@ fn invalid_operations_are_rejected_before_a_dot_is_generated() {
     };
     let few = Limits {
         items_max: 2,
-        bytes_max: 40,
+        bytes_max: 37,
         ..Limits::default()
     };
     let mut a = Replica::new(1);
@@ -377,7 +377,7 @@ fn invalid_operations_are_rejected_before_a_dot_is_generated() {
         "invalid field name 'hits': expected a name followed by _counter, _set, _map, _flag or \
          _register",
         "value too large: 3 items (limit 2); split it across several keys",
-        "value too large: 41 bytes (limit 40); split it across several keys",
+        "value too large: 38 bytes (limit 37); split it across several keys",
         "map nesting too deep (limit 8)",
         "counter overflow: the result exceeds 64 bits (current value 9223372036854775807)",
     ];
@@ -392,7 +392,7 @@ fn invalid_operations_are_rejected_before_a_dot_is_generated() {
 #[test]
 fn a_full_counter_rejects_operations_with_new_ids() {
     let mut a = Replica::new(1);
-    a.limits.bytes_max = 1_000;
+    a.limits.id_bytes_max = 1_000;
     let mut counted = 0u32;
     let rejection = loop {
         let next = named(Operation::Increment(1), &counted.to_string());

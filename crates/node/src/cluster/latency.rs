@@ -249,6 +249,7 @@ impl PeerStats {
             ReplicaReply::Digest(_)
             | ReplicaReply::Record(_)
             | ReplicaReply::Incomplete { .. }
+            | ReplicaReply::MissingDependencies(_)
             | ReplicaReply::Merged { .. } => {
                 self.responded(now, id, None);
             }

@@ -264,6 +264,7 @@ impl NodeContext {
                 changes,
                 durable: true,
                 hint_for: None,
+                dependencies: None,
                 route: Route::default(),
             })?;
         }

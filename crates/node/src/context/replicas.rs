@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_crdt::SyncState;
 use quorate_protocol::{
     BucketId, Header, MaintenanceRequest, Message, OldestExchangeInfo, Rejection, ReplicaReply,
     ReplicaRequest, RequestId, VnodeId, VnodeTombstones,
@@ -43,15 +44,39 @@ impl NodeContext {
         let mut others = self
             .neighbours(vnode)
             .filter(|node| *node != me && !self.is_new_on(vnode, *node));
-        let missed_at = self
-            .missed_writes_at
-            .get(&vnode)
-            .copied()
-            .max(self.resumed_at);
-        others.any(|node| {
-            let up_since = self.peers.get(&node).map(|peer| peer.up_since);
-            self.last_equal_at.get(&(vnode, node)).copied() < up_since.max(missed_at)
-        })
+        others.any(|node| !self.is_caught_up_with(vnode, node))
+    }
+
+    /// Whether an exchange with this replica has completed since this node last may have missed
+    /// its writes.
+    fn is_caught_up_with(&self, vnode: VnodeId, node: NodeId) -> bool {
+        let missed_at = self.missed_writes_at.get(&vnode).copied();
+        let up_since = self.peers.get(&node).map(|peer| peer.up_since);
+        let equal_at = self.last_equal_at.get(&(vnode, node)).copied();
+        equal_at >= up_since.max(missed_at).max(self.resumed_at)
+    }
+
+    /// The replicas of a vnode whose earlier writes this node has.
+    pub(crate) fn sync_state(&self, vnode: VnodeId) -> SyncState {
+        if !self.is_replica(vnode) || self.may_be_behind(vnode) {
+            return SyncState::Behind;
+        }
+        let mut others = self.primaries(vnode);
+        others.retain(|node| *node != self.config.me);
+        if others
+            .iter()
+            .all(|node| self.is_caught_up_with(vnode, *node) && self.is_in_contact(*node))
+        {
+            return SyncState::All;
+        }
+        others.retain(|node| self.is_in_own_region(*node));
+        let reachable = others.iter().filter(|it| self.is_in_contact(**it)).count();
+        // Together with this node, half of the others are a majority.
+        if 2 * reachable >= others.len() {
+            SyncState::Majority
+        } else {
+            SyncState::Behind
+        }
     }
 
     /// Whether this node's replica of a key may lack writes that another replica in its region has

@@ -35,6 +35,9 @@ impl Coordinator {
             peer.stats.replied(now, message_id, &reply);
         }
         self.log_reply(cx, id, from, reply_label(&reply));
+        if let ReplicaReply::MissingDependencies(reply) = &reply {
+            return self.on_missing_dependencies(cx, id, from, reply);
+        }
         let Some(state) = self.requests.get_mut(&id) else {
             return; // The request has ended, or this is the reply to a probe.
         };

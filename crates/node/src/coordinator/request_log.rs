@@ -159,6 +159,7 @@ pub fn reply_label(reply: &ReplicaReply) -> &'static str {
         ReplicaReply::Maintenance(_) => "maintenance",
         ReplicaReply::Layout(_) => "layouts",
         ReplicaReply::NotForwarded(_) => "not forwarded",
+        ReplicaReply::MissingDependencies(_) => "missing dependencies",
         ReplicaReply::Done => "done",
         ReplicaReply::Vote(_) => "vote",
     }

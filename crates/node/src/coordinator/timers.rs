@@ -35,7 +35,7 @@ impl Coordinator {
             (Timer::Escalation, Some(RequestKind::List(_))) => self.escalate_list(cx, id),
             (Timer::Escalation, Some(RequestKind::Write(write))) => {
                 write.prefers_primaries = false;
-                self.advance_write(cx, id);
+                self.release_hints(cx, id);
             }
             (Timer::Hedge | Timer::Escalation, _) => {}
         }
@@ -77,7 +77,7 @@ impl Coordinator {
         cancel(kind.reconnect_deadline().map(|at| (at, Timer::Reconnect)));
         match kind {
             RequestKind::Write(write) => {
-                cancel(request_cx.ownership.map(|_| escalation(PRIMARIES_TIME_MAX)));
+                cancel(Some(escalation(PRIMARIES_TIME_MAX)));
                 cancel(write.resend_at.map(|at| (at, Timer::Resend)));
                 cancel(write.relays.overdue_at().map(|at| (at, Timer::Relay)));
             }

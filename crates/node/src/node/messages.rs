@@ -242,27 +242,37 @@ impl Node {
                 let status = ReplicaReply::Status(Box::new(self.own_status()));
                 self.cx.reply(waiter, status);
             }
-            ReplicaRequest::Merge(merge) => match self.cx.store_merge(&merge) {
-                Ok(due) => {
-                    if merge.hint_for.is_some() {
-                        self.cx.emit(Event::HintStored);
-                    }
-                    if !merge.route.quiet
-                        && let Some((waiter, synced)) = self.cx.replica.wait_for(due, waiter)
-                    {
-                        let merged = ReplicaReply::Merged { synced };
-                        self.cx.reply(waiter, merged);
-                    }
+            ReplicaRequest::Merge(merge) => self.on_merge(waiter, &merge),
+        }
+    }
+
+    fn on_merge(&mut self, waiter: Waiter, merge: &MergeRequest) {
+        if let Some(missing) = self.cx.replica.missing_dependencies(merge) {
+            self.cx.emit(Event::DependenciesMissing);
+            self.cx.note_rejected(merge);
+            let reply = ReplicaReply::MissingDependencies(Box::new(missing));
+            return self.cx.reply(waiter, reply);
+        }
+        match self.cx.store_merge(merge) {
+            Ok(due) => {
+                if merge.hint_for.is_some() {
+                    self.cx.emit(Event::HintStored);
                 }
-                Err(rejection) => {
-                    match rejection {
-                        Rejection::DiskFull { .. } => self.cx.emit(Event::DiskFull),
-                        Rejection::Overloaded => self.cx.emit(Event::DiskBacklogExceeded),
-                        _ => {}
-                    }
-                    self.cx.reply(waiter, ReplicaReply::Rejected(rejection));
+                if !merge.route.quiet
+                    && let Some((waiter, synced)) = self.cx.replica.wait_for(due, waiter)
+                {
+                    let merged = ReplicaReply::Merged { synced };
+                    self.cx.reply(waiter, merged);
                 }
-            },
+            }
+            Err(rejection) => {
+                match rejection {
+                    Rejection::DiskFull { .. } => self.cx.emit(Event::DiskFull),
+                    Rejection::Overloaded => self.cx.emit(Event::DiskBacklogExceeded),
+                    _ => {}
+                }
+                self.cx.reply(waiter, ReplicaReply::Rejected(rejection));
+            }
         }
     }
 

@@ -132,6 +132,7 @@ impl Cluster {
                 header_value_bytes_min: [1, 1, 256][variant % 3],
                 snapshot_items_min: [2, 2, 2, 3, 4, 8, 16, self.limits.snapshot_items_min]
                     [choice(3)],
+                chunk_ids_max: [1, 2, 3][variant % 3],
                 // The small caches hold one or two records with a few items, or with tens of them.
                 record_cache_bytes: match choice(4) {
                     0 => 0,

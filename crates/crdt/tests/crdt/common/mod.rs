@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 use quorate_causal::{Actor, Dot, DotCache, DotRange, DotSet, Record};
 use quorate_crdt::datatypes::{self, value_of};
 use quorate_crdt::{
-    Action, CausalContext, Change, Kind, Limits, OpId, Operation, OperationBatch, Value, ValueKind,
-    WriteContext, WriteError,
+    Action, CausalContext, Change, Kind, Limits, Omission, OpId, Operation, OperationBatch,
+    SyncState, Value, ValueKind, WriteContext, WriteError,
 };
 
 pub const START_MS: u64 = 1_800_000_000_000;
@@ -22,6 +22,7 @@ pub struct Replica {
     last_counter: u64,
     dot_cache: DotCache,
     pub limits: Limits,
+    pub sync_state: SyncState,
 }
 
 impl Replica {
@@ -33,6 +34,7 @@ impl Replica {
             last_counter: 0,
             dot_cache: DotCache::new(1 << 20),
             limits: Limits::default(),
+            sync_state: SyncState::Majority,
         }
     }
 
@@ -85,6 +87,7 @@ impl Replica {
             read,
             clock: &self.seen,
             limits: self.limits,
+            sync_state: self.sync_state,
             random: self.actor.0 as u16,
             ..inputs(&self.record, now_ms)
         };
@@ -102,6 +105,16 @@ impl Replica {
         }
     }
 
+    /// Merges a trimmed delta, or the full one if a dependency is missing.
+    pub fn merge_trimmed(&mut self, delta: &Record, omission: &Omission) {
+        let live: DotSet = self.record.live().iter().map(|s| s.range.dot).collect();
+        let mut delta = delta.clone();
+        if !live.covers(&omission.dependencies) {
+            omission.restore(&mut delta, &live);
+        }
+        self.merge(&delta);
+    }
+
     pub fn value(&self, kind: Kind) -> Option<Value> {
         value_of(kind, &self.record).unwrap()
     }
@@ -111,7 +124,7 @@ impl Replica {
     }
 }
 
-fn bucket_of(kind: Kind) -> ValueKind {
+pub fn bucket_of(kind: Kind) -> ValueKind {
     match kind {
         Kind::Counter => ValueKind::Counter,
         Kind::Set => ValueKind::Set,
@@ -167,6 +180,7 @@ pub fn inputs(own: &Record, now_ms: u64) -> WriteContext<'_> {
         clock: &NOTHING.1,
         is_fallback: false,
         marks_absent: true,
+        sync_state: SyncState::Majority,
         now_ms,
         not_before_ms: 0,
         limits: Limits::default(),

@@ -150,7 +150,9 @@ impl IndexedReplica {
             0 => self.limits.items_max = (live.len() + 2).saturating_sub(random.below(6)),
             1 => self.limits.bytes_max = (bytes + 30).saturating_sub(random.below(40)),
             2 => self.limits.value_bytes_max = random.below(6 * live.len() + 1),
-            _ => {}
+            3 => self.limits.id_bytes_max = random.below(2 * bytes + 1),
+            4 => self.limits.totals_bytes_max = random.below(2 * bytes + 1),
+            _ => self.limits.chunk_ids_max = 2,
         }
     }
 }

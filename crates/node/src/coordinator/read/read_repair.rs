@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use quorate_causal::Record;
 use quorate_crdt::KeyGrouping;
-use quorate_protocol::{Header, MergeRequest, Message, ReplicaRequest, RequestId, Trace};
+use quorate_protocol::{Header, MergeRequest, Message, ReplicaRequest, RequestId, Trace, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
@@ -58,6 +58,8 @@ impl PendingRepair {
 pub(crate) struct ReadRepairQueue {
     /// The repairs per replica in send order, each with its expiry time.
     sent: SmallMap<NodeId, BTreeMap<RequestId, Time>>,
+    /// The latest repair per replica and vnode.
+    latest: BTreeMap<(NodeId, VnodeId), RequestId>,
     /// When the configured rate has allowed all bytes that were sent so far.
     paid_at: Time,
     /// The repairs that are not sent yet. Each has a [`Timer::Repair`].
@@ -111,6 +113,7 @@ impl Coordinator {
             cx.emit(Event::RepairDropped);
             return false;
         }
+        self.repairs.latest.insert((to, merge.vnode), id);
         let repair = PendingRepair { to, merge, trace };
         self.repairs.waiting.insert(id, repair);
         if is_grouped {
@@ -166,6 +169,14 @@ impl ReadRepairQueue {
         true
     }
 
+    /// Whether the latest repair of this vnode is still on its way to the replica.
+    pub(crate) fn is_repairing(&self, now: Time, node: NodeId, vnode: VnodeId) -> bool {
+        self.latest
+            .get(&(node, vnode))
+            .and_then(|id| self.sent.get(&node)?.get(id))
+            .is_some_and(|expires_at| *expires_at > now)
+    }
+
     /// Handles a reply. Returns whether it belongs to a repair.
     pub(crate) fn responded(&mut self, id: RequestId, from: NodeId) -> bool {
         let sent = self.sent.get_mut(&from);
@@ -175,6 +186,7 @@ impl ReadRepairQueue {
     /// Drops the in-flight repairs to an unreachable replica.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.sent.remove(&node);
+        self.latest.retain(|(to, _), _| *to != node);
     }
 }
 

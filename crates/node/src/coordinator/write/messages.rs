@@ -1,5 +1,6 @@
 //! The `MergeRequest` messages that carry a write to its primaries and fallbacks.
 
+use quorate_causal::DotSet;
 use quorate_protocol::{Header, MergeRequest, Message, ReplicaRequest, RequestId, Route};
 use quorate_ring::NodeId;
 
@@ -38,11 +39,12 @@ pub(super) fn send_hint(
 ) {
     let (fallback, primary) = (hint.fallback.node, hint.primary.node);
     let is_awaited = write.requirements.needs_ack_from(primary);
-    let mut merge = write.to_merge(Route {
+    let route = Route {
         may_wait: !is_awaited,
         quiet: !is_awaited,
         ..Route::default()
-    });
+    };
+    let mut merge = write.to_full_merge(route, &DotSet::new());
     merge.hint_for = Some(primary);
     request_cx.explain(|log| {
         log.add_fallback(&cx.layouts, fallback, primary);

@@ -6,6 +6,7 @@
 //! - `sloppy` chooses fallbacks, and `retry` handles rejections and lost connections.
 //! - `relay` sends a write only once to each remote region.
 
+mod catch_up;
 pub(crate) mod checks;
 pub(crate) mod events;
 pub(crate) mod messages;

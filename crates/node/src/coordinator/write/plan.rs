@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_crdt::{CausalContext, KeyGrouping, NewValue, OpId, Operation, OperationBatch};
+use quorate_crdt::{
+    CausalContext, KeyGrouping, NewValue, OpId, Operation, OperationBatch, SyncState,
+};
 use quorate_protocol::{
     Action, Condition, ExpirySpec, KeyWrite, MissingResource, Options, Rejection, Write,
     encode_value,
@@ -191,9 +193,18 @@ impl WritePlan {
         cx: &NodeContext,
         requirements: &WriteRequirements,
     ) -> VnodeWrite {
+        let vnode = self.target().vnode;
+        // Only increments depend on it.
+        let sync_state = if self.keys.iter().any(|key| key.plan.write.counts()) {
+            cx.sync_state(vnode)
+        } else {
+            SyncState::Behind
+        };
         VnodeWrite {
             hint_for: None,
-            vnode: self.target().vnode,
+            vnode,
+            sync_state,
+            chunk_ids_max: cx.config.limits.chunk_ids_max,
             keys: self.keys.into_iter().map(|key| key.plan).collect(),
             session: requirements.session.clone(),
             durable: requirements.durable,

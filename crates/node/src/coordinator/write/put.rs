@@ -158,6 +158,9 @@ impl Coordinator {
             QuorumState::Reached if write.is_stale(&cx.buckets) => write.dropped_bucket_response(),
             QuorumState::Reached if write.awaits_local_copy(me) => return,
             QuorumState::Reached => self.response_to_write(cx, write, write.returns_values(me)),
+            QuorumState::Unreachable if !write.withheld_hints.is_empty() => {
+                return self.release_hints(cx, id);
+            }
             QuorumState::Unreachable => write.quorum_failure(QuorumFailure::Unreachable),
             QuorumState::Pending if write.defers_fallbacks() => return self.set_fallback_timer(id),
             QuorumState::Pending => return,
@@ -168,6 +171,12 @@ impl Coordinator {
     /// Step 5. Sends a hint to the next fallback, because the primary or fallback `failed` will not
     /// store the write. `handoff` delivers the hint when the primary is back.
     pub(super) fn request_hint(&mut self, cx: &mut NodeContext, id: RequestId, failed: NodeId) {
+        if !self.withhold_hint(cx, id, failed) {
+            self.store_hint_for(cx, id, failed);
+        }
+    }
+
+    pub(super) fn store_hint_for(&mut self, cx: &mut NodeContext, id: RequestId, failed: NodeId) {
         let is_at_limit = self.hint_writes >= cx.config.limits.hint_writes_max;
         let Some((request_cx, write)) = self.write_request_mut(id) else {
             return;

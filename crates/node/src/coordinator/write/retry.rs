@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use quorate_causal::DotSet;
 use quorate_protocol::{QuorumFailureCause, Rejection, RequestId, Route};
 use quorate_ring::NodeId;
 
@@ -74,6 +75,17 @@ impl Coordinator {
     /// Sends a write to one primary after the fan-out: as a retry, past a failed relay, or because
     /// a new layout has added the node.
     pub(crate) fn send_write_to(&mut self, cx: &mut NodeContext, id: RequestId, node: NodeId) {
+        self.send_missing_items(cx, id, node, &DotSet::new());
+    }
+
+    /// Like [`Coordinator::send_write_to`], without the trimmed items that are `present` there.
+    pub(super) fn send_missing_items(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+        node: NodeId,
+        present: &DotSet,
+    ) {
         let Some((request_cx, write)) = self.write_request_mut(id) else {
             return;
         };
@@ -82,7 +94,7 @@ impl Coordinator {
         }
         let is_exhausted = write.has_exhausted_attempts(node, ATTEMPTS_MAX);
         write.mark_sent(node);
-        let merge = write.to_merge(Route::default());
+        let merge = write.to_full_merge(Route::default(), present);
         let mut changes = merge.changes.iter();
         if changes.any(|change| cx.is_gone_here(merge.vnode, change)) {
             // The value was deleted meanwhile. A retry or a hint would resurrect it.

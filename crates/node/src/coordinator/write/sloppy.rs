@@ -18,8 +18,12 @@ use crate::context::NodeContext;
 use crate::coordinator::write::state::WriteState;
 use crate::coordinator::{Coordinator, RequestContext, Timer};
 
-/// How long an exclusive write waits for a slow primary, although a fallback could take its place.
+/// How long an exclusive write, or one with withheld hints, waits for a slow primary, although a
+/// fallback could take its place.
 pub(crate) const PRIMARIES_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// A hint with more sealed id chunks than this, about 4 KiB, is sent only if the quorum needs it.
+const HINT_CHUNKS_MAX: usize = 4;
 
 /// Whether this rejection warrants a hint. Overload does not, because hints would add more load.
 pub(super) fn needs_hint(rejection: &Rejection) -> bool {
@@ -107,7 +111,38 @@ impl Coordinator {
         self.update_acks(id, |write| write.mark_failed(node));
     }
 
-    /// Sets the timer after which an owner-serialized write counts its fallbacks.
+    /// Returns whether a hint is withheld. The hint for an increment of a busy counter has all its
+    /// recent ids, and a fallback cannot store that many bytes at the same rate (decision 65).
+    pub(super) fn withhold_hint(
+        &mut self,
+        cx: &NodeContext,
+        id: RequestId,
+        failed: NodeId,
+    ) -> bool {
+        let Some((request_cx, write)) = self.write_request_mut(id) else {
+            return false;
+        };
+        let is_overdue = cx.now.since(request_cx.began) >= PRIMARIES_TIME_MAX;
+        if is_overdue || write.omitted_items() <= HINT_CHUNKS_MAX {
+            return false;
+        }
+        write.withheld_hints.insert(failed);
+        self.set_fallback_timer(id);
+        true
+    }
+
+    /// Sends the withheld hints, because the primaries are too few or too slow for the quorum.
+    pub(crate) fn release_hints(&mut self, cx: &mut NodeContext, id: RequestId) {
+        let Some(write) = self.write_state_mut(id) else {
+            return;
+        };
+        for failed in std::mem::take(&mut write.withheld_hints) {
+            self.store_hint_for(cx, id, failed);
+        }
+        self.advance_write(cx, id);
+    }
+
+    /// Sets the timer after which a write no longer prefers its primaries.
     pub(super) fn set_fallback_timer(&mut self, id: RequestId) {
         let began = self.requests[&id].request_cx.began;
         let at = began.after(PRIMARIES_TIME_MAX);

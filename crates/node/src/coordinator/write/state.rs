@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_causal::Record;
-use quorate_crdt::{Action, CausalContext};
+use quorate_causal::{DotSet, Record};
+use quorate_crdt::{Action, CausalContext, Omission};
 use quorate_protocol::{
     KeyChange, LockOutcome, MergeRequest, QuorumFailureCause, QuorumTimeout, Response, Route,
 };
@@ -52,6 +52,8 @@ pub(crate) struct WriteState {
     pub(crate) bytes: usize,
     /// The fallbacks that store hints for primaries that did not accept the write.
     pub(crate) fallbacks: FallbackAssignments,
+    /// The failed primaries whose hints are withheld, because the other primaries may suffice.
+    pub(crate) withheld_hints: BTreeSet<NodeId>,
     /// Whether this node itself stores the write, as a replica or as a fallback.
     pub(crate) stores_copy: bool,
     /// Whether the write only reads, and this node is a replica. It is then sent to no other node.
@@ -99,6 +101,8 @@ pub(crate) struct KeyState {
 pub(crate) struct AppliedChange {
     /// The encoded change, for nodes that are contacted later.
     pub(crate) delta: Bytes,
+    /// The items that were trimmed from `delta`.
+    omission: Omission,
     /// The context that names exactly the values that a put has stored (rule R8).
     pub(crate) stored: CausalContext,
     /// The record afterwards, if the response depends on it.
@@ -136,6 +140,7 @@ impl WriteState {
             keys: write_plan.keys.iter().map(KeyState::new).collect(),
             written_ms: 0,
             fallbacks: FallbackAssignments::default(),
+            withheld_hints: BTreeSet::new(),
             stores_copy: true,
             is_local_read: false,
             fencing_token: None,
@@ -266,6 +271,7 @@ impl WriteState {
             let shows_record = (self.requirements.return_body || key.is_expire) && written.may_show;
             key.applied = Some(AppliedChange {
                 delta: written.delta,
+                omission: written.omission,
                 stored: written.stored,
                 record: shows_record.then(|| Arc::unwrap_or_clone(written.record)),
                 replies: written.replies,
@@ -278,7 +284,18 @@ impl WriteState {
         self.keys.iter().all(|key| key.applied.is_some())
     }
 
-    /// The message that replicates the deltas of all keys.
+    fn omissions(&self) -> impl Iterator<Item = &Omission> {
+        self.keys
+            .iter()
+            .filter_map(|key| Some(&key.applied.as_ref()?.omission))
+    }
+
+    /// The number of items that were trimmed from the deltas.
+    pub(crate) fn omitted_items(&self) -> usize {
+        self.omissions().map(|omission| omission.items.len()).sum()
+    }
+
+    /// The message that replicates the trimmed deltas of all keys.
     ///
     /// # Panics
     /// If the local replica has not applied the write yet.
@@ -291,13 +308,32 @@ impl WriteState {
                 record: applied.delta.clone(),
             }
         });
+        let mut dependencies = DotSet::new();
+        for omission in self.omissions() {
+            dependencies.join(&omission.dependencies);
+        }
         MergeRequest {
             vnode: self.target.vnode,
             changes: changes.collect(),
             durable: self.requirements.durable,
             hint_for: None,
             route,
+            dependencies: (!dependencies.is_empty()).then(|| dependencies.encode()),
         }
+    }
+
+    /// Like [`WriteState::to_merge`], without dependencies. The deltas include each trimmed item,
+    /// unless the receiver has reported it as `present`.
+    pub(crate) fn to_full_merge(&self, route: Route, present: &DotSet) -> MergeRequest {
+        let mut merge = self.to_merge(route);
+        if merge.dependencies.take().is_some() {
+            for (change, omission) in merge.changes.iter_mut().zip(self.omissions()) {
+                let mut delta = Record::decode(&change.record).expect("this node has encoded it");
+                omission.restore(&mut delta, present);
+                change.record = delta.encode();
+            }
+        }
+        merge
     }
 
     /// Records that a node has acknowledged the write.

@@ -123,7 +123,7 @@ pub(crate) struct RecordIndexInfo {
     expiries: Vec<u64>,
     /// Whether it has a value that never expires.
     is_non_expiring: bool,
-    /// The number of its siblings, which decides whether it has a snapshot.
+    /// Its [`item_count`], which decides whether it has a snapshot.
     items: usize,
 }
 
@@ -157,7 +157,7 @@ impl RecordIndexInfo {
         let is_value = |s: &Sibling| !quorate_crdt::is_removal(&s.payload);
         RecordIndexInfo {
             digest: (!record.live().is_empty()).then_some(digest),
-            items: record.live().len(),
+            items: item_count(record),
             needs_purge: record.needs_purge(),
             allows_header: !record.needs_purge() && quorate_crdt::sole_value(record).is_some(),
             is_non_expiring: expiries.is_empty() && live.any(is_value),
@@ -195,6 +195,20 @@ impl RecordIndexInfo {
     pub(crate) fn is_non_expiring(&self) -> bool {
         self.is_non_expiring
     }
+}
+
+/// The number of siblings. In a record with few of them, each operation id counts as one, so that
+/// an increment does not rewrite the sealed id chunks.
+fn item_count(record: &Record) -> usize {
+    const SCANNED_MAX: usize = 128;
+    let siblings = record.live();
+    if siblings.len() >= SCANNED_MAX {
+        return siblings.len();
+    }
+    siblings
+        .iter()
+        .map(|sibling| quorate_crdt::operation_ids(&sibling.payload).max(1))
+        .sum()
 }
 
 /// The sizes from which a record gets optional rows. See [`Limits`](crate::config::Limits).
@@ -296,7 +310,7 @@ fn put_data(
 ) -> Option<Bytes> {
     let record = update.record;
     // A delta cannot express that a record has become self-contained.
-    if record.live().len() >= snapshot_items_min && !record.is_self_contained() {
+    if item_count(record) >= snapshot_items_min && !record.is_self_contained() {
         return Some(match update.incremental {
             Some((head, diff)) => snapshots::put_delta(row, head, diff, record, batch),
             None => snapshots::put_snapshot(row, record, batch),

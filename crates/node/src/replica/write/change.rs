@@ -64,6 +64,7 @@ impl KeyMutation {
             siblings_bytes_max: write.siblings_bytes_max,
             value_bytes_max: write.siblings_bytes_max / SIBLINGS_BYTES_FACTOR,
             tombstones_kept_ms: write.tombstones_kept_ms,
+            chunk_ids_max: write.chunk_ids_max,
             ..Limits::default()
         };
         if self.allow_oversized {
@@ -122,6 +123,7 @@ impl WriteResult {
         };
         WriteResult {
             delta: change.record.encode(),
+            omission: change.omission,
             has_effect: !change.record.is_empty(),
             stored,
             overwritten: change.overwritten,
@@ -218,7 +220,11 @@ impl<W> Replica<W> {
             let index = large.as_mut().map(|large| &mut large.index);
             let change =
                 self.change(write, key, record, index, role)
-                    .and_then(|(change, last_dot)| {
+                    .and_then(|(mut change, last_dot)| {
+                        // A fallback stores the change as a hint, which must be complete.
+                        if role == Role::Replica {
+                            change.omission = key.rules.trim(&mut change.record, record);
+                        }
                         if role == Role::Replica && quorate_crdt::adds_value(record, &change.record)
                         {
                             self.check_space_in(key.bucket)?;
@@ -331,6 +337,7 @@ impl<W> Replica<W> {
             },
             is_fallback: role == Role::Fallback,
             marks_absent,
+            sync_state: write.sync_state,
             now_ms: if keeps_expired { 0 } else { now_ms },
             random,
             not_before_ms: write.not_before_ms,
@@ -436,6 +443,7 @@ fn rejected(rejection: quorate_crdt::WriteError) -> Rejection {
         Why::TooMany { .. }
         | Why::TooLarge { .. }
         | Why::TooManyIds { .. }
+        | Why::TooManyTotals { .. }
         | Why::NotOneValue(_) => Rejection::Conflict(rejection.to_string()),
         Why::Command(error) => Rejection::Conflict(error.message()),
         Why::OutOfBounds { .. } | Why::VersionChanged => {

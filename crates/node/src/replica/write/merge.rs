@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, DotView, Record, RecordDiff, Sibling, Union};
 use quorate_crdt::is_missing_data;
-use quorate_protocol::{BucketId, MergeRequest, Rejection, VnodeId};
+use quorate_protocol::{BucketId, MergeRequest, MissingDependencies, Rejection, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel};
 
 use crate::cluster::clocks::WallClock;
@@ -78,6 +78,37 @@ impl<W> Replica<W> {
         self.check_backlog()?;
         let durable = merge.durable;
         self.merge_from(merge, MergeSource::Write { durable })
+    }
+
+    /// Checks the causal delta-merging condition. Returns the reply if this replica must not merge
+    /// the trimmed deltas.
+    pub(crate) fn missing_dependencies(
+        &mut self,
+        merge: &MergeRequest,
+    ) -> Option<MissingDependencies> {
+        let dependencies = DotSet::decode(merge.dependencies.as_ref()?);
+        // An unreadable record counts as empty. The merge of the full delta reports the error.
+        let records: Vec<Arc<Record>> = merge
+            .changes
+            .iter()
+            .filter_map(|change| {
+                self.load_cached(merge.vnode, change.bucket, &change.key)
+                    .ok()
+            })
+            .collect();
+        if dependencies.is_ok_and(|dots| are_live(&dots, &records)) {
+            return None;
+        }
+        let mut live = DotSet::new();
+        for record in &records {
+            live.join(&record.live().iter().map(|item| item.range.dot).collect());
+        }
+        let keys = merge.changes.iter().map(|it| (it.bucket, it.key.clone()));
+        Some(MissingDependencies {
+            vnode: merge.vnode,
+            keys: keys.collect(),
+            live_dots: live.encode(),
+        })
     }
 
     /// Like [`Replica::merge`], without backpressure.
@@ -300,6 +331,17 @@ impl<W> Replica<W> {
             awaits_check: must_wait || has_unknown,
         })
     }
+}
+
+/// Whether each dot is live in one of the records.
+fn are_live(dots: &DotSet, records: &[Arc<Record>]) -> bool {
+    dots.iter().all(|(actor, intervals)| {
+        intervals
+            .iter()
+            .flat_map(|(first, last)| first..=last)
+            .map(|counter| Dot { actor, counter })
+            .all(|dot| records.iter().any(|record| record.find(dot).is_some()))
+    })
 }
 
 /// Returns incoming values that this replica has seen and no longer has, but only if the same

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, Record};
-use quorate_crdt::{CausalContext, Change};
+use quorate_crdt::{CausalContext, Change, Omission, SyncState};
 use quorate_protocol::{Rejection, VnodeId};
 use quorate_ring::NodeId;
 
@@ -52,6 +52,8 @@ pub(crate) struct VnodeWrite {
     pub(crate) response_bytes_max: Option<u32>,
     /// The minimum time until a tombstone is purged, in milliseconds.
     pub(crate) tombstones_kept_ms: u64,
+    pub(crate) chunk_ids_max: usize,
+    pub(crate) sync_state: SyncState,
 }
 
 /// The result of a write to one key.
@@ -59,6 +61,8 @@ pub(crate) struct VnodeWrite {
 pub(crate) struct WriteResult {
     /// The change, encoded, for the other replicas.
     pub(crate) delta: Bytes,
+    /// The items that were trimmed from `delta`.
+    pub(crate) omission: Omission,
     /// Whether the change has any value or tombstone.
     pub(crate) has_effect: bool,
     /// The context that names exactly the values that a put has stored (rule R8). Empty for all

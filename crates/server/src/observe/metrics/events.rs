@@ -82,6 +82,8 @@ by_variant! {
         "Dropped buckets fully purged from this node";
     HintRequested => "hints_requested",
         "Hints sent to fallback nodes for unreachable primaries";
+    DependenciesMissing => "counter_catch_ups",
+        "Counter updates that this replica requested again because it had missed earlier ones";
     HintSkipped => "hints_skipped",
         "Hints skipped because too many hint requests were pending";
     HintStored => "hints_stored",

@@ -56,6 +56,7 @@ mod tests {
                 changes: Vec::new(),
                 durable: false,
                 hint_for: None,
+                dependencies: None,
                 route: Route {
                     may_wait,
                     coordinator,

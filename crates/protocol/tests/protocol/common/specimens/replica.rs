@@ -28,6 +28,7 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
                 changes: vec![change.clone(), change.clone()],
                 durable: true,
                 hint_for: Some(NodeId(9)),
+                dependencies: None,
                 route: Route::default(),
             }),
         ),
@@ -38,6 +39,7 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
                 changes: vec![change],
                 durable: false,
                 hint_for: None,
+                dependencies: Some(Bytes::from_static(b"dots")),
                 route: Route {
                     may_wait: true,
                     quiet: true,
@@ -132,6 +134,17 @@ pub(crate) fn replies() -> Vec<(&'static str, ReplicaReply)> {
                 record: Bytes::from_static(&[1, 0, 0]),
                 removed: Bytes::from_static(&[1, 9]),
             },
+        ),
+        (
+            "missing-dependencies",
+            ReplicaReply::MissingDependencies(Box::new(MissingDependencies {
+                vnode: VnodeId {
+                    partition: Partition(255),
+                    keyspace: KeyspaceId(7),
+                },
+                keys: vec![(BucketId([0xb0; 16]), Bytes::from_static(b"ann"))],
+                live_dots: Bytes::from_static(b"dots"),
+            })),
         ),
         ("not-passed-on", ReplicaReply::NotForwarded(vec![NodeId(5)])),
         ("done", ReplicaReply::Done),

@@ -1,0 +1,200 @@
+//! The delta of counter increments: a new version of each total, and the ids that it includes.
+//!
+//! An increment rewrites only the newest [id chunk](super::chunk) of its total, the *open* one.
+//! A full chunk is *sealed*: it stays unchanged until its ids expire (decision 65).
+
+use bytes::Bytes;
+use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Expiry, Record, Sibling};
+
+use crate::base::op_id::{REMEMBERED_MS, RETRIED_OP_ID_RETENTION_MS};
+use crate::base::operation::Bound;
+use crate::base::totals::ActorTotal;
+use crate::base::write::{NextDot, OperationBatch, SyncState, WriteContext, WriteError};
+use crate::datatypes::chunk::IdempotencyRecord;
+use crate::datatypes::counter::Counter;
+use crate::datatypes::item::{ItemPath, ItemPayload};
+use crate::datatypes::view::View;
+
+/// The increment of one counter.
+pub(super) struct Increment {
+    pub(super) place: ItemPath,
+    pub(super) by: i64,
+    /// The bounds of the result.
+    pub(super) bounds: Vec<Bound>,
+}
+
+impl Increment {
+    /// Rejects a result that is out of bounds, or that exceeds 64 bits.
+    pub(super) fn check(&self, view: &View<'_>, allows_overflow: bool) -> Result<(), WriteError> {
+        let absent = Counter::default();
+        let counter = view.counters.get(self.place.bytes()).unwrap_or(&absent);
+        // The exact value needs a pass over all ids, so compute it only where it matters.
+        let estimate = counter.sum_of_totals().unwrap_or(0);
+        if self.bounds.is_empty() && i64::try_from(estimate.saturating_add(self.by.into())).is_ok()
+        {
+            return Ok(());
+        }
+        let total = counter.value()?.unwrap_or(0);
+        let result = total.saturating_add(self.by.into());
+        if let Some(&bound) = self.bounds.iter().find(|bound| !bound.allows(result)) {
+            return Err(WriteError::OutOfBounds { total, bound });
+        }
+        let is_worse = result.unsigned_abs() > total.unsigned_abs();
+        if i64::try_from(result).is_err() && is_worse && !allows_overflow {
+            return Err(WriteError::Overflow { total });
+        }
+        Ok(())
+    }
+}
+
+/// Computes the delta of increments. It has all id chunks of each new total, because a replica
+/// must not get a total without its ids (decision 23).
+pub(super) fn delta_of_increments(
+    increments: &[Increment],
+    operations: &OperationBatch,
+    view: &View<'_>,
+    inputs: WriteContext<'_>,
+    next_dot: NextDot<'_>,
+) -> Result<Record, DecodeError> {
+    let retention_ms = if operations.retry {
+        RETRIED_OP_ID_RETENTION_MS
+    } else {
+        REMEMBERED_MS
+    };
+    // The totals outlive their ids. With consecutive dots, they take one interval in a dot set.
+    let total_dots: Vec<DotRange> = increments.iter().map(|_| next_dot()).collect();
+    let absent = Counter::default();
+    let mut delta = DeltaBuilder {
+        inputs,
+        live: Vec::new(),
+        removed: Vec::new(),
+    };
+    for (Increment { place, by, .. }, range) in increments.iter().zip(total_dots) {
+        let counter = view.counters.get(place.bytes()).unwrap_or(&absent);
+        let total = delta.replace_total(counter, range.dot).plus((*by).into());
+        delta.add(range, place.payload(&ItemPayload::Total(total)));
+
+        let first_dot = total.first_dot(range.dot);
+        let chunks = counter.chunks_of(first_dot);
+        delta.live.extend(chunks.map(|(item, _)| item.clone()));
+        let Some(id) = operations.id else {
+            continue;
+        };
+        let mut records = delta.reopen_chunk(counter, first_dot)?;
+        records.push(IdempotencyRecord {
+            id: id.key,
+            at: range.dot.counter,
+            amount: *by,
+            until_ms: inputs.now_ms + retention_ms,
+        });
+        records.sort_by_key(|record| record.at);
+        records.dedup_by_key(|record| record.at);
+        for chunk in records.chunks(inputs.limits.chunk_ids_max) {
+            delta.add(next_dot(), place.id_chunk(total.began, chunk));
+        }
+    }
+    Ok(Record::from_parts(delta.live, dot_set(delta.removed)))
+}
+
+/// Collects ranges in ascending order, which keeps each insertion cheap.
+pub(super) fn dot_set(mut ranges: Vec<DotRange>) -> DotSet {
+    ranges.sort_unstable_by_key(|range| range.dot);
+    let mut dots = DotSet::new();
+    for range in ranges {
+        dots.insert_range(range);
+    }
+    dots
+}
+
+struct DeltaBuilder<'a> {
+    inputs: WriteContext<'a>,
+    live: Vec<Sibling>,
+    /// Takes precedence over `live`.
+    removed: Vec<DotRange>,
+}
+
+impl DeltaBuilder<'_> {
+    fn add(&mut self, range: DotRange, payload: Bytes) {
+        self.live.push(Sibling {
+            range,
+            payload,
+            expiry: Expiry::default(),
+        });
+    }
+
+    /// Removes and returns the total that the actor of `next` continues, or returns a new one.
+    ///
+    /// Only the vnode's own record counts, because another replica may have an earlier version.
+    fn replace_total(&mut self, counter: &Counter<'_>, next: Dot) -> ActorTotal {
+        let versions = counter.total_items.iter().filter(|(item, total)| {
+            let dot = item.range.dot;
+            dot.actor == next.actor
+                && self.inputs.own.find(dot).is_some()
+                && !counter.is_removed(total.first_dot(dot), dot.counter)
+        });
+        let Some(&(_, latest)) = versions.clone().next_back() else {
+            return ActorTotal::new(next);
+        };
+        for (item, total) in versions {
+            if total.began == latest.began {
+                self.removed.push(item.range);
+            }
+        }
+        latest
+    }
+
+    /// Removes the open chunk of a total, and returns the records for its replacement.
+    fn reopen_chunk(
+        &mut self,
+        counter: &Counter<'_>,
+        total: Dot,
+    ) -> Result<Vec<IdempotencyRecord>, DecodeError> {
+        let mut records = Vec::new();
+        if let Some((item, chunk)) = counter.chunks_of(total).next_back()
+            && chunk.ids().len() < self.inputs.limits.chunk_ids_max
+        {
+            self.removed.push(item.range);
+            records = chunk.records()?;
+        }
+        // Pruning visits all ids of the counter, so a busy counter does it once per chunk.
+        let now_ms = self.inputs.now_ms;
+        let expired = records.iter().filter(|it| it.until_ms <= now_ms).count();
+        let is_due = 2 * expired >= records.len();
+        if is_due && self.inputs.sync_state != SyncState::Behind {
+            self.prune(counter, total, &mut records)?;
+        }
+        Ok(records)
+    }
+
+    /// Removes expired ids from the counter's chunks, and from the `open` records of `total`.
+    fn prune(
+        &mut self,
+        counter: &Counter<'_>,
+        total: Dot,
+        open: &mut Vec<IdempotencyRecord>,
+    ) -> Result<(), DecodeError> {
+        let now_ms = self.inputs.now_ms;
+        let retained = counter.retained_operations(false, now_ms)?;
+        open.retain(|record| retained.has(total.actor, record));
+        for (item, chunk) in &counter.chunks {
+            let dot = item.range.dot;
+            let is_own = chunk.total(dot) == total;
+            if !is_own && self.inputs.sync_state != SyncState::All {
+                continue;
+            }
+            let mut survivors = chunk.records()?;
+            survivors.retain(|record| retained.has(dot.actor, record));
+            // A few retried or duplicated ids must not keep a whole chunk for a day, or forever.
+            let expires_soon = now_ms + 1..=now_ms + REMEMBERED_MS;
+            let is_sparse = 2 * survivors.len() <= chunk.ids().len()
+                && !survivors
+                    .iter()
+                    .any(|it| expires_soon.contains(&it.until_ms));
+            if survivors.is_empty() || (is_own && is_sparse) {
+                self.removed.push(item.range);
+                open.extend(survivors);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,235 @@
+//! The three budgets of a counter, set or map: the value that clients see, the totals of its
+//! counters, and operation ids. Only client writes that add something are checked.
+
+use std::collections::BTreeMap;
+
+use quorate_causal::{DecodeError, DotSet, Sibling};
+
+use crate::base::write::{Limits, WriteError};
+use crate::datatypes::increment::dot_set;
+use crate::datatypes::item::{Item, ItemPayload, parse};
+use crate::datatypes::view::View;
+
+/// The bytes that a metadata item is charged for its dot and its expiry time.
+const ITEM_OVERHEAD_BYTES: usize = 32;
+
+/// A chunk is charged at least this fraction of its size while it has any retained id. This bounds
+/// the record, even if each chunk has only one.
+const SPARSE_CHUNK_DIVISOR: usize = 4;
+
+/// Returns the bytes that a total or an id chunk takes from its budget.
+pub(super) fn metadata_bytes(item: &Sibling) -> usize {
+    item.payload.len() + ITEM_OVERHEAD_BYTES
+}
+
+/// Deducts an item from its budget.
+pub(super) fn charge(limits: &mut Limits, item: &Sibling) {
+    let (budget, bytes) = match parse(&item.payload).map(|item| item.content) {
+        Ok(ItemPayload::Total(_)) => (&mut limits.totals_bytes_max, metadata_bytes(item)),
+        Ok(ItemPayload::Idempotency(_)) => (&mut limits.id_bytes_max, metadata_bytes(item)),
+        _ => {
+            limits.items_max = limits.items_max.saturating_sub(1);
+            (&mut limits.bytes_max, item.payload.len())
+        }
+    };
+    *budget = budget.saturating_sub(bytes);
+}
+
+/// An element, flag, register or counter, as a client sees it. Several items may store one entry.
+#[derive(Clone, Copy)]
+pub(super) struct Entry<'a> {
+    place: &'a [u8],
+    /// Empty unless the entry is an element of a set.
+    element: &'a str,
+    /// The size of its field path and its content.
+    pub(super) bytes: usize,
+}
+
+impl<'a> Entry<'a> {
+    /// Returns `None` for metadata.
+    pub(super) fn of(item: &Item<'a>) -> Option<Self> {
+        match item.content {
+            ItemPayload::Element(element) => Some(Entry {
+                element,
+                ..Entry::field(item.place, element.len())
+            }),
+            ItemPayload::Flag => Some(Entry::field(item.place, 0)),
+            ItemPayload::Text(_, text) => Some(Entry::field(item.place, text.len())),
+            ItemPayload::Total(_) => Some(Entry::counter(item.place)),
+            ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) => None,
+        }
+    }
+
+    pub(super) fn counter(place: &'a [u8]) -> Self {
+        Entry::field(place, size_of::<i64>())
+    }
+
+    pub(super) fn field(place: &'a [u8], content_bytes: usize) -> Self {
+        Entry {
+            place,
+            element: "",
+            // The first byte of a place is the format.
+            bytes: place.len() - 1 + content_bytes,
+        }
+    }
+}
+
+/// The size of the value that clients see.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct VisibleSize {
+    pub(super) items: usize,
+    pub(super) bytes: usize,
+}
+
+impl VisibleSize {
+    /// Returns the size after a write that removes and adds these entries.
+    pub(super) fn of(view: &View<'_>, removed: &DotSet, added: &[Entry<'_>]) -> Self {
+        let removals = view.removals();
+        let kept = view.items.iter().filter_map(|(sibling, item)| {
+            let dot = sibling.range.dot;
+            let is_hidden = match item.content {
+                ItemPayload::Total(total) => {
+                    view.counters[item.place].is_removed(total.first_dot(dot), dot.counter)
+                }
+                _ => removals.take(sibling),
+            };
+            if is_hidden || removed.contains(dot) {
+                return None;
+            }
+            Entry::of(item)
+        });
+        let mut distinct = BTreeMap::new();
+        for entry in kept.chain(added.iter().copied()) {
+            let bytes = distinct.entry((entry.place, entry.element)).or_default();
+            *bytes = entry.bytes.max(*bytes);
+        }
+        VisibleSize {
+            items: distinct.len(),
+            bytes: distinct.values().sum(),
+        }
+    }
+
+    pub(super) fn add(&mut self, entry: Entry<'_>) {
+        self.items += 1;
+        self.bytes += entry.bytes;
+    }
+
+    pub(super) fn subtract(&mut self, entry: Entry<'_>) {
+        self.items -= 1;
+        self.bytes -= entry.bytes;
+    }
+}
+
+/// Rejects a write that enlarges the value beyond a limit. A value that concurrent writes have
+/// made too large still accepts all other writes.
+pub(super) fn check_visible_size(
+    view: &View<'_>,
+    removed: &DotSet,
+    added: &[Entry<'_>],
+    limits: Limits,
+) -> Result<(), WriteError> {
+    let existing = view.items.iter().filter_map(|(_, item)| Entry::of(item));
+    let mut upper_bound = VisibleSize::default();
+    for entry in existing.chain(added.iter().copied()) {
+        upper_bound.add(entry);
+    }
+    if upper_bound.items <= limits.items_max && upper_bound.bytes <= limits.bytes_max {
+        return Ok(());
+    }
+
+    let before = VisibleSize::of(view, &DotSet::new(), &[]);
+    let after = VisibleSize::of(view, removed, added);
+    if after.items > limits.items_max.max(before.items) {
+        return Err(WriteError::TooMany {
+            count: after.items,
+            limit: limits.items_max,
+        });
+    }
+    if after.bytes > limits.bytes_max.max(before.bytes) {
+        return Err(WriteError::TooLarge {
+            size: after.bytes,
+            limit: limits.bytes_max,
+        });
+    }
+    Ok(())
+}
+
+/// Rejects increments once the totals exceed their budget.
+pub(super) fn check_totals(view: &View<'_>, limit: usize) -> Result<(), WriteError> {
+    let size = view
+        .counters
+        .values()
+        .flat_map(|counter| &counter.total_items)
+        .map(|(item, _)| metadata_bytes(item))
+        .sum();
+    if size > limit {
+        return Err(WriteError::TooManyTotals { size, limit });
+    }
+    Ok(())
+}
+
+/// Returns the oldest expired chunks that must go, if the ids exceed their budget.
+///
+/// # Errors
+/// If the ids that must be retained exceed it by themselves.
+pub(super) fn evict_ids(view: &View<'_>, limit: usize, now_ms: u64) -> Result<DotSet, WriteError> {
+    let mut size: usize = view
+        .counters
+        .values()
+        .flat_map(|counter| &counter.chunks)
+        .map(|(item, _)| metadata_bytes(item))
+        .sum();
+    if size <= limit {
+        return Ok(DotSet::new());
+    }
+    let census = IdCensus::of(view, now_ms)?;
+    if census.retained_bytes > limit {
+        let size = census.retained_bytes;
+        return Err(WriteError::TooManyIds { size, limit });
+    }
+
+    // Free an eighth of the budget, so that the next writes need no census.
+    let target = limit - limit / 8;
+    let mut evicted = Vec::new();
+    for (_, item) in census.expired {
+        if size <= target {
+            break;
+        }
+        size -= metadata_bytes(item);
+        evicted.push(item.range);
+    }
+    Ok(dot_set(evicted))
+}
+
+#[derive(Default)]
+struct IdCensus<'a> {
+    retained_bytes: usize,
+    /// The chunks without any retained id, in the order in which they expired.
+    expired: Vec<(u64, &'a Sibling)>,
+}
+
+impl<'a> IdCensus<'a> {
+    fn of(view: &View<'a>, now_ms: u64) -> Result<Self, DecodeError> {
+        let mut census = IdCensus::default();
+        for counter in view.counters.values() {
+            let retained = counter.retained_operations(false, now_ms)?;
+            for &(item, chunk) in &counter.chunks {
+                let records = chunk.records()?;
+                let count = records
+                    .iter()
+                    .filter(|record| retained.has(item.range.dot.actor, record))
+                    .count();
+                if count == 0 {
+                    let until_ms = records.iter().map(|record| record.until_ms).max();
+                    census.expired.push((until_ms.unwrap_or(0), item));
+                } else {
+                    let bytes = metadata_bytes(item);
+                    let share = bytes * count / records.len();
+                    census.retained_bytes += share.max(bytes / SPARSE_CHUNK_DIVISOR);
+                }
+            }
+        }
+        census.expired.sort_by_key(|(until_ms, _)| *until_ms);
+        Ok(census)
+    }
+}

@@ -1,0 +1,167 @@
+//! The separate budgets of the visible value, of counter totals and of operation ids.
+
+use std::ops::Range;
+
+use quorate_causal::Record;
+use quorate_crdt::{Kind, Operation, REMEMBERED_MS, SyncState, Value, WriteError, operation_ids};
+
+use crate::common::{Replica, START_MS, Write, add, at, named, plain};
+
+const EXPIRED_MS: u64 = START_MS + REMEMBERED_MS + 1_000;
+
+fn increments(fields: Range<usize>, id: u64) -> Write {
+    let update = fields
+        .map(|field| format!("f{field}_counter").parse().unwrap())
+        .map(|field| (field, Operation::Increment(1)))
+        .collect();
+    let remove = Vec::new();
+    named(Operation::Update { update, remove }, &id.to_string())
+}
+
+fn update(replica: &mut Replica, write: &Write, now_ms: u64) -> Result<Record, WriteError> {
+    replica.write(Kind::Map, write, &Record::new(), now_ms)
+}
+
+/// Increments the first field once per id.
+fn count(replica: &mut Replica, ids: Range<u64>, now_ms: u64) {
+    for id in ids {
+        update(replica, &increments(0..1, id), now_ms).unwrap();
+    }
+}
+
+fn first_field(replica: &Replica) -> i128 {
+    match replica.value(Kind::Map) {
+        Some(Value::Map(fields)) => match fields[&"f0_counter".parse().unwrap()] {
+            Value::Counter(value) => value,
+            _ => unreachable!("the field is a counter"),
+        },
+        other => panic!("not a map: {other:?}"),
+    }
+}
+
+fn stored_ids(replica: &Replica) -> usize {
+    let items = replica.record.live();
+    items.iter().map(|item| operation_ids(&item.payload)).sum()
+}
+
+#[test]
+fn totals_and_ids_do_not_count_as_items_or_bytes() {
+    let mut replica = Replica::new(0);
+    replica.limits.items_max = 11;
+    replica.limits.bytes_max = 140;
+    for restart in 1..30 {
+        replica.restart(restart.into());
+        update(&mut replica, &increments(0..10, restart), START_MS).unwrap();
+    }
+    update(&mut replica, &increments(10..11, 100), START_MS).unwrap();
+    assert_eq!(
+        update(&mut replica, &increments(11..12, 101), START_MS),
+        Err(WriteError::TooMany {
+            count: 12,
+            limit: 11
+        })
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_map_of_200_counters_accepts_new_fields_after_60_restarts_of_three_nodes() {
+    let mut replica = Replica::new(0);
+    for actor in 1..=180 {
+        replica.restart(actor.into());
+        update(&mut replica, &increments(0..200, actor), START_MS).unwrap();
+    }
+    update(&mut replica, &increments(0..10_000, 0), START_MS).unwrap();
+    assert_eq!(first_field(&replica), 181);
+}
+
+#[test]
+fn concurrent_copies_of_an_element_count_once() {
+    let mut replicas = [1, 2].map(Replica::new);
+    for replica in &mut replicas {
+        replica.limits.items_max = 2;
+        let added = replica.write(Kind::Set, &add("a"), &Record::new(), START_MS);
+        added.unwrap();
+    }
+    let [mut local, remote] = replicas;
+    local.merge(&remote.record);
+    let added = local.write(Kind::Set, &add("b"), &Record::new(), START_MS);
+    added.unwrap();
+}
+
+#[test]
+fn too_many_totals_reject_only_increments() {
+    let mut replica = Replica::new(0);
+    replica.limits.totals_bytes_max = 500;
+    for actor in 1..=2 {
+        replica.restart(actor.into());
+        update(&mut replica, &increments(0..10, actor), START_MS).unwrap();
+    }
+    let rejected = update(&mut replica, &increments(0..1, 3), START_MS).unwrap_err();
+    assert!(matches!(
+        rejected,
+        WriteError::TooManyTotals { limit: 500, .. }
+    ));
+
+    let set_flag = plain(at(&["on_flag"], Operation::Flag(true)));
+    update(&mut replica, &set_flag, START_MS).unwrap();
+    update(&mut replica, &plain(Operation::Delete), START_MS).unwrap();
+    count(&mut replica, 3..4, START_MS);
+    assert_eq!(first_field(&replica), 1);
+}
+
+#[test]
+fn expired_ids_of_other_fields_and_actors_cause_no_rejection() {
+    let mut replica = Replica::new(0);
+    replica.limits.id_bytes_max = 2_000;
+    let rejected =
+        (0..).find_map(|id| update(&mut replica, &increments(1..11, id), START_MS).err());
+    assert!(matches!(rejected, Some(WriteError::TooManyIds { .. })));
+    replica.restart(1);
+    count(&mut replica, 100..200, EXPIRED_MS);
+}
+
+#[test]
+fn a_replica_that_is_behind_evicts_only_the_oldest_ids_and_only_at_the_budget() {
+    let mut replica = Replica::new(0);
+    replica.sync_state = SyncState::Behind;
+    replica.limits.id_bytes_max = 8_000;
+    for id in 0..1_000 {
+        count(&mut replica, id..id + 1, START_MS + id * REMEMBERED_MS);
+        assert!(replica.record.encode().len() < 8_200);
+        assert!(stored_ids(&replica) as u64 > id.min(400));
+    }
+    count(&mut replica, 600..1_000, START_MS + 1_000 * REMEMBERED_MS);
+    assert_eq!(first_field(&replica), 1_000);
+}
+
+#[test]
+fn ids_of_other_actors_are_pruned_only_in_sync_with_all_replicas() {
+    for (sync_state, expected) in [(SyncState::Majority, 101), (SyncState::All, 1)] {
+        let mut replica = Replica::new(0);
+        replica.sync_state = sync_state;
+        count(&mut replica, 0..100, START_MS);
+        replica.restart(1);
+        count(&mut replica, 100..101, EXPIRED_MS);
+        assert_eq!(stored_ids(&replica), expected);
+    }
+}
+
+#[test]
+fn retried_and_duplicated_ids_outlive_their_chunks() {
+    let [mut local, mut remote] = [1, 2].map(Replica::new);
+    local.sync_state = SyncState::All;
+    let retry = Write {
+        retry: true,
+        ..increments(0..1, 0)
+    };
+    update(&mut local, &retry, START_MS).unwrap();
+    count(&mut local, 1..200, START_MS);
+    count(&mut remote, 100..101, START_MS);
+    local.merge(&remote.record);
+
+    count(&mut local, 200..201, EXPIRED_MS);
+    assert_eq!(stored_ids(&local), 4);
+    count(&mut local, 0..1, EXPIRED_MS);
+    assert_eq!(first_field(&local), 201);
+}

@@ -1,0 +1,62 @@
+//! Catches up a replica that cannot merge a trimmed delta, because it has missed earlier writes of
+//! the key (decision 65).
+
+use quorate_causal::{DotSet, Record};
+use quorate_protocol::{KeyChange, MergeRequest, MissingDependencies, RequestId};
+use quorate_ring::NodeId;
+
+use crate::context::NodeContext;
+use crate::coordinator::Coordinator;
+use crate::permissions::Permission;
+
+impl Coordinator {
+    /// Sends a replica the items that it lacks: with the write, if that is still in flight, and
+    /// otherwise as a repair. Later trimmed deltas would be rejected without them.
+    pub(crate) fn on_missing_dependencies(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+        from: NodeId,
+        reply: &MissingDependencies,
+    ) {
+        let present = DotSet::decode(&reply.live_dots).unwrap_or_default();
+        if self.write_state(id).is_some() {
+            self.send_missing_items(cx, id, from, &present);
+            self.advance_write(cx, id);
+        } else if !self.repairs.is_repairing(cx.now, from, reply.vnode)
+            && let Some(repair) = repair_for(cx, reply, &present)
+        {
+            let is_batch = repair.changes.len() > 1;
+            self.send_read_repair(cx, from, repair, is_batch, None);
+        }
+    }
+}
+
+/// Returns this node's current records of the keys, without the items that are `present`.
+fn repair_for(
+    cx: &mut NodeContext,
+    reply: &MissingDependencies,
+    present: &DotSet,
+) -> Option<MergeRequest> {
+    let vnode = reply.vnode;
+    if !cx.is_replica(vnode) || !cx.replica.may(Permission::ServeQuorumReads, vnode) {
+        return None;
+    }
+    let mut changes = Vec::new();
+    for (bucket, key) in &reply.keys {
+        let record = cx.replica.load_cached(vnode, *bucket, key).ok()?;
+        // An expiry time changes without a new dot.
+        let missing = record
+            .live()
+            .iter()
+            .filter(|item| item.is_expiry() || !present.contains(item.range.dot))
+            .cloned()
+            .collect();
+        changes.push(KeyChange {
+            bucket: *bucket,
+            key: key.clone(),
+            record: Record::from_parts(missing, record.tombstones().clone()).encode(),
+        });
+    }
+    Some(MergeRequest::of_changes(vnode, changes))
+}
