@@ -14,8 +14,7 @@ use quorate_protocol::{Options, Quorum, Rejection};
 use crate::clock::Clock;
 use crate::error::Error;
 use crate::parts::{
-    PART_BYTES, PART_REDIS_ITEMS_MAX, PART_SIBLINGS_MAX, may_split_redis, may_split_siblings,
-    slice_redis,
+    PART_BYTES, PART_REDIS_ITEMS_MAX, PART_SIBLINGS_MAX, may_split_redis, slice_redis,
 };
 use crate::restore::Outcome;
 use crate::retries::{LARGE_VALUE_TIMEOUT, RetryState};
@@ -238,7 +237,11 @@ impl<'a> KeyRestore<'a> {
         len
     }
 
-    /// Adds the values as siblings of whatever clients have written.
+    /// Adds the values as siblings of whatever clients have written, except those that an earlier
+    /// attempt or run has left in the key.
+    ///
+    /// A value that a client has replaced since looks like one that was never restored. It is added
+    /// again, because a stale sibling is better than a lost value.
     async fn add_siblings(
         &mut self,
         bucket: &Bucket,
@@ -259,15 +262,6 @@ impl<'a> KeyRestore<'a> {
                     .position(|value| value.value == sibling.value)
                 {
                     missing.swap_remove(index);
-                }
-            }
-            if !self.progress.has_written {
-                if values.len() == 1 || !may_split_siblings(values) {
-                    return Ok(Outcome::Present);
-                }
-                // A client may have resolved the first part without seeing the others.
-                if missing.len() == values.len() {
-                    return Ok(Outcome::Rejected(MAY_BE_INCOMPLETE.to_owned()));
                 }
             }
         }

@@ -4,9 +4,6 @@ use std::collections::btree_map::Entry;
 
 use quorate_crdt::redis::RedisValue;
 use quorate_crdt::{Budget, Field, NAMED_MAX, Value};
-use quorate_protocol::encode_value;
-
-use crate::write::StoredValue;
 
 /// This much data fits into a request with any `value_bytes_max`.
 pub(crate) const PART_BYTES: usize = 960 << 10;
@@ -19,15 +16,6 @@ pub(crate) const PART_REDIS_ITEMS_MAX: usize = Budget::STEPS / Budget::STEPS_PER
 
 /// An upper bound on the lengths and tags that encode one item, in bytes.
 const ITEM_OVERHEAD: usize = 16;
-
-/// Whether an earlier restore may have written these siblings in several requests.
-pub(crate) fn may_split_siblings(values: &[StoredValue]) -> bool {
-    let bytes: usize = values
-        .iter()
-        .map(|stored| encode_value(&stored.value).len())
-        .sum();
-    values.len() > PART_SIBLINGS_MAX || bytes > PART_BYTES
-}
 
 /// Whether a restore may need several requests for this value.
 pub(crate) fn may_split_redis(value: &RedisValue) -> bool {

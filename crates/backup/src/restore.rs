@@ -33,7 +33,8 @@ pub struct RestoreOptions {
     /// The buckets to restore, and their new names. `None` for all, with the same names.
     pub buckets: Option<BTreeMap<String, String>>,
     /// Whether an earlier restore was interrupted. Then the buckets may have keys, and keys that
-    /// have a value keep it. Within 23 hours, counters, sets and maps are still merged.
+    /// have a value keep it. Missing siblings are added. Within 23 hours, counters, sets and maps
+    /// are still merged.
     pub continues: bool,
     /// Whether to restore the credentials of clients, too. They come from the latest backup of the
     /// cluster that has them, and are added to those that exist. If one of both says that a

@@ -183,10 +183,14 @@ async fn a_backup_is_restored_into_a_cluster_of_another_size() {
     };
     destination.restore_latest(&new, &continued).await;
     let newer = new.bucket("plain").get("key-7").await.unwrap().unwrap();
-    assert_eq!(newer.one().unwrap().data, "newer", "it is not overwritten");
+    assert_eq!(newer.siblings.len(), 2, "it is not overwritten");
     let likes = new.bucket("likes").counter("page").get().await.unwrap();
     assert_eq!(likes, 46, "nor are counters reset");
-    new.bucket("plain").put("key-7", "value 7").await.unwrap();
+    new.bucket("plain")
+        .put("key-7", "value 7")
+        .context(newer.context)
+        .await
+        .unwrap();
     new.bucket("likes").counter("page").add(-5).await.unwrap();
     assert_eq!(contents(&new, &BUCKETS).await, before);
 

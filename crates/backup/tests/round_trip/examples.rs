@@ -90,43 +90,48 @@ async fn an_overfilled_set_is_imported() {
 }
 
 #[tokio::test]
-async fn a_resumed_restore_completes_or_reports_large_siblings() {
+async fn a_resumed_restore_adds_each_missing_sibling_once() {
+    type Values = &'static [&'static str];
+    // The key, and its values in the backup, before the resumed restore, and after it.
+    let cases: [(&str, Values, Values, Values); 4] = [
+        ("unreached", &["a"], &["client"], &["a", "client"]),
+        ("siblings", &["a", "b"], &["client"], &["a", "b", "client"]),
+        ("partial", &["a", "b"], &["a"], &["a", "b"]),
+        ("complete", &["a"], &["a", "client"], &["a", "client"]),
+    ];
     let old = Cluster::start(1);
     let source = client_of(&old);
-    let siblings = ["a".repeat(500_000), "b".repeat(500_000)];
-    for key in ["partial", "resolved"] {
-        for value in &siblings {
-            source
-                .bucket("b")
-                .put(key, value.clone())
-                .context(None)
-                .await
-                .unwrap();
+    let new = Cluster::start(1);
+    let target = client_of(&new);
+    for (key, backed_up, existing, _) in cases {
+        for (client, values) in [(&source, backed_up), (&target, existing)] {
+            let bucket = client.bucket("b");
+            for &value in values {
+                bucket.put(key, value).context(None).await.unwrap();
+            }
         }
     }
     let (_dir, repository) = repository();
     let backup = back_up(&source, &repository).await;
 
-    let new = Cluster::start(1);
-    let client = client_of(&new);
-    let bucket = client.bucket("b");
-    bucket.put("partial", siblings[0].clone()).await.unwrap();
-    bucket.put("resolved", "client").await.unwrap();
     let options = RestoreOptions {
         continues: true,
         ..RestoreOptions::default()
     };
-    let summary = restore(
-        &client,
-        &repository,
-        &backup,
-        &options,
-        &Progress::default(),
-    )
-    .await
-    .unwrap();
-    assert_eq!((summary.keys, summary.present), (1, 0));
-    assert!(!summary.is_complete());
-    let completed = bucket.get("partial").await.unwrap().unwrap();
-    assert_eq!(completed.siblings.len(), 2);
+    let progress = Progress::default();
+    let summary = restore(&target, &repository, &backup, &options, &progress)
+        .await
+        .unwrap();
+    for (key, _, _, expected) in cases {
+        let found = target.bucket("b").get(key).await.unwrap().unwrap();
+        let mut values: Vec<_> = found
+            .siblings
+            .into_iter()
+            .map(|sibling| sibling.value.data)
+            .collect();
+        values.sort();
+        assert_eq!(values, expected, "key {key}");
+    }
+    assert!(summary.is_complete(), "{summary:?}");
+    assert_eq!((summary.keys, summary.present), (3, 1));
 }
