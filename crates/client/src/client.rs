@@ -15,7 +15,6 @@ use crate::budget::RetryBudget;
 use crate::client_metrics::ClientMetrics;
 use crate::error::Error;
 use crate::link::{Link, Transport};
-use crate::op_id::OpIdGenerator;
 use crate::regions::{RegionPolicy, Regions};
 use crate::routing::Router;
 use crate::session::Session;
@@ -71,7 +70,6 @@ pub(crate) struct Shared {
     /// Locked while a task looks for a newer layout, so that many requests cause one search. Holds
     /// the time of the last search that found none.
     pub(crate) refreshing: tokio::sync::Mutex<Option<Instant>>,
-    op_ids: OpIdGenerator,
     /// Cached key groupings per bucket, used to route requests directly to a replica. If a grouping
     /// is unknown, a node forwards the request.
     groupings: Mutex<BTreeMap<String, KeyGrouping>>,
@@ -159,7 +157,6 @@ impl Client {
             view: Mutex::new(Arc::new(view)),
             regions: Mutex::new(regions),
             refreshing: tokio::sync::Mutex::default(),
-            op_ids: OpIdGenerator::default(),
             groupings: Mutex::default(),
             bucket_kinds: Mutex::default(),
             hedges: RetryBudget::new(HEDGES_PERCENT, HEDGES_BURST),
@@ -244,11 +241,6 @@ impl Client {
     pub(crate) fn view(&self) -> Arc<ClusterView> {
         let view = self.shared.view.lock();
         view.unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// A globally unique id for an operation.
-    pub(crate) fn next_op_id(&self) -> String {
-        self.shared.op_ids.next()
     }
 }
 

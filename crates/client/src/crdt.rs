@@ -93,7 +93,7 @@ impl Bucket {
     pub fn change(&self, key: impl Into<String>, operation: &Operation) -> CrdtUpdateRequest {
         let change = Change {
             operations: vec![operation.encode()],
-            op_id: operation.counts().then(|| self.client.next_op_id()),
+            op_id: operation.counts().then(crate::op_id::generate),
             ..Change::default()
         };
         let mut builder = self.write(key, Action::Change(change));
