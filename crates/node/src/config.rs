@@ -223,6 +223,9 @@ pub struct Limits {
     pub deferral_max: Duration,
 }
 
+/// The default of [`Limits::snapshot_items_min`].
+pub(crate) const SNAPSHOT_ITEMS_MIN: usize = 128;
+
 impl Default for Limits {
     fn default() -> Self {
         Limits {
@@ -254,7 +257,7 @@ impl Default for Limits {
             dot_cache_bytes: 64 * 1024 * 1024,
             carried_tombstone_bytes_max: 128,
             header_value_bytes_min: 256,
-            snapshot_items_min: 128,
+            snapshot_items_min: SNAPSHOT_ITEMS_MIN,
             chunk_ids_max: quorate_crdt::Limits::default().chunk_ids_max,
             record_cache_bytes: 64 * 1024 * 1024,
             ttl_skew_max: TTL_SKEW_MAX,

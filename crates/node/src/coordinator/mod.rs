@@ -327,6 +327,8 @@ pub(crate) enum Timer {
     Reconnect,
     /// Retry a write on bootstrapping replicas.
     Resend,
+    /// A write sends its withheld hints.
+    Hints,
     /// A delayed read repair is due.
     Repair,
     /// A reservation expired before its write arrived.

@@ -5,7 +5,7 @@ use quorate_protocol::RequestId;
 use crate::cluster::quorum::QuorumFailure;
 use crate::context::NodeContext;
 use crate::coordinator::waiting::WaitingRequest;
-use crate::coordinator::write::sloppy::PRIMARIES_TIME_MAX;
+use crate::coordinator::write::sloppy::{PRIMARIES_TIME_MAX, withheld_hints_due_at};
 use crate::coordinator::{Coordinator, RequestKind, RequestState, Timer};
 use crate::time::Time;
 
@@ -26,6 +26,7 @@ impl Coordinator {
             (Timer::Repair, _) => self.send_waiting_repair(cx, id),
             (Timer::Reservation, _) => self.end_reservation(cx, id),
             (Timer::Relay, _) => self.bypass_relays(cx, id),
+            (Timer::Hints, _) => self.release_hints(cx, id),
             (Timer::Resend, _) => self.resend_write(cx, id),
             (Timer::Reconnect, _) => self.on_reconnect_timeout(cx, id),
             (Timer::Hedge, Some(RequestKind::Read(_))) => self.on_hedge(cx, id),
@@ -35,7 +36,7 @@ impl Coordinator {
             (Timer::Escalation, Some(RequestKind::List(_))) => self.escalate_list(cx, id),
             (Timer::Escalation, Some(RequestKind::Write(write))) => {
                 write.prefers_primaries = false;
-                self.release_hints(cx, id);
+                self.advance_write(cx, id);
             }
             (Timer::Hedge | Timer::Escalation, _) => {}
         }
@@ -77,7 +78,10 @@ impl Coordinator {
         cancel(kind.reconnect_deadline().map(|at| (at, Timer::Reconnect)));
         match kind {
             RequestKind::Write(write) => {
-                cancel(Some(escalation(PRIMARIES_TIME_MAX)));
+                cancel(request_cx.ownership.map(|_| escalation(PRIMARIES_TIME_MAX)));
+                if write.omitted_items() > 0 {
+                    cancel(Some((withheld_hints_due_at(request_cx), Timer::Hints)));
+                }
                 cancel(write.resend_at.map(|at| (at, Timer::Resend)));
                 cancel(write.relays.overdue_at().map(|at| (at, Timer::Relay)));
             }

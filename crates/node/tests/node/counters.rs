@@ -164,7 +164,7 @@ fn one_repair_catches_up_a_replica_whose_writes_have_ended() {
 }
 
 #[test]
-fn a_large_hint_is_sent_only_if_the_quorum_needs_it() {
+fn a_large_hint_is_sent_only_for_the_quorum_or_a_second_copy() {
     for is_second_down in [true, false] {
         let (mut c, [first, second, third], fallbacks) =
             with_roles(cluster(&["here"; 5], BucketKind::Counter));
@@ -173,14 +173,18 @@ fn a_large_hint_is_sent_only_if_the_quorum_needs_it() {
         count(&mut c, first, BUSY..BUSY + 1);
         assert_eq!(c.all_hints(), 0);
 
+        c.change(first, numbered(999).with(w(3)));
+        assert_eq!(c.total("HintStored"), 1);
+
         if is_second_down {
             c.disconnect(second);
-            count(&mut c, first, 1_000..1_001);
+            c.change(first, numbered(1_000).with(w(1)));
         } else {
-            let caller = c.submit(first, numbered(1_000));
-            c.run_without(SECOND + 10 * MS, |e| e.to == second);
+            let caller = c.submit_within(first, 500, numbered(1_000));
+            c.run_without(300 * MS, |e| e.to == second);
             assert!(c.is_written(caller));
         }
+        assert!(c.total("HintStored") > 1);
         let hints = c.nodes[fallbacks[0]].pending_hints();
         assert!(hints[0].bytes > u64::from(BUSY) * 8, "it has all ids");
     }

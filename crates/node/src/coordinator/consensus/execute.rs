@@ -231,6 +231,7 @@ impl Batch<'_> {
                 let (bucket, key) = (key.target.id, key.key.clone());
                 let view = Record::clone(&written.record);
                 self.changed.insert((bucket, key.clone()), view);
+                // A trimmed delta needs no dependencies, because no operation is counted twice.
                 let record = written.delta.clone();
                 changes.push(KeyChange {
                     bucket,

@@ -26,8 +26,8 @@ impl Coordinator {
         } else if !self.repairs.is_repairing(cx.now, from, reply.vnode)
             && let Some(repair) = repair_for(cx, reply, &present)
         {
-            let is_batch = repair.changes.len() > 1;
-            self.send_read_repair(cx, from, repair, is_batch, None);
+            // Without the delay for key groups, because the next chunk may be sealed by then.
+            self.send_read_repair(cx, from, repair, false, None);
         }
     }
 }

@@ -44,7 +44,7 @@ pub(super) fn send_hint(
         quiet: !is_awaited,
         ..Route::default()
     };
-    let mut merge = write.to_full_merge(route, &DotSet::new());
+    let mut merge = write.to_untrimmed_merge(route, &DotSet::new());
     merge.hint_for = Some(primary);
     request_cx.explain(|log| {
         log.add_fallback(&cx.layouts, fallback, primary);

@@ -194,7 +194,7 @@ impl WritePlan {
         requirements: &WriteRequirements,
     ) -> VnodeWrite {
         let vnode = self.target().vnode;
-        // Only increments depend on it.
+        // Only increments prune ids, so other writes skip the lookups and assume the worst.
         let sync_state = if self.keys.iter().any(|key| key.plan.write.counts()) {
             cx.sync_state(vnode)
         } else {

@@ -94,7 +94,7 @@ impl Coordinator {
         }
         let is_exhausted = write.has_exhausted_attempts(node, ATTEMPTS_MAX);
         write.mark_sent(node);
-        let merge = write.to_full_merge(Route::default(), present);
+        let merge = write.to_untrimmed_merge(Route::default(), present);
         let mut changes = merge.changes.iter();
         if changes.any(|change| cx.is_gone_here(merge.vnode, change)) {
             // The value was deleted meanwhile. A retry or a hint would resurrect it.

@@ -17,13 +17,19 @@ use crate::cluster::quorum::ReplicaNode;
 use crate::context::NodeContext;
 use crate::coordinator::write::state::WriteState;
 use crate::coordinator::{Coordinator, RequestContext, Timer};
+use crate::time::Time;
 
-/// How long an exclusive write, or one with withheld hints, waits for a slow primary, although a
-/// fallback could take its place.
+/// How long a write waits for a slow primary at most, although a fallback could take its place.
 pub(crate) const PRIMARIES_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A hint with more sealed id chunks than this, about 4 KiB, is sent only if the quorum needs it.
 const HINT_CHUNKS_MAX: usize = 4;
+
+/// When a write that is still pending sends its withheld hints.
+pub(crate) fn withheld_hints_due_at(request_cx: &RequestContext) -> Time {
+    let timeout = request_cx.deadline.since(request_cx.began);
+    request_cx.began.after(PRIMARIES_TIME_MAX.min(timeout / 2))
+}
 
 /// Whether this rejection warrants a hint. Overload does not, because hints would add more load.
 pub(super) fn needs_hint(rejection: &Rejection) -> bool {
@@ -122,12 +128,20 @@ impl Coordinator {
         let Some((request_cx, write)) = self.write_request_mut(id) else {
             return false;
         };
-        let is_overdue = cx.now.since(request_cx.began) >= PRIMARIES_TIME_MAX;
-        if is_overdue || write.omitted_items() <= HINT_CHUNKS_MAX {
+        if write.omitted_items() <= HINT_CHUNKS_MAX {
+            return false;
+        }
+        let due_at = withheld_hints_due_at(request_cx);
+        let copies = write
+            .primaries()
+            .iter()
+            .filter(|primary| !write.has_failed(primary.node))
+            .count();
+        if copies < 2 || cx.now >= due_at {
             return false;
         }
         write.withheld_hints.insert(failed);
-        self.set_fallback_timer(id);
+        self.timers.insert((due_at, id, Timer::Hints));
         true
     }
 
@@ -142,7 +156,7 @@ impl Coordinator {
         self.advance_write(cx, id);
     }
 
-    /// Sets the timer after which a write no longer prefers its primaries.
+    /// Sets the timer after which an owner-serialized write counts its fallbacks.
     pub(super) fn set_fallback_timer(&mut self, id: RequestId) {
         let began = self.requests[&id].request_cx.began;
         let at = began.after(PRIMARIES_TIME_MAX);

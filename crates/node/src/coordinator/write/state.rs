@@ -324,7 +324,7 @@ impl WriteState {
 
     /// Like [`WriteState::to_merge`], without dependencies. The deltas include each trimmed item,
     /// unless the receiver has reported it as `present`.
-    pub(crate) fn to_full_merge(&self, route: Route, present: &DotSet) -> MergeRequest {
+    pub(crate) fn to_untrimmed_merge(&self, route: Route, present: &DotSet) -> MergeRequest {
         let mut merge = self.to_merge(route);
         if merge.dependencies.take().is_some() {
             for (change, omission) in merge.changes.iter_mut().zip(self.omissions()) {

@@ -11,6 +11,7 @@ use quorate_storage::{
     Batch, Family, PrefetchRange, PrefetchTarget, Row, RowRange, Storage, StorageError,
 };
 
+use crate::config::SNAPSHOT_ITEMS_MIN;
 use crate::replica::head::Head;
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::snapshots;
@@ -200,9 +201,8 @@ impl RecordIndexInfo {
 /// The number of siblings. In a record with few of them, each operation id counts as one, so that
 /// an increment does not rewrite the sealed id chunks.
 fn item_count(record: &Record) -> usize {
-    const SCANNED_MAX: usize = 128;
     let siblings = record.live();
-    if siblings.len() >= SCANNED_MAX {
+    if siblings.len() >= SNAPSHOT_ITEMS_MIN {
         return siblings.len();
     }
     siblings
