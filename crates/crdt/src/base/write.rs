@@ -146,7 +146,8 @@ pub struct Limits {
     pub items_max: usize,
     /// Maximum size of these items and their field paths, in bytes.
     pub bytes_max: usize,
-    /// The size of all per-actor counter totals above which increments are rejected, in bytes.
+    /// The size of all per-actor totals and their resets above which increments are rejected, in
+    /// bytes.
     pub totals_bytes_max: usize,
     /// The size of all unexpired operation ids above which new ones are rejected, in bytes.
     pub id_bytes_max: usize,
@@ -265,6 +266,12 @@ pub enum WriteError {
     /// Maps are nested more than [`DEPTH_MAX`] deep.
     #[error("map nesting too deep (limit {DEPTH_MAX})")]
     TooDeep,
+    /// The field paths of the removed items are far larger than any value.
+    #[error("removal too large: over {limit} bytes of field paths; split the request")]
+    RemovalTooLarge {
+        /// The limit in bytes.
+        limit: usize,
+    },
     /// A put has several values, or none, and the last writer wins in this bucket.
     #[error("invalid value count: an lww key takes exactly one value, got {0}")]
     NotOneValue(usize),

@@ -11,7 +11,7 @@ use crate::base::op_id::{OpId, RETRY_MS};
 use crate::base::operation::{DEPTH_MAX, Operation};
 use crate::base::retention::DEFERRED_RETENTION_MS;
 use crate::base::timestamp::Timestamp;
-use crate::base::write::{Limits, NextDot, OperationBatch, WriteContext, WriteError};
+use crate::base::write::{Limits, NextDot, OperationBatch, SyncState, WriteContext, WriteError};
 use crate::datatypes::increment::{Increment, delta_of_increments};
 use crate::datatypes::item::{self, DeferredRemoval, ItemPath, ItemPayload};
 use crate::datatypes::limits::{Entry, check_totals, check_visible_size, evict_ids};
@@ -26,6 +26,10 @@ const JOINED_MS: u64 = 3_600_000;
 /// A deferred removal of this size is not merged with further ones, in bytes. Otherwise the removal
 /// of a counter that is reset again and again would never expire, and would grow each time.
 const JOINED_BYTES_MAX: usize = 4 << 10;
+
+/// The limit for the field paths of one removal, in bytes. A deferred removal repeats the path for
+/// each target, so a small request could otherwise store more than a frame holds.
+const REMOVED_PATH_BYTES_MAX: usize = 4 << 20;
 
 impl<'a> WriteContext<'a> {
     /// The live values of both records.
@@ -67,7 +71,7 @@ impl<'a> WriteContext<'a> {
 pub(crate) fn change_items(
     kind: Kind,
     operations: &OperationBatch,
-    inputs: WriteContext<'_>,
+    mut inputs: WriteContext<'_>,
     context: Option<&CausalContext>,
     limits: Limits,
     next_dot: NextDot<'_>,
@@ -89,14 +93,18 @@ pub(crate) fn change_items(
     let mut removed = DotSet::new();
     plan.replace(&view, &mut removed);
     let deferred = plan.remove(inputs, context, &mut removed)?;
-    if deferred.is_some() {
-        removed.join(&oldest_removals(&all, &view, |context| {
+    if let Some(deferred) = &deferred {
+        removed.join(&oldest_removals(&all, &view, deferred, |context| {
             inputs.lacks_some(context)
         })?);
     }
     plan.check(&view, &removed, limits)?;
     if operations.id.is_some() && !plan.counts.is_empty() {
-        removed.join(&evict_ids(&view, limits.id_bytes_max, now_ms)?);
+        let has_room = evict_ids(&view, limits.id_bytes_max, now_ms, &mut removed)?;
+        // Only pruning frees the chunks that a few retried ids keep.
+        if !has_room && inputs.sync_state == SyncState::Behind {
+            inputs.sync_state = SyncState::Majority;
+        }
     }
 
     // Only a corrupt id chunk can fail the write after this point.
@@ -187,6 +195,8 @@ struct ChangePlan<'o> {
     replaced: Vec<Bytes>,
     /// Prefixes of the payloads to remove.
     removed: Vec<Bytes>,
+    /// The size of the field paths in `removed`.
+    removed_path_bytes: usize,
 }
 
 impl<'o> ChangePlan<'o> {
@@ -229,12 +239,14 @@ impl<'o> ChangePlan<'o> {
                 let element = |text: &String| place.payload(&ItemPayload::Element(text));
                 self.payloads.extend(add.iter().map(element));
                 self.replaced.extend(add.iter().map(element));
-                self.removed.extend(remove.iter().map(element));
+                for text in remove {
+                    self.add_removal(place, element(text))?;
+                }
             }
             (Operation::Change { add, remove }, Kind::Map) if add.is_empty() => {
                 for word in remove {
                     let field: Field = word.parse()?;
-                    self.remove_field(place, &field);
+                    self.remove_place(&place.within(&field))?;
                 }
             }
             (Operation::Update { update, remove }, Kind::Map) => {
@@ -248,7 +260,7 @@ impl<'o> ChangePlan<'o> {
                     if update.contains_key(field) {
                         return Err(WriteError::Contradiction(field.to_string()));
                     }
-                    self.remove_field(place, field);
+                    self.remove_place(&place.within(field))?;
                 }
             }
             (Operation::Assign(text), Kind::Register) => {
@@ -261,10 +273,10 @@ impl<'o> ChangePlan<'o> {
                     self.payloads.insert(payload.clone());
                     self.replaced.push(payload);
                 } else {
-                    self.removed.push(payload);
+                    self.add_removal(place, payload)?;
                 }
             }
-            (Operation::Delete, _) => self.removed.push(Bytes::copy_from_slice(place.bytes())),
+            (Operation::Delete, _) => self.remove_place(place)?,
             _ => {
                 let name = item::named(place.bytes())?;
                 return Err(WriteError::Kind(name, kind));
@@ -314,9 +326,18 @@ impl<'o> ChangePlan<'o> {
         Ok(())
     }
 
-    fn remove_field(&mut self, place: &ItemPath, field: &Field) {
-        let place = place.within(field);
-        self.removed.push(Bytes::copy_from_slice(place.bytes()));
+    fn remove_place(&mut self, place: &ItemPath) -> Result<(), WriteError> {
+        self.add_removal(place, Bytes::copy_from_slice(place.bytes()))
+    }
+
+    fn add_removal(&mut self, place: &ItemPath, prefix: Bytes) -> Result<(), WriteError> {
+        self.removed_path_bytes += place.bytes().len();
+        if self.removed_path_bytes > REMOVED_PATH_BYTES_MAX {
+            let limit = REMOVED_PATH_BYTES_MAX;
+            return Err(WriteError::RemovalTooLarge { limit });
+        }
+        self.removed.push(prefix);
+        Ok(())
     }
 
     /// The new items supersede all items that they replace and that are known here (rule R7).

@@ -159,7 +159,7 @@ impl DeltaBuilder<'_> {
         // Pruning visits all ids of the counter, so a busy counter does it once per chunk.
         let now_ms = self.inputs.now_ms;
         let expired = records.iter().filter(|it| it.until_ms <= now_ms).count();
-        let is_due = 2 * expired >= records.len();
+        let is_due = records.is_empty() || 2 * expired >= records.len();
         if is_due && self.inputs.sync_state != SyncState::Behind {
             self.prune(counter, total, &mut records)?;
         }

@@ -208,6 +208,7 @@ impl Usage {
                     self.ids.insert(id);
                 }
             }
+            ItemPayload::Deferred(_) => self.totals_bytes += metadata_bytes(sibling),
             _ => {}
         }
         if is_new && let Some(entry) = Entry::of(&item) {
@@ -231,6 +232,7 @@ impl Usage {
                     self.ids.remove(&id);
                 }
             }
+            ItemPayload::Deferred(_) => self.totals_bytes -= metadata_bytes(sibling),
             _ => {}
         }
         if is_last && let Some(entry) = Entry::of(&item) {

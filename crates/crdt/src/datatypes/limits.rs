@@ -17,7 +17,7 @@ const ITEM_OVERHEAD_BYTES: usize = 32;
 /// the record, even if each chunk has only one.
 const SPARSE_CHUNK_DIVISOR: usize = 4;
 
-/// Returns the bytes that a total or an id chunk takes from its budget.
+/// Returns the bytes that a metadata item takes from its budget.
 pub(super) fn metadata_bytes(item: &Sibling) -> usize {
     item.payload.len() + ITEM_OVERHEAD_BYTES
 }
@@ -154,12 +154,17 @@ pub(super) fn check_visible_size(
     Ok(())
 }
 
-/// Rejects increments once the totals exceed their budget.
+/// Rejects increments once the totals and deferred removals exceed their budget.
 pub(super) fn check_totals(view: &View<'_>, limit: usize) -> Result<(), WriteError> {
     let size = view
-        .counters
-        .values()
-        .flat_map(|counter| &counter.total_items)
+        .items
+        .iter()
+        .filter(|(_, item)| {
+            matches!(
+                item.content,
+                ItemPayload::Total(_) | ItemPayload::Deferred(_)
+            )
+        })
         .map(|(item, _)| metadata_bytes(item))
         .sum();
     if size > limit {
@@ -168,11 +173,17 @@ pub(super) fn check_totals(view: &View<'_>, limit: usize) -> Result<(), WriteErr
     Ok(())
 }
 
-/// Returns the oldest expired chunks that must go, if the ids exceed their budget.
+/// Adds the oldest expired chunks to `removed`, if the ids exceed their budget. Returns whether the
+/// others fit.
 ///
 /// # Errors
 /// If the ids that must be retained exceed it by themselves.
-pub(super) fn evict_ids(view: &View<'_>, limit: usize, now_ms: u64) -> Result<DotSet, WriteError> {
+pub(super) fn evict_ids(
+    view: &View<'_>,
+    limit: usize,
+    now_ms: u64,
+    removed: &mut DotSet,
+) -> Result<bool, WriteError> {
     let mut size: usize = view
         .counters
         .values()
@@ -180,7 +191,7 @@ pub(super) fn evict_ids(view: &View<'_>, limit: usize, now_ms: u64) -> Result<Do
         .map(|(item, _)| metadata_bytes(item))
         .sum();
     if size <= limit {
-        return Ok(DotSet::new());
+        return Ok(true);
     }
     let census = IdCensus::of(view, now_ms)?;
     if census.retained_bytes > limit {
@@ -198,7 +209,8 @@ pub(super) fn evict_ids(view: &View<'_>, limit: usize, now_ms: u64) -> Result<Do
         size -= metadata_bytes(item);
         evicted.push(item.range);
     }
-    Ok(dot_set(evicted))
+    removed.join(&dot_set(evicted));
+    Ok(size <= limit)
 }
 
 #[derive(Default)]

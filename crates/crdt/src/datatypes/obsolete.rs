@@ -9,6 +9,7 @@ use quorate_causal::{DecodeError, Dot, DotSet, Record};
 use crate::base::context::CausalContext;
 use crate::base::retention::RetentionBudget;
 use crate::datatypes::item::{DeferredRemoval, ItemPayload};
+use crate::datatypes::targets::covers;
 use crate::datatypes::view::View;
 
 /// The dots of the items that are no longer needed, because a deferred removal has removed them.
@@ -25,7 +26,7 @@ use crate::datatypes::view::View;
 pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, DecodeError> {
     let view = View::of(record)?;
     let removals = view.removals();
-    let reduced = reduced_totals(&view);
+    let reduced = reduced_totals(&view, None);
     let mut retained = BTreeMap::new();
     if agreed {
         for (place, counter) in &view.counters {
@@ -61,18 +62,19 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
 /// The oldest deferred removals for which the record has no room, and the items that they hide.
 /// Clients see the same value without them. But if an actor has added to a removed total meanwhile,
 /// all of this total counts when it arrives. A removal stays if it `awaits_items` that its client
-/// has seen.
+/// has seen, or if it reduces a total further than the `new` removal does.
 ///
 /// # Errors
 /// If the record is not one of a CRDT.
 pub(crate) fn oldest_removals(
     record: &Record,
     view: &View<'_>,
+    new: &DeferredRemoval,
     awaits_items: impl Fn(&CausalContext) -> bool,
 ) -> Result<DotSet, DecodeError> {
     let mut removals = view.deferred();
     removals.sort_by_key(|(sibling, removal)| Reverse((removal.until_ms, sibling.range.dot)));
-    let reduced = reduced_totals(view);
+    let reduced = reduced_totals(view, Some(new));
     let mut room = RetentionBudget::DEFERRED_REMOVALS;
     let mut oldest = DotSet::new();
     for (sibling, removal) in removals {
@@ -89,13 +91,18 @@ pub(crate) fn oldest_removals(
     Ok(oldest)
 }
 
-/// The totals that deferred removals have removed only in part.
-fn reduced_totals(view: &View<'_>) -> BTreeSet<Dot> {
+/// The totals that deferred removals have removed only in part, except those of which a `new`
+/// removal takes at least as much.
+fn reduced_totals(view: &View<'_>, new: Option<&DeferredRemoval>) -> BTreeSet<Dot> {
     let mut reduced = BTreeSet::new();
-    for counter in view.counters.values() {
+    for (place, counter) in &view.counters {
+        let new = new.filter(|new| covers(&new.targets, place));
         for (began, removed) in counter.removed.iter() {
+            let is_superseded = new
+                .and_then(|new| new.context.sums.get(began))
+                .is_some_and(|new| new.through >= removed.through);
             let total = counter.totals.get(began);
-            if total.is_some_and(|total| total.through > removed.through) {
+            if !is_superseded && total.is_some_and(|total| total.through > removed.through) {
                 reduced.insert(began);
             }
         }

@@ -165,3 +165,46 @@ fn retried_and_duplicated_ids_outlive_their_chunks() {
     count(&mut local, 0..1, EXPIRED_MS);
     assert_eq!(first_field(&local), 201);
 }
+
+#[test]
+fn scattered_retries_do_not_fill_the_budget_of_a_replica_that_is_behind() {
+    let mut replica = Replica::new(0);
+    replica.sync_state = SyncState::Behind;
+    replica.limits.id_bytes_max = 4_000;
+    for id in 0..2_000 {
+        let write = Write {
+            retry: id % 50 == 0,
+            ..increments(0..1, id)
+        };
+        update(&mut replica, &write, START_MS + id * 10_000).unwrap();
+    }
+    assert!(replica.record.encode().len() < 6_000);
+}
+
+#[test]
+fn repeated_resets_of_busy_counters_leave_a_bounded_record() {
+    let mut replica = Replica::new(0);
+    let increment = plain(increments(0..1_000, 0).operation);
+    for round in 0..40 {
+        let reset = Write {
+            context: Some(replica.shown()),
+            ..plain(Operation::Delete)
+        };
+        update(&mut replica, &increment, START_MS + round).unwrap();
+        update(&mut replica, &reset, START_MS + round).unwrap();
+        assert_eq!(first_field(&replica), 1);
+    }
+    assert!(replica.record.encode().len() < 170_000);
+}
+
+#[test]
+fn a_small_request_cannot_store_a_huge_removal() {
+    let outer = format!("{}_map", "x".repeat(1_000));
+    let removal = Operation::Change {
+        add: Vec::new(),
+        remove: (0..10_000).map(|n| format!("f{n}_counter")).collect(),
+    };
+    let write = plain(at(&[outer.as_str(); 7], removal));
+    let result = update(&mut Replica::new(0), &write, START_MS);
+    assert!(matches!(result, Err(WriteError::RemovalTooLarge { .. })));
+}

@@ -453,6 +453,7 @@ fn rejected(rejection: quorate_crdt::WriteError) -> Rejection {
         | Why::Field(_)
         | Why::Contradiction(_)
         | Why::TooDeep
+        | Why::RemovalTooLarge { .. }
         | Why::Overflow { .. }
         | Why::TooOld { .. } => Rejection::InvalidArgument(rejection.to_string()),
     }
