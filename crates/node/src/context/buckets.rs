@@ -32,6 +32,9 @@ impl NodeContext {
             return Some((waiter, ReplicaReply::Rejected(rejection)));
         }
         let now = self.buckets.entry(&entry.name);
+        // The merge may have kept an update that the coordinator has missed. Return it, so that the
+        // coordinator retries and responds with the merged properties. Other differences, such as
+        // superseded generations, need no retry.
         if !is_repeated && !now.is_same_version(&entry) {
             return Some((waiter, ReplicaReply::Bucket(Box::new(now))));
         }

@@ -1,7 +1,8 @@
 //! Concurrent bucket updates, and updates while two regions are partitioned.
 
 use quorate_protocol::{
-    BucketAction, BucketKind, ExpirySpec, PropertyChanges, Quorum, Rejection, Response,
+    BucketAction, BucketEntry, BucketKind, ExpirySpec, Properties, PropertyChanges, Quorum,
+    Rejection, ReplicaReply, RequestId, Response,
 };
 
 use crate::harness::*;
@@ -119,7 +120,7 @@ fn creation_succeeds_and_can_be_repeated() {
             let created = call(&mut c, node, BucketAction::Set(with_ttl())).bucket();
             assert_eq!(created.ttl_ms, Some(HOUR_MS));
         }
-        // This bucket exists only because of a write.
+        // The harness seeds this bucket as if a write had created it.
         assert!(c.manage(EU, action(with_ttl())).created);
     }
 }
@@ -139,8 +140,10 @@ fn creation_that_turns_out_to_be_an_update_is_not_acknowledged() {
 #[test]
 fn creation_after_a_write_can_be_repeated() {
     let mut c = partitioned_after([]);
+    // `manage` uses `BUCKET`, which the harness seeds on every disk as if a write had created it.
+    let seeded = c.manage(EU, BucketAction::Show);
+    assert_eq!((seeded.version, seeded.created), (1, false));
     for node in 0..6 {
-        // This bucket exists only because of a write.
         assert!(c.manage(node, BucketAction::Set(with_ttl())).created);
     }
 }
@@ -209,4 +212,49 @@ fn updates_survive_a_clear_but_not_a_drop() {
     call(&mut c, 0, BucketAction::Update(without_ttl())).bucket();
     call(&mut c, 0, BucketAction::Drop).bucket();
     assert_eq!(call(&mut c, 1, create).bucket().ttl_ms, Some(HOUR_MS));
+}
+
+/// A known limitation: the new generation takes the coordinator's properties.
+#[test]
+fn clear_at_a_stale_node_undoes_an_update() {
+    let mut c = Cluster::of(3);
+    call(&mut c, 0, BucketAction::Create(with_ttl())).bucket();
+    c.disconnect(2);
+    call(&mut c, 0, BucketAction::Update(without_ttl())).bucket();
+    c.reconnect(2);
+    call(&mut c, 2, BucketAction::Clear).bucket();
+    let cleared = call(&mut c, 0, BucketAction::Show).bucket();
+    assert_eq!(cleared.ttl_ms, Some(HOUR_MS));
+}
+
+#[test]
+fn retry_does_not_inherit_the_updates_of_a_conflicting_creation() {
+    let mut c = Cluster::of(3);
+    // Two creations share a generation, as after a hash collision. Node 0 has the greater one.
+    for (node, kind) in [
+        (0, BucketKind::Set),
+        (1, BucketKind::Lww),
+        (2, BucketKind::Lww),
+    ] {
+        let entry = BucketEntry {
+            generation: 2_000,
+            properties: Some(Properties {
+                kind,
+                ..Properties::default()
+            }),
+            is_explicit: true,
+            ..BucketEntry::implicit(NAME)
+        };
+        let table = ReplicaReply::Buckets(Some(vec![entry]));
+        c.inject_reply(node, node, RequestId(u64::MAX), table);
+    }
+    update_with_unknown_outcome(&mut c, 0, with_ttl());
+    // The majority reaches version 2, which node 0 proposes next.
+    let update = BucketAction::Update(properties(|p| p.w = Some(Quorum::All)));
+    call(&mut c, 1, update.clone()).bucket();
+    call(&mut c, 1, update.clone()).bucket();
+    c.reconnect(0);
+    c.wire.clear();
+    let updated = call(&mut c, 0, update).bucket();
+    assert_eq!((&*updated.kind, updated.ttl_ms), ("lww", None));
 }

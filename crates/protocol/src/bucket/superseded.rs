@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::bucket::{BucketEntry, Properties};
+use crate::bucket::{BucketEntry, Properties, PropertyUpdates};
 
 /// The prefix of the names of superseded generations. It is reserved, like all with `quorate.`.
 const PREFIX: &str = "quorate.superseded.";
@@ -71,9 +71,15 @@ impl BucketEntry {
     /// Merges two entries of a bucket. The greater one wins, and keeps all generations of both that
     /// neither has dropped. The result is explicit if either entry is. Updates of the same
     /// generation merge per property.
+    ///
+    /// If creations with different fixed properties share a generation, the loser's updates are
+    /// discarded. This is not associative, because a later version of the loser can still win.
+    /// Tables converge nevertheless: the winning creation does not depend on the merge order, and
+    /// once all nodes have its greatest version, no merge discards its updates.
     #[must_use]
     pub fn join(&self, other: &BucketEntry) -> BucketEntry {
         let winner = self.max(other);
+        let loser = self.min(other);
         let dropped_before = self.dropped_before().max(other.dropped_before());
         let kept = dropped_before..winner.generation;
         let mut all = BTreeSet::new();
@@ -85,19 +91,25 @@ impl BucketEntry {
         }
         let mut used = BTreeMap::from_iter(all);
         used.retain(|generation, _| kept.contains(generation));
-        let updates = if self.generation_identity() == other.generation_identity() {
-            self.updates.join(&other.updates)
-        } else {
-            winner.updates.clone()
-        };
         BucketEntry {
             superseded: (!kept.is_empty()).then(|| SupersededGenerations {
                 dropped_before,
                 used: used.into_iter().collect(),
             }),
             is_explicit: self.is_explicit || other.is_explicit,
-            updates,
+            updates: winner.merged_updates(loser),
             ..winner.clone()
+        }
+    }
+
+    /// Returns this entry's updates, merged with those of `other` if both entries have the same
+    /// generation and fixed properties.
+    #[must_use]
+    pub fn merged_updates(&self, other: &BucketEntry) -> PropertyUpdates {
+        if self.generation_identity() == other.generation_identity() {
+            self.updates.join(&other.updates)
+        } else {
+            self.updates.clone()
         }
     }
 

@@ -1,4 +1,4 @@
-//! The merge of bucket entries is a join, so bucket tables converge in any order.
+//! Bucket tables converge in any merge order.
 
 use quorate_protocol::{
     BucketEntry, BucketKind, Properties, PropertyChanges, PropertyUpdates, Quorum,
@@ -40,24 +40,28 @@ fn entries() -> Vec<BucketEntry> {
     let one = Some(Quorum::Count(1));
     let all = Some(Quorum::All);
     for (version, r, w) in [(2, one, None), (2, all, one), (3, None, all)] {
-        let changes = PropertyChanges {
-            r,
-            w,
-            ..PropertyChanges::default()
-        };
-        let result = Properties {
-            r,
-            w,
-            ..Properties::default()
-        };
-        entries.push(BucketEntry {
-            version,
-            properties: Some(Properties::default()),
-            updates: PropertyUpdates::new(version, &changes, &result),
-            ..BucketEntry::implicit("redis-0")
-        });
+        entries.push(updated_entry(version, r, w));
     }
     entries
+}
+
+fn updated_entry(version: u64, r: Option<Quorum>, w: Option<Quorum>) -> BucketEntry {
+    let changes = PropertyChanges {
+        r,
+        w,
+        ..PropertyChanges::default()
+    };
+    let result = Properties {
+        r,
+        w,
+        ..Properties::default()
+    };
+    BucketEntry {
+        version,
+        properties: Some(Properties::default()),
+        updates: PropertyUpdates::new(version, &changes, &result),
+        ..BucketEntry::implicit("redis-0")
+    }
 }
 
 #[test]
@@ -73,5 +77,29 @@ fn the_merge_is_commutative_associative_and_idempotent() {
                 assert_eq!(both.join(c), a.join(&b.join(c)), "{a:?}\n{b:?}\n{c:?}");
             }
         }
+    }
+}
+
+/// The exception to associativity: the results differ until the nodes compare their tables.
+#[test]
+fn conflicting_creations_in_one_generation_converge() {
+    let all = Some(Quorum::All);
+    let first = updated_entry(1, all, None);
+    let conflicting = BucketEntry {
+        properties: Some(Properties {
+            kind: BucketKind::Lww,
+            ..Properties::default()
+        }),
+        ..updated_entry(2, Some(Quorum::Count(1)), None)
+    };
+    let last = updated_entry(3, None, all);
+    let left = first.join(&conflicting).join(&last);
+    let right = first.join(&conflicting.join(&last));
+    assert_ne!(left, right);
+
+    let converged = left.join(&right);
+    assert_eq!(converged, first.join(&last));
+    for entry in [first, conflicting, last, left, right] {
+        assert_eq!(entry.join(&converged), converged);
     }
 }

@@ -188,6 +188,8 @@ impl BucketCatalog {
             && next == before;
         let is_creation = !is_created || confirms_creation;
         let entry = if is_same {
+            // A repeated creation takes a new version too. A node with a conflicting creation
+            // would reject the current version, and the request could stall until it times out.
             let mut entry = BucketEntry {
                 version: now.version + 1,
                 is_explicit,

@@ -272,7 +272,7 @@ impl Coordinator {
 
     /// Applies the change to the entry that another node returned, and proposes the result. The
     /// returned entry may have been acknowledged to a client. So it takes precedence over a local
-    /// creation with the same version. The updates of both entries are kept.
+    /// creation with the same version. Local updates are kept if the fixed properties agree.
     fn retry_proposal(&mut self, cx: &mut NodeContext, id: RequestId, received: BucketEntry) {
         let Some(change) = self.change_state(id) else {
             return;
@@ -296,7 +296,7 @@ impl Coordinator {
             BucketEntry {
                 superseded: joined.superseded,
                 is_explicit: joined.is_explicit,
-                updates: joined.updates,
+                updates: received.merged_updates(&own),
                 ..received
             }
         } else {
