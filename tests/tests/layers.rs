@@ -309,7 +309,7 @@ fn sim() {
     let layers = &[
         "REQUESTS_SENT REQUESTS_SUCCEEDED Report clients fault_model focus formats history losses \
          network oracle profile random requests sessions topology types",
-        "record_rows",
+        "id_chunks record_rows",
         "world",
         "faults workloads",
         "checkers",

@@ -226,11 +226,12 @@ impl FaultModel {
         faults
     }
 
-    /// Draws the faults of the profile `collections`, whose seeds are short.
-    fn draw_for_collections(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
+    /// Draws the faults of the profiles `collections` and `counters`, whose seeds are short.
+    fn draw_for_crdts(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
         use FaultKind::{Corruption, RecordLoss, Rollback};
         let ordinary = Profile {
             collections: false,
+            counters: false,
             ..profile.clone()
         };
         let mut faults = FaultModel::draw(&ordinary, rng);
@@ -259,8 +260,8 @@ impl FaultModel {
         if profile.lifecycle {
             return FaultModel::draw_for_lifecycle(profile, rng);
         }
-        if profile.collections && profile.faults {
-            return FaultModel::draw_for_collections(profile, rng);
+        if profile.has_only_crdts() && profile.faults {
+            return FaultModel::draw_for_crdts(profile, rng);
         }
         if profile.pauses {
             return FaultModel {

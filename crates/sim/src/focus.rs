@@ -3,8 +3,13 @@
 //! Swarm testing reaches these states once in thousands of seeds, because they need several faults
 //! in a row. A focus changes only the inputs. The nodes and the checks are those of all seeds.
 
-use crate::clients::OperationMix;
+use crate::clients::{OperationMix, SKEW_US};
 use crate::fault_model::{FaultKind, FaultModel};
+
+/// The node that [`TargetScenario::ExpiredIds`] cuts off.
+pub(crate) const ISOLATED_NODE: usize = 0;
+/// The time after which an operation id has expired by all clocks, unless it was retried.
+pub(crate) const ID_EXPIRY_US: u64 = quorate_crdt::REMEMBERED_MS * 1_000 + SKEW_US;
 
 /// The state that all seeds of a profile aim at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +32,8 @@ pub enum TargetScenario {
     WrongRegion,
     /// Clients update a bucket on both sides of a partition between regions (decision 9).
     BucketUpdates,
+    /// Operation ids expire while a replica that has counted them is cut off (decision 65).
+    ExpiredIds,
 }
 
 impl TargetScenario {
@@ -59,6 +66,10 @@ impl TargetScenario {
             TargetScenario::StaleHints => FaultModel {
                 blocks_handoff: true,
                 ..injecting(&[FaultKind::Crash, FaultKind::FailingReads], 4_000)
+            },
+            TargetScenario::ExpiredIds => FaultModel {
+                merge_loss: 0.3,
+                ..FaultModel::none()
             },
             TargetScenario::WrongRegion => FaultModel::none(),
             TargetScenario::BucketUpdates => injecting(&[FaultKind::Partition], 4_000),
@@ -119,6 +130,7 @@ impl TargetScenario {
                 ttls: 0.5,
                 ..plain(8, 200, 800)
             },
+            TargetScenario::ExpiredIds => OperationMix::default(),
             TargetScenario::BucketUpdates => plain(4, 100, 2_000),
             TargetScenario::Zombies => OperationMix {
                 deletes: 0.4,
@@ -135,6 +147,7 @@ impl TargetScenario {
                 | TargetScenario::MissedExtensions
                 | TargetScenario::MissedOverwrites
                 | TargetScenario::Zombies
+                | TargetScenario::ExpiredIds
         )
     }
 }

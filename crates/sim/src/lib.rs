@@ -56,6 +56,7 @@ mod faults;
 mod focus;
 mod formats;
 pub mod history;
+mod id_chunks;
 pub mod losses;
 mod network;
 pub mod oracle;

@@ -4,6 +4,7 @@ pub(crate) mod convergence;
 pub(crate) mod keyspace_purge;
 mod layouts;
 mod messages;
+pub(crate) mod operation_ids;
 mod overwrites;
 mod repairs;
 mod responses;

@@ -29,7 +29,7 @@ impl Checker for OverwriteChecker {
 fn check_overwrites(world: &mut World) {
     // In short seeds, this would take most of the time.
     let is_short = world.profile.linearizable || world.profile.is_about_alterations();
-    if is_short || world.profile.collections || !world.violations.is_empty() {
+    if is_short || world.profile.has_only_crdts() || !world.violations.is_empty() {
         return;
     }
     check_headers(world);

@@ -9,6 +9,7 @@ pub(crate) mod cuts;
 mod data_loss;
 pub(crate) mod degraded;
 mod disaster;
+pub(crate) mod isolation;
 pub(crate) mod lifecycle;
 pub(crate) mod moves;
 pub(crate) mod random;

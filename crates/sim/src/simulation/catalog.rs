@@ -3,6 +3,7 @@
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
+use crate::checkers::operation_ids::OperationIdChecker;
 use crate::clients::OperationMix;
 use crate::fault_model::FaultKind;
 use crate::faults::bursts::BurstFaults;
@@ -10,6 +11,7 @@ use crate::faults::changes::LayoutChangeFault;
 use crate::faults::completion::RebalanceFinalizer;
 use crate::faults::cuts::MinorityPartitionFault;
 use crate::faults::degraded::DegradedNode;
+use crate::faults::isolation::LongIsolationFault;
 use crate::faults::lifecycle::LifecycleOperator;
 use crate::faults::moves::ReplicaMoveFault;
 use crate::faults::random::RandomFaults;
@@ -48,6 +50,9 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     let linearizable_rng = SharedRng::new(stream(seed, 52));
     if profile.collections {
         actors.add_workload(LargeCollectionWorkload::new(seed, profile));
+    } else if profile.counters {
+        actors.add_workload(CrdtWorkload::of_counters(seed, profile));
+        actors.add_checker(OperationIdChecker::default());
     } else if let Some(focus) = profile.focus {
         actors.add_workload(RegisterWorkload::new(mix));
         if focus == TargetScenario::WrongRegion {
@@ -153,6 +158,9 @@ fn add_common_faults(world: &mut World) {
     }
     if profile.restarts {
         actors.add_fault(RollingRestartFault);
+    }
+    if profile.focus == Some(TargetScenario::ExpiredIds) {
+        actors.add_fault(LongIsolationFault);
     }
     if profile.focus == Some(TargetScenario::WrongRegion) {
         actors.add_fault(RegionClockJumpFault);

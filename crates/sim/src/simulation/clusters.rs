@@ -15,6 +15,14 @@ pub(crate) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
     if profile.mixed {
         return mixed::draw_cluster(seed, profile);
     }
+    if profile.counters && profile.focus.is_none() && seed % 4 == 3 {
+        return Profile {
+            regions: 2,
+            copies: 2,
+            nodes: (4, 6),
+            ..profile.clone()
+        };
+    }
     let mut drawn = draw_linearizable_cluster(seed, profile);
     let mut rng = stream(seed, 61);
     if profile.is_about_alterations() {

@@ -46,8 +46,8 @@ impl<'a> FinalStateChecker<'a> {
             check_linearizable_at_rest(world);
             return Vec::new();
         }
-        if world.profile.collections {
-            check_collections_at_rest(world);
+        if world.profile.has_only_crdts() {
+            check_crdts_at_rest(world);
             return Vec::new();
         }
         if world.profile.is_about_alterations() {
@@ -240,8 +240,8 @@ fn check_linearizable_at_rest(world: &mut World) {
     world.publish(Observation::Quiescent);
 }
 
-/// The shorter end of a run that has only large collections.
-fn check_collections_at_rest(world: &mut World) {
+/// The shorter end of a run that has only large collections or counters.
+fn check_crdts_at_rest(world: &mut World) {
     if world.scope.may_corrupt() {
         // Scrubs find the corruption that makes no replica differ.
         world.run_for(STABLE_US);

@@ -86,7 +86,7 @@ fn draw_mix(world: &mut World, seed: u64) -> OperationMix {
     let profile = &world.profile;
     let mut mix = match profile.focus {
         Some(focus) => focus.mix(),
-        None if profile.linearizable || profile.home_moves || profile.collections => {
+        None if profile.linearizable || profile.home_moves || profile.has_only_crdts() => {
             OperationMix::default()
         }
         None => OperationMix::draw(profile, seed, &world.cluster.first_layout, &mut world.rng),
@@ -125,8 +125,10 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
         1 << 30
     };
     let is_directed = profile.focus.is_some() || profile.linearizable;
-    let is_short =
-        is_directed || profile.overload || profile.collections || profile.is_about_alterations();
+    let is_short = is_directed
+        || profile.overload
+        || profile.has_only_crdts()
+        || profile.is_about_alterations();
     let ttl_skew_us = if expiring::is_long(seed) && !is_short {
         expiring::LONG_US
     } else {

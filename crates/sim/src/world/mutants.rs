@@ -19,8 +19,9 @@ use super::World;
 use super::host::Host;
 use crate::clients::BUCKET;
 use crate::formats::{DIGEST_BYTES, record_row_of, value_ids};
+use crate::id_chunks::sealed_chunks;
 use crate::profile::Mutant;
-use crate::record_rows::assemble;
+use crate::record_rows::{assemble, peek_record};
 use crate::requests::of_kind;
 
 /// The end of the storage key of an actor's first page in a clock. Later pages have their first
@@ -246,6 +247,13 @@ impl Mutator {
                     key.condition = None;
                 }
             }
+            (Some(Mutant::PruneRetriedIds), Request::Write(write)) => {
+                for key in &mut write.keys {
+                    if let Action::Change(change) = &mut key.action {
+                        change.retry = false;
+                    }
+                }
+            }
             (Some(Mutant::CountFallbackForPw), Request::Write(write)) => write.options.pw = None,
             (Some(Mutant::ReadOne), Request::Get(get)) if !world.healing => {
                 get.options.r = Some(Quorum::Count(1));
@@ -396,6 +404,11 @@ impl Mutator {
 
     fn mutate_merge(&self, world: &World, mutant: Mutant, to: usize, merge: &mut MergeRequest) {
         match mutant {
+            Mutant::IgnoreDependencies => merge.dependencies = None,
+            Mutant::TrimHints if merge.hint_for.is_some() => edit_records(merge, |live, _| {
+                let sealed = sealed_chunks(live);
+                live.retain(|item| !sealed.contains(&item.range.dot));
+            }),
             Mutant::SplitBatches => merge.changes.truncate(1),
             Mutant::LoseTombstones => edit_records(merge, |_, removed| *removed = DotSet::new()),
             Mutant::ExtendTtl | Mutant::LoseTtl => edit_records(merge, |live, _| {
@@ -551,6 +564,16 @@ fn mutate_reply(world: &World, mutant: Mutant, to: usize, reply: &mut ReplicaRep
         }
         (Mutant::ServeTheDropped, ReplicaReply::Rejected(Rejection::BucketChanged(_))) => {
             *reply = MERGED
+        }
+        (Mutant::CatchUpWithoutChunks, ReplicaReply::MissingDependencies(missing)) => {
+            // The replica claims to have all sealed chunks of the coordinator.
+            let mut claimed = DotSet::decode(&missing.live_dots).expect("a node has encoded it");
+            let disk = &world.cluster.hosts[to].disk;
+            for row in disk.keys(Family::Records) {
+                let record = peek_record(disk, &row).unwrap_or_default();
+                claimed.join(&sealed_chunks(record.live()).into_iter().collect());
+            }
+            missing.live_dots = claimed.encode();
         }
         (Mutant::HideRemovals, ReplicaReply::Incomplete { record, .. }) => {
             *reply = ReplicaReply::Record(record.clone());

@@ -5,7 +5,7 @@ mod release_gate;
 
 use quorate_protocol::Symptom;
 use quorate_sim::history::Kind;
-use quorate_sim::{Mutant, Profile, check_seed};
+use quorate_sim::{Mutant, Profile, TargetScenario, check_seed};
 
 /// A sample that is small enough for an unoptimised build.
 mod sample {
@@ -24,6 +24,11 @@ mod sample {
     #[test]
     fn large_collections() {
         hold([(1, Profile::COLLECTIONS)], &["record cache hit"]);
+    }
+
+    #[test]
+    fn counters() {
+        hold([(1, Profile::COUNTERS)], &["sent again"]);
     }
 
     #[test]
@@ -197,6 +202,28 @@ fn large_collections_survive_layout_changes() {
         "indexed operation",
     ];
     first_seeds_hold(30, &Profile::COLLECTIONS_CHANGES, &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_counters_hold() {
+    let sometimes = [
+        "sent again",
+        "CRDT: removed",
+        "DependenciesMissing",
+        "catch-up within the write",
+        "catch-up repair",
+        "large hint",
+        "Relayed",
+    ];
+    first_seeds_hold(60, &Profile::COUNTERS, &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn retries_count_once_after_a_long_isolation() {
+    let profile = Profile::focused(TargetScenario::ExpiredIds);
+    first_seeds_hold(20, &profile, &["sent again", "total with pruned ids"]);
 }
 
 /// All kinds of alterations, and a change that is complete.

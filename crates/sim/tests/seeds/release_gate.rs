@@ -76,6 +76,10 @@ test_mutants! {
     PurgeWithoutSnapshot
     CacheRejectedMerge
     IgnoreMissingSnapshot
+    IgnoreDependencies
+    TrimHints
+    CatchUpWithoutChunks
+    PruneRetriedIds
     TrustOldSums
     DeleteWholePartition
     LoseOtherLeaves

@@ -57,7 +57,7 @@ impl CrdtWorkload {
         let (context, seen) = read.map(|(_, context, seen)| (context, seen)).unzip();
         let action = self.rng.random_range(0..100);
         let (object, effect, action) = match action {
-            0..30 => {
+            _ if action < self.mix.reads_percent => {
                 let nothing = Snapshot {
                     start: now,
                     end: now,
@@ -68,7 +68,8 @@ impl CrdtWorkload {
                 (key.clone(), Effect::Read(Rc::new(nothing)), None)
             }
             _ => {
-                let (object, effect, action) = self.change(kind, &key, id, action >= 80, seen);
+                let removes = action >= 100 - self.mix.removals_percent;
+                let (object, effect, action) = self.change(kind, &key, id, removes, seen);
                 (object, effect, Some(action))
             }
         };
@@ -80,7 +81,7 @@ impl CrdtWorkload {
             end: now,
             outcome: Outcome::Unknown,
             attempts: 1,
-            strict: !self.sloppy,
+            strict: !self.sloppy && self.quorums_overlap,
             fragile: false,
             session: self.clients[client].session.as_ref().map(Session::number),
         };
@@ -114,14 +115,9 @@ impl CrdtWorkload {
         seen: Option<Rc<Snapshot>>,
     ) -> (String, Effect, Action) {
         let fields: &[&str] = match kind {
-            BucketKind::Map => match self.rng.random_range(0..6) {
-                0 => &["hits_counter"],
-                1 => &["tags_set"],
-                2 => &["on_flag"],
-                3 => &["name_register"],
-                4 => &["in_map", "tags_set"],
-                _ => &["in_map", "hits_counter"],
-            },
+            BucketKind::Map => {
+                self.mix.map_fields[self.rng.random_range(0..self.mix.map_fields.len())]
+            }
             _ => &[],
         };
         let object = [&[key], fields].concat().join("/");
@@ -222,10 +218,16 @@ impl CrdtWorkload {
         client: usize,
         request: Request,
         now: u64,
-        response: Option<Response>,
+        mut response: Option<Response>,
     ) -> Option<Request> {
         let mut done = self.clients[client].busy.take()?;
         done.end = now;
+        if self.mix.lost_responses > 0.0
+            && matches!(done.effect, Effect::Add(_))
+            && self.rng.random_bool(self.mix.lost_responses)
+        {
+            response = None;
+        }
         let response = self.open_session(client, &request, response);
         let outcome = response.as_ref().map_or(Outcome::Unknown, Outcome::from);
         if let (Effect::Read(nothing), Outcome::Ok) = (&done.effect, outcome) {

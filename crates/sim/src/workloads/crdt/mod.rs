@@ -3,6 +3,7 @@
 //! Half of the seeds have CRDT clients. Each of them does one operation at a time.
 
 mod clients;
+mod mix;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -17,7 +18,10 @@ use quorate_protocol::{
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
+use self::mix::CrdtMix;
+use crate::focus::{ID_EXPIRY_US, ISOLATED_NODE, TargetScenario};
 use crate::history::Outcome;
+use crate::profile::Profile;
 use crate::random::stream;
 use crate::requests::{client_timeout_us, draw_timeout_ms, of_kind, reading, set_bucket, within};
 use crate::sessions::Session;
@@ -32,6 +36,8 @@ use crate::world::rpc::NodeResponse;
 
 /// The lowest caller id of the CRDT clients' requests.
 const CALLERS: u64 = 1 << 47;
+/// How long the clients of counters wait for their first bucket.
+const CREATION_US_MAX: u64 = 30_000_000;
 
 /// A request that waits for its response. A client that retries an operation sends a new request.
 struct PendingRequest {
@@ -47,18 +53,24 @@ struct Client {
     /// The latest reads: the key, the context and the result of each.
     reads: Vec<(String, Bytes, Rc<Snapshot>)>,
     session: Option<Session<Bytes>>,
+    has_waited_for_id_expiry: bool,
 }
 
 /// The CRDT clients, and their operations.
 pub(crate) struct CrdtWorkload {
     rng: ChaCha12Rng,
     clients: Vec<Client>,
+    mix: CrdtMix,
+    /// The faults continue until the clients have begun this many operations.
+    operations_min: u64,
     /// The mean pause between two operations of a client, in microseconds.
     think_us: u64,
     /// Whether fallbacks may take part.
     sloppy: bool,
     /// Replaces the default quorum, which overlaps only within a region.
     quorum: Option<Quorum>,
+    /// Whether each read quorum of primaries overlaps with each write quorum.
+    quorums_overlap: bool,
     /// Whether only one node's clock jumps in this seed. Then the timestamps of the other nodes are
     /// correct.
     one_clock_jumps: bool,
@@ -96,11 +108,41 @@ impl CrdtWorkload {
     pub(crate) fn draw(seed: u64) -> Option<Self> {
         let mut rng = stream(seed, 1);
         let clients = rng.random_range(1..=3);
-        rng.random_bool(0.5).then(|| CrdtWorkload {
+        rng.random_bool(0.5).then(|| Self::new(rng, clients))
+    }
+
+    /// Creates the clients of a profile that has only counters.
+    pub(crate) fn of_counters(seed: u64, profile: &Profile) -> Self {
+        let mut rng = stream(seed, 1);
+        let clients = rng.random_range(3..=6);
+        let operations = rng.random_range(profile.operations.0..=profile.operations.1);
+        let (quorum, quorums_overlap) = if expires_ids(profile) {
+            // The isolated node must accept increments, because they trigger pruning.
+            (Some(Quorum::Count(1)), false)
+        } else if rng.random_bool(0.5) {
+            (Some(Quorum::Majority), true)
+        } else {
+            (None, profile.regions == 1)
+        };
+        CrdtWorkload {
+            mix: CrdtMix::COUNTERS,
+            operations_min: operations.into(),
+            think_us: rng.random_range(100_000..400_000),
+            quorum,
+            quorums_overlap,
+            ..Self::new(rng, clients)
+        }
+    }
+
+    fn new(mut rng: ChaCha12Rng, clients: usize) -> Self {
+        CrdtWorkload {
+            mix: CrdtMix::ALL_KINDS,
+            operations_min: 0,
             clients: (0..clients).map(Client::new).collect(),
             think_us: rng.random_range(10_000..300_000),
             sloppy: rng.random_bool(0.5),
             quorum: None,
+            quorums_overlap: true,
             one_clock_jumps: rng.random_bool(0.8),
             created: Vec::new(),
             pending_requests: BTreeMap::new(),
@@ -110,7 +152,7 @@ impl CrdtWorkload {
             key_number: BTreeMap::new(),
             done: Vec::new(),
             rng,
-        })
+        }
     }
 
     fn options(&self) -> Options {
@@ -123,9 +165,9 @@ impl CrdtWorkload {
     }
 
     /// An operator creates a bucket, and tries again until that succeeds. The operators are
-    /// numbered after the clients, in the order of [`KINDS`].
+    /// numbered after the clients, in the order of [`CrdtMix::kinds`].
     fn create(&mut self, world: &mut World, operator: usize) {
-        let kind = KINDS[operator - self.clients.len()];
+        let kind = self.mix.kinds[operator - self.clients.len()];
         if !self.created.contains(&kind) {
             let mut changes = of_kind(kind);
             changes.regions = restricts_crdts(world).then(|| vec![HOME.to_owned()]);
@@ -135,14 +177,34 @@ impl CrdtWorkload {
     }
 
     fn pause(&mut self, world: &mut World, client: usize) {
-        let pause = self.rng.random_range(0..self.think_us * 2);
+        let mut pause = self.rng.random_range(0..self.think_us * 2);
+        let has_waited = &mut self.clients[client].has_waited_for_id_expiry;
+        if expires_ids(&world.profile) && !*has_waited && 2 * self.next_id >= self.operations_min {
+            *has_waited = true;
+            pause += ID_EXPIRY_US;
+        }
         world.schedule(pause, Event::Begin(CALLERS, client));
+    }
+
+    fn draw_node(&mut self, world: &World, client: Option<usize>) -> usize {
+        let is_retry = client
+            .and_then(|client| self.clients[client].busy.as_ref())
+            .is_some_and(|operation| operation.attempts > 1);
+        // Known limitation: the majority prunes the id of a first attempt, so a retry that only
+        // the isolated node has seen would count twice.
+        let avoids_isolated = is_retry && expires_ids(&world.profile);
+        loop {
+            let node = self.rng.random_range(0..world.cluster.hosts.len());
+            if !avoids_isolated || node != ISOLATED_NODE {
+                return node;
+            }
+        }
     }
 
     /// Sends a request to a random node.
     fn submit(&mut self, world: &mut World, client: Option<usize>, request: Request) {
         self.next_caller += 1;
-        let node = self.rng.random_range(0..world.cluster.hosts.len());
+        let node = self.draw_node(world, client);
         let mut header = within(draw_timeout_ms(&mut self.rng));
         let session = client.and_then(|client| self.clients[client].session.as_ref());
         let key = request.target().map_or("", |(_, key)| key);
@@ -291,8 +353,10 @@ impl Workload for CrdtWorkload {
     }
 
     fn start(&mut self, world: &mut World) {
-        self.quorum = world.profile.alters_regions().then_some(Quorum::Majority);
-        for (operator, kind) in (self.clients.len()..).zip(KINDS) {
+        if world.profile.alters_regions() {
+            self.quorum = Some(Quorum::Majority);
+        }
+        for (operator, &kind) in (self.clients.len()..).zip(self.mix.kinds) {
             if kind != BucketKind::MultiValue {
                 world.schedule(START_US, Event::Begin(CALLERS, operator));
             }
@@ -311,6 +375,10 @@ impl Workload for CrdtWorkload {
             return self.create(world, client);
         }
         if self.created.is_empty() {
+            // The run must end even if the faults prevent every bucket creation.
+            if world.profile.counters && world.now > CREATION_US_MAX {
+                self.operations_min = 0;
+            }
             return self.pause(world, client);
         }
         let (done, request) = self.next(client, world.now);
@@ -346,8 +414,13 @@ impl Workload for CrdtWorkload {
     }
 
     fn needs(&self, need: ActorRequirement) -> bool {
-        need == ActorRequirement::TimeToCompareTables
-            || (need == ActorRequirement::OneWrongClock && self.one_clock_jumps)
+        match need {
+            ActorRequirement::MoreOperations => self.next_id < self.operations_min,
+            // The profiles that these clients drive alone do not compare bucket tables.
+            ActorRequirement::TimeToCompareTables => self.operations_min == 0,
+            ActorRequirement::OneWrongClock => self.one_clock_jumps,
+            _ => false,
+        }
     }
 
     fn keys(&self) -> Vec<(String, String)> {
@@ -388,6 +461,11 @@ impl Workload for CrdtWorkload {
     }
 }
 
+/// Whether the clients work in two bursts, between which their operation ids expire.
+fn expires_ids(profile: &Profile) -> bool {
+    profile.focus == Some(TargetScenario::ExpiredIds)
+}
+
 /// Whether a node may hold data of buckets with CRDTs.
 pub(crate) fn may_hold_crdt(world: &World, node: usize) -> bool {
     !restricts_crdts(world) || region_of(node, world.profile.regions) == HOME
@@ -395,5 +473,5 @@ pub(crate) fn may_hold_crdt(world: &World, node: usize) -> bool {
 
 /// Whether the buckets with CRDTs stay in [`HOME`]. Alterations would move them.
 pub(crate) fn restricts_crdts(world: &World) -> bool {
-    world.profile.regions > 1 && !world.profile.alterations
+    world.profile.regions > 1 && !world.profile.alterations && !world.profile.counters
 }

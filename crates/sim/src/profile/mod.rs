@@ -1,7 +1,10 @@
 //! Profiles: which faults may happen in a seed, and how much work clients do.
 
+mod mutant;
+
 use std::str::FromStr;
 
+pub use self::mutant::Mutant;
 use crate::focus::TargetScenario;
 
 /// Which faults may happen in a seed, and how much work clients do. Each seed draws its own subset
@@ -51,6 +54,8 @@ pub struct Profile {
     pub mixed: bool,
     /// Whether the only clients are those of large collections.
     pub collections: bool,
+    /// Whether the only clients are those of a few busy counters.
+    pub counters: bool,
     /// Whether the clients of registers often drop their bucket, and use strict quorums.
     pub drops: bool,
     /// Whether nodes have the limits of production, instead of tight ones.
@@ -95,6 +100,7 @@ impl Profile {
         lifecycle_locks: false,
         mixed: false,
         collections: false,
+        counters: false,
         drops: false,
         default_limits: false,
         regions: 1,
@@ -135,6 +141,15 @@ impl Profile {
         changes: true,
         spares: 2,
         ..Profile::COLLECTIONS
+    };
+    /// Increments, retries and resets of a few counters and maps of counters, under all faults. A
+    /// quarter of the seeds have two regions.
+    pub const COUNTERS: Profile = Profile {
+        name: "counters",
+        counters: true,
+        partitions: 2,
+        operations: (80, 160),
+        ..Profile::SHORT
     };
     /// All faults, and operators often change the layout: nodes join, leave, replace others, and
     /// get other weights. In some seeds, operators also raise and lower `n`.
@@ -316,12 +331,13 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 35] = [
+    pub const ALL: [Profile; 37] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
         Profile::COLLECTIONS,
         Profile::COLLECTIONS_CHANGES,
+        Profile::COUNTERS,
         Profile::CHANGES,
         Profile::ALTERATIONS,
         Profile::HOME_MOVES,
@@ -352,6 +368,7 @@ impl Profile {
         Profile::focused(TargetScenario::Zombies),
         Profile::focused(TargetScenario::WrongRegion),
         Profile::focused(TargetScenario::BucketUpdates),
+        Profile::focused(TargetScenario::ExpiredIds),
     ];
 
     /// The smallest cluster that can reach the state of a focus.
@@ -398,6 +415,12 @@ impl Profile {
                 nodes: (4, 6),
                 ..small
             },
+            TargetScenario::ExpiredIds => Profile {
+                name: "expired-ids",
+                counters: true,
+                operations: (70, 90),
+                ..small
+            },
             TargetScenario::Rollbacks => Profile {
                 name: "rollbacks",
                 ..small
@@ -428,6 +451,12 @@ impl Profile {
         self.alters_regions() && !self.mixed
     }
 
+    /// Whether the only clients are those of collections or counters. Their seeds are short, and
+    /// have frequent faults.
+    pub(crate) fn has_only_crdts(&self) -> bool {
+        self.collections || self.counters
+    }
+
     /// Whether operators alter the regions of eventually consistent buckets.
     pub(crate) fn alters_regions(&self) -> bool {
         self.alterations && self.regions > 1 && !self.linearizable
@@ -455,336 +484,5 @@ impl FromStr for Profile {
                 names.join(", ")
             )
         })
-    }
-}
-
-/// A deliberate defect, to check that the simulator finds such defects. The code of the nodes stays
-/// unchanged. Instead, the simulator changes messages or disks, so that the cluster behaves as if
-/// its nodes had the defect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Mutant {
-    /// Nodes treat the contexts of puts as empty, as if the client had seen no value.
-    DropContexts,
-    /// A restarted vnode uses its old actor id again and counts from one (against rule R1).
-    ReuseCounter,
-    /// Commits are reported as synced before they are on the disk.
-    AckBeforeSync,
-    /// Records are sent without their tombstones.
-    LoseTombstones,
-    /// Replicas acknowledge a merge but do not store it.
-    AckWithoutMerge,
-    /// Replicas acknowledge a batch but store only its first change.
-    SplitBatches,
-    /// A read returns the response of the first replica, regardless of `r`.
-    ReadOne,
-    /// The context in the response to a put covers all live values, not only the written one
-    /// (against rule R8).
-    GreedyContext,
-    /// Nodes acknowledge a bucket drop, but ignore it until all faults have ended (against rule
-    /// R11).
-    IgnoreBucketDrops,
-    /// A replica that knows of a bucket drop acknowledges writes to the dropped generation (against
-    /// rule R11).
-    ServeTheDropped,
-    /// The first write to a Redis database creates it explicitly, so it can override the bucket
-    /// that an operator has created (against decision 9).
-    OverrideExplicitBucket,
-    /// Every bucket update skips unreachable regions (against decision 9).
-    SkipUnreachableRegions,
-    /// Conditional writes take effect even if their conditions do not hold.
-    IgnoreConditions,
-    /// A listing asks one replica of each partition, regardless of `r`.
-    ListOne,
-    /// Copies of a value have later expiry times than the original (against rule R16).
-    ExtendTtl,
-    /// Copies of a value have no expiry time, so nodes show expired values (against rule R16).
-    LoseTtl,
-    /// Replicas confirm that a value has expired, although they know a later expiry time (against
-    /// rule R16).
-    ConfirmExpiry,
-    /// A fallback deletes a hint although the target node has not stored it.
-    SkipHintFlush,
-    /// Copies on fallbacks count towards `pw`.
-    CountFallbackForPw,
-    /// Tombstones are purged as soon as all replicas have confirmed them, while earlier reads are
-    /// still under way (against rule R15).
-    PurgeEarly,
-    /// In the missing-value check, a replica that never had the value, or that has lost data, votes
-    /// as if it had once had the value (against rule R3).
-    LetAllVote,
-    /// In the missing-value check, the other replicas vote that they never saw a deleted value. So
-    /// the checking node restores the value from an old copy (against rule R3).
-    RestoreAll,
-    /// No node remembers the last commit of another node, so rollbacks are not detected (against
-    /// rule R2).
-    ForgetCommits,
-    /// A replica that recovers or is being bootstrapped gets no tombstones (against rule R14).
-    AdoptWithoutTombstones,
-    /// During a read, no replica reports that it once had a value that it lacks now.
-    HideRemovals,
-    /// Exchanges report that they have reconciled all differences, but do nothing.
-    ExchangeNothing,
-    /// A node that knows a new layout accepts writes that name only the old one (against rule R4).
-    TakeOldWrites,
-    /// A node that knows that a layout change is complete responds to reads by the old layout
-    /// (against rule R4).
-    ServeOldReads,
-    /// Nodes report that all nodes are bootstrapped, and have handed over their data, as soon as
-    /// there is a new layout (against rules R4 and R12).
-    BootstrapNothing,
-    /// While the layout changes, a node that loses a partition acknowledges writes to it but does
-    /// not store them.
-    WriteNewAlone,
-    /// A node that is asked to accept a layout acknowledges this, but does not store the layout.
-    AcceptAnyLayout,
-    /// A founder with a replaced disk founds the cluster again.
-    FoundAgain,
-    /// Proposers count the layout votes of nodes that have lost state.
-    CountUnrecoveredVotes,
-    /// Nodes do not get the session state that the client sends.
-    ForgetSessions,
-    /// The repair of a corrupt record overwrites later writes to its key (against rule R18).
-    OverwriteCorrupt,
-    /// Each node gets reports that all other clocks agree with its own. So a node whose clock is
-    /// wrong takes timestamps from its own time of day (against rule R10).
-    TrustOwnClock,
-    /// Every replica coordinates the writes that it gets, even if they exclude others, and waits
-    /// for no other replica.
-    CoordinateAnywhere,
-    /// A replica that becomes the first one does not wait for the writes of the one before.
-    IgnoreOwnership,
-    /// A node does not announce its shutdown.
-    StopSilently,
-    /// A put without a context removes the values that each replica has when the put arrives, and
-    /// not only the values that its coordinator had. So two concurrent puts can remove each other
-    /// (against rule R17).
-    OverwriteEverywhere,
-    /// A new version writes something before the cluster has the level for it.
-    ForgetFeatureLevel,
-    /// Nodes ignore the expiry times that Redis clients set.
-    LoseEnds,
-    /// Replicas do not get what a deleted value of a Redis client leaves behind. So a field that is
-    /// added at the same time remains.
-    LoseMarks,
-    /// A replica that gets two new elements of a list from another one swaps them.
-    ReorderLists,
-    /// Each command of a Redis client runs twice.
-    RunTwice,
-    /// The gateway sends any write again after an unknown outcome.
-    ResendAnyWrite,
-    /// The writes of a script to two keys of a hash tag are two requests.
-    TearScript,
-    /// `EXEC` has no condition, although its client has sent `WATCH`.
-    IgnoreWatch,
-    /// Of the pages of a dot clock, only the first one of each actor is stored.
-    LosePages,
-    /// The range of a dot covers earlier dots of its key, as with a stale dot cache.
-    WidenDotRanges,
-    /// A replica purges all tombstones of a key, and not only the confirmed ones (against rule
-    /// R15).
-    PurgeUnconfirmed,
-    /// A self-contained write carries only the tombstones of the values that it replaces (against
-    /// rule R14).
-    CarryLastTombstone,
-    /// A record counts as self-contained although it has further tombstones, which the write of its
-    /// value has not carried (against rule R14).
-    MarkAllSelfContained,
-    /// A put that keeps a sibling carries all tombstones of its key. So a replica gets a tombstone
-    /// without the value that replaced the removed one (against rule R14).
-    CarryBesideSiblings,
-    /// A leaf keeps a header although its record has gained a sibling.
-    KeepStaleHeader,
-    /// A head stores the incoming delta, including the values that the replica has rejected.
-    StoreIncomingDelta,
-    /// A tombstone purge rewrites only the head, so the snapshot's removed values return.
-    PurgeWithoutSnapshot,
-    /// The record cache keeps the result of a merge that a full disk has rejected.
-    CacheRejectedMerge,
-    /// A replica treats a missing snapshot as an empty one (against rule R18).
-    IgnoreMissingSnapshot,
-    /// Nodes have no admission control.
-    AdmitAll,
-    /// An overloaded node defers no background work.
-    DeferNothing,
-    /// A node starts with stored sums of its Merkle trees, although commits have followed them.
-    TrustOldSums,
-    /// A range delete of records covers their whole partition (against rule R6).
-    DeleteWholePartition,
-    /// A range delete of leaves does not write the leaves of other buckets again.
-    LoseOtherLeaves,
-    /// The purge of a dropped bucket deletes ranges of records, but no ranges of leaves.
-    KeepDroppedLeaves,
-    /// Only the replica that coordinates a write notifies watchers. It does so before a quorum has
-    /// the write.
-    NotifyOnlyFirst,
-    /// A watcher reads without its session.
-    WatchWithoutSession,
-    /// A new owner ignores the proposals in the promises of other acceptors (against rule L3).
-    IgnoresAccepted,
-    /// An acceptor votes for a ballot below its promise (against rule L4).
-    IgnoresPromise,
-    /// An owner reads only its own records (against rule L5).
-    NoCatchUp,
-    /// An owner with an empty log responds to reads although it was rejected (against rule L7).
-    UnconfirmedRead,
-    /// An acceptor merges all entries that it accepts (against rule L8).
-    MergeBeforeChosen,
-    /// An acceptor gets only the first change of each entry.
-    TearEntries,
-    /// Entries leave the log when only the owner has merged them (against rule L9).
-    TrimsEarly,
-    /// An exchange does not copy the acceptor row (against rules L11 and L12).
-    RowNotCopied,
-    /// An acceptor votes for any layout version (against rule L11).
-    UnfencedVote,
-    /// A lock's lease ends after half of the time on which its holder relies.
-    ShortenLeases,
-    /// A lock's lease lasts an hour, so a dead holder blocks the others.
-    ProlongLeases,
-    /// Commit reports omit suspicions and full disks, so a degraded replica stays the owner.
-    HideDegradation,
-    /// Replies to commit reports confirm any clock, so a skewed owner stays (against rule L13).
-    HideOwnerSkew,
-    /// A proposer serves forwarded requests during its backoff, so a duel never ends.
-    IgnoreDuelBackoff,
-    /// Coordinators compute the majority of a write from the initial number of replicas (against
-    /// rule A2).
-    CountInitialReplicas,
-    /// The description of a bucket shows the initial replication of its set (against rule A3).
-    DescribeInitialSet,
-    /// A new bucket joins the set that began with the wanted replication, although that set was
-    /// altered since (against rule A4).
-    ReuseAlteredSet,
-    /// The proposer of an alteration knows no numeric quorum of a bucket (against rule A6).
-    AllowImpossibleQuorum,
-    /// While the home region moves, an owner's writes are acknowledged although the other home does
-    /// not have them (against rule A9).
-    SkipOtherHome,
-    /// A node keeps the records of a set of which it is no replica any more (against rule A11).
-    KeepPurgedRecords,
-    /// A node reports no keyspace purge as soon as its region leaves a set (against rule A11).
-    ReportKeyspacePurgedEarly,
-}
-
-impl Mutant {
-    /// A profile whose seeds find this mutant early.
-    #[must_use]
-    pub fn profile(self) -> Profile {
-        match self {
-            Mutant::AdmitAll | Mutant::DeferNothing => Profile::OVERLOAD,
-            Mutant::LetAllVote | Mutant::OverwriteCorrupt => {
-                Profile::focused(TargetScenario::LostRecords)
-            }
-            Mutant::ForgetCommits | Mutant::RestoreAll | Mutant::PurgeEarly | Mutant::LosePages => {
-                Profile::focused(TargetScenario::Rollbacks)
-            }
-            Mutant::AdoptWithoutTombstones => Profile::focused(TargetScenario::LateMerges),
-            Mutant::ConfirmExpiry => Profile::focused(TargetScenario::MissedExtensions),
-            Mutant::CarryLastTombstone
-            | Mutant::MarkAllSelfContained
-            | Mutant::CarryBesideSiblings
-            | Mutant::PurgeUnconfirmed
-            | Mutant::OverwriteEverywhere => Profile::focused(TargetScenario::MissedOverwrites),
-            Mutant::HideRemovals => Profile {
-                partitions: 1,
-                ..Profile::focused(TargetScenario::StaleHints)
-            },
-            Mutant::TakeOldWrites
-            | Mutant::ServeOldReads
-            | Mutant::BootstrapNothing
-            | Mutant::WriteNewAlone => Profile::focused(TargetScenario::Zombies),
-            Mutant::StoreIncomingDelta
-            | Mutant::PurgeWithoutSnapshot
-            | Mutant::CacheRejectedMerge => Profile::COLLECTIONS,
-            // A request must load the record before a compaction or a scrub repairs it.
-            Mutant::IgnoreMissingSnapshot => Profile {
-                focus: Some(TargetScenario::LostRecords),
-                ..Profile::COLLECTIONS
-            },
-            // A coordinator must miss a drop, and its quorum must overlap with that of the drop.
-            Mutant::ServeTheDropped => Profile {
-                drops: true,
-                nodes: (3, 3),
-                operations: (300, 300),
-                ..Profile::SHORT
-            },
-            Mutant::SkipUnreachableRegions => Profile::focused(TargetScenario::BucketUpdates),
-            Mutant::ForgetFeatureLevel => Profile::UPDATES,
-            Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {
-                Profile::RESTARTS
-            }
-            Mutant::TearScript | Mutant::IgnoreWatch => Profile::RESTARTS,
-            // Buckets must share a partition. A restart compares the sums with the leaves.
-            Mutant::LoseOtherLeaves | Mutant::KeepDroppedLeaves => Profile {
-                changes: false,
-                nodes: (3, 3),
-                spares: 0,
-                partitions: 1,
-                ..Profile::RESTARTS
-            },
-            Mutant::NotifyOnlyFirst | Mutant::ResendAnyWrite | Mutant::OverrideExplicitBucket => {
-                Profile::CALM
-            }
-            // Faults would excuse a missing field.
-            Mutant::LoseMarks => Profile {
-                faults: false,
-                partitions: 2,
-                ..Profile::REGIONS
-            },
-            // These two need read quorums that miss earlier writes.
-            Mutant::ForgetSessions => Profile {
-                operations: (100, 100),
-                ..Profile::PAUSES
-            },
-            Mutant::WatchWithoutSession => Profile {
-                copies: 1,
-                nodes: (4, 4),
-                partitions: 1,
-                ..Profile::REGIONS
-            },
-            Mutant::FoundAgain | Mutant::CountUnrecoveredVotes => Profile {
-                lifecycle_locks: false,
-                ..Profile::LIFECYCLE
-            },
-            // Many changes, so that two proposers compete.
-            Mutant::AcceptAnyLayout => Profile {
-                nodes: (5, 5),
-                spares: 4,
-                operations: (400, 400),
-                ..Profile::ALTERATIONS
-            },
-            // Most alterations raise the majority.
-            Mutant::CountInitialReplicas => Profile {
-                copies: 1,
-                nodes: (7, 7),
-                operations: (200, 200),
-                ..Profile::ALTERATIONS
-            },
-            Mutant::ReuseAlteredSet => Profile {
-                faults: false,
-                spares: 0,
-                operations: (200, 200),
-                ..Profile::ALTERATIONS
-            },
-            Mutant::DescribeInitialSet
-            | Mutant::AllowImpossibleQuorum
-            | Mutant::KeepPurgedRecords
-            | Mutant::ReportKeyspacePurgedEarly => Profile::ALTERATIONS,
-            Mutant::SkipOtherHome => Profile::HOME_MOVES,
-            Mutant::IgnoresAccepted
-            | Mutant::IgnoresPromise
-            | Mutant::NoCatchUp
-            | Mutant::MergeBeforeChosen
-            | Mutant::TearEntries
-            | Mutant::ShortenLeases
-            | Mutant::ProlongLeases
-            | Mutant::TrimsEarly => Profile::LINEARIZABLE.without_alterations(),
-            Mutant::UnconfirmedRead => Profile::LINEARIZABLE_CUTS,
-            Mutant::RowNotCopied | Mutant::UnfencedVote => Profile::LINEARIZABLE_MOVES,
-            Mutant::HideDegradation | Mutant::HideOwnerSkew | Mutant::IgnoreDuelBackoff => {
-                Profile::LINEARIZABLE_DEGRADED
-            }
-            _ => Profile::SHORT,
-        }
     }
 }

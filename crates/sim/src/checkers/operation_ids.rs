@@ -1,0 +1,125 @@
+//! Checks that no replica stores a counter total without its unexpired operation ids (decision 23).
+//! The oracle notices a missing id only if a client retries that operation at that replica.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_causal::{Dot, Record};
+use quorate_node::Input;
+use quorate_protocol::{MergeRequest, Message, ReplicaReply, ReplicaRequest, RequestId};
+use quorate_storage::Family;
+
+use crate::clients::SKEW_US;
+use crate::id_chunks::{CounterItem, IdExpiries, sealed_chunks};
+use crate::record_rows::{key_of, peek_record};
+use crate::world::World;
+use crate::world::actors::{Checker, Observation};
+use crate::world::host::EPOCH_MS;
+
+/// A coordinator withholds a hint with more sealed chunks until the quorum needs it.
+const HINT_CHUNKS_MAX: usize = 4;
+
+/// Requires that all buckets hold counters or maps.
+#[derive(Default)]
+pub(crate) struct OperationIdChecker {
+    /// The ids that any replica has stored, by storage key and total.
+    ids: BTreeMap<(Bytes, Dot), IdExpiries>,
+    /// The last checked version of each row, by node and storage key.
+    checked: BTreeMap<(usize, Bytes), Option<Bytes>>,
+    /// The write for which the current input reports missing dependencies.
+    rejected_write: Option<RequestId>,
+}
+
+impl Checker for OperationIdChecker {
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
+        match observation {
+            // A node with a wrong clock may prune ids early.
+            Observation::Tick if world.fault_log.clocks_jumped.is_empty() => {
+                for node in 0..world.cluster.hosts.len() {
+                    self.check_node(world, node);
+                }
+            }
+            Observation::BeforeInput(_, input) => {
+                self.rejected_write = match input {
+                    Input::Message(_, Message::Reply(id, ReplicaReply::MissingDependencies(_))) => {
+                        Some(*id)
+                    }
+                    _ => None,
+                };
+            }
+            Observation::Sent {
+                message: Message::Replica(id, _, ReplicaRequest::Merge(merge)),
+                ..
+            } => self.count_coverage(world, *id, merge),
+            _ => {}
+        }
+    }
+}
+
+impl OperationIdChecker {
+    fn check_node(&mut self, world: &mut World, node: usize) {
+        let disk = world.cluster.hosts[node].disk.clone();
+        for row in disk.keys(Family::Records) {
+            let stored = disk.peek(Family::Records, &row);
+            let previous = self.checked.insert((node, row.clone()), stored.clone());
+            if previous != Some(stored)
+                && world.violations.is_empty()
+                && let Some(record) = peek_record(&disk, &row)
+            {
+                self.check_record(world, node, &row, &record);
+            }
+        }
+    }
+
+    fn check_record(&mut self, world: &mut World, node: usize, row: &Bytes, record: &Record) {
+        let mut versions = Vec::new();
+        let mut present = BTreeSet::new();
+        for item in record.live() {
+            match CounterItem::of(item) {
+                CounterItem::Total { total } => versions.push((total, item.range.dot)),
+                CounterItem::Chunk { total, ids } => {
+                    present.extend(ids.keys().map(|counter| (total, *counter)));
+                    self.ids
+                        .entry((row.clone(), total))
+                        .or_default()
+                        .extend(ids);
+                }
+                CounterItem::Other => {}
+            }
+        }
+
+        let latest_clock_ms = EPOCH_MS + (world.now + SKEW_US) / 1_000;
+        for (total, version) in versions {
+            let ids = self.ids.entry((row.clone(), total)).or_default();
+            for (&counter, &until_ms) in ids.range(..=version.counter) {
+                if present.contains(&(total, counter)) {
+                    continue;
+                }
+                if until_ms <= latest_clock_ms {
+                    world.count("total with pruned ids");
+                    continue;
+                }
+                world.violations.push(format!(
+                    "key {}: at {:?}, node {node} has the total {version} without the id of its \
+                     increment {counter}",
+                    key_of(row),
+                    world.elapsed(),
+                ));
+            }
+        }
+    }
+
+    fn count_coverage(&self, world: &mut World, id: RequestId, merge: &MergeRequest) {
+        match self.rejected_write {
+            Some(rejected) if rejected == id => world.count("catch-up within the write"),
+            Some(_) => world.count("catch-up repair"),
+            None => {}
+        }
+        if merge.hint_for.is_some()
+            && let Ok(hint) = Record::decode(&merge.changes[0].record)
+            && sealed_chunks(hint.live()).len() > HINT_CHUNKS_MAX
+        {
+            world.count("large hint");
+        }
+    }
+}
