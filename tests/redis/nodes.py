@@ -1,6 +1,7 @@
-"""A cluster of three real processes with ports for Redis clients. It needs no packages."""
+"""A cluster of real processes with ports for Redis clients. It needs no packages."""
 
 import os
+import re
 import socket
 import subprocess
 import tempfile
@@ -46,19 +47,34 @@ def free_ports(count):
             return ports[0]
 
 
-class Nodes:
-    """Creates the files of the nodes 0, 1 and 2. Leaving `with` stops and removes them."""
+def cpu_seconds(store):
+    """The CPU time of all servers, and of the child processes that run scripts."""
+    seconds, pids = 0, [process.pid for process in store.processes.values()]
+    for pid in pids:
+        with suppress(OSError):  # The process or thread has just ended.
+            # The clock of clock_getcpuclockid(3). /proc has only a resolution of 10 ms.
+            seconds += time.clock_gettime(~pid << 3 | 2)
+            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            seconds += sum(map(int, fields[13:15])) / os.sysconf("SC_CLK_TCK")  # Ended children
+            for children in Path(f"/proc/{pid}/task").glob("*/children"):
+                pids.extend(map(int, children.read_text().split()))
+    return seconds
 
-    def __init__(self, binary, *options):
+
+class Nodes:
+    """Creates the files of nodes, numbered from 0. Leaving `with` stops and removes them."""
+
+    def __init__(self, binary, *options, count=3, regions=()):
         self.binary = binary
         self.options = options
         self.processes = {}
         self.temporary = tempfile.TemporaryDirectory(prefix="quorate-redis-")
         self.dir = Path(self.temporary.name)
-        first = free_ports(6)
-        self.http_ports = [first, first + 1, first + 2]
-        self.redis_ports = [first + 3, first + 4, first + 5]
-        self.run("init", self.dir / "cluster", "--nodes", 3, "--base-port", first - 1)
+        first = free_ports(2 * count)
+        self.http_ports = list(range(first, first + count))
+        self.redis_ports = [port + count for port in self.http_ports]
+        layout = ["--nodes", count, *(f"--regions={region}" for region in regions)]
+        self.run("init", self.dir / "cluster", *layout, "--base-port", first - 1)
 
     def __enter__(self):
         return self
@@ -103,11 +119,17 @@ class Nodes:
 
     def start_all(self):
         """Starts the nodes that do not run, and waits until all are ready."""
-        for node in range(3):
+        for node in range(len(self.http_ports)):
             if node not in self.processes or self.processes[node].poll() is not None:
                 self.start(node)
         for port in self.http_ports:
             self.run("ready", "--endpoint", f"127.0.0.1:{port}", "--timeout", "60s")
+
+    def metric(self, node, name):
+        url = f"http://127.0.0.1:{self.http_ports[node]}/metrics"
+        with urllib.request.build_opener(NO_PROXY).open(url, None, 60) as response:
+            page = response.read().decode()
+        return float(re.search(rf"^quorate_{name}\S* (\S+)$", page, re.M)[1])
 
     def stop(self, node):
         """Stops a node as an operator does."""
