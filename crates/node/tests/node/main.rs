@@ -92,3 +92,4 @@ mod ttl;
 mod ttl_hints;
 mod wan_catch_up;
 mod without_primary;
+mod write_costs;
