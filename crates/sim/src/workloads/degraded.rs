@@ -9,7 +9,8 @@
 
 use quorate_protocol::{
     Action, Condition, Consistency, ExpirySpec, Get, KeyResponse, KeyWrite, LockClient,
-    LockOperation, LockOutcome, NewValue, Options, PropertyChanges, Request, Response, Value,
+    LockOperation, LockOutcome, NewValue, Options, PropertyChanges, Rejection, Request, Response,
+    Value,
 };
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
@@ -153,6 +154,19 @@ impl RecoveryWorkload {
     }
 }
 
+/// Whether a cut link explains a failure at any time. A duel ends after a number of requests per
+/// vnode, and leaves unknown outcomes until then. A region with two replicas needs their link.
+fn is_expected_with_cut_link(key: &str, response: &Response) -> bool {
+    let is_linearizable = key.starts_with(BUCKETS[1]);
+    match response {
+        Response::QuorumTimeout(failure) => is_linearizable && !failure.timed_out,
+        Response::Rejected(Rejection::Unavailable { regions, .. }) => {
+            !is_linearizable && regions.iter().any(|region| region.replicas == 2)
+        }
+        _ => false,
+    }
+}
+
 impl Workload for RecoveryWorkload {
     fn callers(&self) -> u64 {
         CALLERS
@@ -196,6 +210,9 @@ impl Workload for RecoveryWorkload {
         if let (Op::Lock { is_rival }, Response::Lock(outcome)) = (sent.op, &response) {
             self.rival_has_lock |= is_rival && matches!(outcome, LockOutcome::Acquired { .. });
             return world.count(REQUESTS_SUCCEEDED);
+        }
+        if !world.network.is_whole() && is_expected_with_cut_link(&sent.key, &response) {
+            return;
         }
         match (sent.op, response.of_key()) {
             (_, Ok(KeyResponse::Found(_))) => world.count(REQUESTS_SUCCEEDED),
