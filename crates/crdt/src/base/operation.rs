@@ -196,7 +196,7 @@ impl Operation {
     }
 
     /// Whether the operation removes anything.
-    fn removes(&self) -> bool {
+    pub(crate) fn removes(&self) -> bool {
         match self {
             Operation::Increment(_)
             | Operation::BoundedIncrement { .. }

@@ -385,6 +385,15 @@ impl Write {
         }
     }
 
+    /// Whether the write has a bounded increment, and removes nothing.
+    #[must_use]
+    pub fn reads_only_for_bounds(&self) -> bool {
+        let Action::Change(OperationBatch { operations, .. }) = &self.action else {
+            return false;
+        };
+        operations.iter().any(Operation::is_bounded) && !operations.iter().any(Operation::removes)
+    }
+
     /// Whether the write has the wrong effect if its coordinator does not know the present value.
     /// Puts, increments and additions have not, because they merge with the value later.
     /// `is_present` says that the key is known to have a value, or a part of one.

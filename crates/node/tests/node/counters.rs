@@ -111,6 +111,17 @@ fn increments_are_cheap_with_one_of_five_nodes_down() {
 
 #[test]
 #[ignore = "slow"]
+fn bounded_increments_are_cheap() {
+    let mut c = cluster(&["here"; 3], BucketKind::Counter);
+    let (sent, committed) = steady_cost(&mut c, &[0, 1, 2], 10, |id| {
+        change_with_id(&[bounded(1)], &id.to_string(), false)
+    });
+    println!("{sent} bytes sent, {committed} bytes committed");
+    assert!(sent <= 3_000 && committed <= 10_000);
+}
+
+#[test]
+#[ignore = "slow"]
 fn linearizable_increments_do_not_resend_their_ids() {
     let mut c = Cluster::at_rest_in(&["here"; 3], Limits::default())
         .with_bucket(linearizable(BucketKind::Counter));

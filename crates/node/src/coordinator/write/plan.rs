@@ -29,8 +29,6 @@ pub(crate) struct KeyWritePlan {
     /// The write to apply to the local replica.
     pub(crate) plan: KeyMutation,
     pub(crate) read_before_write: ReadBeforeWrite,
-    /// Whether all replicas in the pre-read had the same values.
-    pub(crate) replicas_agree: bool,
 }
 
 /// Whether a write first reads its key from a quorum.
@@ -90,6 +88,7 @@ impl KeyWritePlan {
                 rules,
                 write,
                 read: None,
+                replicas_agree: false,
                 expiry_read: ExpiryReadState::NotTried,
                 needs_primary: needs_value && options.needs_primary(),
                 condition,
@@ -100,7 +99,6 @@ impl KeyWritePlan {
             },
             target,
             read_before_write: ReadBeforeWrite::Skip,
-            replicas_agree: false,
         })
     }
 }

@@ -123,7 +123,6 @@ impl Coordinator {
             target: key.target,
             plan,
             read_before_write: ReadBeforeWrite::Skip,
-            replicas_agree: false,
         }));
         for at in expired {
             keys[*at].read_before_write = ReadBeforeWrite::BestEffort;
@@ -166,6 +165,11 @@ impl Coordinator {
             let requirements =
                 QuorumRequirements::new(&target, &write_plan.options, write_plan.session.as_ref())
                     .read();
+            let purpose = if write_plan.keys[at].plan.write.reads_only_for_bounds() {
+                ReadPurpose::Bounds(id)
+            } else {
+                ReadPurpose::Write(id)
+            };
             let is_one = write_plan.keys.len() == 1;
             let mut request_cx = self.requests[&id].request_cx.clone();
             request_cx.began = cx.now;
@@ -174,9 +178,8 @@ impl Coordinator {
             if !must_read {
                 request_cx.deadline = reads_until;
             }
-            let begun = requirements.and_then(|requirements| {
-                self.read(cx, request_cx, target, requirements, ReadPurpose::Write(id))
-            });
+            let begun = requirements
+                .and_then(|requirements| self.read(cx, request_cx, target, requirements, purpose));
             match begun {
                 Ok(read) => {
                     if let Some(state) = self.pre_read_state_mut(id) {
@@ -252,7 +255,8 @@ impl Coordinator {
                 if let Err(rejection) = state.found.add(&record, limit) {
                     return self.finish(cx, id, Response::Rejected(rejection));
                 }
-                (key.plan.read, key.replicas_agree) = (Some(record), replicas_agree);
+                key.plan.read = Some(record);
+                key.plan.replicas_agree = replicas_agree;
                 if let Some(session) = &mut state.write_plan.session {
                     Arc::make_mut(session).note_hints_on(hint_holders);
                 }
@@ -277,13 +281,7 @@ impl Coordinator {
         let now_ms = cx.replica.wall_clock().now_ms;
         let session = write_plan.session.as_deref();
         let mut is_done = true;
-        for KeyWritePlan {
-            target,
-            plan,
-            replicas_agree,
-            ..
-        } in &write_plan.keys
-        {
+        for KeyWritePlan { target, plan, .. } in &write_plan.keys {
             let Some(read) = &plan.read else {
                 is_done = false;
                 continue;
@@ -295,7 +293,7 @@ impl Coordinator {
             })?;
             is_done &= plan
                 .rules
-                .has_nothing_to_do(&plan.write, read, *replicas_agree, now_ms)
+                .has_nothing_to_do(&plan.write, read, plan.replicas_agree, now_ms)
                 .map_err(corrupt)?;
         }
         if !is_done {

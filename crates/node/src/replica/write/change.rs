@@ -35,6 +35,8 @@ pub(crate) struct KeyMutation {
     pub(crate) write: quorate_crdt::Write,
     /// The result of the pre-read, if any.
     pub(crate) read: Option<Record>,
+    /// Whether all replicas of the pre-read have returned the same.
+    pub(crate) replicas_agree: bool,
     pub(crate) expiry_read: ExpiryReadState,
     /// Whether the write is rejected unless a complete primary supplies the present value.
     pub(crate) needs_primary: bool,
@@ -312,11 +314,12 @@ impl<W> Replica<W> {
         } else {
             0
         };
-        // Commands and writes to expired values read only because this replica may be behind. If it
-        // is not, they send their change as usual, and not the whole record. A replica that is
-        // being bootstrapped may reject values that it is about to copy.
-        let is_check =
-            kind.runs_commands(&plan.write.action) || plan.expiry_read == ExpiryReadState::Tried;
+        // Commands, bounded increments and writes to expired values read only because this replica
+        // may be behind. If it is not, they send their change as usual, and not the whole record. A
+        // replica that is being bootstrapped may reject values that it is about to copy.
+        let is_check = kind.runs_commands(&plan.write.action)
+            || plan.expiry_read == ExpiryReadState::Tried
+            || (plan.replicas_agree && plan.write.reads_only_for_bounds());
         let was_read = plan.read.is_some() && !(is_check && read.missing_in(record).is_empty());
         // A put removes expired siblings that its client has not seen. By a wrong clock, these may
         // be live values. At the time 0, no value counts as expired. A put with a TTL has passed

@@ -54,13 +54,15 @@ pub(crate) enum ReadPurpose {
     /// To continue with this write. A pre-read requests full records, because the write must also
     /// store the tombstones that it finds, and digests do not cover them.
     Write(RequestId),
+    /// To check the bounds of this write. It needs only the value, so digests suffice.
+    Bounds(RequestId),
 }
 
 impl ReadPurpose {
     /// The write that waits for the read.
     pub(crate) fn parent_write(&self) -> Option<RequestId> {
         match self {
-            ReadPurpose::Write(of) => Some(*of),
+            ReadPurpose::Write(of) | ReadPurpose::Bounds(of) => Some(*of),
             ReadPurpose::Response | ReadPurpose::Commands(_) => None,
         }
     }
@@ -69,7 +71,7 @@ impl ReadPurpose {
     pub(crate) fn bytes(&self) -> usize {
         match self {
             ReadPurpose::Commands(all) => all.iter().map(KeyCommand::encoded_len).sum(),
-            ReadPurpose::Response | ReadPurpose::Write(_) => 0,
+            ReadPurpose::Response | ReadPurpose::Write(_) | ReadPurpose::Bounds(_) => 0,
         }
     }
 }
@@ -320,7 +322,7 @@ impl ReadState {
             let in_doubt =
                 self.replies.values().any(|h| matches!(h, ReadReply::Lost)) || self.needs_records();
             let digest_will_do =
-                self.purpose.parent_write().is_none() && !self.has_truncated_session();
+                !matches!(self.purpose, ReadPurpose::Write(_)) && !self.has_truncated_session();
             queries.push(self.query(now, node, digest_will_do && !first && !in_doubt));
         }
         if queries.is_empty() {
