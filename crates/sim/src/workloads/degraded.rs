@@ -40,6 +40,9 @@ const END: usize = RECOVERED + 40;
 /// The lifetime of the values. It is half of the error of a fast clock.
 const TTL_MS: u64 = 600_000;
 const LEASE_MS: u32 = 4_000;
+/// How many of the 20 checked linearizable puts may fail while a link is cut. A duel ends after a
+/// number of terms, so on a quiet vnode it can last beyond any fixed time.
+const DUEL_FAILURES_MAX: u32 = 4;
 const LOCK_KEY: &str = "lock";
 const TTL_KEY: &str = "ttl";
 
@@ -55,6 +58,7 @@ pub(crate) struct RecoveryWorkload {
     log: Log<Op>,
     /// The node that the clients avoid.
     victim: usize,
+    duel_failures: u32,
     rival_has_lock: bool,
     has_ended: bool,
 }
@@ -64,6 +68,7 @@ impl RecoveryWorkload {
         RecoveryWorkload {
             victim,
             log: Log::new(CALLERS),
+            duel_failures: 0,
             rival_has_lock: false,
             has_ended: false,
             rng,
@@ -154,17 +159,12 @@ impl RecoveryWorkload {
     }
 }
 
-/// Whether a cut link explains a failure at any time. A duel ends after a number of requests per
-/// vnode, and leaves unknown outcomes until then. A region with two replicas needs their link.
-fn is_expected_with_cut_link(key: &str, response: &Response) -> bool {
-    let is_linearizable = key.starts_with(BUCKETS[1]);
-    match response {
-        Response::QuorumTimeout(failure) => is_linearizable && !failure.timed_out,
-        Response::Rejected(Rejection::Unavailable { regions, .. }) => {
-            !is_linearizable && regions.iter().any(|region| region.replicas == 2)
-        }
-        _ => false,
-    }
+/// Whether a local quorum is unavailable in a region with two replicas, which needs their link.
+fn lacks_second_replica(response: &Response) -> bool {
+    let Response::Rejected(Rejection::Unavailable { regions, .. }) = response else {
+        return false;
+    };
+    regions.iter().any(|region| region.replicas == 2)
 }
 
 impl Workload for RecoveryWorkload {
@@ -211,8 +211,18 @@ impl Workload for RecoveryWorkload {
             self.rival_has_lock |= is_rival && matches!(outcome, LockOutcome::Acquired { .. });
             return world.count(REQUESTS_SUCCEEDED);
         }
-        if !world.network.is_whole() && is_expected_with_cut_link(&sent.key, &response) {
-            return;
+        if !world.network.is_whole() && matches!(sent.op, Op::Put { must_succeed: true }) {
+            let is_linearizable = sent.key.starts_with(BUCKETS[1]);
+            if !is_linearizable && lacks_second_replica(&response) {
+                return;
+            }
+            if is_linearizable
+                && matches!(response, Response::QuorumTimeout(_))
+                && self.duel_failures < DUEL_FAILURES_MAX
+            {
+                self.duel_failures += 1;
+                return;
+            }
         }
         match (sent.op, response.of_key()) {
             (_, Ok(KeyResponse::Found(_))) => world.count(REQUESTS_SUCCEEDED),
