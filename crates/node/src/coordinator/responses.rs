@@ -15,7 +15,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::read::state::{ReadPurpose, ReadState};
 use crate::coordinator::write::state::{KeyState, WriteState};
 use crate::replica::corrupt;
-use crate::replica::session::{Session, live_dots};
+use crate::replica::session::{Session, tracked_dots};
 use crate::replica::write::change::check_response_bytes;
 
 impl Coordinator {
@@ -130,7 +130,7 @@ impl Coordinator {
                 .keys
                 .iter()
                 .flat_map(|key| key.applied.as_ref()?.record.as_ref());
-            records.any(|record| session.is_ambiguous_about(|| live_dots(record)))
+            records.any(|record| session.is_ambiguous_about(|| tracked_dots(record)))
         };
         let shows_values = shows_values
             && !write

@@ -9,15 +9,18 @@
 //!
 //! A read needs all replicas if it finds an ambiguous value, or if its session is truncated. One of
 //! them has each write that the session has seen.
+//!
+//! A session neither tracks nor hides the items that store operation ids. Clients do not see them,
+//! and a replica that has a counter total also has its ids (decision 23).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{
-    Context, DecodeError, Dot, DotRange, DotSet, ExpiryTime, Reader, Record, put_expiry_time,
-    put_varint,
+    Context, DecodeError, Dot, DotRange, DotSet, ExpiryTime, Reader, Record, Sibling,
+    put_expiry_time, put_varint,
 };
-use quorate_crdt::{CausalContext, Timestamp, ValueSemantics};
+use quorate_crdt::{CausalContext, Timestamp, ValueSemantics, operation_ids};
 use quorate_protocol::Rejection;
 use quorate_ring::NodeId;
 
@@ -32,6 +35,44 @@ pub(crate) fn live_dots(record: &Record) -> DotSet {
         dots.insert(sibling.range.dot);
     }
     dots
+}
+
+fn is_id_chunk(item: &Sibling) -> bool {
+    operation_ids(&item.payload) > 0
+}
+
+/// The live values that a session tracks.
+fn tracked_values(record: &Record) -> impl Iterator<Item = &Sibling> {
+    record.live().iter().filter(|value| !is_id_chunk(value))
+}
+
+/// The exact dots of the live values that a session tracks.
+pub(crate) fn tracked_dots(record: &Record) -> DotSet {
+    tracked_values(record)
+        .map(|value| value.range.dot)
+        .collect()
+}
+
+/// The tombstones of a record, extended over adjacent operation ids. Those would otherwise split
+/// the tombstones of a busy counter into hundreds of intervals.
+fn coalesced_tombstones(record: &Record) -> DotSet {
+    let mut ids = DotSet::new();
+    for item in record.live() {
+        if is_id_chunk(item) {
+            ids.insert_range(item.range);
+        }
+    }
+    let mut extended = record.tombstones().clone();
+    extended.join(&ids);
+    let mut coalesced = DotSet::new();
+    for (actor, intervals) in extended.iter() {
+        for (first, last) in intervals.iter() {
+            if !ids.covers_interval(actor, first, last) {
+                coalesced.insert_interval(actor, first, last);
+            }
+        }
+    }
+    coalesced
 }
 
 /// How many intervals of removed dots a session remembers exactly for each actor.
@@ -87,7 +128,7 @@ impl Session {
             (Vec::new(), context.latest())
         };
         let mut expiry_times: BTreeMap<ExpiryTime, DotSet> = BTreeMap::new();
-        for value in record.live() {
+        for value in tracked_values(record) {
             let time = value.expiry.time();
             if time != ExpiryTime::default() {
                 expiry_times
@@ -97,9 +138,9 @@ impl Session {
             }
         }
         Session {
-            shown: live_dots(record),
+            shown: tracked_dots(record),
             expiry_times,
-            removed: record.tombstones().clone(),
+            removed: coalesced_tombstones(record),
             replaces,
             latest_ms: latest.ms,
             knows_key: true,
@@ -276,7 +317,7 @@ impl Session {
         ambiguous
     }
 
-    /// Whether the session cannot tell if it has seen a later state than these live values.
+    /// Whether the session cannot tell if it has seen a later state than these [`tracked_dots`].
     pub(crate) fn is_ambiguous_about(&self, live: impl FnOnce() -> DotSet) -> bool {
         self.is_truncated
             || (!self.removed_summary.is_empty() && !self.ambiguous(&live()).is_empty())
@@ -322,8 +363,10 @@ impl Session {
     /// The part of a record that the session may see. Replicas may still show values that the
     /// session has seen removed.
     pub(crate) fn without_removed(&self, record: &Record) -> Record {
-        let live = record.live().iter();
-        let shown = live.filter(|s| !self.removed.contains(s.range.dot));
+        let shown = record
+            .live()
+            .iter()
+            .filter(|value| !self.removed.contains(value.range.dot) || is_id_chunk(value));
         Record::from_parts(shown.cloned().collect(), record.tombstones().clone())
     }
 
@@ -384,7 +427,7 @@ impl Session {
 
 #[cfg(test)]
 mod tests {
-    use quorate_causal::{Actor, Sibling};
+    use quorate_causal::Actor;
 
     use super::*;
 

@@ -15,7 +15,7 @@ use quorate_ring::NodeId;
 
 use crate::cluster::quorum::{QuorumState, ReplicaNode};
 use crate::cluster::target::KeyTarget;
-use crate::replica::session::{Session, live_dots};
+use crate::replica::session::{Session, live_dots, tracked_dots};
 use crate::time::Time;
 
 /// The session history, and the replicas' reports about it.
@@ -58,13 +58,8 @@ impl ReadState {
         self.awaits_hint_holders()
             || (session.needs_primary() && !self.has_primary())
             || !self.unaccounted(session).is_empty()
-            || (session.is_ambiguous_about(|| self.live_dots())
+            || (session.is_ambiguous_about(|| tracked_dots(&self.outcome().record))
                 && !self.have_all_primaries_replied())
-    }
-
-    /// The dots of the values that the replies show together.
-    fn live_dots(&self) -> DotSet {
-        live_dots(&self.outcome().record)
     }
 
     fn have_all_primaries_replied(&self) -> bool {
