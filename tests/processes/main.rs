@@ -19,6 +19,7 @@ mod client_limits;
 mod command_guidance;
 mod commands;
 mod common;
+mod compaction_guide;
 mod containers;
 mod contention;
 mod corruption;

@@ -26,7 +26,7 @@ fn node() {
 #[test]
 fn replica() {
     let layers = &[
-        "Replica head notifications session units",
+        "Replica head large_counters notifications session units",
         "rows",
         "record_cache",
         "dots durability engine merkle prefetch read",

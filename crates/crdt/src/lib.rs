@@ -118,6 +118,7 @@ pub use base::properties::KindProperties;
 pub use base::retention::DEFERRED_RETENTION_MS;
 pub use base::rules::{OpaqueValue, RecordView, ValueSemantics, VisibleValue};
 pub use base::timestamp::{DRIFT_MAX_MS, Timestamp};
+pub use base::totals::TOTALS_BYTES_MAX;
 pub use base::value::Value;
 pub use base::write::{
     Action, Change, Limits, NewValue, NextDot, Omission, OperationBatch, SyncState, Write,
@@ -187,6 +188,16 @@ pub fn is_removal(payload: &[u8]) -> bool {
 #[must_use]
 pub fn operation_ids(payload: &[u8]) -> usize {
     format_of(payload).operation_ids(payload)
+}
+
+/// The size of the counter totals among these items, as it counts toward [`TOTALS_BYTES_MAX`].
+#[must_use]
+pub fn totals_bytes(items: &[Sibling]) -> usize {
+    items
+        .iter()
+        .filter(|item| format_of(&item.payload).is_total(&item.payload))
+        .map(datatypes::metadata_bytes)
+        .sum()
 }
 
 /// The only value of a record, if it is a whole value with its data: the value of a register, of a

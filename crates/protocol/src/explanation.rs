@@ -240,6 +240,20 @@ pub struct NodeStatus {
     /// The revoked nodes that have recently tried to connect to it, by name, with their addresses.
     #[cfg_attr(test, proptest(strategy = "texts_by_name()"))]
     pub revoked_peers: BTreeMap<String, String>,
+    /// The first few buckets with keys whose counter totals are near their size limit.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub large_counters: Vec<LargeCounterKeys>,
+}
+
+/// The keys of one bucket whose counter totals are near their size limit.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct LargeCounterKeys {
+    /// The bucket's name.
+    pub bucket: String,
+    /// The first few keys. Empty if they were [redacted](ClusterStatus::redact_keys).
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub keys: Vec<String>,
 }
 
 /// How fast a node copies the data that a layout change gives it, in bytes per second.
@@ -410,6 +424,19 @@ pub struct ClusterStatus {
     /// The buckets that the responding node knows, grouped by keyspace and default quorums.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub bucket_groups: Vec<BucketGroup>,
+}
+
+impl ClusterStatus {
+    /// Clears the [`LargeCounterKeys::keys`] of the buckets that the client may not read.
+    pub fn redact_keys(&mut self, may_read: impl Fn(&str) -> bool) {
+        for node in &mut self.nodes {
+            for large in &mut node.large_counters {
+                if !may_read(&large.bucket) {
+                    large.keys.clear();
+                }
+            }
+        }
+    }
 }
 
 /// A running node of this cluster that is not in any live layout: it is about to join, has left, or

@@ -80,9 +80,9 @@ pub use expiry::{
 };
 pub use explanation::{
     BackupStatus, BootstrapRates, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN,
-    ExpiredDataUsage, Explanation, LargestGroupStats, LargestPartitionStats, NodeStatus,
-    NonExpiringKeyStats, NonMember, PendingHints, ReplicaTrace, SlowRequestReport, StepKind,
-    TraceStep, TrafficStats, reserve_floor,
+    ExpiredDataUsage, Explanation, LargeCounterKeys, LargestGroupStats, LargestPartitionStats,
+    NodeStatus, NonExpiringKeyStats, NonMember, PendingHints, ReplicaTrace, SlowRequestReport,
+    StepKind, TraceStep, TrafficStats, reserve_floor,
 };
 pub use fair_queue::FairQueue;
 pub use flow::Flow;

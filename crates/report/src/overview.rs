@@ -125,6 +125,7 @@ impl Overview {
                 .chain(offenders)
                 .chain(health::expired::notes(status))
                 .chain(health::buckets::superseded(status))
+                .chain(health::buckets::large_counters(status))
                 .chain(missing_upgrade(status, layout))
                 .collect(),
             non_members: status.non_members.clone(),

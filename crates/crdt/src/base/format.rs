@@ -16,6 +16,11 @@ pub(crate) trait Format {
         0
     }
 
+    /// Whether a payload is a [counter total](crate::base::totals).
+    fn is_total(&self, _payload: &[u8]) -> bool {
+        false
+    }
+
     /// The length of the first part of a payload, which is all that an overwrite needs of it. This
     /// part is a valid payload itself. `None` unless the payload is a whole value with its data.
     fn header_bytes(&self, _payload: &[u8]) -> Option<usize> {

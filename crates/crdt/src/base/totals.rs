@@ -11,6 +11,9 @@ use quorate_causal::{Actor, DecodeError, Dot, Reader, put_varint};
 
 use crate::base::wire::{put_wide, wide};
 
+/// The size limit of all totals of one key.
+pub const TOTALS_BYTES_MAX: usize = 8 << 20;
+
 /// A total, as an item stores it. Its actor is that of the item's dot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ActorTotal {

@@ -15,6 +15,7 @@ use crate::base::expiry::ExpiryUpdate;
 use crate::base::field::{FieldError, Kind};
 use crate::base::op_id::{OpId, RETRY_MS};
 use crate::base::operation::{Bound, DEPTH_MAX, Operation};
+use crate::base::totals::TOTALS_BYTES_MAX;
 
 /// A client's write to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -190,7 +191,7 @@ impl Default for Limits {
             siblings_bytes_max: usize::MAX,
             items_max: 10_000,
             bytes_max: 1 << 20,
-            totals_bytes_max: 8 << 20,
+            totals_bytes_max: TOTALS_BYTES_MAX,
             id_bytes_max: 4 << 20,
             chunk_ids_max: 64,
             value_bytes_max: 1 << 20,

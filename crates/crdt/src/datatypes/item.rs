@@ -187,6 +187,11 @@ pub(crate) fn is_shown(payload: &[u8]) -> bool {
     })
 }
 
+/// Whether a payload is a counter total.
+pub(crate) fn is_total(payload: &[u8]) -> bool {
+    matches!(split(payload), Ok((_, TOTAL, _)))
+}
+
 /// The fields of a place, from the outermost.
 pub(crate) fn fields(place: &[u8]) -> Result<Vec<(Kind, &str)>, DecodeError> {
     let mut reader = Reader::new(place);

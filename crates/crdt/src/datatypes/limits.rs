@@ -18,7 +18,7 @@ const ITEM_OVERHEAD_BYTES: usize = 32;
 const SPARSE_CHUNK_DIVISOR: usize = 4;
 
 /// Returns the bytes that a metadata item takes from its budget.
-pub(super) fn metadata_bytes(item: &Sibling) -> usize {
+pub(crate) fn metadata_bytes(item: &Sibling) -> usize {
     item.payload.len() + ITEM_OVERHEAD_BYTES
 }
 

@@ -22,6 +22,7 @@ mod visible;
 use quorate_causal::{DecodeError, Dot, Record};
 
 pub(crate) use item::FORMAT;
+pub(crate) use limits::metadata_bytes;
 pub use obsolete::obsolete;
 pub use visible::{context, value_of};
 
@@ -173,5 +174,9 @@ impl Format for ItemFormat {
 
     fn operation_ids(&self, payload: &[u8]) -> usize {
         item::id_chunk(payload).map_or(0, |chunk| chunk.ids().len())
+    }
+
+    fn is_total(&self, payload: &[u8]) -> bool {
+        item::is_total(payload)
     }
 }

@@ -181,6 +181,14 @@ pub(crate) fn is_removal(payload: &[u8]) -> bool {
     matches!(payload, [FORMAT, DELETE_MARKER | NO_FIELD | NO_MEMBER, ..])
 }
 
+/// Whether a payload is a counter total.
+pub(super) fn is_total(payload: &[u8]) -> bool {
+    matches!(
+        payload,
+        [FORMAT, TOTAL | TOTAL_WITH_FRACTION | TOTAL_OF_SCORE, ..]
+    )
+}
+
 /// The length of the payload of a string without its text. `None` for all other items.
 pub(super) fn string_header_bytes(payload: &[u8]) -> Option<usize> {
     let mut reader = Reader::new(payload.strip_prefix(&[FORMAT, STRING])?);

@@ -177,6 +177,10 @@ impl Format for Redis {
         item::is_removal(payload)
     }
 
+    fn is_total(&self, payload: &[u8]) -> bool {
+        item::is_total(payload)
+    }
+
     fn header_bytes(&self, payload: &[u8]) -> Option<usize> {
         item::string_header_bytes(payload)
     }

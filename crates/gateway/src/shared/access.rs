@@ -227,7 +227,10 @@ impl RestrictedBackend {
         };
         let _begun = run_queue::begin(origin.flow);
         let audit = self.actor().begin(&request);
-        let response = self.backend.call_for(origin, header, request).await;
+        let mut response = self.backend.call_for(origin, header, request).await;
+        if let Response::Status(status) = &mut response {
+            status.redact_keys(|bucket| self.allows_reads(bucket));
+        }
         if let Some(entry) = audit {
             entry.finish(&response);
         } else if let Response::Rejected(Rejection::PermissionDenied(reason)) = &response {

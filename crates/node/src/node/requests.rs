@@ -144,6 +144,7 @@ impl Node {
             revoked_peers: self.cx.host_stats.revoked_peers.clone(),
             failed_colocated_nodes: self.cx.host_stats.failed_colocated_nodes.clone(),
             keys_without_ttl: self.keys_without_ttl(),
+            large_counters: self.large_counters(),
             expired_space: self.expired_space(),
             superseded: self.cx.buckets.superseded_names(),
             unhealthy,

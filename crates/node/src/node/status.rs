@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_protocol::{
-    BucketId, ExpiredDataUsage, LargestGroupStats, LargestPartitionStats, LayoutHistoryEntry,
-    LayoutReply, LayoutRequest, LifecycleState, LiveLayouts, MaintenanceStatus, Message,
-    NonExpiringKeyStats, PendingHints, RegionLink, ReplicaReply, ReplicaRequest, Request, Symptom,
-    VnodeId,
+    BucketId, ExpiredDataUsage, LargeCounterKeys, LargestGroupStats, LargestPartitionStats,
+    LayoutHistoryEntry, LayoutReply, LayoutRequest, LifecycleState, LiveLayouts, MaintenanceStatus,
+    Message, NonExpiringKeyStats, PendingHints, RegionLink, ReplicaReply, ReplicaRequest, Request,
+    Symptom, VnodeId,
 };
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::Storage;
@@ -19,6 +19,9 @@ use crate::cluster::clocks::ClockState;
 use crate::cluster::layouts::follows;
 use crate::node::Node;
 use crate::permissions::Permission;
+
+/// Bounds the size of a status response.
+const LARGE_COUNTER_BUCKETS_MAX: usize = 16;
 
 impl Node {
     /// The number of requests that this node coordinates or forwards right now.
@@ -267,6 +270,20 @@ impl Node {
             average_bytes,
             group,
         })
+    }
+
+    /// The first few buckets with keys whose counter totals are near their size limit.
+    pub(crate) fn large_counters(&self) -> Vec<LargeCounterKeys> {
+        self.cx
+            .replica
+            .large_counters()
+            .iter()
+            .filter_map(|(id, keys)| {
+                let bucket = self.cx.buckets.name_of(id)?.to_owned();
+                Some(LargeCounterKeys { bucket, keys })
+            })
+            .take(LARGE_COUNTER_BUCKETS_MAX)
+            .collect()
     }
 
     /// The disk space of expired values that wait for confirmation. `None` if there is none.

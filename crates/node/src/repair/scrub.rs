@@ -237,7 +237,11 @@ impl ScrubPass {
                 cx.replica.mark_corrupt(vnode, bucket, &key);
                 continue;
             };
-            let digest = RecordIndexInfo::of(record).digest();
+            let info = RecordIndexInfo::of(record);
+            cx.replica
+                .large_counters_mut()
+                .update(vnode, bucket, &key, info.totals_bytes());
+            let digest = info.digest();
             if digest.is_some() {
                 leaves.push(LeafChange::new(bucket, &key, None, digest));
                 let bytes = (key.len() + value_bytes(record)) as u64;

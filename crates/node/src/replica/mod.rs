@@ -17,6 +17,7 @@ pub(crate) mod durability;
 mod engine;
 mod head;
 mod hints;
+mod large_counters;
 pub(crate) mod loader;
 pub(crate) mod merkle;
 pub(crate) mod metadata;
@@ -48,6 +49,7 @@ use crate::replica::deletion::expired_data::GracePeriodEstimate;
 use crate::replica::deletion::expiry::SweepCursor;
 use crate::replica::dots::VnodeDots;
 use crate::replica::durability::CommitTracker;
+use crate::replica::large_counters::LargeCounters;
 use crate::replica::notifications::ChangeNotifier;
 use crate::replica::read::empty_ranges::EmptyRangeCache;
 use crate::replica::record_cache::RecordCache;
@@ -88,6 +90,7 @@ pub(crate) struct Replica<W> {
     leaves_repaired: usize,
     /// How many more keys without an expiry time each bucket has since the start of the node.
     non_expiring: BTreeMap<BucketId, i64>,
+    large_counters: LargeCounters,
     /// The row of residual tombstones from which trimming continues.
     trimmed: Option<Vec<u8>>,
     rollback: RollbackDetector,
@@ -149,6 +152,7 @@ impl<W> Replica<W> {
             corruption_found: 0,
             leaves_repaired: 0,
             non_expiring: BTreeMap::new(),
+            large_counters: LargeCounters::default(),
             trimmed: None,
             rollback,
             member_state: MemberState::default(),
@@ -235,10 +239,21 @@ impl<W> Replica<W> {
         stored.ok().filter(|record| !record.is_empty())
     }
 
+    /// The keys whose counter totals are near their size limit.
+    pub(crate) fn large_counters(&self) -> &LargeCounters {
+        &self.large_counters
+    }
+
+    /// Like [`Replica::large_counters`], for the scrub.
+    pub(crate) fn large_counters_mut(&mut self) -> &mut LargeCounters {
+        &mut self.large_counters
+    }
+
     /// Removes everything about a vnode from memory, because this node no longer holds it.
     pub(crate) fn forget_vnode(&mut self, vnode: VnodeId) {
         self.vnodes.remove(&vnode);
         self.acceptors.remove(&vnode);
+        self.large_counters.forget_vnode(vnode);
         self.vnodes_with_tombstones.remove(&vnode);
     }
 

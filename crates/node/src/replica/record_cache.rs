@@ -20,7 +20,7 @@ use crate::api::RecordCacheStats;
 use crate::replica::Replica;
 use crate::replica::head::Head;
 use crate::replica::rows::records::{self, RecordIndexInfo};
-use crate::replica::rows::{KeyRef, decode, expiry_index};
+use crate::replica::rows::{KeyRef, decode};
 
 /// The allocator's and the reference count's memory per payload, in bytes.
 const PAYLOAD_OVERHEAD_BYTES: usize = 48;
@@ -237,7 +237,7 @@ impl<W> Replica<W> {
         let large = (!is_missing_data(&record)).then(|| {
             Box::new(LargeRecordState {
                 head: Bytes::copy_from_slice(stored),
-                info: RecordIndexInfo::new(&record, head.digest, expiry_index::times_of(&record)),
+                info: RecordIndexInfo::with_digest(&record, head.digest),
                 index: LazyIndex::default(),
                 buffer_bytes: head.snapshot_bytes + stored.len(),
                 merged_ms: 0,

@@ -16,6 +16,7 @@ mod clocks;
 mod conditions;
 mod corrupt_metadata;
 mod corruption;
+mod counter_growth;
 mod counters;
 mod crdt;
 mod crdt_expiry;

@@ -1,10 +1,13 @@
-//! Health checks of buckets: missing regions and superseded generations.
+//! Health checks of buckets: missing regions, superseded generations and large counters.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{ClusterStatus, SupersededGenerations, last_region_text};
 
 use crate::warning::{Warning, WarningCode};
+
+/// The maximum number of keys in one note.
+const KEYS_MAX: usize = 5;
 
 /// The warnings of `quorate status` about the buckets that are not covered.
 pub(super) fn uncovered(status: &ClusterStatus) -> Vec<Warning> {
@@ -47,6 +50,38 @@ pub(crate) fn superseded(status: &ClusterStatus) -> impl Iterator<Item = Warning
                  '{name}'. When all nodes are up, save them with `quorate export --r all`, then \
                  remove '{name}' with `quorate bucket drop`.",
                 SupersededGenerations::bucket_of(name)
+            ),
+        )
+    })
+}
+
+/// A note per bucket with keys whose counter totals are near their size limit. It is not a warning,
+/// because a client can cause it, and warnings block rolling upgrades.
+pub(crate) fn large_counters(status: &ClusterStatus) -> impl Iterator<Item = Warning> {
+    let mut buckets: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
+    for large in status.nodes.iter().flat_map(|node| &node.large_counters) {
+        buckets
+            .entry(&large.bucket)
+            .or_default()
+            .extend(&large.keys);
+    }
+    buckets.into_iter().map(|(bucket, keys)| {
+        let quoted: Vec<String> = keys
+            .iter()
+            .take(KEYS_MAX)
+            .map(|key| format!("'{}'", key.escape_debug()))
+            .collect();
+        let examples = if quoted.is_empty() {
+            "key names require read access".to_owned()
+        } else {
+            format!("including {}", quoted.join(", "))
+        };
+        Warning::new(
+            WarningCode::LargeCounters,
+            format!(
+                "Bucket '{bucket}' has keys near the size limit for counter totals ({examples}). \
+                 Node restarts add totals, and increments fail at the limit. Compact the keys as \
+                 described in the maintenance guide."
             ),
         )
     })

@@ -117,6 +117,8 @@ warning_codes! {
     ExpiredDataBlocked: Info,
     /// Writes that raced with a bucket's creation are kept under another name.
     BucketSuperseded: Info,
+    /// The counter totals of some keys have reached 75% of their size limit.
+    LargeCounters: Info,
 
     // Clocks and security
     /// Clocks differ by more than 5 seconds.

@@ -173,18 +173,15 @@ impl CredentialCache {
         }
     }
 
-    /// Checks whether the client whose certificate has this name may send a request. See
-    /// [`Credential::authorize`].
-    pub(crate) fn authorize_client(
-        &self,
-        name: &str,
-        header: &mut Header,
-        request: &Request,
-    ) -> Result<(), Rejection> {
-        self.check_certificate(name, |credential| credential.authorize(header, request))
+    /// Whether the client whose certificate has this name may read a bucket.
+    pub(crate) fn client_may_read(&self, name: &str, bucket: &str) -> bool {
+        let get = Request::Get(Get::new(bucket, "", Options::default()));
+        self.check_certificate(name, |credential| credential.check(&get))
+            .is_ok()
     }
 
-    /// Like [`CredentialCache::authorize_client`], and checks the certificate's generation.
+    /// Checks whether the client whose certificate has this name and generation may send a request.
+    /// See [`Credential::authorize`].
     pub(crate) fn authorize_enrolled(
         &self,
         name: &str,

@@ -126,6 +126,7 @@ impl BucketPurgeJob {
             replica
                 .non_expiring
                 .retain(|id, _| !self.dropped.contains(id));
+            replica.large_counters.forget_buckets(&self.dropped);
             meta::delete_bucket_purge(self.dropped.end, &mut batch);
             is_finished = true;
         }

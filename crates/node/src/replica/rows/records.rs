@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{Digest, Record, RecordDiff, Sibling};
+use quorate_crdt::totals_bytes;
 use quorate_protocol::{BucketId, Rejection};
 use quorate_ring::Partition;
 use quorate_storage::{
@@ -126,12 +127,20 @@ pub(crate) struct RecordIndexInfo {
     is_non_expiring: bool,
     /// Its [`item_count`], which decides whether it has a snapshot.
     items: usize,
+    /// The size of its counter totals.
+    totals_bytes: usize,
 }
 
 impl RecordIndexInfo {
     pub(crate) fn of(record: &Record) -> RecordIndexInfo {
         let digest = quorate_crdt::compared_digest(record);
-        RecordIndexInfo::new(record, digest, expiry_index::times_of(record))
+        RecordIndexInfo::with_digest(record, digest)
+    }
+
+    /// Like [`RecordIndexInfo::of`], if the digest is known.
+    pub(crate) fn with_digest(record: &Record, digest: Digest) -> RecordIndexInfo {
+        let expiries = expiry_index::times_of(record);
+        RecordIndexInfo::new(record, digest, expiries, totals_bytes(record.live()))
     }
 
     /// Like [`RecordIndexInfo::of`] after a merge, without visiting all items. No value may lack
@@ -147,18 +156,25 @@ impl RecordIndexInfo {
         } else {
             self.expiries.clone()
         };
-        let updated = RecordIndexInfo::new(record, digest, expiries);
+        let totals_bytes =
+            self.totals_bytes + totals_bytes(diff.delta.live()) - totals_bytes(&diff.old);
+        let updated = RecordIndexInfo::new(record, digest, expiries, totals_bytes);
         debug_assert_eq!(updated, RecordIndexInfo::of(record));
         updated
     }
 
-    /// Like [`RecordIndexInfo::of`], if the digest and the expiry times are known.
-    pub(crate) fn new(record: &Record, digest: Digest, expiries: Vec<u64>) -> RecordIndexInfo {
+    fn new(
+        record: &Record,
+        digest: Digest,
+        expiries: Vec<u64>,
+        totals_bytes: usize,
+    ) -> RecordIndexInfo {
         let mut live = record.live().iter();
         let is_value = |s: &Sibling| !quorate_crdt::is_removal(&s.payload);
         RecordIndexInfo {
             digest: (!record.live().is_empty()).then_some(digest),
             items: item_count(record),
+            totals_bytes,
             needs_purge: record.needs_purge(),
             allows_header: !record.needs_purge() && quorate_crdt::sole_value(record).is_some(),
             is_non_expiring: expiries.is_empty() && live.any(is_value),
@@ -182,6 +198,10 @@ impl RecordIndexInfo {
 
     pub(crate) fn digest(&self) -> Option<Digest> {
         self.digest
+    }
+
+    pub(crate) fn totals_bytes(&self) -> usize {
+        self.totals_bytes
     }
 
     pub(crate) fn needs_purge(&self) -> bool {

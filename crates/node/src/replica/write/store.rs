@@ -67,6 +67,8 @@ impl<W> Replica<W> {
         let (id, bucket, key, before) = (at.vnode, at.bucket, at.key, update.before);
         let stored = records::put(self.storage(), at, update, self.thresholds, batch);
         let after = &stored.shape;
+        self.large_counters
+            .update(id, bucket, key, after.totals_bytes());
         self.sweep.noticed(&stored.new_expiries);
         let more = i64::from(after.is_non_expiring()) - i64::from(before.is_non_expiring());
         if more != 0 {

@@ -204,6 +204,10 @@ impl Cluster {
 pub(crate) struct Session(Vec<Bytes>);
 
 impl Session {
+    pub(crate) fn token_bytes(&self) -> usize {
+        self.0.iter().map(Bytes::len).sum()
+    }
+
     /// The session of a client that has made the requests of both at the same time.
     pub(crate) fn joined_with(mut self, other: Session) -> Session {
         self.0.extend(other.0);

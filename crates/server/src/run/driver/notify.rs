@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_node::Output;
 use quorate_protocol::{
-    Get, Header, Message, NotifyAction, NotifyRequest, Options, POLL_BUCKETS_MAX, Principal,
-    Rejection, Request, RequestId, Response,
+    Header, Message, NotifyAction, NotifyRequest, POLL_BUCKETS_MAX, Principal, Rejection, Request,
+    RequestId, Response,
 };
 use quorate_ring::NodeId;
 use tokio::sync::oneshot;
@@ -97,12 +97,7 @@ impl Driver {
             && let NotifyAction::LongPoll(poll) = action
             && poll.buckets.len() <= POLL_BUCKETS_MAX
         {
-            let may_read = |bucket: &String| {
-                let get = Request::Get(Get::new(bucket, "", Options::default()));
-                let access = &self.config.access;
-                let allowed = access.authorize_client(client, &mut Header::default(), &get);
-                allowed.is_ok()
-            };
+            let may_read = |bucket: &String| self.config.access.client_may_read(client, bucket);
             if poll.buckets.iter().any(may_read) {
                 poll.buckets.retain(may_read);
             }

@@ -9,7 +9,7 @@ use quorate_node::{
     AdmissionController, AdmissionDecision, Caller, Input, Output, Permit, RequestCost, Time,
 };
 use quorate_protocol::{Flow, Header, Message, Rejection, Request, RequestId, Response};
-use quorate_transport::Reservation;
+use quorate_transport::{Identity, Reservation};
 use tokio::sync::oneshot;
 
 use super::Driver;
@@ -422,6 +422,12 @@ impl Driver {
                 reserved,
             } => {
                 self.finish_audit(connection, audit, &response);
+                if let Response::Status(status) = &mut response
+                    && let Some(link) = self.connections.get(connection)
+                    && let Identity::Client(name) = link.sender.peer()
+                {
+                    status.redact_keys(|bucket| self.config.access.client_may_read(name, bucket));
+                }
                 let frame = Message::Response(request, response).encode();
                 if let Some(name) = share.as_ref().and_then(ResourcePermit::credential) {
                     let rates = &self.config.request_limits.rates;

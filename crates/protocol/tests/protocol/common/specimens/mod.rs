@@ -224,6 +224,10 @@ fn node_status() -> NodeStatus {
                 bytes: 4 << 30,
             }),
         }),
+        large_counters: vec![LargeCounterKeys {
+            bucket: text("b"),
+            keys: vec![text("k")],
+        }],
         revoked_peers: BTreeMap::from([(text("n3"), text("h:3"))]),
         failed_colocated_nodes: BTreeMap::from([(text("n2"), text("why"))]),
     }

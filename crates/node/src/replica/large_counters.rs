@@ -1,0 +1,61 @@
+//! Tracks keys whose counter totals are near their size limit, for `quorate status`.
+//!
+//! Nothing is persisted. After a restart, the next write or scrub finds a key again. The same holds
+//! for a key that was omitted because its bucket had too many.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use quorate_crdt::TOTALS_BYTES_MAX;
+use quorate_protocol::{BucketId, VnodeId};
+
+/// The reporting threshold. It leaves a map of 10,000 counters room for one more rolling restart.
+const TOTALS_BYTES_MIN: usize = TOTALS_BYTES_MAX / 4 * 3;
+
+const KEYS_PER_BUCKET_MAX: usize = 5;
+
+/// A sample of the affected keys per bucket.
+#[derive(Debug, Default)]
+pub(crate) struct LargeCounters {
+    /// Each bucket has at least one key.
+    buckets: BTreeMap<BucketId, BTreeMap<Vec<u8>, VnodeId>>,
+}
+
+impl LargeCounters {
+    /// Records the current size of a key's totals.
+    pub(crate) fn update(&mut self, vnode: VnodeId, bucket: BucketId, key: &[u8], bytes: usize) {
+        if bytes >= TOTALS_BYTES_MIN {
+            let keys = self.buckets.entry(bucket).or_default();
+            if keys.len() < KEYS_PER_BUCKET_MAX {
+                keys.insert(key.to_vec(), vnode);
+            }
+        } else if let Some(keys) = self.buckets.get_mut(&bucket) {
+            keys.remove(key);
+            if keys.is_empty() {
+                self.buckets.remove(&bucket);
+            }
+        }
+    }
+
+    pub(super) fn forget_vnode(&mut self, forgotten: VnodeId) {
+        self.buckets.retain(|_, keys| {
+            keys.retain(|_, vnode| *vnode != forgotten);
+            !keys.is_empty()
+        });
+    }
+
+    pub(super) fn forget_buckets(&mut self, dropped: &Range<BucketId>) {
+        self.buckets.retain(|bucket, _| !dropped.contains(bucket));
+    }
+
+    /// Returns each affected bucket with its keys.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (BucketId, Vec<String>)> {
+        self.buckets.iter().map(|(bucket, keys)| {
+            let keys = keys
+                .keys()
+                .map(|key| String::from_utf8_lossy(key).into_owned())
+                .collect();
+            (*bucket, keys)
+        })
+    }
+}

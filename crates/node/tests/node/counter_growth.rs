@@ -1,0 +1,185 @@
+//! Counters gain totals with each restart: their size, session tokens, and the status note.
+
+use std::ops::Range;
+
+use quorate_crdt::{Operation, Value, totals_bytes};
+use quorate_protocol::{BucketKind, Request};
+
+use crate::harness::*;
+
+/// Increments map fields whose names have `name_bytes` without the type suffix.
+fn increments(numbers: Range<usize>, name_bytes: usize) -> Operation {
+    let update = numbers
+        .map(|number| {
+            let field = format!("{number:0name_bytes$}_counter");
+            (field.parse().unwrap(), Operation::Increment(1))
+        })
+        .collect();
+    Operation::Update {
+        update,
+        remove: Vec::new(),
+    }
+}
+
+fn restart(c: &mut Cluster, at: usize) {
+    c.reboot(at);
+    c.advance_clocks(SECOND);
+    c.settle();
+}
+
+fn rolling_restart(c: &mut Cluster) {
+    for at in 0..c.nodes.len() {
+        restart(c, at);
+    }
+}
+
+fn session_after_read(c: &mut Cluster) -> Session {
+    let mut session = Session::default();
+    session.call(c, 0, get(KEY));
+    session
+}
+
+/// The token size for a map of 50 counters that each node has incremented between restarts.
+fn token_bytes_after(restarts: usize, fields_per_request: usize) -> usize {
+    let mut c = Cluster::expiring_with(3, BucketKind::Map, scrubbing(with_gc()));
+    for round in 0..restarts {
+        for at in 0..3 {
+            for first in (0..50).step_by(fields_per_request) {
+                let operation = increments(first..first + fields_per_request, 10);
+                let id = format!("{round}/{at}/{first}");
+                c.quietly(|c| c.write(at, change_with_id(&[operation], &id, false)));
+            }
+        }
+        c.quietly(rolling_restart);
+        // Prune the expired ids, and purge their tombstones.
+        if round % 4 == 3 {
+            c.advance_clocks(HOUR);
+            c.quietly(|c| c.run_for(15 * SECOND));
+        }
+    }
+    assert_eq!(c.record(0, KEY).live().len(), restarts * 3 * 50);
+    session_after_read(&mut c).token_bytes()
+}
+
+#[test]
+#[ignore = "slow"]
+fn tokens_have_one_interval_per_actor_for_fields_updated_together() {
+    let bytes = [8, 36].map(|restarts| token_bytes_after(restarts, 50));
+    assert!(bytes[0] <= 520 && bytes[1] <= 2_200, "{bytes:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn tokens_have_one_interval_per_total_for_fields_updated_separately() {
+    let bytes = token_bytes_after(8, 1);
+    assert!(bytes <= 3_000, "{bytes}");
+}
+
+/// As in a busy counter, live operation ids alternate with tombstones.
+#[test]
+fn operation_ids_do_not_inflate_tokens() {
+    let mut c = Cluster::expiring(3, BucketKind::Map);
+    for number in 0..100 {
+        let operation = increments(number..number + 1, 10);
+        c.write(0, change_with_id(&[operation], &number.to_string(), false));
+    }
+    c.write(0, change(&increments(0..100, 10)));
+    let bytes = session_after_read(&mut c).token_bytes();
+    assert!(bytes <= 80, "{bytes}");
+
+    c.run_a_while();
+    assert!(c.record(0, KEY).tombstones().is_empty());
+    assert!(session_after_read(&mut c).token_bytes() < bytes);
+}
+
+/// Another client fills id chunks between removals that the session only remembers as a summary.
+#[test]
+#[ignore = "slow"]
+fn operation_ids_do_not_make_session_reads_need_all_replicas() {
+    let mut c = Cluster::expiring(3, BucketKind::Counter);
+    let mut session = Session::default();
+    for number in 0..420 {
+        let request = increment_with_id(1, &number.to_string(), false);
+        if number == 1 || (number >= 200 && number % 3 == 0) {
+            session.call(&mut c, 0, request);
+        } else {
+            c.write(0, request);
+        }
+    }
+    c.disconnect(2);
+    assert_eq!(session.call(&mut c, 1, get(KEY)), c.call(1, get(KEY)));
+}
+
+#[test]
+fn session_reads_count_a_duplicate_once() {
+    let mut c = Cluster::expiring(3, BucketKind::Counter);
+    c.close_links(1);
+    for at in [0, 1] {
+        c.write(at, increment_with_id(10, "id", at == 1).with(alone()));
+        c.write(at, increment(1).with(alone()));
+    }
+    c.open_links(1);
+    let mut session = Session::default();
+    for _ in 0..2 {
+        let shown = session.call(&mut c, 0, get(KEY).with(r(3))).crdt();
+        assert_eq!(Value::decode(&shown.value), Ok(Value::Counter(12)));
+    }
+}
+
+/// The table in `docs/operating/maintenance.md` has these figures.
+#[test]
+fn bytes_per_counter_and_rolling_restart() {
+    let cases = [
+        (BucketKind::Counter, increment(1)),
+        (BucketKind::Map, change(&increments(0..1, 10))),
+        (BucketKind::Redis, run(KEY, "INCR")),
+        (BucketKind::Redis, run(KEY, "HINCRBY 0123456789 1")),
+        (BucketKind::Redis, run(KEY, "ZINCRBY 1 0123456789")),
+    ];
+    let growth = cases.map(|(kind, request)| {
+        let mut c = Cluster::expiring(3, kind);
+        let mut sizes = Vec::new();
+        for _ in 0..3 {
+            c.run_a_while();
+            for at in 0..3 {
+                c.write(at, request.clone());
+            }
+            sizes.push(totals_bytes(c.record(0, KEY).live()));
+            rolling_restart(&mut c);
+        }
+        sizes[2] - sizes[1]
+    });
+    assert_eq!(growth, [108, 144, 41, 51, 76]);
+}
+
+fn reported_keys(c: &mut Cluster) -> Vec<String> {
+    let status = c.call_and_wait(0, Request::Status).status();
+    status
+        .nodes
+        .into_iter()
+        .flat_map(|node| node.large_counters)
+        .flat_map(|large| large.keys)
+        .collect()
+}
+
+#[test]
+#[ignore = "slow"]
+fn status_reports_large_counters_until_they_are_deleted() {
+    for removal in [delete(KEY), drop_bucket()] {
+        let mut c = Cluster::expiring_with(1, BucketKind::Map, scrubbing(with_gc()));
+        for _ in 0..8 {
+            assert!(reported_keys(&mut c).is_empty());
+            restart(&mut c, 0);
+            c.quietly(|c| c.write(0, change(&increments(0..800, 1_000))));
+        }
+        assert_eq!(reported_keys(&mut c), [KEY]);
+
+        // The scrub finds the key without a write.
+        restart(&mut c, 0);
+        c.run_for(10 * SECOND);
+        assert_eq!(reported_keys(&mut c), [KEY]);
+
+        c.call_and_wait(0, removal);
+        assert!(reported_keys(&mut c).is_empty());
+    }
+}
