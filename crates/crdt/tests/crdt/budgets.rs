@@ -115,7 +115,7 @@ fn expired_ids_of_other_fields_and_actors_cause_no_rejection() {
     let mut replica = Replica::new(0);
     replica.limits.id_bytes_max = 2_000;
     let rejected =
-        (0..).find_map(|id| update(&mut replica, &increments(1..11, id), START_MS).err());
+        (0..100).find_map(|id| update(&mut replica, &increments(1..11, id), START_MS).err());
     assert!(matches!(rejected, Some(WriteError::TooManyIds { .. })));
     replica.restart(1);
     count(&mut replica, 100..200, EXPIRED_MS);
