@@ -125,8 +125,9 @@ test_mutants! {
 fn known_seed(mutant: Mutant) -> Option<u64> {
     use Mutant::*;
     Some(match mutant {
-        NoCatchUp => 3,
+        IgnoreDependencies | NoCatchUp => 3,
         AcceptAnyLayout
+        | CatchUpWithoutChunks
         | DescribeInitialSet
         | KeepPurgedRecords
         | ReorderLists
@@ -148,6 +149,7 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         IgnoresAccepted => 16,
         IgnoreDuelBackoff => 17,
         ServeOldReads | TakeOldWrites => 25,
+        TrimHints => 33,
         HideOwnerSkew => 52,
         IgnoresPromise => 111,
         OverrideExplicitBucket => 68,
