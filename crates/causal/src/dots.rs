@@ -374,9 +374,18 @@ impl fmt::Debug for DotSet {
 
 impl FromIterator<Dot> for DotSet {
     fn from_iter<T: IntoIterator<Item = Dot>>(dots: T) -> Self {
+        dots.into_iter().map(DotRange::single).collect()
+    }
+}
+
+/// Takes O(n log n) time in any order. Repeated inserts are quadratic unless their counters ascend.
+impl FromIterator<DotRange> for DotSet {
+    fn from_iter<T: IntoIterator<Item = DotRange>>(ranges: T) -> Self {
+        let mut ranges: Vec<DotRange> = ranges.into_iter().collect();
+        ranges.sort_unstable_by_key(|range| range.dot);
         let mut set = DotSet::new();
-        for dot in dots {
-            set.insert(dot);
+        for range in ranges {
+            set.insert_range(range);
         }
         set
     }

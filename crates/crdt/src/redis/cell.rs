@@ -64,11 +64,30 @@ impl<'a> Cell<'a> {
 
     /// The increments to the latest string, in actor order.
     pub(super) fn totals(&self) -> impl DoubleEndedIterator<Item = StoredTotal<'a>> {
-        let timestamp = self
-            .assigned
-            .map_or(Timestamp::default(), |one| one.timestamp);
+        let timestamp = self.assigned_at();
         let sums = self.totals.iter().map(|(_, latest)| latest.sum);
         sums.filter(move |one| one.added.base >= timestamp)
+    }
+
+    fn assigned_at(&self) -> Timestamp {
+        self.assigned
+            .map_or(Timestamp::default(), |one| one.timestamp)
+    }
+
+    /// Whether the assignment with this dot is the latest one.
+    pub(super) fn has_assignment(&self, dot: Dot) -> bool {
+        self.assigned
+            .is_some_and(|one| one.sibling.range.dot == dot)
+    }
+
+    /// Whether the total with this dot is among [`Cell::totals`], in logarithmic time.
+    pub(super) fn has_total(&self, dot: Dot, total: &IncrementTotal<'_>) -> bool {
+        let began = Dot {
+            counter: total.began,
+            ..dot
+        };
+        let latest = self.totals.get(began);
+        total.base >= self.assigned_at() && latest.is_some_and(|one| one.through == dot.counter)
     }
 
     /// The dots of the items that make up what clients see.

@@ -233,7 +233,7 @@ pub fn delete() -> KeyCommand {
 /// The items that are no longer needed, if all replicas have the same record.
 fn needless(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
     let state = State::of(record, 0)?;
-    let mut removed = state.hidden();
+    let mut removed = DotSet::new();
     let is_old = |ms: u64| ms.saturating_add(DEFERRED_RETENTION_MS) <= now_ms;
     let others = state.items.iter().map(|stored| stored.item);
     let others = others.filter(|item| item.content != RedisItemPayload::DeleteMarker);
@@ -259,5 +259,6 @@ fn needless(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
             removed.insert_range(sibling.range);
         }
     }
+    removed.join(&state.hidden());
     Ok(removed)
 }

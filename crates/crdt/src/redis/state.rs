@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Record, Sibling};
+use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 use quorate_redis::RedisValue;
 
 use super::cell::{Assignment, Cell, StoredTotal};
@@ -27,7 +27,7 @@ use crate::base::timestamp::Timestamp;
 pub(super) struct State<'a> {
     /// In ascending order of their dots.
     pub(super) items: Vec<StoredItem<'a>>,
-    /// Expiry times, with their epochs, and when these end.
+    /// Expiry times, with their epochs, and when these end. Sorted by epoch.
     expiries: Vec<(u64, &'a Sibling, Option<u64>)>,
     /// Everything in earlier epochs is gone.
     pub(super) low_water_mark: u64,
@@ -118,18 +118,22 @@ impl<'a> State<'a> {
                 is_visible: false,
             });
         }
+        state.expiries.sort_by_key(|(epoch, ..)| *epoch);
         state.expire_incomplete();
-        state.hide_earlier();
+        state.hide_earlier(&has_expiry);
         state.fill_cells();
         for stored in &mut state.items {
             let dot = stored.sibling.range.dot;
             let content = &stored.item.content;
-            let is_in = |cell: &Cell<'_>| cell.dots().any(|one| one == dot);
+            let cell = state.cells.get(&content.field());
             stored.is_visible = stored.is_current()
                 && content.is_data()
                 && match content {
                     RedisItemPayload::Element(_) | RedisItemPayload::ListElement(..) => true,
-                    _ => state.cells.get(&content.field()).is_some_and(is_in),
+                    RedisItemPayload::Total(total) => {
+                        cell.is_some_and(|cell| cell.has_total(dot, total))
+                    }
+                    _ => cell.is_some_and(|cell| cell.has_assignment(dot)),
                 };
         }
         Ok(state)
@@ -151,7 +155,7 @@ impl<'a> State<'a> {
         }
     }
 
-    fn hide_earlier(&mut self) {
+    fn hide_earlier(&mut self, has_expiry: &BTreeSet<u64>) {
         let began_ms = began_ms(self.latest);
         let ended = self
             .expiries
@@ -160,9 +164,8 @@ impl<'a> State<'a> {
         self.last_ended = ended.map(|(epoch, ..)| *epoch).max().unwrap_or(0);
         for stored in &mut self.items {
             let epoch = stored.item.epoch;
-            let mut expiries = self.expiries.iter();
             stored.is_hidden = epoch < self.low_water_mark
-                || (epoch < self.last_ended && !expiries.any(|(of, ..)| *of == epoch));
+                || (epoch < self.last_ended && !has_expiry.contains(&epoch));
         }
     }
 
@@ -236,14 +239,14 @@ impl<'a> State<'a> {
         let expiries = self.expiries.iter();
         let expiries = expiries.filter(|(epoch, ..)| *epoch < self.low_water_mark);
         let expiries = expiries.map(|(_, sibling, _)| sibling.range);
-        dots_in(items.chain(expiries))
+        items.chain(expiries).collect()
     }
 
     pub(super) fn everything(&self) -> DotSet {
         let items = self.items.iter().map(|stored| stored.sibling.range);
         let expiries = self.expiries.iter();
         let expiries = expiries.map(|(_, sibling, _)| sibling.range);
-        dots_in(items.chain(expiries))
+        items.chain(expiries).collect()
     }
 
     /// The epochs that had expired at the time `now_ms`, and when the latest one began. Without
@@ -251,13 +254,11 @@ impl<'a> State<'a> {
     pub(super) fn ended(&self, now_ms: u64) -> DotSet {
         let items = self.items.iter();
         let items = items.map(|stored| (stored.item.epoch, stored.sibling, stored.end_ms));
-        let mut dots = DotSet::new();
-        for (epoch, sibling, end_ms) in items.chain(self.expiries.iter().copied()) {
-            if epoch < self.last_ended && is_over(end_ms, now_ms) {
-                dots.insert_range(sibling.range);
-            }
-        }
-        dots
+        items
+            .chain(self.expiries.iter().copied())
+            .filter(|(epoch, _, end_ms)| *epoch < self.last_ended && is_over(*end_ms, now_ms))
+            .map(|(_, sibling, _)| sibling.range)
+            .collect()
     }
 
     /// The latest time at which a field was set.
@@ -271,9 +272,11 @@ impl<'a> State<'a> {
 
     /// All expiry times that are stored for an epoch.
     pub(super) fn expiries_of(&self, epoch: u64) -> impl Iterator<Item = &'a Sibling> {
-        let stored = self.expiries.iter();
-        let stored = stored.filter(move |(of, ..)| *of == epoch);
-        stored.map(|(_, sibling, _)| *sibling)
+        let first = self.expiries.partition_point(|(of, ..)| *of < epoch);
+        self.expiries[first..]
+            .iter()
+            .take_while(move |(of, ..)| *of == epoch)
+            .map(|(_, sibling, _)| *sibling)
     }
 
     /// Whether an item has arrived after the expiry time of its epoch was deleted, and has ended,
@@ -418,12 +421,6 @@ fn wanted<'a, T: FromIterator<Bytes>>(
     let elements = elements.filter(|(_, element)| is_wanted(element));
     let elements = elements.map(|(sibling, element)| sibling.payload.slice_ref(element));
     Some(elements.collect())
-}
-
-fn dots_in(ranges: impl Iterator<Item = DotRange>) -> DotSet {
-    let mut dots = DotSet::new();
-    ranges.for_each(|range| _ = dots.insert_range(range));
-    dots
 }
 
 impl StoredItem<'_> {

@@ -31,6 +31,9 @@ pub(super) struct Writer<'a, 'n> {
     timestamp: Timestamp,
     live: Vec<Sibling>,
     removed: DotSet,
+    /// Replaced totals and removed list elements. They are not found in the order of their dots,
+    /// so inserting them into `removed` one by one would take quadratic time.
+    removed_unsorted: Vec<DotRange>,
     /// The room that is left for removed fields.
     room: RetentionBudget,
 }
@@ -69,6 +72,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             timestamp: Timestamp::after(state.timestamp().max(start_of(epoch)), now_ms),
             live: Vec::new(),
             removed: DotSet::new(),
+            removed_unsorted: Vec::new(),
             room: RetentionBudget::REMOVED_FIELDS,
         }
     }
@@ -235,6 +239,8 @@ impl<'a, 'n> Writer<'a, 'n> {
         let elements = draft.changes().elements.iter();
         let added = elements.filter(|(_, is_added)| **is_added);
         added.for_each(|(element, _)| self.put(RedisItemPayload::Element(element)));
+        self.removed
+            .join(&self.removed_unsorted.drain(..).collect());
         let mut kept = self.state.current();
         let has_low_water_mark = kept.any(|stored| {
             stored.item.low_water_mark >= self.low_water_mark
@@ -277,7 +283,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         let mut kept = origins.iter().flatten().peekable();
         for (index, (_, sibling, _)) in before.iter().enumerate() {
             if kept.next_if_eq(&&index).is_none() {
-                self.removed.insert_range(sibling.range);
+                self.removed_unsorted.push(sibling.range);
             }
         }
         // New elements before the first old one get positions below the old list. All others get
@@ -347,9 +353,10 @@ impl<'a, 'n> Writer<'a, 'n> {
                 amount: own.added.amount.plus(by),
                 ..own.added
             };
-            self.removed.insert_range(own.sibling.range);
+            self.removed_unsorted.push(own.sibling.range);
         }
-        let stays = |dot: &Dot| !self.removed.contains(*dot);
+        let replaced = own.map(|own| own.sibling.range.dot);
+        let stays = |dot: &Dot| Some(*dot) != replaced && !self.removed.contains(*dot);
         if let IncrementValue::Score { seen, .. } = &mut added.amount {
             let others = cell.into_iter().flat_map(Cell::dots).filter(stays);
             *seen = fingerprint(others.chain([range.dot]));
