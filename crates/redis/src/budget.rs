@@ -24,7 +24,7 @@ impl Budget {
     pub const STEPS_PER_ITEM: usize = 64;
     /// The steps for passing one subscription in a search.
     pub const STEPS_PER_NAME: usize = 16;
-    /// The steps for passing one field or element in a search.
+    /// The steps for passing one field or element in a search, or for adding it to a reply.
     pub(crate) const STEPS_PER_VISIT: usize = 4;
 
     /// The budget of a request whose replies may have so many bytes together.

@@ -79,6 +79,8 @@ impl Reply {
 
     /// The same reply, once the budget has covered it.
     pub(crate) fn charged_to(self, budget: &mut Budget) -> Result<Reply, Error> {
+        // Bytes alone do not bound the work, because those of a dropped reply are refunded.
+        budget.spend_steps(Budget::STEPS_PER_VISIT)?;
         budget.spend_bytes(self.size())?;
         Ok(self)
     }

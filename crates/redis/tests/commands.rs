@@ -235,6 +235,41 @@ fn a_field_cannot_be_read_a_thousand_times_in_one_request() {
     assert_eq!(draft.run_some(&gets, &mut budget()).len(), 6);
 }
 
+/// Otherwise a request could repeat the command 20,000 times on 10,000 items.
+#[test]
+fn commands_that_visit_every_item_spend_steps_for_each() {
+    let commands_by_type = [
+        ("HSET # 1", "HGETALL,HKEYS,HVALS,HSCAN 0,HRANDFIELD"),
+        ("SADD #", "SMEMBERS,SSCAN 0,SRANDMEMBER,SPOP"),
+        ("RPUSH #", "LRANGE 0 -1,LPOS x,LREM 0 x"),
+        (
+            "ZADD 1 #",
+            "ZCOUNT 5 6,ZLEXCOUNT - +,ZRANK 0,ZREVRANK 0,ZRANGE 0 0,ZREVRANGE 0 0,ZSCAN 0,\
+             ZRANGEBYSCORE 5 6,ZREVRANGEBYSCORE 6 5,ZRANGEBYLEX [x +,ZREVRANGEBYLEX + [x,\
+             ZRANDMEMBER,ZREMRANGEBYRANK 0 0,ZREMRANGEBYSCORE 5 6,ZREMRANGEBYLEX [x +,ZPOPMIN,\
+             ZPOPMAX",
+        ),
+    ];
+    for (insert, lines) in commands_by_type {
+        for items in [2_500, 10_000] {
+            let mut buffer = ValueBuffer::new(None, None, NOW_MS);
+            for item in 0..items {
+                run(&mut buffer, &insert.replace('#', &item.to_string()));
+            }
+            for line in lines.split(',') {
+                let mut budget = budget();
+                let command = KeyCommand::parse(line).unwrap();
+                buffer.repeat([&command], &mut budget).unwrap();
+                let steps = budget.steps_spent();
+                assert!(
+                    (items..100 * items).contains(&steps),
+                    "{line}: {steps} steps for {items} items"
+                );
+            }
+        }
+    }
+}
+
 #[test]
 fn a_command_on_several_keys_says_if_some_were_written() {
     let lost = || Reply::Error(Error::NoReplicas("nothing was done".into()));
