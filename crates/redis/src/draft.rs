@@ -7,6 +7,11 @@ use bytes::Bytes;
 
 use crate::{Arguments, Budget, Decimal, Error, KeyCommand, RedisValue, Reply, Score};
 
+/// A value rejects increments once its per-actor totals have reached this size, in bytes. The last
+/// accepted request may add up to the size of a value. So a record stays below a quarter of a frame
+/// between nodes, and four partitioned copies can merge.
+const TOTALS_BYTES_MAX: usize = 8 << 20;
+
 /// A value in memory, on which commands run one after the other.
 #[derive(Clone, Debug)]
 pub struct ValueBuffer {
@@ -25,6 +30,8 @@ pub struct ValueBuffer {
     /// The items and the bytes of the value when it was loaded or replaced.
     initial_size: (usize, usize),
     has_added: bool,
+    /// The stored size of the per-actor totals from which the numbers in the value were summed.
+    totals_bytes: usize,
 }
 
 /// The limits of a value.
@@ -119,6 +126,7 @@ impl ValueBuffer {
             defers_limits: false,
             initial_size: (items, bytes),
             has_added: false,
+            totals_bytes: 0,
         }
     }
 
@@ -126,6 +134,15 @@ impl ValueBuffer {
     #[must_use]
     pub fn with_limits(self, limits: ValueLimits) -> ValueBuffer {
         ValueBuffer { limits, ..self }
+    }
+
+    /// Sets the stored size of the value's per-actor totals. It limits only increments.
+    #[must_use]
+    pub fn with_totals_bytes(self, totals_bytes: usize) -> ValueBuffer {
+        ValueBuffer {
+            totals_bytes,
+            ..self
+        }
     }
 
     /// Lets collections exceed their limits until [`ValueBuffer::check_deferred_limits`], so that
@@ -340,6 +357,19 @@ impl ValueBuffer {
     pub(crate) fn spend_on_search(&self, budget: &mut Budget) -> Result<(), Error> {
         let visits = self.items() * Budget::STEPS_PER_VISIT;
         budget.spend_steps(visits + self.bytes / Budget::BYTES_PER_STEP)
+    }
+
+    /// Checks that an increment may store a total. A replaced value is stored without totals.
+    pub(crate) fn check_totals(&self) -> Result<(), Error> {
+        if self.totals_bytes < TOTALS_BYTES_MAX || self.changes.is_renewed {
+            return Ok(());
+        }
+        let message = format!(
+            "counter metadata too large: {} bytes of per-replica totals (limit \
+             {TOTALS_BYTES_MAX}); overwrite or remove incremented values",
+            self.totals_bytes
+        );
+        Err(Error::TooLarge(message.into()))
     }
 
     /// Checks the new size of a collection, unless its limits are deferred.

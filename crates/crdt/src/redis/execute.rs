@@ -3,6 +3,7 @@
 use quorate_causal::{Record, Sibling};
 use quorate_redis::{Budget, KeyCommand, Reply, ValueBuffer, ValueLimits};
 
+use super::item::totals_bytes;
 use super::state::State;
 use super::version;
 use super::writer::Writer;
@@ -36,8 +37,9 @@ pub(super) fn run(
     }
     version::check(commands, &all, inputs.limits.tombstones_kept_ms)?;
     let state = State::of(&all, now_ms)?;
-    let mut draft =
-        ValueBuffer::new(state.value(), state.end_ms(), now_ms).with_limits(limits(ttl, inputs));
+    let mut draft = ValueBuffer::new(state.value(), state.end_ms(), now_ms)
+        .with_limits(limits(ttl, inputs))
+        .with_totals_bytes(totals_bytes(state.current().map(|stored| stored.sibling)));
     let change = run_commands(&mut draft, commands, inputs)?;
     let record = delta(&all, &state, &draft, commands, inputs, next_dot);
     Ok(Change { record, ..change })

@@ -11,7 +11,7 @@ use quorate_causal::{Record, RecordDiff, Sibling};
 use quorate_redis::{Budget, KeyCommand, RedisValue, Reply, ValueBuffer};
 
 use super::execute::{commands_of, delta, limits, run_commands};
-use super::item::{Item, RedisItemPayload};
+use super::item::{Item, RedisItemPayload, totals_bytes};
 use super::state::State;
 use super::version;
 use crate::base::index::{CollectionIndex, ItemClass, ItemIndex, ItemKeys, projection};
@@ -77,6 +77,8 @@ impl ItemClass for Class {
 #[derive(Debug)]
 pub(super) struct RedisIndex {
     items: ItemIndex<Class>,
+    /// The [`totals_bytes`] of the record.
+    totals_bytes: usize,
     view: Option<MaterializedView>,
 }
 
@@ -104,6 +106,8 @@ impl CollectionIndex for RedisIndex {
         }
         self.view
             .take_if(|view| view.stale.len() > STALE_NAMES_MAX || view.stale_bytes > view.bytes);
+        self.totals_bytes += totals_bytes(diff.delta.live());
+        self.totals_bytes -= totals_bytes(&diff.old);
         self.items.update(record, diff)
     }
 
@@ -123,7 +127,8 @@ impl CollectionIndex for RedisIndex {
         version::check(&commands, record, inputs.limits.tombstones_kept_ms).ok()?;
         let mut draft = self
             .take_view(record, inputs.now_ms)?
-            .with_limits(limits(batch.expiry, inputs));
+            .with_limits(limits(batch.expiry, inputs))
+            .with_totals_bytes(self.totals_bytes);
         let result = run_commands(&mut draft, &commands, inputs);
         let changes = draft.changes();
         if changes.is_renewed || changes.has_begun || draft.value().is_none() {
@@ -180,6 +185,7 @@ impl RedisIndex {
     pub(super) fn of(record: &Record) -> Option<Self> {
         Some(RedisIndex {
             items: ItemIndex::of(record)?,
+            totals_bytes: totals_bytes(record.live()),
             view: None,
         })
     }

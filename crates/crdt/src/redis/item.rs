@@ -196,6 +196,17 @@ pub(super) fn string_header_bytes(payload: &[u8]) -> Option<usize> {
     Some(payload.len() - reader.remaining())
 }
 
+/// The approximate stored size of the totals among these items, in bytes.
+pub(super) fn totals_bytes<'a>(items: impl IntoIterator<Item = &'a Sibling>) -> usize {
+    /// For the dot and the epoch of an item.
+    const OVERHEAD_BYTES: usize = 32;
+    items
+        .into_iter()
+        .filter(|item| is_total(&item.payload))
+        .map(|item| item.payload.len() + OVERHEAD_BYTES)
+        .sum()
+}
+
 impl<'a> Item<'a> {
     pub(super) fn payload(&self) -> Bytes {
         let mut out = BytesMut::new();

@@ -171,6 +171,7 @@ fn hincrby(
     let before = text.map_or(Some(0), |text| number(text));
     let before = before.ok_or(Error::invalid("hash value is not an integer"))?;
     let sum = before.checked_add(by).ok_or(Error::OVERFLOW)?;
+    draft.check_totals()?;
     store(draft, &BTreeMap::from([(name, &sum.to_string().into())]))?;
     draft.changes.note(name, FieldChange::Added(by.into()));
     Ok(Reply::Int(sum))
@@ -196,6 +197,7 @@ fn hincrbyfloat(
     let before = text.map_or(Ok(Decimal(0)), |text| Decimal::parse(text));
     let before = before.map_err(reworded(Error::NOT_FLOAT, "hash value is not a float"))?;
     let sum = Bytes::from(before.plus_within_limit(by)?.to_string());
+    draft.check_totals()?;
     store(draft, &BTreeMap::from([(name, &sum)]))?;
     draft.changes.note(name, FieldChange::Added(by));
     Ok(Reply::Bulk(sum))

@@ -293,6 +293,9 @@ impl AddOptions {
 fn zadd(draft: &mut ValueBuffer, arguments: Arguments<'_>, incr: bool) -> Result<Reply, Error> {
     let (options, given) = AddOptions::read(arguments, incr)?;
     let present = members_of(draft)?;
+    if options.incr {
+        draft.check_totals()?;
+    }
     let mut scores = BTreeMap::new();
     let (mut added, mut changed, mut bytes) = (0, 0, draft.bytes);
     for &(name, given) in &given {

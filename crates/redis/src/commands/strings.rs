@@ -263,6 +263,7 @@ fn add(draft: &mut ValueBuffer, by: i64) -> Result<Reply, Error> {
     let before = text_of(draft)?.map_or(Some(0), |text| number(text));
     let sum = before.ok_or(Error::NOT_INTEGER)?.checked_add(by);
     let sum = sum.ok_or(Error::OVERFLOW)?;
+    draft.check_totals()?;
     store_sum(draft, sum.to_string().into(), by.into());
     Ok(Reply::Int(sum))
 }
@@ -279,6 +280,7 @@ fn incrbyfloat(
     }
     let (before, by) = (before?, by?);
     let sum = Bytes::from(before.plus_within_limit(by)?.to_string());
+    draft.check_totals()?;
     store_sum(draft, sum.clone(), by);
     Ok(Reply::Bulk(sum))
 }

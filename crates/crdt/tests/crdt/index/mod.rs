@@ -3,6 +3,7 @@
 
 mod datatypes;
 mod redis;
+mod redis_limits;
 
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
 use quorate_crdt::{
