@@ -16,6 +16,7 @@ use quorate_ring::{KeyspaceId, NodeId};
 
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
+use crate::permissions::Permission;
 use crate::time::Time;
 
 impl NodeContext {
@@ -77,6 +78,11 @@ impl NodeContext {
         } else {
             SyncState::Behind
         }
+    }
+
+    /// Whether this node has a replica of the vnode that counts for read quorums.
+    pub(crate) fn has_complete_copy(&self, vnode: VnodeId) -> bool {
+        self.is_replica(vnode) && self.replica.may(Permission::ServeQuorumReads, vnode)
     }
 
     /// Whether this node's replica of a key may lack writes that another replica in its region has

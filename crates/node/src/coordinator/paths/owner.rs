@@ -23,7 +23,6 @@ use crate::coordinator::prefetch::wait_for_write;
 use crate::coordinator::reservations::ReservationDecision;
 use crate::coordinator::waiting::Stage;
 use crate::coordinator::write::plan::ReadBeforeWrite;
-use crate::permissions::Permission;
 use crate::replica::write::change::KeyMutation;
 
 impl Coordinator {
@@ -125,7 +124,7 @@ fn read_before_commands(
     // Read-only commands are not replicated, so nothing else would notice a second owner.
     let may_be_stale = cx.may_miss_exclusive_writes(target)
         || (key.write.only_reads() && has_unreachable_replica_in_region(cx, target));
-    if !is_blind(key) && (may_be_stale || !has_complete_copy(cx, target)) {
+    if !is_blind(key) && (may_be_stale || !cx.has_complete_copy(target.vnode)) {
         ReadBeforeWrite::Required
     } else if may_be_stale {
         // Without a read, a blind write can lose to an earlier one that this node has missed.
@@ -138,7 +137,7 @@ fn read_before_commands(
 /// In a bucket with siblings, a stale comparison loses no data: a value that the owner has missed
 /// survives as a sibling.
 fn read_before_compare_and_set(cx: &NodeContext, target: &KeyTarget) -> ReadBeforeWrite {
-    if target.is_away_from_home() || !has_complete_copy(cx, target) {
+    if target.is_away_from_home() || !cx.has_complete_copy(target.vnode) {
         ReadBeforeWrite::Required
     } else if cx.may_miss_exclusive_writes(target) {
         ReadBeforeWrite::BestEffort
@@ -153,10 +152,6 @@ fn is_blind(key: &KeyMutation) -> bool {
         return false;
     };
     key.condition.is_none() && change.operations.iter().all(Operation::is_blind)
-}
-
-fn has_complete_copy(cx: &NodeContext, target: &KeyTarget) -> bool {
-    cx.is_replica(target.vnode) && cx.replica.may(Permission::ServeQuorumReads, target.vnode)
 }
 
 fn has_unreachable_replica_in_region(cx: &NodeContext, target: &KeyTarget) -> bool {

@@ -20,6 +20,7 @@ use crate::coordinator::requirements::ReadRequirements;
 use crate::coordinator::{
     Coordinator, KeyRead, KeyReadResult, RequestContext, RequestKind, Subrequest,
 };
+use crate::replica::read::cached::SpeculativeReplies;
 use crate::replica::rows::KeyRef;
 use crate::replica::write::change::check_response_bytes;
 use crate::time::Time;
@@ -51,18 +52,8 @@ impl Coordinator {
             allow_fallbacks(cx, &mut state);
         }
         // Sessions and explanations need the records themselves.
-        if let ReadPurpose::Commands(commands) = &state.purpose
-            && state.requirements.session.is_none()
-            && request_cx.explain_log.is_none()
-        {
-            let (target, bytes_max) = (&state.target, cx.config.limits.value_bytes_max);
-            let at = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
-            let limit = state.requirements.options.response_bytes_max;
-            let check_size = |bytes| check_response_bytes(bytes, limit);
-            let rules = target.policy.rules();
-            state.speculative = cx
-                .replica
-                .speculate(at, rules, commands, bytes_max, check_size);
+        if state.requirements.session.is_none() && request_cx.explain_log.is_none() {
+            state.speculative = speculate(cx, &state);
         }
         let id = self.start(cx, request_cx, RequestKind::Read(state));
         self.advance_read(cx, id);
@@ -77,6 +68,10 @@ impl Coordinator {
             let Some((request_cx, read)) = self.read_request_mut(id) else {
                 return;
             };
+            // An incomplete replica builds only on the values that the read returns.
+            if read.purpose.parent_write().is_some() && !cx.has_complete_copy(read.target.vnode) {
+                read.speculative = None;
+            }
             let queries = read.next(now);
             if queries.is_empty() {
                 break;
@@ -297,6 +292,27 @@ impl Coordinator {
             response = self.wrap_in_session(cx, &read.target, options, &session, &response);
         }
         self.send_response(cx, request_cx, response);
+    }
+}
+
+/// Computes the result of a read from the record cache, if its purpose allows that.
+fn speculate(cx: &mut NodeContext, read: &ReadState) -> Option<SpeculativeReplies> {
+    let target = &read.target;
+    let at = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
+    match &read.purpose {
+        ReadPurpose::Commands(commands) => {
+            let bytes_max = cx.config.limits.value_bytes_max;
+            let limit = read.requirements.options.response_bytes_max;
+            cx.replica
+                .speculate(at, target.policy.rules(), commands, bytes_max, |bytes| {
+                    check_response_bytes(bytes, limit)
+                })
+        }
+        ReadPurpose::FreshnessCheck(_) => Some(SpeculativeReplies {
+            digest: cx.replica.cached_digest(at)?,
+            result: Ok(Bytes::new()),
+        }),
+        ReadPurpose::Response | ReadPurpose::Write(_) | ReadPurpose::Bounds(_) => None,
     }
 }
 

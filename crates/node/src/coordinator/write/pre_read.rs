@@ -171,6 +171,12 @@ impl Coordinator {
                 ReadPurpose::Write(id)
             };
             let is_one = write_plan.keys.len() == 1;
+            // With several keys, the local replica could become incomplete during the other reads.
+            let purpose = if is_one && write_plan.keys[at].plan.needs_only_fresh_copy() {
+                ReadPurpose::FreshnessCheck(id)
+            } else {
+                ReadPurpose::Write(id)
+            };
             let mut request_cx = self.requests[&id].request_cx.clone();
             request_cx.began = cx.now;
             // The explanation of a write to several keys has no room for all of their reads.

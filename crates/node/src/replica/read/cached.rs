@@ -71,6 +71,11 @@ impl<W> Replica<W> {
         Some(SpeculativeReplies { digest, result })
     }
 
+    /// Returns the digest of a cached record, which may be outdated.
+    pub(crate) fn cached_digest(&self, at: KeyRef<'_>) -> Option<Digest> {
+        self.record_cache.peek(&at.row())?.info.digest()
+    }
+
     /// Whether a key has a cached large record into which a write was merged recently.
     pub(crate) fn is_large_and_changing(&self, at: KeyRef<'_>) -> bool {
         !self.record_cache.is_empty()

@@ -60,6 +60,15 @@ impl KeyMutation {
         self.allow_oversized || self.write.needs_read()
     }
 
+    /// Whether the write needs nothing from replicas that have the same live values as this one.
+    /// That holds for commands that increment, add or overwrite. Removals and conditions also
+    /// depend on tombstones, which digests do not cover.
+    pub(crate) fn needs_only_fresh_copy(&self) -> bool {
+        self.rules.properties().runs_commands(&self.write.action)
+            && self.condition.is_none()
+            && !self.write.needs_value(false)
+    }
+
     fn limits(&self, write: &VnodeWrite) -> Limits {
         let limits = Limits {
             siblings_max: self.max_siblings,

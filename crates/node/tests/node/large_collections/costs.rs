@@ -121,9 +121,38 @@ fn hot_operations_are_indexed_and_read_no_snapshot() {
     }
 }
 
+fn has_record(envelope: &Envelope) -> bool {
+    matches!(envelope.message, Message::Reply(_, ReplicaReply::Record(_)))
+}
+
+#[test]
+fn increments_transfer_no_record_while_the_first_replica_is_down() {
+    for nodes in [3, 5] {
+        let mut c = Collection::SortedSet.hot_cluster(nodes, no_maintenance());
+        let [first, second, third] = c.primaries(KEY);
+        c.disconnect(first);
+        let increment = run(KEY, &format!("ZINCRBY 1 {}", name(0)));
+        let mut callers = Vec::new();
+        for _ in 0..10 {
+            // Each increment starts while the earlier ones are in flight.
+            callers.push(c.submit(second, increment.clone()));
+            c.deliver_all(|e| e.to == third);
+            c.sync(third);
+            assert_eq!(c.in_flight(has_record), 0);
+            c.deliver_all(|e| e.to == second);
+        }
+        c.settle_without(has_record);
+        for (caller, score) in callers.into_iter().zip(1..) {
+            assert_eq!(
+                reply_in(c.response(caller)),
+                Reply::Double(f64::from(score))
+            );
+        }
+    }
+}
+
 #[test]
 fn reads_through_any_node_transfer_no_record_during_writes() {
-    let has_record = |e: &Envelope| matches!(e.message, Message::Reply(_, ReplicaReply::Record(_)));
     for collection in [Collection::Hash, Collection::SortedSet] {
         let mut c = collection.hot_cluster(5, no_maintenance());
         let (owner, mut version) = (c.replicas(KEY)[0], 0);

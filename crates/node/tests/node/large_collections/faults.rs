@@ -118,3 +118,33 @@ fn a_repair_keeps_acknowledged_writes_that_only_the_head_has() {
         assert!((0..2).all(|at| c.record(at, KEY) != expected));
     }
 }
+
+/// Returns a cluster whose second replica has missed these commands, and whose first one is down.
+fn cluster_with_stale_owner(missed: &[&str]) -> Cluster {
+    let mut c = Collection::Hash.hot_cluster(3, no_maintenance());
+    let [first, second, third] = c.primaries(KEY);
+    for line in missed {
+        c.submit(first, run(KEY, line));
+        c.sync(first);
+        c.lose(first, second);
+        c.replicate(first, third);
+    }
+    c.disconnect(first);
+    c
+}
+
+#[test]
+fn a_stale_owner_reads_the_record_before_an_increment() {
+    let mut c = cluster_with_stale_owner(&["HINCRBY visits 5"]);
+    let [_, second, _] = c.primaries(KEY);
+    assert_eq!(c.redis(second, KEY, "HINCRBY visits 1"), Reply::Int(6));
+}
+
+#[test]
+fn a_repeated_removal_spreads_tombstones_although_digests_match() {
+    let mut c = cluster_with_stale_owner(&["HSET visits 5", "HDEL visits"]);
+    let [_, second, third] = c.primaries(KEY);
+    assert_ne!(c.record(second, KEY), c.record(third, KEY));
+    assert_eq!(c.redis(second, KEY, "HDEL visits"), Reply::Int(0));
+    assert_eq!(c.record(second, KEY), c.record(third, KEY));
+}

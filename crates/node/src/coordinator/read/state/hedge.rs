@@ -1,6 +1,6 @@
 //! The hedge of a read: a message to one more replica, because another one is overdue.
 
-use super::{ReadPurpose, ReadReply, ReadState, ReplicaQuery};
+use super::{ReadReply, ReadState, ReplicaQuery};
 use quorate_ring::NodeId;
 
 use crate::cluster::quorum::QuorumState;
@@ -67,10 +67,9 @@ impl ReadState {
             node: Some(node),
         };
         self.candidates.retain(|candidate| *candidate != node);
-        let is_write = matches!(self.purpose, ReadPurpose::Write(_));
         let in_doubt =
             self.replies.values().any(|h| matches!(h, ReadReply::Lost)) || !self.agreed();
-        self.query(now, node, !is_write && !in_doubt)
+        self.query(now, node, self.accepts_digests() && !in_doubt)
     }
 
     /// Whether the additional replica has replied before one that was queried earlier.

@@ -56,13 +56,18 @@ pub(crate) enum ReadPurpose {
     Write(RequestId),
     /// To check the bounds of this write. It needs only the value, so digests suffice.
     Bounds(RequestId),
+    /// Like [`ReadPurpose::Write`], for a write that only needs to know whether the local replica
+    /// is up to date. If a quorum has the digest of its cached record, the result may be empty.
+    FreshnessCheck(RequestId),
 }
 
 impl ReadPurpose {
     /// The write that waits for the read.
     pub(crate) fn parent_write(&self) -> Option<RequestId> {
         match self {
-            ReadPurpose::Write(of) | ReadPurpose::Bounds(of) => Some(*of),
+            ReadPurpose::Write(of) | ReadPurpose::Bounds(of) | ReadPurpose::FreshnessCheck(of) => {
+                Some(*of)
+            }
             ReadPurpose::Response | ReadPurpose::Commands(_) => None,
         }
     }
@@ -71,7 +76,10 @@ impl ReadPurpose {
     pub(crate) fn bytes(&self) -> usize {
         match self {
             ReadPurpose::Commands(all) => all.iter().map(KeyCommand::encoded_len).sum(),
-            ReadPurpose::Response | ReadPurpose::Write(_) | ReadPurpose::Bounds(_) => 0,
+            ReadPurpose::Response
+            | ReadPurpose::Write(_)
+            | ReadPurpose::Bounds(_)
+            | ReadPurpose::FreshnessCheck(_) => 0,
         }
     }
 }
@@ -321,14 +329,22 @@ impl ReadState {
             let first = self.attempts.is_empty() && self.speculative.is_none();
             let in_doubt =
                 self.replies.values().any(|h| matches!(h, ReadReply::Lost)) || self.needs_records();
-            let digest_will_do =
-                !matches!(self.purpose, ReadPurpose::Write(_)) && !self.has_truncated_session();
+            let digest_will_do = self.accepts_digests() && !self.has_truncated_session();
             queries.push(self.query(now, node, digest_will_do && !first && !in_doubt));
         }
         if queries.is_empty() {
             queries = self.query_for_session(now);
         }
         queries
+    }
+
+    /// Whether a matching digest can replace a replica's record.
+    fn accepts_digests(&self) -> bool {
+        match self.purpose {
+            ReadPurpose::Response | ReadPurpose::Commands(_) | ReadPurpose::Bounds(_) => true,
+            ReadPurpose::FreshnessCheck(_) => self.speculative.is_some(),
+            ReadPurpose::Write(_) => false,
+        }
     }
 
     /// The records that have arrived, from primaries and fallbacks.
