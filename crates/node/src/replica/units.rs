@@ -2,6 +2,7 @@
 //! cost.
 
 use quorate_causal::Record;
+use quorate_crdt::Limits;
 use quorate_protocol::{LIST_VALUE_BYTES_MAX, Rejection, ReplicaReply};
 
 use crate::replica::head::Head;
@@ -76,13 +77,14 @@ impl BatchSize {
     pub(crate) fn add(&mut self, record: &Record, bytes_max: usize) -> Result<(), Rejection> {
         self.keys += 1;
         self.bytes += value_bytes(record);
-        self.items += record.live().len();
+        // The totals of old actors must not make one key exceed the limit of the whole batch.
+        self.items += record.live().len().min(Limits::default().items_max);
         let limit = if self.keys == 1 {
             return Ok(());
         } else if self.bytes > bytes_max {
             format!("{} MiB of values", bytes_max >> 20)
         } else if self.items > STEP_ITEMS_MAX {
-            format!("{STEP_ITEMS_MAX} elements and fields")
+            format!("{STEP_ITEMS_MAX} elements and fields, including counter totals")
         } else {
             return Ok(());
         };
@@ -101,4 +103,29 @@ pub(crate) fn value_bytes(record: &Record) -> usize {
 /// A rejection, as the reply of a job.
 pub(crate) fn rejected(rejection: Rejection) -> ReplicaReply {
     ReplicaReply::Rejected(rejection)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_causal::{Actor, Dot, DotRange, DotSet, Expiry, Sibling};
+
+    use super::*;
+
+    #[test]
+    fn a_batch_holds_three_keys_of_any_age() {
+        let totals = (1..=STEP_ITEMS_MAX as u128).map(|actor| Sibling {
+            range: DotRange::single(Dot {
+                actor: Actor(actor),
+                counter: 1,
+            }),
+            payload: "total".into(),
+            expiry: Expiry::default(),
+        });
+        let aged = Record::from_parts(totals.collect(), DotSet::new());
+        let mut size = BatchSize::default();
+        for _ in 0..3 {
+            assert_eq!(size.add(&aged, usize::MAX), Ok(()));
+        }
+        assert!(size.add(&aged, usize::MAX).is_err());
+    }
 }
