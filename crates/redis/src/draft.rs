@@ -7,11 +7,6 @@ use bytes::Bytes;
 
 use crate::{Arguments, Budget, Decimal, Error, KeyCommand, RedisValue, Reply, Score};
 
-/// A value rejects increments once its per-actor totals have reached this size, in bytes. The last
-/// accepted request may add up to the size of a value. So a record stays below a quarter of a frame
-/// between nodes, and four partitioned copies can merge.
-const TOTALS_BYTES_MAX: usize = 8 << 20;
-
 /// A value in memory, on which commands run one after the other.
 #[derive(Clone, Debug)]
 pub struct ValueBuffer {
@@ -32,6 +27,7 @@ pub struct ValueBuffer {
     has_added: bool,
     /// The stored size of the per-actor totals from which the numbers in the value were summed.
     totals_bytes: usize,
+    totals_bytes_max: usize,
 }
 
 /// The limits of a value.
@@ -127,6 +123,7 @@ impl ValueBuffer {
             initial_size: (items, bytes),
             has_added: false,
             totals_bytes: 0,
+            totals_bytes_max: usize::MAX,
         }
     }
 
@@ -136,11 +133,13 @@ impl ValueBuffer {
         ValueBuffer { limits, ..self }
     }
 
-    /// Sets the stored size of the value's per-actor totals. It limits only increments.
+    /// Sets the stored size of the value's per-actor totals, and the size above which increments
+    /// are rejected. The totals can exceed it by those of one request.
     #[must_use]
-    pub fn with_totals_bytes(self, totals_bytes: usize) -> ValueBuffer {
+    pub fn with_totals(self, totals_bytes: usize, totals_bytes_max: usize) -> ValueBuffer {
         ValueBuffer {
             totals_bytes,
+            totals_bytes_max,
             ..self
         }
     }
@@ -361,13 +360,13 @@ impl ValueBuffer {
 
     /// Checks that an increment may store a total. A replaced value is stored without totals.
     pub(crate) fn check_totals(&self) -> Result<(), Error> {
-        if self.totals_bytes < TOTALS_BYTES_MAX || self.changes.is_renewed {
+        if self.totals_bytes <= self.totals_bytes_max || self.changes.is_renewed {
             return Ok(());
         }
         let message = format!(
-            "counter metadata too large: {} bytes of per-replica totals (limit \
-             {TOTALS_BYTES_MAX}); overwrite or remove incremented values",
-            self.totals_bytes
+            "counter metadata too large: {} bytes of per-replica totals (limit {}); \
+             overwrite or remove incremented values",
+            self.totals_bytes, self.totals_bytes_max
         );
         Err(Error::TooLarge(message.into()))
     }

@@ -37,9 +37,10 @@ pub(super) fn run(
     }
     version::check(commands, &all, inputs.limits.tombstones_kept_ms)?;
     let state = State::of(&all, now_ms)?;
+    let totals_bytes = totals_bytes(state.current().map(|stored| stored.sibling));
     let mut draft = ValueBuffer::new(state.value(), state.end_ms(), now_ms)
         .with_limits(limits(ttl, inputs))
-        .with_totals_bytes(totals_bytes(state.current().map(|stored| stored.sibling)));
+        .with_totals(totals_bytes, inputs.limits.totals_bytes_max);
     let change = run_commands(&mut draft, commands, inputs)?;
     let record = delta(&all, &state, &draft, commands, inputs, next_dot);
     Ok(Change { record, ..change })

@@ -128,7 +128,7 @@ impl CollectionIndex for RedisIndex {
         let mut draft = self
             .take_view(record, inputs.now_ms)?
             .with_limits(limits(batch.expiry, inputs))
-            .with_totals_bytes(self.totals_bytes);
+            .with_totals(self.totals_bytes, inputs.limits.totals_bytes_max);
         let result = run_commands(&mut draft, &commands, inputs);
         let changes = draft.changes();
         if changes.is_renewed || changes.has_begun || draft.value().is_none() {
