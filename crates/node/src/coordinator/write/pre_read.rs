@@ -165,14 +165,12 @@ impl Coordinator {
             let requirements =
                 QuorumRequirements::new(&target, &write_plan.options, write_plan.session.as_ref())
                     .read();
-            let purpose = if write_plan.keys[at].plan.write.reads_only_for_bounds() {
-                ReadPurpose::Bounds(id)
-            } else {
-                ReadPurpose::Write(id)
-            };
             let is_one = write_plan.keys.len() == 1;
-            // With several keys, the local replica could become incomplete during the other reads.
-            let purpose = if is_one && write_plan.keys[at].plan.needs_only_fresh_copy() {
+            let plan = &write_plan.keys[at].plan;
+            let purpose = if plan.write.reads_only_for_bounds() {
+                ReadPurpose::Bounds(id)
+            } else if is_one && plan.needs_only_fresh_copy() {
+                // With several keys, the local replica could become incomplete during other reads.
                 ReadPurpose::FreshnessCheck(id)
             } else {
                 ReadPurpose::Write(id)
