@@ -174,6 +174,13 @@ fn status_reports_large_counters_until_they_are_deleted() {
         }
         assert_eq!(reported_keys(&mut c), [KEY]);
 
+        // A rejected write finds the key after a restart.
+        restart(&mut c, 0);
+        assert!(reported_keys(&mut c).is_empty());
+        c.call(0, change(&increments(800..1_400, 1_000)))
+            .rejection();
+        assert_eq!(reported_keys(&mut c), [KEY]);
+
         // The scrub finds the key without a write.
         restart(&mut c, 0);
         c.run_for(10 * SECOND);

@@ -228,6 +228,12 @@ impl<W> Replica<W> {
         let mut changes = Vec::with_capacity(write.keys.len());
         let (mut steps, mut reply_bytes, mut change_bytes) = (0, 0, 0);
         for (key, LoadedRecord { record, large }) in write.keys.iter().zip(&mut *records) {
+            // A key at the limit rejects increments, so no stored write would report it.
+            if let Some(large) = &large {
+                let bytes = large.info.totals_bytes();
+                self.large_counters
+                    .update(write.vnode, key.bucket, &key.key, bytes);
+            }
             let index = large.as_mut().map(|large| &mut large.index);
             let change =
                 self.change(write, key, record, index, role)
