@@ -196,7 +196,7 @@ pub fn totals_bytes(items: &[Sibling]) -> usize {
     items
         .iter()
         .filter(|item| format_of(&item.payload).is_total(&item.payload))
-        .map(datatypes::metadata_bytes)
+        .map(base::totals::metadata_bytes)
         .sum()
 }
 

@@ -7,12 +7,19 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, BytesMut};
-use quorate_causal::{Actor, DecodeError, Dot, Reader, put_varint};
+use quorate_causal::{Actor, DecodeError, Dot, Reader, Sibling, put_varint};
 
 use crate::base::wire::{put_wide, wide};
 
 /// The size limit of all totals of one key.
 pub const TOTALS_BYTES_MAX: usize = 8 << 20;
+
+/// Returns the bytes that a total or another metadata item takes from its budget.
+pub(crate) fn metadata_bytes(item: &Sibling) -> usize {
+    /// For its dot and its expiry time.
+    const OVERHEAD_BYTES: usize = 32;
+    item.payload.len() + OVERHEAD_BYTES
+}
 
 /// A total, as an item stores it. Its actor is that of the item's dot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -4,7 +4,7 @@
 //! A full chunk is *sealed*: it stays unchanged until its ids expire (decision 65).
 
 use bytes::Bytes;
-use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Expiry, Record, Sibling};
+use quorate_causal::{DecodeError, Dot, DotRange, Expiry, Record, Sibling};
 
 use crate::base::op_id::{REMEMBERED_MS, RETRIED_OP_ID_RETENTION_MS};
 use crate::base::operation::Bound;
@@ -93,17 +93,10 @@ pub(super) fn delta_of_increments(
             delta.add(next_dot(), place.id_chunk(total.began, chunk));
         }
     }
-    Ok(Record::from_parts(delta.live, dot_set(delta.removed)))
-}
-
-/// Collects ranges in ascending order, which keeps each insertion cheap.
-pub(super) fn dot_set(mut ranges: Vec<DotRange>) -> DotSet {
-    ranges.sort_unstable_by_key(|range| range.dot);
-    let mut dots = DotSet::new();
-    for range in ranges {
-        dots.insert_range(range);
-    }
-    dots
+    Ok(Record::from_parts(
+        delta.live,
+        delta.removed.into_iter().collect(),
+    ))
 }
 
 struct DeltaBuilder<'a> {

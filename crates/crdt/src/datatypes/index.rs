@@ -10,11 +10,12 @@ use crate::base::expiry::is_over;
 use crate::base::field::Kind;
 use crate::base::index::{CollectionIndex, ItemClass, ItemIndex, ItemKeys, projection};
 use crate::base::timestamp::Timestamp;
+use crate::base::totals::metadata_bytes;
 use crate::base::write::{Action, Change, Limits, NextDot, OperationBatch, Write, WriteContext};
 use crate::datatypes::apply::apply;
 use crate::datatypes::change::updated_prefixes;
 use crate::datatypes::item::{ItemPayload, parse};
-use crate::datatypes::limits::{Entry, VisibleSize, metadata_bytes};
+use crate::datatypes::limits::{Entry, VisibleSize};
 use crate::datatypes::view::View;
 use crate::datatypes::visible::items;
 

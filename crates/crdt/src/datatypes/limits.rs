@@ -5,22 +5,14 @@ use std::collections::BTreeMap;
 
 use quorate_causal::{DecodeError, DotSet, Sibling};
 
+use crate::base::totals::metadata_bytes;
 use crate::base::write::{Limits, WriteError};
-use crate::datatypes::increment::dot_set;
 use crate::datatypes::item::{Item, ItemPayload, parse};
 use crate::datatypes::view::View;
-
-/// The bytes that a metadata item is charged for its dot and its expiry time.
-const ITEM_OVERHEAD_BYTES: usize = 32;
 
 /// A chunk is charged at least this fraction of its size while it has any retained id. This bounds
 /// the record, even if each chunk has only one.
 const SPARSE_CHUNK_DIVISOR: usize = 4;
-
-/// Returns the bytes that a metadata item takes from its budget.
-pub(crate) fn metadata_bytes(item: &Sibling) -> usize {
-    item.payload.len() + ITEM_OVERHEAD_BYTES
-}
 
 /// Deducts an item from its budget.
 pub(super) fn charge(limits: &mut Limits, item: &Sibling) {
@@ -209,7 +201,7 @@ pub(super) fn evict_ids(
         size -= metadata_bytes(item);
         evicted.push(item.range);
     }
-    removed.join(&dot_set(evicted));
+    removed.join(&evicted.into_iter().collect());
     Ok(size <= limit)
 }
 

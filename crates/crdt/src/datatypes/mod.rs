@@ -22,7 +22,6 @@ mod visible;
 use quorate_causal::{DecodeError, Dot, Record};
 
 pub(crate) use item::FORMAT;
-pub(crate) use limits::metadata_bytes;
 pub use obsolete::obsolete;
 pub use visible::{context, value_of};
 

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use quorate_causal::{Dot, DotRange, Record};
 
 use crate::base::write::Omission;
-use crate::datatypes::increment::dot_set;
 use crate::datatypes::item::id_chunk;
 
 /// See [`ValueSemantics::trim`](crate::ValueSemantics::trim).
@@ -41,6 +40,6 @@ pub(super) fn trim(delta: &mut Record, own: &Record) -> Omission {
     let dependencies = dependencies.into_values().flatten().map(DotRange::single);
     Omission {
         items: omitted,
-        dependencies: dot_set(dependencies.collect()),
+        dependencies: dependencies.collect(),
     }
 }

@@ -12,6 +12,7 @@ use quorate_redis::{Decimal, Score};
 
 use super::epoch::began_ms;
 use crate::base::timestamp::Timestamp;
+use crate::base::totals::metadata_bytes;
 use crate::base::wire::{put_signed, put_wide, signed, wide};
 
 /// The format of payloads. The items of counters, sets and maps have format 1.
@@ -198,12 +199,10 @@ pub(super) fn string_header_bytes(payload: &[u8]) -> Option<usize> {
 
 /// The approximate stored size of the totals among these items, in bytes.
 pub(super) fn totals_bytes<'a>(items: impl IntoIterator<Item = &'a Sibling>) -> usize {
-    /// For the dot and the epoch of an item.
-    const OVERHEAD_BYTES: usize = 32;
     items
         .into_iter()
         .filter(|item| is_total(&item.payload))
-        .map(|item| item.payload.len() + OVERHEAD_BYTES)
+        .map(metadata_bytes)
         .sum()
 }
 
