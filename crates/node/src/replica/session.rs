@@ -90,7 +90,8 @@ pub(crate) struct Session {
     /// Those of them that ever had an expiry time, by the greatest one that the session has seen.
     expiry_times: BTreeMap<ExpiryTime, DotSet>,
     /// The dots of values that the session must not see any more. They are never sent to a replica,
-    /// because the session only assumes that some of them were removed.
+    /// because the session only assumes that some of them were removed. The intervals may span live
+    /// id chunks, which a session never hides.
     removed: DotSet,
     /// For each actor, one interval that contains all dots for which `removed` had no room.
     removed_summary: DotSet,

@@ -33,9 +33,9 @@ pub(crate) struct KeyMutation {
     pub(crate) key: Bytes,
     pub(crate) rules: &'static dyn ValueSemantics,
     pub(crate) write: quorate_crdt::Write,
-    /// The result of the pre-read, if any.
+    /// The result of the pre-read, if any. Empty if a freshness check has confirmed the local copy.
     pub(crate) read: Option<Record>,
-    /// Whether all replicas of the pre-read have returned the same.
+    /// Whether the pre-read has found no primary to repair.
     pub(crate) replicas_agree: bool,
     pub(crate) expiry_read: ExpiryReadState,
     /// Whether the write is rejected unless a complete primary supplies the present value.
