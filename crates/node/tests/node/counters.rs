@@ -160,6 +160,19 @@ fn a_replica_gets_missing_chunks_within_the_request() {
 }
 
 #[test]
+fn a_replica_that_has_lost_its_chunks_stores_no_total_until_it_has_them() {
+    let mut c = cluster(&["here"; 3], BucketKind::Counter);
+    count(&mut c, 0, 0..70);
+    lose_record(&c.disks[2], KEY, true);
+    let caller = c.submit(0, numbered(70).with(w(Quorum::All)));
+    c.settle_without(has_dot_statuses);
+    assert!(c.record(2, KEY).live().is_empty());
+
+    assert!(c.wait_for(caller).is_written());
+    assert_eq!(c.record(2, KEY).live(), c.record(0, KEY).live());
+}
+
+#[test]
 fn one_repair_catches_up_a_replica_whose_writes_have_ended() {
     let mut c = cluster(&["here"; 3], BucketKind::Counter);
     count_without(&mut c, 0, 0..100, 2);

@@ -88,12 +88,6 @@ impl OperationIdChecker {
             }
         }
 
-        // After a silent loss, a replica rejects the chunks that it has seen before, until the
-        // missing-value check restores them (rule R3).
-        let key = Some(key_of(row).to_string());
-        if world.fault_log.losses.iter().any(|loss| loss.key == key) {
-            return;
-        }
         let latest_clock_ms = EPOCH_MS + (world.now + SKEW_US) / 1_000;
         for (total, version) in versions {
             let ids = self.ids.entry((row.clone(), total)).or_default();

@@ -42,6 +42,10 @@ impl Coordinator {
             {
                 return self.resend_write_later(cx, id, from);
             }
+            // A replica that is being rebuilt checks old id chunks before it accepts them.
+            Rejection::Recovering(_) if is_primary && write.has_resent_chunks(from) => {
+                return self.resend_write_later(cx, id, from);
+            }
             Rejection::HintsFull { .. } => cx.emit(Event::HintRejected),
             _ => {}
         }

@@ -295,6 +295,11 @@ impl WriteState {
         self.omissions().map(|omission| omission.items.len()).sum()
     }
 
+    /// Whether a retry has sent trimmed items to this replica.
+    pub(crate) fn has_resent_chunks(&self, node: NodeId) -> bool {
+        self.omitted_items() > 0 && self.contacted.get(&node).is_some_and(|times| *times > 1)
+    }
+
     /// The message that replicates the trimmed deltas of all keys.
     ///
     /// # Panics

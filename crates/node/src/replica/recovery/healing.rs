@@ -368,7 +368,9 @@ impl<W> Replica<W> {
         // them here. If their check needs an unreachable replica, it would be repeated without a
         // pause.
         let removes = !theirs.tombstones().is_empty();
-        if removes && others.iter().any(|s| is_late(s.range.dot)) {
+        // The same applies to an id chunk, without which its total must not be stored.
+        let mut late = others.iter().filter(|s| is_late(s.range.dot));
+        if late.any(|s| removes || quorate_crdt::operation_ids(&s.payload) > 0) {
             return Ok(false);
         }
         let others = others.into_iter().filter(|s| !is_late(s.range.dot));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, DotView, Record, RecordDiff, Sibling, Union};
-use quorate_crdt::is_missing_data;
+use quorate_crdt::{is_missing_data, operation_ids};
 use quorate_protocol::{BucketId, MergeRequest, MissingDependencies, Rejection, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel};
 
@@ -348,6 +348,9 @@ fn are_live(dots: &DotSet, records: &[Arc<Record>]) -> bool {
 /// record also removes a value that is live here. Then the whole record has to wait for a
 /// missing-value check. If this replica merged only the tombstones, it would show neither the old
 /// value nor the new one.
+///
+/// The record also waits if one of these values is an id chunk, because a replica must not store a
+/// total without its ids.
 fn values_to_check(record: &Record, incoming: &Record, seen: &dyn DotView) -> Vec<Sibling> {
     let removes = |s: &Sibling| incoming.tombstones().contains(s.range.dot);
 
@@ -356,7 +359,8 @@ fn values_to_check(record: &Record, incoming: &Record, seen: &dyn DotView) -> Ve
         .find_each(incoming)
         .filter_map(|(theirs, mine)| mine.is_none().then_some(theirs));
     let late = Vec::from_iter(brings.filter(|s| is_late(s.range.dot)).cloned());
-    if !late.is_empty() && record.live().iter().any(removes) {
+    let has_ids = late.iter().any(|item| operation_ids(&item.payload) > 0);
+    if has_ids || (!late.is_empty() && record.live().iter().any(removes)) {
         late
     } else {
         Vec::new()
