@@ -124,10 +124,6 @@ impl CollectionIndex for RedisIndex {
         if commands == [&KeyCommand::version()] {
             return None;
         }
-        // The index also counts hidden totals, so only the whole record can reject an increment.
-        if self.totals_bytes >= inputs.limits.totals_bytes_max && write.counts() {
-            return None;
-        }
         version::check(&commands, record, inputs.limits.tombstones_kept_ms).ok()?;
         let mut draft = self
             .take_view(record, inputs.now_ms)?
