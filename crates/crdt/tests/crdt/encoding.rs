@@ -111,7 +111,8 @@ fn read_all(record: &Record) {
     if let Ok(seen) = datatypes::context(record) {
         assert_eq!(CausalContext::decode(&seen.encode()), Ok(seen));
     }
-    let _ = obsolete(record, true, START_MS);
+    // Unlike a read, pruning decodes each id chunk completely.
+    let has_valid_chunks = obsolete(record, true, START_MS).is_ok();
     let _ = lww::cleanup(record, true, START_MS);
     let mut counter = 1 << 40;
     for (kind, operation) in [
@@ -132,7 +133,8 @@ fn read_all(record: &Record) {
         if let Ok(change) = write.change(kind, inputs(record, START_MS), next_dot) {
             let mut after = record.clone();
             after.merge(&change);
-            assert!(value_of(kind, &after).is_ok() || value_of(kind, record).is_err());
+            let was_valid = has_valid_chunks && value_of(kind, record).is_ok();
+            assert!(value_of(kind, &after).is_ok() || !was_valid);
         }
     }
 }
