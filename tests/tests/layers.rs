@@ -197,11 +197,10 @@ fn crdt() {
     ];
     assert_layers("crdt", &["base"], base);
     let datatypes = &[
-        "targets",
-        "item",
-        "counter",
-        "view",
-        "obsolete",
+        "chunk targets",
+        "counter item",
+        "trim view",
+        "increment limits obsolete",
         "change visible",
         "expiry",
         "apply",
