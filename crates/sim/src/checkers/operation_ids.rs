@@ -58,6 +58,14 @@ impl Checker for OperationIdChecker {
 
 impl OperationIdChecker {
     fn check_node(&mut self, world: &mut World, node: usize) {
+        // A repair omits the chunks that its replica had, even if the disk is replaced before the
+        // repair arrives. So a node is checked only once it has recovered, and serves reads.
+        let has_recovered = world.cluster.hosts[node].node.as_ref().is_some_and(|node| {
+            node.inspect().is_verified() && node.inspect().incomplete_vnodes() == 0
+        });
+        if !has_recovered {
+            return;
+        }
         let disk = world.cluster.hosts[node].disk.clone();
         for row in disk.keys(Family::Records) {
             let stored = disk.peek(Family::Records, &row);
