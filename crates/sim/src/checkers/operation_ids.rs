@@ -96,6 +96,11 @@ impl OperationIdChecker {
             }
         }
 
+        // A repair can also cross the silent loss of a record (rule R3 restores the chunks).
+        let key = Some(key_of(row));
+        if world.fault_log.losses.iter().any(|loss| loss.key == key) {
+            return;
+        }
         let latest_clock_ms = EPOCH_MS + (world.now + SKEW_US) / 1_000;
         for (total, version) in versions {
             let ids = self.ids.entry((row.clone(), total)).or_default();
