@@ -112,17 +112,14 @@ fn a_cluster_is_updated_node_by_node_and_back() {
                 let mut keys = Vec::new();
                 while !ended.load(Ordering::Relaxed) {
                     let number = keys.len();
-                    let nodes = 1..=usize::from(NODES);
-                    let away = restarting.load(Ordering::SeqCst);
-                    let up: Vec<usize> = nodes.filter(|node| *node != away).collect();
                     let key = format!("{process}-{number}");
-                    let put = client.create(up[number % up.len()], &key, majority);
-                    assert!(
-                        put.is_some(),
-                        "the put of {key} failed, without node {away}"
-                    );
-                    let read = client.read(up[(number + 1) % up.len()], &key, majority);
-                    assert_eq!(read, put.map(|id| vec![id]), "{key}, without node {away}");
+                    let node = serving_node(restarting, number);
+                    let put = client.create(node, &key, majority);
+                    assert!(put.is_some(), "the put of {key} failed at node {node}");
+                    // The next restart may have begun during a slow put.
+                    let node = serving_node(restarting, number + 1);
+                    let read = client.read(node, &key, majority);
+                    assert_eq!(read, put.map(|id| vec![id]), "{key} at node {node}");
                     keys.push(key);
                     thread::sleep(THINK);
                 }
@@ -213,4 +210,13 @@ fn a_cluster_is_updated_node_by_node_and_back() {
     let history = recorder.history().into_iter();
     let history: Vec<_> = history.filter(|op| shown.contains_key(&op.key)).collect();
     assert_eq!(check_consistency(&history, &shown), Vec::<String>::new());
+}
+
+/// Returns the nodes that are not being restarted, in turn.
+fn serving_node(restarting: &AtomicUsize, turn: usize) -> usize {
+    let away = restarting.load(Ordering::SeqCst);
+    let serving: Vec<usize> = (1..=usize::from(NODES))
+        .filter(|node| *node != away)
+        .collect();
+    serving[turn % serving.len()]
 }
