@@ -214,17 +214,103 @@ fn updates_survive_a_clear_but_not_a_drop() {
     assert_eq!(call(&mut c, 1, create).bucket().ttl_ms, Some(HOUR_MS));
 }
 
-/// A known limitation: the new generation takes the coordinator's properties.
-#[test]
-fn clear_at_a_stale_node_undoes_an_update() {
+/// Returns a cluster in which node 2 has missed the acknowledged removal of a TTL.
+fn with_missed_update() -> Cluster {
     let mut c = Cluster::of(3);
     call(&mut c, 0, BucketAction::Create(with_ttl())).bucket();
     c.disconnect(2);
     call(&mut c, 0, BucketAction::Update(without_ttl())).bucket();
     c.reconnect(2);
+    c
+}
+
+/// Lets three nodes compare their bucket tables, and checks the TTL at each of them.
+#[track_caller]
+fn assert_converged_ttl(c: Cluster, name: &str, ttl_ms: Option<u64>) {
+    let mut c = c.comparing_tables();
+    for node in 0..3 {
+        c.close_links(node);
+        c.open_links(node);
+        c.run_for(SECOND);
+    }
+    for node in 0..3 {
+        let response = c.call_and_wait(node, bucket(name, BucketAction::Show));
+        assert_eq!(response.bucket().ttl_ms, ttl_ms, "node {node}");
+    }
+}
+
+#[test]
+fn clear_at_a_stale_node_keeps_an_update() {
+    let mut c = with_missed_update();
+    for generation in 1..=2 {
+        let cleared = call(&mut c, 2, BucketAction::Clear).bucket();
+        assert_eq!(cleared.generation, generation);
+        assert_eq!(call(&mut c, 0, BucketAction::Show).bucket().ttl_ms, None);
+    }
+    assert_converged_ttl(c, NAME, None);
+}
+
+#[test]
+fn clear_with_unknown_outcome_keeps_an_update() {
+    let mut c = with_missed_update();
+    let request = c.submit(2, bucket(NAME, BucketAction::Clear));
+    c.disconnect(2);
+    assert_matches!(c.wait_for(request), Response::QuorumTimeout(_));
+    c.reconnect(2);
+    assert_converged_ttl(c, NAME, None);
+}
+
+#[test]
+fn clear_at_a_stale_node_keeps_the_first_update_of_an_automatic_database() {
+    let mut c = Cluster::of(3);
+    let database = |action| bucket("redis-0", action);
+    c.call_and_wait(0, database(BucketAction::AutoCreateDatabase))
+        .bucket();
+    c.disconnect(2);
+    c.call_and_wait(0, database(BucketAction::Update(with_ttl())))
+        .bucket();
+    c.reconnect(2);
+    c.call_and_wait(2, database(BucketAction::Clear)).bucket();
+    assert_converged_ttl(c, "redis-0", Some(HOUR_MS));
+}
+
+#[test]
+fn update_survives_a_concurrent_clear() {
+    for update_arrives_first in [true, false] {
+        let mut c = Cluster::of(3);
+        call(&mut c, 0, BucketAction::Create(with_ttl())).bucket();
+        let update = c.submit(0, bucket(NAME, BucketAction::Update(without_ttl())));
+        let clear = c.submit(2, bucket(NAME, BucketAction::Clear));
+        let delayed = if update_arrives_first { 2 } else { 0 };
+        c.settle_without(|e| e.involves(delayed));
+        c.wait_for(update).bucket();
+        c.wait_for(clear).bucket();
+        assert_converged_ttl(c, NAME, None);
+    }
+}
+
+/// Versions restart in each generation, so the later update has the lower version.
+#[test]
+fn update_after_a_clear_overrides_an_earlier_update() {
+    let mut c = with_missed_update();
     call(&mut c, 2, BucketAction::Clear).bucket();
-    let cleared = call(&mut c, 0, BucketAction::Show).bucket();
-    assert_eq!(cleared.ttl_ms, Some(HOUR_MS));
+    call(&mut c, 2, BucketAction::Update(with_ttl())).bucket();
+    assert_converged_ttl(c, NAME, Some(HOUR_MS));
+}
+
+#[test]
+fn recreated_bucket_does_not_inherit_updates_from_a_stale_node() {
+    let mut c = Cluster::of(3);
+    let create = BucketAction::Create(PropertyChanges::default());
+    call(&mut c, 0, create.clone()).bucket();
+    call(&mut c, 0, BucketAction::Update(with_ttl())).bucket();
+    call(&mut c, 0, BucketAction::Clear).bucket();
+    c.disconnect(2);
+    for action in [BucketAction::Drop, create, BucketAction::Clear] {
+        call(&mut c, 0, action).bucket();
+    }
+    c.reconnect(2);
+    assert_converged_ttl(c, NAME, None);
 }
 
 #[test]

@@ -5,7 +5,7 @@
 //! dropped. Nodes merge their tables entry by entry: the greater generation wins, then the greater
 //! version, then the greater properties. Nodes that receive changes in different orders therefore
 //! converge on the same table, and a node that was unreachable cannot bring back a dropped bucket.
-//! Within a generation, updates merge per property (see [`PropertyUpdates`]).
+//! Updates merge per property, also across a clear (see [`PropertyUpdates`]).
 //!
 //! An explicit creation chooses a greater generation or version than an automatic one, so it wins
 //! the merge (decision 9).
@@ -229,9 +229,12 @@ pub struct BucketEntry {
     /// The number of changes to this generation. Its first change creates the bucket, or is the
     /// first write to it. 0 for the entry that begins a generation.
     pub version: u64,
-    /// The initial properties of this generation; see [`BucketEntry::current_properties`]. `None`
-    /// if no client created the bucket in this generation, so that it has the defaults.
+    /// The properties at creation; see [`BucketEntry::current_properties`]. `None` if no client
+    /// has created the bucket since its last drop, so that it has the defaults.
     pub properties: Option<Properties>,
+    /// The number of [clears](BucketAction::Clear) since the creation. Each adds 1 to the
+    /// generation, so the bucket was created in generation `generation - clears`.
+    pub clears: u32,
     /// The bucket's name. It follows the fields above, so that the derived order is the order of
     /// merging: the greater entry wins.
     pub name: String,
@@ -241,7 +244,7 @@ pub struct BucketEntry {
     /// it, and it disables automatic creation. An entry with properties and without this flag is a
     /// Redis database that was created automatically.
     pub is_explicit: bool,
-    /// The updates of `properties` in this generation.
+    /// The updates of `properties` since the creation.
     pub updates: PropertyUpdates,
 }
 
@@ -253,6 +256,7 @@ impl BucketEntry {
             generation: 0,
             version: 0,
             properties: None,
+            clears: 0,
             name: name.to_owned(),
             superseded: None,
             is_explicit: false,

@@ -70,10 +70,10 @@ impl BucketEntry {
 
     /// Merges two entries of a bucket. The greater one wins, and keeps all generations of both that
     /// neither has dropped. The result is explicit if either entry is. Updates of the same
-    /// generation merge per property.
+    /// creation merge per property, even if a clear separates their generations.
     ///
-    /// If creations with different fixed properties share a generation, the loser's updates are
-    /// discarded. This is not associative, because a later version of the loser can still win.
+    /// If the entries stem from different creations, the loser's updates are discarded. This is
+    /// not associative, because a later version or a clear of the loser can still win.
     /// Tables converge nevertheless: the winning creation does not depend on the merge order, and
     /// once all nodes have its greatest version, no merge discards its updates.
     #[must_use]
@@ -86,7 +86,7 @@ impl BucketEntry {
         for entry in [self, other] {
             all.extend(entry.superseded_in_use().iter().cloned());
             if entry.is_in_use() {
-                all.insert(entry.generation_identity());
+                all.insert((entry.generation, entry.fixed_properties()));
             }
         }
         let mut used = BTreeMap::from_iter(all);
@@ -102,22 +102,26 @@ impl BucketEntry {
         }
     }
 
-    /// Returns this entry's updates, merged with those of `other` if both entries have the same
-    /// generation and fixed properties.
+    /// Returns this entry's updates, merged with those of `other` if both entries stem from the
+    /// same creation.
     #[must_use]
     pub fn merged_updates(&self, other: &BucketEntry) -> PropertyUpdates {
-        if self.generation_identity() == other.generation_identity() {
+        if self.creation_identity() == other.creation_identity() {
             self.updates.join(&other.updates)
         } else {
             self.updates.clone()
         }
     }
 
-    /// The generation and its fixed properties. Conflicting creations can share a generation
-    /// number, and the updates of one may be invalid for the other.
-    fn generation_identity(&self) -> (u32, Option<Properties>) {
-        let fixed = self.properties.as_ref().map(Properties::fixed);
-        (self.generation, fixed)
+    /// The generation in which the bucket was created, and its fixed properties. Conflicting
+    /// creations can share a generation, and the updates of one may be invalid for the other.
+    fn creation_identity(&self) -> (u32, Option<Properties>) {
+        let created_in = self.generation.saturating_sub(self.clears);
+        (created_in, self.fixed_properties())
+    }
+
+    fn fixed_properties(&self) -> Option<Properties> {
+        self.properties.as_ref().map(Properties::fixed)
     }
 }
 

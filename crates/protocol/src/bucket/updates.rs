@@ -1,4 +1,4 @@
-//! Bucket updates: one last-writer-wins register per mutable property, ordered by entry version.
+//! Bucket updates: one last-writer-wins register per mutable property.
 //!
 //! An update writes only the registers of the properties that it names, so it cannot undo an
 //! update of another property. The validity of a mutable property does not depend on other mutable
@@ -11,10 +11,11 @@ use crate::arbitrary::*;
 use crate::bucket::{BucketEntry, Properties, PropertyChanges};
 use crate::quorum::Quorum;
 
-/// The entry version that last set a property, and its value. The greater pair wins a merge.
-type Register<T> = Option<(u64, T)>;
+/// The generation and version of the entry that last set a property, and its value. The greater
+/// pair wins a merge. The generation is necessary because a clear resets the version.
+type Register<T> = Option<((u32, u64), T)>;
 
-/// The properties that were updated since a bucket generation was created.
+/// The properties that were updated since a bucket was created.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct PropertyUpdates {
@@ -32,19 +33,25 @@ pub struct PropertyUpdates {
 impl PropertyUpdates {
     /// Creates the update of the properties that `changes` names to their values in `result`.
     #[must_use]
-    pub fn new(version: u64, changes: &PropertyChanges, result: &Properties) -> Self {
+    pub fn new(
+        generation: u32,
+        version: u64,
+        changes: &PropertyChanges,
+        result: &Properties,
+    ) -> Self {
+        let stamp = (generation, version);
         PropertyUpdates {
-            r: changes.r.map(|_| (version, result.r)),
-            w: changes.w.map(|_| (version, result.w)),
-            pr: changes.pr.map(|_| (version, result.pr)),
-            pw: changes.pw.map(|_| (version, result.pw)),
-            dw: changes.dw.map(|_| (version, result.dw)),
-            max_siblings: changes.max_siblings.map(|_| (version, result.max_siblings)),
-            ttl_ms: changes.ttl.map(|_| (version, result.ttl_ms)),
-            sloppy: changes.sloppy.map(|_| (version, result.sloppy)),
+            r: changes.r.map(|_| (stamp, result.r)),
+            w: changes.w.map(|_| (stamp, result.w)),
+            pr: changes.pr.map(|_| (stamp, result.pr)),
+            pw: changes.pw.map(|_| (stamp, result.pw)),
+            dw: changes.dw.map(|_| (stamp, result.dw)),
+            max_siblings: changes.max_siblings.map(|_| (stamp, result.max_siblings)),
+            ttl_ms: changes.ttl.map(|_| (stamp, result.ttl_ms)),
+            sloppy: changes.sloppy.map(|_| (stamp, result.sloppy)),
             local_conditions: changes
                 .local_conditions
-                .map(|_| (version, result.local_conditions)),
+                .map(|_| (stamp, result.local_conditions)),
         }
     }
 

@@ -59,7 +59,7 @@ fn updated_entry(version: u64, r: Option<Quorum>, w: Option<Quorum>) -> BucketEn
     BucketEntry {
         version,
         properties: Some(Properties::default()),
-        updates: PropertyUpdates::new(version, &changes, &result),
+        updates: PropertyUpdates::new(0, version, &changes, &result),
         ..BucketEntry::implicit("redis-0")
     }
 }
@@ -78,6 +78,26 @@ fn the_merge_is_commutative_associative_and_idempotent() {
             }
         }
     }
+}
+
+#[test]
+fn updates_merge_across_a_clear_in_any_order() {
+    let all = Some(Quorum::All);
+    let missed = updated_entry(2, all, None);
+    let concurrent = updated_entry(3, None, all);
+    let cleared = BucketEntry {
+        generation: 1,
+        version: 0,
+        clears: 1,
+        ..updated_entry(1, None, None)
+    };
+    let merged = cleared.join(&missed).join(&concurrent);
+    assert_eq!(merged, missed.join(&concurrent).join(&cleared));
+    let properties = merged.current_properties().unwrap();
+    assert_eq!(
+        (merged.generation, properties.r, properties.w),
+        (1, all, all)
+    );
 }
 
 /// The exception to associativity: the results differ until the nodes compare their tables.

@@ -85,16 +85,22 @@ impl BucketCatalog {
                          another name"
                     )));
                 };
-                let entry = BucketEntry {
-                    generation,
-                    version: 0,
-                    properties: now
-                        .current_properties()
-                        .filter(|_| *action == BucketAction::Clear),
-                    name: now.name,
-                    superseded: None,
-                    is_explicit: now.is_explicit,
-                    updates: PropertyUpdates::default(),
+                let entry = if *action == BucketAction::Clear {
+                    // The updates stay in their registers, so they merge with any that this node
+                    // has missed.
+                    BucketEntry {
+                        generation,
+                        version: 0,
+                        clears: now.clears.saturating_add(1),
+                        superseded: None,
+                        ..now
+                    }
+                } else {
+                    BucketEntry {
+                        generation,
+                        is_explicit: now.is_explicit,
+                        ..BucketEntry::implicit(name)
+                    }
                 };
                 return Ok(Proposal {
                     entry,
@@ -198,7 +204,7 @@ impl BucketCatalog {
             if entry.properties.is_none() {
                 entry.properties = Some(next);
             } else if !confirms_creation {
-                let update = PropertyUpdates::new(entry.version, changes, &next);
+                let update = PropertyUpdates::new(entry.generation, entry.version, changes, &next);
                 entry.updates = entry.updates.join(&update);
             }
             entry

@@ -77,11 +77,12 @@ fn entry() -> BucketEntry {
         ..PropertyChanges::default()
     };
     BucketEntry {
-        updates: PropertyUpdates::new(4, &changes, &Properties::default()),
+        updates: PropertyUpdates::new(1, 4, &changes, &Properties::default()),
         superseded: None,
         is_explicit: true,
         generation: 2,
         version: 5,
+        clears: 1,
         properties: Some(Properties {
             kind: BucketKind::MultiValue,
             n: Some(3),
