@@ -1,5 +1,5 @@
 //! A client that updates each bucket twice, through different regions: either two properties at
-//! the same time, or one property twice in a row.
+//! the same time, or one property twice in a row. It also clears some buckets, as `FLUSHDB` does.
 //!
 //! If the last update of a property is acknowledged, it must be in effect after convergence.
 
@@ -36,6 +36,7 @@ enum Operation {
         next_node: usize,
     },
     SetLowLimit,
+    Clear,
 }
 
 impl Operation {
@@ -43,6 +44,7 @@ impl Operation {
         let mut changes = PropertyChanges::default();
         match self {
             Operation::Create => return BucketAction::Create(changes),
+            Operation::Clear => return BucketAction::Clear,
             Operation::DisableSloppy => changes.sloppy = Some(false),
             Operation::SetHighLimit { .. } => changes.max_siblings = Some(HIGH_LIMIT),
             Operation::SetLowLimit => changes.max_siblings = Some(LOW_LIMIT),
@@ -115,6 +117,9 @@ impl Workload for BucketUpdateWorkload {
             if number.is_multiple_of(2) {
                 self.send(world, node, number, Operation::DisableSloppy);
                 self.send(world, next_node, number, Operation::SetLowLimit);
+                if number.is_multiple_of(4) {
+                    self.send(world, next_node, number, Operation::Clear);
+                }
             } else {
                 self.send(world, node, number, Operation::SetHighLimit { next_node });
             }
@@ -161,7 +166,7 @@ impl Workload for BucketUpdateWorkload {
                 .and_then(BucketEntry::current_properties)
                 .unwrap_or_default();
             let is_in_effect = match operation {
-                Operation::Create | Operation::SetHighLimit { .. } => continue,
+                Operation::Create | Operation::SetHighLimit { .. } | Operation::Clear => continue,
                 Operation::DisableSloppy => properties.sloppy == Some(false),
                 Operation::SetLowLimit => properties.max_siblings == Some(LOW_LIMIT),
             };
