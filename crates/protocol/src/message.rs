@@ -33,7 +33,7 @@ use crate::value::Value;
 ///
 /// **Until the first release, raise it whenever a row or a message changes.** From then on, it
 /// stays, and feature levels gate each change, because a rolling upgrade needs equal numbers.
-pub const FORMAT: u32 = 19;
+pub const FORMAT: u32 = 20;
 
 /// The header of every request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -232,6 +232,9 @@ pub struct ReadRequest {
     /// for it, it replies with [`ReplicaReply::Incomplete`].
     #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub known_dots: Bytes,
+    /// The checksum of the coordinator's own encoded record. A replica whose record has the same
+    /// checksum replies with [`ReplicaReply::SameRecord`] instead of sending it.
+    pub checksum: Option<u128>,
 }
 
 /// The reply to a [`ReplicaRequest`].
@@ -283,6 +286,8 @@ pub enum ReplicaReply {
     Vote(Vote),
     /// The replica has merged nothing, because it lacks [dependencies](MergeRequest::dependencies).
     MissingDependencies(Box<MissingDependencies>),
+    /// The replica's record has the [checksum](ReadRequest::checksum) in the request.
+    SameRecord,
 }
 
 /// Every message of the protocol, except those about certificates: those are

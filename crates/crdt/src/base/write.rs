@@ -72,7 +72,8 @@ pub enum SyncState {
     Behind,
     /// A majority of its region. It drops the expired ids of the totals that it increments.
     Majority,
-    /// All replicas. It also drops the expired ids of other totals of the same counters.
+    /// All replicas. It also drops the expired ids of other totals of the same counters, and of all
+    /// counters when it removes one.
     All,
 }
 
@@ -83,8 +84,8 @@ pub struct WriteContext<'a> {
     pub own: &'a Record,
     /// The merged records of a read quorum, if it was asked first. Otherwise empty.
     pub read: &'a Record,
-    /// Whether a read quorum was asked first. The change of a CRDT then includes the removals that
-    /// the read found, because the response to the client is based on them.
+    /// Whether the change of a CRDT must include the removals that a pre-read has found, because
+    /// the response to the client is based on them.
     pub was_read: bool,
     /// Whether the write had a condition, which is true for these records.
     pub is_conditional: bool,
@@ -442,6 +443,16 @@ impl Write {
             Action::Put(_) => true,
             Action::Delete | Action::Expire(_) => false,
             Action::Change(change) => change.operations.iter().any(Operation::adds),
+        }
+    }
+
+    /// Whether the write is a delete, or removes elements or fields of a set or map.
+    #[must_use]
+    pub fn removes(&self) -> bool {
+        match &self.action {
+            Action::Delete => true,
+            Action::Change(change) => change.operations.iter().any(Operation::removes),
+            Action::Put(_) | Action::Expire(_) => false,
         }
     }
 

@@ -14,7 +14,9 @@ use crate::base::timestamp::Timestamp;
 use crate::base::write::{Limits, NextDot, OperationBatch, SyncState, WriteContext, WriteError};
 use crate::datatypes::increment::{Increment, delta_of_increments};
 use crate::datatypes::item::{self, DeferredRemoval, ItemPath, ItemPayload};
-use crate::datatypes::limits::{Entry, check_totals, check_visible_size, evict_ids};
+use crate::datatypes::limits::{
+    Entry, check_totals, check_visible_size, evict_ids, expired_chunks,
+};
 use crate::datatypes::obsolete::oldest_removals;
 use crate::datatypes::targets::{covers, normalized};
 use crate::datatypes::view::View;
@@ -24,8 +26,8 @@ use crate::datatypes::view::View;
 const JOINED_MS: u64 = 3_600_000;
 
 /// A deferred removal of this size is not merged with further ones, in bytes. Otherwise the removal
-/// of a counter that is reset again and again would never expire, and would grow each time.
-const JOINED_BYTES_MAX: usize = 4 << 10;
+/// of a counter that is reset again and again would never expire, and each reset would resend more.
+const JOINED_BYTES_MAX: usize = 256;
 
 /// The limit for the field paths of one removal, in bytes. A deferred removal repeats the path for
 /// each target, so a small request could otherwise store more than a frame holds.
@@ -97,6 +99,10 @@ pub(crate) fn change_items(
         removed.join(&oldest_removals(&all, &view, deferred, |context| {
             inputs.lacks_some(context)
         })?);
+        // No later increment would prune the ids of a removed counter.
+        if inputs.sync_state == SyncState::All {
+            removed.join(&expired_chunks(&view, now_ms)?);
+        }
     }
     plan.check(&view, &removed, limits)?;
     if operations.id.is_some() && !plan.counts.is_empty() {

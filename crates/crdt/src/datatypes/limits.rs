@@ -205,6 +205,12 @@ pub(super) fn evict_ids(
     Ok(size <= limit)
 }
 
+/// Returns the chunks without any retained id.
+pub(super) fn expired_chunks(view: &View<'_>, now_ms: u64) -> Result<DotSet, DecodeError> {
+    let census = IdCensus::of(view, now_ms)?;
+    Ok(census.expired.iter().map(|(_, item)| item.range).collect())
+}
+
 #[derive(Default)]
 struct IdCensus<'a> {
     retained_bytes: usize,

@@ -248,6 +248,7 @@ impl PeerStats {
         match reply {
             ReplicaReply::Digest(_)
             | ReplicaReply::Record(_)
+            | ReplicaReply::SameRecord
             | ReplicaReply::Incomplete { .. }
             | ReplicaReply::MissingDependencies(_)
             | ReplicaReply::Merged { .. } => {

@@ -405,6 +405,8 @@ pub(crate) struct KeyRead {
 /// The result of a pre-read.
 pub(crate) struct KeyReadResult {
     pub(crate) record: Record,
+    /// The primaries that have returned all of `record`.
+    pub(crate) holders: Vec<NodeId>,
     /// Whether all queried replicas had the same values.
     pub(crate) replicas_agree: bool,
     /// Whether a primary has responded, and not only fallbacks.

@@ -150,6 +150,7 @@ pub fn reply_label(reply: &ReplicaReply) -> &'static str {
         ReplicaReply::Merged { synced: true } => "stored and synced",
         ReplicaReply::Merged { synced: false } => "stored",
         ReplicaReply::Record(_) | ReplicaReply::Incomplete { .. } => "record",
+        ReplicaReply::SameRecord => "same record",
         ReplicaReply::Digest(_) => "digest",
         ReplicaReply::Rejected(_) => "rejected",
         ReplicaReply::Scanned(_) => "keys",

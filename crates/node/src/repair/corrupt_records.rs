@@ -186,6 +186,7 @@ impl RecordRepairer {
                 strict: false,
                 hinted: true,
                 known_dots: Bytes::new(),
+                checksum: None,
             });
             cx.send_for_maintenance(node, request, RequestPurpose::RepairRecord(at.clone()));
         }

@@ -72,6 +72,7 @@ mod redis;
 mod regions;
 mod rejections;
 mod relay;
+mod removals;
 mod repeated_expiry;
 mod replication;
 mod reservations;

@@ -224,6 +224,40 @@ fn field_removals() {
     });
 }
 
+/// The record keeps the ids of two minutes and the resets of a day, and a commit grows with the
+/// square root of that. The bytes sent do not depend on the record.
+#[track_caller]
+fn assert_cheap_resets(kind: BucketKind, round: impl Fn(&mut Client)) {
+    let costs = costs_by_minute(with_kind(kind), round);
+    let [first, second, third] = &costs;
+    assert!(third.sent <= first.sent * 5 / 4, "{costs:?}");
+    assert!(
+        third.committed_per_replica <= second.committed_per_replica * 3 / 2,
+        "{costs:?}"
+    );
+    assert!(third.committed_per_replica <= 10_000, "{costs:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn counter_resets() {
+    assert_cheap_resets(BucketKind::Counter, |client| {
+        client.call(increment_with_id(1, &client.unique(), false));
+        client.call(delete(KEY));
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn counter_field_removals() {
+    assert_cheap_resets(BucketKind::Map, |client| {
+        let name = format!("{}_counter", client.unique());
+        let increment = fields([(&name, Operation::Increment(1))]);
+        client.call(change_with_id(&[increment], &client.unique(), false));
+        client.call(remove_field(&name));
+    });
+}
+
 #[test]
 #[ignore = "slow"]
 fn locks() {

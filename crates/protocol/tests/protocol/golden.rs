@@ -213,7 +213,7 @@ variants! {
     MaintenanceRequest: CommitReport Root Parts Tombstones Reconcile DotStatuses ConfirmTombstones
         PurgeTombstones Repair Roots Stream Handshake;
     ReplicaReply: Merged Record Digest Scanned Bucket Buckets Status Incomplete NotForwarded
-        MissingDependencies
+        MissingDependencies SameRecord
         Rejected
         Maintenance Layout Done Vote;
     LayoutReply: State Promised Accepted Rejected Summary;

@@ -58,6 +58,7 @@ fn a_violation_of_the_protocol_closes_only_that_connection() {
             strict: false,
             hinted: false,
             known_dots: Default::default(),
+            checksum: None,
         });
         let forwarded = Header {
             forwarded: true,

@@ -155,6 +155,8 @@ pub enum Mutant {
     CatchUpWithoutChunks,
     /// The id of a retried increment is pruned as early as any other id.
     PruneRetriedIds,
+    /// A replica claims to have the coordinator's record, whatever its checksum (against rule R17).
+    IgnoreChecksum,
     /// Nodes have no admission control.
     AdmitAll,
     /// An overloaded node defers no background work.

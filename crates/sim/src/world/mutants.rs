@@ -496,6 +496,9 @@ fn false_reply(
         | (Mutant::AckWithoutMerge, ReplicaRequest::Merge(_)) => Some(MERGED),
         (Mutant::CoordinateAnywhere | Mutant::IgnoreOwnership, ReplicaRequest::Ownership(_))
         | (Mutant::StopSilently, ReplicaRequest::Stopping) => Some(ReplicaReply::Done),
+        (Mutant::IgnoreChecksum, ReplicaRequest::Read(read)) => {
+            read.checksum.map(|_| ReplicaReply::SameRecord)
+        }
         (Mutant::SkipHintFlush, ReplicaRequest::Merge(merge)) => {
             // A hint that is handed off comes from a node that is not a replica, and its
             // message has no deadline.

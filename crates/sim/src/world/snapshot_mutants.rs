@@ -104,6 +104,7 @@ impl InputHandler<'_> {
                 strict: false,
                 hinted: false,
                 known_dots: Bytes::new(),
+                checksum: None,
             });
             record.merge(&merge.incoming);
             self.handle_with_snapshots(vec![(merge.row, merge.head)], &record, input);

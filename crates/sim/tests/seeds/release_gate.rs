@@ -80,6 +80,7 @@ test_mutants! {
     TrimHints
     CatchUpWithoutChunks
     PruneRetriedIds
+    IgnoreChecksum
     TrustOldSums
     DeleteWholePartition
     LoseOtherLeaves

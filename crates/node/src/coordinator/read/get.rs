@@ -20,6 +20,7 @@ use crate::coordinator::requirements::ReadRequirements;
 use crate::coordinator::{
     Coordinator, KeyRead, KeyReadResult, RequestContext, RequestKind, Subrequest,
 };
+use crate::replica::read::LocalCopy;
 use crate::replica::read::cached::SpeculativeReplies;
 use crate::replica::rows::KeyRef;
 use crate::replica::write::change::check_response_bytes;
@@ -54,6 +55,7 @@ impl Coordinator {
         // Sessions and explanations need the records themselves.
         if state.requirements.session.is_none() && request_cx.explain_log.is_none() {
             state.speculative = speculate(cx, &state);
+            state.local_copy = local_copy(cx, &state);
         }
         let id = self.start(cx, request_cx, RequestKind::Read(state));
         self.advance_read(cx, id);
@@ -132,6 +134,10 @@ impl Coordinator {
         let strict = requirements.is_some_and(ReadRequirements::is_strict);
         let session = requirements.and_then(|requirements| requirements.session.as_deref());
         let seen = session.map_or_else(DotSet::new, |session| session.shown.clone());
+        let checksum = self
+            .read_state(id)
+            .and_then(|read| read.local_copy.as_ref())
+            .map(|copy| copy.checksum);
         for query in queries {
             let mut known_dots = query.hinted_dots;
             known_dots.join(&seen);
@@ -147,6 +153,7 @@ impl Coordinator {
                 } else {
                     known_dots.encode()
                 },
+                checksum,
             });
             let message_id = match query.repeats {
                 0 => id,
@@ -189,6 +196,10 @@ impl Coordinator {
     ) {
         let Some(read) = self.read_state_mut(id) else {
             return;
+        };
+        let reply = match (reply, &read.local_copy) {
+            (ReplicaReply::SameRecord, Some(copy)) => ReplicaReply::Record(copy.encoded.clone()),
+            (reply, _) => reply,
         };
         match reply {
             ReplicaReply::Digest(digest) => read.on_digest(from, Digest(digest)),
@@ -271,6 +282,7 @@ impl Coordinator {
                 of,
                 read: id,
                 found: Ok(KeyReadResult {
+                    holders: read.holders_of(&record),
                     record,
                     replicas_agree,
                     has_primary: read.has_primary(),
@@ -314,6 +326,20 @@ fn speculate(cx: &mut NodeContext, read: &ReadState) -> Option<SpeculativeReplie
         }),
         ReadPurpose::Response | ReadPurpose::Write(_) | ReadPurpose::Bounds(_) => None,
     }
+}
+
+/// Loads the local record for the pre-read of a collection, which would otherwise transfer all its
+/// items from each replica.
+fn local_copy(cx: &mut NodeContext, read: &ReadState) -> Option<LocalCopy> {
+    let target = &read.target;
+    if !matches!(read.purpose, ReadPurpose::Write(_))
+        || !target.policy.values.has_items
+        || !cx.has_complete_copy(target.vnode)
+    {
+        return None;
+    }
+    let at = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
+    cx.replica.local_copy(at)
 }
 
 /// Lets reachable fallbacks replace primaries that do not respond to a read.

@@ -288,6 +288,7 @@ impl Coordinator {
             strict: false,
             hinted: false,
             known_dots: Bytes::new(),
+            checksum: None,
         };
         cx.record_request(node, id, RpcKind::Read);
         let header = cx.header(now.after(cx.config.limits.timeout));

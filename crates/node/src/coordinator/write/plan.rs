@@ -10,8 +10,10 @@ use quorate_protocol::{
     Action, Condition, ExpirySpec, KeyWrite, MissingResource, Options, Rejection, Write,
     encode_value,
 };
+use quorate_ring::NodeId;
 
 use crate::cluster::buckets::not_found;
+use crate::cluster::quorum::QuorumState;
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::operations::{DecodedOperations, tries_header};
@@ -29,6 +31,8 @@ pub(crate) struct KeyWritePlan {
     /// The write to apply to the local replica.
     pub(crate) plan: KeyMutation,
     pub(crate) read_before_write: ReadBeforeWrite,
+    /// The primaries that have returned the entire result of the pre-read.
+    pub(crate) read_holders: Vec<NodeId>,
 }
 
 /// Whether a write first reads its key from a quorum.
@@ -88,6 +92,7 @@ impl KeyWritePlan {
                 rules,
                 write,
                 read: None,
+                is_read_replicated: false,
                 replicas_agree: false,
                 expiry_read: ExpiryReadState::NotTried,
                 needs_primary: needs_value && options.needs_primary(),
@@ -99,7 +104,20 @@ impl KeyWritePlan {
             },
             target,
             read_before_write: ReadBeforeWrite::Skip,
+            read_holders: Vec::new(),
         })
+    }
+
+    /// Whether the result of the pre-read is already stored as the write itself must be.
+    fn is_read_replicated(&self, requirements: &WriteRequirements) -> bool {
+        // A read does not wait for a sync, and a session learns of removals only from the delta.
+        if requirements.durable || requirements.session.is_some() {
+            return false;
+        }
+        let is_holder = |node| self.read_holders.contains(&node);
+        [&requirements.w, &requirements.pw]
+            .iter()
+            .all(|quorum| quorum.quorum_state(is_holder, |_| false) == QuorumState::Reached)
     }
 }
 
@@ -187,13 +205,17 @@ impl WritePlan {
 
     /// Converts the plan into the input of the local replica.
     pub(crate) fn into_vnode_write(
-        self,
+        mut self,
         cx: &NodeContext,
         requirements: &WriteRequirements,
     ) -> VnodeWrite {
         let vnode = self.target().vnode;
-        // Only increments prune ids, so other writes skip the lookups and assume the worst.
-        let sync_state = if self.keys.iter().any(|key| key.plan.write.counts()) {
+        for key in &mut self.keys {
+            key.plan.is_read_replicated =
+                key.plan.read.is_some() && key.is_read_replicated(requirements);
+        }
+        // Writes that prune no ids skip the lookups, and assume the worst.
+        let sync_state = if self.keys.iter().any(|key| key.plan.may_prune_ids()) {
             cx.sync_state(vnode)
         } else {
             SyncState::Behind

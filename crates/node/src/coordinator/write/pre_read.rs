@@ -123,6 +123,7 @@ impl Coordinator {
             target: key.target,
             plan,
             read_before_write: ReadBeforeWrite::Skip,
+            read_holders: Vec::new(),
         }));
         for at in expired {
             keys[*at].read_before_write = ReadBeforeWrite::BestEffort;
@@ -251,6 +252,7 @@ impl Coordinator {
             }
             Ok(KeyReadResult {
                 record,
+                holders,
                 replicas_agree,
                 hint_holders,
                 ..
@@ -260,6 +262,7 @@ impl Coordinator {
                     return self.finish(cx, id, Response::Rejected(rejection));
                 }
                 key.plan.read = Some(record);
+                key.read_holders = holders;
                 key.plan.replicas_agree = replicas_agree;
                 if let Some(session) = &mut state.write_plan.session {
                     Arc::make_mut(session).note_hints_on(hint_holders);

@@ -6,6 +6,7 @@ pub(crate) mod cached;
 pub(crate) mod empty_ranges;
 pub(crate) mod scan;
 
+use bytes::Bytes;
 use quorate_causal::Digest;
 use quorate_protocol::{ReadRequest, Rejection, ReplicaReply, VnodeId};
 use quorate_storage::Row;
@@ -14,6 +15,24 @@ use crate::permissions::Permission;
 use crate::replica::Replica;
 use crate::replica::rows::prefetch::{self, KeyIterator};
 use crate::replica::rows::{KeyRef, records, residual};
+
+/// The coordinator's own record of a key. It stands in for the record of each replica that replies
+/// with [`ReplicaReply::SameRecord`].
+#[derive(Debug)]
+pub(crate) struct LocalCopy {
+    pub(crate) encoded: Bytes,
+    pub(crate) checksum: u128,
+}
+
+/// Unlike a [`Digest`], the checksum of an encoded record also covers its tombstones.
+fn checksum(encoded: &[u8]) -> u128 {
+    let mut bytes = [0; 16];
+    blake3::Hasher::new()
+        .update(encoded)
+        .finalize_xof()
+        .fill(&mut bytes);
+    u128::from_le_bytes(bytes)
+}
 
 impl<W> Replica<W> {
     /// Replies to a read. Returns the reply if the record's last commit is on disk. Otherwise,
@@ -49,8 +68,26 @@ impl<W> Replica<W> {
             ReplicaReply::Record(bytes) if !read.known_dots.is_empty() => {
                 self.reply_with_removed(read, bytes)
             }
+            ReplicaReply::Record(bytes)
+                if read.checksum.is_some_and(|sum| sum == checksum(&bytes)) =>
+            {
+                ReplicaReply::SameRecord
+            }
             reply => reply,
         }
+    }
+
+    /// Returns this replica's record of a key, which may not be durable yet. `None` if it is
+    /// absent or unreadable.
+    pub(crate) fn local_copy(&mut self, at: KeyRef<'_>) -> Option<LocalCopy> {
+        let encoded = self.read_through_cache(at).ok()?;
+        if encoded.is_empty() {
+            return None;
+        }
+        Some(LocalCopy {
+            checksum: checksum(&encoded),
+            encoded,
+        })
     }
 
     /// The stored record, or only its digest.

@@ -35,6 +35,8 @@ pub(crate) struct KeyMutation {
     pub(crate) write: quorate_crdt::Write,
     /// The result of the pre-read, if any. Empty if a freshness check has confirmed the local copy.
     pub(crate) read: Option<Record>,
+    /// Whether a write quorum already stores all of `read`, so that the delta need not carry it.
+    pub(crate) is_read_replicated: bool,
     /// Whether the pre-read has found no primary to repair.
     pub(crate) replicas_agree: bool,
     pub(crate) expiry_read: ExpiryReadState,
@@ -67,6 +69,11 @@ impl KeyMutation {
         self.rules.properties().runs_commands(&self.write.action)
             && self.condition.is_none()
             && !self.write.needs_value(false)
+    }
+
+    /// Whether the write is an increment or a removal, both of which drop expired operation ids.
+    pub(crate) fn may_prune_ids(&self) -> bool {
+        self.write.counts() || (self.rules.properties().has_items && self.write.removes())
     }
 
     fn limits(&self, write: &VnodeWrite) -> Limits {
@@ -335,7 +342,10 @@ impl<W> Replica<W> {
         let is_check = kind.runs_commands(&plan.write.action)
             || plan.expiry_read == ExpiryReadState::Tried
             || (plan.replicas_agree && plan.write.reads_only_for_bounds());
-        let was_read = plan.read.is_some() && !(is_check && read.missing_in(record).is_empty());
+        let is_up_to_date = is_check && read.missing_in(record).is_empty();
+        // A write that has arrived since the read may not have reached its own quorum yet.
+        let is_replicated = plan.is_read_replicated && read == record;
+        let was_read = plan.read.is_some() && !is_up_to_date && !is_replicated;
         // A put removes expired siblings that its client has not seen. By a wrong clock, these may
         // be live values. At the time 0, no value counts as expired. A put with a TTL has passed
         // the check of the clock, and needs the time so that it inherits no past expiry time.

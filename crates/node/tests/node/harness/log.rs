@@ -277,6 +277,7 @@ impl Cluster {
                     ReplicaReply::Buckets(None) => "the same buckets".to_owned(),
                     ReplicaReply::Buckets(Some(entries)) => format!("buckets {entries:?}"),
                     ReplicaReply::Maintenance(reply) => format!("{reply:?}"),
+                    ReplicaReply::SameRecord => "the same record".to_owned(),
                     ReplicaReply::MissingDependencies(_) => "missing dependencies".to_owned(),
                     ReplicaReply::NotForwarded(nodes) => format!("not passed on to {nodes:?}"),
                     ReplicaReply::Status(status) => match &status.not_ready {

@@ -160,6 +160,7 @@ impl Cluster {
             strict: false,
             hinted: false,
             known_dots: Bytes::new(),
+            checksum: None,
         };
         Message::Replica(RequestId(id), self.header(), ReplicaRequest::Read(read))
     }

@@ -18,6 +18,7 @@ use crate::cluster::quorum::{QuorumFailure, QuorumShortfall, QuorumState, Replic
 use crate::cluster::target::KeyTarget;
 use crate::coordinator::Timer;
 use crate::coordinator::requirements::ReadRequirements;
+use crate::replica::read::LocalCopy;
 use crate::replica::read::cached::SpeculativeReplies;
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -98,6 +99,8 @@ pub(crate) struct ReadState {
     /// While set, these replies stand in for a record, so that the read needs only digests. The
     /// first replica that differs clears them.
     pub(crate) speculative: Option<SpeculativeReplies>,
+    /// If set, replicas with an identical record do not send it.
+    pub(crate) local_copy: Option<LocalCopy>,
     /// The replicas that were not queried yet, best first.
     candidates: Vec<NodeId>,
     /// All primaries, in preference list order.
@@ -167,6 +170,7 @@ impl ReadState {
             dropped_bucket: None,
             rejection: None,
             speculative: None,
+            local_copy: None,
             candidates,
             primaries: Vec::new(),
             reachable_fallbacks: Vec::new(),
@@ -361,6 +365,14 @@ impl ReadState {
     fn primary_records(&self) -> impl Iterator<Item = (NodeId, &Record)> {
         self.records()
             .filter(|(node, _)| !self.fallbacks.has(*node))
+    }
+
+    /// The primaries that have returned exactly this record, including its tombstones.
+    pub(crate) fn holders_of(&self, record: &Record) -> Vec<NodeId> {
+        self.primary_records()
+            .filter(|(_, returned)| *returned == record)
+            .map(|(node, _)| node)
+            .collect()
     }
 
     /// Whether a primary has responded. An incomplete vnode rejects all reads, so it never counts.

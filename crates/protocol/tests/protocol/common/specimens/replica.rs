@@ -58,6 +58,7 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
                 strict: false,
                 hinted: true,
                 known_dots: Bytes::from_static(&[1, 9]),
+                checksum: Some(u128::MAX),
             }),
         ),
         (
@@ -146,6 +147,7 @@ pub(crate) fn replies() -> Vec<(&'static str, ReplicaReply)> {
                 live_dots: Bytes::from_static(b"dots"),
             })),
         ),
+        ("same-record", ReplicaReply::SameRecord),
         ("not-passed-on", ReplicaReply::NotForwarded(vec![NodeId(5)])),
         ("done", ReplicaReply::Done),
     ];
