@@ -37,7 +37,7 @@ impl Vnode {
         let inputs = WriteContext {
             own: &self.record,
             read: &Record::new(),
-            was_read: false,
+            must_carry_read: false,
             is_conditional: false,
             random: 0,
             clock: &DotSet::new(),

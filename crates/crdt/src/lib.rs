@@ -34,7 +34,7 @@
 //!     let inputs = WriteContext {
 //!         own: &here,
 //!         read: &Record::new(),
-//!         was_read: false,
+//!         must_carry_read: false,
 //!         is_conditional: false,
 //!         clock: &DotSet::new(),
 //!         is_fallback: false,

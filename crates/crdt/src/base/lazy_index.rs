@@ -39,7 +39,7 @@ impl LazyIndex {
         inputs: WriteContext<'_>,
         next_dot: NextDot<'_>,
     ) -> Option<Change> {
-        if inputs.was_read {
+        if inputs.must_carry_read {
             return None;
         }
         let mut created = Vec::new();

@@ -72,8 +72,8 @@ pub enum SyncState {
     Behind,
     /// A majority of its region. It drops the expired ids of the totals that it increments.
     Majority,
-    /// All replicas. It also drops the expired ids of other totals of the same counters, and of all
-    /// counters when it removes one.
+    /// All replicas. It also drops the expired ids of other totals of the same counters, and
+    /// those of removed counters.
     All,
 }
 
@@ -86,7 +86,7 @@ pub struct WriteContext<'a> {
     pub read: &'a Record,
     /// Whether the change of a CRDT must include the removals that a pre-read has found, because
     /// the response to the client is based on them.
-    pub was_read: bool,
+    pub must_carry_read: bool,
     /// Whether the write had a condition, which is true for these records.
     pub is_conditional: bool,
     /// Every dot that this vnode has ever seen, on any key, including adopted dots. Empty on a
@@ -446,7 +446,8 @@ impl Write {
         }
     }
 
-    /// Whether the write is a delete, or removes elements or fields of a set or map.
+    /// Whether the write is a delete, or removes anything from a counter, set or map. `false` for
+    /// Redis commands.
     #[must_use]
     pub fn removes(&self) -> bool {
         match &self.action {

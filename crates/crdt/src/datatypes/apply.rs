@@ -23,7 +23,7 @@ pub(super) fn apply(
     } else {
         change_items(kind, operations, inputs, context, inputs.limits, next_dot)
     }?;
-    if !inputs.was_read {
+    if !inputs.must_carry_read {
         return Ok(change.into());
     }
     // The response to the client is based on the removals that the read found. So the replicas that

@@ -25,8 +25,9 @@ use crate::datatypes::view::View;
 /// other, in milliseconds: an hour.
 const JOINED_MS: u64 = 3_600_000;
 
-/// A deferred removal of this size is not merged with further ones, in bytes. Otherwise the removal
-/// of a counter that is reset again and again would never expire, and each reset would resend more.
+/// A deferred removal with this many bytes besides its targets is not merged with further ones.
+/// Otherwise the removal of a counter that is reset again and again would never expire, and each
+/// reset would resend more.
 const JOINED_BYTES_MAX: usize = 256;
 
 /// The limit for the field paths of one removal, in bytes. A deferred removal repeats the path for
@@ -424,8 +425,9 @@ impl<'o> ChangePlan<'o> {
         // merged, so that they can expire.
         let since_ms = until_ms.saturating_sub(JOINED_MS);
         let is_old = |d: &DeferredRemoval| d.until_ms > 0 && d.until_ms < since_ms;
+        let target_bytes: usize = targets.iter().map(Bytes::len).sum();
         for (sibling, deferred) in view.deferred() {
-            let is_small = sibling.payload.len() < JOINED_BYTES_MAX;
+            let is_small = sibling.payload.len() < target_bytes + JOINED_BYTES_MAX;
             if deferred.targets == targets && !is_old(deferred) && is_small {
                 removed.insert_range(sibling.range);
                 deferred_context.dots.join(&deferred.context.dots);

@@ -7,6 +7,7 @@ use quorate_causal::{DecodeError, DotSet, Sibling};
 
 use crate::base::totals::metadata_bytes;
 use crate::base::write::{Limits, WriteError};
+use crate::datatypes::counter::Counter;
 use crate::datatypes::item::{Item, ItemPayload, parse};
 use crate::datatypes::view::View;
 
@@ -185,7 +186,7 @@ pub(super) fn evict_ids(
     if size <= limit {
         return Ok(true);
     }
-    let census = IdCensus::of(view, now_ms)?;
+    let census = IdCensus::of(view.counters.values(), now_ms)?;
     if census.retained_bytes > limit {
         let size = census.retained_bytes;
         return Err(WriteError::TooManyIds { size, limit });
@@ -205,9 +206,13 @@ pub(super) fn evict_ids(
     Ok(size <= limit)
 }
 
-/// Returns the chunks without any retained id.
+/// Returns the chunks of removed counters that have no retained id.
 pub(super) fn expired_chunks(view: &View<'_>, now_ms: u64) -> Result<DotSet, DecodeError> {
-    let census = IdCensus::of(view, now_ms)?;
+    let removed = view
+        .counters
+        .values()
+        .filter(|counter| counter.sum_of_totals().is_none());
+    let census = IdCensus::of(removed, now_ms)?;
     Ok(census.expired.iter().map(|(_, item)| item.range).collect())
 }
 
@@ -219,9 +224,12 @@ struct IdCensus<'a> {
 }
 
 impl<'a> IdCensus<'a> {
-    fn of(view: &View<'a>, now_ms: u64) -> Result<Self, DecodeError> {
+    fn of(
+        counters: impl Iterator<Item = &'a Counter<'a>>,
+        now_ms: u64,
+    ) -> Result<Self, DecodeError> {
         let mut census = IdCensus::default();
-        for counter in view.counters.values() {
+        for counter in counters {
             let retained = counter.retained_operations(false, now_ms)?;
             for &(item, chunk) in &counter.chunks {
                 let records = chunk.records()?;

@@ -97,7 +97,7 @@ pub(super) fn delta(
     // The replies are based on the removals that this replica or the read has found. So the
     // replicas that acknowledge this write must know them.
     let removes = |command: &&KeyCommand| !command.adds() && !command.only_reads();
-    let follows_read = inputs.was_read && !change.is_empty();
+    let follows_read = inputs.must_carry_read && !change.is_empty();
     // A client repeats a delete if its outcome was unknown.
     let may_be_repeated = (change.is_empty() || state.is_blank()) && commands.iter().any(removes);
     // The tombstones of a self-contained record come from a `SET`, which is no removal.

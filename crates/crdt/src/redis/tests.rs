@@ -100,7 +100,7 @@ impl Replica {
         let inputs = WriteContext {
             own: &self.record,
             read: &Record::new(),
-            was_read: false,
+            must_carry_read: false,
             is_conditional: false,
             clock: &DotSet::new(),
             is_fallback: false,

@@ -174,7 +174,7 @@ pub fn inputs(own: &Record, now_ms: u64) -> WriteContext<'_> {
     WriteContext {
         own,
         read: &NOTHING.0,
-        was_read: false,
+        must_carry_read: false,
         is_conditional: false,
         random: 0,
         clock: &NOTHING.1,

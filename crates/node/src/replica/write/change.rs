@@ -71,7 +71,25 @@ impl KeyMutation {
             && !self.write.needs_value(false)
     }
 
-    /// Whether the write is an increment or a removal, both of which drop expired operation ids.
+    /// Whether the delta must include what the pre-read has found. `record` is the local one.
+    fn must_carry_read(&self, record: &Record) -> bool {
+        let Some(read) = &self.read else {
+            return false;
+        };
+        // If the record has changed since the read, that change may not have reached a quorum.
+        if self.is_read_replicated && read == record {
+            return false;
+        }
+        // Commands, bounded increments and writes to expired values read only because this replica
+        // may be behind. If it is not, they send their change as usual. A replica that is being
+        // bootstrapped may reject values that it is about to copy.
+        let is_freshness_check = self.rules.properties().runs_commands(&self.write.action)
+            || self.expiry_read == ExpiryReadState::Tried
+            || (self.replicas_agree && self.write.reads_only_for_bounds());
+        !is_freshness_check || !read.missing_in(record).is_empty()
+    }
+
+    /// Whether the write is an increment or a removal, which may drop expired operation ids.
     pub(crate) fn may_prune_ids(&self) -> bool {
         self.write.counts() || (self.rules.properties().has_items && self.write.removes())
     }
@@ -336,16 +354,6 @@ impl<W> Replica<W> {
         } else {
             0
         };
-        // Commands, bounded increments and writes to expired values read only because this replica
-        // may be behind. If it is not, they send their change as usual, and not the whole record. A
-        // replica that is being bootstrapped may reject values that it is about to copy.
-        let is_check = kind.runs_commands(&plan.write.action)
-            || plan.expiry_read == ExpiryReadState::Tried
-            || (plan.replicas_agree && plan.write.reads_only_for_bounds());
-        let is_up_to_date = is_check && read.missing_in(record).is_empty();
-        // A write that has arrived since the read may not have reached its own quorum yet.
-        let is_replicated = plan.is_read_replicated && read == record;
-        let was_read = plan.read.is_some() && !is_up_to_date && !is_replicated;
         // A put removes expired siblings that its client has not seen. By a wrong clock, these may
         // be live values. At the time 0, no value counts as expired. A put with a TTL has passed
         // the check of the clock, and needs the time so that it inherits no past expiry time.
@@ -357,7 +365,7 @@ impl<W> Replica<W> {
         let inputs = WriteContext {
             own: record,
             read,
-            was_read,
+            must_carry_read: plan.must_carry_read(record),
             is_conditional: plan.condition.is_some(),
             clock: match role {
                 Role::Replica => &seen,
