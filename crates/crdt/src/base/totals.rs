@@ -4,6 +4,7 @@
 //! replaces it. Of two versions of a total, the later one therefore includes the other (rule R7).
 //! An actor begins a new total if its last one was lost or removed.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, BytesMut};
@@ -89,6 +90,16 @@ impl<T> Default for TotalVersions<T> {
     }
 }
 
+/// Keeps the latest version of each total.
+impl<T> FromIterator<(Dot, TotalVersion<T>)> for TotalVersions<T> {
+    fn from_iter<I: IntoIterator<Item = (Dot, TotalVersion<T>)>>(versions: I) -> Self {
+        let mut versions: Vec<_> = versions.into_iter().collect();
+        versions.sort_by_key(|(began, version)| (*began, Reverse(version.through)));
+        versions.dedup_by_key(|(began, _)| *began);
+        TotalVersions(versions.into_iter().collect())
+    }
+}
+
 impl<T: Copy> TotalVersions<T> {
     pub(crate) fn get(&self, began: Dot) -> Option<TotalVersion<T>> {
         self.0.get(&began).copied()
@@ -136,7 +147,7 @@ impl TotalVersions {
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let mut sums = Self::default();
+        let mut sums: Vec<(Dot, TotalVersion)> = Vec::new();
         for _ in 0..reader.count(20)? {
             let actor = reader.actor()?;
             let count = reader.count(3)?;
@@ -150,14 +161,13 @@ impl TotalVersions {
                 let through = reader.varint()?.checked_add(counter);
                 let through = through.ok_or(DecodeError::NotCanonical("counter overflow"))?;
                 let began = Dot { actor, counter };
-                let last = sums.0.last_key_value();
-                if counter == 0 || last.is_some_and(|(last, _)| *last >= began) {
+                if counter == 0 || sums.last().is_some_and(|(last, _)| *last >= began) {
                     return Err(DecodeError::NotCanonical("counter entries out of order"));
                 }
                 let sum = wide(reader)?;
-                sums.0.insert(began, TotalVersion { through, sum });
+                sums.push((began, TotalVersion { through, sum }));
             }
         }
-        Ok(sums)
+        Ok(sums.into_iter().collect())
     }
 }

@@ -117,7 +117,7 @@ impl<'a> WriteContext<'a> {
     /// The record of the vnode, merged with what the read has found.
     pub(crate) fn merged(self) -> Cow<'a, Record> {
         let mut all = Cow::Borrowed(self.own);
-        if !self.read.is_empty() {
+        if !self.read.is_empty() && self.read != self.own {
             all.to_mut().merge(self.read);
         }
         all

@@ -95,7 +95,7 @@ pub(crate) fn change_items(
     let mut plan = ChangePlan::of(kind, operations)?;
     let mut removed = DotSet::new();
     plan.replace(&view, &mut removed);
-    let deferred = plan.remove(inputs, context, &mut removed)?;
+    let deferred = plan.remove(inputs, &view, context, &mut removed)?;
     if let Some(deferred) = &deferred {
         removed.join(&oldest_removals(&all, &view, deferred, |context| {
             inputs.lacks_some(context)
@@ -364,6 +364,7 @@ impl<'o> ChangePlan<'o> {
     fn remove(
         &mut self,
         inputs: WriteContext<'_>,
+        merged: &View<'_>,
         context: Option<&CausalContext>,
         removed: &mut DotSet,
     ) -> Result<Option<DeferredRemoval>, WriteError> {
@@ -372,11 +373,17 @@ impl<'o> ChangePlan<'o> {
             return Ok(None);
         }
         let targets = normalized(std::mem::take(&mut self.removed));
-        let mut deferred_context = CausalContext::default();
+        let mut removed_sums = Vec::new();
         let mut unmatched = context.cloned().unwrap_or_default();
         // This includes items that are live in one record and removed in the other, because further
         // replicas may not know of that removal either.
-        let view = View::of_siblings(inputs.shown())?;
+        let both;
+        let view = if inputs.read.is_empty() || inputs.read == inputs.own {
+            merged
+        } else {
+            both = View::of_siblings(inputs.shown())?;
+            &both
+        };
         for (sibling, item) in &view.items {
             let dot = sibling.range.dot;
             let was_seen = match &item.content {
@@ -387,8 +394,10 @@ impl<'o> ChangePlan<'o> {
                         Some(_) => unmatched.sums.remove(began),
                         None => Some(sum),
                     };
-                    if let Some(read) = read.filter(|_| covers(&targets, &sibling.payload)) {
-                        deferred_context.sums.note(began, read);
+                    if let Some(read) = read
+                        && covers(&targets, &sibling.payload)
+                    {
+                        removed_sums.push((began, read));
                     }
                     read.is_some_and(|read| read.through >= sum.through)
                 }
@@ -398,6 +407,10 @@ impl<'o> ChangePlan<'o> {
                 removed.insert_range(sibling.range);
             }
         }
+        let mut deferred_context = CausalContext {
+            sums: removed_sums.into_iter().collect(),
+            ..CausalContext::default()
+        };
         // Usually a deferred removal is kept until all replicas have it. It is kept longer if the
         // items that it removes may still come from a node that is no replica.
         let mut is_lasting = !deferred_context.sums.is_empty();

@@ -172,19 +172,13 @@ pub(crate) fn id_chunk(payload: &[u8]) -> Option<IdChunk<'_>> {
 
 /// Whether a payload only removes other items.
 pub(crate) fn is_removal(payload: &[u8]) -> bool {
-    parse(payload).is_ok_and(|item| matches!(item.content, ItemPayload::Deferred(_)))
+    matches!(split(payload), Ok((_, DEFERRED, _)))
 }
 
 /// Whether a payload is a part of the value that clients see. Idempotency records of counted
 /// operations are not, and may outlive the counter.
 pub(crate) fn is_shown(payload: &[u8]) -> bool {
-    parse(payload).is_ok_and(|item| match item.content {
-        ItemPayload::Element(_)
-        | ItemPayload::Flag
-        | ItemPayload::Text(..)
-        | ItemPayload::Total(_) => true,
-        ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) => false,
-    })
+    matches!(split(payload), Ok((_, ELEMENT | FLAG | TEXT | TOTAL, _)))
 }
 
 /// Whether a payload is a counter total.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
+use quorate_causal::{DecodeError, DotSet, Record, Sibling};
 
 use crate::base::timestamp::Timestamp;
 use crate::datatypes::counter::Counter;
@@ -68,13 +68,13 @@ impl<'a> View<'a> {
 
     fn count(&self) -> Result<BTreeMap<&'a [u8], Counter<'a>>, DecodeError> {
         let mut counters: BTreeMap<&[u8], Counter<'_>> = BTreeMap::new();
-        let mut resets: BTreeMap<Dot, Vec<_>> = BTreeMap::new();
+        let mut resets = Vec::new();
         for (_, removal) in self.deferred() {
             for (began, sum) in removal.context.sums.iter() {
-                let targets = &removal.targets;
-                resets.entry(began).or_default().push((targets, sum));
+                resets.push((began, Some((&removal.targets, sum))));
             }
         }
+        resets.sort_by_key(|(began, _)| *began);
         for (sibling, item) in &self.items {
             let dot = sibling.range.dot;
             let (counter, began) = match &item.content {
@@ -93,7 +93,12 @@ impl<'a> View<'a> {
                 _ => continue,
             };
             // All items of a total have the same place, so the first one decides.
-            for (targets, sum) in resets.remove(&began).unwrap_or_default() {
+            let first = resets.partition_point(|(total, _)| *total < began);
+            let resets_of_total = resets[first..]
+                .iter_mut()
+                .take_while(|(total, _)| *total == began)
+                .map_while(|(_, reset)| reset.take());
+            for (targets, sum) in resets_of_total {
                 if covers(targets, &sibling.payload) {
                     counter.removed.note(began, sum);
                 }

@@ -34,8 +34,8 @@ impl NodeContext {
         let now = self.buckets.entry(&entry.name);
         // The merge may have kept an update that the coordinator has missed. Return it, so that the
         // coordinator retries and responds with the merged properties. Other differences, such as
-        // superseded generations, need no retry. A clear needs none either: it would begin another
-        // generation, which could overtake a concurrent drop.
+        // superseded generations, need no retry. Neither does a creation, drop or clear: a retried
+        // clear would begin another generation, which could overtake a concurrent drop.
         let begins_generation = entry.version == 0;
         if !begins_generation && !now.is_same_version(&entry) {
             return Some((waiter, ReplicaReply::Bucket(Box::new(now))));

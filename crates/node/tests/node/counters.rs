@@ -238,3 +238,29 @@ fn a_retry_counts_once_after_a_long_partition() {
         }
     }
 }
+
+#[test]
+fn a_reset_prunes_only_the_expired_ids_of_removed_counters() {
+    let mut c = cluster(&["here"; 3], BucketKind::Map);
+    let increment_field =
+        |name| change_with_id(&[fields([(name, Operation::Increment(1))])], name, false);
+    c.change(0, increment_field("idle_counter"));
+    c.change(0, increment_field("old_counter"));
+    c.change(0, remove_field("old_counter"));
+    for _ in 0..130 {
+        c.advance_clocks(SECOND);
+        c.settle();
+    }
+    c.change(0, increment_field("new_counter"));
+    assert_eq!(stored_ids(&c), 3);
+    c.change(0, remove_field("new_counter"));
+    assert_eq!(stored_ids(&c), 2);
+}
+
+fn stored_ids(c: &Cluster) -> usize {
+    c.record(0, KEY)
+        .live()
+        .iter()
+        .map(|item| quorate_crdt::operation_ids(&item.payload))
+        .sum()
+}

@@ -109,13 +109,6 @@ fn assert_constant_cost(bucket: PropertyChanges, round: impl Fn(&mut Client)) {
     );
 }
 
-fn remove_field(name: &str) -> Request {
-    change(&Operation::Update {
-        update: [].into(),
-        remove: vec![name.parse().unwrap()],
-    })
-}
-
 #[test]
 #[ignore = "slow"]
 fn overwrites() {

@@ -251,9 +251,10 @@ impl Mutant {
             Mutant::StoreIncomingDelta
             | Mutant::PurgeWithoutSnapshot
             | Mutant::CacheRejectedMerge => Profile::COLLECTIONS,
-            Mutant::IgnoreDependencies | Mutant::TrimHints | Mutant::CatchUpWithoutChunks => {
-                Profile::COUNTERS
-            }
+            Mutant::IgnoreDependencies
+            | Mutant::TrimHints
+            | Mutant::CatchUpWithoutChunks
+            | Mutant::IgnoreChecksum => Profile::COUNTERS,
             Mutant::PruneRetriedIds => Profile::focused(TargetScenario::ExpiredIds),
             // A request must load the record before a compaction or a scrub repairs it.
             Mutant::IgnoreMissingSnapshot => Profile {

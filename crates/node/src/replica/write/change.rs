@@ -412,7 +412,7 @@ impl<W> Replica<W> {
     ) -> Result<(), Rejection> {
         // A fallback may have been a replica before. What it had seen then says nothing about the
         // hints that it keeps now.
-        if role == Role::Fallback || read.live().is_empty() {
+        if role == Role::Fallback || read.live().is_empty() || read == record {
             return Ok(());
         }
         let mut read = Cow::Borrowed(read);

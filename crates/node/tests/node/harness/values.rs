@@ -37,6 +37,13 @@ pub(crate) fn change_with_id(operations: &[Operation], id: &str, retry: bool) ->
     write_key(KEY, Action::Change(change))
 }
 
+pub(crate) fn remove_field(name: &str) -> Request {
+    change(&Operation::Update {
+        update: [].into(),
+        remove: vec![name.parse().unwrap()],
+    })
+}
+
 pub(crate) fn elements(add: &[&str], remove: &[&str]) -> Request {
     let texts = |texts: &[&str]| texts.iter().map(|t| (*t).to_owned()).collect();
     change(&Operation::Change {

@@ -556,7 +556,7 @@ impl ReadState {
             // Most reads have one record, which may be large.
             if merged.is_empty() {
                 merged = shown;
-            } else {
+            } else if merged != shown {
                 _ = merged.to_mut().merge(&shown);
             }
         }
