@@ -312,6 +312,13 @@ def test_the_retry_of_an_update_takes_a_reservation() -> None:
     assert first == [None, None] and get and get == put
 
 
+def test_an_update_accepts_an_etag_that_a_proxy_has_weakened() -> None:
+    headers = {"Quorate-Context": "context", "ETag": 'W/"a:1"'}
+    nodes = Nodes(httpx.Response(200, headers=headers, json=1), STORED)
+    nodes.client.bucket("b").update_json("k", sum)
+    assert nodes.requests[-1].headers["If-Match"] == '"a:1"'
+
+
 def test_an_update_that_stores_nothing_ends_its_reservation() -> None:
     nodes, results = Nodes(ONE, CONDITION_FAILED, ONE, CONDITION_FAILED), [2]
     with pytest.raises(IndexError):

@@ -194,8 +194,8 @@ def parse_get(key: str, response: httpx.Response) -> Entry:
             for name, text in headers.items()
             if name.startswith(META_PREFIX)
         },
-        # The ETag of a compressed response ends with ';z'.
-        dot=headers["etag"].strip('"').removesuffix(";z"),
+        # The ETag of a compressed response ends with ';z', or a proxy has prefixed it with 'W/'.
+        dot=headers["etag"].removeprefix("W/").strip('"').removesuffix(";z"),
         expires=_time(headers.get("quorate-expires")),
     )
     return Entry(key, [value], headers["quorate-context"])

@@ -135,6 +135,12 @@ async fn the_entity_tag_is_the_context() {
             Condition::Unchanged,
             Some(context),
         ),
+        (
+            "if-match",
+            "W/\"AQL_\"",
+            Condition::Unchanged,
+            Some(vec![1, 2, 255].into()),
+        ),
         ("if-match", "*", Condition::Present, None),
         ("if-none-match", "*", Condition::Absent, None),
         // A failed write has named this dot.
@@ -163,15 +169,10 @@ async fn the_entity_tag_is_the_context() {
     rejected.problem(412, "condition-failed");
 
     let calls = http.store.calls().len();
-    for (tags, status, slug) in [
-        ("\"AQL_\", \"AQI\"", 422, "not-supported"),
-        ("W/\"AQL_\"", 422, "not-supported"),
-    ] {
-        let rejected = http
-            .send_request("DELETE", KEY, &[("if-match", tags)], "")
-            .await;
-        rejected.problem(status, slug);
-    }
+    let rejected = http
+        .send_request("DELETE", KEY, &[("if-match", "\"AQL_\", \"AQI\"")], "")
+        .await;
+    rejected.problem(422, "not-supported");
     let twice = r#"{"remove": ["a"], "context": "AQL_"}"#;
     let rejected = http
         .send_request("POST", KEY, &[("if-match", tag)], twice)

@@ -15,7 +15,9 @@ use crate::http::tags::uncompressed;
 ///
 /// `If-None-Match: *` requires that the key has no value, and `If-Match: *` that it has any.
 /// `If-Match` with entity tags requires that the key has exactly one value, with one of these tags.
-/// A weak tag never matches, because the standard requires the strong comparison here.
+///
+/// Unlike in the standard, a weak tag matches too. Nodes issue only strong tags, but a proxy that
+/// compresses a response, such as nginx, marks its tag as weak. The tag still identifies the value.
 pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
     combine(
         EntityTagMatch::read(headers, &IF_MATCH)?,
@@ -38,10 +40,12 @@ pub(crate) fn of_members(
 ) -> Result<(Option<Condition>, Option<Bytes>), Problem> {
     let tags = |given: &str| match given {
         "*" => EntityTagMatch::Any,
-        given => EntityTagMatch::List(vec![EntityTag {
-            weak: false,
-            text: given.trim_matches('"').to_owned(),
-        }]),
+        given => {
+            let tag = given.strip_prefix("W/").unwrap_or(given);
+            EntityTagMatch::List(vec![EntityTag {
+                text: tag.trim_matches('"').to_owned(),
+            }])
+        }
     };
     let condition = combine(if_match.map(tags), if_none_match.map(tags))?;
     of_context(condition, context)
@@ -69,8 +73,7 @@ pub(crate) fn of_context(
         )),
         _ => Err(Problem::new(
             ProblemKind::NotSupported,
-            "unsupported 'if-match' for a counter, set or map: expected '*' or a single strong \
-             ETag.",
+            "unsupported 'if-match' for a counter, set or map: expected '*' or a single ETag.",
         )),
     }
 }
@@ -87,10 +90,8 @@ fn combine(
         )),
         (Some(EntityTagMatch::Any), None) => Ok(Some(Condition::Present)),
         (Some(EntityTagMatch::List(tags)), None) => {
-            let strong = tags.into_iter().filter(|tag| !tag.weak);
-            Ok(Some(Condition::Dots(
-                strong.map(|tag| dot(&tag.text)).collect(),
-            )))
+            let dots = tags.iter().map(|tag| dot(&tag.text)).collect();
+            Ok(Some(Condition::Dots(dots)))
         }
         (None, Some(EntityTagMatch::Any)) => Ok(Some(Condition::Absent)),
         (None, Some(EntityTagMatch::List(_))) => Err(Problem::new(
@@ -120,7 +121,6 @@ enum EntityTagMatch {
 
 #[derive(Debug, PartialEq, Eq)]
 struct EntityTag {
-    weak: bool,
     /// The text between the quotation marks.
     text: String,
 }
@@ -176,15 +176,12 @@ impl EntityTag {
     /// Reads the tag at the start of `text`. Returns it with the remaining text. A tag cannot
     /// contain a quotation mark.
     fn read(text: &str) -> Option<(EntityTag, &str)> {
-        let (weak, quoted) = match text.strip_prefix("W/") {
-            Some(quoted) => (true, quoted),
-            None => (false, text),
-        };
+        let quoted = text.strip_prefix("W/").unwrap_or(text);
         let (inside, after) = quoted.strip_prefix('"')?.split_once('"')?;
         let allowed = inside.bytes().all(|byte| (0x21..=0x7e).contains(&byte));
         allowed.then(|| {
             let text = inside.to_owned();
-            (EntityTag { weak, text }, after)
+            (EntityTag { text }, after)
         })
     }
 }
@@ -225,9 +222,12 @@ mod tests {
             ),
             // The tag of a compressed response.
             (&[("if-match", b"\"a:1;z\"")], Some(dots(&["a:1"]))),
-            // A weak tag is well-formed and matches nothing.
-            (&[("if-match", b"W/\"a:1\"")], Some(dots(&[]))),
-            (&[("if-match", b"W/\"a:1\", \"b:2\"")], Some(dots(&["b:2"]))),
+            // A proxy has weakened the tag.
+            (&[("if-match", b"W/\"a:1\"")], Some(dots(&["a:1"]))),
+            (
+                &[("if-match", b"W/\"a:1\", \"b:2\"")],
+                Some(dots(&["a:1", "b:2"])),
+            ),
             // The first was encoded by this gateway, the others were not.
             (&[("if-match", b"\"=w7wiCg\"")], Some(dots(&["\u{fc}\"\n"]))),
             (&[("if-match", b"\"=!\"")], Some(dots(&["=!"]))),

@@ -93,12 +93,10 @@ async fn conditional_writes() {
     let get = http.get(KEY).await;
     assert_eq!(get.body, "one");
 
-    // The tag of a response replaces exactly that value, and only once. A weak tag never does.
+    // The tag of a response replaces exactly that value, and only once, even if a proxy has
+    // weakened it.
     let tag = get.header("etag").to_owned();
-    send_request("PUT", "if-match", &format!("W/{tag}"), "x")
-        .await
-        .problem(412, "condition-failed");
-    let several = format!("\"other\", {tag}");
+    let several = format!("\"other\", W/{tag}");
     send_request("PUT", "if-match", &several, "two")
         .await
         .is(204);
