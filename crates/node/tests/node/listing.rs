@@ -7,9 +7,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_node::Caller;
 use quorate_protocol::{
-    BucketId, BucketKind, KeyContent, KeyResponse, LIST_KEYS_MAX, ListRequest, Message, Quorum,
-    Rejection, ReplicaReply, ReplicaRequest, Request, RequestId, Response, ScanEntry, ScanPage,
-    ScanRequest,
+    BucketId, BucketKind, KeyContent, KeyResponse, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, ListRequest,
+    Message, Quorum, Rejection, ReplicaReply, ReplicaRequest, Request, RequestId, Response,
+    ScanEntry, ScanPage, ScanRequest,
 };
 use quorate_ring::Partition;
 use quorate_storage::Family;
@@ -151,6 +151,68 @@ fn a_deleted_key_is_not_listed_if_one_replica_missed_the_delete() {
             assert_eq!(keys(&mut c, at, all()), [""; 0]);
         }
     }
+}
+
+/// A cluster with this many deleted keys before the keys `y` and `z`. n1 has missed the deletes,
+/// and n2 is down.
+fn with_missed_deletes(deletes: u64) -> Cluster {
+    let mut c = Cluster::of(3);
+    for key in ["y", "z"] {
+        c.store(0, put(key, "v"));
+    }
+    for number in 1..=deletes {
+        let key = format!("{number:05}");
+        let dot = foreign(number);
+        c.store_record(0, &key, &record_with(&[], &[dot]));
+        c.store_record(1, &key, &record_with(&[(dot, "v")], &[]));
+    }
+    c.down(0, 2);
+    c
+}
+
+#[test]
+#[ignore = "slow"]
+fn small_pages_pass_missed_deletes_at_the_rate_of_default_pages() {
+    for (deletes, limit, pages_max) in [(900, 1, 2), (3_600, 1, 5), (3_600, 50, 4)] {
+        let mut c = with_missed_deletes(deletes);
+        let mut listed = Vec::new();
+        let mut after = None;
+        for _ in 0..pages_max {
+            c.log.clear();
+            let request = from("", after.as_deref(), limit);
+            let page = c.call_and_wait(0, request).listing();
+            assert!(page.keys.len() <= limit as usize);
+            let compared = c.total("ListMismatch");
+            assert!(
+                compared <= (limit + LIST_KEYS_DEFAULT) as usize,
+                "{compared}"
+            );
+            listed.extend(page.keys);
+            after = page.next;
+            if after.is_none() {
+                break;
+            }
+        }
+        assert_eq!(listed, ["y", "z"], "{deletes} deletes, limit {limit}");
+    }
+}
+
+#[test]
+fn the_empty_page_is_returned_if_the_wider_scans_fail() {
+    let mut c = with_missed_deletes(10);
+    let caller = c.submit(0, from("", None, 2));
+    let is_wide = |e: &Envelope| match &e.message {
+        Message::Replica(_, _, ReplicaRequest::Scan(scan)) => scan.limit == LIST_KEYS_DEFAULT,
+        _ => false,
+    };
+    for _ in 0..20 {
+        c.settle_without(is_wide);
+        c.pass(MS);
+    }
+    assert_eq!(c.hold(is_wide).len(), 1);
+    c.down(0, 1);
+    let page = c.wait_for(caller).listing();
+    assert_eq!((page.keys.len(), page.next.as_deref()), (0, Some("00002")));
 }
 
 #[test]

@@ -33,6 +33,9 @@ use crate::time::Time;
 /// and encode a page in one step, and those requests wait meanwhile.
 const BUSY_PAGE_BYTES_MAX: usize = 512 << 10;
 
+/// A listing starts over with wider scans only if it has this many times its elapsed time left.
+const WIDENING_TIME_FACTOR: u32 = 8;
+
 impl Coordinator {
     // ---- The coordinator ----
 
@@ -160,6 +163,8 @@ impl Coordinator {
             return;
         };
         let trace = state.request_cx.trace;
+        let elapsed = cx.now.since(state.request_cx.began);
+        let has_time = cx.now.after(elapsed * WIDENING_TIME_FACTOR) < state.request_cx.deadline;
         let RequestKind::List(list) = &mut state.kind else {
             return;
         };
@@ -173,6 +178,7 @@ impl Coordinator {
         let (of, keyspace) = (list.query.id, list.query.keyspace);
         let values = list.query.list.values;
         let options = list.query.list.options;
+        let may_widen = has_time && list.can_widen();
         self.forget_scans(cx, scans);
         let repairs = match merged {
             Ok(repairs) => repairs,
@@ -205,6 +211,12 @@ impl Coordinator {
             self.send_read_repair(cx, node, merge, is_grouped, trace);
         }
         match page {
+            Page::Complete(keys, Some(next)) if keys.is_empty() && may_widen => {
+                if let Some(list) = self.list_state_mut(id) {
+                    list.widen(next);
+                }
+                self.advance_list(cx, id);
+            }
             Page::Complete(keys, next) => {
                 let response = self.listing(cx, &bucket, keys, next, values, &options);
                 self.finish(cx, id, response);
@@ -266,7 +278,7 @@ impl Coordinator {
                 from: range.from,
                 to: range.to,
                 reverse: range.reverse,
-                limit: list.query.list.limit,
+                limit: list.scan_limit(),
                 bytes_max: list.query.bytes_max as u32,
                 records: ask.records,
                 listed: ask.listed.clone(),

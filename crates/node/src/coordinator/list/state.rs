@@ -16,14 +16,18 @@
 //!
 //! A scan may stop early, and reports up to which key it is complete. The page ends at the first of
 //! these keys.
+//!
+//! Deleted keys that a stale replica still has use up the limit of its scan. If they leave a small
+//! page empty, the listing starts over once with the default limit. It does not continue from the
+//! empty page, because the result could then contain part of a batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_crdt::KeyGrouping;
 use quorate_protocol::{
-    BucketEntry, BucketId, BucketKind, BucketRequest, KeyChange, ListRequest, QuorumTimeout,
-    Rejection, ReplicaReply, RequestId, Response, ScanEntry, ScanPage,
+    BucketEntry, BucketId, BucketKind, BucketRequest, KeyChange, LIST_KEYS_DEFAULT, ListRequest,
+    Listing, QuorumTimeout, Rejection, ReplicaReply, RequestId, Response, ScanEntry, ScanPage,
 };
 use quorate_ring::{KeyspaceId, NodeId, Partition};
 
@@ -69,6 +73,17 @@ enum ScanProgress {
 impl PartitionScan {
     fn has_progress(&self, node: NodeId, what: ScanProgress) -> bool {
         self.progress.get(&node) == Some(&what)
+    }
+
+    /// Prepares another scan, preferably on the replicas that have just responded.
+    fn reset(&mut self) {
+        let has_responded = |node: &NodeId| self.has_progress(*node, ScanProgress::Scanned);
+        let (mut first, others): (Vec<_>, Vec<_>) =
+            self.replicas.iter().copied().partition(has_responded);
+        first.extend(others);
+        self.candidates = first;
+        self.progress = SmallMap::new();
+        self.sends_records = None;
     }
 
     fn quorum_state(&self) -> QuorumState {
@@ -178,6 +193,8 @@ pub(crate) struct ListState {
     newer_entry: Option<Box<BucketEntry>>,
     /// The last key of the page, if it was found before disputed partitions were scanned again.
     ends_at: Option<Bytes>,
+    /// The cursor of the empty page, if the listing has started over with wider scans.
+    empty_page_next: Option<String>,
 }
 
 /// The listing parameters.
@@ -227,7 +244,34 @@ impl ListState {
             overloaded: false,
             newer_entry: None,
             ends_at: None,
+            empty_page_next: None,
         }
+    }
+
+    /// The maximum number of keys per scan, including those that turn out to be deleted.
+    pub(crate) fn scan_limit(&self) -> u32 {
+        match self.empty_page_next {
+            Some(_) => LIST_KEYS_DEFAULT,
+            None => self.query.list.limit,
+        }
+    }
+
+    /// Whether wider scans would pass more deleted keys that only stale replicas still have. Scans
+    /// above the default limit would be background work.
+    pub(crate) fn can_widen(&self) -> bool {
+        self.scan_limit() < LIST_KEYS_DEFAULT && self.parts.iter().any(|part| part.rescans > 0)
+    }
+
+    /// Starts over with wider scans, after an empty page with the cursor `next`.
+    pub(crate) fn widen(&mut self, next: String) {
+        for part in &mut self.parts {
+            part.reset();
+            part.disputed = None;
+            part.rescans = 0;
+        }
+        self.responses.clear();
+        self.ends_at = None;
+        self.empty_page_next = Some(next);
     }
 
     /// The scans to request now. Call this after every change, before [`ListState::quorum_state`].
@@ -394,7 +438,10 @@ impl ListState {
             if horizon.as_ref().is_some_and(is_beyond) {
                 break horizon;
             }
-            if keys.len() >= self.query.list.limit as usize || bytes >= self.query.bytes_max {
+            // Keys with a mismatch may be deleted, so they count only against the scan limit.
+            let is_full = keys.len() - mismatches >= self.query.list.limit as usize
+                || keys.len() >= self.scan_limit() as usize;
+            if is_full || bytes >= self.query.bytes_max {
                 break keys.last().map(|last| Bytes::from(last.key.clone()));
             }
             let mut record = Bytes::new();
@@ -455,14 +502,7 @@ impl ListState {
     ) {
         for at in disputed {
             let part = &mut self.parts[*at];
-            // Prefer the replicas that have just responded.
-            let has_responded = |node: &NodeId| part.has_progress(*node, ScanProgress::Scanned);
-            let (mut first, others): (Vec<_>, Vec<_>) =
-                part.replicas.iter().copied().partition(has_responded);
-            first.extend(others);
-            part.candidates = first;
-            part.progress = SmallMap::new();
-            part.sends_records = None;
+            part.reset();
             part.disputed = Some(Vec::new());
             part.rescans += 1;
         }
@@ -547,6 +587,13 @@ impl ListState {
     pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
         if let Some(entry) = &self.newer_entry {
             return Response::Rejected(Rejection::BucketChanged(entry.clone()));
+        }
+        if let Some(next) = &self.empty_page_next {
+            // Only the wider scans have failed, so the empty page is still a valid response.
+            return Response::Listed(Listing {
+                next: Some(next.clone()),
+                ..Listing::default()
+            });
         }
         if self.overloaded && failure != QuorumFailure::TimedOut {
             return Response::Rejected(Rejection::Overloaded);
