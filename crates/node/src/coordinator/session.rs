@@ -14,7 +14,7 @@
 use std::cmp::Ordering;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_causal::{Reader, put_varint};
+use quorate_causal::{ContextError, Reader, put_varint};
 use quorate_protocol::{Options, Rejection, Response, SessionResponse};
 use quorate_ring::NodeId;
 
@@ -40,7 +40,16 @@ impl Coordinator {
             let mut reader = Reader::new(sealed);
             let generation = reader.varint().map_err(bad)?;
             let sealed = &sealed[sealed.len() - reader.remaining()..];
-            match generation.cmp(&target.id.generation().into()) {
+            // Authenticate the token first, so that arbitrary bytes do not count as a generation.
+            let generation = u32::try_from(generation)
+                .map_err(|_| Rejection::BadContext(ContextError::Malformed.to_string()))?;
+            let bucket = target.id.with_generation(generation);
+            let body = cx
+                .config
+                .secret
+                .open(bucket.0, target.key.as_bytes(), sealed)
+                .map_err(|error| Rejection::BadContext(error.to_string()))?;
+            match generation.cmp(&target.id.generation()) {
                 // Everything in an earlier generation was removed.
                 Ordering::Less => continue,
                 Ordering::Equal => {}
@@ -53,9 +62,6 @@ impl Coordinator {
                     return Err(Rejection::SessionNotSatisfied);
                 }
             }
-            let secret = &cx.config.secret;
-            let body = secret.open(target.id.0, target.key.as_bytes(), sealed);
-            let body = body.map_err(|e| Rejection::BadContext(e.to_string()))?;
             session.join(Session::decode(body).map_err(bad)?);
         }
         Ok(session)

@@ -1,6 +1,6 @@
 //! Session guarantees: a client never reads older data than it has already seen in its session.
 
-use quorate_protocol::{BucketKind, Rejection};
+use quorate_protocol::{BucketKind, Header, Rejection};
 
 use crate::harness::*;
 
@@ -213,4 +213,27 @@ fn a_session_of_another_key_is_rejected() {
     session.call_isolated(&mut c, 0, put("k", "v"));
     let other = session.submit(&mut c, 0, get("other"));
     assert_matches!(c.rejection(other), Rejection::BadContext(_));
+}
+
+/// A token begins with a bucket generation, which may be earlier or later than the current one.
+#[test]
+fn a_malformed_session_is_rejected_whatever_its_generation() {
+    let mut c = Cluster::of(1);
+    c.create_bucket();
+    c.call_and_wait(0, drop_bucket());
+    c.create_bucket();
+    for token in [
+        &b"garbage"[..],
+        b"\0garbage",
+        b"\xff\xff\xff\xff\x7fgarbage",
+    ] {
+        for request in [get("k"), put("k", "v")] {
+            let header = Header {
+                session: Some(vec![token.into()]),
+                ..Header::default()
+            };
+            let caller = c.submit_as(0, header, request);
+            assert_matches!(c.rejection(caller), Rejection::BadContext(_));
+        }
+    }
 }
