@@ -309,6 +309,24 @@ fn init_does_not_overwrite_a_cluster() {
 }
 
 #[test]
+fn check_config_hides_passwords_in_urls() {
+    let cluster = Cluster::init(1);
+    for (url, code) in [
+        ("http://ada:hunter2@example.org", 0),
+        ("https://ada:hunter2@example.org", 1),
+        ("ada:hunter2@example.org", 1),
+    ] {
+        for format in ["table", "json"] {
+            let arguments = ["--check-config", "--otlp-endpoint", url, "-o", format];
+            let checked = run(cluster.server(1).args(arguments)).expect(code);
+            let output = format!("{}{}", checked.text(), checked.stderr);
+            assert!(output.contains("***@example.org"), "{output}");
+            assert!(!output.contains("hunter2"), "{output}");
+        }
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_node_that_cannot_start_reports_the_reason() {
     let mut cluster = Cluster::init(1);

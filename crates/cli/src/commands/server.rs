@@ -94,7 +94,7 @@ impl ServerArgs {
             let checked = configs.iter().map(NodeConfig::check);
             let explained: Result<Vec<String>, _> =
                 checked.map(|c| c.map(|c| c.to_string())).collect();
-            let explained = explained.map_err(Failure::new)?.join("\n\n");
+            let explained = logging::redact(&explained.map_err(Failure::new)?.join("\n\n"));
             return match format {
                 Format::Json => {
                     output::json(&serde_json::json!({ "valid": true, "explained": explained }))

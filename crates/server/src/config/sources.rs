@@ -54,10 +54,15 @@ impl Setting {
     }
 
     pub(super) fn wrong(&self, reason: impl Into<String>) -> ConfigError {
+        // An invalid URL may still contain `user:password@`.
+        let value = match self.text.rsplit_once('@') {
+            Some((user, host)) if user.contains(':') => format!("***@{host}"),
+            _ => self.text.clone(),
+        };
         ConfigError::Value {
             origin: self.origin.clone(),
             key: self.named.clone(),
-            value: self.text.clone(),
+            value,
             reason: reason.into(),
         }
     }
