@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Write;
 use std::net::TcpListener;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -399,4 +399,14 @@ fn a_node_stops_on_either_signal_even_while_it_waits_for_others() {
         let status = alone.ended(Duration::from_secs(20));
         assert!(status.success(), "{signal:?}: {status}");
     }
+}
+
+#[test]
+fn only_the_owner_can_read_an_export() {
+    let cluster = Cluster::start(1);
+    cluster.ok(&["put", "b", "k", "v"]);
+    let file = cluster.dir().join("b.ndjson");
+    cluster.ok(&["export", "b", "--file", file.to_str().unwrap()]);
+    let mode = fs::metadata(file).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
 }

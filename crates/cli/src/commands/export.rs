@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_backup::{Paginator, RetryState, ScanEntry};
@@ -240,9 +241,14 @@ impl ExportArgs {
 }
 
 /// Creates a new file. An existing one may be an export that is still needed, so it is not
-/// overwritten.
+/// overwritten. Only the owner may read it, because an export is not encrypted.
 fn create(path: &Path) -> Result<File, Failure> {
-    File::create_new(path).map_err(|error| match error.kind() {
+    let created = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path);
+    created.map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => Failure::new(format!(
             "{} already exists; remove it or choose another name",
             path.display()
