@@ -309,6 +309,22 @@ fn init_does_not_overwrite_a_cluster() {
 }
 
 #[test]
+fn ready_reports_the_endpoint_even_if_it_has_not_joined() {
+    let mut cluster = Cluster::init_with_capacity(1, 1);
+    cluster.enroll(2);
+    let address = cluster.address(2);
+    let is_waiting = wait_until(START_MAX, || {
+        let ready = cluster.cli(&["ready", "--endpoint", &address, "--timeout", "1s"]);
+        ready.stderr.contains("node-2 is not ready")
+    });
+    assert!(is_waiting, "node-2 waits for node-1");
+
+    cluster.start_all();
+    let ready = cluster.ok(&["ready", "--endpoint", &address, "-o", "json"]);
+    assert_eq!(ready.json()["node"], "node-2");
+}
+
+#[test]
 fn check_config_hides_passwords_in_urls() {
     let cluster = Cluster::init(1);
     for (url, code) in [

@@ -69,7 +69,7 @@ impl Client {
     /// Those of [`Client::connect`].
     pub async fn connect_timeout(config: ClientConfig, timeout: Duration) -> Result<Client, Error> {
         let deadline = deadline(timeout);
-        let client = Client::connect_to_first(config, timeout).await?;
+        let client = Client::open(config, timeout, DefaultLocalRegion::Nearest).await?;
         client.find_nearest_region(deadline).await;
         Ok(client)
     }
@@ -83,20 +83,6 @@ impl Client {
     #[doc(hidden)]
     pub async fn connect_for_command(config: ClientConfig) -> Result<Client, Error> {
         Client::open(config, CONNECT_TIMEOUT, DefaultLocalRegion::FirstEndpoint).await
-    }
-
-    /// Like [`Client::connect_timeout`], without the search for the nearest region. So the first
-    /// request goes to the endpoint that has responded.
-    ///
-    /// # Errors
-    ///
-    /// As [`Client::connect`].
-    #[doc(hidden)]
-    pub async fn connect_to_first(
-        config: ClientConfig,
-        timeout: Duration,
-    ) -> Result<Client, Error> {
-        Client::open(config, timeout, DefaultLocalRegion::Nearest).await
     }
 
     async fn open(

@@ -88,6 +88,5 @@ impl ReadyArgs {
 }
 
 async fn attempt(config: ClientConfig) -> Result<NodeDescription, Error> {
-    let client = Client::connect_to_first(config, ATTEMPT_MAX).await?;
-    client.ready().await
+    Client::probe_endpoints(&config, ATTEMPT_MAX).await
 }

@@ -9,15 +9,18 @@ use quorate_protocol::{
 };
 use quorate_ring::{Layout, MAX_NODES, NodeSpec};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::client::{Client, ClusterView};
-use crate::dial::{NodeDescription, dial_endpoint};
+use crate::config::{ClientConfig, ConfigError};
+use crate::connect::transport;
+use crate::dial::{NodeDescription, dial_endpoint, find_node};
 use crate::error::Error;
 use crate::link::{InProcessTransport, Transport};
 use crate::regions::RegionPolicy;
 use crate::requests::unexpected;
 
-/// How long [`Client::ready`] waits for further nodes. A healthy node responds much sooner.
+/// How long [`Client::find_ready`] waits for further nodes. A healthy node responds much sooner.
 const READY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The timeout of [`Client::apply_layout`] grows by this for each node of the layout, because the
@@ -97,23 +100,33 @@ impl Client {
         }
     }
 
-    /// Looks for a node that is ready to serve requests: first the one that this client would ask,
-    /// and then all endpoints of its configuration. If none is ready, `not_ready` in the result
-    /// says what the first one lacks.
+    /// Looks for an endpoint that is ready to serve requests. It asks no other nodes, and an
+    /// endpoint need not be in the layout. If none is ready, `not_ready` in the result says what
+    /// the first one to respond lacks.
     ///
     /// # Errors
     ///
-    /// The errors of any request.
-    pub async fn ready(&self) -> Result<NodeDescription, Error> {
-        let first = self.describe().await?;
-        let endpoints = &self.shared.endpoints;
+    /// Those of [`Client::connect`].
+    pub async fn probe_endpoints(
+        config: &ClientConfig,
+        timeout: Duration,
+    ) -> Result<NodeDescription, Error> {
+        let endpoints = &config.endpoints;
+        if endpoints.is_empty() {
+            return Err(ConfigError::NoEndpoints.into());
+        }
+        let transport = transport(config)?;
+        let (.., first) = find_node(&transport, endpoints, Instant::now() + timeout).await?;
         if first.not_ready.is_none() || endpoints.len() < 2 {
             return Ok(first);
         }
-        Ok(self.find_ready(endpoints).await.unwrap_or(first))
+        Ok(Client::find_ready(&transport, endpoints)
+            .await
+            .unwrap_or(first))
     }
 
-    /// Like [`Client::ready`], but asks all nodes that may serve the requests of this client.
+    /// Looks for a ready node among those that may serve the requests of this client. If none is
+    /// ready, `not_ready` in the result says what the first one lacks.
     ///
     /// # Errors
     ///
@@ -126,12 +139,12 @@ impl Client {
         let nodes = first.layout.nodes().iter();
         let nodes = nodes.filter(|node| self.shared.regions().allows(&node.region));
         let addresses: Vec<String> = nodes.map(|node| node.quic.clone()).collect();
-        Ok(self.find_ready(&addresses).await.unwrap_or(first))
+        let ready = Client::find_ready(&self.shared.transport, &addresses).await;
+        Ok(ready.unwrap_or(first))
     }
 
     /// The first node at these addresses that says that it is ready.
-    async fn find_ready(&self, endpoints: &[String]) -> Option<NodeDescription> {
-        let transport = &self.shared.transport;
+    async fn find_ready(transport: &Transport, endpoints: &[String]) -> Option<NodeDescription> {
         let dial = |endpoint: &String| dial_endpoint(transport.clone(), endpoint.clone());
         let mut dials: JoinSet<_> = endpoints.iter().map(dial).collect();
         let find = async {

@@ -399,6 +399,12 @@ impl Driver {
             status.non_members = self.non_members();
             status.non_members.extend(self.duplicate_processes());
         }
+        if let Response::Described(description) = &mut response
+            && description.node.is_empty()
+        {
+            // The core knows only the names of nodes that are in a layout.
+            description.node.clone_from(&self.config.name);
+        }
         if let Some(permit) = waiting.permit {
             let now = self.now();
             self.pending.admission.finish(now, permit, &response);
