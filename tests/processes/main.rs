@@ -15,6 +15,7 @@ mod bucket_updates;
 mod ca_rotation;
 mod certificate_files;
 mod certificates;
+mod checklist;
 mod client_limits;
 mod command_guidance;
 mod commands;
