@@ -4,7 +4,7 @@ use quorate_client::RejectionKind;
 use quorate_tests::checker::BOUND;
 use quorate_tests::{Cluster, http, wait_until};
 
-use crate::common::{assert_says, run};
+use crate::common::{assert_says, await_log, run};
 use crate::followers::connect;
 
 #[test]
@@ -24,7 +24,7 @@ fn update_without_a_region_needs_the_override() {
         0,
         "bucket update b --ttl none --skip-unreachable-regions",
     );
-    assert_says(&cluster.node(1).log(), "skip_unreachable_regions");
+    await_log(cluster.node(1), "skip_unreachable_regions", 1);
 
     for (query, status) in [
         ("", 503),

@@ -22,6 +22,16 @@ pub(crate) fn assert_says(text: &str, words: &str) {
     assert!(text.contains(words), "{words:?} is not in {text}");
 }
 
+/// Waits until the log has `words` at least `count` times, and returns it. Nodes write their logs
+/// in the background, so a line can appear after the response to its request.
+#[track_caller]
+pub(crate) fn await_log(process: &Process, words: &str, count: usize) -> String {
+    let is_logged = wait_until(START_MAX, || process.log().matches(words).count() >= count);
+    let log = process.log();
+    assert!(is_logged, "{words:?} is not {count} times in {log}");
+    log
+}
+
 /// Starts a gateway with a client certificate of its own, and returns its address.
 pub(crate) fn start_gateway(cluster: &Cluster, roles: &[&str], more: &[&str]) -> (Process, String) {
     let dir = cluster.dir().join("gateway");

@@ -11,6 +11,7 @@ mod access;
 mod audit;
 mod backups;
 mod bench;
+mod blocked_log;
 mod bucket_updates;
 mod ca_rotation;
 mod certificate_files;

@@ -173,7 +173,7 @@ fn slow_requests_are_logged_without_keys_and_with_a_limit() {
             204
         );
     }
-    let log = node.log();
+    let log = crate::common::await_log(&node, "slow request", 10);
     let slow = log
         .lines()
         .filter(|line| line.contains("slow request"))

@@ -4,7 +4,7 @@ use std::net::TcpStream;
 
 use quorate_tests::{Cluster, START_MAX, free_address, http, wait_until};
 
-use crate::common::{call_redis, start_gateway, start_redis};
+use crate::common::{await_log, call_redis, start_gateway, start_redis};
 
 fn commands_total(command: &str, outcome: &str) -> String {
     format!(r#"quorate_redis_commands_total{{command="{command}",outcome="{outcome}"}}"#)
@@ -38,7 +38,7 @@ fn rejected_commands_are_in_the_metrics_the_log_and_the_status() {
         status()
     );
 
-    let log = cluster.node(1).log();
+    let log = await_log(cluster.node(1), "rejected Redis command;", 2);
     let logged = log.matches("rejected Redis command;");
     assert_eq!(logged.count(), 2, "{log}");
     assert!(log.contains("server for job queues"), "{log}");
@@ -84,7 +84,7 @@ fn each_frontend_logs_its_rejected_connections_once_with_the_setting() {
         last.set_read_timeout(Some(START_MAX)).unwrap();
         assert_ne!(std::io::read_to_string(last).unwrap(), "");
     }
-    let log = cluster.node(1).log();
+    let log = await_log(cluster.node(1), "set http_client_percent", 2);
     let logged = log.lines().filter(|l| l.contains("http_client_percent"));
     let logged = logged.filter(|line| line.contains("127.0.0.1"));
     assert_eq!(logged.count(), 2, "{log}");

@@ -128,7 +128,7 @@ fn a_gateway_reports_its_moves_or_stays_in_its_region() {
     cluster.start_node(EU);
     assert!(wait_until(TIMEOUT, || puts(&staying)));
     assert!(wait_until(TIMEOUT, || !is_failed_over(&moving)));
-    let log = gateway.log();
+    let log = crate::common::await_log(&gateway, "failing back to the local region", 1);
     for words in [
         "failing over to a remote region",
         "failing back to the local region",

@@ -274,7 +274,7 @@ def test_a_greedy_subscriber_harms_only_itself(connect):
             publisher.call("PUBLISH", "large", mebibyte)
             assert fast.read()[2] == mebibyte
         assert len(read_until_closed(slow)) < 20
-        assert "slow consumer" in (nodes.dir / "node-1.log").read_text()
+        eventually(lambda: "slow consumer" in (nodes.dir / "node-1.log").read_text())
         assert ask(publisher, "PUBLISH", "large", mebibyte * 11).startswith("ERR")
 
         # A copy for each of them would exceed the memory of their client.

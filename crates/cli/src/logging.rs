@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal, Write, stderr};
 
 use quorate_access::TOKEN_PREFIX;
-use quorate_server::LogFormat;
+use quorate_server::{LogFormat, LogQueue};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -35,12 +35,15 @@ impl Write for SanitizedStderr {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let line = redact(String::from_utf8_lossy(event).trim_end());
         let line = line.replace('\n', "\\n").replace('\r', "\\r") + "\n";
-        stderr().write_all(line.as_bytes())?;
+        match LogQueue::get() {
+            Some(queue) => queue.push(&line),
+            None => stderr().write_all(line.as_bytes())?,
+        }
         Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        stderr().flush()
+        Ok(())
     }
 }
 

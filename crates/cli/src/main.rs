@@ -26,7 +26,7 @@ mod tree;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use quorate_server::LogFormat;
+use quorate_server::{LogFormat, LogQueue};
 
 use crate::failure::Failure;
 use crate::output::Format;
@@ -188,6 +188,10 @@ fn run() -> Result<(), Failure> {
         logging::start(filter, format)?;
     }
     let is_service = matches!(cli.command, Command::Server(_) | Command::Gateway(_));
+    // Other commands wait for standard error, so that a pager loses no lines.
+    if is_service || matches!(cli.command, Command::Dev(_)) {
+        LogQueue::install();
+    }
     if is_service {
         disable_huge_pages();
     }
@@ -203,6 +207,9 @@ fn run() -> Result<(), Failure> {
 fn main() -> ExitCode {
     quorate_script::run_if_child();
     let result = commands::lock::supervisor::run_if_supervisor().unwrap_or_else(run);
+    if let Some(queue) = LogQueue::get() {
+        queue.flush();
+    }
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {

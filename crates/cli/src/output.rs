@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use comfy_table::{CellAlignment, ContentArrangement, presets};
 use quorate_protocol::Value;
 use quorate_report::Warning;
+use quorate_server::LogQueue;
 use serde::Serialize;
 
 use crate::failure::Failure;
@@ -148,7 +149,13 @@ pub(crate) fn width() -> Option<usize> {
 /// Prints a message to standard error. Errors are ignored, because these messages are not
 /// essential.
 pub(crate) fn remark(line: &str) {
-    let _ = writeln!(io::stderr().lock(), "{}", escape_lines(line));
+    let line = format!("{}\n", escape_lines(line));
+    match LogQueue::get() {
+        Some(queue) => queue.push_and_flush(&line),
+        None => {
+            let _ = io::stderr().write_all(line.as_bytes());
+        }
+    }
 }
 
 /// A table for people.

@@ -1,5 +1,6 @@
-//! Observability: metrics, traces, and the slow log.
+//! Observability: metrics, traces, the log queue, and the slow log.
 
+pub(crate) mod log_queue;
 pub(crate) mod metrics;
 pub(crate) mod slow;
 pub(crate) mod telemetry;

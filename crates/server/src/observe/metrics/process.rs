@@ -7,6 +7,7 @@ use prometheus_client::registry::Registry;
 use quorate_rocks::Counters;
 
 use super::table::{MICRO, StorageHistogram, or_unknown, scraped};
+use crate::observe::log_queue::LogQueue;
 
 pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>) {
     scraped!(registry, storage, {
@@ -44,6 +45,8 @@ pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>)
 /// same values.
 pub(super) fn register(registry: &mut Registry) {
     scraped!(registry, {
+        process_log_lines_dropped: Counter = LogQueue::get().map_or(0, LogQueue::dropped_lines),
+            "Log and audit lines dropped because standard error was blocked or failed";
         process_cpu_seconds: Counter = cpu_seconds(),
             "Total user and system CPU time of the process";
         process_resident_memory_bytes: Gauge = or_unknown(resident_bytes()),
