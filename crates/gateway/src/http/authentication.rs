@@ -84,10 +84,7 @@ impl AccessRules {
 
     /// Checks a request's route, origin and host. Returns its token, or `None` if it needs none.
     fn token_of<'a>(&self, parts: &'a Parts) -> Result<Option<&'a str>, Problem> {
-        // These responses are public. Load balancers and supervisors request them, under any name.
-        let path = parts.uri.path();
-        let is_console = console::StaticAsset::at(path).is_some();
-        if matches!(path, "/healthz" | "/readyz" | openapi::PATH) || is_console {
+        if is_public(parts.uri.path()) {
             return Ok(None);
         }
         let elsewhere = match (self.routes, is_admin(parts.uri.path())) {
@@ -159,6 +156,12 @@ impl AccessRules {
             ),
         ))
     }
+}
+
+/// Whether anybody may request this path. Load balancers and supervisors do, under any host name.
+pub(super) fn is_public(path: &str) -> bool {
+    matches!(path, "/healthz" | "/readyz" | openapi::PATH)
+        || console::StaticAsset::at(path).is_some()
 }
 
 pub(super) fn is_admin(path: &str) -> bool {

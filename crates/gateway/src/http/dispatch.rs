@@ -17,7 +17,8 @@ use quorate_access::audit::bounded;
 use quorate_protocol::Rejection;
 use tracing::Instrument as _;
 
-use super::authentication::is_admin;
+use super::authentication::{is_admin, is_public};
+use super::connection_memory::ConnectionMemory;
 use super::gateway::{Gateway, QuotaChargedMarker, discard};
 use super::problem::{Problem, ProblemKind};
 use super::request::charged_body::charge_body;
@@ -94,6 +95,13 @@ async fn dispatch(
     let sender = access.check(&**backend, &parts).await;
     let credential = sender.as_ref().ok().and_then(Option::as_ref);
     let credential = credential.map(|sender| Arc::clone(&sender.name));
+    if let Some(memory) = parts.extensions.get::<Arc<ConnectionMemory>>()
+        && !memory.is_authenticated()
+        && sender.is_ok()
+        && !is_public(parts.uri.path())
+    {
+        memory.authenticate(credential.as_ref());
+    }
     let connection = parts.extensions.get::<Arc<OpenConnection>>();
     let without_slot = connection.filter(|connection| !connection.claim(credential.as_ref()));
     let sender = match (sender, without_slot) {

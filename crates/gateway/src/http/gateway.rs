@@ -11,6 +11,7 @@ use bytes::Bytes;
 use quorate_notify::{Target, Watch, WatchRegistry};
 use quorate_protocol::{Explanation, Header, KeyContent, KeyResponse, Request, Response};
 
+use super::connection_memory::ConnectionMemory;
 use super::problem::{Problem, ProblemKind};
 use super::request::params::Params;
 use super::request::{body, session, trace};
@@ -104,7 +105,10 @@ impl Gateway {
 
     /// The same gateway for the client with this credential.
     pub(crate) fn restrict(&self, sender: Option<RequestCredential>, parts: &Parts) -> Gateway {
+        // Bodies share the listener's pool with the buffers of its connections.
+        let connection = parts.extensions.get::<Arc<ConnectionMemory>>();
         Gateway {
+            in_flight: Arc::clone(connection.map_or(&self.in_flight, |memory| memory.pool())),
             credential: sender.as_ref().map(|sender| Arc::clone(&sender.name)),
             backend: self.backend.of(sender, parts.extensions.get().copied()),
             ..self.clone()

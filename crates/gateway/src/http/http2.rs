@@ -13,19 +13,37 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
-use axum::response::Response as HttpResponse;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response as HttpResponse};
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::Watcher;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::JoinSet;
+use tokio_util::io::InspectReader;
 
+use super::connection_memory::ConnectionMemory;
+use super::gateway::discard;
+use super::problem::{Problem, ProblemKind};
+use crate::shared::resource_pool::ResourcePermit;
 use crate::shared::run_queue;
 
 /// The maximum size of the headers of one request.
 pub(super) const HEADER_BYTES_MAX: u32 = 64 << 10;
+
+/// The maximum number of headers of one request, as for HTTP/1.1.
+const HEADERS_MAX: usize = 100;
+
+/// The memory of a decoded header, without its name and value.
+const HEADER_OVERHEAD_BYTES: usize = 128;
+
+/// Waiting requests with headers up to this size are not charged, so that a full pool does not
+/// reject probes and ordinary reads.
+const FREE_HEAD_BYTES: usize = 4 << 10;
 
 /// The maximum number of requests at a time on one connection. Each may hold a response in memory.
 const STREAMS_MAX: u32 = 32;
@@ -36,12 +54,133 @@ const PIECE_BYTES: usize = 64 << 10;
 
 /// Runs the task of each request under the run queue of its connection.
 #[derive(Clone)]
-struct StreamExecutor;
+struct StreamExecutor {
+    memory: Arc<ConnectionMemory>,
+    /// The streams that wait without authentication. They are aborted with the connection.
+    unauthenticated: Weak<Mutex<JoinSet<()>>>,
+}
 
-impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
     fn execute(&self, future: F) {
-        tokio::spawn(run_queue::inherit(future));
+        if self.memory.is_authenticated() {
+            tokio::spawn(run_queue::inherit(future));
+            return;
+        }
+        let Some(streams) = self.unauthenticated.upgrade() else {
+            return;
+        };
+        let mut streams = streams.lock().unwrap_or_else(PoisonError::into_inner);
+        while streams.try_join_next().is_some() {}
+        if streams.is_empty() {
+            self.memory.record_input_consumed();
+        }
+        // The first poll usually rejects or authenticates the request, so it is not queued.
+        let mut future = Box::pin(future);
+        if future.as_mut().now_or_never().is_some() {
+            return;
+        }
+        if self.memory.is_authenticated() {
+            tokio::spawn(run_queue::inherit(future));
+        } else {
+            streams.spawn(run_queue::inherit(future));
+            self.memory.record_streams(streams.len());
+        }
     }
+}
+
+/// Follows the frame boundaries of a client's input (RFC 9113, section 4.1), because hyper does not
+/// report two kinds of header blocks that it holds: unfinished ones, and unread trailers.
+struct FrameScanner {
+    /// The remaining bytes of the preface or of a frame's payload.
+    skip_bytes: usize,
+    header: [u8; 9],
+    header_bytes: usize,
+    last_stream: u32,
+}
+
+impl FrameScanner {
+    const PREFACE_BYTES: usize = 24;
+    const HEADERS: u8 = 1;
+    const PUSH_PROMISE: u8 = 5;
+    const END_HEADERS: u8 = 4;
+    const STREAM_ID_MASK: u32 = u32::MAX >> 1;
+
+    fn new() -> FrameScanner {
+        FrameScanner {
+            skip_bytes: Self::PREFACE_BYTES,
+            header: [0; 9],
+            header_bytes: 0,
+            last_stream: 0,
+        }
+    }
+
+    /// Consumes input. Returns the number of trailers and multi-frame header blocks that it starts.
+    fn count_hidden_header_blocks(&mut self, mut input: &[u8]) -> usize {
+        let mut count = 0;
+        loop {
+            let skipped = self.skip_bytes.min(input.len());
+            self.skip_bytes -= skipped;
+            let Some((byte, rest)) = input[skipped..].split_first() else {
+                return count;
+            };
+            input = rest;
+            self.header[self.header_bytes] = *byte;
+            self.header_bytes += 1;
+            if self.header_bytes == self.header.len() {
+                let [high, middle, low, kind, flags, stream @ ..] = self.header;
+                self.header_bytes = 0;
+                self.skip_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
+                if matches!(kind, Self::HEADERS | Self::PUSH_PROMISE) {
+                    let stream = u32::from_be_bytes(stream) & Self::STREAM_ID_MASK;
+                    let is_trailer = stream <= self.last_stream;
+                    self.last_stream = self.last_stream.max(stream);
+                    count += usize::from(is_trailer || flags & Self::END_HEADERS == 0);
+                }
+            }
+        }
+    }
+}
+
+/// Why a request is not queued.
+enum HeadRejection {
+    TooManyHeaders,
+    OutOfMemory,
+}
+
+impl HeadRejection {
+    fn into_response(self) -> HttpResponse {
+        match self {
+            Self::TooManyHeaders => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE.into_response(),
+            Self::OutOfMemory => Problem::new(
+                ProblemKind::Overloaded,
+                "request memory limit reached for this node or client; retry later.",
+            )
+            .into_response(),
+        }
+    }
+}
+
+/// Checks and charges a request's headers. Hold the permit while the request is in the run queue.
+fn admit_head(
+    request: &hyper::Request<Incoming>,
+    memory: &ConnectionMemory,
+) -> Result<Option<ResourcePermit>, HeadRejection> {
+    if request.headers().len() > HEADERS_MAX {
+        return Err(HeadRejection::TooManyHeaders);
+    }
+    let uri = request.uri();
+    let mut bytes = uri.path_and_query().map_or(0, |path| path.as_str().len());
+    bytes += uri.authority().map_or(0, |host| host.as_str().len());
+    bytes += request.method().as_str().len();
+    for (name, value) in request.headers() {
+        bytes += HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len();
+    }
+    memory.record_head(bytes);
+    if bytes <= FREE_HEAD_BYTES || !memory.is_authenticated() {
+        return Ok(None);
+    }
+    let permit = memory.reserve(bytes).ok_or(HeadRejection::OutOfMemory)?;
+    Ok(Some(permit))
 }
 
 /// The requests on a connection.
@@ -146,9 +285,10 @@ impl HttpBody for TrackedBody {
 
 /// Serves a connection. Closes it if it has no request, or if the client takes nothing of a
 /// response, for `idle_max` to twice that time. Then it returns `false`.
-pub(crate) async fn serve<I, R, F>(
+pub(super) async fn serve<I, R, F>(
     stream: I,
     respond: R,
+    memory: Arc<ConnectionMemory>,
     idle_max: Duration,
     watcher: Watcher,
 ) -> Result<bool, hyper::Error>
@@ -160,11 +300,25 @@ where
     let activity = Arc::new(ConnectionActivity::default());
     let service = {
         let activity = Arc::clone(&activity);
-        service_fn(move |request| {
+        let memory = Arc::clone(&memory);
+        service_fn(move |request: hyper::Request<Incoming>| {
             let open = activity.begin();
-            let response = respond(request);
+            let admitted = match admit_head(&request, &memory) {
+                Ok(permit) => Ok((permit, respond(request))),
+                Err(rejection) => {
+                    let (parts, body) = request.into_parts();
+                    discard(&parts.headers, Body::new(body));
+                    Err(rejection)
+                }
+            };
             async move {
-                let response = response.await?;
+                let response = match admitted {
+                    Ok((permit, response)) => {
+                        drop(permit);
+                        response.await?
+                    }
+                    Err(rejection) => rejection.into_response(),
+                };
                 open.set_waiting(false);
                 Ok::<_, Infallible>(response.map(|body| TrackedBody {
                     body,
@@ -174,7 +328,18 @@ where
             }
         })
     };
-    let connection = http2::Builder::new(StreamExecutor)
+    let unauthenticated = Arc::new(Mutex::new(JoinSet::new()));
+    let executor = StreamExecutor {
+        memory: Arc::clone(&memory),
+        unauthenticated: Arc::downgrade(&unauthenticated),
+    };
+    let mut scanner = FrameScanner::new();
+    let stream = InspectReader::new(stream, move |input: &[u8]| {
+        if !memory.is_authenticated() {
+            memory.record_hidden_header_blocks(scanner.count_hidden_header_blocks(input));
+        }
+    });
+    let connection = http2::Builder::new(executor)
         .timer(TokioTimer::new())
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_concurrent_streams(STREAMS_MAX)

@@ -1,6 +1,6 @@
 //! The HTTP API. Its modules, from the connection inwards:
 //!
-//! - `serve` and `http2` serve connections.
+//! - `serve` and `http2` serve connections, and `connection_memory` limits their buffers.
 //! - `dispatch` calls the handler, after `authentication` has found the sender.
 //! - `routes` has the routing table, which declares the inputs of each route, and a module for each
 //!   group of paths. They reach the store through `gateway`.
@@ -9,6 +9,7 @@
 //! - `tags` has contexts and entity tags. `slices` processes large bodies in steps.
 
 mod authentication;
+mod connection_memory;
 pub(crate) mod dispatch;
 mod gateway;
 mod hints;

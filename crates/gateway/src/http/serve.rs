@@ -19,8 +19,10 @@ use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio_util::io::InspectReader;
 use tower::ServiceExt as _;
 
+use super::connection_memory::{ConnectionMemory, RequestMemory};
 use super::gateway::ShutdownSignal;
 use super::http2;
 use crate::shared::connections::{
@@ -67,12 +69,14 @@ pub async fn serve<F>(
     let open = GracefulShutdown::new();
     // Each connection has a receiver.
     let (closes, closing) = watch::channel(false);
+    let memory = RequestMemory::new(&limits);
     let connect = |stream, client, place| {
         let server = Server {
             router: &router,
             limits: &limits,
             tls: &tls,
             closing: &closing,
+            memory: &memory,
         };
         connect(stream, client, place, server, open.watcher())
     };
@@ -95,6 +99,7 @@ struct Server<'a> {
     limits: &'a Limits,
     tls: &'a Option<Arc<ServerTls>>,
     closing: &'a watch::Receiver<bool>,
+    memory: &'a Arc<RequestMemory>,
 }
 
 /// Serves a connection.
@@ -110,14 +115,27 @@ fn connect(
         limits,
         tls,
         closing,
+        memory,
     } = server;
     let (rate_window, rate_min) = (limits.rate_window, limits.bytes_per_second_min);
     let (router, idle_max, tls) = (router.clone(), limits.idle_max, tls.clone());
     let (stats, closing) = (Arc::clone(&place.stats), closing.clone());
-    Arc::clone(&place).serve(stream, move |stream| async move {
+    let memory = ConnectionMemory::new(memory, client);
+    let connection = Arc::clone(&place);
+    let account = Arc::clone(&memory);
+    let serve = move |stream| async move {
         let stream = MinRateStream::new(stream, rate_window, rate_min);
+        let input_memory = Arc::clone(&memory);
+        let stream = InspectReader::new(stream, move |input: &[u8]| {
+            input_memory.record_input(input.len());
+        });
+        let request_memory = Arc::clone(&memory);
         let respond = move |request: hyper::Request<Incoming>| {
+            if request.version() < Version::HTTP_2 {
+                request_memory.record_input_consumed();
+            }
             let mut request = request.map(Body::new);
+            request.extensions_mut().insert(Arc::clone(&request_memory));
             request.extensions_mut().insert(client);
             request
                 .extensions_mut()
@@ -147,7 +165,7 @@ fn connect(
             None => serve_http1(stream, respond, idle_max, watcher).await,
             Some(tls) => match tokio::time::timeout(HANDSHAKE_MAX, tls.accept(stream)).await {
                 Ok(Ok(stream)) if tls::is_http2(&stream) => {
-                    http2::serve(stream, respond, idle_max, watcher).await
+                    http2::serve(stream, respond, memory, idle_max, watcher).await
                 }
                 Ok(Ok(stream)) => serve_http1(stream, respond, idle_max, watcher).await,
                 Ok(Err(error)) => {
@@ -166,7 +184,8 @@ fn connect(
         if is_timeout {
             stats.count_timeout();
         }
-    })
+    };
+    connection.serve(stream, move |stream| account.run(Box::pin(serve(stream))))
 }
 
 async fn serve_http1<I, R, F>(
@@ -184,6 +203,7 @@ where
         .timer(TokioTimer::new())
         // hyper also applies this timeout while it waits for the next request.
         .header_read_timeout(idle_max)
+        // hyper's default limit for the number of headers equals `http2::HEADERS_MAX`.
         .max_header_size(http2::HEADER_BYTES_MAX as usize)
         .serve_connection(TokioIo::new(stream), service_fn(respond));
     watcher.watch(connection).await.map(|()| true)

@@ -21,7 +21,8 @@ pub struct Limits {
     /// they reach this size, the gateway rejects further bodies with 503 until one is finished. A
     /// limit below `value_bytes_max` is raised to `value_bytes_max`. Each compressed body needs
     /// half a MiB more. Without a limit, a thousand slow uploads of the largest value would use
-    /// gigabytes.
+    /// gigabytes. The buffers of unauthenticated connections and the headers of waiting requests
+    /// also count against this limit.
     pub body_bytes_max: usize,
     /// The maximum size of all responses in memory, in bytes, over all connections. A response is
     /// in memory until its client has read it. When they reach this size, the gateway responds to
@@ -120,8 +121,13 @@ impl Limits {
 
     /// The memory for unfinished bodies, shared by all clients.
     pub(crate) fn bodies(&self) -> Arc<ResourcePool> {
-        let max = self.body_bytes_max.max(self.value_bytes_max);
+        let max = self.body_memory_max();
         self.shares("request memory", max, self.value_bytes_max)
+    }
+
+    /// The size of [`bodies`](Self::bodies).
+    pub(crate) fn body_memory_max(&self) -> usize {
+        self.body_bytes_max.max(self.value_bytes_max)
     }
 
     /// The memory for responses, shared by all clients.

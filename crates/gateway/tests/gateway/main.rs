@@ -1,5 +1,5 @@
 //! Tests of the HTTP API and the Redis frontend, with a store in memory. Only
-//! `connections`, `compression`, `listing` and `redis` use sockets.
+//! `connections`, `compression`, `header_memory`, `listing` and `redis` use sockets.
 
 mod access;
 mod batch;
@@ -9,6 +9,7 @@ mod common;
 mod compression;
 mod connections;
 mod crdt;
+mod header_memory;
 mod inputs;
 mod linearizable;
 mod listing;

@@ -1,0 +1,300 @@
+//! Charges the buffers of unauthenticated connections to the pool for request memory.
+//!
+//! A client presents its token only at the end of its headers, so rejecting new connections at the
+//! limit would also lock out valid tokens. Instead, the oldest charged connection of the busiest
+//! address is closed. That is safe, because none of its requests has reached the store.
+//!
+//! A connection is charged after each poll. So a request that arrives in one piece authenticates
+//! before it needs any memory.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::task::{Poll, Waker};
+
+use futures_util::future::BoxFuture;
+
+use crate::shared::limits::Limits;
+use crate::shared::resource_pool::{ClientAddress, ResourcePermit, ResourcePool};
+
+/// The free allowance of a connection. It covers a TLS handshake and an ordinary request, so idle
+/// connections and probes are never evicted.
+const FREE_BYTES: usize = 16 << 10;
+
+/// hyper doubles its read buffer ahead of the input, and TLS has another buffer.
+const BUFFER_BYTES_PER_INPUT_BYTE: usize = 3;
+
+/// The read buffers stop growing at this size.
+const BUFFER_BYTES_MAX: usize = 512 << 10;
+
+/// The largest decoded size of an HTTP/2 header block. With HPACK, 2 KiB of input can reach it.
+const HEADER_BLOCK_BYTES: usize = 256 << 10;
+
+/// The task and the state of an HTTP/2 stream, without its headers.
+const STREAM_BYTES: usize = 6 << 10;
+
+/// Nothing panics under these locks, except a connection's future, which is then dropped.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The request memory of a listener.
+pub(super) struct RequestMemory {
+    pool: Arc<ResourcePool>,
+    /// Unauthenticated connections get half of the pool, so that bodies still fit.
+    unauthenticated_bytes_max: usize,
+    charges: Mutex<Charges>,
+}
+
+/// The unauthenticated connections that exceed their allowance.
+struct Charges {
+    /// The sum of all charges. It has no address, because valid clients may share the attacker's.
+    total: ResourcePermit,
+    /// The oldest first. No queue is empty.
+    by_address: BTreeMap<ClientAddress, VecDeque<Charge>>,
+}
+
+struct Charge {
+    connection: Weak<EvictableConnection>,
+    waker: Waker,
+    bytes: usize,
+}
+
+impl Charges {
+    fn remove(&mut self, client: ClientAddress, index: usize) -> Option<Charge> {
+        let charges = self.by_address.get_mut(&client)?;
+        let charge = charges.remove(index)?;
+        if charges.is_empty() {
+            self.by_address.remove(&client);
+        }
+        self.total.shrink(charge.bytes);
+        Some(charge)
+    }
+
+    fn position(&self, connection: &EvictableConnection) -> Option<usize> {
+        let charges = self.by_address.get(&connection.memory.client)?;
+        charges
+            .iter()
+            .position(|charge| std::ptr::eq(charge.connection.as_ptr(), connection))
+    }
+
+    fn add(&mut self, connection: &Arc<EvictableConnection>, bytes: usize, waker: &Waker) {
+        let position = self.position(connection);
+        let charges = self.by_address.entry(connection.memory.client).or_default();
+        match position {
+            Some(index) => charges[index].bytes += bytes,
+            None => charges.push_back(Charge {
+                connection: Arc::downgrade(connection),
+                waker: waker.clone(),
+                bytes,
+            }),
+        }
+    }
+
+    /// Removes the oldest charge of the address that has the most.
+    fn pop_victim(&mut self) -> Option<Charge> {
+        let (client, _) = self
+            .by_address
+            .iter()
+            .max_by_key(|(_, charges)| charges.len())?;
+        self.remove(*client, 0)
+    }
+}
+
+impl RequestMemory {
+    pub(super) fn new(limits: &Limits) -> Arc<RequestMemory> {
+        let pool = limits.bodies();
+        Arc::new(RequestMemory {
+            unauthenticated_bytes_max: limits.body_memory_max() / 2,
+            charges: Mutex::new(Charges {
+                total: pool.share(None),
+                by_address: BTreeMap::new(),
+            }),
+            pool,
+        })
+    }
+
+    /// Adds `bytes` to the charge of a connection, and evicts connections until that fits. Returns
+    /// false if this connection has to close.
+    fn charge(&self, connection: &Arc<EvictableConnection>, bytes: usize, waker: &Waker) -> bool {
+        loop {
+            let mut charges = lock(&self.charges);
+            let fits =
+                charges.total.amount().saturating_add(bytes) <= self.unauthenticated_bytes_max;
+            if fits && charges.total.try_grow(bytes, 0) {
+                charges.add(connection, bytes, waker);
+                return true;
+            }
+            let Some(charge) = charges.pop_victim() else {
+                return false;
+            };
+            drop(charges);
+            if let Some(victim) = charge.connection.upgrade() {
+                victim.evict();
+                if Arc::ptr_eq(&victim, connection) {
+                    return false;
+                }
+                charge.waker.wake();
+            }
+        }
+    }
+}
+
+/// A connection's future, until it is authenticated. An eviction drops the future directly. If its
+/// own task had to do that, the buffers would wait in the run queue behind the attack.
+struct EvictableConnection {
+    future: Mutex<Option<BoxFuture<'static, ()>>>,
+    memory: Arc<ConnectionMemory>,
+}
+
+impl EvictableConnection {
+    fn evict(&self) {
+        let mut future = lock(&self.future);
+        if !self.memory.is_authenticated() {
+            *future = None;
+            self.memory.pool().share(Some(self.memory.client)).report();
+        }
+    }
+}
+
+impl Drop for EvictableConnection {
+    fn drop(&mut self) {
+        let mut charges = lock(&self.memory.listener.charges);
+        if let Some(index) = charges.position(self) {
+            charges.remove(self.memory.client, index);
+        }
+    }
+}
+
+/// High-water marks of an unauthenticated connection. Buffers keep their capacity after use.
+#[derive(Default)]
+struct Usage {
+    input_bytes_since_request: usize,
+    input_bytes_peak: usize,
+    head_bytes_peak: usize,
+    streams_peak: usize,
+    hidden_header_blocks: usize,
+}
+
+impl Usage {
+    /// Estimates the memory beyond the free allowance.
+    fn chargeable_bytes(&self) -> usize {
+        let buffers = self
+            .input_bytes_peak
+            .saturating_mul(BUFFER_BYTES_PER_INPUT_BYTE)
+            .min(BUFFER_BYTES_MAX);
+        let streams = self.streams_peak * (STREAM_BYTES + self.head_bytes_peak);
+        let header_blocks = self.hidden_header_blocks.saturating_mul(HEADER_BLOCK_BYTES);
+        header_blocks
+            .saturating_add(buffers + streams)
+            .saturating_sub(FREE_BYTES)
+    }
+}
+
+/// The memory account of one connection.
+pub(super) struct ConnectionMemory {
+    listener: Arc<RequestMemory>,
+    client: ClientAddress,
+    /// Set by the first authenticated request. It holds `None` if the listener requires no token.
+    credential: OnceLock<Option<Arc<str>>>,
+    usage: Mutex<Usage>,
+}
+
+impl ConnectionMemory {
+    pub(super) fn new(listener: &Arc<RequestMemory>, client: ClientAddress) -> Arc<Self> {
+        Arc::new(ConnectionMemory {
+            listener: Arc::clone(listener),
+            client,
+            credential: OnceLock::new(),
+            usage: Mutex::default(),
+        })
+    }
+
+    /// The listener's pool, which request bodies also use.
+    pub(super) fn pool(&self) -> &Arc<ResourcePool> {
+        &self.listener.pool
+    }
+
+    pub(super) fn is_authenticated(&self) -> bool {
+        self.credential.get().is_some()
+    }
+
+    /// Ends the charge for the connection, and protects it from eviction.
+    pub(super) fn authenticate(&self, credential: Option<&Arc<str>>) {
+        self.credential.get_or_init(|| credential.cloned());
+    }
+
+    /// Reserves memory for a waiting request. Returns `None` if the client is at its limit.
+    pub(super) fn reserve(&self, bytes: usize) -> Option<ResourcePermit> {
+        let credential = self.credential.get().and_then(Option::as_ref);
+        let mut permit = self.pool().share_at(Some(self.client), credential);
+        permit.grow(bytes).then_some(permit)
+    }
+
+    fn record(&self, update: impl FnOnce(&mut Usage)) {
+        if !self.is_authenticated() {
+            update(&mut lock(&self.usage));
+        }
+    }
+
+    /// Records a read from the socket.
+    pub(super) fn record_input(&self, bytes: usize) {
+        self.record(|usage| {
+            usage.input_bytes_since_request = usage.input_bytes_since_request.saturating_add(bytes);
+            usage.input_bytes_peak = usage.input_bytes_peak.max(usage.input_bytes_since_request);
+        });
+    }
+
+    /// Records that a request begins, and that no earlier one holds any input.
+    pub(super) fn record_input_consumed(&self) {
+        self.record(|usage| usage.input_bytes_since_request = 0);
+    }
+
+    /// Records the decoded size of an HTTP/2 request's headers.
+    pub(super) fn record_head(&self, bytes: usize) {
+        self.record(|usage| usage.head_bytes_peak = usage.head_bytes_peak.max(bytes));
+    }
+
+    /// Records the number of waiting HTTP/2 streams.
+    pub(super) fn record_streams(&self, count: usize) {
+        self.record(|usage| usage.streams_peak = usage.streams_peak.max(count));
+    }
+
+    /// Records HTTP/2 header blocks whose decoded size is unknown.
+    pub(super) fn record_hidden_header_blocks(&self, count: usize) {
+        self.record(|usage| usage.hidden_header_blocks += count);
+    }
+
+    /// Runs the connection until it ends or is evicted.
+    pub(super) async fn run(self: Arc<Self>, future: BoxFuture<'static, ()>) {
+        let connection = Arc::new(EvictableConnection {
+            future: Mutex::new(Some(future)),
+            memory: Arc::clone(&self),
+        });
+        let mut charged = 0;
+        let authenticated = poll_fn(|cx| {
+            let mut slot = lock(&connection.future);
+            let Some(future) = slot.as_mut() else {
+                return Poll::Ready(None);
+            };
+            if future.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(None);
+            }
+            if self.is_authenticated() {
+                return Poll::Ready(slot.take());
+            }
+            drop(slot);
+            let added = lock(&self.usage).chargeable_bytes() - charged;
+            if added > 0 && !self.listener.charge(&connection, added, cx.waker()) {
+                return Poll::Ready(None);
+            }
+            charged += added;
+            Poll::Pending
+        })
+        .await;
+        drop(connection);
+        if let Some(future) = authenticated {
+            future.await;
+        }
+    }
+}
