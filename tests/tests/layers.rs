@@ -10,7 +10,7 @@ type Layers = &'static [&'static str];
 #[test]
 fn node() {
     let layers = &[
-        "admission api config feature_levels host_stats kinds permissions small_map time",
+        "admission api config feature_levels host_stats kinds logging permissions small_map time",
         "cluster",
         "replica",
         "context",

@@ -19,6 +19,7 @@ use quorate_ring::NodeId;
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::scheduler::Worker;
+use crate::logging::{Cause, key_hash, log_debug, log_failure};
 use crate::replica::prefetch::Prefetch;
 use crate::replica::rows::hints::{Hint, HintKey, hint_prefetch_targets};
 use crate::small_map::SmallMap;
@@ -41,6 +42,9 @@ const PASS_EVERY: Duration = Duration::from_millis(200);
 /// The pause after a target rejected a hint. It doubles with each rejection, up to the maximum.
 const BACKOFF: Backoff = Backoff::from_millis(250, 4_000);
 
+/// Failures that a restart or a layout change also causes become warnings after this time.
+const STUCK_AFTER: Duration = Duration::from_secs(30);
+
 /// A hint that was sent and is not acknowledged yet.
 #[derive(Debug)]
 struct InFlightHint {
@@ -62,6 +66,8 @@ struct HandoffProgress {
     /// Whether the target stays in `moved` after this pass: a hint since the first row was
     /// misplaced, or the layouts have changed since that row.
     stays_moved: bool,
+    /// The first failure since the last acknowledged hint. Only logging uses it.
+    failing_since: Option<Time>,
 }
 
 /// The handoffs under way.
@@ -113,7 +119,9 @@ impl Worker for Handoff {
         let late = self.sent.iter().filter(|(_, s)| s.until <= now);
         let late: Vec<RequestId> = late.map(|(id, _)| *id).collect();
         for id in late {
-            self.take(id);
+            if let Some(sent) = self.take(id) {
+                self.log_failed_hint(cx, &sent, Cause::expected("request timed out"));
+            }
         }
         if now < cx.scheduler.rate_limited_until(WorkClass::Handoff)
             || cx.replica.disk_failure().is_some()
@@ -139,6 +147,14 @@ impl Worker for Handoff {
             return;
         }
         self.last = Some(target);
+        if !self.targets.contains_key(&target) {
+            log_debug!(
+                cx,
+                "handoff started",
+                peer = cx.name_of(target),
+                hints = cx.replica.held().get(&target).map(|usage| usage.count)
+            );
+        }
         let mut progress = self.targets.remove(&target).unwrap_or_default();
         let from = progress.from.take();
         let hints = cx
@@ -146,12 +162,20 @@ impl Worker for Handoff {
             .hints_for(target, from.as_deref(), SLICE_COUNT, SLICE_BYTES);
         let mut bytes = 0;
         match hints {
-            Ok((hints, next)) => {
-                progress.from = next;
+            Ok(page) => {
+                if let Some(error) = &page.skipped {
+                    log_failure!(
+                        cx,
+                        Cause::from(error),
+                        "skipping corrupt hints",
+                        peer = cx.name_of(target)
+                    );
+                }
+                progress.from = page.next;
                 if progress.from.is_none() {
                     progress.not_before = progress.not_before.max(now.after(PASS_EVERY));
                 }
-                for hint in hints {
+                for hint in page.hints {
                     // Do not count hints under way: they are not sent again.
                     if !self.rows.contains_key(&hint.row) {
                         bytes += hint.record.len();
@@ -162,8 +186,15 @@ impl Worker for Handoff {
                     self.moved.remove(&target);
                 }
             }
-            // The disk cannot be read just now.
-            Err(_) => progress.not_before = now.after(BACKOFF.max),
+            Err(error) => {
+                log_failure!(
+                    cx,
+                    Cause::from(&error),
+                    "failed to read hints",
+                    peer = cx.name_of(target)
+                );
+                progress.not_before = now.after(BACKOFF.max);
+            }
         }
         self.targets.insert(target, progress);
         cx.charge_bytes(WorkClass::Handoff, bytes as u64);
@@ -307,6 +338,30 @@ impl Handoff {
         is_misplaced
     }
 
+    /// Logs a hint that its receiver has not acknowledged.
+    fn log_failed_hint(&mut self, cx: &mut NodeContext, sent: &InFlightHint, cause: Cause) {
+        let now = cx.now;
+        let failing_for = self
+            .targets
+            .get_mut(&sent.target)
+            .map_or(Duration::ZERO, |progress| {
+                now.since(*progress.failing_since.get_or_insert(now))
+            });
+        let Some(key) = HintKey::parse(&sent.hint.row) else {
+            return;
+        };
+        log_failure!(
+            cx,
+            cause.abnormal_if(failing_for >= STUCK_AFTER),
+            "handoff failed; retrying",
+            vnode = cx.vnode_name(key.vnode),
+            peer = cx.name_of(sent.to),
+            bucket = cx.bucket_name(key.bucket),
+            key_hash = key_hash(&key.key),
+            failing_seconds = failing_for.as_secs()
+        );
+    }
+
     /// Deletes a hint of a dropped bucket.
     fn delete_obsolete(&mut self, cx: &mut NodeContext, row: &Bytes) {
         if let Ok(true) = cx.replica.drop_hint(row, None) {
@@ -326,19 +381,33 @@ impl Handoff {
         if self.sent.get(&id).is_none_or(|s| s.to != from) {
             return false;
         }
-        let Some(InFlightHint { target, hint, .. }) = self.take(id) else {
+        let Some(sent) = self.take(id) else {
             return false;
         };
+        let InFlightHint {
+            target, ref hint, ..
+        } = sent;
         match reply {
             ReplicaReply::Merged { synced: true } => {
                 if let Some(progress) = self.targets.get_mut(&target) {
                     progress.retries = 0;
+                    progress.failing_since = None;
                 }
                 match cx.replica.drop_hint(&hint.row, Some(&hint.record)) {
-                    Ok(true) => cx.emit(Event::HandedOff),
+                    Ok(true) => {
+                        cx.emit(Event::HandedOff);
+                        if !cx.replica.held().contains_key(&target) {
+                            log_debug!(cx, "handoff completed", peer = cx.name_of(target));
+                        }
+                    }
                     // More was added to the hint in the meantime.
                     Ok(false) => cx.emit(Event::HandoffRetried),
-                    Err(_) => {}
+                    Err(rejection) => log_failure!(
+                        cx,
+                        Cause::from(rejection),
+                        "failed to delete delivered hint",
+                        peer = cx.name_of(target)
+                    ),
                 }
             }
             ReplicaReply::Rejected(Rejection::BucketChanged(_))
@@ -349,6 +418,11 @@ impl Handoff {
             }
             _ => {
                 cx.emit(Event::HandoffRejected);
+                let cause = match reply {
+                    ReplicaReply::Rejected(rejection) => Cause::from(rejection),
+                    _ => Cause::abnormal("unexpected reply"),
+                };
+                self.log_failed_hint(cx, &sent, cause);
                 let progress = self.targets.entry(target).or_default();
                 if progress.not_before <= now.after(PASS_EVERY) {
                     progress.not_before = now.after(BACKOFF.next(&mut progress.retries));

@@ -22,6 +22,7 @@
 //!
 //! - `api`, `config`, `feature_levels`, `time`, `host_stats`, `small_map`: inputs, outputs,
 //!   settings, what each version can read, and a data structure.
+//! - `logging`: the macros and rules for log lines.
 //! - `permissions`: what a node and a vnode may do in each lifecycle state.
 //! - `cluster`: what a node knows of its cluster: layouts, buckets, latencies and clocks. Also the
 //!   rules for quorums.
@@ -53,6 +54,7 @@ mod gc;
 mod handoff;
 mod host_stats;
 mod kinds;
+mod logging;
 mod membership;
 mod node;
 mod permissions;

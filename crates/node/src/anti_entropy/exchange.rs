@@ -35,6 +35,7 @@ use crate::anti_entropy::stream::{StreamState, is_missing_many};
 use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
+use crate::logging::{Cause, log_debug, log_failure};
 use crate::replica::encoded;
 use crate::replica::merkle::trees::TreeDiff;
 use crate::replica::prefetch::Prefetch;
@@ -192,22 +193,31 @@ impl Exchange {
 }
 
 impl AntiEntropy {
-    /// Handles the response of one side in the exchange of this vnode. `None` means that no
-    /// response will come.
+    /// Interrupts the exchange of this vnode, because one side will not respond.
+    pub(crate) fn on_exchange_failure(
+        &mut self,
+        cx: &mut NodeContext,
+        vnode: VnodeId,
+        cause: Cause,
+    ) {
+        if let Some(mut exchange) = self.in_progress.remove(&vnode) {
+            self.release(&mut exchange);
+            self.interrupt(cx, &exchange, cause);
+        }
+    }
+
+    /// Handles the response of one side in the exchange of this vnode.
     pub(crate) fn on_exchange_reply(
         &mut self,
         cx: &mut NodeContext,
         vnode: VnodeId,
         from: NodeId,
-        reply: Option<MaintenanceReply>,
+        reply: MaintenanceReply,
     ) {
         let Some(mut exchange) = self.in_progress.remove(&vnode) else {
             return;
         };
         self.release(&mut exchange);
-        let Some(reply) = reply else {
-            return self.interrupt(cx, &exchange);
-        };
         if from != cx.config.me {
             let bytes = reply.bytes();
             exchange.cost.bytes += bytes;
@@ -313,7 +323,7 @@ impl AntiEntropy {
             _ => false,
         };
         if !goes_on {
-            return self.interrupt(cx, &exchange);
+            return self.interrupt(cx, &exchange, Cause::abnormal("invalid reply"));
         }
         self.take_next_step(cx, exchange);
     }
@@ -323,7 +333,7 @@ impl AntiEntropy {
         let now = cx.now;
         let (me, vnode, peer) = (cx.config.me, exchange.vnode, exchange.peer);
         if cx.is_paused(vnode) {
-            return self.interrupt(cx, &exchange);
+            return self.interrupt(cx, &exchange, Cause::expected("vnode is paused"));
         }
         exchange.is_routine =
             exchange.is_routine && self.routine.contains((vnode, peer)) && !cx.may_be_behind(vnode);
@@ -369,14 +379,15 @@ impl AntiEntropy {
                 // This node does not know this generation of the bucket. The other replica has data
                 // of it, so it also has the bucket's entry.
                 cx.request_bucket_table(peer);
-                return self.interrupt(cx, &exchange);
+                return self.interrupt(cx, &exchange, Cause::expected("bucket table is outdated"));
             }
             if !cx.may_touch(bucket, vnode.keyspace) {
                 exchange.dropped_keys += 1;
                 let equal_at = cx.last_equal_at.get(&(vnode, peer)).copied();
                 let may_wait = now.since(equal_at.unwrap_or_default()) < PURGE_AWAITED_MAX;
                 if exchange.dropped_keys >= DROPPED_KEYS_MAX && may_wait {
-                    return self.interrupt(cx, &exchange);
+                    let cause = Cause::expected("waiting for the purge of a dropped bucket");
+                    return self.interrupt(cx, &exchange, cause);
                 }
                 continue;
             }
@@ -461,18 +472,18 @@ impl AntiEntropy {
 
     /// Handles the other replica's tombstones. If a tombstone would change what this replica shows,
     /// the whole record is merged first. So this replica gets the value that replaced the removed
-    /// one before the tombstone. Returns false if that is impossible now.
+    /// one before the tombstone.
     pub(super) fn take_tombstones(
         &mut self,
         cx: &mut NodeContext,
         exchange: &mut Exchange,
         tombstones: Vec<KeyTombstones>,
-    ) -> bool {
+    ) -> Result<(), Cause> {
         let vnode = exchange.vnode;
         for entry in tombstones {
             let (bucket, key) = (entry.bucket, entry.key);
             let Ok(removed) = DotSet::decode(&entry.dots) else {
-                return false;
+                return Err(Cause::abnormal("invalid tombstones in reply"));
             };
             let record = match cx.replica.load_record(vnode, bucket, &key) {
                 Ok(record) => record,
@@ -480,7 +491,7 @@ impl AntiEntropy {
                     exchange.must_repeat = true;
                     continue;
                 }
-                Err(_) => return false,
+                Err(rejection) => return Err(rejection.into()),
             };
             let changes = cx
                 .replica
@@ -491,10 +502,10 @@ impl AntiEntropy {
                     exchange.keys.insert((bucket, key.clone()));
                     exchange.removed.insert((bucket, key), removed);
                 }
-                Err(_) => return false,
+                Err(rejection) => return Err(rejection.into()),
             }
         }
-        true
+        Ok(())
     }
 
     /// Ends the exchange after everything that differed was merged.
@@ -502,7 +513,8 @@ impl AntiEntropy {
         let Exchange { vnode, peer, .. } = exchange;
         cx.replica.set_peer_seen(vnode, None);
         if exchange.must_repeat {
-            return self.interrupt(cx, &exchange);
+            let cause = Cause::expected("records are unreadable or await a missing-value check");
+            return self.interrupt(cx, &exchange, cause);
         }
         if exchange.is_final_sync {
             self.final_syncs.remove(&(vnode, peer));
@@ -516,8 +528,8 @@ impl AntiEntropy {
                 others.retain(|node| *node != cx.config.me);
                 cx.replica.note_equal_to(vnode, peer, seen, &others)
             };
-            if done.is_err() {
-                return self.interrupt(cx, &exchange);
+            if let Err(rejection) = done {
+                return self.interrupt(cx, &exchange, rejection.into());
             }
         }
         if exchange.is_peer_intact {
@@ -537,6 +549,14 @@ impl AntiEntropy {
 
     fn end_completed(&mut self, cx: &mut NodeContext, exchange: &Exchange) {
         cx.emit(Event::ExchangeCompleted);
+        log_debug!(
+            cx,
+            "exchange completed",
+            vnode = cx.vnode_name(exchange.vnode),
+            peer = cx.name_of(exchange.peer),
+            keys = exchange.cost.keys,
+            bytes = exchange.cost.bytes
+        );
         let cost = RepairSummary {
             exchanges: 1,
             ..exchange.cost.clone()
@@ -545,12 +565,19 @@ impl AntiEntropy {
     }
 
     /// Ends an exchange that cannot be finished, and queues it for a retry.
-    pub(crate) fn interrupt(&mut self, cx: &mut NodeContext, exchange: &Exchange) {
+    pub(crate) fn interrupt(&mut self, cx: &mut NodeContext, exchange: &Exchange, cause: Cause) {
         let now = cx.now;
         let Exchange { vnode, peer, .. } = *exchange;
         cx.forget_requests(&RequestPurpose::Exchange(vnode));
         cx.replica.set_peer_seen(vnode, None);
         cx.emit(Event::ExchangeInterrupted);
+        log_failure!(
+            cx,
+            cause,
+            "exchange aborted",
+            vnode = cx.vnode_name(vnode),
+            peer = cx.name_of(peer)
+        );
         // A repair on request may name replicas of a retired layout. They would reject each retry.
         if cx.is_replica(vnode) && cx.primaries(vnode).contains(&peer) {
             self.queue_retry(now, (vnode, peer));

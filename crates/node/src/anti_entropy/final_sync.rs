@@ -99,8 +99,9 @@ impl AntiEntropy {
             let found = cx
                 .replica
                 .tombstones_of(vnode, Some(from), BATCH_TOMBSTONES_MAX);
-            let Ok((keys, next)) = found else {
-                return self.interrupt(cx, &exchange);
+            let (keys, next) = match found {
+                Ok(page) => page,
+                Err(rejection) => return self.interrupt(cx, &exchange, rejection.into()),
             };
             exchange.unsent_tombstones = next;
             if !keys.is_empty() {

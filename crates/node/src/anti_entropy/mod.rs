@@ -43,6 +43,7 @@ use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
 use crate::context::reconcile::RETURNED_MAX;
 use crate::context::scheduler::Worker;
+use crate::logging::{Cause, log_debug, log_failure};
 use crate::replica::rows::tombstone_index;
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -150,7 +151,7 @@ impl Worker for AntiEntropy {
             return if cx.is_up(exchange.peer) {
                 self.take_next_step(cx, exchange)
             } else {
-                self.interrupt(cx, &exchange)
+                self.interrupt(cx, &exchange, Cause::expected("peer is unreachable"))
             };
         }
         if self.in_progress.len() >= EXCHANGES_MAX {
@@ -307,7 +308,11 @@ impl AntiEntropy {
         cx.update_regions();
         for (_, mut exchange) in std::mem::take(&mut self.in_progress) {
             self.release(&mut exchange);
-            self.interrupt(cx, &exchange);
+            self.interrupt(
+                cx,
+                &exchange,
+                Cause::expected("layout change or state loss"),
+            );
         }
         let pairs: BTreeSet<_> = cx.pairs().into_iter().collect();
         self.restart_comparisons(cx, &pairs);
@@ -333,7 +338,7 @@ impl AntiEntropy {
         for vnode in vnodes {
             if let Some(mut exchange) = self.in_progress.remove(&vnode) {
                 self.release(&mut exchange);
-                self.interrupt(cx, &exchange);
+                self.interrupt(cx, &exchange, Cause::expected("peer is unreachable"));
             }
         }
     }
@@ -418,7 +423,22 @@ impl AntiEntropy {
         exchange.unsent_tombstones = exchange
             .is_final_sync
             .then(|| tombstone_index::start_of(vnode));
-        if cx.replica.load_vnode(vnode).is_err() {
+        log_debug!(
+            cx,
+            "exchange started",
+            vnode = cx.vnode_name(vnode),
+            peer = cx.name_of(peer),
+            final_sync = exchange.is_final_sync,
+            on_demand = demanded
+        );
+        if let Err(rejection) = cx.replica.load_vnode(vnode) {
+            log_failure!(
+                cx,
+                Cause::from(rejection),
+                "exchange aborted",
+                vnode = cx.vnode_name(vnode),
+                peer = cx.name_of(peer)
+            );
             let broken = RepairSummary {
                 aborted: 1,
                 ..RepairSummary::default()

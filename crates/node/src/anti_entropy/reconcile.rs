@@ -15,6 +15,7 @@ use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::reconcile::KEY_UNITS;
+use crate::logging::Cause;
 use crate::replica::rows::prefetch;
 use crate::replica::units::cost;
 use crate::replica::{MergeSource, decode};
@@ -31,8 +32,8 @@ impl AntiEntropy {
         exchange.step = step;
         // If there are too many jobs, interrupt the exchange. It is repeated later.
         let job = Job::Merge(WorkClass::of_exchange(exchange.is_routine), exchange.vnode);
-        if cx.add_job(None, Time(u64::MAX), job).is_err() {
-            return self.interrupt(cx, &exchange);
+        if let Err(rejection) = cx.add_job(None, Time(u64::MAX), job) {
+            return self.interrupt(cx, &exchange, rejection.into());
         }
         self.keep(exchange);
     }
@@ -85,10 +86,9 @@ impl AntiEntropy {
         let mut records = match std::mem::replace(&mut exchange.step, ExchangePhase::Root) {
             ExchangePhase::Merge(records) => records,
             ExchangePhase::CompareTombstones(page) => {
-                if self.take_tombstones(cx, &mut exchange, page) {
-                    self.take_next_step(cx, exchange);
-                } else {
-                    self.interrupt(cx, &exchange);
+                match self.take_tombstones(cx, &mut exchange, page) {
+                    Ok(()) => self.take_next_step(cx, exchange),
+                    Err(cause) => self.interrupt(cx, &exchange, cause),
                 }
                 return false;
             }
@@ -99,8 +99,8 @@ impl AntiEntropy {
                 return false;
             }
         };
-        if !self.merge_some(cx, &mut exchange, &mut records, units) {
-            self.interrupt(cx, &exchange);
+        if let Err(cause) = self.merge_some(cx, &mut exchange, &mut records, units) {
+            self.interrupt(cx, &exchange, cause);
             return false;
         }
         if records.is_empty() {
@@ -112,15 +112,14 @@ impl AntiEntropy {
         true
     }
 
-    /// Merges some of the records that the other replica returned. Returns false if that is
-    /// impossible.
+    /// Merges some of the records that the other replica returned.
     fn merge_some(
         &mut self,
         cx: &mut NodeContext,
         exchange: &mut Exchange,
         records: &mut VecDeque<(KeyRecord, Bytes)>,
         units: usize,
-    ) -> bool {
+    ) -> Result<(), Cause> {
         let vnode = exchange.vnode;
         let is_complete = cx.replica.is_complete(vnode);
         let mut units = units.max(1);
@@ -159,10 +158,10 @@ impl AntiEntropy {
                     exchange.learned |= changed;
                     cx.emit(Event::KeyReconciled);
                 }
-                Err(_) => return false,
+                Err(rejection) => return Err(rejection.into()),
             }
         }
-        true
+        Ok(())
     }
 }
 

@@ -28,6 +28,7 @@ use crate::anti_entropy::exchange::{Exchange, ExchangePhase};
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
+use crate::logging::Cause;
 use crate::replica::rows::disk_order::PAGE_BYTES_MAX;
 use crate::replica::rows::prefetch::KeyIterator;
 use crate::replica::units::{cost, rejected};
@@ -195,7 +196,7 @@ impl AntiEntropy {
         let Some(from) = stream.next.clone() else {
             return match cx.replica.end_stream(vnode) {
                 Ok(()) => self.restart_stream(cx, exchange),
-                Err(_) => self.interrupt(cx, &exchange),
+                Err(rejection) => self.interrupt(cx, &exchange, rejection.into()),
             };
         };
         let request = MaintenanceRequest::Stream(StreamRequest {
@@ -243,17 +244,22 @@ impl AntiEntropy {
         let is_unknown = |theirs: &KeyRecord| cx.buckets.is_unknown_generation(theirs.bucket);
         if records.iter().any(is_unknown) {
             cx.request_bucket_table(exchange.peer);
-            return self.interrupt(cx, &exchange);
+            return self.interrupt(cx, &exchange, Cause::expected("bucket table is outdated"));
         }
         // Reject duplicate keys, because a merge does not see earlier records of its own commit.
         let from = exchange.stream.as_ref().and_then(|s| s.next.as_ref());
         if !records.is_sorted_by(|a, b| (a.bucket, &a.key) < (b.bucket, &b.key))
             || page.next.as_ref().is_some_and(|next| Some(next) <= from)
-            || cx
-                .add_job(None, Time(u64::MAX), Job::Merge(WorkClass::Repair, vnode))
-                .is_err()
         {
-            return self.interrupt(cx, &exchange);
+            return self.interrupt(
+                cx,
+                &exchange,
+                Cause::abnormal("stream page is out of order"),
+            );
+        }
+        let job = Job::Merge(WorkClass::Repair, vnode);
+        if let Err(rejection) = cx.add_job(None, Time(u64::MAX), job) {
+            return self.interrupt(cx, &exchange, rejection.into());
         }
         let sender_keys = page.keys.min(u32::MAX.into());
         if exchange.stream.as_ref().is_some_and(|s| s.keys_min > 0) {
@@ -289,8 +295,8 @@ impl AntiEntropy {
                 records.push(theirs);
             }
         }
-        if cx.replica.merge_streamed(vnode, &records).is_err() {
-            self.interrupt(cx, &exchange);
+        if let Err(rejection) = cx.replica.merge_streamed(vnode, &records) {
+            self.interrupt(cx, &exchange, rejection.into());
             return false;
         }
         exchange.cost.keys += records.len() as u64;

@@ -56,6 +56,17 @@ pub(crate) enum LayoutValidationError {
     Gap,
 }
 
+impl LayoutValidationError {
+    /// Returns the cause for the log.
+    pub(crate) fn describe(&self) -> String {
+        match self {
+            Self::Foreign => "different cluster or partition count".to_owned(),
+            Self::Split(version) => format!("two different layouts have version {version}"),
+            Self::Gap => "a layout does not follow its predecessor".to_owned(),
+        }
+    }
+}
+
 impl LayoutView {
     pub(crate) fn new(known: LiveLayouts) -> Result<Self, LayoutValidationError> {
         let befores = known.all();

@@ -6,7 +6,7 @@
 
 use quorate_protocol::{
     Backoff, BucketEntry, BucketId, BucketsRequest, Message, Principal, Rejection, ReplicaReply,
-    RequestId,
+    RequestId, VnodeId,
 };
 use quorate_ring::NodeId;
 use quorate_storage::StorageError;
@@ -14,6 +14,7 @@ use quorate_storage::StorageError;
 use crate::api::{Event, Output};
 use crate::cluster::target::KeyTarget;
 use crate::context::{NodeContext, Waiter};
+use crate::logging::{Cause, log_failure};
 use crate::replica::deletion::bucket_purge::BucketPurgeJob;
 
 impl NodeContext {
@@ -159,6 +160,21 @@ impl NodeContext {
         )
     }
 
+    /// Names a bucket in the log. A dropped or unknown bucket has only its id.
+    pub(crate) fn bucket_name(&self, id: BucketId) -> String {
+        let name = self.buckets.name_of(id);
+        name.map_or_else(|| format!("{id:?}"), str::to_owned)
+    }
+
+    /// Names a vnode in the log, as `keyspace/partition`.
+    pub(crate) fn vnode_name(&self, vnode: VnodeId) -> String {
+        let keyspace = match self.buckets.placement(vnode.keyspace) {
+            Some(placement) => self.buckets.keyspace_name(placement.keyspace()),
+            None => vnode.keyspace.to_string(),
+        };
+        format!("{keyspace}/{}", vnode.partition)
+    }
+
     /// Merges the bucket table of another node.
     pub(crate) fn on_table(&mut self, entries: Vec<BucketEntry>) {
         for entry in entries {
@@ -166,7 +182,14 @@ impl NodeContext {
             if entry != own && own.join(&entry) != own {
                 self.emit(Event::BucketLearned);
                 // An entry that is invalid here, or cannot be stored, must not keep out the others.
-                let _ = self.merge_entry(entry);
+                if let Err(rejection) = self.merge_entry(entry) {
+                    log_failure!(
+                        self,
+                        Cause::from(rejection),
+                        "failed to merge bucket table entry",
+                        bucket = own.name.as_str()
+                    );
+                }
             }
         }
     }

@@ -64,6 +64,7 @@ use crate::context::regions::RegionTracker;
 use crate::context::scheduler::Scheduler;
 use crate::context::timeouts::AdaptiveTimeouts;
 use crate::host_stats::{HostStats, LowDiskSpace};
+use crate::logging::WarningLimiter;
 use crate::replica::{Replica, VnodeWrite, WriteResult};
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -133,6 +134,7 @@ pub(crate) struct NodeContext {
     /// The maintenance requests without a reply.
     pending_requests: BTreeMap<RequestId, PendingRequest>,
     pub(crate) rng: ChaCha12Rng,
+    pub(crate) warning_limiter: WarningLimiter,
 }
 
 /// The state of a peer in the live layouts.
@@ -284,6 +286,7 @@ impl NodeContext {
             missed_writes_at: SmallMap::new(),
             pending_requests: BTreeMap::new(),
             rng,
+            warning_limiter: WarningLimiter::default(),
         }
     }
 

@@ -46,6 +46,36 @@ pub(crate) enum RequestPurpose {
     Repair(RequestId, VnodeId),
 }
 
+impl RequestPurpose {
+    /// Names the purpose in the log. Its `Debug` form may contain a key.
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            RequestPurpose::CommitReport => "commit report",
+            RequestPurpose::Handshake => "handshake",
+            RequestPurpose::Roots(_) => "root comparison",
+            RequestPurpose::Exchange(_) => "exchange",
+            RequestPurpose::CheckMissing(_) => "missing-value check",
+            RequestPurpose::RepairRecord(_) => "record repair",
+            RequestPurpose::TombstoneGc(_) => "tombstone garbage collection",
+            RequestPurpose::ExpiredData => "expired data deletion",
+            RequestPurpose::Prune(_) => "CRDT pruning",
+            RequestPurpose::Repair(..) => "on-demand repair",
+        }
+    }
+
+    /// The vnode of the request, if the purpose names one.
+    pub(crate) fn vnode(&self) -> Option<VnodeId> {
+        match self {
+            RequestPurpose::Exchange(vnode)
+            | RequestPurpose::Repair(_, vnode)
+            | RequestPurpose::CheckMissing((vnode, ..))
+            | RequestPurpose::RepairRecord((vnode, ..))
+            | RequestPurpose::Prune((vnode, ..)) => Some(*vnode),
+            _ => None,
+        }
+    }
+}
+
 /// After this time, a reply counts as lost. If the other node has recently taken longer than that,
 /// it gets more time.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -106,14 +136,18 @@ impl NodeContext {
         self.pending_requests.values().map(|pending| pending.until)
     }
 
-    /// Records that a request has timed out.
-    pub(crate) fn back_off(&mut self, id: RequestId) {
+    /// Records that a request has timed out. Returns whether the previous exchange with that
+    /// replica timed out too.
+    pub(crate) fn back_off(&mut self, id: RequestId) -> bool {
         if let Some(request) = self.pending_requests.get(&id)
             && let RequestPurpose::Exchange(vnode) = request.purpose
             && request.of != self.config.me
         {
+            let is_repeated = self.timeouts.backoff(request.of, vnode) > 1;
             self.timeouts.increase_backoff(request.of, vnode);
+            return is_repeated;
         }
+        false
     }
 
     /// The requests that match a condition.

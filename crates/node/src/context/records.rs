@@ -17,6 +17,7 @@ use crate::cluster::ttl::ttl;
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::tombstone_count::TombstoneCount;
+use crate::logging::{Cause, log_failure, log_warn};
 use crate::replica::recovery::rebuild::RebuildJob;
 use crate::replica::write::extensions::LocalWriteError;
 use crate::replica::{CommitBarrier, VnodeWrite, WriteResult, decode};
@@ -216,6 +217,11 @@ impl NodeContext {
             let job = Job::Rebuild(RebuildJob::new(vnode));
             if self.is_replica(vnode) && self.add_job(None, Time(u64::MAX), job).is_ok() {
                 self.replica.begin_rebuild(vnode);
+                log_warn!(
+                    self,
+                    "corrupt vector clock; rebuilding it from the records",
+                    vnode = self.vnode_name(vnode)
+                );
             }
         }
     }
@@ -223,7 +229,13 @@ impl NodeContext {
     /// A job that rebuilds a dot clock has failed to read the disk. Returns whether the job
     /// continues later. It ends if the data is corrupt. The vnode then has no clock until the next
     /// start.
-    pub(crate) fn rebuild_later(&mut self, error: &StorageError) -> bool {
+    pub(crate) fn rebuild_later(&mut self, vnode: VnodeId, error: &StorageError) -> bool {
+        log_failure!(
+            self,
+            Cause::from(error),
+            "failed to rebuild vector clock",
+            vnode = self.vnode_name(vnode)
+        );
         if error.is_transient() {
             self.jobs.back_off(self.now);
         }

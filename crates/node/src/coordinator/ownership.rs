@@ -31,6 +31,7 @@ use crate::context::NodeContext;
 use crate::context::peers::CONNECT_TIME_MAX;
 use crate::coordinator::waiting::Stage;
 use crate::coordinator::{Coordinator, RequestContext, RequestKind};
+use crate::logging::log_debug;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -268,6 +269,12 @@ impl OwnershipTable {
                 ownership.requesters.remove(&node);
                 ownership.forget(node);
                 cx.send(node, Message::Reply(request, ReplicaReply::Done));
+                log_debug!(
+                    cx,
+                    "ownership granted",
+                    vnode = cx.vnode_name(id.vnode),
+                    peer = cx.name_of(node)
+                );
             }
         }
         if ownership.waiting.is_empty() {
@@ -288,7 +295,15 @@ impl OwnershipTable {
             } else {
                 let requested_at = self.unconnected.get(&node);
                 let has_asked = requested_at.is_some_and(|at| now.since(*at) < CONNECT_TIME_MAX);
-                may_begin &= !has_asked && !cx.may_connect_soon(node);
+                if has_asked || cx.may_connect_soon(node) {
+                    may_begin = false;
+                    log_debug!(
+                        cx,
+                        "ownership waits for a replica to connect",
+                        vnode = cx.vnode_name(id.vnode),
+                        peer = cx.name_of(node)
+                    );
+                }
             }
         }
         if !may_begin {
@@ -314,7 +329,15 @@ impl OwnershipTable {
             !ownership.waiting.is_empty() || !ownership.requested.is_empty()
         }) {
             self.due.insert(*id);
-            for (node, (request, _)) in ownership.requested.iter() {
+            for (node, (request, requested_at)) in ownership.requested.iter() {
+                log_debug!(
+                    cx,
+                    "waiting for ownership permission",
+                    vnode = cx.vnode_name(id.vnode),
+                    peer = cx.name_of(*node),
+                    waited_ms = cx.now.since(*requested_at).as_millis(),
+                    writes = ownership.waiting.len()
+                );
                 let message =
                     Message::Replica(*request, Header::default(), ReplicaRequest::Ownership(*id));
                 cx.send(*node, message);
@@ -338,6 +361,7 @@ impl Coordinator {
             };
             if is_new {
                 cx.emit(Event::OwnershipAcquired);
+                log_debug!(cx, "ownership acquired", vnode = cx.vnode_name(id.vnode));
                 cx.missed_writes_at.insert(id.vnode, cx.now);
                 new.push(id.vnode);
             }

@@ -38,6 +38,7 @@ use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
 use crate::context::scheduler::Worker;
+use crate::logging::{Cause, log_failure};
 use crate::replica::deletion::tombstones::IndexPage;
 use crate::replica::prefetch::Prefetch;
 use crate::replica::rows::prefetch;
@@ -234,8 +235,14 @@ impl TombstoneGc {
                 self.passes.remove(&vnode);
                 return;
             }
-            Err(_) => {
+            Err(rejection) => {
                 pass.due = now.after(RETRY_AFTER);
+                log_failure!(
+                    cx,
+                    Cause::from(rejection),
+                    "failed to read tombstones for garbage collection",
+                    vnode = cx.vnode_name(vnode)
+                );
                 return;
             }
         };

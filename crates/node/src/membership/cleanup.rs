@@ -15,6 +15,7 @@ use crate::api::Event;
 use crate::cluster::layouts::LayoutView;
 use crate::cluster::placement::Placement;
 use crate::context::NodeContext;
+use crate::logging::{Cause, log_debug, log_failure};
 use crate::membership::Membership;
 use crate::replica::deletion::vnode_cleanup::CleanupJob;
 
@@ -89,12 +90,19 @@ impl Membership {
         cx.replica.forget_vnode(vnode);
         let slice = match slice {
             Ok(slice) => slice,
-            Err(error) if error.is_transient() => {
-                cx.jobs.back_off(cx.now);
-                return true;
+            Err(error) => {
+                log_failure!(
+                    cx,
+                    Cause::from(&error),
+                    "failed to delete moved vnode",
+                    vnode = cx.vnode_name(vnode)
+                );
+                // The scan cannot get past a corrupt entry. It is tried again after the next start.
+                if error.is_transient() {
+                    cx.jobs.back_off(cx.now);
+                }
+                return error.is_transient();
             }
-            // The scan cannot get past the corrupt entry. It is tried again after the next start.
-            Err(_) => return false,
         };
         let more = slice.has_more;
         if cx.replica.apply_cleanup(slice).is_err() {
@@ -106,6 +114,7 @@ impl Membership {
                 found.remove(&vnode);
             }
             cx.emit(Event::VnodeDropped);
+            log_debug!(cx, "moved vnode deleted", vnode = cx.vnode_name(vnode));
             if let Some(layouts) = self.awaiting_cleanup.take() {
                 self.merge_layouts(cx, &layouts);
             }

@@ -60,6 +60,7 @@ use quorate_storage::CommitSeq;
 use crate::api::Event;
 use crate::cluster::layouts::LayoutView;
 use crate::context::NodeContext;
+use crate::logging::log_warn;
 use crate::membership::keyspace_purge::KeyspacePurge;
 use crate::membership::next_layout::LayoutJobResult;
 use crate::membership::paxos::Proposer;
@@ -269,7 +270,10 @@ impl Membership {
         let merged = match before.merged_with(new) {
             Ok(merged) if merged == *before => return,
             Ok(merged) => merged,
-            Err(_) => return cx.emit(Event::LayoutConflictDetected),
+            Err(error) => {
+                log_warn!(cx, "failed to merge layouts", cause = error.describe());
+                return cx.emit(Event::LayoutConflictDetected);
+            }
         };
         let retires = merged.current().version() > before.current().version();
         if self.is_cleaning_up_for(cx, &merged) {

@@ -25,9 +25,11 @@ use crate::context::pending_requests::{PendingRequest, RESPONSE_TIMEOUT, Request
 use crate::context::reconcile::ReconcileJob;
 use crate::gc::tombstone_gc::sync_period;
 use crate::host_stats::LowDiskSpace;
+use crate::logging::{Cause, key_hash, log_failure, log_warn};
 use crate::node::Node;
 use crate::replica::merkle::roots::RootHashJob;
 use crate::replica::merkle::trees::RangeHashJob;
+use crate::replica::{Corruption, CorruptionKind};
 use crate::time::Time;
 
 impl Node {
@@ -53,8 +55,9 @@ impl Node {
             .cx
             .pending_requests_that(|pending| pending.until <= now)
         {
-            self.cx.back_off(id);
-            self.end_pending_request(id, None);
+            let is_repeated = self.cx.back_off(id);
+            let cause = Cause::expected("request timed out").abnormal_if(is_repeated);
+            self.end_pending_request(id, Err(cause));
         }
         if self
             .cx
@@ -110,7 +113,7 @@ impl Node {
     /// A node has become unreachable. Ends everything that waits for its replies.
     pub(crate) fn maintenance_peer_down(&mut self, node: NodeId) {
         for id in self.cx.pending_requests_that(|pending| pending.of == node) {
-            self.end_pending_request(id, None);
+            self.end_pending_request(id, Err(Cause::expected("unreachable")));
         }
         self.anti_entropy.interrupt_all_with(&mut self.cx, node);
         self.cx.on_region_node_down(node);
@@ -133,13 +136,13 @@ impl Node {
             peer.health.on_reply(id, self.cx.now);
         }
         let reply = match reply {
-            ReplicaReply::Maintenance(reply) => Some(std::mem::replace(
+            ReplicaReply::Maintenance(reply) => Ok(std::mem::replace(
                 &mut **reply,
                 MaintenanceReply::TombstonesPurged,
             )),
             // This is the reply to a request for another node's hints. Such a request is an
             // ordinary read.
-            ReplicaReply::Record(record) => Some(MaintenanceReply::Records(vec![Some(
+            ReplicaReply::Record(record) => Ok(MaintenanceReply::Records(vec![Some(
                 std::mem::take(record),
             )])),
             other => {
@@ -151,15 +154,18 @@ impl Node {
                 ) {
                     self.cx.on_wrong_layout(from);
                 }
-                None
+                Err(match other {
+                    ReplicaReply::Rejected(rejection) => Cause::from(&*rejection),
+                    _ => Cause::abnormal("unexpected reply"),
+                })
             }
         };
         self.end_pending_request(id, reply);
         true
     }
 
-    /// Passes a reply to the mechanism that asked. `None` if no reply will come.
-    fn end_pending_request(&mut self, id: RequestId, reply: Option<MaintenanceReply>) {
+    /// Passes a reply to the mechanism that asked, or the reason why none will come.
+    fn end_pending_request(&mut self, id: RequestId, result: Result<MaintenanceReply, Cause>) {
         let Some(PendingRequest {
             of,
             purpose,
@@ -168,6 +174,26 @@ impl Node {
         }) = self.cx.take_pending_request(id)
         else {
             return;
+        };
+        let reply = match (result, &purpose) {
+            (Ok(reply), _) => Some(reply),
+            (Err(cause), RequestPurpose::Exchange(vnode)) => {
+                let cause = cause.on_node(&self.cx.name_of(of));
+                return self
+                    .anti_entropy
+                    .on_exchange_failure(&mut self.cx, *vnode, cause);
+            }
+            (Err(cause), _) => {
+                log_failure!(
+                    self.cx,
+                    cause,
+                    "background request failed",
+                    purpose = purpose.name(),
+                    vnode = purpose.vnode().map(|vnode| self.cx.vnode_name(vnode)),
+                    peer = self.cx.name_of(of)
+                );
+                None
+            }
         };
         match purpose {
             RequestPurpose::CommitReport => {
@@ -188,8 +214,10 @@ impl Node {
                     .on_roots_reply(&mut self.cx, peer, of, reply)
             }
             RequestPurpose::Exchange(vnode) => {
-                self.anti_entropy
-                    .on_exchange_reply(&mut self.cx, vnode, of, reply)
+                if let Some(reply) = reply {
+                    self.anti_entropy
+                        .on_exchange_reply(&mut self.cx, vnode, of, reply);
+                }
             }
             RequestPurpose::CheckMissing(key) => {
                 self.checks.on_dot_statuses(&mut self.cx, key, of, reply)
@@ -401,12 +429,38 @@ impl Node {
     /// Reports the corrupt records that were found, and the tree entries that were repaired without
     /// the other replicas.
     pub(crate) fn report_corruption(&mut self) {
-        for _ in 0..self.cx.replica.take_corruption_found() {
-            self.cx.emit(Event::CorruptionDetected);
+        while let Some(corruption) = self.cx.replica.next_corruption() {
+            self.report_corrupt_key(&corruption);
         }
-        for _ in 0..self.cx.replica.take_leaves_repaired() {
-            self.cx.emit(Event::CorruptionRepaired);
-        }
+    }
+
+    #[cold]
+    fn report_corrupt_key(&mut self, corruption: &Corruption) {
+        let cx = &mut self.cx;
+        let (vnode, bucket, key) = &corruption.at;
+        cx.emit(Event::CorruptionDetected);
+        let cause = match corruption.kind {
+            CorruptionKind::UnreadableRecord => "checksum or decoding error",
+            CorruptionKind::LostRecord => "record is missing from disk",
+            CorruptionKind::RewrittenLeaf => {
+                cx.emit(Event::CorruptionRepaired);
+                return log_warn!(
+                    cx,
+                    "corrupt Merkle tree leaf rewritten",
+                    vnode = cx.vnode_name(*vnode),
+                    bucket = cx.bucket_name(*bucket),
+                    key_hash = key_hash(key)
+                );
+            }
+        };
+        log_warn!(
+            cx,
+            "corrupt record detected",
+            vnode = cx.vnode_name(*vnode),
+            bucket = cx.bucket_name(*bucket),
+            key_hash = key_hash(key),
+            cause = cause
+        );
     }
 
     /// Reports how many expired values were deleted.

@@ -12,6 +12,7 @@ use crate::api::{Event, WorkClass};
 use crate::context::Waiter;
 use crate::context::jobs::{DISK_PAUSE, Job};
 use crate::context::pending_requests::RESPONSE_TIMEOUT;
+use crate::logging::{Cause, log_failure};
 use crate::node::Node;
 use crate::replica::deletion::bucket_purge::BucketPurgeJob;
 use crate::replica::recovery::rebuild::RebuildJob;
@@ -149,12 +150,14 @@ impl Node {
         let (keyspaces, cx) = (self.keyspaces(), &mut self.cx);
         let progress = match job.slice(&mut cx.replica, &keyspaces, &cx.config.limits) {
             Ok(progress) => progress,
-            Err(error) if error.is_transient() => {
-                cx.jobs.back_off(cx.now);
-                return true;
+            Err(error) => {
+                log_failure!(cx, Cause::from(&error), "failed to purge dropped bucket");
+                // After a permanent error, the purge is tried again after the next start.
+                if error.is_transient() {
+                    cx.jobs.back_off(cx.now);
+                }
+                return error.is_transient();
             }
-            // The purge is tried again after the next start.
-            Err(_) => return false,
         };
         if progress.is_finished {
             cx.emit(Event::BucketPurged);
@@ -185,11 +188,11 @@ impl Node {
         match job.read(&self.cx.replica, units) {
             Ok(true) => return true,
             Ok(false) => {}
-            Err(error) => return self.cx.rebuild_later(&error),
+            Err(error) => return self.cx.rebuild_later(vnode, &error),
         }
         self.cx.mark_incomplete(&[vnode]);
         if let Err(error) = self.cx.replica.rebuild(vnode, &job.found) {
-            return self.cx.rebuild_later(&error);
+            return self.cx.rebuild_later(vnode, &error);
         }
         self.cx.emit(Event::LossDetected);
         self.anti_entropy

@@ -27,6 +27,7 @@ use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
 use crate::context::scheduler::Worker;
+use crate::logging::{Cause, key_hash, log_debug, log_failure, log_warn};
 use crate::repair::missing::{CheckOutcome, check_outcome};
 use crate::replica::{OwnedKey, decode};
 use crate::small_map::SmallMap;
@@ -124,7 +125,7 @@ impl Worker for RecordRepairer {
         corrupt_keys.truncate(room);
         self.last = corrupt_keys.last().cloned().or(self.last.take());
         for at in corrupt_keys {
-            let (vnode, bucket, _) = &at;
+            let (vnode, bucket, key) = &at;
             if cx.buckets.is_over(*bucket, vnode.keyspace) {
                 cx.replica.forget_corrupt_key(&at);
                 continue;
@@ -135,6 +136,15 @@ impl Worker for RecordRepairer {
             let replicas = self.other_replicas_up(cx, *vnode);
             if !replicas.is_empty() && self.covers(cx, *vnode, &replicas) {
                 self.request_hints(cx, &at);
+            } else {
+                log_debug!(
+                    cx,
+                    "record repair postponed",
+                    vnode = cx.vnode_name(*vnode),
+                    bucket = cx.bucket_name(*bucket),
+                    key_hash = key_hash(key),
+                    cause = "too few replicas are reachable"
+                );
             }
         }
     }
@@ -278,20 +288,46 @@ impl RecordRepairer {
         let (vnode, bucket, key) = at;
         // If the bucket was dropped in the meantime, store nothing. Its purge may have passed this
         // key already, so nothing would delete the record.
-        if !cx.is_replica(*vnode)
-            || !cx.may_touch(*bucket, vnode.keyspace)
-            || !self.covers(cx, *vnode, &repair.votes.keys().copied().collect())
-        {
+        if !cx.is_replica(*vnode) || !cx.may_touch(*bucket, vnode.keyspace) {
             return;
         }
-        let replicas = cx.primaries(*vnode);
-        if let Some(record) = repair.outcome(cx.config.me, &replicas)
-            && cx
-                .replica
-                .repair_record(*vnode, *bucket, key, &record)
-                .is_ok()
-        {
-            cx.emit(Event::CorruptionRepaired);
+        match self.store_outcome(cx, at, &repair) {
+            Ok(()) => {
+                cx.emit(Event::CorruptionRepaired);
+                log_warn!(
+                    cx,
+                    "corrupt record repaired from other replicas",
+                    vnode = cx.vnode_name(*vnode),
+                    bucket = cx.bucket_name(*bucket),
+                    key_hash = key_hash(key)
+                );
+            }
+            Err(cause) => log_failure!(
+                cx,
+                cause,
+                "record repair failed; retrying",
+                vnode = cx.vnode_name(*vnode),
+                bucket = cx.bucket_name(*bucket),
+                key_hash = key_hash(key)
+            ),
         }
+    }
+
+    fn store_outcome(
+        &self,
+        cx: &mut NodeContext,
+        at: &OwnedKey,
+        repair: &RecordRepairTask,
+    ) -> Result<(), Cause> {
+        let (vnode, bucket, key) = at;
+        if !self.covers(cx, *vnode, &repair.votes.keys().copied().collect()) {
+            return Err(Cause::abnormal("too few replicas returned an intact copy"));
+        }
+        let Some(record) = repair.outcome(cx.config.me, &cx.primaries(*vnode)) else {
+            return Err(Cause::expected(
+                "the replies do not determine the record yet",
+            ));
+        };
+        Ok(cx.replica.repair_record(*vnode, *bucket, key, &record)?)
     }
 }

@@ -18,6 +18,7 @@ use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
 use crate::context::scheduler::Worker;
+use crate::logging::{Cause, key_hash, log_debug, log_failure, log_warn};
 use crate::replica::rows::KeyRef;
 use crate::replica::{OwnedKey, decode};
 use crate::small_map::SmallMap;
@@ -179,7 +180,9 @@ impl MissingValueChecker {
                 .iter()
                 .map(|node| check.votes.get(node).map(|vote| vote.statuses[i]))
                 .collect();
-            match check_outcome(&statuses) {
+            let outcome = check_outcome(&statuses);
+            log_outcome(cx, at, *dot, outcome, &primaries, &statuses);
+            match outcome {
                 CheckOutcome::Deleted => {
                     deleted.push(*dot);
                 }
@@ -234,11 +237,81 @@ impl MissingValueChecker {
                 theirs.merge(&record);
             }
         }
-        let restored = cx.replica.restore(*vnode, *bucket, key, &theirs, &alive);
-        if let Ok(true) = restored {
-            cx.emit(Event::ValueRestored);
+        match cx.replica.restore(*vnode, *bucket, key, &theirs, &alive) {
+            Ok(true) => {
+                cx.emit(Event::ValueRestored);
+                log_warn!(
+                    cx,
+                    "lost value restored from other replicas",
+                    vnode = cx.vnode_name(*vnode),
+                    bucket = cx.bucket_name(*bucket),
+                    key_hash = key_hash(key)
+                );
+            }
+            Ok(false) => {}
+            Err(rejection) => log_failure!(
+                cx,
+                Cause::from(rejection),
+                "failed to restore lost value",
+                vnode = cx.vnode_name(*vnode),
+                bucket = cx.bucket_name(*bucket),
+                key_hash = key_hash(key)
+            ),
         }
     }
+}
+
+/// Logs the vote on one value. It is a warning if a replica loses a live value although no replica
+/// has its tombstone, because the delete is then only inferred.
+fn log_outcome(
+    cx: &mut NodeContext,
+    at: &OwnedKey,
+    dot: Dot,
+    outcome: CheckOutcome,
+    primaries: &[NodeId],
+    statuses: &[Option<DotStatus>],
+) {
+    let (vnode, bucket, key) = at;
+    let has = |status| statuses.contains(&Some(status));
+    let is_live = has(DotStatus::Live) || has(DotStatus::LiveUnsure);
+    if outcome == CheckOutcome::Deleted && is_live && !has(DotStatus::Removed) {
+        log_warn!(
+            cx,
+            "repair deleted a value that other replicas no longer have",
+            vnode = cx.vnode_name(*vnode),
+            bucket = cx.bucket_name(*bucket),
+            key_hash = key_hash(key),
+            dot = dot.to_string(),
+            votes = describe_votes(cx, primaries, statuses)
+        );
+    } else {
+        log_debug!(
+            cx,
+            "missing-value check finished",
+            vnode = cx.vnode_name(*vnode),
+            bucket = cx.bucket_name(*bucket),
+            key_hash = key_hash(key),
+            dot = dot.to_string(),
+            votes = describe_votes(cx, primaries, statuses),
+            outcome = format!("{outcome:?}")
+        );
+    }
+}
+
+fn describe_votes(
+    cx: &NodeContext,
+    primaries: &[NodeId],
+    statuses: &[Option<DotStatus>],
+) -> String {
+    let votes: Vec<String> = primaries
+        .iter()
+        .zip(statuses)
+        .map(|(node, status)| match status {
+            Some(status) => format!("{}: {status:?}", cx.name_of(*node)),
+            None => format!("{}: no reply", cx.name_of(*node)),
+        })
+        .collect();
+    votes.join(", ")
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::scheduler::Worker;
+use crate::replica::CorruptionKind;
 use crate::replica::OwnedKey;
 use crate::replica::merkle::hashes::LeafChange;
 use crate::replica::merkle::sizes::PartitionSize;
@@ -234,7 +235,8 @@ impl ScrubPass {
         } in page.records
         {
             let Ok(record) = &Record::decode(&record) else {
-                cx.replica.mark_corrupt(vnode, bucket, &key);
+                cx.replica
+                    .mark_corrupt(vnode, bucket, &key, CorruptionKind::UnreadableRecord);
                 continue;
             };
             let info = RecordIndexInfo::of(record);
@@ -381,7 +383,9 @@ fn check_leaf(cx: &mut NodeContext, vnode: VnodeId, row: &Bytes) -> Result<usize
         // The leaf says that the record has live values, so they were lost. But in a dropped
         // bucket, a purge that has failed may have left the leaf. The next arm deletes it.
         Ok(record) if record.live().is_empty() && !cx.buckets.is_over(bucket, vnode.keyspace) => {
-            cx.replica.mark_corrupt(vnode, bucket, &row.slice_ref(key));
+            let key = row.slice_ref(key);
+            cx.replica
+                .mark_corrupt(vnode, bucket, &key, CorruptionKind::LostRecord);
             Ok(1)
         }
         Ok(record) => {

@@ -20,7 +20,7 @@ use crate::replica::Replica;
 use crate::replica::dots::VnodeDots;
 use crate::replica::dots::generator::Role;
 use crate::replica::durability::{CommitBarrier, level_of};
-use crate::replica::rows::hints::{self, Hint, HintKey, HintUsage};
+use crate::replica::rows::hints::{self, Hint, HintKey, HintPage, HintUsage};
 use crate::replica::rows::{KeyRef, decode, unreadable};
 use crate::replica::vnode::DotsLoadState;
 use crate::replica::write::extensions::LocalWriteError;
@@ -172,7 +172,7 @@ impl<W> Replica<W> {
         from: Option<&[u8]>,
         count: usize,
         bytes: usize,
-    ) -> Result<(Vec<Hint>, Option<Vec<u8>>), StorageError> {
+    ) -> Result<HintPage, StorageError> {
         hints::page(self.storage(), target, from, count, bytes)
     }
 

@@ -32,7 +32,7 @@ pub(crate) mod units;
 mod vnode;
 pub(crate) mod write;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotCache, DotSet, DotView as _, Record};
@@ -62,6 +62,8 @@ use crate::replica::write::reserve::DiskReserve;
 use crate::small_map::SmallMap;
 
 pub(crate) use durability::CommitBarrier;
+pub(crate) use rows::corrupt_marks::{Corruption, CorruptionKind};
+
 pub(crate) use rows::{OwnedKey, corrupt, decode, encoded, unreadable};
 pub(crate) use write::merge::MergeSource;
 pub(crate) use write::{VnodeWrite, WriteResult};
@@ -83,11 +85,8 @@ pub(crate) struct Replica<W> {
     /// How many keys are marked as corrupt or lost, and not repaired yet (rule R18). The number may
     /// be too high, but never too low. The marks themselves are only on disk.
     corrupt_keys: u64,
-    /// The number of corrupt records and tree entries that were found and not reported yet.
-    corruption_found: usize,
-    /// The number of corrupt tree entries that were rewritten and not reported yet.
-    /// `corruption_found` counts them too.
-    leaves_repaired: usize,
+    /// The corrupt records and tree entries that were found and not reported yet.
+    corruption_found: VecDeque<Corruption>,
     /// How many more keys without an expiry time each bucket has since the start of the node.
     non_expiring: BTreeMap<BucketId, i64>,
     large_counters: LargeCounters,
@@ -149,8 +148,7 @@ impl<W> Replica<W> {
             vnodes_with_tombstones: BTreeSet::new(),
             removal_watches: BTreeMap::new(),
             corrupt_keys,
-            corruption_found: 0,
-            leaves_repaired: 0,
+            corruption_found: VecDeque::new(),
             non_expiring: BTreeMap::new(),
             large_counters: LargeCounters::default(),
             trimmed: None,
@@ -320,7 +318,8 @@ impl<W> Replica<W> {
         loaded: Result<&Record, &Rejection>,
     ) -> Result<(), Rejection> {
         if let Err(Rejection::Corrupt(_)) = loaded {
-            self.mark_corrupt(at.vnode, at.bucket, &Bytes::copy_from_slice(at.key));
+            let key = Bytes::copy_from_slice(at.key);
+            self.mark_corrupt(at.vnode, at.bucket, &key, CorruptionKind::UnreadableRecord);
         }
         if loaded.is_ok_and(Record::needs_purge) && tombstone_index::is_lost(self.storage(), at)? {
             // Garbage collection finds the tombstones only by this row.

@@ -56,6 +56,7 @@ mod limits;
 mod linearizable;
 mod listing;
 mod local_quorums;
+mod logging;
 mod missed_layouts;
 mod missing_values;
 mod new_disks;

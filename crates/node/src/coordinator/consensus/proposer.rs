@@ -21,6 +21,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::consensus::execute::Batch;
 use crate::coordinator::consensus::round::{Round, RoundFailure};
 use crate::coordinator::consensus::term::Term;
+use crate::logging::{Cause, log_debug, log_failure};
 use crate::time::Time;
 
 /// The timeout after which a round without waiting requests is abandoned.
@@ -139,6 +140,11 @@ impl Proposer {
             Err(RoundFailure::Preempted(promised)) => self.on_rejected(cx, requests, promised),
             Err(RoundFailure::Rejected(rejection)) => self.resign(cx, requests, &rejection),
             Err(RoundFailure::LargeLogRejected) => {
+                log_debug!(
+                    cx,
+                    "Paxos acceptors rejected a large log",
+                    vnode = cx.vnode_name(self.vnode)
+                );
                 self.discard_round();
                 self.prepare_at = cx.now.after(PAUSE_MAX);
             }
@@ -206,6 +212,7 @@ impl Proposer {
     fn on_round_overdue(&mut self, cx: &mut NodeContext, requests: &mut Coordinator) {
         self.forget_ended(requests);
         let Some(round) = &self.round else { return };
+        round.log_overdue(cx);
         for id in self.requests() {
             if let Some(state) = requests.consensus_state_mut(id) {
                 state.rejected_for = round.rejected_for();
@@ -243,6 +250,12 @@ impl Proposer {
             attempt: cx.rng.random(),
         };
         cx.emit(Event::BallotPrepared);
+        log_debug!(
+            cx,
+            "Paxos prepare started",
+            vnode = cx.vnode_name(self.vnode),
+            ballot = ballot.round
+        );
         self.round = Some(Round::prepare(cx, vnode, ballot, quorum)?);
         Ok(())
     }
@@ -265,6 +278,12 @@ impl Proposer {
             self.end_term(cx, requests);
             self.awaits_prefetch = cx.prefetch_log(self.vnode, &greatest, ROUND_TIME_MAX);
             self.term = Some(Term::new(cx.now, ballot, greatest));
+            log_debug!(
+                cx,
+                "Paxos term started",
+                vnode = cx.vnode_name(self.vnode),
+                ballot = ballot.round
+            );
         }
         (self.has_ballot, self.was_rejected) = (true, false);
     }
@@ -315,6 +334,16 @@ impl Proposer {
     /// Handles preemption by a higher ballot.
     fn on_rejected(&mut self, cx: &mut NodeContext, requests: &mut Coordinator, promised: Ballot) {
         cx.emit(Event::BallotRejected);
+        log_debug!(
+            cx,
+            "Paxos ballot preempted",
+            vnode = cx.vnode_name(self.vnode),
+            promised = promised.round,
+            peer = cx
+                .duels
+                .rival(self.vnode, promised)
+                .map(|rival| cx.name_of(rival))
+        );
         self.highest = self.highest.max(promised);
         let round = self.round.as_ref();
         let was_preparing =
@@ -338,6 +367,12 @@ impl Proposer {
 
     /// Ends the term, and rejects the requests that are not in the log.
     fn resign(&mut self, cx: &mut NodeContext, requests: &mut Coordinator, rejection: &Rejection) {
+        log_failure!(
+            cx,
+            Cause::from(rejection),
+            "Paxos proposer resigned",
+            vnode = cx.vnode_name(self.vnode)
+        );
         self.discard_round();
         self.end_term(cx, requests);
         for id in self.arrived.drain(..) {
@@ -354,6 +389,13 @@ impl Proposer {
         let Some(term) = self.term.take() else {
             return;
         };
+        log_debug!(
+            cx,
+            "Paxos term ended",
+            vnode = cx.vnode_name(self.vnode),
+            ballot = term.ballot().round,
+            has_unchosen_entries = term.has_unchosen()
+        );
         if term.has_unchosen() {
             // The dots of these entries may never be merged. They must leave no gap in any clock.
             cx.replica.renew_actor(self.vnode);

@@ -10,6 +10,7 @@ use quorate_ring::NodeId;
 
 use crate::cluster::quorum::{QuorumSpec, QuorumState};
 use crate::context::{NodeContext, Waiter};
+use crate::logging::{Cause, log_debug, log_failure};
 use crate::replica::acceptor::SMALL_LOG_BYTES_MAX;
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -240,6 +241,13 @@ impl Round {
                 self.failure = Some(RoundFailure::Rejected(rejection));
             }
             ReplicaReply::Rejected(rejection) => {
+                log_failure!(
+                    cx,
+                    Cause::from(&rejection),
+                    "Paxos acceptor cannot vote",
+                    vnode = cx.vnode_name(self.request.vnode),
+                    peer = cx.name_of(from)
+                );
                 if let Rejection::LayoutMismatch { .. } = rejection {
                     cx.on_wrong_layout(from);
                 }
@@ -256,6 +264,37 @@ impl Round {
             }
             _ => {}
         }
+    }
+
+    /// Logs the acceptors for which an overdue round waits.
+    pub(super) fn log_overdue(&self, cx: &NodeContext) {
+        log_debug!(
+            cx,
+            "Paxos round has no quorum yet",
+            vnode = cx.vnode_name(self.request.vnode),
+            ballot = self.phase().ballot().round,
+            waited_ms = cx.now.since(self.began).as_millis(),
+            missing_votes = self.describe_missing_votes(cx)
+        );
+    }
+
+    fn describe_missing_votes(&self, cx: &NodeContext) -> String {
+        let missing: Vec<String> = cx
+            .primaries(self.request.vnode)
+            .into_iter()
+            .filter(|node| !self.votes.contains_key(node))
+            .map(|node| {
+                let reason = if node == cx.config.me {
+                    "waiting for disk"
+                } else if cx.is_up(node) {
+                    "no vote"
+                } else {
+                    "unreachable"
+                };
+                format!("{}: {reason}", cx.name_of(node))
+            })
+            .collect();
+        missing.join(", ")
     }
 
     /// Why acceptors have rejected, if any has.

@@ -20,6 +20,7 @@ use quorate_storage::{Batch, PrefetchTarget, StorageError};
 
 use crate::replica::Replica;
 use crate::replica::merkle::hashes::TreeHashes;
+use crate::replica::rows::corrupt_marks::{Corruption, CorruptionKind};
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, unreadable};
@@ -64,12 +65,17 @@ impl<W> Replica<W> {
         };
         if RecordIndexInfo::of(&record).digest().is_none() {
             // The key had an entry, so its record must have had live values.
-            self.mark_corrupt(id, bucket, &Bytes::copy_from_slice(key));
+            let key = Bytes::copy_from_slice(key);
+            self.mark_corrupt(id, bucket, &key, CorruptionKind::LostRecord);
             return false;
         }
         let is_repaired = matches!(self.correct_leaf(id, bucket, key, &record), Ok(true));
-        self.corruption_found += usize::from(is_repaired);
-        self.leaves_repaired += usize::from(is_repaired);
+        if is_repaired {
+            self.corruption_found.push_back(Corruption {
+                at: (id, bucket, Bytes::copy_from_slice(key)),
+                kind: CorruptionKind::RewrittenLeaf,
+            });
+        }
         is_repaired
     }
 

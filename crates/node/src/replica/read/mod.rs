@@ -13,6 +13,7 @@ use quorate_storage::Row;
 
 use crate::permissions::Permission;
 use crate::replica::Replica;
+use crate::replica::rows::corrupt_marks::CorruptionKind;
 use crate::replica::rows::prefetch::{self, KeyIterator};
 use crate::replica::rows::{KeyRef, records, residual};
 
@@ -62,7 +63,8 @@ impl<W> Replica<W> {
         let digest_only = read.digest_only && read.known_dots.is_empty();
         let reply = self.stored_reply(read, digest_only);
         if let ReplicaReply::Rejected(Rejection::Corrupt(_)) = reply {
-            self.mark_corrupt(read.vnode, read.bucket, &read.key);
+            let kind = CorruptionKind::UnreadableRecord;
+            self.mark_corrupt(read.vnode, read.bucket, &read.key, kind);
         }
         match reply {
             ReplicaReply::Record(bytes) if !read.known_dots.is_empty() => {

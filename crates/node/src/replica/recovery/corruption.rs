@@ -10,6 +10,7 @@ use quorate_protocol::{BucketId, Rejection, ScanRequest, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel};
 
 use crate::replica::Replica;
+use crate::replica::rows::corrupt_marks::{Corruption, CorruptionKind};
 use crate::replica::rows::{KeyRef, OwnedKey, corrupt_marks, records, unreadable};
 
 impl<W> Replica<W> {
@@ -18,14 +19,9 @@ impl<W> Replica<W> {
         self.corrupt_keys
     }
 
-    /// How many corrupt records and leaves were found since the last call.
-    pub(crate) fn take_corruption_found(&mut self) -> usize {
-        std::mem::take(&mut self.corruption_found)
-    }
-
-    /// How many corrupt leaves were written again since the last call.
-    pub(crate) fn take_leaves_repaired(&mut self) -> usize {
-        std::mem::take(&mut self.leaves_repaired)
+    /// Takes the oldest corruption that is not reported yet.
+    pub(crate) fn next_corruption(&mut self) -> Option<Corruption> {
+        self.corruption_found.pop_front()
     }
 
     /// Whether a key's record is corrupt or lost.
@@ -75,14 +71,23 @@ impl<W> Replica<W> {
     }
 
     /// Records that a key is corrupt. Returns whether that is new.
-    pub(crate) fn mark_corrupt(&mut self, vnode: VnodeId, bucket: BucketId, key: &Bytes) -> bool {
+    pub(crate) fn mark_corrupt(
+        &mut self,
+        vnode: VnodeId,
+        bucket: BucketId,
+        key: &Bytes,
+        kind: CorruptionKind,
+    ) -> bool {
         self.record_cache
             .take(&KeyRef::new(vnode, bucket, key).row());
         if self.disk_failure().is_some() || self.is_corrupt(vnode, bucket, key) == Ok(true) {
             return false;
         }
         self.corrupt_keys += 1;
-        self.corruption_found += 1;
+        self.corruption_found.push_back(Corruption {
+            at: (vnode, bucket, key.clone()),
+            kind,
+        });
         if let Some(dots) = self.dots_mut(vnode) {
             dots.record_lost();
         }

@@ -8,6 +8,23 @@ use quorate_storage::{Batch, Family, Storage, StorageError};
 
 use crate::replica::rows::{KeyRef, OwnedKey, end_of, keys};
 
+/// Corruption that was found and is not reported yet.
+#[derive(Debug)]
+pub(crate) struct Corruption {
+    pub(crate) at: OwnedKey,
+    pub(crate) kind: CorruptionKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CorruptionKind {
+    /// The record fails its checksum, or cannot be decoded.
+    UnreadableRecord,
+    /// The key has a Merkle tree leaf, but its record has no live values.
+    LostRecord,
+    /// The key's Merkle tree leaf was corrupt, and has been rewritten from the record.
+    RewrittenLeaf,
+}
+
 /// Counts the marked keys.
 pub(crate) fn count(storage: &dyn Storage) -> Result<u64, StorageError> {
     let (end, mut count) = (end_of(keys::CORRUPT), 0);

@@ -110,9 +110,17 @@ pub(crate) fn load_usage(
     }
 }
 
+/// The result of [`page`].
+pub(crate) struct HintPage {
+    pub(crate) hints: Vec<Hint>,
+    /// The row from which to continue, if there are more hints.
+    pub(crate) next: Option<Vec<u8>>,
+    /// The corruption at which the page ends.
+    pub(crate) skipped: Option<StorageError>,
+}
+
 /// The next hints for `target`, beginning at the row `from`. Returns at most `count` hints, and
-/// stops after the hint that exceeds `bytes` bytes. Also returns where to continue, if there are
-/// more.
+/// stops after the hint that exceeds `bytes` bytes.
 ///
 /// A corrupt hint is skipped and kept, because its data may become readable again. If a whole block
 /// of the disk is corrupt, this also skips the later hints of the same partition.
@@ -122,7 +130,7 @@ pub(crate) fn page(
     from: Option<&[u8]>,
     count: usize,
     bytes: usize,
-) -> Result<(Vec<Hint>, Option<Vec<u8>>), StorageError> {
+) -> Result<HintPage, StorageError> {
     let Bounds { from, to } = Bounds::of_prefix(keys::hints_of(target)).resumed_at(from);
     let (mut found, mut size, mut next) = (Vec::new(), 0, None);
     let visited = storage.visit(Family::Hints, &from, to.as_deref(), &mut |row, record| {
@@ -137,13 +145,18 @@ pub(crate) fn page(
         next = Some([row, &[0]].concat());
         ControlFlow::Break(())
     });
+    let skipped = visited.as_ref().err().cloned();
     match skip_corrupt(visited, &from) {
         Ok(None) => {}
         Ok(Some((_, after))) => next = Some(after),
         Err(error) if error.is_transient() => return Err(error),
         Err(_) => next = keys::next_partition_of_hints(&from),
     }
-    Ok((found, next))
+    Ok(HintPage {
+        hints: found,
+        next,
+        skipped,
+    })
 }
 
 /// The rows that [`page`] reads.
