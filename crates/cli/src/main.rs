@@ -116,10 +116,12 @@ enum Command {
 
 impl Command {
     /// The default log level. Nodes also log normal events, because their log is their history.
-    /// Other commands print their own messages, so they log only warnings.
+    /// Other commands print their own messages, so they log only warnings. The simulator injects
+    /// faults, so the warnings of its nodes are expected.
     fn default_log(&self) -> &'static str {
         match self {
             Command::Server(_) | Command::Gateway(_) => "info",
+            Command::Sim(_) => "off",
             _ => "warn",
         }
     }

@@ -135,11 +135,16 @@ pub fn steady_costs(nodes: usize) -> [NodeLoad; 2] {
     growth::steady_costs(Simulation::new(0, &profile))
 }
 
-/// Runs one seed. Every tenth seed runs twice, to check that both runs are equal.
+fn run_without_logging(seed: u64, profile: &Profile) -> Report {
+    tracing::dispatcher::with_default(&tracing::Dispatch::none(), || run_seed(seed, profile))
+}
+
+/// Runs one seed. Every tenth seed runs twice, to check that both runs are equal. The second run
+/// does not log, so this also checks that logging has no effect.
 #[must_use]
 pub fn check_seed(seed: u64, profile: &Profile) -> Report {
     let mut report = run_seed(seed, profile);
-    if seed.is_multiple_of(10) && run_seed(seed, profile).trace != report.trace {
+    if seed.is_multiple_of(10) && run_without_logging(seed, profile).trace != report.trace {
         report
             .violations
             .push("two runs of this seed differ: something is not deterministic".to_owned());

@@ -22,7 +22,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// Prints a line for each seed that fails, with the command to replay it. The exit code is 1 if any
 /// seed failed. Every tenth seed runs twice, to check that both runs are identical. With a single
-/// seed, all violations are printed.
+/// seed, all violations are printed, and `--log quorate_node=debug` prints the logs of its nodes.
 #[derive(clap::Args)]
 pub(crate) struct SimArgs {
     /// Seeds to run: A..B (exclusive), A..=B, A, or A.. with --hours

@@ -16,6 +16,12 @@ use super::snapshot_mutants::InputHandler;
 use super::{CONNECTION_CHECK_US, HOST_STATS_US, World};
 use crate::profile::Mutant;
 
+/// Adds the virtual time to the log lines of a node. The span has the highest level, so that every
+/// filter that shows a line also shows its time.
+fn log_span(now_us: u64) -> tracing::span::EnteredSpan {
+    tracing::error_span!("sim", time = ?Duration::from_micros(now_us)).entered()
+}
+
 /// During an overload with faults, thousands of requests can continue in one input, for example
 /// after a timeout. Each may then read its record, which has about this size.
 const FLOOD_RECORD_BYTES: u64 = 256;
@@ -40,12 +46,14 @@ impl World {
         let config = self.cluster.config(i);
         let storage = self.cluster.hosts[i].disk.open();
         let reads_fail = self.begin_failing_reads(i);
+        let span = log_span(self.now);
         let node = Node::new(
             config,
             self.cluster.configured_layout(),
             Box::new(storage),
             seed,
         );
+        drop(span);
         let mut node = match node {
             Err(_) if self.end_failing_reads(i, reads_fail) => {
                 // The node's process ends, and is started again later.
@@ -187,7 +195,9 @@ impl World {
             now: Time(self.now),
             out: &mut out,
         };
+        let span = log_span(self.now);
         handler.handle(self.profile.mutant, input);
+        drop(span);
         if let Some(capacity) = self.cluster.capacities.get_mut(i) {
             capacity.charge(cost);
             if is_wake {
