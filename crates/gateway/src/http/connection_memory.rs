@@ -91,12 +91,12 @@ impl Charges {
         }
     }
 
-    /// Removes the oldest charge of the address that has the most.
+    /// Removes the oldest charge of the address that is charged the most bytes.
     fn pop_victim(&mut self) -> Option<Charge> {
         let (client, _) = self
             .by_address
             .iter()
-            .max_by_key(|(_, charges)| charges.len())?;
+            .max_by_key(|(_, charges)| charges.iter().map(|it| it.bytes).sum::<usize>())?;
         self.remove(*client, 0)
     }
 }
@@ -117,6 +117,9 @@ impl RequestMemory {
     /// Adds `bytes` to the charge of a connection, and evicts connections until that fits. Returns
     /// false if this connection has to close.
     fn charge(&self, connection: &Arc<EvictableConnection>, bytes: usize, waker: &Waker) -> bool {
+        if bytes > self.unauthenticated_bytes_max {
+            return false;
+        }
         loop {
             let mut charges = lock(&self.charges);
             let fits =
