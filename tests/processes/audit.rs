@@ -82,7 +82,7 @@ fn administrative_requests_are_logged_with_their_outcome() {
         2
     );
     let installed = json!({"action": "certificate.install", "outcome": "ok"});
-    assert_eq!(lines(node, &installed).len(), 1);
+    assert!(wait_until(SOON, || lines(node, &installed).len() == 1));
 }
 
 #[test]

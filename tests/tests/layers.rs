@@ -230,13 +230,13 @@ fn gateway() {
     ];
     assert_layers("gateway", &["shared"], shared);
     let http = &[
-        "hints http2 slices tags",
+        "connection_memory hints slices tags",
         "problem",
         "request",
         "response",
         "gateway",
         "routes",
-        "authentication",
+        "authentication http2",
         "dispatch serve",
     ];
     assert_layers("gateway", &["http"], http);
