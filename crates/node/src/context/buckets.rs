@@ -183,9 +183,14 @@ impl NodeContext {
                 self.emit(Event::BucketLearned);
                 // An entry that is invalid here, or cannot be stored, must not keep out the others.
                 if let Err(rejection) = self.merge_entry(entry) {
+                    let cause = match rejection {
+                        // This node may lack the layout for which the entry is valid.
+                        Rejection::InvalidArgument(reason) => Cause::expected(reason),
+                        other => Cause::from(other),
+                    };
                     log_failure!(
                         self,
-                        Cause::from(rejection),
+                        cause,
                         "failed to merge bucket table entry",
                         bucket = own.name.as_str()
                     );
